@@ -58,7 +58,8 @@ pub(crate) fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
     let ((model_sender, models), (mut unbound, unbound_receiver)) =
         (watch::channel(None), watch::channel(BTreeMap::new()));
     let node_name = config.settings.node_name.clone();
-    let agent_config = agent::Config { node_name, unreachable_nodes: host.network.unreachable_nodes() };
+    let kept_directory = Some(config.data_dir.node().join("last-valid-certificates"));
+    let agent_config = agent::Config { node_name, unreachable_nodes: host.network.unreachable_nodes(), kept_directory };
     let client = clients.client(Identity::Agent, "coracle-ingress");
     scope.spawn("Ingress routes", agent::run(agent_config, client, model_sender, unbound_receiver));
     // Local nodes have network namespaces of their own.

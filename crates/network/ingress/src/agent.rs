@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use coracle_api_types::Object as _;
@@ -14,6 +15,7 @@ use coracle_plan_routes::{Model, PROXY_NAME_LABEL, ServicePort};
 use tokio::sync::watch;
 
 use crate::events::Events;
+use crate::kept::Kept;
 use crate::translations::Translations;
 use crate::watched::{Key, Source, Watched, keep};
 
@@ -30,6 +32,8 @@ pub struct Config {
     pub node_name: String,
     /// The names of the nodes that do not answer. Their endpoints are left out while others remain.
     pub unreachable_nodes: watch::Receiver<BTreeSet<String>>,
+    /// Where the last valid certificate of an invalid Secret is stored. Without it, a restart loses that certificate.
+    pub kept_directory: Option<PathBuf>,
 }
 
 struct Agent {
@@ -68,7 +72,7 @@ async fn follow(
     lacking: watch::Sender<Option<BTreeSet<u16>>>,
 ) {
     let (mut events, mut unreachable) = (Events::new(&client, &config.node_name), config.unreachable_nodes.clone());
-    let watched = Watched::start(&client);
+    let watched = Watched::start(&client, config.kept_directory.clone().map(Kept::open).unwrap_or_default());
     let mut agent =
         Agent { config, watched, node: None, slices: None, open: BTreeSet::new(), displaced: BTreeMap::new() };
     let mut translations = Translations::default();

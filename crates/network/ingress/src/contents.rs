@@ -8,11 +8,12 @@ use coracle_api_meta::Gvr;
 use coracle_backoff::Backoff;
 use coracle_client::{Client, DynamicApi, ListParams, Result, WatchEvent};
 use coracle_json::Value;
-use coracle_plan_routes::{Content, Input, Known, Reference};
+use coracle_plan_routes::{Certificate, Content, Input, Known, Reference};
 use coracle_tasks::{Task, locked, warn_limited};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::kept::Kept;
 use crate::watched::Wake;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
@@ -26,32 +27,47 @@ pub(crate) struct Contents {
     pub unread: BTreeSet<Reference>,
     /// A node may not watch an object before it exists. It asks again when the control plane changes this.
     pub hint: watch::Sender<String>,
+    kept: Arc<Mutex<Kept>>,
 }
 
 struct Loader {
     api: DynamicApi,
     reference: Reference,
     slot: Slot,
+    kept: Arc<Mutex<Kept>>,
     wake: Arc<Wake>,
 }
 
 impl Contents {
+    pub fn new(kept: Kept) -> Self {
+        Contents { kept: Arc::new(Mutex::new(kept)), ..Contents::default() }
+    }
+
     /// Starts or stops watching each of these objects.
     pub fn watch(&mut self, client: &Client, wanted: &BTreeMap<Reference, bool>, wake: &Arc<Wake>) {
         for (reference, is_wanted) in wanted {
             if !is_wanted {
                 self.watches.remove(reference);
                 self.unread.remove(reference);
+                locked(&self.kept).note(reference, None);
             }
             if !is_wanted || self.watches.contains_key(reference) {
                 continue;
             }
             let (slot, stop) = (Arc::new(Mutex::new(Known::Unknown)), CancellationToken::new());
             let api = DynamicApi::namespaced(client, &Gvr::new("", "v1", reference.resource), &reference.namespace);
-            let loader = Loader { api, reference: reference.clone(), slot: slot.clone(), wake: wake.clone() };
+            let kept = self.kept.clone();
+            let loader = Loader { api, reference: reference.clone(), slot: slot.clone(), kept, wake: wake.clone() };
             Task::until("Ingress Secret", &stop, loader.run(self.hint.subscribe())).spawn();
             self.watches.insert(reference.clone(), (slot, stop.drop_guard()));
             self.unread.insert(reference.clone());
+        }
+    }
+
+    /// Stores the certificates that stay in use. It waits for all first results, or it would delete one that is needed.
+    pub fn save(&self) {
+        if self.unread.is_empty() {
+            locked(&self.kept).save();
         }
     }
 
@@ -99,9 +115,17 @@ impl Loader {
 
     fn set(&self, object: Option<&Value>) {
         let old = locked(&self.slot).clone();
-        let new = object.map_or(Known::Missing, |object| {
-            Known::Found(Arc::new(checked(Content::of(self.reference.resource, object), &old)))
+        let content = object.map(|object| {
+            let content = Content::of(self.reference.resource, object);
+            let previous = match &old {
+                Known::Found(old) if old.uid == content.uid => old.certificate.clone(),
+                _ => locked(&self.kept).take_earlier(&content.uid),
+            };
+            checked(content, previous)
         });
+        locked(&self.kept).note(&self.reference, content.as_ref());
+
+        let new = content.map_or(Known::Missing, |content| Known::Found(Arc::new(content)));
         if new != old {
             *locked(&self.slot) = new;
             self.wake.add(|pending| _ = pending.inputs.insert(Input::Content(self.reference.clone())));
@@ -110,11 +134,7 @@ impl Loader {
 }
 
 /// An invalid change leaves the last valid certificate in use.
-fn checked(mut content: Content, old: &Known<Arc<Content>>) -> Content {
-    let previous = match old {
-        Known::Found(old) if old.uid == content.uid => old.certificate.clone(),
-        _ => None,
-    };
+fn checked(mut content: Content, previous: Option<Arc<Certificate>>) -> Content {
     let error = match &content.certificate {
         Some(pair) => coracle_tls::identity(pair.chain.as_bytes(), pair.key.as_bytes())
             .err()

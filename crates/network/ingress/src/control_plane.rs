@@ -26,6 +26,7 @@ use self::statuses::Statuses;
 use crate::acme::{self, Demand};
 use crate::addresses::Addresses;
 use crate::events::Events;
+use crate::kept::Kept;
 use crate::watched::{RESOURCES_ANNOTATION, SECRETS_ANNOTATION, Watched, state_api};
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -68,7 +69,7 @@ async fn follow(
     demand: watch::Sender<Arc<Demand>>,
 ) {
     nodes.wait_synced().await;
-    let (watched, mut node_changes) = (Watched::start(&client), nodes.subscribe());
+    let (watched, mut node_changes) = (Watched::start(&client, Kept::default()), nodes.subscribe());
     let (definitions, statuses, classes, addresses) = Default::default();
     let events = Events::new(&client, "");
     let mut controller =

@@ -13,6 +13,7 @@ pub mod agent;
 mod contents;
 pub mod control_plane;
 mod events;
+mod kept;
 mod translations;
 mod tree;
 mod watched;

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::contents::Contents;
+use crate::kept::Kept;
 use crate::tree::Tree;
 
 /// On the ledger's ConfigMap: the installed resources of the Gateway API, as `VERSION/RESOURCE,...`.
@@ -127,7 +128,7 @@ impl Source<Tree> {
 }
 
 impl Watched {
-    pub fn start(client: &Client) -> Self {
+    pub fn start(client: &Client, kept: Kept) -> Self {
         let wake = Arc::<Wake>::default();
         Watched {
             state: Source::of(state_api(client), Some(Ledger::NAME), &wake),
@@ -138,7 +139,7 @@ impl Watched {
             has_had_gateway: false,
             services: None,
             namespaces: None,
-            contents: Contents::default(),
+            contents: Contents::new(kept),
             compiler: Compiler::default(),
             is_listed: false,
             is_settled: false,
@@ -256,6 +257,7 @@ impl Watched {
         let references = if self.services.is_some() { coracle_tasks::blocking(update) } else { update() };
         self.compiler = compiler;
         self.contents.watch(&self.client, &references, &self.wake);
+        self.contents.save();
 
         self.is_settled = std::mem::take(&mut self.is_overdue) || self.contents.unread.is_empty();
         if self.is_settled {

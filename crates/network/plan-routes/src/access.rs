@@ -51,10 +51,12 @@ pub fn node_may_read(node: &str, target: &Value, referrer: &Value, read: Read<'_
             let grants = read(Kind::ReferenceGrant.collection(), target.namespace(), "");
             grants.iter().any(|grant| grants_access(grant, &item, reference.kind(), &reference.name))
         };
+        // Even with an empty key, or a node could not tell an invalid change from a deletion.
+        let is_for_tls = *purpose == Purpose::Certificate && target["type"] == "kubernetes.io/tls";
         (reference.kind(), &*reference.namespace, &*reference.name)
             == (target.kind(), target.namespace(), target.name())
             && (item.kind == Kind::IngressClass || reference.namespace == referrer.namespace() || is_granted())
-            && purpose.is_held_by(reference, &Content::of(reference.resource, target))
+            && (is_for_tls || purpose.is_held_by(reference, &Content::of(reference.resource, target)))
     };
     is_used && classes.is_served_by(|key| node.labels()?.get(key)?.as_str()) && named(referrer).iter().any(is_allowed)
 }

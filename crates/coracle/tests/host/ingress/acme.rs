@@ -3,7 +3,7 @@
 use anyhow::Result;
 use coracle_testkit::Lab;
 
-use super::{PEERS, SCRIPTS, gateway};
+use super::{PEERS, PYTHON, SCRIPTS, gateway};
 use crate::cluster::host::{self, Host};
 
 const UP: &str =
@@ -19,12 +19,16 @@ fn gets_and_renews_certificates() -> Result<()> {
 
 fn scenario(host: &mut Host) -> Result<()> {
     let step = |name: &str| format!("PATH={PEERS}/bin:$PATH; . {SCRIPTS}/acme.sh; {name}");
-    host.sh(&step("start_ca"))?;
+    host.sh(&step(&format!("start_ca {PYTHON} -B {SCRIPTS}/acme_front.py")))?;
     host.start(UP, "Ready after")?;
     gateway::apply(host, "definitions.json", ["GatewayClass", "Gateway"].map(gateway::definition).to_vec())?;
     host.sh(&step("before_restart"))?;
 
     host.stop()?;
     host.start(UP, "Ready after")?;
-    host.sh(&step("after_restart")).map(drop)
+    host.sh(&step("after_restart"))?;
+
+    host.stop()?;
+    host.start(&UP.replace("14000", "14002"), "Ready after")?;
+    host.sh(&step("with_short_certificates")).map(drop)
 }

@@ -16,6 +16,7 @@ use host::{Host, IMAGE};
 
 /// Where `scripts/setup` unpacks nginx and pebble.
 const PEERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/edge/usr");
+const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/python/bin/python");
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/ingress");
 const LISTENERS: &str = "ss -Hltn 'sport = :80 or sport = :443' | wc -l";
 const ADDRESSES: &str = "kubectl get ingress web -o jsonpath='{.status.loadBalancer.ingress[*].ip}'";

@@ -3,10 +3,8 @@
 use anyhow::Result;
 use coracle_testkit::Lab;
 
-use super::{PEERS, SCRIPTS};
+use super::{PEERS, PYTHON, SCRIPTS};
 use crate::cluster::host::{self, Host};
-
-const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/python/bin/python");
 
 #[test]
 fn clients_and_backends_see_what_they_do_with_nginx() -> Result<()> {

@@ -60,6 +60,8 @@ fn scenario(host: &mut Host) -> Result<()> {
     host.prints(&status("node.test"), "502")?;
     host.prints(&status("web.test"), "200")?;
 
+    keep_the_last_valid_certificate(host)?;
+
     host.sh("kubectl delete ingress web")?;
     host.prints(PROCESSES, "0")?;
     deploy(host)?;
@@ -68,6 +70,29 @@ fn scenario(host: &mut Host) -> Result<()> {
     host.sh("coracle reset --yes --data-dir data")?;
     ensure!(host.sh(PROCESSES)? == "0", "the proxy runs after a reset");
     Ok(())
+}
+
+fn keep_the_last_valid_certificate(host: &mut Host) -> Result<()> {
+    const FILES: &str = "ls data/node/last-valid-certificates | wc -l";
+    let https = |name: &str| {
+        format!("curl -sS -m 60 --noproxy '*' --cacert tls.crt --resolve {name}:443:127.0.0.1 https://{name}")
+    };
+    host.sh("openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=kept.test \
+                 -addext subjectAltName=DNS:kept.test,DNS:later.test -keyout tls.key -out tls.crt 2>&1 &&
+             kubectl create secret tls kept --cert tls.crt --key tls.key &&
+             kubectl create ingress kept --rule 'kept.test/*=web:80,tls=kept'")?;
+    host.prints(&https("kept.test"), "ok")?;
+    host.sh(r#"kubectl patch secret kept -p '{"data": {"tls.key": ""}}'"#)?;
+    host.prints(FILES, "1")?;
+
+    // Only the new proxy knows the second name.
+    host.stop()?;
+    host.start(UP, "Ready after")?;
+    host.sh("kubectl create ingress later --rule 'later.test/*=web:80,tls=kept'")?;
+    host.prints(&https("later.test"), "ok")?;
+
+    host.sh("kubectl delete ingress kept later")?;
+    host.prints(FILES, "0")
 }
 
 fn deploy(host: &Host) -> Result<()> {

@@ -1,5 +1,6 @@
 //! Decides from the attempts of the last week whether a certificate may be ordered. It stays below the limits of Let's
-//! Encrypt, and divides those of the account among namespaces. Times are in seconds since 1970.
+//! Encrypt, and divides those of the account among namespaces. At another CA it only stops loops, in periods that fit the
+//! life of the certificate. Times are in seconds since 1970.
 
 use coracle_api_meta::{ObjectExt as _, fnv};
 use coracle_api_types::k8s_openapi::jiff::Timestamp;
@@ -17,6 +18,10 @@ const DELAY_MAX: i64 = 6 * HOUR;
 const FAILURES_PER_HOUR_MAX: usize = 4;
 const DUPLICATES_PER_WEEK_MAX: usize = 5;
 const ORDERS_PER_THREE_HOURS_MAX: u64 = 250;
+/// However short a certificate's life, limits count this many seconds, and delays last them.
+const PERIOD_MIN: i64 = 5;
+/// The attempts for the same names that are remembered at another CA. More failures do not lengthen the delay.
+const SAME_NAMES_MAX: usize = 12;
 const MESSAGE_CHARS_MAX: usize = 400;
 /// Below the 1 MiB of a Secret.
 const BYTES_MAX: u64 = 800 << 10;
@@ -40,9 +45,12 @@ pub(super) struct Attempt {
     retry_at: i64,
     /// Whether it failed at the account, as any other order would have.
     affects_all: bool,
-    /// Set for a CA that does not have the weekly limit of Let's Encrypt.
+    /// Set for another CA than Let's Encrypt: the life of the certificate that is renewed, or a week.
     #[serde(skip)]
-    duplicate_seconds: Option<i64>,
+    lifetime: Option<i64>,
+    /// Whether the CA has asked for this renewal, which Let's Encrypt exempts from its weekly limit.
+    #[serde(skip)]
+    is_advised: bool,
 }
 
 impl Attempt {
@@ -60,11 +68,25 @@ impl Attempt {
         }
     }
 
-    /// With another CA than Let's Encrypt, the limit of duplicates only stops a loop. It counts an hour, or the shorter
-    /// `lifetime` of the certificate that is renewed.
-    pub fn at_server(self, server: &str, lifetime: Option<i64>) -> Self {
-        let seconds = lifetime.unwrap_or(HOUR).min(HOUR);
-        Attempt { duplicate_seconds: (!server.contains(".api.letsencrypt.org")).then_some(seconds), ..self }
+    /// `lifetime` is that of the certificate that is renewed.
+    pub fn at_server(self, server: &str, lifetime: Option<i64>, is_advised: bool) -> Self {
+        let host = server.parse::<http::Uri>().ok().and_then(|uri| Some(uri.host()?.to_ascii_lowercase()));
+        let is_lets_encrypt = host.is_some_and(|host| host.ends_with(".api.letsencrypt.org"));
+        Attempt { lifetime: (!is_lets_encrypt).then(|| lifetime.unwrap_or(WEEK)), is_advised, ..self }
+    }
+
+    /// Returns the delay after one failure.
+    pub fn first_delay(&self) -> i64 {
+        self.shortened(FIRST_DELAY, 12)
+    }
+
+    /// Returns `seconds`, or that part of the certificate's life if it is shorter.
+    fn shortened(&self, seconds: i64, divisor: i64) -> i64 {
+        self.lifetime.map_or(seconds, |lifetime| (lifetime / divisor).clamp(PERIOD_MIN, seconds))
+    }
+
+    fn has_names_of(&self, other: &Attempt) -> bool {
+        self.namespace == other.namespace && self.hosts == other.hosts
     }
 
     /// An upper bound of its size in JSON.
@@ -98,6 +120,11 @@ impl History {
         running.map(|_| None)
     }
 
+    /// Returns when the last order began that got a certificate for the names of this attempt.
+    pub fn last_success(&self, new: &Attempt) -> Option<i64> {
+        self.0.iter().rfind(|old| old.has_names_of(new) && old.failure.is_none()).map(|old| old.at)
+    }
+
     pub fn last_turn(&self, namespace: &str) -> Option<usize> {
         self.0.iter().rposition(|attempt| attempt.namespace == namespace)
     }
@@ -115,6 +142,24 @@ impl History {
             failure.map(|text| text.chars().filter(|c| !c.is_control()).take(MESSAGE_CHARS_MAX).collect());
         attempt.retry_at = retry_at.min(attempt.at + WEEK);
         attempt.affects_all = affects_all;
+
+        if attempt.lifetime.is_some() {
+            let last = attempt.clone();
+            self.forget_before(&last);
+        }
+    }
+
+    /// Keeps only those attempts for the same names that a limit at another CA can count. Short certificates would
+    /// otherwise use up the namespace's share of the record.
+    fn forget_before(&mut self, last: &Attempt) {
+        let mut left = self.0.iter().filter(|old| old.has_names_of(last)).count();
+        self.0.retain(|old| {
+            if !old.has_names_of(last) {
+                return true;
+            }
+            left -= 1;
+            left < SAME_NAMES_MAX && (last.failure.is_some() || last.at < old.at + last.shortened(HOUR, 1))
+        });
     }
 
     /// Returns the times before which the attempt may not begin, each with its cause.
@@ -124,8 +169,10 @@ impl History {
         // An edit may have removed the cause.
         let in_a_row =
             Vec::from_iter(same.clone().take_while(|old| old.failure.is_some() && old.revision == new.revision));
-        let delay = (FIRST_DELAY << in_a_row.len().saturating_sub(1).min(10)).min(DELAY_MAX);
-        let recent = own.filter(|old| old.failure.is_some() && new.at < old.at + HOUR);
+        let delay_max = new.shortened(DELAY_MAX, 12).max(60);
+        let delay = (new.first_delay() << in_a_row.len().saturating_sub(1).min(10)).min(delay_max);
+        let period = new.shortened(HOUR, 1);
+        let recent = own.filter(|old| old.failure.is_some() && new.at < old.at + period);
         let overlapping = Vec::from_iter(recent.filter(|old| old.hosts.iter().any(|host| new.hosts.contains(host))));
         let duplicate = same.clone().filter(|old| old.failure.is_none()).nth(DUPLICATES_PER_WEEK_MAX - 1);
 
@@ -136,13 +183,13 @@ impl History {
             self.0
                 .last()
                 .filter(|last| last.affects_all)
-                .and_then(|last| until(last.retry_at.max(last.at + FIRST_DELAY), last)),
+                .and_then(|last| until(last.retry_at.max(last.at + new.first_delay()), last)),
             same.max_by_key(|old| old.retry_at).and_then(|old| until(old.retry_at, old)),
             in_a_row.first().and_then(|&last| until(last.at + delay, last)),
-            overlapping.get(FAILURES_PER_HOUR_MAX - 1).and_then(|oldest| until(oldest.at + HOUR, overlapping[0])),
-            duplicate.map(|oldest| match new.duplicate_seconds {
-                Some(seconds) => (oldest.at + seconds, "these names have had five certificates within an hour"),
-                None => (oldest.at + WEEK, "these names have had five certificates within a week"),
+            overlapping.get(FAILURES_PER_HOUR_MAX - 1).and_then(|oldest| until(oldest.at + period, overlapping[0])),
+            duplicate.map(|oldest| match new.lifetime.is_some() || new.is_advised {
+                true => (oldest.at + period, "these names have had five certificates within an hour"),
+                false => (oldest.at + WEEK, "these names have had five certificates within a week"),
             }),
         ]
     }
@@ -154,7 +201,7 @@ impl History {
             orders.add(&old.namespace, (new.at < old.at + 3 * HOUR).into());
             bytes.add(&old.namespace, old.bytes());
         }
-        orders.leaves_room(&new.namespace, 1, ORDERS_PER_THREE_HOURS_MAX)
+        (new.lifetime.is_some() || orders.leaves_room(&new.namespace, 1, ORDERS_PER_THREE_HOURS_MAX))
             && bytes.leaves_room(&new.namespace, new.bytes(), BYTES_MAX)
     }
 }
@@ -162,6 +209,8 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const PRIVATE: &str = "https://ca.test/";
 
     fn attempt(namespace: &str, host: u32, at: i64) -> Attempt {
         Attempt { hosts: vec![host], ..Attempt::new(namespace, &Wanted::default(), at) }
@@ -199,10 +248,37 @@ mod tests {
 
     #[test]
     fn only_lets_encrypt_has_a_weekly_limit() {
-        let count = |server, life| minutes(70, None, |at| attempt("a", 1, at).at_server(server, life)).len();
+        let count = |server, life| minutes(70, None, |at| attempt("a", 1, at).at_server(server, life, false)).len();
         assert_eq!(count(crate::acme::DEFAULT_SERVER, Some(90)), 5);
         assert_eq!(count("https://ca.test/", None), 10);
         assert_eq!(count("https://ca.test/", Some(90)), 70);
+    }
+
+    #[test]
+    fn a_renewal_that_lets_encrypt_asks_for_passes_the_weekly_limit() {
+        let make = |at| attempt("a", 1, at).at_server(crate::acme::DEFAULT_SERVER, None, true);
+        assert_eq!(minutes(62, None, make), [0, 1, 2, 3, 4, 60, 61]);
+    }
+
+    #[test]
+    fn short_certificates_are_renewed_without_end() {
+        // One that lasts 30 seconds for two days, and 1,000 that last a day for five days.
+        for (lifetime, sites, rounds) in [(30, 1, 8640), (24 * HOUR, 1000, 7)] {
+            let mut history = History::default();
+            for (round, site) in (0..rounds).flat_map(|round| (0..sites).map(move |site| (round, site))) {
+                let new = attempt("a", site, round * lifetime * 2 / 3).at_server(PRIVATE, Some(lifetime), false);
+                assert_eq!(history.delay(&new), None, "{lifetime} s, round {round}");
+                history.begin(new);
+                history.end(None, 0, false);
+            }
+        }
+    }
+
+    #[test]
+    fn a_short_certificate_has_several_attempts_before_it_expires() {
+        let tried = |life| minutes(480, Some("no"), |at| attempt("a", 1, at).at_server(PRIVATE, Some(life), false));
+        assert_eq!(tried(24 * HOUR), [0, 5, 15, 35, 75, 155, 275, 395]);
+        assert_eq!(tried(600)[..4], [0, 1, 2, 3]);
     }
 
     #[test]

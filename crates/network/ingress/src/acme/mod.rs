@@ -1,9 +1,12 @@
 //! Gets certificates from an ACME CA (RFC 8555), and renews them.
 //!
-//! `secret` says whether a certificate is due, and `history` when it may be ordered. Each attempt is written to the `state`
-//! before the CA hears of it. So no restart forgets a rate limit, and of several control planes only one places the `order`.
+//! The certificate that is `held` and the CA's `advice` say when it is due, and `history` when it may be ordered. Each
+//! attempt is written to the `state` before the CA hears of it. So no restart forgets a rate limit, and of several control
+//! planes only one places the `order`.
 
+mod advice;
 pub(crate) mod challenges;
+mod held;
 mod history;
 mod order;
 mod secret;
@@ -21,9 +24,12 @@ use coracle_plan_routes::acme::{FAILED, ISSUED, REFUSED, Wanted};
 use coracle_plan_routes::{Item, Reference};
 use coracle_tasks::warn_limited;
 use coracle_well_known::names;
+use instant_acme::CertificateIdentifier;
 use tokio::sync::watch;
 
-use self::history::{Attempt, ORDER_SECONDS_MAX};
+use self::advice::Advice;
+use self::held::Held;
+use self::history::{Attempt, History, ORDER_SECONDS_MAX};
 use self::secret::{Need, Target};
 use self::state::Stored;
 use self::transport::Transport;
@@ -77,6 +83,8 @@ enum Error {
     Foreign,
     #[error("the ACME account's Secret in kube-system is damaged, or is of a newer release")]
     State,
+    #[error("the request for renewal information failed: {0}")]
+    Advice(String),
 }
 
 /// One look at all certificates.
@@ -91,6 +99,7 @@ struct Round<'a> {
 /// Does nothing while no object asks for a certificate.
 pub(crate) async fn run(config: Option<Config>, client: Client, mut demands: watch::Receiver<Arc<Demand>>) {
     let mut events = None;
+    let mut advice = Advice::default();
     let mut reported_at = Instant::now();
     while demands.wait_for(|demand| !demand.certificates.is_empty()).await.is_ok() {
         let demand = demands.borrow_and_update().clone();
@@ -102,7 +111,7 @@ pub(crate) async fn run(config: Option<Config>, client: Client, mut demands: wat
 
         let mut round = Round { client: &client, demand: &demand, problems: Vec::new(), next: now() + CHECK_SECONDS };
         if let Some(config) = &config {
-            if let Err(error) = Box::pin(round.run(config, events)).await {
+            if let Err(error) = Box::pin(round.run(config, &mut advice, events)).await {
                 warn_limited!(%error, "failed to look after the ACME certificates");
             }
         } else {
@@ -117,12 +126,56 @@ pub(crate) async fn run(config: Option<Config>, client: Client, mut demands: wat
 
 impl<'a> Round<'a> {
     /// Orders at most one certificate.
-    async fn run(&mut self, config: &Config, events: &mut Events) -> Result<(), Error> {
+    async fn run(&mut self, config: &'a Config, advice: &mut Advice, events: &mut Events) -> Result<(), Error> {
         let mut stored = Stored::read(self.client, &config.server).await?;
         let history = &mut stored.state.history;
         history.prune(now());
 
+        let found = self.read_secrets(config, history).await;
+        // RFC 9773 forbids asking about a certificate that has expired, and one that is due is renewed anyway.
+        let waiting = found.iter().filter_map(|(.., held)| held.as_ref().filter(|held| held.due_at() > now()));
+        advice.refresh(config, &Vec::from_iter(waiting.filter_map(|held| Some(held.id.as_ref()?.to_string())))).await;
+
         let mut due = Vec::new();
+        for (target, attempt, held) in found {
+            let replaced = held.as_ref().and_then(|held| held.id.clone());
+            let advised = replaced.as_ref().and_then(|id| advice.renew_at(&id.to_string())).unwrap_or(i64::MAX);
+            let time = held.as_ref().map_or(0, Held::due_at).min(advised);
+            if time > now() {
+                self.next = self.next.min(time);
+                continue;
+            }
+
+            let attempt = attempt.at_server(&config.server, held.as_ref().map(Held::lifetime), advised <= now());
+            let Some(why) = history.delay(&attempt) else {
+                due.push((target, attempt, replaced));
+                continue;
+            };
+            self.next = self.next.min(now() + attempt.first_delay());
+            why.iter().for_each(|why| self.add(target.reference, target.wanted, FAILED, why));
+        }
+        self.report(events);
+
+        // Namespaces take turns.
+        let first = due.into_iter().min_by_key(|(target, ..)| history.last_turn(&target.reference.namespace));
+        let Some((target, attempt, replaced)) = first else { return Ok(()) };
+        history.begin(attempt);
+        match stored.write().await {
+            // Another control plane was first.
+            Err(Error::Api(error)) if error.is_conflict() || error.is_already_exists() => return Ok(()),
+            written => written?,
+        }
+        self.next = 0;
+        self.order(config, &mut stored, &target, replaced, events).await
+    }
+
+    /// Returns each certificate that may be ordered, with the attempt that would do so, and what its Secret holds.
+    async fn read_secrets(
+        &mut self,
+        config: &'a Config,
+        history: &History,
+    ) -> Vec<(Target<'a>, Attempt, Option<Held>)> {
+        let mut found = Vec::new();
         for (reference, wanted) in &self.demand.certificates {
             wanted.problems.iter().for_each(|problem| self.add(reference, wanted, REFUSED, problem));
             if wanted.hosts.is_empty() {
@@ -135,29 +188,14 @@ impl<'a> Round<'a> {
                 // One Secret that cannot be read must not hold up the renewal of the others.
                 Err(error) => self.add(reference, wanted, FAILED, &error.to_string()),
                 Ok(Need::Foreign) => self.add(reference, wanted, REFUSED, &Error::Foreign.to_string()),
-                Ok(Need::At(time)) if time > now() => self.next = self.next.min(time),
-                Ok(Need::At(_)) => {
-                    let attempt = attempt.at_server(&config.server, target.lifetime().await);
-                    match history.delay(&attempt) {
-                        Some(why) => why.iter().for_each(|why| self.add(reference, wanted, FAILED, why)),
-                        None => due.push((target, attempt)),
-                    }
+                Ok(Need::First) => found.push((target, attempt, None)),
+                Ok(Need::Renewal(held)) => {
+                    let held = held.ordered_at(history.last_success(&attempt));
+                    found.push((target, attempt, Some(held)));
                 }
             }
         }
-        self.report(events);
-
-        // Namespaces take turns.
-        let first = due.into_iter().min_by_key(|(target, _)| history.last_turn(&target.reference.namespace));
-        let Some((target, attempt)) = first else { return Ok(()) };
-        history.begin(attempt);
-        match stored.write().await {
-            // Another control plane was first.
-            Err(Error::Api(error)) if error.is_conflict() || error.is_already_exists() => return Ok(()),
-            written => written?,
-        }
-        self.next = 0;
-        self.order(config, &mut stored, &target, events).await
+        found
     }
 
     async fn order(
@@ -165,6 +203,7 @@ impl<'a> Round<'a> {
         config: &Config,
         stored: &mut Stored,
         target: &Target<'_>,
+        replaced: Option<CertificateIdentifier<'static>>,
         events: &Events,
     ) -> Result<(), Error> {
         let transport = Transport::new(config);
@@ -176,7 +215,7 @@ impl<'a> Round<'a> {
             let account = order::account(config, stored, &transport).await?;
             is_at_account = false;
 
-            let (chain, key) = order::certificate(&account, target, &self.demand.addresses).await?;
+            let (chain, key) = order::certificate(&account, target, replaced, &self.demand.addresses).await?;
             target.store(&chain, &key).await
         };
         let limit = Duration::from_secs(ORDER_SECONDS_MAX.unsigned_abs());

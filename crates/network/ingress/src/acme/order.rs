@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use instant_acme::{
-    Account, AuthorizationStatus, ChallengeType, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    Account, AuthorizationStatus, CertificateIdentifier, ChallengeType, Identifier, NewAccount, NewOrder, Order,
+    OrderStatus, RetryPolicy,
 };
 
 use super::challenges::{self, Challenges};
@@ -38,14 +39,15 @@ pub(super) async fn account(config: &Config, stored: &mut Stored, transport: &Tr
     Ok(account)
 }
 
-/// Returns a chain and its new key, in PEM.
+/// Returns a chain and its new key, in PEM. It succeeds the certificate that is `replaced`.
 pub(super) async fn certificate(
     account: &Account,
     target: &Target<'_>,
+    replaced: Option<CertificateIdentifier<'_>>,
     addresses: &[String],
 ) -> Result<(String, String), Error> {
     let identifiers = Vec::from_iter(target.wanted.hosts.iter().cloned().map(Identifier::Dns));
-    let mut order = account.new_order(&NewOrder::new(&identifiers)).await?;
+    let mut order = place(account, &identifiers, replaced).await?;
 
     let pending = pending_challenges(&mut order, false).await?;
     challenges::publish(target.client, &pending).await?;
@@ -62,8 +64,28 @@ pub(super) async fn certificate(
 }
 
 pub(super) fn is_account_gone(error: &Error) -> bool {
-    const TYPE: &str = "urn:ietf:params:acme:error:accountDoesNotExist";
-    matches!(error, Error::Acme(instant_acme::Error::Api(problem)) if problem.r#type.as_deref() == Some(TYPE))
+    matches!(error, Error::Acme(error) if has_type(error, "accountDoesNotExist"))
+}
+
+/// A CA may not know `replaces`, or reject it because that certificate has a successor already or is of another account.
+/// The order is then placed without it. Source: RFC 9773, section 5.
+async fn place(
+    account: &Account,
+    identifiers: &[Identifier],
+    replaced: Option<CertificateIdentifier<'_>>,
+) -> Result<Order, Error> {
+    if let Some(id) = replaced {
+        match account.new_order(&NewOrder::new(identifiers).replaces(id)).await {
+            Err(error) if !has_type(&error, "rateLimited") => tracing::debug!(%error, "ordering without `replaces`"),
+            result => return Ok(result?),
+        }
+    }
+    Ok(account.new_order(&NewOrder::new(identifiers)).await?)
+}
+
+fn has_type(error: &instant_acme::Error, name: &str) -> bool {
+    let instant_acme::Error::Api(problem) = error else { return false };
+    problem.r#type.as_deref().and_then(|it| it.strip_prefix("urn:ietf:params:acme:error:")) == Some(name)
 }
 
 /// With `are_served`, it also asks the CA to validate them.

@@ -1,6 +1,5 @@
 //! The Secret of a certificate.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_api_types::Object as _;
@@ -13,6 +12,7 @@ use coracle_plan_routes::acme::{Wanted, is_for_cert_manager};
 use coracle_well_known::names::ACME_ISSUER;
 
 use super::Error;
+use super::held::Held;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
 const RETRIES_MAX: usize = 5;
@@ -27,23 +27,18 @@ pub(super) struct Target<'a> {
 pub(super) enum Need {
     /// The Secret is not ours.
     Foreign,
-    /// When it needs a new certificate, in seconds since 1970.
-    At(i64),
+    /// It is missing, or has no certificate of this CA.
+    First,
+    /// It has this certificate.
+    Renewal(Held),
 }
 
 impl Target<'_> {
     pub async fn need(&self) -> Result<Need, Error> {
         Ok(match self.api().get_opt(&self.reference.name).await? {
             Some(secret) if !is_ours(&secret) => Need::Foreign,
-            secret => Need::At(secret.and_then(|it| renewal(&it, &self.wanted.hosts, self.server)).unwrap_or(0)),
+            secret => secret.and_then(|secret| self.held(&secret)).map_or(Need::First, Need::Renewal),
         })
-    }
-
-    /// Returns the seconds between the start and the end of the certificate that the Secret has.
-    pub async fn lifetime(&self) -> Option<i64> {
-        let chain = self.api().get_opt(&self.reference.name).await.ok()??.data?.remove("tls.crt")?;
-        let info = coracle_pki::certificate_info(str::from_utf8(&chain.0).ok()?).ok()?;
-        Some(info.not_after.as_second() - info.not_before.as_second())
     }
 
     /// Tries for a while, because the certificate is lost otherwise.
@@ -73,6 +68,12 @@ impl Target<'_> {
         put(&self.api(), &secret, &WriteParams { dry_run, ..WriteParams::default() }).await.map(drop)
     }
 
+    fn held(&self, secret: &Secret) -> Option<Held> {
+        let text = |name: &str| str::from_utf8(&secret.data.as_ref()?.get(name)?.0).ok();
+        let chain = text("tls.crt").filter(|_| secret.annotation(ACME_ISSUER) == Some(self.server))?;
+        Held::read(chain, text("tls.key").unwrap_or_default(), &self.wanted.hosts)
+    }
+
     fn api(&self) -> Api<Secret> {
         Api::namespaced(self.client, &self.reference.namespace)
     }
@@ -90,14 +91,4 @@ pub(super) async fn put(api: &Api<Secret>, secret: &Secret, params: &WriteParams
 
 fn is_ours(secret: &Secret) -> bool {
     secret.annotation(ACME_ISSUER).is_some() && !is_for_cert_manager(&secret.to_value())
-}
-
-/// Returns when two thirds of the certificate's life are over, or `None` if it does not do for these hosts.
-fn renewal(secret: &Secret, hosts: &BTreeSet<String>, server: &str) -> Option<i64> {
-    let text = |name: &str| str::from_utf8(&secret.data.as_ref()?.get(name)?.0).ok();
-    let info = coracle_pki::certificate_info(text("tls.crt")?).ok()?;
-    let is_usable = secret.annotation(ACME_ISSUER) == Some(server)
-        && hosts.iter().all(|host| info.dns_names.contains(host))
-        && coracle_pki::key_matches(text("tls.crt")?, text("tls.key")?).ok()?;
-    is_usable.then(|| (info.not_before.as_second() + 2 * info.not_after.as_second()) / 3)
 }

@@ -139,7 +139,7 @@ async fn a_nodes_model_leaves_out_the_endpoints_of_unreachable_nodes() {
         until("one endpoint", || has("10.244.0.5") && !has("10.244.1.5")).await;
     };
 
-    let config = agent::Config { node_name: "first".to_owned(), unreachable_nodes };
+    let config = agent::Config { node_name: "first".to_owned(), unreachable_nodes, kept_directory: None };
     tokio::select! {
         () = agent::run(config, api.client(), models, unbound) => panic!("the agent has ended"),
         () = with_controller(&api, test) => {}
@@ -192,7 +192,7 @@ async fn a_model_with_an_external_name_knows_the_addresses_of_other_namespaces()
         until("both changes", || forbids("10.200.0.1:80", "a") && !forbids("192.0.2.2:8002", "a")).await;
     };
 
-    let config = agent::Config { node_name: "first".to_owned(), unreachable_nodes };
+    let config = agent::Config { node_name: "first".to_owned(), unreachable_nodes, kept_directory: None };
     tokio::select! {
         () = agent::run(config, api.client(), models, unbound) => panic!("the agent has ended"),
         () = test => {}
