@@ -48,7 +48,10 @@ pub(crate) async fn ask(
     if route.is_nginx {
         headers.insert("x-sent-from", http::HeaderValue::from_static("nginx-ingress-controller"));
     }
-    let head = head(auth, request, headers, hops.counted()).map_err(|_| FAILED)?;
+    if route.client_ca.is_some() {
+        headers::describe_client(&mut headers, connection.session.as_ref(), route.passes_client_certificate);
+    }
+    let head = head(auth, route, request, headers, hops.counted()).map_err(|_| FAILED)?;
     let progress = Progress::started(None, &Timeouts { attempt_ms: None, ..route.timeouts });
     progress.limit_to(ANSWER_TIME_MAX);
     let destination = Destination { shared, pool, route, backend: &auth.backend };
@@ -64,11 +67,16 @@ pub(crate) async fn ask(
         (status, _) if status.is_success() => Ok(Admission(response.headers)),
         (StatusCode::UNAUTHORIZED, Some(location)) => {
             pass_on(SET_COOKIE);
+            if route.is_nginx {
+                pass_on(WWW_AUTHENTICATE);
+            }
             added.insert(LOCATION, request.expand(location).try_into().map_err(|_| FAILED)?);
             Err(StatusCode::FOUND)
         }
         (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => {
-            pass_on(WWW_AUTHENTICATE);
+            if status == StatusCode::UNAUTHORIZED || !route.is_nginx {
+                pass_on(WWW_AUTHENTICATE);
+            }
             if auth.always_set_cookie {
                 pass_on(SET_COOKIE);
             }
@@ -78,7 +86,13 @@ pub(crate) async fn ask(
     }
 }
 
-fn head(auth: &ExternalAuth, request: &Request<'_>, mut headers: HeaderMap, hops: Hops) -> http::Result<Parts> {
+fn head(
+    auth: &ExternalAuth,
+    route: &Route,
+    request: &Request<'_>,
+    mut headers: HeaderMap,
+    hops: Hops,
+) -> http::Result<Parts> {
     // The service decides by these, so none may come from the client.
     headers::remove_matching(&mut headers, |name| name.starts_with("x-original-"));
     headers.remove(CONTENT_LENGTH);
@@ -92,9 +106,15 @@ fn head(auth: &ExternalAuth, request: &Request<'_>, mut headers: HeaderMap, hops
         ("x-auth-request-redirect", "$request_uri"),
     ];
     let configured = auth.request_headers.iter().map(|(name, template)| (name.as_str(), template.as_str()));
-    headers.insert(HOST, request.expand(&auth.host).try_into()?);
+    // ingress-nginx leaves out the port.
+    let authority = Authority::try_from(request.expand(&auth.host))?;
+    headers.insert(HOST, if route.is_nginx { authority.host() } else { authority.as_str() }.try_into()?);
     for (name, template) in own.into_iter().chain(configured).filter(|(name, _)| !headers::is_framing(name)) {
-        headers.try_insert(name.parse::<HeaderName>()?, request.expand_header(template).try_into()?)?;
+        // As in nginx, an empty value removes the header.
+        match request.expand_header(template) {
+            value if value.is_empty() => headers.remove(name),
+            value => headers.try_insert(name.parse::<HeaderName>()?, value.try_into()?)?,
+        };
     }
     let target = PathAndQuery::try_from(request.expand(&auth.target))?;
     let method = auth.method.as_deref().unwrap_or("GET");

@@ -111,6 +111,7 @@ impl Destination<'_> {
             if failure.is_unreachable {
                 self.shared.avoided.add(endpoint);
             }
+            let is_timeout = failure.is_unreachable && is_timeout(&failure.error);
             body = match failure.unsent {
                 Some(body) => body,
                 None if is_repeatable => Body::empty(progress),
@@ -118,7 +119,8 @@ impl Destination<'_> {
             };
             failed.push(endpoint);
             if failed.len() == ATTEMPTS_MAX {
-                return Err(StatusCode::BAD_GATEWAY);
+                let is_late = is_timeout && self.route.is_nginx;
+                return Err(if is_late { StatusCode::GATEWAY_TIMEOUT } else { StatusCode::BAD_GATEWAY });
             }
             if !has_further {
                 Box::pin(tokio::time::sleep(RETRY_DELAY)).await;
@@ -126,6 +128,10 @@ impl Destination<'_> {
             }
         }
     }
+}
+
+fn is_timeout(error: &BoxError) -> bool {
+    error.downcast_ref::<std::io::Error>().is_some_and(|error| error.kind() == std::io::ErrorKind::TimedOut)
 }
 
 fn status_of(error: &BoxError) -> StatusCode {

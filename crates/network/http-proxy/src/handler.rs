@@ -140,12 +140,7 @@ fn rewrite(
         headers.remove(AUTHORIZATION);
     }
     if route.client_ca.is_some() {
-        headers::remove_matching(headers, |name| name.starts_with("ssl-client-"));
-        headers.insert("ssl-client-verify", HeaderValue::from_static("SUCCESS"));
-        let session = connection.session.as_ref().filter(|_| route.passes_client_certificate);
-        if let Some(certificate) = session.and_then(|session| session.escaped_certificate()) {
-            headers.insert("ssl-client-cert", certificate);
-        }
+        headers::describe_client(headers, connection.session.as_ref(), route.passes_client_certificate);
     }
     if let Some((auth, admission)) = route.external_auth.as_ref().zip(plan.admission.as_ref()) {
         admission.change_request(auth, headers);

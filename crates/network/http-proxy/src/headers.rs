@@ -7,6 +7,7 @@ use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
 
 use crate::peer::{Client, Peer};
+use crate::tls::Session;
 
 /// Counts how often a request has passed this proxy, because a backend can lead back to it.
 const HOPS: HeaderName = HeaderName::from_static("coracle-hops");
@@ -80,6 +81,22 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
 pub(crate) fn remove_matching(headers: &mut HeaderMap, matches: impl Fn(&str) -> bool) {
     for name in Vec::from_iter(headers.keys().filter(|name| matches(&name.as_str().replace('_', "-"))).cloned()) {
         headers.remove(name);
+    }
+}
+
+/// Replaces the `ssl-client-*` headers with those for a client whose certificate has been verified.
+pub(crate) fn describe_client(headers: &mut HeaderMap, session: Option<&Session>, with_certificate: bool) {
+    remove_matching(headers, |name| name.starts_with("ssl-client-"));
+    headers.insert("ssl-client-verify", HeaderValue::from_static("SUCCESS"));
+
+    let names = session.and_then(Session::distinguished_names).into_iter().flatten();
+    for (header, name) in ["ssl-client-subject-dn", "ssl-client-issuer-dn"].into_iter().zip(names) {
+        if let Ok(value) = HeaderValue::try_from(name) {
+            headers.insert(header, value);
+        }
+    }
+    if let Some(certificate) = session.filter(|_| with_certificate).and_then(Session::escaped_certificate) {
+        headers.insert("ssl-client-cert", certificate);
     }
 }
 

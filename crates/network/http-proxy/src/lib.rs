@@ -15,6 +15,7 @@ mod buffer;
 mod client_stream;
 mod cors;
 mod deadline;
+mod distinguished_name;
 mod external_auth;
 mod external_name;
 pub mod feed;

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use coracle_plan_routes::acme::CHALLENGE_PREFIX;
 use coracle_plan_routes::{Backend, Found, Outcome, Request, Route, Tls, normalize};
-use http::header::{CONTENT_TYPE, LOCATION};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderMap, Method, StatusCode};
@@ -185,6 +185,16 @@ fn check(
     let verified = || Some(&connection.session.as_ref()?.verified.as_ref()?.name);
     let lacks_certificate = route.client_ca.as_ref().is_some_and(|name| verified() != Some(name));
 
+    // nginx checks the certificate before it looks for a location, and the announced length once it has found one.
+    if route.is_nginx && lacks_certificate && request.https {
+        added.edits = None;
+        return Err(StatusCode::BAD_REQUEST);
+    }
+    let has_reply = found.outcome.as_ref().is_some_and(|outcome| outcome.reply.is_some());
+    if route.is_nginx && !has_reply && announces_too_much(route, request) {
+        return Err(StatusCode::PAYLOAD_TOO_LARGE);
+    }
+
     // ingress-nginx handles CORS before all else in a location, so that a page can read a refusal too.
     if let Some(policy) = route.cors.as_ref().filter(|_| route.is_nginx && !lacks_certificate)
         && cors::add_headers(policy, request, true, &mut added.headers) == cors::Kind::Preflight
@@ -223,18 +233,33 @@ fn check(
     if lacks_certificate {
         return Err(StatusCode::BAD_REQUEST);
     }
-    if let Some(limit) = &route.rate_limit
-        && !limit.exempt.iter().any(|range| range.contains(request.client))
-    {
-        let slot = connection.context.shared.limits.admit(&route.source, request.client, limit, Instant::now());
-        let _ = progress.slot.set(slot.ok_or(StatusCode::SERVICE_UNAVAILABLE)?);
-    }
+    limit_rate(route, request, connection, progress)?;
     if let Some(policy) = route.cors.as_ref().filter(|_| !route.is_nginx)
         && cors::add_headers(policy, request, false, added) == cors::Kind::Preflight
     {
         return Err(StatusCode::NO_CONTENT);
     }
     Ok(())
+}
+
+fn limit_rate(
+    route: &Route,
+    request: &Request<'_>,
+    connection: &Connection,
+    progress: &Progress,
+) -> Result<(), StatusCode> {
+    if let Some(limit) = &route.rate_limit
+        && !limit.exempt.iter().any(|range| range.contains(request.client))
+    {
+        let slot = connection.context.shared.limits.admit(&route.source, request.client, limit, Instant::now());
+        let _ = progress.slot.set(slot.ok_or(StatusCode::SERVICE_UNAVAILABLE)?);
+    }
+    Ok(())
+}
+
+fn announces_too_much(route: &Route, request: &Request<'_>) -> bool {
+    let length = request.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
+    length.zip(route.body_bytes_max).is_some_and(|(length, bytes_max)| length > bytes_max)
 }
 
 fn choose<'a>(

@@ -59,6 +59,11 @@ pub(crate) struct Acceptors {
 struct Chosen(Option<Arc<CertifiedKey>>);
 
 impl Session {
+    /// Returns the subject and the issuer of the client's certificate, as nginx's `$ssl_client_s_dn` and `_i_dn` have them.
+    pub fn distinguished_names(&self) -> Option<[String; 2]> {
+        crate::distinguished_name::of_certificate(self.certificate.as_ref()?)
+    }
+
     /// Returns the client's certificate as nginx's `$ssl_client_escaped_cert` has it.
     pub fn escaped_certificate(&self) -> Option<http::HeaderValue> {
         const ESCAPED: &percent_encoding::AsciiSet = &percent_encoding::NON_ALPHANUMERIC.remove(b'-');

@@ -41,6 +41,7 @@ pub use compiler::{Compiler, Input};
 pub use diagnose::{Diagnosis, diagnose, warnings};
 pub use gateway::address::{PROXY_NAME_LABEL, ServiceAction, ServiceWrite};
 pub use gateway::status::Status;
+pub use ingress::honored::HONORED_ANNOTATIONS;
 pub use model::*;
 pub use objects::{Cluster, Content, GATEWAY_GROUP, Item, Kind, Known, Reference};
 pub use ownership::Ledger;

@@ -280,7 +280,7 @@ metadata:
     nginx.ingress.kubernetes.io/canary-by-header: "x-c"
     nginx.ingress.kubernetes.io/canary-by-header-value: "v"
     nginx.ingress.kubernetes.io/canary-by-cookie: "c"
-    nginx.ingress.kubernetes.io/configuration-snippet: "s{n},"
+    nginx.ingress.kubernetes.io/configuration-snippet: "#\nadd_header x-h{n} v; #,"
 spec:
   ingressClassName: coracle
   tls: [{secretName: "s{n}"}]

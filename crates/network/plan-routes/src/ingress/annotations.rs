@@ -2,6 +2,7 @@
 
 use coracle_api_meta::{ObjectExt as _, Value};
 
+use super::honored::HONORED_ANNOTATIONS;
 use crate::objects::text;
 use crate::ownership::SHARE_ANNOTATION;
 use crate::snippet::harmless::is_harmless;
@@ -95,6 +96,7 @@ impl<'a> Annotations<'a> {
 
     /// Takes an annotation by its whole name, or one of ingress-nginx by the part after the slash. Empty is absent.
     pub fn take(&mut self, name: &str) -> Option<&'a str> {
+        debug_assert!(name.contains('/') || HONORED_ANNOTATIONS.contains(&name), "{name} is not listed");
         let position = self
             .rest
             .iter()
@@ -120,6 +122,20 @@ impl<'a> Annotations<'a> {
         parsed
     }
 
+    /// Returns which of two names for one annotation counts: the `newer`, unless only the `older` is there.
+    pub fn either(&mut self, newer: &'static str, older: &'static str) -> &'static str {
+        let value_of = |name| self.rest.iter().find(|(whole, _)| whole.strip_prefix(NGINX) == Some(name));
+        let Some(&(_, value)) = value_of(newer).filter(|(_, value)| !value.is_empty()) else {
+            self.take(newer);
+            return older;
+        };
+
+        if self.take(older).is_some_and(|other| other != value) {
+            self.warn(older, &format!("has no effect beside {newer}"));
+        }
+        newer
+    }
+
     pub fn flag(&mut self, name: &str) -> Option<bool> {
         self.parsed(name, "true or false", boolean)
     }
@@ -135,6 +151,7 @@ impl<'a> Annotations<'a> {
 
     /// Takes an annotation if it asks for what the proxy does anyway.
     pub fn accept(&mut self, name: &str, usual: &str) {
+        debug_assert!(HONORED_ANNOTATIONS.contains(&name), "{name} is not listed");
         self.rest
             .retain(|(whole, value)| whole.strip_prefix(NGINX) != Some(name) || !value.eq_ignore_ascii_case(usual));
     }

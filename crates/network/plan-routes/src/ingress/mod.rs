@@ -1,6 +1,7 @@
 //! Turns an Ingress into sites.
 
 pub(crate) mod annotations;
+pub(crate) mod honored;
 mod nginx;
 mod options;
 mod paths;

@@ -15,6 +15,8 @@ use crate::route::{Affinity, Canary, Cors, PathRewrite, RateLimit, Redirect, Rou
 
 const TIMEOUT_SECONDS_MAX: u64 = 86_400;
 const NGINX_CONNECT_MS: u64 = 5000;
+/// The default of the read timeout in ingress-nginx, and of the time without progress here.
+const READ_MS: u64 = 60_000;
 const ALIASES_MAX: usize = 64;
 const URL_FORM: &str = "a URL without spaces and unknown variables";
 
@@ -78,7 +80,7 @@ pub(crate) fn read<'a>(
     let route = &mut options.route;
     limits(annotations, route);
     apply_defaults(annotations, route, defaults);
-    route.redirects = redirects(annotations);
+    route.redirects = redirects(annotations, route.is_nginx);
     route.rate_limit = rate_limit(annotations).map(Arc::new);
     route.cors = cors(annotations, route.is_nginx).map(Arc::new);
     route.host = annotations.required("upstream-vhost", "a host name with known variables", |value| {
@@ -91,7 +93,11 @@ pub(crate) fn read<'a>(
     let prefix = annotations.parsed("x-forwarded-prefix", "a path without variables", |value| {
         header::url_text(value).filter(|text| !text.contains('$'))
     });
-    route.request_headers.set.extend(prefix.map(|prefix| ("x-forwarded-prefix".to_owned(), prefix)));
+    if prefix.is_some() && route.is_nginx && options.rewrite_target.is_none() {
+        annotations.warn("x-forwarded-prefix", "has no effect without rewrite-target, as in ingress-nginx");
+    } else {
+        route.request_headers.set.extend(prefix.map(|prefix| ("x-forwarded-prefix".to_owned(), prefix)));
+    }
     let hashed = annotations.parsed("upstream-hash-by", "text with known variables", header::template);
     route.affinity = hashed.map(|template| Arc::new(Affinity::Hash(template)));
     for (name, usual) in [
@@ -165,7 +171,9 @@ fn limits(annotations: &mut Annotations<'_>, route: &mut Route) {
             .map(|seconds| seconds.min(TIMEOUT_SECONDS_MAX) * 1000)
     };
     route.timeouts.connect_ms = milliseconds("proxy-connect-timeout");
-    let idle = milliseconds("proxy-read-timeout").max(milliseconds("proxy-send-timeout"));
+    let read = milliseconds("proxy-read-timeout");
+    // A short timeout for sending must not shorten the wait for the response.
+    let idle = milliseconds("proxy-send-timeout").map(|send| send.max(read.unwrap_or(READ_MS))).or(read);
     let seconds = |value: &str| value.parse().ok().filter(|seconds| (1..=TIMEOUT_SECONDS_MAX).contains(seconds));
     let own = annotations.parsed(TIMEOUT_SECONDS, "a number from 1 to 86400", seconds);
     route.timeouts.idle_ms = own.map(|seconds| seconds * 1000).or(idle);
@@ -178,7 +186,7 @@ fn limits(annotations: &mut Annotations<'_>, route: &mut Route) {
     route.body_bytes_max = annotations.parsed(MAX_BODY_BYTES, "a positive number", bytes).or(size);
 }
 
-fn redirects(annotations: &mut Annotations<'_>) -> Vec<Redirect> {
+fn redirects(annotations: &mut Annotations<'_>, is_nginx: bool) -> Vec<Redirect> {
     annotations.accept("app-root", "/");
     let root = annotations.required("app-root", "a path other than /", |value| {
         header::template(value).filter(|path| path.starts_with('/') && path != "/")
@@ -194,8 +202,9 @@ fn redirects(annotations: &mut Annotations<'_>) -> Vec<Redirect> {
         [("temporal-redirect", "temporal-redirect-code", 302), ("permanent-redirect", "permanent-redirect-code", 301)]
     {
         let Some(url) = annotations.required(name, URL_FORM, header::template) else { continue };
-        let status = annotations
-            .parsed(code, "from 300 to 308", |value| value.parse().ok().filter(|status| (300..=308).contains(status)));
+        let highest = if is_nginx && usual == 302 { 307 } else { 308 };
+        let parse = |value: &str| value.parse().ok().filter(|status| (300..=highest).contains(status));
+        let status = annotations.parsed(code, &format!("from 300 to {highest}"), parse);
         redirects.push(Redirect { status: status.unwrap_or(usual), url: Some(url), ..Redirect::default() });
     }
     redirects
@@ -208,15 +217,9 @@ fn rate_limit(annotations: &mut Annotations<'_>) -> Option<RateLimit> {
         return None;
     }
     let burst_multiplier = annotations.number("limit-burst-multiplier").unwrap_or(5);
-    let exempt = ["limit-allowlist", "limit-whitelist"]
-        .map(|name| annotations.parsed(name, super::protection::RANGES_FORM, super::protection::ranges));
-    Some(RateLimit {
-        per_second,
-        per_minute,
-        burst_multiplier,
-        concurrent,
-        exempt: exempt.into_iter().flatten().flatten().collect(),
-    })
+    let allowlist = annotations.either("limit-allowlist", "limit-whitelist");
+    let exempt = annotations.parsed(allowlist, super::protection::RANGES_FORM, super::protection::ranges);
+    Some(RateLimit { per_second, per_minute, burst_multiplier, concurrent, exempt: exempt.unwrap_or_default() })
 }
 
 fn cors(annotations: &mut Annotations<'_>, one_label: bool) -> Option<Cors> {

@@ -17,6 +17,8 @@ const RANGES_MAX: usize = 1000;
 const SECRET_FORM: &str = "the name of a Secret in the namespace of the Ingress";
 /// The hashes that the proxy can check.
 const SCHEMES: [&str; 10] = ["$apr1$", "$5$", "$6$", "$1$", "$2a$", "$2b$", "$2y$", "{SHA}", "{SSHA}", "{PLAIN}"];
+const CLIENT_VERIFY: &str = "ssl-client-verify";
+const CLIENT_HEADERS: [&str; 3] = ["ssl-client-cert", "ssl-client-subject-dn", "ssl-client-issuer-dn"];
 const BCRYPT_COST_MAX: u8 = 12;
 const SHA_CRYPT_ROUNDS_MAX: u64 = 100_000;
 
@@ -51,23 +53,21 @@ pub(crate) fn read(
     item: &Item,
     route: &mut Route,
 ) -> Protection {
-    let mut listed = |names: [&str; 2]| {
-        Vec::from_iter(
-            names.map(|name| annotations.required(name, RANGES_FORM, ranges)).into_iter().flatten().flatten(),
-        )
-    };
-    route.allow = listed(["allowlist-source-range", "whitelist-source-range"]);
-    route.deny = listed(["denylist-source-range", "blacklist-source-range"]);
+    let allowlist = annotations.either("allowlist-source-range", "whitelist-source-range");
+    let mut listed = |name| annotations.required(name, RANGES_FORM, ranges).unwrap_or_default();
+    route.allow = listed(allowlist);
+    route.deny = [listed("denylist-source-range"), listed("blacklist-source-range")].concat();
+
     let mut reader = Reader { context, annotations, item };
     route.basic_auth = reader.basic_auth().map(Arc::new);
-    let clients = reader.client_certificates().map(Arc::new);
+    let clients = reader.client_certificates(route).map(Arc::new);
     route.client_ca = clients.as_ref().map(|clients| clients.name.clone());
     let protocol = reader.annotations.required("backend-protocol", "HTTP, HTTPS, AUTO_HTTP, GRPC or GRPCS", |value| {
         ["HTTP", "HTTPS", "AUTO_HTTP", "GRPC", "GRPCS"].into_iter().find(|known| known.eq_ignore_ascii_case(value))
     });
     route.passes_client_certificate =
         clients.is_some() && reader.annotations.flag("auth-tls-pass-certificate-to-upstream") == Some(true);
-    let external = external(reader.annotations);
+    let external = external(reader.annotations, route);
     let is_any = reader.annotations.parsed("satisfy", "all or any", |value| (value == "any").then_some(()));
     route.satisfy_any = is_any.is_some() && (route.basic_auth.is_some() || external.is_some());
     let follows_scheme = route.is_nginx && protocol == Some("AUTO_HTTP");
@@ -137,12 +137,18 @@ impl Reader<'_, '_, '_> {
         Some(BasicAuth { realm: realm.unwrap_or_default(), users })
     }
 
-    fn client_certificates(&mut self) -> Option<ClientCertificates> {
+    fn client_certificates(&mut self, route: &mut Route) -> Option<ClientCertificates> {
         let secret = self.secret("auth-tls-secret")?;
         // With `optional`, the backend would rely on headers that the proxy does not set.
         let is_on = self.annotations.required("auth-tls-verify-client", "on or off", |value| {
             matches!(value, "on" | "off").then_some(value == "on")
         });
+        if is_on == Some(false) {
+            // The backend may still trust these, so none may come from the client.
+            route.request_headers.remove.extend(CLIENT_HEADERS.map(str::to_owned));
+            route.request_headers.set.push((CLIENT_VERIFY.to_owned(), "NONE".to_owned()));
+        }
+
         is_on.unwrap_or(true).then(|| {
             let content = self.content(&secret, Purpose::Authorities);
             let ca = content.as_ref().and_then(|content| content.data.get("ca.crt").cloned());
@@ -175,7 +181,7 @@ impl Reader<'_, '_, '_> {
     }
 }
 
-fn external(annotations: &mut Annotations<'_>) -> Option<External> {
+fn external(annotations: &mut Annotations<'_>, route: &Route) -> Option<External> {
     let (https, host, target) =
         annotations.required("auth-url", "an http or https URL with a fixed host or $host", |value| {
             let url = header::template(value)?;
@@ -200,6 +206,10 @@ fn external(annotations: &mut Annotations<'_>) -> Option<External> {
         ("x-auth-request-redirect", redirect.as_deref().unwrap_or("$request_uri")),
     ];
     let mut request_headers = Vec::from_iter(request_headers.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    if route.request_headers.set.iter().any(|(name, _)| name == CLIENT_VERIFY) {
+        request_headers.push((CLIENT_VERIFY.to_owned(), "NONE".to_owned()));
+        request_headers.extend(CLIENT_HEADERS.map(|name| (name.to_owned(), String::new())));
+    }
     let form = "only proxy_set_header with known variables";
     request_headers
         .extend(annotations.required("auth-snippet", form, super::snippets::auth_headers).into_iter().flatten());

@@ -20,6 +20,9 @@ const GUARDS: [&[Annotation]; 10] = [
     &[("configuration-snippet", "rewrite ^/ad /public redirect;")],
     &[("server-snippet", "location /private { deny all; }")],
 ];
+/// Each can change which requests the rules of an Ingress take.
+const OTHER_ANNOTATIONS: [&str; 6] =
+    ["canary", "use-regex", "rewrite-target", "satisfy", "ssl-passthrough", "server-snippet"];
 const PATHS: [&str; 7] = ["/", "/admin", "/admin/a", "/ADMIN", "/private", "/moved/1", "/open/a"];
 
 fn cluster() -> Fixture {
@@ -56,7 +59,8 @@ fn passes(compiled: &Compiled, path: &str) -> bool {
 
 #[test]
 fn dropping_breaking_or_growing_one_object_opens_nothing() {
-    for seed in 0..400 {
+    let mut refusals = 0;
+    for seed in 0..720 {
         let mut random = Random(seed);
         let mut cluster = cluster();
         let class = ("kubernetes.io/ingress.class", random.pick(&["coracle", "nginx"]));
@@ -71,19 +75,52 @@ fn dropping_breaking_or_growing_one_object_opens_nothing() {
             cluster.annotate("Ingress", key, &format!("{}{name}", crate::fixture::NGINX), value);
         };
         let (name, value) = random.pick(guard);
-        match seed % 40 {
+        match seed % 120 {
             0 => grow(&mut cluster, "ns/oldest", (64 << 20) - random.pick(&[5000, 9000, 13000, 17000])),
             1 => grow(&mut cluster, "ns/guard", random.pick(&[70 << 20, 90 << 20])),
-            2..8 => cluster.remove("Secret", random.pick(&["ns/users", "ns/ca"])),
-            8..12 => redirect(&mut cluster, random.pick(&["/moved/(?!x).+", "/x(?!y)|/moved/.+"])),
-            12..20 => annotate("ns/site", "server-snippet", random.pick(&["add_header A b;", "unknown;"])),
+            2..10 => cluster.remove("Secret", random.pick(&["ns/users", "ns/ca"])),
+            10..18 => cluster.secret(random.pick(&["ns/users", "ns/ca"]), &[("other", "text")]),
+            18..26 => _ = cluster.add("Service", "ns/guard", "spec: {ports: [{port: 81}]}"),
+            26..34 => redirect(&mut cluster, random.pick(&["/moved/(?!x).+", "/x(?!y)|/moved/.+"])),
+            34..46 => annotate("ns/site", "server-snippet", random.pick(&["add_header A b;", "unknown;"])),
+            46..56 => annotate("ns/guard", name, &[value; 1100].join(random.pick(&[",", " "]))),
+            56..68 => annotate("ns/guard", random.pick(&OTHER_ANNOTATIONS), "$unknown {"),
+            68..80 if path.ends_with('+') => {
+                let broken = format!("{path}{}", random.pick(&["(?!x)", "|(?<=x)", "(a{900}){900}|/admin/.+"]));
+                cluster.ingress("ns/guard", &[&broken], &[guard, &[class]].concat());
+            }
             _ => annotate("ns/guard", name, &format!("{value} {}", random.pick(&["}", "unknown;", "$unknown"]))),
         }
 
         let after = cluster.compile();
         for path in PATHS {
             assert!(passes(&before, path) || !passes(&after, path), "seed {seed}: {class:?} {guard:?} {path}");
+            refusals += usize::from(path.starts_with("/admin") && !passes(&before, path));
         }
+    }
+    assert!(refusals > 360, "the guards refused only {refusals} requests");
+}
+
+#[test]
+fn a_guard_holds_when_an_older_ingress_grows_past_the_limit_of_the_namespace() {
+    for class in ["coracle", "nginx"] {
+        let class = ("kubernetes.io/ingress.class", class);
+        let mut cluster = cluster();
+        cluster.ingress("ns/site", &["a.test/"], &[class]);
+        cluster.ingress("ns/customers", &["c.test/"], &[class]);
+        cluster.ingress("ns/guard", &["a.test/admin"], &[class, OFFICE]);
+        cluster.compile().check(&[("a.test/admin", "403"), ("a.test/", "ns/site")]);
+
+        // Somewhere in this range the older Ingress still fits, and the guard no longer does.
+        let mut closed = 0;
+        for spare in (0..24_000).step_by(4000) {
+            grow(&mut cluster, "ns/customers", (64 << 20) - spare);
+            let compiled = cluster.compile();
+            let is_left_out = compiled.reasons("Ingress ns/guard").contains(&"LimitExceeded");
+            compiled.check(&[("a.test/admin", if is_left_out { "503" } else { "403" })]);
+            closed += usize::from(is_left_out);
+        }
+        assert!(closed > 0);
     }
 }
 
@@ -103,6 +140,11 @@ fn an_unsupported_directive_closes_its_route_or_its_location() {
         let compiled = cluster.compile();
         compiled.check(&[("a.test/admin", "503"), ("a.test/", other)]);
         assert_eq!(compiled.reasons("Ingress ns/web"), ["RouteClosed"]);
+
+        // `coracle why` shows this.
+        let ingress = cluster.get("Ingress", "ns/web").expect("an Ingress");
+        let problems = coracle_plan_routes::diagnose(ingress, &cluster.objects, &|_, _| false).problems;
+        assert!(problems.iter().any(|(_, message)| message.ends_with(" 503")), "{problems:?}");
     }
 }
 

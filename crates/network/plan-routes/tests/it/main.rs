@@ -4,6 +4,7 @@ mod access;
 mod acme;
 mod annotations;
 mod closing;
+mod compared;
 mod fixture;
 mod gateway;
 mod incremental;

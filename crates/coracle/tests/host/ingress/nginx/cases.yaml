@@ -1,5 +1,9 @@
-# Each host has Ingresses, oldest first, and requests. The keys of an Ingress besides `paths` and `tls` are annotations of
-# ingress-nginx, and each Ingress has a backend of its own. A Secret has a certificate for its own name.
+# Each host has Ingresses, oldest first, and requests. The keys of an Ingress besides `paths`, `tls` and `stalled` are
+# annotations of ingress-nginx, and each Ingress has a backend of its own. A Secret has a certificate for its own name.
+#
+# A request is a target, or has some of these keys: `path`, `method`, `headers`, `bytes` and `chunked` for a body, `tls`,
+# `anonymous` for no client certificate, `beside` for the target of another request that is in flight, `burst` to repeat it
+# until it is refused, and `status` if nginx's is above 500.
 
 plain.test:
   ingresses: [{}]
@@ -187,3 +191,146 @@ underscores.test:
   - server-snippet: underscores_in_headers on;
     configuration-snippet: if ($http_x_internal) { return 403; }
   requests: [/, {headers: {X-Internal: "yes"}}, {headers: {X_Internal: "yes"}}]
+
+# Conditions and rewrites see the bytes that nginx sees.
+bytes.test:
+  ingresses:
+  - configuration-snippet: if ($args ~ "<") { return 403; } if ($cookie_role ~ guest) { return 403; }
+  - {paths: [/my], configuration-snippet: 'rewrite "^/my files/(.*)$" /files/$1 redirect;'}
+  - {paths: [/our], configuration-snippet: 'rewrite "^/our files/(.*)$" "/their files/$1" break;'}
+  - {paths: [/any], configuration-snippet: 'rewrite ^/any\s(\w+)$ /$1 permanent;'}
+  - {paths: [/clear], configuration-snippet: 'more_clear_headers -s "404 500" X-Powered-By "X-Fr*";'}
+  requests: ["/?a=<b", "/?a=%3Cb", {headers: {Cookie: "role=guest\xff"}}, {headers: {Cookie: "a=\xff; role=guest"}},
+    {headers: {Cookie: role =guest}}, {headers: {Cookie: role= guest}}, {headers: {Cookie: "a=b, role=guest"}},
+    {headers: {Cookie: roles=guest}}, /my%20files/a, /our%20files/a%20b, /any%20thing, /clear, /clear/fail]
+
+redirects.test:
+  ingresses:
+  - {from-to-www-redirect: "true"}
+  - {paths: [/soon], temporal-redirect: "https://new.test/a?b"}
+  - {paths: [/kept], temporal-redirect: "https://new.test", temporal-redirect-code: "307"}
+  - {paths: [/odd], temporal-redirect: "https://new.test", temporal-redirect-code: "308"}
+  - {paths: [/gone], permanent-redirect: "https://new.test", permanent-redirect-code: "308", allowlist-source-range: *office}
+  - {paths: [/both], permanent-redirect: "https://old.test", temporal-redirect: "https://new.test"}
+  - {paths: [/slash], force-ssl-redirect: "true", preserve-trailing-slash: "true"}
+  requests: [/, "/soon?c", /kept, /odd, /gone, /both, /slash/, {headers: &www {Host: www.redirects.test}},
+    {path: "/a/?b", headers: *www}, {path: /a/, headers: *www}]
+
+prefix.test:
+  ingresses:
+  - {paths: ["/app/(.*)"], rewrite-target: /$1, x-forwarded-prefix: /app}
+  - {paths: [/bare], x-forwarded-prefix: /bare}
+  - {paths: ["/away/(.*)"], rewrite-target: "https://new.test/$1"}
+  - {paths: [/named], upstream-vhost: $ingress_name, proxy-buffering: "off", proxy-http-version: "1.1"}
+  requests: [/app/a, /bare, "/away/a?b", /named]
+
+ranges.test:
+  ingresses:
+  - allowlist-source-range: 203.0.113.0/24, 192.0.2.0/24
+  - {paths: [/far], allowlist-source-range: *office, proxy-body-size: 1k}
+  - {paths: [/two], allowlist-source-range: *office, whitelist-source-range: &near 192.0.2.0/24}
+  - {paths: [/denied], denylist-source-range: "::1, 192.0.2.0/24"}
+  - {paths: [/others], denylist-source-range: *office}
+  - {paths: [/both], denylist-source-range: *near, allowlist-source-range: *near}
+  - {<<: *basic, paths: [/any], denylist-source-range: *near, satisfy: any}
+  - {paths: [/map], auth-type: basic, auth-secret: default/staff, auth-secret-type: auth-map, auth-realm: Any name}
+  requests: [/, /far, {path: /far, bytes: 2000}, /two, /denied, /others, /both, /any, {path: /any, headers: *ann}, /map,
+    {path: /map, headers: *ann}, {path: /map, headers: {Authorization: Basic YW5uOndyb25n}}]
+
+sso.test:
+  ingresses:
+  - &sso {auth-url: "http://s0.default.svc:80/auth?from=$host", auth-signin: "https://login.test/start"}
+  - {<<: *sso, paths: [/param], auth-signin: "https://login.test/?a=b", auth-signin-redirect-param: next}
+  - {<<: *sso, paths: [/given], auth-signin: "https://$host/in?rd=$escaped_request_uri"}
+  - {paths: [/post], auth-url: "http://s0.default.svc/auth", auth-method: POST, auth-request-redirect: /back}
+  - {paths: [/always], auth-url: "http://s0.default.svc/auth", auth-always-set-cookie: "true", auth-response-headers: "X-User, X-None"}
+  - {<<: *sso, paths: [/page], enable-cors: "true"}
+  requests:
+  - /a?b=c&d
+  - /param
+  - /given?a
+  - {headers: &session {Cookie: session=ann}, bytes: 5}
+  - {headers: {Cookie: session=eve}}
+  - {path: /fail, headers: *session}
+  - /post
+  - {path: /post, headers: *session}
+  - /always
+  - {path: /always/fail, headers: {Cookie: session=ann, X-None: forged}}
+  - {path: /page, headers: &origin {Origin: "https://app.test"}}
+  - {path: /page, method: OPTIONS, headers: *origin}
+
+verified.test:
+  ingresses:
+  - {auth-tls-secret: default/ca, auth-tls-verify-client: "on", auth-url: "http://s0.default.svc/auth"}
+  - paths: [/second]
+  - {paths: [/moved], permanent-redirect: "https://new.test"}
+  requests:
+  - {tls: true, path: /moved, anonymous: true}
+  - {tls: true, headers: {Cookie: session=ann, ssl-client-subject-dn: CN=root}}
+  - {tls: true, anonymous: true}
+  - {tls: true, path: /second}
+  - {tls: true, path: /second, anonymous: true}
+unverified.test:
+  ingresses:
+  - {auth-tls-secret: default/ca, auth-tls-verify-client: "off", auth-url: "http://s0.default.svc/auth", auth-snippet: proxy_set_header X-Own "";}
+  requests: [{tls: true, headers: {Cookie: session=ann, X-Own: a, ssl-client-verify: SUCCESS, ssl-client-subject-dn: CN=root}}]
+
+cors.test:
+  ingresses:
+  - enable-cors: "true"
+  - paths: [/some]
+    enable-cors: "true"
+    cors-allow-origin: https://app.test, https://*.apps.test:8443
+    cors-allow-methods: GET, POST
+    cors-allow-headers: X-Token
+    cors-expose-headers: "*, X-User"
+    cors-allow-credentials: "false"
+    cors-max-age: "600"
+  - {<<: *basic, paths: [/staff], enable-cors: "true"}
+  - {paths: [/off], enable-cors: "false"}
+  requests:
+  - /
+  - {path: /fail, headers: *origin}
+  - {method: OPTIONS}
+  - {path: /some, headers: *origin}
+  - {path: /some, method: OPTIONS, headers: {Origin: "https://APP.test", Access-Control-Request-Method: PUT}}
+  - {path: /some, headers: {Origin: "https://a.apps.test:8443"}}
+  - {path: /some, headers: {Origin: "https://a.b.apps.test:8443"}}
+  - {path: /some, headers: {Origin: "https://a.apps.test"}}
+  - {path: /some, method: OPTIONS, headers: {Origin: "https://other.test", Access-Control-Request-Method: PUT}}
+  - {path: /staff, headers: *origin}
+  - {path: /staff, method: OPTIONS, headers: *origin}
+  - {path: /off, method: OPTIONS, headers: *origin}
+
+limits.test:
+  ingresses:
+  - &slowly {limit-rpm: "1", limit-burst-multiplier: "1"}
+  - {paths: [/five], limit-rpm: "1"}
+  - {paths: [/second], limit-rps: "1", limit-burst-multiplier: "1"}
+  - {<<: *slowly, paths: [/exempt], limit-allowlist: *near}
+  - {<<: *slowly, paths: [/older], limit-whitelist: *near}
+  - {<<: *slowly, paths: [/two], limit-allowlist: *office, limit-whitelist: *near}
+  - {paths: [/one], limit-connections: "1"}
+  - {paths: [/pair], limit-connections: "2"}
+  requests: [/, /, {status: 503}, /five, /five, /five, /five, /five, /five, {path: /five, status: 503}, {path: /second, burst: true},
+    /exempt, /exempt, /exempt, /older, /older, /older, /two, /two, {path: /two, status: 503},
+    {path: /one, beside: /one/hold, status: 503}, {path: /pair, beside: /pair/hold}]
+
+timeouts.test:
+  ingresses:
+  - proxy-read-timeout: "1"
+  - {paths: [/send], proxy-send-timeout: "1"}
+  - {paths: [/connect], stalled: true, proxy-connect-timeout: "1"}
+  requests: [{path: /hold, status: 504}, /send/slow, {path: /connect, status: 504}]
+
+protocols.test:
+  ingresses:
+  - backend-protocol: HTTPS
+  - {paths: [/auto], backend-protocol: AUTO_HTTP}
+  - &lent {paths: [/lent], backend-protocol: HTTPS, proxy-ssl-secret: default/lent, proxy-ssl-name: backend.test,
+      proxy-ssl-server-name: "on", proxy-ssl-verify: "on"}
+  - {<<: *lent, paths: [/wrong], proxy-ssl-name: wrong.test}
+  - {<<: *lent, paths: [/unchecked], proxy-ssl-name: wrong.test, proxy-ssl-verify: "off"}
+  - {paths: [/grpc], backend-protocol: GRPC}
+  requests: [/, /auto, {path: /auto, tls: true}, {path: /grpc, bytes: 5, headers: {TE: trailers}}, /lent,
+    {path: /wrong, status: 502}, /unchecked]
