@@ -16,8 +16,8 @@ pub struct ApiFlags {
     /// How often etcd's history is compacted; 0 disables compaction [default: 5m].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     etcd_compaction_interval: Option<Duration>,
-    /// Size limit of the stored objects in memory [default: a quarter of the memory; at most 2Gi in the embedded store,
-    /// and 1Gi on stacked etcd].
+    /// Size limit of the stored objects [default: 2Gi, or a quarter of the memory if that is less; 1Gi on stacked etcd;
+    /// none on an external etcd].
     #[arg(long, value_name = "SIZE", value_parser = store_size)]
     store_size_limit: Option<u64>,
     /// Configuration of encryption at rest (EncryptionConfiguration), reloaded on change. Without it, Secrets are

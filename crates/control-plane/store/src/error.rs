@@ -31,10 +31,12 @@ pub enum StoreError {
     },
     /// The write would take a namespace over its share of the store's size limit. It had no effect.
     #[error(
-        "the store has no more room for {tenant}, which takes {} MiB; {} of {} MiB are in use: delete objects, or raise --store-size-limit",
+        "{limit} has no more room for {tenant}, which takes {} MiB; {} of {} MiB are in use: delete objects, or raise --store-size-limit",
         held_bytes >> 20, total_bytes >> 20, bytes_max >> 20
     )]
     OverLimit {
+        /// Names the limit that is reached.
+        limit: &'static str,
         /// The namespace, or the collection of a name without one.
         tenant: String,
         /// The size of its entries.

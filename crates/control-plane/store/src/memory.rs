@@ -18,8 +18,11 @@ use crate::{Entry, Event, Key, Page, Range, Revision, StoreError};
 pub struct Limits {
     /// Maximum size of the current entries. See [`crate::Allowance`].
     pub bytes_max: u64,
-    /// Estimates the memory that the store's readers keep for a value of a collection, which counts as part of its size.
-    /// It must not depend on the revision in the value.
+    /// Like `bytes_max`, for the entries together with all of their `derived_bytes`. A store that opens with nearly as
+    /// much or more gets a quarter more than it has, up to twice the limit.
+    pub memory_bytes_max: u64,
+    /// Estimates the memory that the store's readers keep for a value of a collection. What is far more than the value
+    /// itself counts toward `bytes_max` too. It must not depend on the revision in the value.
     pub derived_bytes: fn(&str, &[u8]) -> usize,
     /// Maximum size of the events of all collections together. The collection that has most loses its oldest.
     pub history_total_bytes_max: u64,
@@ -57,6 +60,7 @@ impl Default for Limits {
         Self {
             // Source: etcd's `--quota-backend-bytes`.
             bytes_max: 2 << 30,
+            memory_bytes_max: u64::MAX,
             derived_bytes: |_, _| 0,
             history_total_bytes_max: u64::MAX,
             history_age_min: Duration::from_secs(10 * 60),

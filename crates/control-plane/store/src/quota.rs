@@ -1,5 +1,7 @@
-//! The store's size limit, and each namespace's share of it. It only refuses transactions, before they reach the log or
-//! etcd.
+//! The store's two size limits, and each namespace's share of them. They only refuse transactions, before those reach the
+//! log or etcd.
+//!
+//! One limit is on the stored size. The other adds what readers derive from the entries, and follows from the memory.
 
 use std::sync::Arc;
 
@@ -14,12 +16,32 @@ const ENTRY_BYTES: usize = 256;
 const RESERVE_DIVISOR: u64 = 4;
 /// A namespace is small while it has at most this fraction of the limit.
 const SMALL_DIVISOR: u64 = 32;
+/// Readers derive at most this much from an ordinary value, and this multiple of its length. Only what they derive beyond
+/// that counts as stored, so a limit holds as many ordinary objects as their JSON allows.
+const ORDINARY_DERIVED_BYTES: u64 = 16 << 10;
+const ORDINARY_DERIVED_FACTOR: u64 = 8;
 
 pub(crate) struct Quota {
+    stored: Account,
+    in_memory: Account,
+    limits: Limits,
+}
+
+/// What entries count for in each limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Size {
+    stored: u64,
+    in_memory: u64,
+}
+
+/// The use of one limit.
+struct Account {
+    /// How a refusal calls the limit.
+    name: &'static str,
     shares: Shares,
     /// What the transactions that are on their way to etcd will add.
-    pub pending: Shares,
-    limits: Limits,
+    pending: Shares,
+    bytes_max: u64,
     /// How far small namespaces may fill the store.
     with_small_bytes_max: u64,
     with_reserve_bytes_max: u64,
@@ -28,35 +50,78 @@ pub(crate) struct Quota {
 impl Quota {
     pub(crate) fn new(memory: &Memory) -> Self {
         let limits = *memory.limits();
-        let mut shares = Shares::default();
+        let mut stored = Shares::default();
+        let mut in_memory = Shares::default();
         for (collection, content) in &memory.read().collections {
             for (name, entry) in &content.entries {
                 let key = Key::new(collection.clone(), name.clone());
-                shares.add(tenant(&key), stored_bytes(&key, Some(entry), &limits));
+                let size = Size::of_entry(&key, Some(entry), &limits);
+                stored.add(tenant(&key), size.stored);
+                in_memory.add(tenant(&key), size.in_memory);
             }
         }
 
-        // A store that is already over its limit needs a reserve too, or its server could not start.
-        let base = limits.bytes_max.max(shares.total());
-        let reserve = base / RESERVE_DIVISOR;
-        let with_reserve_bytes_max = base.saturating_add(reserve);
-        // The cluster itself keeps the last part of the reserve.
-        let with_small_bytes_max = with_reserve_bytes_max - reserve / RESERVE_DIVISOR;
-        Self { shares, pending: Shares::default(), limits, with_small_bytes_max, with_reserve_bytes_max }
+        // An earlier release, or a server with more memory, may have stored more. Such a cluster must still accept writes.
+        let with_room = in_memory.total() + in_memory.total() / RESERVE_DIVISOR;
+        let memory_bytes_max = with_room.clamp(limits.memory_bytes_max, limits.memory_bytes_max.saturating_mul(2));
+        Self {
+            stored: Account::new("the store", stored, limits.bytes_max),
+            in_memory: Account::new("the memory for decoded objects", in_memory, memory_bytes_max),
+            limits,
+        }
     }
 
     /// Counts all entries again, after they were replaced.
     pub(crate) fn recount(&mut self, memory: &Memory) {
-        *self = Self { pending: std::mem::take(&mut self.pending), ..Self::new(memory) };
+        let old = std::mem::replace(self, Self::new(memory));
+        self.stored.pending = old.stored.pending;
+        self.in_memory.pending = old.in_memory.pending;
     }
 
-    /// Checks whether the store may grow by `bytes` for the sake of `key`.
-    pub(crate) fn check(&self, key: &Key, bytes: u64, allowance: Allowance) -> Result<(), StoreError> {
-        let tenant = tenant(key);
+    /// Checks whether the store may grow by `size` for the sake of `key`.
+    pub(crate) fn check(&self, key: &Key, size: Size, allowance: Allowance) -> Result<(), StoreError> {
+        self.stored.check(tenant(key), size.stored, allowance)?;
+        self.in_memory.check(tenant(key), size.in_memory, allowance)
+    }
+
+    /// Counts a transaction that is on its way to etcd.
+    pub(crate) fn add_pending(&mut self, tenant: &str, size: Size) {
+        self.stored.pending.add(tenant, size.stored);
+        self.in_memory.pending.add(tenant, size.in_memory);
+    }
+
+    pub(crate) fn remove_pending(&mut self, tenant: &str, size: Size) {
+        self.stored.pending.remove(tenant, size.stored);
+        self.in_memory.pending.remove(tenant, size.in_memory);
+    }
+
+    pub(crate) fn replace(&mut self, key: &Key, old: Option<&Entry>, new: Option<&Entry>) {
+        let added = Size::of_entry(key, new, &self.limits);
+        self.stored.shares.add(tenant(key), added.stored);
+        self.in_memory.shares.add(tenant(key), added.in_memory);
+
+        let removed = Size::of_entry(key, old, &self.limits);
+        self.stored.shares.remove(tenant(key), removed.stored);
+        self.in_memory.shares.remove(tenant(key), removed.in_memory);
+    }
+}
+
+impl Account {
+    fn new(name: &'static str, shares: Shares, bytes_max: u64) -> Self {
+        // A store that is already over its limit needs a reserve too, or its server could not start.
+        let base = bytes_max.max(shares.total());
+        let reserve = base / RESERVE_DIVISOR;
+        let with_reserve_bytes_max = base.saturating_add(reserve);
+        // The cluster itself keeps the last part of the reserve.
+        let with_small_bytes_max = with_reserve_bytes_max - reserve / RESERVE_DIVISOR;
+        Self { name, shares, pending: Shares::default(), bytes_max, with_small_bytes_max, with_reserve_bytes_max }
+    }
+
+    fn check(&self, tenant: &str, bytes: u64, allowance: Allowance) -> Result<(), StoreError> {
         let held = self.shares.held(tenant) + self.pending.held(tenant);
         let capacity = match allowance {
-            Allowance::Share if held + bytes <= self.limits.bytes_max / SMALL_DIVISOR => self.with_small_bytes_max,
-            Allowance::Share => self.limits.bytes_max,
+            Allowance::Share if held + bytes <= self.bytes_max / SMALL_DIVISOR => self.with_small_bytes_max,
+            Allowance::Share => self.bytes_max,
             Allowance::Reserve => self.with_reserve_bytes_max,
             Allowance::Unlimited => return Ok(()),
         };
@@ -64,16 +129,34 @@ impl Quota {
             return Ok(());
         }
         Err(StoreError::OverLimit {
+            limit: self.name,
             tenant: tenant.to_owned(),
             held_bytes: self.shares.held(tenant),
             total_bytes: self.shares.total(),
-            bytes_max: self.limits.bytes_max,
+            bytes_max: self.bytes_max,
+        })
+    }
+}
+
+impl Size {
+    /// Returns what a value of this length, without its revision, counts for.
+    fn of_value(key: &Key, length: usize, derived: u32) -> Self {
+        let bytes = (key.name.len() + length + ENTRY_BYTES) as u64;
+        let ordinary = ORDINARY_DERIVED_BYTES + ORDINARY_DERIVED_FACTOR * length as u64;
+        Self { stored: bytes + u64::from(derived).saturating_sub(ordinary), in_memory: bytes + u64::from(derived) }
+    }
+
+    /// Leaves out the revision, so that writing the same content again is never growth.
+    fn of_entry(key: &Key, entry: Option<&Entry>, limits: &Limits) -> Self {
+        entry.map_or_else(Self::default, |entry| {
+            let digits = entry.revision_at.map_or(0, |_| entry.modified.0.max(1).ilog10() as usize + 1);
+            Self::of_value(key, entry.value.len().saturating_sub(digits), entry.derived_bytes(&key.collection, limits))
         })
     }
 
-    pub(crate) fn replace(&mut self, key: &Key, old: Option<&Entry>, new: Option<&Entry>) {
-        self.shares.add(tenant(key), stored_bytes(key, new, &self.limits));
-        self.shares.remove(tenant(key), stored_bytes(key, old, &self.limits));
+    fn add(&mut self, other: Self) {
+        self.stored += other.stored;
+        self.in_memory += other.in_memory;
     }
 }
 
@@ -86,35 +169,26 @@ pub(crate) fn derived_bytes(writes: &[Write], limits: &Limits) -> Vec<u32> {
     writes.iter().map(of_write).collect()
 }
 
-/// Returns how many bytes the writes, with their [`derived_bytes`], add to the `current` entries.
+/// Returns how much the writes, with their [`derived_bytes`], add to the `current` entries.
 pub(crate) fn growth(
     writes: &[Write],
     derived: &[u32],
     limits: &Limits,
     current: impl Fn(&Key) -> Option<Arc<Entry>>,
-) -> u64 {
-    let mut before = 0;
-    let mut after = 0_u64;
+) -> Size {
+    let mut before = Size::default();
+    let mut after = Size::default();
     for (write, derived) in writes.iter().zip(derived) {
-        before += stored_bytes(write.key(), current(write.key()).as_deref(), limits);
+        before.add(Size::of_entry(write.key(), current(write.key()).as_deref(), limits));
         if let Write::Put { key, content, .. } = write {
-            after += bytes(key, content.bytes.len(), *derived);
+            after.add(Size::of_value(key, content.bytes.len(), *derived));
         }
     }
-    after.saturating_sub(before)
-}
 
-/// Returns what a value of this length, without its revision, counts for.
-fn bytes(key: &Key, length: usize, derived: u32) -> u64 {
-    (key.name.len() + length + ENTRY_BYTES) as u64 + u64::from(derived)
-}
-
-/// Leaves out the revision, so that writing the same content again is never growth.
-fn stored_bytes(key: &Key, entry: Option<&Entry>, limits: &Limits) -> u64 {
-    entry.map_or(0, |entry| {
-        let digits = entry.revision_at.map_or(0, |_| entry.modified.0.max(1).ilog10() as usize + 1);
-        bytes(key, entry.value.len().saturating_sub(digits), entry.derived_bytes(&key.collection, limits))
-    })
+    Size {
+        stored: after.stored.saturating_sub(before.stored),
+        in_memory: after.in_memory.saturating_sub(before.in_memory),
+    }
 }
 
 /// Returns the namespace of a name, or else the collection.

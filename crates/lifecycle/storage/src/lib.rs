@@ -149,7 +149,8 @@ pub async fn open(
     options.must_exist = config.must_exist;
     // The quota of an external etcd is not known.
     let is_stacked = coracle_bootstrap::StackedMember::load(data_dir)?.is_some();
-    options.limits = limits(storage, if is_stacked { etcd::OBJECT_BYTES_MAX } else { u64::MAX });
+    options.limits =
+        limits(storage.bytes_max, if is_stacked { etcd::OBJECT_BYTES_MAX } else { u64::MAX }, memory_bytes());
     options.other_servers = storage.other_servers.clone().unwrap_or(options.other_servers);
     options.compaction_interval = storage.compaction_interval.unwrap_or(options.compaction_interval);
     let store = Etcd::open(options).await.context("open the store")?;
@@ -168,7 +169,7 @@ async fn open_embedded(
     scope: &Scope,
 ) -> Result<Arc<dyn Store>> {
     let options = Options {
-        limits: limits(config.storage, Limits::default().bytes_max),
+        limits: limits(config.storage.bytes_max, default_bytes_max(), memory_bytes()),
         seal: Some(encryption),
         must_exist: config.must_exist,
         accept_data_loss: config.accept_data_loss,
@@ -183,12 +184,24 @@ async fn open_embedded(
     Ok(opening.await?.context("open the store")?)
 }
 
-/// The store keeps all objects in memory, so a small machine gets a lower limit than `default_bytes_max`.
-fn limits(storage: &StorageOptions, default_bytes_max: u64) -> Limits {
+/// The store keeps all objects in memory, so a small machine gets a lower limit.
+fn default_bytes_max() -> u64 {
+    Limits::default().bytes_max.min(memory_bytes() / 4)
+}
+
+fn memory_bytes() -> u64 {
     let machine = rustix::system::sysinfo();
-    let memory_bytes = machine.totalram.saturating_mul(machine.mem_unit.into());
+    machine.totalram.saturating_mul(machine.mem_unit.into())
+}
+
+/// `chosen` is the value of `--store-size-limit`.
+fn limits(chosen: Option<u64>, default_bytes_max: u64, memory_bytes: u64) -> Limits {
+    // Whoever allows more than a quarter of the memory for the JSON raises the other limit in proportion.
+    let scale = memory_bytes.max(chosen.unwrap_or(0).saturating_mul(4));
     Limits {
-        bytes_max: storage.bytes_max.unwrap_or(default_bytes_max.min(memory_bytes / 4)),
+        bytes_max: chosen.unwrap_or(default_bytes_max),
+        // With its reserve, this is half.
+        memory_bytes_max: scale / 5 * 2,
         derived_bytes: coracle_api_footprint::decoded_bytes,
         history_total_bytes_max: memory_bytes / 16,
         ..Limits::default()
@@ -334,6 +347,14 @@ fn etcd_options(location: &EtcdLocation, cluster_key: &str, encryption: Arc<Encr
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_limit_on_memory_follows_the_machine_or_a_larger_flag() {
+        for (chosen, expected) in [(None, (u64::MAX, 400)), (Some(100), (100, 400)), (Some(500), (500, 800))] {
+            let limits = limits(chosen, u64::MAX, 1000);
+            assert_eq!((limits.bytes_max, limits.memory_bytes_max), expected);
+        }
+    }
 
     fn flags(server: &str, prefix: Option<&str>) -> StorageOptions {
         StorageOptions {

@@ -59,27 +59,29 @@ pub(super) async fn run(handle: &Handle, transaction: &Transaction) -> Result<Ou
 struct Room<'a> {
     handle: &'a Handle,
     tenant: &'a str,
-    bytes: u64,
+    size: quota::Size,
 }
 
 impl<'a> Room<'a> {
     fn take(handle: &'a Handle, transaction: &'a Transaction) -> Result<Option<Self>, StoreError> {
         let limits = handle.memory.limits();
         let derived = quota::derived_bytes(&transaction.writes, limits);
-        let bytes = quota::growth(&transaction.writes, &derived, limits, |key| handle.memory.get(key));
-        let Some(first) = transaction.writes.first().filter(|_| bytes > 0) else { return Ok(None) };
+        let size = quota::growth(&transaction.writes, &derived, limits, |key| handle.memory.get(key));
+        let Some(first) = transaction.writes.first().filter(|_| size != quota::Size::default()) else {
+            return Ok(None);
+        };
         let tenant = quota::tenant(first.key());
 
         let mut quota = locked(&handle.quota);
-        quota.check(first.key(), bytes, transaction.allowance)?;
-        quota.pending.add(tenant, bytes);
-        Ok(Some(Self { handle, tenant, bytes }))
+        quota.check(first.key(), size, transaction.allowance)?;
+        quota.add_pending(tenant, size);
+        Ok(Some(Self { handle, tenant, size }))
     }
 }
 
 impl Drop for Room<'_> {
     fn drop(&mut self) {
-        locked(&self.handle.quota).pending.remove(self.tenant, self.bytes);
+        locked(&self.handle.quota).remove_pending(self.tenant, self.size);
     }
 }
 

@@ -65,9 +65,44 @@ async fn what_readers_derive_counts_also_after_a_restart() {
     for _ in 0..2 {
         let store = Embedded::open(dir.path(), Options { limits, ..Options::default() }).expect("open");
         assert!(fits(&store, "a/first", 800, Allowance::Share).await);
-        assert!(!fits(&store, "a/second", 100, Allowance::Share).await);
+        assert!(!fits(&store, "a/second", 200, Allowance::Share).await);
         store.close().await;
     }
+}
+
+/// Opens a store whose readers derive six times as much as they read, as from a workload.
+fn open_with_readers(dir: &std::path::Path, bytes_max: u64, memory_bytes_max: u64) -> Embedded {
+    let derived_bytes = |_: &str, value: &[u8]| 6 * value.iter().filter(|byte| **byte == b'x').count();
+    let limits = Limits { bytes_max, memory_bytes_max, derived_bytes, ..Limits::default() };
+    Embedded::open(dir, Options { limits, ..Options::default() }).expect("open")
+}
+
+/// Returns how many objects of ordinary size the namespace `a` can have.
+async fn fill(store: &Embedded) -> usize {
+    while fits(store, &format!("a/{}", store.local_count("maps")), 4000, Allowance::Share).await {}
+    store.local_count("maps")
+}
+
+#[tokio::test]
+async fn ordinary_objects_count_with_what_is_derived_only_for_the_memory() {
+    let dirs = [(); 3].map(|()| tempfile::tempdir().expect("directory"));
+    assert_eq!(fill(&open(dirs[0].path(), 100_000)).await, 20);
+    assert_eq!(fill(&open_with_readers(dirs[1].path(), 100_000, u64::MAX)).await, 20);
+    assert_eq!(fill(&open_with_readers(dirs[2].path(), u64::MAX, 100_000)).await, 3);
+}
+
+#[tokio::test]
+async fn a_store_that_was_filled_without_a_limit_on_memory_has_room() {
+    let dir = tempfile::tempdir().expect("directory");
+    let store = open(dir.path(), 100_000);
+    assert_eq!(fill(&store).await, 20);
+    store.close().await;
+
+    let store = open_with_readers(dir.path(), u64::MAX, 400_000);
+    assert!(fits(&store, "a/0", 4100, Allowance::Share).await, "an update");
+    assert_eq!(fill(&store).await, 22);
+    assert!(fits(&store, "a/pod", 4000, Allowance::Reserve).await);
+    assert!(fits(&store, "system/lease", 500, Allowance::Reserve).await);
 }
 
 #[tokio::test]
