@@ -254,6 +254,12 @@ fn next_bookmark(now: Instant, deadline: Instant) -> Option<Instant> {
     Some(last.min(now + BOOKMARK_INTERVAL)).filter(|at| *at > now)
 }
 
+/// Returns the `resourceVersion` of a deletion, from which a client resumes. etcd deletes the Events of one lease in one
+/// revision, so all but the last name the revision before: a watch that breaks between them repeats some, and misses none.
+fn resume_revision(revision: Revision, next: Option<Revision>) -> Revision {
+    if next == Some(revision) { Revision(revision.0 - 1) } else { revision }
+}
+
 fn too_old(requested: Revision, oldest: Revision) -> Status {
     Status::expired(format!("too old resource version: {requested} ({oldest})"))
 }
@@ -385,23 +391,24 @@ impl WatchStream {
         let bytes = events.iter().filter_map(size).map(|bytes| bytes + FRAME_BYTES).sum();
         let mut out = self.buffer(bytes).await?;
         let as_stored = self.accept.form == Form::Whole && self.resource.is_storage_version();
-        for event in &events {
-            self.put_event(&mut out, event, as_stored);
+        for (index, event) in events.iter().enumerate() {
+            let next = events.get(index + 1).map(|next| next.revision);
+            self.put_event(&mut out, event, resume_revision(event.revision, next), as_stored);
         }
         Ok(out)
     }
 
-    fn put_event(&mut self, out: &mut Vec<u8>, event: &Event, as_stored: bool) {
+    fn put_event(&mut self, out: &mut Vec<u8>, event: &Event, resume_at: Revision, as_stored: bool) {
         let resource = &self.resource;
         let is_selected = |entry: &&Entry| self.selection.matches(resource, entry);
         let (prev, entry) = (event.prev.as_deref().filter(is_selected), event.entry.as_deref().filter(is_selected));
         let (kind, value) = match (prev, entry) {
             (None, Some(entry)) => ("ADDED", storage::served_bytes(resource, entry)),
             (Some(_), Some(entry)) => ("MODIFIED", storage::served_bytes(resource, entry)),
-            (Some(prev), None) => ("DELETED", storage::served_bytes_at(resource, prev, event.revision)),
+            (Some(prev), None) => ("DELETED", storage::served_bytes_at(resource, prev, resume_at)),
             (None, None) => return,
         };
-        let shared = as_stored && self.accept.encoding == Encoding::Protobuf;
+        let shared = as_stored && resume_at == event.revision && self.accept.encoding == Encoding::Protobuf;
         if !value.as_ref().is_ok_and(|value| shared && put_shared(out, event, kind, value)) {
             self.put(out, kind, value);
         }
@@ -529,6 +536,12 @@ fn frame(out: &mut Vec<u8>, encoding: Encoding, kind: &str, object: &Bytes) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_last_deletion_of_a_revision_lets_a_client_resume_after_it() {
+        let resumed = [Some(7), Some(9), None].map(|next| resume_revision(Revision(7), next.map(Revision)).0);
+        assert_eq!(resumed, [6, 7, 7]);
+    }
 
     #[test]
     fn throttles_many_watchers_during_bursts() {
