@@ -106,6 +106,12 @@ impl Interface {
         Self { name: link.name.clone(), index: link.index, mac: link.mac }
     }
 
+    /// Returns its Ethernet address, if it has one.
+    #[must_use]
+    pub fn mac(&self) -> Option<[u8; 6]> {
+        self.mac
+    }
+
     /// Sends one gratuitous ARP request or unsolicited neighbor advertisement for `ip`, from this thread's network
     /// namespace. It may be lost, so callers repeat it.
     pub fn announce(&self, ip: IpAddr) -> Result<()> {
@@ -122,14 +128,14 @@ impl Interface {
 }
 
 /// Source: RFC 5227, section 2.3.
-fn arp_announcement(mac: [u8; 6], ip: Ipv4Addr) -> Vec<u8> {
+pub(crate) fn arp_announcement(mac: [u8; 6], ip: Ipv4Addr) -> Vec<u8> {
     // The EtherType; then Ethernet, IPv4, their address lengths, and the operation "request".
     let header = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1];
     [&[0xff; 6][..], &mac, &header, &mac, &ip.octets(), &[0; 6], &ip.octets()].concat()
 }
 
 /// Source: RFC 4861, sections 4.4 and 7.2.6.
-fn neighbor_advertisement(mac: [u8; 6], ip: Ipv6Addr) -> Vec<u8> {
+pub(crate) fn neighbor_advertisement(mac: [u8; 6], ip: Ipv6Addr) -> Vec<u8> {
     // The type and the flag "override"; then the target, and the option with its link-layer address.
     let mut message = [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &ip.octets(), &[2, 1], &mac].concat();
     let (addresses, length) = ([ip.octets(), ALL_NODES.octets()].concat(), message.len() as u8);

@@ -9,6 +9,7 @@
 //!
 //! This crate never decides what the network should look like and knows nothing of Kubernetes.
 
+mod announcements;
 mod echo;
 mod error;
 mod floating;
@@ -27,6 +28,7 @@ mod ruleset_events;
 mod tun;
 pub mod tunnel_socket;
 
+pub use announcements::{Announcement, Announcements};
 pub use echo::EchoSocket;
 pub use error::{Error, Result};
 pub use floating::{FloatingAddresses, Interface};

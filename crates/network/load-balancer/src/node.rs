@@ -3,6 +3,7 @@
 mod holder;
 mod ports;
 mod probes;
+mod standby;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -28,6 +29,7 @@ use holder::{Holder, Wanted};
 pub use holder::{HostState, reset};
 use ports::Ports;
 use probes::Probes;
+use standby::Standby;
 
 /// The interval of probes and announcements.
 const TICK: Duration = Duration::from_secs(1);
@@ -128,6 +130,7 @@ async fn serve(config: &Config, client: &Client, services: &Informer<Service>, s
         pods: start(client, &format!("spec.nodeName={}", config.node_name), &stop),
         ports: Ports::default(),
         probes: Probes::default(),
+        standby: Standby::default(),
         holder: Holder::new(&config.state)?,
         report: watch::Sender::new(None),
     };
@@ -178,6 +181,7 @@ struct Active<'a> {
     pods: Informer<Pod>,
     ports: Ports,
     probes: Probes,
+    standby: Standby,
     holder: Holder<'a>,
     report: watch::Sender<Option<Report>>,
 }
@@ -218,6 +222,9 @@ impl Active<'_> {
             };
             if is_tick {
                 self.probes.run().await;
+                if let Err(error) = self.holder.look_for_holders(&mut self.standby).await {
+                    warn_limited!(%error, "failed to check that other nodes announce the addresses of load balancers");
+                }
             }
         }
     }
@@ -240,6 +247,7 @@ impl Active<'_> {
 
     async fn announce(&mut self, served: &[Arc<Service>]) -> Result<(), Error> {
         let (mut held, mut advertised, mut targets) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let mut positions = BTreeMap::new();
         let mut served = served.to_vec();
         served.retain(|service| {
             view::contained(&**service, || view::assigned(service, FROM_RANGE).is_empty()) == Some(false)
@@ -262,12 +270,17 @@ impl Active<'_> {
             }
             let Some(position) = candidates.iter().position(|member| member.name == *name) else { continue };
             let above: Vec<SocketAddr> = candidates.iter().take(position).filter_map(|it| it.kubelet).collect();
-            if above.iter().all(|kubelet| self.probes.has_failed(kubelet)) {
+            let is_first_alive = above.iter().all(|kubelet| self.probes.has_failed(kubelet));
+            if !is_first_alive {
+                positions.insert(address, position);
+            }
+            if is_first_alive || self.standby.stands_in(&address) {
                 held.insert(address, Wanted { ports, has_standby: candidates.len() > 1, is_routed: false });
             }
             targets.extend(above);
         }
         self.probes.set_targets(&targets);
+        self.standby.set_addresses(&positions, Instant::now());
         if let Some(advertise) = &self.config.advertise {
             advertise(advertised);
         }

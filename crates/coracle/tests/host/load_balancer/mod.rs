@@ -25,7 +25,10 @@ fn serves_load_balancers_on_three_machines() -> Result<()> {
 }
 
 fn scenario([first, second, third]: &mut [Host; 3], client: &Host) -> Result<()> {
-    let init = format!("init --foreground --control-plane-endpoint {}", first.machine.address());
+    let init = format!(
+        "init --foreground --node-monitor-grace-period 1h --control-plane-endpoint {}",
+        first.machine.address()
+    );
     let join = host::join_arguments(&first.start(&init, "--discovery-token-ca-cert-hash")?)?;
     first.load_image()?;
     for worker in [&mut *second, &mut *third] {
@@ -175,6 +178,15 @@ fn fail_over<'a>(first: &mut Host, mut workers: [&'a mut Host; 2], client: &Host
     killed.start("join --foreground", "Ready after")?;
     killed.prints(HOLDS, "1")?;
     survivor.prints(HOLDS, "0")?;
+
+    // The kubelet's port still accepts connections, but nothing announces the address.
+    killed.process()?.signal("STOP")?;
+    let stood_in = survivor.prints(HOLDS, "1");
+    killed.process()?.signal("CONT")?;
+    stood_in?;
+    killed.prints(HOLDS, "1")?;
+    survivor.prints(HOLDS, "0")?;
+
     client.prints(&through_ingress(survivor), "hello")?;
     first.stop()?;
     killed.machine.power_off()?;

@@ -7,11 +7,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use coracle_files::{Durability, Replace};
-use coracle_host_net::{FloatingAddresses, HostNet as _, Interface, Kernel};
+use coracle_host_net::{Announcements, FloatingAddresses, HostNet as _, Interface, Kernel};
 use coracle_nft::{ChainHook, Change, Expr, Family, Field, Hook, Parts, Proto, Rule, Set, Type, Value};
 use coracle_order::CollectOrdered as _;
 
 use super::Error;
+use super::standby::Standby;
 use crate::report::{Port, Reach};
 
 /// If this process ends, the kernel drops an address after this long, because another node takes it over.
@@ -20,6 +21,8 @@ const LIFETIME: Duration = Duration::from_secs(10);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 /// Before host ports and node ports, which apply to every address of the host.
 const PRIORITY_GUARD: i32 = -115;
+/// How many silent addresses are asked for in one round. Each takes 200 ms.
+const QUERIES_MAX: usize = 4;
 const FAMILIES: [Family; 2] = [Family::Ip, Family::Ip6];
 
 /// The names of what the load balancer leaves on a host.
@@ -90,6 +93,8 @@ pub(super) struct Holder<'a> {
     state: &'a HostState,
     floating: FloatingAddresses,
     kernel: Kernel,
+    /// Open while this node stands by for another.
+    announcements: Option<Announcements>,
     links: BTreeMap<IpAddr, Interface>,
     /// The contents of the file.
     recorded: BTreeSet<IpAddr>,
@@ -104,6 +109,7 @@ impl<'a> Holder<'a> {
             state,
             floating,
             kernel,
+            announcements: None,
             links: BTreeMap::new(),
             recorded: recorded.unwrap_or_default(),
             synced: None,
@@ -122,6 +128,33 @@ impl<'a> Holder<'a> {
 
     pub fn forget_links_except(&mut self, addresses: &BTreeMap<IpAddr, Reach>) {
         self.links.retain(|address, _| addresses.contains_key(address));
+    }
+
+    /// Records which of the addresses other nodes hold.
+    pub async fn look_for_holders(&mut self, standby: &mut Standby) -> Result<(), Error> {
+        if standby.is_empty() {
+            self.announcements = None;
+            return Ok(());
+        }
+        if self.announcements.is_none() {
+            self.announcements = Some(Announcements::new()?);
+        }
+
+        for (address, mac) in self.announcements.iter().flat_map(Announcements::take) {
+            if self.links.get(&address).is_some_and(|link| link.mac() != Some(mac)) {
+                standby.record(address, true, Instant::now());
+            }
+        }
+
+        // Some networks drop announcements, so silence alone proves nothing.
+        for address in standby.silent(Instant::now()).into_iter().take(QUERIES_MAX) {
+            let is_taken = match self.links.get(&address).filter(|link| link.mac().is_some()) {
+                Some(link) => self.floating.is_taken(link, address).await?,
+                None => true,
+            };
+            standby.record(address, is_taken, Instant::now());
+        }
+        Ok(())
     }
 
     pub async fn sync(&mut self, wanted: &BTreeMap<IpAddr, Wanted>, now: Instant) -> Result<(), Error> {
