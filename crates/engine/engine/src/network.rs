@@ -3,6 +3,7 @@
 //! A network is a file in the data directory. Its bridge and rules are restored from that whenever a container joins it.
 
 mod bridge;
+mod cluster_ports;
 mod dns;
 mod lease;
 mod links;

@@ -15,7 +15,7 @@ use coracle_host_net::{HostNet as _, Kernel};
 use coracle_instance::HostNames;
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::names::gateway_of;
-use coracle_network::Network;
+use coracle_network::{Network, OpenToPods};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::NodeDir;
@@ -37,14 +37,17 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Creates or adopts the bridge, if the cluster has local nodes.
-    pub async fn start(data_dir: &DataDir, settings: &ClusterSettings) -> Result<Option<Self>> {
+    /// Creates or adopts the bridge, if the cluster has local nodes. `open` is what the first node's pods reach through
+    /// the host's firewall.
+    pub async fn start(data_dir: &DataDir, settings: &ClusterSettings, open: &OpenToPods) -> Result<Option<Self>> {
         let Some(cidr) = cidr_of(settings) else { return Ok(None) };
         let (instance, gateway) = (&settings.instance, gateway_of(&cidr)?);
         let cluster_cidrs = ClusterNetwork::of(settings)?.cluster_cidrs();
         let pods = [cluster_cidrs.clone(), coracle_instance::Names::of(settings)?.pod_cidrs()].concat();
         let pod_cidrs = [cidr].into_iter().chain(ipv6_cidr(cidr, &cluster_cidrs)).collect();
-        let settings = coracle_network::Config { pod_cidrs, non_masquerade_cidrs: pods, ..network_config(instance) };
+        let open_to_pods = if *open == OpenToPods::All { OpenToPods::All } else { OpenToPods::MarkedElsewhere };
+        let settings =
+            coracle_network::Config { pod_cidrs, non_masquerade_cidrs: pods, open_to_pods, ..network_config(instance) };
         let host = Arc::new(Kernel::new().context("open netlink")?);
         let network = Network::start(settings, host).await.context("set up the network of the local nodes")?;
         let switch = Self { network, cidr, cluster_cidrs, gateway, netns_dir: netns_dir(instance) };
@@ -53,6 +56,12 @@ impl Switch {
         switch.network.reconcile(&live.collect::<Vec<_>>()).await?;
 
         Ok(Some(switch))
+    }
+
+    /// Returns the name of the bridge, if the cluster has local nodes.
+    #[must_use]
+    pub fn bridge(settings: &ClusterSettings) -> Option<String> {
+        cidr_of(settings).map(|_| network_config(&settings.instance).bridge)
     }
 
     /// Returns the host's addresses on the bridge.

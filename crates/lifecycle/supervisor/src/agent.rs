@@ -105,13 +105,13 @@ impl NodeHost {
     ) -> Result<Self> {
         names.kubelet = Some(reservations.kubelet_listener.local_addr()?);
         let host = Arc::new(Kernel::new().context("open netlink")?);
-        let (guard, ran_before) = (&config.options.host_guard, config.data_dir.node().join("runtime").exists());
         let network = coracle_network::Config {
             bridge: coracle_instance::bridge::choose(names, &host).await?,
             host_sockets: guarded_sockets(config, names),
             reserved_ports: host_guard::reserved_ports(&config.settings)?,
-            redirectable_ports: guard.redirectable_ports.clone(),
-            open_to_pods: host_guard::open_to_pods(guard.open_to_pods.as_ref(), &config.data_dir, ran_before),
+            redirectable_ports: config.options.host_guard.redirectable_ports.clone(),
+            open_to_pods: host_guard::open_to_pods_of_node(&config.options, &config.data_dir),
+            nodes_bridge: coracle_local_nodes::Switch::bridge(&config.settings),
             ..network_config(names)
         };
         let network = Network::start(network, host).await.context("set up the pod network")?;
@@ -160,6 +160,11 @@ fn guarded_sockets(config: &AgentConfig, names: &Names) -> Vec<(Proto, SocketAdd
     if config.settings.runs(Addon::Dns) {
         let [dns, monitor] = [DNS_PORT, DNS_MONITOR_PORT].map(|port| SocketAddr::new(names.gateway, port));
         sockets.extend([(Proto::Tcp, dns), (Proto::Tcp, monitor), (Proto::Udp, dns)]);
+    }
+    // Added nodes reach the API at the host's addresses on their bridge.
+    if let Some((api, gateway)) = config.api.zip(coracle_local_nodes::gateway(&config.settings)) {
+        let addresses = config.options.node.ips.iter().copied().chain([gateway]);
+        sockets.extend(addresses.map(|address| (Proto::Tcp, SocketAddr::new(address, api.port()))));
     }
     sockets
 }

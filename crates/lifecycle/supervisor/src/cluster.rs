@@ -85,7 +85,8 @@ impl Config {
     /// Creates or adopts the bridge of the local nodes, if there are any. The first node then has its address on it too,
     /// unless other machines may depend on the usual one.
     async fn start_switch(&mut self) -> Result<Option<Switch>> {
-        let switch = if self.node { Switch::start(&self.data_dir, &self.settings).await? } else { None };
+        let open = crate::agent::host_guard::open_to_pods_of_node(&self.agent, &self.data_dir);
+        let switch = if self.node { Switch::start(&self.data_dir, &self.settings, &open).await? } else { None };
         if let Some(switch) =
             switch.as_ref().filter(|_| self.agent.node.ips.is_empty() && self.listen.ip().is_loopback())
         {

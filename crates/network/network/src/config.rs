@@ -30,6 +30,8 @@ pub struct Config {
     pub redirectable_ports: Vec<u16>,
     /// What pods reach through a firewall that guards the host.
     pub open_to_pods: OpenToPods,
+    /// The bridge of the nodes that run on this host. They and their pods reach the same ports as this node's pods.
+    pub nodes_bridge: Option<String>,
     /// `None` uses the MTU of the default route's interface, or 1500.
     pub mtu: Option<u32>,
     /// Directory of the journal of changed sysctls, shared by all clusters on the host. Sysctls last until a reboot, so
@@ -49,6 +51,7 @@ impl Default for Config {
             reserved_ports: Vec::new(),
             redirectable_ports: Vec::new(),
             open_to_pods: OpenToPods::All,
+            nodes_bridge: None,
             mtu: None,
             state_dir: None,
         }

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 /// Before the firewalls, and before the proxy clears [`MARK_IPVS`].
 const PRIORITY: i32 = -200;
 const FROM_PODS: &str = "from-pods";
+const FROM_NODES: &str = "from-nodes";
 const SERVED: &str = "served";
 
 /// What pods reach on a host whose firewall drops by default, besides what the firewall allows by itself.
@@ -18,6 +19,8 @@ pub enum OpenToPods {
     All,
     /// The sockets that Coracle serves, and these ports.
     Ports(Vec<(Proto, u16)>),
+    /// Only what the table of another network marks, if there is one. See [`crate::Config::nodes_bridge`].
+    MarkedElsewhere,
 }
 
 impl OpenToPods {
@@ -32,6 +35,7 @@ pub(crate) fn table_name(network_table: &str) -> String {
 
 pub(crate) struct Inputs<'a> {
     pub(crate) bridge: &'a str,
+    pub(crate) nodes_bridge: Option<&'a str>,
     /// The networks of other nodes' pods.
     pub(crate) peer_cidrs: &'a [IpNet],
     pub(crate) open: &'a [(Proto, SocketAddr)],
@@ -44,7 +48,10 @@ pub(crate) fn table(family: Family, inputs: &Inputs<'_>) -> Parts {
     let sources = peers.map(|net| Expr::Source { net: *net, not: false });
     let from_pods = [Expr::InInterface { name: inputs.bridge.to_owned(), not: false }].into_iter().chain(sources);
     let mut parts = Parts::default();
-    let input = from_pods.map(|source| Rule::new(vec![source, Expr::goto(FROM_PODS)])).collect();
+    let mut input: Vec<Rule> = from_pods.map(|source| Rule::new(vec![source, Expr::goto(FROM_PODS)])).collect();
+    if let Some(bridge) = inputs.nodes_bridge {
+        input.push(Rule::new(vec![Expr::InInterface { name: bridge.to_owned(), not: false }, Expr::goto(FROM_NODES)]));
+    }
     parts.base_chain("filter-input", ChainHook::filter(Hook::Input, PRIORITY), input);
     let icmp = Expr::IpProtocol(if family == Family::Ip { 1 } else { 58 });
     let always = [Expr::CtEstablished, icmp, Expr::marked(MARK_IPVS, true)];
@@ -63,6 +70,10 @@ pub(crate) fn table(family: Family, inputs: &Inputs<'_>) -> Parts {
     }
     // A packet from a tunnel inherits the mark of the one that carried it.
     rules.push(Rule::new(vec![Expr::marked(MARK_SERVED, true), Expr::MarkXor(MARK_SERVED)]));
+    // The nodes also use the ports of the pod network, which are opened in the firewall itself.
+    if inputs.nodes_bridge.is_some() {
+        parts.chain(FROM_NODES, rules.clone());
+    }
     if inputs.drop_others {
         rules.push(Rule::new(vec![Expr::Counter, Expr::drop()]).comment("not opened with --open-to-pods"));
     }

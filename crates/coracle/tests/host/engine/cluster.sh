@@ -20,12 +20,22 @@ kind: Pod
 metadata: {name: pod}
 spec:
   containers:
-  - {name: main, image: busybox, imagePullPolicy: Never, command: [sh, -c, 'echo pod > /tmp/index.html; httpd -f -h /tmp']}
+  - name: main
+    image: busybox
+    imagePullPolicy: Never
+    command: [sh, -c, 'echo pod > /tmp/index.html; httpd -f -h /tmp']
+    ports: [{containerPort: 80, hostPort: 8081}]
 END
 eventually Running kubectl get pod pod
 pod_ip=$(kubectl get pod pod -o 'jsonpath={.status.podIP}')
 eventually '^pod$' c run --rm busybox wget -qO- "http://$pod_ip"
 prints page kubectl exec pod -- wget -qO- "http://$HOST:8080"
+
+# No socket reserves the cluster's ports.
+exits 125 'in use by the hostPort of a pod' c run --rm -p 8081:80 busybox true
+kubectl create service nodeport closed --tcp 80 --node-port 30080
+eventually 'in use by a Service' c run --rm -p 30080:80 busybox true
+c run --rm -p 8081-8082:80 -p 30080:80/udp busybox true
 prints $'waiting\nweb' c ps -a --format '{{.Names}}'
 kubectl delete pod pod --grace-period 1
 

@@ -68,6 +68,27 @@ blocked proxy db 10.9.0.5
 blocked proxy plain "$(address plain bridge)"
 blocked plain proxy "$(address proxy front)"
 
+# A firewall's reload flushes every table. The rules come back, and the firewall guards the host against containers.
+tables() { nft list tables | grep -v ' site$' | sort; }
+before=$(tables)
+echo host > index.html
+busybox httpd -f -p 5432 &
+for client in proxy plain; do eventually '^host$' fetch $client "$HOST:5432"; done
+nft 'flush ruleset; table inet site {
+    chain input { type filter hook input priority 0; ct state established accept; iif lo accept; reject; }
+    chain forward { type filter hook forward priority 0; policy drop; }; }'
+eventually "^$before\$" tables
+for client in proxy plain; do
+    eventually "^$HOST\$" fetch $client "$NEIGHBOR/cgi-bin/client"
+    exits 1 refused fetch $client "$HOST:5432"
+    prints app fetch $client "$HOST:8080"
+done
+kill $!
+nft delete table inet site
+blocked proxy db 10.9.0.5
+blocked plain proxy "$(address proxy front)"
+prints app get 127.0.0.1:8080
+
 # A running container changes its networks and its name.
 c network connect --alias late back plain
 prints db fetch plain db

@@ -10,14 +10,26 @@ use coracle_testkit::{Lab, busybox_files, coracle_binary, write_layout};
 use crate::networks::host::Host;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/networks/local_nodes.sh");
+const FIREWALL: &str = "nft 'table inet site { chain input { type filter hook input priority 0;
+    ct state established,related accept; iif lo accept; meta l4proto icmpv6 accept; reject; }; }'";
 const GUEST_TIMEOUT: Duration = Duration::from_secs(3000);
 
 #[test]
 fn ipv6_only() -> Result<()> {
     let lab = Lab::new()?;
-    let output = Host::new(&lab, "host")?.sh(&format!("sh {SCRIPT} --ip-families IPv6 --network host-gw"))?;
+    let host = Host::new(&lab, "host")?;
+    host.sh(FIREWALL)?;
+    let output = host.sh(&format!("sh {SCRIPT} --ip-families IPv6 --network host-gw"))?;
     ensure!(output.ends_with("addresses: fd00:10:243::2 fd00:10:244:1::2"), "{output}");
-    Ok(())
+
+    // The firewall guards the host against an added node and its pods.
+    host.sh("echo host >index.html")?;
+    let _server = host.machine.spawn("httpd", host.machine.command("busybox").args(["httpd", "-f", "-p", "5432"]))?;
+    host.prints("curl -sS --noproxy '*' 'http://[fd00:10:243::1]:5432'", "host")?;
+    let get = "wget -qO- 'http://[fd00:10:243::1]:5432'";
+    host.fails(&format!("coracle kubectl --kubeconfig kubeconfig exec node-2 -- {get}"), "refused")?;
+    let node = "nsenter --net=$(ls -d /run/coracle*/local-nodes/*) busybox";
+    host.fails(&format!("{node} {get}"), "refused")
 }
 
 #[test]

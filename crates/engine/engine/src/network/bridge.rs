@@ -115,7 +115,8 @@ pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) 
     host.ensure_bridge(&BridgeSpec { name: bridge.clone(), addresses, mtu: mtu(host, network).await? }).await?;
     let forwarding = coracle_network::enable_forwarding(host, &bridge, &families, Some(Path::new(STATE_DIR))).await;
     forwarding.map_err(|error| failed(&bridge, &error))?;
-    Ok(host.admit(&bridge, HostAccess::All).await?.unhandled)
+    // Nothing marks the packets of containers, so the firewall alone decides what they reach on the host.
+    Ok(host.admit(&bridge, HostAccess::Marked).await?.unhandled)
 }
 
 /// Creates or repairs the default bridge, whose pool is locked, and returns its subnet.
@@ -185,7 +186,8 @@ fn failed(bridge: &str, error: &coracle_network::Error) -> Error {
 
 fn network_config(pool: &Pool) -> coracle_network::Config {
     let (bridge, table, state_dir) = (pool.bridge(), pool.table(), Some(STATE_DIR.into()));
-    coracle_network::Config { bridge, table, state_dir, ..coracle_network::Config::default() }
+    let open_to_pods = coracle_network::OpenToPods::MarkedElsewhere;
+    coracle_network::Config { bridge, table, state_dir, open_to_pods, ..coracle_network::Config::default() }
 }
 
 /// Removes the links and rules of containers whose monitor was killed.

@@ -14,6 +14,7 @@ use coracle_tasks::spawn_thread;
 use ipnet::IpNet;
 
 use super::bridge::{self, with_kernel};
+use super::cluster_ports::ClusterPorts;
 use super::dns::{self, Scope, Zone};
 use super::lease::{Holder, Lease, Pool};
 use super::relay::Relay;
@@ -67,8 +68,12 @@ impl Links {
             }
         }
 
-        let (mut ports, mut sockets) = ports::reserve(&ports)?;
-        let (implied, implied_sockets) = ports::reserve_implied(&ports);
+        let taken = match ports.is_empty() {
+            true => ClusterPorts::default(),
+            false => with_kernel(async |host| ClusterPorts::read(&host).await)?,
+        };
+        let (mut ports, mut sockets) = ports::reserve(&ports, &taken)?;
+        let (implied, implied_sockets) = ports::reserve_implied(&ports, &taken);
         ports.extend(implied);
         sockets.extend(implied_sockets);
         Ok(Self { netns, links: Vec::new(), ports, sockets, dns: None, rules_checked_at: Instant::now() })
@@ -85,7 +90,7 @@ impl Links {
 
     /// Writes the tables again that the reload of a firewall has flushed.
     pub fn restore_rules(&mut self, engine: &Engine) -> Result<()> {
-        if self.rules_checked_at.elapsed() < RULES_CHECK_INTERVAL {
+        if self.links.is_empty() || self.rules_checked_at.elapsed() < RULES_CHECK_INTERVAL {
             return Ok(());
         }
         self.rules_checked_at = Instant::now();

@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
+use super::cluster_ports::ClusterPorts;
 use crate::{Error, InterfaceAddress, PortBinding, Protocol, Result};
 
 /// After the host ports of pods and before the Service rules.
@@ -18,12 +19,19 @@ const PRIORITY_SOURCE_NAT: i32 = 100;
 const BACKLOG: i32 = 1024;
 
 /// Binds the host ports, so that no other program can take them. Returns the bindings with the ports that the kernel chose.
-pub(super) fn reserve(ports: &[PortBinding]) -> Result<(Vec<PortBinding>, Vec<OwnedFd>)> {
+pub(super) fn reserve(ports: &[PortBinding], taken: &ClusterPorts) -> Result<(Vec<PortBinding>, Vec<OwnedFd>)> {
     let reserve_exactly = |port: &PortBinding| -> Result<(PortBinding, OwnedFd)> {
         let address = port.host_address();
         if address.is_ipv6() && coracle_rootless::is_inside() {
             return Err(Error::Invalid(format!("publishing a port on {address} needs root: use an IPv4 address")));
         }
+        if let Some(user) = taken.user_of(port) {
+            return Err(Error::Conflict(format!(
+                "failed to bind host port {address}/{}: address already in use by {user}; choose another host port",
+                port.protocol
+            )));
+        }
+
         let bound = bind(port, true);
         // The rules would also take a port from a program in the user's network namespace.
         if coracle_rootless::is_inside() && !bound.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
@@ -70,9 +78,12 @@ pub(super) fn restore_relay(port: &PortBinding, socket: &mut OwnedFd) -> Result<
 }
 
 /// Binds the reserved ports that name no address for IPv6 too, and returns those that were free.
-pub(super) fn reserve_implied(ports: &[PortBinding]) -> (Vec<PortBinding>, Vec<OwnedFd>) {
+pub(super) fn reserve_implied(ports: &[PortBinding], taken: &ClusterPorts) -> (Vec<PortBinding>, Vec<OwnedFd>) {
     let reserve_one = |port: &PortBinding| {
         let port = PortBinding { host_ip: Ipv6Addr::UNSPECIFIED.into(), ..*port };
+        if taken.user_of(&port).is_some() {
+            return None;
+        }
         Some((port, bind(&port, is_relayed(&port)).ok()?.1))
     };
     ports.iter().filter(|port| port.is_for_any_address()).filter_map(reserve_one).unzip()
@@ -169,9 +180,10 @@ mod tests {
     #[test]
     fn a_chosen_port_stays_reserved() {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            let (chosen, _sockets) = reserve(&[binding(Ipv4Addr::LOCALHOST, 0, protocol)]).expect("a free port");
+            let (chosen, _sockets) =
+                reserve(&[binding(Ipv4Addr::LOCALHOST, 0, protocol)], &ClusterPorts::default()).expect("a free port");
             assert_ne!(chosen[0].host_port, 0);
-            let error = reserve(&chosen).expect_err("the port is taken").to_string();
+            let error = reserve(&chosen, &ClusterPorts::default()).expect_err("the port is taken").to_string();
             assert!(error.contains("address already in use"), "{error}");
         }
     }

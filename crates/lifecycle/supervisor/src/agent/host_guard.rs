@@ -101,6 +101,11 @@ pub(crate) fn open_to_pods(chosen: Option<&OpenToPods>, data_dir: &DataDir, ran_
     }
 }
 
+/// Like [`open_to_pods`], for a node with the built-in runtime that has not started yet.
+pub(crate) fn open_to_pods_of_node(options: &AgentOptions, data_dir: &DataDir) -> OpenToPods {
+    open_to_pods(options.host_guard.open_to_pods.as_ref(), data_dir, data_dir.node().join("runtime").exists())
+}
+
 /// Remembers the outcome of [`open_to_pods`], or warns if it was not chosen and opens the firewall.
 pub(crate) fn record_open_to_pods(chosen: Option<&OpenToPods>, data_dir: &DataDir, network: &Network) -> Result<()> {
     let path = firewall_marker(data_dir);

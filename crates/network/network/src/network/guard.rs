@@ -53,14 +53,22 @@ impl Network {
             tables.firewall = firewall.clone();
         }
         let (name, peer_cidrs) = (host_access::table_name(&self.config.table), self.state().peer_cidrs.clone());
-        for family in self.families() {
+        let mut families = self.families();
+        // The bridge of the nodes always has IPv4.
+        if self.config.nodes_bridge.is_some() && !families.contains(&Family::Ip) {
+            families.push(Family::Ip);
+        }
+
+        for family in families {
             let desired = match &self.config.open_to_pods {
                 OpenToPods::Ports(ports) if tables.firewall.guards_host => {
                     let ports =
                         ports.iter().copied().chain(tables.ingress_ports.iter().map(|port| (Proto::Tcp, *port)));
                     let open: Vec<_> = self.config.host_sockets.iter().copied().chain(ports.map(everywhere)).collect();
                     let (bridge, drop_others) = (self.config.bridge.as_str(), tables.firewall.ignores_marks);
-                    host_access::table(family, &Inputs { bridge, peer_cidrs: &peer_cidrs, open: &open, drop_others })
+                    let nodes_bridge = self.config.nodes_bridge.as_deref();
+                    let inputs = Inputs { bridge, nodes_bridge, peer_cidrs: &peer_cidrs, open: &open, drop_others };
+                    host_access::table(family, &inputs)
                 }
                 _ => Parts::default(),
             };
