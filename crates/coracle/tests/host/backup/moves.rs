@@ -160,7 +160,7 @@ fn bad_requests_change_nothing(first: &Host, worker: &Host) -> Result<()> {
     first.fails(&format!("{MOVE} data --to worker"), "has nodeName: first")?;
     pin("")?;
 
-    worker.sh("mkdir ssd data/disks; ln -s $PWD/ssd data/disks/")?;
+    worker.sh("mkdir -m 700 ssd data/disks; ln -s $PWD/ssd data/disks/")?;
     first.sh("cd data/volumes/*; mknod null c 1 3")?;
     first.fails(&format!("{MOVE} data --to worker"), "has the device")?;
     first.sh(&format!("rm data/volumes/*/null; {MOVE} data --to worker --dry-run"))?;
