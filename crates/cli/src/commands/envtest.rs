@@ -4,7 +4,9 @@
 //! reports its data directory, in which the API server then keeps the embedded store. So the data lasts as long as it would
 //! in etcd, and envtest removes it. Source: controller-runtime `pkg/internal/testing/controlplane`.
 
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+mod owners;
+
+use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
@@ -68,32 +70,13 @@ fn default_dir(binary: &Path) -> Result<PathBuf> {
     Ok(cache.context("$HOME is not set: pass --dir")?.join(format!("coracle/envtest-{hash:016x}")))
 }
 
-/// The suite runs what is in `dir`, so no other user may be able to replace it.
-fn check_owners(dir: &Path) -> Result<()> {
-    let own = std::fs::metadata("/proc/self")?;
-    let real = dir.canonicalize()?;
-    // Root may work below a user's home, so only the directory itself must be its own.
-    let is_own = [0, own.uid()].contains(&real.metadata()?.uid());
-    anyhow::ensure!(is_own, "{} belongs to another user: pass another --dir", dir.display());
-    for path in real.ancestors() {
-        let mode = path.metadata()?.mode();
-        let is_sticky_parent = path != real && mode & 0o1000 != 0;
-        anyhow::ensure!(
-            mode & 0o002 == 0 || is_sticky_parent,
-            "every user can write to {}: pass another --dir",
-            path.display()
-        );
-    }
-    Ok(())
-}
-
 fn write_programs(dir: &Path, binary: &Path) -> Result<()> {
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o755)
         .create(dir)
         .with_context(|| format!("create {}", dir.display()))?;
-    check_owners(dir)?;
+    owners::check(dir)?;
     for path in PROGRAMS.map(|(name, _)| dir.join(name)) {
         coracle_files::check_kind(&path, "a program of `coracle envtest`", |head| head.starts_with(HEADER.as_bytes()))
             .with_context(|| path.display().to_string())?;

@@ -39,3 +39,19 @@ mkdir theirs
 echo real >theirs/kubectl
 if "$0" envtest --dir theirs; then exit 1; fi
 [[ $(cat theirs/*) == real ]]
+
+# Another user could replace the programs in each of these.
+refused() { [[ $("$0" envtest --dir "$1" 2>&1) == *"$2"* && ! -e $1/etcd ]] || exit 1; }
+mkdir -m 775 shared
+mkdir -m 777 open
+mkdir foreign own
+chgrp 65534 shared
+chown 65534 foreign
+ln -s ../own open/link
+ln -s open/link link
+refused shared 'other users can write'
+refused open/below 'other users can write'
+refused link 'other users can write'
+refused foreign/below 'belongs to another user'
+chmod +t open
+"$0" envtest --dir link
