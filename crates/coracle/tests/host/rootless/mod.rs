@@ -100,11 +100,11 @@ fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
         kubectl rollout status deployment/web; coracle node ls")
         .with_context(|| up.log_tail())?;
     let node_port = user.sh("kubectl get service web -o jsonpath={.spec.ports[0].nodePort}")?;
-    for url in ["web.localhost:20080", "localhost:8082", &format!("localhost:{node_port}")] {
+    for url in ["web.localhost:20080", "127.0.0.1:8082", "[::1]:8082", &format!("localhost:{node_port}")] {
         user.wait_for_hello(url).with_context(|| up.log_tail())?;
     }
     try_wait_for("a healthy status", TIMEOUT, || user.sh("coracle status"))?;
-    let open = user.machine.sh("ss -Htln 'not src 127.0.0.1' | awk '{ print $4 }'")?;
+    let open = user.machine.sh("ss -Htln 'not src 127.0.0.1 and not src [::1]' | awk '{ print $4 }'")?;
     ensure!(open == "0.0.0.0:8081\n", "other machines can reach {open}");
     pods_reach_other_machines_but_not_loopback(&lab, &user)?;
 

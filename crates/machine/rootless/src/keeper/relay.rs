@@ -52,6 +52,7 @@ impl Side {
 pub(super) struct Relay {
     pub address: SocketAddr,
     _task: JoinSet<()>,
+    ipv6: Option<Box<Relay>>,
 }
 
 impl Relay {
@@ -78,7 +79,23 @@ impl Relay {
                 address
             }
         };
-        Ok(Self { address, _task: task })
+        Ok(Self { address, _task: task, ipv6: None })
+    }
+
+    /// Listens on the host's `::1` too, if this is a port of 127.0.0.1. Clients try `::1` first for `localhost`, so another
+    /// user's program there would get their traffic.
+    pub fn with_ipv6_localhost(mut self, forward: Forward) -> io::Result<Self> {
+        if self.address.ip() != Ipv4Addr::LOCALHOST {
+            return Ok(self);
+        }
+
+        let listen = (Ipv6Addr::LOCALHOST, self.address.port()).into();
+        self.ipv6 = match Self::start(Forward { listen, ..forward }, Side::Host) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
+            // The host may have no IPv6.
+            started => started.ok().map(Box::new),
+        };
+        Ok(self)
     }
 }
 

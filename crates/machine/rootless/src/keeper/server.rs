@@ -183,7 +183,10 @@ impl Keeper {
             let listen = SocketAddr::new(forward.listen.ip(), host_port(forward.listen.port(), first_port));
             let relay = match relays.remove(forward) {
                 Some(relay) => Ok(relay),
-                None => bind(Forward { listen, ..*forward }).await,
+                None => bind(Forward { listen, ..*forward }).await.and_then(|relay| {
+                    let relay = relay.with_ipv6_localhost(*forward);
+                    relay.map_err(|_| format!("[::1]:{}: address already in use", listen.port()))
+                }),
             };
             results.push(relay.map(|relay| relays.entry(*forward).or_insert(relay).address));
         }
