@@ -67,6 +67,24 @@ mod tests {
     }
 
     #[test]
+    fn the_problem_of_a_secret_does_not_quote_its_value() {
+        let problem = |kind: &str, field: &str, values: &str| {
+            let text = format!(r#"{{"apiVersion": "v1", "kind": "{kind}", "{field}": {values}}}"#);
+            match check_secret(&coracle_json::from_str(&text).expect("JSON")) {
+                Err(Problem::Failed(message)) => Some(message),
+                _ => None,
+            }
+        };
+        for field in ["data", "stringData"] {
+            for values in [r#"{"pin": 4711}"#, r#"{"pin": [4711]}"#, "4711", r#""4711""#] {
+                assert!(problem("Secret", field, values).is_some_and(|message| !message.contains("4711")), "{values}");
+            }
+            assert_eq!(problem("Secret", field, r#"{"pin": "4711", "gone": null}"#), None);
+            assert_eq!(problem("ConfigMap", field, r#"{"pin": 4711}"#), None);
+        }
+    }
+
+    #[test]
     fn objects_follow_what_they_need() {
         let kinds = [CRD, "Namespace", "ServiceAccount", "Pod", "ValidatingWebhookConfiguration"];
         assert!(kinds.map(rank).is_sorted_by(|earlier, later| earlier < later));
