@@ -9,6 +9,7 @@ use super::workloads::run_server;
 
 /// The address that the switch translates to the control plane's.
 const EXTERNAL: &str = "198.51.100.1";
+const FOLLOW_LOGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/cluster/follow_logs.py");
 
 #[test]
 fn workers_behind_nat_need_only_reach_the_control_plane() -> Result<()> {
@@ -100,18 +101,12 @@ fn requests_reach_the_worker(cloud: &Host) -> Result<()> {
 }
 
 fn one_user_leaves_room_in_the_tunnel(cloud: &Host) -> Result<()> {
-    let script = r#"kubectl create rolebinding viewer --clusterrole=view --serviceaccount=default:default >/dev/null
-        curl --no-progress-meter -kN -m 170 --http1.1 -Z --parallel-immediate --parallel-max 270 --create-dirs -o 'followed/#1' \
-          -H "Authorization: Bearer $(kubectl create token default)" \
-          'https://127.0.0.1:6443/api/v1/namespaces/default/pods/home/log?follow=true&tailLines=[1001-1270]' >errors 2>&1 &
-        trap 'kill $!' EXIT
-        until [ "$(find followed -type f -size +0 2>/dev/null | wc -l)" = 270 ]; do
-          kill -0 $! || { tr -d 0-9 <errors | sort | uniq -c >&2; find followed -type f -printf '%s\n' | sort | uniq -c >&2; exit 1; }
-          sleep 0.2
-        done
-        grep -q 'its share of the 256 connections' followed/* && kubectl logs home"#;
-    let log = cloud.sh(script)?;
-    ensure!(log.contains("serving on home"), "{log}");
+    cloud.sh("kubectl create rolebinding viewer --clusterrole=view --serviceaccount=default:default")?;
+    cloud.prints("kubectl auth can-i get pods --as system:serviceaccount:default:default", "yes")?;
+
+    let output = cloud.sh(&format!("python3 {FOLLOW_LOGS} $(kubectl create token default) home kubectl logs home"))?;
+    let is_refused = output.starts_with("429 after ") && output.contains("its share of the 256 connections");
+    ensure!(is_refused && output.ends_with("serving on home"), "{output}");
     Ok(())
 }
 
