@@ -33,8 +33,9 @@ exits 125 'not applied: manifests/typo.yaml' coracle cluster run --no-node --app
 mv manifests/{typo,kustomization}.yaml
 exits 125 'kubectl kustomize' coracle cluster run --no-node --apply manifests -- touch ran
 [[ ! -e ran ]]
-echo '{apiVersion: v1, kind: Secret, metadata: {name: pin}, stringData: {pin: 47114711}}' >secret.yaml
-output=$(coracle cluster run --no-node --apply secret.yaml -- true 2>&1 || true)
+mkdir secrets
+echo '{apiVersion: v1, kind: Secret, metadata: {name: pin}, stringData: {pin: 47114711}}' >secrets/pin.yaml
+output=$(coracle cluster run --no-node --apply secrets -- true 2>&1 || true)
 [[ $output == *'stringData.pin must be a string'* && $output != *47114711* ]]
 
 # The command sends the signal to `cluster run`.
