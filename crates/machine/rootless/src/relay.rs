@@ -90,6 +90,7 @@ impl Listener {
 pub struct Relay {
     pub(crate) address: SocketAddr,
     _task: JoinSet<()>,
+    ipv6: Option<Box<Relay>>,
 }
 
 impl Relay {
@@ -122,7 +123,23 @@ impl Relay {
                 Task::endless("UDP relay", relay_udp(socket, to, target)).spawn_in(&mut task);
             }
         }
-        Ok(Self { address: listener.address()?, _task: task })
+        Ok(Self { address: listener.address()?, _task: task, ipv6: None })
+    }
+
+    /// Listens on the host's `::1` too, if this is a port of 127.0.0.1. Clients try `::1` first for `localhost`, so another
+    /// user's program there would get their traffic.
+    pub(crate) fn with_ipv6_localhost(mut self, forward: Forward) -> io::Result<Self> {
+        if self.address.ip() != Ipv4Addr::LOCALHOST {
+            return Ok(self);
+        }
+
+        let listen = (Ipv6Addr::LOCALHOST, self.address.port()).into();
+        self.ipv6 = match Self::start(Forward { listen, ..forward }, Side::Own) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
+            // The host may have no IPv6.
+            started => started.ok().map(Box::new),
+        };
+        Ok(self)
     }
 }
 

@@ -40,6 +40,10 @@ for hook in pre-install pre-delete test; do
   printf -- '---\n{apiVersion: v1, kind: Secret, metadata: {name: %s, annotations: {helm.sh/hook: %s}}}\n' $hook $hook
 done >chart
 [[ $(coracle cluster run --no-node --apply chart -- coracle kubectl get secrets -o name) = secret/pre-install ]]
+mkdir secrets
+echo '{apiVersion: v1, kind: Secret, metadata: {name: pin}, stringData: {pin: 47114711}}' >secrets/pin.yaml
+output=$(coracle cluster run --no-node --apply secrets -- true 2>&1 || true)
+[[ $output == *'stringData.pin must be a string'* && $output != *47114711* ]]
 
 # The command sends the signal to `cluster run`.
 exits 143 '' coracle cluster run --no-node -- sh -c 'exec 9>held; flock 9; sleep 999 >/dev/null 2>&1 & kill -TERM $PPID; wait'
