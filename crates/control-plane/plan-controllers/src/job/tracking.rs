@@ -57,6 +57,10 @@ impl Reconciler<'_> {
     }
 
     fn counts_as_failed(&self, pod: &Pod) -> bool {
+        // The Job stops its remaining pods itself once it has succeeded.
+        if pod.is_deleting() && is_true(&self.status, "SuccessCriteriaMet") {
+            return false;
+        }
         !self.is_ignored(pod) && (self.is_failed(pod) || is_true(&self.status, "FailureTarget"))
     }
 

@@ -413,6 +413,25 @@ fn an_indexed_job_knows_its_indexes() {
 }
 
 #[test]
+fn pods_that_a_successful_job_stops_are_no_failures() {
+    let mut cluster = job_cluster(&json!({"completions": 2, "parallelism": 2, "completionMode": "Indexed",
+        "successPolicy": {"rules": [{"succeededCount": 1}]}}));
+    reconcile_all(&mut cluster);
+    let pods = cluster.list::<Pod>();
+    cluster.edit::<Pod>(&key(pods[0].name()), |pod| pod["status"] = json!({"phase": "Succeeded"}));
+    cluster.edit::<Job>(&key("j"), |job| {
+        job["status"]["conditions"] = json!([{"type": "SuccessCriteriaMet", "status": "True"}]);
+    });
+    cluster.edit::<Pod>(&key(pods[1].name()), |pod| {
+        pod["metadata"]["deletionTimestamp"] = json!("2000-01-01T00:00:00Z");
+        pod["status"] = json!({"phase": "Failed"});
+    });
+
+    run_until_stable(&mut cluster, |_| None);
+    assert!(job_summary(&cluster).starts_with("succeeded Some(1) failed None"), "{}", job_summary(&cluster));
+}
+
+#[test]
 fn the_backoff_limit_counts_a_failure_before_its_index_is_retried() {
     let mut cluster = job_cluster(&json!({"completions": 1, "parallelism": 1, "completionMode": "Indexed",
         "backoffLimitPerIndex": 5, "backoffLimit": 0}));
