@@ -12,8 +12,10 @@ use coracle_growth::{generate, largest};
 use self::node::Node;
 use super::GuestCluster;
 
-/// Each fills a limit with objects that multiply, or that are far larger in memory than as JSON.
-const SHAPES: [(&str, fn(&Node)); 9] = [
+/// Fills a limit with objects that multiply, or that are far larger in memory than as JSON.
+type Shape = fn(&Node);
+
+const SHAPES: [(&str, Shape); 9] = [
     ("session affinity", shapes::session_affinity),
     ("ports times endpoints", shapes::ports_times_endpoints),
     ("watches of a pod", shapes::watches),
