@@ -12,8 +12,10 @@ use coracle_growth::{generate, largest};
 use self::node::Node;
 use super::GuestCluster;
 
+type Fill = fn(&Node);
+
 /// Each fills a limit with objects that multiply, or that are far larger in memory than as JSON.
-const SHAPES: [(&str, fn(&Node)); 9] = [
+const SHAPES: [(&str, Fill); 9] = [
     ("session affinity", shapes::session_affinity),
     ("ports times endpoints", shapes::ports_times_endpoints),
     ("watches of a pod", shapes::watches),
