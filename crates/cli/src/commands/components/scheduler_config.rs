@@ -19,8 +19,10 @@ pub fn load(flag: &str, path: Option<&Path>) -> Result<SchedulerSettings> {
 pub fn load_embedded(path: Option<&Path>) -> Result<SchedulerSettings> {
     let settings = load("--scheduler-config", path)?;
     if let Some(path) = path {
-        let rest =
-            SCHEDULER_FILE.read(path).and_then(|root| SCHEDULER_FILE.flags(&root, path)).map_err(|error| anyhow!("--scheduler-config {}: {error}", path.display()))?;
+        let rest = SCHEDULER_FILE
+            .read(path)
+            .and_then(|root| SCHEDULER_FILE.flags(&root, path))
+            .map_err(|error| anyhow!("--scheduler-config {}: {error}", path.display()))?;
         let unused = rest.flags.iter().map(|flag| format!("{} has no effect outside `coracle scheduler`", flag.origin));
         unused.chain(rest.warnings).for_each(|warning| tracing::warn!("{warning}"));
     }
