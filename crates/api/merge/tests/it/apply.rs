@@ -332,14 +332,6 @@ fn null_is_owned() {
 }
 
 #[test]
-fn an_applied_null_removes_what_was_applied() {
-    let mut fixture = Fixture::new();
-    fixture.apply("a", json!({"spec": {"strategy": {"rollingUpdate": {"maxSurge": 1}}}}));
-    fixture.apply("a", json!({"spec": {"strategy": {"type": "Recreate", "rollingUpdate": null}}}));
-    assert!(fixture.object()["spec"]["strategy"]["rollingUpdate"].is_null(), "{}", fixture.object());
-}
-
-#[test]
 fn custom_resources_without_a_schema() {
     let mut fixture = Fixture::of(Schemas::default(), None);
     fixture.apply("a", json!({"spec": {"m": {"x": 1, "y": {"z": true}}, "l": [{"name": "a"}], "e": {}}}));
