@@ -357,7 +357,6 @@ fn node_info(ctx: &Context) -> NodeSystemInfo {
         os_image: machine.os_image.clone(),
         system_uuid: machine.system_uuid.clone(),
         swap: (machine.swap > 0).then(|| NodeSwapStatus { capacity: Some(machine.swap.cast_signed()) }),
-        ..NodeSystemInfo::default()
     }
 }
 

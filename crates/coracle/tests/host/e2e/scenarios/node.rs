@@ -470,7 +470,8 @@ pub fn static_pod_restored(world: &World, kubectl: &Kubectl) {
     std::fs::create_dir_all(&seen).expect("directory");
     // After SIGTERM, the container exits only once the test creates the file `go`.
     let script = "mkdir /seen/alone || touch /seen/twice; echo >> /seen/begun; \
-                  trap \"until rm /seen/go; do sleep 0.1; done; rmdir /seen/alone; exit 0\" TERM; \
+                  trap \"touch /seen/ending; until rm /seen/go; do sleep 0.1; done; \
+                  rm /seen/ending; rmdir /seen/alone; exit 0\" TERM; \
                   while true; do sleep 0.1; done";
     let text = format!(
         "metadata: {{name: back, namespace: {}}}
@@ -495,7 +496,7 @@ spec:
             (lines == count).then_some(())
         });
     };
-    // A new mirror pod shows that the kubelet has read the file.
+    let wait_ending = || wait_for("the stop signal", SOON, || seen.join("ending").exists());
     let other_mirror = |before: &str| {
         wait_for("a new mirror pod", SOON, || {
             let uid = kubectl.value("pods", ".items[*].metadata.uid");
@@ -509,17 +510,20 @@ spec:
     };
     write(&text);
     wait_started(1);
-    let _ = other_mirror("");
-    std::fs::remove_file(&file).expect("removed");
-    no_mirror();
-    write(&text);
     let mirror = other_mirror("");
+    std::fs::remove_file(&file).expect("removed");
+    wait_ending();
+    assert_eq!(other_mirror(""), mirror, "a pod keeps its mirror pod while it ends");
+    write(&text);
     allow_exit();
     wait_started(2);
-    write(&format!("{text}# Changed.\n"));
-    let _ = other_mirror(&mirror);
+
+    let mirror = other_mirror("");
+    write(&text.replace("Seconds: 600", "Seconds: 601"));
+    wait_ending();
     allow_exit();
     wait_started(3);
+    let _ = other_mirror(&mirror);
     assert!(!seen.join("twice").exists(), "two ran at once");
     std::fs::remove_file(&file).expect("removed");
     allow_exit();

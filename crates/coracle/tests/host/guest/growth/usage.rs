@@ -3,7 +3,8 @@
 use crate::guest::GuestCluster;
 
 /// Each quantity, the script that prints it, and how much of it one namespace may add.
-const QUANTITIES: [(&str, &str, i64); 6] = [
+const QUANTITIES: [(&str, &str, i64); 7] = [
+    ("OOM kills", "awk '/^oom_kill/ {print $2}' /proc/vmstat", 0),
     ("MiB of processes", "mib AnonPages", 512),
     ("MiB of the kernel", "mib 'SUnreclaim|VmallocUsed|Percpu|PageTables'", 96),
     ("MiB of tmpfs", "mib Shmem", 128),
@@ -14,11 +15,10 @@ const QUANTITIES: [(&str, &str, i64); 6] = [
 const MIB: &str = r#"mib() { awk "/^($1):/"' {sum += $2} END {print int(sum / 1024)}' /proc/meminfo; }"#;
 
 /// In the order of [`QUANTITIES`].
-pub struct Usage([i64; 6]);
+pub struct Usage([i64; 7]);
 
 impl Usage {
     pub fn measure(cluster: &GuestCluster) -> Self {
-        assert_eq!(cluster.ok("grep oom_kill /proc/vmstat"), "oom_kill 0", "{}", cluster.log());
         Self(QUANTITIES.map(|(name, script, _)| cluster.ok(&format!("{MIB}\n{script}")).parse().expect(name)))
     }
 
