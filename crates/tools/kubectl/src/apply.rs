@@ -66,7 +66,7 @@ pub struct Method {
     selector: String,
     /// Uses server-side apply, which tracks field ownership.
     #[arg(long)]
-    server_side: bool,
+    pub server_side: bool,
     /// Takes ownership of conflicting fields; use with --server-side.
     #[arg(long)]
     force_conflicts: bool,
@@ -144,13 +144,14 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
         session.discover_or_assume().await;
     }
 
+    let prints_list = writer.printer.shows_contents() && writer.printer.has_output_flag();
     let mut applied = Vec::new();
     let apply = async |mut target: Target| {
         let outcome = options.apply(session, &mut target, &writer).await?;
         if !target.object.meta_str("deletionTimestamp").is_empty() {
             eprintln!("Warning: Detected changes to resource {} which is currently being deleted.", target.name());
         }
-        if !writer.printer.shows_contents() {
+        if !prints_list {
             writer.report(&target.object, outcome)?;
         }
         applied.push(target.object);
@@ -160,7 +161,7 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
     options.method.load(session).await?.require("apply")?.each(apply).await?;
 
     match applied.as_slice() {
-        _ if !writer.printer.shows_contents() => {}
+        _ if !prints_list => {}
         [one] => writer.printer.print(one)?,
         all => writer.printer.print(&output::list(all.to_vec(), json!({})))?,
     }

@@ -40,17 +40,28 @@ pub fn select<'a>(discovery: &'a Discovery, args: &[String], by_selector: bool) 
     let mut found = Vec::new();
     for arg in first.split(',').filter(|arg| !arg.is_empty()) {
         let category = discovery.category(arg);
-        for resource in if category.is_empty() { vec![discovery.find(arg)?] } else { category } {
+        for resource in if category.is_empty() { vec![find(discovery, arg)?] } else { category } {
             found.extend((!found.contains(&resource)).then_some(resource));
         }
     }
     Ok(found.into_iter().map(|resource| Selected { resource, names: names.to_vec() }).collect())
 }
 
+fn find<'a>(discovery: &'a Discovery, arg: &str) -> Result<&'a Resource> {
+    let found = discovery.find(arg)?;
+    for other in discovery.others_named(arg, found) {
+        eprintln!(
+            "Warning: short name {arg:?} could also match lower priority resource {}",
+            other.gvr.group_resource()
+        );
+    }
+    Ok(found)
+}
+
 fn pair<'a>(discovery: &'a Discovery, arg: &str) -> Result<Selected<'a>> {
     match arg.split_once('/') {
         Some((kind, name)) if !kind.is_empty() && !name.is_empty() => {
-            Ok(Selected { resource: discovery.find(kind)?, names: vec![name.to_owned()] })
+            Ok(Selected { resource: find(discovery, kind)?, names: vec![name.to_owned()] })
         }
         _ => bail!("error: arguments in resource/name form must have a single resource and name"),
     }

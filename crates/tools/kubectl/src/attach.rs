@@ -44,8 +44,7 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
 
 /// Waits for a new container to start, and relays its streams until it ends. What it printed before is not lost.
 pub async fn join(session: &Session, pod: &Value, container: &str, flags: StreamFlags, limit: Duration) -> Result<()> {
-    let has_started = |status: &Value| status["state"].get("running").is_some() || termination(status).is_some();
-    let status = wait_for_status(session, pod, container, limit, has_started).await?;
+    let status = wait_for_status(session, pod, container, limit, &mut has_started).await?;
     let log = format!("{}?container={}", pod::path(pod, "log"), escape(container));
     let followed = format!("{log}&follow=true");
     if !flags.stdin || termination(&status).is_some() {
@@ -86,7 +85,7 @@ pub async fn wait_for_status(
     pod: &Value,
     container: &str,
     limit: Duration,
-    is_reached: fn(&Value) -> bool,
+    is_reached: &mut dyn FnMut(&Value) -> bool,
 ) -> Result<Value> {
     let name = pod.name();
     let mut last = Value::Null;
@@ -105,6 +104,10 @@ pub async fn wait_for_status(
     let is_done = wait_for(&session.core("pods", pod.namespace()), name, limit, &mut check).await?;
     ensure!(is_done, "timed out waiting for the condition");
     Ok(last)
+}
+
+pub fn has_started(status: &Value) -> bool {
+    status["state"].get("running").is_some() || termination(status).is_some()
 }
 
 /// Returns how the container's first run ended.

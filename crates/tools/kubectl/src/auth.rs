@@ -11,6 +11,10 @@ use crate::fields::{items, set_some};
 use crate::output::{PrintFlags, escape_control, padded};
 use crate::session::Session;
 
+const RESOURCE_VERBS: &str =
+    "* get list watch create update patch delete deletecollection use bind impersonate approve sign escalate attest";
+const PATH_VERBS: &str = "* get put post head options delete patch";
+
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Prints whether an action is allowed, and fails if it is not.
@@ -54,6 +58,8 @@ async fn can_i(session: &Session, options: &Options) -> Result<()> {
     let (Some(verb), Some(resource)) = (&options.verb, &options.resource) else {
         return list(session, options).await;
     };
+    ensure!(!options.no_headers, "--no-headers cannot be set without --list specified");
+
     let spec = if resource.starts_with('/') {
         ensure!(options.subresource.is_empty(), "--subresource can not be used with NonResourceURL");
         json!({"nonResourceAttributes": {"verb": verb, "path": resource}})
@@ -80,6 +86,11 @@ async fn can_i(session: &Session, options: &Options) -> Result<()> {
         json!({"resourceAttributes": {"namespace": namespace, "verb": verb, "group": group, "resource": plural,
             "subresource": &options.subresource, "name": name}})
     };
+    let known = if resource.starts_with('/') { PATH_VERBS } else { RESOURCE_VERBS };
+    if !options.all_namespaces && !known.split(' ').any(|it| it == verb) {
+        eprintln!("Warning: verb '{verb}' is not a known verb\n");
+    }
+
     let status = &review(session, "authorization", "SelfSubjectAccessReview", spec).await?["status"];
     let is_allowed = status["allowed"] == true;
     if !options.quiet {

@@ -37,9 +37,7 @@ pub async fn run(session: &Session, command: &Command) -> Result<()> {
     };
     let outcome = condition.to_lowercase();
     let printer = print.printer()?;
-    for mut target in
-        selection.load(session, &with_type("csr", names, selection), Source::Server.into()).await?.all()?
-    {
+    let decide = async |mut target: crate::target::Target| {
         let original = target.object.clone();
         let (name, shown) = (target.object.name().to_owned(), target.qualified_name());
         ensure!(target.resource.kind == "CertificateSigningRequest", "{shown} is not a certificate request");
@@ -53,7 +51,7 @@ pub async fn run(session: &Session, command: &Command) -> Result<()> {
             target.subresource = "approval".to_owned();
             target.update(&WriteParams::default()).await?;
         }
-        printer.report(&original, &outcome)?;
-    }
-    Ok(())
+        printer.report(&original, &outcome)
+    };
+    selection.load(session, &with_type("csr", names, selection), Source::Server.into()).await?.each(decide).await
 }

@@ -113,7 +113,12 @@ pub async fn complete(typed: &[String]) -> ExitCode {
 }
 
 fn value_of(arg: &Arg) -> Expected<'_> {
-    let values: Vec<String> = arg.get_possible_values().iter().map(|value| value.get_name().to_owned()).collect();
+    let values: Vec<String> = arg
+        .get_possible_values()
+        .iter()
+        .filter(|value| !value.is_hide_set())
+        .map(|value| value.get_name().to_owned())
+        .collect();
     match arg.get_long().unwrap_or_default() {
         _ if !values.is_empty() => Expected::Words(values),
         "namespace" => Expected::Names("namespaces", ""),

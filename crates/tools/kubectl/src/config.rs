@@ -13,7 +13,7 @@ use coracle_client::{Kubeconfig, Named};
 use coracle_json::json;
 use coracle_order::Order as _;
 
-use super::connection::Flags;
+use super::connection::{Flags, kubeconfig};
 use super::output::{Format, PrintFlags, padded};
 
 /// The fields of a file's path and of its embedded contents.
@@ -146,18 +146,20 @@ pub struct View {
     /// Like --raw, with the contents of the files that it names.
     #[arg(long)]
     flatten: bool,
+    /// With `=false`, requires --kubeconfig, so that no other file is read.
+    #[arg(long, default_value_t = true)]
+    merge: bool,
     #[command(flatten)]
     print: PrintFlags,
 }
 
 pub fn run(flags: &Flags, command: &Command) -> Result<()> {
     let paths = flags.kubeconfig_paths();
-    let merged =
-        if paths.iter().any(|path| path.exists()) { Kubeconfig::load_all(&paths)? } else { Kubeconfig::default() };
+    let merged = if paths.iter().any(|path| path.exists()) { kubeconfig::load(&paths)? } else { Kubeconfig::default() };
     let current =
         || Some(merged.current_context.clone()).filter(|name| !name.is_empty()).context("current-context is not set");
     match command {
-        Command::View(view) => print!("{}", view.render(merged, flags.context.as_deref())?),
+        Command::View(view) => print!("{}", view.render(merged, flags)?),
         Command::CurrentContext => println!("{}", current()?),
         Command::GetContexts { names, no_headers, output } => {
             list_contexts(merged, names, *no_headers, output.is_some())?
@@ -351,10 +353,12 @@ fn delete(paths: &[PathBuf], mut merged: Kubeconfig, kind: &str, name: &str) -> 
 }
 
 impl View {
-    fn render(&self, mut config: Kubeconfig, context: Option<&str>) -> Result<String> {
+    fn render(&self, mut config: Kubeconfig, flags: &Flags) -> Result<String> {
+        ensure!(self.merge || flags.kubeconfig.is_some(), "if merge==false a precise file must be specified");
+
         (config.api_version, config.kind) = ("v1".to_owned(), "Config".to_owned());
         if self.minify {
-            let name = context.map_or(config.current_context.clone(), str::to_owned);
+            let name = flags.context.clone().unwrap_or_else(|| config.current_context.clone());
             config.contexts.retain(|context| context.name == name);
             let context = config.contexts.first().cloned().with_context(|| format!("cannot locate context {name}"))?;
             config.clusters.retain(|cluster| cluster.name == context_field(&context, "cluster"));

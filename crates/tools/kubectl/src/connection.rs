@@ -1,6 +1,7 @@
 //! Selection of the cluster, namespace and credentials.
 
 mod credentials;
+pub mod kubeconfig;
 mod overrides;
 mod transport;
 
@@ -12,7 +13,7 @@ use clap::Args;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Client, ClientConfig, Kubeconfig};
 
-pub use self::overrides::Overrides;
+pub use self::overrides::{INVALID_CONFIGURATION, Overrides};
 pub use self::transport::Unconfigured;
 
 /// Up to the slash, it is the field manager of requests that name none.

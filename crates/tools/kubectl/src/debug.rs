@@ -117,6 +117,11 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
             (kind, _) => bail!("\"{}, Kind={kind}\" not supported by debug", object.api_version()),
         };
         let pod = options.customized(pod, &name)?;
+        if profile::has_unusable_privileges(&pod, &name) {
+            eprintln!(
+                "Warning: Non-root user is configured for the entire target Pod, and some capabilities granted by debug profile may not work. Please consider using \"--custom\" with a custom profile that specifies \"securityContext.runAsUser: 0\"."
+            );
+        }
 
         let stored = if pod.uid().is_empty() {
             writer.create_generated(session, pod).await?
@@ -131,6 +136,7 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
             stored.api.delete(object.name(), &DeleteParams::uid(object.uid()).grace(0)).await?;
         }
         if attaches {
+            options.wait_for_start(session, &stored.object, &name).await?;
             attach::join(session, &stored.object, &name, options.stream, Duration::MAX).await?;
         }
     }
@@ -159,6 +165,20 @@ impl Options {
         ensure!(self.pod.len() + self.filename.len() > 0, "NAME or filename is required for debug");
         ensure!(self.stream.stdin || !self.stream.tty, "-i/--stdin is required for containers with -t/--tty=true");
         Ok(())
+    }
+
+    /// The wait has no limit, so it says what keeps the container from starting.
+    async fn wait_for_start(&self, session: &Session, pod: &Value, container: &str) -> Result<()> {
+        let mut last = String::new();
+        let mut has_started = |status: &Value| {
+            let message = status.str_at(&["state", "waiting", "message"]);
+            if !self.stream.quiet && !message.is_empty() && message != last {
+                eprintln!("Warning: container {container}: {}", crate::output::escape_control(message));
+                message.clone_into(&mut last);
+            }
+            attach::has_started(status)
+        };
+        attach::wait_for_status(session, pod, container, Duration::MAX, &mut has_started).await.map(drop)
     }
 
     fn say(&self, text: &str) {

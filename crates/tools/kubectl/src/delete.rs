@@ -65,16 +65,36 @@ pub struct Deletion {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Cascade {
-    #[value(alias = "true")]
     Background,
     Foreground,
-    #[value(alias = "false")]
     Orphan,
+    #[value(hide = true)]
+    True,
+    #[value(hide = true)]
+    False,
+}
+
+impl Cascade {
+    /// Returns the propagation policy, and warns of a deprecated spelling.
+    fn policy(self) -> &'static str {
+        let (spelling, policy) = match self {
+            Self::Background => return "Background",
+            Self::Foreground => return "Foreground",
+            Self::Orphan => return "Orphan",
+            Self::True => (true, "Background"),
+            Self::False => (false, "Orphan"),
+        };
+        eprintln!(
+            "warning: --cascade={spelling} is deprecated (boolean value) and can be replaced with --cascade={}.",
+            policy.to_lowercase()
+        );
+        policy
+    }
 }
 
 impl Deletion {
     pub fn params(&self, dry_run: DryRun) -> DeleteParams {
-        let mut params = DeleteParams::default().propagation(&format!("{:?}", self.cascade));
+        let mut params = DeleteParams::default().propagation(self.cascade.policy());
         params.grace_period_seconds = Some(self.grace_period).filter(|seconds| *seconds >= 0);
         params.dry_run.extend((dry_run == DryRun::Server).then(|| "All".to_owned()));
         params

@@ -93,8 +93,6 @@ struct Related {
     services: Vec<Value>,
     quotas: Vec<Value>,
     limits: Vec<Value>,
-    /// The token Secrets of a ServiceAccount.
-    tokens: Vec<Value>,
     lease: Option<Value>,
 }
 
@@ -145,12 +143,6 @@ impl Related {
             "PersistentVolumeClaim" => {
                 related.pods = objects(reader, PODS, namespace, ListParams::default()).await;
             }
-            "ServiceAccount" => {
-                let of = ListParams::default().fields("type=kubernetes.io/service-account-token");
-                related.tokens = objects(reader, ("", "v1", "secrets"), namespace, of).await;
-                let account = ["metadata", "annotations", "kubernetes.io/service-account.name"];
-                related.tokens.retain(|secret| secret.str_at(&account) == object.name());
-            }
             "Node" => {
                 let of = ListParams::default().fields(&format!("spec.nodeName={}", object.name()));
                 related.pods = objects(reader, PODS, "", of).await;
@@ -185,7 +177,7 @@ async fn describe(reader: &Reader<'_>, resource: &Resource, object: &Value, mut 
         ("autoscaling", "HorizontalPodAutoscaler") => workloads::autoscaler(&mut text, object),
         ("", "Service") => core::service(&mut text, object, &related),
         ("", "ConfigMap") => core::config_map(&mut text, object),
-        ("", "ServiceAccount") => core::service_account(&mut text, object, &related),
+        ("", "ServiceAccount") => core::service_account(&mut text, object),
         ("", "PersistentVolumeClaim") => core::claim(&mut text, object, &related),
         ("", "PersistentVolume") => core::volume(&mut text, object),
         ("", "Node") => core::node(&mut text, object, &related),

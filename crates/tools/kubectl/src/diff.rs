@@ -53,6 +53,9 @@ async fn compare(session: &Session, options: &Options) -> Result<u8> {
         for retries in 0..=RETRIES_MAX {
             let live = find(&manifest.api, manifest.name()).await?;
             let mut merged = manifest.clone();
+            if live.is_some() && !options.method.server_side {
+                last_applied::clear(&mut merged.object);
+            }
             options.method.apply(&mut merged, live.as_ref(), &writer, true).await?;
             if retries == RETRIES_MAX
                 || live.as_ref().is_none_or(|live| live.resource_version() == merged.object.resource_version())

@@ -129,6 +129,17 @@ impl Discovery {
         found.ok_or_else(|| anyhow::anyhow!("error: the server doesn't have a resource type {name:?}"))
     }
 
+    /// Returns the resources other than `found` that the short name `arg` stands for.
+    pub(crate) fn others_named(&self, arg: &str, found: &Resource) -> Vec<&Resource> {
+        let has_short_name = |resource: &Resource| resource.short_names.iter().any(|short| short == arg);
+        if found.matches_name(arg) || !has_short_name(found) {
+            return Vec::new();
+        }
+
+        let is_other = |resource: &Resource| resource.gvr.group_resource() != found.gvr.group_resource();
+        self.preferred().into_iter().filter(|resource| has_short_name(resource) && is_other(resource)).collect()
+    }
+
     /// Returns the resource of exactly this group, version and kind.
     pub fn find_kind(&self, gvk: &Gvk) -> Option<&Resource> {
         self.resources.iter().find(|resource| {

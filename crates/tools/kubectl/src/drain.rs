@@ -302,6 +302,8 @@ async fn evict(connection: &Connection, options: &Options, pod: &Value) -> Resul
     // It becomes overdue without a change that a watch would show.
     while let Some(current) = crate::listing::find(&api, name).await?.filter(|it| it.uid() == pod.uid()) {
         if options.is_overdue(&current) {
+            let limit = options.skip_wait_for_delete_timeout;
+            println!("pod {name:?} has DeletionTimestamp older than {limit} seconds, skipping");
             return Ok(());
         }
         tokio::time::sleep(crate::listing::RETRY_INTERVAL).await;

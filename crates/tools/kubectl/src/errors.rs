@@ -7,7 +7,7 @@ use anyhow::{Result, anyhow};
 use coracle_api_meta::{Status, reason};
 use coracle_client::{Error, TransportError};
 
-use crate::connection::Unconfigured;
+use crate::connection::{INVALID_CONFIGURATION, Unconfigured};
 
 /// Such as `Error from server (AlreadyExists): error when creating "a.yaml": ...`.
 #[derive(Debug, thiserror::Error)]
@@ -126,7 +126,8 @@ fn standard(error: &anyhow::Error) -> Option<String> {
         return Some(ServerError(Box::new(status.clone())).to_string());
     }
     if let Some(cause) = error.root_cause().downcast_ref::<Unconfigured>() {
-        return Some(format!("error: {cause}"));
+        let prefix = if cause.0.starts_with(INVALID_CONFIGURATION) { "" } else { "error: " };
+        return Some(format!("{prefix}{cause}"));
     }
 
     let causes: Vec<String> =

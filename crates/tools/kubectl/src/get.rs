@@ -109,7 +109,7 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
         Some(layout) => Output::Table(Table::new(options, layout, has_kinds || options.show_kind)),
         None => Output::Objects(print.printer()?),
     };
-    ensure!(!watches || !has_kinds, "you may only specify a single resource type");
+    ensure!(!watches || !has_kinds || !selection.files.is_empty(), "you may only specify a single resource type");
     ensure!(
         !watches || parts.len() < 2,
         "watch is only supported on individual resources and resource collections - more than 1 resource was found"

@@ -3,6 +3,7 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
@@ -15,6 +16,10 @@ use super::discovery::{Discovery, Resource};
 
 /// Maximum size of a manifest.
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
+const STDIN_TWICE: &str = "error: standard input cannot be used for multiple arguments";
+
+/// A second reader would find it empty.
+static IS_STDIN_READ: AtomicBool = AtomicBool::new(false);
 
 /// One document.
 #[derive(Debug)]
@@ -61,10 +66,13 @@ impl Files {
             return Ok(parse_each(&kustomize(std::slice::from_ref(dir))?, dir));
         }
 
+        let sources =
+            self.filename.iter().map(|name| sources(name, self.recursive)).collect::<Result<Vec<_>>>()?.concat();
+        let stdin_readers = sources.iter().filter(|source| *source == Path::new("-")).count();
+        ensure!(stdin_readers + usize::from(is_stdin_read()) < 2, STDIN_TWICE);
+
         let mut documents = Vec::new();
-        for source in
-            self.filename.iter().map(|name| sources(name, self.recursive)).collect::<Result<Vec<_>>>()?.concat()
-        {
+        for source in sources {
             match fetch(&source).await {
                 Ok((text, origin)) => documents.extend(parse_each(&text, &origin)),
                 Err(error) => documents.push(Err(error)),
@@ -92,11 +100,19 @@ pub(crate) fn kustomize(arguments: &[String]) -> Result<String> {
 
 /// Reads a file of text, or standard input for `-`.
 pub(crate) fn read_file(path: &Path) -> Result<String> {
-    let text = match path == Path::new("-") {
+    let is_stdin = path == Path::new("-");
+    ensure!(!is_stdin || !IS_STDIN_READ.swap(true, Ordering::Relaxed), STDIN_TWICE);
+
+    let text = match is_stdin {
         true => read_text(std::io::stdin().lock()),
         false => std::fs::File::open(path).map_err(Into::into).and_then(read_text),
     };
     text.with_context(|| format!("read {}", path.display()))
+}
+
+/// Returns whether an argument has used up standard input.
+pub(crate) fn is_stdin_read() -> bool {
+    IS_STDIN_READ.load(Ordering::Relaxed)
 }
 
 fn is_url(text: &str) -> bool {
@@ -168,7 +184,9 @@ pub fn parse(text: &str, origin: &str) -> Result<Vec<Document>> {
 
 /// Returns the documents up to the first that is invalid, and then its error.
 fn parse_each(text: &str, origin: &str) -> Vec<Result<Document>> {
-    let (values, error) = match yaml::all(text) {
+    // JSON objects may follow each other without `---`, as `jq` prints them.
+    let json_stream = || coracle_json::Deserializer::from_str(text).into_iter().collect::<Result<Vec<Value>, _>>();
+    let (values, error) = match yaml::all(text).or_else(|error| json_stream().map_err(|_| error)) {
         Ok(values) => (values, None),
         Err(error) => (yaml::documents(text).map_while(|text| yaml::all(&text).ok()).flatten().collect(), Some(error)),
     };

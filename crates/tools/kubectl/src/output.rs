@@ -13,7 +13,7 @@ use coracle_json::json;
 use coracle_order::Order as _;
 
 pub use self::columns::{Columns, columns_of, padded};
-use crate::fields::{items, items_mut};
+use crate::fields::{items, items_mut, remove};
 use crate::{manifest, to_yaml};
 
 /// The formats that every verb has.
@@ -106,6 +106,11 @@ impl Printer {
         matches!(self.format, Format::Default)
     }
 
+    /// Returns whether `--output` was given, and not only `--template`.
+    pub fn has_output_flag(&self) -> bool {
+        !self.flags.output.is_empty()
+    }
+
     /// Returns whether it prints the contents of objects, and not only names.
     pub fn shows_contents(&self) -> bool {
         !matches!(self.format, Format::Default | Format::Name)
@@ -182,8 +187,10 @@ pub fn escape_control(text: &str) -> String {
 /// Returns a copy of an object or list without `managedFields`.
 pub fn without_managed_fields(object: &Value) -> Value {
     let mut visible = object.clone();
-    visible.remove_meta("managedFields");
-    items_mut(&mut visible, "items").iter_mut().for_each(|item| item.remove_meta("managedFields"));
+    // A kubeconfig has no metadata, and gets none.
+    let strip = |object: &mut Value| object.get_mut("metadata").into_iter().for_each(|it| remove(it, "managedFields"));
+    strip(&mut visible);
+    items_mut(&mut visible, "items").iter_mut().for_each(strip);
     visible
 }
 

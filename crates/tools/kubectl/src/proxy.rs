@@ -1,7 +1,7 @@
 //! `proxy`: serves the API without authentication, and passes requests on with the user's credentials.
 
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
@@ -193,7 +193,12 @@ fn decoded_path(target: &str) -> std::borrow::Cow<'_, str> {
 }
 
 async fn file(path: PathBuf) -> Result<Response<Body>> {
-    let path = if path.is_dir() { path.join("index.html") } else { path };
+    let index = path.join("index.html");
+    if path.is_dir() && !index.exists() {
+        return listing(&path).await;
+    }
+
+    let path = if path.is_dir() { index } else { path };
     let Ok(contents) = tokio::fs::read(&path).await else {
         return Ok(plain(StatusCode::NOT_FOUND, "404 page not found"));
     };
@@ -201,6 +206,17 @@ async fn file(path: PathBuf) -> Result<Response<Body>> {
     Ok(known
         .fold(Response::builder(), |response, (_, name)| response.header(header::CONTENT_TYPE, *name))
         .body(full_body(contents))?)
+}
+
+/// Names the entries of a directory, as plain text.
+async fn listing(dir: &Path) -> Result<Response<Body>> {
+    let mut names = Vec::new();
+    let mut entries = tokio::fs::read_dir(dir).await?;
+    while let Some(entry) = entries.next_entry().await? {
+        names.push(entry.file_name().to_string_lossy().into_owned());
+    }
+    names.sort();
+    Ok(plain(StatusCode::OK, &names.join("\n")))
 }
 
 fn plain(status: StatusCode, text: &str) -> Response<Body> {

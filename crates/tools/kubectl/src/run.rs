@@ -164,9 +164,8 @@ impl Options {
             return Ok(());
         }
 
-        let status =
-            attach::wait_for_status(session, pod, &name, std::time::Duration::MAX, |it| termination(it).is_some())
-                .await?;
+        let mut has_ended = |status: &Value| termination(status).is_some();
+        let status = attach::wait_for_status(session, pod, &name, std::time::Duration::MAX, &mut has_ended).await?;
         let Some(end) = termination(&status).filter(|end| end["exitCode"].as_i64() != Some(0)) else { return Ok(()) };
         let text =
             format!("pod {} terminated ({})\n{}", pod.object_key(), end.str_at(&["reason"]), end.str_at(&["message"]));

@@ -8,7 +8,6 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::Patch;
 use coracle_json::json;
 
-use crate::errors::reworded;
 use crate::fields::{duration, set_some};
 use crate::listing::RETRY_INTERVAL;
 use crate::selection::{Selection, Source};
@@ -47,9 +46,6 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
         options.resource_version.is_none() || found.targets.len() < 2,
         "cannot use --resource-version with multiple resources"
     );
-    if found.targets.is_empty() {
-        return found.failures.finish().map_err(|error| reworded(error, "no objects passed to scale"));
-    }
 
     let scale = async |mut target: Target| {
         ensure!(

@@ -149,6 +149,11 @@ impl Objects {
     async fn update(&self, session: &Session, what: &[String], setting: &str, edit: Edit<'_>) -> Result<()> {
         let writer = self.change.writer("kubectl-set")?;
         let Found { targets, mut failures } = self.selection.load(session, what, self.change.needs()).await?;
+        if setting != "selector" {
+            // Stock kubectl changes none unless it finds all.
+            std::mem::take(&mut failures).finish()?;
+        }
+
         // Stock kubectl reports these even if they are unchanged.
         let is_always_reported = matches!(setting, "selector" | "serviceaccount");
         for mut target in targets {

@@ -17,7 +17,13 @@ use crate::kubectl_error;
 pub enum Command {
     /// Shows the CPU and memory use of nodes.
     #[command(aliases = ["nodes", "no"])]
-    Node(Options),
+    Node {
+        #[command(flatten)]
+        options: Options,
+        /// Gives shares of the node's capacity, instead of what pods may use.
+        #[arg(long)]
+        show_capacity: bool,
+    },
     /// Shows the CPU and memory use of pods.
     #[command(aliases = ["pods", "po"])]
     Pod {
@@ -29,6 +35,9 @@ pub enum Command {
         /// Shows the pods of all namespaces.
         #[arg(long, short = 'A')]
         all_namespaces: bool,
+        /// Adds a line with the totals.
+        #[arg(long)]
+        sum: bool,
     },
 }
 
@@ -69,8 +78,8 @@ async fn load(connection: &Connection, gvr: Gvr, namespace: &str, options: &Opti
 
 pub async fn run(connection: &crate::session::Session, command: &Command) -> Result<()> {
     let (options, (headers, mut rows)) = match command {
-        Command::Node(options) => (options, nodes(connection, options).await?),
-        Command::Pod { options, containers, all_namespaces } => {
+        Command::Node { options, show_capacity } => (options, nodes(connection, options, *show_capacity).await?),
+        Command::Pod { options, containers, all_namespaces, .. } => {
             (options, pods(connection, options, *containers, *all_namespaces).await?)
         }
     };
@@ -82,20 +91,29 @@ pub async fn run(connection: &crate::session::Session, command: &Command) -> Res
     if let Some(resource) = &options.sort_by {
         rows.order_by_key(|(_, used)| Reverse(used[usize::from(resource == "memory")]));
     }
+    if matches!(command, Command::Pod { sum: true, .. }) {
+        let total = [0, 1].map(|index| rows.iter().map(|(_, used)| used[index]).sum());
+        let names = vec![String::new(); headers.split(' ').count() - total.len()];
+        let rule = ["________"; 2].map(String::from);
+        rows.extend([rule, cells(total)].map(|amounts| ([&names[..], &amounts[..]].concat(), total)));
+    }
+
     let headers = (!options.no_headers).then(|| headers.split(' ').map(String::from).collect());
     print!("{}", padded(&headers.into_iter().chain(rows.into_iter().map(|(cells, _)| cells)).collect::<Vec<_>>()));
     Ok(())
 }
 
-async fn nodes(connection: &Connection, options: &Options) -> Result<(String, Vec<Row>)> {
+async fn nodes(connection: &Connection, options: &Options, of_capacity: bool) -> Result<(String, Vec<Row>)> {
+    let limit = if of_capacity { "capacity" } else { "allocatable" };
     let metrics = load(connection, Gvr::new("metrics.k8s.io", "v1beta1", "nodes"), "", options).await?;
     let row = |node: Value| {
         let Some(metrics) = metrics.iter().find(|metrics| metrics.name() == node.name()) else {
             return (std::iter::once(node.name()).chain(["<unknown>"; 4]).map(String::from).collect(), [0, 0]);
         };
-        let (used, total) = (amounts(&metrics["usage"]), amounts(&node["status"]["allocatable"]));
-        let ([cpu, memory], share) =
-            (cells(used), |index: usize| format!("{}%", used[index] * 100 / total[index].max(1)));
+        let used = amounts(&metrics["usage"]);
+        let total = amounts(&node["status"][limit]);
+        let [cpu, memory] = cells(used);
+        let share = |index: usize| format!("{}%", used[index] * 100 / total[index].max(1));
         (vec![node.name().to_owned(), cpu, share(0), memory, share(1)], used)
     };
     let nodes = load(connection, Gvr::new("", "v1", "nodes"), "", options).await?;

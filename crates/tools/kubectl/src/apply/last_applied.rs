@@ -47,7 +47,7 @@ pub async fn run(session: &Session, command: &Command) -> Result<()> {
         Command::ViewLastApplied { what, selection, output } => {
             for target in selection.load(session, what, Source::Server.into()).await?.all()? {
                 let manifest = coracle_json::from_str(text(&target.object).with_context(|| missing(&target))?)?;
-                println!("{}", if output == "json" { indented(&manifest, "  ")? } else { crate::to_yaml(&manifest) });
+                print!("{}", if output == "json" { indented(&manifest, "  ")? } else { crate::to_yaml(&manifest) });
             }
         }
         Command::SetLastApplied { files, create_annotation, write } => {
@@ -78,13 +78,19 @@ pub fn text(object: &Value) -> Option<&str> {
     object["metadata"]["annotations"][ANNOTATION].as_str()
 }
 
-/// Stores the object's JSON in the annotation, in the same bytes as stock kubectl.
-pub fn store(object: &mut Value) {
+/// Removes the annotation, and leaves `annotations` at least empty. Stored manifests have that field, so a patch for a
+/// manifest without it would remove all annotations.
+pub fn clear(object: &mut Value) {
     let mut annotations = object.annotations().cloned().unwrap_or_default();
     annotations.shift_remove(ANNOTATION);
-    object.set_meta("annotations", annotations.clone());
-    annotations.insert(ANNOTATION.to_owned(), (compact(object) + "\n").into());
     object.set_meta("annotations", annotations);
+}
+
+/// Stores the object's JSON in the annotation, in the same bytes as stock kubectl.
+pub fn store(object: &mut Value) {
+    clear(object);
+    let manifest = compact(object) + "\n";
+    object["metadata"]["annotations"][ANNOTATION] = manifest.into();
 }
 
 /// Brings the annotation up to date if the object has it.

@@ -35,7 +35,7 @@ pub fn change(paths: &[PathBuf], mut merged: Kubeconfig, property: &str, value: 
     let (name, field) =
         rest.rsplit_once('.').filter(|(_, last)| fields.split(' ').any(|it| it == *last)).unwrap_or((rest, ""));
     let has = |config: &mut Kubeconfig| entries(config, kind).iter().any(|entry| entry.name == name);
-    ensure!(!value.is_empty() || name.is_empty() || has(&mut merged), "current map key `{name}` is invalid");
+    ensure!(!value.is_empty() || field.is_empty() || has(&mut merged), "current map key `{name}` is invalid");
 
     let value = match field {
         "" if value.is_empty() => {
@@ -47,8 +47,11 @@ pub fn change(paths: &[PathBuf], mut merged: Kubeconfig, property: &str, value: 
         "" => bail!("can't set a map to a value: {property} is not a field"),
         "insecure-skip-tls-verify" if !value.is_empty() => json!(value.parse::<bool>()?),
         _ if field.ends_with("-data") && is_raw => json!(BASE64_STANDARD.encode(value)),
-        _ if field.ends_with("-data") && BASE64_STANDARD.decode(value).is_err() => {
-            bail!("error decoding input value: illegal base64 data")
+        _ if field.ends_with("-data") => {
+            // The program `base64` wraps its lines.
+            let joined = value.replace(['\r', '\n'], "");
+            ensure!(BASE64_STANDARD.decode(&joined).is_ok(), "error decoding input value: illegal base64 data");
+            json!(joined)
         }
         _ => json!(value),
     };

@@ -41,6 +41,9 @@ pub struct Credentials {
     /// Whether it reads the terminal.
     #[arg(long, value_name = "MODE", value_parser = ["IfAvailable", "Never", "Always"])]
     exec_interactive_mode: Option<String>,
+    /// Whether it is told the cluster's address and CA.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    exec_provide_cluster_info: Option<bool>,
 }
 
 impl Credentials {
@@ -66,6 +69,9 @@ impl Credentials {
         }
         let given = json!({"apiVersion": &self.exec_api_version, "args": &self.exec_arg, "interactiveMode": &self.exec_interactive_mode});
         merge(&mut exec, &without_empty(given));
+        if let Some(provides) = self.exec_provide_cluster_info {
+            exec["provideClusterInfo"] = provides.into();
+        }
 
         let mut variables = items(&exec["env"]).to_vec();
         for text in &self.exec_env {

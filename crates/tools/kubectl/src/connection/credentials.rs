@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::ClientConfig;
@@ -13,6 +13,9 @@ use jiff::Timestamp;
 
 use crate::fields::{items, strings, without_empty};
 
+const BETA: &str = "client.authentication.k8s.io/v1beta1";
+const STABLE: &str = "client.authentication.k8s.io/v1";
+
 pub struct Plugin {
     exec: Value,
     program: PathBuf,
@@ -20,8 +23,24 @@ pub struct Plugin {
 }
 
 impl Plugin {
-    /// A relative path with a slash starts at the directory of one of `kubeconfigs`.
-    pub fn new(exec: &Value, config: &ClientConfig, kubeconfigs: &[PathBuf]) -> Self {
+    /// Fails if the settings of `user` are incomplete. A relative path with a slash starts at the directory of one of
+    /// `kubeconfigs`. Source: `validateAuthInfo` of `client-go/tools/clientcmd`.
+    pub fn new(exec: &Value, user: &str, config: &ClientConfig, kubeconfigs: &[PathBuf]) -> Result<Self> {
+        let version = exec.api_version();
+        let required = ["command", "apiVersion"].into_iter().chain((version == STABLE).then_some("interactiveMode"));
+        for field in required {
+            ensure!(
+                !exec.str_at(&[field]).is_empty(),
+                "{field} must be specified for {user} to use exec authentication plugin"
+            );
+        }
+        ensure!([BETA, STABLE].contains(&version), "exec plugin: invalid apiVersion {version:?}");
+        let mode = exec.str_at(&["interactiveMode"]);
+        ensure!(
+            matches!(mode, "" | "Never" | "IfAvailable" | "Always"),
+            "invalid interactiveMode for {user}: {mode:?}"
+        );
+
         let command = exec.str_at(&["command"]);
         let mut beside = kubeconfigs.iter().filter_map(|path| Some(path.parent()?.join(command)));
         let program = beside.find(|path| command.contains('/') && path.exists()).unwrap_or_else(|| command.into());
@@ -30,18 +49,12 @@ impl Plugin {
             "insecure-skip-tls-verify": config.insecure_skip_tls_verify,
             "certificate-authority-data": config.ca_pem.as_ref().map(|pem| BASE64_STANDARD.encode(pem)),
         }));
-        Self { exec: exec.clone(), program, cluster }
+        Ok(Self { exec: exec.clone(), program, cluster })
     }
 
     /// Runs the program. Returns its credentials, and when they expire.
     pub async fn credentials(&self) -> Result<(ClientConfig, Option<Timestamp>)> {
-        let mode = self.exec.str_at(&["interactiveMode"]);
-        let is_interactive = mode != "Never" && std::io::stdin().is_terminal();
-        ensure!(
-            is_interactive || mode != "Always",
-            "exec plugin cannot support interactive mode: standard input is not a terminal"
-        );
-
+        let is_interactive = self.is_interactive()?;
         let version = self.exec.api_version();
         let mut request =
             json!({"apiVersion": version, "kind": "ExecCredential", "spec": {"interactive": is_interactive}});
@@ -56,8 +69,7 @@ impl Plugin {
         command.stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() }).stdout(Stdio::piped());
 
         let name = self.program.display();
-        let hint = self.exec.str_at(&["installHint"]);
-        let child = command.spawn().map_err(|error| anyhow!("exec: executable {name}: {error}\n{hint}"))?;
+        let child = command.spawn().map_err(|error| self.not_started(&error))?;
         let output = child.wait_with_output().await?;
         ensure!(
             output.status.success(),
@@ -66,9 +78,16 @@ impl Plugin {
         );
 
         // A parser's message could quote the credentials.
-        let response = coracle_json::from_slice::<Value>(&output.stdout).ok().filter(|it| it.api_version() == version);
-        let status =
-            &response.with_context(|| format!("exec: {name} printed no ExecCredential of {version}"))?["status"];
+        let Ok(response) = coracle_json::from_slice::<Value>(&output.stdout) else {
+            bail!("decoding stdout: json parse error: {name} printed no ExecCredential");
+        };
+        ensure!(
+            response.api_version() == version,
+            "exec plugin is configured to use API version {version}, plugin returned version {:?}",
+            response.api_version()
+        );
+
+        let status = &response["status"];
         let config = ClientConfig {
             token: status["token"].as_str().map(Into::into),
             client_cert_pem: status["clientCertificateData"].as_str().map(Into::into),
@@ -80,5 +99,27 @@ impl Plugin {
             "exec plugin didn't return a token or cert/key pair"
         );
         Ok((config, status["expirationTimestamp"].as_str().map(str::parse).transpose()?))
+    }
+
+    /// Returns whether the program gets standard input. Fails if it needs it and cannot have it.
+    fn is_interactive(&self) -> Result<bool> {
+        let obstacle = match std::io::stdin().is_terminal() {
+            true => crate::manifest::is_stdin_read().then_some("used by stdin resource manifest reader"),
+            false => Some("standard input is not a terminal"),
+        };
+        match (self.exec.str_at(&["interactiveMode"]), obstacle) {
+            ("Always", Some(obstacle)) => bail!("exec plugin cannot support interactive mode: {obstacle}"),
+            (mode, _) => Ok(mode != "Never" && obstacle.is_none()),
+        }
+    }
+
+    fn not_started(&self, error: &std::io::Error) -> anyhow::Error {
+        let name = self.program.display();
+        if error.kind() != std::io::ErrorKind::NotFound {
+            return anyhow!("exec: executable {name}: {error}");
+        }
+
+        let hint = self.exec["installHint"].as_str().unwrap_or("The kubeconfig's user needs this credential plugin.");
+        anyhow!("exec: executable {name} not found\n\n{}", crate::output::escape_control(hint.trim_end()))
     }
 }

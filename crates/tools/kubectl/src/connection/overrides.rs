@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use coracle_api_meta::{ObjectExt as _, Value};
@@ -14,6 +14,9 @@ use http::{HeaderMap, HeaderName, header};
 use super::Flags;
 use super::credentials::Plugin;
 use crate::fields::{items, merge, set_some, strings, without_empty};
+
+/// Begins a message that stock kubectl prints without `error:`.
+pub const INVALID_CONFIGURATION: &str = "Error in configuration";
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct Overrides {
@@ -89,18 +92,23 @@ impl Overrides {
     /// Reads the kubeconfig. In a pod that has none, it uses the ServiceAccount.
     pub fn settings(&self, flags: &Flags) -> Result<Settings> {
         let paths = flags.kubeconfig_paths();
-        let is_absent =
-            flags.kubeconfig.is_none() && flags.data_dir.is_none() && !paths.iter().any(|path| path.exists());
-        let kubeconfig = match is_absent.then(in_cluster) {
-            Some(Some(kubeconfig)) => kubeconfig,
-            Some(None) if self.server.is_some() => Kubeconfig::default(),
-            _ => Kubeconfig::load_all(&paths)?,
-        };
+        let kubeconfig = self.kubeconfig(flags, &paths)?;
 
-        let context = entry(&kubeconfig.contexts, "context", flags.context.as_deref(), &kubeconfig.current_context)?;
-        let mut cluster =
-            entry(&kubeconfig.clusters, "cluster", self.cluster.as_deref(), context.str_at(&["cluster"]))?;
-        let mut user = entry(&kubeconfig.users, "user", self.user.as_deref(), context.str_at(&["user"]))?;
+        let name = chosen(flags.context.as_deref(), &kubeconfig.current_context);
+        let context = entry(&kubeconfig.contexts, "context", name)
+            .with_context(|| format!("{INVALID_CONFIGURATION}: context was not found for specified context: {name}"))?;
+
+        // Flags may stand in for an entry that the context names.
+        let name = chosen(self.cluster.as_deref(), context.str_at(&["cluster"]));
+        let has_address = self.cluster.is_none() && self.server.is_some();
+        let cluster = entry(&kubeconfig.clusters, "cluster", name).or_else(|| has_address.then(|| json!({})));
+        let mut cluster = cluster.with_context(|| format!("no server found for cluster {name:?}"))?;
+
+        let user_name = chosen(self.user.as_deref(), context.str_at(&["user"]));
+        let has_identity = self.user.is_none() && (self.token.is_some() || self.client_key.is_some());
+        let user = entry(&kubeconfig.users, "user", user_name).or_else(|| has_identity.then(|| json!({})));
+        let mut user = user.with_context(|| format!("auth info {user_name:?} does not exist"))?;
+
         self.replace(&mut cluster, &mut user)?;
         ensure!(cluster["server"].is_string(), "kubeconfig: current-context is not set, or its cluster has no server");
 
@@ -117,9 +125,27 @@ impl Overrides {
             || config.client_key_pem.is_some()
             || headers.contains_key(header::AUTHORIZATION);
         let plugin = user.get("exec").filter(|exec| exec.is_object() && !has_credentials);
-        let plugin = plugin.map(|exec| Plugin::new(exec, &config, &paths));
+        let plugin = plugin.map(|exec| Plugin::new(exec, user_name, &config, &paths)).transpose()?;
+        ensure!(
+            has_credentials || user["auth-provider"].is_null(),
+            "the user {user_name:?} has an auth-provider, which is not supported: use a credential plugin under `exec`"
+        );
+
         let timeout = self.request_timeout.filter(|timeout| !timeout.is_zero());
         Ok(Settings { config, headers, plugin, timeout, verbosity: self.verbosity })
+    }
+
+    fn kubeconfig(&self, flags: &Flags, paths: &[PathBuf]) -> Result<Kubeconfig> {
+        if let Some(path) = flags.kubeconfig.as_ref().filter(|path| !path.exists()) {
+            bail!("stat {}: no such file or directory", path.display());
+        }
+
+        let is_absent = flags.data_dir.is_none() && !paths.iter().any(|path| path.exists());
+        match is_absent.then(in_cluster) {
+            Some(Some(kubeconfig)) => Ok(kubeconfig),
+            Some(None) if self.server.is_some() => Ok(Kubeconfig::default()),
+            _ => super::kubeconfig::load(paths),
+        }
     }
 
     fn replace(&self, cluster: &mut Value, user: &mut Value) -> Result<()> {
@@ -160,17 +186,14 @@ impl Overrides {
     }
 }
 
-/// Returns the fields of the entry that a flag names, or else of `default`. Without a name there are none.
-fn entry(list: &[Named], kind: &str, flag: Option<&str>, default: &str) -> Result<Value> {
-    let name = flag.filter(|name| !name.is_empty()).unwrap_or(default);
-    let found = list.iter().find(|entry| entry.name == name);
-    let noun = if kind == "user" { "auth info" } else { kind };
-    ensure!(found.is_some() || name.is_empty(), "{noun} {name:?} does not exist");
-    Ok(found
-        .and_then(|entry| entry.body.get(kind))
-        .filter(|body| body.is_object())
-        .cloned()
-        .unwrap_or_else(|| json!({})))
+fn chosen<'a>(flag: Option<&'a str>, default: &'a str) -> &'a str {
+    flag.filter(|name| !name.is_empty()).unwrap_or(default)
+}
+
+/// Returns the fields of an entry, or `None` if it does not exist. Without a name there are no fields.
+fn entry(list: &[Named], kind: &str, name: &str) -> Option<Value> {
+    let Some(found) = list.iter().find(|entry| entry.name == name) else { return name.is_empty().then(|| json!({})) };
+    Some(found.body.get(kind).filter(|body| body.is_object()).cloned().unwrap_or_else(|| json!({})))
 }
 
 fn single(cluster: &Value, user: &Value, namespace: &Value) -> Result<Kubeconfig> {

@@ -103,7 +103,13 @@ fn observed(body: Body, left: Duration, verbosity: u8) -> Body {
     let frames = futures::stream::unfold(state, move |(mut frames, mut end)| async move {
         let frame = tokio::select! {
             frame = frames.next() => frame?,
-            () = &mut end => Err("context deadline exceeded".into()),
+            () = &mut end => {
+                // A watch ends without an error, so this is the only sign.
+                if verbosity >= 5 {
+                    eprintln!("\"Timeout while reading the response\" err=\"context deadline exceeded\"");
+                }
+                Err("context deadline exceeded".into())
+            }
         };
         if let Some(data) = frame.as_ref().ok().and_then(|frame| frame.data_ref()) {
             log_body("Response", data, verbosity);

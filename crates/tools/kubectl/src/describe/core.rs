@@ -208,15 +208,10 @@ fn decoded(text: &str) -> Vec<u8> {
     base64::engine::general_purpose::STANDARD.decode(text).unwrap_or_default()
 }
 
-pub fn service_account(text: &mut Text, object: &Value, related: &Related) {
+pub fn service_account(text: &mut Text, object: &Value) {
     text.head(object);
-    let names = |field: &str| -> Vec<String> {
-        list(object, &[field]).iter().map(|value| value.str_at(&["name"]).to_owned()).collect()
-    };
-    // Source: `describeServiceAccount` of kubectl 1.32.
-    text.lines("Image pull secrets", names("imagePullSecrets"));
-    text.lines("Mountable secrets", names("secrets"));
-    text.lines("Tokens", related.tokens.iter().map(|value| value.name().to_owned()).collect());
+    let names = list(object, &["imagePullSecrets"]).into_iter().map(|secret| secret.str_at(&["name"]).to_owned());
+    text.lines("Image pull secrets", names.collect());
 }
 
 pub fn claim(text: &mut Text, object: &Value, related: &Related) {

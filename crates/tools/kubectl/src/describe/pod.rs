@@ -399,8 +399,7 @@ fn projected(text: &mut Text, source: &Value) {
         text.field(2, "DownwardAPI", "true");
     } else if let Some(value) = source.get("configMap") {
         text.field(2, "ConfigMapName", value.str_at(&["name"]));
-        let optional = value.get("optional").map_or("<nil>".to_owned(), |value| plain(Some(value)));
-        text.field(2, "ConfigMapOptional", optional);
+        text.field(2, "Optional", (value["optional"] == true).to_string());
     } else if let Some(value) = source.get("serviceAccountToken") {
         text.field(2, "TokenExpirationSeconds", number(value, &["expirationSeconds"]).to_string());
     }

@@ -46,7 +46,7 @@ pub async fn history(target: &Target, wanted: i64, printer: &Printer) -> Result<
     let revisions = revisions(target).await?;
     let chosen = revisions.get(&wanted).filter(|_| wanted != 0);
     ensure!(wanted == 0 || chosen.is_some(), "unable to find the specified revision");
-    if !printer.is_default() {
+    if printer.has_output_flag() {
         for revision in revisions.values().filter(|revision| chosen.is_none_or(|chosen| chosen == *revision)) {
             let mut workload = target.object.clone();
             workload["spec"]["template"] = template(revision);
