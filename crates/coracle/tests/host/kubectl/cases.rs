@@ -8,6 +8,7 @@
 //! | `$ SCRIPT` | That script |
 //! | `OURS <=> STOCK` | Two lines that do the same, because stock kubectl lacks a flag |
 //! | `~ LINE` | The wording of the error differs |
+//! | `! TEXT` | Leaves out the lines of this section that contain the text, where stock kubectl has a fault |
 //! | `+ ARGUMENTS` | That line, and again with each group of [`SHARED`] |
 //! | `@TYPE ARGUMENTS` | The same for the object `a` of that type, and with each of [`SELECTIONS`] |
 
@@ -17,10 +18,11 @@ use clap::{Arg, Command};
 const MANUAL: &str = include_str!("../../../../../docs/guides/kubectl.md");
 
 /// Each verb gets those flags of a group that it has.
-const SHARED: [&str; 4] = [
+const SHARED: [&str; 5] = [
+    "--record=true",
     "--dry-run=client --output=yaml",
     "--dry-run=server",
-    "--field-manager=me --save-config --validate=warn --record=true --show-managed-fields --output=json",
+    "--field-manager=me --save-config --validate=warn --show-managed-fields --output=json",
     "--template={{.kind}} --allow-missing-template-keys=false",
 ];
 
@@ -47,15 +49,22 @@ pub struct Case {
 pub struct Section {
     pub verb: String,
     lines: Vec<String>,
+    left_out: Vec<String>,
 }
 
 pub fn read(file: &str) -> Vec<Section> {
     let text = std::fs::read_to_string(format!("{}/cases/{file}.txt", super::oracle::DIR)).expect("the cases");
     let mut sections: Vec<Section> = Vec::new();
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        match line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-            Some(verb) => sections.push(Section { verb: verb.to_owned(), lines: Vec::new() }),
-            None => sections.last_mut().expect("a section").lines.push(line.to_owned()),
+        if let Some(verb) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+            sections.push(Section { verb: verb.to_owned(), lines: Vec::new(), left_out: Vec::new() });
+            continue;
+        }
+
+        let section = sections.last_mut().expect("a section");
+        match line.strip_prefix("! ") {
+            Some(text) => section.left_out.push(text.to_owned()),
+            None => section.lines.push(line.to_owned()),
         }
     }
     sections
@@ -113,6 +122,7 @@ impl Section {
             }
             lines.push(base);
         }
+        lines.retain(|line| !self.left_out.iter().any(|text| line.contains(text)));
         lines.iter().map(|line| self.case(line)).collect()
     }
 
@@ -121,7 +131,9 @@ impl Section {
             |text: &str| text.strip_prefix("$ ").map_or_else(|| format!("kubectl {} {text}", self.verb), str::to_owned);
         let text = line.trim_start_matches("~ ");
         let (ours, stock) = text.split_once(" <=> ").unwrap_or((text, text));
-        Case { ours: script(ours), stock: script(stock), has_own_wording: text != line }
+        // Each verb of stock kubectl has its own words for an unknown kind.
+        let has_own_wording = text != line || text.contains("--filename unknown.yaml");
+        Case { ours: script(ours), stock: script(stock), has_own_wording }
     }
 }
 

@@ -127,8 +127,8 @@ impl Clients<'_> {
         command.output().expect("coracle")
     }
 
-    /// Asserts that both print the same output, ignoring ages and changes caused by the commands themselves.
-    fn assert_same_output(&self, line: &str) {
+    /// Returns both outputs if they differ, ignoring ages and changes caused by the commands themselves.
+    fn difference(&self, line: &str) -> Option<String> {
         let arguments: Vec<&str> = line.split(' ').collect();
         let comparable = |output: Output| {
             let mut lines: Vec<String> = normalize(&output.stdout).lines().map(str::to_owned).collect();
@@ -143,7 +143,8 @@ impl Clients<'_> {
             let (stock, coracle) = (comparable(self.stock(&arguments)), comparable(self.coracle(&arguments)));
             (stock == coracle || stock == comparable(self.stock(&arguments))).then_some((stock, coracle))
         });
-        assert!(stock == coracle, "{line}\n--- kubectl\n{stock}\n--- coracle\n{coracle}");
+        (stock != coracle)
+            .then(|| format!("== {line}\n{}", similar::TextDiff::from_lines(&stock, &coracle).unified_diff()))
     }
 }
 
@@ -173,6 +174,7 @@ fn output_matches_stock_kubectl() {
     let running = dir.start(&data);
     let clients = Clients(&dir);
     apply(&dir);
+    let mut differences = Vec::new();
     for line in [
         "get all",
         "get pods,deploy -o wide",
@@ -245,8 +247,10 @@ fn output_matches_stock_kubectl() {
         "explain pods.spec.nothing",
         "explain nothing",
     ] {
-        clients.assert_same_output(line);
+        differences.extend(clients.difference(line));
     }
+    assert!(differences.is_empty(), "- is stock kubectl, + is ours\n{}", differences.concat());
+
     let raw = clients.coracle(&["get", "--raw", "/api/v1/namespaces/default/pods/alone/log?tailLines=-1&limitBytes=0"]);
     let report = String::from_utf8_lossy(&raw.stderr).into_owned();
     let expected = "\n* tailLines: Invalid value: -1: must be greater than or equal to 0\n* limitBytes: Invalid value: 0: must be greater than 0";

@@ -1,6 +1,6 @@
 //! The objects that each command line starts from, in an API server without controllers.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
@@ -16,9 +16,11 @@ pub struct Objects {
     connection: Connection,
     discovery: Discovery,
     initial: Vec<Value>,
+    /// All kinds that the cases write, the most recently written first.
+    kinds: Vec<String>,
     /// As the server had them after the last reset, and its revision then.
     stored: BTreeMap<String, Value>,
-    revision: String,
+    revision: usize,
 }
 
 fn key(object: &Value) -> String {
@@ -58,20 +60,25 @@ impl Objects {
         }
 
         let discovery = Discovery::load(&connection.client).await?;
-        let mut objects = Self { connection, discovery, initial, stored: BTreeMap::new(), revision: String::new() };
+        let kinds: BTreeSet<&str> = initial.iter().map(|object| object.kind()).chain(OTHER_KINDS.split(' ')).collect();
+        let kinds = kinds.into_iter().map(str::to_owned).collect();
+        let mut objects = Self { connection, discovery, initial, kinds, stored: BTreeMap::new(), revision: 0 };
         for object in objects.initial.clone() {
             objects.put(object).await?;
         }
-        objects.stored = objects.list().await?;
+        objects.stored = objects.list(usize::MAX).await?;
+        objects.revision = objects.current_revision().await?;
         Ok(objects)
     }
 
     /// Describes what has changed, and takes it back.
     pub async fn reset(&mut self) -> Result<String> {
-        if self.current_revision().await? == self.revision {
+        let writes = self.current_revision().await? - self.revision;
+        if writes == 0 {
             return Ok(String::new());
         }
-        let mut current = self.list().await?;
+
+        let mut current = self.list(writes).await?;
         let mut changes = String::new();
         for name in self.stored.keys().filter(|name| !current.contains_key(*name)) {
             changes += &format!("deleted {name}\n");
@@ -104,27 +111,38 @@ impl Objects {
         Ok(changes)
     }
 
-    async fn current_revision(&self) -> Result<String> {
-        Ok(self.connection.client.get_json("/api/v1/podtemplates").await?.resource_version().to_owned())
+    async fn current_revision(&self) -> Result<usize> {
+        Ok(self.connection.client.get_json("/api/v1/podtemplates").await?.resource_version().parse()?)
     }
 
     fn api(&self, kind: &str, namespace: &str) -> Result<DynamicApi> {
         Ok(self.discovery.find(kind)?.api(&self.connection.client, namespace))
     }
 
-    async fn list(&self) -> Result<BTreeMap<String, Value>> {
-        let mut all = BTreeMap::new();
-        for kind in
-            self.initial.iter().map(|object| object.kind()).chain(OTHER_KINDS.split(' ')).collect::<HashSet<_>>()
-        {
-            let own = ListParams::default().labels("!kubernetes.io/bootstrapping");
-            let objects = self
-                .api(kind, "")?
-                .list(&own)
-                .await?
-                .into_iter()
-                .filter(|object| !object.namespace().starts_with("kube-"));
-            all.extend(objects.map(|object| (key(&object), object)));
+    /// Returns all objects. Each changed one explains a write, so the kinds that are left once all are explained are not read.
+    async fn list(&mut self, mut writes: usize) -> Result<BTreeMap<String, Value>> {
+        let mut all = self.stored.clone();
+        for index in 0..self.kinds.len() {
+            if writes == 0 {
+                break;
+            }
+
+            let kind = &self.kinds[index];
+            let mut old: BTreeMap<String, Value> = all.extract_if(.., |_, object| object.kind() == kind).collect();
+            let own = ListParams::default().labels("!kubernetes.io/bootstrapping,provider!=kubernetes");
+            let mut changed = 0;
+            for object in self.api(kind, "")?.list(&own).await? {
+                if !object.namespace().starts_with("kube-") {
+                    changed += usize::from(old.remove(&key(&object)).as_ref() != Some(&object));
+                    all.insert(key(&object), object);
+                }
+            }
+
+            changed += old.len();
+            writes = writes.saturating_sub(changed);
+            if changed > 0 {
+                self.kinds[..=index].rotate_right(1);
+            }
         }
         Ok(all)
     }

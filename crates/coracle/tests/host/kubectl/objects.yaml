@@ -72,7 +72,7 @@ subjects: [{kind: User, name: ann}]
 apiVersion: v1
 kind: EventList
 items:
-- {metadata: {name: one, namespace: default}, involvedObject: {apiVersion: v1, kind: Pod, name: a, namespace: default}, type: Warning, reason: Late,
+- {metadata: {name: one, namespace: default}, involvedObject: {apiVersion: v1, kind: Pod, name: c, namespace: default}, type: Warning, reason: Late,
   message: it is late, count: 2, firstTimestamp: "2024-01-01T00:00:00Z", lastTimestamp: "2024-03-01T00:00:00Z"}
-- {metadata: {name: two, namespace: default}, involvedObject: {apiVersion: v1, kind: Pod, name: b, namespace: default}, type: Normal, reason: Fine,
+- {metadata: {name: two, namespace: default}, involvedObject: {apiVersion: v1, kind: Pod, name: d, namespace: default}, type: Normal, reason: Fine,
   message: all is well, firstTimestamp: "2024-01-01T00:00:00Z", lastTimestamp: "2024-02-01T00:00:00Z"}

@@ -16,7 +16,7 @@ use crate::no_node::TestDir;
 pub const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/kubectl");
 
 /// What differs between two runs of one client, and what stands for it.
-const VARYING: [(&str, &str); 9] = [
+const VARYING: [(&str, &str); 10] = [
     (r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "UID"),
     (r#"(resourceVersion|nodePort)([\\": ]+)[0-9]+"#, "$1${2}N"),
     (r"[0-9-]{10}[T ][0-9:]{8}(\.[0-9]+)?(Z| ?[+-][0-9:]+)|[A-Z][a-z]{2}, [0-9]{2} [A-Z][a-z]{2} [0-9: +-]+", "TIME"),
@@ -25,6 +25,8 @@ const VARYING: [(&str, &str); 9] = [
     (r"10\.[0-9]+\.[0-9]+\.[0-9]+ *|CLUSTER-IP +", "IP "),
     (r"debugger-(a-)?[a-z0-9]{5}", "debugger"),
     (r"(LIVE|MERGED)-[A-Za-z0-9]+", "$1"),
+    // Stock kubectl records its flags in another spelling.
+    (r"change-cause: '?kubectl .*(\n {6}\S.*)*", "change-cause: COMMAND"),
     // Stock kubectl's log lines.
     (r"(?m)^[IWE][0-9]{4} .*\n", ""),
 ];
@@ -78,7 +80,7 @@ impl Oracle {
         let root = cases::definitions();
 
         let mut count = 0;
-        let mut differences = Vec::new();
+        let mut different = 0;
         for section in cases::read(file) {
             let help = std::cell::LazyCell::new(|| {
                 self.run("stock", &format!("kubectl {} --help", section.verb)).expect("help").concat()
@@ -87,10 +89,12 @@ impl Oracle {
             let has_record = !matches!(section.verb.as_str(), "set env" | "set subject");
             let stock_has = |flag: &str| help.contains(&format!("{flag}=")) || flag == "--record" && has_record;
             for case in section.cases(&root, &stock_has).iter().filter(|case| only.is_match(&case.ours)) {
-                let mut observe = |client, script| {
+                let mut observe = |client, script: &str| {
                     let [code, out, err] = self.run(client, script)?;
+                    let out = if script.contains("--output=json") { with_sorted_keys(&out) } else { out };
                     let err = if case.has_own_wording { format!("empty: {}", err.is_empty()) } else { err };
                     let text = format!("{code}\n{out}\n- errors:\n{err}\n- objects:\n{}", reset()?);
+                    let text: String = text.split_inclusive('\n').map(with_sorted_manifest).collect();
                     anyhow::Ok(
                         varying.iter().fold(text, |text, (pattern, new)| pattern.replace_all(&text, *new).into_owned()),
                     )
@@ -100,14 +104,27 @@ impl Oracle {
                 count += 1;
                 if !is_equal(&stock, &ours) {
                     let diff = similar::TextDiff::from_lines(&stock, &ours);
-                    differences.push(format!("== {}\n{}", case.ours, diff.unified_diff().context_radius(1)));
+                    println!("== {}\n{}", case.ours, diff.unified_diff().context_radius(1));
+                    different += 1;
                 }
             }
         }
         println!("{count} lines of {file} were compared");
-        ensure!(differences.is_empty(), "- is stock kubectl, + is ours\n{}", differences.concat());
+        ensure!(different == 0, "{different} lines differ: in the output, - is stock kubectl and + is ours");
         Ok(())
     }
+}
+
+/// Stock kubectl prints some objects in the order of their Go fields.
+fn with_sorted_keys(output: &str) -> String {
+    let sorted = |text: &str| coracle_json::from_str(text).map_or(text.to_owned(), |it| coracle_kubectl::to_yaml(&it));
+    output.split_inclusive("\n}\n").map(sorted).collect()
+}
+
+/// Does the same for a line that holds a last applied configuration, where empty annotations mean nothing.
+fn with_sorted_manifest(line: &str) -> String {
+    let is_manifest = line.starts_with("      {\"");
+    if is_manifest { with_sorted_keys(&line.replace("\"annotations\":{},", "")) } else { line.to_owned() }
 }
 
 /// Managers are in the order of their last write, to the second, so for them any order of the lines will do.

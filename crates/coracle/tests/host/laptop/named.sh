@@ -56,6 +56,7 @@ eventually exits 1 '' pgrep -r D,R,S 'coracle|httpd'
 # A stale process ID names a bystander, here this shell.
 printf %s $$ >"$home/$one/data/lock"
 says Stopped coracle cluster ls
+exits 1 "coracle cluster start $one" coracle kubectl --context "coracle-$one" get nodes
 coracle cluster stop "$one"
 
 exits 1 "coracle cluster rm $one" coracle up --name "$one" --node-name other

@@ -4,6 +4,6 @@ metadata: {name: widgets.example.com}
 spec:
   group: example.com
   scope: Namespaced
-  names: {kind: Widget, plural: widgets, shortNames: [wd], categories: [toys]}
+  names: {kind: Widget, plural: widgets, shortNames: [wd, limits], categories: [toys]}
   versions:
   - {name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}
