@@ -80,9 +80,9 @@ impl Selection {
         Self { files: files.clone(), selector: selector.to_owned(), ..Self::default() }
     }
 
-    /// Returns whether the flags stand in for names.
+    /// Returns whether the flags stand in for names. A blank selector does not, since it would match everything.
     pub fn is_bulk(&self) -> bool {
-        self.all || !self.selector.is_empty() || !self.field_selector.is_empty()
+        self.all || !self.selector.trim().is_empty() || !self.field_selector.trim().is_empty()
     }
 
     pub fn labels(&self) -> Result<LabelSelector> {
@@ -222,4 +222,18 @@ pub fn with_type(kind: &str, names: &[String], selection: &Selection) -> Vec<Str
 pub async fn one(session: &Session, argument: &str) -> Result<Target> {
     let found = Selection::default().load(session, &[argument.to_owned()], Source::Server.into()).await?;
     found.all()?.pop().ok_or_else(|| anyhow!("{argument:?} names no object"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_blank_selector_does_not_stand_in_for_names() {
+        for (text, expected) in [("", false), (" ", false), ("\t\n", false), (" a=b ", true)] {
+            let by_label = Selection { selector: text.to_owned(), ..Selection::default() };
+            let by_field = Selection { field_selector: text.to_owned(), ..Selection::default() };
+            assert_eq!([by_label.is_bulk(), by_field.is_bulk()], [expected; 2], "{text:?}");
+        }
+    }
 }
