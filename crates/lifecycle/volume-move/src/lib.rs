@@ -4,7 +4,7 @@
 //! move survives the command. `plan` has the state machine, and the reasons why a kill at any step leaves one good volume.
 //!
 //! Before that, `target` proves what it can: `workload` finds the pods that would start, `fit` asks the scheduler about
-//! them, `needs` looks for what they would miss, and `disks` tries the target's disks.
+//! them, `needs` looks for what they would miss, `jobs` for what an eviction would end, and `disks` tries the target's disks.
 //!
 //! A clone is a move within one node: from a new, empty directory to one that is filled from another volume.
 //!
@@ -17,6 +17,7 @@ mod copy;
 mod cordon;
 mod disks;
 mod fit;
+mod jobs;
 mod mover;
 mod needs;
 mod outage;

@@ -16,7 +16,7 @@ use crate::fit::Fit;
 use crate::plan::Options;
 use crate::volume::Volume;
 use crate::workload::{self, User};
-use crate::{api, needs};
+use crate::{api, jobs, needs};
 
 /// Returns `wanted`, or else the best other node than `source`, if the volumes fit there and their users can run there.
 /// Also returns warnings.
@@ -71,6 +71,7 @@ pub(crate) fn simulate(client: &Client, volumes: &[Volume]) -> Result<(Vec<User>
     let mut users = workload::read(client, namespace)?;
     users.retain(|user| user.claims().iter().any(|claim| volumes.iter().any(|volume| volume.local.claim == *claim)));
     users.iter_mut().try_for_each(|user| needs::admit(client, user))?;
+    jobs::check(client, namespace, &users)?;
 
     // Even so, the volume should not go to a node that takes no pods.
     if users.is_empty() {
