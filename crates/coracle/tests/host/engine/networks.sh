@@ -85,6 +85,12 @@ for client in proxy plain; do
 done
 kill $!
 nft delete table inet site
+
+# A flush of one table leaves its chains, without their rules.
+drops() { nft list ruleset ip | grep -cE 'drop$|dnat to'; }
+before=$(drops)
+nft list tables ip | sed 's/^/flush /' | nft -f -
+eventually "^$before\$" drops
 blocked proxy db 10.9.0.5
 blocked plain proxy "$(address proxy front)"
 prints app get 127.0.0.1:8080

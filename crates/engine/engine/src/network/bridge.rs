@@ -105,7 +105,7 @@ pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) 
         }
         // The rules come first, so that the network is never open.
         let family = Family::of(subnet.net.addr());
-        if !host.has_table(family, &pool.table()).await? {
+        if !host.has_rules(family, &pool.table()).await? {
             replace_table(host, family, &pool.table(), &rules::table(network, subnet.net, &bridge, &names.bridge))
                 .await?;
         }
@@ -124,12 +124,22 @@ pub(super) async fn ensure_default(names: &HostNames, host: &Arc<Kernel>, networ
     let routes = host.routes().await?;
     let bridge = choose_name(host, &Pool::of_default(names), &routes).await?;
     let subnet = subnets::choose_default(names, networks, &routes)?;
-    if !host.has_table(Family::Ip, &guard_table(names)).await? {
+    if !host.has_rules(Family::Ip, &guard_table(names)).await? {
         replace_table(host, Family::Ip, &guard_table(names), &rules::default_guard(&bridge)).await?;
     }
     let config = coracle_network::Config { pod_cidrs: vec![subnet.net], ..network_config(&Pool::of_default(names)) };
+    // The start keeps a table that exists, even an empty one.
+    if host.has_table(Family::Ip, &config.table).await? && !host.has_rules(Family::Ip, &config.table).await? {
+        host.apply(Family::Ip, &config.table, &[Change::DeleteTable]).await?;
+    }
     coracle_network::Network::start(config, host.clone()).await.map_err(|error| failed(&bridge, &error))?;
     Ok(subnet)
+}
+
+/// Returns whether a table of the network was deleted or flushed.
+pub(super) async fn lacks_rules(names: &HostNames, host: &Kernel, network: &Network, family: Family) -> Result<bool> {
+    let lacks_guard = network.is_predefined() && !host.has_rules(Family::Ip, &guard_table(names)).await?;
+    Ok(lacks_guard || !host.has_rules(family, &Pool::of(names, network).table()).await?)
 }
 
 /// Returns the name of the bridge of a locked pool. Calico takes the node's address from the newest link, unless that is

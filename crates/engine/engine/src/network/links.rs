@@ -305,9 +305,11 @@ impl Link {
     async fn restore_rules(&self, engine: &Engine, host: &Arc<Kernel>, ports: &[PortBinding]) -> Result<()> {
         for address in &self.attachment.addresses {
             let family = Family::of(address.ip);
-            let tables = host.tables(family).await?;
-            let lacks_network = !tables.contains(&self.pool.table());
-            let lost = self.published.iter().find(|it| it.family == family && !tables.contains(&it.table));
+            let lacks_network = bridge::lacks_rules(&engine.names, host, &self.network, family).await?;
+            let lost = match self.published.iter().find(|it| it.family == family) {
+                Some(published) if !host.has_rules(family, &published.table).await? => Some(published),
+                _ => None,
+            };
             // A reset removes the link too, and must not be undone.
             if (!lacks_network && lost.is_none()) || !host.has_interface(self.veth()).await? {
                 continue;
