@@ -26,10 +26,17 @@ impl Resolved {
         let default = || coracle_location::default_data_dir(coracle_instance::is_root());
         let root = self.text("data-dir").map(PathBuf::from).or_else(|| self.text("name").is_none().then(default));
         let last = root.filter(|_| self.kind != Kind::Join).and_then(|root| RunningFlags::last(&DataDir::new(&root)));
-        self.keep(last.unwrap_or_default().settings);
+        self.keep(last.unwrap_or_default());
     }
 
-    fn keep(&mut self, mut last: Vec<Setting>) {
+    fn keep(&mut self, record: RunningFlags) {
+        let mut last = record.settings;
+        // Nobody has removed a key from a file that this start does not read, as when `--config` is omitted.
+        if record.file.as_deref() != self.location.path() {
+            let of_file = last.iter_mut().filter(|it| matches!(it.source, Source::File(_)));
+            of_file.for_each(|it| it.source = Source::CommandLine);
+        }
+
         let had_s3 = last.iter().any(|it| it.key == TARGET && it.values.concat().starts_with("s3://"));
         let keeps_s3 = had_s3 && self.text(TARGET).is_none();
         // A start that says where or how many to keep wants backups again.
@@ -71,13 +78,14 @@ fn turns_off(setting: &Setting) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use coracle_bootstrap::{RunningFlags, Setting, Source};
     use expect_test::expect;
 
     use crate::config::{Kind, Location, resolve};
 
     #[test]
     fn each_start_continues_the_backups_of_the_last() -> anyhow::Result<()> {
-        let mut last = Vec::new();
+        let mut last = RunningFlags::default();
         let mut starts = String::new();
         for line in [
             "--backup-key-file=/key --backup-to=s3://b --s3-region=r --backup-keep=99 --max-pods=9",
@@ -95,7 +103,7 @@ mod tests {
             resolved.keep(last);
             Kind::Up.command().try_get_matches_from(&resolved.arguments)?;
 
-            last = resolved.record().settings;
+            last = resolved.record();
             resolved.arguments.sort();
             starts += &(resolved.arguments.join(" ").replace("--backup-", "") + "\n");
         }
@@ -111,6 +119,24 @@ mod tests {
             keep=50 max-size=5000
         "]]
         .assert_eq(&starts);
+        Ok(())
+    }
+
+    #[test]
+    fn a_key_of_a_file_ends_only_when_that_file_is_read_without_it() -> anyhow::Result<()> {
+        let path = std::path::PathBuf::from("/nonexistent/config.yaml");
+        let settings = ["backup-key-file", "audit-log-path"].map(|key| Setting {
+            key: key.to_owned(),
+            values: vec!["/file".to_owned()],
+            source: Source::File("config.yaml:1".to_owned()),
+        });
+        let last = RunningFlags { file: Some(path.clone()), settings: settings.into(), ..RunningFlags::default() };
+
+        for (location, expected) in [(Location::None, "--backup-key-file=/file"), (Location::Default(path), "")] {
+            let mut resolved = resolve(Some(Kind::Up), Vec::new(), location)?;
+            resolved.keep(last.clone());
+            assert_eq!(resolved.arguments.join(" "), expected);
+        }
         Ok(())
     }
 }
