@@ -171,6 +171,33 @@ pub(crate) fn is_alternation(expression: &str) -> bool {
     expression.len() <= SOURCE_BYTES_MAX && matches!(Parser::new().parse(expression), Ok(Ast::Alternation(_)))
 }
 
+/// Returns whether a class has `&&`, `--`, `~~` or another class in it, all of which PCRE reads as characters.
+pub(crate) fn has_set_operation(expression: &str) -> bool {
+    use regex_syntax::ast::{ClassSetBinaryOp, ClassSetItem, Visitor, parse::Parser, visit};
+
+    struct Finder;
+
+    impl Visitor for Finder {
+        type Output = ();
+        type Err = ();
+
+        fn finish(self) -> Result<(), ()> {
+            Ok(())
+        }
+
+        fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), ()> {
+            if matches!(item, ClassSetItem::Bracketed(_)) { Err(()) } else { Ok(()) }
+        }
+
+        fn visit_class_set_binary_op_pre(&mut self, _: &ClassSetBinaryOp) -> Result<(), ()> {
+            Err(())
+        }
+    }
+
+    expression.len() <= SOURCE_BYTES_MAX
+        && Parser::new().parse(expression).is_ok_and(|ast| visit(&ast, Finder).is_err())
+}
+
 /// Returns an expression that matches at least the paths that an unusable one would, and the start of those paths.
 pub(crate) fn widened(expression: &str) -> (String, String) {
     let is_literal = |c: &char| c.is_ascii_alphanumeric() || "/-_".contains(*c);

@@ -7,7 +7,7 @@ use coracle_order::Order as _;
 use super::syntax::{self, Directive};
 use super::{Condition, Effect, HeaderRule, Snippet, Step, Then};
 use crate::model::{PathMatch, TextMatch};
-use crate::pattern::Patterns;
+use crate::pattern::{Patterns, has_set_operation};
 use crate::request::unknown_variables;
 use crate::{header, path};
 
@@ -261,7 +261,11 @@ impl Reader<'_> {
 
         // In PCRE these are the characters, and not the ends of a word.
         let parts = expression.split(r"\\").map(|part| part.replace(r"\<", "<").replace(r"\>", ">"));
-        self.patterns.check(open, &Vec::from_iter(parts).join(r"\\"), ")").ok()
+        let expression = Vec::from_iter(parts).join(r"\\");
+        if has_set_operation(&expression) {
+            return None;
+        }
+        self.patterns.check(open, &expression, ")").ok()
     }
 
     fn template(&self, text: &str) -> Option<String> {

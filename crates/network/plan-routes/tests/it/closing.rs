@@ -132,6 +132,8 @@ fn an_unsupported_directive_closes_its_route_or_its_location() {
         ("configuration-snippet", "rewrite ^/(?<rest>.*)$ /public/$rest break;", "503"),
         ("configuration-snippet", "rewrite ^(.*)$ /$namespace$1 break;", "503"),
         ("configuration-snippet", &many, "503"),
+        ("configuration-snippet", "if ($uri ~ '^/[a&&b]') { return 403; }", "503"),
+        ("configuration-snippet", "if ($uri ~ '^/[^[a]]?') { return 403; }", "503"),
         ("server-snippet", "rewrite ^/(?!public)(.*)$ /public/ redirect;", "503"),
         ("server-snippet", "location /admin { try_files /none =404; }", "ns/web"),
     ] {

@@ -72,6 +72,7 @@ fn a_directive_is_honoured_or_reported_or_closes_the_route() {
         ("deny all", "503", true),
         ("} server { deny all;", "503", true),
         ("if ($uri ~ '(?!a)') { return 403; }", "503", true),
+        ("if ($uri ~ '^/[[:digit:]&-]x') { return 403; }", "ns/web", false),
         ("set $a 0; if ($geoip_city) { set $a 1; } if ($a) { return 403; }", "503", true),
         (&deep, "503", true),
     ] {
