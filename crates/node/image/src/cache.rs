@@ -43,6 +43,12 @@ impl CacheEntry {
         Self { layer, created, base: None }
     }
 
+    /// Whether it was executed after `other`.
+    pub fn is_later_than(&self, other: &Self) -> bool {
+        let time = |entry: &Self| entry.created.parse::<jiff::Timestamp>().ok();
+        time(self) > time(other)
+    }
+
     /// Returns the IDs of the layers that it keeps, the lowest first.
     fn into_layers(self) -> Vec<Digest> {
         self.base.into_iter().flat_map(|base| base.image.layers).chain(self.layer.map(|layer| layer.id)).collect()
@@ -232,4 +238,19 @@ fn last_use(entry: &DirEntry) -> SystemTime {
 
 fn read_entry(path: &Path) -> Option<CacheEntry> {
     coracle_json::from_slice(&std::fs::read(path).ok()?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn executions_are_ordered_by_time_and_not_by_text() {
+        let at = |seconds: &str| CacheEntry::step(None, format!("2026-01-02T03:04:{seconds}Z"));
+        for (own, other, is_later) in
+            [("05.5", "05", true), ("05", "05.5", false), ("05", "05", false), ("x", "05", false)]
+        {
+            assert_eq!(at(own).is_later_than(&at(other)), is_later, "{own} {other}");
+        }
+    }
 }

@@ -40,7 +40,7 @@ pub(crate) struct Layer {
 pub struct Draft {
     /// [`Self::finish`] fills in `rootfs`, `created` and the times that `history` lacks.
     pub config: ImageConfig,
-    /// Steps of other images, which take precedence over those in the store's cache.
+    /// Steps of other images, which count unless the store's cache has a later execution.
     pub imported_cache: InlineCache,
     /// Whether the image gets a list of its steps, for [`InlineCache`].
     pub exports_cache: bool,
@@ -218,8 +218,11 @@ impl Draft {
     fn cache_entry(&self, key: &Digest) -> Result<Option<CacheEntry>> {
         let stored = self.store.cache_entry(key);
         let Some(imported) = self.imported_cache.get(key) else { return Ok(stored) };
-        if stored.is_none() {
-            self.store.put_cache_entry(key, &imported)?;
+        match stored {
+            // Otherwise an older image would undo what `--no-cache` has refreshed.
+            Some(stored) if stored.is_later_than(&imported) => return Ok(Some(stored)),
+            Some(_) => {}
+            None => self.store.put_cache_entry(key, &imported)?,
         }
         Ok(Some(imported))
     }

@@ -32,6 +32,10 @@ elsewhere() { build --data-dir second --cache-from type=registry,ref=$REGISTRY/a
 equal "$(elsewhere) $(cat id)" "3 $first"
 echo two >app/code
 equal "$(elsewhere)" 2
+# The older image does not undo a refresh.
+build --data-dir second --no-cache --build-arg BUILDKIT_INLINE_CACHE=1
+refreshed=$(cat id)
+equal "$(elsewhere) $(cat id)" "3 $refreshed"
 
 for types in true:oci false:docker true:oci; do
   coracle build -q -o "type=registry,name=$REGISTRY/types,oci-mediatypes=${types%:*}" app
