@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::exam::{Examination, Gap, examine};
 use super::facts::{Answer, Facts, View, Want};
+use super::last_words::{BYTES_READ, LINES_READ, last_words};
 use super::{Subject, pending};
 use crate::listener::speaks_tls;
 use crate::{Listener, find_listener, snapshot};
@@ -26,8 +27,6 @@ const LISTENER_CHECKS_MAX: usize = 256;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const LOG_TIMEOUT: Duration = Duration::from_secs(15);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
-const LOG_LINES: usize = 10;
-const LOG_BYTES_MAX: usize = 8192;
 const METADATA: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 
 /// A cluster to ask.
@@ -139,9 +138,9 @@ impl Inquiry<'_> {
         let mut objects = match want {
             Want::Log { pod, container, previous } => {
                 let path = format!("/api/v1/namespaces/{}/pods/{}/log", pod.namespace, pod.name);
-                let query = format!("container={container}&previous={previous}&tailLines={LOG_LINES}");
-                let log = self.client.get(&format!("{path}?{query}&limitBytes={LOG_BYTES_MAX}")).await?;
-                return Ok(Answer::Text(String::from_utf8_lossy(&log).into_owned()));
+                let query = format!("container={container}&previous={previous}&tailLines={LINES_READ}");
+                let log = self.client.get(&format!("{path}?{query}&limitBytes={BYTES_READ}")).await?;
+                return Ok(Answer::Text(last_words(&String::from_utf8_lossy(&log))));
             }
             Want::Stuck { node } => return Ok(Answer::Stuck(self.client.stuck_on_node(node).await?)),
             Want::ImageId { node, image } => {

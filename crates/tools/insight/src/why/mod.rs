@@ -26,6 +26,7 @@ mod helpers;
 mod image;
 mod ingress;
 mod job;
+mod last_words;
 mod listening;
 mod mounts;
 mod peers;
