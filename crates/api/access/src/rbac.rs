@@ -243,8 +243,17 @@ impl<N: NamespacedRbac> Rbac<N> {
     #[must_use]
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<PolicyRule> {
         let mut all = Vec::new();
+        let mut visited = 0;
+        let mut copied = HashMap::new();
         self.visit(user, namespace, |rules, _| {
-            // Many small bindings can name one large role.
+            // Many small bindings can name one large role. The first few repeat its rules, as upstream's do.
+            visited += 1;
+            let is_copied =
+                rules.as_ref().is_ok_and(|rules| copied.insert(Arc::as_ptr(rules), rules.clone()).is_some());
+            if is_copied && visited > BINDINGS_FEW {
+                return false;
+            }
+
             coracle_budget::produce(rules.iter().flat_map(|rules| rules.iter()).map(PolicyRule::bytes).sum());
             all.extend(rules.iter().flat_map(|rules| rules.iter().cloned()));
             false

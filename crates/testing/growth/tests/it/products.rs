@@ -92,10 +92,12 @@ fn bindings_times_rules() {
         }
     }
 
-    assert_charged(|size| {
+    let copies = [100, 1000].map(|size| {
         let role = OneRole(Arc::new(rules_of(&grown("Role", &["rules"], size))));
-        Rbac::new(Arc::default(), role).rules_for(&UserInfo { username: "u0".into(), ..UserInfo::default() }, "n")
+        let user = UserInfo { username: "u0".into(), ..UserInfo::default() };
+        Rbac::new(Arc::default(), role).rules_for(&user, "n").len() / size
     });
+    assert!(copies[0] > 0 && copies[0] == copies[1], "{copies:?}");
 }
 
 #[test]
