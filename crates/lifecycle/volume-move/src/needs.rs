@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use coracle_api_meta::ObjectExt as _;
+use coracle_api_meta::{ObjectExt as _, Quantity};
 use coracle_client::{Client, Error, WriteParams};
 use coracle_image::Reference;
 use coracle_json::{Value, json};
@@ -28,8 +28,9 @@ pub(crate) fn admit(client: &Client, user: &mut User) -> Result<()> {
         Ok(admitted) => user.pod["spec"] = coracle_json::from_slice::<Value>(&admitted)?["spec"].take(),
         Err(Error::Api(status)) => {
             // A quota still counts the present pod, and the caller may have fewer rights than a controller. Only the text tells.
+            let is_excused = |text: &&str| status.message.contains(text);
             let proves_nothing =
-                ["exceeded quota", "cannot create resource"].iter().any(|it| status.message.contains(it));
+                ["exceeded quota", "cannot create resource"].iter().any(is_excused) && !is_over_quota(&status.message);
             ensure!(proves_nothing || !is_running, "{} could not be created again: {}", user.label, status.message);
             request_limits(&mut user.pod);
         }
@@ -42,6 +43,18 @@ pub(crate) fn admit(client: &Client, user: &mut User) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns whether a quota's rejection shows more in use than its limit. Then no pod can take the place of one that goes.
+fn is_over_quota(message: &str) -> bool {
+    let amounts = |label: &str| -> Vec<(&str, Quantity)> {
+        let list = message.split_once(label).and_then(|(_, rest)| rest.split(", ").next()).unwrap_or_default();
+        let pairs = list.split(',').filter_map(|pair| pair.split_once('='));
+        pairs.filter_map(|(name, amount)| Some((name, Quantity::parse(amount).ok()?))).collect()
+    };
+
+    let limits = amounts(" limited: ");
+    amounts(" used: ").iter().any(|(name, used)| limits.iter().any(|(other, limit)| name == other && used > limit))
 }
 
 /// Returns warnings. Fails for a `hostPath` that a pod can write to, since its data may be there.
@@ -174,5 +187,13 @@ mod tests {
             }],
         }});
         assert_eq!(required_objects(&pod), [("Secret", "a"), ("ConfigMap", "b"), ("Secret", "c")].into());
+    }
+
+    #[test]
+    fn a_full_quota_has_room_for_a_replacement_and_an_exceeded_one_has_none() {
+        let message = |used: &str| {
+            format!("exceeded quota: q, requested: cpu=1,pods=1, used: cpu={used},pods=2, limited: cpu=2,pods=2")
+        };
+        assert_eq!(["2", "2500m"].map(|used| is_over_quota(&message(used))), [false, true]);
     }
 }
