@@ -127,12 +127,8 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
         eprintln!("Warning: deleting cluster-scoped resources, not scoped to the provided namespace");
     }
     let mut requested = Vec::new();
-    for mut target in targets {
-        let result = if dry_run == DryRun::Client {
-            target.refresh().await.map(|()| String::new())
-        } else {
-            request(&target, &params).await
-        };
+    for target in targets {
+        let result = if dry_run == DryRun::Client { Ok(String::new()) } else { request(&target, &params).await };
         let Some(uid) = failures.note(result) else { continue };
         match options.output {
             Some(_) => println!("{}", target.qualified_name()),

@@ -119,7 +119,7 @@ impl Options {
     async fn pods(&self, session: &Session) -> Result<Vec<Value>> {
         let Some(argument) = &self.pod else {
             ensure!(
-                !self.selector.is_empty(),
+                !self.selector.trim().is_empty(),
                 usage(
                     "logs",
                     "expected 'logs [-f] [-p] (POD | TYPE/NAME) [-c CONTAINER]'.\nPOD or TYPE/NAME is a required argument for the logs command"
