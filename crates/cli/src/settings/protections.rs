@@ -49,7 +49,11 @@ pub(super) const PROTECTIONS: &[(&str, Change, &str)] = &[
     ("audit-log-mode", Change::Leaves("blocking-strict"), "a request succeeds even if it cannot be logged"),
     ("audit-webhook-config-file", Change::Removed, "the webhook gets no audit events"),
     ("seccomp-default", Change::Leaves("true"), "containers get a seccomp profile only if they ask"),
-    ("image-pull-credentials-verification-policy", Change::Removed, "all pods may use preloaded images"),
+    (
+        "image-pull-credentials-verification-policy",
+        Change::Leaves("AlwaysVerify"),
+        "pods need credentials for fewer images",
+    ),
     ("manual-upgrades", Change::Becomes(Value::Bool(false)), "`coracle upgrade` can replace this node's binary"),
     ("disable", Change::Gains("network-policy"), "Coracle enforces no NetworkPolicy"),
 ];

@@ -184,8 +184,8 @@ mod tests {
             error   cgroups    no cgroup hierarchy is mounted: run `mount -t cgroup2 none /sys/fs/cgroup`, or replace `ip netns exec NAME`, which hides it, with `nsenter --net=/run/netns/NAME`
             error   cgroups    the cgroup hierarchy is read-only: run on the host or in a privileged container
             error   cgroups    this container's cgroup is threaded, or shared with processes outside: start a new container
-            ok      cgroups    cgroup v2 with the cpu, memory and pids controllers
             note    swap       2048 MiB of swap is on, and containers without a memory limit can use it: `swapoff -a` prevents that
+            ok      swap       2048 MiB of swap is on; containers use it only with --swap-behavior LimitedSwap
         "#]].assert_eq(&lines(hosts.iter().flat_map(check_controllers).chain(swapping)));
     }
 }

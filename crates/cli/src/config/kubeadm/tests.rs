@@ -67,7 +67,7 @@ kind: KubeletConfiguration
 maxPods: 20
 healthzPort: 10248
 failSwapOn: false
-featureGates: {{NodeSwap: true}}
+featureGates: {{KubeletTracing: true}}
 syncFrequency: 1s
 ---
 apiVersion: kubeproxy.config.k8s.io/v1alpha1
@@ -109,7 +109,7 @@ clientConnection: {{kubeconfig: /var/lib/kube-proxy/kubeconfig.conf}}
         JoinConfiguration has no effect with `coracle init`
         KubeletConfiguration applies to this machine only: give it to `coracle join` on the others too
         KubeletConfiguration.syncFrequency has no effect: the field is unknown or not supported
-        KubeletConfiguration.featureGates has no effect: --feature-gates NodeSwap=true is not supported: Coracle does not have this feature
+        KubeletConfiguration.featureGates has no effect: --feature-gates KubeletTracing=true is not supported: Coracle does not have this feature
         KubeProxyConfiguration applies to this machine only: give it to `coracle join` on the others too
         KubeProxyConfiguration.ipvs.scheduler has no effect: the mode is not ipvs
         KubeProxyConfiguration.clientConnection.kubeconfig has no effect: Coracle has no such setting for this component
