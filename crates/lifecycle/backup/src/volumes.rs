@@ -1,6 +1,6 @@
 //! Recognizes the PersistentVolumes of `local-path`, and decides which are copied together.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use coracle_api_meta::object::ObjectExt as _;
@@ -67,6 +67,21 @@ impl LocalVolume {
 
 pub(crate) fn has_move(volume: &Value) -> bool {
     !volume["metadata"]["annotations"][VOLUME_MOVE].is_null()
+}
+
+/// Returns the node to which each PV was about to follow another of its pods. The PVs of a move switch one after the
+/// other, so a backup can find them on two nodes, where no pod could use both.
+pub(crate) fn destinations<'a>(volumes: impl Iterator<Item = &'a Value>) -> BTreeMap<String, String> {
+    let mut nodes = BTreeMap::new();
+    for volume in volumes {
+        let record = coracle_json::from_str::<Value>(volume.str_at(&["metadata", "annotations", VOLUME_MOVE]));
+        let (Ok(record), Some(local)) = (record, LocalVolume::of(volume)) else { continue };
+        if record["phase"] == "Switched" {
+            let others = record["with"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            nodes.extend(others.map(|name| (name.to_owned(), local.node.clone())));
+        }
+    }
+    nodes
 }
 
 /// Ends the move of a PV that gets a backup's data. It would remove its other copy, which may be the newest.
@@ -161,5 +176,18 @@ pub(crate) mod tests {
         let names = |group: &Vec<&LocalVolume>| group.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(" ");
         let groups = group(&volumes.iter().collect::<Vec<_>>(), &pods);
         assert_eq!(groups.iter().map(names).collect::<Vec<_>>(), ["pv-b", "pv-e", "pv-p-d pv-a pv-c"]);
+    }
+
+    #[test]
+    fn a_volume_follows_one_of_its_move_that_has_switched() {
+        let moving = |claim: &str, node: &str, phase: &str, other: &str| {
+            let mut volume = volume(claim, node);
+            volume["metadata"]["annotations"][VOLUME_MOVE] =
+                json!({"phase": phase, "with": [other]}).to_string().into();
+            volume
+        };
+        let volumes =
+            [moving("a", "new", "Switched", "pv-b"), moving("b", "old", "Stopping", "pv-a"), volume("c", "old")];
+        assert_eq!(destinations(volumes.iter()), [("pv-b".to_owned(), "new".to_owned())].into());
     }
 }

@@ -371,6 +371,7 @@ fn choose_nodes(
     objects: &[Object],
     plan: &[(&Saved, Action<'_>)],
 ) -> Result<BTreeMap<String, Choice>> {
+    let destinations = volumes::destinations(plan.iter().map(|(saved, _)| &saved.volume));
     let mut settled = BTreeMap::new();
     let mut unplaced = Vec::new();
     for (saved, action) in plan {
@@ -382,6 +383,9 @@ fn choose_nodes(
             Action::Nothing | Action::Superseded | Action::Empty => continue,
         };
         let Some(LocalVolume { node, .. }) = LocalVolume::of(volume) else { continue };
+        let destination = destinations.get(volume.name()).filter(|_| matches!(action, Action::Unpack));
+        let node = destination.cloned().unwrap_or(node);
+
         let key = full_name(&saved.claim["metadata"]);
         if can_move && disk_of(storage, &node).is_err() {
             unplaced.push(key);
