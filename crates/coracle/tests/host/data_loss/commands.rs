@@ -88,9 +88,11 @@ pub fn move_clone(world: &mut World, index: usize) -> Result<()> {
     world.sh(index, &format!("$K -n n{id} wait pvc/clone --for=jsonpath='{{.status.phase}}'=Bound --timeout=180s"))?;
     world.sh(index, "$C node add $D second")?;
 
-    let copies = format!(
-        "$(find data-{index}/volumes data-{index}/local-nodes/second/volumes -name '*_n{id}_clone*' -o -name '.incoming*')"
-    );
+    // Removed volumes are deleted in the background, so they may vanish under a search that descends.
+    let disks = format!("data-{index}/volumes data-{index}/local-nodes/second/volumes");
+    let one_copy = format!("set -- $(ls {disks} | grep _n{id}_clone); echo $@ >&2; test $# = 1");
+    // The receiver of a killed transfer waits for its sender before it gives up.
+    let none_unfinished = format!("for disk in {disks}; do if ls -d $disk/.incoming*/*; then exit 1; fi; done");
     for (command, dir) in [
         (format!("$C volume move $D -n n{id} clone --to second"), "local-nodes/second/volumes"),
         ("$C node drain $D second --move-volumes".to_owned(), "volumes"),
@@ -104,10 +106,8 @@ pub fn move_clone(world: &mut World, index: usize) -> Result<()> {
 
         // A node that has just started may still have a taint.
         try_wait_for("the move", WAIT_MAX, || world.sh(index, &format!("{command} --timeout 3m")))?;
-        world.sh(
-            index,
-            &format!("set -- {copies}; test $# = 1; cmp data-{index}/{dir}/*_n{id}_clone*/rows home/pod-{id}/rows"),
-        )?;
+        world.sh(index, &format!("{one_copy}; cmp data-{index}/{dir}/*_n{id}_clone*/rows home/pod-{id}/rows"))?;
+        try_wait_for("the removal of unfinished copies", WAIT_MAX, || world.sh(index, &none_unfinished))?;
     }
 
     world.sh(index, &format!("$C node rm $D second; $K -n n{id} delete pvc/clone --timeout=180s"))?;
