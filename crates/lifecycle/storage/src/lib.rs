@@ -196,7 +196,7 @@ fn memory_bytes() -> u64 {
 
 /// `chosen` is the value of `--store-size-limit`.
 fn limits(chosen: Option<u64>, default_bytes_max: u64, memory_bytes: u64) -> Limits {
-    // Whoever allows more than a quarter of the memory for the JSON raises the other limit in proportion.
+    // A JSON limit above a quarter of the memory raises the other limit in proportion.
     let scale = memory_bytes.max(chosen.unwrap_or(0).saturating_mul(4));
     Limits {
         bytes_max: chosen.unwrap_or(default_bytes_max),

@@ -31,7 +31,7 @@ impl Users {
     fn check_path(&self, path: &Path, target: &Path) -> Result<()> {
         for step in path.ancestors() {
             let metadata = step.symlink_metadata().with_context(|| step.display().to_string())?;
-            // Whoever owns the root directory controls the machine. In a user namespace, that may be an unknown user.
+            // The owner of the root directory controls the machine. In a user namespace, that may be an unknown user.
             if !self.trusted.contains(&metadata.uid()) && step.parent().is_some() {
                 bail!("{} belongs to another user: pass another --dir", step.display());
             }
