@@ -37,6 +37,9 @@ enum Task {
         /// Directory with the inputs; see `gen_schema` for how to fill it.
         #[arg(long)]
         inputs: PathBuf,
+        /// The table of the default Kubernetes version, to write only the differences from it.
+        #[arg(long, requires = "out")]
+        against: Option<PathBuf>,
         /// File to write.
         #[arg(long, default_value = "crates/api/schema/data/builtin.txt")]
         out: PathBuf,
@@ -52,7 +55,7 @@ fn main() -> anyhow::Result<()> {
         Task::CheckProtobuf => protobuf::check(Path::new(".")),
         Task::CodeSize => code_size::run(),
         Task::Dist(options) => dist::run(&options),
-        Task::GenSchema { inputs, out } => gen_schema::run(&inputs, &out),
+        Task::GenSchema { inputs, against, out } => gen_schema::run(&inputs, against.as_deref(), &out),
         Task::Manual => manual::build(&dist::workspace()),
     }
 }

@@ -10,8 +10,11 @@
 //! The Go sources provide fields, JSON names, rules for empty values, patch strategies, declared defaults and protobuf
 //! numbers (the protobuf descriptors are generated from the struct tags). The definitions provide required fields, list
 //! and map semantics, and the kinds. Information present in both is cross-checked.
+//!
+//! With `--against`, it writes only how the input differs from that table. For an older version, leave out `k8s.io/`.
 
 mod definitions;
+mod differences;
 mod go;
 mod write;
 
@@ -34,12 +37,18 @@ const HEAD: &str = "\
 # K <group> <version> <kind> <type>
 ";
 
-pub fn run(inputs: &Path, out: &Path) -> Result<()> {
+pub fn run(inputs: &Path, against: Option<&Path>, out: &Path) -> Result<()> {
     let definitions = definitions::read(&inputs.join("definitions.json"))?;
-    let packages = go::read_all(&inputs.join("k8s.io"))?;
-    let table = write::table(&packages, &definitions)?;
+    let sources = inputs.join("k8s.io");
+    let table = || write::table(&go::read_all(&sources)?, &definitions);
+    let text = match against.map(fs::read_to_string).transpose()? {
+        None => [HEAD, &table()?].concat(),
+        Some(base) if sources.exists() => [differences::HEAD, &differences::additions(&base, &table()?)].concat(),
+        Some(base) => [differences::HEAD, &differences::removals(&base, &definitions)].concat(),
+    };
+
     if let Some(directory) = out.parent() {
         fs::create_dir_all(directory)?;
     }
-    fs::write(out, format!("{HEAD}{table}")).with_context(|| format!("write {}", out.display()))
+    fs::write(out, text).with_context(|| format!("write {}", out.display()))
 }

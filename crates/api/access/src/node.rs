@@ -110,6 +110,7 @@ pub fn authorize(node: &str, attributes: &Attributes<'_>, graph: &dyn NodeGraph)
         ("coordination.k8s.io", "leases") => request.lease(),
         ("storage.k8s.io", "csinodes") => request.csi_node(),
         ("resource.k8s.io", "resourceslices") => request.resource_slice(),
+        ("certificates.k8s.io", "podcertificaterequests") => request.pod_certificate_request(),
         ("", "nodes") => request.own_node(),
         ("", "pods") => request.pod(),
         _ if allowed_by_static_rules(attributes) => Ok(()),
@@ -257,6 +258,20 @@ impl NodeRequest<'_> {
         }
     }
 
+    /// NodeRestriction checks what a new request names.
+    fn pod_certificate_request(&self) -> Decision {
+        if !self.attributes.subresource.is_empty() {
+            return no_opinion("nodes may not access the status subresource of PodCertificateRequests");
+        }
+        match self.attributes.verb {
+            "create" => Ok(()),
+            "get" => self.related(),
+            "list" | "watch" if self.selects("spec.nodeName") => Ok(()),
+            "list" | "watch" => no_opinion("can only list/watch podcertificaterequests with nodeName field selector"),
+            verb => Err(format!("nodes may not {verb} podcertificaterequests")),
+        }
+    }
+
     fn own_node(&self) -> Decision {
         let (node, name) = (self.node, self.attributes.name);
         match (self.attributes.subresource, self.attributes.verb) {
@@ -365,10 +380,10 @@ mod tests {
         );
         assert_eq!(authorize_as_node("list", "services", "", "", None), "allowed");
         assert_eq!(authorize_as_node("list", "deployments", "", "", None), "");
-        let certificates = Attributes::resource(&user, "create", "certificates.k8s.io", "podcertificaterequests");
-        assert!(
-            authorize("a", &certificates, &SingleEdge("")).is_err(),
-            "the feature is disabled, and no admission plugin restricts these requests"
-        );
+        let allows = |verb| {
+            let attributes = Attributes::resource(&user, verb, "certificates.k8s.io", "podcertificaterequests");
+            authorize("a", &Attributes { name: "other", ..attributes }, &SingleEdge("")).is_ok()
+        };
+        assert_eq!(["create", "get", "list", "update", "delete"].map(allows), [true, false, false, false, false]);
     }
 }

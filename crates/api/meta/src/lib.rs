@@ -18,6 +18,7 @@ pub mod selector;
 pub mod status;
 pub mod text;
 pub mod user;
+pub mod version;
 pub mod yaml;
 
 pub use field::{FieldError, FieldErrorKind, FieldPath};
@@ -28,6 +29,7 @@ pub use quantity::Quantity;
 pub use selector::{FieldSelector, LabelSelector};
 pub use status::{Cause, Status, StatusDetails, reason};
 pub use user::UserInfo;
+pub use version::{Gate, KubeVersion};
 
 /// An API object or any part of one. Preserves key order.
 pub type Value = coracle_json::Value;

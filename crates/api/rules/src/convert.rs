@@ -16,6 +16,8 @@ pub fn storage_version(gvk: &Gvk) -> Gvk {
         ("autoscaling", "HorizontalPodAutoscaler") => Gvk::new("autoscaling", "v2", "HorizontalPodAutoscaler"),
         ("events.k8s.io", "Event") => Gvk::new("", "v1", "Event"),
         ("networking.k8s.io", "IPAddress" | "ServiceCIDR")
+        | ("certificates.k8s.io", "ClusterTrustBundle" | "PodCertificateRequest")
+        | ("storagemigration.k8s.io", "StorageVersionMigration")
         | ("storage.k8s.io", "VolumeAttributesClass")
         | ("admissionregistration.k8s.io", "MutatingAdmissionPolicy" | "MutatingAdmissionPolicyBinding")
         | ("resource.k8s.io", "DeviceClass" | "ResourceClaim" | "ResourceClaimTemplate" | "ResourceSlice") => {
@@ -36,6 +38,11 @@ pub fn convert(from: &mut Value, to: &Gvk) {
     match (current.kind.as_str(), current.version.as_str(), to.version.as_str()) {
         ("HorizontalPodAutoscaler", "v1", "v2") => autoscaler_to_v2(from),
         ("HorizontalPodAutoscaler", "v2", "v1") => autoscaler_to_v1(from),
+        ("PodCertificateRequest", _, "v1") => {
+            if let Some(spec) = object_mut(from, "spec") {
+                ["pkixPublicKey", "proofOfPossession"].iter().for_each(|field| remove_field(spec, field));
+            }
+        }
         ("Event", ..) if current.group != to.group => convert_event(from, to.group.is_empty()),
         ("ResourceClaim" | "ResourceClaimTemplate" | "ResourceSlice", "v1beta1", _) => convert_dra(from, true),
         ("ResourceClaim" | "ResourceClaimTemplate" | "ResourceSlice", _, "v1beta1") => convert_dra(from, false),

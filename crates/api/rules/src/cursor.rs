@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use coracle_api_meta::{FieldError, FieldPath, Value};
+use coracle_api_meta::{FieldError, FieldPath, Gate, KubeVersion, Value};
 use coracle_order::Order as _;
 
 pub use crate::errors::Errors;
@@ -37,6 +37,7 @@ enum NodeRef<'v> {
 pub struct Cursor<'v> {
     value: &'v Value,
     node: NodeRef<'v>,
+    version: KubeVersion,
 }
 
 impl<'v> Cursor<'v> {
@@ -49,12 +50,30 @@ impl<'v> Cursor<'v> {
     /// Creates a cursor for a value located at `path`.
     #[must_use]
     pub fn at_path(value: &'v Value, path: FieldPath) -> Self {
-        Self::new(value, PathNode { parent: None, segment: Segment::Root(Rc::new(path)) })
+        Self::new(value, PathNode { parent: None, segment: Segment::Root(Rc::new(path)) }, KubeVersion::DEFAULT)
     }
 
-    fn new(value: &'v Value, node: PathNode<'v>) -> Self {
+    /// Sets the Kubernetes version whose rules apply. Cursors that are derived from this one inherit it.
+    #[must_use]
+    pub fn in_version(self, version: KubeVersion) -> Self {
+        Self { version, ..self }
+    }
+
+    /// Returns the Kubernetes version whose rules apply.
+    #[must_use]
+    pub fn version(&self) -> KubeVersion {
+        self.version
+    }
+
+    /// Returns whether a gate is on in that version.
+    #[must_use]
+    pub fn has_gate(&self, gate: Gate) -> bool {
+        self.version.has(gate)
+    }
+
+    fn new(value: &'v Value, node: PathNode<'v>, version: KubeVersion) -> Self {
         let is_inner = matches!(value, Value::Array(_) | Value::Object(_));
-        Self { value, node: if is_inner { NodeRef::Inner(Rc::new(node)) } else { NodeRef::Leaf(node) } }
+        Self { value, node: if is_inner { NodeRef::Inner(Rc::new(node)) } else { NodeRef::Leaf(node) }, version }
     }
 
     fn node(&self) -> &PathNode<'v> {
@@ -71,7 +90,7 @@ impl<'v> Cursor<'v> {
             NodeRef::Leaf(node) => Rc::new(node.clone()),
             NodeRef::Inner(node) => Rc::clone(node),
         };
-        Self::new(value, PathNode { parent: Some(parent), segment })
+        Self::new(value, PathNode { parent: Some(parent), segment }, self.version)
     }
 
     /// Moves to a field.
@@ -99,9 +118,11 @@ impl<'v> Cursor<'v> {
     #[must_use]
     pub fn sibling(&self, field: &'v str) -> Self {
         match &self.node().parent {
-            Some(parent) => {
-                Self::new(self.value, PathNode { parent: Some(Rc::clone(parent)), segment: Segment::Field(field) })
-            }
+            Some(parent) => Self::new(
+                self.value,
+                PathNode { parent: Some(Rc::clone(parent)), segment: Segment::Field(field) },
+                self.version,
+            ),
             None => self.clone(),
         }
     }

@@ -55,6 +55,10 @@ pub(crate) const EVENT_V1: &[&str] = &[
 pub(crate) const JOB: &[&str] = &["metadata.name", "metadata.namespace", "status.successful"];
 pub(crate) const SIGNING_REQUEST: &[&str] = &["metadata.name", "spec.signerName"];
 pub(crate) const RESOURCE_SLICE: &[&str] = &["metadata.name", "spec.nodeName", "spec.driver"];
+pub(crate) const RESOURCE_SLICE_WITH_POOL: &[&str] =
+    &["metadata.name", "spec.nodeName", "spec.driver", "spec.pool.name"];
+pub(crate) const POD_CERTIFICATE_REQUEST: &[&str] =
+    &["metadata.name", "metadata.namespace", "spec.signerName", "spec.podName", "spec.nodeName"];
 
 /// Returns true if the kind supports `field` in field selectors.
 #[must_use]

@@ -397,6 +397,42 @@ pub(crate) static KINDS: &[KindStrategy] = &[
         fields: fields::SIGNING_REQUEST,
         ..CLUSTER
     },
+    KindStrategy {
+        group: "certificates.k8s.io",
+        kind: "ClusterTrustBundle",
+        names: Any,
+        validate: validate::trust::bundle,
+        validate_update: validate::trust::bundle_update,
+        unconditional_update: false,
+        fields: fields::SIGNING_REQUEST,
+        ..CLUSTER
+    },
+    KindStrategy {
+        group: "certificates.k8s.io",
+        kind: "PodCertificateRequest",
+        default: other::pod_certificate_request,
+        status: Status::Subresource,
+        status_meta: StatusMeta::ReadOnly,
+        validate: validate::trust::request,
+        revalidate: Revalidate::Never,
+        validate_update: validate::trust::request_update,
+        validate_status: validate::trust::request_status,
+        unconditional_update: false,
+        fields: fields::POD_CERTIFICATE_REQUEST,
+        ..BASE
+    },
+    KindStrategy {
+        group: "storagemigration.k8s.io",
+        kind: "StorageVersionMigration",
+        default: |migration| crate::edit::default_struct(migration, "status"),
+        status: Status::Subresource,
+        status_meta: StatusMeta::ReadOnly,
+        validate: validate::migration::migration,
+        validate_update: validate::migration::update,
+        validate_status: validate::migration::status,
+        unconditional_update: false,
+        ..CLUSTER
+    },
     // Coordination and discovery.
     KindStrategy {
         group: "coordination.k8s.io",
@@ -581,6 +617,17 @@ pub(crate) static KINDS: &[KindStrategy] = &[
         fields: fields::RESOURCE_SLICE,
         warnings: validate::warnings::resource_slice,
         create: prepare::resource_slice_create,
+        ..RESOURCE
+    },
+    KindStrategy {
+        kind: "DeviceTaintRule",
+        namespaced: Some(false),
+        default: |rule| crate::edit::default_struct(rule, "status"),
+        status: Status::Subresource,
+        status_meta: StatusMeta::ReadOnly,
+        generation: Generation::OnChange("spec"),
+        validate: validate::resource::taint_rule,
+        validate_status: validate::resource::taint_rule_status,
         ..RESOURCE
     },
     // API extension, flow control and admission.

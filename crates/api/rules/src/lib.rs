@@ -50,5 +50,5 @@ mod validate;
 pub use equality::{semantic_eq, semantic_eq_quantities};
 pub use fields::supported_field;
 pub use meta::{NameRule, validate_embedded, validate_object_meta, validate_object_meta_update};
-pub use strategy::{Strategy, strategy};
+pub use strategy::{Strategy, strategy, strategy_in};
 pub use validate::pod::warnings::new_pod as warnings_of_new_pod;

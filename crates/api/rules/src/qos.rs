@@ -1,16 +1,27 @@
 //! The QoS class of a pod. Source: `pkg/apis/core/v1/helper/qos`.
 
-use coracle_api_meta::Value;
+use coracle_api_meta::{ObjectExt as _, Value};
 
 use crate::resources::{ResourceList, add, parse_list};
 
 /// Returns the pod's QoS class: `Guaranteed`, `Burstable` or `BestEffort`.
 #[must_use]
 pub fn class(pod: &Value) -> &'static str {
+    class_with(pod, pod.at(&["spec", "resources"]).filter(|resources| resources.is_object()))
+}
+
+/// Like [`class`], but pod-level resources count only if they have a request or a limit.
+pub(crate) fn class_ignoring_empty_pod_level(pod: &Value) -> &'static str {
+    let has_any =
+        |resources: &&Value| ["requests", "limits"].iter().any(|list| !parse_list(resources.get(list)).is_empty());
+    class_with(pod, pod.at(&["spec", "resources"]).filter(has_any))
+}
+
+fn class_with(pod: &Value, pod_level: Option<&Value>) -> &'static str {
     let Some(spec) = pod.get("spec") else { return "BestEffort" };
     let (mut requests, mut limits) = (ResourceList::new(), ResourceList::new());
     let mut guaranteed = true;
-    if let Some(resources) = spec.get("resources").filter(|resources| resources.is_object()) {
+    if let Some(resources) = pod_level {
         requests = qos_resources(resources.get("requests"));
         limits = qos_resources(resources.get("limits"));
         guaranteed = limits.is_empty() || limits.len() == 2;

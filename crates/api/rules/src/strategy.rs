@@ -2,15 +2,17 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::ops::Deref;
+use std::sync::LazyLock;
 
-use coracle_api_meta::{FieldError, Gvk, ObjectExt, Value};
+use coracle_api_meta::{FieldError, Gate, Gvk, KubeVersion, ObjectExt, Value};
 
 use crate::cursor::{Cursor, Errors};
 use crate::edit::{copy_field, copy_meta_field, remove_field, set_field};
 use crate::equality::semantic_eq;
-use crate::internal;
 use crate::kinds::{CUSTOM, KINDS};
 use crate::meta::{self, NameRule};
+use crate::{gates, internal};
 
 /// Defaulting, preparation and validation of one kind.
 pub trait Strategy: Send + Sync {
@@ -71,13 +73,39 @@ pub trait Strategy: Send + Sync {
     fn writable_fields(&self, subresource: &str) -> &'static [&'static str];
 }
 
-/// Returns the strategy of a kind.
+/// Returns the strategy of a kind in the default Kubernetes version.
 #[must_use]
 pub fn strategy(gvk: &Gvk) -> &'static dyn Strategy {
-    let is_match = |row: &&KindStrategy| {
+    strategy_in(gvk, KubeVersion::DEFAULT)
+}
+
+/// Returns the strategy of a kind in a Kubernetes version.
+#[must_use]
+pub fn strategy_in(gvk: &Gvk, kubernetes: KubeVersion) -> &'static dyn Strategy {
+    static ALL: LazyLock<Vec<Versioned>> = LazyLock::new(|| {
+        let rows = KINDS.iter().chain([&CUSTOM]);
+        rows.flat_map(|row| KubeVersion::all().map(move |kubernetes| Versioned { row, kubernetes })).collect()
+    });
+
+    let is_match = |row: &KindStrategy| {
         row.kind == gvk.kind && row.group == gvk.group && (row.version.is_empty() || row.version == gvk.version)
     };
-    KINDS.iter().find(is_match).unwrap_or(&CUSTOM)
+    let row = KINDS.iter().position(is_match).unwrap_or(KINDS.len());
+    &ALL[row * KubeVersion::COUNT + kubernetes.index()]
+}
+
+/// A row of the table, with the Kubernetes version whose gates apply.
+struct Versioned {
+    row: &'static KindStrategy,
+    kubernetes: KubeVersion,
+}
+
+impl Deref for Versioned {
+    type Target = KindStrategy;
+
+    fn deref(&self) -> &KindStrategy {
+        self.row
+    }
 }
 
 /// How writes to the main resource treat `status`.
@@ -161,7 +189,22 @@ pub(crate) struct KindStrategy {
 
 const META: &str = "metadata";
 
-impl KindStrategy {
+impl Versioned {
+    fn root<'v>(&self, object: &'v Value) -> Cursor<'v> {
+        Cursor::root(object).in_version(self.kubernetes)
+    }
+
+    fn generation(&self) -> Generation {
+        match self.kind {
+            "HorizontalPodAutoscaler" if self.kubernetes.has(Gate::HPAGeneration) => Generation::OnChange("spec"),
+            _ => self.row.generation,
+        }
+    }
+
+    fn drop_disabled(&self, new: &mut Value, old: Option<&Value>) {
+        gates::drop_disabled(self.kubernetes, self.kind, new, old);
+    }
+
     fn is_namespaced(&self, object: &Value) -> bool {
         self.namespaced.unwrap_or_else(|| !object.namespace().is_empty())
     }
@@ -227,7 +270,7 @@ impl KindStrategy {
             keys.filter(|key| !matches!(key.as_str(), "apiVersion" | "kind" | META | "status"))
                 .any(|key| field_changed(key))
         };
-        match self.generation {
+        match self.generation() {
             Generation::None | Generation::One => false,
             Generation::OnChange(field) | Generation::OnChangeFromZero(field) => field_changed(field),
             Generation::SpecAndAnnotations => field_changed("spec") || meta_changed("annotations"),
@@ -265,9 +308,10 @@ fn keep_all_but_status(new: &mut Value, old: &Value) {
 pub(crate) const STATUS_RESET_METADATA: [&str; 6] =
     ["deletionTimestamp", "generation", "labels", "annotations", "finalizers", "ownerReferences"];
 
-impl Strategy for KindStrategy {
+impl Strategy for Versioned {
     fn default(&self, object: &mut Value) {
         (self.default)(object);
+        gates::default_enabled(self.kubernetes, self.kind, object);
     }
 
     fn default_changed(&self, new: &mut Value, old: &Value) {
@@ -285,14 +329,20 @@ impl Strategy for KindStrategy {
         if self.status == Status::Subresource && object.get("status").is_some() {
             remove_field(object, "status");
         }
-        if matches!(self.generation, Generation::OnChangeFromZero(_)) {
+        if matches!(self.generation(), Generation::OnChangeFromZero(_)) {
             object.remove_meta("generation");
-        } else if self.generation != Generation::None {
+        } else if self.generation() != Generation::None {
             object.set_meta("generation", 1);
         }
-        crate::gates::drop_disabled(self.kind, object, None);
+        self.drop_disabled(object, None);
+        if self.kind == "Pod" && self.kubernetes.has(Gate::PodLevelResourcesFixDefaulting) {
+            crate::defaults::pod::complete_pod_level_resources(object);
+        }
         (self.create)(object);
-        (self.default)(object);
+        if self.kind == "Pod" && self.kubernetes.has(Gate::PodLevelResourcesFixKubeletQOSClass) {
+            object["status"]["qosClass"] = crate::qos::class_ignoring_empty_pod_level(object).into();
+        }
+        self.default(object);
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
@@ -300,7 +350,16 @@ impl Strategy for KindStrategy {
         if self.status != Status::None {
             copy_field(new, old, "status");
         }
-        crate::gates::drop_disabled(self.kind, new, Some(old));
+        // An older client drops the field that it does not know.
+        if self.kind == "Pod"
+            && self.kubernetes.has(Gate::PodLevelResourcesFixDefaulting)
+            && new["spec"] != old["spec"]
+            && new["spec"].is_object()
+            && new["spec"]["resources"].is_null()
+        {
+            copy_field(&mut new["spec"], &old["spec"], "resources");
+        }
+        self.drop_disabled(new, Some(old));
         (self.update)(new, old);
     }
 
@@ -328,12 +387,13 @@ impl Strategy for KindStrategy {
             }
             StatusMeta::ReadOnly => STATUS_RESET_METADATA.iter().for_each(|field| copy_meta_field(new, old, field)),
         }
+        self.drop_disabled(new, Some(old));
         (self.status_update)(new, old);
     }
 
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
-        let root = Cursor::root(object);
+        let root = self.root(object);
         meta::check(&root.get(META), self.is_namespaced(object), self.names, &mut errors);
         if self.requires_qualified_finalizers() {
             crate::validate::core::finalizer_names(&root.get(META), &mut errors);
@@ -345,7 +405,7 @@ impl Strategy for KindStrategy {
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
-        let (object, new, old) = (new, Cursor::root(new), Cursor::root(old));
+        let (object, new, old) = (new, self.root(new), self.root(old));
         // Upstream validates metadata once generically and once more per kind.
         self.check_common(object, &new, &old, &mut errors);
         meta::check_update(&new.get(META), &old.get(META), &mut errors);
@@ -362,7 +422,7 @@ impl Strategy for KindStrategy {
 
     fn validate_status_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
-        let (object, new, old) = (new, Cursor::root(new), Cursor::root(old));
+        let (object, new, old) = (new, self.root(new), self.root(old));
         self.check_common(object, &new, &old, &mut errors);
         meta::check_update(&new.get(META), &old.get(META), &mut errors);
         (self.validate_status)(&new, &old, &mut errors);
@@ -373,7 +433,10 @@ impl Strategy for KindStrategy {
 
     fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {
         match (self.kind, subresource) {
-            ("Pod", "ephemeralcontainers") => crate::prepare::pod::ephemeral_containers(new, old),
+            ("Pod", "ephemeralcontainers") => {
+                crate::prepare::pod::ephemeral_containers(new, old);
+                self.drop_disabled(new, Some(old));
+            }
             ("Pod", "resize") => crate::prepare::pod::resize(new, old),
             ("Namespace", "finalize") => copy_field(new, old, "status"),
             ("CertificateSigningRequest", "approval") => crate::prepare::signing_request_approval(new, old),
@@ -392,7 +455,7 @@ impl Strategy for KindStrategy {
             _ => return self.validate_update(new, old),
         };
         let mut errors = validate_meta_update(new, old);
-        let (object, new, old) = (new, Cursor::root(new), Cursor::root(old));
+        let (object, new, old) = (new, self.root(new), self.root(old));
         rule(&new, &old, &mut errors);
         self.drop_existing_errors(&old, &mut errors);
         internal::convert_error_values(object, &mut errors);
@@ -438,6 +501,9 @@ impl Strategy for KindStrategy {
     fn selectable_fields(&self) -> &'static [&'static str] {
         match (self.fields, self.namespaced) {
             ([], _) => &["metadata.name", "metadata.namespace"],
+            _ if self.kind == "ResourceSlice" && self.kubernetes.has(Gate::ResourceSlicePoolSelector) => {
+                crate::fields::RESOURCE_SLICE_WITH_POOL
+            }
             (fields, _) => fields,
         }
     }

@@ -1,22 +1,61 @@
-//! Schemas of the built-in kinds, parsed from `data/builtin.txt`. The file's header describes its format.
+//! Schemas of the built-in kinds, parsed from `data/builtin.txt` and, for the other Kubernetes versions, from their
+//! differences from it. The files' headers describe the format.
 
-use std::{collections::HashMap, sync::OnceLock};
+use std::collections::{HashMap, HashSet};
+use std::sync::OnceLock;
 
-use coracle_api_meta::Gvk;
+use coracle_api_meta::{Gvk, KubeVersion};
 
 use crate::model::{
     Field, ListKind, ListType, MapKind, MapType, PatchStrategy, ScalarKind, Schemas, Special, StructType, Type, TypeId,
 };
 
 const TABLE: &str = include_str!("../data/builtin.txt");
+/// In the order of [`KubeVersion::all`].
+const DIFFERENCES: [&str; KubeVersion::COUNT] =
+    [include_str!("../data/1.34.txt"), include_str!("../data/1.35.txt"), "", include_str!("../data/1.37.txt")];
 const PREFIX: &str = "io.k8s.";
 
-/// Returns the types of all built-in kinds of Kubernetes 1.36, including lists, options and reviews. Parsed on first
-/// use.
+static PARSED: [OnceLock<Schemas>; KubeVersion::COUNT] = [const { OnceLock::new() }; KubeVersion::COUNT];
+
+/// Returns the types of all built-in kinds of the default Kubernetes version, including lists, options and reviews.
 #[must_use]
 pub fn builtin() -> &'static Schemas {
-    static BUILTIN: OnceLock<Schemas> = OnceLock::new();
-    BUILTIN.get_or_init(|| TableParser::default().read(TABLE))
+    builtin_of(KubeVersion::DEFAULT)
+}
+
+/// Like [`builtin()`], for any version. Each is parsed on first use, and has IDs of its own.
+#[must_use]
+pub fn builtin_of(version: KubeVersion) -> &'static Schemas {
+    PARSED[version.index()].get_or_init(|| match DIFFERENCES[version.index()] {
+        "" => TableParser::default().read(TABLE),
+        differences => TableParser::default().read(&changed_table(differences)),
+    })
+}
+
+/// Returns the types of the newest version that this process has used. They can encode whatever it has decoded.
+#[must_use]
+pub fn builtin_for_encoding() -> &'static Schemas {
+    PARSED.iter().rev().find_map(OnceLock::get).unwrap_or_else(builtin)
+}
+
+/// Returns the table without the types that `differences` defines anew and the fields that it removes, and then those types.
+fn changed_table(differences: &str) -> String {
+    let type_of = |line: &'_ str| line.strip_prefix("T ")?.split(' ').next().map(str::to_owned);
+    let replaced: HashSet<String> = differences.lines().filter_map(type_of).collect();
+    let removed: HashSet<(&str, &str)> =
+        differences.lines().filter_map(|line| line.strip_prefix("R ")?.split_once(' ')).collect();
+
+    let mut owner = String::new();
+    let kept = TABLE.lines().filter(|line| {
+        let first = line.split(' ').next().unwrap_or_default();
+        if let Some(name) = type_of(line) {
+            owner = name;
+        }
+        matches!(first, "S" | "K") || !(replaced.contains(&owner) || removed.contains(&(owner.as_str(), first)))
+    });
+    let added = differences.lines().filter(|line| !line.starts_with("R "));
+    kept.chain(added).flat_map(|line| [line, "\n"]).collect()
 }
 
 /// Returns the Go type of a field as it appears in decoding errors: `v1.PullPolicy`, `[]v1.Container`.
@@ -258,14 +297,27 @@ mod tests {
 
     #[test]
     fn every_catalogue_resource_has_a_type() {
-        for row in coracle_api_types::catalogue::CATALOGUE {
-            let gvk = Gvk::new(row.group, row.version, row.kind);
-            assert!(builtin().kind(&gvk).is_some(), "{gvk:?}");
-            if row.verbs.contains(&"list") {
+        for version in KubeVersion::all() {
+            for row in coracle_api_types::catalogue::CATALOGUE.iter().filter(|row| row.exists_in(version)) {
+                assert!(builtin_of(version).kind(&row.gvk()).is_some(), "{version}: {row:?}");
                 let list = Gvk::new(row.group, row.version, format!("{}List", row.kind));
-                assert!(builtin().kind(&list).is_some(), "{list:?}");
+                assert!(!row.verbs.contains(&"list") || builtin_of(version).kind(&list).is_some(), "{list:?}");
             }
         }
+    }
+
+    #[test]
+    fn each_version_has_its_own_fields() {
+        let versions_with = |owner: &str, name: &str| {
+            let has_field = |version: &KubeVersion| {
+                let schemas = builtin_of(*version);
+                schemas.child(schemas.named(&format!("io.k8s.api.core.v1.{owner}")).expect("type"), name).is_some()
+            };
+            KubeVersion::all().take(4).filter(has_field).map(KubeVersion::minor).collect::<Vec<_>>()
+        };
+        assert_eq!(versions_with("NodeStatus", "declaredFeatures"), [35, 36, 37]);
+        assert_eq!(versions_with("NodeSystemInfo", "runningInUserNamespace"), [37]);
+        assert_eq!(versions_with("NodeSystemInfo", "machineID"), [34, 35, 36, 37]);
     }
 
     #[test]

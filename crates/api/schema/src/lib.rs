@@ -24,7 +24,7 @@ mod text;
 mod time;
 mod zero;
 
-pub use builtin::builtin;
+pub use builtin::{builtin, builtin_for_encoding, builtin_of};
 pub use capped::{Capped, REPORTS_MAX};
 pub use decode::{
     DecodeError, Decoded, Limits, VALUES_MAX, decode_json, decode_untyped, decode_value, decode_yaml, normalise,

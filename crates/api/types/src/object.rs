@@ -269,6 +269,10 @@ fn clamp_timestamps(value: &mut Value) -> bool {
 }
 
 objects! {
+    crate::promoted::ClusterTrustBundle => false;
+    crate::promoted::DeviceTaintRule => false;
+    crate::promoted::PodCertificateRequest => true;
+    crate::promoted::StorageVersionMigration => false;
     k8s_openapi::api::apps::v1::ControllerRevision => true;
     k8s_openapi::api::apps::v1::DaemonSet => true;
     k8s_openapi::api::apps::v1::Deployment => true;

@@ -59,6 +59,8 @@ documented! {
         API_SERVER = "coracle.local/api-server";
         /// Label of the records of deleted Nodes, and annotation of one that has come back and is held.
         DEPARTED_NODE = "coracle.local/departed-node";
+        /// Annotation of the namespace `kube-system`: the cluster's Kubernetes version. Without it, that is 1.36.
+        KUBERNETES_VERSION = "coracle.local/kubernetes-version";
         /// Condition of the Services that the built-in load balancer serves.
         LOAD_BALANCER_READY = "coracle.local/LoadBalancerReady";
     }

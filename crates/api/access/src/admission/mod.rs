@@ -20,6 +20,7 @@ mod node_taint;
 mod optional;
 mod owner_references;
 mod plugins;
+mod pod_certificates;
 mod pod_resize;
 mod pod_resources;
 pub mod pod_security;
@@ -150,6 +151,10 @@ pub trait Lookup {
     fn allows(&self, attributes: &Attributes<'_>) -> bool;
     /// Returns five random characters that are valid in a name.
     fn random_suffix(&self) -> String;
+    /// Returns the cluster's Kubernetes version.
+    fn version(&self) -> coracle_api_meta::KubeVersion {
+        coracle_api_meta::KubeVersion::DEFAULT
+    }
 }
 
 /// Warnings for the client and annotations for the audit log, collected during admission.

@@ -59,6 +59,9 @@ pub(super) fn admit(request: &Request<'_>, object: &Value, lookup: &dyn Lookup) 
             node.same_name(object, "can only access CSINode with the same name as the requesting node")
         }
         ("resource.k8s.io", "resourceslices") => node.slice(object),
+        ("certificates.k8s.io", "podcertificaterequests") => {
+            super::pod_certificates::admit(request, name, object, lookup)
+        }
         _ => Ok(()),
     }
 }

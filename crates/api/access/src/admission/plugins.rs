@@ -46,6 +46,7 @@ plugins! {
     RuntimeClass: true,
     CertificateApproval: true,
     CertificateSigning: true,
+    ClusterTrustBundleAttest: true,
     CertificateSubjectRestriction: true,
     DefaultIngressClass: true,
     DenyServiceExternalIPs: false,
@@ -72,8 +73,7 @@ pub enum SelectionError {
 }
 
 /// Upstream plugins for features that are disabled here. Their names are accepted and have no effect.
-const NO_OP_PLUGINS: [&str; 4] =
-    ["PodGroupProtection", "ClusterTrustBundleAttest", "PodGroupWorkloadExists", "JobValidation"];
+const NO_OP_PLUGINS: [&str; 3] = ["PodGroupProtection", "PodGroupWorkloadExists", "JobValidation"];
 
 impl Plugin {
     /// Looks a plugin up by the name that flags use.

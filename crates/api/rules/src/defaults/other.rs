@@ -65,6 +65,13 @@ pub fn ingress_class(class: &mut Value) {
     }
 }
 
+pub fn pod_certificate_request(request: &mut Value) {
+    default_struct(request, "status");
+    if let Some(spec) = object_mut(request, "spec") {
+        set_default(spec, "maxExpirationSeconds", 86400);
+    }
+}
+
 pub fn autoscaler_v1(autoscaler: &mut Value) {
     if let Some(spec) = ensure_object(autoscaler, "spec") {
         set_default(spec, "minReplicas", 1);

@@ -259,9 +259,6 @@ fn projection(source: &mut Value) {
     if let Some(token) = object_mut(source, "serviceAccountToken") {
         set_default(token, "expirationSeconds", 3600);
     }
-    if let Some(certificate) = object_mut(source, "podCertificate") {
-        set_default(certificate, "maxExpirationSeconds", 86400);
-    }
 }
 
 fn downward_items(api: &mut Value) {
@@ -323,6 +320,37 @@ fn pod_level_resources(spec: &mut Value) {
         if list.as_object().is_some_and(|list| !list.is_empty()) {
             set_field(target, field, list);
         }
+    }
+}
+
+/// Completes the pod-level resources of a new pod after admission: requests from the containers, and a limit for each
+/// resource that all containers limit. Source: `DefaultPodLevelResources`.
+pub(crate) fn complete_pod_level_resources(pod: &mut Value) {
+    let Some(spec) = object_mut(pod, "spec") else { return };
+    let mut requests = resources::parse_list(spec.at(&["resources", "requests"]));
+    let mut limits = resources::parse_list(spec.at(&["resources", "limits"]));
+    if requests.is_empty() && limits.is_empty() {
+        return;
+    }
+
+    let requested = resources::container_total(spec, "requests");
+    let limited = resources::container_total(spec, "limits");
+    for name in ["cpu", "memory"] {
+        if let Some(total) = requested.get(name) {
+            requests.entry(name.to_owned()).or_insert_with(|| total.to_owned());
+        }
+        let mut containers =
+            ["containers", "initContainers"].iter().filter_map(|list| spec.get(list)?.as_array()).flatten();
+        if containers.all(|container| container.at(&["resources", "limits", name]).is_some())
+            && let Some(total) = limited.get(name)
+        {
+            limits.entry(name.to_owned()).or_insert_with(|| requests.get(name).unwrap_or(total).max(total).to_owned());
+        }
+    }
+
+    let Some(target) = object_mut(spec, "resources") else { return };
+    for (field, list) in [("limits", limits), ("requests", requests)].iter().filter(|(_, list)| !list.is_empty()) {
+        set_field(target, field, resources::to_value(list));
     }
 }
 

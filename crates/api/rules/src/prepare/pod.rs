@@ -118,7 +118,6 @@ pub fn status_update(new: &mut Value, old: &Value) {
             set_field(condition, "observedGeneration", generation);
         }
     }
-    crate::gates::drop_disabled_status(status, &old_status);
 }
 
 /// Restores everything but the ephemeral containers.

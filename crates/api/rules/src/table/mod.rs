@@ -4,13 +4,14 @@
 
 mod admission;
 pub mod duration;
+mod extensions;
 mod other;
 mod pod;
 mod rows;
 mod storage;
 mod workloads;
 
-use coracle_api_meta::{Gvk, ObjectExt, Value};
+use coracle_api_meta::{Gvk, KubeVersion, ObjectExt, Value};
 use coracle_json::json;
 use jiff::Timestamp;
 
@@ -32,13 +33,25 @@ pub struct Column {
 /// Returns the columns of a kind. Kinds without a printer have `Name` and `Created At`.
 #[must_use]
 pub fn columns(gvk: &Gvk) -> &'static [Column] {
-    rows::printer(gvk).0
+    columns_in(gvk, KubeVersion::DEFAULT)
+}
+
+/// Like [`columns`], in any Kubernetes version.
+#[must_use]
+pub fn columns_in(gvk: &Gvk, version: KubeVersion) -> &'static [Column] {
+    rows::printer(gvk, version).0
 }
 
 /// Returns the cells of an object, one per column.
 #[must_use]
 pub fn row(gvk: &Gvk, object: &Value, now: Timestamp) -> Vec<Value> {
-    rows::printer(gvk).1(object, now)
+    row_in(gvk, KubeVersion::DEFAULT, object, now)
+}
+
+/// Like [`row`], in any Kubernetes version.
+#[must_use]
+pub fn row_in(gvk: &Gvk, version: KubeVersion, object: &Value, now: Timestamp) -> Vec<Value> {
+    rows::printer(gvk, version).1(object, now)
 }
 
 /// Returns the `Completed` row condition for a pod in a terminal phase.

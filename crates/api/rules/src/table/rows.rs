@@ -38,7 +38,7 @@ pub(crate) const NAME: Column =
 pub(crate) const AGE: Column =
     Column { name: "Age", kind: "string", format: "", description: CREATED_DESCRIPTION, priority: 0 };
 pub(crate) const NAME_AGE: &[Column] = &[NAME, AGE];
-const CREATED_AT: Column =
+pub(crate) const CREATED_AT: Column =
     Column { name: "Created At", kind: "date", format: "", description: CREATED_DESCRIPTION, priority: 0 };
 
 /// The printer for kinds without their own.
@@ -50,7 +50,7 @@ pub(crate) fn name_age(object: &Value, now: Timestamp) -> Vec<Value> {
     vec![object.name().into(), duration::age(object, now).into()]
 }
 
-pub(crate) fn printer(gvk: &Gvk) -> Table {
+pub(crate) fn printer(gvk: &Gvk, version: coracle_api_meta::KubeVersion) -> Table {
     let found = match (gvk.group.as_str(), gvk.kind.as_str()) {
         ("", kind) => other::core(kind),
         ("apps" | "batch" | "autoscaling" | "policy", kind) => workloads::table(kind),
@@ -58,7 +58,10 @@ pub(crate) fn printer(gvk: &Gvk) -> Table {
         ("admissionregistration.k8s.io" | "flowcontrol.apiserver.k8s.io" | "apiregistration.k8s.io", kind) => {
             admission::table(kind)
         }
-        (_, kind) => other::table(kind),
+        ("apiextensions.k8s.io", _) => {
+            version.has(coracle_api_meta::Gate::CrdColumns).then_some(super::extensions::CRD)
+        }
+        (_, kind) => other::table(kind).or_else(|| super::extensions::table(kind)),
     };
     found.or_else(|| pod_printer(gvk)).unwrap_or((&[NAME, CREATED_AT], name_created))
 }

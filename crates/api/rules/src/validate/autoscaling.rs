@@ -16,12 +16,13 @@ pub fn autoscaler(autoscaler: &Cursor<'_>, errors: &mut Errors) {
         // Convert first, so that the fields carried in annotations are validated too.
         let mut v2 = autoscaler.value().clone();
         convert(&mut v2, &Gvk::new("autoscaling", "v2", "HorizontalPodAutoscaler"));
-        return self::autoscaler(&Cursor::root(&v2), errors);
+        return self::autoscaler(&Cursor::root(&v2).in_version(autoscaler.version()), errors);
     }
     let spec = autoscaler.get("spec");
     let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
-    if min.exists() && min.int() < 1 {
-        min.invalid(errors, "must be greater than or equal to 1");
+    let lowest = i64::from(!spec.has_gate(coracle_api_meta::Gate::HPAScaleToZero));
+    if min.exists() && min.int() < lowest {
+        min.invalid(errors, format!("must be greater than or equal to {lowest}"));
     }
     if max.int() == 0 {
         max.required(errors, "must be set and greater than 0");

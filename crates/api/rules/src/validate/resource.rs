@@ -726,6 +726,28 @@ fn is_semantic_version(version: &str) -> bool {
     .is_match(version)
 }
 
+pub fn taint_rule(rule: &Cursor<'_>, errors: &mut Errors) {
+    let selector = rule.get_path("spec.deviceSelector");
+    if selector.has("driver") {
+        crate::validate::storage::driver_name(&selector.get("driver"), errors);
+    }
+    if selector.has("pool") {
+        pool_name(&selector.get("pool"), errors);
+    }
+    if selector.has("device") {
+        label(&selector.get("device"), errors);
+    }
+    taint(&rule.get_path("spec.taint"), errors);
+}
+
+pub fn taint_rule_status(new: &Cursor<'_>, _: &Cursor<'_>, errors: &mut Errors) {
+    const CONDITIONS_MAX: usize = 8;
+    let conditions = new.get_path("status.conditions");
+    if !items(&conditions, CONDITIONS_MAX, errors).is_empty() {
+        crate::meta::conditions(&conditions, errors);
+    }
+}
+
 fn taint(taint: &Cursor<'_>, errors: &mut Errors) {
     label_name(&taint.get("key"), taint.str_field("key"), errors);
     let value = taint.get("value");

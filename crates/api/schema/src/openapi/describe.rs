@@ -6,6 +6,14 @@ use schemars::{Schema, SchemaGenerator};
 
 type Describe = fn(&mut SchemaGenerator) -> Schema;
 
+/// Kinds that k8s-openapi's version has only in beta, with the package that takes their descriptions, and the beta one.
+const PROMOTED: [(&str, &str, &str); 4] = [
+    ("ClusterTrustBundle", "io.k8s.api.certificates.v1", "io.k8s.api.certificates.v1beta1"),
+    ("PodCertificateRequest", "io.k8s.api.certificates.v1", "io.k8s.api.certificates.v1beta1"),
+    ("DeviceTaintRule", "io.k8s.api.resource.v1", "io.k8s.api.resource.v1beta2"),
+    ("StorageVersionMigration", "io.k8s.api.storagemigration.v1", "io.k8s.api.storagemigration.v1beta1"),
+];
+
 /// Returns descriptions by type name: the type's `description` and those of its `properties`. Includes all types that
 /// the kinds refer to.
 pub(super) fn of(kinds: &[&str]) -> Map {
@@ -15,7 +23,15 @@ pub(super) fn of(kinds: &[&str]) -> Map {
             describe(&mut generator);
         }
     }
-    generator.take_definitions(false).into_iter().map(|(name, schema)| (name, schema.into())).collect()
+    let mut described: Map =
+        generator.take_definitions(false).into_iter().map(|(name, schema)| (name, schema.into())).collect();
+
+    for (kind, stable, beta) in PROMOTED.iter().filter(|row| kinds.contains(&format!("{}.{}", row.1, row.0).as_str())) {
+        for (name, schema) in of(&[&format!("{beta}.{kind}")]) {
+            described.entry(name.replace(beta, stable)).or_insert(schema);
+        }
+    }
+    described
 }
 
 /// Copies the descriptions of a type into its rendered schema.

@@ -102,10 +102,10 @@ pub fn path_of(gv: &GroupVersion) -> String {
 
 /// Returns the `hash` for the document's URL and `ETag`, without rendering it. It changes whenever the document does.
 #[must_use]
-pub fn hash(gv: &GroupVersion, resources: &[Served]) -> String {
+pub fn hash(kubernetes: coracle_api_meta::KubeVersion, gv: &GroupVersion, resources: &[Served]) -> String {
     let mut digest = Sha256::new();
     digest.update(env!("CARGO_PKG_VERSION"));
-    digest.update(format!("{gv:?}"));
+    digest.update(format!("{kubernetes} {gv:?}"));
     for resource in resources {
         digest.update(format!("{:?}", Served { custom: None, ..resource.clone() }));
     }

@@ -30,7 +30,7 @@ const CONTAINER_CAPABILITIES: [&str; 13] = [
 ];
 
 /// Safe sysctls, each with the first minor version that allows it.
-const SYSCTLS: [(u32, &str); 12] = [
+const SYSCTLS: [(u32, &str); 14] = [
     (0, "kernel.shm_rmid_forced"),
     (0, "net.ipv4.ip_local_port_range"),
     (0, "net.ipv4.tcp_syncookies"),
@@ -43,6 +43,8 @@ const SYSCTLS: [(u32, &str); 12] = [
     (29, "net.ipv4.tcp_keepalive_probes"),
     (32, "net.ipv4.tcp_rmem"),
     (32, "net.ipv4.tcp_wmem"),
+    (37, "net.ipv4.tcp_slow_start_after_idle"),
+    (37, "net.ipv4.tcp_notsent_lowat"),
 ];
 
 pub(super) fn app_armor_profile(pod: &Value, _: u32) -> Option<Violation> {

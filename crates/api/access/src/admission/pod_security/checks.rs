@@ -65,11 +65,11 @@ const CHECKS: [Check; 19] = [
 ];
 
 /// Returns the violations of a level, or none if the pod is allowed. `pod` may be a pod template.
-pub(super) fn evaluate(target: LevelVersion, pod: &Value) -> Vec<Violation> {
+pub(super) fn evaluate(target: LevelVersion, cluster: coracle_api_meta::KubeVersion, pod: &Value) -> Vec<Violation> {
     if target.level == Level::Privileged {
         return Vec::new();
     }
-    let minor = target.version.minor();
+    let minor = target.version.minor().min(cluster.minor());
     let applies = |check: &&Check| {
         let restricted = target.level == Level::Restricted;
         check.level <= target.level

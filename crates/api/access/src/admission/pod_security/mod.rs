@@ -105,7 +105,7 @@ pub(super) fn validate(
     if !errors.is_empty() {
         output.audit("error", format!("Failed to parse policy: {}", error_message(&errors)));
     }
-    evaluate_policy(request, &policy, pod, is_pod, output)
+    evaluate_policy(request, &policy, lookup.version(), pod, is_pod, output)
 }
 
 fn error_message(errors: &[FieldError]) -> String {
@@ -117,6 +117,7 @@ fn error_message(errors: &[FieldError]) -> String {
 fn evaluate_policy(
     request: &Request<'_>,
     policy: &Policy,
+    cluster: coracle_api_meta::KubeVersion,
     pod: &Value,
     enforce: bool,
     output: &mut AdmissionOutput,
@@ -124,7 +125,7 @@ fn evaluate_policy(
     let mut result = Ok(());
     if enforce {
         output.audit("enforce-policy", policy.enforce.to_string());
-        let violations = evaluate(policy.enforce, pod);
+        let violations = evaluate(policy.enforce, cluster, pod);
         if violations.is_empty() {
             output.pod_security.push(Decision::Allow(policy.enforce));
         } else {
@@ -134,7 +135,7 @@ fn evaluate_policy(
         }
     }
     let would_violate = |target: LevelVersion| {
-        let violations = evaluate(target, pod);
+        let violations = evaluate(target, cluster, pod);
         (!violations.is_empty()).then(|| format!("would violate PodSecurity \"{target}\": {}", details(&violations)))
     };
     if let Some(text) = would_violate(policy.audit) {
@@ -231,7 +232,8 @@ fn existing_pods(namespace: &str, enforce: LevelVersion, lookup: &dyn Lookup, se
     let pods = prioritize(pods);
     let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
     for pod in pods.iter().take(PODS_MAX) {
-        let reasons: Vec<String> = evaluate(enforce, pod).into_iter().map(|violation| violation.reason).collect();
+        let reasons: Vec<String> =
+            evaluate(enforce, lookup.version(), pod).into_iter().map(|violation| violation.reason).collect();
         if !reasons.is_empty() {
             let (name, count) = found.entry(reasons.join(", ")).or_insert_with(|| (pod.name().to_owned(), 0));
             if pod.name() < name.as_str() {

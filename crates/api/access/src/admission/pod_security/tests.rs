@@ -9,7 +9,7 @@ use super::super::testing::{Cluster, Write};
 use super::{Level, LevelVersion, Policy, Version, details, evaluate};
 
 fn check(level: Level, version: Version, pod: &Value, expected: Expect) {
-    expected.assert_eq(&details(&evaluate(LevelVersion { level, version }, pod)));
+    expected.assert_eq(&details(&evaluate(LevelVersion { level, version }, Default::default(), pod)));
 }
 
 fn minimal_pod() -> Value {

@@ -280,6 +280,7 @@ fn projection(kind: &str, source: &Cursor<'_>, volume: &Cursor<'_>, paths: &mut 
             add_path(source.str_field("path"), source.str_field("path"), errors);
         }
         _ => {
+            crate::validate::trust::projected_certificate(source, errors);
             let fields = ["credentialBundlePath", "keyPath", "certificateChainPath"];
             for path in fields.map(|field| source.get(field)).iter().filter(|path| !path.is_empty()) {
                 local_path(path, errors);
@@ -321,6 +322,7 @@ fn trust_bundle(source: &Cursor<'_>, errors: &mut Errors) {
             if source.str_field("name").is_empty() {
                 source.get("name").required(errors, "must be a valid object name");
             }
+            crate::validate::trust::projected_bundle_name(&source.get("name"), errors);
             if source.has("labelSelector") {
                 source.get("labelSelector").invalid(errors, "labelSelector must be unset if name is specified");
             }
@@ -329,6 +331,7 @@ fn trust_bundle(source: &Cursor<'_>, errors: &mut Errors) {
             if source.str_field("signerName").is_empty() {
                 source.get("signerName").required(errors, "must be a valid signer name");
             }
+            crate::validate::certificates::signer_name(&source.get("signerName"), errors);
             crate::meta::label_selector(&source.get("labelSelector"), errors);
         }
         (false, false) => source.required(errors, "either name or signerName must be specified"),
