@@ -25,6 +25,7 @@ mod servers;
 mod service_account;
 mod tls;
 mod transport;
+mod version;
 mod watch;
 
 pub use api::{Api, DynamicApi};
@@ -42,4 +43,5 @@ pub use pool::Pool;
 pub use servers::Servers;
 pub use service_account::ServiceAccounts;
 pub use transport::{Body, BoxError, Transport, TransportError, full_body};
+pub use version::ClusterVersion;
 pub use watch::{WatchEvent, WatchStream};

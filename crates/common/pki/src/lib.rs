@@ -15,6 +15,7 @@ mod signing;
 mod succession;
 mod token;
 mod token_key;
+pub mod workload;
 
 pub use authority::{Authority, Issued, LeafParams};
 pub use bootstrap_token::BootstrapToken;

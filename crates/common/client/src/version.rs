@@ -1,0 +1,85 @@
+//! Follows the cluster's Kubernetes version, which can be raised while a component runs.
+
+use std::time::Duration;
+
+use coracle_api_meta::{Gate, KubeVersion, ObjectExt as _};
+use coracle_tasks::Task;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::{Client, Result};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// A component that can work without an API server waits no longer than this to start.
+const FIRST_RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The Kubernetes version whose features a component provides. Clones follow the same source.
+#[derive(Debug, Clone)]
+pub struct ClusterVersion(watch::Receiver<KubeVersion>);
+
+impl ClusterVersion {
+    /// Returns one that never changes.
+    #[must_use]
+    pub fn fixed(version: KubeVersion) -> Self {
+        Self(watch::channel(version).1)
+    }
+
+    /// Follows the API server until `stop`. It is the default version until the server has responded.
+    #[coracle_tasks::boxed]
+    pub async fn follow(client: &Client, stop: &CancellationToken) -> Self {
+        let first = tokio::time::timeout(FIRST_RESPONSE_TIME_MAX, client.kubernetes_version()).await;
+        let (sender, receiver) = watch::channel(first.ok().and_then(Result::ok).unwrap_or_default());
+
+        let client = client.clone();
+        let poll = async move {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                // A server that cannot be reached is reported by the component's other requests.
+                if let Ok(Ok(version)) = tokio::time::timeout(POLL_INTERVAL, client.kubernetes_version()).await {
+                    sender.send_if_modified(|known| std::mem::replace(known, version) != version);
+                }
+            }
+        };
+        Task::until("Kubernetes version", stop, poll).spawn();
+        Self(receiver)
+    }
+
+    /// Returns the version.
+    #[must_use]
+    pub fn get(&self) -> KubeVersion {
+        *self.0.borrow()
+    }
+
+    /// Returns whether a gate is on.
+    #[must_use]
+    pub fn has(&self, gate: Gate) -> bool {
+        self.get().has(gate)
+    }
+
+    /// Waits until a gate is on, which may be never.
+    pub async fn until_enabled(&self, gate: Gate) {
+        if self.0.clone().wait_for(|version| version.has(gate)).await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::fixed(KubeVersion::DEFAULT)
+    }
+}
+
+impl Client {
+    /// Asks the API server for its version. Any server but Coracle's counts as the default version, since its gates
+    /// are unknown, and one of a later release as the newest that this one has.
+    pub async fn kubernetes_version(&self) -> Result<KubeVersion> {
+        let response = self.get_json("/version").await?;
+        let release = response.str_at(&["gitVersion"]);
+        Ok(if release.contains("+coracle") {
+            release.parse().unwrap_or(KubeVersion::NEWEST)
+        } else {
+            KubeVersion::DEFAULT
+        })
+    }
+}
