@@ -393,6 +393,9 @@ pub enum StartError {
     /// A read or write of the store failed.
     #[error("failed to access the store")]
     Store(#[from] StoreError),
+    /// The cluster's Kubernetes version cannot be served.
+    #[error("{0}")]
+    Version(String),
     /// An object that every cluster has could not be created.
     #[error("failed to create bootstrap objects: {0}")]
     Bootstrap(String),

@@ -20,10 +20,17 @@ impl<T> Derived<T> {
 
     /// Returns the value for the current state of the store.
     pub(crate) fn get(&self, store: &dyn Store) -> Arc<T> {
+        self.get_if(store, &|_| true)
+    }
+
+    /// Like [`Self::get`], and also rebuilds a value that `is_current` rejects.
+    pub(crate) fn get_if(&self, store: &dyn Store, is_current: &dyn Fn(&T) -> bool) -> Arc<T> {
         let current_revisions = || self.collections.iter().map(|name| store.local_collection_revision(name));
         {
             let cached = self.cached.read().unwrap_or_else(PoisonError::into_inner);
-            if let Some((_, value)) = cached.as_ref().filter(|(seen, _)| current_revisions().eq(seen.iter().copied())) {
+            if let Some((_, value)) = cached.as_ref().filter(|(seen, _)| current_revisions().eq(seen.iter().copied()))
+                && is_current(value)
+            {
                 return Arc::clone(value);
             }
         }

@@ -6,17 +6,13 @@ mod groups;
 
 use std::sync::Arc;
 
-use coracle_api_meta::Status;
+use coracle_api_meta::{KubeVersion, Status};
 use coracle_client::Body;
 use coracle_json::json;
 use http::{HeaderValue, Method, Request, StatusCode, header};
 
 use crate::http::{Ctx, Reply, debug, health, reply};
 
-/// The Kubernetes version that `/version` reports.
-const MAJOR: &str = "1";
-const MINOR: &str = "36";
-const UPSTREAM: &str = "v1.36.2";
 const METRICS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Handles a non-resource request.
@@ -44,11 +40,11 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
         ["api", version] => groups::resources(ctx, "", version),
         ["apis", group] => groups::group(ctx, group),
         ["apis", group, version] => groups::resources(ctx, group, version),
-        ["version"] => Ok(reply::json(&version())),
+        ["version"] => Ok(reply::json(&version(ctx.server.version()))),
         ["healthz" | "livez" | "readyz", check @ ..] => Ok(health::handle(ctx, parts[0], check).await),
         ["metrics"] => Ok(reply::bytes(StatusCode::OK, METRICS_TEXT, ctx.server.metrics.render(ctx))),
         ["metrics", "slis"] => Ok(reply::bytes(StatusCode::OK, METRICS_TEXT, health::slis(ctx))),
-        ["statusz"] => Ok(debug::statusz(ctx, UPSTREAM.trim_start_matches('v'))),
+        ["statusz"] => Ok(debug::statusz(ctx, ctx.server.version().release().trim_start_matches('v'))),
         ["flagz"] => Ok(debug::flagz(ctx)),
         ["debug", "pprof", profile @ ..] => Ok(debug::pprof(ctx, profile)),
         ["debug", "api_priority_and_fairness", name] => ctx.server.flow_control.dump(name),
@@ -67,11 +63,12 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
     }
 }
 
-fn version() -> coracle_json::Value {
+fn version(version: KubeVersion) -> coracle_json::Value {
+    let minor = version.minor().to_string();
     json!({
-        "major": MAJOR, "minor": MINOR, "emulationMajor": MAJOR, "emulationMinor": MINOR,
-        "minCompatibilityMajor": MAJOR, "minCompatibilityMinor": "35",
-        "gitVersion": format!("{UPSTREAM}+coracle.{}", env!("CARGO_PKG_VERSION")), "gitCommit": "", "gitTreeState": "clean",
+        "major": "1", "minor": minor, "emulationMajor": "1", "emulationMinor": minor,
+        "minCompatibilityMajor": "1", "minCompatibilityMinor": (version.minor() - 1).to_string(),
+        "gitVersion": format!("{}+coracle.{}", version.release(), env!("CARGO_PKG_VERSION")), "gitCommit": "", "gitTreeState": "clean",
         "buildDate": "", "goVersion": "", "compiler": "rustc",
         "platform": format!("linux/{}", if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" }),
     })

@@ -42,6 +42,7 @@ mod time;
 mod tls;
 mod token_signer;
 mod traces;
+mod version;
 mod webhook_client;
 
 pub use access::{
@@ -65,3 +66,4 @@ pub use serving::{GOAWAY_CHANCE_MAX, NodeIsolation, ServingOptions};
 pub use tls::{CipherSuites, NamedCertificate, TlsOptions};
 pub use token_signer::TokenSigner;
 pub use traces::Tracing;
+pub use version::VersionChoice;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_api_meta::{Gvr, UserInfo};
+use coracle_api_meta::{Gvr, KubeVersion, UserInfo};
 use coracle_client::{Body, Transport, TransportError, full_body};
 use coracle_store::Store;
 use coracle_tasks::{Task, warn_limited};
@@ -39,7 +39,7 @@ use crate::registry::resources::object_key;
 use crate::registry::resources::{CRDS, Resources};
 use crate::registry::storage;
 use crate::subresources::crd_finalizer;
-use crate::{aggregation, bootstrap, connection, tls};
+use crate::{aggregation, bootstrap, connection, tls, version};
 
 /// How long in-flight requests may continue after shutdown begins.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
@@ -68,6 +68,7 @@ pub struct Server {
     pub(crate) event_rates: EventRates,
     pub(crate) image_reviews: Option<ImageReviews>,
     pub(crate) documents: crate::discovery::Documents,
+    version: Derived<KubeVersion>,
     resources: Derived<Resources>,
     pub(crate) state: crate::registry::State,
     pub(crate) tls: tls::Tls,
@@ -78,6 +79,15 @@ pub struct Server {
     /// Cancelled as soon as shutdown is requested, which fails `/readyz`.
     shutting_down: CancellationToken,
     stopping: CancellationToken,
+}
+
+fn served_resources(config: &Config) -> Derived<Resources> {
+    let metrics = config.metrics.is_some();
+    let runtime_config = config.options.runtime_config.clone();
+    let choice = config.options.version;
+    Derived::new(&[CRDS], move |store: &dyn Store| {
+        Resources::with_custom(store, version::current(store, choice), &runtime_config, metrics)
+    })
 }
 
 impl Server {
@@ -92,10 +102,9 @@ impl Server {
             path: config.audit.as_ref().map(|audit| audit.path.clone()).unwrap_or_default(),
             source,
         })?;
-        let metrics = config.metrics.is_some();
-        let runtime_config = config.options.runtime_config.clone();
-        let resources =
-            Derived::new(&[CRDS], move |store: &dyn Store| Resources::with_custom(store, &runtime_config, metrics));
+        let choice = config.options.version;
+        version::check_start(&*store, choice)?;
+        let resources = served_resources(&config);
         let outgoing = Outgoing::new(Dialers {
             store: Arc::clone(&store),
             pods: Arc::clone(&config.pods),
@@ -132,6 +141,7 @@ impl Server {
             event_rates,
             image_reviews,
             documents: Default::default(),
+            version: Derived::new(&[version::COLLECTION], move |store: &dyn Store| version::current(store, choice)),
             resources,
             tls,
             workers: Workers::new(Handle::current()),
@@ -153,7 +163,7 @@ impl Server {
         }
         Task::finite(
             "API server reconciler",
-            bootstrap::run_reconciler(Arc::downgrade(server), server.stopping.clone()),
+            bootstrap::run_reconciler(Arc::downgrade(server), server.version(), server.stopping.clone()),
         )
         .spawn();
         if server.store.is_shared() {
@@ -172,7 +182,14 @@ impl Server {
     }
 
     pub(crate) fn resources(&self) -> Arc<Resources> {
-        self.resources.get(&*self.store)
+        let version = self.version();
+        self.resources.get_if(&*self.store, &|resources| resources.version == version)
+    }
+
+    /// Returns the cluster's Kubernetes version. It can rise while the server runs.
+    #[must_use]
+    pub fn version(&self) -> KubeVersion {
+        *self.version.get(&*self.store)
     }
 
     /// Returns the token that ends watches and tunnels when the server stops.

@@ -57,6 +57,8 @@ pub struct ServingOptions {
     pub flags: Vec<(String, String)>,
     /// Origins allowed by CORS.
     pub allowed_origins: AllowedOrigins,
+    /// The Kubernetes version.
+    pub version: crate::VersionChoice,
     /// The API versions that are served.
     pub runtime_config: RuntimeConfig,
     /// Further certificates, and the cipher suites.
@@ -96,6 +98,7 @@ impl Default for ServingOptions {
             profiling: true,
             flags: Vec::new(),
             allowed_origins: AllowedOrigins::default(),
+            version: crate::VersionChoice::default(),
             runtime_config: RuntimeConfig::default(),
             tls: TlsOptions::default(),
             omitted_roles: Vec::new(),

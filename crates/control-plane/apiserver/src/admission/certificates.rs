@@ -131,15 +131,20 @@ fn check_request(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     })
 }
 
-/// Requires `verb` on the signer of the stored request, or on all signers of its domain.
+/// Requires `verb` on the signer of the stored request.
 fn authorize_signer(attempt: &Attempt<'_>, verb: &str, action: &str) -> Result<(), Status> {
     let signer = attempt.old.map_or("", |old| old.str_at(&["spec", "signerName"]));
-    let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
-    let attributes = Attributes::resource(&attempt.ctx.user, verb, GROUP, "signers");
-    if [signer, &domain].into_iter().any(|name| View(attempt.ctx).allows(&Attributes { name, ..attributes })) {
+    if may_use_signer(attempt, verb, signer) {
         return Ok(());
     }
     Err(attempt.forbidden(&format!("user not permitted to {action} signerName {signer:?}")))
+}
+
+/// Returns whether the user has `verb` on a signer, or on all signers of its domain.
+pub(super) fn may_use_signer(attempt: &Attempt<'_>, verb: &str, signer: &str) -> bool {
+    let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
+    let attributes = Attributes::resource(&attempt.ctx.user, verb, GROUP, "signers");
+    [signer, &domain].into_iter().any(|name| View(attempt.ctx).allows(&Attributes { name, ..attributes }))
 }
 
 pub(super) fn decode_request(text: &str) -> Option<String> {

@@ -13,6 +13,7 @@ mod policies;
 pub(crate) mod policy_status;
 pub(crate) mod quota;
 mod rbac;
+mod trust;
 mod webhooks;
 
 pub(crate) use api_service::has_cluster_ip;
@@ -92,6 +93,10 @@ impl Lookup for View<'_> {
 
     fn random_suffix(&self) -> String {
         time::random_suffix(5)
+    }
+
+    fn version(&self) -> coracle_api_meta::KubeVersion {
+        self.0.server.version()
     }
 }
 
@@ -292,6 +297,7 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
         timed(attempt, Plugin::ImagePolicyWebhook, Box::pin(image_policy::check(attempt, object))).await?;
     }
     certificates::validate(attempt, object)?;
+    trust::validate(attempt, object)?;
     policies::validate_expressions(attempt, object)?;
     params::check(attempt, object)?;
     crate::routes::admit(attempt, object)?;

@@ -14,7 +14,7 @@ use coracle_api_policy::{
     Action, AuthorizerDecision, AuthorizerQuery, Decision, MutatingPolicy, Outcome, Request, ValidatingPolicy,
     denial_message as denial_of, device_errors, expression_errors, matching, warning_message,
 };
-use coracle_api_schema::{Limits, builtin, decode_value};
+use coracle_api_schema::{Limits, builtin_of, decode_value};
 use coracle_json::json;
 use coracle_order::Order as _;
 use coracle_store::{Entry, Store};
@@ -644,8 +644,9 @@ fn mutate_with_binding(
     };
     // The body of a subresource may be of another kind.
     let sent = if matches!(attempt.subresource, "" | "status") { None } else { object.gvk() };
+    let built_in = builtin_of(attempt.ctx.server.version());
     let types = match sent.filter(|gvk| gvk != resource.gvk()) {
-        Some(gvk) => builtin().kind(&gvk).map(|ty| (builtin(), ty)),
+        Some(gvk) => built_in.kind(&gvk).map(|ty| (built_in, ty)),
         None => objects::types(resource),
     };
     let Some((schemas, ty)) = types else { return Ok(false) };
@@ -671,7 +672,7 @@ fn mutate_with_binding(
                 let detail = format!("a policy made {} of {}", kind(&changed), kind(object));
                 return Err(Status::internal(detail));
             }
-            Ok(Some(mut changed)) if !std::ptr::eq(schemas, builtin()) => {
+            Ok(Some(mut changed)) if !std::ptr::eq(schemas, built_in) => {
                 if let Some(compiled) = resource.compiled() {
                     compiled.default(&mut changed);
                 }

@@ -53,6 +53,7 @@ const BUILT_IN: &[(&str, &str, i64, i64)] = &[
     ("storage.k8s.io", "v1", 16800, 15),
     ("storage.k8s.io", "v1alpha1", 16800, 1),
     ("storage.k8s.io", "v1beta1", 16800, 9),
+    ("storagemigration.k8s.io", "v1", 15800, 15),
     ("storagemigration.k8s.io", "v1beta1", 15800, 9),
 ];
 
@@ -68,7 +69,10 @@ mod tests {
 
     #[test]
     fn every_served_group_has_a_priority() {
-        for row in CATALOGUE.iter().filter(|row| row.served_by_default && row.group != crate::aggregation::GROUP) {
+        for row in CATALOGUE
+            .iter()
+            .filter(|row| row.is_served_by_default(Default::default()) && row.group != crate::aggregation::GROUP)
+        {
             assert!(super::of(row.group, row.version).is_some(), "{}/{}", row.group, row.version);
         }
     }

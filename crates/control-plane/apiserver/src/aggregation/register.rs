@@ -51,14 +51,17 @@ pub(crate) fn built_in_services(server: &Server) -> Vec<Value> {
 pub(crate) async fn register_built_in(ctx: &Ctx) -> Result<(), Status> {
     let each = built_in_services(&ctx.server).into_iter().map(|desired| ensure_api_service(ctx, desired));
     futures::future::try_join_all(each).await?;
-    register_metrics(ctx).await?;
+    register_metrics(ctx, "v1beta1", METRICS).await?;
+    if ctx.server.version().has(coracle_api_meta::Gate::MetricsV1) {
+        register_metrics(ctx, "v1", (METRICS.0, METRICS.1 + 1)).await?;
+    }
     reconcile(&ctx.server).await
 }
 
 /// Creates the APIService of the built-in `metrics.k8s.io`, or deletes it if that is not served. One that leads to another
 /// server stays as it is.
-async fn register_metrics(ctx: &Ctx) -> Result<(), Status> {
-    let mut service = api_service(computed::GROUP, "v1beta1", METRICS, "");
+async fn register_metrics(ctx: &Ctx, version: &str, priorities: (i64, i64)) -> Result<(), Status> {
+    let mut service = api_service(computed::GROUP, version, priorities, "");
     // Not automanaged, so that installing metrics-server can replace it.
     service["metadata"]["labels"] = json!({"k8s-app": "metrics-server"});
     if ctx.server.config.metrics.is_some() {

@@ -20,7 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Status, Value};
+use coracle_api_meta::{KubeVersion, Status, Value};
 use coracle_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -44,13 +44,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Creates the bootstrap objects.
 pub(crate) async fn run(server: &Arc<Server>) -> Result<(), StartError> {
     let ctx = Ctx::internal(Arc::clone(server));
-    let is_omitted = |object: &Value| server.config.options.omitted_roles.contains(&object.name());
-    let (omitted, roles): (Vec<Value>, Vec<Value>) = policy::objects().into_iter().partition(is_omitted);
+    // One of each kind is enough to see that it is served.
+    let roles = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"]
+        .map(|kind| json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": kind}));
     let join_objects = node_join::objects(server);
     let others = static_objects(server).into_iter().chain(flow::objects());
     check_served(server, roles.iter().chain(&join_objects).chain(&others.collect::<Vec<_>>()))?;
     let is_new = server.store.local_count("namespaces") == 0;
-    match until_confirmed(server, || create_all(&ctx, &roles, &omitted, &join_objects)).await {
+    match until_confirmed(server, || create_all(&ctx, &join_objects)).await {
         // Only a running server can delete objects.
         Err(status) if !is_new && storage::is_etcd_full(&status) => {
             tracing::warn!(
@@ -63,13 +64,38 @@ pub(crate) async fn run(server: &Arc<Server>) -> Result<(), StartError> {
     }
 }
 
-async fn create_all(ctx: &Ctx, roles: &[Value], omitted: &[Value], join_objects: &[Value]) -> Result<(), Status> {
-    ensure_namespaces(ctx).await?;
+/// Returns the roles and bindings that are omitted, and the others.
+fn default_roles(server: &Server) -> (Vec<Value>, Vec<Value>) {
+    let is_omitted = |object: &Value| server.config.options.omitted_roles.contains(&object.name());
+    policy::objects(server.version()).into_iter().partition(is_omitted)
+}
+
+async fn ensure_roles(ctx: &Ctx) -> Result<(), Status> {
+    let (omitted, roles) = default_roles(&ctx.server);
     // Concurrently, so that the store commits them as one batch.
-    futures::future::try_join_all(roles.iter().cloned().map(|object| policy::ensure(ctx, object))).await?;
-    for object in omitted {
+    futures::future::try_join_all(roles.into_iter().map(|object| policy::ensure(ctx, object))).await?;
+    for object in &omitted {
         policy::remove(ctx, object).await?;
     }
+    Ok(())
+}
+
+/// Creates the objects of a Kubernetes version to which the cluster has been raised since `served`.
+async fn follow_version(ctx: &Ctx, served: &mut KubeVersion) -> Result<(), Status> {
+    let version = ctx.server.version();
+    if version != *served {
+        ensure_roles(ctx).await?;
+        aggregation::register_built_in(ctx).await?;
+        tracing::info!("serving Kubernetes {version}");
+        *served = version;
+    }
+    Ok(())
+}
+
+async fn create_all(ctx: &Ctx, join_objects: &[Value]) -> Result<(), Status> {
+    ensure_namespaces(ctx).await?;
+    crate::version::raise(ctx).await?;
+    ensure_roles(ctx).await?;
     futures::future::try_join_all(join_objects.iter().cloned().map(|object| ensure(ctx, object))).await?;
     if let Err(error) = node_join::update_cluster_info(ctx).await {
         // Not fatal: the ConfigMap may have been made immutable, and the cluster runs without it.
@@ -131,12 +157,16 @@ fn check_served<'a>(server: &Server, mut objects: impl Iterator<Item = &'a Value
 /// Recreates deleted objects, reconciles ServiceCIDRs and renews the identity Lease, until the server stops.
 /// Source: `kubernetesservice`, `systemnamespaces`, `defaultservicecidr`, `servicecidrs`, `clusterauthenticationtrust`,
 /// `flowcontrol/ensurer`.
-pub(crate) async fn run_reconciler(server: Weak<Server>, stopping: CancellationToken) {
+pub(crate) async fn run_reconciler(server: Weak<Server>, mut version: KubeVersion, stopping: CancellationToken) {
     let mut identity = identity::Identity::new();
     while let Some(server) = server.upgrade() {
         let mut ranges = server.store.changes(service_cidrs::RANGES);
+        let mut namespaces = server.store.changes(crate::version::COLLECTION);
+        let weak = Arc::downgrade(&server);
         let ctx = Ctx::internal(server);
+        let seen = ctx.server.version();
         let results = [
+            follow_version(&ctx, &mut version).await,
             repair(&ctx).await,
             trust::reconcile(&ctx).await,
             service_cidrs::reconcile(&ctx).await,
@@ -148,7 +178,14 @@ pub(crate) async fn run_reconciler(server: Weak<Server>, stopping: CancellationT
             }
         }
         drop(ctx);
+        let raised = async {
+            while weak.upgrade().is_some_and(|server| server.version() == seen) {
+                namespaces.changed().await.ok()?;
+            }
+            Some(())
+        };
         tokio::select! {
+            Some(()) = raised => {}
             () = tokio::time::sleep(REPAIR_INTERVAL) => {}
             Ok(()) = ranges.changed() => {}
             () = stopping.cancelled() => return,
@@ -179,7 +216,9 @@ fn namespace(name: &str) -> Value {
 
 async fn ensure_namespaces(ctx: &Ctx) -> Result<(), Status> {
     for name in NAMESPACES {
-        ensure(ctx, namespace(name)).await?;
+        let mut namespace = namespace(name);
+        crate::version::record_initial(&mut namespace, ctx.server.config.options.version);
+        ensure(ctx, namespace).await?;
     }
     Ok(())
 }

@@ -2,13 +2,13 @@
 //!
 //! Each line is one of `role <namespace> <name> <labels> <aggregated labels>`, followed by that role's `rule <verbs>
 //! <groups> <resources> <names>` and `url <verbs> <urls>`, or `bind <namespace> <name> <role kind> <role> <subjects>`.
-//! `-` means none and `""` is the empty string.
+//! `-` means none and `""` is the empty string. A line that starts with `if <gate>` counts only with that gate.
 
 use std::collections::BTreeMap;
 
 use coracle_api_access::{PolicyRule, covers, rules_of};
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Status, Value};
+use coracle_api_meta::{Gate, KubeVersion, Status, Value};
 use coracle_json::json;
 use coracle_store::{Condition, Write};
 
@@ -30,11 +30,15 @@ fn list(text: &str) -> Vec<String> {
 }
 
 /// Returns all roles, then all bindings.
-pub(super) fn objects() -> Vec<Value> {
+pub(super) fn objects(version: KubeVersion) -> Vec<Value> {
     let mut objects: Vec<Value> = Vec::new();
     for line in TABLE.lines() {
         let fields: Vec<&str> = line.split(' ').filter(|word| !word.is_empty()).collect();
-        match fields.as_slice() {
+        let fields = match fields.as_slice() {
+            ["if", gate, rest @ ..] if version.has(Gate::named(gate).expect("the table names a gate")) => rest,
+            all => all,
+        };
+        match fields {
             ["role", namespace, name, labels, aggregated] => objects.push(role(namespace, name, labels, aggregated)),
             ["rule", verbs, groups, resources, names] => add_rule(
                 &mut objects,
@@ -276,7 +280,7 @@ mod tests {
 
     #[test]
     fn parses_the_whole_table() {
-        let objects = objects();
+        let objects = objects(KubeVersion::DEFAULT);
         let kinds = |kind: &str| objects.iter().filter(|object| object.kind() == kind).count();
         assert!(kinds("ClusterRole") > 60 && kinds("ClusterRoleBinding") > 40 && kinds("Role") > 5);
         let rules = objects.iter().map(|object| rules_of(object).len()).sum::<usize>();

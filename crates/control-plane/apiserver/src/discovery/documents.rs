@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use bytes::Bytes;
 use coracle_api_meta::{GroupVersion, Gvk, Status, Value};
-use coracle_api_schema::builtin;
+use coracle_api_schema::builtin_of;
 use coracle_api_schema::openapi::{self, Served, ServedSubresource, gnostic};
 use coracle_client::BoxError;
 use http::{HeaderValue, StatusCode, header};
@@ -117,7 +117,8 @@ pub(super) async fn openapi(ctx: &Ctx, parts: &[&str]) -> Result<Reply, Status> 
         ["v2"] => Ok(v2(ctx, &resources).await),
         ["v3"] => {
             let versions = resources_by_version(&resources);
-            let hashes = versions.iter().map(|(gv, served)| (gv, openapi::hash(gv, &outline(served))));
+            let hashes =
+                versions.iter().map(|(gv, served)| (gv, openapi::hash(resources.version, gv, &outline(served))));
             let mut index = openapi::v3_index(hashes);
             add_remote(ctx, &mut index);
             Ok(reply::json(&index))
@@ -147,7 +148,7 @@ async fn v3(ctx: &Ctx, resources: &Resources, gv: &GroupVersion) -> Result<Reply
     if served.is_empty() {
         return Err(Status::no_such_path());
     }
-    let hash = openapi::hash(gv, &outline(&served));
+    let hash = openapi::hash(resources.version, gv, &outline(&served));
     let requested_hash = ctx.query.get("hash");
     if !requested_hash.is_empty() && requested_hash != hash {
         let mut reply = reply::text(StatusCode::MOVED_PERMANENTLY, Bytes::new());
@@ -163,7 +164,7 @@ async fn v3(ctx: &Ctx, resources: &Resources, gv: &GroupVersion) -> Result<Reply
     let cache = || ctx.server.documents.v3.lock().unwrap_or_else(PoisonError::into_inner);
     let key = (hash.clone(), content_type);
     let render_document = || {
-        let (mut body, _) = render(openapi::Document::V3, &[(gv.clone(), served)]);
+        let (mut body, _) = render(openapi::Document::V3, resources.version, &[(gv.clone(), served)]);
         if content_type != JSON {
             body = compress(&gnostic::v3::encode(&decompress(&body)));
         }
@@ -243,7 +244,8 @@ fn new_swagger(ctx: &Ctx, resources: &Resources) -> Swagger {
         .iter()
         .filter_map(|service| aggregation.remote.of(&service.name)?.swagger.clone())
         .collect();
-    let (json, tag) = render(openapi::Document::V2("v1.36.2"), &resources_by_version(resources));
+    let (json, tag) =
+        render(openapi::Document::V2(resources.version.release()), resources.version, &resources_by_version(resources));
     if parts.is_empty() { Swagger { json, protobuf: OnceLock::new(), tag } } else { merged(&json, &parts) }
 }
 
@@ -274,11 +276,15 @@ fn resources_by_version(resources: &Resources) -> Vec<(GroupVersion, Vec<Arc<Res
 }
 
 /// Renders a document straight into gzip, and returns it with its ETag.
-fn render(document: openapi::Document<'_>, versions: &[(GroupVersion, Vec<Arc<Resource>>)]) -> (Bytes, String) {
+fn render(
+    document: openapi::Document<'_>,
+    kubernetes: coracle_api_meta::KubeVersion,
+    versions: &[(GroupVersion, Vec<Arc<Resource>>)],
+) -> (Bytes, String) {
     let mut sink = Sink { packed: encoder(0), digest: Sha256::new() };
     let is_custom = |resource: &Arc<Resource>| resource.custom.is_some();
     let to_served = |resource: &Arc<Resource>, schemas: bool| served(resource, schemas);
-    let result = openapi::write(document, builtin(), versions, &is_custom, &to_served, &mut sink);
+    let result = openapi::write(document, builtin_of(kubernetes), versions, &is_custom, &to_served, &mut sink);
     let compressed = result.and_then(|()| sink.packed.finish()).expect("writing to memory does not fail");
     (compressed.into(), etag_of(sink.digest.finalize().as_slice()))
 }

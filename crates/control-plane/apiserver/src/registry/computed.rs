@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{FieldSelector, LabelSelector, Status, Value};
+use coracle_api_meta::{FieldSelector, Gate, KubeVersion, LabelSelector, Status, Value};
 use coracle_json::json;
 use http::StatusCode;
 
@@ -16,8 +16,13 @@ use crate::http::{Ctx, Reply, reply};
 
 pub(crate) const GROUP: &str = "metrics.k8s.io";
 
-/// Returns the resources of `metrics.k8s.io/v1beta1`, built from CRD-style descriptions.
-pub(crate) fn resources() -> &'static [Arc<Resource>] {
+/// Returns the resources of `metrics.k8s.io` that a Kubernetes version has.
+pub(crate) fn resources(version: KubeVersion) -> impl Iterator<Item = Arc<Resource>> {
+    all().iter().filter(move |resource| resource.version != "v1" || version.has(Gate::MetricsV1)).cloned()
+}
+
+/// They are built from CRD-style descriptions. The versions are equal.
+fn all() -> &'static [Arc<Resource>] {
     static ROWS: LazyLock<Vec<Arc<Resource>>> = LazyLock::new(|| {
         let quantities = json!({"type": "object", "additionalProperties": {"x-kubernetes-int-or-string": true}});
         let times = json!({"timestamp": {"type": "string", "format": "date-time"}, "window": {"type": "string"}});
@@ -33,14 +38,15 @@ pub(crate) fn resources() -> &'static [Arc<Resource>] {
                 .filter(|(_, path)| kind == "NodeMetrics" || *path == ".window")
                 .map(|(name, path)| json!({"name": name, "type": "string", "jsonPath": path}))
                 .collect();
+            let versions = ["v1beta1", "v1"].map(|name| json!({"name": name, "served": true, "storage": name == "v1beta1",
+                "additionalPrinterColumns": columns, "schema": {"openAPIV3Schema": {"type": "object", "properties": properties}}}));
             let crd = json!({"spec": {
                 "group": GROUP, "scope": scope, "names": {"plural": plural, "kind": kind, "singular": kind.to_lowercase()},
-                "versions": [{"name": "v1beta1", "served": true, "storage": true, "additionalPrinterColumns": columns,
-                    "schema": {"openAPIV3Schema": {"type": "object", "properties": properties}}}],
+                "versions": versions.to_vec(),
             }});
             crate::subresources::crd::resources_of(&crd).into_iter().map(|resource| {
                 let verbs = vec!["get".to_owned(), "list".to_owned()];
-                Arc::new(Resource { stored: false, verbs, ..Resource::clone(&resource) })
+                Arc::new(Resource { stored: false, verbs, storage: resource.gvk().clone(), ..Resource::clone(&resource) })
             })
         }).collect()
     });
@@ -55,10 +61,11 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, target: &Target) -> Result<Reply, Sta
         let selected = selection(ctx)?;
         let selects = |object: &Value| (target.name.is_empty() || object.name() == target.name) && selected(object);
         let points = source.history(&resource.plural, &target.namespace, &selects).await?;
-        let history = json!({"kind": "UsageHistory", "apiVersion": format!("{GROUP}/v1beta1"), "points": points});
+        let history = json!({"kind": "UsageHistory", "apiVersion": resource.gvk().api_version(), "points": points});
         return Ok(reply::json(&history));
     }
     let mut objects = source.list(&resource.plural, &target.namespace).await?;
+    objects.iter_mut().for_each(|object| object["apiVersion"] = resource.gvk().api_version().into());
     if !target.name.is_empty() {
         let found = objects.into_iter().find(|object| object.name() == target.name);
         let found = found.ok_or_else(|| Status::not_found(resource.gvr(), &target.name))?;
@@ -71,7 +78,7 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, target: &Target) -> Result<Reply, Sta
         Form::Table => transform::table(resource, &objects, meta, &accept, Include::read(ctx)?, true),
         Form::PartialMetadata => transform::partial_list(&objects, &meta, &accept),
         Form::Whole => {
-            json!({"kind": resource.list_kind, "apiVersion": format!("{GROUP}/v1beta1"), "metadata": meta, "items": objects})
+            json!({"kind": resource.list_kind, "apiVersion": resource.gvk().api_version(), "metadata": meta, "items": objects})
         }
     };
     reply::encoded(StatusCode::OK, &accept, list.to_string().into())

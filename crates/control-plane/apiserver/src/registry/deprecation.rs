@@ -37,8 +37,12 @@ fn deprecation(resource: &Resource) -> Option<(String, String)> {
         | ("coordination.k8s.io", "v1alpha2", _)
         | ("resource.k8s.io", "v1beta1", _) => (35, ""),
         ("coordination.k8s.io", "v1beta1", _) | ("resource.k8s.io", "v1beta2" | "v1alpha3", _) => (36, ""),
+        ("certificates.k8s.io" | "storagemigration.k8s.io", "v1beta1", _) => (37, ""),
         _ => return None,
     };
+    if minor > resource.kubernetes.minor() {
+        return None;
+    }
     let removal = format!("1.{}", minor + RELEASES_UNTIL_REMOVAL);
     Some((
         format!("{group}/{version} {kind} is deprecated in v1.{minor}+, unavailable in v{removal}+{advice}"),

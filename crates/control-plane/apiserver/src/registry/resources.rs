@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
 
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Gvk, Gvr, Value};
+use coracle_api_meta::{Gvk, Gvr, KubeVersion, Value};
 use coracle_api_schema::crd::CompiledSchema;
 use coracle_api_types::catalogue::{self, CATALOGUE};
 use coracle_order::Order as _;
@@ -59,6 +59,8 @@ pub(crate) struct Resource {
     /// The storage version and kind.
     pub storage: Gvk,
     pub custom: Option<Arc<Custom>>,
+    /// The version whose schemas and rules apply. Custom resources have the default, since they are the same in all.
+    pub kubernetes: KubeVersion,
     /// Computed on first use.
     pub ids: OnceLock<(Gvk, Gvr)>,
 }
@@ -113,6 +115,7 @@ impl Resource {
 /// The served resources with a lookup index. Rebuilt whenever a CRD changes.
 #[derive(Debug, Default)]
 pub(crate) struct Resources {
+    pub version: KubeVersion,
     rows: Vec<Arc<Resource>>,
     /// Indexes into `rows`, sorted by `Resource::path`.
     index: Vec<usize>,
@@ -129,21 +132,23 @@ pub(crate) fn is_built_in(group: &str, plural: &str) -> bool {
 }
 
 impl Resources {
-    fn new(resources: Vec<Arc<Resource>>) -> Self {
+    fn new(version: KubeVersion, resources: Vec<Arc<Resource>>) -> Self {
         let mut index: Vec<usize> = (0..resources.len()).collect();
         index.order_by(|a, b| resources[*a].path().cmp(&resources[*b].path()));
-        Self { rows: resources, index }
+        Self { version, rows: resources, index }
     }
 
     /// Builds the table from the catalogue and the stored CRDs.
-    pub(crate) fn with_custom(store: &dyn Store, config: &RuntimeConfig, metrics: bool) -> Self {
+    pub(crate) fn with_custom(store: &dyn Store, version: KubeVersion, config: &RuntimeConfig, metrics: bool) -> Self {
+        // From now on, responses are encoded with these.
+        let _ = coracle_api_schema::builtin_of(version);
         let mut resources: Vec<Arc<Resource>> = CATALOGUE
             .iter()
-            .filter(|resource| config.serves(resource))
-            .map(|resource| Arc::new(built_in(resource)))
+            .filter(|resource| config.serves(resource, version))
+            .map(|resource| Arc::new(built_in(resource, version)))
             .collect();
         if metrics {
-            resources.extend(super::computed::resources().iter().cloned());
+            resources.extend(super::computed::resources(version));
         }
         if resources.iter().any(|resource| &*resource.collection == CRDS) {
             let taken: HashSet<(&str, &str)> =
@@ -155,7 +160,7 @@ impl Resources {
                 defined.filter(|resource| !taken.contains(&(&*resource.group, &*resource.version))).collect();
             resources.extend(custom);
         }
-        Self::new(resources)
+        Self::new(version, resources)
     }
 
     pub(crate) fn find(&self, group: &str, version: &str, plural: &str) -> Option<Arc<Resource>> {
@@ -184,7 +189,16 @@ impl Resources {
 
     /// Returns one resource for each stored collection.
     pub(crate) fn stored(&self) -> impl Iterator<Item = &Arc<Resource>> {
-        self.rows.iter().filter(|resource| resource.stored && resource.is_storage_version())
+        // The storage version of a built-in resource need not be served.
+        let stands_in = |resource: &Arc<Resource>| {
+            let Gvk { group, version, .. } = &resource.storage;
+            resource.custom.is_none()
+                && self.find(group, version, &resource.plural).is_none()
+                && self.any_version(group, &resource.plural).is_some_and(|first| Arc::ptr_eq(&first, resource))
+        };
+        self.rows
+            .iter()
+            .filter(move |resource| resource.stored && (resource.is_storage_version() || stands_in(resource)))
     }
 
     /// Returns the groups and their versions in discovery order.
@@ -227,7 +241,7 @@ fn texts(list: &[&str]) -> Vec<String> {
     list.iter().map(|&text| text.to_owned()).collect()
 }
 
-fn built_in(resource: &catalogue::Resource) -> Resource {
+fn built_in(resource: &catalogue::Resource, kubernetes: KubeVersion) -> Resource {
     let storage = super::objects::storage_version(&resource.gvk());
     let stored = resource.verbs.contains(&"get") && resource.plural != "componentstatuses";
     let subresources = resource.subresources.iter().map(|sub| Subresource {
@@ -252,6 +266,7 @@ fn built_in(resource: &catalogue::Resource) -> Resource {
         collection: collection(&storage.group, resource.plural).into(),
         storage,
         custom: None,
+        kubernetes,
         ids: OnceLock::new(),
     }
 }
@@ -279,9 +294,11 @@ mod tests {
 
     #[test]
     fn groups_come_in_discovery_order() {
-        let resources =
-            CATALOGUE.iter().filter(|resource| resource.served_by_default).map(|resource| Arc::new(built_in(resource)));
-        let groups = Resources::new(resources.collect()).groups();
+        let resources = CATALOGUE
+            .iter()
+            .filter(|resource| resource.is_served_by_default(Default::default()))
+            .map(|resource| Arc::new(built_in(resource, KubeVersion::DEFAULT)));
+        let groups = Resources::new(KubeVersion::DEFAULT, resources.collect()).groups();
         let first: Vec<&str> = groups.iter().take(4).map(|(group, _)| group.as_str()).collect();
         assert_eq!(first, ["", "apiregistration.k8s.io", "apps", "events.k8s.io"]);
         let autoscaling = groups.iter().find(|(group, _)| group == "autoscaling").expect("group");

@@ -1,6 +1,7 @@
 //! Selects the built-in API versions to serve.
 //! Source: `--runtime-config`, `k8s.io/apiserver/pkg/server/resourceconfig`.
 
+use coracle_api_meta::KubeVersion;
 use coracle_api_types::catalogue::{CATALOGUE, Resource};
 
 use super::resources::version_rank;
@@ -8,15 +9,6 @@ use crate::InvalidFlag;
 
 /// Keys that select whole stability levels, by [`version_rank`]. Later entries override earlier ones.
 const STAGES: [(&str, &[u8]); 4] = [("api/all", &[1, 2, 3]), ("api/ga", &[3]), ("api/beta", &[2]), ("api/alpha", &[1])];
-
-/// Resources behind feature gates that are off in 1.36. They have no storage, whatever the configuration says.
-const WITHOUT_FEATURE: [(&str, &str); 5] = [
-    ("certificates.k8s.io", "clustertrustbundles"),
-    ("certificates.k8s.io", "podcertificaterequests"),
-    ("scheduling.k8s.io", "podgroups"),
-    ("scheduling.k8s.io", "workloads"),
-    ("storagemigration.k8s.io", "storageversionmigrations"),
-];
 
 /// Overrides of the API versions that are served by default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -79,8 +71,8 @@ impl RuntimeConfig {
         Ok(config)
     }
 
-    pub(crate) fn serves(&self, resource: &Resource) -> bool {
-        if WITHOUT_FEATURE.contains(&(resource.group, resource.plural)) {
+    pub(crate) fn serves(&self, resource: &Resource, kubernetes: KubeVersion) -> bool {
+        if !resource.exists_in(kubernetes) {
             return false;
         }
         let rank = version_rank(resource.version).0;
@@ -94,7 +86,7 @@ impl RuntimeConfig {
                 == (resource.group, resource.version, resource.plural)
         };
         let resources = self.resources.iter().filter(same).map(|entry| entry.3);
-        stages.chain(versions.map(|entry| entry.2)).chain(resources).last().unwrap_or(resource.served_by_default)
+        stages.chain(versions.map(|entry| entry.2)).chain(resources).last().unwrap_or(resource.is_stable)
     }
 }
 
@@ -105,7 +97,9 @@ mod tests {
     fn served(entries: &str) -> Result<Vec<String>, String> {
         let entries: Vec<String> = entries.split(',').filter(|entry| !entry.is_empty()).map(str::to_owned).collect();
         let config = RuntimeConfig::parse(&entries).map_err(|error| error.0)?;
-        let resources = CATALOGUE.iter().filter(|resource| config.serves(resource) != resource.served_by_default);
+        let resources = CATALOGUE.iter().filter(|resource| {
+            config.serves(resource, KubeVersion::DEFAULT) != resource.is_served_by_default(Default::default())
+        });
         Ok(resources.map(|resource| format!("{}/{}/{}", resource.group, resource.version, resource.plural)).collect())
     }
 

@@ -199,6 +199,7 @@ async fn apply_once(
     preserve_metadata(&mut new, &old);
     objects::within_budget(|| objects::prepare_for_update(resource, subresource, &mut new, &old))?;
     objects::count_generation(resource, subresource, &mut new, &old);
+    crate::version::guard(&attempt, &mut new, &old)?;
     let allocated = allocate::on_update(ctx, target, subresource, &mut new, &old)?;
     let mut errors = objects::within_budget(|| objects::validate_update(ctx, resource, subresource, &new, &old))?;
     if !errors.is_empty() {

@@ -113,6 +113,7 @@ fn version_resource(crd: &Value, shared: &Arc<Crd>, version: &Value, index: usiz
         collection: collection(&group, &plural).into(),
         storage: coracle_api_meta::Gvk::new(group.clone(), storage, kind.clone()),
         custom: Some(Arc::new(custom)),
+        kubernetes: Default::default(),
         ids: OnceLock::new(),
         group,
         plural,

@@ -195,7 +195,7 @@ fn respond(ctx: &Ctx, resource: &Resource, object: &Value) -> Result<Reply, Stat
     let scale = scale_of(resource, object);
     let body = if accept.form == Form::Table {
         let (metadata, scales) = (transform::list_meta(&scale), [scale]);
-        let printed = objects::table_of(&scale_kind(), &scales);
+        let printed = objects::table_of(&scale_kind(), Default::default(), &scales);
         transform::assemble(printed, &scales, metadata, &accept, transform::Include::read(ctx)?, true)
     } else {
         scale

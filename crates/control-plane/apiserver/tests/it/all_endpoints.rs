@@ -30,7 +30,7 @@ static CUSTOM: Resource = Resource {
         Subresource { name: "status", kind: "Walk", kind_group_version: "", verbs: CHANGES },
         Subresource { name: "scale", kind: "Scale", kind_group_version: "autoscaling/v1", verbs: CHANGES },
     ],
-    served_by_default: true,
+    is_stable: true,
 };
 
 /// Starts a server that serves [`rows`].
@@ -54,7 +54,7 @@ async fn start() -> Cluster {
 }
 
 fn rows() -> impl Iterator<Item = &'static Resource> {
-    CATALOGUE.iter().chain([&CUSTOM]).filter(|row| row.served_by_default)
+    CATALOGUE.iter().chain([&CUSTOM]).filter(|row| row.is_served_by_default(Default::default()))
 }
 
 async fn send(transport: &dyn Transport, method: &str, path: &str, kind: &str, body: Bytes) -> (u16, Value) {

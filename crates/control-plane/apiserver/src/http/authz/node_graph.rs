@@ -63,9 +63,10 @@ pub(super) struct Graph(Mutex<State>);
 
 /// The collections other than pods that contribute edges, with their parsers. A binding is read from the PV, because any
 /// user may write a PVC.
-const SOURCES: [(&str, fn(&Value) -> Edges); 3] = [
+const SOURCES: [(&str, fn(&Value) -> Edges); 4] = [
     ("storage.k8s.io/volumeattachments", of_attachment),
     ("resource.k8s.io/resourceslices", of_slice),
+    ("certificates.k8s.io/podcertificaterequests", of_certificate_request),
     (VOLUMES, of_volume),
 ];
 const VOLUMES: &str = "persistentvolumes";
@@ -99,6 +100,11 @@ fn of_attachment(attachment: &Value) -> Edges {
 fn of_slice(slice: &Value) -> Edges {
     let targets = vec![object_id("resourceslices", "", slice.name())];
     Edges { node: slice.str_at(&["spec", "nodeName"]).to_owned(), targets, ..Edges::default() }
+}
+
+fn of_certificate_request(request: &Value) -> Edges {
+    let targets = vec![object_id("podcertificaterequests", request.namespace(), request.name())];
+    Edges { node: request.str_at(&["spec", "nodeName"]).to_owned(), targets, ..Edges::default() }
 }
 
 /// Returns the edges to a PV and to the Secrets that nodes need to mount it. Source: `VisitPVSecretNames`.

@@ -252,7 +252,7 @@ impl Metrics {
     /// Renders `/metrics`.
     pub(crate) fn render(&self, ctx: &Ctx) -> String {
         let mut out = Text::default();
-        render_static(&mut out);
+        render_static(&mut out, ctx.server.version());
         out.family("apiserver_current_inflight_requests", "gauge", "Requests that are worked on now.");
         let (reading, mutating) = ctx.server.in_flight.counts();
         for (kind, count) in [("mutating", mutating), ("readOnly", reading)] {
@@ -312,12 +312,16 @@ impl Metrics {
     }
 }
 
-fn render_static(out: &mut Text) {
+fn render_static(out: &mut Text, version: coracle_api_meta::KubeVersion) {
     out.family("kubernetes_build_info", "gauge", "Version of the API and of the program that serves it.");
     let program = env!("CARGO_PKG_VERSION");
     out.sample(
         "kubernetes_build_info",
-        &format!("git_version=\"v1.36.2+coracle.{program}\",major=\"1\",minor=\"36\",platform=\"linux\""),
+        &format!(
+            "git_version=\"{}+coracle.{program}\",major=\"1\",minor=\"{}\",platform=\"linux\"",
+            version.release(),
+            version.minor()
+        ),
         1,
     );
 }

@@ -6,9 +6,6 @@ use coracle_monitor::text::Text;
 
 use crate::registry::admit::{Attempt, Operation};
 
-/// Tenants choose the version, so all beyond the server's share one label.
-const MINOR_MAX: u32 = 36;
-
 pub(crate) struct PodSecurity {
     evaluations: Counters,
     exemptions: Counters,
@@ -33,7 +30,8 @@ impl PodSecurity {
 
         let version = match (policy.level, policy.version) {
             (Level::Privileged, _) | (_, Version::Latest) => "latest".to_owned(),
-            (_, Version::Minor(minor @ ..=MINOR_MAX)) => format!("v1.{minor}"),
+            (_, Version::Minor(minor)) if minor <= attempt.ctx.server.version().minor() => format!("v1.{minor}"),
+            // Tenants choose the version, so all beyond the server's share one label.
             _ => "future".to_owned(),
         };
         let level = policy.level.as_str();

@@ -4,9 +4,9 @@ use std::borrow::Cow;
 
 use coracle_api_meta::{Gvk, Value};
 use coracle_api_rules::convert;
-use coracle_api_schema::{self as schema, builtin};
+use coracle_api_schema as schema;
 
-use super::{stored_rules, type_of};
+use super::{built_in, stored_rules, type_of};
 use crate::registry::resources::Resource;
 
 pub(crate) fn storage_version(gvk: &Gvk) -> Gvk {
@@ -49,7 +49,7 @@ pub(super) fn for_validation<'v>(resource: &Resource, object: &'v Value) -> Cow<
 /// APIServices keep theirs, because upstream stores them as JSON.
 pub(crate) fn drop_empty_lists(resource: &Resource, object: &mut Value) {
     let is_json = matches!(resource.group.as_str(), "apiextensions.k8s.io" | "apiregistration.k8s.io");
-    if let Some(ty) = type_of(resource.gvk()).filter(|_| resource.custom.is_none() && !is_json) {
-        schema::drop_empty_lists(object, builtin(), ty);
+    if let Some(ty) = type_of(resource).filter(|_| !is_json) {
+        schema::drop_empty_lists(object, built_in(resource), ty);
     }
 }

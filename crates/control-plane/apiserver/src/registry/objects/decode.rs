@@ -8,7 +8,6 @@ use coracle_api_schema::{self as schema, DecodeError, Decoded, Limits, builtin, 
 use coracle_json::json;
 
 use super::limits::{DEPTH_MAX, LIMITS};
-use super::type_of;
 use crate::http::Ctx;
 use crate::http::negotiate::{JSON, PROTOBUF, YAML};
 use crate::registry::options::FieldValidation;
@@ -44,8 +43,9 @@ fn summary(body: &[u8]) -> String {
     }
 }
 
-fn decode_text(content_type: &str, body: &[u8], expected: &Gvk) -> Result<Decoded, Status> {
-    let (schemas, ty, limits) = (builtin(), type_of(expected), LIMITS);
+fn decode_text(schemas: &schema::Schemas, content_type: &str, body: &[u8], expected: &Gvk) -> Result<Decoded, Status> {
+    let ty = schemas.kind(expected);
+    let limits = LIMITS;
     let decoded = match content_type {
         PROTOBUF => {
             let value = proto::decode_as(body, limits, schemas, Some(expected));
@@ -53,7 +53,7 @@ fn decode_text(content_type: &str, body: &[u8], expected: &Gvk) -> Result<Decode
                 .map(|value| Decoded { value, strict_errors: Vec::new() })
                 .map_err(|error| unrecognized(&expected.kind, &error));
         }
-        "" | JSON | "*/*" if proto::is_protobuf(body) => return decode_text(PROTOBUF, body, expected),
+        "" | JSON | "*/*" if proto::is_protobuf(body) => return decode_text(schemas, PROTOBUF, body, expected),
         "" | JSON | "*/*" => schema::decode_json(body, limits, schemas, ty),
         YAML | "application/x-yaml" | "text/yaml" => schema::decode_yaml(body, limits, schemas, ty),
         _ => return Err(Status::unsupported_media_type(&[JSON, YAML, PROTOBUF])),
@@ -73,7 +73,7 @@ pub(crate) fn decode_plain(content_type: &str, body: &[u8], kind: &str) -> Resul
         let fallback = Gvk::new("meta.k8s.io", "v1", kind);
         return proto::decode_as(body, LIMITS, builtin(), Some(&fallback)).map_err(|error| unrecognized(kind, &error));
     }
-    decode_text(content_type, body, &Gvk::new("", "", kind)).map(|decoded| decoded.value)
+    decode_text(builtin(), content_type, body, &Gvk::new("", "", kind)).map(|decoded| decoded.value)
 }
 
 /// Decodes a request body and checks that it is of the expected kind.
@@ -88,7 +88,7 @@ pub(crate) fn decode(
     if custom.is_some() && (content_type == PROTOBUF || proto::is_protobuf(body)) {
         return Err(Status::unsupported_media_type(&[JSON, YAML]));
     }
-    let mut decoded = decode_text(content_type, body, expected)?;
+    let mut decoded = decode_text(schema::builtin_of(ctx.server.version()), content_type, body, expected)?;
     let mut object = decoded.value;
     if custom.is_some() && object.is_object() && object.kind().is_empty() {
         let text = String::from_utf8_lossy(body);

@@ -4,12 +4,12 @@ use coracle_api_merge as merge;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{GroupVersion, Gvk, Status, Value};
 use coracle_api_rules::convert;
-use coracle_api_schema::{self as schema, builtin};
+use coracle_api_schema as schema;
 
 use super::limits::{LIMITS, within_budget};
 use super::patch::{PatchKind, go_json, invalid_patch};
 use super::prepare::INTERNAL;
-use super::{compiled, has_plain_status, rules, type_of};
+use super::{built_in, compiled, has_plain_status, rules, type_of};
 use crate::registry::options::WriteOptions;
 use crate::registry::resources::Resource;
 use crate::registry::versions::{Conversions, CrdVersions};
@@ -51,14 +51,14 @@ fn with_manager<T>(
     let gvk = resource.gvk();
     let (schemas, ty) = match compiled(resource) {
         Some(compiled) => (compiled.schemas.as_ref(), Some(compiled.root)),
-        None => (builtin(), type_of(gvk)),
+        None => (built_in(resource), type_of(resource)),
     };
     let filter = field_filter(resource, subresource);
     let crd_versions = resource.custom.as_deref().map(|custom| CrdVersions { custom, conversions });
-    let built_in = BuiltIn(resource);
+    let built_in_versions = BuiltIn(resource);
     let versions: &dyn merge::VersionConverter = match &crd_versions {
         Some(crd_versions) => crd_versions,
-        None => &built_in,
+        None => &built_in_versions,
     };
     let time = time::now_text();
     within_budget(|| {
@@ -74,11 +74,11 @@ impl merge::VersionConverter for BuiltIn<'_> {
         let GroupVersion { group, version } = GroupVersion::parse(api_version)?;
         let gvk = Gvk { group, version, kind: self.0.kind.clone() };
         // Removed beta versions have the same fields as the current one.
-        let same_group_type = || type_of(self.0.gvk()).filter(|_| gvk.group == self.0.group);
-        let ty = type_of(&gvk).or_else(same_group_type)?;
+        let same_group_type = || type_of(self.0).filter(|_| gvk.group == self.0.group);
+        let ty = built_in(self.0).kind(&gvk).or_else(same_group_type)?;
         let mut object = object.clone();
         convert::convert(&mut object, &gvk);
-        Some(merge::Converted { object, schemas: builtin(), ty: Some(ty) })
+        Some(merge::Converted { object, schemas: built_in(self.0), ty: Some(ty) })
     }
 }
 
@@ -100,18 +100,18 @@ pub(crate) fn apply(
         compiled.default(&mut object);
         object.meta_mut().into_iter().for_each(|metadata| metadata.retain(|_, value| !value.is_null()));
     }
-    let Some(ty) = type_of(resource.gvk()).filter(|_| resource.custom.is_none()) else { return Ok(object) };
+    let Some(ty) = type_of(resource) else { return Ok(object) };
     // Normalize nulls and empty fields as the typed object would.
     if let Some(live) = live {
         // `managedFields` was just generated and needs no normalization.
         let entries = object.meta_mut().and_then(|meta| meta.shift_remove("managedFields"));
-        if schema::normalize_changed(&mut object, live, LIMITS, builtin(), ty) {
+        if schema::normalize_changed(&mut object, live, LIMITS, built_in(resource), ty) {
             entries.into_iter().for_each(|entries| object.set_meta("managedFields", entries));
             return Ok(object);
         }
         object = merged()?;
     }
-    schema::normalise(&object, builtin(), ty).map_err(|error| Status::failure(500, "", error.to_string()))
+    schema::normalise(&object, built_in(resource), ty).map_err(|error| Status::failure(500, "", error.to_string()))
 }
 
 /// Updates `managedFields` for a write other than an apply.
@@ -152,7 +152,7 @@ pub(crate) async fn track_managed_fields(
 /// Applies a write to the `scale` subresource to a Scale, including its `managedFields`.
 pub(crate) fn change_scale(current: &Value, sent: &ScaleWrite, options: &WriteOptions) -> Result<Value, Status> {
     let gvk = Gvk::new("autoscaling", "v1", "Scale");
-    let (schemas, ty) = (builtin(), type_of(&gvk));
+    let (schemas, ty) = (schema::builtin(), schema::builtin().kind(&gvk));
     let versions = merge::SameSchemaVersions { schemas, ty };
     let time = time::now_text();
     let filter = &merge::FieldFilter::All;

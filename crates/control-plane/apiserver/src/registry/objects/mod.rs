@@ -30,10 +30,10 @@ pub(crate) use selectable::{builtin_values, custom_values, not_selectable, selec
 pub(crate) use table::{TableRows, table, table_of};
 pub(crate) use validate::{error_kind, validate_create, validate_update, warnings};
 
-use coracle_api_meta::{Gvk, Value};
-use coracle_api_rules::{Strategy, strategy};
+use coracle_api_meta::Value;
+use coracle_api_rules::{Strategy, strategy_in};
 use coracle_api_schema::crd::CompiledSchema;
-use coracle_api_schema::{self as schema, Schemas, TypeId, builtin};
+use coracle_api_schema::{self as schema, Schemas, TypeId, builtin_of};
 use coracle_json::json;
 
 use super::resources::Resource;
@@ -46,26 +46,32 @@ fn compiled(resource: &Resource) -> Option<&CompiledSchema> {
 pub(crate) fn types(resource: &Resource) -> Option<(&Schemas, TypeId)> {
     match compiled(resource) {
         Some(compiled) => Some((&compiled.schemas, compiled.root)),
-        None => Some((builtin(), type_of(resource.gvk())?)),
+        None => Some((built_in(resource), type_of(resource)?)),
     }
 }
 
 fn rules(resource: &Resource) -> &'static dyn Strategy {
-    strategy(resource.gvk())
+    strategy_in(resource.gvk(), resource.kubernetes)
 }
 
 fn stored_rules(resource: &Resource) -> &'static dyn Strategy {
-    strategy(&resource.storage)
+    strategy_in(&resource.storage, resource.kubernetes)
 }
 
-fn type_of(expected: &Gvk) -> Option<TypeId> {
-    builtin().kind(expected)
+/// Returns the built-in schemas of the resource's Kubernetes version.
+fn built_in(resource: &Resource) -> &'static Schemas {
+    builtin_of(resource.kubernetes)
+}
+
+/// Returns the type of a resource in [`built_in`]. A custom resource has none, whatever its name.
+fn type_of(resource: &Resource) -> Option<TypeId> {
+    built_in(resource).kind(resource.gvk()).filter(|_| resource.custom.is_none())
 }
 
 /// Returns the zero value of a resource's kind, for bookmarks.
 pub(crate) fn empty_object(resource: &Resource) -> Value {
-    let ty = type_of(resource.gvk()).filter(|_| resource.custom.is_none());
-    ty.map_or_else(|| json!({}), |ty| schema::blank(builtin(), ty))
+    let ty = type_of(resource);
+    ty.map_or_else(|| json!({}), |ty| schema::blank(built_in(resource), ty))
 }
 
 /// Returns whether `status` is an ordinary field, as in custom resources without a status subresource.

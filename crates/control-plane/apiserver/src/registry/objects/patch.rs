@@ -2,11 +2,11 @@
 
 use coracle_api_merge as merge;
 use coracle_api_meta::{FieldError, FieldPath, Gvk, Status, Value};
-use coracle_api_schema::{self as schema, Decoded, builtin};
+use coracle_api_schema::{self as schema, Decoded};
 use coracle_order::Order as _;
 
 use super::limits::{LIMITS, within_budget};
-use super::{compiled, type_of};
+use super::{built_in, compiled, type_of};
 use crate::registry::options::FieldValidation;
 use crate::registry::resources::Resource;
 
@@ -28,17 +28,16 @@ pub(crate) fn apply_patch(
     current: &Value,
     validation: FieldValidation,
 ) -> Result<(Value, Vec<String>), Status> {
-    let gvk = resource.gvk();
     let reject = |patched: &Value, error: &str| {
         let reported = if kind == PatchKind::Strategic { go_map(patch) } else { go_json(patched) };
         invalid_patch(&reported, error)
     };
     let is_strict = validation == FieldValidation::Strict;
     let merged = || {
-        let patched = match (kind, type_of(gvk)) {
+        let patched = match (kind, type_of(resource)) {
             (PatchKind::Json, _) => merge::json_patch(current.clone(), patch),
             (PatchKind::Strategic, Some(ty)) => {
-                within_budget(|| merge::strategic_merge_patch(builtin(), ty, current.clone(), patch))?
+                within_budget(|| merge::strategic_merge_patch(built_in(resource), ty, current.clone(), patch))?
             }
             _ => merge::merge_patch(current.clone(), patch),
         };
@@ -54,13 +53,13 @@ pub(crate) fn apply_patch(
             _ => Ok((patched, problems)),
         };
     }
-    let Some(ty) = type_of(gvk).filter(|_| resource.custom.is_none()) else { return Ok((patched, Vec::new())) };
-    let mut decoded = if schema::normalize_changed(&mut patched, current, LIMITS, builtin(), ty) {
+    let Some(ty) = type_of(resource) else { return Ok((patched, Vec::new())) };
+    let mut decoded = if schema::normalize_changed(&mut patched, current, LIMITS, built_in(resource), ty) {
         Decoded { value: std::mem::take(&mut patched), strict_errors: Vec::new() }
     } else {
         // Patch again, so that errors describe the object before any normalization.
         patched = merged()?;
-        let decoded = schema::decode_value(&patched, LIMITS, builtin(), Some(ty));
+        let decoded = schema::decode_value(&patched, LIMITS, built_in(resource), Some(ty));
         decoded.map_err(|error| reject(&patched, &error.to_string()))?
     };
     if kind == PatchKind::Strategic {

@@ -33,6 +33,7 @@ pub(crate) fn prepare_for_create(resource: &Resource, object: &mut Value) {
     let status = object.get("status").filter(|_| has_plain_status(resource)).cloned();
     rules(resource).prepare_for_create(object);
     restore_status(object, status);
+    stamp_rule(resource, object, &Value::Null);
 }
 
 /// Applies the schema's status defaults to a new custom resource, whose own status was dropped. Upstream does this on
@@ -66,6 +67,7 @@ pub(crate) fn prepare_for_update(resource: &Resource, subresource: &str, new: &m
     if resource.is("resource.k8s.io", "resourceslices") {
         stamp_taints(new);
     }
+    stamp_rule(resource, new, old);
     if subresource == "status" && resource.is("", "persistentvolumes") {
         stamp_phase(new, old);
     }
@@ -86,6 +88,20 @@ fn stamp_taints(slice: &mut Value) {
     let devices = slice.get_mut("spec").and_then(|spec| spec.get_mut("devices")).and_then(Value::as_array_mut);
     let taints = devices.into_iter().flatten().filter_map(|device| device.get_mut("taints")?.as_array_mut()).flatten();
     for taint in taints.filter(|taint| taint.is_object() && taint.get("timeAdded").is_none_or(Value::is_null)) {
+        taint["timeAdded"] = time::now_text().into();
+    }
+}
+
+/// Sets `timeAdded` of a DeviceTaintRule when it is missing or the effect changes, since tolerations count from it.
+fn stamp_rule(resource: &Resource, new: &mut Value, old: &Value) {
+    if !resource.is("resource.k8s.io", "devicetaintrules") || !new["spec"]["taint"].is_object() {
+        return;
+    }
+    let taint = &mut new["spec"]["taint"];
+    let before = &old["spec"]["taint"];
+    if taint["timeAdded"].is_null()
+        || (taint["effect"] != before["effect"] && taint["timeAdded"] == before["timeAdded"])
+    {
         taint["timeAdded"] = time::now_text().into();
     }
 }

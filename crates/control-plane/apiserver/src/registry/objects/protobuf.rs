@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Status, Value};
-use coracle_api_schema::{builtin, proto};
+use coracle_api_schema::{builtin_for_encoding, proto};
 use coracle_json::json;
 use http::StatusCode;
 
@@ -21,7 +21,7 @@ pub(crate) fn protobuf_reply(code: StatusCode, json: &Bytes) -> Result<Reply, St
 }
 
 fn protobuf_of(value: &Value) -> Option<Vec<u8>> {
-    let schemas = builtin();
+    let schemas = builtin_for_encoding();
     let Some(items) = value.get("items").and_then(Value::as_array).filter(|_| value.kind().ends_with("List")) else {
         return proto::encode(value, schemas).ok();
     };
@@ -36,13 +36,13 @@ fn protobuf_of(value: &Value) -> Option<Vec<u8>> {
 
 /// Encodes an object as the message that a protobuf list embeds.
 pub(crate) fn protobuf_message(resource: &Resource, object: &Value) -> Result<Vec<u8>, Status> {
-    proto::encode_body(object, builtin(), resource.gvk()).map_err(Status::internal)
+    proto::encode_body(object, builtin_for_encoding(), resource.gvk()).map_err(Status::internal)
 }
 
 /// Returns the bytes before and after the items of a protobuf list, which take `items` bytes in total.
 pub(crate) fn protobuf_list(resource: &Resource, metadata: &Value, items: usize) -> Result<(Vec<u8>, Vec<u8>), Status> {
     let version = resource.gvk().api_version();
-    proto::list_frame(&version, &resource.list_kind, metadata, items, builtin()).map_err(Status::internal)
+    proto::list_frame(&version, &resource.list_kind, metadata, items, builtin_for_encoding()).map_err(Status::internal)
 }
 
 pub(crate) fn protobuf_item(out: &mut Vec<u8>, message: &[u8]) {
@@ -62,13 +62,13 @@ pub(crate) fn has_protobuf(resource: &Resource, form: Form) -> bool {
         Form::PartialMetadata => &Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata"),
         Form::Table => return false,
     };
-    proto::encode_body(&json!({}), builtin(), gvk).is_ok()
+    proto::encode_body(&json!({}), builtin_for_encoding(), gvk).is_ok()
 }
 
 /// Appends a protobuf watch frame. Returns false if the object cannot be encoded.
 pub(crate) fn protobuf_frame(out: &mut Vec<u8>, kind: &str, object: &Bytes) -> bool {
     let Ok(value) = Value::read(object) else { return false };
-    match proto::encode_watch_event(kind, &value, builtin()) {
+    match proto::encode_watch_event(kind, &value, builtin_for_encoding()) {
         Ok(frame) => {
             out.extend_from_slice(&frame);
             true

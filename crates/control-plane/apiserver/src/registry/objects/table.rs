@@ -1,6 +1,6 @@
 //! Prints objects as table rows.
 
-use coracle_api_meta::{Gvk, Value};
+use coracle_api_meta::{Gvk, KubeVersion, Value};
 use coracle_api_rules::table as tables;
 use coracle_json::json;
 
@@ -17,12 +17,12 @@ pub(crate) fn table(resource: &Resource, objects: &[Value]) -> TableRows {
     if resource.custom.is_some() {
         return crate::registry::custom_table::table(resource, objects);
     }
-    table_of(resource.gvk(), objects)
+    table_of(resource.gvk(), resource.kubernetes, objects)
 }
 
 /// Prints the table of a built-in kind.
-pub(crate) fn table_of(gvk: &Gvk, objects: &[Value]) -> TableRows {
-    let columns: Vec<Value> = tables::columns(gvk)
+pub(crate) fn table_of(gvk: &Gvk, version: KubeVersion, objects: &[Value]) -> TableRows {
+    let columns: Vec<Value> = tables::columns_in(gvk, version)
         .iter()
         .map(|column| {
             json!({"name": column.name, "type": column.kind, "format": column.format,
@@ -31,7 +31,7 @@ pub(crate) fn table_of(gvk: &Gvk, objects: &[Value]) -> TableRows {
         .collect();
     let now = time::now();
     let rows = objects.iter().map(|object| {
-        let cells = Value::Array(tables::row(gvk, object, now));
+        let cells = Value::Array(tables::row_in(gvk, version, object, now));
         match tables::completion(gvk, object) {
             Some(condition) => json!({"cells": cells, "conditions": [condition]}),
             None => cells,
