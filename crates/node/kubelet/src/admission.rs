@@ -54,6 +54,7 @@ struct State {
     /// TCP addresses on which the node's own components listen.
     host_sockets: Vec<SocketAddr>,
     unsafe_sysctls: Vec<crate::SysctlPattern>,
+    version: coracle_client::ClusterVersion,
 }
 
 struct Victim {
@@ -82,10 +83,11 @@ impl Admission {
         workers: Workers,
         config: &crate::Config,
         devices: Devices,
+        version: coracle_client::ClusterVersion,
     ) -> Self {
         let (pressure, releases) = (watch::Sender::default(), watch::Sender::default());
         let (host_sockets, unsafe_sysctls) = (config.host_sockets.clone(), config.unsafe_sysctls.clone());
-        let state = Mutex::new(State { host_sockets, unsafe_sysctls, ..State::default() });
+        let state = Mutex::new(State { host_sockets, unsafe_sysctls, version, ..State::default() });
         Self { node, initial_node, workers, devices, closed: CancellationToken::new(), state, pressure, releases }
     }
 
@@ -294,7 +296,7 @@ impl State {
                 pressure,
                 host_sockets: &self.host_sockets,
                 apparmor: is_apparmor_enabled(),
-                unsafe_sysctls: &self.unsafe_sysctls,
+                unsafe_sysctls: &coracle_plan_pods::sysctls::allowed_in(self.version.get(), &self.unsafe_sysctls),
             },
         )
     }
@@ -309,7 +311,7 @@ impl State {
                 pressure,
                 host_sockets: &self.host_sockets,
                 apparmor: is_apparmor_enabled(),
-                unsafe_sysctls: &self.unsafe_sysctls,
+                unsafe_sysctls: &coracle_plan_pods::sysctls::allowed_in(self.version.get(), &self.unsafe_sysctls),
             },
         )
     }

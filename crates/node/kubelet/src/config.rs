@@ -54,8 +54,6 @@ pub struct Config {
     pub cluster_domain: String,
     /// The host's resolver configuration.
     pub resolv_conf: PathBuf,
-    /// For example, `v1.36.2`.
-    pub version: String,
     /// Labels for the Node, besides the well-known ones.
     pub labels: BTreeMap<String, String>,
     /// Where this node keeps the volumes of `local-path` now. Their PVs name the place at which they were created.
@@ -143,7 +141,6 @@ impl Default for Config {
             cluster_dns: Vec::new(),
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
-            version: "v1.36.2".to_owned(),
             labels: BTreeMap::new(),
             volumes_dir: None,
             annotations: BTreeMap::new(),

@@ -32,6 +32,9 @@ pub(crate) struct Context {
     pub(crate) config_maps: ObjectCache<ConfigMap>,
     pub(crate) secrets: ObjectCache<Secret>,
     pub(crate) tokens: TokenCache,
+    pub(crate) trust_bundles: crate::trust_bundles::TrustBundles,
+    pub(crate) pod_certificates: crate::pod_certificates::PodCertificates,
+    pub(crate) version: coracle_client::ClusterVersion,
     pub(crate) contents: Arc<std::sync::Mutex<Contents>>,
     pub(crate) csi: crate::volumes::csi::Csi,
     pub(crate) runtime_version: String,
@@ -76,6 +79,8 @@ impl Context {
         self.config_maps.release(uid);
         self.secrets.release(uid);
         self.tokens.release(uid);
+        self.trust_bundles.release(uid);
+        self.pod_certificates.release(uid);
         coracle_tasks::locked(&self.contents).release(namespace, uid, &|part| matches!(part, Part::Volume(_)));
     }
 

@@ -62,7 +62,9 @@ pub(crate) async fn run(
 /// request was repeated without. Source: kubelet `runHTTPHandler`.
 async fn call(mut target: Target) -> Result<Option<String>, String> {
     if !target.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("User-Agent")) {
-        target.headers.push(("User-Agent".to_owned(), "kube-lifecycle/1.36".to_owned()));
+        target
+            .headers
+            .push(("User-Agent".to_owned(), format!("kube-lifecycle/{}", coracle_api_meta::KubeVersion::DEFAULT)));
     }
     let Err(error) = http::get(&target, HTTP_WAIT_MAX).await else { return Ok(None) };
     if error.tls_fault != Some(TlsFault::PlainText) {

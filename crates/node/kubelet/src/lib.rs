@@ -37,6 +37,7 @@ mod node;
 
 mod objects;
 mod plugins;
+mod pod_certificates;
 mod probes;
 mod pull_records;
 mod pull_secrets;
@@ -50,6 +51,7 @@ mod source;
 mod stand_in;
 mod termination;
 mod tokens;
+mod trust_bundles;
 mod users;
 mod volumes;
 mod worker;

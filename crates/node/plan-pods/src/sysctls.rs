@@ -1,5 +1,6 @@
 //! The sysctls that a pod may set. Source: kubelet `sysctl/allowlist.go`, `component-helpers/node/util/sysctl`.
 
+use coracle_api_meta::{Gate, KubeVersion};
 use k8s_openapi::api::core::v1::PodSpec;
 
 /// Sysctls that affect only one pod. Source: kubelet `safe_sysctls.go`.
@@ -99,6 +100,15 @@ pub fn sysctl_name(name: &str) -> String {
         other => other,
     });
     swapped.collect()
+}
+
+/// Returns the administrator's patterns, and the sysctls that are safe only from some Kubernetes version on.
+#[must_use]
+pub fn allowed_in(version: KubeVersion, configured: &[SysctlPattern]) -> Vec<SysctlPattern> {
+    let later = ["net.ipv4.tcp_slow_start_after_idle", "net.ipv4.tcp_notsent_lowat"].into_iter();
+    let safe =
+        later.filter(|_| version.has(Gate::SafeTcpTuningSysctls)).filter_map(|name| SysctlPattern::parse(name).ok());
+    configured.iter().cloned().chain(safe).collect()
 }
 
 /// Returns why the pod may not set its sysctls, if one is neither safe nor `allowed`, or would change the host.

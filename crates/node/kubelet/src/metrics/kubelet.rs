@@ -40,7 +40,7 @@ pub(crate) fn render(ctx: &Context) -> String {
 fn write_node_info(ctx: &Context, out: &mut Text) {
     let node = labels(&[("node", &ctx.config.node_name)]);
     write_family(out, gauge("kubelet_node_name", "The node's name; the value is always 1."), [(node, 1)]);
-    let version = ctx.config.version.as_str();
+    let version = ctx.version.get().release();
     let mut numbers = version.trim_start_matches('v').split('.');
     let (major, minor) = (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default());
     let platform = format!("linux/{}", info::architecture());

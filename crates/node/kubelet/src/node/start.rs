@@ -196,6 +196,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
     let pulls = blocking(move || PullRecords::open(path, &images)).await;
     let events = EventRecorder::new(&client, "kubelet", &config.node_name);
     let devices = crate::devices::start(&config, &client, &events, &stop)?;
+    let cluster_version = coracle_client::ClusterVersion::follow(&client, &stop).await;
     Ok(Arc::new(Context {
         events,
         images: ImagePuller::new(deps.images.clone(), config.image_pulls_parallel_max, pulls, ages),
@@ -204,6 +205,8 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         config_maps: ObjectCache::new(&client, &workers, &stop, |map: &ConfigMap| map.immutable == Some(true)),
         secrets: ObjectCache::new(&client, &workers, &stop, |secret: &Secret| secret.immutable == Some(true)),
         tokens: TokenCache::new(&client, config.clock.clone()),
+        trust_bundles: crate::trust_bundles::TrustBundles::new(&client, &workers, &stop),
+        pod_certificates: Default::default(),
         contents: Arc::new(coracle_plan_pods::content::Contents::new(machine.memory).into()),
         csi: crate::volumes::csi::Csi::default(),
         runtime: Arc::new(InstrumentedRuntime::new(deps.runtime.clone(), metrics.clone())),
@@ -217,7 +220,9 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
             workers.clone(),
             &config,
             devices.clone(),
+            cluster_version.clone(),
         ),
+        version: cluster_version,
         devices,
         applied_cpus: Default::default(),
         users: crate::users::UserRanges::default(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use coracle_api_meta::Gate;
 use coracle_backoff::Backoff;
 use coracle_client::{Api, Changes, Patch, PatchParams};
 use coracle_devices::ResourceCount;
@@ -59,7 +60,10 @@ pub(super) async fn current(ctx: &Context, port: u16, old: Option<&NodeStatus>) 
         node_info: Some(node_info(ctx)),
         features,
         runtime_handlers,
-        declared_features: Some(DECLARED_FEATURES.map(str::to_owned).into()),
+        declared_features: ctx
+            .version
+            .has(Gate::NodeDeclaredFeatures)
+            .then(|| DECLARED_FEATURES.map(str::to_owned).into()),
         ..NodeStatus::default()
     }
 }
@@ -213,7 +217,11 @@ fn without_stale_resources(old: Option<&Value>, new: &Value) -> Value {
     patch
 }
 
-async fn patch_status(ctx: &Context, status: Value) -> coracle_client::Result<()> {
+async fn patch_status(ctx: &Context, mut status: Value) -> coracle_client::Result<()> {
+    // The typed Node lacks this field.
+    if ctx.version.has(Gate::KubeletInUserNamespace) {
+        status["nodeInfo"]["runningInUserNamespace"] = coracle_host::rootless::current().is_some().into();
+    }
     let body = Patch::Strategic(coracle_json::json!({"status": status}));
     let api = Api::<Node>::all(&ctx.client);
     api.patch_status(&ctx.config.node_name, &body, &PatchParams::default()).await.map(drop)
@@ -351,7 +359,7 @@ fn node_info(ctx: &Context) -> NodeSystemInfo {
         container_runtime_version: format!("{}://{}", ctx.node.runtime_name, ctx.runtime_version),
         kernel_version: machine.kernel_version.clone(),
         kube_proxy_version: String::new(),
-        kubelet_version: ctx.config.version.clone(),
+        kubelet_version: ctx.version.get().release().to_owned(),
         machine_id: machine.machine_id.clone(),
         operating_system: "linux".to_owned(),
         os_image: machine.os_image.clone(),

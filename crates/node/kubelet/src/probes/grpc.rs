@@ -30,7 +30,8 @@ async fn check(host: &str, port: u16, service: &str, limit: Duration) -> Result<
         format!("http://{address}").parse().map_err(|error: http::uri::InvalidUri| failed(error.to_string()))?;
     let response = async {
         let connection = Connection::handshake(tcp, origin).await?.with_deadline(limit);
-        let user_agent = HeaderValue::from_static("kube-probe/1.36 grpc-go/1.0");
+        let user_agent = format!("kube-probe/{} grpc-go/1.0", coracle_api_meta::KubeVersion::DEFAULT);
+        let user_agent = HeaderValue::try_from(user_agent).expect("a version is a valid header");
         health::check(&connection.with_metadata("user-agent", user_agent), service).await
     };
     let is_transport_error = |status: &Status| std::error::Error::source(status).is_some();

@@ -126,7 +126,7 @@ fn request(target: &Target) -> Result<http::Request<Empty<Bytes>>, Error> {
     }
     for (name, value) in [
         ("Host", target.authority().as_str()),
-        ("User-Agent", "kube-probe/1.36"),
+        ("User-Agent", &format!("kube-probe/{}", coracle_api_meta::KubeVersion::DEFAULT)),
         ("Accept", "*/*"),
         ("Connection", "close"),
     ] {

@@ -2,13 +2,14 @@
 
 use std::time::Instant;
 
+use coracle_api_types::Object as _;
 use coracle_budget::Allowance;
 use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::content::file_bytes;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, ProjectedVolumeSource, Secret,
-    ServiceAccountTokenProjection, Volume, VolumeProjection,
+    ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, PodCertificateProjection, ProjectedVolumeSource,
+    Secret, ServiceAccountTokenProjection, Volume, VolumeProjection,
 };
 
 use super::atomic::{File, Files};
@@ -148,8 +149,12 @@ async fn project(
     if let Some(source) = &source.service_account_token {
         return token(ctx, pod, source, mode, round).await;
     }
-    if source.cluster_trust_bundle.is_some() || source.pod_certificate.is_some() {
-        return Err(super::unsupported(source, &[]));
+    if let Some(source) = &source.cluster_trust_bundle {
+        let pem = ctx.trust_bundles.get(pod.uid(), source).await?;
+        return Ok([(source.path.clone(), credential_file(pod, pem, mode, round)?)].into());
+    }
+    if let Some(source) = &source.pod_certificate {
+        return certificate(ctx, pod, source, mode, round).await;
     }
     // The API allows a projection without a source.
     Ok(Files::new())
@@ -165,12 +170,40 @@ async fn token(
     let seconds = source.expiration_seconds.unwrap_or(TOKEN_SECONDS_DEFAULT);
     let audience = source.audience.as_deref().unwrap_or_default();
     let (text, renew) = ctx.tokens.get(pod, audience, seconds).await?;
-    round.charge(text.len())?;
     round.refresh = Some(round.refresh.map_or(renew, |earlier| earlier.min(renew)));
+    Ok([(source.path.clone(), credential_file(pod, text, mode, round)?)].into())
+}
+
+async fn certificate(
+    ctx: &Context,
+    pod: &Pod,
+    source: &PodCertificateProjection,
+    mode: i32,
+    round: &mut Round,
+) -> Result<Files> {
+    let credential = ctx.pod_certificates.get(ctx, pod, source).await?;
+    let key = credential.key_pem.as_str();
+    let chain = credential.chain_pem.as_str();
+
+    let mut files = Files::new();
+    for (path, parts) in [
+        (&source.credential_bundle_path, [key, chain]),
+        (&source.key_path, [key, ""]),
+        (&source.certificate_chain_path, [chain, ""]),
+    ] {
+        if let Some(path) = path.as_ref().filter(|path| !path.is_empty()) {
+            files.insert(path.clone(), credential_file(pod, parts.concat(), mode, round)?);
+        }
+    }
+    Ok(files)
+}
+
+/// Returns a file that only the pod's user or group can read, if the pod has one.
+fn credential_file(pod: &Pod, text: String, mode: i32, round: &mut Round) -> Result<File> {
+    round.charge(text.len())?;
     let user = common_user(pod);
     let mode = if user.is_some() || super::fs_group(pod).is_some() { 0o600 } else { mode };
-    let file = File { bytes: text.into_bytes(), mode: bits(mode), user };
-    Ok([(source.path.clone(), file)].into())
+    Ok(File { bytes: text.into_bytes(), mode: bits(mode), user })
 }
 
 /// Returns the UID that all containers run as, if there is one. Tokens are then readable only by that user.
