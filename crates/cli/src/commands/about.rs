@@ -42,10 +42,11 @@ pub fn run(command: &Command) -> Result<()> {
 /// The first line is that of `--version`.
 fn version() -> String {
     format!(
-        "coracle {}\nKubernetes {}\ndata format {}",
+        "coracle {}\nKubernetes {}\ndata format {}\nserves Kubernetes {}",
         env!("CARGO_PKG_VERSION"),
         coracle_instance::KUBERNETES_VERSION,
-        coracle_bootstrap::FORMAT_VERSION
+        coracle_bootstrap::FORMAT_VERSION,
+        coracle_api_meta::KubeVersion::all().map(|version| version.to_string()).collect::<Vec<_>>().join(", ")
     )
 }
 

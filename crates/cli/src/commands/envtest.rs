@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
+use coracle_api_meta::KubeVersion;
 use coracle_files::{Durability, Replace};
 use coracle_http_client::{Proxies, url};
 use coracle_json::{Value, json};
@@ -33,6 +34,9 @@ pub struct Options {
     /// Where to write the programs [default: a directory in ~/.cache/coracle].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
+    /// The Kubernetes version that the API server serves, from 1.34 to 1.37 [default: 1.36].
+    #[arg(long, value_name = "VERSION", value_parser = crate::flags::kubernetes_version::known)]
+    kubernetes_version: Option<KubeVersion>,
     #[command(subcommand)]
     program: Option<Program>,
 }
@@ -49,8 +53,8 @@ pub async fn run(options: Options) -> Result<()> {
     let binary = std::env::current_exe().context("find this binary")?;
     match options.program {
         None => {
-            let dir = absolute(&options.dir.map_or_else(|| default_dir(&binary), Ok)?)?;
-            write_programs(&dir, &binary)?;
+            let dir = absolute(&options.dir.map_or_else(|| default_dir(&binary, options.kubernetes_version), Ok)?)?;
+            write_programs(&dir, &binary, options.kubernetes_version)?;
             say!("{}", dir.display());
             Ok(())
         }
@@ -62,15 +66,16 @@ pub async fn run(options: Options) -> Result<()> {
     }
 }
 
-/// Each binary has a directory of its own, so that suites on two releases can run at once.
-fn default_dir(binary: &Path) -> Result<PathBuf> {
+/// Each binary and version has a directory of its own, so that suites on two of them can run at once.
+fn default_dir(binary: &Path, version: Option<KubeVersion>) -> Result<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").filter(|path| !path.is_empty()).map(PathBuf::from);
     let cache = cache.or_else(|| Some(Path::new(&std::env::var_os("HOME")?).join(".cache")));
     let hash = coracle_api_meta::fnv::hash64(&[binary.as_os_str().as_encoded_bytes()]);
-    Ok(cache.context("$HOME is not set: pass --dir")?.join(format!("coracle/envtest-{hash:016x}")))
+    let suffix = version.map(|version| format!("-{version}")).unwrap_or_default();
+    Ok(cache.context("$HOME is not set: pass --dir")?.join(format!("coracle/envtest-{hash:016x}{suffix}")))
 }
 
-fn write_programs(dir: &Path, binary: &Path) -> Result<()> {
+fn write_programs(dir: &Path, binary: &Path, version: Option<KubeVersion>) -> Result<()> {
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o755)
@@ -84,7 +89,9 @@ fn write_programs(dir: &Path, binary: &Path) -> Result<()> {
 
     for (name, command) in PROGRAMS {
         let path = dir.join(name);
-        let script = format!("{HEADER}exec {} {command} \"$@\"\n", shell_word(&binary.to_string_lossy()));
+        let flag = version.filter(|_| name == "kube-apiserver").map(|version| format!(" --emulated-version={version}"));
+        let flag = flag.unwrap_or_default();
+        let script = format!("{HEADER}exec {} {command}{flag} \"$@\"\n", shell_word(&binary.to_string_lossy()));
         // A file cannot be run while it is open for writing, and another suite may be starting this one.
         if std::fs::read_to_string(&path).is_ok_and(|present| present == script) {
             continue;

@@ -10,20 +10,20 @@ use clap::{ArgMatches, Args};
 use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_client::Client;
 use coracle_ha::{self as ha, CertificateKey};
-use coracle_instance::{Endpoint, KUBERNETES_VERSION};
+use coracle_instance::Endpoint;
 use coracle_join::tokens::{self, BootstrapToken};
 use coracle_storage::StorageOptions;
 use ipnet::IpNet;
 
 use crate::flags::ip_families::primary;
+use crate::flags::kubernetes_version::Requested;
 use crate::flags::secret::Secret;
 
 const TOKEN_DESCRIPTION: &str = "Created by coracle init";
 /// A token of an earlier run is shown again if it is valid for at least this long.
 const TOKEN_LIFETIME_MIN: Duration = Duration::from_secs(3600);
 /// The IDs of the arguments that later starts do not get.
-pub const FIRST_START_IDS: [&str; 6] =
-    ["token", "token_ttl", "upload_certs", "certificate_key", "kubernetes_version", "image_repository"];
+pub const FIRST_START_IDS: [&str; 5] = ["token", "token_ttl", "upload_certs", "certificate_key", "image_repository"];
 
 #[derive(Debug, Args)]
 #[group(id = "init")]
@@ -79,24 +79,9 @@ pub struct InitFlags {
     /// Runs in the foreground, as on a host without systemd, instead of installing the service.
     #[arg(long)]
     foreground: bool,
-    /// kubeadm's flag. The version is that of this binary, so another minor version gets a warning.
-    #[arg(long, value_name = "VERSION", value_parser = kubernetes_version)]
-    kubernetes_version: Option<String>,
     /// kubeadm's flag, which gets a warning: the control plane needs no images.
     #[arg(long, value_name = "REGISTRY")]
     image_repository: Option<String>,
-}
-
-/// Returns the major and minor version of `v1.36.2` or of a label such as `stable-1.36`, as far as it has them.
-fn kubernetes_version(text: &str) -> Result<String, &'static str> {
-    if ["stable", "latest"].contains(&text) {
-        return Ok("1".to_owned());
-    }
-
-    let version = ["v", "stable-", "latest-"].into_iter().find_map(|prefix| text.strip_prefix(prefix));
-    let numbers: Vec<&str> = version.unwrap_or(text).split('.').take(2).collect();
-    let is_valid = numbers.iter().all(|number| number.parse::<u32>().is_ok());
-    is_valid.then(|| numbers.join(".")).ok_or("not a version such as v1.36.2 or stable-1.36")
 }
 
 /// The value of `--virtual-ip`.
@@ -122,6 +107,9 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     }
     if let Some(warning) = options.init.advertise_warning() {
         eprintln!("coracle: {warning}");
+    }
+    if let Some(Requested(Err(error))) = options.up.kubernetes_version.take_if(|requested| requested.0.is_err()) {
+        eprintln!("coracle: warning: --kubernetes-version has no effect: {error}");
     }
     for warning in options.init.kubeadm_warnings() {
         eprintln!("coracle: warning: {warning}");
@@ -153,12 +141,6 @@ impl InitFlags {
 
     fn kubeadm_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        if self.kubernetes_version.as_ref().is_some_and(|minor| !KUBERNETES_VERSION.starts_with(&format!("v{minor}.")))
-        {
-            warnings.push(format!(
-                "--kubernetes-version has no effect: this Coracle always runs Kubernetes {KUBERNETES_VERSION}"
-            ));
-        }
         if self.image_repository.is_some() {
             let reason = "the control plane needs no images; for those of pods, use --registry-mirror";
             warnings.push(format!("--image-repository has no effect: {reason}"));
@@ -308,13 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_kubeadms_version_and_repository() {
-        for (version, warnings) in
-            [("v1.36.0", 0), ("1.36.9", 0), ("stable", 0), ("stable-1", 0), ("stable-1.36", 0), ("v1.3.0", 1)]
-        {
-            assert_eq!(flags(&format!("init --kubernetes-version {version}")).kubeadm_warnings().len(), warnings);
-        }
-        assert!(kubernetes_version("newest").is_err());
+    fn takes_kubeadms_repository() {
         assert_eq!(flags("init --image-repository images.test/k8s").kubeadm_warnings().len(), 1);
     }
 

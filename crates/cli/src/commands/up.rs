@@ -51,8 +51,7 @@ pub fn prepare_process(log: &str, node: bool) -> Result<()> {
 }
 
 pub fn print_banner(data_dir: &DataDir) {
-    let (version, kubernetes) = (env!("CARGO_PKG_VERSION"), coracle_instance::KUBERNETES_VERSION);
-    say!("Coracle {version} (Kubernetes {kubernetes}), data in {}", data_dir.root().display());
+    say!("Coracle {}, data in {}", env!("CARGO_PKG_VERSION"), data_dir.root().display());
     crate::config::files().iter().for_each(|file| say!("Settings from {}", file.display()));
 }
 

@@ -2,6 +2,7 @@
 
 mod backup;
 mod health;
+mod raise;
 mod restart;
 
 use std::path::PathBuf;
@@ -26,8 +27,12 @@ const RECOVERY_TIME_MAX: Duration = Duration::from_secs(180);
 #[derive(Debug, Args)]
 pub struct Options {
     /// The new binary, or one for each architecture of the cluster.
-    #[arg(value_name = "FILE", required_unless_present = "rollback")]
+    #[arg(value_name = "FILE", required_unless_present_any = ["rollback", "kubernetes_version"])]
     files: Vec<PathBuf>,
+    /// Raises the cluster's Kubernetes version, after a backup, if all nodes serve it. It cannot be lowered again.
+    #[arg(long, value_name = "VERSION", value_parser = crate::flags::kubernetes_version::known)]
+    #[arg(conflicts_with_all = ["files", "rollback", "skip_workload_checks", "timeout"])]
+    kubernetes_version: Option<coracle_api_meta::KubeVersion>,
     /// Takes back the latest upgrade, workers first. Objects and volumes stay as they are.
     #[arg(long, conflicts_with = "files")]
     rollback: bool,
@@ -58,7 +63,11 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         checks_workloads: !options.skip_workload_checks,
         on_failed_checks: |node, checks| say!("{node}: waiting for {checks}"),
     };
-    let cluster = Cluster::open(&data_dir, crate::commands::token::admin_client(&data_dir)?, settings)?;
+    let client = crate::commands::token::admin_client(&data_dir)?;
+    let cluster = Cluster::open(&data_dir, client.clone(), settings)?;
+    if let Some(version) = options.kubernetes_version {
+        return raise::run(&cluster, &client, &data_dir, version, options.dry_run).await.map(|()| ExitCode::SUCCESS);
+    }
     let _lock = cluster.lock()?;
 
     let plan = make_plan(&cluster, &options).await?;

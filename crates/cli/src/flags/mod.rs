@@ -17,6 +17,7 @@ pub mod host_guard;
 pub mod ip_families;
 pub mod kubeconfigs;
 pub mod kubelet;
+pub mod kubernetes_version;
 pub mod node;
 pub mod node_policy;
 pub mod outgoing;

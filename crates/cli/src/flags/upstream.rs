@@ -88,7 +88,7 @@ const REJECTED: &[(&str, &[&str])] = &[
     ),
     ("API servers reach each other at their advertised addresses", &["peer-advertise-ip", "peer-advertise-port"]),
     ("there is no debugging socket", &["debug-socket-path"]),
-    ("version emulation is not supported", &["emulated-version", "min-compatibility-version"]),
+    ("it is always the version before the cluster's", &["min-compatibility-version"]),
     (
         "all data is in one store, whose timeouts and intervals are fixed",
         &[
@@ -151,7 +151,9 @@ fn strip_except(arguments: &[String], own_bool: Option<&str>) -> Result<Vec<Stri
             continue;
         }
         if name == "feature-gates" {
-            crate::flags::feature_gates::check(&value.or_else(|| rest.next().cloned()).unwrap_or_default())?;
+            let given = given(arguments);
+            let version = super::kubernetes_version::chosen_by(given.iter().map(|(name, value)| (&**name, &**value)));
+            super::feature_gates::check(&value.or_else(|| rest.next().cloned()).unwrap_or_default(), version)?;
             continue;
         }
         let Some((_, fixed)) = FIXED.iter().find(|(own, _)| *own == name) else {
@@ -188,7 +190,7 @@ pub fn help() -> String {
     for (name, value) in FIXED.iter().filter(|(name, _)| *name != ALSO_OF_CONTROLLERS) {
         let _ = writeln!(text, "      --{name}={value}");
     }
-    text.push_str("      --feature-gates=... (with the defaults of 1.36, and false for features that Coracle lacks)\n");
+    text.push_str("      --feature-gates=... (with the Kubernetes version's defaults, and false for features that Coracle lacks)\n");
     text.push_str("\nFlags of kube-apiserver that are rejected:\n");
     for (reason, names) in REJECTED {
         let _ = writeln!(text, "      --{}\n          {reason}", names.join(", --"));

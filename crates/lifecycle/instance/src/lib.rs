@@ -28,5 +28,5 @@ pub use options::{NodeOptions, Registries};
 pub use scope::{STOP_TIMEOUT, Scope};
 pub use step::Step;
 
-/// The Kubernetes version that is served.
-pub const KUBERNETES_VERSION: &str = "v1.36.2";
+/// The Kubernetes release of a new cluster, and of components that have not asked their cluster.
+pub const KUBERNETES_VERSION: &str = coracle_api_meta::KubeVersion::DEFAULT.release();

@@ -369,7 +369,6 @@ async fn start_kubelet(
         credential_providers: options.registries.credential_providers.clone(),
         cluster_dns: cluster_dns(config, names),
         cluster_domain: config.settings.cluster_domain.clone(),
-        version: coracle_instance::KUBERNETES_VERSION.to_owned(),
         annotations: node_annotations(config, names),
         ..options.kubelet.clone()
     };

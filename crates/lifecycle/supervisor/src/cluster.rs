@@ -214,7 +214,8 @@ impl Cluster {
         config.start_etcd(addresses.api, &scope).await?;
         let control_plane = ControlPlane::start(&config, &names, &addresses, &credentials, listener, &scope).await?;
         ports.serve(&config, &control_plane, &scope);
-        steps.push(Step::done("API server", format!("https://{}", control_plane.listen)));
+        let release = control_plane.server.version().release();
+        steps.push(Step::done("API server", format!("https://{} (Kubernetes {release})", control_plane.listen)));
         let mut agent = None;
         if let Some(host) = host {
             let clients = control_plane.agent_clients(&config.settings.node_name);

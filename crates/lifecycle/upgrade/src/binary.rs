@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use aws_lc_rs::digest;
+use coracle_api_meta::KubeVersion;
 
 use crate::protocol::{Binary, Role};
 
@@ -89,6 +90,18 @@ pub(crate) async fn release_of(path: &Path) -> Result<String> {
     let predates = "it predates `coracle upgrade`: install it on each machine, and restart Coracle there";
     output(path, &["upgrade", "--help"]).await.context(predates)?;
     Ok(version)
+}
+
+/// Fails if a binary cannot run a cluster of this Kubernetes version.
+pub(crate) async fn check_serves(path: &Path, version: KubeVersion) -> Result<()> {
+    let printed = output(path, &["version"]).await?;
+    let listed = printed.lines().find_map(|line| line.strip_prefix("serves Kubernetes "));
+    let served: Vec<String> = listed.into_iter().flat_map(|list| list.split(", ")).map(str::to_owned).collect();
+    ensure!(
+        crate::raise::serves(&served, version),
+        "the binary does not serve Kubernetes {version}, and a cluster's version is never lowered: restore a backup instead"
+    );
+    Ok(())
 }
 
 /// Has a binary read the settings of a node that starts with `arguments`, in this process's environment.

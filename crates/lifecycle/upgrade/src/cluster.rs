@@ -92,6 +92,14 @@ impl Cluster {
         Ok(Plan::rollback(self.survey_all().await?, intent, ignores_failed))
     }
 
+    /// Fails unless all nodes can run a Kubernetes version. A control plane without a node checks only the others.
+    #[coracle_tasks::boxed(?Send)]
+    pub async fn check_nodes_serve(&self, version: coracle_api_meta::KubeVersion) -> Result<()> {
+        let obstacles = crate::raise::obstacles(&self.survey_nodes(false).await?, version);
+        ensure!(obstacles.is_empty(), "nothing was changed, because of these nodes:\n{}", obstacles.join("\n"));
+        Ok(())
+    }
+
     /// Sends a node its binary, and has it make the checks that need no restart. Returns a sentence for the user.
     #[coracle_tasks::boxed(?Send)]
     pub async fn preflight(&self, step: &Step, generation: u64) -> Result<&'static str> {
@@ -197,6 +205,10 @@ impl Cluster {
 
     #[coracle_tasks::boxed(?Send)]
     async fn survey_all(&self) -> Result<Vec<Node>> {
+        self.survey_nodes(true).await
+    }
+
+    async fn survey_nodes(&self, needs_own: bool) -> Result<Vec<Node>> {
         let own = coracle_bootstrap::load_settings(&self.data_dir)?.node_name;
         let api = DynamicApi::all(&self.client, &Gvr::new("", "v1", "nodes"));
         let list = async || anyhow::Ok(api.list(&ListParams::default()).await?);
@@ -207,7 +219,7 @@ impl Cluster {
 
         objects.retain(|node| node.at(&["metadata", "annotations", AGENT_ANNOTATION]).is_some());
         let has_node = objects.iter().any(|node| node.name() == own);
-        ensure!(has_node, NO_NODE);
+        ensure!(has_node || !needs_own, NO_NODE);
 
         let surveys = futures::stream::iter(&objects).map(|node| self.survey(node, &own));
         Ok(surveys.buffer_unordered(PARALLEL_MAX).collect().await)

@@ -19,6 +19,7 @@ mod intent;
 mod node;
 mod plan;
 mod protocol;
+mod raise;
 mod record;
 mod remote;
 mod signature;

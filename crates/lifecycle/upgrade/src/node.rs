@@ -117,6 +117,10 @@ impl Upgrader {
             attempt.binary.version
         );
 
+        let kubernetes =
+            self.runtime.block_on(self.checks.client.kubernetes_version()).context("ask the API server")?;
+        self.runtime.block_on(binary::check_serves(&path, kubernetes))?;
+
         let arguments = guard::arguments()?;
         let check = |path: &Path| self.runtime.block_on(binary::check_settings(path, &arguments));
         check(Path::new(binary::RUNNING)).context("its present binary would not start again")?;
@@ -188,6 +192,7 @@ impl Upgrader {
             |previous: &Binary| record.installed == running.sha256 || (phase == Phase::OnTrial && *previous == running);
         Ok(Report {
             nonce: self.nonce.clone(),
+            kubernetes_versions: coracle_api_meta::KubeVersion::all().map(|version| version.to_string()).collect(),
             phase,
             role: if self.role == Role::Managed { binary::role_of(&installed) } else { self.role.clone() },
             architecture: coracle_host::info::architecture().to_owned(),

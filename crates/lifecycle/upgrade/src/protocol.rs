@@ -67,6 +67,8 @@ pub(crate) struct Report {
     pub tried_generation: u64,
     /// Whether the node knows [`Request::Preflight`] and [`Request::Discard`], which release 0.4.0 does not.
     pub has_preflight: bool,
+    /// The Kubernetes versions that the running binary serves. Release 0.4.0 names none.
+    pub kubernetes_versions: Vec<String>,
     /// The digest and the length of a partial transfer.
     pub received: Option<(String, u64)>,
     /// How much the data directory can take before pods are evicted.

@@ -74,7 +74,8 @@ fn discovery(is_core: bool) -> Value {
             "responseKind": {"kind": resource.kind}, "shortNames": resource.short_names, "verbs": resource.verbs});
         json!({"metadata": {"name": resource.group}, "versions": [{"version": resource.version, "resources": [row]}]})
     };
-    let served = CATALOGUE.iter().filter(|it| it.served_by_default && it.group.is_empty() == is_core);
+    let served =
+        CATALOGUE.iter().filter(|it| it.is_served_by_default(Default::default()) && it.group.is_empty() == is_core);
     json!({"items": served.map(entry).collect::<Vec<_>>()})
 }
 

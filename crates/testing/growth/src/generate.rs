@@ -49,8 +49,9 @@ pub fn seeds() -> Vec<Seed> {
         seeds.push(Seed { gvk: Gvk::new(api.group, api.version, template.kind()), is_written: true, template });
     }
 
-    for resource in
-        CATALOGUE.iter().filter(|row| row.namespaced && row.served_by_default && row.verbs.contains(&"update"))
+    for resource in CATALOGUE
+        .iter()
+        .filter(|row| row.namespaced && row.is_served_by_default(Default::default()) && row.verbs.contains(&"update"))
     {
         let gvk = resource.gvk();
         if seeds.iter().all(|seed| seed.gvk != gvk) {

@@ -108,7 +108,7 @@ impl Discovery {
     }
 
     pub(crate) fn builtin() -> Self {
-        let served = catalogue::CATALOGUE.iter().filter(|row| row.served_by_default);
+        let served = catalogue::CATALOGUE.iter().filter(|row| row.is_served_by_default(Default::default()));
         Self { resources: served.map(|row| Resource::assume(&row.gvk())).collect(), is_assumed: true }
     }
 

@@ -13,7 +13,11 @@ use super::output::{indented, padded};
 use crate::fields::items;
 use crate::kubectl_error;
 
-const CLIENT_VERSION: &str = concat!("v1.36.2+coracle-", env!("CARGO_PKG_VERSION"));
+const CLIENT: coracle_api_meta::KubeVersion = coracle_api_meta::KubeVersion::DEFAULT;
+
+fn client_version() -> String {
+    format!("{}+coracle-{}", CLIENT.release(), env!("CARGO_PKG_VERSION"))
+}
 
 #[derive(Debug, Args)]
 pub struct VersionOptions {
@@ -52,7 +56,9 @@ pub struct ResourcesOptions {
 
 /// Prints the client's version even if the server cannot be asked.
 pub async fn version(connection: &Connection, options: &VersionOptions) -> Result<()> {
-    let mut versions = json!({"clientVersion": {"major": "1", "minor": "36", "gitVersion": CLIENT_VERSION}});
+    let client = client_version();
+    let mut versions =
+        json!({"clientVersion": {"major": "1", "minor": CLIENT.minor().to_string(), "gitVersion": client}});
     let mut result = Ok(());
     if !options.client {
         result = connection.client.get_json("/version").await.map(|server| versions["serverVersion"] = server);
@@ -60,8 +66,8 @@ pub async fn version(connection: &Connection, options: &VersionOptions) -> Resul
     match (options.output.as_deref(), versions["serverVersion"]["gitVersion"].as_str()) {
         (Some("json"), _) => print!("{}", indented(&versions, "  ")?),
         (Some(_), _) => println!("{}", crate::to_yaml(&versions)),
-        (None, None) => println!("Client Version: {CLIENT_VERSION}"),
-        (None, Some(server)) => println!("Client Version: {CLIENT_VERSION}\nServer Version: {server}"),
+        (None, None) => println!("Client Version: {client}"),
+        (None, Some(server)) => println!("Client Version: {client}\nServer Version: {server}"),
     }
     Ok(result?)
 }
@@ -69,9 +75,10 @@ pub async fn version(connection: &Connection, options: &VersionOptions) -> Resul
 pub async fn require_same_version(connection: &Connection) -> Result<()> {
     let server = connection.client.get_json("/version").await?;
     let server = server.str_at(&["gitVersion"]);
+    let client = client_version();
     ensure!(
-        server.split('+').next() == CLIENT_VERSION.split('+').next(),
-        "server version ({server}) differs from client version ({CLIENT_VERSION})"
+        server.split('+').next() == client.split('+').next(),
+        "server version ({server}) differs from client version ({client})"
     );
     Ok(())
 }

@@ -96,10 +96,12 @@ impl Compat {
 
     /// Adds each flag that is implemented to `translated`.
     pub fn check(&self, flags: Vec<Flag>, mut translated: Translated) -> Result<Translated, String> {
+        let given = flags.iter().filter_map(|flag| Some((flag.name.as_str(), flag.value.as_deref()?)));
+        let version = crate::flags::kubernetes_version::chosen_by(given);
         for flag in flags {
             let value = flag.value.as_deref().unwrap_or("true");
             match self.rules().find(|rule| rule.flags.contains(&flag.name.as_str())) {
-                None if flag.name == "feature-gates" => crate::flags::feature_gates::check(value)?,
+                None if flag.name == "feature-gates" => crate::flags::feature_gates::check(value, version)?,
                 None => translated.flags.push(flag),
                 Some(rule) if rule.accepted.contains(&value) => {}
                 Some(rule) if rule.is_fatal => {

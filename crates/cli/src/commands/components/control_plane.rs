@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
+use coracle_apiserver::VersionChoice;
 use coracle_bootstrap::DataDir;
 use coracle_supervisor::standalone::{ApiServerConfig, ControllerManagerConfig, NodeIpam, SchedulerConfig};
 use coracle_well_known::ports;
@@ -14,6 +15,7 @@ use ipnet::IpNet;
 use super::common::{ConnectionFlags, ElectionFlags, LogFlags, SecurePortFlags, cidr, key_pair};
 use super::compat::{Flag, Translated};
 use super::tables;
+use crate::flags::kubernetes_version::EmulationFlags;
 
 /// The flags of kube-apiserver that `coracle apiserver` implements and `coracle up` rejects.
 pub const API_SERVER_FLAGS: [&str; 8] = [
@@ -77,6 +79,8 @@ pub struct StandaloneApiFlags {
     #[command(flatten)]
     pub log: LogFlags,
     #[command(flatten)]
+    emulation: EmulationFlags,
+    #[command(flatten)]
     api: crate::flags::api_server::ApiServerFlags,
 }
 
@@ -108,6 +112,8 @@ impl StandaloneApiFlags {
                 "--service-cluster-ip-range {range} is too small"
             );
         }
+        let mut api = self.api.standalone_options()?;
+        api.serving.version = self.emulation.emulated_version.map_or(VersionChoice::Keep, VersionChoice::Exactly);
         Ok(ApiServerConfig {
             data_dir: DataDir::new(&crate::flags::values::absolute(&self.data_dir)?),
             listen: SocketAddr::new(self.bind_address, self.secure_port),
@@ -118,7 +124,7 @@ impl StandaloneApiFlags {
             proxy_client: key_pair(self.proxy_client_cert_file, self.proxy_client_key_file),
             signing_endpoint: self.service_account_signing_endpoint,
             accept_data_loss: self.accept_data_loss,
-            api: self.api.standalone_options()?,
+            api,
         })
     }
 }

@@ -70,7 +70,7 @@ const LEADER: &[Unsupported] = &[
         "the port of health checks and metrics has no such setting",
     ),
     warn(&["authentication-skip-lookup"], &["true"], "client CAs come only from --client-ca-file"),
-    reject(&["emulated-version", "min-compatibility-version"], &[], "version emulation is not supported"),
+    reject(&["min-compatibility-version"], &[], "it is always the version before the cluster's"),
     reject(&["leader-elect-resource-lock"], &["leases"], "the lock is a Lease"),
 ];
 

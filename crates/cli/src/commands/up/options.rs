@@ -104,6 +104,9 @@ pub struct Options {
     pub(super) agent: crate::flags::agent::AgentFlags,
     #[command(flatten)]
     pub(super) controllers: ControllerFlags,
+    /// The Kubernetes version of a new cluster, from 1.34 to 1.37. `coracle upgrade` raises it later [default: 1.36].
+    #[arg(long, value_name = "VERSION", value_parser = crate::flags::kubernetes_version::requested)]
+    pub kubernetes_version: Option<crate::flags::kubernetes_version::Requested>,
     #[command(flatten)]
     pub(super) api: ApiServerFlags,
     #[command(flatten)]

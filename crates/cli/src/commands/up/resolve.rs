@@ -74,7 +74,16 @@ impl Options {
         self.acme.config(!self.disable.has_ingress())?;
         scheduler_config::load("--scheduler-config", self.scheduler_config.as_deref())?;
         self.load_balancer(&self.agent.options(&self.data_dir()?, primary(&self.pod_cidr))?)?;
-        self.api.options().map(drop)
+        self.api_options().map(drop)
+    }
+
+    fn api_options(&self) -> Result<ApiOptions> {
+        let mut options = self.api.options()?;
+        if let Some(requested) = &self.kubernetes_version {
+            let version = requested.0.clone().map_err(|error| anyhow::anyhow!("--kubernetes-version: {error}"))?;
+            options.serving.version = coracle_apiserver::VersionChoice::ForNewCluster(version);
+        }
+        Ok(options)
     }
 
     /// Makes the checks that come before a start, and prints the settings.
@@ -150,7 +159,7 @@ pub(super) fn cluster_config(
                 controller_manager: options.controller_manager_secure_port,
             },
         },
-        api: ApiOptions { backups: options.backups.schedule()?, ..options.api.options()? },
+        api: ApiOptions { backups: options.backups.schedule()?, ..options.api_options()? },
         scheduler: scheduler_config::load_embedded(options.scheduler_config.as_deref())?,
         accept_data_loss: options.accept_data_loss,
     };

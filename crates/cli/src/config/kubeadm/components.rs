@@ -131,7 +131,7 @@ impl Reader<'_> {
             return self.set(field, &key, vec![value.to_owned()]);
         }
         if name == "feature-gates" {
-            for reason in value.split(',').filter_map(|gate| crate::flags::feature_gates::check(gate).err()) {
+            for reason in value.split(',').filter_map(|gate| crate::flags::feature_gates::check(gate, None).err()) {
                 self.warn(field, &reason);
             }
             return Ok(());

@@ -2,7 +2,6 @@
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_api_meta::Value;
-use coracle_instance::KUBERNETES_VERSION;
 use coracle_join::tokens;
 use coracle_order::Order as _;
 
@@ -74,8 +73,10 @@ impl Reader<'_> {
                 self.set(field, "disable", vec![part.to_owned()])?;
             }
         }
-        if self.text("kubernetesVersion")?.is_some_and(|version| minor(&version) != minor(KUBERNETES_VERSION)) {
-            self.warn("kubernetesVersion", &format!("this Coracle always runs Kubernetes {KUBERNETES_VERSION}"));
+        match self.text("kubernetesVersion")?.map(|text| crate::flags::kubernetes_version::known(&text)) {
+            Some(Ok(version)) => self.set("kubernetesVersion", "kubernetes-version", vec![version.to_string()])?,
+            Some(Err(reason)) => self.warn("kubernetesVersion", &reason),
+            None => {}
         }
         self.extra_arguments("apiServer", "extraArgs", Component::ApiServer)?;
         self.extra_arguments("controllerManager", "extraArgs", Component::ControllerManager)?;
@@ -176,10 +177,6 @@ impl Reader<'_> {
 }
 
 /// Returns `1.36` for `v1.36.2`.
-fn minor(version: &str) -> Vec<&str> {
-    version.trim_start_matches('v').split('.').take(2).collect()
-}
-
 fn taint(item: &Value) -> Option<String> {
     Some(format!("{}={}:{}", item["key"].as_str()?, scalar(&item["value"])?, item["effect"].as_str()?))
 }

@@ -113,7 +113,7 @@ clientConnection: {{kubeconfig: /var/lib/kube-proxy/kubeconfig.conf}}
         KubeProxyConfiguration applies to this machine only: give it to `coracle join` on the others too
         KubeProxyConfiguration.ipvs.scheduler has no effect: the mode is not ipvs
         KubeProxyConfiguration.clientConnection.kubeconfig has no effect: Coracle has no such setting for this component
-        ClusterConfiguration.kubernetesVersion has no effect: this Coracle always runs Kubernetes v1.36.2
+        ClusterConfiguration.kubernetesVersion has no effect: this release of Coracle serves Kubernetes 1.34 to 1.37
         ClusterConfiguration.apiServer.extraArgs.debug-socket-path: --debug-socket-path is not supported: there is no debugging socket; it has no effect
         ClusterConfiguration.apiServer.extraArgs.data-dir has no effect: Coracle has no such setting for this component
         ClusterConfiguration.controllerManager.extraArgs.bind-address has no effect: Coracle has no such setting for this component

@@ -144,7 +144,6 @@ async fn claim_host(config: &KubeletConfig, instance: &str, names: &HostNames) -
         cgroup_root: coracle_instance::pod_cgroups::claim(names, config.runtime.cgroup_root.as_deref())?,
         node_credentials: config.registries.node_credentials.clone(),
         credential_providers: config.registries.credential_providers.clone(),
-        version: coracle_instance::KUBERNETES_VERSION.to_owned(),
         ..config.settings.clone()
     })
 }
