@@ -23,4 +23,6 @@ mod serving;
 mod token_signer;
 mod traces;
 mod transport;
+mod trust;
+mod versions;
 mod webhooks;
