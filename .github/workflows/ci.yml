@@ -111,13 +111,24 @@ jobs:
     timeout-minutes: 10
     permissions:
       contents: write
+      id-token: write
+      attestations: write
     steps:
+      - uses: actions/checkout@v4
       - uses: actions/download-artifact@v4
         with:
           pattern: packages-*
           merge-multiple: true
-      - run: sha256sum coracle* >SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Coracle ${GITHUB_REF_NAME#v}" --notes "" ./*
+          path: release
+      - name: Give the install script the address of this release
+        run: |
+          url=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME
+          sed "s|@RELEASE_URL@|$url|" packaging/install.sh >release/install.sh
+      - run: cd release && sha256sum coracle* install.sh >SHA256SUMS
+      - uses: actions/attest-build-provenance@v2
+        with:
+          subject-checksums: release/SHA256SUMS
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Coracle ${GITHUB_REF_NAME#v}" --notes "" release/*
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}

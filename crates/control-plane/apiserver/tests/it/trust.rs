@@ -14,7 +14,10 @@ const REQUESTS: &str = "/apis/certificates.k8s.io/v1/namespaces/default/podcerti
 
 async fn grant(cluster: &Cluster, name: &str, rule: Value) {
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
-    cluster.post(&format!("{rbac}/clusterroles"), json!({"metadata": {"name": name}, "rules": [rule]})).await.expect("a role");
+    cluster
+        .post(&format!("{rbac}/clusterroles"), json!({"metadata": {"name": name}, "rules": [rule]}))
+        .await
+        .expect("a role");
     let binding = json!({"metadata": {"name": name}, "subjects": [{"kind": "User", "name": "signer"}],
         "roleRef": {"kind": "ClusterRole", "name": name}});
     cluster.post(&format!("{rbac}/clusterrolebindings"), binding).await.expect("a binding");
@@ -34,7 +37,13 @@ async fn a_signers_bundle_needs_its_name_and_the_right_to_attest() {
     let cluster = start("1.37").await;
     let signer = cluster.client(UserInfo::authenticated("signer", &[]));
     let create = async |name: &str, pem: &str| {
-        send(&signer, Method::POST, BUNDLES, json!({"metadata": {"name": name}, "spec": {"signerName": "example.test/a", "trustBundle": pem}})).await
+        send(
+            &signer,
+            Method::POST,
+            BUNDLES,
+            json!({"metadata": {"name": name}, "spec": {"signerName": "example.test/a", "trustBundle": pem}}),
+        )
+        .await
     };
     let ca = &cluster.config.cluster_ca_pem;
 
@@ -52,7 +61,10 @@ async fn a_signers_bundle_needs_its_name_and_the_right_to_attest() {
 /// Returns a truthful request for a new pod on the node `a`.
 async fn request_of_a_pod(cluster: &Cluster) -> Value {
     let node = cluster.post("/api/v1/nodes", json!({"metadata": {"name": "a"}})).await.expect("a node");
-    let account = cluster.post("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "web"}})).await.expect("an account");
+    let account = cluster
+        .post("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "web"}}))
+        .await
+        .expect("an account");
     let source = json!({"podCertificate": {"signerName": "example.test/a", "keyType": "ED25519", "keyPath": "key"}});
     let pod = json!({"metadata": {"name": "web"}, "spec": {"nodeName": "a", "serviceAccountName": "web",
         "containers": [{"name": "a", "image": "a"}], "volumes": [{"name": "a", "projected": {"sources": [source]}}]}});
@@ -67,7 +79,8 @@ async fn request_of_a_pod(cluster: &Cluster) -> Value {
 async fn a_node_requests_certificates_only_for_its_own_pods() {
     let cluster = start("1.37").await;
     let request = request_of_a_pod(&cluster).await;
-    let [own, other] = ["a", "b"].map(|name| cluster.client(UserInfo::authenticated(&format!("system:node:{name}"), &["system:nodes"])));
+    let [own, other] = ["a", "b"]
+        .map(|name| cluster.client(UserInfo::authenticated(&format!("system:node:{name}"), &["system:nodes"])));
 
     assert_refused(send(&other, Method::POST, REQUESTS, request.clone()).await, "not the requesting node");
     for (field, value, reason) in [

@@ -16,7 +16,8 @@ fn version(text: &str) -> KubeVersion {
 }
 
 pub async fn start(text: &str) -> Cluster {
-    Cluster::start_with("127.0.0.1:0", |config| config.options.version = VersionChoice::ForNewCluster(version(text))).await
+    Cluster::start_with("127.0.0.1:0", |config| config.options.version = VersionChoice::ForNewCluster(version(text)))
+        .await
 }
 
 pub async fn send(client: &Client, method: Method, path: &str, body: Value) -> Result<Value, String> {
@@ -45,9 +46,21 @@ async fn each_version_serves_its_resources_and_fields() {
         let spec = json!({"hostnameOverride": "a", "containers": [{"name": "a", "image": "a"}],
             "volumes": [{"name": "a", "emptyDir": {"mode": 448}}]});
         let template = json!({"metadata": {"name": "a"}, "template": {"spec": spec}});
-        let create = async |query: &str| send(&admin, Method::POST, &format!("/api/v1/namespaces/default/podtemplates?dryRun=All{query}"), template.clone()).await;
+        let create = async |query: &str| {
+            send(
+                &admin,
+                Method::POST,
+                &format!("/api/v1/namespaces/default/podtemplates?dryRun=All{query}"),
+                template.clone(),
+            )
+            .await
+        };
         let created = create("").await.expect("created");
-        assert_eq!(created["template"]["spec"]["volumes"][0]["emptyDir"], json!({}), "unknown, or behind a gate that is off");
+        assert_eq!(
+            created["template"]["spec"]["volumes"][0]["emptyDir"],
+            json!({}),
+            "unknown, or behind a gate that is off"
+        );
         seen.push([
             created["template"]["spec"]["hostnameOverride"] == "a",
             serves(&cluster, "admissionregistration.k8s.io/v1/mutatingadmissionpolicies").await,
@@ -102,7 +115,10 @@ async fn only_an_administrator_raises_the_version_of_a_running_server() {
     }
     let role = format!("{rbac}/clusterroles/system:cluster-trust-bundle-discovery");
     until("the roles of 1.37", async || admin.get(&role).await.is_ok()).await;
-    until("its APIServices", async || serves(&cluster, "apiregistration.k8s.io/v1/apiservices/v1.storagemigration.k8s.io").await).await;
+    until("its APIServices", async || {
+        serves(&cluster, "apiregistration.k8s.io/v1/apiservices/v1.storagemigration.k8s.io").await
+    })
+    .await;
 
     assert!(record(&admin, SYSTEM, "1.36".into()).await.is_err_and(|error| error.contains("never lowered")));
     assert!(record(&admin, SYSTEM, "1.99".into()).await.is_err_and(|error| error.contains("serves Kubernetes")));

@@ -37,6 +37,15 @@ fn named_clusters_of_root_stay_apart() -> Result<()> {
 }
 
 #[test]
+fn a_release_installs_by_its_script_and_its_action() -> Result<()> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let node =
+        std::env::split_paths(&path).map(|dir| dir.join("node")).find(|file| file.exists()).context("Node.js")?;
+    let variables = format!("NODE='{}' PACKAGING='{}/../../packaging'", node.display(), env!("CARGO_MANIFEST_DIR"));
+    run(&laptop(&Lab::new()?)?, "env", &format!("{variables}\n{}", include_str!("release.sh")))
+}
+
+#[test]
 fn a_private_cluster_leaves_nothing() -> Result<()> {
     let user = laptop(&Lab::new()?)?;
     run(&user, "./as-ada", include_str!("run.sh"))?;

@@ -49,7 +49,11 @@ for file in ca.crt tls.crt; do k exec new -- cat "/tls/$file" | cmp - "$file"; d
 fn script(cluster: &Cluster, text: &str) -> anyhow::Result<()> {
     let text = format!("set -euo pipefail; k() {{ \"$0\" kubectl \"$@\"; }}\n{text}");
     let mut bash = Command::new("bash");
-    let output = bash.args(["-c", &text, coracle_binary()]).env("KUBECONFIG", cluster.kubeconfig()).current_dir(cluster.scratch()).output()?;
+    let output = bash
+        .args(["-c", &text, coracle_binary()])
+        .env("KUBECONFIG", cluster.kubeconfig())
+        .current_dir(cluster.scratch())
+        .output()?;
     anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }
@@ -82,7 +86,12 @@ fn raises_a_running_cluster_and_restarts_no_pod() {
     let output = upgrade(&cluster, &["1.37"]);
     assert!(output.contains("Wrote the backup") && output.contains("now has Kubernetes 1.37"), "{output}");
     assert!(upgrade(&cluster, &["1.36"]).contains("cannot be lowered"));
-    kubectl.wait("nodes", "{.items[0].status.nodeInfo['kubeletVersion','runningInUserNamespace']}", "v1.37.0 false", TIMEOUT);
+    kubectl.wait(
+        "nodes",
+        "{.items[0].status.nodeInfo['kubeletVersion','runningInUserNamespace']}",
+        "v1.37.0 false",
+        TIMEOUT,
+    );
 
     script(&cluster, PUBLISH).expect("publish a bundle");
     kubectl.apply(&POD.replace("IMAGE", IMAGE));

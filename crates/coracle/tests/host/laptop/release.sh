@@ -1,0 +1,65 @@
+# The install script and the GitHub Action, against a release on loopback. $PACKAGING has them.
+
+real=$(command -v coracle)
+case $(uname -m) in x86_64) arch=amd64 ;; *) arch=arm64 ;; esac
+name=coracle-9.9.9-linux-$arch
+
+# usage: release DIR PROGRAM
+release() {
+  mkdir -p "site/$1" "$name"
+  printf '%s\n' "$2" >"$name/coracle"
+  chmod 755 "$name/coracle"
+  tar -czf "site/$1/$name.tar.gz" "$name"
+  (cd "site/$1" && sha256sum coracle* >SHA256SUMS)
+}
+# A debug binary would take long to compress.
+wrapper=$'#!/bin/sh\n'"exec $real \"\$@\""
+for dir in good cut wrong other; do release $dir "$wrapper"; done
+truncate -s -20 "site/cut/$name.tar.gz"
+sed -i 's/^[0-9a-f]\{8\}/00000000/' site/wrong/SHA256SUMS
+sed -i "s/-$arch/-riscv64/" site/other/SHA256SUMS
+release broken $'#!/bin/sh\nexit 126'
+
+busybox httpd -f -p 127.0.0.1:8099 -h site &
+server=$!
+trap 'kill $server' EXIT
+url=http://127.0.0.1:8099
+for _ in $(seq 600); do curl -fs -o /dev/null $url/good/SHA256SUMS && break; sleep 0.1; done
+
+cp "$PACKAGING/install.sh" .
+# usage: install_from URL [SCRIPT]
+install_from() { ../as-ada env CORACLE_INSTALL_DIR="$PWD/tools" CORACLE_RELEASE_URL="$1" sh "${2:-install.sh}" >out 2>&1; }
+# usage: changes_nothing URL MESSAGE
+changes_nothing() {
+  if install_from "$1"; then false; fi
+  grep -q "$2" out
+  [ "$(ls -A tools) $(cat tools/coracle)" = "coracle earlier" ]
+}
+
+install -d -o 1234 tools
+echo earlier >tools/coracle
+changes_nothing $url/cut 'checksum of .* is wrong'
+changes_nothing $url/wrong 'checksum of .* is wrong'
+changes_nothing $url/other "no binary for $arch"
+changes_nothing $url/broken 'does not run'
+changes_nothing $url/absent 'failed to download'
+changes_nothing http://127.0.0.1.invalid 'neither HTTPS'
+changes_nothing '' 'belongs to no release'
+head -n -1 install.sh >cut.sh
+install_from $url/good cut.sh
+[ "$(cat tools/coracle)" = earlier ]
+
+install_from $url/good
+[ "$(tools/coracle --version)" = "$(coracle --version)" ]
+
+# usage: step FILE [VARIABLE=VALUE]...
+step() {
+  env RUNNER_TEMP="$PWD" GITHUB_PATH=path GITHUB_STATE=state INPUT_NAME=ci INPUT_RELEASE-URL=$url/good "${@:2}" \
+    "$NODE" "$PACKAGING/action/$1"
+}
+step start.mjs INPUT_KUBERNETES-VERSION=1.35 INPUT_ARGS=$'--disable\ningress'
+"$(cat path)/coracle" kubectl version | grep 'Server Version: v1.35'
+coracle kubectl create service clusterip lonely --tcp 80
+step finish.mjs "STATE_$(cat state)" INPUT_JOB-STATUS=failure >out
+grep service/lonely out
+if coracle cluster ls | grep -w ci; then false; fi

@@ -1,0 +1,32 @@
+// Installs Coracle, and starts the cluster.
+
+import { mkdtempSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { fileURLToPath } from "node:url";
+
+import { append, asRoot, fail, input, run } from "./runner.mjs";
+
+/** @returns {string} */
+function ownRelease() {
+  const { GITHUB_SERVER_URL: server, GITHUB_ACTION_REPOSITORY: repository, GITHUB_ACTION_REF: tag } = process.env;
+  if (!server || !repository || !tag?.startsWith("v")) fail("use the action by a release's tag, or set release-url");
+  return `${server}/${repository}/releases/download/${tag}`;
+}
+
+const dir = mkdtempSync(join(process.env.RUNNER_TEMP ?? tmpdir(), "coracle-"));
+const script = fileURLToPath(new URL("../install.sh", import.meta.url));
+const variables = {
+  CORACLE_INSTALL_DIR: dir,
+  CORACLE_RELEASE_URL: input("release-url") || ownRelease(),
+  PATH: `${dir}:${process.env.PATH}`,
+};
+if (!run(["sh", script], variables)) fail("failed to install Coracle");
+append("GITHUB_PATH", dir);
+
+const binary = join(dir, "coracle");
+const version = input("kubernetes-version");
+const more = input("args").split("\n").map((word) => word.trim()).filter(Boolean);
+if (version) more.push(`--kubernetes-version=${version}`);
+if (!run(asRoot([binary, "up", `--name=${input("name")}`, "--detach", ...more]))) fail("failed to start the cluster");
+append("GITHUB_STATE", `binary=${binary}`);
