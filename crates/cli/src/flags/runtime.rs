@@ -46,6 +46,10 @@ pub struct HandlerFlags {
     /// The handler of --runtime-handler that runs new pods without a RuntimeClass [default: the built-in runtime].
     #[arg(long, value_name = "NAME")]
     default_runtime_handler: Option<String>,
+    /// Whether SELinux confines the containers of the built-in runtime and the engine. The choice is stored [default: the
+    /// stored one, and true for a new node whose host has a container policy].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub selinux: Option<bool>,
 }
 
 impl RuntimeFlags {
@@ -56,6 +60,7 @@ impl RuntimeFlags {
         let image_socket = endpoint("--image-service-endpoint", &self.image_service_endpoint)?;
         let request_timeout = self.runtime_request_timeout.filter(|timeout| !timeout.is_zero());
         let oci_runtimes = self.handlers.oci_runtimes()?;
+        let selinux = self.handlers.selinux;
         let cgroup_root = self.cgroup_root.as_deref().filter(|path| !path.is_empty()).map(cgroup).transpose()?;
         let Some(socket) = endpoint("--container-runtime-endpoint", &self.container_runtime_endpoint)? else {
             ensure!(image_socket.is_none(), "--image-service-endpoint requires --container-runtime-endpoint");
@@ -68,15 +73,25 @@ impl RuntimeFlags {
             if request_timeout.is_some_and(|timeout| timeout != REQUEST_TIMEOUT) {
                 tracing::warn!("--runtime-request-timeout has no effect without --container-runtime-endpoint");
             }
-            return Ok(RuntimeOptions { cgroup_root, oci_runtimes, ..RuntimeOptions::default() });
+            return Ok(RuntimeOptions { cgroup_root, oci_runtimes, selinux, ..RuntimeOptions::default() });
         };
         ensure!(
             oci_runtimes.is_empty(),
             "--runtime-handler configures the built-in runtime: with --container-runtime-endpoint, add the handler to that runtime"
         );
+        ensure!(
+            selinux != Some(true),
+            "--selinux configures the built-in runtime: with --container-runtime-endpoint, turn it on in that runtime"
+        );
         let image_socket = image_socket.unwrap_or_else(|| socket.clone());
         let remote = RemoteConfig { socket, image_socket, request_timeout: request_timeout.unwrap_or(REQUEST_TIMEOUT) };
-        Ok(RuntimeOptions { remote: Some(remote), cgroup_driver: self.cgroup_driver, cgroup_root, oci_runtimes })
+        Ok(RuntimeOptions {
+            remote: Some(remote),
+            cgroup_driver: self.cgroup_driver,
+            cgroup_root,
+            oci_runtimes,
+            selinux,
+        })
     }
 }
 
@@ -165,6 +180,7 @@ mod tests {
             ("--runtime-handler=runc=/", "not an executable file"),
             ("--runtime-handler=a=/bin/sh --runtime-handler=a=/bin/sh", "given twice"),
             ("--runtime-handler=a=/bin/sh --container-runtime-endpoint=/a", "add the handler to that runtime"),
+            ("--selinux --container-runtime-endpoint=/a", "turn it on in that runtime"),
         ] {
             let error = format!("{:#}", parse(arguments).expect_err(arguments));
             assert!(error.contains(message), "{arguments}: {error}");

@@ -69,6 +69,22 @@ pub struct SandboxSecurityContext {
     pub privileged: bool,
     /// The profile of the sandbox itself. Containers have their own.
     pub seccomp: SecurityProfile,
+    /// The pod's `seLinuxOptions`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selinux: Option<SeLinuxOptions>,
+}
+
+/// The parts of an SELinux label. The runtime chooses those that are empty. Source: CRI `SELinuxOption`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeLinuxOptions {
+    /// Such as `system_u`.
+    pub user: String,
+    /// Such as `system_r`.
+    pub role: String,
+    /// The type, such as `container_t`.
+    pub kind: String,
+    /// Such as `s0:c1,c2`.
+    pub level: String,
 }
 
 /// Source: CRI `NamespaceMode`.
@@ -281,6 +297,9 @@ pub struct Mount {
     pub image: Option<String>,
     /// The directory of the image to mount.
     pub image_sub_path: String,
+    /// Gives the files the container's SELinux label, if it has one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub selinux_relabel: bool,
 }
 
 /// Source: CRI `Device`.
@@ -335,6 +354,9 @@ pub struct ContainerSecurityContext {
     /// `None` selects the default profile on hosts with AppArmor, and none elsewhere.
     #[serde(default)]
     pub apparmor: Option<SecurityProfile>,
+    /// Changes to the SELinux label of the sandbox.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selinux: Option<SeLinuxOptions>,
     /// Which namespaces the container shares, and with whom.
     pub namespaces: NamespaceOptions,
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_dockerfile::{self as dockerfile, Backend, BackendResult, Command, GitSource, Network, Options};
-use coracle_engine::{Config, MOUNT_POINTS, Mount, MountSource, NetworkMode, Security, Step};
+use coracle_engine::{Config, DISABLE_LABEL, MOUNT_POINTS, Mount, MountSource, NetworkMode, Relabel, Security, Step};
 use coracle_image::{Digest, Error, ImageRecord, Platform, Pulled, Reference};
 use tokio::runtime::Handle;
 
@@ -114,8 +114,14 @@ impl Backend for EngineBackend<'_> {
                     MountSource::Bind(socket)
                 }
             };
-            mounts.push(Mount::new(source, mount.target, mount.read_only));
+            let mut mount = Mount::new(source, mount.target, mount.read_only);
+            // All sources are the builder's own. Those beside the step's changes, such as secrets, are for it alone.
+            let is_own = matches!(&mount.source, MountSource::Bind(path) if path.parent() == command.upper.parent());
+            mount.options.relabel = Some(if is_own { Relabel::Private } else { Relabel::Shared });
+            mounts.push(mount);
         }
+        // No policy lets a confined process connect to a socket of the host.
+        let labels = if agents.is_empty() { Vec::new() } else { vec![DISABLE_LABEL.to_owned()] };
         let config = Config {
             command: command.arguments,
             environment: command.environment,
@@ -130,7 +136,7 @@ impl Backend for EngineBackend<'_> {
             shm_size: settings.shm_size,
             resources: settings.resources.clone(),
             ulimits: settings.ulimits.clone(),
-            security: Security { privileged: command.is_privileged, ..Security::default() },
+            security: Security { privileged: command.is_privileged, labels, ..Security::default() },
             ..Config::default()
         };
         let [mut stdout, mut stderr] =

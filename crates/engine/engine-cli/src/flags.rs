@@ -10,7 +10,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
 use clap::{ArgAction, Args};
-use coracle_engine::{Config, Device, Dns, HostAddress, LogConfig, Mount, RestartPolicy, Security, Ulimit, parse};
+use coracle_engine::{
+    Config, DeviceRequest, Dns, HostAddress, LogConfig, Mount, RestartPolicy, Security, Ulimit, parse,
+};
 use coracle_order::CollectOrdered as _;
 
 use self::health::HealthFlags;
@@ -106,7 +108,7 @@ pub(crate) struct EnvironmentFlags {
 #[derive(Debug, Args)]
 struct StorageFlags {
     /// Mounts a path of the host, a named volume, or without SOURCE an anonymous volume. Options: ro, rw, nocopy,
-    /// rslave, rshared.
+    /// rslave, rshared, and z or Z for an SELinux label that all containers or only this one may use.
     #[arg(long, short, value_name = "[SOURCE:]TARGET[:OPTIONS]", value_parser = parse::volume)]
     volume: Vec<Mount>,
     /// Mounts by fields: type (volume, bind or tmpfs), source, target, readonly, bind-propagation, volume-nocopy,
@@ -119,9 +121,12 @@ struct StorageFlags {
     /// Mounts the volumes and host paths of another container.
     #[arg(long, value_name = "CONTAINER[:ro]")]
     volumes_from: Vec<String>,
-    /// Adds a device of the host, or all in a directory.
+    /// Adds a device of the host, all in a directory, or a CDI device such as nvidia.com/gpu=0.
     #[arg(long, value_name = "PATH[:TARGET][:rwm]", value_parser = values::device)]
-    device: Vec<Device>,
+    device: Vec<values::NamedDevice>,
+    /// Adds GPUs that a CDI spec describes: all, a count, or device=ID.
+    #[arg(long, value_name = "REQUEST", value_parser = parse::gpus)]
+    gpus: Vec<DeviceRequest>,
     /// Allows devices by their numbers, such as "c 189:* rwm".
     #[arg(long, value_name = "RULE")]
     device_cgroup_rule: Vec<String>,
@@ -171,13 +176,14 @@ struct SecurityFlags {
     /// Drops a capability, or ALL.
     #[arg(long, value_name = "CAPABILITY", value_delimiter = ',')]
     cap_drop: Vec<String>,
-    /// Grants all capabilities and devices, and turns off seccomp and AppArmor.
+    /// Grants all capabilities and devices, and turns off seccomp, AppArmor and SELinux.
     #[arg(long)]
     privileged: bool,
     /// Mounts the root file system read-only.
     #[arg(long)]
     read_only: bool,
-    /// no-new-privileges, seccomp=unconfined, seccomp=FILE or apparmor=PROFILE.
+    /// no-new-privileges, seccomp=unconfined, seccomp=FILE, apparmor=PROFILE, label=disable, or a part of the SELinux label
+    /// such as label=level:s0:c1,c2.
     #[arg(long, value_name = "OPTION")]
     security_opt: Vec<String>,
     /// With `auto` or no mode, the container gets a user namespace, so that its root is an unprivileged user of the host.
@@ -205,6 +211,13 @@ impl ContainerFlags {
             Ok(parsed.collect::<Result<Vec<_>>>()?.concat())
         };
         storage.volume.iter_mut().for_each(|mount| mount.options.creates_source = true);
+        let mut devices = Vec::new();
+        for device in storage.device {
+            match device {
+                values::NamedDevice::Path(device) => devices.push(device),
+                values::NamedDevice::Cdi(request) => storage.gpus.push(request),
+            }
+        }
         let (mode, networks) = network.endpoints.into_networks()?;
         Ok(Config {
             name: self.name.unwrap_or_default(),
@@ -225,7 +238,8 @@ impl ContainerFlags {
             stop_signal: self.stop_signal.unwrap_or_default(),
             stop_timeout: self.stop_timeout,
             mounts: [storage.volume, storage.mount, storage.tmpfs].concat(),
-            devices: storage.device,
+            devices,
+            device_requests: storage.gpus,
             device_rules: storage.device_cgroup_rule,
             volumes_from: storage.volumes_from,
             network: mode,

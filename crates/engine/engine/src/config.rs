@@ -12,9 +12,9 @@ use std::str::FromStr;
 use coracle_host::cgroup::IoLimitKind;
 use serde::{Deserialize, Serialize};
 
-pub use self::mount::{Mount, MountOptions, MountSource, Propagation};
+pub use self::mount::{Mount, MountOptions, MountSource, Propagation, Relabel};
 pub use self::security::{IpcMode, Seccomp, Security};
-use crate::{Endpoint, Healthcheck, Ulimit};
+use crate::{DeviceRequest, Endpoint, Healthcheck, Ulimit};
 
 /// How long a container may take to exit after its stop signal, unless configured otherwise.
 const STOP_SECONDS_DEFAULT: i64 = 10;
@@ -106,6 +106,9 @@ pub struct Config {
     pub volumes_from: Vec<String>,
     /// Device files of the host that the container may use, or directories of them.
     pub devices: Vec<Device>,
+    /// GPUs and other devices that CDI specs describe.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub device_requests: Vec<DeviceRequest>,
     /// Further devices that it may use, such as `c 189:* rwm`.
     pub device_rules: Vec<String>,
     /// The network namespace to run in.

@@ -37,6 +37,9 @@ pub struct Record {
     pub config: Config,
     /// The host ID of the container's root, if it has a user namespace.
     pub first_host_id: Option<u32>,
+    /// `None` if SELinux does not confine it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) selinux: Option<coracle_selinux::Labels>,
     pub(crate) step: Option<StepDirs>,
     /// 0 for a record from before there were several networks.
     pub(crate) format: u32,

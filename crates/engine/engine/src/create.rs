@@ -38,6 +38,7 @@ impl Engine {
         record.image_id = image.id.to_string();
         let _lock = self.lock()?;
         record.config.name = self.choose_name(&record)?;
+        record.selinux = self.choose_labels(&record)?;
         if record.config.security.user_namespace {
             record.first_host_id = Some(self.free_host_ids()?);
         }
@@ -61,6 +62,7 @@ impl Engine {
             self.container(reference)?;
         }
         config.networks.iter().try_for_each(|endpoint| self.network(&endpoint.network).map(drop))?;
+        crate::gpus::cdi_devices(&config.device_requests)?;
         crate::monitor::devices::find(&config.devices).map(drop)
     }
 
@@ -96,7 +98,9 @@ impl Engine {
             if mode != "ro" && mode != "rw" {
                 return Err(Error::Invalid(format!("invalid --volumes-from {reference}: the mode must be ro or rw")));
             }
-            for mount in self.referenced(name)?.record.config.mounts {
+            for mut mount in self.referenced(name)?.record.config.mounts {
+                // The files would be taken from the other container.
+                mount.options.relabel = None;
                 if mount.source.name().is_some() && !config.mounts.iter().any(|own| own.target == mount.target) {
                     config.mounts.push(Mount { read_only: mount.read_only || mode == "ro", ..mount });
                 }

@@ -49,6 +49,17 @@ impl From<coracle_host_net::Error> for Error {
     }
 }
 
+impl From<coracle_selinux::Error> for Error {
+    fn from(error: coracle_selinux::Error) -> Self {
+        use coracle_selinux::Error::{Host, InvalidOption, SystemPath, UnknownLabel};
+        match error {
+            Host(error) => Self::Host(error),
+            InvalidOption(..) | UnknownLabel(_) | SystemPath(_) => Self::Invalid(error.to_string()),
+            _ => Self::Failed(error.to_string()),
+        }
+    }
+}
+
 impl From<coracle_json::Error> for Error {
     fn from(error: coracle_json::Error) -> Self {
         Self::Failed(error.to_string())

@@ -43,6 +43,10 @@ impl Engine {
             "Config": process_config(config),
             "NetworkSettings": self.network_settings(container)?,
         });
+        if let Some(labels) = &container.record.selinux {
+            let process = labels.process.as_deref().unwrap_or_default();
+            value = merge([value, json!({"ProcessLabel": process, "MountLabel": labels.file})]);
+        }
         if size {
             let (own, total) = self.sizes(container)?;
             value = merge([value, json!({"SizeRw": own, "SizeRootFs": total})]);
@@ -69,6 +73,9 @@ impl Engine {
         let (machine, (containers, _), cgroups) = (info::machine(), self.containers()?, self.cgroups()?);
         let count = |phase| containers.iter().filter(|container| container.status.phase == phase).count();
         let (running, paused) = (count(Phase::Running) + count(Phase::Restarting), count(Phase::Paused));
+        let is_confining = coracle_selinux::setting::labels_for(&self.data_dir).is_ok_and(|labels| labels.is_some());
+        let mut security_options = vec!["name=seccomp,profile=builtin", "name=cgroupns"];
+        security_options.extend(is_confining.then_some("name=selinux"));
         let counts = json!({
             "ID": format!("{}-{:08x}", machine.machine_id, self.names.hash),
             "Containers": containers.len(),
@@ -80,7 +87,7 @@ impl Engine {
             "LoggingDriver": "json-file",
             "Plugins": {"Volume": ["local"], "Network": ["bridge", "host", "macvlan", "null"], "Log": ["json-file", "local"]},
             "DockerRootDir": self.data_dir,
-            "SecurityOptions": ["name=seccomp,profile=builtin", "name=cgroupns"],
+            "SecurityOptions": security_options,
             "Swarm": {"LocalNodeState": "inactive"},
         });
         let swap_file =
@@ -232,6 +239,7 @@ fn host_config(config: &Config) -> Value {
         "ExtraHosts": extra_hosts,
         "GroupAdd": config.groups,
         "Devices": devices,
+        "DeviceRequests": (!config.device_requests.is_empty()).then_some(&config.device_requests),
         "Sysctls": config.sysctls,
         "ShmSize": config.shm_bytes(),
         "DeviceCgroupRules": config.device_rules,
@@ -246,7 +254,8 @@ fn security(security: &Security) -> Value {
     };
     let apparmor = security.apparmor.as_ref().map(|profile| format!("apparmor={profile}"));
     let no_new_privileges = security.no_new_privileges.then(|| "no-new-privileges".to_owned());
-    let options: Vec<_> = [no_new_privileges, seccomp, apparmor].into_iter().flatten().collect();
+    let labels = security.labels.iter().map(|value| format!("label={value}"));
+    let options: Vec<_> = [no_new_privileges, seccomp, apparmor].into_iter().flatten().chain(labels).collect();
     let [masked_paths, readonly_paths] = security.restricted_paths();
     let pid_container = security.pid_container.as_ref().map(|id| format!("container:{id}"));
     json!({

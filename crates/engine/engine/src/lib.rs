@@ -31,6 +31,7 @@ mod detach_keys;
 mod error;
 mod events;
 mod filter;
+mod gpus;
 mod health;
 pub mod images;
 mod inspect;
@@ -47,6 +48,7 @@ mod network;
 pub mod parse;
 mod reset;
 mod restore;
+mod selinux;
 mod step;
 mod store;
 mod top;
@@ -59,7 +61,7 @@ use std::path::{Path, PathBuf};
 pub use api_socket::{API_SERVICE_COMMAND, DEFAULT_SOCKET, is_dockers_socket};
 pub use config::{
     Config, Device, Dns, HostAddress, IoRate, IpcMode, LogConfig, Mount, MountOptions, MountSource, NetworkMode,
-    PortBinding, Propagation, Protocol, Resources, RestartPolicy, Seccomp, Security,
+    PortBinding, Propagation, Protocol, Relabel, Resources, RestartPolicy, Seccomp, Security,
 };
 pub use container::{Address, Attachment, Container, InterfaceAddress, Phase, Record, Status};
 pub use control::{Started, Waiter};
@@ -71,6 +73,7 @@ pub use coracle_runtime::standalone::{Exec, Shim, Streams, Ulimit, new_id, signa
 pub use detach_keys::DetachKeys;
 pub use error::{Error, Result};
 pub use events::{Event, EventReader};
+pub use gpus::DeviceRequest;
 pub use health::{Health, HealthResult, HealthStatus};
 pub use ipnet::IpNet;
 pub use layers::MOUNT_POINTS;
@@ -79,6 +82,7 @@ pub use log_records::{LOG_FOLLOW_INTERVAL, LogRecord, LogRecords, LogSelection};
 use names::HostNames;
 pub use network::{DEFAULT_NETWORK, Endpoint, Network, NetworkConfig, NetworkDriver, Subnet};
 pub use reset::{data_dirs_on_host, reset};
+pub use selinux::DISABLE_LABEL;
 pub use step::Step;
 pub use usage::{Counters, Usage};
 pub use volumes::Volume;

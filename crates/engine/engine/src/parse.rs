@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp, civil};
 
 use crate::mounts::IDLE_TMPFS_OPTIONS;
 use crate::{DEFAULT_NETWORK, Endpoint, Error, HostAddress, Mount, MountSource, NetworkMode, Propagation, Result};
-use crate::{IpcMode, Seccomp, Security};
+use crate::{DeviceRequest, IpcMode, Relabel, Seccomp, Security};
 
 fn invalid<T>(text: impl Into<String>) -> Result<T> {
     Err(Error::Invalid(text.into()))
@@ -92,16 +92,19 @@ pub fn volume(text: &str) -> Result<Mount> {
         _ => return invalid("use [SOURCE:]TARGET[:OPTIONS]"),
     };
     let (mut read_only, mut populate, mut mode) = (false, true, Propagation::Private);
+    let mut relabel = None;
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match (option, propagation(option)) {
             ("ro" | "rw", _) => read_only = option == "ro",
             ("nocopy", _) => populate = false,
-            // Containers have no SELinux label that files would need to match, and on Linux a mount is always consistent.
-            ("z" | "Z" | "cached" | "delegated" | "consistent", _) => {}
+            ("z", _) => relabel = Some(Relabel::Shared),
+            ("Z", _) => relabel = Some(Relabel::Private),
+            // On Linux a mount is always consistent.
+            ("cached" | "delegated" | "consistent", _) => {}
             (_, Ok(parsed)) => mode = parsed,
             _ => {
                 return invalid(format!(
-                    "the option {option:?} is not supported: use ro, rw, nocopy, rslave or rshared"
+                    "the option {option:?} is not supported: use ro, rw, z, Z, nocopy, rslave or rshared"
                 ));
             }
         }
@@ -111,7 +114,9 @@ pub fn volume(text: &str) -> Result<Mount> {
     } else {
         MountSource::Volume { name: source.to_owned(), populate }
     };
-    Ok(Mount { propagation: mode, ..Mount::new(source, target, read_only) })
+    let mut mount = Mount { propagation: mode, ..Mount::new(source, target, read_only) };
+    mount.options.relabel = relabel;
+    Ok(mount)
 }
 
 /// Parses `TARGET[:OPTIONS]`.
@@ -162,6 +167,46 @@ pub fn device_rule(text: &str) -> Result<DeviceRule> {
     }
 }
 
+/// Parses the value of `--gpus`: `all`, a count, or fields such as `driver=nvidia,"device=0,1"`.
+pub fn gpus(text: &str) -> Result<DeviceRequest> {
+    if text.matches('"').count() % 2 == 1 {
+        return invalid("a quote is not closed");
+    }
+    let mut is_quoted = false;
+    let is_separator = |c: char| {
+        is_quoted ^= c == '"';
+        c == ',' && !is_quoted
+    };
+
+    let list = |value: &str| value.split(',').map(str::to_owned).collect::<Vec<_>>();
+    let mut request = DeviceRequest::default();
+    let mut capabilities = Vec::new();
+    let mut seen = Vec::new();
+    for field in text.split(is_separator).map(|field| field.trim_matches('"')) {
+        let (key, value) = field.split_once('=').unwrap_or(("count", field));
+        if seen.contains(&key) {
+            return invalid(format!("the field {key} can be given only once"));
+        }
+        seen.push(key);
+        match (key, value) {
+            ("count", "all") => request.count = -1,
+            ("count", _) => request.count = value.parse().or_else(|_| invalid("the count must be all or a number"))?,
+            ("driver", _) => value.clone_into(&mut request.driver),
+            ("device", _) => request.ids = list(value),
+            ("capabilities", _) => capabilities = list(value),
+            ("options", _) => return invalid("the options of a device request are not supported"),
+            _ => return invalid(format!("unknown field {key:?}: use count, device, driver or capabilities")),
+        }
+    }
+
+    if !seen.contains(&"count") && request.ids.is_empty() {
+        request.count = 1;
+    }
+    capabilities.push("gpu".to_owned());
+    request.capabilities = vec![capabilities];
+    Ok(request)
+}
+
 /// Applies the values of `--pid`, `--ipc` and `--uts`, which may be empty.
 pub fn namespaces(security: &mut Security, [pid, ipc, uts]: [&str; 3]) -> Result<()> {
     let container = |mode: &str| mode.strip_prefix("container:").filter(|name| !name.is_empty()).map(str::to_owned);
@@ -195,8 +240,6 @@ pub fn security_option(security: &mut Security, option: &str) -> Result<()> {
             security.seccomp = Seccomp::File(found?.to_string_lossy().into_owned());
         }
         ("apparmor", profile) => security.apparmor = Some(profile.to_owned()),
-        // Containers never have an SELinux label.
-        ("label", "disable") => {}
         ("label", label) => security.labels.push(label.to_owned()),
         ("systempaths", "unconfined") => {
             security.masked_paths = Some(Vec::new());
@@ -204,7 +247,7 @@ pub fn security_option(security: &mut Security, option: &str) -> Result<()> {
         }
         _ => {
             return invalid(format!(
-                "unsupported --security-opt {option:?}: use no-new-privileges, seccomp= or apparmor="
+                "unsupported --security-opt {option:?}: use no-new-privileges, seccomp=, apparmor= or label="
             ));
         }
     }

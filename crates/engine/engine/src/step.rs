@@ -40,6 +40,7 @@ impl Engine {
         let dir = self.container_dir(&record.id);
         {
             let _lock = self.lock()?;
+            record.selinux = self.choose_labels(&record)?;
             create_private_dir(&dir)?;
             self.save_record(&record).inspect_err(|_| drop(std::fs::remove_dir_all(&dir)))?;
         }

@@ -41,6 +41,9 @@ impl Engine {
 
     /// Creates the engine's directories if needed, and locks its names and volumes.
     pub(crate) fn lock(&self) -> Result<File> {
+        if !self.dir().join("containers").exists() {
+            coracle_selinux::setting::initialize(&self.data_dir, None)?;
+        }
         ["containers", "names", "volumes"].iter().try_for_each(|name| create_private_dir(&self.dir().join(name)))?;
         lock_dir(&self.dir())
     }

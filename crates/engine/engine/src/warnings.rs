@@ -15,7 +15,10 @@ impl Engine {
         let fixed = [
             (!can_publish, "published ports have no effect without a bridge network that is not internal"),
             (config.shm_size.is_some() && !has_own_shm, "the size of /dev/shm has no effect in this IPC mode"),
-            (!security.labels.is_empty(), "an SELinux label has no effect on this host"),
+            (
+                security.asks_for_label() && !coracle_selinux::is_enabled(),
+                "an SELinux label has no effect on this host",
+            ),
         ];
         let mut warnings: Vec<_> =
             fixed.iter().filter(|(applies, _)| *applies).map(|(_, text)| (*text).to_owned()).collect();

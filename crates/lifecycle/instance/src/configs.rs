@@ -23,6 +23,7 @@ pub fn runtime_config(data_dir: &DataDir, shim: &Path, names: &HostNames) -> cor
         shim_cgroup: format!("{}/shims", names.cgroup_root),
         netns_prefix: names.netns_prefix.clone(),
         oci_runtimes: BTreeMap::new(),
+        selinux: None,
     }
 }
 

@@ -65,6 +65,7 @@ const LAYOUT: [(&str, &[&str]); 13] = [
             "released",
             "remote-runtime.json",
             "runtime",
+            "selinux",
             "upgrade",
             "var-log",
             "volumes-disk",

@@ -26,7 +26,7 @@ pub enum Severity {
 pub enum Check {
     /// Whether the process may do what a node needs.
     Privileges,
-    /// The kernel's version.
+    /// The kernel's system calls, namespaces and security modules.
     Kernel,
     /// The kernel's optional features that containers and their network use.
     Features,

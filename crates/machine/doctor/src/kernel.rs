@@ -1,12 +1,13 @@
-//! The kernel's version, namespaces and seccomp, and this process's capabilities.
+//! The kernel's system calls, namespaces and seccomp, and this process's capabilities.
 
 use std::path::Path;
 
+use coracle_host::mount::{self, Attributes};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
+
 use crate::{Check, Finding, read, read_number};
 
-const OLDEST_SUPPORTED: (u32, u32) = (5, 15);
-/// `mount_setattr`, which every container needs, appeared in this version.
-const OLDEST_WORKING: (u32, u32) = (5, 12);
 const NAMESPACES: [&str; 6] = ["mnt", "net", "pid", "ipc", "uts", "cgroup"];
 /// Source: `include/uapi/linux/capability.h`.
 const CAPABILITIES: [(&str, u32); 2] = [("CAP_NET_ADMIN", 12), ("CAP_SYS_ADMIN", 21)];
@@ -19,7 +20,8 @@ pub(crate) struct Kernel {
     /// Namespace types that the kernel lacks or limits to zero.
     missing_namespaces: Vec<&'static str>,
     seccomp: bool,
-    selinux: bool,
+    /// Those that every container needs.
+    missing_calls: Vec<&'static str>,
 }
 
 pub(crate) fn probe() -> Kernel {
@@ -35,12 +37,12 @@ pub(crate) fn probe() -> Kernel {
         effective_capabilities: field("CapEff:").and_then(|hex| u64::from_str_radix(hex, 16).ok()).unwrap_or(u64::MAX),
         missing_namespaces: NAMESPACES.into_iter().chain(["user"]).filter(is_missing).collect(),
         seccomp: field("Seccomp_filters:").is_some(),
-        selinux: coracle_host::lsm::is_selinux_enabled(),
+        missing_calls: missing_calls(),
     }
 }
 
 pub(crate) fn check(kernel: &Kernel) -> Vec<Finding> {
-    let mut findings = vec![check_privileges(kernel), check_version(&kernel.release)];
+    let mut findings = vec![check_privileges(kernel), check_calls(kernel)];
     for name in &kernel.missing_namespaces {
         let remedy = format!("raise the sysctl user.max_{name}_namespaces, or use a kernel that has them");
         findings.push(match *name {
@@ -53,12 +55,6 @@ pub(crate) fn check(kernel: &Kernel) -> Vec<Finding> {
         findings.push(Check::Kernel.warning(message));
     } else if kernel.missing_namespaces.is_empty() {
         findings.push(Check::Kernel.ok("namespaces and seccomp are available"));
-    }
-    if kernel.selinux {
-        findings.push(Check::Kernel.note(
-            "SELinux is on, but containers get no labels, so it does not separate them and pods with `seLinuxOptions` \
-             may not start: remove that field; `ausearch -m avc -ts recent` shows what SELinux denies",
-        ));
     }
     findings
 }
@@ -75,21 +71,30 @@ fn check_privileges(kernel: &Kernel) -> Finding {
     Check::Privileges.error(format!("root lacks {}: run on the host or in a privileged container", missing.join(", ")))
 }
 
-fn check_version(release: &str) -> Finding {
-    let (major, minor) = OLDEST_SUPPORTED;
-    let remedy = format!("upgrade to Linux {major}.{minor} or later");
-    match parse_version(release) {
-        Some(version) if version >= OLDEST_SUPPORTED => Check::Kernel.ok(format!("Linux {release}")),
-        Some(version) if version < OLDEST_WORKING => {
-            Check::Kernel.error(format!("Linux {release} is too old to run pods: {remedy}"))
-        }
-        _ => Check::Kernel.warning(format!("Linux {release} is not supported: if pods fail, {remedy}")),
+/// The release number says little: RHEL's kernels keep an old one, and get later features.
+fn check_calls(Kernel { release, missing_calls, .. }: &Kernel) -> Finding {
+    if missing_calls.is_empty() {
+        return Check::Kernel.ok(format!("Linux {release}"));
     }
+    let calls = missing_calls.join(", ");
+    Check::Kernel
+        .error(format!("Linux {release} is too old to run pods, as it lacks {calls}: upgrade to Linux 5.15 or later"))
 }
 
-fn parse_version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|character: char| !character.is_ascii_digit()).map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+/// Tries the newest system calls of a container's start, with arguments that change nothing.
+fn missing_calls() -> Vec<&'static str> {
+    let missing = Errno::NOSYS.raw_os_error();
+    let is_missing = |error: Option<coracle_host::Error>| error.is_some_and(|error| error.errno() == missing);
+    let calls = [
+        ("open_tree", is_missing(mount::clone_tree(Path::new(""), false).err())),
+        (
+            "openat2",
+            rustix::fs::openat2(CWD, "", OFlags::PATH, Mode::empty(), ResolveFlags::empty()).err()
+                == Some(Errno::NOSYS),
+        ),
+        ("mount_setattr", is_missing(mount::set_attributes(std::io::stdin(), Attributes::default()).err())),
+    ];
+    calls.into_iter().filter_map(|(name, is_missing)| is_missing.then_some(name)).collect()
 }
 
 #[cfg(test)]
@@ -100,18 +105,16 @@ mod tests {
     use crate::lines;
 
     #[test]
-    fn compares_versions_numerically() {
-        let releases = ["6.1.0-50-amd64", "5.15.0", "6.12-rc1", "5.14.0-503.el9", "5.4.0", "4.19.0", "unknown"];
+    fn judges_a_kernel_by_its_system_calls() {
+        let kernel =
+            |release: &str, missing_calls| Kernel { release: release.to_owned(), missing_calls, ..Kernel::default() };
+        let kernels = [kernel("5.14.0-503.el9", vec![]), kernel("5.10.0", vec!["mount_setattr"])];
         expect![[r#"
-            ok      kernel     Linux 6.1.0-50-amd64
-            ok      kernel     Linux 5.15.0
-            ok      kernel     Linux 6.12-rc1
-            warning kernel     Linux 5.14.0-503.el9 is not supported: if pods fail, upgrade to Linux 5.15 or later
-            error   kernel     Linux 5.4.0 is too old to run pods: upgrade to Linux 5.15 or later
-            error   kernel     Linux 4.19.0 is too old to run pods: upgrade to Linux 5.15 or later
-            warning kernel     Linux unknown is not supported: if pods fail, upgrade to Linux 5.15 or later
+            ok      kernel     Linux 5.14.0-503.el9
+            error   kernel     Linux 5.10.0 is too old to run pods, as it lacks mount_setattr: upgrade to Linux 5.15 or later
         "#]]
-        .assert_eq(&lines(releases.map(check_version)));
+        .assert_eq(&lines(kernels.iter().map(check_calls)));
+        assert_eq!(missing_calls(), Vec::<&str>::new());
     }
 
     #[test]
@@ -122,7 +125,7 @@ mod tests {
             effective_capabilities: 1 << 12,
             missing_namespaces: vec!["net", "user"],
             seccomp: false,
-            selinux: false,
+            missing_calls: Vec::new(),
         };
         let user = check_privileges(&Kernel::default());
         expect![[r#"
@@ -133,11 +136,5 @@ mod tests {
             warning kernel     no seccomp, so pods with a seccomp profile fail: use a kernel with CONFIG_SECCOMP_FILTER
             error   privileges running pods needs root: use sudo, or --no-node for the control plane alone
         "#]].assert_eq(&lines(check(&container).into_iter().chain([user])));
-    }
-
-    #[test]
-    fn says_what_selinux_means_for_pods() {
-        let mentions = |selinux| lines(check(&Kernel { selinux, ..Kernel::default() })).contains("`seLinuxOptions`");
-        assert_eq!([true, false].map(mentions), [true, false]);
     }
 }

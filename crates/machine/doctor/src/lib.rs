@@ -14,6 +14,7 @@ mod finding;
 mod kernel;
 mod pages;
 mod ports;
+mod selinux;
 mod sysctls;
 
 use std::path::Path;
@@ -42,6 +43,7 @@ pub fn examine(request: &Request<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     if request.node {
         findings.extend(kernel::check(&kernel::probe()));
+        findings.extend(selinux::check(&selinux::probe(request.data_dir)));
         findings.extend(pages::check(pages::probe()));
         findings.extend(features::check(&features::probe()));
         findings.extend(cgroups::check(&cgroups::probe()));

@@ -100,7 +100,12 @@ mod tests {
         config.linux.external_cgroup = true;
         config.linux.security_context.namespaces = user_namespace();
         config.linux.security_context.run_as_user = Some(0);
+        config.linux.security_context.selinux = Some(selinux_options());
         config
+    }
+
+    fn selinux_options() -> coracle_cri::SeLinuxOptions {
+        coracle_cri::SeLinuxOptions { user: "u".into(), role: "r".into(), kind: "t".into(), level: "s0:c1,c2".into() }
     }
 
     #[test]
@@ -113,12 +118,14 @@ mod tests {
         let image = Some("sha256:2".to_owned());
         config.mounts =
             vec![Mount { readonly: true, propagation: MountPropagation::Bidirectional, image, ..Mount::default() }];
+        config.mounts[0].selinux_relabel = true;
         config.linux.resources.cpuset_cpus = "1-2".into();
         config.linux.resources.hugepage_limits = vec![("2MB".into(), 4 << 20)];
         let context = &mut config.linux.security_context;
         (context.namespaces, context.supplemental_groups_strict) = (user_namespace(), true);
         context.seccomp = SecurityProfile::Localhost("/profile.json".into());
         context.apparmor = Some(SecurityProfile::RuntimeDefault);
+        context.selinux = Some(selinux_options());
         for signal in ["SIGABRT", "SIGXFSZ", "SIGRTMIN", "SIGRTMIN+15", "SIGRTMAX-14", "SIGRTMAX"] {
             config.stop_signal = Some(signal.to_owned());
             let encoded = over_the_wire(&container::encode_config(&config, &pod()));

@@ -65,7 +65,7 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         security_context.seccomp = coracle_cri::SecurityProfile::RuntimeDefault;
     }
     inputs.volumes.add_groups(&mut security_context.supplemental_groups);
-    for (reason, message) in security::check_unsupported(pod, container, coracle_host::lsm::is_selinux_enabled())? {
+    for (reason, message) in security::check_unsupported(pod, container, coracle_selinux::is_enabled()) {
         ctx.warning(pod, Some(container), reason, &message);
     }
     if let Some(target) = target_of(ctx, inputs).await? {
@@ -178,7 +178,8 @@ fn file_mount(path: &Path, content: &str, mode: u32, container_path: String) -> 
         .and_then(|()| std::fs::write(path, content))
         .and_then(|()| std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)));
     written.context(|| format!("write {}", path.display()))?;
-    let mount = Mount { container_path, host_path: path.to_string_lossy().into_owned(), ..Mount::default() };
+    let host_path = path.to_string_lossy().into_owned();
+    let mount = Mount { container_path, host_path, selinux_relabel: true, ..Mount::default() };
     Ok(PlannedMount { mount, ..PlannedMount::default() })
 }
 
@@ -234,6 +235,7 @@ fn volume_mount(
         PreparedVolume::Files { path } => (path, true, true),
     };
     cri_mount.readonly |= readonly;
+    cri_mount.selinux_relabel = inputs.volumes.relabelled.contains(&mount.name);
     cri_mount.host_path = path.to_string_lossy().into_owned();
     let is_whole = sub_path.is_empty() || (holds_files && sub_path.split('/').all(|part| matches!(part, "" | ".")));
     let sub_path = (!is_whole).then(|| {

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use coracle_cri::{
     ContainerSecurityContext, Image, MASKED_PATHS, NamespaceMode, NamespaceOptions, READONLY_PATHS,
-    SandboxSecurityContext, SecurityProfile, UserNamespace,
+    SandboxSecurityContext, SeLinuxOptions, SecurityProfile, UserNamespace,
 };
 use coracle_host::caps::Caps;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext};
@@ -50,6 +50,7 @@ pub(crate) fn sandbox_context(
         supplemental_groups: groups(pod_context),
         privileged,
         seccomp: seccomp(pod_context.and_then(|pod_context| pod_context.seccomp_profile.as_ref()), profiles)?,
+        selinux: selinux_options(spec, None),
     })
 }
 
@@ -112,6 +113,7 @@ pub(crate) fn container_context(
         readonly_paths: readonly,
         seccomp: if privileged { SecurityProfile::Unconfined } else { seccomp(profile, profiles)? },
         apparmor: apparmor(pod, container)?,
+        selinux: selinux_options(spec, Some(container)),
         namespaces: namespaces(spec, None),
     })
 }
@@ -136,35 +138,24 @@ fn apparmor(pod: &Pod, container: &Container) -> Result<Option<SecurityProfile>>
     }
 }
 
+/// Returns the `seLinuxOptions` of a container, which replace the pod's as a whole, or those of the pod.
+pub(crate) fn selinux_options(spec: &PodSpec, container: Option<&Container>) -> Option<SeLinuxOptions> {
+    let own = container.and_then(|container| container.security_context.as_ref()?.se_linux_options.as_ref());
+    let options = own.or_else(|| spec.security_context.as_ref()?.se_linux_options.as_ref())?;
+    let [user, role, kind, level] =
+        [&options.user, &options.role, &options.type_, &options.level].map(|part| part.clone().unwrap_or_default());
+    Some(SeLinuxOptions { user, role, kind, level }).filter(|options| *options != SeLinuxOptions::default())
+}
+
 /// Returns the reason and message of a Warning event for each security setting of the container that has no effect.
-///
-/// The runtime does not label containers. Where SELinux is enabled, options that would confine the container are an error.
-pub(crate) fn check_unsupported(
-    pod: &Pod,
-    container: &Container,
-    selinux: bool,
-) -> Result<Vec<(&'static str, String)>> {
+pub(crate) fn check_unsupported(pod: &Pod, container: &Container, selinux: bool) -> Vec<(&'static str, String)> {
     let context = container.security_context.as_ref();
-    let pod_context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.se_linux_options.as_ref());
-    let options = context.and_then(|context| context.se_linux_options.as_ref()).or(pod_context).filter(|options| {
-        let fields = [&options.user, &options.role, &options.type_, &options.level];
-        fields.into_iter().flatten().any(|field| !field.is_empty())
-    });
     let mut warnings = Vec::new();
-    if let Some(options) = options {
-        let is_unconfined =
-            context.and_then(|context| context.privileged) == Some(true) || options.type_.as_deref() == Some("spc_t");
-        let reason = match (selinux, is_unconfined) {
-            (false, _) => "SELinux is not enabled on this node",
-            (true, true) => "the container runs unconfined",
-            (true, false) => {
-                return Err(Error::message(
-                    "seLinuxOptions cannot be applied: Coracle does not support SELinux labels",
-                ));
-            }
-        };
-        warnings.push(("SELinuxOptionsIgnored", format!("seLinuxOptions have no effect: {reason}")));
+    if !selinux && pod.spec.as_ref().is_some_and(|spec| selinux_options(spec, Some(container)).is_some()) {
+        let message = "seLinuxOptions have no effect: SELinux is not enabled on this node";
+        warnings.push(("SELinuxOptionsIgnored", message.to_owned()));
     }
+
     let capabilities = context.and_then(|context| context.capabilities.as_ref());
     let names = capabilities.into_iter().flat_map(|lists| lists.add.iter().chain(&lists.drop).flatten());
     let unknown = names.filter(|name| !name.eq_ignore_ascii_case("ALL") && Caps::from_name(name).is_none());
@@ -172,7 +163,7 @@ pub(crate) fn check_unsupported(
     if !unknown.is_empty() {
         warnings.push(("UnknownCapability", format!("Ignoring unknown capabilities {unknown:?}")));
     }
-    Ok(warnings)
+    warnings
 }
 
 fn default_paths() -> (Vec<String>, Vec<String>) {
@@ -234,14 +225,32 @@ mod tests {
         use coracle_json::{Value, from_value, json};
         let reasons = |context: &Value, selinux| {
             let container = from_value(json!({"name": "c", "securityContext": context})).unwrap();
-            let warnings = check_unsupported(&Pod::default(), &container, selinux).ok()?;
-            Some(warnings.into_iter().map(|(reason, _)| reason).collect::<Vec<_>>())
+            let warnings =
+                check_unsupported(&Pod { spec: Some(PodSpec::default()), ..Pod::default() }, &container, selinux);
+            warnings.into_iter().map(|(reason, _)| reason).collect::<Vec<_>>()
         };
         let level = json!({"seLinuxOptions": {"level": "s0:c1,c2"}});
-        assert_eq!(reasons(&level, false), Some(vec!["SELinuxOptionsIgnored"]));
-        assert_eq!(reasons(&level, true), None);
-        assert_eq!(reasons(&json!({"seLinuxOptions": {"type": "spc_t"}}), true), Some(vec!["SELinuxOptionsIgnored"]));
-        assert_eq!(reasons(&json!({"seLinuxOptions": {}, "capabilities": {"drop": ["all"]}}), true), Some(vec![]));
-        assert_eq!(reasons(&json!({"capabilities": {"add": ["FLY"]}}), false), Some(vec!["UnknownCapability"]));
+        assert_eq!(reasons(&level, false), ["SELinuxOptionsIgnored"]);
+        assert!(reasons(&level, true).is_empty());
+        assert!(reasons(&json!({"seLinuxOptions": {}, "capabilities": {"drop": ["all"]}}), false).is_empty());
+        assert_eq!(reasons(&json!({"capabilities": {"add": ["FLY"]}}), false), ["UnknownCapability"]);
+    }
+
+    #[test]
+    fn a_containers_selinux_options_replace_the_pods() {
+        let spec: PodSpec = coracle_json::from_value(coracle_json::json!({
+            "securityContext": {"seLinuxOptions": {"level": "s0:c1,c2"}},
+            "containers": [{"name": "a"}, {"name": "b", "securityContext": {"seLinuxOptions": {"type": "b_t"}}}],
+        }))
+        .expect("a pod");
+        let of_pod = Some(SeLinuxOptions { level: "s0:c1,c2".into(), ..Default::default() });
+        assert_eq!(sandbox_context(&spec, Path::new("/"), None).expect("a context").selinux, of_pod);
+
+        let pod = Pod { spec: Some(spec.clone()), ..Pod::default() };
+        let of = |container| {
+            container_context(&pod, container, &Image::default(), Path::new("/")).expect("a context").selinux
+        };
+        assert_eq!(of(&spec.containers[0]), of_pod);
+        assert_eq!(of(&spec.containers[1]), Some(SeLinuxOptions { kind: "b_t".into(), ..Default::default() }));
     }
 }

@@ -13,6 +13,7 @@ mod nfs;
 mod ownership;
 mod payload;
 mod reservation;
+mod selinux;
 mod sharing;
 mod sub_path;
 
@@ -38,6 +39,7 @@ pub(crate) use sub_path::{check as check_sub_path, detach as detach_sub_path, pr
 /// The directory of `emptyDir` volumes in that of a pod.
 pub(crate) const EMPTY_DIRS: &str = "volumes/kubernetes.io~empty-dir";
 
+const EMPTY_DIR_PLUGIN: &str = "kubernetes.io/empty-dir";
 const HOST_PATH_PLUGIN: &str = "kubernetes.io/host-path";
 const SUB_PATH_RETRY: Duration = Duration::from_secs(10);
 
@@ -72,6 +74,8 @@ pub(crate) struct Volumes {
     pub(crate) refresh: Option<Instant>,
     /// The groups that the PVs give to their users.
     pub(crate) groups: BTreeSet<u32>,
+    /// The names of those that get the SELinux label of the containers.
+    pub(crate) relabelled: BTreeSet<String>,
 }
 
 impl Volumes {
@@ -88,6 +92,7 @@ impl Volumes {
     pub(crate) fn renew_partly(&mut self, renewed: Self, retry: Instant) {
         self.by_name.extend(renewed.by_name);
         self.groups.extend(renewed.groups);
+        self.relabelled.extend(renewed.relabelled);
         self.refresh = Some(retry);
     }
 }
@@ -177,6 +182,9 @@ pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiVa
             ctx.metrics.observe(STORAGE_OPERATION_DURATION, &labels, started.elapsed());
         }
         volumes.groups.extend(info.group);
+        if result.as_ref().is_ok_and(|prepared| selinux::is_relabelled(info.plugin, prepared)) {
+            volumes.relabelled.insert(volume.name.clone());
+        }
         infos.push(info);
         match result {
             Ok(prepared) => {
@@ -193,7 +201,7 @@ pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiVa
 /// Returns upstream's name of the plugin for a volume. That of a PVC is known only once its PV has been fetched.
 fn plugin_name(volume: &Volume) -> &'static str {
     match volume {
-        Volume { empty_dir: Some(_), .. } => "kubernetes.io/empty-dir",
+        Volume { empty_dir: Some(_), .. } => EMPTY_DIR_PLUGIN,
         Volume { host_path: Some(_), .. } => HOST_PATH_PLUGIN,
         Volume { image: Some(_), .. } => "kubernetes.io/image",
         Volume { config_map: Some(_), .. } => "kubernetes.io/configmap",
@@ -280,7 +288,10 @@ async fn set_up_one(
             if payload.in_memory {
                 mount_tmpfs(&target)?;
             }
-            let set_ownership = || ownership::apply(&target, group, ownership::Access::ReadOnly);
+            let set_ownership = || {
+                coracle_selinux::files::inherit(&target).map_err(|error| Error::message(error.to_string()))?;
+                ownership::apply(&target, group, ownership::Access::ReadOnly)
+            };
             atomic::write(&target, payload.files, set_ownership).map(drop)
         })
         .await?;
@@ -445,12 +456,11 @@ mod tests {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let prepared = |name: &str| (name.to_owned(), PreparedVolume::Directory { path: name.into(), readonly: false });
-        let mut volumes = Volumes { by_name: [prepared("a")].into(), refresh: Some(at(1)), groups: BTreeSet::new() };
-        volumes
-            .renew_partly(Volumes { by_name: [prepared("b")].into(), refresh: None, groups: BTreeSet::new() }, at(9));
+        let mut volumes = Volumes { by_name: [prepared("a")].into(), refresh: Some(at(1)), ..Volumes::default() };
+        volumes.renew_partly(Volumes { by_name: [prepared("b")].into(), refresh: None, ..Volumes::default() }, at(9));
         assert_eq!(
             volumes,
-            Volumes { by_name: [prepared("a"), prepared("b")].into(), refresh: Some(at(9)), groups: BTreeSet::new() }
+            Volumes { by_name: [prepared("a"), prepared("b")].into(), refresh: Some(at(9)), ..Volumes::default() }
         );
     }
 }

@@ -12,6 +12,7 @@ use crate::client::ShimClient;
 use crate::records::{Phase, SOCKET_FILE, SandboxRecord};
 use crate::runtime::{Container, Runtime, Sandbox, internal};
 use crate::sandbox::{is_netns_name, network_request};
+use crate::selinux::HeldLevel;
 use crate::spec::{Call, Response};
 use crate::{apparmor, propagation};
 
@@ -89,6 +90,9 @@ impl Runtime {
             self.abandon(&id).await;
             return self.clean_up_sandbox(&record, None).await;
         }
+        let level = record.selinux.as_ref().map(|labels| (id.clone(), HeldLevel::of(&record.config, labels)));
+        self.state().levels.extend(level);
+
         let shim = self.connect_shim(&id).ok();
         let was_ready = record.phase == Phase::Ready;
         let sandbox = Sandbox { record, shim: shim.clone(), lifecycle_lock: Arc::default() };

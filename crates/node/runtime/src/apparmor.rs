@@ -16,6 +16,7 @@ use crate::runtime::internal;
 const PARSER_PATHS: [&str; 2] = ["/sbin/apparmor_parser", "/usr/sbin/apparmor_parser"];
 /// Pinning this feature set keeps newer parsers from denying what the profile does not mention.
 const ABI_FILE: &str = "/etc/apparmor.d/abi/3.0";
+const PROFILES_FILE: &str = "/sys/kernel/security/apparmor/profiles";
 const DEFAULT_PROFILE: &str = include_str!("apparmor/default.profile");
 
 /// Returns the name of the profile that confines the container, loading the default profile if necessary.
@@ -90,6 +91,15 @@ fn ensure_default_profile(parser: &str, instance: &str) -> Result<String> {
     let text = DEFAULT_PROFILE.replace("{NAME}", &name).replace("{REVISION}", &revision);
     load(parser, &format!("{abi}{text}"))
         .map_err(|error| internal(format!("failed to load AppArmor profile {name:?}: {error}")))?;
+
+    // A replaced profile keeps its children, which would mislead the release that loaded them after a downgrade.
+    let loaded = std::fs::read_to_string(PROFILES_FILE).map_err(internal)?;
+    let prefix = format!("{name}//revision-");
+    let children = loaded.lines().filter_map(|line| line.split(' ').next()).filter(|child| child.starts_with(&prefix));
+    for child in children.filter(|child| !child.ends_with(&revision)) {
+        // Another process may be doing the same.
+        lsm::remove_apparmor_profile(child).ok();
+    }
     Ok(name)
 }
 

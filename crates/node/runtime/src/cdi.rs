@@ -16,7 +16,7 @@ use crate::prepare::{Prepared, check_target};
 use crate::spec::{DeviceSpec, HookSpec, MountSource, MountSpec, Propagation};
 
 /// A device in a later directory replaces one of the same name in an earlier one.
-pub(crate) const SPEC_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
+const SPEC_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 /// Older device plugins name their devices in annotations.
 const ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
 const SPEC_BYTES_MAX: u64 = 16 << 20;
@@ -42,7 +42,7 @@ struct NamedEdits {
 /// Changes to a container.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Edits {
+struct Edits {
     env: Option<Vec<String>>,
     device_nodes: Option<Vec<DeviceNode>>,
     mounts: Option<Vec<Mount>>,
@@ -85,8 +85,34 @@ struct Hook {
     timeout: Option<u64>,
 }
 
+impl NamedEdits {
+    fn qualified_name(&self, kind: &str) -> String {
+        format!("{kind}={}", self.name.as_str().map_or_else(|| self.name.to_string(), str::to_owned))
+    }
+}
+
+/// Returns the qualified names of the host's CDI devices, such as `vendor.com/gpu=0`, in the order of their specs. Blocks.
+#[must_use]
+pub fn device_names() -> Vec<String> {
+    let specs = SPEC_DIRS.iter().flat_map(|dir| read_dir(Path::new(dir))).filter_map(|(_, spec)| spec.ok());
+    let mut names = Vec::new();
+    for spec in specs {
+        let of_spec = spec.devices.iter().map(|device| device.qualified_name(&spec.kind));
+        let new: Vec<_> = of_spec.filter(|name| !names.contains(name)).collect();
+        names.extend(new);
+    }
+    names
+}
+
+/// Applies the edits of the container's devices.
+pub(crate) fn inject(config: &ContainerConfig, prepared: &mut Prepared) -> coracle_cri::Result<()> {
+    let all = resolve(config, &SPEC_DIRS.map(Path::new));
+    let injected = all.and_then(|all| all.iter().try_for_each(|edits| apply(edits, prepared)));
+    injected.map_err(|error| coracle_cri::Error::InvalidArgument(format!("CDI device injection failed: {error}")))
+}
+
 /// Returns the edits for the container's devices. Specs are read only if it has any, since drivers write them just before.
-pub(crate) fn resolve(config: &ContainerConfig, dirs: &[&Path]) -> Result<Vec<Edits>, String> {
+fn resolve(config: &ContainerConfig, dirs: &[&Path]) -> Result<Vec<Edits>, String> {
     let annotated = config.annotations.iter().filter(|(key, _)| key.starts_with(ANNOTATION_PREFIX));
     let annotated = annotated.flat_map(|(_, names)| names.split(',')).filter(|name| !name.is_empty());
     let names: Vec<&str> = config.cdi_devices.iter().map(String::as_str).chain(annotated).collect();
@@ -103,9 +129,8 @@ pub(crate) fn resolve(config: &ContainerConfig, dirs: &[&Path]) -> Result<Vec<Ed
                 continue;
             };
             for (at, device) in spec.devices.iter().enumerate() {
-                let name = device.name.as_str().map_or_else(|| device.name.to_string(), str::to_owned);
                 found
-                    .entry(format!("{}={name}", spec.kind))
+                    .entry(device.qualified_name(&spec.kind))
                     .and_modify(|twice| *twice = None)
                     .or_insert(Some((specs.len(), at)));
             }
@@ -129,7 +154,7 @@ pub(crate) fn resolve(config: &ContainerConfig, dirs: &[&Path]) -> Result<Vec<Ed
 }
 
 /// Applies edits to a container. They win over its own variables, mounts and devices.
-pub(crate) fn apply(edits: &Edits, prepared: &mut Prepared) -> Result<(), String> {
+fn apply(edits: &Edits, prepared: &mut Prepared) -> Result<(), String> {
     if edits.intel_rdt.is_some() || edits.net_devices.iter().flatten().next().is_some() {
         return Err("intelRdt and netDevices are not supported".to_owned());
     }

@@ -17,6 +17,7 @@ use crate::image_volumes;
 use crate::prepare;
 use crate::records::{ContainerRecord, Phase, create_public_dir, save};
 use crate::runtime::{Container, Runtime, blocking, internal, new_id};
+use crate::selinux;
 use crate::shim::START_ERROR_CODE;
 use crate::signals;
 use crate::spec::{Call, ContainerSpec, Response, RunState, SPEC_FILE};
@@ -83,6 +84,7 @@ impl Runtime {
             create_public_dir(&dir.join(name)).map_err(internal)?;
         }
         prepare_user_namespace_dirs(&prepared.spec).map_err(internal)?;
+        self.confine(sandbox_id, &config, &mut prepared.spec)?;
         let cgroup = format!("{}/{id}", sandbox.linux.cgroup_parent.trim_end_matches('/'));
         let group = self.cgroups.group(&cgroup).map_err(internal)?;
         group.create().map_err(|error| match error.errno() {
@@ -125,6 +127,17 @@ impl Runtime {
         };
         self.dirs.save_container(&record).map_err(internal)?;
         Ok((record, claim))
+    }
+
+    /// Gives the container and its files their SELinux labels, if its sandbox has any.
+    fn confine(&self, sandbox_id: &str, config: &ContainerConfig, spec: &mut ContainerSpec) -> Result<()> {
+        let of_sandbox = self.sandbox(sandbox_id)?.record.selinux;
+        let Some(labels) = selinux::label_container(of_sandbox.as_ref(), &config.linux.security_context)? else {
+            return Ok(());
+        };
+        let own_dirs = [self.dirs.sandbox(sandbox_id), self.dirs.container(&spec.id)];
+        let volumes = selinux::volumes_of(spec, &config.mounts, &own_dirs);
+        selinux::apply(&labels, spec, &volumes)
     }
 
     /// Finds the container's image and claims its layers, so that they survive a concurrent removal of the image.

@@ -20,6 +20,7 @@ use coracle_host::caps::{self, Caps};
 use coracle_host::mount::{self, Attributes, Propagation};
 use coracle_host::process::{self, Cloned, Namespace};
 use coracle_host::{Context as _, fs as host_fs, huge_pages, lsm, pty, rootless, unix};
+use coracle_selinux::process::Pending;
 
 use self::cgroups::CgroupFiles;
 pub(crate) use self::identity::enter_user_namespace;
@@ -113,10 +114,13 @@ fn start_container(
     process::new_session().map_err(init_failed)?;
     CgroupFiles::open(spec)?.add(0)?;
     enter_cgroup_namespace(spec).map_err(init_failed)?;
+    let label = prepare_label(&spec.process).map_err(init_failed)?;
     set_process_attributes(&spec.process).map_err(init_failed)?;
     set_streams(&streams, spec, &spec.process)?;
     drop(streams);
     rootfs::enter(spec, users, shared_pids.as_ref()).map_err(init_failed)?;
+    // Only now, because hooks are programs of the host.
+    label.map_or(Ok(()), Pending::apply).map_err(init_failed)?;
     let terminal = if spec.process.tty { Some(open_terminal(spec, &spec.process, socket)?) } else { None };
     if let Some(terminal) = &terminal {
         dev::bind_console(terminal).map_err(init_failed)?;
@@ -195,6 +199,7 @@ fn start_command(
 ) -> Result<std::convert::Infallible, Failure> {
     let init_failed = |error: coracle_host::Error| Failure::from(error);
     let cgroups = CgroupFiles::open_for_exec(spec, init_pid)?;
+    prepare_label(process)?.map_or(Ok(()), Pending::apply)?;
     set_process_attributes(process).map_err(init_failed)?;
     set_streams(&streams, spec, process)?;
     drop(streams);
@@ -269,6 +274,24 @@ fn set_process_attributes(spec: &ProcessSpec) -> coracle_host::Result<()> {
         lsm::set_apparmor_profile_on_exec(profile)?;
     }
     process::set_non_dumpable()
+}
+
+/// Sets the SELinux label of the program's keyring, and prepares that of the program.
+fn prepare_label(spec: &ProcessSpec) -> coracle_host::Result<Option<Pending<'_>>> {
+    let Some(label) = &spec.selinux_label else { return Ok(None) };
+    Pending::of_keys(label)?.apply()?;
+    Pending::on_exec(label).map(Some)
+}
+
+/// Runs `confine`, and then gives this process, which executes no program, the SELinux label of its containers. That lets
+/// them see and signal it. A policy may forbid the change, and the process then stays out of their reach.
+pub(crate) fn with_label_after<E>(label: Option<&str>, confine: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+    let label = label.and_then(|label| Pending::current(label).ok());
+    confine()?;
+    if let Some(label) = label {
+        label.apply().ok();
+    }
+    Ok(())
 }
 
 /// Mounts the procfs of this PID namespace at `mount_point` in the current mount namespace, then leaves that namespace.

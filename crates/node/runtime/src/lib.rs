@@ -39,6 +39,7 @@ mod records;
 mod runtime;
 mod sandbox;
 mod seccomp;
+mod selinux;
 mod service;
 mod shim;
 mod signals;

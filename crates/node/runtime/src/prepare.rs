@@ -97,9 +97,7 @@ pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
         ..ContainerSpec::default()
     };
     let mut prepared = Prepared { spec, user, device_rules };
-    let injected = cdi::resolve(request.config, &cdi::SPEC_DIRS.map(Path::new))
-        .and_then(|all| all.iter().try_for_each(|edits| cdi::apply(edits, &mut prepared)));
-    injected.map_err(|error| invalid(format!("CDI device injection failed: {error}")))?;
+    cdi::inject(request.config, &mut prepared)?;
     Ok(prepared)
 }
 
@@ -168,6 +166,7 @@ pub(crate) fn process(
         no_new_privs: context.no_new_privs,
         seccomp: seccomp::filter(seccomp, caps).map_err(Error::InvalidArgument)?,
         apparmor_profile: apparmor::profile_for(context, host.instance)?,
+        selinux_label: None,
         tty: config.tty,
         terminal_size: None,
         ulimits: Vec::new(),

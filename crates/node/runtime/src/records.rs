@@ -37,6 +37,9 @@ pub(crate) struct SandboxRecord {
     /// `None` for `hostNetwork` pods.
     pub netns: Option<PathBuf>,
     pub ips: Vec<String>,
+    /// `None` if SELinux does not confine the pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selinux: Option<coracle_selinux::Labels>,
 }
 
 /// The configuration of a container and the values resolved from its image.

@@ -36,6 +36,8 @@ pub struct Config {
     pub netns_prefix: String,
     /// The absolute path of an OCI runtime for each of these RuntimeClass handlers.
     pub oci_runtimes: BTreeMap<String, PathBuf>,
+    /// The labels of the host's container policy, if new pods are to be confined by SELinux.
+    pub selinux: Option<coracle_selinux::Labels>,
 }
 
 impl Config {
@@ -49,6 +51,7 @@ impl Config {
             shim_cgroup: "/coracle/shims".into(),
             netns_prefix: "coracle".into(),
             oci_runtimes: BTreeMap::new(),
+            selinux: None,
         }
     }
 }
@@ -77,6 +80,8 @@ pub struct Runtime {
 pub(crate) struct State {
     pub sandboxes: BTreeMap<String, Sandbox>,
     pub containers: BTreeMap<String, Container>,
+    /// By sandbox, including those that are still being created.
+    pub levels: BTreeMap<String, crate::selinux::HeldLevel>,
 }
 
 #[derive(Clone)]

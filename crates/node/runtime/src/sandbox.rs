@@ -43,6 +43,7 @@ impl Runtime {
         let host_network = config.linux.security_context.namespaces.network == NamespaceMode::Node;
         let record = SandboxRecord {
             id: id.clone(),
+            selinux: self.label_sandbox(&id, &config)?,
             config,
             runtime_handler: handler.to_owned(),
             oci_runtime,
@@ -142,6 +143,7 @@ impl Runtime {
             own_ipc: namespaces.ipc != NamespaceMode::Node,
             hostname: config.hostname.clone(),
             shared_pid: namespaces.pid == NamespaceMode::Pod,
+            selinux_label: record.selinux.as_ref().and_then(|labels| labels.process.clone()),
             sysctls,
             users,
             socket: self.dirs.socket(&record.id),
@@ -361,7 +363,9 @@ impl Runtime {
                 }
             }
         }
-        host_fs::remove_all(&self.dirs.sandbox(&record.id)).map_err(internal)
+        host_fs::remove_all(&self.dirs.sandbox(&record.id)).map_err(internal)?;
+        self.state().levels.remove(&record.id);
+        Ok(())
     }
 
     /// Cleans up a sandbox whose creation failed or was interrupted.

@@ -182,7 +182,7 @@ fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
     }
     let users = enter_pod(&spec)?;
     let signals = process::signal_fd()?;
-    let pod_pid = if spec.shared_pid { Some(start_pause_process(&proc_of(&spec))?) } else { None };
+    let pod_pid = if spec.shared_pid { Some(start_pause_process(&spec)?) } else { None };
     let listener = coracle_host::unix::listen(&spec.socket)?;
     // The runtime may have been killed, and its successor may have renamed the socket's directory before this shim was
     // listening. No client would ever connect then.
@@ -261,8 +261,9 @@ fn proc_of(spec: &ShimSpec) -> PathBuf {
     spec.socket.with_file_name(PROC_DIR)
 }
 
-/// Starts the pause process of the pod's shared PID namespace, mounts its procfs at `proc`, and returns its PID.
-fn start_pause_process(proc: &Path) -> Result<i32, Failure> {
+/// Starts the pause process of the pod's shared PID namespace, mounts its procfs, and returns its PID.
+fn start_pause_process(spec: &ShimSpec) -> Result<i32, Failure> {
+    let proc = &proc_of(spec);
     std::fs::create_dir(proc).context(|| format!("create {}", proc.display()))?;
     let (mut ready, status_pipe) = std::io::pipe()?;
     match process::clone_process(&[Namespace::Pid])? {
@@ -275,7 +276,8 @@ fn start_pause_process(proc: &Path) -> Result<i32, Failure> {
         Cloned::Child => {
             process::reset_signals();
             process::set_name("pause");
-            if let Err(error) = crate::init::mount_shared_proc(proc).and_then(|()| crate::init::confine()) {
+            let confine = || crate::init::mount_shared_proc(proc).and_then(|()| crate::init::confine());
+            if let Err(error) = crate::init::with_label_after(spec.selinux_label.as_deref(), confine) {
                 std::fs::File::from(OwnedFd::from(status_pipe)).write_all(error.to_string().as_bytes()).ok();
                 process::exit_now(1)
             }

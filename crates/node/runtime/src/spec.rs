@@ -31,6 +31,9 @@ pub(crate) struct ShimSpec {
     pub hostname: String,
     /// Whether the containers share one pid namespace.
     pub shared_pid: bool,
+    /// The SELinux label of that namespace's pause process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selinux_label: Option<String>,
     pub sysctls: Vec<(String, String)>,
     /// Set if the pod has a user namespace. The shim then creates the network namespace at `netns`.
     #[serde(default)]
@@ -129,6 +132,9 @@ pub(crate) struct ContainerSpec {
     /// Runs the program below a process that forwards signals and reaps orphans.
     #[serde(default)]
     pub init: bool,
+    /// The SELinux label of the root and of each file system that is created for the container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mount_label: Option<String>,
 }
 
 /// What an OCI runtime needs in addition.
@@ -154,6 +160,10 @@ impl ContainerSpec {
     /// Privileged containers see the host's cgroups. Source: containerd `buildLinuxSpec`.
     pub fn has_cgroup_namespace(&self) -> bool {
         !self.privileged || self.users.is_some()
+    }
+
+    pub fn has_host_ipc(&self) -> bool {
+        self.shm.as_deref() == Some(std::path::Path::new("/dev/shm"))
     }
 }
 
@@ -188,6 +198,8 @@ pub(crate) struct ProcessSpec {
     /// The name of a loaded AppArmor profile.
     #[serde(default)]
     pub apparmor_profile: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selinux_label: Option<String>,
     pub tty: bool,
     /// The initial width and height of the terminal.
     #[serde(default)]

@@ -19,8 +19,9 @@ use coracle_order::Order as _;
 
 pub use self::client::{Exec, Exit, Shim, Streams};
 pub use self::root::{Mount, MountSource, Root, enter_running};
+pub use crate::cdi::device_names as cdi_device_names;
 pub use crate::failure::{Cause, Failure};
-use crate::prepare::{self, ProcessHost};
+use crate::prepare::{self, Prepared, ProcessHost};
 use crate::records::{SOCKET_FILE, save};
 use crate::runtime::{internal, read_only};
 use crate::sandbox::{SHIM_ENVIRONMENT, network_sysctls};
@@ -87,6 +88,8 @@ pub struct Container {
     pub stop: (i32, u64),
     /// Prefix of the name of the default AppArmor profile.
     pub instance: String,
+    /// Its SELinux labels. The caller labels the sources of its mounts.
+    pub selinux: Option<coracle_selinux::Labels>,
 }
 
 /// A read-only mount of this executable, which containers can reach through `/proc/self/exe` and must not overwrite.
@@ -142,8 +145,7 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
     let (devices, mut device_rules) = prepare::devices(config)?;
     device_rules.extend(container.device_rules.iter().filter(|_| !context.privileged).cloned());
     let group = cgroups.group(&container.cgroup).map_err(internal)?;
-    group.set_devices(&device_rules).map_err(internal)?;
-    Ok(ContainerSpec {
+    let spec = ContainerSpec {
         devices,
         init: container.init,
         privileged: context.privileged,
@@ -166,7 +168,17 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
         stdin_once: config.stdin_once,
         stop: StopSpec { signal: container.stop.0, grace_seconds: container.stop.1 },
         ..base
-    })
+    };
+
+    let mut prepared = Prepared { spec, user, device_rules };
+    crate::cdi::inject(config, &mut prepared)?;
+    let Prepared { mut spec, device_rules, .. } = prepared;
+    spec.mounts.order_by_key(|mount| mount.target.components().count());
+    group.set_devices(&device_rules).map_err(internal)?;
+    if let Some(labels) = &container.selinux {
+        crate::selinux::apply(labels, &mut spec, &[])?;
+    }
+    Ok(spec)
 }
 
 fn shim_spec(container: &Container) -> ShimSpec {
@@ -182,6 +194,7 @@ fn shim_spec(container: &Container) -> ShimSpec {
             && container.sharing.ipc_of.is_none(),
         hostname: container.hostname.clone(),
         shared_pid: false,
+        selinux_label: None,
         sysctls: defaults.chain(container.sysctls.iter().cloned()).collect(),
         users: container.root.users.clone(),
         socket: dir.join(SOCKET_FILE),

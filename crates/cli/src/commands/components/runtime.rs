@@ -56,6 +56,7 @@ impl RuntimeServerFlags {
             },
             shim: std::env::current_exe().context("find this binary")?,
             oci_runtimes: self.handlers.oci_runtimes()?,
+            selinux: self.handlers.selinux,
             registries,
             data_dir,
         };

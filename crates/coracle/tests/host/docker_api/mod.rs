@@ -34,6 +34,11 @@ fn serves_the_docker_client() -> Result<()> {
 }
 
 #[test]
+fn gives_containers_the_gpus_of_a_cdi_spec() -> Result<()> {
+    run(include_str!("gpus.sh"))
+}
+
+#[test]
 fn runs_an_application_with_compose() -> Result<()> {
     run(include_str!("compose.sh"))
 }

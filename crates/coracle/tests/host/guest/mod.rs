@@ -8,6 +8,8 @@ mod growth;
 mod laptop;
 mod power_cuts;
 mod rootless;
+mod selinux;
+mod settings;
 mod storage;
 
 use std::path::{Path, PathBuf};
@@ -38,10 +40,7 @@ impl GuestCluster {
 
     fn start_with(more_files: Vec<File>) -> Self {
         let dir = tempfile::tempdir().expect("temp");
-        let layout = dir.path().join("busybox");
-        write_layout(&layout, IMAGE, &busybox_files().expect("busybox")).expect("layout");
-        let file = |source: PathBuf, target: &str| File { source, target: target.to_owned() };
-        let mut files = vec![file(stripped_binary(dir.path()), "/bin/coracle"), file(layout, "/busybox")];
+        let mut files = cluster_files(dir.path());
         files.extend(apparmor_parser_files().into_iter().chain(more_files));
         let options = Options { files, ports: vec![PORT], ..Options::default() };
         // An emulated debug build needs more than the default minute for a large object.
@@ -50,14 +49,7 @@ impl GuestCluster {
 
     /// Runs `up` with more `flags` in a guest that has the binary, the image in `/busybox`, and [`PORT`] forwarded.
     fn up(guest: Guest, dir: tempfile::TempDir, flags: &str) -> Self {
-        let script = format!(
-            "grep -q securityfs /proc/mounts || mount -t securityfs securityfs /sys/kernel/security\n\
-             touch /run/up.log; tail -f /run/up.log >/dev/console 2>&1 & console=$!\n\
-             coracle up --listen 0.0.0.0:6443 --node-name guest --kubeconfig /root/kubeconfig --log info {flags} >/run/up.log 2>&1 &\n\
-             echo $! >/run/up.pid\n\
-             until grep -q 'Ready after' /run/up.log; do kill -0 $! || {{ cat /run/up.log; exit 1; }}; sleep 0.1; done\n\
-             coracle image load /busybox; kill $console"
-        );
+        let script = format!("{}\ncoracle image load /busybox", up_script(flags));
         guest.ok(&script, START_TIMEOUT).expect("the cluster starts");
         let text = guest.ok("cat /root/kubeconfig", TIMEOUT).expect("kubeconfig");
         let port = guest.port(PORT).expect("forwarded");
@@ -72,6 +64,15 @@ impl GuestCluster {
             (!kubectl.value("serviceaccount/default", ".metadata.uid").is_empty()).then_some(())
         });
         Self { guest, kubectl, _dir: dir }
+    }
+
+    /// Ends `up`, and leaves the pods running.
+    fn stop(&self) {
+        let _ = self.ok("pid=$(cat /run/up.pid)\nkill -INT $pid\nwhile kill -0 $pid 2>/dev/null; do sleep 0.1; done");
+    }
+
+    fn start_again(&self, flags: &str) {
+        self.guest.ok(&up_script(flags), START_TIMEOUT).expect("the cluster starts again");
     }
 
     /// Runs a script in the guest and returns its output.
@@ -103,6 +104,26 @@ impl GuestCluster {
     }
 }
 
+/// Returns a script that starts `up` in the background, and waits until it is ready.
+fn up_script(flags: &str) -> String {
+    format!(
+        "grep -q securityfs /proc/mounts || mount -t securityfs securityfs /sys/kernel/security\n\
+         : >/run/up.log; tail -f /run/up.log >/dev/console 2>&1 & console=$!\n\
+         coracle up --listen 0.0.0.0:6443 --node-name guest --kubeconfig /root/kubeconfig --log info {flags} >/run/up.log 2>&1 &\n\
+         echo $! >/run/up.pid\n\
+         until grep -q 'Ready after' /run/up.log; do kill -0 $! || {{ cat /run/up.log; exit 1; }}; sleep 0.1; done\n\
+         kill $console"
+    )
+}
+
+/// Writes the binary and the image to `dir`.
+fn cluster_files(dir: &Path) -> Vec<File> {
+    let layout = dir.join("busybox");
+    write_layout(&layout, IMAGE, &busybox_files().expect("busybox")).expect("layout");
+    let file = |source: PathBuf, target: &str| File { source, target: target.to_owned() };
+    vec![file(stripped_binary(dir), "/bin/coracle"), file(layout, "/busybox")]
+}
+
 /// Copies the binary without debug information, which halves its size.
 fn stripped_binary(dir: &Path) -> PathBuf {
     let target = dir.join("coracle");
@@ -112,17 +133,21 @@ fn stripped_binary(dir: &Path) -> PathBuf {
     target
 }
 
-/// Returns the host's `apparmor_parser` with its shared libraries.
 fn apparmor_parser_files() -> Vec<File> {
-    const PARSER: &str = "/sbin/apparmor_parser";
-    let libraries = String::from_utf8(Command::new("ldd").arg(PARSER).output().expect("ldd").stdout).expect("UTF-8");
-    let paths =
-        libraries.split_whitespace().filter(|word| word.starts_with('/')).chain([PARSER, "/etc/apparmor.d/abi"]);
+    let abi = File { source: "/etc/apparmor.d/abi".into(), target: "/etc/apparmor.d/abi".to_owned() };
+    [program_files(&["/sbin/apparmor_parser"]), vec![abi]].concat()
+}
+
+/// Returns programs of the host with their shared libraries.
+fn program_files(programs: &[&str]) -> Vec<File> {
+    let libraries = String::from_utf8(Command::new("ldd").args(programs).output().expect("ldd").stdout).expect("UTF-8");
+    let libraries = libraries.split_whitespace().filter(|word| word.starts_with('/') && !word.ends_with(':'));
+    let paths: std::collections::BTreeSet<_> = libraries.chain(programs.iter().copied()).collect();
     let file = |path: &str| File {
-        source: Path::new(path).canonicalize().expect("apparmor_parser: run scripts/setup"),
+        source: Path::new(path).canonicalize().unwrap_or_else(|_| panic!("{path}: run scripts/setup")),
         target: path.to_owned(),
     };
-    paths.map(file).collect()
+    paths.into_iter().map(file).collect()
 }
 
 /// Returns the manifest of a pod with one container. `resources` is JSON.
@@ -159,6 +184,7 @@ fn pods_are_limited_by_cgroup_v2() {
     exec_joins_nested_cgroups(&cluster);
     user_namespaces_are_announced_where_they_work(&cluster);
     deletion_removes_the_pod_cgroup(&cluster);
+    settings::a_start_applies_profiles_and_settings(&cluster);
     growth::a_sample_leaves_room_for_another_namespace(&cluster);
     reset_removes_everything(&cluster);
 }
@@ -344,7 +370,7 @@ fn deletion_removes_the_pod_cgroup(cluster: &GuestCluster) {
 }
 
 fn reset_removes_everything(cluster: &GuestCluster) {
-    let _ = cluster.ok("pid=$(cat /run/up.pid)\nkill -INT $pid\nwhile kill -0 $pid 2>/dev/null; do sleep 0.1; done");
+    cluster.stop();
     let text = cluster.ok("coracle reset --yes");
     assert!(text.starts_with("Removed the cluster"), "{text}");
     // The shims exit asynchronously.

@@ -14,6 +14,7 @@ const HOST_CONFIG: &[&str] = &[
     "Binds",
     "ConsoleSize",
     "ContainerIDFile",
+    "DeviceRequests",
     "Isolation",
     "Mounts",
     "PortBindings",

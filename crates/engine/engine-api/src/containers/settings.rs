@@ -2,10 +2,12 @@
 
 use std::net::IpAddr;
 
-use bollard_stubs::models::{ContainerCreateBody, HealthConfig, HostConfig, PortMap, RestartPolicyNameEnum};
+use bollard_stubs::models::{
+    ContainerCreateBody, DeviceMapping, HealthConfig, HostConfig, PortMap, RestartPolicyNameEnum,
+};
 use coracle_engine::{
-    Config, Device, Dns, IoLimitKind, IoRate, LogConfig, PortBinding, Protocol, Resources, RestartPolicy, Security,
-    Ulimit, parse,
+    Config, Device, DeviceRequest, Dns, IoLimitKind, IoRate, LogConfig, PortBinding, Protocol, Resources,
+    RestartPolicy, Security, Ulimit, parse,
 };
 use coracle_image::Healthcheck;
 use coracle_order::{CollectOrdered as _, Order as _};
@@ -51,11 +53,21 @@ pub(crate) fn config(body: ContainerCreateBody, host: HostConfig, mac: &str) -> 
 
 fn host_config(host: HostConfig) -> Result<Config> {
     let (restart, resources) = (restart_policy(&host)?.unwrap_or_default(), resources(&host)?);
-    let devices = host.devices.into_iter().flatten().map(|device| {
+    // Older clients send the name of a CDI device as a path.
+    let cdi = |device: &DeviceMapping| DeviceRequest::cdi(device.path_on_host.as_deref()?);
+    let named: Vec<_> = host.devices.iter().flatten().filter_map(cdi).collect();
+    let devices = host.devices.into_iter().flatten().filter(|device| cdi(device).is_none()).map(|device| {
         let source = device.path_on_host.unwrap_or_default();
         let target = device.path_in_container.filter(|path| !path.is_empty()).unwrap_or_else(|| source.clone());
         let permissions = device.cgroup_permissions.filter(|text| !text.is_empty()).unwrap_or_else(|| "rwm".to_owned());
         Device { source, target, permissions }
+    });
+    let device_requests = host.device_requests.into_iter().flatten().map(|request| DeviceRequest {
+        driver: request.driver.unwrap_or_default(),
+        count: request.count.unwrap_or_default(),
+        ids: request.device_ids.unwrap_or_default(),
+        capabilities: request.capabilities.unwrap_or_default(),
+        options: request.options.into_iter().flatten().collect_ordered(),
     });
     let ulimits = host.ulimits.into_iter().flatten().map(|limit| Ulimit {
         name: limit.name.unwrap_or_default(),
@@ -72,6 +84,7 @@ fn host_config(host: HostConfig) -> Result<Config> {
         init: host.init == Some(true),
         groups: host.group_add.unwrap_or_default(),
         devices: devices.collect(),
+        device_requests: device_requests.chain(named).collect(),
         device_rules: host.device_cgroup_rules.unwrap_or_default(),
         ulimits: ulimits.collect(),
         volumes_from: host.volumes_from.unwrap_or_default(),

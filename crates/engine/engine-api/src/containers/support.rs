@@ -30,7 +30,6 @@ pub(super) fn check_supported(host: &HostConfig) -> Result<Vec<&'static str>> {
     let is_any_set = |numbers: &[Option<i64>]| numbers.iter().flatten().any(|number| *number != 0);
     reject_settings(&[
         ("Cgroup", is_none_of(&host.cgroup, &[""])),
-        ("DeviceRequests", host.device_requests.as_ref().is_some_and(|list| !list.is_empty())),
         ("StorageOpt", host.storage_opt.as_ref().is_some_and(|options| !options.is_empty())),
         ("this VolumeDriver", is_none_of(&host.volume_driver, &["", "local"])),
         // The name of Docker's default stands for the built-in runtime.

@@ -3,7 +3,8 @@
 use anyhow::{Context as _, Result, bail, ensure};
 pub(crate) use coracle_engine::parse::boolean;
 use coracle_engine::{
-    Device, Mount, MountOptions, MountSource, PortBinding, Propagation, Protocol, RestartPolicy, Ulimit, parse,
+    Device, DeviceRequest, Mount, MountOptions, MountSource, PortBinding, Propagation, Protocol, RestartPolicy, Ulimit,
+    parse,
 };
 use coracle_format::parse_size;
 
@@ -39,7 +40,18 @@ pub(crate) fn ulimit(text: &str) -> Result<Ulimit> {
     Ok(Ulimit { name: name.to_owned(), soft: soft.parse()?, hard: hard.parse()? })
 }
 
-pub(super) fn device(text: &str) -> Result<Device> {
+/// A value of `--device`.
+#[derive(Debug, Clone)]
+pub(super) enum NamedDevice {
+    Path(Device),
+    Cdi(DeviceRequest),
+}
+
+pub(super) fn device(text: &str) -> Result<NamedDevice> {
+    DeviceRequest::cdi(text).map_or_else(|| device_path(text).map(NamedDevice::Path), |it| Ok(NamedDevice::Cdi(it)))
+}
+
+fn device_path(text: &str) -> Result<Device> {
     let is_permissions = |part: &str| !part.is_empty() && part.len() <= 3 && part.chars().all(|c| "rwm".contains(c));
     let (source, target, permissions) = match *text.split(':').collect::<Vec<_>>() {
         [source] => (source, source, "rwm"),

@@ -37,6 +37,18 @@ pub struct MountOptions {
     pub sub_path: Option<PathBuf>,
     /// Further options of a tmpfs, as mount(8) takes them.
     pub tmpfs: Vec<String>,
+    /// The SELinux label that the files get at each start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub relabel: Option<Relabel>,
+}
+
+/// Which containers SELinux lets use the files of a [`Mount`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Relabel {
+    /// All: the option `z`.
+    Shared,
+    /// Only this one: the option `Z`.
+    Private,
 }
 
 impl Mount {

@@ -38,11 +38,16 @@ pub struct Security {
     pub masked_paths: Option<Vec<String>>,
     /// Replaces the paths that are read-only by default.
     pub readonly_paths: Option<Vec<String>>,
-    /// The parts of an SELinux label that were asked for. Containers get none.
+    /// The values of `--security-opt label=`, such as `type:a_t` or `disable`.
     pub labels: Vec<String>,
 }
 
 impl Security {
+    /// Returns whether a part of an SELinux label is named.
+    pub(crate) fn asks_for_label(&self) -> bool {
+        self.labels.iter().any(|value| value != crate::DISABLE_LABEL)
+    }
+
     /// Returns the paths that are hidden, and those that are read-only.
     pub(crate) fn restricted_paths(&self) -> [Vec<String>; 2] {
         let defaults = |paths: &[&str]| paths.iter().filter(|_| !self.privileged).map(ToString::to_string).collect();

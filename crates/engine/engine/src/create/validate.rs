@@ -61,10 +61,6 @@ pub(super) fn config(config: &Config, machine: &Machine) -> Result<()> {
             security.user_namespace && shares_namespace,
             "--userns conflicts with a shared --pid or --ipc, and with --network container:",
         ),
-        (
-            !security.labels.is_empty() && Path::new("/sys/fs/selinux/enforce").exists(),
-            "SELinux labels are not supported",
-        ),
     ])?;
     let is_capability = |name: &&String| name.eq_ignore_ascii_case("ALL") || Caps::from_name(name).is_some();
     if let Some(name) = security.cap_add.iter().chain(&security.cap_drop).find(|name| !is_capability(name)) {
@@ -77,6 +73,7 @@ pub(super) fn config(config: &Config, machine: &Machine) -> Result<()> {
     config.ulimits.iter().try_for_each(ulimit)?;
     config.healthcheck.iter().try_for_each(health::validate)?;
     config.device_rules.iter().try_for_each(|rule| parse::device_rule(rule).map(drop))?;
+    config.device_requests.iter().try_for_each(crate::DeviceRequest::validate)?;
     log::validate(&config.log)?;
     changeable(config, machine)
 }

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use coracle_host::Context as _;
+use coracle_selinux::files;
 
 use crate::network::{DNS_ADDRESS, SYSTEMD_RESOLV_CONF};
 use crate::{Container, Dns, Engine, HostAddress, NetworkMode, Result};
@@ -46,8 +47,18 @@ pub(super) fn write(engine: &Engine, container: &Container, has_dns: bool, peer:
             None => std::fs::write(&path, content),
         };
         written.context(|| format!("write {}", path.display()))?;
+        label(container, name, peer)?;
     }
     Ok(())
+}
+
+/// Gives a file the container's SELinux label. One that several containers mount gets the label that all may use, and keeps it.
+fn label(container: &Container, name: &str, peer: Option<&Container>) -> Result<()> {
+    let Some(labels) = &container.record.selinux else { return Ok(()) };
+    let path = peer.unwrap_or(container).dir.join(name);
+    let shared = labels.shared_file();
+    let is_shared = peer.is_some() || files::label_of(&path).as_ref() == Some(&shared);
+    Ok(files::set_label(&path, if is_shared { &shared } else { &labels.file })?)
 }
 
 /// With `ndots:0`, a container's name is looked up before any search domain is tried.

@@ -48,6 +48,9 @@ impl Peers {
                 let shm = SharedMount::of_shm(engine, container.id());
                 let options = format!("nosuid,nodev,noexec,mode=1777,size={}", config.shm_bytes());
                 peers.shm = Some(shm.hold(&FileSystem::new("tmpfs", "shm", &options))?);
+                if let Some(labels) = &container.record.selinux {
+                    coracle_selinux::files::relabel_once(&shm.path(), &labels.file)?;
+                }
                 peers.sharing.shm = Some(shm.path());
             }
             IpcMode::Container(id) => {

@@ -40,6 +40,7 @@ impl Run {
         let mut peers = Peers::of(engine, container)?;
         let mut mounts = engine.provide_sources(container)?;
         mounts.extend(peers.shm.take());
+        engine.label_mounts(container)?;
         let uses_api = container.config().mounts.iter().any(|mount| mount.options.is_api_socket);
         let api_socket = uses_api.then(|| engine.hold_api_socket()).transpose()?;
 

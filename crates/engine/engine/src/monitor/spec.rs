@@ -74,6 +74,7 @@ pub(super) fn container(
         terminal_size,
         stop: (config.stop_signal_number(), config.stop_seconds(None).unwrap_or(u64::MAX)),
         instance: engine.names.instance.clone(),
+        selinux: container.record.selinux.clone(),
     })
 }
 
@@ -90,6 +91,7 @@ fn process(engine: &Engine, container: &Container) -> Result<cri::ContainerConfi
         working_dir: config.working_dir.clone(),
         envs: variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         devices: devices::find(&config.devices)?,
+        cdi_devices: crate::gpus::cdi_devices(&config.device_requests)?,
         log_path: log_path.unwrap_or_default(),
         stdin: config.open_stdin,
         stdin_once: config.stdin_once,

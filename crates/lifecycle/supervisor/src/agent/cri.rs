@@ -37,6 +37,8 @@ pub struct RuntimeOptions {
     pub cgroup_root: Option<String>,
     /// The built-in runtime's OCI runtimes, by RuntimeClass handler. The empty name is the default handler.
     pub oci_runtimes: BTreeMap<String, PathBuf>,
+    /// Whether SELinux confines the built-in runtime's containers. `None` keeps the data directory's setting.
+    pub selinux: Option<bool>,
 }
 
 /// What a node's runtime is started with.
@@ -74,8 +76,11 @@ impl NodeRuntime {
             }
         }
         let oci_runtimes = options.oci_runtimes.clone();
+        coracle_selinux::setting::initialize(data_dir.root(), options.selinux).context("--selinux")?;
+        let selinux = if remote.is_some() { Ok(None) } else { coracle_selinux::setting::labels_for(data_dir.root()) };
         let settings = coracle_runtime::Config {
             oci_runtimes,
+            selinux: selinux.context("this node confines its containers, unless you pass --selinux=false")?,
             ..coracle_instance::configs::runtime_config(data_dir, shim, names)
         };
         // The network would take an empty list of pods for all that there are, and detach those of the other runtime.

@@ -31,6 +31,8 @@ pub struct RuntimeServerConfig {
     pub shim: PathBuf,
     /// By RuntimeClass handler.
     pub oci_runtimes: BTreeMap<String, PathBuf>,
+    /// Whether SELinux confines containers. `None` keeps the data directory's setting.
+    pub selinux: Option<bool>,
 }
 
 /// Where the pods of `coracle runtime` get their addresses.
@@ -57,7 +59,8 @@ pub(super) async fn start(config: RuntimeServerConfig, scope: &Scope) -> Result<
             (WithPodCidr { network: remote.clone(), file: None }, Some(remote))
         }
     };
-    let options = RuntimeOptions { oci_runtimes: config.oci_runtimes, ..RuntimeOptions::default() };
+    let options =
+        RuntimeOptions { oci_runtimes: config.oci_runtimes, selinux: config.selinux, ..RuntimeOptions::default() };
     let (data_dir, shim, network) = (&config.data_dir, config.shim.as_path(), Arc::new(network));
     let setup = RuntimeSetup { options: &options, data_dir, shim, names: &names, images, network };
     let runtime = NodeRuntime::start(setup, scope).await?;

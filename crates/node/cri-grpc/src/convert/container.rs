@@ -124,6 +124,7 @@ pub fn encode_mount(mount: Mount, user: Option<&UserNamespace>) -> m::Mount {
         recursive_read_only: mount.recursive_read_only,
         image: mount.image.as_deref().map(image_spec),
         image_sub_path: mount.image_sub_path,
+        selinux_relabel: mount.selinux_relabel,
     }
 }
 
@@ -143,6 +144,7 @@ pub fn decode_mount(mount: m::Mount) -> Result<Mount> {
         propagation,
         image: mount.image.and_then(|image| non_empty(image.image)),
         image_sub_path: mount.image_sub_path,
+        selinux_relabel: mount.selinux_relabel,
     })
 }
 

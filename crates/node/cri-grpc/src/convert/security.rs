@@ -2,7 +2,7 @@
 
 use coracle_cri::{
     ContainerSecurityContext, Error, IdMapping, NamespaceMode, NamespaceOptions, Result, SandboxSecurityContext,
-    SecurityProfile, UserNamespace,
+    SeLinuxOptions, SecurityProfile, UserNamespace,
 };
 
 use super::{non_empty, number_of, value_of};
@@ -10,8 +10,6 @@ use crate::messages as m;
 
 const MODES: [NamespaceMode; 4] =
     [NamespaceMode::Pod, NamespaceMode::Container, NamespaceMode::Node, NamespaceMode::Target];
-/// Exists if SELinux is enabled.
-const SELINUX_FILE: &str = "/sys/fs/selinux/enforce";
 
 pub fn encode_mappings(mappings: &[IdMapping]) -> Vec<m::IdMapping> {
     let encode = |&IdMapping { host_id, container_id, length }| m::IdMapping { host_id, container_id, length };
@@ -86,13 +84,12 @@ fn decode_profile(profile: Option<m::SecurityProfile>, legacy: &str) -> Result<O
     }))
 }
 
-/// The options mean nothing on a host without SELinux.
-fn check_selinux(options: Option<m::SeLinuxOption>) -> Result<()> {
-    let confines = options.is_some_and(|options| options != m::SeLinuxOption::default() && options.kind != "spc_t");
-    if confines && std::path::Path::new(SELINUX_FILE).exists() {
-        return Err(Error::Unimplemented("selinux_options: this runtime does not label containers".to_owned()));
-    }
-    Ok(())
+fn encode_selinux(SeLinuxOptions { user, role, kind, level }: SeLinuxOptions) -> m::SeLinuxOption {
+    m::SeLinuxOption { user, role, kind, level }
+}
+
+fn decode_selinux(m::SeLinuxOption { user, role, kind, level }: m::SeLinuxOption) -> SeLinuxOptions {
+    SeLinuxOptions { user, role, kind, level }
 }
 
 pub fn encode_id(id: Option<i64>) -> Option<m::Int64Value> {
@@ -102,7 +99,7 @@ pub fn encode_id(id: Option<i64>) -> Option<m::Int64Value> {
 pub fn encode_sandbox(context: &SandboxSecurityContext) -> m::LinuxSandboxSecurityContext {
     m::LinuxSandboxSecurityContext {
         namespace_options: Some(encode_namespaces(&context.namespaces)),
-        selinux_options: None,
+        selinux_options: context.selinux.clone().map(encode_selinux),
         run_as_user: encode_id(context.run_as_user),
         // containerd rejects a group without a user.
         run_as_group: encode_id(context.run_as_user.and(context.run_as_group)),
@@ -113,7 +110,6 @@ pub fn encode_sandbox(context: &SandboxSecurityContext) -> m::LinuxSandboxSecuri
 }
 
 pub fn decode_sandbox(context: m::LinuxSandboxSecurityContext) -> Result<SandboxSecurityContext> {
-    check_selinux(context.selinux_options)?;
     Ok(SandboxSecurityContext {
         namespaces: decode_namespaces(context.namespace_options)?,
         run_as_user: context.run_as_user.map(|id| id.value),
@@ -121,6 +117,7 @@ pub fn decode_sandbox(context: m::LinuxSandboxSecurityContext) -> Result<Sandbox
         supplemental_groups: context.supplemental_groups,
         privileged: context.privileged,
         seccomp: decode_profile(context.seccomp, "")?.unwrap_or_default(),
+        selinux: context.selinux_options.map(decode_selinux),
     })
 }
 
@@ -153,12 +150,12 @@ pub fn encode_container(
         readonly_paths: context.readonly_paths.clone(),
         seccomp: Some(encode_profile(&context.seccomp)),
         apparmor: context.apparmor.as_ref().map(encode_profile),
+        selinux_options: context.selinux.clone().map(encode_selinux),
         ..Default::default()
     }
 }
 
 pub fn decode_container(context: m::LinuxContainerSecurityContext) -> Result<ContainerSecurityContext> {
-    check_selinux(context.selinux_options)?;
     let capabilities = context.capabilities.unwrap_or_default();
     if !capabilities.add_ambient_capabilities.is_empty() {
         return Err(Error::Unimplemented("add_ambient_capabilities is not supported".to_owned()));
@@ -182,6 +179,7 @@ pub fn decode_container(context: m::LinuxContainerSecurityContext) -> Result<Con
         readonly_paths: context.readonly_paths,
         seccomp: decode_profile(context.seccomp, &context.seccomp_profile_path)?.unwrap_or_default(),
         apparmor: decode_profile(context.apparmor, &context.apparmor_profile)?,
+        selinux: context.selinux_options.map(decode_selinux),
         namespaces: decode_namespaces(context.namespace_options)?,
     })
 }

@@ -79,6 +79,8 @@ pub struct Mount {
     pub host_path: String,
     #[prost(bool, tag = "3")]
     pub readonly: bool,
+    #[prost(bool, tag = "4")]
+    pub selinux_relabel: bool,
     #[prost(int32, tag = "5")]
     pub propagation: i32,
     #[prost(message, repeated, tag = "6")]

@@ -76,7 +76,7 @@ pub(super) async fn set_up(
     let Some(source) = spec.local.clone() else {
         return Err(unsupported(&spec, &["capacity", "claimRef", "nodeAffinity"]));
     };
-    info.plugin = "kubernetes.io/local-volume";
+    info.plugin = local::PLUGIN;
     if is_device {
         let path = PathBuf::from(&source.path);
         blocking(move || host_path::check(Path::new(&source.path), "BlockDevice")).await?;

@@ -12,6 +12,7 @@ use crate::context::Ctx;
 use crate::error::IoContext;
 use crate::{Error, Result};
 
+pub(super) const PLUGIN: &str = "kubernetes.io/local-volume";
 pub(super) const PLUGIN_DIR: &str = "kubernetes.io~local-volume";
 
 /// Prepares the pod's volume `name`, which uses the PVC `claim`. Returns the directory that containers mount.

@@ -1,6 +1,6 @@
 //! Populates `/dev` of a container.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
 use std::path::Path;
 
 use coracle_host::mount::{self, NewAttributes};
@@ -8,6 +8,7 @@ use coracle_host::{Context, Result, fs as host_fs, process, rootless};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
+use super::rootfs::labelled;
 use crate::spec::{ContainerSpec, DeviceSpec};
 
 /// Devices of every container. Source: OCI runtime specification, config-linux "Default Devices".
@@ -32,22 +33,22 @@ pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>
     let tty = if rootless::require_ids(&[], &[tty]).is_ok() { tty } else { gid };
     let (uid, gid, tty) = (uid.to_string(), gid.to_string(), tty.to_string());
     let options = [("mode", "755"), ("size", "65536k"), ("uid", &uid), ("gid", &gid)];
-    attach_dir(&root, "/dev", &mount::filesystem("tmpfs", &options, nosuid)?)?;
+    attach_dir(&root, "/dev", &labelled(spec, "tmpfs", &options, nosuid)?)?;
     let options = [("newinstance", ""), ("ptmxmode", "0666"), ("mode", "0620"), ("gid", &tty)];
-    attach_dir(&root, "/dev/pts", &mount::filesystem("devpts", &options, noexec)?)?;
+    attach_dir(&root, "/dev/pts", &labelled(spec, "devpts", &options, noexec)?)?;
     let restricted = NewAttributes { nosuid: true, noexec: true, nodev: true, ..NewAttributes::default() };
     match shm {
         _ if spec.no_shm => {}
         Some(shm) => attach_dir(&root, "/dev/shm", &shm)?,
         None => {
-            let shm = mount::filesystem("tmpfs", &[("mode", "1777"), ("size", "65536k")], restricted)?;
+            let shm = labelled(spec, "tmpfs", &[("mode", "1777"), ("size", "65536k")], restricted)?;
             attach_dir(&root, "/dev/shm", &shm)?;
         }
     }
     match super::rootfs::new_or_of_host("mqueue", "/dev/mqueue", restricted) {
         // The host has not mounted its own either.
         Err(error) if error.is_not_found() => {}
-        tree => attach_dir(&root, "/dev/mqueue", &tree?)?,
+        tree => attach_queues(&root, spec, &tree?)?,
     }
     let dev = host_fs::open_in_root(&root, Path::new("/dev"), OFlags::PATH, 0)?;
     // The umask would clear mode bits of the nodes, and a later chmod could follow a symlink from the image.
@@ -68,6 +69,13 @@ pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>
 fn attach_dir(root: impl AsFd, path: &str, tree: &OwnedFd) -> Result<()> {
     let target = host_fs::mkdir_all_in_root(root, Path::new(path), 0o755)?;
     mount::attach(tree, target)
+}
+
+/// The file system belongs to the IPC namespace, so it takes no label as a mount option.
+fn attach_queues(root: impl AsFd, spec: &ContainerSpec, tree: &OwnedFd) -> Result<()> {
+    attach_dir(root, "/dev/mqueue", tree)?;
+    let Some(label) = spec.mount_label.as_ref().filter(|_| !spec.has_host_ipc()) else { return Ok(()) };
+    coracle_selinux::files::set_label(Path::new(&format!("/proc/self/fd/{}", tree.as_raw_fd())), label)
 }
 
 fn add(root: impl AsFd, device: &DeviceSpec) -> Result<()> {

@@ -19,7 +19,7 @@ pub(super) fn fork(spec: &ProcessSpec) -> std::result::Result<(), Failure> {
     process::become_subreaper().map_err(init_failed)?;
     if let Cloned::Parent(pid) = process::clone_process(&[]).map_err(init_failed)? {
         process::set_name("init");
-        identity::drop_privileges(spec)?;
+        super::with_label_after(spec.selinux_label.as_deref(), || identity::drop_privileges(spec))?;
         if spec.uid != 0 {
             // The program loses its capabilities when it is executed.
             caps::apply(Caps::default()).map_err(init_failed)?;

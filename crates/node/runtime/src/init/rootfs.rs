@@ -31,8 +31,7 @@ pub(super) fn enter(
     let proc = proc?;
     mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true)?;
     let volumes = open_volumes(spec, users, host_trees)?;
-    let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &spec.overlay_options };
-    mount_layers(&spec.layers, Some(upper), spec, users).map_err(|error| Failure::during("mount the root", error))?;
+    mount_root(spec, users).map_err(|error| Failure::during("mount the root", error))?;
     let root = host_fs::open_dir(&spec.rootfs)?;
     mount_system_file_systems(&root, spec, shm, &proc)?;
     for (volume, tree) in spec.mounts.iter().zip(volumes) {
@@ -55,7 +54,7 @@ pub(super) fn enter(
     }
     let mut empty_dir = None;
     for path in &spec.masked_paths {
-        mask(&root, Path::new(path), &mut empty_dir)?;
+        mask(spec, &root, Path::new(path), &mut empty_dir)?;
     }
     drop(root);
     super::hooks::run(spec)?;
@@ -66,8 +65,7 @@ pub(super) fn enter(
 pub(crate) fn enter_files(spec: &ContainerSpec, users: Option<&OwnedFd>) -> std::result::Result<(), Failure> {
     process::unshare(&[process::Namespace::Mount])?;
     mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true)?;
-    let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &spec.overlay_options };
-    mount_layers(&spec.layers, Some(upper), spec, users)?;
+    mount_root(spec, users)?;
     let root = host_fs::open_dir(&spec.rootfs)?;
     for volume in &spec.mounts {
         if let MountSource::Path(path) | MountSource::SingleMount(path) | MountSource::Beneath { path, .. } =
@@ -86,8 +84,7 @@ pub(super) fn mount_for_oci_runtime(spec: &ContainerSpec) -> std::result::Result
     let host_trees = open_host_trees(spec, None)?;
     mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true)?;
     let volumes = open_volumes(spec, None, host_trees)?;
-    let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &spec.overlay_options };
-    mount_layers(&spec.layers, Some(upper), spec, None).map_err(|error| Failure::during("mount the root", error))?;
+    mount_root(spec, None).map_err(|error| Failure::during("mount the root", error))?;
     let attach_all = || {
         std::fs::create_dir_all(&spec.lower).context(|| format!("create {}", spec.lower.display()))?;
         mount::tmpfs(&spec.lower, 0, 0o700)?;
@@ -110,7 +107,7 @@ fn open_host_trees(
         MountSource::Path(path) | MountSource::SingleMount(path) | MountSource::Beneath { path, .. } => {
             open_host_path(volume, path, users).map(Some)
         }
-        MountSource::Tmpfs { options, exec } => open_tmpfs(volume, options, *exec).map(Some),
+        MountSource::Tmpfs { options, exec } => open_tmpfs(spec, volume, options, *exec).map(Some),
         MountSource::Image { .. } => Ok(None),
     });
     host_trees.collect()
@@ -134,6 +131,32 @@ fn open_volumes(
     Ok(volumes)
 }
 
+fn mount_root(spec: &ContainerSpec, users: Option<&OwnedFd>) -> Result<()> {
+    let mut options = spec.overlay_options.clone();
+    options.extend(spec.mount_label.as_deref().map(coracle_selinux::mount_option));
+    let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &options };
+    mount_layers(&spec.layers, Some(upper), spec, users)
+}
+
+/// Only mount(2) takes an option in quotes, as that with an SELinux label is.
+fn overlay_at(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>, target: &Path) -> Result<()> {
+    if upper.is_some_and(|upper| upper.options.iter().any(|option| option.ends_with('"'))) {
+        return mount::mount_legacy(&mount::distinct_layers(layers), upper, target);
+    }
+    mount::overlay_at(layers, upper, target)
+}
+
+/// Returns a new file system whose files have the container's SELinux label.
+pub(super) fn labelled(
+    spec: &ContainerSpec,
+    fs_type: &str,
+    options: &[(&str, &str)],
+    attributes: NewAttributes,
+) -> Result<OwnedFd> {
+    let context = spec.mount_label.as_deref().map(|label| ("context", label));
+    mount::filesystem(fs_type, &[options, context.as_slice()].concat(), attributes)
+}
+
 /// Mounts an overlay of `layers` at `spec.rootfs`. With a user namespace each layer is idmapped, because the kernel cannot
 /// idmap the overlay itself.
 fn mount_layers(
@@ -142,7 +165,7 @@ fn mount_layers(
     spec: &ContainerSpec,
     users: Option<&OwnedFd>,
 ) -> Result<()> {
-    let Some(users) = users else { return mount::overlay_at(layers, upper, &spec.rootfs) };
+    let Some(users) = users else { return overlay_at(layers, upper, &spec.rootfs) };
     mount_idmapped_layers(layers, upper, users, &spec.lower, &spec.rootfs)
 }
 
@@ -169,7 +192,7 @@ pub(crate) fn mount_idmapped_layers(
         mount::attach_at(mount::clone_mapped(&layer, users).map_err(unsupported)?, &mount_point)?;
         Ok(mount_point)
     });
-    mount::overlay_at(&mapped.collect::<Result<Vec<_>>>()?, upper, target).map_err(unsupported)?;
+    overlay_at(&mapped.collect::<Result<Vec<_>>>()?, upper, target).map_err(unsupported)?;
     mount::umount_detach(scratch)
 }
 
@@ -262,7 +285,7 @@ fn cgroups(root: &OwnedFd, spec: &ContainerSpec) -> Result<()> {
         };
         return attach_dir(root, "/sys/fs/cgroup", &tree);
     }
-    let dir = mount::filesystem("tmpfs", &[("mode", "755")], RESTRICTED)?;
+    let dir = labelled(spec, "tmpfs", &[("mode", "755")], RESTRICTED)?;
     attach_dir(root, "/sys/fs/cgroup", &dir)?;
     for (index, (controllers, name)) in spec.hierarchies.iter().enumerate() {
         let options = controllers.split(',').map(|controller| (controller, "")).collect::<Vec<_>>();
@@ -322,11 +345,16 @@ fn open_beneath(dir: &Path, path: &Path) -> Result<OwnedFd> {
     }
 }
 
-fn open_tmpfs(volume: &MountSpec, options: &[(String, String)], exec: bool) -> std::result::Result<OwnedFd, Failure> {
+fn open_tmpfs(
+    spec: &ContainerSpec,
+    volume: &MountSpec,
+    options: &[(String, String)],
+    exec: bool,
+) -> std::result::Result<OwnedFd, Failure> {
     let mut options = options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect::<Vec<_>>();
     let [nosuid, nodev] = ["suid", "dev"].map(|flag| options.extract_if(.., |(name, _)| *name == flag).count() == 0);
     let attributes = NewAttributes { readonly: volume.readonly, noexec: !exec, nosuid, nodev };
-    mount::filesystem("tmpfs", &options, attributes)
+    labelled(spec, "tmpfs", &options, attributes)
         .map_err(|error| Failure::during(&format!("error mounting \"tmpfs\" to rootfs at {:?}", volume.target), error))
 }
 
@@ -364,7 +392,7 @@ fn make_path_readonly(root: &OwnedFd, path: &Path) -> Result<()> {
 }
 
 /// Masks `path` if it exists. All directories share one empty tmpfs, because a host with many CPUs has many to mask.
-fn mask(root: &OwnedFd, path: &Path, empty_dir: &mut Option<OwnedFd>) -> Result<()> {
+fn mask(spec: &ContainerSpec, root: &OwnedFd, path: &Path, empty_dir: &mut Option<OwnedFd>) -> Result<()> {
     let Some(found) = find(root, path)? else { return Ok(()) };
     if !is_dir(&found) {
         return mount::attach(mount::clone_tree(Path::new("/dev/null"), false)?, found);
@@ -372,7 +400,7 @@ fn mask(root: &OwnedFd, path: &Path, empty_dir: &mut Option<OwnedFd>) -> Result<
     if let Some(empty_dir) = empty_dir {
         return mount::attach(mount::clone_tree_of(empty_dir, false)?, found);
     }
-    let tree = mount::filesystem("tmpfs", &[], NewAttributes { readonly: true, ..RESTRICTED })?;
+    let tree = labelled(spec, "tmpfs", &[], NewAttributes { readonly: true, ..RESTRICTED })?;
     mount::attach(&tree, found)?;
     // Only an attached mount can be cloned.
     *empty_dir = Some(tree);

@@ -37,6 +37,9 @@ pub(crate) fn container_config(
     if let Some(profile) = oci.seccomp.as_deref().and_then(|text| coracle_json::from_str::<Value>(text).ok()) {
         linux["seccomp"] = profile;
     }
+    if let Some(label) = &spec.mount_label {
+        linux["mountLabel"] = json!(label);
+    }
     json!({
         "ociVersion": "1.0.2",
         "root": {"path": text(rootfs), "readonly": spec.readonly_rootfs},
@@ -62,6 +65,9 @@ pub(crate) fn process_config(process: &ProcessSpec) -> Value {
     });
     if let Some(profile) = &process.apparmor_profile {
         config["apparmorProfile"] = json!(profile);
+    }
+    if let Some(label) = &process.selinux_label {
+        config["selinuxLabel"] = json!(label);
     }
     config
 }

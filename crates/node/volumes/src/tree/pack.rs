@@ -186,7 +186,8 @@ pub(super) fn xattrs_of(path: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         names => names?,
     };
     let mut xattrs = Vec::new();
-    for name in names {
+    // An SELinux label belongs to the host and to the last pod. The next one sets its own.
+    for name in names.filter(|name| name != "security.selinux") {
         xattrs.extend(xattr::get_deref(path, &name)?.map(|value| (name.as_bytes().to_vec(), value)));
     }
     xattrs.order();

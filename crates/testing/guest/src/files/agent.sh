@@ -2,6 +2,9 @@
 # Runs the scripts that the test sends through the virtio serial port "agent". A request is the script's length on one line,
 # then the script. A response is the exit code and the output's length on one line, then the output. When the test closes the
 # port, the guest powers off.
+# A test may add this file, to change the process that runs its scripts.
+# shellcheck source=/dev/null
+if [ -e /etc/before-agent ]; then . /etc/before-agent; fi
 port=
 for name in /sys/class/virtio-ports/*/name; do
   if [ "$(cat "$name")" = agent ]; then

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use coracle_backoff::Backoff;
 use coracle_host::info::FsStat;
 use coracle_plugins::csi::{self, PublishRequest, Stats, StatsRequest, Strings, VolumePath, capability, unit};
+use coracle_selinux::policy;
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -192,6 +193,14 @@ impl Task {
             let message = "volume uses the ReadWriteOncePod access mode and is already in use by another pod";
             return Err((SET_UP, Error::message(message)));
         }
+        let of_policy =
+            (request.takes_mount_label(spec) && coracle_selinux::is_enabled()).then(policy::contexts).flatten();
+        let labelled = of_policy.map(|of_policy| request.with_mount_label(&of_policy));
+        if labelled.is_some() && self.progress == Progress::None && *staged != Progress::None {
+            // It may still be staged with the label of the previous pod.
+            volume.unstage(&ctx, &mut staged).await.map_err(|error| ("UnmountDevice", error))?;
+        }
+        let request = labelled.as_ref().unwrap_or(request);
         let mut staging_target_path = String::new();
         if request.claim.is_some() && driver.has(capability::STAGE_UNSTAGE_VOLUME) {
             let staging = volume.stage(&ctx, &mut staged, driver, request, &publish_context);

@@ -10,7 +10,7 @@ use k8s_openapi::api::storage::v1::CSIDriverSpec;
 
 use super::record::{Record, sha256};
 use crate::context::Context;
-use crate::volumes::fs_group;
+use crate::volumes::{fs_group, selinux};
 use crate::{Error, Result};
 
 /// The lifetime of a token if the CSIDriver names none.
@@ -98,6 +98,19 @@ impl Request {
 
     pub(super) fn needs_attachment(&self, spec: &CSIDriverSpec) -> bool {
         self.claim.is_some() && spec.attach_required != Some(false)
+    }
+
+    /// Returns whether the volume can be mounted with the SELinux label of a pod, which no other pod may then use.
+    pub(super) fn takes_mount_label(&self, spec: &CSIDriverSpec) -> bool {
+        spec.se_linux_mount == Some(true) && self.access_modes == ["ReadWriteOncePod"] && !self.block
+    }
+
+    /// Returns this request with the pod's SELinux label as a mount option, if it has one for the volume.
+    pub(super) fn with_mount_label(&self, of_policy: &coracle_selinux::Labels) -> Self {
+        let label = self.claim.as_ref().and_then(|claim| selinux::mount_label(&self.pod, claim.name(), of_policy));
+        let mut request = self.clone();
+        request.mount_options.extend(label.as_deref().map(coracle_selinux::mount_option));
+        request
     }
 
     /// `capabilities` are the driver's.
@@ -230,6 +243,25 @@ mod tests {
         let modes = ["ReadWriteOnce", "ReadWriteOncePod", "ReadOnlyMany", "ReadWriteMany"];
         assert_eq!(modes.map(|name| mode(name, &[])), [1, 1, 3, 5]);
         assert_eq!(modes.map(|name| mode(name, &[capability::SINGLE_NODE_MULTI_WRITER])), [7, 6, 3, 5]);
+    }
+
+    #[test]
+    fn only_an_exclusive_volume_of_a_willing_driver_is_mounted_with_a_label() {
+        let spec = |is_willing| CSIDriverSpec { se_linux_mount: Some(is_willing), ..CSIDriverSpec::default() };
+        let mut exclusive = request("ReadWriteOncePod", "", &[false]);
+        assert!(exclusive.takes_mount_label(&spec(true)) && !exclusive.takes_mount_label(&spec(false)));
+        assert!(!request("ReadWriteOnce", "", &[false]).takes_mount_label(&spec(true)));
+
+        let container = json!({
+            "name": "a",
+            "volumeMounts": [{"name": "v", "mountPath": "/v"}],
+            "securityContext": {"seLinuxOptions": {"level": "s0:c1,c2"}},
+        });
+        exclusive.pod.spec.get_or_insert_default().containers.push(coracle_json::from_value(container).expect("valid"));
+        let of_policy =
+            coracle_selinux::Labels { process: None, file: "u:o:t:s0".into(), image: String::new(), privileged: None };
+        let mount = exclusive.with_mount_label(&of_policy).capability(&[]).mount;
+        assert_eq!(mount.expect("a file system").mount_flags, [r#"context="u:o:t:s0:c1,c2""#]);
     }
 
     #[test]

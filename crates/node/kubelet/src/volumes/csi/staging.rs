@@ -81,7 +81,7 @@ impl Volume {
         Ok(())
     }
 
-    async fn unstage(&self, ctx: &Context, staged: &mut Progress) -> Result<()> {
+    pub(super) async fn unstage(&self, ctx: &Context, staged: &mut Progress) -> Result<()> {
         let driver = ctx.csi.drivers.get(&self.record.driver)?;
         let root = ctx.config.root_dir.clone();
         let staging = self.record.staging();
