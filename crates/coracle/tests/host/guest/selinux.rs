@@ -22,20 +22,29 @@ fn selinux_confines_pods_and_containers() {
     let options =
         Options { files, ports: vec![PORT], kernel_arguments: "security=selinux".into(), ..Options::default() };
     let guest = Guest::start(&options).expect("a guest");
-    assert_eq!(guest.ok("cat /sys/fs/selinux/enforce", TIMEOUT).expect("SELinux"), "1");
+    let state = guest.ok(&format!("cat /sys/fs/selinux/enforce; echo; {OWN_LABEL}"), TIMEOUT).expect("SELinux");
+    assert_eq!(state, "1\nsystem_u:system_r:initrc_t:s0", "{}", guest.console());
 
-    let cluster = GuestCluster::up(guest, dir, "--demo");
-    wait_for("the end of the demo", TIMEOUT, || {
-        let log = cluster.ok("cat /run/up.log; kill -0 $(cat /run/up.pid)");
-        log.contains("called through DNS and Service").then_some(())
-    });
-    let _ = cluster.kubectl.ok(&["delete", "deployment/demo", "--wait=false"]);
-
+    let cluster = GuestCluster::up(guest, dir, "");
     let label = a_pod_uses_its_own_files(&cluster);
     a_host_path_opens_no_other_pods_files(&cluster, &label);
     other_kinds_of_pod_have_their_labels(&cluster);
     a_level_outlives_its_sandbox(&cluster, &label);
+    let _ = cluster.kubectl.ok(&["delete", "pod", "owner"]);
+    cluster.stop();
+
     let _ = cluster.ok(include_str!("selinux_engine.sh"));
+    the_demo_responds(&cluster);
+}
+
+fn the_demo_responds(cluster: &GuestCluster) {
+    cluster.start_again("--demo");
+    wait_for("the end of the demo", TIMEOUT, || {
+        let log = cluster.ok("cat /run/up.log; kill -0 $(cat /run/up.pid)");
+        log.contains("called through DNS and Service").then_some(())
+    });
+    let labels = cluster.ok("for pid in $(cat /sys/fs/cgroup/kubepods/*/*/*/cgroup.procs); do grep -o container_t /proc/$pid/attr/current; done");
+    assert_eq!(labels, "container_t\ncontainer_t");
 }
 
 /// Compiles the policy in `dir`, and returns what the guest needs to enforce it.
@@ -116,7 +125,7 @@ fn a_pod_uses_its_own_files(cluster: &GuestCluster) -> String {
 /// A pod of the same level does read them, so it is the level that separates the two.
 fn a_host_path_opens_no_other_pods_files(cluster: &GuestCluster, label: &str) {
     let uid = cluster.kubectl.value("pod/owner", ".metadata.uid");
-    let dir = format!("/var/lib/coracle/node/kubelet/pods/{uid}/volumes");
+    let dir = format!("/var/lib/kubelet/pods/{uid}/volumes");
     let paths = [
         ("disk", format!("{dir}/kubernetes.io~empty-dir/disk")),
         ("key", cluster.ok(&format!("readlink -f {dir}/kubernetes.io~secret/secret/key"))),
@@ -167,5 +176,4 @@ fn a_level_outlives_its_sandbox(cluster: &GuestCluster, label: &str) {
     cluster.kubectl.wait("pod/owner", &format!("{status}.restartCount"), "1", TIMEOUT);
     cluster.kubectl.wait("pod/owner", &format!("{status}.ready"), "true", TIMEOUT);
     assert_eq!(cluster.in_container("owner", &format!("cat /claim/file; {OWN_LABEL}")), format!("private\n{label}"));
-    cluster.stop();
 }

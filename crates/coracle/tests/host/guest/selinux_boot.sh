@@ -13,6 +13,8 @@ label var_lib_t /var/lib
 label var_run_t /run
 label null_device_t /dev/null
 
+# The console shows each denial.
 echo 0 >/proc/sys/kernel/printk_ratelimit
+dmesg -n 6
 printf system_u:system_r:initrc_t:s0 >/proc/self/attr/current
 echo 1 >/sys/fs/selinux/enforce

@@ -14,4 +14,4 @@ done
 sed -i '/^(selinuxuser /d' base.cil
 # What `setsebool -P` does.
 sed -i 's/(boolean container_use_host_all_caps false)/(boolean container_use_host_all_caps true)/' container.cil
-tool "$1/usr/bin/secilc" --multiple-decls --disable-neverallow --output=policy --filecontext=/dev/null ./*.cil
+tool "$1/usr/bin/secilc" --multiple-decls --disable-neverallow --policyvers=33 --output=policy --filecontext=/dev/null ./*.cil
