@@ -11,7 +11,7 @@ use crate::{Context, Result};
 pub struct Machine {
     /// The kernel's host name.
     pub hostname: String,
-    /// CPUs this process may run on.
+    /// The CPUs that containers can use, whatever the quota and the affinity of this process.
     pub cpus: usize,
     /// Bytes.
     pub memory: u64,
@@ -38,7 +38,7 @@ pub fn machine() -> Machine {
     let meminfo = read("/proc/meminfo");
     Machine {
         hostname: uname.nodename().to_string_lossy().into_owned(),
-        cpus: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
+        cpus: cpu_count(&read),
         memory: meminfo_bytes(&meminfo, "MemTotal"),
         swap: meminfo_bytes(&meminfo, "SwapTotal"),
         kernel_version: uname.release().to_string_lossy().into_owned(),
@@ -127,6 +127,22 @@ pub fn now_nanos() -> i64 {
     i64::try_from(now.as_nanos()).unwrap_or(i64::MAX)
 }
 
+/// Counts the online CPUs that the root cgroup may use. That root is a container's if this runs in one.
+fn cpu_count(read: &dyn Fn(&str) -> String) -> usize {
+    let count = |path: &str| {
+        let size = |range: &str| {
+            let (first, last) = range.split_once('-').unwrap_or((range, range));
+            Some(last.parse::<usize>().ok()?.checked_sub(first.parse().ok()?)? + 1)
+        };
+        read(path).trim().split(',').map(size).sum::<Option<usize>>()
+    };
+
+    let lists =
+        ["devices/system/cpu/online", "fs/cgroup/cpuset.cpus.effective", "fs/cgroup/cpuset/cpuset.effective_cpus"];
+    let fewest = lists.iter().filter_map(|list| count(&format!("/sys/{list}"))).min();
+    fewest.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, std::num::NonZero::get))
+}
+
 fn os_image() -> String {
     let release = read("/etc/os-release");
     let name = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
@@ -150,6 +166,18 @@ fn read(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cpus_are_those_of_the_host_or_of_its_container() {
+        let count = |allowed: &str| {
+            cpu_count(&|path| match path {
+                "/sys/devices/system/cpu/online" => "0-61,63\n".to_owned(),
+                "/sys/fs/cgroup/cpuset.cpus.effective" => allowed.to_owned(),
+                _ => String::new(),
+            })
+        };
+        assert_eq!([count(""), count("1,4-6\n")], [63, 4]);
+    }
 
     #[test]
     fn reads_machine_information() {
