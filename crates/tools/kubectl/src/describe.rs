@@ -245,7 +245,11 @@ async fn events(reader: &Reader<'_>, resource: &Resource, object: &Value) -> Str
             component => component,
         };
         let (kind, reason, message) = (event.str_at(&["type"]), event.str_at(&["reason"]), event.str_at(&["message"]));
-        text.raw(1, &format!("{kind}\t{reason}\t{}\t{from}\t{}", event_age(event, text.now), message.trim()));
+        let message = match event.str_at(&["involvedObject", "fieldPath"]) {
+            "" => message.trim().to_owned(),
+            container => format!("{container}: {}", message.trim()),
+        };
+        text.raw(1, &format!("{kind}\t{reason}\t{}\t{from}\t{message}", event_age(event, text.now)));
     }
     text.finish()
 }
