@@ -253,6 +253,10 @@ fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
                 // A single layer would be bind-mounted, which shows its whiteouts as device nodes.
                 layers.insert(0, dirs.empty_layer());
             }
+            if is_in_no_layer(&layers, Path::new(&mount.image_sub_path)) {
+                let path = &mount.image_sub_path;
+                return Err(Error::InvalidArgument(format!("subPath {path:?} does not exist in image {image:?}")));
+            }
             MountSource::Image { layers, sub_path: mount.image_sub_path.clone() }
         }
         None => MountSource::Path(host_source(&mount.host_path)?),
@@ -269,6 +273,20 @@ fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
         recursive_readonly: mount.recursive_read_only,
         propagation: mount.propagation.into(),
     })
+}
+
+/// Returns whether an image certainly lacks a path. Behind a symlink or a whiteout, only the mount can tell.
+fn is_in_no_layer(layers: &[PathBuf], path: &Path) -> bool {
+    let mut dirs = layers.to_vec();
+    for component in path.components() {
+        let std::path::Component::Normal(name) = component else { return false };
+        dirs.iter_mut().for_each(|dir| dir.push(name));
+        dirs.retain(|dir| !dir.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound));
+        if dirs.iter().any(|dir| !dir.symlink_metadata().is_ok_and(|metadata| metadata.is_dir())) {
+            return false;
+        }
+    }
+    dirs.is_empty()
 }
 
 /// Rejects mounts inside `/proc`, except on the files that tools like LXCFS override. Source: runc `checkProcMount`.
@@ -397,6 +415,18 @@ pub(crate) fn limits(resources: &cri::LinuxContainerResources) -> Limits {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_sub_path_is_missing_only_if_no_layer_can_have_it() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let layers = ["lower", "upper"].map(|name| dir.path().join(name));
+        std::fs::create_dir_all(layers[0].join("a/b")).expect("create directory");
+        std::fs::create_dir_all(layers[1].join("a")).expect("create directory");
+        std::os::unix::fs::symlink("/a", layers[1].join("link")).expect("link");
+
+        let missing = ["", "a/b", "link/b", "a/c", "c/d"].map(|path| is_in_no_layer(&layers, Path::new(path)));
+        assert_eq!(missing, [false, false, false, true, true]);
+    }
 
     #[test]
     fn rejects_mounts_inside_proc() {
