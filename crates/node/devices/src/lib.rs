@@ -30,6 +30,7 @@ use crate::cpu::{CpuManager, CpuPolicy};
 use crate::dra::DraManager;
 use crate::plugins::PluginManager;
 pub use crate::plugins::ResourceCount;
+pub use crate::pod_resources::RequestCounts;
 
 /// Why the managers cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -90,6 +91,7 @@ pub struct Devices {
     plugins: PluginManager,
     dra: DraManager,
     cpus: Arc<CpuManager>,
+    requests: Arc<std::sync::Mutex<RequestCounts>>,
 }
 
 /// What all managers use.
@@ -128,6 +130,7 @@ impl Devices {
             plugins: PluginManager::start(shared.clone())?,
             dra: DraManager::start(shared.clone())?,
             cpus,
+            requests: Arc::default(),
             shared,
         })
     }
@@ -169,6 +172,18 @@ impl Devices {
     #[must_use]
     pub fn counts(&self) -> BTreeMap<String, ResourceCount> {
         self.plugins.counts()
+    }
+
+    /// Counts the prepared ResourceClaims, and those of each driver.
+    #[must_use]
+    pub fn claims_in_use(&self) -> (usize, BTreeMap<String, usize>) {
+        self.dra.claims_in_use()
+    }
+
+    /// Counts the requests to the pod-resources API.
+    #[must_use]
+    pub fn pod_resources_requests(&self) -> RequestCounts {
+        *coracle_tasks::locked(&self.requests)
     }
 
     /// Checks what waiting would not change.

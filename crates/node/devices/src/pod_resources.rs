@@ -10,19 +10,38 @@ use coracle_plugins::pod_resources::{
     PodResources,
 };
 use coracle_plugins::{Service, Status};
+use coracle_tasks::locked;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::Devices;
 use crate::reuse::containers;
 
+/// Its messages are those of `v1` with fewer fields, and clients skip the others.
+const LIST_V1ALPHA1: &str = "/v1alpha1.PodResourcesLister/List";
+
+/// How often each method of the pod-resources API was called.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RequestCounts {
+    /// `List`.
+    pub list: u64,
+    /// `Get`.
+    pub get: u64,
+    /// `GetAllocatableResources`.
+    pub get_allocatable: u64,
+}
+
 pub(crate) fn service(devices: &Devices, pods: Arc<dyn Fn() -> Vec<Arc<Pod>> + Send + Sync>) -> Service {
     let list = {
         let (devices, pods) = (devices.clone(), pods.clone());
-        move |(): ()| ready(Ok(PodList { pods: pods().iter().map(|pod| of_pod(&devices, pod)).collect() }))
+        move |(): ()| {
+            locked(&devices.requests).list += 1;
+            ready(Ok(PodList { pods: pods().iter().map(|pod| of_pod(&devices, pod)).collect() }))
+        }
     };
     let get = {
         let devices = devices.clone();
         move |GetRequest { name, namespace }| {
+            locked(&devices.requests).get += 1;
             let found = pods().into_iter().find(|pod| pod.name() == name && pod.namespace() == namespace);
             let missing = || Status::not_found(format!("pod {name} in namespace {namespace} not found"));
             ready(found.map(|pod| GetResponse { pod: Some(of_pod(&devices, &pod)) }).ok_or_else(missing))
@@ -30,10 +49,12 @@ pub(crate) fn service(devices: &Devices, pods: Arc<dyn Fn() -> Vec<Arc<Pod>> + S
     };
     let devices = devices.clone();
     let allocatable = move |(): ()| {
+        locked(&devices.requests).get_allocatable += 1;
         let cpu_ids = devices.cpus.allocatable().into_iter().map(i64::from).collect();
         ready(Ok(Allocatable { devices: devices.plugins.allocatable(), cpu_ids }))
     };
-    Service::default().unary(LIST, list).unary(GET, get).unary(GET_ALLOCATABLE, allocatable)
+    let lists = Service::default().unary(LIST_V1ALPHA1, list.clone()).unary(LIST, list);
+    lists.unary(GET, get).unary(GET_ALLOCATABLE, allocatable)
 }
 
 fn of_pod(devices: &Devices, pod: &Pod) -> PodResources {

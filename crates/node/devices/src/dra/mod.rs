@@ -72,6 +72,11 @@ impl DraManager {
         self.0.checkpoint.read(|state| state.values().flat_map(|record| record.pods.iter().cloned()).collect())
     }
 
+    /// Counts the prepared claims, and those of each driver.
+    pub fn claims_in_use(&self) -> (usize, BTreeMap<String, usize>) {
+        self.0.checkpoint.read(count_prepared)
+    }
+
     /// Prepares the pod's claims, after checking that it may use all of them.
     pub(crate) async fn prepare(&self, pod: &Pod) -> Result<(), String> {
         let mut generated = Vec::new();
@@ -175,6 +180,16 @@ impl DraManager {
     }
 }
 
+fn count_prepared(state: &State) -> (usize, BTreeMap<String, usize>) {
+    let mut total = 0;
+    let mut by_driver = BTreeMap::new();
+    for record in state.values().filter(|record| record.drivers.values().all(Option::is_some)) {
+        total += 1;
+        record.drivers.keys().for_each(|driver| *by_driver.entry(driver.clone()).or_default() += 1);
+    }
+    (total, by_driver)
+}
+
 fn request(uid: &str, namespace: &str, name: &str) -> Claims {
     Claims { claims: vec![Claim { namespace: namespace.to_owned(), uid: uid.to_owned(), name: name.to_owned() }] }
 }
@@ -208,6 +223,16 @@ mod tests {
     use coracle_json::{from_value, json};
 
     use super::*;
+
+    #[test]
+    fn only_prepared_claims_are_in_use() {
+        let claim = |second: Option<Vec<Device>>| {
+            let drivers = [("a".to_owned(), Some(Vec::new())), ("b".to_owned(), second)];
+            ClaimRecord { drivers: drivers.into(), ..ClaimRecord::default() }
+        };
+        let state = [("done".to_owned(), claim(Some(Vec::new()))), ("half".to_owned(), claim(None))].into();
+        assert_eq!(count_prepared(&state), (1, [("a".to_owned(), 1), ("b".to_owned(), 1)].into()));
+    }
 
     #[test]
     fn waits_for_the_claims_of_force_deleted_pods() {
