@@ -55,7 +55,7 @@ impl AgentFlags {
         node.external_ips = super::node::external_ips(external, &node.cloud).context("--node-external-ip")?;
         Ok(AgentOptions {
             node,
-            kubelet: kubelet.settings(pod_cidr)?,
+            kubelet: self.kubelet.resolve(pod_cidr)?,
             kubelet_addresses: self.kubelet.addresses(),
             runtime: kubelet.runtime.options()?,
             shim: std::env::current_exe().context("find this binary")?,

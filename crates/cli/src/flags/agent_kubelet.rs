@@ -12,7 +12,15 @@ use crate::commands::components::{self, Sources};
 use crate::commands::service::flags_of;
 
 /// The flags of `coracle kubelet` whose names mean something else, or nothing, beside those of other components.
-const PREFIXED: [&str; 4] = ["address", "port", "healthz-bind-address", "healthz-port"];
+const PREFIXED: [&str; 7] = [
+    "address",
+    "port",
+    "healthz-bind-address",
+    "healthz-port",
+    "tls-min-version",
+    "tls-cipher-suites",
+    "tls-curve-preferences",
+];
 
 #[derive(Debug, Args)]
 pub struct AgentKubeletFlags {
@@ -46,6 +54,15 @@ pub struct KubeletProcessFlags {
     /// Port of the kubelet's unauthenticated /healthz, usually 10248 [default: 0, none].
     #[arg(long, value_name = "PORT")]
     kubelet_healthz_port: Option<u16>,
+    /// Minimum TLS version of the kubelet's API: VersionTLS12 or VersionTLS13 [default: VersionTLS12].
+    #[arg(long, value_name = "VERSION")]
+    kubelet_tls_min_version: Option<String>,
+    /// Cipher suites of the kubelet's API for TLS 1.2 [default: all secure ones].
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    kubelet_tls_cipher_suites: Vec<String>,
+    /// Key exchange groups of the kubelet's API by their IANA numbers, such as 29 for X25519.
+    #[arg(long, value_name = "NUMBERS", value_delimiter = ',')]
+    kubelet_tls_curve_preferences: Vec<u16>,
 }
 
 impl AgentKubeletFlags {
@@ -66,6 +83,20 @@ impl AgentKubeletFlags {
         })?;
         *self = Self { from_file, ..merged };
         Ok(file.warnings)
+    }
+
+    /// Validates the flags. See [`KubeletSettingsFlags::settings`].
+    pub fn resolve(&self, pod_cidr: Option<&str>) -> Result<coracle_kubelet::Config> {
+        let mut settings = self.settings.settings(pod_cidr)?;
+        let own = &self.own;
+        let version_min = own.kubelet_tls_min_version.as_deref();
+        super::hardening::restrict_tls(
+            &mut settings,
+            version_min,
+            &own.kubelet_tls_cipher_suites,
+            &own.kubelet_tls_curve_preferences,
+        )?;
+        Ok(settings)
     }
 
     pub fn addresses(&self) -> KubeletAddresses {
@@ -94,6 +125,7 @@ pub fn node_ids() -> Vec<clap::Id> {
     let command = KubeletProcessFlags::augment_args(clap::Command::new("coracle"));
     let command = super::reclaim::ReclaimFlags::augment_args(super::kubelet::PodFlags::augment_args(command));
     let command = super::containers::ContainerFlags::augment_args(command);
+    let command = super::hardening::HardeningFlags::augment_args(command);
     let ids = command.get_arguments().map(|argument| argument.get_id().clone());
     ids.chain(super::node::IDS.map(clap::Id::from)).collect()
 }
@@ -116,7 +148,7 @@ mod tests {
         let matches = command.try_get_matches_from(line.split_whitespace())?;
         let mut flags = AgentKubeletFlags::from_arg_matches(&matches)?;
         let warnings = flags.read_file(&matches)?;
-        Ok((flags.settings.settings(None)?, flags.addresses(), warnings))
+        Ok((flags.resolve(None)?, flags.addresses(), warnings))
     }
 
     #[test]
@@ -180,6 +212,32 @@ syncFrequency: 1s";
         assert_eq!(count("--eviction-hard nodefs.inodesFree<1%", "mergeDefaultEvictionSettings: true")?, defaults);
         assert_eq!(count("", "evictionHard: {nodefs.inodesFree: 1%}\nmergeDefaultEvictionSettings: false")?, 1);
         assert_eq!([count("", "evictionHard: {}")?, count("--eviction-hard=", "")?], [0, 0]);
+        Ok(())
+    }
+
+    #[test]
+    fn settings_that_protect_something_take_effect() -> Result<()> {
+        let fields = "
+enableProfilingHandler: false
+enableSystemLogHandler: false
+failCgroupV1: true
+failSwapOn: true
+maxPods: 100000
+podsPerCore: 2
+protectKernelDefaults: true
+tlsCurvePreferences: [29]
+tlsMinVersion: VersionTLS13";
+        let (settings, _, warnings) = parse("", fields)?;
+        assert_eq!(warnings, [""; 0]);
+        let demands = coracle_kubelet::HostDemands { no_swap: true, cgroup_v2: true, kernel_defaults: true };
+        assert_eq!((settings.host_demands, settings.serves_host_logs), (demands, false));
+        assert_eq!(settings.pods_max as usize, 2 * coracle_host::info::machine().cpus);
+        assert!(settings.tls_provider.cipher_suites.iter().all(|suite| suite.tls13().is_some()));
+        assert_eq!(settings.tls_provider.kx_groups.len(), 1);
+
+        let suites = "[TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_RSA_WITH_AES_128_GCM_SHA256]";
+        let (settings, ..) = parse("", &format!("tlsMinVersion: VersionTLS10\ntlsCipherSuites: {suites}"))?;
+        assert_eq!(settings.tls_provider.cipher_suites.iter().filter(|suite| suite.tls13().is_none()).count(), 1);
         Ok(())
     }
 

@@ -28,6 +28,8 @@ pub struct KubeletSettingsFlags {
     #[command(flatten)]
     containers: super::containers::ContainerFlags,
     #[command(flatten)]
+    hardening: super::hardening::HardeningFlags,
+    #[command(flatten)]
     pub node: super::node::NodeFlags,
     #[command(flatten)]
     reclaim: ReclaimFlags,
@@ -84,6 +86,7 @@ impl KubeletSettingsFlags {
         };
         self.pods.apply(&mut settings)?;
         self.containers.apply(&mut settings)?;
+        self.hardening.apply(&mut settings);
         self.reclaim.apply(&mut settings)?;
         settings.validate()?;
         Ok(settings)

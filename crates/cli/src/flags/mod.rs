@@ -13,6 +13,7 @@ pub mod controllers;
 pub mod disable;
 pub mod docker_socket;
 pub mod feature_gates;
+pub mod hardening;
 pub mod host_guard;
 pub mod ip_families;
 pub mod kubeconfigs;

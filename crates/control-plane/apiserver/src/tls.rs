@@ -133,6 +133,14 @@ impl CipherSuites {
         Arc::new(provider)
     }
 
+    /// Returns a provider that has no suite of an excluded TLS version, for a server that takes nothing else.
+    #[must_use]
+    pub fn exclusive_provider(&self) -> Arc<CryptoProvider> {
+        let mut provider = self.provider();
+        Arc::make_mut(&mut provider).cipher_suites.retain(|suite| suite.tls13().is_some() || !self.only_tls13);
+        provider
+    }
+
     fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
         if self.only_tls13 { ONLY_TLS13 } else { rustls::ALL_VERSIONS }
     }

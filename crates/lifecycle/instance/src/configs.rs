@@ -20,7 +20,7 @@ pub fn runtime_config(data_dir: &DataDir, shim: &Path, names: &HostNames) -> cor
         data_dir: data_dir.node().join("runtime"),
         run_dir: names.run_dir.join("runtime"),
         shim_exe: shim.to_owned(),
-        shim_cgroup: format!("{}/shims", names.cgroup_root),
+        shim_cgroup: names.shim_cgroup(),
         netns_prefix: names.netns_prefix.clone(),
         oci_runtimes: BTreeMap::new(),
     }

@@ -31,6 +31,12 @@ pub struct HostNames {
 }
 
 impl HostNames {
+    /// Returns the cgroup of the built-in runtime's shims.
+    #[must_use]
+    pub fn shim_cgroup(&self) -> String {
+        format!("{}/shims", self.cgroup_root)
+    }
+
     /// Derives the names from that of the instance.
     #[must_use]
     pub fn of(instance: &str) -> Self {

@@ -355,6 +355,11 @@ async fn start_kubelet(
         node_name: config.settings.node_name.clone(),
         node_ips: host.ips.clone(),
         volumes_dir: Some(config.data_dir.volumes()),
+        outer_fields: crate::standalone::address_fields(
+            host.reservations.kubelet_listener.local_addr().ok(),
+            options.kubelet_addresses.healthz,
+        ),
+        runtime_cgroup: options.runtime.remote.is_none().then(|| names.host.shim_cgroup()),
         external_ips: options.node.external_ips.clone(),
         root_dir,
         stand_in: (!is_added).then(|| Arc::new(coracle_kubelet::StandIn::new(host.reservations.kubelet_root.clone()))),

@@ -30,7 +30,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::context::Ctx;
 use crate::error::IoContext;
-use crate::{Error, Result, ServingTls};
+use crate::{Config, Error, Result, ServingTls};
 pub(crate) use stats::{CpuSamples, node_working_set};
 
 /// The buffer size of an in-process connection.
@@ -63,19 +63,19 @@ pub(crate) struct Listener {
     tls: watch::Sender<Arc<rustls::ServerConfig>>,
 }
 
-pub(crate) fn listen(socket: &std::net::TcpListener, tls: &ServingTls) -> Result<Listener> {
+pub(crate) fn listen(socket: &std::net::TcpListener, tls: &ServingTls, config: &Config) -> Result<Listener> {
     let tcp = socket.set_nonblocking(true).and_then(|()| socket.try_clone()).and_then(TcpListener::from_std);
     let tcp = tcp.context(|| "listen on the kubelet's port".to_owned())?;
-    Ok(Listener { tcp, tls: watch::Sender::new(Arc::new(server_config(tls)?)) })
+    Ok(Listener { tcp, tls: watch::Sender::new(Arc::new(server_config(tls, config)?)) })
 }
 
-pub(crate) fn server_config(tls: &ServingTls) -> Result<rustls::ServerConfig> {
+pub(crate) fn server_config(tls: &ServingTls, settings: &Config) -> Result<rustls::ServerConfig> {
     let failed = |action: &str, error: &dyn std::fmt::Display| Error::message(format!("{action}: {error}"));
     let identity = coracle_tls::identity(&tls.cert_chain_pem, &tls.key_pem)
         .map_err(|error| failed("use the serving certificate", &error))?;
     let verifier = coracle_tls::ClientVerifier::new(coracle_tls::certificates(&tls.client_ca_pem))
         .ok_or_else(|| failed("use the client CA", &"no certificate in the PEM text"))?;
-    let mut config = rustls::ServerConfig::builder_with_provider(coracle_tls::provider())
+    let mut config = rustls::ServerConfig::builder_with_provider(settings.tls_provider.clone())
         .with_safe_default_protocol_versions()
         .map_err(|error| failed("set up TLS", &error))?
         .with_client_cert_verifier(Arc::new(verifier))
@@ -226,6 +226,9 @@ async fn handle(ctx: &Ctx, request: Request<Incoming>, peer: &Peer) -> Response<
         ["stats", "summary"] if is_read => stats::summary(ctx, request.uri().query().unwrap_or_default()).await,
         ["configz"] if is_read => json(&configz::describe(&ctx.config)),
         ["metrics", rest @ ..] if is_read => metrics::serve(ctx, rest).await,
+        ["logs", ..] if !ctx.config.serves_host_logs => {
+            text(StatusCode::METHOD_NOT_ALLOWED, "logs endpoint is disabled.\n")
+        }
         ["logs", ..] if is_read => node_logs::serve(request.uri(), request.headers()).await,
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }

@@ -18,7 +18,7 @@ impl Worker {
     pub(crate) async fn remove_dead_containers(&mut self) {
         // The limit of the whole node is for the garbage collector.
         let (policy, now) = (ContainerGcPolicy { total_max: None, ..self.ctx.config.container_gc }, Instant::now());
-        let age = |id: &str| self.exits.get(id).map(|exit| now - *exit).unwrap_or_default();
+        let age = |id: &str| self.records.exited_at(id).map(|exit| now - exit).unwrap_or_default();
         let excess: Vec<_> = policy.excess(&[&self.runtime], &age).into_iter().cloned().collect();
         for container in excess {
             if remove_dead_container(&self.ctx, &container).await {
@@ -84,6 +84,7 @@ impl Worker {
 pub(crate) async fn remove_dead_container(ctx: &Context, container: &ContainerStatus) -> bool {
     if let Err(error) = ctx.runtime.remove_container(&container.id).await {
         tracing::warn!(%error, id = container.id, "failed to remove dead container");
+        ctx.events.warning(&ctx.node_reference(), "ContainerGCFailed", &error.to_string());
         return false;
     }
     let (log, name) = (container.log_path.clone(), &container.metadata.name);

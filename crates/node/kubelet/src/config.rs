@@ -36,6 +36,18 @@ pub struct Config {
     pub host_sockets: Vec<SocketAddr>,
     /// If `None`, the API is served only in-process.
     pub tls: Option<ServingTls>,
+    /// The cipher suites and key exchange groups of the API. TLS 1.2 is served if it has a suite.
+    pub tls_provider: Arc<rustls::crypto::CryptoProvider>,
+    /// Whether the API serves the host's `/var/log`. Source: `enableSystemLogHandler`.
+    pub serves_host_logs: bool,
+    /// The fields of `/configz` that the caller implements, such as `healthzPort`. They are merged into the others.
+    pub outer_fields: coracle_json::Value,
+    /// There is no API server, so the kubelet has no Node and runs only static pods.
+    pub is_standalone: bool,
+    /// The hosts on which the kubelet refuses to start.
+    pub host_demands: crate::HostDemands,
+    /// The cgroup of the runtime's own processes, for `/stats/summary`.
+    pub runtime_cgroup: Option<String>,
     /// Serves the node's part of `coracle backup`. Without it, that route does not exist.
     pub exporter: Option<Arc<dyn crate::Exporter>>,
     /// Shows the kubelet's root to pods with `hostPID`.
@@ -134,6 +146,12 @@ impl Default for Config {
             listener: None,
             host_sockets: Vec::new(),
             tls: None,
+            tls_provider: coracle_tls::provider(),
+            serves_host_logs: true,
+            outer_fields: coracle_json::json!({}),
+            is_standalone: false,
+            host_demands: crate::HostDemands::default(),
+            runtime_cgroup: None,
             exporter: None,
             stand_in: None,
             upgrader: None,

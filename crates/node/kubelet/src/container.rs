@@ -47,6 +47,8 @@ pub(crate) struct ContainerInputs<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) container: &'a Container,
     pub(crate) attempt: u32,
+    /// The back-off after this run.
+    pub(crate) next_delay: std::time::Duration,
     /// The runtime's ID of the image.
     pub(crate) image_id: String,
     pub(crate) image: Image,
@@ -128,6 +130,7 @@ fn annotations(inputs: &ContainerInputs<'_>) -> BTreeMap<String, String> {
     let list = [
         (ANNOTATION_HASH, spec_hash(container)),
         (ANNOTATION_RESTARTS, inputs.attempt.to_string()),
+        (coracle_plan_pods::RESTART_DELAY_ANNOTATION, inputs.next_delay.as_millis().to_string()),
         (ANNOTATION_MESSAGE_PATH, message_path(container).to_owned()),
         (ANNOTATION_MESSAGE_POLICY, policy.to_owned()),
         (ANNOTATION_GRACE, grace.to_string()),

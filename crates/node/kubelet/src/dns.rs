@@ -47,6 +47,19 @@ impl HostConfig {
         HostConfig { conf, behind_stub }
     }
 
+    /// Describes what makes the search list too long for pods, which get three more domains.
+    pub(crate) fn excess_searches(&self) -> Option<String> {
+        let searches = &self.conf.searches;
+        if searches.len() > SEARCHES_MAX - 3 {
+            Some(format!("search line consisting of more than {} domains", SEARCHES_MAX - 3))
+        } else if searches.iter().any(|domain| domain.len() > DOMAIN_CHARACTERS_MAX) {
+            Some(format!("a search path which length is more than allowed {DOMAIN_CHARACTERS_MAX} chars"))
+        } else {
+            let is_long = searches.join(" ").len() > SEARCH_CHARACTERS_MAX;
+            is_long.then(|| format!("search line which length is more than allowed {SEARCH_CHARACTERS_MAX} chars"))
+        }
+    }
+
     /// The configuration as it is, for pods on the host network.
     fn verbatim(&self) -> DnsConfig {
         DnsConfig {

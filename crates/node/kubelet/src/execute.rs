@@ -7,7 +7,7 @@ use coracle_api_types::Object as _;
 use coracle_cri::{Image, PodSandboxConfig, RuntimeEvent};
 use coracle_plan_pods::pull_policy::without_version;
 use coracle_plan_pods::resources::{pod_memory_limit, pod_resources};
-use coracle_plan_pods::{ContainerKind, Plan, Start, Update, Waiting, is_sidecar};
+use coracle_plan_pods::{Backoff, ContainerKind, Plan, Start, Update, Waiting, is_sidecar};
 use k8s_openapi::api::core::v1::Container;
 
 use crate::container::{self, ContainerInputs, from_ephemeral};
@@ -21,6 +21,13 @@ use crate::{hooks, kill, pull_secrets, resize, sandbox};
 
 /// The operation was abandoned because the pod must terminate.
 pub(crate) struct Interrupted;
+
+/// The pulls of a pod that have failed, by image.
+#[derive(Default)]
+pub(crate) struct PullFailures {
+    backoff: Backoff,
+    errors: BTreeMap<String, String>,
+}
 
 /// An image that is present on the node.
 struct ResolvedImage {
@@ -193,6 +200,8 @@ impl Worker {
             Err(error) => return self.sandbox_failed(&error.to_string()),
         };
         if let Err(error) = sandbox::create_cgroup(&self.ctx, &config).await {
+            let message = format!("unable to ensure pod container exists: {error}");
+            self.ctx.warning(&self.pod, None, "FailedCreatePodContainer", &message);
             return self.sandbox_failed(&error);
         }
         let sees_host = self.pod.spec.as_ref().is_some_and(|spec| spec.host_pid == Some(true));
@@ -208,7 +217,19 @@ impl Worker {
                 self.publish();
                 true
             }
-            Err(error) => self.sandbox_failed(&error.to_string()),
+            Err(error) => {
+                self.report_unready_network().await;
+                self.sandbox_failed(&error.to_string())
+            }
+        }
+    }
+
+    async fn report_unready_network(&self) {
+        if self.pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true)) {
+            return;
+        }
+        if let Ok(Err(error)) = self.ctx.runtime.status().await.map(|status| status.network_ready) {
+            self.ctx.warning(&self.pod, None, "NetworkNotReady", &format!("network is not ready: {error}"));
         }
     }
 
@@ -250,9 +271,6 @@ impl Worker {
             self.hold(container, *until, message);
             return Ok(true);
         }
-        if let Some(ended) = start.ended {
-            self.backoff.raise(&start.backoff_key, ended, Instant::now());
-        }
         let resolved = match self.ensure_image(container, Some(container)).await? {
             Ok(resolved) => resolved,
             Err(waiting) => return Ok(self.set_waiting(container, waiting, true)),
@@ -261,18 +279,15 @@ impl Worker {
         if let Some(waiting) = mounts.find_map(|mount| image_volumes.failures.get(&mount.name)) {
             return Ok(self.set_waiting(container, waiting.clone(), true));
         }
-        let attempt = self.attempt_of(start, container).await;
-        let id = match self.create_and_start(container, attempt, resolved, &image_volumes.ids).await {
+        let start = Start { attempt: self.attempt_of(start, container).await, ..start.clone() };
+        let id = match self.create_and_start(container, &start, resolved, &image_volumes.ids).await {
             Ok(id) => id,
             Err(waiting) => return Ok(self.set_waiting(container, waiting, false)),
         };
         let hook = self.post_start(container, &id).await?;
         let succeeded = hook.is_ok();
-        match hook {
-            Ok(()) => self.waiting.remove(&container.name),
-            // Hook output goes only to the status, because it may be secret and events have a wider audience.
-            Err(waiting) => self.waiting.insert(container.name.clone(), waiting),
-        };
+        // Hook output goes only to the status, because it may be secret and events have a wider audience.
+        self.records.set_waiting(&container.name, hook.err());
         Ok(succeeded)
     }
 
@@ -292,9 +307,7 @@ impl Worker {
 
     /// Marks a container as in CrashLoopBackOff, with one event per back-off.
     fn hold(&mut self, container: &Container, until: Instant, message: &str) {
-        let waiting = Waiting { reason: "CrashLoopBackOff".to_owned(), message: message.to_owned() };
-        self.waiting.insert(container.name.clone(), waiting);
-        if self.reported_backoffs.insert(container.name.clone(), until) == Some(until) {
+        if !self.records.hold(&container.name, until, message) {
             return;
         }
         let event = format!(
@@ -309,7 +322,7 @@ impl Worker {
     fn set_waiting(&mut self, container: &Container, waiting: Waiting, is_image_error: bool) -> bool {
         let detail = if is_image_error { &waiting.reason } else { &waiting.message };
         self.ctx.warning(&self.pod, Some(container), "Failed", &format!("Error: {detail}"));
-        self.waiting.insert(container.name.clone(), waiting);
+        self.records.set_waiting(&container.name, Some(waiting));
         false
     }
 
@@ -317,7 +330,7 @@ impl Worker {
     async fn create_and_start(
         &mut self,
         container: &Container,
-        attempt: u32,
+        start: &Start,
         resolved: ResolvedImage,
         image_volumes: &BTreeMap<String, String>,
     ) -> Result<String, Waiting> {
@@ -329,7 +342,8 @@ impl Worker {
         let inputs = ContainerInputs {
             pod: &self.pod,
             container,
-            attempt,
+            attempt: start.attempt,
+            next_delay: start.next_delay,
             image_id: resolved.id,
             image: resolved.image,
             volumes: &self.volumes,
@@ -451,10 +465,10 @@ impl Worker {
 
     /// Returns why a container waits, if the last pull under `key` has failed too recently.
     fn back_off(&mut self, key: &str, requested: &str, event_container: Option<&Container>) -> Option<Waiting> {
-        self.pull_backoff.hold_since_raised(key, Instant::now())?;
+        self.pull_failures.backoff.hold_since_raised(key, Instant::now())?;
         let mut message = format!("Back-off pulling image {requested:?}");
         self.ctx.normal(&self.pod, event_container, "BackOff", &message);
-        if let Some(previous) = self.pull_errors.get(key) {
+        if let Some(previous) = self.pull_failures.errors.get(key) {
             message = format!("{message}: {previous}");
         }
         Some(Waiting { reason: "ImagePullBackOff".to_owned(), message })
@@ -469,8 +483,8 @@ impl Worker {
     ) -> Waiting {
         self.ctx.warning(&self.pod, event_container, "Failed", &format!("Failed to pull image {requested:?}: {error}"));
         let now = Instant::now();
-        self.pull_backoff.raise(key, now, now);
-        self.pull_errors.insert(key.to_owned(), format!("ErrImagePull: {error}"));
+        self.pull_failures.backoff.raise(key, now, now);
+        self.pull_failures.errors.insert(key.to_owned(), format!("ErrImagePull: {error}"));
         Waiting { reason: "ErrImagePull".to_owned(), message: error.to_string() }
     }
 
@@ -512,7 +526,7 @@ impl Worker {
             Ok(pulled) => pulled,
             Err(error) => return Ok(Err(self.pull_failed(image, requested, event_container, &error))),
         };
-        self.pull_errors.remove(image);
+        self.pull_failures.errors.remove(image);
         self.ctx.images.ages().touch(&pulled.id, Instant::now());
         let found = match self.ctx.images.status(&pulled.id).await {
             Ok(found) => found.unwrap_or_default(),

@@ -61,6 +61,11 @@ async fn collect_images(ctx: &Context) {
     }
     let Some(path) = ctx.images.fs_path().await else { return };
     let Ok(stat) = blocking(move || coracle_host::info::statfs(Path::new(&path))).await else { return };
+    if stat.capacity == 0 {
+        let message = "invalid capacity 0 on image filesystem";
+        return ctx.events.warning(&ctx.node_reference(), "InvalidDiskCapacity", message);
+    }
+
     let (wanted, mut freed) = (ctx.config.image_gc.bytes_to_free(stat.capacity, stat.available), 0);
     for image in &others {
         if freed < wanted && remove_image(ctx, image, "space").await {
@@ -68,7 +73,7 @@ async fn collect_images(ctx: &Context) {
         }
     }
     if freed < wanted {
-        let percent = 100 - stat.available.min(stat.capacity) * 100 / stat.capacity.max(1);
+        let percent = 100 - stat.available.min(stat.capacity) * 100 / stat.capacity;
         let message = format!(
             "Insufficient free disk space on the node's image filesystem ({percent}% of {:.1} GiB used). Failed to free \
              sufficient space by deleting unused images (freed {freed} bytes). Investigate disk usage, as it could be \

@@ -1,5 +1,7 @@
 //! Node-level tasks: registration, status, the Lease and dispatching pods to workers.
 
+pub(crate) mod demands;
+mod host_events;
 mod lease;
 mod pod_cidr;
 mod pods;

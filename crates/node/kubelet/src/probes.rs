@@ -5,13 +5,14 @@ pub(crate) mod http;
 pub(crate) mod tcp;
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_budget::{Allowance, Fault};
 use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::expansion::{Environment, expand_all};
-use coracle_plan_pods::{ProbeKind, ProbeRun, ProbeVerdict};
+use coracle_plan_pods::{DueProbe, ProbeKind, ProbeRun, ProbeVerdict};
 use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -32,23 +33,8 @@ const OUTPUT_BYTES_MAX: usize = 10 * 1024;
 pub(crate) struct ProbeSet {
     tasks: BTreeMap<(String, ProbeKind), DropGuard>,
     pod_changes: watch::Sender<()>,
-}
-
-/// A container to probe.
-pub(crate) struct ProbeTarget<'a> {
-    pub(crate) container: &'a Container,
-    pub(crate) id: &'a str,
-    pub(crate) started_at: Instant,
-    /// Its startup probe has succeeded, or it has none.
-    pub(crate) started: bool,
-}
-
-pub(crate) fn probe_of(container: &Container, kind: ProbeKind) -> Option<&Probe> {
-    match kind {
-        ProbeKind::Startup => container.startup_probe.as_ref(),
-        ProbeKind::Liveness => container.liveness_probe.as_ref(),
-        ProbeKind::Readiness => container.readiness_probe.as_ref(),
-    }
+    /// The address that the running probes use.
+    pod_ip: String,
 }
 
 enum Outcome {
@@ -60,46 +46,33 @@ enum Outcome {
 }
 
 impl ProbeSet {
-    /// Starts the probes of `targets` and stops all others. A terminating pod keeps only its readiness probes.
-    pub(crate) fn adjust(
-        &mut self,
-        ctx: &Ctx,
-        pod: &Arc<Pod>,
-        inbox: &Arc<Inbox>,
-        pod_ip: &str,
-        targets: &[ProbeTarget<'_>],
-        ending: bool,
-    ) {
-        let should_run = |id: &str, kind: ProbeKind| {
-            targets.iter().any(|probed| {
-                let due = (kind == ProbeKind::Startup) != probed.started;
-                probed.id == id && due && (!ending || kind == ProbeKind::Readiness)
-            })
-        };
-        self.tasks.retain(|(id, kind), _| should_run(id, *kind));
-        for probed in targets {
-            for kind in ProbeKind::ALL {
-                let Some(probe) = probe_of(probed.container, kind) else { continue };
-                let key = (probed.id.to_owned(), kind);
-                if !should_run(probed.id, kind) || self.tasks.contains_key(&key) {
-                    continue;
-                }
-                let prober = Prober {
-                    ctx: ctx.clone(),
-                    pod: pod.clone(),
-                    container: probed.container.clone(),
-                    probe: probe.clone(),
-                    kind,
-                    id: probed.id.to_owned(),
-                    pod_ip: pod_ip.to_owned(),
-                    inbox: inbox.clone(),
-                };
-                let probing = prober.run(probed.started_at, self.pod_changes.subscribe());
-                let stop = CancellationToken::new();
-                // A pod controls what its probes read, so a panic must not end the process.
-                Task::request("probe", stop.clone().run_until_cancelled_owned(probing)).spawn();
-                self.tasks.insert(key, stop.drop_guard());
-            }
+    /// Starts the probes that are `due`, and stops all others.
+    pub(crate) fn adjust(&mut self, ctx: &Ctx, pod: &Arc<Pod>, inbox: &Arc<Inbox>, pod_ip: &str, due: &[DueProbe<'_>]) {
+        // A hostNetwork pod follows the node's address.
+        if self.pod_ip != pod_ip {
+            self.clear();
+            pod_ip.clone_into(&mut self.pod_ip);
+        }
+        self.tasks.retain(|(id, kind), _| due.iter().any(|probe| probe.id == id && probe.kind == *kind));
+
+        for &DueProbe { container, id, kind, probe, started_at } in due {
+            let Entry::Vacant(slot) = self.tasks.entry((id.to_owned(), kind)) else { continue };
+            let prober = Prober {
+                ctx: ctx.clone(),
+                pod: pod.clone(),
+                container: container.clone(),
+                probe: probe.clone(),
+                kind,
+                id: id.to_owned(),
+                pod_ip: pod_ip.to_owned(),
+                inbox: inbox.clone(),
+            };
+            let probing = prober.run(started_at, self.pod_changes.subscribe());
+
+            let stop = CancellationToken::new();
+            // A pod controls what its probes read, so a panic must not end the process.
+            Task::request("probe", stop.clone().run_until_cancelled_owned(probing)).spawn();
+            slot.insert(stop.drop_guard());
         }
     }
 

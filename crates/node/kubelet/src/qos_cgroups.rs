@@ -25,7 +25,11 @@ pub(crate) async fn run(ctx: Ctx) {
         tracing::warn!(%error, "failed to limit the cgroup of pods to the node's allocatable resources");
         let message = format!("Failed to update Node Allocatable Limits {:?}: {error}", ctx.config.cgroup_root);
         ctx.events.warning(&ctx.node_reference(), "FailedNodeAllocatableEnforcement", &message);
+    } else if ctx.config.enforce_node_allocatable {
+        let message = "Updated Node Allocatable limit across pods";
+        ctx.events.normal(&ctx.node_reference(), "NodeAllocatableEnforced", message);
     }
+
     let mut applied = None;
     loop {
         let snapshots = ctx.workers.snapshots();

@@ -11,7 +11,7 @@ use coracle_api_types::Object;
 use coracle_client::Api;
 use coracle_plan_pods::admission::is_static;
 use coracle_plan_pods::termination::grace_of;
-use coracle_plan_pods::{Ended, SHUTDOWN_REASON};
+use coracle_plan_pods::{Ended, SHUTDOWN_MESSAGE, SHUTDOWN_REASON};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::oneshot;
@@ -60,6 +60,7 @@ impl Shutdown {
             return suspend_volume_users(ctx).await;
         }
 
+        ctx.events.normal(&ctx.node_reference(), "Shutdown", "Shutdown manager detected shutdown event");
         ctx.admission.close();
         for (priority, period) in periods {
             let pods = ctx.admission.pods().into_iter();
@@ -154,7 +155,7 @@ async fn terminate(ctx: &Context, pod: &Arc<Pod>, period: Duration) {
     let Some(inbox) = ctx.workers.get(pod.uid()) else { return };
     let ended = Ended {
         reason: SHUTDOWN_REASON.to_owned(),
-        message: "Pod was terminated in response to imminent node shutdown.".to_owned(),
+        message: SHUTDOWN_MESSAGE.to_owned(),
         grace_seconds: Some(grace_within(pod, period)),
         disrupted: true,
     };

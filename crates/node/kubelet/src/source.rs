@@ -50,6 +50,8 @@ pub(crate) struct PendingUpdates {
     pub(crate) pod: Option<Arc<Pod>>,
     /// The mirror pod of a static pod.
     pub(crate) mirror: Option<Arc<Pod>>,
+    /// The first list of pods has arrived, with this status of a static pod's mirror pod, or an empty one.
+    pub(crate) listed: Option<Box<PodStatus>>,
     /// The pod was removed from its source.
     pub(crate) gone: bool,
     /// IDs of sandboxes and containers whose status to fetch.

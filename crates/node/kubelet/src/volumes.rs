@@ -6,6 +6,7 @@ mod claims;
 pub(crate) mod csi;
 pub(crate) mod device;
 pub(crate) mod empty_dir;
+pub(crate) mod events;
 mod host_path;
 pub(crate) mod local;
 pub(crate) mod mount_options;

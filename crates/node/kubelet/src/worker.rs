@@ -1,38 +1,33 @@
 //! The pod worker: one task that manages a pod from its first update to the removal of its files.
 
 mod end;
+mod observe;
+mod resize;
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
-use coracle_cri::{ContainerState, ContainerStatus};
 use coracle_plan_pods::admission::Rejection;
-use coracle_plan_pods::resize::{InProgress, Pending, is_in_progress, summary};
 use coracle_plan_pods::termination::{Step, Termination};
 use coracle_plan_pods::{
-    Backoff, CONTAINER_BACKOFF_FIRST, Ended, Probes, Resize, RuntimePod, View, Waiting, is_sidecar, plan, pod_status,
-    rejected_status,
+    Backoff, Ended, Records, Resize, RuntimePod, View, due_probes, plan, pod_status, rejected_status,
 };
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use tokio::sync::oneshot;
 
-use crate::admission::Resized;
 use crate::clock::{instant_of, sleep_until};
-use crate::context::{Ctx, blocking};
+use crate::context::Ctx;
 use crate::devices::is_terminal;
-use crate::execute::Interrupted;
-use crate::fieldpath::{DownwardApiValues, find_container};
+use crate::execute::{Interrupted, PullFailures};
+use crate::fieldpath::DownwardApiValues;
 use crate::log_dirs::LogLinks;
 use crate::metrics::{POD_START_DURATION, POD_WORKER_DURATION};
-use crate::probes::{ProbeSet, ProbeTarget};
+use crate::probes::ProbeSet;
 use crate::reporter::Reporter;
 use crate::shutdown::Suspension;
 use crate::source::{Inbox, PendingUpdates, Verdict};
-use crate::termination;
 use crate::volumes::{self, Volumes};
 
 /// The initial and maximum delay between attempts to set up volumes. Source: upstream's `goroutinemap` backoff.
@@ -64,27 +59,19 @@ pub(crate) struct Worker {
     pub(crate) known_sandboxes: Vec<String>,
     pub(crate) known_containers: Vec<String>,
     pub(crate) volumes: Volumes,
-    pub(crate) waiting: BTreeMap<String, Waiting>,
-    pub(crate) backoff: Backoff,
-    pub(crate) pull_backoff: Backoff,
-    pub(crate) pull_errors: BTreeMap<String, String>,
-    probes: Probes,
+    /// All that the worker remembers of each container.
+    pub(crate) records: Records,
+    pub(crate) pull_failures: PullFailures,
     probe_set: ProbeSet,
-    /// The address that the running probes use.
-    probed_ip: String,
     log_links: LogLinks,
     status: PodStatus,
     reporter: Option<Reporter>,
     pub(crate) termination: Termination,
-    /// When the grace period ends, from the first attempt to stop the pod on.
-    kill_at: Option<tokio::time::Instant>,
+    /// Set from the first attempt to stop the pod on.
+    stop_times: Option<end::StopTimes>,
     pub(crate) devices: crate::devices::PodDevices,
     volumes_stale: bool,
     volume_backoff: Backoff,
-    terminated_statuses: BTreeMap<String, ContainerStatus>,
-    /// When each container started, and when each dead one was first seen to have exited, by ID.
-    starts: BTreeMap<String, Instant>,
-    pub(crate) exits: BTreeMap<String, Instant>,
     /// The pod's `startTime` on the monotonic clock.
     active_since: Option<Instant>,
     /// The eviction manager waits for the pod's containers and files to be removed.
@@ -94,17 +81,17 @@ pub(crate) struct Worker {
     retry_at: Option<Instant>,
     /// When the worker got the pod, until the pod leaves the Pending phase.
     pending_since: Option<Instant>,
-    /// The end of the last back-off that an event was emitted for, by container name.
-    pub(crate) reported_backoffs: BTreeMap<String, Instant>,
 }
 
 impl Worker {
-    /// `reporter` is `None` for a pod that is not in the API.
+    /// `reporter` is `None` for a pod that is not in the API, and for a static one before the first list of pods.
     pub(crate) fn new(ctx: Ctx, inbox: Arc<Inbox>, pod: Arc<Pod>, reporter: Option<Reporter>) -> Self {
         let status = pod.status.clone().unwrap_or_default();
         let pending_since = matches!(status.phase.as_deref(), None | Some("Pending")).then(Instant::now);
-        let delay_max = ctx.config.restart_delay_max;
         Self {
+            records: Records::restore(&status),
+            termination: Termination::restore(&status),
+            resize: Resize::restore(&status, ctx.config.clock.now()),
             ctx,
             inbox,
             runtime: RuntimePod::default(),
@@ -112,32 +99,20 @@ impl Worker {
             known_sandboxes: Vec::new(),
             known_containers: Vec::new(),
             volumes: Volumes::default(),
-            waiting: BTreeMap::new(),
-            backoff: Backoff::new(CONTAINER_BACKOFF_FIRST.min(delay_max), delay_max),
-            pull_backoff: Backoff::default(),
-            pull_errors: BTreeMap::new(),
-            probes: Probes::default(),
+            pull_failures: PullFailures::default(),
             probe_set: ProbeSet::default(),
-            probed_ip: String::new(),
             log_links: LogLinks::default(),
             status,
             reporter,
-            termination: Termination::default(),
-            kill_at: None,
+            stop_times: None,
             devices: Default::default(),
             volumes_stale: true,
             volume_backoff: Backoff::new(VOLUME_BACKOFF.0, VOLUME_BACKOFF.1),
-            terminated_statuses: BTreeMap::new(),
-            starts: BTreeMap::new(),
-            exits: BTreeMap::new(),
             active_since: None,
             disk_request: None,
             suspension: None,
             retry_at: None,
             pending_since,
-            reported_backoffs: BTreeMap::new(),
-            // A restart of the kubelet may have interrupted a resize.
-            resize: Resize { pod_cgroup_stale: true, ..Resize::default() },
             desired_pod: pod.clone(),
             pod,
         }
@@ -224,6 +199,7 @@ impl Worker {
         let PendingUpdates {
             pod,
             mirror,
+            listed,
             gone,
             sandboxes,
             containers,
@@ -255,6 +231,9 @@ impl Worker {
             self.allocate_resources();
             needs_sync = true;
         }
+        if let Some(reported) = listed {
+            self.start_reporting(&reported);
+        }
         if let (Some(mirror), Some(reporter)) = (mirror, &self.reporter) {
             reporter.seen(&mirror);
         }
@@ -278,63 +257,19 @@ impl Worker {
         }
     }
 
+    /// Starts to report a static pod. Until now its containers seemed not to have passed the probes that they had.
+    fn start_reporting(&mut self, reported: &PodStatus) {
+        self.reporter = Some(Reporter::for_mirror(&self.ctx.client, &self.pod));
+        self.records.add_reported_verdicts(reported);
+        if self.termination.has_ended() {
+            // No sync publishes it again.
+            self.publish();
+        }
+    }
+
     /// Records probe results and returns whether any changed.
     fn take_verdicts(&mut self, verdicts: Vec<Verdict>) -> bool {
-        verdicts.into_iter().fold(false, |new, (id, kind, success)| self.probes.set(&id, kind, success) | new)
-    }
-
-    /// Requests an allocation for the pod's desired resources, and updates the resize state.
-    fn allocate_resources(&mut self) {
-        if self.termination.has_ended() || self.desired_pod.is_deleting() {
-            self.pod = self.desired_pod.clone();
-            return;
-        }
-        let (allocated, resized) = self.ctx.admission.resize(&self.desired_pod);
-        self.pod = allocated;
-        let (generation, since) = (self.desired_pod.metadata.generation, self.ctx.config.clock.now());
-        let is_infeasible = matches!(resized, Resized::Infeasible(_));
-        match resized {
-            Resized::Unchanged => self.resize.pending = None,
-            Resized::Allocated => {
-                let in_progress = Some(InProgress { generation, since, error: None });
-                self.resize = Resize { pending: None, in_progress, pod_cgroup_stale: true };
-                // Downward API volumes show the allocated resources.
-                self.volumes_stale = true;
-                let message = format!("Pod resize started: {}", summary(&self.pod, generation, ""));
-                self.ctx.normal(&self.pod, None, "ResizeStarted", &message);
-            }
-            Resized::Deferred(reason) | Resized::Infeasible(reason) => {
-                let already_reported =
-                    self.resize.pending.as_ref().is_some_and(|pending| pending.generation == generation);
-                if !already_reported {
-                    let outcome = if is_infeasible { "Infeasible" } else { "Deferred" };
-                    let message = format!("Pod resize {outcome}: {}", summary(&self.desired_pod, generation, &reason));
-                    self.ctx.warning(&self.pod, None, &format!("Resize{outcome}"), &message);
-                }
-                self.resize.pending = Some(Pending { is_infeasible, message: reason, generation, since });
-            }
-        }
-    }
-
-    /// Completes the resize once the allocated resources are actuated.
-    fn check_resize(&mut self) {
-        let done = self.resize.in_progress.is_some() && !self.with_view(is_in_progress);
-        if let Some(progress) = self.resize.in_progress.take_if(|_| done) {
-            let message = format!("Pod resize completed: {}", summary(&self.pod, progress.generation, ""));
-            self.ctx.normal(&self.pod, None, "ResizeCompleted", &message);
-        }
-    }
-
-    /// Records a resize error, and emits an event unless it is the same as the last one.
-    pub(crate) fn resize_failed(&mut self, error: String) {
-        let (generation, since) = (self.pod.metadata.generation, self.ctx.config.clock.now());
-        let progress = self.resize.in_progress.get_or_insert(InProgress { generation, since, error: None });
-        if progress.error.as_ref() == Some(&error) {
-            return;
-        }
-        let message = format!("Pod resize error: {}", summary(&self.pod, progress.generation, &error));
-        progress.error = Some(error);
-        self.ctx.warning(&self.pod, None, "ResizeError", &message);
+        verdicts.into_iter().fold(false, |new, (id, kind, success)| self.records.set_verdict(&id, kind, success) | new)
     }
 
     fn should_terminate(&self) -> bool {
@@ -458,16 +393,11 @@ impl Worker {
         let (prepared, failures) = self.unless_terminating(volumes::set_up(&ctx, &pod, &downward_values)).await?;
         if failures.is_empty() {
             self.volume_backoff.forget("");
+            volumes::events::report_mapped(&self.ctx, &self.pod, &self.volumes, &prepared);
             self.volumes = prepared;
             return Ok(Ok(()));
         }
-        for failure in failures.iter().filter(|failure| !matches!(failure.error, crate::Error::VolumePending)) {
-            let message = match &failure.error {
-                error @ crate::Error::NodeAffinity(_) => error.to_string(),
-                error => format!("MountVolume.SetUp failed for volume {:?} : {error}", failure.volume),
-            };
-            self.ctx.warning(&self.pod, None, "FailedMount", &message);
-        }
+        volumes::events::report_failures(&self.ctx, &self.pod, &failures);
         self.volume_backoff.raise("", now, now);
         let wake = self.volume_backoff.hold_since_raised("", now).map_or(now, |(until, _)| until);
         if !self.runtime.has_running() {
@@ -505,103 +435,16 @@ impl Worker {
         result
     }
 
-    /// Refreshes the statuses of the pod's sandboxes and containers from the runtime.
-    pub(crate) async fn refresh_runtime_status(&mut self) {
-        let mut found = RuntimePod::default();
-        let mut sandboxes = Vec::new();
-        self.runtime_is_down = false;
-        for id in self.known_sandboxes.clone() {
-            match self.ctx.runtime.pod_sandbox_status(&id).await {
-                Err(error) if is_down(&error) => {
-                    self.runtime_is_down = true;
-                    return;
-                }
-                Ok(status) => found.sandboxes.push(status),
-                Err(coracle_cri::Error::NotFound(_)) => continue,
-                Err(error) => {
-                    tracing::warn!(%error, id, "failed to get sandbox status");
-                    found.sandboxes.extend(self.runtime.sandboxes.iter().find(|sandbox| sandbox.id == id).cloned());
-                }
-            }
-            sandboxes.push(id);
-        }
-        self.known_sandboxes = sandboxes;
-        let mut containers = Vec::new();
-        for id in self.known_containers.clone() {
-            match self.container_status(&id).await {
-                Err(error) if is_down(&error) => {
-                    self.runtime_is_down = true;
-                    return;
-                }
-                Ok(status) => found.containers.push(status),
-                Err(coracle_cri::Error::NotFound(_)) => continue,
-                Err(error) => {
-                    tracing::warn!(%error, id, "failed to get container status");
-                    found.containers.extend(self.runtime.containers.iter().find(|other| other.id == id).cloned());
-                }
-            }
-            containers.push(id);
-        }
-        self.known_containers = containers;
-        found.sort();
-        self.runtime = found;
-        self.update_caches();
-        self.remove_dead_containers().await;
-        if self.log_links.is_outdated(&self.runtime.containers) {
-            let (ctx, pod, containers) = (self.ctx.clone(), self.pod.clone(), self.runtime.containers.clone());
-            let mut links = std::mem::take(&mut self.log_links);
-            let sync = move || {
-                links.sync(&ctx.config.logs, &pod, &containers);
-                links
-            };
-            self.log_links = blocking(sync).await;
-        }
-    }
-
-    /// Returns a container's status. That of an exited container is cached, so its termination message is read only
-    /// once.
-    async fn container_status(&mut self, id: &str) -> coracle_cri::Result<ContainerStatus> {
-        let mut status = self.ctx.runtime.container_status(id).await?;
-        if status.state != ContainerState::Exited {
-            return Ok(status);
-        }
-        if let Some(cached) = self.terminated_statuses.get(id) {
-            return Ok(cached.clone());
-        }
-        status.message = termination::message(&status).await;
-        self.terminated_statuses.insert(id.to_owned(), status.clone());
-        Ok(status)
-    }
-
-    fn update_caches(&mut self) {
-        for container in &self.runtime.containers {
-            let id = container.id.clone();
-            if container.state == ContainerState::Exited {
-                self.exits.entry(id).or_insert_with(Instant::now);
-            } else if container.state == ContainerState::Running {
-                let started = Timestamp::from_nanosecond(container.started_at.into()).unwrap_or_default();
-                self.starts.entry(id).or_insert_with(|| instant_of(&self.ctx.config.clock, started));
-            }
-        }
-        let known = &self.known_containers;
-        self.starts.retain(|id, _| known.contains(id));
-        self.exits.retain(|id, _| known.contains(id));
-        self.terminated_statuses.retain(|id, _| known.contains(id));
-        self.probes.retain(|id| known.iter().any(|other| other == id));
-    }
-
     fn with_view<T>(&self, inspect: impl FnOnce(&View<'_>) -> T) -> T {
         inspect(&View {
             pod: &self.pod,
             runtime: &self.runtime,
-            probes: &self.probes,
-            waiting: &self.waiting,
-            backoff: &self.backoff,
+            records: &self.records,
+            is_frozen: crate::api::backup::is_reported_frozen(&self.ctx, &self.pod),
             resize: &self.resize,
             node: &self.ctx.node_info(),
             now: self.ctx.config.clock.now(),
             instant: Instant::now(),
-            exits: &self.exits,
         })
     }
 
@@ -609,7 +452,6 @@ impl Worker {
     pub(crate) fn publish(&mut self) {
         let terminal = self.termination.has_ended();
         self.check_resize();
-        self.probes.is_frozen = crate::api::backup::is_reported_frozen(&self.ctx, &self.pod);
         let mut status = match self.termination.cause() {
             Some(ended) if self.termination.is_rejected() => {
                 rejected_status(&self.desired_pod, &self.status, ended, self.ctx.config.clock.now())
@@ -643,31 +485,12 @@ impl Worker {
     }
 
     fn adjust_probes(&mut self) {
-        let mut targets = Vec::new();
-        let pod = self.pod.clone();
-        let lists = [&self.status.init_container_statuses, &self.status.container_statuses];
-        for status in lists.into_iter().flat_map(|list| list.as_deref().unwrap_or_default()) {
-            let Some(container) = find_container(&pod, &status.name) else { continue };
-            let regular = pod.spec.iter().any(|spec| spec.containers.iter().any(|other| other.name == status.name));
-            let Some(latest) = self.runtime.latest(&status.name) else { continue };
-            if latest.state != ContainerState::Running || !(regular || is_sidecar(container)) {
-                continue;
-            }
-            targets.push(ProbeTarget {
-                container,
-                id: &latest.id,
-                started_at: self.starts.get(&latest.id).copied().unwrap_or_else(Instant::now),
-                started: status.started == Some(true),
-            });
-        }
-        let ending = self.termination.is_requested(&self.pod);
-        let pod_ip = self.pod_ip();
-        if pod_ip != self.probed_ip {
-            // A hostNetwork pod follows the node's address.
-            self.probe_set.clear();
-            self.probed_ip.clone_from(&pod_ip);
-        }
-        self.probe_set.adjust(&self.ctx, &pod, &self.inbox, &pod_ip, &targets, ending);
+        let mut probe_set = std::mem::take(&mut self.probe_set);
+        let is_ending = self.termination.is_requested(&self.pod);
+        self.with_view(|view| {
+            probe_set.adjust(&self.ctx, &self.pod, &self.inbox, &self.pod_ip(), &due_probes(view, is_ending));
+        });
+        self.probe_set = probe_set;
     }
 
     pub(crate) fn pod_ip(&self) -> String {

@@ -8,7 +8,7 @@ pub const CONTAINER_BACKOFF_FIRST: Duration = Duration::from_secs(10);
 /// The maximum delay. Source: kubelet.
 pub const CONTAINER_BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// It does not follow a lower maximum, or a container that crashes after a few seconds would never back off.
-const RESET_AFTER: Duration = Duration::from_secs(600);
+pub(crate) const RESET_AFTER: Duration = Duration::from_secs(600);
 
 /// Exponential back-off by key. An entry is reset if it has not been increased for ten minutes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,19 +36,7 @@ impl Backoff {
         Self { policy: coracle_backoff::Backoff::new(first, max), entries: BTreeMap::new() }
     }
 
-    /// Returns the end and the length of the back-off that began at `event`, such as a container exit, if it is still
-    /// in effect.
-    #[must_use]
-    pub fn hold(&self, key: &str, event: Instant, now: Instant) -> Option<(Instant, Duration)> {
-        let entry = self.entries.get(key)?;
-        if entry.is_expired(event) {
-            return None;
-        }
-        let until = event + entry.delay;
-        (now < until).then_some((until, entry.delay))
-    }
-
-    /// Like [`Self::hold`], but measured from the last increase.
+    /// Returns the end and the length of the back-off that began at the last increase, if it is still in effect.
     #[must_use]
     pub fn hold_since_raised(&self, key: &str, now: Instant) -> Option<(Instant, Duration)> {
         let entry = self.entries.get(key)?;
@@ -72,11 +60,6 @@ impl Backoff {
     pub fn forget(&mut self, key: &str) {
         self.entries.remove(key);
     }
-
-    /// Drops expired entries.
-    pub fn collect(&mut self, now: Instant) {
-        self.entries.retain(|_, entry| now < entry.raised + RESET_AFTER);
-    }
 }
 
 impl Entry {
@@ -93,18 +76,18 @@ mod tests {
     fn delay_doubles_up_to_the_maximum_and_resets() {
         let (mut backoff, start) = (Backoff::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
-        assert_eq!(backoff.hold("a", at(0), at(0)), None);
+        assert_eq!(backoff.hold_since_raised("a", at(0)), None);
         let mut seen = Vec::new();
         let mut now = 0;
         for _ in 0..7 {
             backoff.raise("a", at(now), at(now));
-            let (until, delay) = backoff.hold("a", at(now + 1), at(now + 1)).expect("in back-off");
+            let (until, delay) = backoff.hold_since_raised("a", at(now + 1)).expect("in back-off");
             seen.push(delay.as_secs());
-            assert_eq!(until, at(now + 1 + delay.as_secs()));
+            assert_eq!(until, at(now + delay.as_secs()));
             now = (until - start).as_secs();
         }
         assert_eq!(seen, [10, 20, 40, 80, 160, 300, 300]);
         backoff.raise("a", at(now + 601), at(now + 601));
-        assert_eq!(backoff.hold("a", at(now + 602), at(now + 602)).map(|(_, delay)| delay.as_secs()), Some(10));
+        assert_eq!(backoff.hold_since_raised("a", at(now + 602)).map(|(_, delay)| delay.as_secs()), Some(10));
     }
 }

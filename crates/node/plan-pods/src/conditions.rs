@@ -15,6 +15,7 @@ const SCHEDULED: &str = "PodScheduled";
 const RESIZE_PENDING: &str = "PodResizePending";
 const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 const ALL_RESTARTING: &str = "AllContainersRestarting";
+const BY_KUBELET: &str = "TerminationByKubelet";
 
 /// Returns whether the kubelet reports this condition type.
 #[must_use]
@@ -70,7 +71,7 @@ pub(crate) fn conditions(view: &View<'_>, old: &PodStatus, new: &PodStatus) -> V
     let start = ConditionValue { status: crate::plan::sandbox_is_ready(view), ..ConditionValue::met() };
     let containers = containers_ready(spec, &statuses, phase);
     let ready = match containers.status {
-        true if view.probes.is_frozen => ConditionValue::unmet("Frozen", "its volumes are being copied".to_owned()),
+        true if view.is_frozen => ConditionValue::unmet("Frozen", "its volumes are being copied".to_owned()),
         true => gates(spec, &all),
         false => containers_ready(spec, &statuses, phase),
     };
@@ -240,13 +241,18 @@ fn initialized(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str, old: 
     }
 }
 
+/// Returns the `DisruptionTarget` condition if the kubelet has set it.
+pub(crate) fn own_disruption(status: &PodStatus) -> Option<&PodCondition> {
+    let target = find(status.conditions.as_deref(), "DisruptionTarget")?;
+    (target.status == "True" && target.reason.as_deref() == Some(BY_KUBELET)).then_some(target)
+}
+
 /// Adds the `DisruptionTarget` condition to a pod that the kubelet terminates.
 pub(crate) fn set_disruption_target(view: &View<'_>, status: &mut PodStatus, message: &str) {
     if find(status.conditions.as_deref(), "DisruptionTarget").is_some() {
         return;
     }
-    let verdict =
-        ConditionValue { reason: "TerminationByKubelet", message: message.to_owned(), ..ConditionValue::met() };
+    let verdict = ConditionValue { reason: BY_KUBELET, message: message.to_owned(), ..ConditionValue::met() };
     let mut target = condition("DisruptionTarget", verdict, view.pod.metadata.generation);
     target.last_transition_time = Some(Time(view.now));
     merge_conditions(status, target);

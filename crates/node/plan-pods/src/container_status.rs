@@ -13,10 +13,17 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::resources::{MILLI_CPU_LIMIT_MIN, cpu_shares, is_same_memory, quantity};
-use crate::{ContainerKind, ProbeKind, View, is_sidecar};
+use crate::{ContainerKind, View, is_sidecar};
 
 /// The waiting and termination reason of a container that was removed by a `RestartAllContainers` rule.
 pub(crate) const RESTARTING_ALL: &str = "RestartingAllContainers";
+const CREATING: &str = "ContainerCreating";
+const INITIALIZING: &str = "PodInitializing";
+
+/// Returns whether a container that waits for this reason has not failed to start.
+pub(crate) fn is_plain_wait(reason: &str) -> bool {
+    [CREATING, INITIALIZING, RESTARTING_ALL].contains(&reason)
+}
 
 /// Where a pod is in its lifecycle, as far as container statuses depend on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +60,7 @@ pub(crate) fn statuses(
             Some(status) => status,
             None => container_status(view, container, old, kind, lifecycle == Lifecycle::Terminal),
         };
-        set_started_and_ready(view, container, old, kind, &mut status);
+        set_started_and_ready(view, container, kind, &mut status);
         status
     });
     let mut all: Vec<ContainerStatus> = each.collect();
@@ -70,7 +77,7 @@ fn container_status(
     kind: ContainerKind,
     terminal: bool,
 ) -> ContainerStatus {
-    let mut runs = view.runtime.containers.iter().filter(|status| status.metadata.name == container.name);
+    let mut runs = view.runtime.runs(&container.name);
     let mut status = match runs.next() {
         Some(latest) => from_runtime(view, container, latest, old),
         None => without_runtime(view, container, old, kind),
@@ -92,7 +99,7 @@ fn container_status(
             || (latest.is_none() && view.any_regular_created()));
     if !finished_init
         && view.wants_start(container)
-        && let Some(waiting) = view.waiting.get(&container.name)
+        && let Some(waiting) = view.records.waiting(&container.name)
     {
         set_waiting(&mut status, &waiting.reason, &waiting.message);
     }
@@ -156,7 +163,7 @@ fn without_runtime(
     old: Option<&ContainerStatus>,
     kind: ContainerKind,
 ) -> ContainerStatus {
-    let reason = if view.init_containers().is_empty() { "ContainerCreating" } else { "PodInitializing" };
+    let reason = if view.init_containers().is_empty() { CREATING } else { INITIALIZING };
     let mut status = ContainerStatus {
         name: container.name.clone(),
         image: container.image.clone().unwrap_or_default(),
@@ -339,35 +346,18 @@ fn byte_quantity(bytes: i64) -> ApiQuantity {
 }
 
 /// Sets `started` and `ready` from probe results.
-fn set_started_and_ready(
-    view: &View<'_>,
-    container: &Container,
-    old: Option<&ContainerStatus>,
-    kind: ContainerKind,
-    status: &mut ContainerStatus,
-) {
-    let state = status.state.clone().unwrap_or_default();
-    let same = old.filter(|old| old.container_id.is_some() && old.container_id == status.container_id);
-    let id = status.container_id.as_deref().and_then(|id| id.rsplit("//").next()).unwrap_or_default().to_owned();
-    let running = state.running.is_some();
-    let started = running
-        && match view.probes.get(&id, ProbeKind::Startup) {
-            Some(verdict) => verdict,
-            None => container.startup_probe.is_none() || same.is_some_and(|old| old.started == Some(true)),
-        };
-    status.started = Some(started);
-    if kind == ContainerKind::Init && !is_sidecar(container) {
-        status.ready = state.terminated.as_ref().is_some_and(|end| end.exit_code == 0);
-        return;
-    }
+fn set_started_and_ready(view: &View<'_>, container: &Container, kind: ContainerKind, status: &mut ContainerStatus) {
     if kind == ContainerKind::Ephemeral {
         status.started = None;
         status.ready = false;
         return;
     }
-    status.ready = started
-        && match view.probes.get(&id, ProbeKind::Readiness) {
-            Some(verdict) => verdict,
-            None => container.readiness_probe.is_none() || same.is_some_and(|old| old.ready),
-        };
+
+    let run = view.runtime.running(&container.name).map(|running| view.records.run(running));
+    status.started = Some(run.is_some_and(|run| run.has_started(container)));
+    status.ready = if kind == ContainerKind::Init && !is_sidecar(container) {
+        status.state.as_ref().and_then(|state| state.terminated.as_ref()).is_some_and(|end| end.exit_code == 0)
+    } else {
+        run.is_some_and(|run| run.is_ready(container))
+    };
 }

@@ -4,8 +4,8 @@ use coracle_cri::{ContainerState, ContainerStatus};
 use coracle_order::Order as _;
 use k8s_openapi::api::core::v1::Container;
 
-use crate::plan::{ContainerKind, Kill, Plan, kill_cause, may_run_again, plan_update, start_of};
-use crate::{KillReason, ProbeKind, View, is_sidecar};
+use crate::plan::{ContainerKind, Outlook, Plan, kill_unknown, may_run_again, plan_container, plan_update, start_of};
+use crate::{View, is_sidecar};
 
 /// How the state of one init container affects those after it.
 enum Progress {
@@ -77,55 +77,24 @@ fn step(
     index: usize,
     starts: &mut Vec<usize>,
 ) -> Progress {
+    if is_sidecar(container) {
+        if plan_container(view, plan, ContainerKind::Init, container) == Outlook::Starts {
+            starts.push(index);
+        }
+        let has_started = status.state == ContainerState::Running && view.records.run(status).has_started(container);
+        return if has_started { Progress::Done } else { Progress::Busy };
+    }
+
     match status.state {
-        ContainerState::Created => {
+        ContainerState::Created => starts.push(index),
+        ContainerState::Running => plan_update(view, plan, container, status),
+        ContainerState::Exited if status.exit_code == 0 && status.reason != "OOMKilled" => return Progress::Done,
+        ContainerState::Exited if may_run_again(view, container, status.exit_code) => starts.push(index),
+        ContainerState::Unknown if view.restarts_on_failure() => {
+            kill_unknown(view, plan, ContainerKind::Init, container);
             starts.push(index);
-            Progress::Busy
         }
-        ContainerState::Running if is_sidecar(container) => sidecar(view, plan, container, status, index, starts),
-        ContainerState::Running => {
-            plan_update(view, plan, container, status);
-            Progress::Busy
-        }
-        ContainerState::Exited if is_sidecar(container) => {
-            starts.push(index);
-            Progress::Busy
-        }
-        ContainerState::Exited if status.exit_code == 0 && status.reason != "OOMKilled" => Progress::Done,
-        ContainerState::Exited if may_run_again(view, container, status.exit_code) => {
-            starts.push(index);
-            Progress::Busy
-        }
-        ContainerState::Unknown if is_sidecar(container) || view.restarts_on_failure() => {
-            let message = "Init container is in \"unknown\" state, try killing it before restart".to_owned();
-            push_kill(plan, container, status, message, KillReason::Other);
-            starts.push(index);
-            Progress::Busy
-        }
-        ContainerState::Exited | ContainerState::Unknown => Progress::Failed,
+        ContainerState::Exited | ContainerState::Unknown => return Progress::Failed,
     }
-}
-
-fn sidecar(
-    view: &View<'_>,
-    plan: &mut Plan,
-    container: &Container,
-    status: &ContainerStatus,
-    index: usize,
-    starts: &mut Vec<usize>,
-) -> Progress {
-    let has_started =
-        container.startup_probe.is_none() || view.probes.get(&status.id, ProbeKind::Startup) == Some(true);
-    match kill_cause(view, container, status) {
-        Some((cause, reason)) => {
-            push_kill(plan, container, status, format!("Init container {} {cause}", container.name), reason);
-            starts.push(index);
-        }
-        None => plan_update(view, plan, container, status),
-    }
-    if has_started { Progress::Done } else { Progress::Busy }
-}
-
-fn push_kill(plan: &mut Plan, container: &Container, status: &ContainerStatus, message: String, reason: KillReason) {
-    plan.kill.push(Kill { id: status.id.clone(), name: container.name.clone(), message, reason });
+    Progress::Busy
 }

@@ -1,11 +1,12 @@
 //! Plans the next actions for a pod that is not terminating.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coracle_api_meta::fnv;
 use coracle_cri::{ContainerState, ContainerStatus, LinuxContainerResources, SandboxState};
 use k8s_openapi::api::core::v1::Container;
 
+use crate::crash_loop::CrashLoop;
 use crate::names::pod_text;
 use crate::restart::should_restart;
 use crate::{KillReason, ProbeKind, View, resources};
@@ -19,6 +20,13 @@ pub enum ContainerKind {
     Init,
     /// `containers`.
     Regular,
+}
+
+impl ContainerKind {
+    /// Returns how the message of an event starts.
+    fn title(self) -> &'static str {
+        if self == Self::Init { "Init container" } else { "Container" }
+    }
 }
 
 /// The actions to take, in the order of the fields.
@@ -64,10 +72,8 @@ pub struct Start {
     pub name: String,
     /// The restart count.
     pub attempt: u32,
-    /// The back-off key. Together with the last termination time, it determines the next back-off.
-    pub backoff_key: String,
-    /// When the previous instance exited, if this is a restart that is subject to back-off.
-    pub ended: Option<Instant>,
+    /// The back-off after this run, which is kept in [`crate::RESTART_DELAY_ANNOTATION`].
+    pub next_delay: Duration,
     /// Set during a back-off: when it ends, and the message for the container's status.
     pub hold: Option<(Instant, String)>,
 }
@@ -112,6 +118,11 @@ pub fn spec_hash(container: &Container) -> String {
 
 /// The container annotation that holds [`spec_hash`].
 pub(crate) const HASH_ANNOTATION: &str = "io.kubernetes.container.hash";
+
+/// Returns whether a container's spec has changed since this run of it was created.
+pub(crate) fn has_changed(container: &Container, status: &ContainerStatus) -> bool {
+    status.annotations.get(HASH_ANNOTATION).is_some_and(|hash| *hash != spec_hash(container))
+}
 
 /// Computes the next actions for a pod. Source: kubelet `computePodActions`.
 #[must_use]
@@ -196,8 +207,8 @@ fn plan_sandbox(view: &View<'_>, plan: &mut Plan, attempt: u32, existed: bool) {
 }
 
 fn ids_of(view: &View<'_>, name: &str) -> Vec<String> {
-    let named = view.runtime.containers.iter().filter(|container| container.metadata.name == name);
-    named.filter(|container| container.state != ContainerState::Running).map(|container| container.id.clone()).collect()
+    let ended = view.runtime.runs(name).filter(|container| container.state != ContainerState::Running);
+    ended.map(|container| container.id.clone()).collect()
 }
 
 fn has_succeeded(view: &View<'_>, container: &Container) -> bool {
@@ -226,8 +237,7 @@ fn plan_reset(view: &View<'_>) -> Plan {
                 reason: KillReason::RestartAll,
             });
         }
-        let ids = view.runtime.containers.iter().filter(|other| other.metadata.name == container.name);
-        let ids = ids.map(|other| other.id.clone());
+        let ids = view.runtime.runs(&container.name).map(|other| other.id.clone());
         if is_source(container, status) { last.extend(ids) } else { plan.remove.extend(ids) }
     }
     plan.remove.extend(last);
@@ -235,62 +245,76 @@ fn plan_reset(view: &View<'_>) -> Plan {
 }
 
 fn plan_regular(view: &View<'_>, plan: &mut Plan) {
-    let mut kept = 0;
-    let mut started = 0;
+    let mut has_work = false;
     for container in view.containers() {
-        let status = view.runtime.latest(&container.name);
-        let Some(status) = status.filter(|status| status.state == ContainerState::Running) else {
-            if view.wants_start(container) {
-                kill_unknown(plan, status, container);
-                plan.start.push(start_of(view, ContainerKind::Regular, container));
-                started += 1;
-            }
-            continue;
-        };
-        let Some((cause, reason)) = kill_cause(view, container, status) else {
-            kept += 1;
-            plan_update(view, plan, container, status);
-            continue;
-        };
-
-        let mut message = format!("Container {} {cause}", container.name);
-        let policy = container.restart_policy.as_deref().or(view.spec().restart_policy.as_deref());
-        if reason == KillReason::Other || policy != Some("Never") {
-            message.push_str(", will be restarted");
-            // Plan the start now, because the exit code alone might not lead to a restart.
+        let outlook = plan_container(view, plan, ContainerKind::Regular, container);
+        if outlook == Outlook::Starts {
             plan.start.push(start_of(view, ContainerKind::Regular, container));
-            started += 1;
         }
-        plan.kill.push(Kill { id: status.id.clone(), name: container.name.clone(), message, reason });
+        has_work |= outlook != Outlook::Ends;
     }
-    if kept == 0 && started == 0 {
+
+    // Sidecars do not keep a pod alive.
+    if !has_work {
         plan.kill_pod = true;
         plan.start.retain(|start| start.kind != ContainerKind::Init);
     }
 }
 
-fn kill_unknown(plan: &mut Plan, status: Option<&ContainerStatus>, container: &Container) {
-    let Some(status) = status.filter(|status| status.state == ContainerState::Unknown) else { return };
+/// What becomes of a regular container or a sidecar.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outlook {
+    /// It keeps running.
+    Runs,
+    /// The caller must plan its start, in the right order.
+    Starts,
+    /// It has exited, or is killed, for good.
+    Ends,
+}
+
+/// Plans the kill or the resize of a regular container or a sidecar.
+pub(crate) fn plan_container(view: &View<'_>, plan: &mut Plan, kind: ContainerKind, container: &Container) -> Outlook {
+    let Some(status) = view.runtime.running(&container.name) else {
+        if !view.wants_start(container) {
+            return Outlook::Ends;
+        }
+        kill_unknown(view, plan, kind, container);
+        return Outlook::Starts;
+    };
+    let Some((cause, reason)) = kill_cause(view, container, status) else {
+        plan_update(view, plan, container, status);
+        return Outlook::Runs;
+    };
+
+    // The start is planned now, because the exit code alone might not lead to a restart.
+    let policy = container.restart_policy.as_deref().or(view.spec().restart_policy.as_deref());
+    let restarts = reason == KillReason::Other || policy != Some("Never");
+    let ending = if restarts && kind == ContainerKind::Regular { ", will be restarted" } else { "" };
+    let message = format!("{} {} {cause}{ending}", kind.title(), container.name);
+    plan.kill.push(Kill { id: status.id.clone(), name: container.name.clone(), message, reason });
+    if restarts { Outlook::Starts } else { Outlook::Ends }
+}
+
+/// Plans the kill of a container that may still be running, before it is started again.
+pub(crate) fn kill_unknown(view: &View<'_>, plan: &mut Plan, kind: ContainerKind, container: &Container) {
+    let latest = view.runtime.latest(&container.name);
+    let Some(status) = latest.filter(|status| status.state == ContainerState::Unknown) else { return };
     plan.kill.push(Kill {
         id: status.id.clone(),
         name: container.name.clone(),
-        message: "Container is in \"unknown\" state, try killing it before restart".to_owned(),
+        message: format!("{} is in \"unknown\" state, try killing it before restart", kind.title()),
         reason: KillReason::Other,
     });
 }
 
-/// Returns why a running container or sidecar must be killed, as the end of the event's message.
-pub(crate) fn kill_cause(
-    view: &View<'_>,
-    container: &Container,
-    status: &ContainerStatus,
-) -> Option<(&'static str, KillReason)> {
-    let has_failed = |probe| view.probes.get(&status.id, probe) == Some(false);
-    if status.annotations.get(HASH_ANNOTATION).is_some_and(|hash| *hash != spec_hash(container)) {
+/// Returns why a running container must be killed, as the end of the event's message.
+fn kill_cause(view: &View<'_>, container: &Container, status: &ContainerStatus) -> Option<(&'static str, KillReason)> {
+    let run = view.records.run(status);
+    if has_changed(container, status) {
         Some(("definition changed", KillReason::Other))
-    } else if has_failed(ProbeKind::Liveness) {
+    } else if run.has_failed(ProbeKind::Liveness) {
         Some(("failed liveness probe", KillReason::LivenessProbe))
-    } else if has_failed(ProbeKind::Startup) {
+    } else if run.has_failed(ProbeKind::Startup) {
         Some(("failed startup probe", KillReason::StartupProbe))
     } else {
         needs_restart_to_resize(view, container, status).then_some(("resize requires restart", KillReason::Other))
@@ -325,7 +349,7 @@ pub(crate) fn plan_update(view: &View<'_>, plan: &mut Plan, container: &Containe
 }
 
 fn first_start(kind: ContainerKind, name: &str) -> Start {
-    Start { kind, name: name.to_owned(), attempt: 0, backoff_key: String::new(), ended: None, hold: None }
+    Start { kind, name: name.to_owned(), attempt: 0, next_delay: Duration::ZERO, hold: None }
 }
 
 /// Plans the start of a container, either now or after its crash back-off.
@@ -335,11 +359,10 @@ pub(crate) fn start_of(view: &View<'_>, kind: ContainerKind, container: &Contain
         // A container that was created but never started, because the kubelet was killed, does not count as a restart.
         start.attempt = latest.metadata.attempt + u32::from(latest.state != ContainerState::Created);
     }
-    let Some(exited) = view.runtime.latest_exited(&container.name) else { return start };
-    start.backoff_key = format!("{}_{}", container.name, spec_hash(container));
-    let ended = view.exits.get(&exited.id).copied().unwrap_or(view.instant);
-    start.ended = Some(ended);
-    if let Some((until, delay)) = view.backoff.hold(&start.backoff_key, ended, view.instant) {
+
+    let Some(CrashLoop { delay, until, next_delay }) = CrashLoop::of(view, container) else { return start };
+    start.next_delay = next_delay;
+    if view.instant < until {
         let message = format!(
             "back-off {} restarting failed container={} pod={}",
             coracle_api_meta::duration::format(delay),

@@ -1,6 +1,48 @@
-//! Applies success and failure thresholds to probe results.
+//! Decides which probes run, and applies success and failure thresholds to their results.
 
-use k8s_openapi::api::core::v1::Probe;
+use std::time::Instant;
+
+use k8s_openapi::api::core::v1::{Container, Probe};
+
+use crate::{View, is_sidecar};
+
+/// A probe that must be running.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct DueProbe<'a> {
+    /// The container in the pod's spec.
+    pub container: &'a Container,
+    /// The ID of its current run.
+    pub id: &'a str,
+    /// Which of its probes this is.
+    pub kind: ProbeKind,
+    /// The probe in the pod's spec.
+    pub probe: &'a Probe,
+    /// When the run started, from which the initial delay counts.
+    pub started_at: Instant,
+}
+
+/// Returns the probes that must be running. A pod that `is_ending` keeps only its readiness probes.
+#[must_use]
+pub fn due_probes<'a>(view: &View<'a>, is_ending: bool) -> Vec<DueProbe<'a>> {
+    let sidecars = view.init_containers().iter().filter(|container| is_sidecar(container));
+    let mut due = Vec::new();
+    for container in sidecars.chain(view.containers()) {
+        let Some(status) = view.runtime.running(&container.name) else { continue };
+        let run = view.records.run(status);
+        let has_started = run.has_started(container);
+        let started_at = run.started.unwrap_or(view.instant);
+
+        for (kind, probe, is_due) in [
+            (ProbeKind::Startup, &container.startup_probe, !has_started && !is_ending),
+            (ProbeKind::Liveness, &container.liveness_probe, has_started && !is_ending),
+            (ProbeKind::Readiness, &container.readiness_probe, has_started),
+        ] {
+            let probe = probe.as_ref().filter(|_| is_due);
+            due.extend(probe.map(|probe| DueProbe { container, id: &status.id, kind, probe, started_at }));
+        }
+    }
+    due
+}
 
 /// The type of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,16 +66,6 @@ impl ProbeKind {
             Self::Startup => "Startup",
             Self::Liveness => "Liveness",
             Self::Readiness => "Readiness",
-        }
-    }
-
-    /// Returns the result that is assumed until a container's first probe.
-    #[must_use]
-    pub fn initially(self) -> Option<bool> {
-        match self {
-            Self::Startup => None,
-            Self::Liveness => Some(true),
-            Self::Readiness => Some(false),
         }
     }
 }

@@ -7,7 +7,7 @@ use coracle_cri::ContainerState;
 use coracle_json::{Map, Value};
 use coracle_order::CollectOrdered as _;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodStatus, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::View;
@@ -57,6 +57,19 @@ pub struct InProgress {
 }
 
 impl Resize {
+    /// Recovers the resize that a status reports as in progress. One that is pending is found again by admission.
+    #[must_use]
+    pub fn restore(status: &PodStatus, now: Timestamp) -> Self {
+        let reported = status.conditions.iter().flatten().find(|condition| condition.type_ == IN_PROGRESS);
+        let in_progress = reported.map(|condition| InProgress {
+            generation: condition.observed_generation,
+            since: condition.last_probe_time.as_ref().map_or(now, |time| time.0),
+            error: condition.message.clone(),
+        });
+        // A restart of the kubelet may have interrupted a resize that was not yet reported.
+        Self { pending: None, in_progress, pod_cgroup_stale: true }
+    }
+
     pub(crate) fn conditions(&self) -> impl Iterator<Item = PodCondition> {
         let pending = self.pending.as_ref().map(|pending| PodCondition {
             type_: PENDING.to_owned(),

@@ -10,8 +10,11 @@ use crate::{ContainerKind, View, conditions::conditions, phase::phase, qos::qos_
 
 /// The reason of a pod that was terminated because its node shuts down. Such a pod can still succeed.
 pub const SHUTDOWN_REASON: &str = "Terminated";
+/// The message of such a pod.
+pub const SHUTDOWN_MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 /// The reason of a pod that made room for a critical one. It can succeed too.
 const PREEMPTION_REASON: &str = "Preempting";
+const PREEMPTION_MESSAGE: &str = "Pod was preempted by Kubelet to accommodate a critical pod.";
 /// Shared equally by the termination messages of a pod. Source: kubelet `MaxPodTerminationMessageLogLength`.
 const MESSAGES_BYTES_MAX: usize = 12 << 10;
 
@@ -26,6 +29,28 @@ pub struct Ended {
     pub grace_seconds: Option<i64>,
     /// The node initiated the termination, so the pod gets the `DisruptionTarget` condition (KEP-3329).
     pub disrupted: bool,
+}
+
+impl Ended {
+    /// Returns the eviction, preemption or shutdown that a status reports as unfinished.
+    pub(crate) fn reported_in(status: &PodStatus) -> Option<Self> {
+        let target = crate::conditions::own_disruption(status).filter(|_| !is_terminal(status.phase.as_deref()))?;
+
+        // Releases up to 0.4.0 forgot the cause at a restart. A pod that they then ran again stays.
+        let states = status.container_statuses.iter().flatten().filter_map(|each| each.state.as_ref());
+        let mut runs = states.filter_map(|state| state.running.as_ref());
+        if runs.any(|run| run.started_at > target.last_transition_time) {
+            return None;
+        }
+
+        let message = target.message.clone().unwrap_or_default();
+        let reason = match message.as_str() {
+            PREEMPTION_MESSAGE => PREEMPTION_REASON,
+            SHUTDOWN_MESSAGE => SHUTDOWN_REASON,
+            _ => crate::eviction::EVICTED,
+        };
+        Some(Self { reason: reason.to_owned(), message, grace_seconds: None, disrupted: true })
+    }
 }
 
 /// Computes a pod's status from the one last reported, `old`. `terminal` means that no container will start again.
@@ -62,7 +87,7 @@ pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Optio
     new.conditions = Some(conditions(view, old, &new));
     if let Some(ended) = ended.filter(|ended| ended.disrupted) {
         let message = match ended.reason.as_str() {
-            PREEMPTION_REASON => "Pod was preempted by Kubelet to accommodate a critical pod.",
+            PREEMPTION_REASON => PREEMPTION_MESSAGE,
             _ => &ended.message,
         };
         crate::conditions::set_disruption_target(view, &mut new, message);

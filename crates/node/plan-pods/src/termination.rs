@@ -15,6 +15,8 @@ use crate::{Ended, MINIMUM_GRACE_SECONDS, RuntimePod};
 const RETRY_DELAY_FIRST: Duration = Duration::from_secs(1);
 /// Source: kubelet `backOffPeriod`.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+/// No stop is overdue earlier than this after it began. Source: kubelet `killPodNow`.
+const OVERDUE_AFTER_MIN: Duration = Duration::from_secs(10);
 
 /// What the kubelet does next about the end of a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +57,12 @@ pub struct Termination {
 }
 
 impl Termination {
+    /// Resumes the eviction, preemption or shutdown that a status reports as unfinished.
+    #[must_use]
+    pub fn restore(status: &PodStatus) -> Self {
+        Self { cause: Ended::reported_in(status), ..Self::default() }
+    }
+
     /// Returns the state of a pod that failed admission.
     #[must_use]
     pub fn rejected(cause: Ended) -> Self {
@@ -139,15 +147,33 @@ impl Termination {
         self.cause.as_ref()
     }
 
-    /// Returns the grace period in seconds.
+    /// Returns the grace period in seconds of a stop that begins now.
     #[must_use]
     pub fn grace_seconds(&self, pod: &Pod) -> i64 {
-        // A pod that left the API before its containers stopped was force-deleted, so its grace period does not apply.
-        let is_static = pod.annotation("kubernetes.io/config.source").is_some_and(|source| source != "api");
-        if self.is_gone && !is_static {
-            return MINIMUM_GRACE_SECONDS;
-        }
-        grace_of(pod, self.cause.as_ref().and_then(|cause| cause.grace_seconds))
+        if self.is_forced(pod) { MINIMUM_GRACE_SECONDS } else { grace_of(pod, self.cause_grace_seconds()) }
+    }
+
+    /// Returns how many seconds are left at most for a stop that has begun. As upstream, a forced deletion does not cut
+    /// off the containers' clean-up.
+    #[must_use]
+    pub fn remaining_seconds_max(&self, pod: &Pod) -> Option<i64> {
+        if self.is_forced(pod) { self.cause_grace_seconds() } else { Some(self.grace_seconds(pod)) }
+    }
+
+    /// Returns how long after its beginning a stop is overdue, if the kubelet ends the pod on its own.
+    #[must_use]
+    pub fn overdue_after(&self, pod: &Pod) -> Option<Duration> {
+        let seconds = u32::try_from(self.grace_seconds(pod).max(0)).unwrap_or(u32::MAX);
+        self.cause.as_ref().map(|_| (Duration::from_secs(seconds.into()) * 3 / 2).max(OVERDUE_AFTER_MIN))
+    }
+
+    fn cause_grace_seconds(&self) -> Option<i64> {
+        self.cause.as_ref().and_then(|cause| cause.grace_seconds)
+    }
+
+    /// A pod that leaves the API before its containers have stopped was force-deleted.
+    fn is_forced(&self, pod: &Pod) -> bool {
+        (self.is_gone || pod.metadata.deletion_grace_period_seconds == Some(0)) && !crate::admission::is_static(pod)
     }
 
     /// Returns what the API may learn of a computed status. A terminal phase waits until the pod has ended. If that takes
@@ -223,6 +249,21 @@ mod tests {
     }
 
     #[test]
+    fn a_forced_deletion_leaves_time_to_clean_up() {
+        let mut pod = Pod::default();
+        let mut termination = Termination::default();
+        pod.metadata.deletion_grace_period_seconds = Some(5);
+        assert_eq!(termination.remaining_seconds_max(&pod), Some(5));
+
+        pod.metadata.deletion_grace_period_seconds = Some(0);
+        assert_eq!((termination.grace_seconds(&pod), termination.remaining_seconds_max(&pod)), (2, None));
+
+        termination.record_gone();
+        termination.request(&Ended { grace_seconds: Some(1), ..Ended::default() });
+        assert_eq!(termination.remaining_seconds_max(&pod), Some(1), "an eviction still shortens it");
+    }
+
+    #[test]
     fn evictions_only_shorten_the_grace_period() {
         let mut pod = Pod::default();
         let mut termination = Termination::default();
@@ -233,6 +274,10 @@ mod tests {
         for (seconds, is_first, expected) in [(60, true, 60), (90, false, 60), (1, false, 1)] {
             assert_eq!(termination.request(&Ended { grace_seconds: Some(seconds), ..Ended::default() }), is_first);
             assert_eq!(termination.grace_seconds(&pod), expected);
+            assert_eq!(
+                termination.overdue_after(&pod).map(|time| time.as_secs()),
+                Some(if expected == 1 { 10 } else { 90 })
+            );
         }
     }
 }

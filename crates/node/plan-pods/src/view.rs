@@ -1,14 +1,13 @@
 //! The inputs of planning and status computation.
 
-use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coracle_cri::{ContainerState, ContainerStatus, PodSandboxStatus, SandboxState};
 use coracle_order::Order as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
 
-use crate::{Backoff, ProbeKind, Resize};
+use crate::{Records, Resize};
 
 /// A snapshot of everything known about one pod.
 #[derive(Debug, Clone, Copy)]
@@ -17,12 +16,10 @@ pub struct View<'a> {
     pub pod: &'a Pod,
     /// What the runtime has for the pod.
     pub runtime: &'a RuntimePod,
-    /// The current results of its probes.
-    pub probes: &'a Probes,
-    /// Why the last attempt to start a container failed, by container name.
-    pub waiting: &'a BTreeMap<String, Waiting>,
-    /// The delays of containers that keep exiting.
-    pub backoff: &'a Backoff,
+    /// What the kubelet remembers of its containers.
+    pub records: &'a Records,
+    /// The pod is frozen, so it is not ready whatever its probes have found.
+    pub is_frozen: bool,
     /// Any resize that is pending or in progress.
     pub resize: &'a Resize,
     /// The properties of the node.
@@ -31,8 +28,6 @@ pub struct View<'a> {
     pub now: Timestamp,
     /// The monotonic clock, for back-offs.
     pub instant: Instant,
-    /// When each dead container was first seen to have exited, by ID.
-    pub exits: &'a BTreeMap<String, Instant>,
 }
 
 /// A pod's sandboxes and containers in the runtime, both sorted newest first.
@@ -55,41 +50,8 @@ pub struct NodeInfo {
     pub memory_capacity: i64,
     /// How requests and limits become cgroup values.
     pub cgroups: crate::cgroups::CgroupPolicy,
-}
-
-/// Why a container is not running: `CrashLoopBackOff`, `ErrImagePull`, ...
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Waiting {
-    /// The container's `state.waiting.reason`.
-    pub reason: String,
-    /// The container's `state.waiting.message`.
-    pub message: String,
-}
-
-/// Probe results by container ID, after thresholds have been applied.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Probes {
-    verdicts: BTreeMap<(String, ProbeKind), bool>,
-    /// The pod is frozen, so it is not ready whatever its probes have found.
-    pub is_frozen: bool,
-}
-
-impl Probes {
-    /// Records a result and returns whether it changed.
-    pub fn set(&mut self, container_id: &str, kind: ProbeKind, success: bool) -> bool {
-        self.verdicts.insert((container_id.to_owned(), kind), success) != Some(success)
-    }
-
-    /// Returns the result of a container's probe, if there is one yet.
-    #[must_use]
-    pub fn get(&self, container_id: &str, kind: ProbeKind) -> Option<bool> {
-        self.verdicts.get(&(container_id.to_owned(), kind)).copied()
-    }
-
-    /// Drops the results of containers for which `keep` returns false.
-    pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
-        self.verdicts.retain(|(container_id, _), _| keep(container_id));
-    }
+    /// The longest delay before a container restarts. `None` is upstream's default.
+    pub restart_delay_max: Option<Duration>,
 }
 
 impl RuntimePod {
@@ -112,10 +74,17 @@ impl RuntimePod {
         self.containers.iter().find(|container| container.metadata.name == name)
     }
 
+    /// Returns the containers with this name, newest first.
+    pub(crate) fn runs<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a ContainerStatus> {
+        self.containers.iter().filter(move |container| container.metadata.name == name)
+    }
+
     pub(crate) fn latest_exited(&self, name: &str) -> Option<&ContainerStatus> {
-        let exited =
-            |container: &&ContainerStatus| container.metadata.name == name && container.state == ContainerState::Exited;
-        self.containers.iter().find(exited)
+        self.runs(name).find(|container| container.state == ContainerState::Exited)
+    }
+
+    pub(crate) fn running(&self, name: &str) -> Option<&ContainerStatus> {
+        self.latest(name).filter(|container| container.state == ContainerState::Running)
     }
 
     /// Returns the newest sandbox that is ready.

@@ -269,14 +269,12 @@ fn pod(pod: &Arc<Pod>, costs: &mut Costs) {
     let view = coracle_plan_pods::View {
         pod,
         runtime: &Default::default(),
-        probes: &Default::default(),
-        waiting: &BTreeMap::new(),
-        backoff: &coracle_plan_pods::Backoff::new(Duration::ZERO, Duration::ZERO),
+        records: &Default::default(),
+        is_frozen: false,
         resize: &Default::default(),
         node: &Default::default(),
         now: now(),
         instant: Instant::now(),
-        exits: &BTreeMap::new(),
     };
     costs.planner("pod plan", || coracle_plan_pods::plan(&view), |plan| plan.create_sandbox.is_some());
     costs.planner(

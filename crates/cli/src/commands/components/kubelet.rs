@@ -10,6 +10,7 @@ use coracle_supervisor::standalone::KubeletConfig;
 use coracle_well_known::ports;
 
 use super::common::{ConnectionFlags, LogFlags, NodeDirFlag, NodeNameFlag, key_pair};
+use crate::flags::hardening::restrict_tls;
 
 #[derive(Debug, Args)]
 #[command(after_long_help = super::tables::KUBELET.help())]
@@ -74,6 +75,15 @@ struct CertificateFlags {
     /// CA bundle that verifies client certificates, such as the API server's [default: the kubeconfig's].
     #[arg(long, value_name = "FILE")]
     client_ca_file: Option<PathBuf>,
+    /// Minimum TLS version of the kubelet's API: VersionTLS12 or VersionTLS13 [default: VersionTLS12].
+    #[arg(long, value_name = "VERSION")]
+    tls_min_version: Option<String>,
+    /// Cipher suites of the kubelet's API for TLS 1.2 [default: all secure ones].
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    tls_cipher_suites: Vec<String>,
+    /// Key exchange groups of the kubelet's API by their IANA numbers, such as 29 for X25519.
+    #[arg(long, value_name = "NUMBERS", value_delimiter = ',')]
+    tls_curve_preferences: Vec<u16>,
 }
 
 impl KubeletFlags {
@@ -83,9 +93,19 @@ impl KubeletFlags {
         if certificates.rotate_server_certificates && certificates.tls_cert_file.is_some() {
             bail!("--rotate-server-certificates and --tls-cert-file exclude each other");
         }
-        let settings = KubeletSettings { node_name: self.name.node_name()?, ..self.settings.settings(None)? };
+        let mut settings = KubeletSettings { node_name: self.name.node_name()?, ..self.settings.settings(None)? };
+        let version_min = certificates.tls_min_version.as_deref();
+        restrict_tls(&mut settings, version_min, &certificates.tls_cipher_suites, &certificates.tls_curve_preferences)?;
+
+        let connection = self.connection.connection();
+        let has_server = connection.kubeconfig.is_some() || std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
+        settings.is_standalone = !has_server && connection.servers.is_empty() && settings.static_pod_dir.is_some();
+        if settings.is_standalone && (certificates.rotate_certificates || certificates.rotate_server_certificates) {
+            bail!("--rotate-certificates and --rotate-server-certificates need --kubeconfig");
+        }
+
         Ok(KubeletConfig {
-            connection: self.connection.connection(),
+            connection,
             registries: self.settings.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,
             shim: std::env::current_exe().context("find this binary")?,
             runtime: self.settings.runtime.options()?,

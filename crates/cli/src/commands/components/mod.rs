@@ -115,6 +115,7 @@ pub fn read_agent_kubelet_config(sources: &Sources) -> Result<CommandLine, Strin
 
 /// Checks and removes the kubelet's flags that `up`, `init` and `join` do not implement. Returns the warnings.
 pub fn strip_agent_kubelet_flags(arguments: &mut Vec<String>) -> Result<Vec<String>, String> {
+    crate::flags::hardening::join_values(arguments);
     tables::AGENT_KUBELET.strip(arguments)
 }
 

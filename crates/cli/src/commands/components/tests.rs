@@ -97,7 +97,7 @@ fn agents_check_the_kubelet_flags_that_they_do_not_implement() {
     };
     let line =
         "--fail-swap-on false --hairpin-mode none --register-node host:1 --feature-gates ImageVolume=true --log a";
-    assert_eq!(strip(line), Ok(("host:1 --log a".to_owned(), 1)));
+    assert_eq!(strip(line), Ok(("--fail-swap-on=false host:1 --log a".to_owned(), 1)));
     assert!(strip("--register-node=false").is_err_and(|error| error.contains("always registers")));
 }
 

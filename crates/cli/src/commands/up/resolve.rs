@@ -222,7 +222,7 @@ pub(super) async fn resolve_settings(
         init.is_none() || !options.publish.is_given(),
         "--publish is for `coracle up`: a cluster of several machines serves at its nodes' addresses"
     );
-    options.agent.kubelet.settings.settings(None)?;
+    options.agent.kubelet.resolve(None)?;
     let text = |value: &Option<String>, fallback: &str| value.clone().unwrap_or_else(|| fallback.to_owned());
     let fresh = ClusterSettings {
         format_version: FORMAT_VERSION,

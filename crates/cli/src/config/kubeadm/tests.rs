@@ -85,6 +85,7 @@ clientConnection: {{kubeconfig: /var/lib/kube-proxy/kubeconfig.conf}}
         init
         --max-pods=30
         --kubelet-healthz-port=10248
+        --fail-swap-on=false
         --proxy-mode=iptables
         --metrics-bind-address=0.0.0.0:10249
         --control-plane-endpoint=api.example:443

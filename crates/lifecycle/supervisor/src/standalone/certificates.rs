@@ -45,6 +45,19 @@ pub(crate) fn self_signed(alt_names: &[String]) -> Result<Issued> {
     Ok(authority.issue(&leaf, now)?)
 }
 
+/// Calls `install` with the content of a CA bundle, now and whenever it changes.
+pub(super) fn watch_ca_bundle(
+    flag: &'static str,
+    path: &Path,
+    scope: &Scope,
+    install: impl Fn(&str) -> Result<()> + Send + Sync + 'static,
+) -> Result<()> {
+    // It may have changed since the start, which can wait for TLS bootstrap.
+    let pem = read_ca_bundle(flag, path)?;
+    install(&pem)?;
+    files::watch(flag, path.to_owned(), pem, scope, move |pem| install(pem).map_err(|error| format!("{error:#}")))
+}
+
 /// Calls `install` whenever the files of `--tls-cert-file` and `--tls-private-key-file` change and match.
 pub(super) fn watch_key_pair(
     pair: &KeyPairFiles,

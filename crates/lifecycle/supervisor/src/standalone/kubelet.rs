@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::{DataDir, DataDirLock};
@@ -10,12 +10,14 @@ use coracle_client::Client;
 use coracle_instance::reservations::Reservations;
 use coracle_instance::{HostNames, Registries, instance_name};
 use coracle_join::certificates::{NodeCertificates, Purpose};
+use coracle_json::{Value, json};
 use coracle_kubelet::{Deps, Kubelet, ServingTls};
 use coracle_monitor::Response;
 use coracle_pki::Issued;
 use tokio::sync::watch;
 
-use super::certificates::{read_ca_bundle, read_key_pair, self_signed, watch_key_pair};
+use super::certificates::{read_ca_bundle, read_key_pair, self_signed, watch_ca_bundle, watch_key_pair};
+use super::late_transport::{LateTransport, NoApiServer};
 use super::{Connection, KeyPairFiles, kubelet_credentials};
 use crate::agent::cri::{NodeRuntime, RuntimeSetup};
 use crate::agent::network_socket::{self, RemoteNetwork};
@@ -79,13 +81,17 @@ pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result
     if let Some(address) = config.healthz {
         serve_kubelet_healthz(address, "--healthz-port", scope).await?;
     }
-    let connection = kubelet_credentials::prepare(&config, &certificates).await?;
-    let client_ca = client_ca.map(String::into_bytes).or_else(|| connection.ca_pem.clone());
-    let client_ca = client_ca.context("the kubeconfig has no certificate authority: set --client-ca-file")?;
-    let client = Client::connect(connection, "kubelet").context("--kubeconfig")?;
+    let Api { client, ca_pem, late } = Api::open(&config, &certificates).await?;
+    let client_ca = client_ca.map(String::into_bytes).or(ca_pem);
+    let client_ca = match client_ca {
+        // No client can have a certificate from a key that is thrown away.
+        None if config.settings.is_standalone => self_signed(&["unused".to_owned()])?.cert_pem.into_bytes(),
+        ca => ca.context("the kubeconfig has no certificate authority: set --client-ca-file")?,
+    };
 
     let runtime = start_runtime(&config, &names, scope).await?;
-    let tls = Some(serving_tls(&serving, &client_ca));
+    let served = serving_tls(&serving, &client_ca);
+    let tls = Some(served.clone());
     let settings =
         coracle_kubelet::Config { node_ips: node_ips.clone(), tls, cgroup_driver: runtime.cgroup_driver(), ..settings };
     let (service, images) = runtime.services(runtime.builtin.clone());
@@ -95,8 +101,19 @@ pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result
     crate::agent::control::serve(&instance, &runtime.builtin, scope)?;
     scope.spawn("memory release", crate::memory::release_when_idle());
 
-    let updater = kubelet.updater();
-    let install = move |issued: &Issued| anyhow::Ok(updater.set_tls(&serving_tls(issued, &client_ca))?);
+    // Static pods run meanwhile. One of them may be the API server that signs the certificate.
+    if let Some(late) = late {
+        late.connect(&connect(kubelet_credentials::prepare(&config, &certificates).await?)?);
+    }
+
+    let tls = Arc::new(ServedTls { current: Mutex::new(served), updater: kubelet.updater() });
+    if let Some(path) = &config.client_ca_file {
+        let tls = tls.clone();
+        watch_ca_bundle("--client-ca-file", path, scope, move |pem| {
+            tls.change(|old| ServingTls { client_ca_pem: pem.into(), ..old.clone() })
+        })?;
+    }
+    let install = move |issued: &Issued| tls.change(|old| serving_tls(issued, &old.client_ca_pem));
     if let Some(files) = &config.certificate {
         watch_key_pair(files, scope, install)?;
     } else if config.rotate_server_certificates {
@@ -110,6 +127,55 @@ pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result
     }
     tracing::info!(node = config.settings.node_name, "serving on https://{}", config.listen);
     Ok(Running { _kubelet: kubelet, _lock: lock })
+}
+
+/// What the kubelet serves with. Its certificate and its client CA change independently.
+struct ServedTls {
+    current: Mutex<ServingTls>,
+    updater: coracle_kubelet::Updater,
+}
+
+impl ServedTls {
+    /// Keeps the old settings if the new ones are unusable.
+    fn change(&self, change: impl FnOnce(&ServingTls) -> ServingTls) -> Result<()> {
+        let mut current = coracle_tasks::locked(&self.current);
+        let next = change(&current);
+        self.updater.set_tls(&next)?;
+        *current = next;
+        Ok(())
+    }
+}
+
+/// How the kubelet reaches the API server.
+struct Api {
+    client: Client,
+    ca_pem: Option<Vec<u8>>,
+    /// The transport of `client`, if it still needs the credentials of TLS bootstrap.
+    late: Option<Arc<LateTransport>>,
+}
+
+impl Api {
+    async fn open(config: &KubeletConfig, certificates: &NodeCertificates) -> Result<Self> {
+        if config.settings.is_standalone {
+            tracing::info!("running only static pods, because there is no --kubeconfig");
+            return Ok(Self { client: Client::new(Arc::new(NoApiServer), "kubelet"), ca_pem: None, late: None });
+        }
+        if let Some(bootstrap) = kubelet_credentials::pending_bootstrap(config, certificates)? {
+            let late = Arc::new(LateTransport::default());
+            return Ok(Self {
+                client: Client::new(late.clone(), "kubelet"),
+                ca_pem: bootstrap.ca_pem,
+                late: Some(late),
+            });
+        }
+
+        let connection = kubelet_credentials::prepare(config, certificates).await?;
+        Ok(Self { ca_pem: connection.ca_pem.clone(), client: connect(connection)?, late: None })
+    }
+}
+
+fn connect(connection: coracle_client::ClientConfig) -> Result<Client> {
+    Client::connect(connection, "kubelet").context("--kubeconfig")
 }
 
 /// Serves the kubelet's unauthenticated `/healthz`. `flag` is what chose the address.
@@ -142,10 +208,34 @@ async fn claim_host(config: &KubeletConfig, instance: &str, names: &HostNames) -
         annotations: [(coracle_scheduler::HOST_SOCKETS_ANNOTATION.to_owned(), sockets.join(","))].into(),
         host_sockets,
         cgroup_root: coracle_instance::pod_cgroups::claim(names, config.runtime.cgroup_root.as_deref())?,
+        outer_fields: outer_fields(config),
+        runtime_cgroup: config.runtime.remote.is_none().then(|| names.shim_cgroup()),
         node_credentials: config.registries.node_credentials.clone(),
         credential_providers: config.registries.credential_providers.clone(),
         version: coracle_instance::KUBERNETES_VERSION.to_owned(),
         ..config.settings.clone()
+    })
+}
+
+fn outer_fields(config: &KubeletConfig) -> Value {
+    let mut fields = address_fields(Some(config.listen), config.healthz);
+    fields["authentication"] = json!({"x509": {"clientCAFile": config.client_ca_file}});
+    fields["rotateCertificates"] = json!(config.rotate_certificates);
+    fields["serverTLSBootstrap"] = json!(config.rotate_server_certificates);
+    if let Some(KeyPairFiles { cert, key }) = &config.certificate {
+        fields["tlsCertFile"] = json!(cert);
+        fields["tlsPrivateKeyFile"] = json!(key);
+    }
+    fields
+}
+
+/// Returns the fields of `/configz` for the kubelet's API and its health check.
+pub(crate) fn address_fields(api: Option<SocketAddr>, healthz: Option<SocketAddr>) -> Value {
+    json!({
+        "address": api.map(|address| address.ip().to_string()),
+        "port": api.map(|address| address.port()),
+        "healthzBindAddress": healthz.map(|address| address.ip().to_string()),
+        "healthzPort": healthz.map_or(0, |address| address.port()),
     })
 }
 

@@ -17,15 +17,31 @@ use super::{KubeletConfig, load_kubeconfig};
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 
+/// Returns the connection of TLS bootstrap, if [`prepare`] is going to wait for a certificate.
+pub(super) fn pending_bootstrap(
+    config: &KubeletConfig,
+    certificates: &NodeCertificates,
+) -> Result<Option<ClientConfig>> {
+    let Some((bootstrap, kubeconfig)) = bootstrap_files(config).filter(|_| !certificates.has_valid_client()) else {
+        return Ok(None);
+    };
+    coracle_bootstrap::check_kubeconfig(kubeconfig).context("--kubeconfig")?;
+    load_kubeconfig("--bootstrap-kubeconfig", bootstrap).map(Some)
+}
+
+/// Returns the bootstrap kubeconfig and the one to write, unless that has valid credentials.
+fn bootstrap_files(config: &KubeletConfig) -> Option<(&Path, &Path)> {
+    let files = config.bootstrap_kubeconfig.as_deref().zip(config.connection.kubeconfig.as_deref());
+    files.filter(|_| !config.connection.load().is_ok_and(|connection| is_current(&connection)))
+}
+
 /// Returns the kubelet's connection. With a bootstrap kubeconfig, this may wait for the API server and for approval.
 pub(super) async fn prepare(config: &KubeletConfig, certificates: &NodeCertificates) -> Result<ClientConfig> {
     if config.bootstrap_kubeconfig.is_some() || config.rotate_certificates {
         std::fs::create_dir_all(&config.cert_dir)
             .with_context(|| format!("--cert-dir {}", config.cert_dir.display()))?;
     }
-    if let (Some(bootstrap), Some(kubeconfig)) = (&config.bootstrap_kubeconfig, &config.connection.kubeconfig)
-        && !config.connection.load().is_ok_and(|connection| is_current(&connection))
-    {
+    if let Some((bootstrap, kubeconfig)) = bootstrap_files(config) {
         coracle_bootstrap::check_kubeconfig(kubeconfig).context("--kubeconfig")?;
         let mut connection = load_kubeconfig("--bootstrap-kubeconfig", bootstrap)?;
         let server = connection.clone();

@@ -11,6 +11,7 @@ mod cloud;
 mod dns;
 mod kubelet;
 mod kubelet_credentials;
+mod late_transport;
 mod leaders;
 mod network;
 
@@ -36,7 +37,7 @@ pub use apiserver::ApiServerConfig;
 pub use cloud::CloudControllerManagerConfig;
 pub use dns::DnsConfig;
 pub use kubelet::KubeletConfig;
-pub(crate) use kubelet::serve_kubelet_healthz;
+pub(crate) use kubelet::{address_fields, serve_kubelet_healthz};
 pub use leaders::{ControllerManagerConfig, NamedSigner, SchedulerConfig};
 pub use network::NetworkConfig;
 pub use proxy::ProxyConfig;

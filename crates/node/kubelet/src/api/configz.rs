@@ -10,12 +10,20 @@ use crate::{Amount, Config, CpuPolicy, PullVerification, Signal};
 
 pub(super) fn describe(config: &Config) -> Value {
     let mut fields = fixed();
-    for part in [node(config), pods(config), reclaim(config)] {
-        for (name, value) in part.as_object().into_iter().flat_map(|part| part.iter()) {
+    for part in [&node(config), &pods(config), &reclaim(config), &config.outer_fields] {
+        merge(&mut fields, part);
+    }
+    json!({"kubeletconfig": fields})
+}
+
+fn merge(fields: &mut Value, part: &Value) {
+    for (name, value) in part.as_object().into_iter().flat_map(|part| part.iter()) {
+        if value.is_object() && fields[name.as_str()].is_object() {
+            merge(&mut fields[name.as_str()], value);
+        } else {
             fields[name.as_str()] = value.clone();
         }
     }
-    json!({"kubeletconfig": fields})
 }
 
 /// The fields for which the kubelet rejects any other value.
@@ -29,8 +37,6 @@ fn fixed() -> Value {
         "enableControllerAttachDetach": true,
         "enableDebuggingHandlers": true,
         "enableServer": true,
-        "failCgroupV1": false,
-        "failSwapOn": false,
         "localStorageCapacityIsolation": true,
         "memoryManagerPolicy": "None",
         "readOnlyPort": 0,
@@ -41,6 +47,7 @@ fn fixed() -> Value {
 
 fn node(config: &Config) -> Value {
     let is_systemd = config.cgroup_driver == Some(coracle_cri::CgroupDriver::Systemd);
+    let has_tls12 = config.tls_provider.cipher_suites.iter().any(|suite| suite.tls13().is_none());
     let period = |(priority, period): (&i32, &std::time::Duration)| json!({"priority": priority, "shutdownGracePeriodSeconds": period.as_secs()});
     json!({
         "cgroupDriver": if is_systemd { "systemd" } else { "cgroupfs" },
@@ -48,6 +55,11 @@ fn node(config: &Config) -> Value {
         "clusterDomain": config.cluster_domain,
         "cpuManagerPolicy": if config.cpu_policy == CpuPolicy::None { "none" } else { "static" },
         "enforceNodeAllocatable": [if config.enforce_node_allocatable { "pods" } else { "none" }],
+        "enableSystemLogHandler": config.serves_host_logs,
+        "failCgroupV1": config.host_demands.cgroup_v2,
+        "failSwapOn": config.host_demands.no_swap,
+        "protectKernelDefaults": config.host_demands.kernel_defaults,
+        "tlsMinVersion": if has_tls12 { "VersionTLS12" } else { "VersionTLS13" },
         "maxPods": config.pods_max,
         "nodeLeaseDurationSeconds": config.lease_duration.as_secs(),
         "registerWithTaints": config.taints,

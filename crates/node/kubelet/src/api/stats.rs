@@ -10,6 +10,7 @@ use coracle_client::Body;
 use coracle_cri::{ContainerStats, InterfaceStats, PodSandboxStats};
 use coracle_host::cgroup::Cgroups;
 use coracle_host::cgroup::stats::MemoryStats;
+use coracle_host::fs::disk_usage;
 use coracle_host::info::{self, FsStat};
 use coracle_json::{Value, json};
 use coracle_plan_pods::cgroups::SWAP_MAX;
@@ -25,6 +26,8 @@ use crate::volumes::VolumeInfo;
 
 /// A CPU rate over a shorter time would be mostly rounding.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(1);
+/// The volume plugins whose files are in the pod's directory.
+const OWN_VOLUMES: [&str; 5] = ["empty-dir", "configmap", "secret", "downward-api", "projected"];
 
 /// The CPU counters of the last summary, from which the next one derives `usageNanoCores`.
 #[derive(Default)]
@@ -114,7 +117,10 @@ impl Summary<'_> {
             volume["name"] = json!(name);
             volume
         });
-        value["volume"] = Value::Array(volumes.iter().filter_map(|each| claim(&at, each)).chain(empty_dirs).collect());
+        let claims = volumes.iter().filter_map(|each| claim(&at, each));
+        let others = volumes.iter().filter(|each| !files.volumes.contains_key(&each.name));
+        let others = others.filter_map(|each| self.own_volume(&at, &meta.uid, each));
+        value["volume"] = Value::Array(claims.chain(empty_dirs).chain(others).collect());
         let written =
             containers.iter().map(|stats| (stats.writable_layer.used_bytes, stats.writable_layer.inodes_used));
         let all = written.chain(files.logs.values().chain(files.volumes.values()).copied());
@@ -123,6 +129,19 @@ impl Summary<'_> {
         value["network"] = network(&at, "eth0", &sandbox.interfaces);
         value["process_stats"] = json!({"process_count": self.process_count(containers).unwrap_or(sandbox.pids)});
         value
+    }
+
+    /// Returns the usage of an `emptyDir` in memory, or of a volume whose files the kubelet writes.
+    fn own_volume(&self, at: &str, uid: &str, volume: &VolumeInfo) -> Option<Value> {
+        let kind = volume.plugin.strip_prefix("kubernetes.io/").filter(|kind| OWN_VOLUMES.contains(kind))?;
+        let path = self.ctx.pod_dir(uid).join(format!("volumes/kubernetes.io~{kind}")).join(&volume.name);
+        let disk = info::statfs(&path).ok()?;
+
+        // A tmpfs has only this volume, and a pod may fill it with any number of files.
+        let is_own_disk = coracle_host::mount::is_mountpoint(&path).unwrap_or(false);
+        let mut value = file_system(at, Some(disk), (!is_own_disk).then(|| disk_usage(&path)));
+        value["name"] = json!(volume.name);
+        Some(value)
     }
 
     fn container(

@@ -7,7 +7,7 @@ use coracle_client::metrics::Text;
 use coracle_cri::ContainerState;
 use coracle_host::info::{self, FsStat};
 
-use super::{Family, gauge, labels, process, write_family};
+use super::{Family, counter, gauge, labels, process, write_family};
 use crate::context::Context;
 use crate::source::Snapshot;
 use crate::volumes::VolumeInfo;
@@ -31,6 +31,7 @@ pub(crate) fn render(ctx: &Context) -> String {
     write_pod_counts(&snapshots, &mut out);
     write_log_usage(ctx, &snapshots, &mut out);
     write_volumes(&ctx.metrics.volumes().into_values().flatten().collect::<Vec<_>>(), &mut out);
+    write_devices(ctx, &mut out);
     ctx.metrics.write_node_series(&mut out);
     coracle_client::metrics::render(&mut out);
     process::write_all(&mut out);
@@ -65,6 +66,24 @@ fn write_pod_counts(snapshots: &[Snapshot], out: &mut Text) {
         (labels(&[("container_state", name)]), containers.filter(|container| container.state == state).count())
     });
     write_family(out, gauge("kubelet_running_containers", "Containers by state."), counts);
+}
+
+fn write_devices(ctx: &Context, out: &mut Text) {
+    let (total, by_driver) = ctx.devices.claims_in_use();
+    let claims = by_driver.iter().map(|(driver, count)| (driver.as_str(), *count)).chain([("<any>", total)]);
+    let claims = claims.map(|(driver, count)| (labels(&[("driver_name", driver)]), count));
+    write_family(out, gauge("dra_resource_claims_in_use", "ResourceClaims that are prepared, by driver."), claims);
+
+    let coracle_devices::RequestCounts { list, get, get_allocatable } = ctx.devices.pod_resources_requests();
+    let version = labels(&[("server_api_version", "v1")]);
+    for (name, count) in [
+        ("kubelet_pod_resources_endpoint_requests_total", list + get + get_allocatable),
+        ("kubelet_pod_resources_endpoint_requests_list", list),
+        ("kubelet_pod_resources_endpoint_requests_get", get),
+        ("kubelet_pod_resources_endpoint_requests_get_allocatable", get_allocatable),
+    ] {
+        write_family(out, counter(name, "Requests to the pod-resources API."), [(&version, count)]);
+    }
 }
 
 fn write_log_usage(ctx: &Context, snapshots: &[Snapshot], out: &mut Text) {

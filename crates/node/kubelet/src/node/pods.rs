@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, Informer, ListParams};
 use coracle_cri::RuntimeEvent;
-use coracle_order::Order as _;
+use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_plan_pods::admission::{is_static, matches_labels};
 use coracle_tasks::{Task, Watchdog, warn_limited};
 use futures::FutureExt;
@@ -41,6 +41,7 @@ struct RuntimeIds {
     sandboxes: Vec<String>,
     containers: Vec<String>,
     container_names: Vec<String>,
+    is_static: bool,
 }
 
 /// Runs until the kubelet stops, then waits for the workers. Containers keep running.
@@ -71,6 +72,9 @@ pub(super) async fn run(ctx: Ctx) {
             None => return,
         }
     }
+    if manager.ctx.config.is_standalone {
+        manager.complete_without_api();
+    }
     let synced = async {
         loop {
             tokio::select! {
@@ -78,6 +82,7 @@ pub(super) async fn run(ctx: Ctx) {
                 Some(list) = static_pods.recv() => manager.set_static_pods(list),
                 () = registry.closed() => manager.handle_ended_pods(),
                 Some(event) = events.recv() => manager.dispatch_event(&event).await,
+                Some(ended) = manager.workers.join_next() => manager.handle_exit(ended.ok().flatten(), &pods).await,
             }
         }
     };
@@ -96,11 +101,7 @@ pub(super) async fn run(ctx: Ctx) {
                 Some(event) => manager.dispatch_event(&event).await,
                 None => break,
             },
-            Some(ended) = manager.workers.join_next() => {
-                if let Ok(Some(uid)) = ended {
-                    manager.replace_worker(&uid, &pods).await;
-                }
-            }
+            Some(ended) = manager.workers.join_next() => manager.handle_exit(ended.ok().flatten(), &pods).await,
         }
     }
     while manager.workers.join_next().await.is_some() {}
@@ -168,11 +169,31 @@ impl PodManager {
 
             mirrored.push(pod.clone());
             if let Some(inbox) = self.ctx.workers.open(&uid) {
-                let reporter = Reporter::for_mirror(&self.ctx.client, &pod);
-                self.start_worker(&inbox, pod, reporter, None);
+                self.start_static_worker(&inbox, pod);
             }
         }
         self.mirrors.set(mirrored);
+    }
+
+    fn start_static_worker(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>) {
+        let has_listed = self.ctx.workers.is_complete() && !self.ctx.config.is_standalone;
+        let reporter = has_listed.then(|| Reporter::for_mirror(&self.ctx.client, &pod));
+        self.start_worker(inbox, pod, reporter, None);
+    }
+
+    /// Terminates the static pods whose manifest is gone. The pods of an API server stay, and with them all files, because
+    /// its kubeconfig may be missing by mistake.
+    fn complete_without_api(&mut self) {
+        let others: BTreeMap<_, _> = self.found.extract_if(.., |_, found| !found.is_static).collect_ordered();
+        self.terminate_orphans();
+        if others.is_empty() {
+            self.ctx.workers.set_complete();
+        } else {
+            tracing::warn!(
+                pods = others.len(),
+                "leaving the pods of an API server alone, because there is no --kubeconfig"
+            );
+        }
     }
 
     /// Starts workers for the pods in the API, and terminates pods that exist only in the runtime.
@@ -182,12 +203,26 @@ impl PodManager {
         // Admit running pods first, then the rest from oldest to newest.
         let runs = |pod: &Arc<Pod>| self.found.contains_key(pod.uid());
         all.order_by_key(|pod| (!runs(pod), pod.metadata.creation_timestamp.as_ref().map(|time| time.0)));
+        // The first worker may ask for a resize, which must fit beside all pods that run.
+        all.iter().filter(|pod| runs(pod)).for_each(|pod| self.ctx.admission.adopt(pod));
+
         let node = self.fetch_node_for(&all).await;
         for pod in all {
             self.open(pod, node.as_ref());
         }
         self.terminate_orphans();
+        self.post_mirrors(&pods.list());
         self.ctx.workers.set_complete();
+    }
+
+    /// Tells the workers of static pods what was last reported of them.
+    fn post_mirrors(&self, listed: &[Arc<Pod>]) {
+        for (uid, Manifest { pod, .. }) in &self.manifests {
+            let Some(inbox) = self.ctx.workers.get(uid) else { continue };
+            let mirror = listed.iter().find(|other| static_pods::mirrors(other, pod));
+            let status = mirror.and_then(|mirror| mirror.status.clone()).unwrap_or_default();
+            inbox.post(|updates| updates.listed = Some(Box::new(status)));
+        }
     }
 
     /// Terminates pods that exist only in the runtime.
@@ -213,7 +248,10 @@ impl PodManager {
     }
 
     /// Replaces a worker that panicked, recovering the pod as after a kubelet restart.
-    async fn replace_worker(&mut self, uid: &str, pods: &Informer<Pod>) {
+    async fn handle_exit(&mut self, panicked: Option<String>, pods: &Informer<Pod>) {
+        let Some(uid) = panicked.as_deref() else { return };
+        // Before the first list of pods, these are not known to be orphans.
+        let waiting = std::mem::take(&mut self.found);
         self.found = list_runtime_pods(&self.ctx, &self.watchdog).await;
         self.found.retain(|other, _| other == uid);
         // No await may follow: the directory of a pod without a worker is garbage collected.
@@ -221,13 +259,13 @@ impl PodManager {
         self.ctx.admission.release(uid);
         if let Some(Manifest { pod, .. }) = self.manifests.get(uid).cloned() {
             if let Some(inbox) = self.ctx.workers.open(uid) {
-                let reporter = Reporter::for_mirror(&self.ctx.client, &pod);
-                self.start_worker(&inbox, pod, reporter, None);
+                self.start_static_worker(&inbox, pod);
             }
         } else if let Some(pod) = pods.list().into_iter().find(|pod| pod.uid() == uid) {
             self.open(mark_api_source(pod), None);
         }
         self.terminate_orphans();
+        self.found = waiting;
     }
 
     /// Reads the Node if its cached labels would fail a new pod, because the scheduler may have seen newer ones. Source:
@@ -282,11 +320,11 @@ impl PodManager {
     fn open(&mut self, pod: Arc<Pod>, node: Option<&Node>) {
         let Some(inbox) = self.ctx.workers.open(pod.uid()) else { return };
         let reporter = Reporter::start(&self.ctx.client, &pod);
-        self.start_worker(&inbox, pod, reporter, node);
+        self.start_worker(&inbox, pod, Some(reporter), node);
     }
 
     /// Runs admission and starts a worker. A rejected pod also gets one, to report its status.
-    fn start_worker(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>, reporter: Reporter, node: Option<&Node>) {
+    fn start_worker(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>, reporter: Option<Reporter>, node: Option<&Node>) {
         let ctx = self.ctx.clone();
         let found = self.found.remove(pod.uid());
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -302,8 +340,10 @@ impl PodManager {
         };
         if let Some(found) = found {
             post_runtime_ids(inbox, found);
+            // Its spec may have a resize that was never allocated.
+            inbox.post(|updates| updates.resources_freed = true);
         }
-        let mut worker = Worker::new(ctx, inbox.clone(), pod, Some(reporter));
+        let mut worker = Worker::new(ctx, inbox.clone(), pod, reporter);
         if let Err(rejection) = admission {
             worker.reject(rejection);
         } else if is_terminal && !runs {
@@ -399,6 +439,7 @@ async fn try_list_runtime_pods(ctx: &Ctx) -> coracle_cri::Result<BTreeMap<String
         let found = all.entry(sandbox.metadata.uid.clone()).or_default();
         found.namespace = sandbox.metadata.namespace;
         found.name = sandbox.metadata.name;
+        found.is_static = sandbox.annotations.get(static_pods::SOURCE).is_some_and(|source| source != "api");
         found.sandboxes.push(sandbox.id);
     }
     for container in ctx.runtime.list_containers().await? {

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::resources::Capacity;
-use super::{lease, pods, register, status};
+use super::{host_events, lease, pods, register, status};
 use crate::admission::Admission;
 use crate::context::{Context, Ctx, blocking};
 use crate::error::IoContext;
@@ -43,7 +43,7 @@ impl Kubelet {
     pub async fn start(config: Config, deps: Deps, stop: CancellationToken) -> Result<Self> {
         let mut config = blocking(move || prepare(&config).map(|()| config)).await?;
         let serving = config.listener.take().zip(config.tls.as_ref());
-        let listener = serving.map(|(socket, tls)| api::listen(&socket, tls)).transpose()?;
+        let listener = serving.map(|(socket, tls)| api::listen(&socket, tls, &config)).transpose()?;
         let address = listener.as_ref().and_then(api::Listener::local_address);
         let ctx = context(config, &deps, stop.clone()).await?;
         let updater = Updater { ctx: ctx.clone(), tls: listener.as_ref().map(api::Listener::tls) };
@@ -56,8 +56,7 @@ impl Kubelet {
         let port = address.map_or(0, |address| address.port());
         crate::volumes::csi::reconstruct(&ctx);
         let loops = [
-            Task::until("node status", &stop, node_loop(ctx.clone(), port, ready_sender)),
-            Task::until("node lease", &stop, lease::run(ctx.clone())),
+            Task::until("host events", &stop, host_events::run(ctx.clone())),
             Task::until("CSI volumes", &stop, crate::volumes::csi::run(ctx.clone())),
             Task::until("devices", &stop, crate::devices::run(ctx.clone())),
             Task::graceful(pods::NAME, &stop, pods::run(ctx.clone())),
@@ -70,6 +69,10 @@ impl Kubelet {
         ];
         for task in loops {
             task.spawn_in(&mut tasks);
+        }
+        if !ctx.config.is_standalone {
+            Task::until("node status", &stop, node_loop(ctx.clone(), port, ready_sender)).spawn_in(&mut tasks);
+            Task::until("node lease", &stop, lease::run(ctx.clone())).spawn_in(&mut tasks);
         }
         if ctx.config.cgroup_driver.is_some() {
             let work = stop.run_until_cancelled_owned(super::pod_cidr::run(ctx.clone()));
@@ -136,7 +139,7 @@ impl Updater {
     /// Sets the serving certificate for new connections. Fails if it cannot be parsed.
     pub fn set_tls(&self, tls: &ServingTls) -> Result<()> {
         if let Some(current) = &self.tls {
-            current.send_replace(Arc::new(api::server_config(tls)?));
+            current.send_replace(Arc::new(api::server_config(tls, &self.ctx.config)?));
         }
         Ok(())
     }
@@ -162,11 +165,14 @@ impl InProcessConnector {
 /// Checks the configuration and creates the directories. Blocks.
 fn prepare(config: &Config) -> Result<()> {
     config.validate().map_err(|error| crate::Error::message(error.to_string()))?;
+    let machine = coracle_host::info::machine();
+    config.host_demands.check(machine.swap)?;
+
     for dir in ["pods", "plugins", "plugins_registry"].map(|name| config.root_dir.join(name)) {
         create_private_dir(&dir).context(|| format!("create {}", dir.display()))?;
     }
     config.logs.prepare().context(|| format!("create {}", config.logs.pods.display()))?;
-    Capacity::read(&config.root_dir, &coracle_host::info::machine()).validate(&config.reserved)
+    Capacity::read(&config.root_dir, &machine).validate(&config.reserved)
 }
 
 /// Creates a directory, or closes an existing one, so that the host's users cannot reach the volumes and sockets in it.
@@ -184,6 +190,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         runtime_name: version.runtime_name,
         memory_capacity: i64::try_from(machine.memory).unwrap_or(i64::MAX),
         cgroups: crate::cgroups::policy(&config, machine.swap),
+        restart_delay_max: Some(config.restart_delay_max),
     };
     let client = deps.client.with_user_agent("kubelet");
     let workers = Workers::default();

@@ -40,7 +40,7 @@ pub(super) async fn set_up(
         // Changing ownership would pull the files from under the pods that use them.
         let shared = sharing::is_used_by_another_pod(&context, &user, &claim);
         if !(shared || on_root_mismatch && ownership::belongs_to(&path, group)) {
-            ownership::apply(&path, group, ownership::Access::ReadWrite)?;
+            super::events::apply_group(&context, &user, &path, group)?;
         }
         sharing::mark(&marker)?;
         let owner = path.metadata().context(|| format!("stat {}", path.display()))?.gid();

@@ -41,6 +41,11 @@ pub(crate) fn belongs_to(root: &Path, group: Option<u32>) -> bool {
 /// A container may modify the volume concurrently. Each file is changed through a descriptor, so replacing it with a
 /// symlink cannot redirect the change to a host file.
 pub(crate) fn apply(root: &Path, group: Option<u32>, access: Access) -> Result<()> {
+    apply_each(root, group, access, &mut || {})
+}
+
+/// Like [`apply`], and calls `on_file` for each file.
+pub(super) fn apply_each(root: &Path, group: Option<u32>, access: Access, on_file: &mut dyn FnMut()) -> Result<()> {
     let Some(group) = group else { return Ok(()) };
     rootless::require_ids(&[], &[group]).map_err(|error| Error::message(format!("fsGroup: {error}")))?;
     let root_dir = open_dir(root)?;
@@ -49,6 +54,7 @@ pub(crate) fn apply(root: &Path, group: Option<u32>, access: Access) -> Result<(
     while let Some((dir, children)) = stack.last_mut() {
         match children.next() {
             Some(Ok(entry)) => {
+                on_file();
                 let path = dir.join(entry.file_name());
                 let file = match open_in_root(&root_dir, &path, OFlags::PATH | OFlags::NOFOLLOW, 0) {
                     Err(error) if error.is_not_found() => continue,

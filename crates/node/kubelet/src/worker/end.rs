@@ -9,8 +9,17 @@ use coracle_plan_pods::{KillReason, grace_seconds};
 use tokio::sync::watch;
 
 use super::{Worker, is_down};
+use crate::clock::sleep_until;
 use crate::shutdown::Suspension;
 use crate::{kill, volumes};
+
+/// The times of a pod's stop, which can take several attempts.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct StopTimes {
+    began: Instant,
+    /// The end of the grace period.
+    kill_at: tokio::time::Instant,
+}
 
 impl Worker {
     /// Makes one attempt to stop the pod, and releases its devices and volumes if it has then ended.
@@ -22,7 +31,7 @@ impl Worker {
         if !self.termination.has_ended() {
             // A runtime that was down may not have sent the stop signal, so the grace period starts again.
             if stopped.as_ref().is_err_and(is_down) {
-                self.kill_at = None;
+                self.stop_times = None;
             }
             match stopped {
                 Err(error) => kill::report_failure(&self.ctx, &self.pod, &error),
@@ -90,8 +99,17 @@ impl Worker {
         let (sender, deadline) = watch::channel(self.update_kill_time());
         let killing = self.kill(deadline);
         tokio::pin!(killing);
+        let mut is_overdue = false;
         loop {
+            let overdue_at = self.stop_times.zip(self.termination.overdue_after(&self.pod));
             tokio::select! {
+                // An attempt that fails at once must report it too.
+                biased;
+                () = sleep_until(overdue_at.map(|(times, after)| times.began + after)), if !is_overdue => {
+                    is_overdue = true;
+                    let message = "Container runtime did not kill the pod within specified grace period.";
+                    self.ctx.warning(&self.pod, None, "ExceededGracePeriod", message);
+                }
                 result = &mut killing => return result,
                 () = self.inbox.woken() => {
                     self.drain_inbox();
@@ -106,10 +124,13 @@ impl Worker {
 
     /// Returns the end of the grace period, which can only move closer.
     fn update_kill_time(&mut self) -> tokio::time::Instant {
-        let from_now = kill::deadline_in(self.termination.grace_seconds(&self.pod));
+        let first = kill::deadline_in(self.termination.grace_seconds(&self.pod));
+        let times = self.stop_times.get_or_insert(StopTimes { began: Instant::now(), kill_at: first });
+
+        let shortened = self.termination.remaining_seconds_max(&self.pod).map(kill::deadline_in);
         let at_shutdown = self.suspension.as_ref().map(|suspension| suspension.kill_at);
-        let earliest = self.kill_at.into_iter().chain(at_shutdown).fold(from_now, Ord::min);
-        *self.kill_at.insert(earliest)
+        times.kill_at = shortened.into_iter().chain(at_shutdown).fold(times.kill_at, Ord::min);
+        times.kill_at
     }
 
     fn kill(

@@ -3,8 +3,10 @@
 mod admission;
 mod clocks;
 mod containers;
+mod events;
 mod node;
 mod pressure;
+mod restarts;
 mod runtime;
 mod settings;
 mod shutdown;
@@ -197,5 +199,12 @@ async fn serves_its_health_statistics_and_terminations() {
     node.runtime.exit(&id, 3);
     node.wait_for_status("/phase", json!("Failed")).await;
     let line = "kubelet_terminated_containers_total{container_type=\"container\",exit_code=\"3\",reason=\"Error\"} 1\n";
-    assert!(node.get_from_kubelet("/metrics").await.contains(line));
+    let metrics = node.get_from_kubelet("/metrics").await;
+    for line in [
+        line,
+        "dra_resource_claims_in_use{driver_name=\"<any>\"} 0\n",
+        "endpoint_requests_total{server_api_version=\"v1\"} 0\n",
+    ] {
+        assert!(metrics.contains(line), "{line}");
+    }
 }

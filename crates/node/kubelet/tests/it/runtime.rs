@@ -40,6 +40,8 @@ pub struct State {
     pub configs: BTreeMap<String, ContainerConfig>,
     /// The containers whose log was reopened.
     pub reopened: BTreeSet<String>,
+    /// The timeout of each call that was to stop a container.
+    pub stop_timeouts: Vec<Duration>,
     last_id: u32,
 }
 
@@ -126,9 +128,10 @@ impl RuntimeService for FakeRuntime {
     }
 
     async fn status(&self) -> Result<RuntimeStatus> {
-        drop(self.call("status")?);
+        let has_network = !self.call("status")?.failing.contains("network");
+        let network_ready = if has_network { Ok(()) } else { Err("no plugin".to_owned()) };
         let handlers = vec![coracle_cri::RuntimeHandler::default()];
-        Ok(RuntimeStatus { runtime_ready: Ok(()), network_ready: Ok(()), handlers, supplemental_groups_policy: true })
+        Ok(RuntimeStatus { runtime_ready: Ok(()), network_ready, handlers, supplemental_groups_policy: true })
     }
 
     async fn run_pod_sandbox(&self, config: &PodSandboxConfig, runtime_handler: &str) -> Result<String> {
@@ -218,7 +221,8 @@ impl RuntimeService for FakeRuntime {
         Ok(())
     }
 
-    async fn stop_container(&self, container_id: &str, _: Duration) -> Result<()> {
+    async fn stop_container(&self, container_id: &str, timeout: Duration) -> Result<()> {
+        self.state().stop_timeouts.push(timeout);
         let mut state = self.call("stop_container")?;
         let Some(name) = state.containers.get(container_id).map(|it| it.metadata.name.clone()) else { return Ok(()) };
         state.history.push(format!("stop {name}"));
@@ -233,7 +237,7 @@ impl RuntimeService for FakeRuntime {
     }
 
     async fn container_status(&self, container_id: &str) -> Result<ContainerStatus> {
-        self.state().container(container_id).cloned()
+        self.call("container_status")?.container(container_id).cloned()
     }
 
     async fn list_containers(&self) -> Result<Vec<ContainerStatus>> {

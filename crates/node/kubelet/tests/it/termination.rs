@@ -59,3 +59,15 @@ async fn a_dead_sandbox_is_replaced_only_after_its_last_process() {
     node.runtime.state().failing.clear();
     node.wait_for_status(RESTARTS, json!(1)).await;
 }
+
+#[tokio::test]
+async fn a_forced_deletion_keeps_the_grace_period_of_a_stop_that_has_begun() {
+    let (node, _) = node_with_running_pod("Always").await;
+    node.runtime.state().failing.extend(["stop_container", "stop_pod_sandbox"]);
+    node.call(Method::DELETE, POD, &json!({"gracePeriodSeconds": 3600})).await;
+    wait_for_failed_kill(&node).await;
+
+    node.call(Method::DELETE, POD, &json!({"gracePeriodSeconds": 0})).await;
+    node.wait_until(POD, "another attempt", |_| node.runtime.state().stop_timeouts.len() > 2).await;
+    assert!(node.runtime.state().stop_timeouts.iter().all(|timeout| timeout.as_secs() > 3000));
+}

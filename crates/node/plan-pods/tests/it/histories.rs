@@ -23,7 +23,7 @@ enum Event {
     Started(&'static str),
 }
 
-fn pods() -> impl Iterator<Item = Value> {
+pub fn pods() -> impl Iterator<Item = Value> {
     let firsts = [
         None,
         Some(json!({"name": "first"})),

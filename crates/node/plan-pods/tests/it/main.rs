@@ -1,8 +1,8 @@
 //! Pod lifecycles as transcripts of what is planned and reported at each step.
 
 mod histories;
+mod restarts;
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
@@ -10,24 +10,29 @@ use coracle_api_types::Object;
 use coracle_cri::{ContainerState, ContainerStatus, PodSandboxStatus};
 use coracle_json::json;
 use coracle_plan_pods::{
-    Backoff, NodeInfo, Plan, ProbeKind, Probes, Resize, RuntimePod, View, Waiting, plan, pod_status,
+    NodeInfo, Plan, ProbeKind, RESTART_DELAY_ANNOTATION, Records, Resize, RuntimePod, View, due_probes, plan,
+    pod_status,
 };
 use expect_test::{Expect, expect};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
+/// The wall clock at the start, in seconds. A time of zero would be an unknown one.
+const EPOCH: i64 = 1000;
+
 /// A fake runtime that executes plans immediately.
 struct Simulation {
     pod: Pod,
     runtime: RuntimePod,
-    probes: Probes,
-    waiting: BTreeMap<String, Waiting>,
-    backoff: Backoff,
+    records: Records,
+    /// Whether the kubelet loses its memory before each plan.
+    forgets: bool,
+    /// The probes that keep failing, by container ID.
+    failing: Vec<(String, ProbeKind)>,
     resize: Resize,
     node: NodeInfo,
     status: PodStatus,
     start: Instant,
-    exits: BTreeMap<String, Instant>,
     second: i64,
     log: String,
 }
@@ -40,21 +45,20 @@ impl Simulation {
         Self {
             pod: Pod::from_slice(text.as_bytes()).expect("pod"),
             runtime: RuntimePod::default(),
-            probes: Probes::default(),
-            waiting: BTreeMap::new(),
-            backoff: Backoff::default(),
+            records: Records::default(),
+            forgets: false,
+            failing: Vec::new(),
             resize: Resize::default(),
             node: NodeInfo { runtime_name: "coracle".into(), memory_capacity: 1 << 30, ..NodeInfo::default() },
             status: PodStatus::default(),
             start: Instant::now(),
-            exits: BTreeMap::new(),
             second: 0,
             log: String::new(),
         }
     }
 
     fn now(&self) -> Timestamp {
-        Timestamp::from_second(self.second).expect("time")
+        Timestamp::from_second(EPOCH + self.second).expect("time")
     }
 
     fn instant(&self) -> Instant {
@@ -65,20 +69,19 @@ impl Simulation {
         View {
             pod: &self.pod,
             runtime: &self.runtime,
-            probes: &self.probes,
-            waiting: &self.waiting,
-            backoff: &self.backoff,
+            records: &self.records,
+            is_frozen: false,
             resize: &self.resize,
             node: &self.node,
             now: self.now(),
             instant: self.instant(),
-            exits: &self.exits,
         }
     }
 
     /// Plans, executes and records until there is nothing left to do.
     fn sync(&mut self) {
         for _ in 0..10 {
+            self.publish();
             let next = plan(&self.view());
             self.log_plan(&next);
             let idle = next.is_idle();
@@ -87,7 +90,7 @@ impl Simulation {
                 break;
             }
         }
-        self.status = pod_status(&self.view(), &self.status, false, None);
+        self.publish();
         let states: Vec<String> = [&self.status.init_container_statuses, &self.status.container_statuses]
             .into_iter()
             .flat_map(|list| list.as_deref().unwrap_or_default())
@@ -104,6 +107,28 @@ impl Simulation {
             .collect();
         let phase = self.status.phase.clone().unwrap_or_default();
         writeln!(self.log, "{}s {phase}: {}", self.second, states.join(", ")).expect("write");
+    }
+
+    fn observe(&mut self) {
+        let (now, instant) = (self.now(), self.instant());
+        self.records.observe(&self.runtime, now, instant);
+    }
+
+    /// Computes the status. A kubelet that forgets then starts again, and repeats the probes that it finds due.
+    fn publish(&mut self) {
+        self.observe();
+        self.status = pod_status(&self.view(), &self.status, false, None);
+        if !self.forgets {
+            return;
+        }
+
+        self.records = Records::restore(&self.status);
+        self.observe();
+        let due = Vec::from_iter(due_probes(&self.view(), false).iter().map(|due| (due.id.to_owned(), due.kind)));
+        for (id, kind) in due.iter().filter(|probe| self.failing.contains(probe)) {
+            self.records.set_verdict(id, *kind, false);
+        }
+        self.status = pod_status(&self.view(), &self.status, false, None);
     }
 
     fn log_plan(&mut self, next: &Plan) {
@@ -136,40 +161,43 @@ impl Simulation {
         for kill in &next.kill {
             self.exit(&kill.name, 137);
         }
+        self.runtime.containers.retain(|container| !next.remove.contains(&container.id));
+        self.failing.retain(|(id, _)| !next.remove.contains(id));
+        self.observe();
         if let Some(attempt) = next.create_sandbox {
-            self.runtime.sandboxes.push(sandbox(attempt));
+            self.runtime.sandboxes.insert(0, sandbox(attempt));
         }
         for start in &next.start {
-            if start.hold.is_some() {
-                let waiting = Waiting { reason: "CrashLoopBackOff".into(), message: String::new() };
-                self.waiting.insert(start.name.clone(), waiting);
+            if let Some((until, message)) = &start.hold {
+                self.records.hold(&start.name, *until, message);
                 continue;
             }
-            if let Some(ended) = start.ended {
-                let now = self.instant();
-                self.backoff.raise(&start.backoff_key, ended, now);
-            }
-            self.waiting.remove(&start.name);
-            let status = container(&start.name, start.attempt, self.second);
+            self.records.set_waiting(&start.name, None);
+            let mut status = container(&start.name, start.attempt, EPOCH + self.second);
+            status.sandbox_id.clone_from(&self.runtime.sandboxes[0].id);
+            status.annotations.insert(RESTART_DELAY_ANNOTATION.to_owned(), start.next_delay.as_millis().to_string());
             self.runtime.containers.push(status);
         }
         self.runtime.sort();
+        self.observe();
     }
 
     fn exit(&mut self, name: &str, code: i32) {
-        let (second, instant) = (self.second, self.instant());
+        let second = EPOCH + self.second;
         let running = |item: &&mut ContainerStatus| item.metadata.name == name && item.state == ContainerState::Running;
         if let Some(status) = self.runtime.containers.iter_mut().find(running) {
             status.state = ContainerState::Exited;
             status.exit_code = code;
-            self.exits.insert(status.id.clone(), instant);
             status.finished_at = second * 1_000_000_000;
         }
+        self.observe();
     }
 
     fn probe(&mut self, name: &str, kind: ProbeKind, success: bool) {
         let id = self.runtime.latest(name).expect("container").id.clone();
-        self.probes.set(&id, kind, success);
+        self.records.set_verdict(&id, kind, success);
+        self.failing.retain(|other| *other != (id.clone(), kind));
+        self.failing.extend((!success).then_some((id, kind)));
     }
 
     fn check(&self, expected: Expect) {
@@ -188,7 +216,7 @@ fn sandbox(attempt: u32) -> PodSandboxStatus {
 }
 
 fn container(name: &str, attempt: u32, second: i64) -> ContainerStatus {
-    let nanos = second * 1_000_000_000 + i64::from(attempt) + 1;
+    let nanos = second * 1_000_000_000;
     coracle_json::from_value(json!({
         "id": format!("{name}{attempt}"), "sandbox_id": "s0", "metadata": {"name": name, "attempt": attempt},
         "state": "Running", "created_at": nanos, "started_at": nanos, "finished_at": 0, "exit_code": 0, "signal": 0,
@@ -224,6 +252,19 @@ fn crash_loop_backoff_doubles() {
           start b #3
         40s Running: a ready x0, b ready x3
     "#]]);
+}
+
+#[test]
+fn a_long_run_ends_a_crash_loop() {
+    let mut sim = Simulation::new(r#"{"containers":[{"name":"a"}]}"#);
+    sim.sync();
+    sim.exit("a", 1);
+    sim.sync();
+
+    sim.second = 601;
+    sim.exit("a", 1);
+    let starts = plan(&sim.view()).start;
+    assert!(matches!(starts.as_slice(), [start] if start.hold.is_none() && start.next_delay.as_secs() == 10));
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use coracle_cri::{FsUsage, InterfaceStats};
-use coracle_host::cgroup::Cgroups;
 use coracle_host::info;
 use coracle_json::{Value, json};
 use coracle_plan_pods::qos::QosClass;
@@ -25,7 +24,7 @@ impl Summary<'_> {
         let mut node = json!({
             "nodeName": ctx.config.node_name,
             "startTime": time(booted),
-            "systemContainers": Value::Array([self.kubelet(booted)].into_iter().chain(self.pods_cgroup(booted)).collect()),
+            "systemContainers": self.system_containers(booted),
             "cpu": self.cpu("node", booted, self.now, info::cpu_usage_nanos()),
             "memory": {
                 "time": at,
@@ -59,13 +58,24 @@ impl Summary<'_> {
         node
     }
 
+    fn system_containers(&mut self, booted: i64) -> Value {
+        let config = &self.ctx.config;
+        let pods = CgroupTree::of(config).class_path(QosClass::Guaranteed);
+        let pods_limit = self.ctx.machine.memory.saturating_sub(config.reserved.memory);
+
+        let mut all = vec![self.kubelet(booted)];
+        all.extend(config.runtime_cgroup.as_ref().and_then(|path| self.system_cgroup("runtime", path, booted, None)));
+        all.extend(self.system_cgroup("pods", &pods, booted, Some(pods_limit)));
+        Value::Array(all.into_iter().collect())
+    }
+
     /// Returns this process, which also holds the built-in runtime. Source: proc_pid_stat(5).
     fn kubelet(&mut self, booted: i64) -> Value {
         let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
         let number = |position: usize| fields.get(position - 3).and_then(|text| text.parse().ok()).unwrap_or(0_u64);
         let (started, resident) = (booted + (number(22) * TICK_NANOS).cast_signed(), field(&status, "VmRSS:") << 10);
-        json!({
+        let mut value = json!({
             "name": "kubelet",
             "startTime": time(started),
             "cpu": self.cpu("kubelet", started, self.now, (number(14) + number(15)) * TICK_NANOS),
@@ -77,21 +87,33 @@ impl Summary<'_> {
                 "pageFaults": number(10) + number(12),
                 "majorPageFaults": number(12),
             },
-        })
+        });
+
+        // The kernel keeps pressure figures only for cgroups.
+        let groups = read("/proc/self/cgroup");
+        if let Some(path) = groups.lines().find_map(|line| line.strip_prefix("0::")).filter(|_| self.is_full) {
+            self.add_swap_and_pressure(&mut value, &time(self.now), path);
+            value["swap"] = json!({"time": time(self.now), "swapUsageBytes": field(&status, "VmSwap:") << 10});
+        }
+        value
     }
 
-    /// Returns the cgroup of all pods, if it exists.
-    fn pods_cgroup(&mut self, booted: i64) -> Option<Value> {
-        let (config, groups) = (&self.ctx.config, Cgroups::discover().ok()?);
-        let stats = groups.group(&CgroupTree::of(config).class_path(QosClass::Guaranteed)).ok()?.stats();
-        let limit = self.ctx.machine.memory.saturating_sub(config.reserved.memory);
+    /// Returns the figures of a cgroup, if it exists.
+    fn system_cgroup(&mut self, name: &str, path: &str, booted: i64, limit: Option<u64>) -> Option<Value> {
+        let stats = self.groups.as_ref()?.group(path).ok()?.stats();
         let nanos = u64::try_from(stats.cpu.total?.as_nanos()).ok()?;
-        Some(json!({
-            "name": "pods",
+        let at = time(self.now);
+        let mut value = json!({
+            "name": name,
             "startTime": time(booted),
-            "cpu": self.cpu("pods", booted, self.now, nanos),
-            "memory": memory(&time(self.now), &stats.memory, Some(limit)),
-        }))
+            "cpu": self.cpu(name, booted, self.now, nanos),
+            "memory": memory(&at, &stats.memory, limit),
+        });
+
+        if self.is_full {
+            self.add_swap_and_pressure(&mut value, &at, path);
+        }
+        Some(value)
     }
 }
 

@@ -243,6 +243,8 @@ impl Task {
         }
         let (target, record) = (self.publication.target(&self.ctx.config.root_dir), self.publication.record.clone());
         let on_root_mismatch = crate::volumes::changes_group_on_root_mismatch(&request.pod);
+        let ctx = self.ctx.clone();
+        let pod = request.pod.clone();
         blocking(move || {
             // The runtime would create a missing directory, and the pod would write to the node's disk.
             if !target.exists() || record.block && coracle_host::fs::device_node(&target).is_none() {
@@ -253,7 +255,7 @@ impl Task {
             if on_root_mismatch && ownership::belongs_to(&target, group) {
                 return Ok(());
             }
-            ownership::apply(&target, group, ownership::Access::ReadWrite)
+            crate::volumes::events::apply_group(&ctx, &pod, &target, group)
         })
         .await?;
         if self.progress != Progress::Done {

@@ -1,0 +1,72 @@
+//! What a kubelet must still know after its own restart.
+
+use coracle_json::{Value, json};
+use http::Method;
+
+use crate::node::{POD, TestNode};
+use crate::{READY, RESTARTS, WAITING, container, node_with_running_pod};
+
+#[tokio::test]
+async fn a_sidecar_that_has_started_lets_the_pod_go_on() {
+    let mut node = TestNode::start().await;
+    let mut sidecar = container("sidecar");
+    sidecar["restartPolicy"] = json!("Always");
+    sidecar["startupProbe"] = json!({"exec": {"command": ["check"]}});
+    node.runtime.state().images.insert("images.test/app:1".to_owned());
+    node.runtime.state().failing.insert("pull_image");
+    let app = json!({"name": "app", "image": "images.test/late:1"});
+    node.create_pod(json!({"initContainers": [sidecar], "containers": [app]})).await;
+    node.wait_for_status(WAITING, json!("ErrImagePull")).await;
+
+    node.stop_kubelet().await;
+    node.runtime.state().failing.clear();
+    node.start_kubelet().await;
+    node.wait_for_status(READY, json!(true)).await;
+    assert_eq!(node.runtime.state().history, ["start sidecar", "start app"]);
+}
+
+#[tokio::test]
+async fn a_crash_loop_keeps_its_delay() {
+    let (mut node, id) = node_with_running_pod("Always").await;
+    node.runtime.exit(&id, 1);
+    node.wait_for_status(RESTARTS, json!(1)).await;
+    let id = node.wait_running("app").await;
+
+    node.stop_kubelet().await;
+    node.start_kubelet().await;
+    node.runtime.exit(&id, 1);
+    node.wait_for_event("Back-off restarting failed container app").await;
+}
+
+#[tokio::test]
+async fn a_resize_that_does_not_fit_stays_pending() {
+    let mut node = TestNode::start().await;
+    let cpus = |count: &str| json!({"name": "app", "image": "a", "resources": {"requests": {"cpu": count}}});
+    node.create_pod(json!({"containers": [cpus("100m")]})).await;
+    node.wait_for_status(READY, json!(true)).await;
+    let mut other = cpus("100m");
+    other["name"] = json!("other");
+    node.create_named_pod("other", json!({"containers": [other]})).await;
+    node.wait_running("other").await;
+
+    node.stop_kubelet().await;
+    let all = coracle_host::info::machine().cpus.to_string();
+    node.patch(&format!("{POD}/resize"), &json!({"spec": {"containers": [cpus(&all)]}})).await;
+    node.start_kubelet().await;
+    node.wait_until(POD, "the condition", |pod| pod["status"].to_string().contains("PodResizePending")).await;
+    assert!(node.runtime.state().containers.values().all(|container| container.resources.cpu_shares == 102));
+}
+
+#[tokio::test]
+async fn a_container_whose_status_cannot_be_read_is_not_started_twice() {
+    let (mut node, _) = node_with_running_pod("Always").await;
+    node.stop_kubelet().await;
+    node.runtime.state().failing.insert("container_status");
+    node.start_kubelet().await;
+    node.wait_for_event("FailedSync").await;
+
+    node.runtime.state().failing.clear();
+    node.call(Method::DELETE, POD, &json!({})).await;
+    node.wait_until(POD, "the pod's removal", Value::is_null).await;
+    assert_eq!(node.runtime.state().history, ["start app", "stop app"]);
+}
