@@ -47,6 +47,8 @@ pub(crate) struct ContainerInputs<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) container: &'a Container,
     pub(crate) attempt: u32,
+    /// The back-off after this run.
+    pub(crate) next_delay: std::time::Duration,
     /// The runtime's ID of the image.
     pub(crate) image_id: String,
     pub(crate) image: Image,
@@ -65,7 +67,7 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         security_context.seccomp = coracle_cri::SecurityProfile::RuntimeDefault;
     }
     inputs.volumes.add_groups(&mut security_context.supplemental_groups);
-    for (reason, message) in security::check_unsupported(pod, container, coracle_host::lsm::is_selinux_enabled())? {
+    for (reason, message) in security::check_unsupported(pod, container, coracle_selinux::is_enabled()) {
         ctx.warning(pod, Some(container), reason, &message);
     }
     if let Some(target) = target_of(ctx, inputs).await? {
@@ -128,6 +130,7 @@ fn annotations(inputs: &ContainerInputs<'_>) -> BTreeMap<String, String> {
     let list = [
         (ANNOTATION_HASH, spec_hash(container)),
         (ANNOTATION_RESTARTS, inputs.attempt.to_string()),
+        (coracle_plan_pods::RESTART_DELAY_ANNOTATION, inputs.next_delay.as_millis().to_string()),
         (ANNOTATION_MESSAGE_PATH, message_path(container).to_owned()),
         (ANNOTATION_MESSAGE_POLICY, policy.to_owned()),
         (ANNOTATION_GRACE, grace.to_string()),
@@ -178,7 +181,8 @@ fn file_mount(path: &Path, content: &str, mode: u32, container_path: String) -> 
         .and_then(|()| std::fs::write(path, content))
         .and_then(|()| std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)));
     written.context(|| format!("write {}", path.display()))?;
-    let mount = Mount { container_path, host_path: path.to_string_lossy().into_owned(), ..Mount::default() };
+    let host_path = path.to_string_lossy().into_owned();
+    let mount = Mount { container_path, host_path, selinux_relabel: true, ..Mount::default() };
     Ok(PlannedMount { mount, ..PlannedMount::default() })
 }
 
@@ -234,6 +238,7 @@ fn volume_mount(
         PreparedVolume::Files { path } => (path, true, true),
     };
     cri_mount.readonly |= readonly;
+    cri_mount.selinux_relabel = inputs.volumes.relabelled.contains(&mount.name);
     cri_mount.host_path = path.to_string_lossy().into_owned();
     let is_whole = sub_path.is_empty() || (holds_files && sub_path.split('/').all(|part| matches!(part, "" | ".")));
     let sub_path = (!is_whole).then(|| {

@@ -12,6 +12,7 @@ use crate::context::Ctx;
 use crate::error::IoContext;
 use crate::{Error, Result};
 
+pub(super) const PLUGIN: &str = "kubernetes.io/local-volume";
 pub(super) const PLUGIN_DIR: &str = "kubernetes.io~local-volume";
 
 /// Prepares the pod's volume `name`, which uses the PVC `claim`. Returns the directory that containers mount.
@@ -40,7 +41,7 @@ pub(super) async fn set_up(
         // Changing ownership would pull the files from under the pods that use them.
         let shared = sharing::is_used_by_another_pod(&context, &user, &claim);
         if !(shared || on_root_mismatch && ownership::belongs_to(&path, group)) {
-            ownership::apply(&path, group, ownership::Access::ReadWrite)?;
+            super::events::apply_group(&context, &user, &path, group)?;
         }
         sharing::mark(&marker)?;
         let owner = path.metadata().context(|| format!("stat {}", path.display()))?.gid();
