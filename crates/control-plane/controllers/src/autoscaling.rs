@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use coracle_api_meta::{GroupVersion, Gvr, LabelSelector, ObjectKey, Quantity, Value};
 use coracle_api_types::Object;
 use coracle_budget::{Cost, limited};
-use coracle_client::{Client, DynamicApi, Error, ListParams};
+use coracle_client::{Client, ClusterVersion, DynamicApi, Error, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Queue, Reconcile, Request, enqueue_mapped};
 use coracle_order::CollectOrdered as _;
 use coracle_plan_controllers::autoscaling::{self, PodUsage, Sample, Scale, ScaleHistory, View};
@@ -44,6 +44,7 @@ pub fn start(context: &Context) {
         informers: context.informers.clone(),
         histories: Mutex::default(),
         settings: context.config.settings.autoscalers,
+        version: context.version.clone(),
     };
     context.spawn(scaler, &queue, context.workers(Controller::Autoscaler));
 }
@@ -54,6 +55,7 @@ struct Scaler {
     informers: Informers,
     histories: Mutex<HashMap<ObjectKey, ScaleHistory>>,
     settings: autoscaling::Settings,
+    version: ClusterVersion,
 }
 
 #[async_trait]
@@ -86,6 +88,7 @@ impl Reconcile for Scaler {
             history: history.unwrap_or_default(),
             steady: request.steady,
             settings: self.settings,
+            version: self.version.get(),
         };
         let (plan, history) = limited(Cost::OBJECT_MAX, || autoscaling::plan(&view, request.now));
         let executed = self.executor.execute(&plan).await;

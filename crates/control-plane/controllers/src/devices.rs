@@ -1,4 +1,4 @@
-//! Dynamic resource allocation: the ResourceClaim controller, and eviction for device taints.
+//! Dynamic resource allocation: the ResourceClaim controller.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
-use coracle_plan_controllers::{device_taints, resource_claim};
+use coracle_plan_controllers::resource_claim;
 use coracle_plan_core::devices::claim_names;
 use coracle_plan_core::pod::node_name;
 use coracle_plan_core::{Action, EventKind, Plan};
@@ -21,23 +21,21 @@ use crate::informers::Informers;
 use crate::{Context, Controller};
 
 const CLAIMS: &str = "resource-claim-controller";
-const TAINTS: &str = "device-taint-eviction-controller";
 
 pub fn start(context: &Context) {
     context.start(Controller::ResourceClaim, start_pods);
     context.start(Controller::ResourceClaim, start_claims);
-    context.start(Controller::DeviceTaintEviction, start_taints);
 }
 
 fn key_of<K: Object>(object: &K) -> ObjectKey {
     ObjectKey::new(object.namespace(), object.name())
 }
 
-fn pod_with_claims(change: &Change<Pod>) -> Vec<ObjectKey> {
+pub fn pod_with_claims(change: &Change<Pod>) -> Vec<ObjectKey> {
     change.new.iter().filter(|pod| has_resource_claims(pod)).map(|_| change.key.clone()).collect()
 }
 
-fn pods_of(claim: &ResourceClaim) -> impl Iterator<Item = ObjectKey> {
+pub fn pods_of(claim: &ResourceClaim) -> impl Iterator<Item = ObjectKey> {
     resource_claim::pods_of(claim).map(|(name, _)| ObjectKey::new(claim.namespace(), name))
 }
 
@@ -137,29 +135,4 @@ impl Reconcile for Releaser {
         }
         Ok(None)
     }
-}
-
-fn start_taints(context: &Context) {
-    let (queue, informers) = (Queue::new(), context.informers.clone());
-    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, pod_with_claims);
-    enqueue_mapped(&context.tasks, &context.stop, &informers.resource_claims, &queue, |change| {
-        change.new.iter().flat_map(|claim| pods_of(claim)).collect()
-    });
-    enqueue_mapped(&context.tasks, &context.stop, &informers.resource_slices, &queue, {
-        let claims = informers.resource_claims.clone();
-        move |change| match change.new.iter().flat_map(|slice| device_taints::evicting_taints(slice)).next() {
-            Some(_) => claims.list().iter().flat_map(|claim| pods_of(claim)).collect(),
-            None => Vec::new(),
-        }
-    });
-    let plan = move |request: &Request<ObjectKey>| {
-        let Some(pod) = informers.pods.get_key(&request.key) else { return Plan::nothing() };
-        let claims = claim_names(&pod).filter_map(|name| informers.resource_claims.get(pod.namespace(), name));
-        device_taints::plan(&pod, &claims.collect::<Vec<_>>(), &informers.resource_slices.list(), request.now)
-    };
-    context.spawn(
-        Planned::new(TAINTS, context.executor(TAINTS), plan),
-        &queue,
-        context.workers(Controller::DeviceTaintEviction),
-    );
 }

@@ -47,7 +47,7 @@ macro_rules! informers {
     };
 }
 
-fn start_informer<K: Object>(client: &Client, stop: &CancellationToken, fields: &str) -> Informer<K> {
+pub fn start_informer<K: Object>(client: &Client, stop: &CancellationToken, fields: &str) -> Informer<K> {
     let informer = Informer::start(Api::all(client), ListParams::default().fields(fields), stop.clone());
     informer.export_metrics("kube-controller-manager");
     informer

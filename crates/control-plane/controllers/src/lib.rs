@@ -9,6 +9,7 @@ mod access;
 mod attach_detach;
 mod autoscaling;
 mod certificates;
+mod device_taints;
 mod devices;
 mod discovery;
 mod endpoints;
@@ -20,6 +21,7 @@ mod indexes;
 mod informers;
 mod jobs;
 mod legacy_tokens;
+mod migration;
 mod namespaces;
 mod node_ipam;
 mod node_ttl;
@@ -33,12 +35,14 @@ mod settings;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod trust;
 mod workloads;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_client::Client;
+use coracle_api_meta::{Gate, KubeVersion};
+use coracle_client::{Client, ClusterVersion, Informer};
 use coracle_driver::{Caches, PlanExecutor, Queue, Reconcile, run};
 use coracle_tasks::Task;
 use tokio::sync::watch;
@@ -75,6 +79,8 @@ pub struct Config {
     pub settings: Settings,
     /// Times the batch periods of endpoints.
     pub clock: coracle_tasks::Clock,
+    /// The Kubernetes version to act as. `None` follows the cluster's.
+    pub emulated_version: Option<KubeVersion>,
 }
 
 /// The CAs that the controllers publish and sign with, in PEM.
@@ -102,7 +108,11 @@ pub struct Clients {
 /// Runs the selected controllers until `stop` is cancelled. The task finishes once all in-flight work has.
 pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinHandle<()> {
     Task::graceful("controller manager", &stop.clone(), async move {
-        let context = Context::new(config, clients, stop);
+        let mut context = Context::new(config, clients, stop);
+        context.version = match context.config.emulated_version {
+            Some(version) => ClusterVersion::fixed(version),
+            None => ClusterVersion::follow(&context.clients.manager, &context.stop).await,
+        };
         if context.stop.run_until_cancelled(context.informers.wait_synced()).await.is_some() {
             workloads::start(&context);
             sets::start(&context);
@@ -118,7 +128,10 @@ pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinH
             storage::start(&context);
             context.start(Controller::AttachDetach, attach_detach::start);
             certificates::start(&context);
+            trust::start(&context);
             devices::start(&context);
+            context.start(Controller::DeviceTaintEviction, device_taints::start);
+            context.start_when(Controller::StorageVersionMigrator, Gate::StorageVersionMigrator, migration::start);
             let index = gc::start(&context);
             policy::start(&context, &index);
         }
@@ -131,8 +144,10 @@ pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinH
 }
 
 /// State shared by all controllers.
+#[derive(Clone)]
 pub(crate) struct Context {
     config: Config,
+    version: ClusterVersion,
     ca: watch::Receiver<ClusterCa>,
     clients: Clients,
     stop: CancellationToken,
@@ -153,7 +168,16 @@ impl Context {
             cross_pem: String::new(),
         };
         let ca = config.changing_ca.clone().unwrap_or_else(|| watch::channel(fixed).1);
-        Self { config, ca, clients, stop, tasks: TaskTracker::new(), informers, caches }
+        Self {
+            config,
+            version: ClusterVersion::default(),
+            ca,
+            clients,
+            stop,
+            tasks: TaskTracker::new(),
+            informers,
+            caches,
+        }
     }
 
     fn runs(&self, controller: Controller) -> bool {
@@ -167,6 +191,37 @@ impl Context {
         }
     }
 
+    /// Runs `start` if the controller is selected, as soon as the cluster's version has the gate.
+    fn start_when<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        controller: Controller,
+        gate: Gate,
+        start: impl FnOnce(Self) -> F + Send + 'static,
+    ) {
+        if !self.runs(controller) {
+            return;
+        }
+
+        let context = self.clone();
+        let work = async move {
+            context.version.until_enabled(gate).await;
+            start(context).await;
+        };
+        Task::finite(controller.name(), self.stop.clone().run_until_cancelled_owned(work)).spawn_tracked(&self.tasks);
+    }
+
+    /// Starts an informer of a kind that not every version has, and waits for its first list. Later executors of this
+    /// context wait for their writes to reach it, unless it has a field selector.
+    async fn add_informer<K: coracle_api_types::Object>(&mut self, fields: &str) -> Informer<K> {
+        let informer = informers::start_informer(&self.clients.manager, &self.stop, fields);
+        if fields.is_empty() {
+            Arc::make_mut(&mut self.caches).add(&informer);
+        }
+
+        informer.wait_synced().await;
+        informer
+    }
+
     fn workers(&self, controller: Controller) -> usize {
         self.config.settings.workers.get(&controller).copied().unwrap_or(controller.default_workers())
     }
@@ -174,15 +229,23 @@ impl Context {
     /// Queues all objects of `informer` whenever the CAs change.
     fn requeue_with_ca<K: coracle_api_types::Object>(
         &self,
-        informer: &coracle_client::Informer<K>,
+        informer: &Informer<K>,
         queue: &Queue<coracle_api_meta::ObjectKey>,
     ) {
-        let (mut ca, informer, queue) = (self.ca.clone(), informer.clone(), queue.clone());
+        let informer = informer.clone();
+        let queue = queue.clone();
+        self.on_ca_change(move || {
+            for object in informer.list() {
+                queue.add(coracle_api_meta::ObjectKey::new(object.namespace(), object.name()));
+            }
+        });
+    }
+
+    fn on_ca_change(&self, act: impl Fn() + Send + 'static) {
+        let mut ca = self.ca.clone();
         let follow = async move {
             while ca.changed().await.is_ok() {
-                for object in informer.list() {
-                    queue.add(coracle_api_meta::ObjectKey::new(object.namespace(), object.name()));
-                }
+                act();
             }
         };
         Task::finite("CA changes", self.stop.clone().run_until_cancelled_owned(follow)).spawn_tracked(&self.tasks);
@@ -191,7 +254,7 @@ impl Context {
     /// Queues all objects of `informer` once in each `period`, unless that is zero.
     fn resync<K: coracle_api_types::Object>(
         &self,
-        informer: &coracle_client::Informer<K>,
+        informer: &Informer<K>,
         queue: &Queue<coracle_api_meta::ObjectKey>,
         period: std::time::Duration,
     ) {

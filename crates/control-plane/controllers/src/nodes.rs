@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use coracle_api_meta::ObjectKey;
+use coracle_api_meta::{Gate, ObjectKey};
 use coracle_api_types::Object;
 use coracle_api_types::node::is_ready;
-use coracle_client::{Api, Change, Index};
+use coracle_client::{Api, Change, Index, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::node_lifecycle::{self, EvictionMode};
 use coracle_plan_controllers::pod_gc;
@@ -16,6 +16,7 @@ use coracle_plan_core::pod::{self, node_name};
 use coracle_plan_core::time::left;
 use coracle_plan_core::{Action, EventKind, Plan};
 use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::indexes::{finished_pods_above, pods_on};
@@ -51,6 +52,13 @@ impl FirstSeen {
                 seen.insert(key.to_owned(), (mark.to_owned(), now));
                 now
             }
+        }
+    }
+
+    /// Moves the key's time forward to `since`.
+    fn postpone(&self, key: &str, since: Timestamp) {
+        if let Some((_, known)) = coracle_tasks::locked(&self.0).get_mut(key) {
+            *known = since.max(*known);
         }
     }
 
@@ -126,7 +134,8 @@ fn start_lifecycle(context: &Context) {
         }
     });
     let review = queue.clone();
-    let last_heartbeat = FirstSeen::default();
+    let last_heartbeat = Arc::new(FirstSeen::default());
+    let heartbeats = last_heartbeat.clone();
     let registered = FirstSeen::default();
     let limiter = EvictionLimiter::default();
     let settings = context.config.settings.nodes;
@@ -166,7 +175,63 @@ fn start_lifecycle(context: &Context) {
         plan
     };
     let name = "node-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::NodeLifecycle));
+    let planned = Planned::new(name, context.executor(name), plan);
+    let lifecycle = Lifecycle { planned, context: context.clone(), heartbeats, live_leases: FirstSeen::default() };
+    context.spawn(lifecycle, &queue, context.workers(Controller::NodeLifecycle));
+}
+
+/// Reads a node's Lease from the server before it is marked unknown, since the watch of Leases may have stalled.
+struct Lifecycle {
+    planned: Planned<ObjectKey>,
+    context: Context,
+    heartbeats: Arc<FirstSeen>,
+    /// The renewals that the cache did not have.
+    live_leases: FirstSeen,
+}
+
+impl Lifecycle {
+    async fn check_lease(&self, node: &Node, steady: Timestamp) -> Result<(), Failure> {
+        let informers = &self.context.informers;
+        let since = self.heartbeats.since(node.name(), &heartbeat(informers, node), steady);
+        if !node_lifecycle::is_overdue(node, since, &self.context.config.settings.nodes, steady) {
+            return Ok(());
+        }
+
+        // A list, because the manager may do that already.
+        let only = ListParams::default().fields(&format!("metadata.name={}", node.name()));
+        let live = Api::<Lease>::namespaced(&self.context.clients.manager, LEASES).list(&only).await;
+        let live = live.map_err(|error| Failure::read("leases", &error))?.items.first().and_then(renewed_at);
+        if let Some(renewed) = live
+            && live != informers.leases.get(LEASES, node.name()).as_deref().and_then(renewed_at)
+        {
+            self.heartbeats.postpone(node.name(), self.live_leases.since(node.name(), &renewed.to_string(), steady));
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Reconcile for Lifecycle {
+    type Key = ObjectKey;
+
+    fn name(&self) -> &str {
+        self.planned.name()
+    }
+
+    async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
+        match self.context.informers.nodes.get_key(&request.key) {
+            Some(node) if self.context.version.has(Gate::NodeControllerLeaseCircuitBreaker) => {
+                self.check_lease(&node, request.steady).await?;
+            }
+            Some(_) => {}
+            None => _ = self.live_leases.forget(&request.key.name),
+        }
+        self.planned.reconcile(request).await
+    }
+}
+
+fn renewed_at(lease: &Lease) -> Option<Timestamp> {
+    Some(lease.spec.as_ref()?.renew_time.as_ref()?.0)
 }
 
 fn removal_event(name: &str) -> Action {
@@ -184,7 +249,7 @@ fn removal_event(name: &str) -> Action {
 /// Returns a value that changes with every heartbeat of the node.
 fn heartbeat(informers: &Informers, node: &Node) -> String {
     let lease = informers.leases.get(LEASES, node.name());
-    let renewed = lease.and_then(|lease| lease.spec.as_ref()?.renew_time.as_ref().map(|time| time.0));
+    let renewed = lease.as_deref().and_then(renewed_at);
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_ref());
     let ready = conditions.into_iter().flatten().find(|condition| condition.type_ == "Ready");
     let beat = ready.and_then(|ready| ready.last_heartbeat_time.as_ref().map(|time| time.0));
@@ -350,6 +415,31 @@ mod tests {
         assert_eq!(seen.since("a", "x", moment(2)), moment(1));
         assert_eq!(seen.since("a", "y", moment(3)), moment(3));
         assert!(seen.forget("a") && !seen.forget("a"));
+    }
+
+    #[tokio::test]
+    async fn a_lease_that_only_the_server_has_counts_as_one_heartbeat() {
+        use coracle_json::json;
+
+        let node = json!({"metadata": {"name": "n"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        let server = coracle_fake_api::FakeApi::default();
+        let clients = crate::fixtures::clients(server.client());
+        let mut context = Context::new(crate::Config::default(), clients, tokio_util::sync::CancellationToken::new());
+        context.informers = crate::fixtures::informers(&[("/api/v1/nodes", node.clone())]).await;
+        context.version = coracle_client::ClusterVersion::fixed(coracle_api_meta::KubeVersion::NEWEST);
+        let planned = Planned::new("test", context.executor("test"), |_: &Request<ObjectKey>| Plan::nothing());
+        let lifecycle = Lifecycle { planned, context, heartbeats: Arc::default(), live_leases: FirstSeen::default() };
+
+        let spec = json!({"renewTime": "2026-01-01T00:00:00.000000Z"});
+        let lease = json!({"metadata": {"namespace": LEASES, "name": "n"}, "spec": spec});
+        server.put("/apis/coordination.k8s.io/v1/leases", lease);
+        let mark = heartbeat(&lifecycle.context.informers, &crate::fixtures::typed(&node));
+        for (second, last_heartbeat) in [(0, 0), (40, 0), (60, 60), (120, 60)] {
+            let now = Timestamp::from_second(second).expect("in range");
+            let request = Request { key: ObjectKey::new("", "n"), now, steady: now, failure: None };
+            lifecycle.reconcile(request).await.expect("no failure");
+            assert_eq!(lifecycle.heartbeats.since("n", &mark, now).as_second(), last_heartbeat);
+        }
     }
 
     #[test]

@@ -55,6 +55,7 @@ controllers! {
     NodeIpam = "node-ipam-controller" | "nodeipam";
     NodeLifecycle = "node-lifecycle-controller" | "nodelifecycle";
     NodeTtl = "ttl-controller" | "ttl";
+    PodCertificateCleaner = "podcertificaterequest-cleaner-controller";
     PodGc = "pod-garbage-collector-controller" | "podgc";
     PvcProtection = "persistentvolumeclaim-protection-controller" | "pvc-protection";
     PvProtection = "persistentvolume-protection-controller" | "pv-protection";
@@ -66,8 +67,10 @@ controllers! {
     ServiceAccount = "serviceaccount-controller" | "serviceaccount";
     ServiceAccountToken = "serviceaccount-token-controller" | "serviceaccount-token";
     StatefulSet = "statefulset-controller" | "statefulset";
+    StorageVersionMigrator = "storage-version-migrator-controller" | "svm";
     TaintEviction = "taint-eviction-controller";
     TokenCleaner = "token-cleaner-controller" | "tokencleaner";
+    TrustBundlePublisher = "kube-apiserver-serving-clustertrustbundle-publisher-controller";
     TtlAfterFinished = "ttl-after-finished-controller" | "ttl-after-finished";
 }
 
@@ -77,9 +80,7 @@ const IN_API_SERVER: &[&str] = &["service-cidr-controller", "validatingadmission
 const MISSING: &[&str] = &[
     "cloud-node-lifecycle",
     "cloud-node-lifecycle-controller",
-    "kube-apiserver-serving-clustertrustbundle-publisher-controller",
     "node-route-controller",
-    "podcertificaterequest-cleaner-controller",
     "podgroup-protection-controller",
     "resourcepoolstatusrequest-controller",
     "route",
@@ -87,9 +88,7 @@ const MISSING: &[&str] = &[
     "service",
     "service-lb-controller",
     "storage-version-gc",
-    "storage-version-migrator-controller",
     "storageversion-garbage-collector-controller",
-    "svm",
 ];
 
 /// One item of `--controllers`.
@@ -175,6 +174,6 @@ mod tests {
     fn no_name_is_silently_ignored() {
         assert_eq!(["jobs", "-*", "-"].map(Choice::parse), [None, None, None]);
         let warns = |item| matches!(Choice::parse(item), Some(Choice::Other(Some(_))));
-        assert_eq!(["svm", "-svm", "-service-cidr-controller"].map(warns), [true, false, true]);
+        assert_eq!(["route", "-route", "-service-cidr-controller"].map(warns), [true, false, true]);
     }
 }

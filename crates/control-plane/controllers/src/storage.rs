@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use coracle_api_meta::ObjectKey;
+use coracle_api_meta::{Gate, ObjectKey};
 use coracle_api_types::Object;
 use coracle_budget::{Cost, limited};
 use coracle_client::{Api, Change, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
-use coracle_plan_controllers::{expand, lookup, volumes};
+use coracle_plan_controllers::{expand, lookup, unused_claims, volumes};
 use coracle_plan_core::Plan;
+use coracle_plan_core::pod::is_finished;
 use coracle_plan_core::volume::class_of_claim;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
@@ -26,6 +27,7 @@ pub fn start(context: &Context) {
     context.start(Controller::EphemeralVolume, start_ephemeral);
     context.start(Controller::AttributesClassProtection, start_attributes);
     context.start(Controller::Expander, start_expansion);
+    context.start_when(Controller::PvcProtection, Gate::PersistentVolumeClaimUnusedSinceTime, start_unused);
 }
 
 /// Returns `None` if neither the binder nor this protection controller is selected.
@@ -152,6 +154,34 @@ impl Reconcile for Binder {
         self.executor.execute(&plan).await?;
         Ok(plan.requeue_after)
     }
+}
+
+async fn start_unused(context: Context) {
+    let queue = Queue::new();
+    let informers = context.informers.clone();
+    enqueue_changes(&context.tasks, &context.stop, &informers.claims, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
+        let claims = informers.claims.clone();
+        move |change: &Change<Pod>| {
+            let namespace = &change.key.namespace;
+            match (&change.old, &change.new) {
+                (Some(old), Some(new)) if old.uid() == new.uid() && is_finished(old) == is_finished(new) => Vec::new(),
+                // The pod came and went unobserved, but a plan may have seen it in the cache.
+                (None, None) => claims.list_namespace(namespace).iter().map(|claim| key_of(claim)).collect(),
+                (old, new) => {
+                    let names = old.iter().chain(new).flat_map(|pod| volumes::claims_of(pod));
+                    names.map(|name| ObjectKey::new(namespace, name)).collect()
+                }
+            }
+        }
+    });
+
+    let plan = move |request: &Request<ObjectKey>| {
+        let Some(claim) = informers.claims.get_key(&request.key) else { return Plan::nothing() };
+        unused_claims::plan(&claim, &pods_with_pvc(&informers.pods, claim.namespace(), claim.name()), request.now)
+    };
+    let name = "pvc-protection-controller";
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, 1);
 }
 
 fn start_volumes(context: &Context) {

@@ -16,7 +16,8 @@ fn run_only(controller: Controller, settings: Settings, api: &FakeApi) -> DropGu
     let stop = CancellationToken::new();
     let settings = Settings { controllers: vec![Choice::Enable(controller)], ..settings };
     let clock = coracle_tasks::Clock::simulated(jiff::Timestamp::now());
-    start(Config { settings, clock, ..Config::default() }, clients(api.client()), stop.clone());
+    let emulated_version = Some(KubeVersion::NEWEST);
+    start(Config { settings, clock, emulated_version, ..Config::default() }, clients(api.client()), stop.clone());
     stop.drop_guard()
 }
 
@@ -131,4 +132,66 @@ async fn a_manager_without_controllers_keeps_running() {
     let config = Config { settings: Settings { controllers: Vec::new(), ..Settings::default() }, ..Config::default() };
     let running = start(config, clients(FakeApi::default().client()), CancellationToken::new());
     assert!(tokio::time::timeout(Duration::from_secs(60), running).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_trust_bundle_follows_the_cas_once_the_version_has_it() {
+    const BUNDLES: &str = "/apis/certificates.k8s.io/v1/clustertrustbundles";
+    for (version, expected) in [(KubeVersion::DEFAULT, &[][..]), (KubeVersion::NEWEST, &["rotated"])] {
+        let api = FakeApi::default();
+        let with_roots = |roots: &str| ClusterCa { roots_pem: roots.to_owned(), ..ClusterCa::default() };
+        let (ca, changing_ca) = watch::channel(with_roots("first"));
+        let settings =
+            Settings { controllers: vec![Choice::Enable(Controller::TrustBundlePublisher)], ..Settings::default() };
+        let config =
+            Config { settings, changing_ca: Some(changing_ca), emulated_version: Some(version), ..Config::default() };
+        let stop = CancellationToken::new();
+        start(config, clients(api.client()), stop.clone());
+        let _running = stop.drop_guard();
+
+        sleep(Duration::from_secs(10)).await;
+        ca.send_replace(with_roots("rotated"));
+        sleep(Duration::from_secs(10)).await;
+        let list = api.list(BUNDLES, "");
+        let bundles = list["items"].as_array().into_iter().flatten();
+        assert_eq!(bundles.filter_map(|bundle| bundle["spec"]["trustBundle"].as_str()).collect::<Vec<_>>(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_pod_certificate_requests_are_deleted() {
+    const REQUESTS: &str = "/apis/certificates.k8s.io/v1/podcertificaterequests";
+    let api = FakeApi::default();
+    api.put(REQUESTS, with(object("old"), "metadata.creationTimestamp", json!("2020-01-01T00:00:00Z")));
+    api.put(REQUESTS, with(object("new"), "metadata.creationTimestamp", json!("2999-01-01T00:00:00Z")));
+
+    let _running = run_only(Controller::PodCertificateCleaner, Settings::default(), &api);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(["old", "new"].map(|name| api.get(REQUESTS, "ns", name).is_some()), [false, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_taint_rule_evicts_the_pod_and_counts_it() {
+    const RULES: &str = "/apis/resource.k8s.io/v1/devicetaintrules";
+    let api = FakeApi::default();
+    let spec = json!({"nodeName": "n", "containers": [], "resourceClaims": [{"name": "c", "resourceClaimName": "c"}]});
+    api.put(PODS, with(object("p"), "spec", spec));
+    let result = json!({"driver": "d", "pool": "p", "device": "a", "request": "r"});
+    let status = json!({"allocation": {"devices": {"results": [result]}},
+        "reservedFor": [{"resource": "pods", "name": "p", "uid": "p"}]});
+    api.put("/apis/resource.k8s.io/v1/resourceclaims", with(object("c"), "status", status));
+    let _running = run_only(Controller::DeviceTaintEviction, Settings::default(), &api);
+    sleep(Duration::from_secs(10)).await;
+    assert!(api.get(PODS, "ns", "p").is_some());
+
+    let spec = json!({"deviceSelector": {"driver": "d"}, "taint": {"key": "k", "effect": "NoExecute"}});
+    api.put(RULES, json!({"metadata": {"name": "r", "uid": "r", "generation": 1}, "spec": spec}));
+    sleep(Duration::from_secs(10)).await;
+    assert!(api.get(PODS, "ns", "p").is_none());
+
+    // The pause between two updates is on the wall clock, which stands still here.
+    api.put(RULES, json!({"metadata": {"name": "r", "uid": "r", "generation": 2}, "spec": spec}));
+    sleep(Duration::from_secs(10)).await;
+    let rule = api.get(RULES, "", "r").expect("the rule");
+    assert_eq!(rule["status"]["conditions"][0]["message"], "1 pod evicted since starting the controller.");
 }

@@ -158,6 +158,16 @@ fn status<'a>(node: &'a Node, kind: &str) -> &'a str {
     condition(node, kind).map_or("", |condition| &condition.status)
 }
 
+fn grace_period(node: &Node, settings: &Settings) -> Duration {
+    if condition(node, "Ready").is_some() { settings.grace_period } else { settings.startup_grace_period }
+}
+
+/// Returns whether [`plan`] would mark the node as unknown.
+#[must_use]
+pub fn is_overdue(node: &Node, last_heartbeat: Timestamp, settings: &Settings, now: Timestamp) -> bool {
+    left(last_heartbeat, grace_period(node, settings), now).is_none() && status(node, "Ready") != "Unknown"
+}
+
 /// Marks a node whose heartbeats have stopped as unknown, and makes its taints match its conditions.
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
@@ -165,12 +175,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     if view.node.is_deleting() {
         return plan;
     }
-    let max = if condition(view.node, "Ready").is_some() {
-        view.settings.grace_period
-    } else {
-        view.settings.startup_grace_period
-    };
-    match left(view.last_heartbeat, max, now) {
+    match left(view.last_heartbeat, grace_period(view.node, &view.settings), now) {
         Some(left) => plan.requeue(left + Duration::from_millis(10)),
         None if status(view.node, "Ready") != "Unknown" => {
             mark_unknown(view, now, &mut plan);

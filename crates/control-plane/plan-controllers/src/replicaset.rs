@@ -182,7 +182,14 @@ fn decide(view: &View<'_>, now: Timestamp, plan: &mut Plan) -> Option<ReplicaSet
     requeue_for_availability(&active, spec.min_ready_seconds.unwrap_or_default(), now, plan);
     let terminating = owned.len() - active.len();
     let status = status_of(view, spec, &active, terminating, now);
-    (view.set.status.as_ref() != Some(&status)).then_some(status)
+
+    // An API server of 1.34 drops `terminatingReplicas`, so an absent one counts as zero.
+    let stored = view
+        .set
+        .status
+        .clone()
+        .map(|stored| ReplicaSetStatus { terminating_replicas: stored.terminating_replicas.or(Some(0)), ..stored });
+    (stored.as_ref() != Some(&status)).then_some(status)
 }
 
 fn manage(view: &View<'_>, spec: &ReplicaSetSpec, active: &[&Arc<Pod>], now: Timestamp, plan: &mut Plan) {

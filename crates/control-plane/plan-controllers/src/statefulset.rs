@@ -433,22 +433,38 @@ impl<'a> Reconciler<'a> {
         let partition = rolling.and_then(|rolling| rolling.partition).unwrap_or_default();
         let total = i32::try_from(self.replicas.len()).unwrap_or(i32::MAX);
         let max = rolling.and_then(|rolling| rolling.max_unavailable.as_ref());
-        let max = max.and_then(|max| scaled(max, total, false)).unwrap_or(1).max(1);
+        let max = max.and_then(|max| scaled(max, total, false));
         let start = self.spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or_default();
-        let mut unavailable = 0;
-        for (number, pod) in self.replicas.iter().rev() {
-            if *number < start.saturating_add(partition) || unavailable >= max {
-                return;
+
+        let is_outdated = |pod: &Pod| pod.label(REVISION_HASH) != Some(self.update.name()) && !pod.is_deleting();
+        let rolled = self.replicas.iter().rev().take_while(|(number, _)| *number >= start.saturating_add(partition));
+        let mut rolled = rolled.map(|(_, pod)| *pod);
+        // The API server drops `maxUnavailable` unless MaxUnavailableStatefulSet is on.
+        let replaced = match max {
+            Some(max) => self.within_limit(rolled.flatten().filter(|pod| is_outdated(pod)).collect(), max),
+            None => {
+                let first = rolled.find(|pod| self.is_unavailable(*pod) || pod.is_some_and(|pod| is_outdated(pod)));
+                first.flatten().filter(|pod| is_outdated(pod)).into_iter().collect()
             }
-            let outdated = pod.filter(|pod| pod.label(REVISION_HASH) != Some(self.update.name()) && !pod.is_deleting());
-            if let Some(pod) = outdated {
-                plan.because(format!("delete pod {}", pod.name()), "its revision is outdated");
-                plan.push(self.delete(pod));
-                unavailable += 1;
-            } else if self.is_unavailable(*pod) {
-                unavailable += 1;
-            }
+        };
+
+        for pod in replaced {
+            plan.because(format!("delete pod {}", pod.name()), "its revision is outdated");
+            plan.push(self.delete(pod));
         }
+    }
+
+    /// Returns those of the outdated pods that can be deleted while at most `max` of all pods are unavailable.
+    fn within_limit(&self, mut outdated: Vec<&'a Arc<Pod>>, max: i32) -> Vec<&'a Arc<Pod>> {
+        let max = usize::try_from(max).unwrap_or_default().max(1);
+        let unavailable = self.replicas.iter().filter(|(_, pod)| self.is_unavailable(*pod)).count();
+
+        // Those that are unavailable anyway go first, or a broken revision could never be replaced.
+        let mut chosen: Vec<_> = outdated.extract_if(.., |pod| !self.is_available(pod)).collect();
+        let not_replaceable = unavailable - chosen.len();
+        chosen.extend(outdated);
+        chosen.truncate(max.saturating_sub(not_replaceable).min(BURST_PODS));
+        chosen
     }
 
     fn requeue_for_availability(&self, plan: &mut Plan) {

@@ -201,6 +201,7 @@ pub fn autoscale(scaler: &Value, pods: &[Arc<Pod>]) -> Plan {
         history: Default::default(),
         settings: Default::default(),
         steady: now(),
+        version: Default::default(),
     };
     autoscaling::plan(&view, now()).0
 }

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api_meta::{Gate, KubeVersion};
 use coracle_api_types::Object;
 use coracle_json::json;
 use coracle_plan_core::time::seconds;
@@ -24,6 +25,9 @@ use k8s_openapi::api::core::v1::Pod;
 
 pub use limits::ScaleHistory;
 use replicas::Computed;
+
+/// The condition that tells a target which the autoscaler has scaled to zero from one that a user has stopped.
+const SCALED_TO_ZERO: &str = "ScaledToZero";
 
 /// What applies to all autoscalers.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -108,6 +112,8 @@ pub struct View<'a> {
     pub steady: Timestamp,
     /// The periods and the tolerance.
     pub settings: Settings,
+    /// Decides which fields and conditions the status has.
+    pub version: KubeVersion,
 }
 
 /// Returns the plan and the updated history.
@@ -128,13 +134,15 @@ struct Reconciler<'a> {
     history: ScaleHistory,
     status: HorizontalPodAutoscalerStatus,
     conditions: Vec<HorizontalPodAutoscalerCondition>,
+    /// The types of the conditions that this reconcile has set.
+    judged: Vec<&'static str>,
 }
 
 impl<'a> Reconciler<'a> {
     fn new(view: &'a View<'a>, now: Timestamp) -> Self {
         let mut status = view.scaler.status.clone().unwrap_or_default();
         let conditions = status.conditions.take().unwrap_or_default();
-        Self { view, now, plan: Plan::nothing(), history: view.history.clone(), status, conditions }
+        Self { view, now, plan: Plan::nothing(), history: view.history.clone(), status, conditions, judged: Vec::new() }
     }
 
     fn run(&mut self) {
@@ -152,7 +160,11 @@ impl<'a> Reconciler<'a> {
         let spec = &self.view.scaler.spec;
         let min = spec.min_replicas.unwrap_or(1);
         self.history.begin(scale.desired, self.view.steady);
-        let (desired, reason, metrics) = if scale.desired == 0 {
+        let is_idle = scale.desired == 0 && self.is_scaled_to_zero();
+        if scale.desired > 0 && self.is_scaled_to_zero() {
+            self.set_scaled_to_zero(false);
+        }
+        let (desired, reason, metrics) = if scale.desired == 0 && !is_idle {
             let message = "scaling is disabled since the replica count of the target is zero";
             self.set("ScalingActive", "False", "ScalingDisabled", message);
             (0, String::new(), None)
@@ -161,6 +173,8 @@ impl<'a> Reconciler<'a> {
         } else if scale.desired < min {
             (min, "Current number of replicas below Spec.MinReplicas".to_owned(), None)
         } else {
+            // Only metrics that exist without pods may take the last one away.
+            let min = if self.has_podless_metric() { min } else { min.max(1) };
             match self.by_metrics(scale) {
                 Ok((desired, reason, statuses)) => {
                     (self.normalized(scale.desired, desired, min), reason, Some(statuses))
@@ -181,6 +195,23 @@ impl<'a> Reconciler<'a> {
         self.finish();
     }
 
+    fn is_scaled_to_zero(&self) -> bool {
+        self.conditions.iter().any(|condition| condition.type_ == SCALED_TO_ZERO && condition.status == "True")
+    }
+
+    fn has_podless_metric(&self) -> bool {
+        self.view.scaler.spec.metrics.iter().flatten().any(|spec| spec.object.is_some() || spec.external.is_some())
+    }
+
+    fn set_scaled_to_zero(&mut self, is_zero: bool) {
+        if is_zero {
+            self.set(SCALED_TO_ZERO, "True", "ScaledToZero", "the HPA controller scaled the workload to zero");
+        } else if self.view.version.has(Gate::HPAScaleToZero) || self.is_scaled_to_zero() {
+            let message = "the HPA controller did not scale the workload to zero";
+            self.set(SCALED_TO_ZERO, "False", "NotScaledToZero", message);
+        }
+    }
+
     fn rescale(&mut self, scale: &Scale, desired: i32, reason: &str) {
         let Target { gvr, key } = scale.target.clone();
         self.plan.because(format!("scale to {desired}"), reason);
@@ -192,6 +223,7 @@ impl<'a> Reconciler<'a> {
         self.plan.push(Action::event(self.view.scaler, EventKind::Normal, "SuccessfulRescale", message));
         let message = format!("the HPA controller was able to update the target scale to {desired}");
         self.set("AbleToScale", "True", "SucceededRescale", &message);
+        self.set_scaled_to_zero(desired == 0);
         self.status.last_scale_time = Some(seconds(self.now));
         self.history.scaled(self.view.scaler.spec.behavior.as_ref(), scale.desired, desired, self.view.steady);
     }
@@ -288,7 +320,8 @@ impl<'a> Reconciler<'a> {
         self.plan.push(Action::event(self.view.scaler, EventKind::Warning, reason, message));
     }
 
-    fn set(&mut self, kind: &str, status: &str, reason: &str, message: &str) {
+    fn set(&mut self, kind: &'static str, status: &str, reason: &str, message: &str) {
+        self.judged.push(kind);
         let before = self.conditions.iter_mut().find(|existing| existing.type_ == kind);
         let since = before
             .as_ref()
@@ -308,13 +341,28 @@ impl<'a> Reconciler<'a> {
     }
 
     fn finish(&mut self) {
+        // If the condition were lost after the scale is written, the target would stay at zero.
+        let position = if self.is_scaled_to_zero() { 0 } else { self.plan.actions.len() };
+        let generation = self.view.scaler.metadata.generation.filter(|_| self.view.version.has(Gate::HPAGeneration));
+
         let mut status = std::mem::take(&mut self.status);
         status.conditions = Some(std::mem::take(&mut self.conditions));
-        if self.view.scaler.status.as_ref() != Some(&status) {
-            let mut updated = self.view.scaler.clone();
-            updated.status = Some(status);
-            self.plan.push(Action::update_status(&updated));
+        status.observed_generation = generation.or(status.observed_generation);
+        if self.view.scaler.status.as_ref() == Some(&status) {
+            return;
         }
+
+        let mut updated = self.view.scaler.clone();
+        updated.status = Some(status);
+        let mut update = Action::update_status(&updated);
+        // The typed condition has no `observedGeneration`.
+        if let (Action::Update { object, .. }, Some(generation)) = (&mut update, generation) {
+            let conditions = object["status"]["conditions"].as_array_mut().into_iter().flatten();
+            for condition in conditions.filter(|own| self.judged.iter().any(|kind| own["type"] == *kind)) {
+                condition["observedGeneration"] = generation.into();
+            }
+        }
+        self.plan.actions.insert(position, update);
     }
 }
 
@@ -401,6 +449,7 @@ mod tests {
             history,
             steady: now(),
             settings: Settings::default(),
+            version: KubeVersion::DEFAULT,
         }
     }
 
@@ -451,6 +500,58 @@ mod tests {
         };
         let text = with(pods, Ok(Sample::Pods(vec![of(0), of(1)])));
         assert_eq!(replicas(&text), Some("4"), "{text}");
+    }
+
+    /// Returns the plan for a queue of this length, and the autoscaler afterwards.
+    fn follow_queue(scaler: &HorizontalPodAutoscaler, count: usize, queued: i64) -> (String, HorizontalPodAutoscaler) {
+        let pods = pods(count);
+        let view = View {
+            samples: BTreeMap::from([(0, Ok(Sample::Value(queued * 1000)))]),
+            settings: Settings { downscale_stabilization: Duration::ZERO, ..Settings::default() },
+            version: KubeVersion::NEWEST,
+            ..view(scaler, &pods, &[], ScaleHistory::default())
+        };
+        let (plan, _) = plan(&view, now());
+        let written = plan.actions.iter().find_map(|action| match action {
+            Action::Update { subresource: "status", object, .. } => HorizontalPodAutoscaler::from_value(object).ok(),
+            _ => None,
+        });
+        (plan.to_string(), written.unwrap_or_else(|| scaler.clone()))
+    }
+
+    #[test]
+    fn scales_to_zero_and_back_unless_a_user_has_stopped_the_target() {
+        for target in [json!({"type": "Value", "value": "10"}), json!({"type": "AverageValue", "averageValue": "10"})] {
+            let mut value = scaler(json!(null)).to_value();
+            value["spec"]["minReplicas"] = 0.into();
+            value["spec"]["metrics"] =
+                json!([{"type": "External", "external": {"metric": {"name": "queue"}, "target": target}}]);
+            let new = HorizontalPodAutoscaler::from_value(&value).expect("autoscaler");
+            assert!(follow_queue(&new, 0, 30).0.contains("ScalingDisabled"));
+
+            let (text, idle) = follow_queue(&new, 2, 0);
+            assert!(text.starts_with("update horizontalpodautoscalers") && text.contains("New size: 0;"), "{text}");
+            assert!(!follow_queue(&idle, 0, 0).0.contains("New size"));
+
+            let (text, busy) = follow_queue(&idle, 0, 10);
+            assert_eq!(replicas(&text), Some("1"), "{text}");
+            assert!(follow_queue(&busy, 0, 30).0.contains("ScalingDisabled"));
+
+            let mut raised = idle.clone();
+            raised.spec.min_replicas = Some(2);
+            assert_eq!(replicas(&follow_queue(&raised, 0, 0).0), Some("2"));
+        }
+    }
+
+    #[test]
+    fn reports_the_generation_once_and_only_with_its_gate() {
+        let scaler = scaler(json!(null));
+        let (text, written) = follow_queue(&scaler, 0, 0);
+        assert_eq!(text.matches(r#""observedGeneration":1"#).count(), 3, "the status and two conditions: {text}");
+        assert!(!follow_queue(&written, 0, 0).0.contains("update"));
+
+        let (text, _) = reconcile(&scaler, 1, &[], ScaleHistory::default());
+        assert!(!text.contains("observedGeneration") && !text.contains(SCALED_TO_ZERO), "{text}");
     }
 
     fn replicas(text: &str) -> Option<&str> {

@@ -95,6 +95,9 @@ fn by_value(
     };
     let status = MetricValueStatus { value: text(value), ..MetricValueStatus::default() };
     let ratio = value as f64 / milli(desired).max(1) as f64;
+    if current == 0 {
+        return Ok((ratio.ceil() as i32, status));
+    }
     if tolerance.contains(ratio) {
         return Ok((current, status));
     }

@@ -112,7 +112,13 @@ impl Rollout<'_> {
 
     /// Plans a status update if needed. Returns whether the status changed.
     fn update(&self, status: DeploymentStatus, plan: &mut Plan) -> bool {
-        if self.deployment.status.as_ref() == Some(&status) {
+        // An API server of 1.34 drops `terminatingReplicas`, so an absent one counts as zero.
+        let stored = self
+            .deployment
+            .status
+            .clone()
+            .map(|stored| DeploymentStatus { terminating_replicas: stored.terminating_replicas.or(Some(0)), ..stored });
+        if stored.as_ref() == Some(&status) {
             return false;
         }
         let mut deployment = self.deployment.clone();

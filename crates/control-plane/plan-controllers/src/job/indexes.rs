@@ -1,7 +1,6 @@
 //! Sets of completion indexes, written as `1,3-5`.
 
-use std::collections::BTreeSet;
-use std::fmt::Write as _;
+use std::collections::BTreeMap;
 
 use coracle_api_types::Object;
 use coracle_plan_core::pod;
@@ -9,54 +8,71 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::{INDEX, INDEX_FAILURES, Reconciler, is_tracked};
 
-/// Maximum number of indexes that are parsed.
-const INDEXES_MAX: i32 = 1_000_000;
-
+/// Holds the last index of each run by its first, so the size follows that of the text. No two runs touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Indexes(pub BTreeSet<i32>);
+pub struct Indexes(BTreeMap<i32, i32>);
 
 impl Indexes {
     /// Parses the indexes below `end`, skipping malformed parts.
     pub fn parse(text: &str, end: i32) -> Self {
-        let end = end.min(INDEXES_MAX);
-        let mut indexes = BTreeSet::new();
+        coracle_budget::spend(text.len());
+        let mut indexes = Self::default();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let (Ok(first), Ok(last)) = (first.parse::<i32>(), last.parse::<i32>()) else { continue };
-            let range = first.max(0)..=last.min(end - 1);
-            coracle_budget::spend(range.size_hint().0);
-            indexes.extend(range);
+            indexes.insert_run(first, last, end);
         }
-        Self(indexes)
+        indexes
     }
 
     pub fn total(&self) -> i32 {
-        i32::try_from(self.0.len()).unwrap_or(i32::MAX)
+        self.0.iter().map(|(first, last)| last - first + 1).sum()
     }
 
     pub fn has(&self, index: i32) -> bool {
-        self.0.contains(&index)
+        self.end_of_run(index).is_some()
+    }
+
+    /// Returns the last index of the run that has `index`.
+    pub fn end_of_run(&self, index: i32) -> Option<i32> {
+        self.0.range(..=index).next_back().map(|(_, last)| *last).filter(|last| *last >= index)
+    }
+
+    /// Counts the indexes that both sets have.
+    pub fn count_shared(&self, other: &Self) -> i32 {
+        let within = |(&first, &last): (&i32, &i32)| -> i32 {
+            let overlapping = other.0.range(..=last).rev().take_while(|(_, end)| **end >= first);
+            overlapping.map(|(&start, &end)| end.min(last) - start.max(first) + 1).sum()
+        };
+        self.0.iter().map(within).sum()
     }
 
     /// Formats the set, writing runs of three or more as ranges.
     pub fn text(&self) -> String {
-        let mut text = String::new();
-        let mut rest = self.0.iter().copied().peekable();
-        while let Some(first) = rest.next() {
-            let mut last = first;
-            while rest.peek() == Some(&(last + 1)) {
-                last += 1;
-                rest.next();
-            }
-            let comma = if text.is_empty() { "" } else { "," };
-            let written = match last - first {
-                0 => write!(text, "{comma}{first}"),
-                1 => write!(text, "{comma}{first},{last}"),
-                _ => write!(text, "{comma}{first}-{last}"),
-            };
-            written.expect("writing to a String cannot fail");
+        let part = |(first, last): (&i32, &i32)| match last - first {
+            0 => first.to_string(),
+            1 => format!("{first},{last}"),
+            _ => format!("{first}-{last}"),
+        };
+        self.0.iter().map(part).collect::<Vec<_>>().join(",")
+    }
+
+    /// Adds those of the indexes from `first` to `last` that are below `end`.
+    fn insert_run(&mut self, first: i32, last: i32, end: i32) {
+        let mut first = first.max(0);
+        let mut last = last.min(end.saturating_sub(1));
+        if first > last {
+            return;
         }
-        text
+
+        while let Some((&start, &stop)) = self.0.range(..=last + 1).next_back()
+            && stop + 1 >= first
+        {
+            self.0.remove(&start);
+            first = first.min(start);
+            last = last.max(stop);
+        }
+        self.0.insert(first, last);
     }
 }
 
@@ -77,7 +93,9 @@ impl Reconciler<'_> {
         let mut indexes =
             Indexes::parse(self.status.completed_indexes.as_deref().unwrap_or_default(), self.completions());
         for pod in self.pods.iter().filter(|pod| pod::phase(pod) == "Succeeded" && is_tracked(pod)) {
-            indexes.0.extend(index_of(pod).filter(|&index| index < self.completions()));
+            if let Some(index) = index_of(pod) {
+                indexes.insert_run(index, index, self.completions());
+            }
         }
         indexes
     }
@@ -87,7 +105,9 @@ impl Reconciler<'_> {
         let mut indexes = Indexes::parse(self.status.failed_indexes.as_deref().unwrap_or_default(), self.completions());
         for pod in self.pods.iter().filter(|pod| self.is_failed(pod) && is_tracked(pod) && !self.is_abandoned(pod)) {
             let exhausted = self.fails_index(pod) || (!self.is_ignored(pod) && failures_of(pod) >= limit);
-            indexes.0.extend(index_of(pod).filter(|&index| exhausted && !self.succeeded_indexes.has(index)));
+            if let Some(index) = index_of(pod).filter(|&index| exhausted && !self.succeeded_indexes.has(index)) {
+                indexes.insert_run(index, index, self.completions());
+            }
         }
         indexes
     }
@@ -103,5 +123,15 @@ mod tests {
             assert_eq!(Indexes::parse(text, 10).text(), text);
         }
         assert_eq!(Indexes::parse("0-20,x", 3).text(), "0-2");
+        assert_eq!(Indexes::parse("7,1-2,4-5,3,0-1", 10).text(), "0-5,7");
+    }
+
+    #[test]
+    fn holds_indexes_of_any_size() {
+        let indexes = Indexes::parse("0-1000005,2000000000-2147483647", i32::MAX);
+        assert_eq!(indexes.text(), "0-1000005,2000000000-2147483646");
+        assert_eq!(indexes.total(), 1_000_006 + 147_483_647);
+        assert_eq!([1_000_000, 1_000_006].map(|index| indexes.end_of_run(index)), [Some(1_000_005), None]);
+        assert_eq!(Indexes::parse("3,1000004-2000000001", i32::MAX).count_shared(&indexes), 5);
     }
 }

@@ -116,11 +116,12 @@ impl<'a> Reconciler<'a> {
             .filter_map(|pod| index_of(pod))
             .collect_ordered();
         let mut free = Vec::new();
-        for index in 0..self.completions() {
-            if free.len() == count {
-                break;
-            }
-            if busy.contains(&index) || self.succeeded_indexes.has(index) || self.failed_indexes.has(index) {
+        let mut next = 0;
+        while next < self.completions() && free.len() < count {
+            let index = next;
+            let decided = self.succeeded_indexes.end_of_run(index).or_else(|| self.failed_indexes.end_of_run(index));
+            next = decided.unwrap_or(index) + 1;
+            if decided.is_some() || busy.contains(&index) {
                 continue;
             }
             match self.index_backoff(index) {

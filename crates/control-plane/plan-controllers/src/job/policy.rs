@@ -42,12 +42,12 @@ impl Reconciler<'_> {
         for (position, rule) in rules.iter().enumerate() {
             let listed = rule.succeeded_indexes.as_deref().map(|text| Indexes::parse(text, self.completions()));
             let counted = match &listed {
-                Some(listed) => listed.0.iter().filter(|&&index| self.succeeded_indexes.has(index)).count(),
-                None => self.succeeded_indexes.0.len(),
+                Some(listed) => listed.count_shared(&self.succeeded_indexes),
+                None => self.succeeded_indexes.total(),
             };
             let desired = match (rule.succeeded_count, &listed) {
-                (Some(count), _) => usize::try_from(count).unwrap_or(usize::MAX),
-                (None, Some(listed)) => listed.0.len(),
+                (Some(count), _) => count,
+                (None, Some(listed)) => listed.total(),
                 (None, None) => continue,
             };
             // A rule that lists only out-of-range indexes is never met.

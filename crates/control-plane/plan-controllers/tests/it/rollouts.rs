@@ -330,3 +330,18 @@ fn failed_create_sets_replica_failure() {
     "#]]
     .assert_eq(&replicaset::plan(&view, now()).to_string());
 }
+
+#[test]
+fn a_status_without_terminating_replicas_is_not_written_again() {
+    let mut cluster = deployment(2, &json!({"type": "Recreate"}));
+    run_until_stable(&mut cluster);
+    let drop_field = |object: &mut coracle_json::Value| {
+        object["status"].as_object_mut().and_then(|status| status.remove("terminatingReplicas")).expect("the field");
+    };
+    cluster.edit::<Deployment>(&key(), drop_field);
+    cluster.edit::<ReplicaSet>(&ObjectKey::new("default", cluster.list::<ReplicaSet>()[0].name()), drop_field);
+
+    let before = cluster.log.clone();
+    run_until_stable(&mut cluster);
+    assert_eq!(cluster.log, before);
+}

@@ -519,3 +519,33 @@ fn a_failed_stateful_pod_is_replaced_after_its_backoff() {
         assert_eq!((plan.to_string().contains("delete pods"), plan.requeue_after), (wait.is_none(), wait));
     }
 }
+
+#[test]
+fn max_unavailable_counts_all_pods_and_replaces_broken_ones_first() {
+    // Returns the ordinals that a new template replaces at once.
+    let replaced = |max: Value, partition: i32, unready: &[&str]| {
+        let mut cluster = FakeCluster::default();
+        let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c"}]}});
+        let rolling = json!({"maxUnavailable": max, "partition": partition});
+        cluster.put::<StatefulSet>(json!({"metadata": {"name": "s", "namespace": "default"},
+            "spec": {"replicas": 5, "podManagementPolicy": "Parallel", "selector": {"matchLabels": {"a": "b"}},
+                "template": template, "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling}}}));
+        while reconcile_all(&mut cluster) {}
+        for pod in cluster.list::<Pod>().iter().filter(|pod| !unready.contains(&pod.name())) {
+            let ready = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+            cluster.edit::<Pod>(&key(pod.name()), |pod| pod["status"] = ready);
+        }
+
+        let old = cluster.list::<Pod>();
+        cluster.edit_spec::<StatefulSet>(&key("s"), |spec| spec["template"]["metadata"]["labels"]["new"] = "1".into());
+        while reconcile_all(&mut cluster) {}
+        let is_replaced = |old: &Pod| cluster.get::<Pod>(&key(old.name())).is_none_or(|new| new.uid() != old.uid());
+        old.iter().filter(|pod| is_replaced(pod)).map(|pod| &pod.name()[2..]).collect::<String>()
+    };
+
+    assert_eq!(replaced(json!(null), 0, &["s-0"]), "4");
+    assert_eq!(replaced(json!("50%"), 0, &[]), "34");
+    assert_eq!(replaced(json!(2), 0, &["s-0"]), "04");
+    assert_eq!(replaced(json!(2), 1, &["s-0"]), "4");
+    assert_eq!(replaced(json!(1), 1, &["s-0"]), "");
+}
