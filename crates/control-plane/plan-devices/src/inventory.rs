@@ -6,9 +6,13 @@ use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
+use coracle_api_types::promoted::DeviceTaintRule;
 use coracle_order::CollectOrdered as _;
 use coracle_plan_core::devices::{IMPLICIT_RESOURCE_PREFIX, allocated_devices};
-use k8s_openapi::api::resource::v1::{DeviceClass, DeviceRequestAllocationResult, ResourceClaim, ResourceSlice};
+use k8s_openapi::api::resource::v1::{
+    DeviceClass, DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice,
+};
+use k8s_openapi::api::resource::v1beta2::DeviceTaintSelector;
 
 /// A driver and the name of one of its pools.
 pub(crate) type PoolId = (String, String);
@@ -17,7 +21,7 @@ pub(crate) type Slices = BTreeMap<String, Arc<ResourceSlice>>;
 /// The allocations in one pool, by device name.
 pub(crate) type PoolUsage = BTreeMap<String, Vec<(ObjectKey, DeviceRequestAllocationResult)>>;
 
-/// DeviceClasses, ResourceSlices, ResourceClaims, and the devices that the claims hold.
+/// DeviceClasses, ResourceSlices, DeviceTaintRules, ResourceClaims, and the devices that the claims hold.
 #[derive(Debug, Clone, Default)]
 pub struct Inventory {
     classes: BTreeMap<String, Arc<DeviceClass>>,
@@ -29,6 +33,8 @@ pub struct Inventory {
     /// Claims with an allocation that is decided but not yet seen in the API.
     assumed: BTreeMap<ObjectKey, Arc<ResourceClaim>>,
     usage: BTreeMap<PoolId, PoolUsage>,
+    /// By the name of the DeviceTaintRule.
+    taint_rules: BTreeMap<String, (DeviceTaintSelector, DeviceTaint)>,
 }
 
 impl Inventory {
@@ -54,6 +60,27 @@ impl Inventory {
             self.pools.entry(pool_id(slice)).or_default().insert(name.to_owned(), slice.clone());
             self.slices_by_node.entry(node(slice)).or_default().insert(name.to_owned());
         }
+    }
+
+    /// Adds or replaces a rule, or removes it unless it `exists`. Returns whether the taints have changed.
+    pub fn set_taint_rule(&mut self, rule: &DeviceTaintRule, exists: bool) -> bool {
+        let old = self.taint_rules.remove(rule.name());
+        // A rule without a selector taints nothing.
+        if let Some(selector) = rule.spec.device_selector.clone().filter(|_| exists) {
+            let own = rule.spec.taint.clone();
+            let taint = DeviceTaint { effect: own.effect, key: own.key, time_added: own.time_added, value: own.value };
+            self.taint_rules.insert(rule.name().to_owned(), (selector, taint));
+        }
+        old.as_ref() != self.taint_rules.get(rule.name())
+    }
+
+    /// Returns the taints that rules add to a device.
+    pub(crate) fn taints_by_rules(&self, driver: &str, pool: &str, device: &str) -> Vec<&DeviceTaint> {
+        let selects = |selector: &DeviceTaintSelector| {
+            let wanted = [(&selector.driver, driver), (&selector.pool, pool), (&selector.device, device)];
+            wanted.iter().all(|(wanted, actual)| wanted.as_deref().is_none_or(|wanted| wanted == *actual))
+        };
+        self.taint_rules.values().filter(|(selector, _)| selects(selector)).map(|(_, taint)| taint).collect()
     }
 
     /// Adds or replaces a claim, or removes it unless it `exists`. An allocation in the API replaces an assumed one.

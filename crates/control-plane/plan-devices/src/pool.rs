@@ -7,7 +7,7 @@ use coracle_api_types::Object;
 use coracle_order::Order as _;
 use coracle_plan_core::node::selector_matches;
 use k8s_openapi::api::core::v1::{Node, NodeSelector};
-use k8s_openapi::api::resource::v1::{Device, DeviceRequestAllocationResult, ResourceSliceSpec};
+use k8s_openapi::api::resource::v1::{Device, DeviceRequestAllocationResult, DeviceTaint, ResourceSliceSpec};
 
 use crate::capacity::amount;
 use crate::inventory::{Inventory, PoolUsage};
@@ -34,6 +34,8 @@ pub(crate) struct Candidate<'a> {
     pub pool: usize,
     /// The allocations of other claims.
     pub holders: &'a [(ObjectKey, DeviceRequestAllocationResult)],
+    /// The taints from DeviceTaintRules.
+    pub added_taints: Vec<&'a DeviceTaint>,
 }
 
 impl<'a> NodeDevices<'a> {
@@ -45,6 +47,9 @@ impl<'a> NodeDevices<'a> {
             let current: Vec<_> = specs.filter(|slice| Some(slice.pool.generation) == generation).collect();
             found.add_pool(&current, usage, node);
         }
+        for Candidate { device, slice, added_taints, .. } in &mut found.devices {
+            *added_taints = inventory.taints_by_rules(&slice.driver, &slice.pool.name, &device.name);
+        }
         // Devices that are ready at once are preferred.
         found.devices.order_by_key(|candidate| candidate.device.binding_conditions.iter().flatten().next().is_some());
         found
@@ -54,7 +59,13 @@ impl<'a> NodeDevices<'a> {
         let holders = |device: &Device| usage.and_then(|usage| usage.get(&device.name)).map_or(&[][..], Vec::as_slice);
         let all = || slices.iter().flat_map(|slice| slice.devices.iter().flatten().map(move |device| (*slice, device)));
         let pool = self.counters.len();
-        let candidates = all().map(|(slice, device)| Candidate { device, slice, pool, holders: holders(device) });
+        let candidates = all().map(|(slice, device)| Candidate {
+            device,
+            slice,
+            pool,
+            holders: holders(device),
+            added_taints: Vec::new(),
+        });
         let reachable: Vec<_> = candidates.filter(|candidate| candidate.is_reachable_from(node)).collect();
         let Some(first) = reachable.first().map(|candidate| candidate.slice) else { return };
         let name = || format!("{}/{}", first.driver, first.pool.name);

@@ -174,7 +174,7 @@ impl<'a> Search<'_, 'a> {
 
     /// Returns whether no other allocation or taint excludes the device.
     fn is_free(&self, goal: Goal<'a>, candidate: &Candidate<'a>) -> bool {
-        let taints = candidate.device.taints.iter().flatten();
+        let taints = candidate.device.taints.iter().flatten().chain(candidate.added_taints.iter().copied());
         let mut taints = taints.filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"));
         if taints.any(|taint| !goal.request.tolerations.iter().any(|toleration| tolerates(toleration, taint))) {
             return false;

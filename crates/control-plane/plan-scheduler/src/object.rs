@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coracle_api_types::Object;
+use coracle_api_types::promoted::DeviceTaintRule;
 use coracle_json::Value;
 use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{
@@ -19,7 +20,7 @@ pub enum Source {
     Workloads,
     /// PVCs, PVs, StorageClasses and the CSI kinds.
     Storage,
-    /// ResourceClaims, ResourceSlices and DeviceClasses.
+    /// ResourceClaims, ResourceSlices, DeviceClasses and DeviceTaintRules.
     Devices,
 }
 
@@ -85,5 +86,6 @@ api_objects!(
     VolumeAttachment,
     ResourceClaim,
     ResourceSlice,
-    DeviceClass
+    DeviceClass,
+    DeviceTaintRule
 );

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coracle_api_meta::KubeVersion;
 use coracle_api_types::Object;
 use coracle_budget::Cost;
 use coracle_plan_core::intern::Interner;
@@ -65,6 +66,11 @@ impl Planner {
             labels: Interner::default(),
             config,
         }
+    }
+
+    /// Sets the Kubernetes version whose features later decisions use.
+    pub fn set_version(&mut self, version: KubeVersion) {
+        self.cluster.version = version;
     }
 
     /// Returns the cache, including the pods that are only assumed on their nodes.
@@ -139,7 +145,7 @@ impl Planner {
             }
             // A class may provide an extended resource, as if the nodes had gained it.
             O::DeviceClass(_) => self.cluster.devices.apply(object, exists).then_some(ClusterEvent::Node),
-            O::ResourceClaim(_) | O::ResourceSlice(_) => {
+            O::ResourceClaim(_) | O::ResourceSlice(_) | O::DeviceTaintRule(_) => {
                 self.cluster.devices.apply(object, exists).then_some(ClusterEvent::Devices)
             }
         };

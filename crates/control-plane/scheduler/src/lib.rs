@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use coracle_client::Client;
+use coracle_api_meta::KubeVersion;
+use coracle_client::{Client, ClusterVersion};
 use coracle_json::Value;
 use coracle_monitor::text::Text;
 use coracle_plan_scheduler::{ApiObject, Binding, PendingPods, Planner, PodInfo, Source, Step, config};
@@ -54,6 +55,8 @@ pub struct Config {
     is_listing: Arc<AtomicBool>,
     /// Seeds tie-breaking: the same seed and events give the same placements.
     pub seed: u64,
+    /// The Kubernetes version to act as. `None` follows the cluster's.
+    pub emulated_version: Option<KubeVersion>,
 }
 
 impl Config {
@@ -114,10 +117,15 @@ pub fn start(config: Config, client: Client, stop: CancellationToken) -> tokio::
     Task::graceful("scheduler", &stop.clone(), async move {
         let (sender, inputs) = mpsc::channel(INPUTS_MAX);
         let tasks = TaskTracker::new();
+        let version = match config.emulated_version {
+            Some(version) => ClusterVersion::fixed(version),
+            None => ClusterVersion::follow(&client, &stop).await,
+        };
+        let follows_cluster = config.emulated_version.is_none();
         let scheduler = Scheduler {
             planner: Planner::new(config.planner.clone(), config.seed),
             executor: Executor::new(&config, client.clone(), sender.clone(), tasks.clone(), stop.clone()),
-            watches: Watches { client, inputs: sender, stop: stop.clone() },
+            watches: Watches { client, inputs: sender, stop: stop.clone(), version, follows_cluster },
             extenders: config.extenders,
             metrics: config.metrics.clone(),
             watched: BTreeSet::new(),
@@ -210,6 +218,7 @@ impl Scheduler {
     }
 
     async fn schedule(&mut self) -> Pause {
+        self.planner.set_version(self.watches.version.get());
         let started = Instant::now();
         while started.elapsed() < TURN_TIME_MAX {
             let Some(slot) = self.executor.try_slot() else { return Pause::NoSlot };

@@ -4,8 +4,10 @@ use std::any::Any;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use coracle_api_meta::Gate;
 use coracle_api_types::Object;
-use coracle_client::{Api, Change, Client, Informer, ListParams};
+use coracle_api_types::promoted::DeviceTaintRule;
+use coracle_client::{Api, Change, Client, ClusterVersion, Informer, ListParams};
 use coracle_order::Order as _;
 use coracle_plan_core::pod::node_name;
 use coracle_plan_scheduler::{ApiObject, LoadPod, Source};
@@ -33,6 +35,9 @@ pub struct Watches {
     pub client: Client,
     pub inputs: mpsc::Sender<Input>,
     pub stop: CancellationToken,
+    pub version: ClusterVersion,
+    /// Whether `version` is the cluster's, which it may trail.
+    pub follows_cluster: bool,
 }
 
 /// Sends the first list of a kind and leaves a task that sends its changes.
@@ -71,6 +76,7 @@ impl Watches {
                 self.all::<resource::v1::DeviceClass>(),
                 self.all::<resource::v1::ResourceSlice>(),
                 self.all::<resource::v1::ResourceClaim>(),
+                Box::pin(self.clone().taint_rules()),
             ],
         };
         let inputs = self.inputs.clone();
@@ -84,6 +90,24 @@ impl Watches {
             }),
         )
         .spawn();
+    }
+
+    /// Feeds the DeviceTaintRules, or leaves a task that does so once the cluster has them.
+    async fn taint_rules(self) {
+        const GATE: Gate = Gate::DRADeviceTaintRules;
+        // No device may be allocated before existing rules are known, so the server has the last word.
+        let exist = self.version.has(GATE)
+            || (self.follows_cluster && self.client.kubernetes_version().await.is_ok_and(|version| version.has(GATE)));
+        if exist {
+            return self.all::<DeviceTaintRule>().await;
+        }
+
+        let stop = self.stop.clone();
+        let later = async move {
+            self.version.until_enabled(GATE).await;
+            self.all::<DeviceTaintRule>().await;
+        };
+        Task::finite("scheduler sync", stop.run_until_cancelled_owned(later)).spawn();
     }
 
     fn all<K: Object>(&self) -> Feed

@@ -10,7 +10,7 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_api_meta::ObjectKey;
+use coracle_api_meta::{KubeVersion, ObjectKey};
 use coracle_api_types::Object;
 use coracle_plan_core::node::taints;
 use coracle_plan_core::select::{self, LabelSelector};
@@ -84,6 +84,8 @@ pub struct Cluster {
     pub storage: storage::Storage,
     /// What the DRA allocator reads.
     pub devices: Devices,
+    /// Decides which features the plugins use.
+    pub version: KubeVersion,
 }
 
 impl std::ops::Index<NodeId> for Cluster {

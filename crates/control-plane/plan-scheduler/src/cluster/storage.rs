@@ -109,6 +109,8 @@ struct Capacity {
     location: Location,
     nodes: select::LabelSelector,
     bytes_max: i64,
+    /// What is left for all volumes together.
+    free_bytes: i64,
 }
 
 fn put<K: std::hash::Hash + Eq, V>(map: &mut HashMap<K, Arc<V>>, key: K, object: &Arc<V>, exists: bool) {
@@ -221,8 +223,9 @@ impl Storage {
         let location = topology.match_labels.iter().flatten().next().map(|(key, value)| (key.clone(), value.clone()));
         let (class, bytes_max) = (object.storage_class_name.clone(), units(limit));
         self.capacity_index.entry(class.clone()).or_default().set(location.clone(), (bytes_max, key.clone()), true);
-        self.capacities
-            .insert(key, Arc::new(Capacity { class, location, nodes: select::compile(topology), bytes_max }));
+        let free_bytes = object.capacity.as_ref().map_or(bytes_max, units);
+        let nodes = select::compile(topology);
+        self.capacities.insert(key, Arc::new(Capacity { class, location, nodes, bytes_max, free_bytes }));
     }
 
     /// Looks up a PV by name, whether it is bound or not.
@@ -255,13 +258,13 @@ impl Storage {
         }
     }
 
-    /// Returns whether a CSIStorageCapacity of the class offers the node a volume of this size.
-    #[must_use]
-    pub fn has_capacity(&self, class: &str, bytes: i64, node: &Node) -> bool {
+    /// Returns the free bytes of each CSIStorageCapacity of the class that offers the node a volume of this size.
+    pub fn free_bytes<'a>(&'a self, class: &str, bytes: i64, node: &'a Node) -> impl Iterator<Item = i64> + use<'a> {
         let sets = self.capacity_index.get(class).into_iter().flat_map(|index| index.near(node));
-        let large_enough = sets.flat_map(|set| set.range((bytes, ObjectKey::default())..));
-        let mut capacities = large_enough.filter_map(|(_, key)| self.capacities.get(key));
-        capacities.any(|capacity| select::matches(&capacity.nodes, node.metadata.labels.as_ref()))
+        let large_enough = sets.flat_map(move |set| set.range((bytes, ObjectKey::default())..));
+        let capacities = large_enough.filter_map(|(_, key)| self.capacities.get(key));
+        let reachable = capacities.filter(|capacity| select::matches(&capacity.nodes, node.metadata.labels.as_ref()));
+        reachable.map(|capacity| capacity.free_bytes)
     }
 
     /// Keeps other pods from deciding differently about the PVC or taking its PV. An earlier reservation stays.

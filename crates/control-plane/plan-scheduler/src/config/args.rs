@@ -17,6 +17,7 @@ use crate::plugins::fit::{Fit, Strategy};
 use crate::plugins::inter_pod_affinity::InterPodAffinity;
 use crate::plugins::node_affinity::NodeAffinity;
 use crate::plugins::topology_spread::{HARD, SOFT, TopologySpread};
+use crate::plugins::volume_binding::VolumeBinding;
 use crate::plugins::*;
 
 /// The plugins that take arguments.
@@ -26,6 +27,7 @@ pub(super) struct Args {
     node_affinity: Arc<NodeAffinity>,
     spread: Arc<TopologySpread>,
     pod_affinity: Arc<InterPodAffinity>,
+    volume_binding: Arc<VolumeBinding>,
     pub preemption: PreemptionArgs,
     pub volume_bind_timeout: Duration,
     pub device_bind_timeout: Duration,
@@ -49,6 +51,7 @@ impl Default for Args {
             node_affinity: Arc::default(),
             spread: Arc::new(TopologySpread::system_default()),
             pod_affinity: Arc::new(InterPodAffinity { hard_affinity_weight: 1, ignores_existing_preferences: false }),
+            volume_binding: Arc::default(),
             preemption: PreemptionArgs { percentage: 10, absolute: 100 },
             volume_bind_timeout: Duration::from_secs(600),
             device_bind_timeout: Duration::from_secs(600),
@@ -79,7 +82,7 @@ specs! {
     PodAffinityArgs { hard_pod_affinity_weight: Option<i64>, ignore_preferred_terms_of_existing_pods: bool }
     CandidateArgs { min_candidate_nodes_percentage: Option<usize>, min_candidate_nodes_absolute: Option<usize> }
     DeviceArgs { filter_timeout: Option<String>, binding_timeout: Option<String> }
-    VolumeBindingArgs { bind_timeout_seconds: Option<u32> }
+    VolumeBindingArgs { bind_timeout_seconds: Option<u32>, shape: Option<Vec<Point>> }
 }
 
 impl Args {
@@ -126,7 +129,8 @@ impl Args {
                 self.preemption = PreemptionArgs { percentage, absolute };
             }
             VOLUME_BINDING => {
-                let seconds = decode::<VolumeBindingArgs>(value, field)?.bind_timeout_seconds;
+                let VolumeBindingArgs { bind_timeout_seconds: seconds, shape } = decode(value, field)?;
+                self.volume_binding = Arc::new(VolumeBinding { shape: points(&shape.unwrap_or_default(), field)? });
                 self.volume_bind_timeout =
                     seconds.map_or(self.volume_bind_timeout, |own| Duration::from_secs(own.into()));
             }
@@ -164,7 +168,7 @@ impl Args {
             NODE_RESOURCES_FIT => self.fit.clone(),
             VOLUME_RESTRICTIONS => Arc::new(volume_restrictions::VolumeRestrictions),
             NODE_VOLUME_LIMITS => Arc::new(node_volume_limits::NodeVolumeLimits),
-            VOLUME_BINDING => Arc::new(volume_binding::VolumeBinding),
+            VOLUME_BINDING => self.volume_binding.clone(),
             VOLUME_ZONE => Arc::new(volume_zone::VolumeZone),
             POD_TOPOLOGY_SPREAD => self.spread.clone(),
             INTER_POD_AFFINITY => self.pod_affinity.clone(),
@@ -235,11 +239,8 @@ fn fit(args: FitArgs, ignored: &[String], field: &str) -> Result<Fit> {
         ("MostAllocated", None) => Strategy::MostAllocated,
         ("RequestedToCapacityRatio", ratio) => {
             let shape = ratio.unwrap_or_default().shape;
-            let is_valid = |point: &Point| (0..=100).contains(&point.utilization) && (0..=10).contains(&point.score);
             ensure(!shape.is_empty(), field, "requestedToCapacityRatio.shape needs at least one point")?;
-            ensure(shape.iter().all(is_valid), field, "utilization must be from 0 to 100, and score from 0 to 10")?;
-            ensure(shape.is_sorted_by(|a, b| a.utilization < b.utilization), field, "utilization must increase")?;
-            Strategy::RequestedToCapacityRatio(shape.iter().map(|own| (own.utilization, own.score * 10)).collect())
+            Strategy::RequestedToCapacityRatio(points(&shape, field)?)
         }
         ("LeastAllocated" | "MostAllocated", Some(_)) => {
             return Err(invalid(field, "requestedToCapacityRatio needs the type RequestedToCapacityRatio"));
@@ -247,6 +248,14 @@ fn fit(args: FitArgs, ignored: &[String], field: &str) -> Result<Fit> {
         _ => return Err(invalid(field, "type must be LeastAllocated, MostAllocated or RequestedToCapacityRatio")),
     };
     Ok(fit)
+}
+
+/// Validates a shape, and scales its scores to 100.
+fn points(shape: &[Point], field: &str) -> Result<Vec<(i64, i64)>> {
+    let is_valid = |point: &Point| (0..=100).contains(&point.utilization) && (0..=10).contains(&point.score);
+    ensure(shape.iter().all(is_valid), field, "utilization must be from 0 to 100, and score from 0 to 10")?;
+    ensure(shape.is_sorted_by(|a, b| a.utilization < b.utilization), field, "utilization must increase")?;
+    Ok(shape.iter().map(|own| (own.utilization, own.score * 10)).collect())
 }
 
 fn added_affinity(args: &NodeAffinityArgs, field: &str) -> Result<NodeAffinity> {

@@ -46,6 +46,7 @@ impl Devices {
         match object {
             ApiObject::DeviceClass(class) => self.inventory.set_class(class, exists),
             ApiObject::ResourceSlice(slice) => self.inventory.set_slice(slice, exists),
+            ApiObject::DeviceTaintRule(rule) => return self.inventory.set_taint_rule(rule, exists),
             ApiObject::ResourceClaim(claim) => {
                 let key = key_of(&**claim);
                 let is_same = exists && self.inventory.claim(&key).is_some_and(|old| old.status == claim.status);

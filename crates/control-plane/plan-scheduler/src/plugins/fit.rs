@@ -145,7 +145,7 @@ impl Strategy {
 }
 
 /// Source: `helper.BuildBrokenLinearFunction`.
-fn interpolate(shape: &[(i64, i64)], utilization: i64) -> i64 {
+pub(super) fn interpolate(shape: &[(i64, i64)], utilization: i64) -> i64 {
     match shape.iter().position(|(at, _)| utilization <= *at) {
         None => shape.last().map_or(0, |(_, score)| *score),
         Some(0) => shape[0].1,

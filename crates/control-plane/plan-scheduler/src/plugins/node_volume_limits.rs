@@ -1,4 +1,5 @@
-//! NodeVolumeLimits: a node attaches at most as many volumes of a CSI driver as its CSINode allows.
+//! NodeVolumeLimits: a node attaches at most as many volumes of a CSI driver as its CSINode allows, and none of a driver
+//! that it lacks, if the CSIDriver asks for that.
 //! Source: `pkg/scheduler/framework/plugins/nodevolumelimits/csi.go`.
 
 use std::collections::BTreeSet;
@@ -40,8 +41,17 @@ impl Plugin for NodeVolumeLimits {
         if wanted.is_empty() {
             return Ok(None);
         }
+        // The API server drops this field unless VolumeLimitScaling is on.
+        let is_required = |name: &&str| {
+            storage.drivers.get(*name).is_some_and(|own| own.spec.prevent_pod_scheduling_if_missing == Some(true))
+        };
+        let required: Vec<&str> = wanted.iter().map(|(driver, _)| *driver).filter(is_required).collect();
         Ok(filter(move |node| {
             let drivers = storage.nodes.get(node.info.name()).into_iter().flat_map(|own| &own.spec.drivers);
+            if let Some(missing) = required.iter().find(|name| drivers.clone().all(|driver| driver.name != **name)) {
+                let reason = format!("{missing} CSI driver is not installed on the node");
+                return Err(Rejection::unschedulable(NODE_VOLUME_LIMITS, reason));
+            }
             let mut limits = drivers.filter_map(|driver| Some((&driver.name, driver.allocatable.as_ref()?.count?)));
             if limits.all(|(driver, limit)| fits(storage, node, &wanted, driver, limit.max(0) as usize)) {
                 return Ok(());

@@ -1,8 +1,10 @@
 //! VolumeBinding: a pod's PVCs must be bound, or be bindable on the node.
 //! Source: `pkg/scheduler/framework/plugins/volumebinding`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coracle_api_meta::Gate;
 use coracle_api_types::Object;
 use coracle_order::Order as _;
 use coracle_plan_core::node::selector_matches;
@@ -13,11 +15,12 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::VOLUME_BINDING;
+use super::fit::interpolate;
 use crate::cluster::storage::{Reservation, SELECTED_NODE, Storage, Target, capacity_of};
 use crate::cluster::{Cluster, NodeId, key_of};
 use crate::info::{PodClaim, PodInfo};
 use crate::object::Source;
-use crate::plugin::{Plugin, PreFilter, Write, filter};
+use crate::plugin::{Plugin, PreFilter, SCORE_MAX, Write, filter};
 use crate::queue::ClusterEvent;
 use crate::resources::units;
 use crate::status::{Code, Reason, Rejection};
@@ -58,8 +61,11 @@ impl VolumeAction {
 }
 
 /// The plugin that matches the pod's PVCs with the volumes and storage capacity available to a node.
-#[derive(Debug)]
-pub struct VolumeBinding;
+#[derive(Debug, Default)]
+pub struct VolumeBinding {
+    /// Points of utilization and score, both from 0 to 100. If empty, StorageCapacityScoring prefers free space.
+    pub shape: Vec<(i64, i64)>,
+}
 
 impl Plugin for VolumeBinding {
     fn name(&self) -> &'static str {
@@ -80,6 +86,19 @@ impl Plugin for VolumeBinding {
         }
         let volumes = PodVolumes::new(cluster, pod)?;
         Ok(filter(move |node| volumes.plan(&node.info.node).map(drop)))
+    }
+
+    fn score(&self, cluster: &Cluster, pod: &PodInfo, nodes: &[NodeId]) -> Option<Vec<i64>> {
+        if pod.claims.is_empty() {
+            return None;
+        }
+        let shape = match self.shape.as_slice() {
+            [] => cluster.version.has(Gate::StorageCapacityScoring).then_some(&[(0, SCORE_MAX), (100, 0)][..])?,
+            configured => configured,
+        };
+
+        let volumes = PodVolumes::new(cluster, pod).ok().filter(|volumes| !volumes.unbound.is_empty())?;
+        Some(nodes.iter().map(|id| volumes.score(&cluster[*id].node, shape)).collect())
     }
 
     fn reserve(&self, cluster: &mut Cluster, pod: &PodInfo, node: NodeId) -> Result<Vec<Write>, Rejection> {
@@ -212,6 +231,33 @@ impl<'a> PodVolumes<'a> {
         Err(Rejection { code: Code::UnschedulableAndUnresolvable, plugin: VOLUME_BINDING, reason })
     }
 
+    /// Returns the mean score of the classes, by how much of its capacity on the node the pod would take. Existing PVs
+    /// decide if there are any.
+    fn score(&self, node: &Node, shape: &[(i64, i64)]) -> i64 {
+        let Ok(actions) = self.plan_unbound(node) else { return 0 };
+        let binds = actions.iter().any(|action| matches!(action, VolumeAction::Bind { .. }));
+
+        // The requested bytes and the capacity. Sums of sizes may not fit 64 bits.
+        let mut classes: BTreeMap<&str, (i128, i128)> = BTreeMap::new();
+        for (unbound, action) in self.unbound.iter().zip(&actions) {
+            let class = unbound.class.name();
+            let offered = match action {
+                VolumeAction::Bind { volume, .. } => Some(capacity_of(volume)),
+                _ if binds || !unbound.tracks_capacity => None,
+                _ => self.storage.free_bytes(class, unbound.bytes, node).max(),
+            };
+            let Some(offered) = offered.map(i128::from) else { continue };
+            let (requested, capacity) = classes.entry(class).or_default();
+            *requested += i128::from(unbound.bytes);
+            // Volumes that are yet to be provisioned share one capacity.
+            *capacity = if binds { *capacity + offered } else { offered };
+        }
+
+        let percent = |(requested, capacity): &(i128, i128)| (requested * 100).checked_div(*capacity).unwrap_or(100);
+        let sum: i64 = classes.values().map(|usage| interpolate(shape, percent(usage).clamp(0, 100) as i64)).sum();
+        (sum as f64 / classes.len().max(1) as f64).round() as i64
+    }
+
     fn plan_unbound(&self, node: &Node) -> Result<Vec<VolumeAction>, &'static str> {
         let mut actions = Vec::new();
         for unbound in &self.unbound {
@@ -309,7 +355,7 @@ impl<'a> Unbound<'a> {
         if self.class.provisioner == NO_PROVISIONER || !(terms.is_empty() || terms.iter().any(allows)) {
             return Err(BIND_CONFLICT);
         }
-        if self.tracks_capacity && !storage.has_capacity(self.class.name(), self.bytes, node) {
+        if self.tracks_capacity && storage.free_bytes(self.class.name(), self.bytes, node).next().is_none() {
             return Err(NOT_ENOUGH_SPACE);
         }
         Ok(())

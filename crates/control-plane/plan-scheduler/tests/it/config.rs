@@ -92,7 +92,7 @@ fn rejects_what_is_invalid_or_unsupported() {
         plugins("{reserve: {disabled: [{name: VolumeBinding}]}}"),
         with_args("NodeResourcesFit", "{scoringStrategy: {type: Most}}"),
         with_args("NodeResourcesFit", "{scoringStrategy: {type: RequestedToCapacityRatio}}"),
-        with_args("VolumeBinding", "{shape: []}"),
+        with_args("VolumeBinding", "{shape: [{utilization: 101}]}"),
         with_args("NodeAffinity", "{addedAffinity: {required: {}}}"),
         with_args("PodTopologySpread", "{defaultConstraints: [{maxSkew: 1}]}"),
         with_args("InterPodAffinity", "{kind: NodeAffinityArgs}"),
@@ -113,7 +113,7 @@ fn rejects_what_is_invalid_or_unsupported() {
         profiles[0].plugins.reserve: VolumeBinding must be enabled while it is a filter
         profiles[0].pluginConfig[0].args.scoringStrategy: type must be LeastAllocated, MostAllocated or RequestedToCapacityRatio
         profiles[0].pluginConfig[0].args.scoringStrategy: requestedToCapacityRatio.shape needs at least one point
-        profiles[0].pluginConfig[0].args: unknown field `shape`, expected `bindTimeoutSeconds`
+        profiles[0].pluginConfig[0].args: utilization must be from 0 to 100, and score from 0 to 10
         profiles[0].pluginConfig[0].args.addedAffinity: unknown field `required`
         profiles[0].pluginConfig[0].args: defaultConstraints need the defaultingType List
         profiles[0].pluginConfig[0].args: kind must be InterPodAffinityArgs

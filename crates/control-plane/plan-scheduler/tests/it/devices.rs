@@ -85,3 +85,26 @@ fn a_new_class_provides_an_extended_resource() {
     planner.set(&class(), at(5));
     assert_eq!(bound(planner.next(at(5))).writes.len(), 1);
 }
+
+#[test]
+fn a_rule_taints_the_devices_that_it_selects() {
+    let rule = |effect: &str, selector: Value| {
+        resource("DeviceTaintRule", "r", &json!({"deviceSelector": selector, "taint": {"key": "k", "effect": effect}}))
+    };
+    let with = |rule: &ApiObject, tolerations: Value| {
+        let request = json!({"exactly": {"deviceClassName": "gpu", "tolerations": tolerations}});
+        let all = [&[class(), rule.clone()][..], &with_device("a", &json!({})), &claiming("p", request)];
+        planner(Config::default(), &all.concat())
+    };
+
+    for harmless in [rule("None", json!({})), rule("NoExecute", json!(null)), rule("NoExecute", json!({"pool": "b"}))] {
+        bound(with(&harmless, json!([])).next(at(0)));
+    }
+    let tainting = rule("NoSchedule", json!({"driver": "d", "pool": "a", "device": "x"}));
+    bound(with(&tainting, json!([{"key": "k", "operator": "Exists"}])).next(at(0)));
+
+    let mut planner = with(&tainting, json!([]));
+    assert!(failed(planner.next(at(0))).message.contains("cannot allocate all claims"));
+    planner.remove(&tainting, at(5));
+    bound(planner.next(at(5)));
+}

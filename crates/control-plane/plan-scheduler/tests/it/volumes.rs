@@ -143,3 +143,52 @@ fn counts_distinct_and_still_attached_volumes_against_the_limit() {
     cluster.remove(&attachment);
     assert_eq!(decide(&cluster, &user("r", "y")), "bind to a");
 }
+
+#[test]
+fn a_driver_can_require_its_presence_on_the_node() {
+    let mut cluster = cluster(&[node("a", &json!({}))], &[]);
+    let driver =
+        |prevents| storage("CSIDriver", "driver", &json!({"spec": {"preventPodSchedulingIfMissing": prevents}}));
+    [class("driver", &json!({})), claim("x", "1Gi"), driver(false)].iter().for_each(|object| cluster.set(object));
+    assert_eq!(decide(&cluster, &user("p", "x")), "bind to a");
+
+    cluster.set(&driver(true));
+    let text = decide(&cluster, &user("p", "x"));
+    assert!(text.contains("1 driver CSI driver is not installed on the node"), "{text}");
+    cluster.set(&storage("CSINode", "a", &json!({"spec": {"drivers": [{"name": "driver", "nodeID": "a"}]}})));
+    assert_eq!(decide(&cluster, &user("p", "x")), "bind to a");
+}
+
+#[test]
+fn scores_by_storage_capacity() {
+    use coracle_api_meta::KubeVersion;
+
+    let capacity = |name: &str, size: &str| {
+        let topology = json!({"matchLabels": {"kubernetes.io/hostname": name}});
+        storage(
+            "CSIStorageCapacity",
+            name,
+            &json!({"storageClassName": "class", "capacity": size, "nodeTopology": topology}),
+        )
+    };
+    let driver = storage("CSIDriver", "driver", &json!({"spec": {"storageCapacity": true}}));
+    let dynamic = vec![driver, capacity("a", "10Gi"), capacity("b", "100Gi")];
+    let existing = vec![local_volume("1", "10Gi", "a", &json!({})), local_volume("2", "100Gi", "b", &json!({}))];
+
+    for offers in [dynamic, existing] {
+        // The other plugins slightly prefer the node without a pod.
+        let chosen = |config: Config, version: KubeVersion, busy: &str| {
+            let busy = pod("busy", &on(busy, &cpu("200m"))).into();
+            let rest = vec![class("driver", &json!({})), claim("x", "9Gi"), busy, user("p", "x").into()];
+            let mut planner = planner(config, &[nodes(), offers.clone(), rest].concat());
+            planner.set_version(version);
+            bound(planner.next(at(0))).node
+        };
+        assert_eq!(chosen(Config::default(), KubeVersion::DEFAULT, "b"), "a");
+        assert_eq!(chosen(Config::default(), KubeVersion::NEWEST, "b"), "b");
+
+        let args = json!({"shape": [{"utilization": 0, "score": 0}, {"utilization": 100, "score": 10}]});
+        let packing = json!({"profiles": [{"pluginConfig": [{"name": "VolumeBinding", "args": args}]}]});
+        assert_eq!(chosen(Config::parse(&packing).expect("valid"), KubeVersion::NEWEST, "a"), "a");
+    }
+}
