@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tokio_util::task::TaskTracker;
 
 use crate::access::{Authentication, Authorization};
-use crate::admission::{EventRates, ImageReviews, Policies, Webhooks, policy_status};
+use crate::admission::{EventRates, ImageReviews, Manifests, Policies, Webhooks, policy_status};
 use crate::aggregation::Aggregation;
 use crate::config::{Config, ServingCertificate, StartError};
 use crate::derived::Derived;
@@ -63,6 +63,7 @@ pub struct Server {
     pub(crate) node_tunnels: coracle_node_tunnel::Tunnels,
     pub(crate) aggregation: Aggregation,
     pub(crate) peers: crate::peer_proxy::Peers,
+    pub(crate) manifests: Manifests,
     pub(crate) policies: Policies,
     pub(crate) webhooks: Webhooks,
     pub(crate) event_rates: EventRates,
@@ -115,6 +116,9 @@ impl Server {
         let event_rates = EventRates::new(&admission.event_limits);
         let image_reviews = admission.image_policy.as_ref().map(ImageReviews::new).transpose();
         let image_reviews = image_reviews.map_err(StartError::Access)?;
+        let stopping = CancellationToken::new();
+        let manifests = Manifests::start(admission, version::after_start(&*store, choice), &stopping);
+        let manifests = manifests.map_err(|error| StartError::Access(error.to_string()))?;
         let server = Arc::new(Self {
             state: crate::registry::State::new(&config),
             flow_control: Arc::new(FlowController::new(config.options.seats())),
@@ -136,6 +140,7 @@ impl Server {
             node_tunnels: Default::default(),
             aggregation: Aggregation::new(),
             peers: Default::default(),
+            manifests,
             policies: Policies::new(),
             webhooks: Webhooks::new(),
             event_rates,
@@ -146,7 +151,7 @@ impl Server {
             tls,
             workers: Workers::new(Handle::current()),
             shutting_down: CancellationToken::new(),
-            stopping: CancellationToken::new(),
+            stopping,
         });
         bootstrap::run(&server).await?;
         server.policies.compile_stored(&*server.store);

@@ -57,6 +57,11 @@ pub(crate) fn current(store: &dyn Store, choice: VersionChoice) -> KubeVersion {
     recorded(store).map_or(choice.initial(), |version| version.unwrap_or(KubeVersion::NEWEST))
 }
 
+/// Returns the version that the cluster will have once a server with this choice has started.
+pub(crate) fn after_start(store: &dyn Store, choice: VersionChoice) -> KubeVersion {
+    if let VersionChoice::Exactly(wanted) = choice { wanted } else { current(store, choice) }
+}
+
 /// Adds the record to a namespace that the server creates.
 pub(crate) fn record_initial(namespace: &mut Value, choice: VersionChoice) {
     if namespace.name() == NAMESPACE && choice.initial() != KubeVersion::UNRECORDED {

@@ -2,7 +2,7 @@
 //! flags, `apiserver.config.k8s.io AdmissionConfiguration`.
 
 use std::collections::{BTreeMap, HashSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_api_access::admission::pod_security::{self, Level, LevelVersion, Policy, Version};
@@ -26,6 +26,7 @@ const QUOTA: [&str; 2] = ["resourcequota.admission.k8s.io/v1beta1", "resourcequo
 const QUOTA_V1: [&str; 1] = ["apiserver.config.k8s.io/v1"];
 const TOLERATIONS: [&str; 1] = ["podtolerationrestriction.admission.k8s.io/v1alpha1"];
 const EVENT_RATES: [&str; 1] = ["eventratelimit.admission.k8s.io/v1alpha1"];
+const POLICIES: [&str; 1] = ["apiserver.config.k8s.io/v1"];
 const WEBHOOKS: [&str; 1] = ["apiserver.config.k8s.io/v1"];
 const WEBHOOKS_V1ALPHA1: [&str; 1] = ["apiserver.config.k8s.io/v1alpha1"];
 /// Default number of keys that an event rate limit tracks. Source: `defaultCacheSize`.
@@ -44,6 +45,8 @@ pub struct Admission {
     pub(crate) image_policy: Option<ImagePolicy>,
     pub(crate) mutating_credentials: WebhookCredentials,
     pub(crate) validating_credentials: WebhookCredentials,
+    /// The `staticManifestsDir` of each plugin that has one.
+    pub(crate) manifest_dirs: Vec<(Plugin, PathBuf)>,
 }
 
 /// Admission flags. Empty lists keep the defaults.
@@ -238,6 +241,17 @@ struct WebhookConfiguration {
 }
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct PolicyConfiguration {
+    #[serde(rename = "apiVersion")]
+    _api_version: String,
+    #[serde(rename = "kind")]
+    _kind: String,
+    #[serde(default)]
+    static_manifests_dir: String,
+}
+
+#[derive(Deserialize)]
 struct NodeSelectors {
     #[serde(rename = "podNodeSelectorPluginConfig", default)]
     selectors: BTreeMap<String, Option<String>>,
@@ -341,14 +355,35 @@ impl Admission {
             }
             Plugin::EventRateLimit => self.event_limits = event_limits(&read(text, "Configuration", &EVENT_RATES)?)?,
             Plugin::ImagePolicyWebhook => self.image_policy = Some(image_policy(text, dir, files)?),
-            Plugin::MutatingAdmissionWebhook => self.mutating_credentials = webhook_credentials(text, files)?,
-            Plugin::ValidatingAdmissionWebhook => self.validating_credentials = webhook_credentials(text, files)?,
+            Plugin::MutatingAdmissionWebhook => self.mutating_credentials = self.webhooks(plugin, text, files)?,
+            Plugin::ValidatingAdmissionWebhook => self.validating_credentials = self.webhooks(plugin, text, files)?,
             Plugin::ValidatingAdmissionPolicy | Plugin::MutatingAdmissionPolicy => {
-                return Err(AccessError::new(
-                    "static policy manifests are not supported, create policies through the API",
-                ));
+                let config: PolicyConfiguration = read(text, &format!("{}Configuration", plugin.name()), &POLICIES)?;
+                self.add_manifests(plugin, &config.static_manifests_dir)?;
             }
             _ => {}
+        }
+        Ok(())
+    }
+
+    fn webhooks(
+        &mut self,
+        plugin: Plugin,
+        text: &str,
+        files: &AdmissionFiles<'_>,
+    ) -> Result<WebhookCredentials, AccessError> {
+        let config: WebhookConfiguration =
+            read_either(text, ("WebhookAdmissionConfiguration", &WEBHOOKS), ("WebhookAdmission", &WEBHOOKS_V1ALPHA1))?;
+        self.add_manifests(plugin, &config.static_manifests_dir)?;
+        webhook_credentials(&config, files)
+    }
+
+    fn add_manifests(&mut self, plugin: Plugin, dir: &str) -> Result<(), AccessError> {
+        if Path::new(dir).is_absolute() {
+            self.manifest_dirs.push((plugin, dir.into()));
+        } else if !dir.is_empty() {
+            let field = FieldPath::new("staticManifestsDir");
+            return Err(FieldError::invalid(&field, dir, "must be an absolute file path").into());
         }
         Ok(())
     }
@@ -483,13 +518,10 @@ fn image_policy(text: &str, dir: &Path, files: &AdmissionFiles<'_>) -> Result<Im
     })
 }
 
-fn webhook_credentials(text: &str, files: &AdmissionFiles<'_>) -> Result<WebhookCredentials, AccessError> {
-    let config: WebhookConfiguration =
-        read_either(text, ("WebhookAdmissionConfiguration", &WEBHOOKS), ("WebhookAdmission", &WEBHOOKS_V1ALPHA1))?;
-    if !config.static_manifests_dir.is_empty() {
-        let message = "staticManifestsDir requires the ManifestBasedAdmissionControlConfig feature gate to be enabled";
-        return Err(FieldError::forbidden(&FieldPath::new("staticManifestsDir"), message).into());
-    }
+fn webhook_credentials(
+    config: &WebhookConfiguration,
+    files: &AdmissionFiles<'_>,
+) -> Result<WebhookCredentials, AccessError> {
     if config.kube_config_file.is_empty() {
         return Ok(WebhookCredentials::default());
     }

@@ -7,6 +7,7 @@ mod certificates;
 pub(crate) mod devices;
 mod event_rates;
 mod image_policy;
+mod manifests;
 mod node_isolation;
 mod params;
 mod policies;
@@ -20,6 +21,7 @@ pub(crate) use api_service::has_cluster_ip;
 pub(crate) use certificates::set_csr_requester;
 pub(crate) use event_rates::EventRates;
 pub(crate) use image_policy::ImageReviews;
+pub(crate) use manifests::Manifests;
 pub(crate) use policies::Policies;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,7 +30,7 @@ pub(crate) use webhooks::Webhooks;
 use coracle_api_access::Attributes;
 use coracle_api_access::admission::{self as decide, AdmissionOutput, Lookup, Plugin, Request, Settings};
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Gvk, Gvr, Status, Value};
+use coracle_api_meta::{Gate, Gvk, Gvr, Status, Value};
 use coracle_json::json;
 use coracle_store::{Condition, Entry, Expectation, Key};
 use futures::future::BoxFuture;
@@ -174,7 +176,7 @@ async fn timed<T>(
     result
 }
 
-/// Runs a policy or webhook plugin. Its future is large, so it is created only if `collection` is not empty.
+/// Runs a policy or webhook plugin. Its future is large, so it is created only if there is any configuration.
 async fn run_dynamic<F: Future<Output = Result<(), Status>>>(
     attempt: &Attempt<'_>,
     plugin: Plugin,
@@ -184,8 +186,21 @@ async fn run_dynamic<F: Future<Output = Result<(), Status>>>(
     if !is_on(attempt, plugin) {
         return Ok(());
     }
-    let has_any = attempt.ctx.server.store.local_count(collection) > 0;
-    timed(attempt, plugin, async { if has_any { Box::pin(work()).await } else { Ok(()) } }).await
+    let server = &attempt.ctx.server;
+    let has_manifests = server.config.access.admission.manifest_dirs.iter().any(|(own, _)| *own == plugin);
+    let has_any = has_manifests || server.store.local_count(collection) > 0;
+    let runs = has_any && !is_excluded(attempt, plugin);
+    timed(attempt, plugin, async { if runs { Box::pin(work()).await } else { Ok(()) } }).await
+}
+
+/// Returns whether the request is a token or access review that the plugin must not see, since it could lock everyone
+/// out. Source: `pkg/kubeapiserver/admission/exclusion`.
+fn is_excluded(attempt: &Attempt<'_>, plugin: Plugin) -> bool {
+    let resource = &attempt.target.resource;
+    let is_policy = matches!(plugin, Plugin::MutatingAdmissionPolicy | Plugin::ValidatingAdmissionPolicy);
+    matches!(&*resource.group, "authentication.k8s.io" | "authorization.k8s.io")
+        && resource.plural.ends_with("reviews")
+        && (is_policy || attempt.ctx.server.version().has(Gate::ExcludeAdmissionWebhookVirtualResources))
 }
 
 /// Returns whether a plugin applies to this request.
@@ -298,6 +313,7 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     }
     certificates::validate(attempt, object)?;
     trust::validate(attempt, object)?;
+    manifests::check_name(attempt, object)?;
     policies::validate_expressions(attempt, object)?;
     params::check(attempt, object)?;
     crate::routes::admit(attempt, object)?;

@@ -170,6 +170,17 @@ pub(crate) struct Bound<P> {
     bindings: Vec<Value>,
 }
 
+impl<P> Bound<P> {
+    /// Compiles the policies among `objects`, the rest of which are their bindings.
+    pub(super) fn all_of(objects: &[Value], compile: fn(&Value) -> P) -> Vec<Self> {
+        let bind = |policy: &Value| {
+            let bindings = objects.iter().filter(|binding| binding["spec"]["policyName"] == policy.name());
+            Self { policy: policy.clone(), compiled: Arc::new(compile(policy)), bindings: bindings.cloned().collect() }
+        };
+        objects.iter().filter(|object| object.kind().ends_with("Policy")).map(bind).collect()
+    }
+}
+
 /// Compiled policies by UID and generation.
 type Compiled<P> = Mutex<HashMap<(String, i64), Arc<P>>>;
 /// Policies compiled during admission and about to be stored, by a hash of their spec.
@@ -381,14 +392,14 @@ fn denial_status(attempt: &Attempt<'_>, message: String, reason: &str) -> Status
 pub(super) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let store = &*attempt.ctx.server.store;
     let input = PolicyInput::of(attempt);
-    if matching::is_exempt(&input.request(attempt, Some(object))) {
-        return Ok(());
-    }
-    let (policies, resources) = (attempt.ctx.server.policies.validating.get(store), Equivalents::of(attempt));
+    let is_exempt = matching::is_exempt(&input.request(attempt, Some(object)));
+    let manifests = attempt.ctx.server.manifests.validating_policies.get();
+    let policies = if is_exempt { Arc::default() } else { attempt.ctx.server.policies.validating.get(store) };
+    let resources = Equivalents::of(attempt);
     let target = &attempt.target.resource;
     let mut annotations: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut denial = Ok(());
-    for bound in policies.iter() {
+    for bound in manifests.iter().chain(policies.iter()) {
         let Some((resource, bindings)) = resources.match_policy(attempt, bound, &input.request(attempt, Some(object)))
         else {
             continue;
@@ -541,12 +552,12 @@ pub(super) async fn mutate(
         return Ok(());
     }
     let input = PolicyInput::of(attempt);
-    if matching::is_exempt(&input.request(attempt, Some(object))) {
-        return Ok(());
-    }
-    let (all, resources) = (attempt.ctx.server.policies.mutating.get(store), Equivalents::of(attempt));
+    let is_exempt = matching::is_exempt(&input.request(attempt, Some(object)));
+    let manifests = attempt.ctx.server.manifests.mutating_policies.get();
+    let all = if is_exempt { Arc::default() } else { attempt.ctx.server.policies.mutating.get(store) };
+    let resources = Equivalents::of(attempt);
     let mut policies = Vec::new();
-    for bound in all.iter() {
+    for bound in manifests.iter().chain(all.iter()) {
         if let Some((resource, bindings)) =
             resources.match_policy(attempt, bound, &input.request(attempt, Some(object)))
         {

@@ -17,6 +17,7 @@ pub(crate) mod cors;
 pub(crate) mod debug;
 pub(crate) mod flow;
 mod freshness;
+pub(crate) mod gzip_stream;
 pub(crate) mod health;
 pub(crate) mod impersonate;
 pub(crate) mod limits;

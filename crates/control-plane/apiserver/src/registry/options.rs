@@ -2,10 +2,12 @@
 //! Source: `metav1.{Create,Update,Patch,Delete}Options`.
 
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{FieldError, FieldPath, Gvk, Status, Value};
+use coracle_api_meta::{FieldError, FieldPath, Gate, Gvk, Status, Value};
 
 use crate::http::Ctx;
 use crate::http::negotiate::content_type;
+
+const UNSAFE_DELETION: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
 
 /// How unknown and duplicate fields are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,6 +179,7 @@ impl DeleteOptions {
     }
 
     fn from_query(ctx: &Ctx) -> Result<Self, Status> {
+        refuse_unsafe_deletion(ctx, ctx.query.flag(UNSAFE_DELETION))?;
         let orphan = ctx.query.has("orphanDependents").then(|| ctx.query.flag("orphanDependents"));
         let seconds = super::list_options::number(&ctx.query, "gracePeriodSeconds")?;
         let mut errors = Vec::new();
@@ -198,6 +201,7 @@ impl DeleteOptions {
             )));
         }
         ctx.audit.request(&value);
+        refuse_unsafe_deletion(ctx, value[UNSAFE_DELETION] == true)?;
         Self::from_value(&value)
     }
 
@@ -221,6 +225,14 @@ impl DeleteOptions {
             is_admitted: false,
         })
     }
+}
+
+/// The feature is absent. In versions that have its gate off, upstream ignores the option.
+fn refuse_unsafe_deletion(ctx: &Ctx, is_requested: bool) -> Result<(), Status> {
+    if !is_requested || !ctx.server.version().has(Gate::AllowUnsafeMalformedObjectDeletion) {
+        return Ok(());
+    }
+    check_errors("DeleteOptions", &[FieldError::forbidden(&FieldPath::new(UNSAFE_DELETION), "is not supported")])
 }
 
 fn orphaning(orphan: bool) -> Propagation {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Status, UserInfo, Value};
+use coracle_api_meta::{Gate, Status, UserInfo, Value};
 use coracle_client::BoxError;
 use coracle_fair_share::Lease;
 use coracle_json::json;
@@ -23,6 +23,7 @@ use super::resources::{CRDS, Resource};
 use super::selection::Selection;
 use super::{Target, conversion, objects, storage, transform};
 use crate::http::flow::WatchGuard;
+use crate::http::gzip_stream::GzipStream;
 use crate::http::negotiate::{Accept, Encoding, Form, JSON};
 use crate::http::{Ctx, Reply, reply};
 use crate::pools::{self, WatchBuffers};
@@ -216,16 +217,47 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
         throttle: Throttle::default(),
         crds,
     };
-    let stream = futures::stream::unfold(Box::new(running), |mut running| async move {
-        let mut chunk = running.next().await?;
-        if let Some(lease) = running.lease.take() {
-            chunk = pools::leased(chunk, lease);
-        }
-        Some((Ok::<_, BoxError>(Frame::data(chunk)), running))
-    });
-    let mut reply = Reply::new(StreamBody::new(stream).boxed_unsync());
+    let mut reply = Box::new(running).into_reply(compresses(ctx, &options));
     reply.headers_mut().insert(header::CONTENT_TYPE, http::HeaderValue::from_static(content_type));
     Ok(reply)
+}
+
+/// Only a watch that stands for a list is compressed, and not in a WebSocket.
+fn compresses(ctx: &Ctx, options: &ListOptions) -> bool {
+    options.send_initial == Some(true)
+        && options.bookmarks
+        && reply::accepts_gzip(&ctx.headers)
+        && !ctx.headers.contains_key(header::UPGRADE)
+        && ctx.server.version().has(Gate::WatchListCompression)
+}
+
+impl WatchStream {
+    fn into_reply(self: Box<Self>, compresses: bool) -> Reply {
+        let first = Some((self, compresses.then(GzipStream::default)));
+        let stream = futures::stream::unfold(first, |state| async move {
+            let (mut running, mut gzip) = state?;
+            let Some(mut chunk) = running.next().await else {
+                return Some((Ok(Frame::data(gzip?.finish().into())), None));
+            };
+            if let Some(gzip) = &mut gzip {
+                chunk = match gzip.encode(&chunk) {
+                    Ok(encoded) => encoded.into(),
+                    Err(error) => return Some((Err(BoxError::from(error)), None)),
+                };
+            }
+            if let Some(lease) = running.lease.take() {
+                chunk = pools::leased(chunk, lease);
+            }
+            Some((Ok(Frame::data(chunk)), Some((running, gzip))))
+        });
+
+        let mut reply = Reply::new(StreamBody::new(stream).boxed_unsync());
+        if compresses {
+            reply.headers_mut().insert(header::CONTENT_ENCODING, http::HeaderValue::from_static("gzip"));
+            reply.headers_mut().append(header::VARY, http::HeaderValue::from_static("Accept-Encoding"));
+        }
+        reply
+    }
 }
 
 fn open(ctx: &Ctx, target: &Target, selection: &Selection, start: Start) -> Result<(Watch, Start), Status> {

@@ -1,7 +1,9 @@
 //! The server over TLS: certificates, tokens, upgrades, protobuf.
 
 use bytes::Bytes;
+use coracle_api_meta::KubeVersion;
 use coracle_api_schema::{Limits, builtin, proto};
+use coracle_apiserver::{Config, VersionChoice};
 use coracle_client::{HttpTransport, Kubeconfig, Transport};
 use coracle_json::{Value, json};
 use http::Request;
@@ -222,4 +224,35 @@ async fn an_sni_certificate_can_be_replaced() {
     cluster.server.configure_sni_certificate(0, &cluster.config.serving).expect("replaced");
     // The handshake verifies the certificate for `localhost`.
     cluster.dial_as_admin().await;
+}
+
+#[tokio::test]
+async fn the_newest_version_compresses_watch_lists_and_refuses_unsafe_deletion() {
+    const WATCH: &str = "/api/v1/namespaces?watch=1&timeoutSeconds=1";
+    const LIST: &str = "&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
+    const UNSAFE: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
+    for (version, is_newest) in [(KubeVersion::DEFAULT, false), (KubeVersion::NEWEST, true)] {
+        let choose = |config: &mut Config| config.options.version = VersionChoice::Exactly(version);
+        let cluster = Cluster::start_with("127.0.0.1:0", choose).await;
+        let transport = transport(&cluster, "test");
+
+        for (query, is_compressed) in [("", false), (LIST, is_newest)] {
+            let request = Request::get(format!("{WATCH}{query}")).header("accept-encoding", "gzip");
+            let response = transport.send(request.body(Bytes::new()).expect("request")).await.expect("sent");
+            assert_eq!(response.headers().contains_key("content-encoding"), is_compressed, "{version} {query}");
+            let (_, body) = text(response).await;
+            if is_compressed {
+                let events = std::io::read_to_string(flate2::read::GzDecoder::new(&body[..])).expect("whole gzip");
+                assert!(events.contains("kube-system") && events.contains("k8s.io/initial-events-end"), "{events}");
+            }
+        }
+
+        for (query, body) in
+            [(format!("?{UNSAFE}=true"), String::new()), (String::new(), format!("{{\"{UNSAFE}\":true}}"))]
+        {
+            let request = Request::delete(format!("/api/v1/nodes/absent{query}")).body(body.into());
+            let (code, _) = text(transport.send(request.expect("request")).await.expect("sent")).await;
+            assert_eq!(code, if is_newest { 422 } else { 404 });
+        }
+    }
 }

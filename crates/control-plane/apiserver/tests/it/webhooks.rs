@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use coracle_api_meta::KubeVersion;
+use coracle_apiserver::{Admission, AdmissionFiles, AdmissionFlags, Config, Server, VersionChoice};
 use coracle_client::{Body, Client, full_body};
 use coracle_json::{Value, json};
 use futures::FutureExt;
@@ -734,4 +736,111 @@ async fn match_conditions_do_not_see_namespace_object() {
     deny["matchConditions"] = json!([{"name": "always", "expression": "namespaceObject == null"}]);
     register(&cluster.admin(), "Validating", "v", json!([deny])).await;
     create(&cluster.admin(), MAPS, "a").await.expect_err("the webhook is called");
+}
+
+#[tokio::test]
+async fn webhooks_see_reviews_only_until_they_are_excluded() {
+    const REVIEWS: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
+    let hooks = Hooks::start().await;
+    let mut denying = hook("deny", json!(["*"]), hooks.url("/deny"));
+    denying["rules"][0]["apiGroups"] = json!(["authentication.k8s.io"]);
+    denying["rules"][0]["resources"] = json!(["*"]);
+
+    for (version, is_allowed) in [(KubeVersion::DEFAULT, false), (KubeVersion::NEWEST, true)] {
+        let choose = |config: &mut Config| config.options.version = VersionChoice::Exactly(version);
+        let cluster = Cluster::start_with("127.0.0.1:0", choose).await;
+        register(&cluster.admin(), "Validating", "deny", json!([denying])).await;
+        assert_eq!(call(&cluster.admin(), Method::POST, REVIEWS, &json!({})).await.is_ok(), is_allowed, "{version}");
+    }
+}
+
+/// Returns a configuration in which each plugin has the subdirectory of its name.
+fn with_manifests(dir: &std::path::Path) -> Admission {
+    let plugin = |name: &str| {
+        std::fs::create_dir(dir.join(name)).expect("a directory");
+        let kind = if name.ends_with("Policy") { name } else { "WebhookAdmission" };
+        json!({"name": name, "configuration": {"apiVersion": "apiserver.config.k8s.io/v1",
+            "kind": format!("{kind}Configuration"), "staticManifestsDir": dir.join(name).to_str()}})
+    };
+    let plugins = [
+        "MutatingAdmissionPolicy",
+        "MutatingAdmissionWebhook",
+        "ValidatingAdmissionPolicy",
+        "ValidatingAdmissionWebhook",
+    ];
+    let config = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AdmissionConfiguration", "plugins": plugins.map(plugin)});
+    let files = AdmissionFiles { text: &|_| Err(String::new()), kubeconfig: &|_| Err(String::new()) };
+    Admission::new(&AdmissionFlags::default(), Some(&config.to_string()), dir, &files).expect("valid")
+}
+
+#[tokio::test]
+async fn manifests_come_first_guard_the_configuration_and_are_reloaded() {
+    const CONFIGURATIONS: &str = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
+    const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
+    let hooks = Hooks::start().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let admission = with_manifests(dir.path());
+    let write = |plugin: &str, kind: &str, field: &str, content: Value| {
+        let mut object = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind,
+            "metadata": {"name": "a.static.k8s.io"}});
+        object[field] = content;
+        std::fs::write(dir.path().join(plugin).join(format!("{kind}.json")), object.to_string()).expect("written");
+    };
+    let rules = |resource: &str| json!([{"operations": ["CREATE"], "apiGroups": ["*"], "apiVersions": ["v1"], "resources": [resource]}]);
+    let validate = |expression: &str| {
+        let spec = json!({"matchConstraints": {"resourceRules": rules("validatingadmissionpolicybindings")},
+            "validations": [{"expression": expression}]});
+        write("ValidatingAdmissionPolicy", "ValidatingAdmissionPolicy", "spec", spec);
+    };
+
+    validate("false");
+    let binding = json!({"policyName": "a.static.k8s.io", "validationActions": ["Deny"]});
+    write("ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding", "spec", binding.clone());
+    let mutation = json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": "Object{data: {'policy': 'yes'}}"}});
+    let spec = json!({"matchConstraints": {"resourceRules": rules("configmaps")}, "reinvocationPolicy": "Never", "mutations": [mutation]});
+    write("MutatingAdmissionPolicy", "MutatingAdmissionPolicy", "spec", spec);
+    write(
+        "MutatingAdmissionPolicy",
+        "MutatingAdmissionPolicyBinding",
+        "spec",
+        json!({"policyName": "a.static.k8s.io"}),
+    );
+    let patient = |name: &str| {
+        let mut hook = hook(name, json!(["CREATE"]), hooks.url(&format!("/{name}")));
+        hook["timeoutSeconds"] = 30.into();
+        hook
+    };
+    write("MutatingAdmissionWebhook", "MutatingWebhookConfiguration", "webhooks", json!([patient("first")]));
+    let mut guard = patient("deny");
+    guard["rules"] = rules("mutatingwebhookconfigurations");
+    guard["objectSelector"] = json!({"matchLabels": {"denied": "yes"}});
+    write("ValidatingAdmissionWebhook", "ValidatingWebhookConfiguration", "webhooks", json!([guard]));
+
+    let cluster = Cluster::start_with("127.0.0.1:0", |config| {
+        config.options.version = VersionChoice::Exactly(KubeVersion::NEWEST);
+        config.access.admission = admission;
+    })
+    .await;
+    let admin = cluster.admin();
+    register(&admin, "Mutating", "0", json!([patient("second")])).await;
+    let map = create(&admin, MAPS, "m").await.expect("a ConfigMap");
+    assert_eq!(map["data"], json!({"k": "v", "policy": "yes", "first": "yes", "second": "yes"}));
+
+    let post =
+        async |path: &str, object: Value| call(&admin, Method::POST, path, &object).await.err().unwrap_or_default();
+    let error = post(CONFIGURATIONS, json!({"metadata": {"name": "b", "labels": {"denied": "yes"}}})).await;
+    assert!(error.contains("deny.example.com"), "{error}");
+    let error = post(CONFIGURATIONS, json!({"metadata": {"name": "b.static.k8s.io"}})).await;
+    assert!(error.starts_with("422") && error.contains("reserved for static manifest"), "{error}");
+    let bind = async || post(BINDINGS, json!({"metadata": {"name": "b"}, "spec": binding})).await;
+    assert!(bind().await.contains("ValidatingAdmissionPolicy 'a.static.k8s.io'"));
+
+    validate("true");
+    until("the reload", async || bind().await.is_empty()).await;
+
+    let mut older = cluster.config.clone();
+    older.options.version = VersionChoice::Keep;
+    let store = coracle_store::Embedded::open(&dir.path().join("store"), Default::default()).expect("a store");
+    let error = Server::new(older, Arc::new(store)).await.err().map(|error| error.to_string()).unwrap_or_default();
+    assert!(error.contains("requires the ManifestBasedAdmissionControlConfig feature gate"), "{error}");
 }

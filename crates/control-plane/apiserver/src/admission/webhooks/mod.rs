@@ -10,12 +10,12 @@ use coracle_api_access::admission::Request;
 use coracle_api_access::admission::webhook::{self, AdmissionWebhook, Matched};
 use coracle_api_merge::{json_patch, validate_managed_fields};
 use coracle_api_meta::{Gvr, Status, Value};
-use coracle_api_policy::{AuthorizerQuery, Conditions, MatchResult, Request as PolicyRequest};
+use coracle_api_policy::{AuthorizerQuery, Conditions, MatchResult, Request as PolicyRequest, matching};
 use coracle_json::json;
 use futures::future::join_all;
 
 use super::policies::PolicyInput;
-use super::{Reinvocation, View, options, with_request};
+use super::{Reinvocation, View, manifests, options, with_request};
 use crate::derived::Derived;
 use crate::http::authz::objects as stored;
 use crate::http::limits;
@@ -55,6 +55,9 @@ struct CompiledHook {
     configuration: String,
     /// The compiled match conditions or their compile error. `None` if there are none.
     conditions: Option<Result<Conditions, String>>,
+    /// The rules of a hook from a manifest, as a policy's `matchConstraints`. Unlike `webhook::matches`, these can match
+    /// admission configuration.
+    constraints: Option<Value>,
 }
 
 /// All webhook configurations, reloaded when one changes.
@@ -81,15 +84,31 @@ impl Configurations {
                 conditions: hook
                     .match_conditions()
                     .map(|conditions| Conditions::compile(conditions).map_err(|(_, message)| message.to_string())),
+                constraints: None,
             })
         });
         Self { compiled_hook: compiled_hook.collect(), objects }
     }
 
-    /// Returns each hook with its compiled state.
-    fn hooks(&self) -> Vec<(AdmissionWebhook<'_>, &CompiledHook)> {
-        self.objects.iter().flat_map(webhook::hooks).zip(&self.compiled_hook).collect()
+    pub(super) fn of_manifests(objects: Vec<Value>) -> Self {
+        let mut configurations = Self::of(objects);
+        let hooks = configurations.objects.iter().filter_map(|object| object["webhooks"].as_array()).flatten();
+        for (hook, compiled) in hooks.zip(&mut configurations.compiled_hook) {
+            // Without rules, constraints would match everything.
+            compiled.constraints = hook["rules"].as_array().filter(|rules| !rules.is_empty()).map(|rules| {
+                json!({"resourceRules": rules, "objectSelector": hook["objectSelector"], "matchPolicy": hook["matchPolicy"]})
+            });
+        }
+        configurations
     }
+}
+
+/// The configurations from manifests, and those from the API.
+type Sources = [Arc<Configurations>; 2];
+
+/// Returns each hook with its compiled state.
+fn hooks_of(sources: &Sources) -> Vec<(AdmissionWebhook<'_>, &CompiledHook)> {
+    sources.iter().flat_map(|own| own.objects.iter().flat_map(webhook::hooks).zip(&own.compiled_hook)).collect()
 }
 
 /// Returns the resources that serve the same objects as the request's, and that have its subresource.
@@ -111,7 +130,15 @@ async fn matched(
 ) -> Result<Option<Matched>, Status> {
     let gvrs: Vec<Gvr> = resources.iter().map(|resource| resource.gvr().clone()).collect();
     let matches = |request: &Request<'_>| webhook::matches(hook, request, object, &gvrs, &View(attempt.ctx));
-    let Some(matched) = with_request(attempt, matches)? else { return Ok(None) };
+    let matched = match &compiled_hook.constraints {
+        Some(constraints) if attempt.target.resource.group == manifests::GROUP => {
+            let input = PolicyInput::of(attempt);
+            let gvr = matching::resources(constraints, &input.request(attempt, Some(object)), &gvrs);
+            gvr.map(|gvr| Matched { gvr: gvr.clone() })
+        }
+        _ => with_request(attempt, matches)?,
+    };
+    let Some(matched) = matched else { return Ok(None) };
     let Some(conditions) = &compiled_hook.conditions else { return Ok(Some(matched)) };
     // Evaluate conditions in the version that the hook matched, or a request in another version could bypass them.
     let resource = resource_for(attempt, resources, &matched.gvr);
@@ -327,7 +354,7 @@ pub(super) async fn mutate(
 #[derive(Default)]
 pub(super) struct Invoked {
     /// The configurations as of the first round.
-    configurations: Option<Arc<Configurations>>,
+    configurations: Option<Sources>,
     /// Hooks with `reinvocationPolicy: IfNeeded`, after which the object has not changed.
     waiting: Vec<usize>,
     /// Hooks to call again.
@@ -344,13 +371,13 @@ async fn call_mutating_hooks(
 ) -> Result<(), Status> {
     let server = &attempt.ctx.server;
     let (is_second, invoked) = (reinvocation.is_second, &mut reinvocation.hooks);
-    let configurations = invoked.configurations.get_or_insert_with(|| server.webhooks.mutating.get(&*server.store));
-    let configurations = Arc::clone(configurations);
+    let current = || [server.manifests.mutating_webhooks.get(), server.webhooks.mutating.get(&*server.store)];
+    let configurations = invoked.configurations.get_or_insert_with(current).clone();
     let resources = equivalents(attempt);
     if is_second && invoked.output != *object {
         invoked.reinvoke.append(&mut invoked.waiting);
     }
-    for (index, hook) in configurations.hooks().iter().enumerate() {
+    for (index, hook) in hooks_of(&configurations).iter().enumerate() {
         if is_second && !invoked.reinvoke.contains(&index) {
             continue;
         }
@@ -471,11 +498,11 @@ async fn decode_patched(attempt: &Attempt<'_>, resource: &Resource, mut patched:
 
 /// Calls all matching validating hooks. The first rejection in configuration order wins.
 pub(super) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
-    let store = &*attempt.ctx.server.store;
-    let configurations = attempt.ctx.server.webhooks.validating.get(store);
+    let server = &attempt.ctx.server;
+    let configurations = [server.manifests.validating_webhooks.get(), server.webhooks.validating.get(&*server.store)];
     let resources = equivalents(attempt);
     let mut matching = Vec::new();
-    for (index, (hook, compiled_hook)) in configurations.hooks().into_iter().enumerate() {
+    for (index, (hook, compiled_hook)) in hooks_of(&configurations).into_iter().enumerate() {
         if let Some(matched) = matched(attempt, (&hook, compiled_hook), object, &resources).await? {
             matching.push((format!("validating.webhook.admission.k8s.io/round_0_index_{index}"), hook, matched));
         }
