@@ -16,6 +16,7 @@ const WORKER_FLAGS: &[(&str, Controller)] = &[
     ("concurrent-daemonset-syncs", Controller::DaemonSet),
     ("concurrent-deployment-syncs", Controller::Deployment),
     ("concurrent-device-taint-eviction-syncs", Controller::DeviceTaintEviction),
+    ("concurrent-disruption-syncs", Controller::Disruption),
     ("concurrent-endpoint-syncs", Controller::Endpoints),
     ("concurrent-ephemeralvolume-syncs", Controller::EphemeralVolume),
     ("concurrent-gc-syncs", Controller::GarbageCollector),

@@ -47,4 +47,5 @@ mod systemd;
 mod tutorial;
 mod upgrade;
 mod upstream;
+mod versions;
 mod why;

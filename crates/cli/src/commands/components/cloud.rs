@@ -9,6 +9,7 @@ use coracle_supervisor::standalone::{CloudControllerManagerConfig, CloudSettings
 use coracle_well_known::ports;
 
 use super::common::{ConnectionFlags, ElectionFlags, LogFlags, SecurePortFlags};
+use crate::flags::kubernetes_version::EmulationFlags;
 
 #[derive(Debug, Args)]
 #[command(after_long_help = super::tables::CLOUD_CONTROLLER_MANAGER.help())]
@@ -30,6 +31,9 @@ pub struct CloudControllerManagerFlags {
     node_status_update_frequency: Duration,
     #[command(flatten)]
     pub log: LogFlags,
+    // These controllers are the same in every version, so it only decides what `--feature-gates` accepts.
+    #[command(flatten)]
+    _emulation: EmulationFlags,
     #[command(flatten)]
     election: ElectionFlags,
     #[command(flatten)]

@@ -177,6 +177,8 @@ pub struct ControllerManagerFlags {
     #[command(flatten)]
     controllers: crate::flags::controllers::ControllerFlags,
     #[command(flatten)]
+    emulation: EmulationFlags,
+    #[command(flatten)]
     election: ElectionFlags,
     #[command(flatten)]
     serving: SecurePortFlags,
@@ -187,6 +189,7 @@ impl ControllerManagerFlags {
         ensure!(self.node_monitor_grace_period != Some(Duration::ZERO), "--node-monitor-grace-period must be positive");
         Ok(ControllerManagerConfig {
             settings: self.controllers.settings(self.node_monitor_grace_period),
+            emulated_version: self.emulation.emulated_version,
             node_ipam: self.node_ipam()?,
             connection: self.connection.connection(),
             election: self.election.election("kube-controller-manager")?,
@@ -237,6 +240,8 @@ pub struct SchedulerFlags {
     #[arg(long, value_name = "NAME")]
     scheduler_name: Option<String>,
     #[command(flatten)]
+    emulation: EmulationFlags,
+    #[command(flatten)]
     pub log: LogFlags,
     #[command(flatten)]
     election: ElectionFlags,
@@ -250,6 +255,7 @@ impl SchedulerFlags {
         if let Some(name) = self.scheduler_name {
             settings.set_scheduler_name(name).context("--scheduler-name")?;
         }
+        settings.emulated_version = self.emulation.emulated_version;
         Ok(SchedulerConfig {
             connection: self.connection.connection(),
             election: self.election.election("kube-scheduler")?,

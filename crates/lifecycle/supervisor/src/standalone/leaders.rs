@@ -53,6 +53,8 @@ pub struct ControllerManagerConfig {
     pub node_ipam: NodeIpam,
     /// Which controllers run, and how.
     pub settings: coracle_controllers::Settings,
+    /// The Kubernetes version to act as. `None` follows the cluster's.
+    pub emulated_version: Option<coracle_api_meta::KubeVersion>,
 }
 
 /// The CA of one signer of CSRs.
@@ -111,6 +113,7 @@ fn controller_settings(
     let mut settings = coracle_controllers::Config {
         node_ipam: config.node_ipam.clone(),
         settings: config.settings.clone(),
+        emulated_version: config.emulated_version,
         ..Default::default()
     };
     settings.root_ca_pem = match &config.root_ca_file {

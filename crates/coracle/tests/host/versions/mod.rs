@@ -1,0 +1,3 @@
+//! Clusters of other Kubernetes versions than the default.
+
+mod controllers;
