@@ -1,3 +1,4 @@
 //! Tests of the Kubernetes versions.
 
+mod controllers;
 mod raise;
