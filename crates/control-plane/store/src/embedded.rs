@@ -141,6 +141,12 @@ impl Embedded {
         Ok(Self { memory, writer, requests, seal: options.seal })
     }
 
+    /// Returns the limit on memory that is in effect, for [`Limits::earlier_memory_bytes_max`].
+    #[must_use]
+    pub fn memory_bytes_max(&self) -> u64 {
+        coracle_tasks::locked(&self.writer).quota.memory_bytes_max()
+    }
+
     /// Returns every entry, as of one revision.
     #[must_use]
     pub fn export(&self) -> Export {

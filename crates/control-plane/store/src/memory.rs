@@ -21,6 +21,9 @@ pub struct Limits {
     /// Like `bytes_max`, for the entries together with all of their `derived_bytes`. A store that opens with nearly as
     /// much or more gets a quarter more than it has, up to twice the limit.
     pub memory_bytes_max: u64,
+    /// The limit on memory that was in effect when the store was last open. It is not raised beyond this again, or each
+    /// restart would add a quarter.
+    pub earlier_memory_bytes_max: u64,
     /// Estimates the memory that the store's readers keep for a value of a collection. What is far more than the value
     /// itself counts toward `bytes_max` too. It must not depend on the revision in the value.
     pub derived_bytes: fn(&str, &[u8]) -> usize,
@@ -61,6 +64,7 @@ impl Default for Limits {
             // Source: etcd's `--quota-backend-bytes`.
             bytes_max: 2 << 30,
             memory_bytes_max: u64::MAX,
+            earlier_memory_bytes_max: u64::MAX,
             derived_bytes: |_, _| 0,
             history_total_bytes_max: u64::MAX,
             history_age_min: Duration::from_secs(10 * 60),

@@ -25,6 +25,8 @@ pub(crate) struct Quota {
     stored: Account,
     in_memory: Account,
     limits: Limits,
+    /// How far the next count may raise the limit on memory.
+    raised_bytes_max: u64,
 }
 
 /// What entries count for in each limit.
@@ -49,6 +51,10 @@ struct Account {
 
 impl Quota {
     pub(crate) fn new(memory: &Memory) -> Self {
+        Self::count(memory, memory.limits().earlier_memory_bytes_max)
+    }
+
+    fn count(memory: &Memory, raised_bytes_max: u64) -> Self {
         let limits = *memory.limits();
         let mut stored = Shares::default();
         let mut in_memory = Shares::default();
@@ -62,18 +68,28 @@ impl Quota {
         }
 
         // An earlier release, or a server with more memory, may have stored more. Such a cluster must still accept writes.
-        let with_room = in_memory.total() + in_memory.total() / RESERVE_DIVISOR;
+        let with_room = (in_memory.total() + in_memory.total() / RESERVE_DIVISOR).min(raised_bytes_max);
         let memory_bytes_max = with_room.clamp(limits.memory_bytes_max, limits.memory_bytes_max.saturating_mul(2));
+
+        // A store that is already over its size limit has a reserve in proportion. The memory does not grow with it.
+        let stored_base = limits.bytes_max.max(stored.total());
         Self {
-            stored: Account::new("the store", stored, limits.bytes_max),
-            in_memory: Account::new("the memory for decoded objects", in_memory, memory_bytes_max),
+            stored: Account::new("the store", stored, limits.bytes_max, stored_base),
+            in_memory: Account::new("the memory for decoded objects", in_memory, memory_bytes_max, memory_bytes_max),
             limits,
+            raised_bytes_max,
         }
+    }
+
+    /// Returns the limit on memory that is in effect.
+    pub(crate) fn memory_bytes_max(&self) -> u64 {
+        self.in_memory.bytes_max
     }
 
     /// Counts all entries again, after they were replaced.
     pub(crate) fn recount(&mut self, memory: &Memory) {
-        let old = std::mem::replace(self, Self::new(memory));
+        let old = std::mem::replace(self, Self::count(memory, self.raised_bytes_max));
+        self.raised_bytes_max = self.memory_bytes_max();
         self.stored.pending = old.stored.pending;
         self.in_memory.pending = old.in_memory.pending;
     }
@@ -107,13 +123,13 @@ impl Quota {
 }
 
 impl Account {
-    fn new(name: &'static str, shares: Shares, bytes_max: u64) -> Self {
-        // A store that is already over its limit needs a reserve too, or its server could not start.
-        let base = bytes_max.max(shares.total());
+    /// The reserve begins at `base`.
+    fn new(name: &'static str, shares: Shares, bytes_max: u64, base: u64) -> Self {
         let reserve = base / RESERVE_DIVISOR;
-        let with_reserve_bytes_max = base.saturating_add(reserve);
         // The cluster itself keeps the last part of the reserve.
-        let with_small_bytes_max = with_reserve_bytes_max - reserve / RESERVE_DIVISOR;
+        let with_small_bytes_max = base.saturating_add(reserve - reserve / RESERVE_DIVISOR);
+        // A server must write to start, also if the reserve is used up.
+        let with_reserve_bytes_max = base.saturating_add(reserve).max(shares.total() + base / SMALL_DIVISOR);
         Self { name, shares, pending: Shares::default(), bytes_max, with_small_bytes_max, with_reserve_bytes_max }
     }
 

@@ -58,7 +58,7 @@ pub(crate) struct Writer {
     disk: Disk,
     memory: Arc<Memory>,
     /// Includes the batch in progress.
-    quota: Quota,
+    pub(crate) quota: Quota,
     revision: Revision,
     /// The latest version of each key that is acknowledged but not yet on disk.
     pending: BTreeMap<Key, Pending>,

@@ -1,6 +1,7 @@
 //! Chooses and opens a cluster's store, embedded or on etcd, and copies data between the two.
 
 pub mod etcd;
+mod memory_limit;
 pub mod objects;
 
 use std::path::{Path, PathBuf};
@@ -151,10 +152,12 @@ pub async fn open(
     let is_stacked = coracle_bootstrap::StackedMember::load(data_dir)?.is_some();
     options.limits =
         limits(storage.bytes_max, if is_stacked { etcd::OBJECT_BYTES_MAX } else { u64::MAX }, memory_bytes());
+    options.limits.earlier_memory_bytes_max = memory_limit::load(data_dir);
     options.other_servers = storage.other_servers.clone().unwrap_or(options.other_servers);
     options.compaction_interval = storage.compaction_interval.unwrap_or(options.compaction_interval);
     let store = Etcd::open(options).await.context("open the store")?;
     location.save(data_dir)?;
+    memory_limit::save(data_dir, store.memory_bytes_max());
     if data_dir.exists() {
         // The prefix is tied to this cluster's key, so a failed start must keep the key.
         coracle_bootstrap::mark_has_data(data_dir)?;
@@ -168,8 +171,9 @@ async fn open_embedded(
     opened: &Arc<Opened>,
     scope: &Scope,
 ) -> Result<Arc<dyn Store>> {
+    let limits = limits(config.storage.bytes_max, default_bytes_max(), memory_bytes());
     let options = Options {
-        limits: limits(config.storage.bytes_max, default_bytes_max(), memory_bytes()),
+        limits: Limits { earlier_memory_bytes_max: memory_limit::load(config.data_dir), ..limits },
         seal: Some(encryption),
         must_exist: config.must_exist,
         accept_data_loss: config.accept_data_loss,
@@ -181,7 +185,9 @@ async fn open_embedded(
         let _ = opened.store.set(store.clone());
         Ok::<_, coracle_store::StoreError>(store)
     });
-    Ok(opening.await?.context("open the store")?)
+    let store = opening.await?.context("open the store")?;
+    memory_limit::save(config.data_dir, store.memory_bytes_max());
+    Ok(store)
 }
 
 /// The store keeps all objects in memory, so a small machine gets a lower limit.

@@ -100,7 +100,10 @@ const LAYOUT: [(&str, &[&str]); 13] = [
             "store-created",
         ],
     ),
-    ("store", &["etcd.json", "lock", "log-#", "mark", "moved-to-etcd", "reserve", "snapshot-#", "state.db"]),
+    (
+        "store",
+        &["etcd.json", "lock", "log-#", "mark", "memory-limit", "moved-to-etcd", "reserve", "snapshot-#", "state.db"],
+    ),
     ("volumes", &["pvc-*_*_*", ".incoming-*", ".removed-*", ".restoring"]),
 ];
 

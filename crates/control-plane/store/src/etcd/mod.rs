@@ -164,6 +164,12 @@ impl Etcd {
         Ok(store)
     }
 
+    /// Returns the limit on memory that is in effect, for [`Limits::earlier_memory_bytes_max`].
+    #[must_use]
+    pub fn memory_bytes_max(&self) -> u64 {
+        coracle_tasks::locked(&self.handle.quota).memory_bytes_max()
+    }
+
     /// Returns every entry, including all writes acknowledged before the call.
     pub async fn export(&self) -> Result<Export, StoreError> {
         self.handle.sync().await?;

@@ -106,6 +106,26 @@ async fn a_store_that_was_filled_without_a_limit_on_memory_has_room() {
 }
 
 #[tokio::test]
+async fn restarts_make_no_more_room_in_memory() {
+    let dir = tempfile::tempdir().expect("directory");
+    let derived_bytes = |_: &str, value: &[u8]| 6 * value.iter().filter(|byte| **byte == b'x').count();
+    let mut limits = Limits { bytes_max: u64::MAX, memory_bytes_max: 1_000_000, derived_bytes, ..Limits::default() };
+    let mut counts = Vec::new();
+    for _ in 0..3 {
+        let store = Embedded::open(dir.path(), Options { limits, ..Options::default() }).expect("open");
+        assert!(fits(&store, &format!("system/{}", counts.len()), 1, Allowance::Reserve).await);
+        fill(&store).await;
+        // Small namespaces take their part of the reserve.
+        while fits(&store, &format!("n{}/a", store.local_count("maps")), 4000, Allowance::Share).await {}
+
+        counts.push(store.local_count("maps") - counts.len());
+        limits.earlier_memory_bytes_max = store.memory_bytes_max();
+        store.close().await;
+    }
+    assert_eq!((limits.earlier_memory_bytes_max, &counts[..]), (1_000_000, &[counts[0]; 3][..]));
+}
+
+#[tokio::test]
 async fn the_largest_history_yields_to_the_others() {
     let dir = tempfile::tempdir().expect("directory");
     let limits = Limits { history_total_bytes_max: 100_000, ..Limits::default() };
