@@ -50,6 +50,7 @@ impl Resolved {
             if !(is_off && (STORAGE.contains(&setting.key.as_str()) || is_s3(&setting.key))) {
                 self.arguments.insert(0, format!("--{}={}", setting.key, setting.values.concat()));
             }
+            self.kept.push(setting.key.clone());
             self.settings.push(setting);
         }
 
@@ -119,6 +120,19 @@ mod tests {
             keep=50 max-size=5000
         "]]
         .assert_eq(&starts);
+        Ok(())
+    }
+
+    #[test]
+    fn a_kept_setting_is_shown_as_such() -> anyhow::Result<()> {
+        let start = |flag: &str| resolve(Some(Kind::Up), vec![flag.to_owned()], Location::None);
+        let mut second = start("--backup-keep=9")?;
+        second.keep(start("--backup-to=/mnt")?.record());
+
+        let data_dir = coracle_bootstrap::DataDir::new(std::path::Path::new("/nonexistent"));
+        let shown = crate::config::show::render(&second.record(), &data_dir, false)?;
+        let origin = |key: &str| shown.lines().find(|line| line.starts_with(key))?.split("# ").nth(1);
+        assert_eq!(["backup-keep", "backup-to"].map(origin), [Some("command line"), Some("kept from the last start")]);
         Ok(())
     }
 

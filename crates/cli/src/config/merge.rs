@@ -70,6 +70,7 @@ pub fn resolve(kind: Option<Kind>, mut flags: Vec<String>, default: Location) ->
         warnings,
         files: files.kubeadm.map(|(path, _)| path).into_iter().chain(own_path).collect(),
         settings,
+        kept: Vec::new(),
         file_hash: file::hash(files.own.as_deref()),
         location: files.location,
         describes_join,

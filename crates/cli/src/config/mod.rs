@@ -96,6 +96,8 @@ pub struct Resolved {
     /// The files that were read.
     pub files: Vec<PathBuf>,
     settings: Vec<Setting>,
+    /// The keys of the settings that come from the last start.
+    kept: Vec<String>,
     location: Location,
     file_hash: String,
     /// Whether the file of `up` or `init` says how to join another cluster.
@@ -121,6 +123,7 @@ impl Resolved {
             file: self.location.path().map(Path::to_owned),
             file_hash: self.file_hash.clone(),
             settings,
+            kept: self.kept.clone(),
         }
     }
 

@@ -40,7 +40,7 @@ pub fn render(record: &RunningFlags, data_dir: &DataDir, with_defaults: bool) ->
     let lines: Vec<String> = rows.iter().filter_map(|row| Some(line(keys.find(&row.key)?, &row.texts))).collect();
     let width = lines.iter().map(String::len).filter(|width| *width <= COMMENT_COLUMN_MAX).max().unwrap_or(0);
     for (line, row) in lines.iter().zip(&rows) {
-        write!(text, "\n{line:<width$}  # {}", describe(&row.origin).replace(char::is_control, " "))?;
+        write!(text, "\n{line:<width$}  # {}", describe(row, record).replace(char::is_control, " "))?;
     }
     if with_defaults {
         text.push_str("\n# Defaults:");
@@ -54,8 +54,9 @@ pub fn render(record: &RunningFlags, data_dir: &DataDir, with_defaults: bool) ->
     Ok(text)
 }
 
-fn describe(origin: &Origin) -> String {
-    match origin {
+fn describe(row: &Entry, record: &RunningFlags) -> String {
+    match &row.origin {
+        Origin::Given(_) if record.kept.contains(&row.key) => "kept from the last start".to_owned(),
         Origin::Given(Source::CommandLine) => "command line".to_owned(),
         Origin::Given(Source::Kubeadm(place) | Source::File(place)) | Origin::KubeletFile(place) => place.clone(),
         Origin::Kept(path) => format!("kept in {}", path.display()),

@@ -45,6 +45,9 @@ pub struct RunningFlags {
     pub file_hash: String,
     /// What was given. Secrets are masked.
     pub settings: Vec<Setting>,
+    /// The keys of the settings that were not given, but taken from the start before. Their source is the command line.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept: Vec<String>,
 }
 
 impl RunningFlags {
