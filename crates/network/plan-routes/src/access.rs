@@ -20,6 +20,9 @@ pub const COLLECTIONS: &[&str] = &[
     Kind::BackendTlsPolicy.collection(),
 ];
 
+/// The keys of a Secret that holds nothing but certificates and their key.
+const TLS_KEYS: [&str; 4] = ["ca.crt", "ca.crl", "tls.crt", "tls.key"];
+
 /// What an object is named for. It is used only if it holds that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
@@ -51,8 +54,12 @@ pub fn node_may_read(node: &str, target: &Value, referrer: &Value, read: Read<'_
             let grants = read(Kind::ReferenceGrant.collection(), target.namespace(), "");
             grants.iter().any(|grant| grants_access(grant, &item, reference.kind(), &reference.name))
         };
-        // Even with an empty key, or a node could not tell an invalid change from a deletion.
-        let is_for_tls = *purpose == Purpose::Certificate && target["type"] == "kubernetes.io/tls";
+        // Even with an empty or missing key, or a node could not tell an invalid change from a deletion.
+        let is_for_tls = match purpose {
+            Purpose::Certificate => target["type"] == "kubernetes.io/tls" || has_only_tls_keys(target),
+            Purpose::ClientCertificate => has_only_tls_keys(target),
+            Purpose::Authorities | Purpose::Passwords => false,
+        };
         (reference.kind(), &*reference.namespace, &*reference.name)
             == (target.kind(), target.namespace(), target.name())
             && (item.kind == Kind::IngressClass || reference.namespace == referrer.namespace() || is_granted())
@@ -78,8 +85,7 @@ impl Purpose {
             // The Secret of a service account's token has a `ca.crt` too.
             Purpose::Authorities => {
                 content.data.get("ca.crt").is_some_and(|pem| pem.contains("-----BEGIN CERTIFICATE-----"))
-                    && (reference.resource != "secrets"
-                        || keys.all(|key| matches!(key, "ca.crt" | "ca.crl" | "tls.crt" | "tls.key")))
+                    && (reference.resource != "secrets" || keys.all(|key| TLS_KEYS.contains(&key)))
             }
             Purpose::Passwords => !users(content).is_empty(),
         }
@@ -153,6 +159,12 @@ pub(crate) fn classes(read: Read<'_>) -> Vec<Item> {
 
 pub(crate) fn items(read: Read<'_>, kind: Kind, namespace: &str) -> Vec<Item> {
     read(kind.collection(), namespace, "").into_iter().map(|value| Item { kind, value: value.into() }).collect()
+}
+
+/// Returns whether a Secret has a part of a key pair, and nothing unrelated. An empty one may get any content later.
+fn has_only_tls_keys(secret: &Value) -> bool {
+    let keys = || secret["data"].as_object().into_iter().flat_map(|data| data.iter()).map(|(key, _)| key.as_str());
+    keys().any(|key| key.starts_with("tls.")) && keys().all(|key| TLS_KEYS.contains(&key))
 }
 
 /// A name goes into a field selector and a path.

@@ -20,7 +20,7 @@ fn may_read(cluster: &Fixture, node: &str, key: &str) -> bool {
 
 #[test]
 fn a_node_reads_only_secrets_that_hold_what_they_are_named_for() {
-    let contents: [&[(&str, &str)]; 8] = [
+    let contents: [&[(&str, &str)]; 12] = [
         &[("tls.crt", "chain"), ("tls.key", "key")],
         &[("auth", "ann:$2y$05$hash")],
         &[("ann", "{SHA}hash")],
@@ -29,9 +29,13 @@ fn a_node_reads_only_secrets_that_hold_what_they_are_named_for() {
         &[("auth", "admin:plain")],
         &[("auth", "ann:$2y$05$hash"), ("password", "sample")],
         &[("ca.crt", CA), ("token", "sample")],
+        &[("tls.crt", "chain")],
+        &[("tls.crt", ""), ("tls.key", "key"), ("ca.crl", "list")],
+        &[("tls.crt", "chain"), ("password", "sample")],
+        &[],
     ];
     for (annotation, readable) in
-        [("", &[0][..]), ("auth-secret", &[1, 2]), ("auth-tls-secret", &[3]), ("proxy-ssl-secret", &[0, 3])]
+        [("", &[0, 8, 9][..]), ("auth-secret", &[1, 2]), ("auth-tls-secret", &[3]), ("proxy-ssl-secret", &[0, 3, 8, 9])]
     {
         for (index, data) in contents.iter().enumerate() {
             let mut cluster = Fixture::new();
