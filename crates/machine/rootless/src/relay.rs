@@ -23,6 +23,8 @@ const FLOWS_MAX: usize = 512;
 const DATAGRAM_BYTES_MAX: usize = 1 << 16;
 const FLOW_IDLE_TIME_MAX: Duration = Duration::from_secs(120);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How many free ports of IPv4 are tried, for one that is free on `::1` too.
+const PORT_CHOICES_MAX: usize = 8;
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 
 /// A network namespace.
@@ -51,16 +53,50 @@ impl Side {
 
 /// A bound port. It stays in the network namespace in which it was created.
 #[derive(Debug)]
-pub enum Listener {
-    /// A listening TCP socket.
+pub struct Listener {
+    socket: Socket,
+    /// The same port of `::1`.
+    localhost: Option<Socket>,
+}
+
+#[derive(Debug)]
+enum Socket {
     Tcp(std::net::TcpListener),
-    /// A UDP socket.
     Udp(std::net::UdpSocket),
 }
 
 impl Listener {
-    /// Binds a port in this thread's network namespace.
+    /// Binds a port in this thread's network namespace. One that 127.0.0.1 reaches is bound on `::1` too: clients try that
+    /// first for `localhost`, so another user's program there would get their traffic.
     pub fn bind(protocol: Protocol, address: SocketAddr) -> io::Result<Self> {
+        let is_for_localhost = address.ip() == Ipv4Addr::LOCALHOST || address.ip() == Ipv4Addr::UNSPECIFIED;
+        if !is_for_localhost {
+            return Self::bind_exactly(protocol, address);
+        }
+
+        for _ in 0..if address.port() == 0 { PORT_CHOICES_MAX } else { 1 } {
+            let socket = Socket::bind(protocol, address)?;
+            match Socket::bind(protocol, (Ipv6Addr::LOCALHOST, socket.address()?.port()).into()) {
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+                // The host may have no IPv6.
+                localhost => return Ok(Self { socket, localhost: localhost.ok() }),
+            }
+        }
+        Err(io::Error::new(io::ErrorKind::AddrInUse, "address already in use on ::1, which localhost also means"))
+    }
+
+    fn bind_exactly(protocol: Protocol, address: SocketAddr) -> io::Result<Self> {
+        Ok(Self { socket: Socket::bind(protocol, address)?, localhost: None })
+    }
+
+    /// Returns the address, with the port that the kernel has chosen for port 0.
+    pub fn address(&self) -> io::Result<SocketAddr> {
+        self.socket.address()
+    }
+}
+
+impl Socket {
+    fn bind(protocol: Protocol, address: SocketAddr) -> io::Result<Self> {
         match protocol {
             Protocol::Tcp => {
                 let listener = std::net::TcpListener::bind(address)?;
@@ -76,8 +112,7 @@ impl Listener {
         }
     }
 
-    /// Returns the address, with the port that the kernel has chosen for port 0.
-    pub fn address(&self) -> io::Result<SocketAddr> {
+    fn address(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr(),
             Self::Udp(socket) => socket.local_addr(),
@@ -90,7 +125,6 @@ impl Listener {
 pub struct Relay {
     pub(crate) address: SocketAddr,
     _task: JoinSet<()>,
-    ipv6: Option<Box<Relay>>,
 }
 
 impl Relay {
@@ -102,7 +136,8 @@ impl Relay {
     /// Listens on the side `from`, and connects on the other.
     pub(crate) fn start(forward: Forward, from: Side) -> io::Result<Self> {
         let Forward { protocol, listen, mut target } = forward;
-        let listener = from.open(|| Listener::bind(protocol, listen))?;
+        let bind = if from == Side::Own { Listener::bind } else { Listener::bind_exactly };
+        let listener = from.open(|| bind(protocol, listen))?;
         if target.port() == 0 {
             target.set_port(listener.address()?.port());
         }
@@ -113,33 +148,19 @@ impl Relay {
 
     fn spawn(listener: &Listener, to: Side, target: SocketAddr) -> io::Result<Self> {
         let mut task = JoinSet::new();
-        match listener {
-            Listener::Tcp(listener) => {
-                let listener = TcpListener::from_std(listener.try_clone()?)?;
-                Task::endless("TCP relay", relay_tcp(listener, to, target)).spawn_in(&mut task);
-            }
-            Listener::Udp(socket) => {
-                let socket = Arc::new(UdpSocket::from_std(socket.try_clone()?)?);
-                Task::endless("UDP relay", relay_udp(socket, to, target)).spawn_in(&mut task);
+        for socket in std::iter::once(&listener.socket).chain(&listener.localhost) {
+            match socket {
+                Socket::Tcp(listener) => {
+                    let listener = TcpListener::from_std(listener.try_clone()?)?;
+                    Task::endless("TCP relay", relay_tcp(listener, to, target)).spawn_in(&mut task);
+                }
+                Socket::Udp(socket) => {
+                    let socket = Arc::new(UdpSocket::from_std(socket.try_clone()?)?);
+                    Task::endless("UDP relay", relay_udp(socket, to, target)).spawn_in(&mut task);
+                }
             }
         }
-        Ok(Self { address: listener.address()?, _task: task, ipv6: None })
-    }
-
-    /// Listens on the host's `::1` too, if this is a port of 127.0.0.1. Clients try `::1` first for `localhost`, so another
-    /// user's program there would get their traffic.
-    pub(crate) fn with_ipv6_localhost(mut self, forward: Forward) -> io::Result<Self> {
-        if self.address.ip() != Ipv4Addr::LOCALHOST {
-            return Ok(self);
-        }
-
-        let listen = (Ipv6Addr::LOCALHOST, self.address.port()).into();
-        self.ipv6 = match Self::start(Forward { listen, ..forward }, Side::Own) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
-            // The host may have no IPv6.
-            started => started.ok().map(Box::new),
-        };
-        Ok(self)
+        Ok(Self { address: listener.address()?, _task: task })
     }
 }
 
@@ -229,5 +250,25 @@ async fn relay_replies(server: Arc<UdpSocket>, socket: Arc<UdpSocket>, client: S
             () = used.notified() => {}
             () = tokio::time::sleep(FLOW_IDLE_TIME_MAX) => return,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_of_localhost_is_held_in_both_families_or_not_at_all() -> io::Result<()> {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let listener = Listener::bind(protocol, (Ipv4Addr::LOCALHOST, 0).into())?;
+            let address = listener.address()?;
+            Socket::bind(protocol, (Ipv6Addr::LOCALHOST, address.port()).into()).expect_err("it is held");
+
+            let Listener { socket, localhost } = listener;
+            drop(socket);
+            // Without IPv6 there is no conflict.
+            assert_eq!(Listener::bind(protocol, address).is_err(), localhost.is_some());
+        }
+        Ok(())
     }
 }

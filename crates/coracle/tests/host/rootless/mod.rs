@@ -83,7 +83,8 @@ fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
     let built = user.sh("coracle build -t web:1 ../context")?;
     ensure!(!built.contains("warning"), "{built}");
     user.sh("coracle run -d --name web -p 8081:8080 web:1")?;
-    user.wait_for_hello("localhost:8081")?;
+    user.wait_for_hello("127.0.0.1:8081")?;
+    user.wait_for_hello("[::1]:8081")?;
     let refused = user.sh("! coracle run -d --rm -p 80:8080 web:1")?;
     ensure!(refused.contains("ip_unprivileged_port_start=80"), "{refused}");
     // Nothing that is written there would outlast the namespaces.

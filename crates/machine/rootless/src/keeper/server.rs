@@ -183,10 +183,7 @@ impl Keeper {
             let listen = SocketAddr::new(forward.listen.ip(), host_port(forward.listen.port(), first_port));
             let relay = match relays.remove(forward) {
                 Some(relay) => Ok(relay),
-                None => bind(Forward { listen, ..*forward }).await.and_then(|relay| {
-                    let relay = relay.with_ipv6_localhost(*forward);
-                    relay.map_err(|_| format!("[::1]:{}: address already in use", listen.port()))
-                }),
+                None => bind(Forward { listen, ..*forward }).await,
             };
             results.push(relay.map(|relay| relays.entry(*forward).or_insert(relay).address));
         }
@@ -219,7 +216,7 @@ async fn bind(forward: Forward) -> Result<Relay, String> {
     }
     let (address, port) = (forward.listen, forward.listen.port());
     started.map_err(|error| match error.kind() {
-        ErrorKind::AddrInUse => format!("{address}: address already in use"),
+        ErrorKind::AddrInUse if error.raw_os_error().is_some() => format!("{address}: address already in use"),
         ErrorKind::AddrNotAvailable => format!("{address}: the host has no such address"),
         ErrorKind::PermissionDenied => format!(
             "{address}: only root may bind this port; choose one from {} on, or run \
