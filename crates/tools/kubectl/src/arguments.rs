@@ -38,7 +38,11 @@ pub fn select<'a>(discovery: &'a Discovery, args: &[String], by_selector: bool) 
         bail!("error: name cannot be provided when a selector is specified");
     }
     let mut found = Vec::new();
-    for arg in first.split(',').filter(|arg| !arg.is_empty()) {
+    for arg in first.split(',') {
+        // As in `delete cm,$TYPE --all` with an empty variable.
+        if arg.is_empty() {
+            bail!("error: the server doesn't have a resource type \"\"");
+        }
         let category = discovery.category(arg);
         for resource in if category.is_empty() { vec![find(discovery, arg)?] } else { category } {
             found.extend((!found.contains(&resource)).then_some(resource));

@@ -1,6 +1,7 @@
 //! Errors in kubectl's words, and exit codes. Source: `checkErr` of `kubectl/pkg/cmd/util`.
 
 use std::fmt;
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use anyhow::{Result, anyhow};
@@ -113,6 +114,16 @@ pub fn report(error: &anyhow::Error) -> ExitCode {
         _ => eprintln!("{}", standard(error).unwrap_or_else(|| format!("error: {}", line(error)))),
     }
     ExitCode::FAILURE
+}
+
+/// Writes to the standard output. If that fails, as on a full disk, the command ends with one error.
+pub fn print_or_exit(text: fmt::Arguments<'_>) {
+    let mut stdout = std::io::stdout().lock();
+    if let Err(error) = stdout.write_fmt(text).and_then(|()| stdout.flush()) {
+        // The standard error may be on the same disk.
+        let _ = writeln!(std::io::stderr(), "error: write /dev/stdout: {error}");
+        std::process::exit(1);
+    }
 }
 
 /// Formats an error as one of several.

@@ -3,6 +3,23 @@
 //! `line` parses a command line, and `verbs` runs it. Every verb finds its objects through `selection`, prints them through
 //! `output` and changes them through `write`. Those that talk to a container do so through `stream`.
 
+/// Takes the place of the standard macro, which panics if the output cannot be written.
+macro_rules! print {
+    ($($text:tt)*) => {
+        $crate::errors::print_or_exit(format_args!($($text)*))
+    };
+}
+
+/// Like `print`.
+macro_rules! println {
+    () => {
+        print!("\n")
+    };
+    ($($text:tt)*) => {
+        print!("{}\n", format_args!($($text)*))
+    };
+}
+
 mod apply;
 mod arguments;
 mod attach;
