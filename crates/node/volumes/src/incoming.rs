@@ -15,6 +15,7 @@ use crate::{Needs, Unmet, VolumeId, create_volume_dir, removal, set_quota, tree}
 
 /// A directory with this prefix and a UUID holds one unfinished volume. Its writer keeps it locked.
 const STAGE_PREFIX: &str = ".incoming-";
+const STAGE_ATTEMPTS_MAX: usize = 16;
 
 /// Takes the passes of a new volume. If it is dropped before the commit, nothing is left.
 pub trait Sink {
@@ -76,11 +77,7 @@ impl Incoming {
         DirBuilder::new().recursive(true).mode(if is_claim { 0o711 } else { 0o700 }).create(parent)?;
         remove_abandoned(parent);
 
-        let stage = parent.join(format!("{STAGE_PREFIX}{}", uuid::Uuid::new_v4()));
-        DirBuilder::new().mode(0o700).create(&stage)?;
-        let lock = File::open(&stage)?;
-        lock.lock()?;
-
+        let (stage, lock) = create_stage(parent)?;
         let incoming = Self { is_claim, has_only_record, stage, lock, target, phase: Phase::Open, is_on_node: false };
         let files = incoming.files_in(&incoming.dir());
         match is_claim {
@@ -155,11 +152,27 @@ impl Drop for Incoming {
     }
 }
 
+/// Returns a new directory and its lock. Until it is locked, [`remove_abandoned`] may take it away.
+fn create_stage(parent: &Path) -> io::Result<(PathBuf, File)> {
+    for _ in 0..STAGE_ATTEMPTS_MAX {
+        let stage = parent.join(format!("{STAGE_PREFIX}{}", uuid::Uuid::new_v4()));
+        DirBuilder::new().mode(0o700).create(&stage)?;
+
+        let locked = File::open(&stage).and_then(|lock| lock.lock().map(|()| lock));
+        if stage.try_exists()? {
+            return Ok((stage, locked?));
+        }
+    }
+    Err(io::Error::other(format!("new directories in {} keep being removed", parent.display())))
+}
+
 /// Removes the unfinished volumes of processes that were killed. A directory that cannot be read fails its own users.
 pub(crate) fn remove_abandoned(parent: &Path) {
     for path in removal::entries_with(parent, STAGE_PREFIX).into_iter().flatten() {
-        // An empty one may be about to be locked.
-        if path.join("volume").exists() && File::open(&path).is_ok_and(|stage| stage.try_lock().is_ok()) {
+        let Some(lock) = File::open(&path).ok().filter(|stage| stage.try_lock().is_ok()) else { continue };
+        // An empty one may be about to be locked. It goes under the lock, so that its writer notices.
+        if std::fs::remove_dir(&path).is_err() {
+            drop(lock);
             discard(&path);
         }
     }
@@ -168,5 +181,24 @@ pub(crate) fn remove_abandoned(parent: &Path) {
 fn discard(stage: &Path) {
     if let Err(error) = removal::remove_volume_dir(stage) {
         coracle_tasks::warn_limited!(%error, path = %stage.display(), "failed to remove an unfinished volume");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_locked_directory_stays_even_if_empty() -> io::Result<()> {
+        let parent = tempfile::tempdir()?;
+        let (in_use, _lock) = create_stage(parent.path())?;
+        for content in ["", "volume/rows"] {
+            std::fs::create_dir_all(parent.path().join(format!("{STAGE_PREFIX}{}/{content}", uuid::Uuid::new_v4())))?;
+        }
+
+        remove_abandoned(parent.path());
+        removal::tests::wait_for_entries(parent.path(), 1)?;
+        assert!(in_use.exists());
+        Ok(())
     }
 }

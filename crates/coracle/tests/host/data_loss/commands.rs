@@ -92,7 +92,7 @@ pub fn move_clone(world: &mut World, index: usize) -> Result<()> {
     let disks = format!("data-{index}/volumes data-{index}/local-nodes/second/volumes");
     let one_copy = format!("set -- $(ls {disks} | grep _n{id}_clone); echo $@ >&2; test $# = 1");
     // The receiver of a killed transfer waits for its sender before it gives up.
-    let none_unfinished = format!("for disk in {disks}; do if ls -d $disk/.incoming*/*; then exit 1; fi; done");
+    let none_unfinished = format!("for disk in {disks}; do if ls -d $disk/.incoming*; then exit 1; fi; done");
     for (command, dir) in [
         (format!("$C volume move $D -n n{id} clone --to second"), "local-nodes/second/volumes"),
         ("$C node drain $D second --move-volumes".to_owned(), "volumes"),
