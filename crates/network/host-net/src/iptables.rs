@@ -20,11 +20,17 @@ pub async fn save(family: Family) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns whether a chain exists and has a rule. Unlike [`save`], this is quick however many other chains there are.
+/// Returns the rules of a chain, or `None` if it cannot be listed, as when it does not exist. Unlike [`save`], this is quick
+/// however many other chains there are.
+pub async fn list(family: Family, table: &str, chain: &str) -> Option<String> {
+    let iptables = find(family, "").ok()?;
+    let output = program::run_with_input(&iptables, &["--wait", "-t", table, "-S", chain], "", TIMEOUT).await.ok()?;
+    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns whether a chain exists and has a rule.
 pub async fn has_rules(family: Family, table: &str, chain: &str) -> bool {
-    let Ok(iptables) = find(family, "") else { return false };
-    let output = program::run_with_input(&iptables, &["--wait", "-t", table, "-S", chain], "", TIMEOUT).await;
-    output.is_ok_and(|output| output.stdout.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"-A ")))
+    list(family, table, chain).await.is_some_and(|rules| rules.lines().any(|line| line.starts_with("-A ")))
 }
 
 /// Applies the input, and keeps the chains that it does not declare.

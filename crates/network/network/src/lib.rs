@@ -53,4 +53,4 @@ pub use host_access::OpenToPods;
 pub use names::veth_name;
 pub use network::Network;
 pub use reset::{Leftover, remove_links, reset};
-pub use rules::HOST_PORT_MAPS;
+pub use rules::{HOST_PORT_MAPS, table_without_pods};

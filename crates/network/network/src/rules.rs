@@ -49,6 +49,11 @@ pub(crate) fn table(inputs: &Inputs<'_>) -> Parts {
     parts
 }
 
+/// Returns the rules that the table of every network has.
+pub fn table_without_pods(bridge: &str, pod_cidr: IpNet) -> Parts {
+    table(&Inputs { bridge, pod_cidr, non_masquerade_cidrs: &[], host_sockets: &[], host_ports: &[] })
+}
+
 fn to_host_ports() -> Vec<Rule> {
     vec![Rule::new(vec![Expr::DestinationLocal { not: false }, Expr::jump("host-ports")])]
 }

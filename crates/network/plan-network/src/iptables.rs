@@ -12,6 +12,8 @@ pub use rules::ruleset;
 
 use crate::name::hash;
 
+/// The chains of the table `nat` that have a rule for each destination of a Service.
+pub const DESTINATION_CHAINS: [&str; 2] = ["KUBE-SERVICES", "KUBE-NODEPORTS"];
 const TABLES: [&str; 2] = ["filter", "nat"];
 /// The names of our chains start with one of these.
 const CHAIN_PREFIXES: [&str; 11] = [
@@ -110,11 +112,7 @@ impl Listing {
         let mut commands = Vec::new();
         for ((table, chain), rules) in self.chains.0.iter().filter(|_| self.is_ours) {
             for rule in rules.iter().filter(|rule| !rule.ends_with("-j RETURN")) {
-                let value = |option: &str| rule.split(' ').skip_while(|word| *word != option).nth(1);
-                let address = value("-d").and_then(|net| net.split('/').next()?.parse().ok());
-                let protocol = value("-p").and_then(|name| Proto::parse(&name.to_uppercase()));
-                let port = value("--dport").and_then(|port| port.parse().ok());
-                if protocol.zip(port).is_some_and(|(protocol, port)| is_stale(address, protocol, port)) {
+                if destination(rule).is_some_and(|(address, protocol, port)| is_stale(address, protocol, port)) {
                     commands.push((*table, format!("-D {chain} {rule}")));
                 }
             }
@@ -154,6 +152,19 @@ impl Ruleset {
     pub fn changes_to(&self, desired: &Ruleset) -> String {
         input(self, desired, &[])
     }
+}
+
+/// Returns the node ports and the external addresses in the output of `iptables -S` for [`DESTINATION_CHAINS`].
+pub fn external_destinations(listing: &str) -> Vec<(Option<IpAddr>, Proto, u16)> {
+    let is_external = |rule: &&str| rule.contains(" -j KUBE-EXT-") || rule.contains(" -j KUBE-FW-");
+    listing.lines().filter(is_external).filter_map(destination).collect()
+}
+
+/// Returns what a rule matches. A node port has no address.
+fn destination(rule: &str) -> Option<(Option<IpAddr>, Proto, u16)> {
+    let value = |option: &str| rule.split(' ').skip_while(|word| *word != option).nth(1);
+    let address = value("-d").and_then(|net| net.split('/').next()?.parse().ok());
+    Some((address, Proto::parse(&value("-p")?.to_uppercase())?, value("--dport")?.parse().ok()?))
 }
 
 /// Declaring a chain flushes it, and each table is committed atomically.

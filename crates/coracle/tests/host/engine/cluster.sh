@@ -8,7 +8,7 @@ pid=$(field web .State.Pid)
 
 up() {
     rm -f up.log
-    "$CORACLE" up --data-dir "$DATA" > up.log 2>&1 &
+    "$CORACLE" up --data-dir "$DATA" "$@" > up.log 2>&1 &
     cluster=$!
     eventually 'Ready after' cat up.log
 }
@@ -48,10 +48,15 @@ c start web
 pid=$(field web .State.Pid)
 kill -TERM $cluster
 wait $cluster
-up
+up --proxy-mode iptables
 prints 'still here' c start -a waiting
 prints "$pid" field web .State.Pid
 prints page get 127.0.0.1:8080
+
+# In iptables mode, the node port is in no table of ours.
+load
+eventually '^0$' sh -c 'nft list tables | grep -c "proxy$" || true'
+exits 125 'in use by a Service' c run --rm -p 30080:80 busybox true
 kill -TERM $cluster
 wait $cluster
 
@@ -60,6 +65,8 @@ c reset --yes
 eventually 'No such file' ls "/proc/$pid"
 [[ ! -e $DATA ]]
 for cgroup in $cgroups; do [[ ! -e $cgroup ]] || fail "$cgroup was kept"; done
-prints '' nft list tables
+# iptables keeps its own tables.
+exits 1 '' sh -c 'nft list tables | grep -vE " (nat|filter)$"'
+exits 1 '' sh -c 'nft list ruleset | grep -iE "coracle|kube|ceng"'
 prints "$forwarding" cat /proc/sys/net/ipv4/ip_forward
 exits 1 '' grep -E 'ceng|cor' /proc/net/dev

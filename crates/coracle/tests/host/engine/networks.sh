@@ -91,6 +91,16 @@ drops() { nft list ruleset ip | grep -cE 'drop$|dnat to'; }
 before=$(drops)
 nft list tables ip | sed 's/^/flush /' | nft -f -
 eventually "^$before\$" drops
+
+# So does that of one chain.
+rules() { nft list ruleset ip | wc -l; }
+before=$(rules)
+for chain in forward output nat-postrouting; do
+    nft list chains ip | awk -v chain=$chain '$1 == "table" {table = $3} $2 == chain {print "flush chain ip", table, chain}' > flush
+    [[ -s flush ]]
+    nft -f flush
+    eventually "^$before\$" rules
+done
 blocked proxy db 10.9.0.5
 blocked plain proxy "$(address proxy front)"
 prints app get 127.0.0.1:8080

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_host::{Context as _, fs as host_fs};
 use coracle_host_net::{BridgeSpec, DeviceRoute, FirewallFinding, HostAccess, HostNet as _, Kernel};
+use coracle_network::table_without_pods;
 use coracle_nft::{Change, Family, Parts};
 use ipnet::IpNet;
 
@@ -105,10 +106,7 @@ pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) 
         }
         // The rules come first, so that the network is never open.
         let family = Family::of(subnet.net.addr());
-        if !host.has_rules(family, &pool.table()).await? {
-            replace_table(host, family, &pool.table(), &rules::table(network, subnet.net, &bridge, &names.bridge))
-                .await?;
-        }
+        restore_table(host, family, &pool.table(), &rules::table(network, subnet.net, &bridge, &names.bridge)).await?;
         addresses.push(IpNet::new_assert(subnet.gateway_address(), subnet.net.prefix_len()));
         families.push(family);
     }
@@ -124,22 +122,36 @@ pub(super) async fn ensure_default(names: &HostNames, host: &Arc<Kernel>, networ
     let routes = host.routes().await?;
     let bridge = choose_name(host, &Pool::of_default(names), &routes).await?;
     let subnet = subnets::choose_default(names, networks, &routes)?;
-    if !host.has_rules(Family::Ip, &guard_table(names)).await? {
-        replace_table(host, Family::Ip, &guard_table(names), &rules::default_guard(&bridge)).await?;
-    }
+    restore_table(host, Family::Ip, &guard_table(names), &rules::default_guard(&bridge)).await?;
     let config = coracle_network::Config { pod_cidrs: vec![subnet.net], ..network_config(&Pool::of_default(names)) };
     // The start keeps a table that exists, even an empty one.
-    if host.has_table(Family::Ip, &config.table).await? && !host.has_rules(Family::Ip, &config.table).await? {
-        host.apply(Family::Ip, &config.table, &[Change::DeleteTable]).await?;
+    if host.has_table(Family::Ip, &config.table).await? {
+        restore_table(host, Family::Ip, &config.table, &table_without_pods(&bridge, subnet.net)).await?;
     }
     coracle_network::Network::start(config, host.clone()).await.map_err(|error| failed(&bridge, &error))?;
     Ok(subnet)
 }
 
-/// Returns whether a table of the network was deleted or flushed.
-pub(super) async fn lacks_rules(names: &HostNames, host: &Kernel, network: &Network, family: Family) -> Result<bool> {
-    let lacks_guard = network.is_predefined() && !host.has_rules(Family::Ip, &guard_table(names)).await?;
-    Ok(lacks_guard || !host.has_rules(family, &Pool::of(names, network).table()).await?)
+/// Returns whether rules of the network's subnet `net` were deleted or flushed.
+pub(super) async fn lacks_rules(names: &HostNames, host: &Kernel, network: &Network, net: IpNet) -> Result<bool> {
+    let pool = Pool::of(names, network);
+    let bridge = pool.bridge();
+    let family = Family::of(net.addr());
+    if !network.is_predefined() {
+        return Ok(host
+            .lacks_rules(family, &pool.table(), &rules::table(network, net, &bridge, &names.bridge))
+            .await?);
+    }
+
+    let lacks_guard = host.lacks_rules(family, &guard_table(names), &rules::default_guard(&bridge)).await?;
+    Ok(lacks_guard || host.lacks_rules(family, &pool.table(), &table_without_pods(&bridge, net)).await?)
+}
+
+async fn restore_table(host: &Kernel, family: Family, name: &str, parts: &Parts) -> Result<()> {
+    if host.lacks_rules(family, name, parts).await? {
+        replace_table(host, family, name, parts).await?;
+    }
+    Ok(())
 }
 
 /// Returns the name of the bridge of a locked pool. Calico takes the node's address from the newest link, unless that is

@@ -4,14 +4,18 @@ use std::net::IpAddr;
 
 use coracle_host_net::{HostNet as _, Kernel};
 use coracle_nft::{Family, Proto};
+use coracle_plan_network::iptables::{DESTINATION_CHAINS, external_destinations};
 
 use crate::{PortBinding, Protocol, Result};
 
 /// The suffix of a cluster's table, its maps of destinations, and what they are for.
 const TABLES: [(&str, &[&str], &str); 2] = [
     ("-network", &coracle_network::HOST_PORT_MAPS, "the hostPort of a pod"),
-    ("-proxy", &coracle_plan_network::DESTINATION_MAPS, "a Service"),
+    ("-proxy", &coracle_plan_network::DESTINATION_MAPS, SERVICE),
 ];
+/// The suffix of the empty table that a proxy in iptables mode has instead.
+const IPTABLES_MARKER: &str = "-proxy-iptables";
+const SERVICE: &str = "a Service";
 
 /// The host ports, node ports and load balancers of all clusters on the host.
 #[derive(Default)]
@@ -33,11 +37,17 @@ impl ClusterPorts {
         let mut all = Vec::new();
         for family in [Family::Ip, Family::Ip6] {
             for table in host.tables(family).await?.iter().filter(|table| table.starts_with("coracle")) {
-                let Some((_, sets, user)) = TABLES.into_iter().find(|(suffix, ..)| table.ends_with(suffix)) else {
-                    continue;
+                let (keys, user) = match TABLES.into_iter().find(|(suffix, ..)| table.ends_with(suffix)) {
+                    Some((_, sets, user)) => {
+                        let found = host.destinations(family, table, sets).await?;
+                        (found.into_iter().flat_map(|(_, keys)| keys).collect(), user)
+                    }
+                    None if table.ends_with(IPTABLES_MARKER) => (iptables_destinations(family).await, SERVICE),
+                    None => continue,
                 };
-                let keys = host.destinations(family, table, sets).await?.into_iter().flat_map(|(_, keys)| keys);
-                let own = keys.filter(|(address, ..)| address.is_none_or(|ip| ip.is_loopback() || local.contains(&ip)));
+                let own = keys
+                    .into_iter()
+                    .filter(|(address, ..)| address.is_none_or(|ip| ip.is_loopback() || local.contains(&ip)));
                 all.extend(own.map(|(address, protocol, port)| Forwarded { family, address, protocol, port, user }));
             }
         }
@@ -55,6 +65,16 @@ impl ClusterPorts {
         };
         self.0.iter().find(overlaps).map(|other| other.user)
     }
+}
+
+async fn iptables_destinations(family: Family) -> Vec<(Option<IpAddr>, Proto, u16)> {
+    let mut all = Vec::new();
+    for chain in DESTINATION_CHAINS {
+        // A chain is missing until the proxy's first sync.
+        let listing = coracle_host_net::iptables::list(family, "nat", chain).await;
+        all.extend(listing.iter().flat_map(|listing| external_destinations(listing)));
+    }
+    all
 }
 
 #[cfg(test)]

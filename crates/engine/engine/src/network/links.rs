@@ -88,7 +88,7 @@ impl Links {
         result
     }
 
-    /// Writes the tables again that the reload of a firewall has flushed.
+    /// Writes the tables again of which another program has flushed rules, and follows the ports that firewalld opens.
     pub fn restore_rules(&mut self, engine: &Engine) -> Result<()> {
         if self.links.is_empty() || self.rules_checked_at.elapsed() < RULES_CHECK_INTERVAL {
             return Ok(());
@@ -303,29 +303,25 @@ impl Link {
     }
 
     async fn restore_rules(&self, engine: &Engine, host: &Arc<Kernel>, ports: &[PortBinding]) -> Result<()> {
+        // A reset removes the link too, and must not be undone.
+        let is_connected = async || host.has_interface(self.veth()).await;
         for address in &self.attachment.addresses {
             let family = Family::of(address.ip);
-            let lacks_network = bridge::lacks_rules(&engine.names, host, &self.network, family).await?;
-            let lost = match self.published.iter().find(|it| it.family == family) {
-                Some(published) if !host.has_rules(family, &published.table).await? => Some(published),
-                _ => None,
-            };
-            // A reset removes the link too, and must not be undone.
-            if (!lacks_network && lost.is_none()) || !host.has_interface(self.veth()).await? {
-                continue;
-            }
-
-            if lacks_network {
+            let net = IpNet::new_assert(address.ip, address.prefix_len).trunc();
+            if bridge::lacks_rules(&engine.names, host, &self.network, net).await? && is_connected().await? {
                 let _lock = self.pool.lock()?;
                 prepare(engine, host, &self.network, &self.pool).await?;
             }
-            if let Some(Published { table, .. }) = lost {
-                let ports: Vec<_> = ports.iter().copied().filter(|port| Family::of(port.host_ip) == family).collect();
-                bridge::replace_table(host, family, table, &ports::table(*address, &ports)).await?;
+
+            let Some(Published { table, .. }) = self.published.iter().find(|it| it.family == family) else { continue };
+            let ports: Vec<_> = ports.iter().copied().filter(|port| Family::of(port.host_ip) == family).collect();
+            let desired = ports::table(*address, &ports);
+            if host.lacks_rules(family, table, &desired).await? && is_connected().await? {
+                bridge::replace_table(host, family, table, &desired).await?;
                 ports::delete_udp_flows(host, family, &ports).await?;
             }
         }
-        Ok(())
+        Ok(host.follow_firewalld(&self.pool.bridge()).await?)
     }
 
     /// Removes the rules, and starts to delete the veth. After a failure the leases stay marked for the next sweep.

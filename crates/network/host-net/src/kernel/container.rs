@@ -4,7 +4,6 @@ use std::fs::File;
 use std::net::IpAddr;
 use std::path::Path;
 
-use coracle_nft::Family;
 use ipnet::IpNet;
 
 use super::{Kernel, links, pod};
@@ -17,12 +16,6 @@ impl Kernel {
     /// Returns whether the host has an interface of this name.
     pub async fn has_interface(&self, name: &str) -> Result<bool> {
         Ok(links::link(&self.route, name).await?.is_some())
-    }
-
-    /// Returns whether the table exists and has a rule. `nft flush table` leaves a table with empty chains.
-    pub async fn has_rules(&self, family: Family, table: &str) -> Result<bool> {
-        let rules = self.nftables.rules(family.into(), table).await.context(|| format!("list the rules of {table}"))?;
-        Ok(!rules.is_empty())
     }
 
     /// Creates a macvlan interface on `parent`, in one of the modes of ip-link(8).

@@ -5,7 +5,7 @@
 //! and is asked to put the bridge into its `trusted` zone instead.
 //!
 //! In the input hook, a rule can be limited to the packets that a table of ours has marked, so that the firewall goes on
-//! guarding the host's other ports.
+//! guarding the host's other ports. firewalld cannot match marks, so [`trusted`] guards them in its place.
 
 mod classify;
 mod firewalld;
@@ -13,8 +13,10 @@ mod legacy;
 mod nftables;
 mod openings;
 mod plan;
+mod trusted;
 
 use self::nftables::Table;
+pub(super) use self::trusted::sync_guard;
 use crate::host::{Admitted, FirewallFinding};
 use crate::netlink::Nftables;
 use crate::{Error, HostAccess, Opening, Result};
@@ -31,6 +33,10 @@ pub(super) async fn admit(connection: &Nftables, interface: &str, access: HostAc
         admitted.guards_host |= guards_host;
         admitted.ignores_marks |= guards_host && table.is_firewalld();
         admitted.record(&table.describe(), remedy, admit_in_table(connection, &table, interface, access).await);
+    }
+    match access {
+        HostAccess::All => trusted::remove_guard(connection, interface).await?,
+        HostAccess::Marked => trusted::sync_guard(connection, interface).await?,
     }
     for family in legacy::loaded_families() {
         let result = family.admit(interface, access, &mut admitted).await;
@@ -74,6 +80,7 @@ pub(super) async fn withdraw(connection: &Nftables, interface: &str) -> Result<u
     for family in legacy::loaded_families() {
         results.push(family.withdraw(interface).await);
     }
+    results.push(trusted::remove_guard(connection, interface).await.map(|()| 0));
     results.into_iter().sum()
 }
 

@@ -84,6 +84,12 @@ impl Kernel {
     pub async fn firewall_findings(&self) -> Result<Vec<FirewallFinding>> {
         firewall::findings(&self.nftables).await
     }
+
+    /// Brings an interface that was admitted with [`HostAccess::Marked`] up to date with the ports that firewalld opens.
+    /// Unlike admitting it again, this runs no program.
+    pub async fn follow_firewalld(&self, interface: &str) -> Result<()> {
+        firewall::sync_guard(&self.nftables, interface).await
+    }
 }
 
 #[async_trait]

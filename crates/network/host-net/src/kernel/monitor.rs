@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::time::Duration;
 
 use coracle_nft::Family;
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket};
 use tokio::net::UnixDatagram;
 use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
 
 use crate::error::Context;
 use crate::netlink::{messages, nftables, wire};
@@ -21,6 +23,8 @@ const SUBSYSTEM_NFTABLES: u8 = 10;
 const MESSAGE_NEW_GENERATION: u8 = 15;
 /// Larger than any notification of the kernel.
 const NOTIFICATION_BYTES_MAX: usize = 128 << 10;
+/// After this silence, tables are reported without the end of their transaction, which the kernel may have dropped.
+const TRANSACTION_END_WAIT: Duration = Duration::from_millis(200);
 
 /// Opens the socket, in the network namespace of this thread.
 pub(super) fn open() -> Result<OwnedFd> {
@@ -45,39 +49,40 @@ pub(super) async fn watch(socket: OwnedFd, own: u32, sender: mpsc::Sender<Rulese
     let mut tables = BTreeSet::new();
     loop {
         let received = tokio::select! {
-            received = socket.recv(&mut buffer) => received,
+            received = socket.recv(&mut buffer) => Some(received),
+            () = tokio::time::sleep(TRANSACTION_END_WAIT), if !tables.is_empty() => None,
             () = sender.closed() => return Ok(()),
         };
         let event = match received {
-            Ok(length) => read(buffer.get(..length).unwrap_or_default(), own, &mut tables),
+            None => Some(RulesetEvent::Tables(std::mem::take(&mut tables))),
+            Some(Ok(length)) => read(buffer.get(..length).unwrap_or_default(), own, &mut tables),
             // The kernel dropped notifications.
-            Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => Some(RulesetEvent::Unknown),
-            Err(error) => return Err(error).context(|| "read nftables notifications".to_owned()),
+            Some(Err(error)) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => Some(RulesetEvent::Unknown),
+            Some(Err(error)) => return Err(error).context(|| "read nftables notifications".to_owned()),
         };
-        if let Some(event) = event {
-            // If the queue is full, the queued events already trigger a check.
-            let _ = sender.try_send(event);
+        if let Some(Err(TrySendError::Full(RulesetEvent::Tables(unsent)))) = event.map(|event| sender.try_send(event)) {
+            tables.extend(unsent);
         }
     }
 }
 
 /// Parses a datagram of notifications. Returns an event at the end of another program's transaction.
 fn read(notifications: &[u8], own: u32, tables: &mut BTreeSet<(Family, String)>) -> Option<RulesetEvent> {
-    let mut event = None;
+    let mut has_ended = false;
     for (header, payload) in messages(notifications) {
         let [subsystem, kind] = header.r#type.to_be_bytes();
         if header.pid == own || subsystem != SUBSYSTEM_NFTABLES {
             continue;
         }
         if kind == MESSAGE_NEW_GENERATION {
-            event = Some(RulesetEvent::Tables(std::mem::take(tables)));
+            has_ended = true;
         } else if let Some(family) = payload.first().copied().and_then(family)
             && let Some(attrs) = payload.get(nftables::HEADER_BYTES..)
         {
             tables.insert((family, wire::text(attrs, nftables::TABLE)));
         }
     }
-    event
+    has_ended.then(|| RulesetEvent::Tables(std::mem::take(tables)))
 }
 
 /// Source: `NFPROTO_IPV4`, `NFPROTO_IPV6`.

@@ -48,16 +48,18 @@ impl Kernel {
         self.nftables.commit(transaction).await.context(|| format!("change nftables table bridge {table}"))
     }
 
-    /// Whether the table of [`Self::guard_ports`] exists.
+    /// Whether the table of [`Self::guard_ports`] exists, with all its rules.
     pub async fn has_port_guard(&self, table: &str) -> Result<bool> {
-        let tables = self.nftables.tables(Family::Bridge).await;
-        let tables = tables.context(|| "list nftables tables of family bridge".to_owned())?;
-        Ok(tables.iter().any(|existing| existing.name == table))
+        let rules = self.nftables.rules(Family::Bridge, table).await;
+        let rules = rules.context(|| format!("list nftables table bridge {table}"))?;
+        Ok(rules.len() >= chains().iter().map(|(_, _, drops)| drops.len()).sum())
     }
 
     /// Deletes the table of [`Self::guard_ports`]. Succeeds on a kernel without the `bridge` family.
     pub async fn remove_port_guard(&self, table: &str) -> Result<()> {
-        if !self.has_port_guard(table).await? {
+        let tables = self.nftables.tables(Family::Bridge).await;
+        let tables = tables.context(|| "list nftables tables of family bridge".to_owned())?;
+        if tables.iter().all(|existing| existing.name != table) {
             return Ok(());
         }
         let mut transaction = Transaction::new(Family::Bridge, table);
@@ -82,12 +84,17 @@ fn add_sets(transaction: &mut Transaction, ports: &[(u32, &[IpAddr])]) {
     }
 }
 
-fn add_chains(transaction: &mut Transaction) {
+/// Returns each chain with the matches of what it drops.
+fn chains() -> [(&'static str, Hook, Vec<Exprs>); 2] {
     let packet_type = |packet_type: u8| Exprs::new().meta(NFT_META_PKTTYPE).equals(&[packet_type]);
     let mut prerouting = vec![packet_type(PACKET_OTHER_HOST)];
     prerouting.extend(SOURCES.iter().map(foreign_source));
     let forward = vec![packet_type(PACKET_BROADCAST), packet_type(PACKET_MULTICAST)];
-    for (name, hook, drops) in [("prerouting", Hook::Prerouting, prerouting), ("forward", Hook::Forward, forward)] {
+    [("prerouting", Hook::Prerouting, prerouting), ("forward", Hook::Forward, forward)]
+}
+
+fn add_chains(transaction: &mut Transaction) {
+    for (name, hook, drops) in chains() {
         transaction.add_chain(name, Some(ChainHook::filter(hook, PRIORITY)));
         for matches in drops {
             let from_pod = matches.meta(NFT_META_IIF).in_set(PORTS, false);

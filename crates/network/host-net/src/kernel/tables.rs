@@ -1,12 +1,22 @@
 //! Transactions on nftables.
 
-use coracle_nft::{ChainHook, Change, Data, Expr, Family, Hook, Key, Rule, Set, SetData, Type, Value};
+use coracle_nft::{ChainHook, Change, Data, Expr, Family, Hook, Key, Parts, Rule, Set, SetData, Type, Value};
 
-use super::expr;
+use super::{Kernel, expr};
 use crate::Result;
 use crate::error::Context;
 use crate::netlink::nftables::{DataType, Element, SetSpec, Transaction};
 use crate::netlink::{self, Nftables, wire};
+
+impl Kernel {
+    /// Returns whether a chain of the table has fewer rules than in `desired`, as after a flush of the ruleset, the table
+    /// or that chain. More rules may be those of a later release, with which this one must not compete.
+    pub async fn lacks_rules(&self, family: Family, table: &str, desired: &Parts) -> Result<bool> {
+        let rules = self.nftables.rules(family.into(), table).await.context(|| format!("list the rules of {table}"))?;
+        let count = |chain: &str| rules.iter().filter(|rule| rule.chain == chain).count();
+        Ok(desired.chains.iter().any(|(name, chain)| count(name) < chain.rules.len()))
+    }
+}
 
 pub(super) async fn apply(connection: &Nftables, family: Family, table: &str, changes: &[Change]) -> Result<()> {
     if changes.is_empty() {

@@ -75,6 +75,12 @@ impl Exprs {
         self.push("cmp", Attrs::new().number(1, FIRST).number(2, operator as u32).nest(3, wire::value(bytes)))
     }
 
+    /// Both ends are included.
+    pub(crate) fn between(self, first: &[u8], last: &[u8]) -> Exprs {
+        let operator = Attrs::new().number(1, FIRST).number(2, libc::NFT_RANGE_EQ as u32);
+        self.push("range", operator.nest(3, wire::value(first)).nest(4, wire::value(last)))
+    }
+
     pub(crate) fn in_set(self, set: &str, not: bool) -> Exprs {
         let flags = if not { libc::NFT_LOOKUP_F_INV } else { 0 };
         self.push("lookup", lookup(set).number(5, flags as u32))
@@ -117,6 +123,12 @@ impl Exprs {
 
     pub(crate) fn reject(self, icmp_code: u8) -> Exprs {
         self.push("reject", Attrs::new().number(1, libc::NFT_REJECT_ICMP_UNREACH as u32).bytes(2, &[icmp_code]))
+    }
+
+    /// Like [`Self::reject`], in a table of both IP families.
+    pub(crate) fn reject_in_inet(self) -> Exprs {
+        let code = libc::NFT_REJECT_ICMPX_PORT_UNREACH as u8;
+        self.push("reject", Attrs::new().number(1, libc::NFT_REJECT_ICMPX_UNREACH as u32).bytes(2, &[code]))
     }
 
     /// Translates the destination to the loaded address and port.

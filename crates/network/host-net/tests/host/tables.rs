@@ -224,3 +224,40 @@ fn ranges_may_touch_and_reach_the_highest_key() {
     let text = list(&namespace);
     assert!(text.contains("elements = { 1-255, 256, 60000-65535 }"), "{text}");
 }
+
+/// The notifications of so many rules overflow the socket, and the one that ends the transaction is lost.
+#[test]
+fn the_flush_of_one_long_chain_is_reported_and_found() {
+    Namespace::new().block_on(async || {
+        let mut parts = Parts::default();
+        parts.chain("long", vec![Rule::new(vec![Expr::accept()]); 20_000]);
+        parts.chain("short", vec![Rule::new(vec![Expr::accept()])]);
+        let changes = [vec![Change::ReplaceTable], parts.changes_from_empty()].concat();
+        let other = Kernel::new().expect("netlink");
+        other.apply(Family::Ip, NAME, &changes).await.expect("applied");
+
+        let kernel = Kernel::new().expect("netlink");
+        let mut events = kernel.ruleset_events();
+        assert!(!kernel.lacks_rules(Family::Ip, NAME, &parts).await.expect("listed"));
+        other.apply(Family::Ip, NAME, &[Change::FlushChain("long".to_owned())]).await.expect("flushed");
+
+        let reported = async { while !events.next().await.affects(Family::Ip, NAME) {} };
+        tokio::time::timeout(std::time::Duration::from_secs(120), reported).await.expect("an event for the table");
+        assert!(kernel.lacks_rules(Family::Ip, NAME, &parts).await.expect("listed"));
+    });
+}
+
+#[test]
+fn a_port_guard_with_a_flushed_chain_counts_as_missing() {
+    Namespace::new().block_on(async || {
+        let kernel = Kernel::new().expect("netlink");
+        assert!(!kernel.has_port_guard(NAME).await.expect("listed"));
+        kernel.guard_ports(NAME, &Default::default()).await.expect("guarded");
+        assert!(kernel.has_port_guard(NAME).await.expect("listed"));
+
+        assert!(
+            Command::new("nft").args(["flush", "chain", "bridge", NAME, "forward"]).status().expect("nft").success()
+        );
+        assert!(!kernel.has_port_guard(NAME).await.expect("listed"));
+    });
+}

@@ -174,10 +174,14 @@ impl<'a> Holder<'a> {
         }
         for family in FAMILIES {
             let is_used = wanted.keys().any(|address| Family::of(*address) == family);
-            // Another program may have flushed the ruleset.
-            let exists = self.kernel.has_table(family, &self.state.table).await?;
-            if if exists { !is_unchanged } else { is_used } {
-                let changes = [vec![Change::ReplaceTable], Parts::default().changes_to(&guard(family, wanted))];
+            let desired = guard(family, wanted);
+            // Another program may have flushed the rules.
+            let is_outdated = match self.kernel.has_table(family, &self.state.table).await? {
+                true => !is_unchanged || self.kernel.lacks_rules(family, &self.state.table, &desired).await?,
+                false => is_used,
+            };
+            if is_outdated {
+                let changes = [vec![Change::ReplaceTable], desired.changes_from_empty()];
                 self.kernel.apply(family, &self.state.table, &changes.concat()).await?;
             }
         }

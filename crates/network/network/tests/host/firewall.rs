@@ -308,6 +308,7 @@ fn firewalld_trusts_the_bridge_across_reloads_and_restarts() {
     assert_eq!(trusted(&lab).as_deref(), Ok("coracle0"));
     lab.assert_connected("firewalld");
     assert_eq!(lab.pods[1].call_tcp("192.0.2.1:5432"), "TimedOut", "the trusted zone does not open the host");
+    a_bridge_without_marks_reaches_what_firewalld_opens(&lab);
     lab.sh("firewall-cmd --reload");
     lab.assert_connected("firewalld after a reload");
     let mut daemon = lab.daemons.pop().expect("firewalld");
@@ -327,6 +328,41 @@ fn firewalld_trusts_the_bridge_across_reloads_and_restarts() {
     lab.reset();
     assert_eq!(trusted(&lab).as_deref(), Ok(""));
     assert!(!lab.sh(DUMP).contains("coracle"));
+}
+
+/// As that of containers or of added nodes is.
+fn a_bridge_without_marks_reaches_what_firewalld_opens(lab: &Lab) {
+    let client = Namespace::new();
+    lab.sh(&format!(
+        "ip link add other type veth peer name eth0 netns {client}
+         ip addr add 198.51.100.1/24 dev other; ip addr add fd00:1::1/64 dev other nodad; ip link set other up
+         nsenter --net={client} sh -ec 'ip addr add 198.51.100.2/24 dev eth0; ip addr add fd00:1::2/64 dev eth0 nodad
+             ip link set eth0 up'",
+        client = client.path().display()
+    ));
+    [22, 7001, 7003].into_iter().for_each(|port| lab.host.serve_tcp(port, "host"));
+    let reached = || [22, 7001, 7003].map(|port| client.call_tcp(&format!("198.51.100.1:{port}")).starts_with("host"));
+
+    lab.with_kernel(async |kernel| kernel.admit("other", HostAccess::Marked).await.expect("admit"));
+    wait_for("SSH alone, which the default zone has", TIMEOUT, || reached() == [true, false, false]);
+    wait_for("SSH over IPv6", TIMEOUT, || client.call_tcp("[fd00:1::1]:22").starts_with("host"));
+    assert_eq!(client.call_tcp("[fd00:1::1]:7001"), "ConnectionRefused");
+
+    lab.sh("firewall-cmd --zone=trusted --add-port=7000-7002/tcp
+            firewall-cmd --add-rich-rule='rule family=ipv4 source address=203.0.113.1 port port=7003 protocol=tcp accept'");
+    let follow = || {
+        lab.with_kernel(async |kernel| kernel.follow_firewalld("other").await.expect("followed"));
+        lab.sh("nft --handle --stateless list table inet coracle-trusted-other")
+    };
+    assert_eq!(follow(), follow(), "an unchanged table is not written again");
+    assert_eq!(reached(), [true, true, false]);
+
+    lab.with_kernel(async |kernel| kernel.admit("other", HostAccess::All).await.expect("admit"));
+    assert_eq!(reached(), [true; 3]);
+    lab.with_kernel(async |kernel| {
+        kernel.admit("other", HostAccess::Marked).await.expect("admit");
+        kernel.withdraw("other").await.expect("withdraw")
+    });
 }
 
 #[test]

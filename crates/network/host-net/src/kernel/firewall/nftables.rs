@@ -12,7 +12,7 @@ use crate::netlink::{Exprs, Nftables};
 
 /// Our own tables, and those that firewalld has only during a reload or in panic mode.
 const SKIPPED_PREFIXES: [&str; 2] = ["coracle", "firewalld_"];
-const FIREWALLD: &str = "firewalld";
+pub(super) const FIREWALLD: &str = "firewalld";
 const TRUSTED: &[u8] = b"_trusted";
 const FAMILIES: [(Family, &str); 3] = [(Family::Ip, "ip"), (Family::Ip6, "ip6"), (Family::Inet, "inet")];
 
@@ -70,8 +70,7 @@ pub(super) async fn foreign_tables(connection: &Nftables, interface: Option<&str
                 let classified = classify(&rule.expressions, interface);
                 let comment = rule.comment.or(classified.comment);
                 let ours = comment.as_ref().is_some_and(|comment| comment.starts_with("coracle: "));
-                // firewalld's rule for an interface leads to the chain of its zone.
-                let trusted = rule.expressions.windows(TRUSTED.len()).any(|window| window == TRUSTED);
+                let trusted = leads_to_trusted_zone(&rule.expressions);
                 names_interface |= classified.names_interface && !ours && (info.name != FIREWALLD || trusted);
                 let rules = &mut chains.entry(rule.chain).or_default().rules;
                 rules.push(Rule { handle: rule.handle, action: classified.action, comment });
@@ -80,6 +79,11 @@ pub(super) async fn foreign_tables(connection: &Nftables, interface: Option<&str
         }
     }
     Ok(found)
+}
+
+/// firewalld's rule for an interface leads to the chain of its zone.
+pub(super) fn leads_to_trusted_zone(expressions: &[u8]) -> bool {
+    expressions.windows(TRUSTED.len()).any(|window| window == TRUSTED)
 }
 
 /// Source: `NF_INET_LOCAL_IN`, `NF_INET_FORWARD`, `NF_INET_LOCAL_OUT`.
@@ -128,7 +132,7 @@ pub(super) async fn apply_openings(
     Ok(edits.len())
 }
 
-fn interface_matches(interface: &str, side: Side) -> Exprs {
+pub(super) fn interface_matches(interface: &str, side: Side) -> Exprs {
     let key = if side == Side::Out { NFT_META_OIFNAME } else { NFT_META_IIFNAME };
     let mut name = interface.as_bytes().to_vec();
     name.resize((name.len() + 1).min(IFNAMSIZ), 0);
