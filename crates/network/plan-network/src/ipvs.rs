@@ -40,6 +40,9 @@ pub struct VirtualServer {
 }
 
 /// The virtual servers of all Services. Node ports get one for each of the host's addresses.
+///
+/// No endpoint on the host is a real server. The table translates the new connections of a port that has one, and the
+/// virtual server only keeps those that it has.
 pub fn virtual_servers(planner: &Planner, host_addresses: &[IpAddr]) -> BTreeMap<Frontend, VirtualServer> {
     let settings = planner.settings();
     let is_link_local = |address: &IpAddr| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
@@ -51,6 +54,7 @@ pub fn virtual_servers(planner: &Planner, host_addresses: &[IpAddr]) -> BTreeMap
             (*own_protocol, own.port()) == (protocol, address.port()) && (on_all || own.ip() == address.ip())
         })
     };
+    let is_elsewhere = |endpoint: &SocketAddr| !node_addresses.contains(&endpoint.ip());
     let mut servers = BTreeMap::new();
     for port in planner.ports() {
         let by_address = port.external_addresses().map(|address| SocketAddr::new(address, port.port));
@@ -60,7 +64,7 @@ pub fn virtual_servers(planner: &Planner, host_addresses: &[IpAddr]) -> BTreeMap
             if !is_host_socket(port.protocol, address) {
                 servers.entry((port.protocol, address)).or_insert_with(|| VirtualServer {
                     persistence_seconds: port.affinity_seconds,
-                    real_servers: port.endpoints(local).iter().copied().collect(),
+                    real_servers: port.endpoints(local).iter().copied().filter(is_elsewhere).collect(),
                 });
             }
         }

@@ -25,7 +25,13 @@ pub fn namespace_bytes_max(memory_bytes: u64) -> usize {
     (memory_bytes / 16).min(512 << 20) as usize
 }
 
-pub(crate) fn port_bytes(mode: Mode, service: &ServiceView, port: &PortView, endpoints: usize) -> usize {
+pub(crate) fn port_bytes(
+    mode: Mode,
+    uses_ipvs: bool,
+    service: &ServiceView,
+    port: &PortView,
+    endpoints: usize,
+) -> usize {
     let external = service.external_ips.len() + service.load_balancer_ips.len();
     let frontends = 1 + external + port.node_port.map_or(0, |_| HOST_ADDRESSES);
     let elements = frontends + service.source_ranges.len() + endpoints;
@@ -36,7 +42,7 @@ pub(crate) fn port_bytes(mode: Mode, service: &ServiceView, port: &PortView, end
     };
 
     // IPVS remembers clients itself, but some traffic to external addresses bypasses it.
-    let has_sets = service.affinity_seconds.is_some() && (mode != Mode::Ipvs || frontends > 1);
+    let has_sets = service.affinity_seconds.is_some() && (!uses_ipvs || frontends > 1);
     PORT_BYTES + rules + if has_sets { endpoints * AFFINITY_BYTES } else { 0 }
 }
 

@@ -81,7 +81,11 @@ impl ServiceRules {
                 break;
             }
 
-            let bytes = service_rules.memory.bytes + port_bytes(settings.mode, service, port, selected.usable.len());
+            // A firewall sees a packet before IPVS translates it, so it could not guard a port of the host.
+            let is_on_host = |endpoint: &SocketAddr| guard.interfaces.contains(&endpoint.ip());
+            let uses_ipvs = settings.mode == Mode::Ipvs && !selected.usable.iter().any(is_on_host);
+            let own_bytes = port_bytes(settings.mode, uses_ipvs, service, port, selected.usable.len());
+            let bytes = service_rules.memory.bytes + own_bytes;
             if bytes > bytes_left {
                 service_rules.memory.wanted_bytes = bytes;
                 service_rules.skipped_ports = service.ports.len() - index;
@@ -95,7 +99,7 @@ impl ServiceRules {
             service_rules.reset_udp_targets(service, port);
             let (service, port) = &guard.screen(service, port, &settings.service_cidrs, &mut service_rules.withheld);
             service_rules.withheld.truncate(WITHHELD_MAX);
-            let builder = Builder { settings, service, port, selected: &selected, id: String::new() };
+            let builder = Builder { settings, service, port, selected: &selected, uses_ipvs, id: String::new() };
             Builder { id: port_name(&service.name, &port.name, port.protocol), ..builder }.build(&mut service_rules);
             if settings.mode != Mode::Nftables {
                 service_rules.ports.push(ServicePort::new(service, port, selected));
@@ -139,6 +143,8 @@ struct Builder<'a> {
     service: &'a ServiceView,
     port: &'a PortView,
     selected: &'a PortEndpoints,
+    /// Whether IPVS picks the endpoints of new connections.
+    uses_ipvs: bool,
     /// `namespace/name/tcp/port`.
     id: String,
 }
@@ -227,7 +233,7 @@ impl Builder<'_> {
         if endpoints.is_empty() {
             return if local { Target::Drop } else { Target::Reject };
         }
-        if self.settings.mode == Mode::Ipvs {
+        if self.uses_ipvs {
             let chain = chain_name("ipvs", &self.id);
             parts.chain(chain.clone(), [self.masquerade_outsiders(), vec![Rule::new(vec![Expr::accept()])]].concat());
             return Target::Chain(chain);
@@ -318,7 +324,7 @@ impl Builder<'_> {
     fn external_cluster(&self, parts: &mut Parts) -> Vec<Rule> {
         let mut rules = vec![Rule::new(vec![Expr::jump(MARK_FOR_MASQUERADE)])];
         // IPVS does not forward packets from a loopback address.
-        if self.settings.mode == Mode::Ipvs
+        if self.uses_ipvs
             && self.settings.family == Family::Ip
             && let Some(chain) = self.any_endpoint(parts)
         {

@@ -9,7 +9,7 @@ use coracle_nft::Proto;
 use coracle_plan_network::{Guard, ServiceName};
 
 use crate::cluster::Cluster;
-use crate::{Config, Error};
+use crate::{Config, Error, Mode};
 
 pub(crate) struct Exposure {
     services: BTreeMap<ServiceName, Claims>,
@@ -20,6 +20,8 @@ pub(crate) struct Exposure {
     listeners: Listeners,
     /// Whether the guard must be made again before the next plan.
     is_stale: bool,
+    /// In IPVS mode, the rules of any Service depend on whether it has an endpoint on the host.
+    follows_interfaces: bool,
     pub(crate) guard: Guard,
 }
 
@@ -57,6 +59,7 @@ impl Exposure {
             cluster: Cluster::default(),
             listeners: Listeners::default(),
             is_stale: false,
+            follows_interfaces: config.mode == Mode::Ipvs,
             guard: Guard::default(),
         }
     }
@@ -89,20 +92,24 @@ impl Exposure {
 
     /// Returns whether the guard has changed.
     pub(crate) async fn update(&mut self, host: &dyn HostNet) -> Result<bool, Error> {
+        let needs_interfaces = self.follows_interfaces || (self.is_stale && self.has_addresses());
+        let interfaces = if needs_interfaces { host.addresses().await? } else { Vec::new() };
+        // Each pod's link has one.
+        let is_link_local = |address: &IpAddr| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+        let interfaces: BTreeSet<IpAddr> = interfaces.into_iter().filter(|address| !is_link_local(address)).collect();
+        self.is_stale |= self.follows_interfaces && interfaces != self.guard.interfaces;
         if !self.is_stale {
             return Ok(false);
         }
+
         let ports = self.services.values().flat_map(|claims| &claims.ports).copied().collect();
         let mut listeners = self.listeners.scan(host, &ports).await?;
         listeners.extend(&self.reserved);
-        let interfaces = if self.has_addresses() { host.addresses().await? } else { Vec::new() };
-        // Each pod's link has one.
-        let is_link_local = |address: &IpAddr| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
         let Cluster { own_node, other_nodes, pod_networks, kubelet_ports, servers } = self.cluster.clone();
         let reserved = self.reserved.iter().map(|(protocol, socket)| (*protocol, socket.port()));
         let guard = Guard {
             own_node,
-            interfaces: interfaces.into_iter().filter(|address| !is_link_local(address)).collect(),
+            interfaces,
             other_nodes,
             pod_networks,
             node_ports: kubelet_ports.into_iter().map(|port| (Proto::Tcp, port)).chain(reserved).collect(),

@@ -173,12 +173,30 @@ impl Rules {
     }
 
     async fn update_guard(&mut self) -> Result<bool, Error> {
+        let before = (self.mode == Mode::Ipvs).then(|| self.exposure.guard.interfaces.clone());
         let has_changed = self.exposure.update(&*self.host).await?;
+        if let Some(before) = before {
+            self.replan_endpoints_at(&(&before ^ &self.exposure.guard.interfaces));
+        }
         if has_changed {
             self.families.iter_mut().for_each(|family| family.planner.set_guard(self.exposure.guard.clone()));
             self.dirty.extend(self.exposure.services().cloned());
         }
         Ok(has_changed)
+    }
+
+    /// Makes the next sync plan the Services that have an endpoint at one of these addresses.
+    fn replan_endpoints_at(&mut self, changed: &BTreeSet<IpAddr>) {
+        if changed.is_empty() {
+            return;
+        }
+        for (service, slices) in &self.slices {
+            let endpoints = slices.values().flat_map(|slice| slice.endpoints.iter().flatten());
+            let mut addresses = endpoints.filter_map(|endpoint| endpoint.addresses.first()?.parse::<IpAddr>().ok());
+            if addresses.any(|address| changed.contains(&address)) {
+                self.dirty.insert(service.clone());
+            }
+        }
     }
 
     pub(crate) fn set_pod_cidrs(&mut self, cidrs: &[IpNet]) {

@@ -2,6 +2,7 @@
 
 mod guard;
 mod memory;
+mod modes;
 
 use coracle_json::{Value, json};
 use coracle_nft::{Change, Expr, Family, Parts, Proto, Rule, Table};

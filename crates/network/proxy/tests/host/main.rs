@@ -9,10 +9,11 @@ use std::sync::Arc;
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_cri::{PodNetwork, PodNetworkRequest};
-use coracle_host_net::Kernel;
 use coracle_host_net::lab::{self, Namespace};
+use coracle_host_net::{HostNet as _, Kernel};
 use coracle_json::{Value, json};
 use coracle_network::Network;
+use coracle_nft::{ChainHook, Change, Expr, Family, Hook, Parts, Proto, Rule};
 use coracle_proxy::{Config, Mode, Rules};
 
 const HOST: &str = "192.0.2.1";
@@ -213,6 +214,17 @@ fn an_endpoint_can_be_on_the_host(fixture: &Fixture) {
             assert!(reply.starts_with("host "), "{address}: {reply}");
         }
     }
+
+    // A firewall sees the port of the endpoint, and not that of the Service.
+    fixture.host.block_on(async || {
+        let refuse = Rule::new(vec![Expr::L4Proto(Proto::Tcp), Expr::DestinationPort(80), Expr::Reject]);
+        let mut firewall = Parts::default();
+        firewall.base_chain("input", ChainHook::filter(Hook::Input, 0), vec![refuse]);
+        let changes = [vec![Change::ReplaceTable], firewall.changes_from_empty()].concat();
+        Kernel::new().expect("netlink").apply(Family::Ip, "wall", &changes).await.expect("a firewall");
+    });
+    assert_eq!(fixture.pods[0].call_tcp("10.96.0.1:8000"), "ConnectionRefused");
+    assert_eq!(fixture.outside.call_tcp(&format!("{HOST}:30080")), "ConnectionRefused");
 }
 
 fn node_ports_are_served_on_every_address(fixture: &Fixture) {
