@@ -30,7 +30,7 @@ pub struct Options {
     #[arg(value_name = "FILE", required_unless_present_any = ["rollback", "kubernetes_version"])]
     files: Vec<PathBuf>,
     /// Raises the cluster's Kubernetes version, after a backup, if all nodes serve it. It cannot be lowered again.
-    #[arg(long, value_name = "VERSION", value_parser = crate::flags::kubernetes_version::known)]
+    #[arg(long, value_name = "VERSION")]
     #[arg(conflicts_with_all = ["files", "rollback", "skip_workload_checks", "timeout"])]
     kubernetes_version: Option<coracle_api_meta::KubeVersion>,
     /// Takes back the latest upgrade, workers first. Objects and volumes stay as they are.

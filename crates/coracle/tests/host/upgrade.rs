@@ -51,6 +51,7 @@ fn format_1_fixture_opens() {
     run(Command::new("ln").arg("-sfn").arg(cluster.scratch()).arg(FIXTURE_ROOT));
     cluster.up().expect("start on the fixture");
     assert_data_is_intact(&cluster.kubectl("default"));
+    assert!(cluster.kubectl("default").ok(&["get", "--raw", "/version"]).contains("v1.36."), "it keeps its version");
     drop(cluster);
     std::fs::remove_file(FIXTURE_ROOT).expect("remove the link");
 }

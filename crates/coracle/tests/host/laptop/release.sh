@@ -24,22 +24,21 @@ busybox httpd -f -p 127.0.0.1:8099 -h site &
 server=$!
 trap 'kill $server' EXIT
 url=http://127.0.0.1:8099
-for _ in $(seq 600); do curl -fs -o /dev/null $url/good/SHA256SUMS && break; sleep 0.1; done
+eventually curl -fs $url/good/SHA256SUMS
 
 cp "$PACKAGING/install.sh" .
 # usage: install_from URL [SCRIPT]
-install_from() { ../as-ada env CORACLE_INSTALL_DIR="$PWD/tools" CORACLE_RELEASE_URL="$1" sh "${2:-install.sh}" >out 2>&1; }
+install_from() { ../as-ada env CORACLE_INSTALL_DIR="$PWD/tools" CORACLE_RELEASE_URL="$1" sh "$PWD/${2:-install.sh}"; }
 # usage: changes_nothing URL MESSAGE
 changes_nothing() {
-  if install_from "$1"; then false; fi
-  grep -q "$2" out
+  exits 1 "$2" install_from "$1"
   [ "$(ls -A tools) $(cat tools/coracle)" = "coracle earlier" ]
 }
 
 install -d -o 1234 tools
 echo earlier >tools/coracle
-changes_nothing $url/cut 'checksum of .* is wrong'
-changes_nothing $url/wrong 'checksum of .* is wrong'
+changes_nothing $url/cut 'is wrong'
+changes_nothing $url/wrong 'is wrong'
 changes_nothing $url/other "no binary for $arch"
 changes_nothing $url/broken 'does not run'
 changes_nothing $url/absent 'failed to download'

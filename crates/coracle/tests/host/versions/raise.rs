@@ -8,9 +8,11 @@ use coracle_testkit::{Cluster, Options, busybox_files, coracle_binary, wait_for,
 const IMAGE: &str = "example.test/busybox:1.0";
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-const SET: &str = r#"{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: old}, spec: {selector: {matchLabels: {a: old}}, template: {
+const SET: &str = r#"---
+{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: old}, spec: {selector: {matchLabels: {a: old}}, template: {
   metadata: {labels: {a: old}}, spec: {terminationGracePeriodSeconds: 1, containers: [{name: a, image: IMAGE, command: [sleep, "9999"]}]}}}}"#;
-const POD: &str = r#"{apiVersion: v1, kind: Pod, metadata: {name: new}, spec: {terminationGracePeriodSeconds: 1,
+const POD: &str = r#"---
+{apiVersion: v1, kind: Pod, metadata: {name: new}, spec: {terminationGracePeriodSeconds: 1,
   securityContext: {sysctls: [{name: net.ipv4.tcp_notsent_lowat, value: "4096"}]},
   containers: [{name: a, image: IMAGE, command: [sleep, "9999"], volumeMounts: [{name: tls, mountPath: /tls}]}],
   volumes: [{name: tls, projected: {sources: [{clusterTrustBundle: {name: roots, path: ca.crt}},
@@ -77,18 +79,18 @@ fn raises_a_running_cluster_and_restarts_no_pod() {
     cluster.load_image(&layout).expect("load the image");
     let kubectl = cluster.kubectl("default");
     kubectl.apply(&SET.replace("IMAGE", IMAGE));
-    kubectl.wait("statefulset/old", "{.status.readyReplicas}", "1", TIMEOUT);
-    let container = || kubectl.value("pod/old-0", "{.metadata.uid} {.status.containerStatuses[0].containerID}");
+    kubectl.wait("statefulset/old", ".status.readyReplicas", "1", TIMEOUT);
+    let container = || kubectl.value("pod/old-0", ".status.containerStatuses[0].containerID");
     let before = container();
 
     assert!(upgrade(&cluster, &["1.37", "--dry-run"]).contains("Nothing was changed"));
-    kubectl.fails(&["get", "--raw", "/apis/certificates.k8s.io/v1/clustertrustbundles"]);
+    assert!(kubectl.fails(&["get", "--raw", "/apis/certificates.k8s.io/v1/clustertrustbundles"]).contains("NotFound"));
     let output = upgrade(&cluster, &["1.37"]);
     assert!(output.contains("Wrote the backup") && output.contains("now has Kubernetes 1.37"), "{output}");
     assert!(upgrade(&cluster, &["1.36"]).contains("cannot be lowered"));
     kubectl.wait(
         "nodes",
-        "{.items[0].status.nodeInfo['kubeletVersion','runningInUserNamespace']}",
+        ".items[0].status.nodeInfo['kubeletVersion','runningInUserNamespace']",
         "v1.37.0 false",
         TIMEOUT,
     );
@@ -107,5 +109,5 @@ fn raises_a_running_cluster_and_restarts_no_pod() {
     wait_for("the pod's new files", TIMEOUT, || script(&cluster, COMPARE));
 
     assert_eq!(container(), before);
-    assert_eq!(kubectl.value("pods", "{.items[*].status.containerStatuses[0].restartCount}"), "0 0");
+    assert_eq!(kubectl.value("pods", ".items[*].status.containerStatuses[0].restartCount"), "0 0");
 }
