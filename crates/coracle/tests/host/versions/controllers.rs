@@ -81,7 +81,9 @@ fn a_rule_keeps_devices_from_pods(dir: &TestDir) {
         apply(dir, DRA, "DeviceTaintRule", name, json!({"spec": spec}));
     };
     let amounts = json!({"cpu": "1", "memory": "1Gi", "pods": "10"});
-    apply(dir, "v1", "Node", "n", json!({"status": {"capacity": amounts, "allocatable": amounts}}));
+    let status =
+        json!({"capacity": amounts, "allocatable": amounts, "conditions": [{"type": "Ready", "status": "True"}]});
+    apply(dir, "v1", "Node", "n", json!({"status": status}));
     apply(dir, DRA, "DeviceClass", "any", json!({"spec": {}}));
     let slice = json!({"driver": "example.com", "nodeName": "n", "devices": [{"name": "x"}],
         "pool": {"name": "n", "generation": 1, "resourceSliceCount": 1}});
