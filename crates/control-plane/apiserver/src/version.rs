@@ -82,7 +82,7 @@ pub(crate) fn check_start(store: &dyn Store, choice: VersionChoice) -> Result<()
         (Some(Ok(own)), VersionChoice::ForNewCluster(wanted)) if wanted != own => {
             tracing::warn!(
                 "--kubernetes-version {wanted} applies only to a new cluster, and this one keeps {own}; \
-                 `coracle upgrade --kubernetes-version` raises it"
+                 it can only be raised, by `coracle upgrade --kubernetes-version`"
             );
             Ok(())
         }

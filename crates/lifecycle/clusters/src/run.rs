@@ -42,6 +42,9 @@ pub struct Options {
     /// Runs only the control plane, which needs neither root nor user namespaces.
     #[arg(long)]
     no_node: bool,
+    /// The cluster's Kubernetes version, from 1.34 to 1.37 [default: 1.36].
+    #[arg(long, value_name = "VERSION")]
+    kubernetes_version: Option<String>,
     /// Creates the cluster from a backup.
     #[arg(long, value_name = "BACKUP")]
     from: Option<String>,
@@ -67,6 +70,7 @@ impl Options {
             Some(format!("--config={}", self.config.as_deref().unwrap_or_default())),
             self.nodes.map(|count| format!("--nodes={count}")),
             self.no_node.then(|| "--no-node".to_owned()),
+            self.kubernetes_version.as_ref().map(|version| format!("--kubernetes-version={version}")),
             self.from.as_ref().map(|backup| format!("--from={backup}")),
             self.apply.as_ref().map(|dir| format!("--apply={dir}")),
         ];

@@ -27,6 +27,8 @@ impl GzipStream {
         if let Some(length) = u16::try_from(chunk.len()).ok().filter(|length| *length < COMPRESSED_BYTES_MIN) {
             out.extend(stored_block(false, length));
             out.extend_from_slice(chunk);
+            // Go's reader holds back what it has until an empty block follows.
+            out.extend(stored_block(false, 0));
             return Ok(out);
         }
 
@@ -67,6 +69,7 @@ mod tests {
         for chunk in ["long ".repeat(9000), "short".to_owned(), String::new(), "again ".repeat(90_000)] {
             let encoded = stream.encode(chunk.as_bytes())?;
             assert!(encoded.len() < 20_000);
+            assert!(encoded.ends_with(&[0, 0, 0xff, 0xff]), "a sync marker");
             client.write_all(&encoded)?;
             client.flush()?;
             assert!(std::mem::take(client.get_mut()) == chunk.as_bytes());

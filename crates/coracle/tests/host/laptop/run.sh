@@ -13,6 +13,7 @@ END
 # A writer of the kubeconfig need not wait for the lock on its directory.
 coracle cluster run --no-node -- sh -c 'flock --nonblock "${KUBECONFIG%/*}" true'
 coracle cluster run --no-node -- coracle why -A
+says 'Server Version: v1.34' coracle cluster run --no-node --kubernetes-version 1.34 -- coracle kubectl version
 # The command gets a kubectl, and what it leaves behind is ended, in any session.
 says kube-system env PATH=/none "$(command -v coracle)" cluster run --no-node -- kubectl get namespaces
 coracle cluster run --no-node -- sh -c 'exec 9>left; flock 9; coracle kubectl proxy -p 0 & timeout 999 sleep 999 & setsid sleep 999 &'

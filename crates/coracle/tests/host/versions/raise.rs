@@ -95,6 +95,8 @@ fn raises_a_running_cluster_and_restarts_no_pod() {
         TIMEOUT,
     );
 
+    // client-go asks for a compressed watch list.
+    let _ = kubectl.ok(&["wait", "--for=condition=Ready", "pod/old-0", "--timeout=3m"]);
     script(&cluster, PUBLISH).expect("publish a bundle");
     kubectl.apply(&POD.replace("IMAGE", IMAGE));
     wait_for("a request to sign", TIMEOUT, || script(&cluster, SIGN));
@@ -103,8 +105,8 @@ fn raises_a_running_cluster_and_restarts_no_pod() {
     // The next start keeps the version. Its kubelet has lost the key, and the pod keeps its files until a new one is signed.
     cluster.interrupt().expect("stop");
     cluster.up().expect("start again");
-    wait_for("the pod's old files", TIMEOUT, || script(&cluster, COMPARE));
     script(&cluster, PUBLISH).expect("replace the bundle");
+    wait_for("the new bundle beside the old certificate", TIMEOUT, || script(&cluster, COMPARE));
     wait_for("another request", TIMEOUT, || script(&cluster, SIGN));
     wait_for("the pod's new files", TIMEOUT, || script(&cluster, COMPARE));
 

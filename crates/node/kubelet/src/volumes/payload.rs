@@ -18,6 +18,7 @@ use crate::context::Context;
 use crate::fieldpath::{self, DownwardApiValues};
 use crate::{Error, Result};
 
+const PROJECTED: &str = "kubernetes.io~projected";
 const MODE_DEFAULT: i32 = 0o644;
 /// Source: `ServiceAccountTokenProjection.expirationSeconds`.
 const TOKEN_SECONDS_DEFAULT: i64 = 3600;
@@ -33,11 +34,13 @@ pub(crate) struct Round {
     allowance: Allowance,
     /// For the volume that is being built or written.
     reservation: Option<Reservation>,
+    /// The name of that volume.
+    volume: String,
 }
 
 impl Round {
     pub(crate) fn new() -> Self {
-        Self { refresh: None, allowance: Allowance::new(POD_BYTES_MAX), reservation: None }
+        Self { refresh: None, allowance: Allowance::new(POD_BYTES_MAX), reservation: None, volume: String::new() }
     }
 
     fn charge(&mut self, bytes: usize) -> Result<()> {
@@ -65,6 +68,7 @@ pub(crate) async fn of(
     round: &mut Round,
 ) -> Result<Option<Payload>> {
     round.reservation = Some(Reservation::new(&ctx.contents, pod, &volume.name));
+    round.volume.clone_from(&volume.name);
     let payload = build(ctx, pod, volume, downward_values, round).await?;
 
     if let Some(Payload { files, in_memory: true, .. }) = &payload
@@ -100,7 +104,7 @@ async fn build(
     }
     if let Some(source) = &volume.projected {
         let files = projected(ctx, pod, source, downward_values, round).await?;
-        return Ok(Some(Payload { plugin: "kubernetes.io~projected", files, in_memory: true }));
+        return Ok(Some(Payload { plugin: PROJECTED, files, in_memory: true }));
     }
     Ok(None)
 }
@@ -181,19 +185,25 @@ async fn certificate(
     mode: i32,
     round: &mut Round,
 ) -> Result<Files> {
-    let credential = ctx.pod_certificates.get(ctx, pod, source).await?;
-    let key = credential.key_pem.as_str();
-    let chain = credential.chain_pem.as_str();
+    let credential = ctx.pod_certificates.get(ctx, pod, source).await;
+    let dir = super::volume_dir(ctx, pod, PROJECTED, &round.volume);
+    let paths = [
+        (&source.credential_bundle_path, true, true),
+        (&source.key_path, true, false),
+        (&source.certificate_chain_path, false, true),
+    ];
 
     let mut files = Files::new();
-    for (path, parts) in [
-        (&source.credential_bundle_path, [key, chain]),
-        (&source.key_path, [key, ""]),
-        (&source.certificate_chain_path, [chain, ""]),
-    ] {
-        if let Some(path) = path.as_ref().filter(|path| !path.is_empty()) {
-            files.insert(path.clone(), credential_file(pod, parts.concat(), mode, round)?);
-        }
+    for (path, has_key, has_chain) in paths {
+        let Some(path) = path.as_ref().filter(|path| !path.is_empty()) else { continue };
+        let text = match &credential {
+            Ok(new) => {
+                [if has_key { &*new.key_pem } else { "" }, if has_chain { &*new.chain_pem } else { "" }].concat()
+            }
+            // After a restart of the kubelet, containers go on with what the volume has. That is in memory.
+            Err(error) => std::fs::read_to_string(dir.join(path)).map_err(|_| Error::message(error.to_string()))?,
+        };
+        files.insert(path.clone(), credential_file(pod, text, mode, round)?);
     }
     Ok(files)
 }
