@@ -198,6 +198,10 @@ syncFrequency: 1s";
         assert_eq!((settings.has_cpu_quota, settings.seccomp_default, settings.allows_swap), (false, true, true));
         assert_eq!((settings.pods_max, settings.eviction.hard.len()), (16, 2));
 
+        let alone = Sources { file: None, drop_ins: Some(dir.path().to_owned()) };
+        let alone = components::read_agent_kubelet_config(&alone).map_err(|error| anyhow!(error))?;
+        assert!(alone.arguments.contains(&"--seccomp-default=true".to_owned()), "{:?}", alone.arguments);
+
         std::fs::write(dir.path().join("40-other.conf"), "kind: Pod")?;
         assert!(parse(&line, "").is_err_and(|error| error.to_string().contains("40-other.conf: expected apiVersion")));
         Ok(())

@@ -173,12 +173,19 @@ pub(crate) fn sandbox_is_ready(view: &View<'_>) -> bool {
     SandboxAction::of(view) == SandboxAction::Ready
 }
 
+/// Returns whether nothing of the pod can start again: with restart policy `Never`, a sandbox that has had containers is
+/// not replaced.
+pub(crate) fn has_lost_its_only_sandbox(view: &View<'_>) -> bool {
+    let is_lost = matches!(SandboxAction::of(view), SandboxAction::New { existed: true, .. });
+    is_lost && !view.restarts_on_failure() && !view.runtime.containers.is_empty()
+}
+
 /// Plans a new sandbox, unless the pod has nothing left to run.
 fn plan_sandbox(view: &View<'_>, plan: &mut Plan, attempt: u32, existed: bool) {
     // The remains of the broken sandbox must be stopped first.
     plan.kill_pod = existed && (view.runtime.has_running() || view.runtime.ready_sandbox().is_some());
     plan.sandbox_changed = existed;
-    if !view.restarts_on_failure() && attempt != 0 && !view.runtime.containers.is_empty() {
+    if has_lost_its_only_sandbox(view) {
         plan.kill_pod = true;
         plan.sandbox_changed = false;
         return;

@@ -57,6 +57,7 @@ impl Ended {
 /// An eviction or a deadline in `ended` makes the pod `Failed` regardless of its containers' exit codes.
 #[must_use]
 pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Option<&Ended>) -> PodStatus {
+    let terminal = terminal || (crate::plan::has_lost_its_only_sandbox(view) && !view.runtime.has_running());
     let api = view.pod.status.clone().unwrap_or_default();
     let mut new = PodStatus {
         qos_class: Some(qos_class(view.pod).as_str().to_owned()),

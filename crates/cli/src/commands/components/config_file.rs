@@ -4,6 +4,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use coracle_api_meta::{Value, yaml};
+use coracle_json::json;
 use coracle_order::Order as _;
 
 use super::compat::{Flag, Translated};
@@ -67,7 +68,7 @@ impl ConfigFile {
 
     /// Merges the sources, and returns the flags that stand for their fields.
     pub fn load(&self, sources: &Sources) -> Result<Translated, String> {
-        let mut root = sources.file.as_deref().map(|file| self.read(file)).transpose()?.unwrap_or_default();
+        let mut root = sources.file.as_deref().map_or_else(|| Ok(json!({})), |file| self.read(file))?;
         let mut last = None;
         for path in sources.drop_ins.as_deref().map(drop_ins).transpose()?.unwrap_or_default() {
             let failed = |error: String| format!("{}: {error}", path.display());

@@ -42,6 +42,8 @@ struct RuntimeIds {
     containers: Vec<String>,
     container_names: Vec<String>,
     is_static: bool,
+    /// Identifies the manifest from which a static pod was started.
+    manifest_digest: Option<String>,
 }
 
 /// Runs until the kubelet stops, then waits for the workers. Containers keep running.
@@ -130,6 +132,7 @@ impl PodManager {
                 former.iter().find(|(_, known)| known.digest == manifest.digest).map(|(uid, _)| uid.clone());
             let unchanged = unchanged.and_then(|uid| former.remove(&uid));
             let manifest = unchanged.unwrap_or_else(|| manifest.adopt(|uid| self.found.contains_key(uid)));
+            self.terminate_if_outdated(&manifest);
             self.manifests.insert(manifest.pod.uid().to_owned(), manifest);
         }
 
@@ -144,6 +147,18 @@ impl PodManager {
             }
         }
         self.start_static_pods();
+    }
+
+    /// Terminates the pod of a manifest that has a UID of its own, if the manifest changed while the kubelet was stopped.
+    fn terminate_if_outdated(&mut self, manifest: &Manifest) {
+        let uid = manifest.pod.uid();
+        let started_from = self.found.get(uid).and_then(|found| found.manifest_digest.as_deref());
+        if started_from.is_some_and(|digest| !manifest.has_digest(digest))
+            && let Some(found) = self.found.remove(uid)
+        {
+            self.terminate_orphan(uid.to_owned(), found);
+            self.ending.push(manifest.pod.clone());
+        }
     }
 
     /// Lets the replacements of static pods start, if a pod that has ended was one of those.
@@ -228,15 +243,20 @@ impl PodManager {
     /// Terminates pods that exist only in the runtime.
     fn terminate_orphans(&mut self) {
         for (uid, found) in std::mem::take(&mut self.found) {
-            let containers = found.container_names.iter();
-            let containers = containers.map(|name| Container { name: name.clone(), ..Container::default() });
-            let pod = Worker::orphan(&found.namespace, &found.name, &uid, containers.collect());
-            tracing::info!(pod = found.name, namespace = found.namespace, uid, "terminating orphaned pod");
-            let Some(inbox) = self.ctx.workers.open(&uid) else { continue };
-            post_runtime_ids(&inbox, found);
-            inbox.post(|updates| updates.gone = true);
-            self.spawn(uid, Worker::new(self.ctx.clone(), inbox, pod, None));
+            self.terminate_orphan(uid, found);
         }
+    }
+
+    fn terminate_orphan(&mut self, uid: String, found: RuntimeIds) {
+        let containers = found.container_names.iter();
+        let containers = containers.map(|name| Container { name: name.clone(), ..Container::default() });
+        let pod = Worker::orphan(&found.namespace, &found.name, &uid, containers.collect());
+        tracing::info!(pod = found.name, namespace = found.namespace, uid, "terminating orphaned pod");
+        let Some(inbox) = self.ctx.workers.open(&uid) else { return };
+
+        post_runtime_ids(&inbox, found);
+        inbox.post(|updates| updates.gone = true);
+        self.spawn(uid, Worker::new(self.ctx.clone(), inbox, pod, None));
     }
 
     fn spawn(&mut self, uid: String, worker: Worker) {
@@ -440,6 +460,7 @@ async fn try_list_runtime_pods(ctx: &Ctx) -> coracle_cri::Result<BTreeMap<String
         found.namespace = sandbox.metadata.namespace;
         found.name = sandbox.metadata.name;
         found.is_static = sandbox.annotations.get(static_pods::SOURCE).is_some_and(|source| source != "api");
+        found.manifest_digest = sandbox.annotations.get(static_pods::HASH).filter(|_| found.is_static).cloned();
         found.sandboxes.push(sandbox.id);
     }
     for container in ctx.runtime.list_containers().await? {

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::context::Ctx;
 
 pub(super) const SOURCE: &str = "kubernetes.io/config.source";
-const HASH: &str = "kubernetes.io/config.hash";
+pub(super) const HASH: &str = "kubernetes.io/config.hash";
 const SEEN: &str = "kubernetes.io/config.seen";
 /// The delay before a deleted mirror pod is recreated. `kubectl delete` checks that the name is gone before it watches,
 /// and would wait forever if a new pod already had that name.
@@ -60,6 +60,11 @@ impl Manifest {
             meta.annotations.get_or_insert_default().insert(HASH.to_owned(), self.text_digest.clone());
         }
         self
+    }
+
+    /// Returns whether this release or an earlier one gives the manifest that digest.
+    pub(super) fn has_digest(&self, digest: &str) -> bool {
+        digest == self.digest || digest == self.text_digest
     }
 }
 
@@ -170,7 +175,15 @@ fn read_manifests(dir: &Path, node_name: &str) -> (Vec<Manifest>, BTreeMap<PathB
             Err(error) => drop(rejected.insert(path, error)),
         }
     }
-    (pods.into_values().map(|(_, manifest)| manifest).collect(), rejected)
+
+    let mut by_uid = BTreeMap::new();
+    for (path, manifest) in pods.values() {
+        if let Some(earlier) = by_uid.insert(manifest.pod.uid().to_owned(), path) {
+            rejected.insert(earlier.clone(), format!("{} has a pod with the same UID", path.display()));
+        }
+    }
+    let accepted = pods.into_values().filter(|(path, _)| !rejected.contains_key(path));
+    (accepted.map(|(_, manifest)| manifest).collect(), rejected)
 }
 
 fn read_file(path: &Path, node_name: &str) -> Result<Manifest, String> {
@@ -184,6 +197,10 @@ fn read_file(path: &Path, node_name: &str) -> Result<Manifest, String> {
     let pod = Pod::from_value(&value).map_err(|error| error.to_string())?;
     if pod.name().is_empty() || pod.spec.is_none() {
         return Err("not a pod: metadata.name and spec are required".to_owned());
+    }
+    // The UID names the pod's directory, which is removed with the pod.
+    if matches!(pod.uid(), "." | "..") || pod.uid().contains(['/', '\0']) {
+        return Err(format!("metadata.uid: Invalid value: {:?}: must be usable as a file name", pod.uid()));
     }
     check_references(&pod)?;
 
@@ -416,6 +433,8 @@ mod tests {
         let path = dir.path().join("a.yaml");
         for (name, container, reason) in [
             ("Bad_", "{name: c, image: i}", r#"metadata.name: Invalid value: "Bad_-n1": "#),
+            ("a, uid: ../mine", "{name: c, image: i}", r#"metadata.uid: Invalid value: "../mine": "#),
+            ("a, uid: ..", "{name: c, image: i}", r#"metadata.uid: Invalid value: "..": "#),
             ("a", "{name: c}", "spec.containers[0].image: Required value"),
             ("a", "{name: '', image: i}", "spec.containers[0].name: Required value"),
             ("a", "{name: c, image: i}, {name: c, image: i}", "spec.containers[1].name: Duplicate value"),
@@ -443,6 +462,19 @@ mod tests {
         let found: Vec<_> = pods.iter().map(|it| (it.pod.name(), image(&it.pod).unwrap_or_default())).collect();
         assert_eq!(found, [("a-n1", "old".to_owned()), ("b-n1", "other".to_owned())]);
         assert_eq!(rejected.into_keys().collect::<Vec<_>>(), [dir.path().join("a.yaml")]);
+    }
+
+    #[test]
+    fn a_copied_uid_is_reported() {
+        let dir = tempfile::tempdir().expect("create directory");
+        for name in ["a", "b"] {
+            let text = format!("metadata: {{name: {name}, uid: u}}\nspec: {{containers: [{{name: c, image: i}}]}}\n");
+            std::fs::write(dir.path().join(name), text).expect("write");
+        }
+
+        let (pods, rejected) = read_manifests(dir.path(), "n1");
+        assert_eq!(pods.iter().map(|it| it.pod.name()).collect::<Vec<_>>(), ["b-n1"]);
+        assert_eq!(rejected.into_keys().collect::<Vec<_>>(), [dir.path().join("a")]);
     }
 
     /// Such pods could not run without the API server, which would also reject their mirror pods.

@@ -12,15 +12,22 @@ fn manifest(argument: &str) -> String {
 
 #[tokio::test]
 async fn an_edit_restarts_a_pod_with_its_own_uid_and_the_mirror_lasts_until_the_end() {
-    let node = TestNode::start_with(|config| {
+    let mut node = TestNode::start_with(|config| {
         let dir = config.root_dir.with_file_name("manifests");
         std::fs::create_dir(&dir).expect("create directory");
         config.static_pod_dir = Some(dir);
     })
     .await;
 
-    for argument in ["first", "second"] {
+    for (argument, is_stopped) in [("first", false), ("second", false), ("third", true)] {
+        if is_stopped {
+            node.stop_kubelet().await;
+        }
         node.set_manifest(Some(&manifest(argument)));
+        if is_stopped {
+            node.start_kubelet().await;
+        }
+
         let runs = |mirror: &Value| {
             let id = node.runtime.running("app");
             mirror["spec"]["containers"][0]["args"][0] == argument

@@ -399,6 +399,28 @@ fn recreates_a_lost_sandbox() {
 }
 
 #[test]
+fn a_pod_that_gets_no_second_sandbox_fails() {
+    for (containers, running) in [
+        (r#""containers":[{"name":"a","restartPolicy":"Always"},{"name":"b"}]"#, &["a", "b"][..]),
+        (
+            r#""initContainers":[{"name":"a","restartPolicy":"Always","startupProbe":{"exec":{"command":["x"]}}}],
+            "containers":[{"name":"b"}]"#,
+            &["a"],
+        ),
+    ] {
+        let mut sim = Simulation::new(&format!(r#"{{"restartPolicy":"Never",{containers}}}"#));
+        sim.sync();
+
+        for name in running {
+            sim.exit(name, 137);
+        }
+        sim.runtime.sandboxes.iter_mut().for_each(|item| item.state = coracle_cri::SandboxState::NotReady);
+        sim.sync();
+        assert_eq!(sim.status.phase.as_deref(), Some("Failed"), "{}", sim.log);
+    }
+}
+
+#[test]
 fn restart_rule_restarts_all_containers() {
     let spec = r#"{"restartPolicy":"Never","containers":[{"name":"a","restartPolicy":"Never","restartPolicyRules":
         [{"action":"RestartAllContainers","exitCodes":{"operator":"In","values":[42]}}]},{"name":"b"}]}"#;
