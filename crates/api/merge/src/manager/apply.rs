@@ -2,6 +2,7 @@
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
+use coracle_api_schema::Type;
 
 use super::conflict::{ApplyError, ConflictingFields};
 use super::entries::{self, Entry, Managed, ManagerId, Operation};
@@ -96,7 +97,9 @@ impl FieldManager<'_> {
         let object = match last.as_ref().filter(dropped) {
             Some(last) => {
                 sets.values_mut().for_each(|entry| updater.read(entry));
-                updater.prune(merged, &sets, last)
+                let mut pruned = updater.prune(merged, &sets, last);
+                self.keep_applied_empties(&mut pruned, attempt.applied);
+                pruned
             }
             None => merged,
         };
@@ -113,6 +116,16 @@ impl FieldManager<'_> {
         sets.retain(|_, entry| !entry.set.is_empty());
         *managed = sets;
         Ok(object)
+    }
+
+    /// Pruning makes an emptied object null. In a custom resource, where upstream then fails validation, one that was
+    /// applied as `{}` stays.
+    fn keep_applied_empties(&self, pruned: &mut Value, applied: &Value) {
+        if self.ty.is_some_and(|ty| matches!(self.schemas.get(ty), Type::Struct(root) if !root.name.is_empty())) {
+            return;
+        }
+        let applied_again = merge(self.types(), self.shape(), pruned, applied);
+        fill_nulls(pruned, &applied_again);
     }
 
     /// Removes the conflicts on fields that still have their client-side applied value, which `kubectl` may take over.
@@ -133,6 +146,18 @@ impl FieldManager<'_> {
             }
             None => conflicting,
         }
+    }
+}
+
+/// Replaces each null in `value` with what `from` has at its place.
+fn fill_nulls(value: &mut Value, from: &Value) {
+    match value {
+        Value::Null => *value = from.clone(),
+        Value::Object(fields) => fields.into_iter().for_each(|(key, field)| fill_nulls(field, &from[key.as_str()])),
+        Value::Array(items) => {
+            items.iter_mut().zip(from.as_array().into_iter().flatten()).for_each(|(item, from)| fill_nulls(item, from));
+        }
+        _ => {}
     }
 }
 

@@ -258,6 +258,8 @@ pub(super) fn go_field_value<'v>(
         Value::Null => !field.omit_empty && (!is_struct || field.pointer),
         _ if field.pointer => true,
         Value::Object(map) if is_struct => !(field.omit_zero && map.is_empty()),
+        // Embedded JSON is bytes, so `{}` is not empty.
+        Value::Object(_) if matches!(types.schemas.get(field.ty), Type::Any) => true,
         Value::Object(map) => !(field.omit_empty && map.is_empty()),
         Value::Array(list) => !(field.omit_empty && list.is_empty()),
         Value::String(text) => !(field.omit_empty && text.is_empty()),

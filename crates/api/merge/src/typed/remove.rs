@@ -5,7 +5,8 @@ use coracle_api_meta::{Map, Value};
 use super::shape::{Atom, ListAtom, MapAtom, Shape, Types};
 use crate::fields::FieldSet;
 
-/// Returns the value without the fields in `set`. Objects and lists that become empty are kept.
+/// Returns the value without the fields in `set`. An object or list that becomes empty is `Null`, which is how an
+/// applied `null` takes effect. Source: `removingWalker`.
 pub(crate) fn remove_items(types: Types<'_>, shape: Shape, value: &Value, set: &FieldSet) -> Value {
     if set.is_empty() {
         return value.clone();
@@ -23,17 +24,8 @@ fn visit(types: Types<'_>, shape: Shape, value: &Value, set: &FieldSet) -> Value
     }
 }
 
-fn below(types: Types<'_>, shape: Shape, value: &Value, set: &FieldSet) -> Value {
-    match (visit(types, shape, value, set), value) {
-        (Value::Null, Value::Object(_)) => Value::Object(Map::new()),
-        (Value::Null, Value::Array(_)) => Value::Array(Vec::new()),
-        (kept, _) => kept,
-    }
-}
-
 fn items(types: Types<'_>, list: ListAtom<'_>, values: &[Value], set: &FieldSet) -> Value {
     let mut kept = Vec::with_capacity(values.len());
-    let mut had_matches = false;
     for value in values {
         let Ok(element) = types.item_element(list, value) else {
             kept.push(value.clone());
@@ -43,32 +35,27 @@ fn items(types: Types<'_>, list: ListAtom<'_>, values: &[Value], set: &FieldSet)
             continue;
         }
         match set.child(&element).filter(|set| !set.is_empty()) {
-            Some(set) => {
-                had_matches = true;
-                kept.push(below(types, list.item, value, set));
-            }
+            Some(set) => kept.push(visit(types, list.item, value, set)),
             None => kept.push(value.clone()),
         }
     }
-    if kept.is_empty() && !had_matches { Value::Null } else { Value::Array(kept) }
+    if kept.is_empty() { Value::Null } else { Value::Array(kept) }
 }
 
 fn fields(types: Types<'_>, map: MapAtom<'_>, values: &Map, set: &FieldSet) -> Value {
     let mut kept = Map::with_capacity(values.len());
-    let mut had_matches = false;
     for (key, value) in values {
         if set.has_field(key) {
             continue;
         }
         match set.child_field(key).filter(|set| !set.is_empty()) {
             Some(set) => {
-                had_matches = true;
-                kept.insert(key.clone(), below(types, map.lenient_child(key).1, value, set));
+                kept.insert(key.clone(), visit(types, map.lenient_child(key).1, value, set));
             }
             None => {
                 kept.insert(key.clone(), value.clone());
             }
         }
     }
-    if kept.is_empty() && !had_matches { Value::Null } else { Value::Object(kept) }
+    if kept.is_empty() { Value::Null } else { Value::Object(kept) }
 }

@@ -262,3 +262,23 @@ fn scaling_moves_the_replicas() {
         .assert_eq(&moved[0].to_string());
     assert!(moved[1]["fieldsV1"]["f:spec"].get("f:replicas").is_none());
 }
+
+#[test]
+fn an_applied_null_removes_what_was_applied() {
+    let config = |strategy: Value, variable: Value| {
+        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"},
+            "spec": {"strategy": strategy, "template": {"spec": {"containers": [{"name": "a", "env": [variable]}]}}}})
+    };
+    let source = json!({"name": "A", "valueFrom": {"secretKeyRef": {"name": "a", "key": "a"}}});
+    let first = config(json!({"rollingUpdate": {"maxSurge": 1}}), source);
+    let second = config(
+        json!({"type": "Recreate", "rollingUpdate": null}),
+        json!({"name": "A", "value": "a", "valueFrom": null}),
+    );
+
+    let result = with_manager(&first, "", &FieldFilter::All, |fields| {
+        let live = fields.apply(None, &first, "m", false).expect("creates");
+        fields.apply(Some(&live), &second, "m", false).expect("no conflict")
+    });
+    assert_eq!(result["spec"], second["spec"]);
+}

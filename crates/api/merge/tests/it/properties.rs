@@ -140,6 +140,14 @@ fn typed(mut object: Value) -> Value {
     object
 }
 
+/// Pruning makes an emptied `spec` null, which decoding turns into the empty struct.
+fn decoded(mut object: Value) -> Value {
+    if object["spec"].is_null() {
+        object["spec"] = json!({});
+    }
+    object
+}
+
 /// Returns whether `whole` contains all of `part`, matching list items in any order.
 fn contains(whole: &Value, part: &Value) -> bool {
     match (whole, part) {
@@ -232,7 +240,7 @@ proptest! {
         let (schemas, ty) = common::workload();
         with_manager(&schemas, Some(ty), |fields| {
             let live = fields.apply(None, &first, "a", false).expect("creates");
-            let once = fields.apply(Some(&live), &config, "a", false).expect("no conflict");
+            let once = decoded(fields.apply(Some(&live), &config, "a", false).expect("no conflict"));
             let twice = fields.apply(Some(&once), &config, "a", false).expect("no conflict");
             prop_assert_eq!(&once, &twice);
             prop_assert!(contains(&once, &config));
@@ -276,7 +284,7 @@ proptest! {
         let (schemas, ty) = common::workload();
         with_manager(&schemas, Some(ty), |fields| {
             let live = fields.apply(None, &first, "a", false).expect("creates");
-            let moved = fields.apply(Some(&live), &config, "a", false).expect("no conflict");
+            let moved = decoded(fields.apply(Some(&live), &config, "a", false).expect("no conflict"));
             let created = fields.apply(None, &config, "a", false).expect("creates");
             prop_assert!(contains(&created, &config));
             let bare = |object: &Value| { let mut object = object.clone(); object["metadata"]["managedFields"] = Value::Null; object };
