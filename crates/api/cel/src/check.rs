@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use coracle_api_meta::Gate;
 use regex::Regex;
 
 use crate::{
@@ -17,6 +18,9 @@ use crate::{
 
 /// Declared only in environments that build patches, like the patch object types. Source: `hasPatchTypes`.
 const PATCHES_ONLY: &str = "jsonpatch.escapeKey";
+
+/// The functions of cel-go's extension for lists, which also has the macro `sortBy`.
+const LISTS_EXTENSION: [&str; 6] = ["distinct", "flatten", "lists.range", "reverse", "slice", "sort"];
 
 /// The type of an expression and its maximum cost.
 pub(crate) struct Checked {
@@ -252,7 +256,7 @@ impl<'e> Checker<'e> {
             return (self.issue(at, "undeclared reference to 'jsonpatch' (in container '')".to_owned()), (0, None));
         }
         let all = sig::overloads(name);
-        if all.is_empty() {
+        if all.is_empty() || (LISTS_EXTENSION.contains(&name) && !self.env.version.has(Gate::CelListsExtension)) {
             let text = format!("undeclared reference to '{name}' (in container '')");
             return (self.issue(at, text), (0, None));
         }
@@ -374,6 +378,10 @@ impl<'e> Checker<'e> {
     }
 
     fn comprehension(&mut self, at: usize, comprehension: &Comprehension) -> NodeInfo {
+        if matches!(comprehension.kind, ComprehensionKind::SortBy) && !self.env.version.has(Gate::CelListsExtension) {
+            self.issue(at, "undeclared reference to 'sortBy' (in container '')".to_owned());
+        }
+
         let range = self.expr(&comprehension.range);
         let locals = self.locals(comprehension, &range);
         let first = locals[0].1.clone();

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use coracle_api_meta::{Gate, KubeVersion};
+
 use crate::{Env, ObjectType, Ty};
 
 const NAME_CHARS_MAX: u64 = 63;
@@ -11,11 +13,17 @@ const FIELDS_MAX: u64 = 32;
 /// Returns the environment that declares `device`.
 #[must_use]
 pub fn device_env() -> Env {
-    Env { allow_bind: true, ..Env::default() }.with("device", Ty::Object(Arc::new(Device)))
+    device_env_in(KubeVersion::NEWEST)
+}
+
+/// Like [`device_env`], with only what new selectors may use in a Kubernetes version.
+#[must_use]
+pub fn device_env_in(version: KubeVersion) -> Env {
+    Env { allow_bind: true, version, ..Env::default() }.with("device", Ty::Object(Arc::new(Device(version))))
 }
 
 #[derive(Debug)]
-struct Device;
+struct Device(KubeVersion);
 
 impl ObjectType for Device {
     fn name(&self) -> &str {
@@ -29,7 +37,7 @@ impl ObjectType for Device {
             "driver" => Ty::String(NAME_CHARS_MAX),
             "attributes" => by_domain(Ty::Dyn),
             "capacity" => by_domain(Ty::Opaque("kubernetes.Quantity")),
-            "allowMultipleAllocations" => Ty::Bool,
+            "allowMultipleAllocations" if self.0.has(Gate::DRAConsumableCapacity) => Ty::Bool,
             _ => return None,
         })
     }

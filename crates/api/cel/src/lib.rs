@@ -28,9 +28,10 @@ mod val;
 
 use std::{fmt, sync::Arc};
 
+use coracle_api_meta::KubeVersion;
 use coracle_api_meta::regexp::SizeBudget;
 
-pub use device::device_env;
+pub use device::{device_env, device_env_in};
 pub use error::{CompileError, EvalError, Issue};
 pub use eval::Meter;
 pub use names::unescape;
@@ -61,6 +62,8 @@ pub struct Env {
     pub allow_bind: bool,
     /// The size budget for regular expressions, shared by all clones of this environment.
     pub patterns: Arc<SizeBudget>,
+    /// Decides which functions exist. Only the validation of new expressions sets it, so stored ones always compile.
+    pub version: KubeVersion,
 }
 
 impl Env {

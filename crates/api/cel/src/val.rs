@@ -351,11 +351,11 @@ impl<'a> Val<'a> {
             let Some(keys) = self.keys() else {
                 return a.zip(b).all(|(a, b)| a.equals(&b, work));
             };
-            let existing: HashMap<String, Self> = a.map(|item| (item.item_key(keys, work), item)).collect();
-            let is_known = |item: &Self| {
-                existing.get(&item.item_key(keys, work)).is_some_and(|candidate| candidate.equals(item, work))
-            };
-            return b.all(|item| is_known(&item));
+            // Each item matches once, or a list with duplicates would equal a set that has further items.
+            let mut existing: HashMap<String, Self> = a.map(|item| (item.item_key(keys, work), item)).collect();
+            return b.all(|item| {
+                existing.remove(&item.item_key(keys, work)).is_some_and(|found| found.equals(&item, work))
+            });
         }
         let (Some(a), Some(b)) = (self.entries(), other.entries()) else { return false };
         let named: HashMap<&str, &Self> =

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock, Weak};
 
 use coracle_api_cel::{Env, ObjectType, Ty, compile};
-use coracle_api_meta::{FieldError, FieldPath, Value};
+use coracle_api_meta::{FieldError, FieldPath, KubeVersion, Value};
 use coracle_order::CollectOrdered as _;
 
 use crate::{input::environment, mutating};
@@ -129,9 +129,9 @@ fn request() -> Ty {
 }
 
 /// Returns the environment for validation, with typed `request` and `namespaceObject`.
-fn validation_env(has_params: bool) -> Env {
+fn validation_env(version: KubeVersion, has_params: bool) -> Env {
     let namespace = [("metadata", Ty::Dyn), ("spec", Ty::Dyn), ("status", Ty::Dyn)];
-    let env = replace(environment(has_params), "request", request());
+    let env = replace(Env { version, ..environment(has_params) }, "request", request());
     replace(env, "namespaceObject", object_type("kubernetes.Namespace", &namespace))
 }
 
@@ -147,11 +147,11 @@ fn without(mut env: Env, start: &str) -> Env {
 
 /// Validates the expressions of an `admissionregistration.k8s.io` object of the given kind.
 #[must_use]
-pub fn expression_errors(kind: &str, object: &Value) -> Vec<FieldError> {
+pub fn expression_errors(version: KubeVersion, kind: &str, object: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     match kind {
         "ValidatingWebhookConfiguration" | "MutatingWebhookConfiguration" => {
-            let env = without(validation_env(false), VARIABLES);
+            let env = without(validation_env(version, false), VARIABLES);
             for (index, webhook) in items(&object["webhooks"]) {
                 let path = FieldPath::new("webhooks").index(index);
                 check_each(
@@ -164,7 +164,7 @@ pub fn expression_errors(kind: &str, object: &Value) -> Vec<FieldError> {
                 );
             }
         }
-        "ValidatingAdmissionPolicy" | "MutatingAdmissionPolicy" => check_policy(object, &mut errors),
+        "ValidatingAdmissionPolicy" | "MutatingAdmissionPolicy" => check_policy(version, object, &mut errors),
         _ => {}
     }
     errors
@@ -173,8 +173,8 @@ pub fn expression_errors(kind: &str, object: &Value) -> Vec<FieldError> {
 /// Validates the CEL device selectors anywhere in a DeviceClass, ResourceClaim or ResourceClaimTemplate.
 /// Source: `validateCELSelector`, `k8s.io/dynamic-resource-allocation/cel`.
 #[must_use]
-pub fn device_errors(object: &Value) -> Vec<FieldError> {
-    let env = coracle_api_cel::device_env();
+pub fn device_errors(version: KubeVersion, object: &Value) -> Vec<FieldError> {
+    let env = coracle_api_cel::device_env_in(version);
     let mut errors = Vec::new();
     check_device_selectors(&object["spec"], &FieldPath::new("spec"), &env, &mut errors);
     errors
@@ -206,10 +206,10 @@ fn check_device_selectors(value: &Value, path: &FieldPath, env: &Env, errors: &m
     }
 }
 
-fn check_policy(object: &Value, errors: &mut Vec<FieldError>) {
+fn check_policy(version: KubeVersion, object: &Value, errors: &mut Vec<FieldError>) {
     let spec = &object["spec"];
     let path = FieldPath::new("spec");
-    let env = Env { objects: Some(mutating::objects()), ..validation_env(spec["paramKind"].is_object()) };
+    let env = Env { objects: Some(mutating::objects()), ..validation_env(version, spec["paramKind"].is_object()) };
     let conditions_env = without(env.clone(), VARIABLES);
     check_each(
         &spec["matchConditions"],

@@ -192,6 +192,10 @@ fn metrics_to_v1(metrics: &[Value], sources: &[(&str, FieldMap)]) -> Value {
             let found = mapping.iter().filter_map(|(name, path)| Some((*name, metric.get(kind)?.at(path)?.clone())));
             let fields: Map<String, Value> = found.map(|(name, value)| (name.to_owned(), value)).collect();
             out[*kind] = fields.into();
+            // The field is required in `v1`.
+            if mapping.iter().any(|(name, _)| *name == "currentAverageUtilization") {
+                set_default(&mut out[*kind], "currentAverageValue", "0");
+            }
         }
         out
     };
@@ -237,6 +241,12 @@ fn cpu_metric(percent: i64) -> Value {
 
 /// Default target CPU utilization. Source: `autoscaling.DefaultCPUUtilization`.
 const CPU_PERCENT: i64 = 80;
+
+/// Gives a `v1` HPA the default target and the annotations that it will have when it is read back.
+pub(crate) fn complete_autoscaler_v1(object: &mut Value) {
+    autoscaler_to_v2(object);
+    autoscaler_to_v1(object);
+}
 
 fn autoscaler_to_v2(object: &mut Value) {
     let metrics = take_annotation(object, METRICS);

@@ -360,8 +360,17 @@ impl<'v> Cursor<'v> {
 
     /// Reports `field is immutable` unless the value is semantically equal to `old`.
     pub fn immutable(&self, errors: &mut Errors, old: &Self) {
-        if !crate::equality::semantic_eq(self.value, old.value) {
+        if !self.is_same(old) {
             self.invalid(errors, IMMUTABLE);
+        }
+    }
+
+    /// Returns true if the value is semantically equal to `old`, as a value of this field.
+    #[must_use]
+    pub fn is_same(&self, old: &Self) -> bool {
+        match self.node().segment {
+            Segment::Field(name) => crate::equality::field_eq(name, self.value, old.value),
+            _ => crate::equality::semantic_eq(self.value, old.value),
         }
     }
 

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use coracle_api_meta::{Value, names};
+use coracle_api_meta::{Gate, KubeVersion, Value, names};
 
 macro_rules! regex {
     ($text:expr) => {{
@@ -154,9 +154,15 @@ fn octet(text: &str) -> Option<u8> {
     digits.then(|| text.parse().ok()).flatten()
 }
 
-/// Checks that an IP address is unambiguous. It need not be canonical. Source: `IsValidIPForLegacyField`.
+/// Checks an IP address in a field that predates strict parsing. Source: `IsValidIPForLegacyField`.
 #[must_use]
-pub fn ip_legacy(text: &str) -> Vec<String> {
+pub fn ip_legacy(text: &str, version: KubeVersion) -> Vec<String> {
+    let is_tolerated = !version.has(Gate::StrictIPCIDRValidation) && parse_ip_sloppy(text).is_some();
+    if is_tolerated { Vec::new() } else { unambiguous_ip(text) }
+}
+
+/// Checks that an IP address is unambiguous. It need not be canonical.
+fn unambiguous_ip(text: &str) -> Vec<String> {
     match text.parse() {
         Err(_) if parse_ip_sloppy(text).is_some() => message_if(true, "must not have leading 0s"),
         Err(_) => message_if(true, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"),
@@ -171,7 +177,7 @@ fn is_mapped(ip: IpAddr) -> bool {
 /// Checks that an IP address is valid and canonical.
 #[must_use]
 pub fn ip(text: &str) -> Vec<String> {
-    let messages = ip_legacy(text);
+    let messages = unambiguous_ip(text);
     let canonical = parse_ip_sloppy(text).map(|ip| ip.to_string()).filter(|canonical| canonical != text);
     match canonical.filter(|_| messages.is_empty()) {
         Some(canonical) => message_if(true, format!("must be in canonical form ({canonical:?})")),
@@ -189,9 +195,15 @@ pub fn parse_cidr_sloppy(text: &str) -> Option<(IpAddr, u8)> {
     (length <= max).then_some((ip, length))
 }
 
-/// Checks that a CIDR is unambiguous. It need not be canonical. Source: `IsValidCIDRForLegacyField`.
+/// Checks a CIDR in a field that predates strict parsing. Source: `IsValidCIDRForLegacyField`.
 #[must_use]
-pub fn cidr_legacy(text: &str) -> Vec<String> {
+pub fn cidr_legacy(text: &str, version: KubeVersion) -> Vec<String> {
+    let is_tolerated = !version.has(Gate::StrictIPCIDRValidation) && parse_cidr_sloppy(text).is_some();
+    if is_tolerated { Vec::new() } else { unambiguous_cidr(text) }
+}
+
+/// Checks that a CIDR is unambiguous. It need not be canonical.
+fn unambiguous_cidr(text: &str) -> Vec<String> {
     let Some((ip, length)) = parse_cidr_sloppy(text) else {
         return message_if(true, "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)");
     };
@@ -235,7 +247,7 @@ pub fn in_network(ip: IpAddr, network: IpAddr, length: u8) -> bool {
 /// Checks that a CIDR is valid and canonical.
 #[must_use]
 pub fn cidr(text: &str) -> Vec<String> {
-    let messages = cidr_legacy(text);
+    let messages = unambiguous_cidr(text);
     let canonical = parse_cidr_sloppy(text).map(|(ip, length)| format!("{ip}/{length}"));
     match canonical.filter(|canonical| messages.is_empty() && canonical != text) {
         Some(canonical) => message_if(true, format!("must be in canonical form ({canonical:?})")),
@@ -289,10 +301,10 @@ mod tests {
         assert!(cidr("10.0.0.0/8").is_empty() && cidr("::/0").is_empty());
         assert_eq!(cidr("10.0.0.1/8"), ["must not have bits set beyond the prefix length"]);
         assert_eq!(cidr("10.0.0.0/08"), ["must not have leading 0s in IP or prefix length"]);
-        assert_eq!(ip_legacy("010.0.0.1"), ["must not have leading 0s"]);
-        assert_eq!(ip_legacy("::ffff:10.0.0.1"), ["must not be an IPv4-mapped IPv6 address"]);
-        assert!(ip_legacy("FE80:0::1").is_empty() && cidr_legacy("FD00::/64").is_empty());
-        assert_eq!(cidr_legacy("10.0.0.1/8"), ["must not have bits set beyond the prefix length"]);
+        assert_eq!(unambiguous_ip("010.0.0.1"), ["must not have leading 0s"]);
+        assert_eq!(unambiguous_ip("::ffff:10.0.0.1"), ["must not be an IPv4-mapped IPv6 address"]);
+        assert!(unambiguous_ip("FE80:0::1").is_empty() && unambiguous_cidr("FD00::/64").is_empty());
+        assert_eq!(unambiguous_cidr("10.0.0.1/8"), ["must not have bits set beyond the prefix length"]);
     }
 
     #[test]

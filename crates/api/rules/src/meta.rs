@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_api_meta::{FieldError, FieldPath, ObjectExt, Value, names};
+use coracle_api_meta::{FieldError, FieldPath, Gate, KubeVersion, ObjectExt, Value, names};
 
 use crate::cursor::{Cursor, Errors, truncate};
 use crate::formats::mask_trailing_dash;
@@ -25,6 +25,11 @@ pub enum NameRule {
 }
 
 impl NameRule {
+    /// Returns the rule for the names of Services, which once had to start with a letter.
+    pub(crate) fn of_services(version: KubeVersion) -> Self {
+        if version.has(Gate::RelaxedServiceNameValidation) { Self::Label } else { Self::Label1035 }
+    }
+
     /// Returns the problems with a name. `prefix` is true if it is a `generateName`.
     #[must_use]
     pub fn check(self, name: &str, prefix: bool) -> Vec<String> {
@@ -174,8 +179,9 @@ fn owner_references(references: &Cursor<'_>, errors: &mut Errors) {
     for reference in references.items() {
         // Upstream reports the path of the list, not of the element.
         let part = |field: &'static str| references.with_value(reference.value()).get(field);
-        let version = reference.str_field("apiVersion").rsplit('/').next().unwrap_or_default();
-        if version.is_empty() {
+        let api_version = reference.str_field("apiVersion");
+        let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+        if version.is_empty() || version.contains('/') {
             part("apiVersion").invalid(errors, "version must not be empty");
         }
         for field in ["kind", "name", "uid"] {
@@ -183,7 +189,7 @@ fn owner_references(references: &Cursor<'_>, errors: &mut Errors) {
                 part(field).invalid(errors, "must not be empty");
             }
         }
-        if reference.str_field("kind") == "Event" && reference.str_field("apiVersion") == "v1" {
+        if reference.str_field("kind") == "Event" && group.is_empty() && version == "v1" {
             references.invalid_as(
                 errors,
                 reference.value().clone(),

@@ -201,6 +201,16 @@ impl Versioned {
         }
     }
 
+    fn names(&self) -> NameRule {
+        if self.kind == "Service" { NameRule::of_services(self.kubernetes) } else { self.row.names }
+    }
+
+    /// Returns true if a write to the main resource cannot set `status`.
+    fn resets_status(&self) -> bool {
+        self.status != Status::None
+            && (self.kind != "ServiceCIDR" || self.kubernetes.has(Gate::ServiceCIDRStatusFieldWiping))
+    }
+
     fn drop_disabled(&self, new: &mut Value, old: Option<&Value>) {
         gates::drop_disabled(self.kubernetes, self.kind, new, old);
     }
@@ -326,7 +336,7 @@ impl Strategy for Versioned {
             object.remove_meta(field);
         }
         self.drop_namespace(object);
-        if self.status == Status::Subresource && object.get("status").is_some() {
+        if self.status == Status::Subresource && self.resets_status() && object.get("status").is_some() {
             remove_field(object, "status");
         }
         if matches!(self.generation(), Generation::OnChangeFromZero(_)) {
@@ -347,7 +357,7 @@ impl Strategy for Versioned {
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
         self.drop_namespace(new);
-        if self.status != Status::None {
+        if self.resets_status() {
             copy_field(new, old, "status");
         }
         // An older client drops the field that it does not know.
@@ -389,12 +399,16 @@ impl Strategy for Versioned {
         }
         self.drop_disabled(new, Some(old));
         (self.status_update)(new, old);
+        // Their labels default to those of the template, which has just been restored.
+        if matches!(self.kind, "Job" | "ReplicationController") && new.labels().is_none() {
+            self.default(new);
+        }
     }
 
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
         let root = self.root(object);
-        meta::check(&root.get(META), self.is_namespaced(object), self.names, &mut errors);
+        meta::check(&root.get(META), self.is_namespaced(object), self.names(), &mut errors);
         if self.requires_qualified_finalizers() {
             crate::validate::core::finalizer_names(&root.get(META), &mut errors);
         }
@@ -437,7 +451,7 @@ impl Strategy for Versioned {
                 crate::prepare::pod::ephemeral_containers(new, old);
                 self.drop_disabled(new, Some(old));
             }
-            ("Pod", "resize") => crate::prepare::pod::resize(new, old),
+            ("Pod", "resize") => crate::prepare::pod::resize(self.kubernetes, new, old),
             ("Namespace", "finalize") => copy_field(new, old, "status"),
             ("CertificateSigningRequest", "approval") => crate::prepare::signing_request_approval(new, old),
             (_, "status") => self.prepare_for_status_update(new, old),
@@ -518,6 +532,7 @@ impl Strategy for Versioned {
             ("", ..) if self.kind == "CertificateSigningRequest" => &["status", "spec"],
             ("status", ..) if self.kind == "CertificateSigningRequest" => &["spec", "status.conditions"],
             ("approval", ..) => &["spec", "status.certificate"],
+            ("", ..) if !self.resets_status() => &[],
             ("", ..) => &["status"],
             ("status", _, StatusMeta::ExceptLabels) => &["spec", "metadata.labels"],
             ("status", _, StatusMeta::Pod) => &["spec", "metadata.deletionTimestamp", "metadata.ownerReferences"],

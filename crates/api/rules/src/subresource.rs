@@ -15,8 +15,11 @@ pub fn validate_binding(binding: &Value) -> Vec<FieldError> {
     if !matches!(target.str_field("kind"), "" | "Node") {
         target.get("kind").unsupported(&mut errors, &["Node", "<empty>"]);
     }
-    if target.str_field("name").is_empty() {
-        target.get("name").required(&mut errors, "");
+    let name = target.get("name");
+    if name.is_empty() {
+        name.required(&mut errors, "");
+    } else {
+        name.invalid_all(&mut errors, coracle_api_meta::names::is_dns1123_subdomain(name.str()));
     }
     errors.into_vec()
 }

@@ -32,4 +32,4 @@ pub use decode::{
 };
 pub use model::{Field, ListKind, MapKind, PatchStrategy, ScalarKind, Schemas, Special, Type, TypeId};
 pub use text::{Scanner, SyntaxError, Token};
-pub use zero::{blank, drop_empty_lists};
+pub use zero::{blank, drop_empty_lists, has_empty_list, restore_empty_lists};

@@ -2,7 +2,7 @@
 
 use coracle_api_meta::{Map, Value};
 
-use crate::model::{Field, ScalarKind, Schemas, StructType, Type, TypeId};
+use crate::model::{Field, ListKind, ScalarKind, Schemas, StructType, Type, TypeId};
 
 /// Returns an empty slot for each field of a type.
 pub(crate) fn slots(ty: &StructType) -> Vec<Option<Value>> {
@@ -129,6 +129,36 @@ pub fn drop_empty_lists(value: &mut Value, schemas: &Schemas, ty: TypeId) {
     }
 }
 
+/// Puts those empty lists of `sent` back into its decoded form that upstream tells from absent ones: those that Go
+/// always writes, and those inside an atomic list, which it compares as memory.
+pub fn restore_empty_lists(value: &mut Value, sent: &Value, schemas: &Schemas, ty: TypeId) {
+    restore(value, sent, schemas, ty, false);
+}
+
+fn restore(value: &mut Value, sent: &Value, schemas: &Schemas, ty: TypeId, is_in_atomic: bool) {
+    if !has_empty_list(sent) {
+        return;
+    }
+    match (schemas.get(ty), value, sent) {
+        (Type::List(list), Value::Array(items), Value::Array(sent)) => {
+            let is_in_atomic = is_in_atomic || list.kind == ListKind::Atomic;
+            items.iter_mut().zip(sent).for_each(|(item, sent)| restore(item, sent, schemas, list.item, is_in_atomic));
+        }
+        (Type::Struct(ty), Value::Object(fields), Value::Object(sent)) => {
+            for (field, sent) in sent.iter().filter_map(|(name, sent)| Some((ty.field(name)?, sent))) {
+                match fields.get_mut(field.name.as_str()).filter(|value| !value.is_null()) {
+                    Some(value) => restore(value, sent, schemas, field.ty, is_in_atomic),
+                    None if (is_in_atomic || !field.omit_empty) && sent.as_array().is_some_and(Vec::is_empty) => {
+                        fields.insert(field.name.clone(), sent.clone());
+                    }
+                    None => {}
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
 /// Handles a nested value, which becomes null if it is an empty list.
 fn drop_item(value: &mut Value, schemas: &Schemas, ty: TypeId) {
     if matches!(schemas.get(ty), Type::List(_)) && value.as_array().is_some_and(Vec::is_empty) {
@@ -138,7 +168,9 @@ fn drop_item(value: &mut Value, schemas: &Schemas, ty: TypeId) {
     }
 }
 
-fn has_empty_list(value: &Value) -> bool {
+/// Returns whether there is an empty list at any depth. Text inside a string may count as one.
+#[must_use]
+pub fn has_empty_list(value: &Value) -> bool {
     match value {
         Value::Array(items) => items.is_empty() || items.iter().any(has_empty_list),
         Value::Object(fields) => match fields.text() {

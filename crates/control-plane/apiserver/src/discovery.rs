@@ -6,7 +6,7 @@ mod groups;
 
 use std::sync::Arc;
 
-use coracle_api_meta::{KubeVersion, Status};
+use coracle_api_meta::{Gate, KubeVersion, Status};
 use coracle_client::Body;
 use coracle_json::json;
 use http::{HeaderValue, Method, Request, StatusCode, header};
@@ -44,8 +44,10 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
         ["healthz" | "livez" | "readyz", check @ ..] => Ok(health::handle(ctx, parts[0], check).await),
         ["metrics"] => Ok(reply::bytes(StatusCode::OK, METRICS_TEXT, ctx.server.metrics.render(ctx))),
         ["metrics", "slis"] => Ok(reply::bytes(StatusCode::OK, METRICS_TEXT, health::slis(ctx))),
-        ["statusz"] => Ok(debug::statusz(ctx, ctx.server.version().release().trim_start_matches('v'))),
-        ["flagz"] => Ok(debug::flagz(ctx)),
+        ["statusz"] if ctx.server.version().has(Gate::ComponentStatusz) => {
+            Ok(debug::statusz(ctx, ctx.server.version().release().trim_start_matches('v')))
+        }
+        ["flagz"] if ctx.server.version().has(Gate::ComponentFlagz) => Ok(debug::flagz(ctx)),
         ["debug", "pprof", profile @ ..] => Ok(debug::pprof(ctx, profile)),
         ["debug", "api_priority_and_fairness", name] => ctx.server.flow_control.dump(name),
         ["openapi", ..] => documents::openapi(ctx, &parts[1..]).await,

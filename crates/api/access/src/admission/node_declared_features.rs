@@ -2,7 +2,7 @@
 //! Source: `plugin/pkg/admission/nodedeclaredfeatures`, `k8s.io/component-helpers/nodedeclaredfeatures`.
 
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Status, Value};
+use coracle_api_meta::{Gate, Status, Value};
 
 use super::{Lookup, Operation, Request, list};
 
@@ -13,7 +13,8 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
     // Only a resize can change resources.
     let resizes = request.operation == Operation::Update
         && request.is_or_subresource_of("", "pods")
-        && request.subresource == "resize";
+        && request.subresource == "resize"
+        && lookup.version().has(Gate::NodeDeclaredFeatures);
     let node_name = pod.str_at(&["spec", "nodeName"]);
     let Some(old) = request.old.filter(|_| resizes && !node_name.is_empty()) else { return Ok(()) };
     let mut needed = required_features(old, pod);

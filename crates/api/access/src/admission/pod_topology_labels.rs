@@ -1,15 +1,18 @@
 //! PodTopologyLabels: copies the zone and region labels of a node to its pods.
 //! Source: `plugin/pkg/admission/podtopologylabels`.
 
-use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
+use coracle_api_meta::{Gate, Value};
 
 use super::{Lookup, Operation, Request, ensure_object};
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
 
 pub(super) fn mutate(request: &Request<'_>, object: &mut Value, lookup: &dyn Lookup) {
-    if !request.is_or_subresource_of("", "pods") || request.operation != Operation::Create {
+    if !request.is_or_subresource_of("", "pods")
+        || request.operation != Operation::Create
+        || !lookup.version().has(Gate::PodTopologyLabelsAdmission)
+    {
         return;
     }
     // The labels of a Binding are later copied to its pod.

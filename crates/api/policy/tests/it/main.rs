@@ -415,14 +415,14 @@ fn bounds_device_selector_errors() {
     let source = format!("{}{}1", " ".repeat(9000), "x && ".repeat(100));
     let selectors = vec![json!({ "cel": { "expression": source } }); 50];
     let claim = json!({ "spec": { "devices": { "requests": [{ "exactly": { "selectors": selectors } }] } } });
-    let errors = coracle_api_policy::device_errors(&claim);
+    let errors = coracle_api_policy::device_errors(coracle_api_meta::KubeVersion::DEFAULT, &claim);
     assert!(!errors.is_empty() && errors.iter().map(|error| error.detail.len()).sum::<usize>() < 4 << 20);
 }
 
 #[test]
 fn validates_expressions_on_write() {
     let errors = |kind: &str, object: Value| {
-        let errors = coracle_api_policy::expression_errors(kind, &object);
+        let errors = coracle_api_policy::expression_errors(coracle_api_meta::KubeVersion::DEFAULT, kind, &object);
         errors.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
     let webhook =

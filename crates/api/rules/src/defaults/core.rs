@@ -74,11 +74,11 @@ pub fn namespace(namespace: &mut Value) {
 }
 
 /// Fills `podCIDR` and `podCIDRs` from each other.
-fn pod_cidrs(spec: &mut Value) {
+pub(crate) fn pod_cidrs(spec: &mut Value) {
     let first = spec.at(&["podCIDRs"]).and_then(Value::as_array).and_then(|cidrs| cidrs.first()).cloned();
     let single = spec.get("podCIDR").filter(|_| !is_blank(spec, "podCIDR")).cloned();
     match (single, first) {
-        (Some(single), None) => set_field(spec, "podCIDRs", vec![single]),
+        (Some(single), first) if first.as_ref() != Some(&single) => set_field(spec, "podCIDRs", vec![single]),
         (None, Some(first)) => set_field(spec, "podCIDR", first),
         _ => {}
     }

@@ -80,6 +80,7 @@ pub fn autoscaler_v1(autoscaler: &mut Value) {
         set_default(status, "currentReplicas", 0);
         set_default(status, "desiredReplicas", 0);
     }
+    crate::convert::complete_autoscaler_v1(autoscaler);
 }
 
 pub fn autoscaler_v2(autoscaler: &mut Value) {

@@ -134,6 +134,15 @@ fn pull_policy(image: Option<&Value>) -> &'static str {
     if image::is_latest(name) { "Always" } else { "IfNotPresent" }
 }
 
+/// Defaults the image volumes of a pod spec, which exist only with a gate.
+pub(crate) fn image_volumes(spec: &mut Value) {
+    let images = items_mut(spec, "volumes").filter_map(|volume| object_mut(volume, "image"));
+    for image in images.filter(|image| is_blank(image, "pullPolicy")) {
+        let policy = pull_policy(image.get("reference"));
+        set_field(image, "pullPolicy", policy);
+    }
+}
+
 fn field_ref(holder: &mut Value) {
     if let Some(field) = object_mut(holder, "fieldRef") {
         default_if_empty(field, "apiVersion", "v1");
@@ -210,12 +219,6 @@ fn volume(volume: &mut Value) {
     }
     if let Some(projected) = object_mut(volume, "projected") {
         items_mut(projected, "sources").for_each(projection);
-    }
-    if let Some(image) = object_mut(volume, "image")
-        && is_blank(image, "pullPolicy")
-    {
-        let policy = pull_policy(image.get("reference"));
-        set_field(image, "pullPolicy", policy);
     }
     if let Some(template) = object_mut(volume, "ephemeral").and_then(|source| object_mut(source, "volumeClaimTemplate"))
     {

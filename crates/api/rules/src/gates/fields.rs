@@ -72,7 +72,10 @@ pub(super) const GATED: &[(Gate, Root, &[&str])] = &[
         "status.allocation.devices.results.*.shareID|consumedCapacity",
         "status.devices.*.shareID",
     ]),
-    (Gate::DRADeviceBindingConditions, Kind("ResourceClaim"), &["status.allocation.devices.results.*.bindingConditions|bindingFailureConditions"]),
+    (Gate::DRADeviceBindingConditions, Kind("ResourceClaim"), &[
+        "status.allocation.allocationTimestamp",
+        "status.allocation.devices.results.*.bindingConditions|bindingFailureConditions",
+    ]),
     (Gate::DRAOptionalNodeOperations, Kind("ResourceClaim"), &["status.allocation.devices.results.*.skipNodeOperations"]),
 
     (Gate::DRAConsumableCapacity, Kind("ResourceSlice"), &["spec.devices.*.allowMultipleAllocations", "spec.devices.*.capacity.*.requestPolicy"]),

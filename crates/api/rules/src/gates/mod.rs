@@ -7,7 +7,7 @@ use std::collections::HashSet;
 
 use coracle_api_meta::{Gate, KubeVersion, ObjectExt, Value};
 
-use self::fields::GATED;
+use self::fields::{GATED, Root};
 use crate::edit::{items_mut, object_mut, remove_field, set_default};
 use crate::validate::pod::CONTAINER_LISTS;
 
@@ -42,6 +42,13 @@ pub(crate) fn drop_disabled(version: KubeVersion, kind: &str, new: &mut Value, o
 
 /// Sets the defaults of fields that exist only with a gate.
 pub(crate) fn default_enabled(version: KubeVersion, kind: &str, object: &mut Value) {
+    let pod_spec = Root::PodSpec.path_in(kind).filter(|_| version.has(Gate::ImageVolume));
+    if let Some(spec) =
+        pod_spec.and_then(|path| path.iter().try_fold(&mut *object, |value, field| object_mut(value, field)))
+    {
+        crate::defaults::pod::image_volumes(spec);
+    }
+
     let (parent, field, default): (&[&str], _, Value) = match kind {
         "CSIDriver" if version.has(Gate::VolumeLimitScaling) => {
             (&["spec"], "preventPodSchedulingIfMissing", false.into())

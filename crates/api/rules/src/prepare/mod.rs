@@ -12,7 +12,7 @@ use coracle_order::CollectOrdered as _;
 use crate::edit::{
     copy_field, copy_meta_field, ensure_object, items_mut, object_mut, remove_field, set_default, set_field,
 };
-use crate::equality::semantic_eq;
+use crate::equality::typed_eq;
 use crate::strategy::STATUS_RESET_METADATA;
 
 fn get_or_null<'v>(value: &'v Value, path: &[&str]) -> &'v Value {
@@ -35,25 +35,25 @@ pub fn namespace_update(new: &mut Value, old: &Value) {
 
 pub fn node_create(node: &mut Value) {
     node_update(node, &Value::Null);
-    // Dynamic kubelet configuration was removed, and its status with it.
-    if let Some(status) = object_mut(node, "status") {
+    node_status(node, &Value::Null);
+}
+
+/// Dynamic kubelet configuration was removed, and its status with it.
+pub fn node_status(new: &mut Value, old: &Value) {
+    if get_or_null(old, &["status", "config"]).is_null()
+        && let Some(status) = object_mut(new, "status")
+    {
         remove_field(status, "config");
     }
 }
 
-/// Keeps `podCIDR` equal to the first of `podCIDRs`. `podCIDR` wins if they differ.
 pub fn node_update(node: &mut Value, old: &Value) {
     let Some(spec) = ensure_object(node, "spec") else { return };
     if get_or_null(old, &["spec", "configSource"]).is_null() {
         remove_field(spec, "configSource");
     }
-    let single = spec.str_at(&["podCIDR"]).to_owned();
-    let first = spec.get("podCIDRs").and_then(|all| all.get(0)?.as_str()).unwrap_or_default().to_owned();
-    if !single.is_empty() && single != first {
-        set_field(spec, "podCIDRs", vec![Value::from(single)]);
-    } else if single.is_empty() && !first.is_empty() {
-        set_field(spec, "podCIDR", first);
-    }
+    // Admission may have changed one of them since defaulting.
+    crate::defaults::core::pod_cidrs(spec);
 }
 
 /// Keeps the stored type if the update omits it.
@@ -72,8 +72,19 @@ pub fn daemon_set_create(set: &mut Value) {
 
 pub fn daemon_set_update(new: &mut Value, old: &Value) {
     let old_generation = template_generation(old);
-    let changed = !semantic_eq(get_or_null(new, &["spec", "template"]), get_or_null(old, &["spec", "template"]));
+    let changed = !typed_eq(
+        "core.v1.PodTemplateSpec",
+        get_or_null(new, &["spec", "template"]),
+        get_or_null(old, &["spec", "template"]),
+    );
     set_template_generation(new, if changed { old_generation.saturating_add(1) } else { old_generation });
+}
+
+/// The template generation is part of the spec, though an annotation holds it.
+pub fn daemon_set_status(new: &mut Value, old: &Value) {
+    if template_generation(new) != template_generation(old) {
+        set_template_generation(new, template_generation(old));
+    }
 }
 
 fn template_generation(set: &Value) -> i64 {

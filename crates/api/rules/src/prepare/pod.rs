@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_api_meta::{ObjectExt, Value, names};
+use coracle_api_meta::{Gate, KubeVersion, ObjectExt, Value, names};
 use coracle_json::json;
 use coracle_order::CollectOrdered as _;
 
@@ -104,6 +104,12 @@ pub fn status_update(new: &mut Value, old: &Value) {
     if status.get("observedGeneration").and_then(Value::as_i64).unwrap_or_default() == 0 {
         copy_field(status, &old_status, "observedGeneration");
     }
+    // A pod that lost the names of its claims could never release them.
+    for field in ["resourceClaimStatuses", "extendedResourceClaimStatus", "nodeAllocatableResourceClaimStatuses"] {
+        if status.get(field).is_none_or(Value::is_null) {
+            copy_field(status, &old_status, field);
+        }
+    }
     // A condition type may repeat; occurrences are matched in order.
     let mut old_conditions: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
     for old in old_status.get("conditions").and_then(Value::as_array).into_iter().flatten().rev() {
@@ -135,7 +141,7 @@ pub fn ephemeral_containers(new: &mut Value, old: &Value) {
 
 /// Restores everything but resources and resize policies. Added, removed or reordered containers are left for
 /// validation to reject.
-pub fn resize(new: &mut Value, old: &Value) {
+pub fn resize(version: KubeVersion, new: &mut Value, old: &Value) {
     const LISTS: [&str; 2] = ["containers", "initContainers"];
     let sent = new.get("spec").cloned().unwrap_or_default();
     let containers = |list: &str| sent.get(list).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
@@ -154,7 +160,9 @@ pub fn resize(new: &mut Value, old: &Value) {
             copy_field(container, from, "resizePolicy");
         }
     }
-    copy_field(spec, &sent, "resources");
+    if version.has(Gate::InPlacePodLevelResourcesVerticalScaling) {
+        copy_field(spec, &sent, "resources");
+    }
 }
 
 /// Returns the deletion grace period: the requested one, or else the pod's. It is 0 for unscheduled and terminal pods.

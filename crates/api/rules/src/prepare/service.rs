@@ -52,7 +52,9 @@ fn drop_fields(service: &mut Value, fields: &[&str]) {
 
 /// An ExternalName Service has no endpoints to choose from. Source: `defaultOnReadInternalTrafficPolicy`.
 fn drop_unused_traffic_policy(service: &mut Value) {
-    if service_type(service) == "ExternalName" {
+    // Validation still has to see an unknown one.
+    let is_known = matches!(service.str_at(&["spec", "internalTrafficPolicy"]), "Cluster" | "Local");
+    if service_type(service) == "ExternalName" && is_known {
         drop_fields(service, &["internalTrafficPolicy"]);
     }
 }

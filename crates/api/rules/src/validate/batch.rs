@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use coracle_api_meta::{FieldError, FieldPath, LabelSelector, Value, cron, names};
+use coracle_api_meta::{FieldError, FieldPath, Gate, LabelSelector, Value, cron, names};
 
 use super::pod;
 use crate::cursor::{Cursor, Errors};
 use crate::edit::{copy_field, ensure_object, items_mut};
-use crate::equality::semantic_eq;
+use crate::equality::{semantic_eq, typed_eq};
 use crate::formats::regex;
 use crate::meta::label_selector;
 
@@ -380,7 +380,7 @@ pub fn job_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
 
 /// Like [`Cursor::immutable`], but reports a removed value as `null`.
 fn immutable(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    if !semantic_eq(new.value(), old.value()) {
+    if !new.is_same(old) {
         new.invalid_as(errors, new.value().clone(), crate::cursor::IMMUTABLE);
     }
 }
@@ -395,20 +395,27 @@ fn template_update(spec: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let has_suspended_condition =
         conditions.iter().any(|item| item.str_field("type") == "Suspended" && item.str_field("status") == "True");
     let started = old.get("status").has("startTime");
-    if suspended && (!started || has_suspended_condition) && old.get_path("status.active").int() == 0 {
-        copy_mutable_fields(&mut allowed, template.value());
+    let is_idle = suspended && (!started || has_suspended_condition) && old.get_path("status.active").int() == 0;
+    let may_reschedule =
+        if spec.has_gate(Gate::MutableSchedulingDirectivesForSuspendedJobs) { is_idle } else { suspended && !started };
+    if may_reschedule {
+        copy_scheduling_directives(&mut allowed, template.value());
+    }
+
+    if is_idle && spec.has_gate(Gate::MutablePodResourcesForSuspendedJobs) {
+        copy_resources(&mut allowed["spec"], &template.value()["spec"]);
         let (new_spec, allowed_spec) = (template.get("spec"), allowed.get("spec").unwrap_or(&Value::Null));
-        if !semantic_eq(new_spec.value(), allowed_spec) {
+        if !typed_eq("core.v1.PodSpec", new_spec.value(), allowed_spec) {
             new_spec.invalid(errors, crate::cursor::IMMUTABLE);
         }
         return;
     }
-    if !semantic_eq(template.value(), &allowed) {
+    if !typed_eq("core.v1.PodTemplateSpec", template.value(), &allowed) {
         template.invalid(errors, crate::cursor::IMMUTABLE);
     }
 }
 
-fn copy_mutable_fields(allowed: &mut Value, new: &Value) {
+fn copy_scheduling_directives(allowed: &mut Value, new: &Value) {
     let part = |field: &str| new.get(field).cloned().unwrap_or_default();
     if let Some(meta) = ensure_object(allowed, "metadata") {
         copy_field(meta, &part("metadata"), "annotations");
@@ -426,6 +433,9 @@ fn copy_mutable_fields(allowed: &mut Value, new: &Value) {
             crate::edit::remove_field(spec, "affinity");
         }
     }
+}
+
+fn copy_resources(spec: &mut Value, sent: &Value) {
     for list in ["containers", "initContainers"] {
         let containers = sent.get(list).and_then(Value::as_array).cloned().unwrap_or_default();
         for (container, sent) in
@@ -451,9 +461,7 @@ fn is_condition_true(job: &Cursor<'_>, kind: &str) -> bool {
 /// invalidated a status that was valid.
 /// Source: `getStatusValidationOptions`.
 fn status_changed(new: &Cursor<'_>, old: &Cursor<'_>, fields: &[&'static str]) -> bool {
-    let part =
-        |job: &Cursor<'_>, field: &'static str| job.get("status").value().get(field).cloned().unwrap_or_default();
-    fields.iter().any(|field| !semantic_eq(&part(new, field), &part(old, field)))
+    fields.iter().any(|field| !new.get("status").get(field).is_same(&old.get("status").get(field)))
 }
 
 fn condition_changed(new: &Cursor<'_>, old: &Cursor<'_>, kinds: &[&str]) -> bool {

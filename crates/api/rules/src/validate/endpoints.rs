@@ -21,7 +21,7 @@ pub fn endpoints(endpoints: &Cursor<'_>, errors: &mut Errors) {
 
 fn address(address: &Cursor<'_>, errors: &mut Errors) {
     let ip = address.get("ip");
-    for message in ip_legacy(ip.str()) {
+    for message in ip_legacy(ip.str(), ip.version()) {
         ip.invalid(errors, message);
     }
     let (host, node) = (address.get("hostname"), address.get("nodeName"));
@@ -126,11 +126,11 @@ fn slice_address(address: &Cursor<'_>, addresses: &Cursor<'_>, kind: &str, error
             }
         }
         "IPv4" | "IPv6" => {
-            let messages = if kind == "IPv4" { ip_legacy(address.str()) } else { ip(address.str()) };
+            let messages = if kind == "IPv4" { ip_legacy(address.str(), address.version()) } else { ip(address.str()) };
             if !messages.is_empty() {
                 return address.invalid_all(errors, messages);
             }
-            if parse_ip_sloppy(address.str()).is_some_and(|ip| ip.is_ipv4() != (kind == "IPv4")) {
+            if parse_ip_sloppy(address.str()).is_some_and(|ip| ip.to_canonical().is_ipv4() != (kind == "IPv4")) {
                 // Upstream reports the path of the list, not of the element.
                 addresses.invalid_as(errors, address.str(), format!("must be an {kind} address"));
             }

@@ -9,7 +9,7 @@ use crate::formats::{
     port_number, regex, wildcard_subdomain,
 };
 use crate::internal::to_internal;
-use crate::meta::label_selector;
+use crate::meta::{NameRule, label_selector};
 
 pub fn ingress(ingress: &Cursor<'_>, errors: &mut Errors) {
     let spec = ingress.get("spec");
@@ -117,7 +117,7 @@ fn backend(backend: &Cursor<'_>, errors: &mut Errors) {
             if name.is_empty() {
                 name.required(errors, "");
             } else {
-                name.invalid_all(errors, names::is_dns1123_label(name.str()));
+                name.invalid_all(errors, NameRule::of_services(name.version()).check(name.str(), false));
             }
             let (port_name_field, number) = (port.get("name"), port.get("number"));
             match (!port_name_field.is_empty(), number.int() != 0) {
@@ -148,7 +148,7 @@ pub fn ingress_status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     for item in new.get_path("status.loadBalancer.ingress").items() {
         let (ip, host) = (item.get("ip"), item.get("hostname"));
         if !ip.is_empty() {
-            ip.invalid_all(errors, ip_legacy(ip.str()));
+            ip.invalid_all(errors, ip_legacy(ip.str(), ip.version()));
         }
         if !host.is_empty() {
             host.invalid_all(errors, names::is_dns1123_subdomain(host.str()));
@@ -280,10 +280,10 @@ fn ip_block(block: &Cursor<'_>, errors: &mut Errors) {
     if cidr_field.is_empty() {
         return cidr_field.required(errors, "");
     }
-    cidr_field.invalid_all(errors, cidr_legacy(cidr_field.str()));
+    cidr_field.invalid_all(errors, cidr_legacy(cidr_field.str(), cidr_field.version()));
     let Some((network, length)) = parse_cidr_sloppy(cidr_field.str()) else { return };
     for except in block.get("except").items() {
-        except.invalid_all(errors, cidr_legacy(except.str()));
+        except.invalid_all(errors, cidr_legacy(except.str(), except.version()));
         let Some((inner, inner_length)) = parse_cidr_sloppy(except.str()) else { continue };
         if !in_network(inner, network, length) || length >= inner_length {
             except.invalid(errors, "must be a strict subset of `cidr`");

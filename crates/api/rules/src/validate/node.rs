@@ -28,7 +28,7 @@ pub fn node(node: &Cursor<'_>, errors: &mut Errors) {
     declared_features(node, errors);
     let cidrs = node.get_path("spec.podCIDRs");
     for cidr in cidrs.items() {
-        cidr.invalid_all(errors, cidr_legacy(cidr.str()));
+        cidr.invalid_all(errors, cidr_legacy(cidr.str(), cidr.version()));
     }
     let ipv6_count = cidrs.strings().iter().filter(|cidr| cidr.contains(':')).count();
     if cidrs.len() > 1 && (cidrs.len() > 2 || ipv6_count != 1) {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_api_meta::{FieldError, Quantity, Value, names};
+use coracle_api_meta::{FieldError, Gate, Quantity, Value, names};
 use coracle_order::CollectOrdered as _;
 
 use super::pod::requirements::{is_extended, is_native};
@@ -138,6 +138,8 @@ fn claim_spec(spec: &Cursor<'_>, errors: &mut Errors) {
             fully_qualified_name(&matching, errors);
         } else if distinct.exists() {
             fully_qualified_name(&distinct, errors);
+        } else if !constraint.has_gate(Gate::DRAConsumableCapacity) {
+            matching.required(errors, "");
         } else {
             let detail =
                 r#"exactly one of "matchAttribute" or "distinctAttribute" is required, but multiple fields are set"#;
@@ -649,6 +651,12 @@ fn valid_range(range: &Cursor<'_>, min: Quantity, default: Quantity, capacity: Q
         range.get(field).invalid_as(errors, reported.to_string(), message);
     };
     let part = |field: &str| quantity(range.value().get(field)?);
+    // A negative amount would give capacity back. The other checks keep `default` and `max` above `min`.
+    for field in ["min", "step"] {
+        if let Some(amount) = part(field).filter(|amount| amount.is_negative()) {
+            report(field, amount, crate::cursor::NON_NEGATIVE.to_owned());
+        }
+    }
     if min > capacity {
         report("min", min, format!("min is larger than capacity value: {capacity}"));
     }

@@ -8,7 +8,6 @@ use coracle_json::json;
 use super::endpoints::routable_ip;
 use super::pod::handlers::port as port_or_name;
 use crate::cursor::{Cursor, Errors, IMMUTABLE};
-use crate::equality::semantic_eq;
 use crate::formats::{allow_existing_addresses, cidr_legacy, ip_legacy, parse_ip_sloppy, port_number};
 
 fn service_type<'v>(service: &Cursor<'v>) -> &'v str {
@@ -32,7 +31,7 @@ pub fn service(service: &Cursor<'_>, errors: &mut Errors) {
     affinity(&spec, errors);
     cluster_ips(service, errors);
     for ip in spec.get("externalIPs").items() {
-        let messages = ip_legacy(ip.str());
+        let messages = ip_legacy(ip.str(), ip.version());
         if messages.is_empty() {
             routable_ip(&ip, ip.str(), errors);
         } else {
@@ -154,7 +153,7 @@ fn affinity(spec: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn is_ipv6(ip: &str) -> bool {
-    parse_ip_sloppy(ip).is_some_and(|ip| ip.is_ipv6())
+    parse_ip_sloppy(ip).is_some_and(|ip| ip.to_canonical().is_ipv6())
 }
 
 fn cluster_ips(service: &Cursor<'_>, errors: &mut Errors) {
@@ -185,7 +184,7 @@ fn cluster_ips(service: &Cursor<'_>, errors: &mut Errors) {
                 ips.invalid(errors, "'None' must be the first and only value");
             }
         } else {
-            ip.invalid_all(errors, ip_legacy(ip.str()));
+            ip.invalid_all(errors, ip_legacy(ip.str(), ip.version()));
         }
     }
     let has_errors = errors.len() > error_count;
@@ -224,14 +223,16 @@ fn load_balancer(service: &Cursor<'_>, errors: &mut Errors) {
         }
         for range in ranges.items() {
             let cidr = range.str().trim();
-            cidr_legacy(cidr).into_iter().for_each(|detail| range.invalid_as(errors, cidr, detail));
+            cidr_legacy(cidr, service.version()).into_iter().for_each(|detail| range.invalid_as(errors, cidr, detail));
         }
     } else if annotation.exists() {
         if !is_balancer {
             annotation.forbidden(errors, BALANCER_ONLY);
         }
         for cidr in annotation.str().split(',').map(str::trim).filter(|_| !annotation.str().trim().is_empty()) {
-            cidr_legacy(cidr).into_iter().for_each(|detail| annotation.invalid_as(errors, cidr, detail));
+            cidr_legacy(cidr, service.version())
+                .into_iter()
+                .for_each(|detail| annotation.invalid_as(errors, cidr, detail));
         }
     }
     let allocate = spec.get("allocateLoadBalancerNodePorts");
@@ -296,10 +297,7 @@ pub fn update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
         }
     }
     let (class, old_class) = (new.get_path("spec.loadBalancerClass"), old.get_path("spec.loadBalancerClass"));
-    if service_type(new) == "LoadBalancer"
-        && service_type(old) == "LoadBalancer"
-        && !semantic_eq(class.value(), old_class.value())
-    {
+    if service_type(new) == "LoadBalancer" && service_type(old) == "LoadBalancer" && !class.is_same(&old_class) {
         class.invalid_as(errors, class.value().clone(), "may not change once set");
     }
     let (port, old_port) = (new.get_path("spec.healthCheckNodePort"), old.get_path("spec.healthCheckNodePort"));
@@ -363,7 +361,7 @@ pub fn status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     for item in ingress.items() {
         let (ip, mode, host) = (item.get("ip"), item.get("ipMode"), item.get("hostname"));
         if !ip.is_empty() {
-            ip.invalid_all(errors, ip_legacy(ip.str()));
+            ip.invalid_all(errors, ip_legacy(ip.str(), ip.version()));
         }
         match (mode.exists(), ip.is_empty()) {
             (false, false) => mode.required(errors, "must be specified when `ip` is set"),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_api_meta::{FieldError, FieldPath, names};
+use coracle_api_meta::{FieldError, FieldPath, Gate, names};
 use coracle_order::CollectOrdered as _;
 
 use crate::cursor::{Cursor, Errors, IMMUTABLE, NON_NEGATIVE};
@@ -242,8 +242,10 @@ pub fn csi_node_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) 
     for driver in drivers.items() {
         let Some(old_driver) = old_drivers.get(driver.str_field("name")) else { continue };
         let (mut new_value, mut old_value) = (driver.value().clone(), old_driver.value().clone());
-        remove_field(&mut new_value, "allocatable");
-        remove_field(&mut old_value, "allocatable");
+        if new.has_gate(Gate::MutableCSINodeAllocatableCount) {
+            remove_field(&mut new_value, "allocatable");
+            remove_field(&mut old_value, "allocatable");
+        }
         if !semantic_eq(&new_value, &old_value) {
             drivers.invalid_as(errors, new_value, IMMUTABLE);
         }
@@ -277,7 +279,7 @@ pub fn attributes_class(class: &Cursor<'_>, errors: &mut Errors) {
 
 pub fn attributes_class_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     for field in ["driverName", "parameters"] {
-        if !semantic_eq(new.get(field).value(), old.get(field).value()) {
+        if new.get(field).value() != old.get(field).value() {
             new.get(field).forbidden(errors, format!("updates to {field} are forbidden."));
         }
     }

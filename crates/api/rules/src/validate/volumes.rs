@@ -7,7 +7,7 @@ use super::pod::{requirements, scheduling};
 use crate::cursor::{Cursor, Errors, IMMUTABLE};
 use crate::diff::diff;
 use crate::edit::{copy_field, ensure_object, set_field};
-use crate::equality::{quantity, semantic_eq, semantic_eq_quantities};
+use crate::equality::{quantity, semantic_eq, semantic_eq_quantities, typed_eq};
 use crate::formats::is_absolute;
 use crate::internal::to_internal;
 
@@ -458,7 +458,7 @@ pub fn persistent_volume_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut
     let is_moving = old_spec.has("local")
         && spec.has("local")
         && old.value()["metadata"]["annotations"][coracle_well_known::names::VOLUME_MOVE].as_str().is_some();
-    if !is_moving && !semantic_eq(&new_source, &old_source) {
+    if !is_moving && !typed_eq("core.v1.PersistentVolumeSpec", &new_source, &old_source) {
         let path = FieldPath::new("spec").child("persistentvolumesource");
         let changes = diff(&internal_source(&old_source), &internal_source(&new_source));
         let message = format!("spec.persistentvolumesource is immutable after creation\n{changes}");
@@ -643,7 +643,7 @@ fn is_same_claim(a: &Value, b: &Value) -> bool {
         (rest, resources)
     };
     let ((a, amounts_a), (b, amounts_b)) = (split(a), split(b));
-    semantic_eq(&a, &b) && semantic_eq_quantities(&amounts_a, &amounts_b)
+    typed_eq("core.v1.PersistentVolumeClaimSpec", &a, &b) && semantic_eq_quantities(&amounts_a, &amounts_b)
 }
 
 /// The storage class may be set once, or moved from the beta annotation to the field.

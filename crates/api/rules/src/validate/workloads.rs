@@ -8,7 +8,7 @@ use coracle_json::json;
 
 use super::pod;
 use crate::cursor::{Cursor, Errors};
-use crate::equality::semantic_eq;
+use crate::equality::typed_eq;
 use crate::formats::percent;
 use crate::meta::label_selector;
 
@@ -50,7 +50,7 @@ pub fn replication_controller(object: &Cursor<'_>, errors: &mut Errors) {
         return template.required(errors, "");
     }
     let labels = template_labels(&template);
-    if selector.entries().iter().any(|(key, value)| labels.str_field(key) != value.str()) {
+    if selector.entries().iter().any(|(key, value)| labels.key(key).value() != value.value()) {
         mismatch(&labels, errors);
     }
     pod::template(&template, errors);
@@ -298,7 +298,7 @@ fn stateful_template(spec: &Cursor<'_>, errors: &mut Errors) {
         }
     }
     let mut found = Errors::new();
-    pod::template(&Cursor::at_path(&value, template.path()), &mut found);
+    pod::template(&Cursor::at_path(&value, template.path()).in_version(template.version()), &mut found);
     errors.append(&mut found);
     long_running_template(&template, "StatefulSet", errors);
 }
@@ -319,7 +319,7 @@ pub fn stateful_set_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Erro
     for field in STATEFUL_UPDATABLE {
         crate::edit::copy_field(&mut munged, old.get("spec").value(), field);
     }
-    if !semantic_eq(&munged, old.get("spec").value()) {
+    if !typed_eq("apps.v1.StatefulSetSpec", &munged, old.get("spec").value()) {
         spec.forbidden(errors, "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden");
     }
 }
@@ -337,7 +337,11 @@ pub fn controller_revision(revision: &Cursor<'_>, errors: &mut Errors) {
 }
 
 pub fn controller_revision_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    new.get("data").immutable(errors, &old.get("data"));
+    // It has no type, so each empty value in it counts.
+    let data = new.get("data");
+    if data.value() != old.get("data").value() {
+        data.invalid(errors, crate::cursor::IMMUTABLE);
+    }
 }
 
 // Status.
@@ -358,7 +362,7 @@ fn at_most(status: &Cursor<'_>, fields: &[&'static str], ready: &str, errors: &m
 
 fn collisions(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let (new_count, old_count) = (new.get_path("status.collisionCount"), old.get_path("status.collisionCount"));
-    if old_count.exists() && new_count.int() < old_count.int() {
+    if new_count.opt_int() < old_count.opt_int() {
         new_count.invalid_as(errors, new_count.int(), "cannot be decremented");
     }
 }

@@ -16,7 +16,7 @@ mod validate;
 use std::{collections::BTreeSet, sync::Arc};
 
 use coracle_api_cel::{Env, RULE_COST_MAX};
-use coracle_api_meta::{FieldError, FieldPath, Value, regexp::SizeBudget};
+use coracle_api_meta::{FieldError, FieldPath, KubeVersion, Value, regexp::SizeBudget};
 
 use crate::{Capped as _, REPORTS_MAX};
 use crate::{
@@ -47,9 +47,17 @@ pub struct CompileContext {
     rules: Env,
 }
 
+impl CompileContext {
+    /// Creates a context whose rules may use the CEL functions of a Kubernetes version.
+    #[must_use]
+    pub fn new(version: KubeVersion) -> Self {
+        Self { patterns: SizeBudget::new(PATTERNS_BYTES_MAX), rules: Env { version, ..Env::default() } }
+    }
+}
+
 impl Default for CompileContext {
     fn default() -> Self {
-        Self { patterns: SizeBudget::new(PATTERNS_BYTES_MAX), rules: Env::default() }
+        Self::new(KubeVersion::NEWEST)
     }
 }
 

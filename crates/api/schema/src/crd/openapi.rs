@@ -7,13 +7,14 @@ use coracle_api_meta::{FieldError, FieldErrorKind, FieldPath, Value};
 use crate::Capped as _;
 
 /// Forbidden keywords and their error messages.
-const UNSUPPORTED: [(&str, &str); 6] = [
+const UNSUPPORTED: [(&str, &str); 7] = [
     ("id", "id is not supported"),
     ("additionalItems", "additionalItems is not supported"),
     ("patternProperties", "patternProperties is not supported"),
     ("definitions", "definitions is not supported"),
     ("dependencies", "dependencies is not supported"),
     ("$ref", "$ref is not supported"),
+    ("$schema", "$schema is not supported"),
 ];
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 const REASONS: [&str; 4] = ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
@@ -131,7 +132,7 @@ fn check_list_extensions(schema: &Value, path: &FieldPath, errors: &mut Vec<Fiel
         let path = path.child("type");
         if ty.is_empty() { FieldError::required(&path, detail) } else { FieldError::invalid(&path, ty, detail) }
     };
-    if !map_type.is_empty() {
+    if schema["x-kubernetes-map-type"].is_string() {
         if ty != "object" {
             errors.push_capped(wrong_type("object", "x-kubernetes-map-type"));
         }
@@ -141,7 +142,7 @@ fn check_list_extensions(schema: &Value, path: &FieldPath, errors: &mut Vec<Fiel
         }
     }
     let items = &schema["items"];
-    if !list_type.is_empty() {
+    if schema["x-kubernetes-list-type"].is_string() {
         if ty != "array" {
             errors.push_capped(wrong_type("array", "x-kubernetes-list-type"));
         } else if list_type == "set" {

@@ -339,13 +339,22 @@ fn object_type(node: &Node, is_resource: bool) -> Ty {
     let field_type = |(name, property): (&String, &Node)| Some((name.clone(), type_of(property, property.embedded)?));
     let mut fields: BTreeMap<String, Ty> = node.properties.iter().filter_map(field_type).collect_ordered();
     if is_resource {
-        let names = ["name", "generateName"].map(|name| (name.to_owned(), Ty::text()));
+        let names = ["name", "generateName"].map(|name| (name.to_owned(), name_type(node, name)));
         fields.insert("metadata".to_owned(), Ty::Object(Arc::new(RuleObjectType { fields: names.into() })));
         for name in ["apiVersion", "kind"] {
             fields.insert(name.to_owned(), Ty::text());
         }
     }
     Ty::Object(Arc::new(RuleObjectType { fields }))
+}
+
+/// Returns the type of `metadata.name` or `generateName`, whose limit makes rules on them cheap.
+/// Source: `WithTypeAndObjectMeta`.
+fn name_type(resource: &Node, field: &str) -> Ty {
+    /// 253 characters of up to four bytes.
+    const NAME_BYTES_MAX: Size = 253 * 4;
+    let declared = resource.properties.get("metadata").and_then(|metadata| metadata.properties.get(field));
+    Ty::String(declared.and_then(length_max).map_or(NAME_BYTES_MAX, |max| max.min(NAME_BYTES_MAX)))
 }
 
 fn size_of(limit: Option<usize>) -> Option<Size> {

@@ -440,6 +440,7 @@ fn rules_follow_list_types_and_nullable() {
         "properties": { "set": set, "map": map, "note": { "type": "integer", "nullable": true } },
         "x-kubernetes-validations": [
             { "rule": "self.set == oldSelf.set && self.map == oldSelf.map", "message": "may not change" },
+            { "rule": "self.set != ['a', 'a']" },
             { "rule": "size(self.set + ['a', 'c']) == 3 && size(self.map + self.map) == 2" },
             { "rule": "!has(self.note) || self.note > 5" },
         ] }));
@@ -540,4 +541,11 @@ fn the_api_version_is_never_ratcheted() {
         let object = json!({ "apiVersion": version });
         assert_eq!(compiled.validate(&object, Some(&object)).len(), errors);
     }
+}
+
+#[test]
+fn a_rule_on_the_name_costs_no_more_than_a_name_is_long() {
+    let rule = json!({ "rule": "self.metadata.name.contains(self.metadata.generateName)" });
+    let schema = json!({ "type": "object", "x-kubernetes-validations": [rule] });
+    crd::compile(&schema, &FieldPath::default()).expect("within the cost limit");
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use coracle_api_access::Attributes;
 use coracle_api_access::admission::Lookup;
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{FieldError, FieldPath, Status, Value};
+use coracle_api_meta::{FieldError, FieldPath, Gate, Status, Value};
 
 use super::View;
 use crate::http::authz::{self, Verdict};
@@ -70,6 +70,10 @@ async fn validate_allocation(attempt: &Attempt<'_>, new: &Value, old: &Value) ->
         let path = status.child("allocation").child("devices").child("results").index(index).child("adminAccess");
         errors.extend(label_error(attempt, &path));
     }
+    if !attempt.ctx.server.version().has(Gate::DRAResourceClaimGranularStatusAuthorization) {
+        return errors;
+    }
+
     let verb = attempt.ctx.info.verb.as_str();
     if new["allocation"] != old["allocation"] || new["reservedFor"] != old["reservedFor"] {
         let denial = authorization_error(attempt, verb, "binding", "", "").await;

@@ -36,6 +36,8 @@ const VALIDATING_BINDINGS: &str = "admissionregistration.k8s.io/validatingadmiss
 pub(super) const MUTATING: &str = "admissionregistration.k8s.io/mutatingadmissionpolicies";
 const MUTATING_BINDINGS: &str = "admissionregistration.k8s.io/mutatingadmissionpolicybindings";
 const VALIDATION_FAILURE: &str = "validation.policy.admission.k8s.io/validation_failure";
+/// Limit on the failures in that annotation.
+const AUDITED_FAILURES_MAX: usize = 100;
 
 /// The owned parts of a request that policy expressions evaluate.
 pub(super) struct PolicyInput {
@@ -409,7 +411,8 @@ pub(super) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
         denial = denial.and(found);
     }
     for (key, values) in annotations {
-        attempt.ctx.annotate(&key, &values.join(", "));
+        let value = if key == VALIDATION_FAILURE { format!("[{}]", values.join(",")) } else { values.join(", ") };
+        attempt.ctx.annotate(&key, &value);
     }
     denial
 }
@@ -442,7 +445,7 @@ fn validate_with_policy(
         };
         let outcome = evaluate_policy(bound, &found, &request, annotations);
         if let Some(decision) =
-            apply_actions(attempt, &bound.policy, binding, &outcome.decisions).or(outcome.failures.first())
+            apply_actions(attempt, &bound.policy, binding, &outcome.decisions, annotations).or(outcome.failures.first())
         {
             denial = denial.and(deny(binding, decision));
         }
@@ -479,8 +482,8 @@ pub(super) fn validate_expressions(attempt: &Attempt<'_>, object: &Value) -> Res
         return Ok(());
     }
     let errors_of = |object: &Value| match &*resource.group {
-        GROUP => expression_errors(&resource.kind, object),
-        _ => device_errors(object),
+        GROUP => expression_errors(resource.kubernetes, &resource.kind, object),
+        _ => device_errors(resource.kubernetes, object),
     };
     let old_errors: Vec<_> = attempt.old.map(errors_of).unwrap_or_default();
     let mut errors = errors_of(object);
@@ -505,6 +508,7 @@ fn apply_actions<'a>(
     policy: &Value,
     binding: &Value,
     decisions: &'a [Decision],
+    annotations: &mut BTreeMap<String, Vec<String>>,
 ) -> Option<&'a Decision> {
     let actions = Action::from_binding(binding);
     for decision in decisions {
@@ -513,14 +517,13 @@ fn apply_actions<'a>(
         }
     }
     if actions.contains(&Action::Audit) && !decisions.is_empty() {
-        let failures: Vec<Value> = decisions
-            .iter()
-            .map(|decision| {
-                json!({"message": decision.message, "policy": policy.name(), "binding": binding.name(),
-                    "expressionIndex": decision.index, "validationActions": binding["spec"]["validationActions"]})
-            })
-            .collect();
-        attempt.ctx.annotate(VALIDATION_FAILURE, &Value::from(failures).to_string());
+        // One annotation lists the failures of all bindings.
+        let failures = annotations.entry(VALIDATION_FAILURE.to_owned()).or_default();
+        for decision in decisions.iter().take(AUDITED_FAILURES_MAX.saturating_sub(failures.len())) {
+            let failure = json!({"message": decision.message, "policy": policy.name(), "binding": binding.name(),
+                "expressionIndex": decision.index, "validationActions": binding["spec"]["validationActions"]});
+            failures.push(failure.to_string());
+        }
     }
     decisions.first().filter(|_| actions.contains(&Action::Deny))
 }

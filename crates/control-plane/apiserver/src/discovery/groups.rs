@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use base64::Engine;
 use bytes::Bytes;
-use coracle_api_meta::{Status, Value};
+use coracle_api_meta::{Gate, Status, Value};
 use coracle_json::json;
 use http::StatusCode;
 use sha2::{Digest, Sha256};
@@ -286,7 +286,6 @@ pub(super) fn paths(ctx: &Ctx) -> Vec<String> {
         paths.extend(group.versions.iter().map(|(version, _)| format!("/apis/{}/{version}", group.name)));
     }
     let rest = [
-        "/flagz",
         "/healthz",
         "/livez",
         "/metrics",
@@ -295,10 +294,12 @@ pub(super) fn paths(ctx: &Ctx) -> Vec<String> {
         "/openapi/v3",
         "/openid/v1/jwks",
         "/readyz",
-        "/statusz",
         "/version",
     ];
     paths.extend(rest.map(str::to_owned));
+    let gated = [("/flagz", Gate::ComponentFlagz), ("/statusz", Gate::ComponentStatusz)];
+    paths
+        .extend(gated.into_iter().filter(|(_, gate)| ctx.server.version().has(*gate)).map(|(path, _)| path.to_owned()));
     paths.sort();
     paths
 }

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use coracle_api_access::Attributes;
-use coracle_api_meta::{FieldError, FieldPath, Status, UserInfo, names};
+use coracle_api_meta::{FieldError, FieldPath, Gate, Status, UserInfo, names};
 use http::HeaderMap;
 
 use super::authz::{Verdict, attributes_of, forbidden_status};
@@ -156,7 +156,8 @@ fn format_like_go(user: &UserInfo) -> String {
 async fn try_modes(ctx: &Ctx, requested: &UserInfo, state: &Impersonation) -> Result<(Mode, UserInfo), Status> {
     let cache = || state.last.lock().unwrap_or_else(PoisonError::into_inner);
     let last = cache().get(&ctx.user.username).copied();
-    let others = MODES.into_iter().filter(|mode| Some(*mode) != last);
+    let has_constraints = ctx.server.version().has(Gate::ConstrainedImpersonation);
+    let others = MODES.into_iter().filter(|mode| Some(*mode) != last && (has_constraints || !mode.is_constrained()));
     let mut rejection = None;
     for mode in last.into_iter().chain(others).filter(|mode| mode.applies_to(requested, &ctx.user)) {
         match (Attempt { ctx, mode, requested }).check().await {

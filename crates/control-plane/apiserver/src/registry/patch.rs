@@ -92,6 +92,11 @@ impl Change for PatchChange<'_> {
         Ok(patched)
     }
 
+    fn with_empty_lists(&self, current: &Value) -> Option<Value> {
+        let has_any = self.resource.custom.is_none() && coracle_api_schema::has_empty_list(&self.patch);
+        has_any.then(|| objects::patch_undecoded(self.resource, self.kind, &self.patch, current).ok()).flatten()
+    }
+
     fn checks_uid(&self) -> bool {
         false
     }

@@ -41,6 +41,11 @@ pub(crate) trait Change: Send {
         None
     }
 
+    /// Returns the new object as it was before decoding, if that had an empty list.
+    fn with_empty_lists(&self, _current: &Value) -> Option<Value> {
+        None
+    }
+
     /// Returns whether the UID is a precondition. If not, a different UID is a change to an immutable field.
     fn checks_uid(&self) -> bool {
         true
@@ -50,6 +55,22 @@ pub(crate) trait Change: Send {
 impl<F: FnMut(&Value) -> Result<Value, Status> + Send> Change for F {
     fn make(&mut self, current: &Value) -> Result<Value, Status> {
         self(current)
+    }
+}
+
+/// The body of a PUT as a [`Change`].
+struct Replacement {
+    object: Value,
+    with_empty_lists: Option<Value>,
+}
+
+impl Change for Replacement {
+    fn make(&mut self, _: &Value) -> Result<Value, Status> {
+        Ok(self.object.clone())
+    }
+
+    fn with_empty_lists(&self, _: &Value) -> Option<Value> {
+        self.with_empty_lists.clone()
     }
 }
 
@@ -78,7 +99,10 @@ pub(crate) async fn update(ctx: &Ctx, target: &Target, subresource: &str, body: 
             created => return transform::object_response(ctx, resource, StatusCode::CREATED, created?),
         }
     }
-    let mut change = |_: &Value| Ok(object.clone());
+    // Clients in Go omit empty lists, so few bodies are read twice.
+    let has_empty_list = custom.is_none() && str::from_utf8(&body).is_ok_and(|text| text.contains("[]"));
+    let with_empty_lists = has_empty_list.then(|| objects::decode_any(&body).ok()).flatten().map(|(sent, _)| sent);
+    let mut change = Replacement { object, with_empty_lists };
     let bytes = apply(ctx, target, subresource, &options, &mut change).await?;
     transform::object_response(ctx, resource, StatusCode::OK, bytes)
 }
@@ -169,7 +193,8 @@ async fn apply_once(
     objects::check_containers(resource, &new)?;
     objects::within_budget(|| objects::default_changed(resource, &mut new, &old))?;
     if !change.tracks_fields() {
-        objects::track_managed_fields(&ctx.server, resource, Some(&old), &mut new, subresource, options).await?;
+        let sent = change.with_empty_lists(&old);
+        objects::track_update(&ctx.server, resource, &old, (&mut new, sent), subresource, options).await?;
     }
     // Admission sees what the client sent: the Scale for `scale`, and nothing for the server's internal changes.
     let is_internal = subresource == objects::INTERNAL;

@@ -405,7 +405,10 @@ impl Allocation<'_> {
         }
         let (primary, mut ips) = (service.str_at(&["spec", "clusterIP"]).to_owned(), texts(service, "clusterIPs"));
         if primary == HEADLESS {
-            service["spec"]["clusterIPs"] = json!([HEADLESS]);
+            // Validation rejects any other list.
+            if ips.is_empty() {
+                service["spec"]["clusterIPs"] = json!([HEADLESS]);
+            }
             return Ok(());
         }
         if primary.is_empty() || ips.is_empty() {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Gvk, Gvr, Status, Value};
+use coracle_api_meta::{Gate, Gvk, Gvr, Status, Value};
 use coracle_api_rules::subresource::validate_binding;
 use coracle_json::json;
 use http::StatusCode;
@@ -75,6 +75,8 @@ async fn bind(ctx: &Ctx, target: &Target, binding: &Value, options: &WriteOption
     }
     let node = binding.str_at(&["target", "name"]).to_owned();
     let conflict = |message: String| Status::conflict(&Gvr::new("", "v1", "pods/binding"), &target.name, &message);
+    let version = ctx.server.version();
+    let labels = binding.labels().filter(|_| version.has(Gate::PodTopologyLabelsAdmission));
     let change = |current: &Value| {
         let preconditions = [
             ("UID", binding.uid(), current.uid()),
@@ -99,10 +101,12 @@ async fn bind(ctx: &Ctx, target: &Target, binding: &Value, options: &WriteOption
         }
         let mut next = current.clone();
         next["spec"]["nodeName"] = node.as_str().into();
-        if let Some(status) = next["status"].as_object_mut() {
+        if let Some(status) = next["status"].as_object_mut()
+            && version.has(Gate::ClearingNominatedNodeNameAfterBinding)
+        {
             status.shift_remove("nominatedNodeName");
         }
-        for (map, field) in [(binding.annotations(), "annotations"), (binding.labels(), "labels")] {
+        for (map, field) in [(binding.annotations(), "annotations"), (labels, "labels")] {
             for (key, value) in map.into_iter().flatten() {
                 next["metadata"][field][key] = value.clone();
             }

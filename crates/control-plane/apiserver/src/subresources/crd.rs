@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use base64::Engine;
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{FieldError, FieldPath, Value};
+use coracle_api_meta::{FieldError, FieldPath, KubeVersion, Value};
 use coracle_api_schema::Capped as _;
 use coracle_api_schema::crd as schema;
 use coracle_json::json;
@@ -150,14 +150,14 @@ fn custom(crd: &Value, shared: &Arc<Crd>, version: &Value, index: usize) -> Cust
 }
 
 /// Validates the schemas of a CRD.
-pub(crate) fn schema_errors(crd: &Value, old: Option<&Value>) -> Vec<FieldError> {
+pub(crate) fn schema_errors(kubernetes: KubeVersion, crd: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let before = old.map(versions).unwrap_or_default();
     let versions = versions(crd);
     let root = FieldPath::new("spec").child("versions");
     // Upstream reports a schema that all versions share under `spec.validation`.
     let schema_of = |version: &Value| version.get("schema").cloned();
     let shared = versions.iter().all(|version| schema_of(version) == versions.first().and_then(schema_of));
-    let (mut errors, shared_state) = (Vec::new(), schema::CompileContext::default());
+    let (mut errors, shared_state) = (Vec::new(), schema::CompileContext::new(kubernetes));
     for (index, version) in versions.iter().enumerate().take(if shared { 1 } else { versions.len() }) {
         let holder =
             if shared { FieldPath::new("spec").child("validation") } else { root.index(index).child("schema") };
@@ -368,7 +368,7 @@ mod tests {
         let rules = json!([{"rule": "self.all(x, self.all(y, x == y))"}]);
         let list = |max: i64| json!({"type": "array", "maxItems": max, "items": {"type": "integer"}, "x-kubernetes-validations": rules});
         let crd = |max: i64| with_schema(&json!({"type": "object", "properties": {"spec": list(max)}}));
-        let count = |old: Option<&Value>| schema_errors(&crd(3500), old).len();
+        let count = |old: Option<&Value>| schema_errors(KubeVersion::DEFAULT, &crd(3500), old).len();
         assert_eq!([count(None), count(Some(&crd(3501))), count(Some(&crd(3500)))], [1, 1, 0]);
     }
 

@@ -404,7 +404,11 @@ async fn policy_results_are_audited() {
     post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), created).await.expect("policy");
     let bound =
         binding("ValidatingAdmissionPolicyBinding", json!({ "policyName": "p", "validationActions": ["Audit"] }));
-    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicybindings"), bound).await.expect("binding");
+    for name in ["b", "c"] {
+        let mut bound = bound.clone();
+        bound["metadata"]["name"] = name.into();
+        post(&admin, &format!("{ADMISSION}/validatingadmissionpolicybindings"), bound).await.expect("binding");
+    }
     post(&admin, DEPLOYMENTS, deployment("one", 1)).await.expect("audited, not denied");
     let annotations = found("the event is in the audit log", async || {
         let text = std::fs::read_to_string(&path).unwrap_or_default();
@@ -417,9 +421,11 @@ async fn policy_results_are_audited() {
     .await;
     assert_eq!(annotations["p/replicas"], "there are 1");
     let failure = annotations["validation.policy.admission.k8s.io/validation_failure"].as_str().expect("a failure");
-    let expected = json!([{ "message": "failed expression: object.spec.replicas > 1", "policy": "p", "binding": "b",
-        "expressionIndex": 0, "validationActions": ["Audit"] }]);
-    assert_eq!(coracle_json::from_str::<Value>(failure).expect("json"), expected);
+    let of = |binding: &str| {
+        json!({ "message": "failed expression: object.spec.replicas > 1", "policy": "p", "binding": binding,
+            "expressionIndex": 0, "validationActions": ["Audit"] })
+    };
+    assert_eq!(coracle_json::from_str::<Value>(failure).expect("json"), json!([of("b"), of("c")]));
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use coracle_api_meta::names;
 use coracle_order::CollectOrdered as _;
 
 use crate::cursor::{Cursor, Errors};
-use crate::formats::user_id;
+use crate::formats::{in_range, user_id};
 
 /// Source: `ResourceHealthMessageMaxLength`.
 const MESSAGE_BYTES_MAX: usize = 1024;
@@ -60,7 +60,11 @@ pub(super) fn users(statuses: &Cursor<'_>, os: &str, errors: &mut Errors) {
             user.forbidden(errors, "cannot be set for a windows pod");
             continue;
         }
-        let mut ids = vec![user.get("uid"), user.get("gid")];
+        // An image may name a user beyond those that a pod's spec can.
+        let uid = user.get("uid");
+        uid.invalid_all(errors, in_range(uid.int(), 0, u32::MAX.into()));
+
+        let mut ids = vec![user.get("gid")];
         ids.extend(user.get("supplementalGroups").items());
         for id in ids {
             user_id(id.int()).into_iter().for_each(|message| id.invalid_as(errors, id.int(), message));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_api_meta::names;
+use coracle_api_meta::{Gate, names};
 
 use super::{Context, env, handlers, is_sidecar, requirements, security, volumes};
 use crate::cursor::{Cursor, Errors};
@@ -47,9 +47,13 @@ pub(crate) fn init_containers(list: &Cursor<'_>, context: &Context<'_>, errors: 
         context.spec.get("containers").items().iter().map(|item| item.str_field("name")).collect();
     for container in list.items() {
         common(&container, context, errors);
-        if container.has("restartPolicy") {
+        let rules = container.get("restartPolicyRules");
+        if is_sidecar(&container) && !rules.is_empty() && !rules.has_gate(Gate::RestartAllContainersOnContainerExits) {
+            rules
+                .forbidden(errors, "restartPolicyRules are not allowed for init containers with restart policy Always");
+        } else if container.has("restartPolicy") {
             restart_policy(&container, errors);
-        } else if !container.get("restartPolicyRules").is_empty() {
+        } else if !rules.is_empty() {
             container.get("restartPolicy").required(errors, NO_POLICY);
         }
         // Upstream does not report repeated empty names among init containers alone.
@@ -68,8 +72,10 @@ pub(crate) fn init_containers(list: &Cursor<'_>, context: &Context<'_>, errors: 
                     .forbidden(errors, "may not be set for init containers without restartPolicy=Always");
             }
         }
+        // The rule came with the resizing of these containers, though upstream has no gate on it.
+        let is_resizable = container.has_gate(Gate::InPlacePodVerticalScalingInitContainers);
         for policy in container.get("resizePolicy").items() {
-            if policy.str_field("restartPolicy") == "RestartContainer" {
+            if is_resizable && policy.str_field("restartPolicy") == "RestartContainer" {
                 let message = "must not be set to 'RestartContainer' for non-sidecar initContainers";
                 policy.get("restartPolicy").invalid(errors, message);
             }
@@ -225,8 +231,10 @@ fn restart_policy(container: &Cursor<'_>, errors: &mut Errors) {
     if rules.len() > RESTART_RULES_MAX {
         rules.too_many(errors, RESTART_RULES_MAX);
     }
+    let restarts_all = rules.has_gate(Gate::RestartAllContainersOnContainerExits);
     for rule in rules.items() {
-        rule.get("action").one_of(errors, &["Restart", "RestartAllContainers"]);
+        rule.get("action")
+            .one_of(errors, if restarts_all { &["Restart", "RestartAllContainers"] } else { &["Restart"] });
         let codes = rule.get("exitCodes");
         if !codes.exists() {
             codes.required(errors, "must be specified");

@@ -220,7 +220,7 @@ fn dns_config(config: &Cursor<'_>, policy: &str, errors: &mut Errors) {
         servers.invalid(errors, format!("must not have more than {NAMESERVERS_MAX} nameservers"));
     }
     for server in servers.items() {
-        server.invalid_all(errors, ip_legacy(server.str()));
+        server.invalid_all(errors, ip_legacy(server.str(), server.version()));
     }
     let searches = config.get("searches");
     if searches.len() > SEARCH_PATHS_MAX {
@@ -311,7 +311,7 @@ fn names_and_deadline(spec: &Cursor<'_>, errors: &mut Errors) {
 fn host_aliases(aliases: &Cursor<'_>, errors: &mut Errors) {
     for alias in aliases.items() {
         let ip = alias.get("ip");
-        ip.invalid_all(errors, ip_legacy(ip.str()));
+        ip.invalid_all(errors, ip_legacy(ip.str(), ip.version()));
         for name in alias.get("hostnames").items() {
             name.invalid_all(errors, names::is_dns1123_subdomain(name.str()));
         }

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_api_meta::{FieldError, FieldPath, ObjectExt, Value, names};
+use coracle_api_meta::{FieldError, FieldPath, Gate, ObjectExt, Value, names};
 use coracle_order::CollectOrdered as _;
 
 use super::{annotations, annotations_and_spec, container_status, is_mirror, is_sidecar, scheduling};
 use crate::cursor::{Cursor, Errors};
 use crate::diff::diff;
 use crate::edit::{copy_field, items_mut, object_mut, remove_field, set_field};
-use crate::equality::{is_zero, semantic_eq};
+use crate::equality::{is_zero, semantic_eq, typed_eq};
 use crate::formats::{in_range, ip_legacy};
 use crate::internal::to_internal;
 
@@ -34,15 +34,12 @@ pub fn update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     }
     added_tolerations(&spec.get("tolerations"), &old_spec.get("tolerations"), errors);
     removed_gates(&spec.get("schedulingGates"), &old_spec.get("schedulingGates"), errors);
-    if semantic_eq(spec.value(), old_spec.value()) {
-        return;
-    }
     let mut munged = spec.value().clone();
     revert_updatable(&mut munged, old_spec.value());
     if !old_spec.get("schedulingGates").is_empty() {
         gated_pod(&spec, &old_spec, &mut munged, errors);
     }
-    if !semantic_eq(&munged, old_spec.value()) {
+    if !typed_eq("core.v1.PodSpec", &munged, old_spec.value()) {
         let changes = diff(&to_internal("core.v1.PodSpec", old_spec.value()), &to_internal("core.v1.PodSpec", &munged));
         spec.forbidden(errors, format!("pod updates may not change fields other than {UPDATABLE}\n{changes}"));
     }
@@ -149,7 +146,7 @@ fn gated_pod(new: &Cursor<'_>, old: &Cursor<'_>, munged: &mut Value, errors: &mu
     }
     copy_field(munged, old.value(), "nodeSelector");
     let (affinity, stored) = (new.get_path("affinity.nodeAffinity"), old.get_path("affinity.nodeAffinity"));
-    if semantic_eq(affinity.value(), stored.value()) {
+    if affinity.is_same(&stored) {
         return;
     }
     node_affinity(&affinity, &stored, errors);
@@ -216,7 +213,7 @@ pub fn status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let nominated = status.get("nominatedNodeName");
     if !nominated.is_empty() && nominated.str() != old_status.str_field("nominatedNodeName") {
         nominated.invalid_all(errors, names::is_dns1123_subdomain(nominated.str()));
-        if !old.get_path("spec.nodeName").is_empty() {
+        if new.has_gate(Gate::ClearingNominatedNodeNameAfterBinding) && !old.get_path("spec.nodeName").is_empty() {
             nominated.forbidden(errors, "may not be set on pods that are already bound to a node");
         }
     }
@@ -322,7 +319,7 @@ fn addresses(ips: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let existing: BTreeSet<&str> = old.items().iter().map(|ip| ip.str_field("ip")).collect();
     let items = ips.items();
     for ip in items.iter().filter(|ip| !existing.contains(ip.str_field("ip"))) {
-        for message in ip_legacy(ip.str_field("ip")) {
+        for message in ip_legacy(ip.str_field("ip"), ip.version()) {
             ip.invalid_as(errors, ip.str_field("ip"), message);
         }
     }
@@ -353,7 +350,7 @@ pub fn ephemeral_containers(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Err
         let name = stored.str_field("name");
         match current.get(name) {
             None => list.forbidden(errors, format!("existing ephemeral containers {name:?} may not be removed\n")),
-            Some(current) if !semantic_eq(current.value(), stored.value()) => {
+            Some(current) if !typed_eq("core.v1.EphemeralContainer", current.value(), stored.value()) => {
                 let container = |at: &Cursor<'_>| to_internal("core.v1.EphemeralContainer", at.value());
                 let changes = diff(&container(&stored), &container(current));
                 list.forbidden(errors, format!("existing ephemeral containers {name:?} may not be changed\n{changes}"));
@@ -373,6 +370,13 @@ pub fn resize(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
         return forbid_request(errors, "windows pods cannot be resized");
     }
     let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let has_pod_level =
+        |spec: &Cursor<'_>| ["requests", "limits"].iter().any(|list| !spec.get("resources").get(list).is_empty());
+    if !new.has_gate(Gate::InPlacePodLevelResourcesVerticalScaling)
+        && (has_pod_level(&spec) || has_pod_level(&old_spec))
+    {
+        return forbid_request(errors, "pods with pod-level resources cannot be resized");
+    }
     let class = match old.get_path("status.qosClass").str() {
         "" => crate::qos::class(old.value()),
         class => class,
@@ -450,6 +454,11 @@ fn container_resizes(new: &Cursor<'_>, old: &Cursor<'_>, munged: &mut Value, err
         let old_item = old.get(list).items();
         for ((index, container), old_item) in items_mut(munged, list).enumerate().zip(&old_item) {
             let changed = !semantic_eq(container, old_item.value());
+            let is_plain_init = list == "initContainers" && !is_sidecar(old_item);
+            if changed && is_plain_init && !new.has_gate(Gate::InPlacePodVerticalScalingInitContainers) {
+                new.forbidden(errors, "resources for non-sidecar init containers are immutable");
+                continue;
+            }
             if let (Some(resources), Some(old_resources)) =
                 (object_mut(container, "resources"), old_item.value().get("resources"))
             {
@@ -467,11 +476,7 @@ fn container_resizes(new: &Cursor<'_>, old: &Cursor<'_>, munged: &mut Value, err
                 }
             }
             let restarts = |policy: &Cursor<'_>| policy.str_field("restartPolicy") == "RestartContainer";
-            if list == "initContainers"
-                && changed
-                && !is_sidecar(old_item)
-                && old_item.get("resizePolicy").items().iter().any(restarts)
-            {
+            if changed && is_plain_init && old_item.get("resizePolicy").items().iter().any(restarts) {
                 let message = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
                 new.get(list).index(index).forbidden(errors, message);
             }

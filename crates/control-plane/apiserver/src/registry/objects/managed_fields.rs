@@ -98,7 +98,7 @@ pub(crate) fn apply(
     let mut object = merged()?;
     if let Some(compiled) = compiled(resource) {
         compiled.default(&mut object);
-        object.meta_mut().into_iter().for_each(|metadata| metadata.retain(|_, value| !value.is_null()));
+        object.meta_mut().into_iter().for_each(|metadata| metadata.retain(|_, value| !is_blank(value)));
     }
     let Some(ty) = type_of(resource) else { return Ok(object) };
     // Normalize nulls and empty fields as the typed object would.
@@ -112,6 +112,37 @@ pub(crate) fn apply(
         object = merged()?;
     }
     schema::normalise(&object, built_in(resource), ty).map_err(|error| Status::failure(500, "", error.to_string()))
+}
+
+fn is_blank(value: &Value) -> bool {
+    value.is_null()
+        || value.as_array().is_some_and(Vec::is_empty)
+        || value.as_object().is_some_and(|map| map.is_empty())
+}
+
+/// Like [`track_managed_fields`], where `new` may come with its form before decoding. An empty list inside an atomic
+/// list differs from an absent one, so its sender takes the outer list over, though nothing new is stored.
+pub(crate) async fn track_update(
+    server: &Server,
+    resource: &Resource,
+    old: &Value,
+    (new, sent): (&mut Value, Option<Value>),
+    subresource: &str,
+    options: &WriteOptions,
+) -> Result<(), Status> {
+    let mut as_sent = sent.zip(type_of(resource)).map(|(sent, ty)| {
+        let mut restored = new.clone();
+        schema::restore_empty_lists(&mut restored, &sent, built_in(resource), ty);
+        restored
+    });
+    track_managed_fields(server, resource, Some(old), as_sent.as_mut().unwrap_or(new), subresource, options).await?;
+
+    match as_sent.as_ref().map(|tracked| tracked.at(&["metadata", "managedFields"])) {
+        Some(Some(entries)) => new.set_meta("managedFields", entries.clone()),
+        Some(None) => new.remove_meta("managedFields"),
+        None => {}
+    }
+    Ok(())
 }
 
 /// Updates `managedFields` for a write other than an apply.

@@ -17,8 +17,8 @@ pub(crate) use decode::{check_kind, decode, decode_any, decode_applied, decode_p
 pub(crate) use limits::{
     DEPTH_MAX, check_containers, check_decoded_size, check_depth, check_values, too_deep, within_budget,
 };
-pub(crate) use managed_fields::{apply, change_scale, is_unchanged, track_managed_fields};
-pub(crate) use patch::{PatchKind, apply_patch};
+pub(crate) use managed_fields::{apply, change_scale, is_unchanged, track_managed_fields, track_update};
+pub(crate) use patch::{PatchKind, apply_patch, patch_undecoded};
 pub(crate) use prepare::{
     INTERNAL, allows_create_on_update, allows_unconditional_update, count_generation, dedup_owners, default,
     default_changed, default_status, grace_seconds, orphans_dependents, prepare_for_create, prepare_for_update,

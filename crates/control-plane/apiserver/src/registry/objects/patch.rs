@@ -33,16 +33,7 @@ pub(crate) fn apply_patch(
         invalid_patch(&reported, error)
     };
     let is_strict = validation == FieldValidation::Strict;
-    let merged = || {
-        let patched = match (kind, type_of(resource)) {
-            (PatchKind::Json, _) => merge::json_patch(current.clone(), patch),
-            (PatchKind::Strategic, Some(ty)) => {
-                within_budget(|| merge::strategic_merge_patch(built_in(resource), ty, current.clone(), patch))?
-            }
-            _ => merge::merge_patch(current.clone(), patch),
-        };
-        patched.map_err(|error| error.status())
-    };
+    let merged = || patch_undecoded(resource, kind, patch, current);
     let mut patched = merged()?;
     if let Some(compiled) = compiled(resource) {
         let reported = patched.clone();
@@ -70,6 +61,23 @@ pub(crate) fn apply_patch(
         Some(error) if is_strict => Err(reject(if patched.is_null() { &decoded.value } else { &patched }, &error)),
         _ => Ok((decoded.value, problems)),
     }
+}
+
+/// Applies a patch, without decoding the result.
+pub(crate) fn patch_undecoded(
+    resource: &Resource,
+    kind: PatchKind,
+    patch: &Value,
+    current: &Value,
+) -> Result<Value, Status> {
+    let patched = match (kind, type_of(resource)) {
+        (PatchKind::Json, _) => merge::json_patch(current.clone(), patch),
+        (PatchKind::Strategic, Some(ty)) => {
+            within_budget(|| merge::strategic_merge_patch(built_in(resource), ty, current.clone(), patch))?
+        }
+        _ => merge::merge_patch(current.clone(), patch),
+    };
+    patched.map_err(|error| error.status())
 }
 
 /// Formats a patched document as Go does, with only the top-level keys sorted.

@@ -28,7 +28,7 @@ pub(crate) fn validate_create(resource: &Resource, object: &Value) -> Vec<FieldE
         validate_custom(compiled, object, None, &mut errors, &mut Vec::new());
     }
     if resource.is("apiextensions.k8s.io", "customresourcedefinitions") {
-        errors.extend(crate::subresources::crd::schema_errors(object, None));
+        errors.extend(crate::subresources::crd::schema_errors(resource.kubernetes, object, None));
     }
     errors
 }
@@ -83,7 +83,7 @@ pub(crate) fn validate_update(
     }
     let has_schemas = subresource.is_empty() && resource.is("apiextensions.k8s.io", "customresourcedefinitions");
     if has_schemas && new.get("spec") != old.get("spec") {
-        errors.extend(crate::subresources::crd::schema_errors(new, Some(old)));
+        errors.extend(crate::subresources::crd::schema_errors(resource.kubernetes, new, Some(old)));
         errors.extend(crate::subresources::crd::bundle_error(new, old));
     }
     errors

@@ -1,6 +1,7 @@
 //! Tests of the server through the in-process client, without sockets.
 
 use crate::common;
+mod gates;
 mod kinds;
 mod objects;
 mod own_service;

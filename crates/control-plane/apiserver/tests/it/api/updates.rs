@@ -249,3 +249,22 @@ async fn more_concurrent_patches_than_attempts_all_succeed() {
     let map = call(&admin, Method::GET, &path, "", Value::Null).await.expect("found");
     assert_eq!(map["data"].as_object().expect("data").len(), 151);
 }
+
+#[tokio::test]
+async fn an_empty_list_inside_an_atomic_list_takes_it_over() {
+    const ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    let mut role =
+        json!({"metadata": {"name": "a"}, "rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]});
+    let created = cluster.post(ROLES, role.clone()).await.expect("a role");
+
+    role["rules"][0]["resourceNames"] = json!([]);
+    for (method, kind, manager) in [(Method::PUT, JSON, "b"), (Method::PATCH, MERGE, "c")] {
+        let path = format!("{ROLES}/a?fieldManager={manager}");
+        let written = call(&admin, method, &path, kind, role.clone()).await.expect("written");
+        let entries = written["metadata"]["managedFields"].as_array().into_iter().flatten();
+        assert_eq!(entries.map(|entry| entry.str_at(&["manager"])).collect::<Vec<_>>(), [manager]);
+        assert_eq!(written["rules"], created["rules"]);
+    }
+}
