@@ -7,7 +7,7 @@ if [ $$ != 1 ]; then
   mapfile -t groups < <(awk -v "name=$CGROUP" '$3 ~ /^cgroup2?$/ { print $2 name }' /proc/mounts)
   mkdir -p "${groups[@]}"
   trap 'find "${groups[@]}" -depth -type d -delete' EXIT
-  timeout --signal KILL --foreground 900 unshare --net --uts --ipc --pid --mount-proc --kill-child "$0" "$@"
+  timeout --signal KILL --foreground "${SECONDS_MAX:-900}" unshare --net --uts --ipc --pid --mount-proc --kill-child "$0" "$@"
   exit
 fi
 

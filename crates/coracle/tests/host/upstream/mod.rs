@@ -5,6 +5,8 @@ use std::process::Command;
 
 use coracle_testkit::{ImageSpec, busybox_files, coracle_binary, write_layout};
 
+const SECONDS_MAX: u32 = 900;
+
 #[test]
 fn upstream_components_make_a_cluster() {
     run("check.sh");
@@ -25,7 +27,24 @@ fn upstream_kubelet_runs_pods_on_our_runtime() {
     run("runtime.sh");
 }
 
+#[test]
+fn writes_have_the_results_of_kube_apiserver() {
+    run_with("oracle/run.sh", &["--seed", "0", "--requests", "3000"], SECONDS_MAX);
+}
+
+/// `CORACLE_ORACLE_REQUESTS` sets the number of requests. The output names the seeds.
+#[test]
+#[ignore = "slow: scripts/test-slow runs it"]
+fn fresh_writes_have_the_results_of_kube_apiserver() {
+    let requests = std::env::var("CORACLE_ORACLE_REQUESTS").unwrap_or_else(|_| "20000".to_owned());
+    run_with("oracle/run.sh", &["--requests", &requests], 7000);
+}
+
 fn run(script: &str) {
+    run_with(script, &[], SECONDS_MAX);
+}
+
+fn run_with(script: &str, arguments: &[&str], seconds_max: u32) {
     let dir = tempfile::tempdir().expect("create a directory");
     // With this command, the image also serves as the `pause` image.
     let image = ImageSpec { cmd: vec!["sleep".to_owned(), "3600".to_owned()], ..busybox_files().expect("busybox") };
@@ -33,6 +52,8 @@ fn run(script: &str) {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let output = Command::new(here.join("tests/host/upstream/isolated.sh"))
         .arg(here.join("tests/host/upstream").join(script))
+        .args(arguments)
+        .env("SECONDS_MAX", seconds_max.to_string())
         .env("CORACLE", coracle_binary())
         .env("PROGRAMS", here.join("../../target"))
         .current_dir(dir.path())

@@ -1,0 +1,52 @@
+"""The differences from kube-apiserver 1.34 that Coracle keeps, each with its reason."""
+
+import re
+
+EMPTY = r" = (\{\}|\[\])$"
+
+# Each pattern is searched in `KIND VERB[/SUBRESOURCE] ASPECT WHERE | UPSTREAM'S | OURS <- CHANGE`.
+KNOWN = {
+    # Upstream's oddities.
+    "Upstream gives ownership of any field through `resize` and `ephemeralcontainers`, though it ignores the values": (
+        r"/(resize|ephemeralcontainers) (owners|conflicts|we accept 409)"
+    ),
+    "Upstream rearranges the owners of the replicas on `scale`": r"/scale owners ",
+    "Upstream cannot apply to the `scale` of a custom resource": r"^Widget apply/scale \D*(409|500)/",
+    "Upstream wraps 2^31 around in patches": r"^\S+ (merge|strategic|apply).*2147483648",
+    "Upstream forgets all owners, and cannot apply, if an item of a list lacks its key": (
+        r" untracked |we accept 500/.*failed to create manager for existing fields.*omits all key fields"
+    ),
+    "Upstream counts an empty map, or a fraction of a second, as a change of the atomic list around it": (
+        r" (update|merge|strategic)\S* owners .*\.((matchLabels|limits|requests|labels|annotations) = \{\}$|678901)"
+    ),
+    "Upstream counts a generation for a field that it does not store": (
+        rf"^(ResourceSlice|EndpointSlice) .* \.metadata\.generation | \.metadata\.generation .*{EMPTY}"
+    ),
+    "Upstream believes the QoS class that a new pod claims": r"^Pod (create|apply) object \.status\.qosClass",
+    "Upstream hides an ExternalName's traffic policy, except in the response of `status`": (
+        r"^Service \w+/status object \.spec\.internalTrafficPolicy"
+    ),
+    "Upstream cannot decode a template generation that is no number": r"^DaemonSet \S+ we accept .*strconv\.ParseInt",
+    # Upstream changed these after 1.34, without a gate.
+    "1.34 forgets to drop the tolerations of a device request": r"^ResourceClaim\w* .*[tT]olerations",
+    "1.34 writes absent devices as null": r"^ResourceSlice .*(object \.spec\.devices \| null|owners .*f:devices)",
+    "1.34 lets `status` own the metadata of a custom resource": r"^Widget \w+/status .*(f:metadata|conflict.*metadata)",
+    "1.34 lets `status` drop the names of a pod's claims": r"^Pod \w+/status object \.status\.resourceClaimStatuses",
+    "1.34 does not check a resize against its node": r"^Pod \w+/resize we reject 200/403 .*node .* not found",
+    "1.34 lets a resize add any resource to a container that has none": (
+        r"^Pod \w+/resize we reject 200/422 .*only cpu and memory .* <- .*(example|hugepages|storage)"
+    ),
+    # Deliberate.
+    "Coracle has a metrics server built in": r"^discovery \S*metrics\.k8s\.io",
+    "The write that creates a CRD establishes it": r"^CustomResourceDefinition create object \.status\.",
+    "An empty list or map is accepted where upstream allows only an absent one": (
+        rf" we accept .*(cannot be set|[oO]verhead|dependencies).*{EMPTY}"
+    ),
+    "A null that is applied to a custom resource, or left by pruning, is omitted where upstream fails": (
+        r'^Widget apply\S* we accept .*Invalid value: \\"null\\"'
+    ),
+}
+
+
+def reason_for(line: str) -> str | None:
+    return next((reason for reason, pattern in KNOWN.items() if re.search(pattern, line)), None)

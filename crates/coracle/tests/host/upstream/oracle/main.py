@@ -1,0 +1,129 @@
+"""Judges Coracle by kube-apiserver: both get the same generated writes, and must accept, store and own the same.
+
+Both servers listen on 127.0.0.1, have the Service range 10.96.0.0/16, run no controllers, and are thrown away
+afterwards. A seed picks a manifest and a sequence of writes, so `--seed N --requests 1` repeats one sequence.
+"""
+
+import argparse
+import itertools
+import json
+import math
+import random
+import sys
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from dataclasses import asdict
+from pathlib import Path
+
+import yaml
+from client import Server, send_to_all
+from discovery import compare_discovery
+from known import reason_for
+from mutate import Mutator
+from schema import Schema
+from sequence import Difference, Sequence
+from values import Object, clone
+
+HERE = Path(__file__).resolve().parent
+FIXTURES = [HERE / "manifests.yaml", HERE.parents[4] / "api/rules/tests/it/data/good.json"]
+WAIT_SECONDS_MAX = 180
+SHOWN_MAX = 20
+
+
+def read_manifests(file: Path) -> Iterator[Object]:
+    for document in yaml.safe_load_all(file.read_text()):
+        yield from clone(document if isinstance(document, list) else [document])
+
+
+def prepare(servers: list[Server]) -> Schema:
+    """Creates what the manifests refer to, and waits until the reference has published the schema of the CRD."""
+    for path, manifests in yaml.safe_load((HERE / "setup.yaml").read_text()).items():
+        for manifest in manifests:
+            for answer in send_to_all(servers, "create", path, [manifest, manifest]):
+                assert answer.accepted or answer.code == 409, answer
+
+    end = time.monotonic() + WAIT_SECONDS_MAX
+    while ("example.test/v1", "Widget") not in (schema := Schema(servers[0].send("get", "/openapi/v2").body)).resources:
+        assert time.monotonic() < end, "the reference does not publish the schema of the CRD"
+        time.sleep(1)
+    return schema
+
+
+def manifests_by_kind(schema: Schema) -> dict[str, list[Object]]:
+    """Returns the manifests of the kinds that the reference serves, whose values become the schema's samples."""
+    by_kind: dict[str, list[Object]] = defaultdict(list)
+    for manifest in itertools.chain.from_iterable(map(read_manifests, FIXTURES)):
+        if resource := schema.resources.get((manifest["apiVersion"], manifest["kind"])):
+            schema.learn(manifest, resource.schema)
+            by_kind[manifest["kind"]].append(manifest)
+    return by_kind
+
+
+class Report:
+    """Counts the differences, and prints those that are not known as JSON lines, with the requests that led there."""
+
+    def __init__(self, shown_max: int) -> None:
+        self.shown_max = shown_max
+        self.known: Counter[str] = Counter()
+        self.unknown = 0
+
+    def add(self, difference: Difference, sequence: Sequence | None = None, seed: int | None = None) -> None:
+        line = f"{difference.aspect} {difference.where} | {json.dumps(difference.reference)}"
+        line += f" | {json.dumps(difference.ours)}"
+        requests = sequence.requests if sequence else []
+        if sequence:
+            subresource = requests[-1].path.partition("?")[0].removeprefix(sequence.collection)
+            verb = requests[-1].verb + subresource.removeprefix(f"/{sequence.name}")
+            line = f"{sequence.kind} {verb} {line} <- {requests[-1].change}"
+
+        if reason := reason_for(line):
+            self.known[reason] += 1
+            return
+        self.unknown += 1
+        if self.unknown <= self.shown_max:
+            print(json.dumps({"difference": line, "seed": seed, "requests": list(map(asdict, requests))}), flush=True)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("ports", type=int, nargs=2, help="of the reference and of Coracle")
+    parser.add_argument("token")
+    parser.add_argument("--seed", type=int, default=random.randrange(10**12), help="the first; fresh if absent")
+    parser.add_argument("--requests", type=int, required=True, help="start no sequence after this many")
+    parser.add_argument("--kinds", help="only these kinds, with commas between them")
+    parser.add_argument("--seconds", type=float, default=math.inf, help="start no sequence after this time")
+    parser.add_argument("--show", type=int, default=SHOWN_MAX, help="print at most this many differences")
+    options = parser.parse_args()
+
+    servers = [Server(port, options.token) for port in options.ports]
+    schema = prepare(servers)
+    by_kind = manifests_by_kind(schema)
+    kinds = options.kinds.split(",") if options.kinds else sorted(by_kind)
+    weights = [len(by_kind[kind]) for kind in kinds]
+    for server in servers:
+        server.connection.close()  # It may have been idle for too long.
+
+    report = Report(options.show)
+    for difference in compare_discovery(*servers):
+        report.add(difference)
+
+    end = time.monotonic() + options.seconds
+    sent: Counter[str] = Counter()
+    for seed in itertools.count(options.seed):
+        dice = random.Random(seed)
+        sequence = Sequence(servers, Mutator(schema, dice), dice.choice(by_kind[dice.choices(kinds, weights)[0]]))
+        for difference in sequence.run():
+            report.add(difference, sequence, seed)
+        sent.update(key for request in sequence.requests for key in ("requests", request.verb, str(request.code)))
+        if sent["requests"] >= options.requests or time.monotonic() > end:
+            break
+
+    summary = {"seeds": [options.seed, seed], "sent": sent, "known": report.known, "unknown": report.unknown}
+    print(json.dumps(summary))
+    # Servers that reject everything alike, as with a wrong token, must not pass.
+    return 1 if report.unknown or not sent["201"] else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
