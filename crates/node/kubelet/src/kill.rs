@@ -122,8 +122,10 @@ async fn stop(
 ) -> bool {
     ctx.normal(&pod, Some(&target.container), "Killing", &target.message);
     let lifecycle = target.container.lifecycle.as_ref();
-    if let Some(hook) = lifecycle.and_then(|lifecycle| lifecycle.pre_stop.as_ref()) {
-        let run = hooks::run(&ctx, &pod, &target.container, &target.id, &pod_ip, hook);
+    let hook = lifecycle.and_then(|lifecycle| lifecycle.pre_stop.as_ref());
+    // Dropping it kills its process. As upstream, a hook that overruns lasts as long as its container.
+    let mut hook = hook.map(|hook| Box::pin(hooks::run(&ctx, &pod, &target.container, &target.id, &pod_ip, hook)));
+    if let Some(run) = &mut hook {
         tokio::select! {
             result = run => if let Err(error) = result {
                 tracing::debug!(error, container = target.name, "preStop hook failed");

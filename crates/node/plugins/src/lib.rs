@@ -17,5 +17,5 @@ mod watcher;
 
 pub use coracle_grpc::{Code, Connection, Status, Streaming, describe};
 pub use server::Service;
-pub use socket::{call, call_stream, connect, listen};
+pub use socket::{call, call_on, call_stream, connect, listen};
 pub use watcher::{Handler, Plugin, Refused, Watcher};

@@ -31,7 +31,21 @@ where
     Q: Message + 'static,
     R: Message + Default + 'static,
 {
-    let calling = async { connect(socket).await?.with_deadline(timeout).unary(method, request).await };
+    call_on(connect(socket), method, request, timeout).await
+}
+
+/// Like [`call`], on a connection that may be shared. The timeout includes the wait for it.
+pub async fn call_on<Q, R>(
+    connection: impl Future<Output = Result<Connection, Status>>,
+    method: &'static str,
+    request: Q,
+    timeout: Duration,
+) -> Result<R, Status>
+where
+    Q: Message + 'static,
+    R: Message + Default + 'static,
+{
+    let calling = async { connection.await?.with_deadline(timeout).unary(method, request).await };
     let timed_out = |_| Err(Status::deadline_exceeded("context deadline exceeded"));
     tokio::time::timeout(timeout, calling).await.unwrap_or_else(timed_out)
 }

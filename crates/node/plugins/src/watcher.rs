@@ -121,7 +121,10 @@ impl Watcher {
             match self.register(&socket).await {
                 Ok((handler, plugin)) => {
                     tracing::info!(plugin = plugin.name, socket = %socket.display(), "registered a plugin");
-                    let _ = identity.changed().await;
+                    tokio::select! {
+                        _ = identity.changed() => {}
+                        () = confirm(&plugin) => {}
+                    }
                     handler.deregister(&plugin).await;
                     retry = RETRY.first;
                 }
@@ -149,14 +152,10 @@ impl Watcher {
             Some(handler) => handler.register(&plugin).await.map(|()| handler.clone()).map_err(|refused| refused.0),
             None => Err(format!("no handler registered for plugin type {:?}", info.kind)),
         };
-        let error = result.as_ref().err().cloned().unwrap_or_default();
-        let status = RegistrationStatus { plugin_registered: result.is_ok(), error };
-        if let Err(status) = call::<_, ()>(socket, NOTIFY_REGISTRATION_STATUS, status, CALL_WAIT_MAX).await {
-            tracing::debug!(plugin = plugin.name, error = describe(&status), "failed to notify a plugin");
-        }
         match result {
             Ok(handler) => Ok((handler, plugin)),
             Err(error) => {
+                notify(&plugin, RegistrationStatus { plugin_registered: false, error: error.clone() }).await;
                 let message = format!("failed to register plugin {:?} at {}: {error}", plugin.name, socket.display());
                 // node-driver-registrar exits when it is refused, so there may be no second attempt to report.
                 (self.report)(&message);
@@ -164,6 +163,25 @@ impl Watcher {
             }
         }
     }
+}
+
+/// Tells a plugin that it is registered, until it has heard that. Never returns.
+async fn confirm(plugin: &Plugin) {
+    let mut delays = RETRY.delays();
+    while !notify(plugin, RegistrationStatus { plugin_registered: true, error: String::new() }).await {
+        tokio::time::sleep(delays.failed()).await;
+    }
+    std::future::pending().await
+}
+
+/// Returns whether the call succeeded.
+async fn notify(plugin: &Plugin, status: RegistrationStatus) -> bool {
+    let result = call::<_, ()>(&plugin.socket, NOTIFY_REGISTRATION_STATUS, status, CALL_WAIT_MAX).await;
+    result
+        .inspect_err(|status| {
+            tracing::debug!(plugin = plugin.name, error = describe(status), "failed to notify a plugin")
+        })
+        .is_ok()
 }
 
 /// Collects the sockets below `dir`, except hidden ones. Returns whether inotify watches every directory.

@@ -38,6 +38,44 @@ fn a_separate_scheduler_joins_the_election_of_init() -> Result<()> {
 }
 
 #[test]
+fn static_pods_need_neither_an_api_server_nor_a_certificate() -> Result<()> {
+    let mut cluster = Deployment::new()?;
+    let manifest = |name: &str| {
+        let container = "{name: c, image: 'localhost/busybox:1.0', command: [sh, -c, 'echo running; exec sleep 3600']}";
+        let spec = format!("{{hostNetwork: true, terminationGracePeriodSeconds: 1, containers: [{container}]}}");
+        format!("mkdir -p manifests; echo \"{{metadata: {{name: {name}}}, spec: {spec}}}\" >manifests/pod.yaml")
+    };
+    let start = |cluster: &mut Deployment, flags: &str| {
+        let line = format!("kubelet --data-dir DATA --pod-manifest-path manifests {flags}");
+        cluster.spawn("c", "kubelet", coracle_binary(), &line)
+    };
+
+    cluster.load_image("c")?;
+    cluster.sh("c", &manifest("alone"))?;
+    start(&mut cluster, "")?;
+    cluster.wait("c", "cat /var/log/pods/default_alone-c_*/c/0.log", "running")?;
+    cluster.wait("c", "curl -sk -w 'status %{http_code}' https://127.0.0.1:10250/pods", "status 401")?;
+
+    // A manifest that changes while the kubelet is stopped leaves nothing of its former pod.
+    cluster.stop("c/kubelet", "TERM")?;
+    cluster.sh("c", &manifest("second"))?;
+    cluster.sh("c", "cp FILES/b.pem client-ca.pem")?;
+    start(&mut cluster, "--tls-min-version VersionTLS13 --client-ca-file client-ca.pem")?;
+    cluster.wait("c", "echo pods $(ls /var/log/pods | cut -d _ -f 2) end", "pods second-c end")?;
+    cluster.wait("c", "curl -sk --tls-max 1.2 https://127.0.0.1:10250/pods || echo exit $?", "exit 35")?;
+
+    let list_pods = "curl -fsk --cert FILES/admin.pem --key FILES/admin-key.pem https://127.0.0.1:10250/pods";
+    ensure!(cluster.sh("c", list_pods).is_err(), "the administrator's certificate is from another CA");
+    cluster.sh("c", "cp FILES/ca.pem client-ca.pem")?;
+    cluster.wait("c", list_pods, "second-c")?;
+
+    cluster.stop("c/kubelet", "TERM")?;
+    cluster.sh("c", &manifest("early"))?;
+    start(&mut cluster, "--kubeconfig kubelet.conf --bootstrap-kubeconfig FILES/bootstrap.conf")?;
+    cluster.wait("c", "cat /var/log/pods/default_early-c_*/c/0.log", "running").map(drop)
+}
+
+#[test]
 fn the_separate_api_server_runs_on_etcd() -> Result<()> {
     let mut cluster = Deployment::new()?;
     cluster.start_api_server_on_etcd(false)?;

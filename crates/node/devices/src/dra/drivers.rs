@@ -39,11 +39,12 @@ pub(super) struct Driver {
 
 #[derive(Clone)]
 pub(super) struct Endpoint {
-    pub socket: PathBuf,
+    socket: PathBuf,
     pub version: Version,
     /// The registration socket, which identifies the instance.
     id: PathBuf,
-    is_connected: bool,
+    /// Shared by all calls, as long as the instance is connected.
+    connection: Option<Connection>,
     removed: CancellationToken,
 }
 
@@ -52,9 +53,19 @@ struct Health {
     expires: Instant,
 }
 
+impl Endpoint {
+    /// Returns the open connection, or makes one if the driver has only just started.
+    pub(super) async fn connection(&self) -> Result<Connection, Status> {
+        match self.connection.as_ref().filter(|connection| !connection.is_closed()) {
+            Some(connection) => Ok(connection.clone()),
+            None => connect(&self.socket).await,
+        }
+    }
+}
+
 impl Driver {
     fn is_connected(&self) -> bool {
-        self.endpoints.iter().any(|endpoint| endpoint.is_connected)
+        self.endpoints.iter().any(|endpoint| endpoint.connection.is_some())
     }
 }
 
@@ -70,7 +81,7 @@ impl Handler for DraManager {
             )));
         };
         let (socket, id, removed) = (plugin.endpoint.clone(), plugin.socket.clone(), CancellationToken::new());
-        let endpoint = Endpoint { socket, version, id, is_connected: false, removed: removed.clone() };
+        let endpoint = Endpoint { socket, version, id, connection: None, removed: removed.clone() };
         locked(&self.0.drivers).entry(plugin.name.clone()).or_default().endpoints.push(endpoint.clone());
         let monitor = self.clone().monitor(plugin.name.clone(), endpoint);
         self.0.shared.spawn(async move {
@@ -80,7 +91,7 @@ impl Handler for DraManager {
     }
 
     async fn deregister(&self, plugin: &Plugin) {
-        self.set_connected(&plugin.name, &plugin.socket, false);
+        self.set_connected(&plugin.name, &plugin.socket, None);
         if let Some(driver) = locked(&self.0.drivers).get_mut(&plugin.name) {
             driver
                 .endpoints
@@ -95,7 +106,7 @@ impl DraManager {
     pub(super) fn endpoint(&self, name: &str) -> Result<Endpoint, String> {
         let drivers = locked(&self.0.drivers);
         let endpoints = drivers.get(name).into_iter().flat_map(|driver| &driver.endpoints);
-        let found = endpoints.max_by_key(|endpoint| endpoint.is_connected).cloned();
+        let found = endpoints.max_by_key(|endpoint| endpoint.connection.is_some()).cloned();
         found.ok_or_else(|| format!("DRA driver {name} is not registered"))
     }
 
@@ -110,7 +121,7 @@ impl DraManager {
     async fn monitor(self, name: String, endpoint: Endpoint) {
         loop {
             if let Ok(connection) = connect(&endpoint.socket).await {
-                self.set_connected(&name, &endpoint.id, true);
+                self.set_connected(&name, &endpoint.id, Some(&connection));
                 let closed = async {
                     while !connection.is_closed() {
                         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -127,7 +138,7 @@ impl DraManager {
                     () = closed => {}
                     () = health => {}
                 }
-                self.set_connected(&name, &endpoint.id, false);
+                self.set_connected(&name, &endpoint.id, None);
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -166,7 +177,7 @@ impl DraManager {
         }
     }
 
-    fn set_connected(&self, name: &str, id: &Path, is_connected: bool) {
+    fn set_connected(&self, name: &str, id: &Path, connection: Option<&Connection>) {
         let mut drivers = locked(&self.0.drivers);
         let Some(driver) = drivers.get_mut(name) else { return };
         let was_connected = driver.is_connected();
@@ -174,7 +185,7 @@ impl DraManager {
             .endpoints
             .iter_mut()
             .filter(|endpoint| endpoint.id == id)
-            .for_each(|endpoint| endpoint.is_connected = is_connected);
+            .for_each(|endpoint| endpoint.connection = connection.cloned());
         if was_connected && !driver.is_connected() {
             driver.health.clear();
             driver.lost_at = Some(Instant::now());

@@ -13,7 +13,7 @@ use coracle_order::CollectOrdered as _;
 use coracle_plan_core::devices::{allocated_devices, claim_name, claim_names, is_reserved_for};
 use coracle_plan_core::owner::is_controlled_by;
 use coracle_plugins::dra::{Claim, Claims, Device, PrepareResponse, UnprepareResponse};
-use coracle_plugins::{call, describe};
+use coracle_plugins::{call_on, describe};
 use coracle_tasks::locked;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
@@ -117,7 +117,8 @@ impl DraManager {
             let failed = |error: &str| {
                 format!("NodePrepareResources failed for ResourceClaim {name}: DRA driver {driver}: {error}")
             };
-            let response = call(&endpoint.socket, endpoint.version.prepare, request.clone(), CALL_WAIT_MAX).await;
+            let response =
+                call_on(endpoint.connection(), endpoint.version.prepare, request.clone(), CALL_WAIT_MAX).await;
             let mut response: PrepareResponse = response.map_err(|status| failed(&describe(&status)))?;
             let outcome = response.claims.remove(uid).ok_or_else(|| failed("the response omits the claim"))?;
             if !outcome.error.is_empty() {
@@ -154,7 +155,8 @@ impl DraManager {
                 format!("NodeUnprepareResources failed for ResourceClaim {name}: DRA driver {driver}: {error}")
             };
             let endpoint = self.endpoint(driver)?;
-            let response = call(&endpoint.socket, endpoint.version.unprepare, request.clone(), CALL_WAIT_MAX).await;
+            let response =
+                call_on(endpoint.connection(), endpoint.version.unprepare, request.clone(), CALL_WAIT_MAX).await;
             let mut response: UnprepareResponse = response.map_err(|status| failed(&describe(&status)))?;
             let outcome = response.claims.remove(uid).ok_or_else(|| failed("the response omits the claim"))?;
             if !outcome.error.is_empty() {

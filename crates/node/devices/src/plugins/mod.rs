@@ -50,6 +50,8 @@ struct Resource {
     endpoint: Option<Endpoint>,
     /// By ID. `None` until the plugin has sent its list, and after it is gone.
     devices: Option<BTreeMap<String, Device>>,
+    /// Whether its plugin has sent a list to this process.
+    was_listed: bool,
     /// Ends the task that follows the current plugin.
     replaced: CancellationToken,
 }
@@ -102,8 +104,9 @@ impl PluginManager {
                     ResourceCount { total: devices.len(), healthy, admissible: healthy }
                 }
                 None => {
-                    let total = known.get(name).copied().unwrap_or(0);
-                    ResourceCount { total, healthy: 0, admissible: total }
+                    // As upstream, the capacity is 0 from a restart until the plugin is back.
+                    let admissible = known.get(name).copied().unwrap_or(0);
+                    ResourceCount { total: if resource.was_listed { admissible } else { 0 }, healthy: 0, admissible }
                 }
             };
             (name.clone(), count)

@@ -107,7 +107,12 @@ impl PluginManager {
             let named = list.devices.into_iter().filter(|device| !device.id.is_empty());
             let devices: BTreeMap<_, _> = named.map(|device| (device.id.clone(), device)).collect_ordered();
             self.store(|state| drop(state.devices.insert(name.to_owned(), devices.keys().cloned().collect())));
-            let old = locked(&self.0.resources).entry(name.to_owned()).or_default().devices.replace(devices.clone());
+            let old = {
+                let mut resources = locked(&self.0.resources);
+                let resource = resources.entry(name.to_owned()).or_default();
+                resource.was_listed = true;
+                resource.devices.replace(devices.clone())
+            };
             if std::mem::take(&mut is_first) || old != Some(devices) {
                 self.0.shared.notify();
             }
