@@ -251,7 +251,7 @@ gates! {
     "----" RuntimeClassInImageCriApi,
     "++++" SELinuxChangePolicy Either,
     "---+" SELinuxMount Absent,
-    "++++" SELinuxMountReadWriteOncePod Absent,
+    "++++" SELinuxMountReadWriteOncePod Either,
     "----" SchedulerAsyncAPICalls,
     "++++" SchedulerAsyncPreemption,
     "++++" SchedulerPopFromBackoffQ,
