@@ -115,7 +115,7 @@ fn decode(document: &Value, kinds: &[&str], version: KubeVersion) -> Result<Valu
     let strategy = strategy_in(&gvk, version);
     strategy.default(&mut object);
     let mut errors = strategy.validate_create(&object);
-    errors.extend(expression_errors(&gvk.kind, &object));
+    errors.extend(expression_errors(version, &gvk.kind, &object));
     if !errors.is_empty() {
         return Err(Status::invalid(&gvk, object.name(), &errors).message);
     }
