@@ -9,6 +9,7 @@ mod laptop;
 mod power_cuts;
 mod rootless;
 mod selinux;
+mod settings;
 mod storage;
 
 use std::path::{Path, PathBuf};
@@ -183,6 +184,7 @@ fn pods_are_limited_by_cgroup_v2() {
     exec_joins_nested_cgroups(&cluster);
     user_namespaces_are_announced_where_they_work(&cluster);
     deletion_removes_the_pod_cgroup(&cluster);
+    settings::a_start_applies_profiles_and_settings(&cluster);
     growth::a_sample_leaves_room_for_another_namespace(&cluster);
     reset_removes_everything(&cluster);
 }
