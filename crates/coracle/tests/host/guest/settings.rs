@@ -13,8 +13,13 @@ const OUTDATED_PROFILE: &str = r"cd /sys/kernel/security/apparmor
 const SWAP_ON: &str =
     "dd if=/dev/zero of=/swap bs=1M count=128 2>/dev/null; chmod 600 /swap; mkswap /swap; swapon /swap";
 
-/// Needs the running pod `default`, which has the default profile.
-pub(super) fn a_start_applies_profiles_and_settings(cluster: &GuestCluster) {
+#[test]
+#[ignore = "slow: boots a guest"]
+fn a_start_applies_profiles_and_settings() {
+    let cluster = &GuestCluster::start();
+    cluster.kubectl.apply(&pod("default", SLEEP, "{}"));
+    cluster.kubectl.wait("pod/default", ".status.phase", "Running", TIMEOUT);
+
     let signal = || {
         cluster.in_container("default", "sleep 999 >/dev/null 2>&1 & kill $! 2>/dev/null && echo sent || echo denied")
     };
@@ -48,7 +53,6 @@ pub(super) fn a_start_applies_profiles_and_settings(cluster: &GuestCluster) {
     an_oom_kill_takes_one_process(cluster);
     let share = only_a_burstable_pod_swaps(cluster);
     the_summary_has_swap_and_pressure(cluster, share);
-    let _ = cluster.kubectl.ok(&["delete", "pod", "swaps", "fixed", "idle", "survives"]);
 }
 
 fn an_oom_kill_takes_one_process(cluster: &GuestCluster) {
