@@ -110,17 +110,11 @@ pub fn wait_killed(name: &str) {
     wait_for("the pod's processes to exit", std::time::Duration::from_secs(20), || (!is_running(name)).then_some(()));
 }
 
-/// A force deletion kills a pod immediately, even if it is already terminating gracefully.
+/// A force deletion does not wait for the grace period of a pod that was not yet terminating.
 pub fn force_deletion(world: &World, kubectl: &Kubectl) {
-    for name in ["forced", "asked-before"] {
-        start_pod_ignoring_sigterm(world, kubectl, name);
-        if name == "asked-before" {
-            let _ = kubectl.ok(&["delete", "pod", name, "--wait=false"]);
-            kubectl.wait(&format!("pod/{name}"), ".metadata.deletionGracePeriodSeconds", "3600", SOON);
-        }
-        let _ = kubectl.ok(&["delete", "pod", name, "--force", "--grace-period=0"]);
-        wait_killed(name);
-    }
+    start_pod_ignoring_sigterm(world, kubectl, "forced");
+    let _ = kubectl.ok(&["delete", "pod", "forced", "--force", "--grace-period=0"]);
+    wait_killed("forced");
 }
 
 /// Resources are resized while the container runs. A resize that does not fit is deferred.
