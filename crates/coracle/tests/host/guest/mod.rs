@@ -9,6 +9,7 @@ mod laptop;
 mod power_cuts;
 mod rootless;
 mod selinux;
+mod settings;
 mod storage;
 
 use std::path::{Path, PathBuf};
