@@ -22,10 +22,8 @@ pub fn role_binding(binding: &mut Value) {
 }
 
 pub fn role(role: &mut Value) {
-    // Upstream does not distinguish an empty list from nil.
-    if role.get("rules").is_none_or(|rules| rules.as_array().is_some_and(Vec::is_empty)) {
-        set_field(role, "rules", Value::Null);
-    }
+    // An empty list stays until it is stored, so that its sender owns the field.
+    set_default(role, "rules", Value::Null);
 }
 
 pub fn endpoint_slice(slice: &mut Value) {

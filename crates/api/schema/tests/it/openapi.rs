@@ -10,20 +10,11 @@ use coracle_json::json;
 use expect_test::expect;
 
 fn served(gv: &GroupVersion) -> Vec<Served> {
-    CATALOGUE
-        .iter()
-        .filter(|row| row.exists_in(Default::default()) || !row.is_stable)
-        .filter(|row| row.group == gv.group && row.version == gv.version)
-        .map(Served::builtin)
-        .collect()
+    CATALOGUE.iter().filter(|row| row.group == gv.group && row.version == gv.version).map(Served::builtin).collect()
 }
 
 fn versions() -> Vec<GroupVersion> {
-    let mut versions: Vec<_> = CATALOGUE
-        .iter()
-        .filter(|row| row.exists_in(Default::default()) || !row.is_stable)
-        .map(|row| GroupVersion::new(row.group, row.version))
-        .collect();
+    let mut versions: Vec<_> = CATALOGUE.iter().map(|row| GroupVersion::new(row.group, row.version)).collect();
     versions.sort();
     versions.dedup();
     versions
@@ -151,8 +142,8 @@ fn the_index_names_documents_by_path_and_hash() {
         .assert_eq(&index.to_string());
     let [core, apps] = &versions;
     assert_eq!(path_of(apps), "apis/apps/v1");
-    assert_eq!(hash(Default::default(), core, &served(core)), hash(Default::default(), core, &served(core)));
-    assert_ne!(hash(Default::default(), core, &served(core)), hash(Default::default(), core, &served(core)[1..]));
+    assert_eq!(hash(core, &served(core)), hash(core, &served(core)));
+    assert_ne!(hash(core, &served(core)), hash(core, &served(core)[1..]));
 }
 
 #[test]
@@ -170,10 +161,7 @@ fn streamed_document_matches_rendered_document() {
     };
     let gv = GroupVersion::new("stable.example.com", "v1");
     let apps = GroupVersion::new("apps", "v1");
-    let rows = CATALOGUE
-        .iter()
-        .filter(|row| row.exists_in(Default::default()) || !row.is_stable)
-        .filter(|row| row.group == "apps" && row.version == "v1");
+    let rows = CATALOGUE.iter().filter(|row| row.group == "apps" && row.version == "v1");
     let built_in: Vec<Served> = rows.map(Served::builtin).collect();
     let versions = [(apps.clone(), built_in.clone()), (gv.clone(), vec![custom.clone()])];
     let written = |document: Document<'_>, versions: &[(GroupVersion, Vec<Served>)]| {

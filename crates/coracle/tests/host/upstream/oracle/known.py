@@ -23,8 +23,8 @@ KNOWN = {
         rf"^(ResourceSlice|EndpointSlice) .* \.metadata\.generation | \.metadata\.generation .*{EMPTY}"
     ),
     "Upstream believes the QoS class that a new pod claims": r"^Pod (create|apply) object \.status\.qosClass",
-    "Upstream hides an ExternalName's traffic policy, except in the response of `status`": (
-        r"^Service \w+/status object \.spec\.internalTrafficPolicy"
+    "Upstream stores an ExternalName's traffic policy but hides it, except in the response of `status`": (
+        r"^Service (\w+/status object \.spec\.|\w+ owners .*f:)internalTrafficPolicy"
     ),
     "Upstream cannot decode a template generation that is no number": r"^DaemonSet \S+ we accept .*strconv\.ParseInt",
     # Upstream changed these after 1.34, without a gate.
@@ -40,7 +40,7 @@ KNOWN = {
     "Coracle has a metrics server built in": r"^discovery \S*metrics\.k8s\.io",
     "The write that creates a CRD establishes it": r"^CustomResourceDefinition create object \.status\.",
     "An empty list or map is accepted where upstream allows only an absent one": (
-        rf" we accept .*(cannot be set|[oO]verhead|dependencies).*{EMPTY}"
+        rf" we accept .*(cannot be set|Forbidden: (field is immutable|updates to)|[oO]verhead|dependencies).*{EMPTY}"
     ),
     "A null that is applied to a custom resource, or left by pruning, is omitted where upstream fails": (
         r'^Widget apply\S* we accept .*Invalid value: \\"null\\"'
