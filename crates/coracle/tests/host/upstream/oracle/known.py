@@ -30,7 +30,9 @@ KNOWN = {
     # Upstream changed these after 1.34, without a gate.
     "1.34 forgets to drop the tolerations of a device request": r"^ResourceClaim\w* .*[tT]olerations",
     "1.34 writes absent devices as null": r"^ResourceSlice .*(object \.spec\.devices \| null|owners .*f:devices)",
-    "1.34 lets `status` own the metadata of a custom resource": r"^Widget \w+/status .*(f:metadata|conflict.*metadata)",
+    "1.34 lets `status` own the metadata of a custom resource or a claim": (
+        r"^(Widget|ResourceClaim) \w+/status .*(f:metadata|conflict.*metadata)"
+    ),
     "1.34 lets `status` drop the names of a pod's claims": r"^Pod \w+/status object \.status\.resourceClaimStatuses",
     "1.34 does not check a resize against its node": r"^Pod \w+/resize we reject 200/403 .*node .* not found",
     "1.34 lets a resize add any resource to a container that has none": (
@@ -41,6 +43,9 @@ KNOWN = {
     "The write that creates a CRD establishes it": r"^CustomResourceDefinition create object \.status\.",
     "An empty list or map is accepted where upstream allows only an absent one": (
         rf" we accept .*(cannot be set|Forbidden: (field is immutable|updates to)|[oO]verhead|dependencies).*{EMPTY}"
+    ),
+    "An object that is applied to a custom resource as `{}` stays, where upstream's pruning makes it null": (
+        r"^Widget apply object \.spec\.free\S* \| null \| \{\} "
     ),
     "A null that is applied to a custom resource, or left by pruning, is omitted where upstream fails": (
         r'^Widget apply\S* we accept .*Invalid value: \\"null\\"'
