@@ -158,8 +158,10 @@ fn up_stops_before_it_changes_a_host_that_cannot_run_pods() {
         assert!(code == 1 && text.contains("merged/data is on overlayfs") && text.contains("--data-dir"), "{text}");
         assert!(!host.path("upper/data").exists());
     }
-    // The kernel reports itself as 2.6.
-    let (code, text) = host.run("exec unshare --net setarch --uname-2.6 coracle up --data-dir data");
+    // The kernel seems to lack a system call of Linux 5.12.
+    let old_kernel =
+        "exec unshare --net strace -f -o /dev/null -e trace=mount_setattr -e inject=mount_setattr:error=ENOSYS";
+    let (code, text) = host.run(&format!("{old_kernel} coracle up --data-dir data"));
     assert!(code == 1 && text.contains("too old") && text.contains("--ignore-preflight-errors=kernel"), "{text}");
     assert!(!text.contains("ok  "), "only problems are printed: {text}");
     // With the check ignored, the start gets as far as the next mistake.
@@ -168,7 +170,7 @@ fn up_stops_before_it_changes_a_host_that_cannot_run_pods() {
         "init --foreground --ignore-preflight-errors=all --service-dns-domain=a.test",
     ] {
         let ignored = format!("coracle {command} --data-dir data --pod-max-pids 0");
-        let (_, text) = host.run(&format!("exec unshare --net setarch --uname-2.6 {ignored}"));
+        let (_, text) = host.run(&format!("{old_kernel} {ignored}"));
         assert!(text.contains("warning kernel") && text.contains("--pod-max-pids 0"), "{text}");
     }
 }
