@@ -15,7 +15,7 @@ use crate::{Arguments, Command};
 const WORKER_THREADS_MAX: usize = 32;
 
 /// Runs a subcommand to its end. No other thread may exist yet, because it may enter namespaces.
-pub fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
+pub fn run(arguments: Arguments, matches: &ArgMatches, commit: &str) -> anyhow::Result<ExitCode> {
     match &arguments.command {
         Command::Up(command) => command.prepare()?,
         Command::Cluster(coracle_clusters::Command::Hold { .. }) => coracle_clusters::leave_terminal()?,
@@ -46,7 +46,7 @@ pub fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCod
             Command::Net(command) => net::run(command).await,
             Command::Component(command) => components::run(command).await,
             Command::Doctor(options) => doctor::run(options).await,
-            Command::About(command) => about::run(&command).map(|()| ExitCode::SUCCESS),
+            Command::About(command) => about::run(&command, commit).map(|()| ExitCode::SUCCESS),
             Command::Reset(options) => reset::run(options).await,
             Command::Upgrade(options) => Box::pin(upgrade::run(options)).await,
             Command::Backup(options) => backup::run(options).await,

@@ -30,7 +30,8 @@ use crate::arguments::{Arguments, Command, HELP_WIDTH_MAX, parse, prepare_flags,
 use crate::commands::{components, detached, node, service};
 
 /// Does what the process's name and arguments ask for, and returns its exit code. Call it before any thread is started.
-pub fn main() -> ExitCode {
+/// `commit` is the one that the binary was built from.
+pub fn main(commit: &str) -> ExitCode {
     coracle_tasks::supervise();
     let mut arguments: Vec<String> =
         std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
@@ -92,7 +93,7 @@ pub fn main() -> ExitCode {
     }
     // These take kubectl's arguments and give its messages, which have no program name.
     let speaks_as_kubectl = matches!(arguments.command, Command::Insight(_));
-    match dispatch::run(arguments, &matches).map_err(service::explain_lock_error) {
+    match dispatch::run(arguments, &matches, commit).map_err(service::explain_lock_error) {
         Ok(code) => code,
         Err(error) => {
             let is_kubectl_error = speaks_as_kubectl || error.is::<coracle_kubectl::ServerError>();

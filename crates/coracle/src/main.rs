@@ -6,5 +6,5 @@ static ALLOCATOR: coracle_host::Allocator = coracle_host::Allocator;
 coracle_host::forbid_huge_pages_from_the_start!();
 
 fn main() -> std::process::ExitCode {
-    coracle_cli::main()
+    coracle_cli::main(env!("CORACLE_COMMIT"))
 }

@@ -8,7 +8,7 @@ use clap::{CommandFactory as _, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Prints the versions of this program, of Kubernetes and of the data format.
+    /// Prints the versions of this program, of Kubernetes and of the data format, and the commit.
     Version,
     /// Prints the completion script for a shell.
     Completion {
@@ -23,9 +23,9 @@ pub enum Command {
     },
 }
 
-pub fn run(command: &Command) -> Result<()> {
+pub fn run(command: &Command, commit: &str) -> Result<()> {
     match command {
-        Command::Version => say!("{}", version()),
+        Command::Version => say!("{}", version(commit)),
         Command::Completion { shell } => {
             // The generator panics if a write fails.
             let mut script = Vec::new();
@@ -40,9 +40,9 @@ pub fn run(command: &Command) -> Result<()> {
 }
 
 /// The first line is that of `--version`.
-fn version() -> String {
+fn version(commit: &str) -> String {
     format!(
-        "coracle {}\nKubernetes {}\ndata format {}\nserves Kubernetes {}",
+        "coracle {}\nKubernetes {}\ndata format {}\nserves Kubernetes {}\ncommit {commit}",
         env!("CARGO_PKG_VERSION"),
         coracle_instance::KUBERNETES_VERSION,
         coracle_bootstrap::FORMAT_VERSION,
@@ -77,14 +77,17 @@ mod tests {
 
     #[test]
     fn version_starts_like_the_flag() {
-        assert!(version().starts_with(&format!("{}Kubernetes v1.", crate::Arguments::command().render_version())));
+        assert!(version("1a2b").ends_with("\ncommit 1a2b"));
+        assert!(
+            version("1a2b").starts_with(&format!("{}Kubernetes v1.", crate::Arguments::command().render_version()))
+        );
     }
 
     #[test]
     fn visible_commands_get_a_man_page_with_their_flags() {
         let temporary = tempfile::tempdir().expect("temporary directory");
         let dir = temporary.path().join("man1");
-        run(&Command::ManPages { dir: dir.clone() }).expect("man pages");
+        run(&Command::ManPages { dir: dir.clone() }, "").expect("man pages");
         for (page, text) in [
             ("coracle.1", r"coracle\-up(1)"),
             ("coracle-up.1", r"\-\-data\-dir"),
@@ -94,11 +97,11 @@ mod tests {
             assert!(std::fs::read_to_string(dir.join(page)).expect(page).contains(text), "{page} lacks {text}");
         }
         assert!(!dir.join("coracle-demo-web.1").exists());
-        let error = run(&Command::ManPages { dir: dir.join("coracle.1") }).expect_err("not a directory");
+        let error = run(&Command::ManPages { dir: dir.join("coracle.1") }, "").expect_err("not a directory");
         assert!(error.to_string().starts_with("write man pages to "), "{error}");
-        run(&Command::ManPages { dir: dir.clone() }).expect("its own pages are replaced");
+        run(&Command::ManPages { dir: dir.clone() }, "").expect("its own pages are replaced");
         std::fs::write(dir.join("coracle-up.1"), "notes").expect("write");
-        run(&Command::ManPages { dir: dir.clone() }).expect_err("a file of another kind");
+        run(&Command::ManPages { dir: dir.clone() }, "").expect_err("a file of another kind");
         assert_eq!(std::fs::read(dir.join("coracle-up.1")).expect("read"), b"notes");
     }
 }
