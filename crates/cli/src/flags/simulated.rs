@@ -2,7 +2,6 @@
 
 use clap::Args;
 use coracle_api_meta::{Quantity, names};
-use coracle_instance::KUBERNETES_VERSION;
 use coracle_order::CollectOrdered as _;
 use coracle_simulated::{Config as SimulatedNodes, NODES_MAX as SIMULATED_NODES_MAX};
 
@@ -30,7 +29,7 @@ impl SimulatedFlags {
             capacity: self.simulated_node_capacity.iter().cloned().collect_ordered(),
             labels: self.simulated_node_labels.iter().cloned().collect_ordered(),
             zones: self.simulated_zones.unwrap_or(3),
-            version: KUBERNETES_VERSION.to_owned(),
+            ..SimulatedNodes::default()
         })
     }
 }

@@ -1,7 +1,7 @@
 //! The add-ons that workers need. A cluster gets them with `init`, its first bootstrap token or its first worker.
 
 use anyhow::{Context as _, Result};
-use coracle_api_meta::{Value, yaml};
+use coracle_api_meta::{KubeVersion, Value, yaml};
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{ConfigMap, Node};
 use coracle_client::{Api, Client, Informer, Patch, PatchParams};
@@ -79,7 +79,7 @@ impl Workers {
         ensure_storage_class(&self.config, &self.admin).await?;
         apply_all(&self.admin, rbac::workers()).await?;
         // Administrators may edit these.
-        create_if_missing(&self.admin, self.kubeadm_config()).await?;
+        create_if_missing(&self.admin, self.kubeadm_config(self.admin.kubernetes_version().await?)).await?;
         create_if_missing(&self.admin, self.kubelet_config()).await?;
         self.change_domain().await?;
         self.edit("kubeadm-config", "ClusterConfiguration", json_to_yaml).await?;
@@ -113,12 +113,12 @@ impl Workers {
     }
 
     /// What `kubeadm join` and network plugins read about the cluster.
-    fn kubeadm_config(&self) -> Value {
+    fn kubeadm_config(&self, version: KubeVersion) -> Value {
         let [pods, services] = [self.network.cluster_cidrs(), self.network.service_cidrs()]
             .map(|cidrs| coracle_instance::names::comma_separated(&cidrs));
         let configuration = json!({
             "apiVersion": "kubeadm.k8s.io/v1beta4", "kind": "ClusterConfiguration",
-            "kubernetesVersion": coracle_instance::KUBERNETES_VERSION,
+            "kubernetesVersion": version.release(),
             "networking": {"dnsDomain": self.network.domain, "podSubnet": pods, "serviceSubnet": services},
         });
         // Calico does not parse the document: it takes its IP pool from the rest of the line that has `podSubnet: `.

@@ -35,7 +35,7 @@ pub struct Config {
     /// Nodes are dealt out to this many zones. With 0 they have no zone label.
     pub zones: u32,
     /// The Kubernetes version that the kubelets report.
-    pub version: String,
+    pub version: coracle_api_meta::KubeVersion,
 }
 
 /// Returns whether a node has a name that simulated nodes get.

@@ -66,7 +66,7 @@ pub(crate) fn status(config: &Config, now: Timestamp) -> Value {
             condition("PIDPressure", "False", "KubeletHasSufficientPID"),
             condition("Ready", "True", "KubeletReady"),
         ],
-        "nodeInfo": {"kubeletVersion": &config.version, "operatingSystem": "linux", "containerRuntimeVersion": "simulated://1"},
+        "nodeInfo": {"kubeletVersion": config.version.release(), "operatingSystem": "linux", "containerRuntimeVersion": "simulated://1"},
     })
 }
 
@@ -95,7 +95,8 @@ pub(crate) fn is_current(config: &Config, node: &Node) -> bool {
         let reported = status.capacity.as_ref().and_then(|capacity| capacity.get(name));
         reported.is_some_and(|reported| Quantity::parse(&reported.0).ok() == Quantity::parse(wanted).ok())
     };
-    is_ready && capacity(config).into_iter().all(has)
+    let has_version = status.node_info.as_ref().is_some_and(|info| info.kubelet_version == config.version.release());
+    is_ready && has_version && capacity(config).into_iter().all(has)
 }
 
 #[cfg(test)]
@@ -118,5 +119,6 @@ mod tests {
         let node = Node::from_value(&json!({"metadata": {}, "status": status(&with_cpu("2"), Timestamp::UNIX_EPOCH)}));
         let node = node.expect("a node");
         assert_eq!(["2", "2000m", "3"].map(|cpu| is_current(&with_cpu(cpu), &node)), [true, true, false]);
+        assert!(!is_current(&Config { version: coracle_api_meta::KubeVersion::NEWEST, ..with_cpu("2") }, &node));
     }
 }
