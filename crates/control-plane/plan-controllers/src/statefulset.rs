@@ -502,9 +502,7 @@ impl<'a> Reconciler<'a> {
         let mut current = of(self.current.name());
         let mut current_revision = self.current.name();
         let desired = self.spec.replicas.unwrap_or(1);
-        let on_delete =
-            self.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete");
-        if !on_delete && updated == desired && ready == desired && replicas == desired {
+        if updated == desired && ready == desired && replicas == desired {
             current = updated;
             current_revision = self.update.name();
         }

@@ -500,7 +500,7 @@ impl Worker {
         }
 
         let access = self.ctx.images.access(image, id);
-        access.is_open_to(&[]) || access.is_open_to(&pull_secrets::credentials(&self.ctx, &self.pod, image).await)
+        access.is_open_to(&[]) || access.is_open_to(&pull_secrets::credentials(&self.ctx, &self.pod, image).await.0)
     }
 
     async fn pull(
@@ -517,8 +517,8 @@ impl Worker {
         let started = Instant::now();
         let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
         let pull = async {
-            let credentials = pull_secrets::credentials(&ctx, &pod, image).await;
-            ctx.images.pull(image, &credentials).await
+            let (credentials, unreadable) = pull_secrets::credentials(&ctx, &pod, image).await;
+            ctx.images.pull(image, &credentials).await.inspect_err(|_| pull_secrets::report(&ctx, &pod, &unreadable))
         };
         let result = self.unless_terminating(pull).await?;
         self.ctx.metrics.record_runtime_operation("pull_image", started.elapsed(), result.is_err());

@@ -15,9 +15,9 @@ use crate::{Error, Result};
 /// Lifetime of the tokens for credential providers. Source: the default of a TokenRequest.
 const TOKEN_SECONDS: i64 = 3600;
 
-/// Returns the credentials for `image` in the order in which to try them.
-pub(crate) async fn credentials(ctx: &Context, pod: &Pod, image: &str) -> Vec<Credential> {
-    let mut found = from_secrets(ctx, pod, image).await;
+/// Returns the credentials for `image` in the order in which to try them, and the pull secrets that could not be read.
+pub(crate) async fn credentials(ctx: &Context, pod: &Pod, image: &str) -> (Vec<Credential>, Vec<String>) {
+    let (mut found, unreadable) = from_secrets(ctx, pod, image).await;
     found.extend(ctx.config.node_credentials.lookup(image).await.into_iter().map(Credential::of_node));
     for provider in ctx.credential_providers.iter().filter(|provider| provider.matches(image)) {
         match from_provider(ctx, pod, provider, image).await {
@@ -27,10 +27,22 @@ pub(crate) async fn credentials(ctx: &Context, pod: &Pod, image: &str) -> Vec<Cr
             }
         }
     }
-    found
+    (found, unreadable)
 }
 
-async fn from_secrets(ctx: &Context, pod: &Pod, image: &str) -> Vec<Credential> {
+/// Names the `unreadable` pull secrets in an Event, once a pull has failed.
+pub(crate) fn report(ctx: &Context, pod: &Pod, unreadable: &[String]) {
+    if unreadable.is_empty() {
+        return;
+    }
+    let message = format!(
+        "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
+        unreadable.join(", ")
+    );
+    ctx.warning(pod, None, "FailedToRetrieveImagePullSecret", &message);
+}
+
+async fn from_secrets(ctx: &Context, pod: &Pod, image: &str) -> (Vec<Credential>, Vec<String>) {
     let references = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
     let (mut entries, mut failed) = (Vec::new(), Vec::new());
     for name in references.map(|reference| reference.name.as_str()).filter(|name| !name.is_empty()) {
@@ -49,14 +61,7 @@ async fn from_secrets(ctx: &Context, pod: &Pod, image: &str) -> Vec<Credential> 
             }
         }
     }
-    if !failed.is_empty() {
-        let message = format!(
-            "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
-            failed.join(", ")
-        );
-        ctx.warning(pod, None, "FailedToRetrieveImagePullSecret", &message);
-    }
-    lookup(entries, image)
+    (lookup(entries, image), failed)
 }
 
 fn parse_secret(secret: &Secret) -> coracle_keyring::Result<DockerConfig> {

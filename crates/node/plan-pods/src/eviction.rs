@@ -248,7 +248,8 @@ fn pod_over(candidate: &Candidate<'_>) -> Option<String> {
 fn container_over(candidate: &Candidate<'_>) -> Option<String> {
     let spec = candidate.pod.spec.as_ref()?;
     candidate.usage.containers.iter().find_map(|usage| {
-        let container = spec.containers.iter().find(|container| container.name == usage.name)?;
+        let sidecars = spec.init_containers.iter().flatten().filter(|container| is_sidecar(container));
+        let container = spec.containers.iter().chain(sidecars).find(|container| container.name == usage.name)?;
         let limits = storage_limit(container)?;
         let limit = limits.get(EPHEMERAL_STORAGE)?;
         let text = || format!("Container {} exceeded its local ephemeral storage limit {:?}. ", usage.name, limit.0);
@@ -399,5 +400,13 @@ mod tests {
             expect![[r#"Container c exceeded its local ephemeral storage limit "2Mi". "#]],
         );
         check(&limited, &usage(0, 2 * MIB, 0), expect!["fine"]);
+
+        let mut sidecar = limited["containers"][0].clone();
+        sidecar["restartPolicy"] = "Always".into();
+        check(
+            &json!({"initContainers": [sidecar], "containers": [limited["containers"][1].clone()]}),
+            &usage(0, 2 * MIB + 1, 0),
+            expect![[r#"Container c exceeded its local ephemeral storage limit "2Mi". "#]],
+        );
     }
 }

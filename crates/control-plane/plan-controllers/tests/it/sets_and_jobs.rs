@@ -108,6 +108,25 @@ fn stateful(policy: &str) -> FakeCluster {
 }
 
 #[test]
+fn an_update_on_delete_ends_with_the_last_old_pod() {
+    let mut cluster = stateful("OrderedReady");
+    cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["updateStrategy"] = json!({"type": "OnDelete"}));
+    run_until_stable(&mut cluster, |_| None);
+    cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["template"] = template("v2"));
+
+    for (name, has_ended) in [("ss-0", false), ("ss-1", true)] {
+        let pod = cluster.get::<Pod>(&key(name)).expect("a pod");
+        let mut deletion = coracle_plan_core::Plan::default();
+        deletion.push(Action::delete(&*pod));
+        cluster.execute(&deletion);
+        run_until_stable(&mut cluster, |_| None);
+
+        let status = cluster.get::<StatefulSet>(&key("ss")).and_then(|set| set.status.clone()).expect("status");
+        assert_eq!(status.current_revision == status.update_revision, has_ended, "after {name}");
+    }
+}
+
+#[test]
 fn a_stateful_set_goes_up_and_down_in_order() {
     let mut cluster = stateful("OrderedReady");
     run_until_stable(&mut cluster, |_| None);

@@ -7,7 +7,7 @@ use crate::info::PodInfo;
 use crate::plugin::{Plugin, SCORE_MAX};
 
 const BYTES_MIN: i64 = 23 << 20;
-const BYTES_PER_CONTAINER_MAX: i64 = 1000 << 20;
+const BYTES_PER_IMAGE_MAX: i64 = 1000 << 20;
 
 /// The plugin that scores nodes by the size of the pod's images that they have.
 #[derive(Debug)]
@@ -22,15 +22,15 @@ impl Plugin for ImageLocality {
     fn score(&self, cluster: &Cluster, pod: &PodInfo, nodes: &[NodeId]) -> Option<Vec<i64>> {
         let spec = pod.spec()?;
         let containers = || spec.containers.iter().chain(spec.init_containers.iter().flatten());
-        let mounted = pod.volumes().iter().filter_map(|volume| volume.image.as_ref()?.reference.as_deref());
-        let names = containers().filter_map(|container| container.image.as_deref()).chain(mounted);
+        let mounted = || pod.volumes().iter().filter_map(|volume| volume.image.as_ref()?.reference.as_deref());
+        let names = containers().filter_map(|container| container.image.as_deref()).chain(mounted());
         let weigh = |image: &Image| {
             let spread = image.nodes.len() as f64 / cluster.node_count() as f64;
             (image.bytes as f64 * spread) as i64
         };
         let images: Vec<(&Image, i64)> =
             names.filter_map(|name| find(cluster, name)).map(|image| (image, weigh(image))).collect();
-        let bytes_max = BYTES_PER_CONTAINER_MAX * containers().count().max(1) as i64;
+        let bytes_max = BYTES_PER_IMAGE_MAX * (containers().count() + mounted().count()).max(1) as i64;
         if images.iter().map(|(_, bytes)| *bytes).fold(0, i64::saturating_add) <= BYTES_MIN {
             return None;
         }

@@ -176,6 +176,22 @@ fn resize_counts_until_done_unless_infeasible() {
 }
 
 #[test]
+fn an_image_volume_scores_like_a_container() {
+    let images = json!({"status": {"images": [{"names": ["large:1"], "sizeBytes": 1_000_000_000}]}});
+    let cluster = cluster(&[node("a", &images), node("b", &json!({}))], &[]);
+    let score = |spec: Value| {
+        let report = cluster.explain(&pod("p", &json!({"spec": spec}))).nodes.remove(0);
+        report.scores.into_iter().find(|(plugin, _)| *plugin == "ImageLocality").expect("a score").1
+    };
+
+    let small = json!({"name": "c", "image": "small:1"});
+    assert_eq!(
+        score(json!({"containers": [small.clone()], "volumes": [{"name": "v", "image": {"reference": "large:1"}}]})),
+        score(json!({"containers": [small, {"name": "d", "image": "large:1"}]}))
+    );
+}
+
+#[test]
 fn rejects_host_port_used_by_node() {
     let annotations = json!({"coracle.local/host-sockets": "0.0.0.0:10250,127.0.0.1:6443"});
     let cluster = cluster(&[node("a", &json!({"metadata": {"annotations": annotations}}))], &[]);

@@ -45,3 +45,17 @@ async fn a_long_search_list_of_the_host_is_reported() {
     .await;
     node.wait_for_event("CheckLimitsForResolvConf").await;
 }
+
+#[tokio::test]
+async fn a_missing_pull_secret_is_reported_only_if_the_pull_fails() {
+    let node = TestNode::start().await;
+    let spec = |image: &str, secret: &str| json!({"containers": [{"name": "app", "image": image}], "imagePullSecrets": [{"name": secret}]});
+    node.create_pod(spec("images.test/public:1", "unneeded")).await;
+    node.wait_running("app").await;
+
+    node.runtime.state().failing.insert("pull_image");
+    node.create_named_pod("other", spec("images.test/private:1", "needed")).await;
+    node.wait_for_event("pull secrets (needed)").await;
+    let is_quiet = |events: &coracle_json::Value| !events.to_string().contains("(unneeded)");
+    node.wait_until("/api/v1/namespaces/default/events", "no Event of the first pod's secret", is_quiet).await;
+}
