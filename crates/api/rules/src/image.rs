@@ -1,6 +1,8 @@
 //! Image reference parsing, as far as defaulting of the pull policy needs it.
 
 const TAG_BYTES_MAX: usize = 128;
+/// Of a repository without its registry.
+const PATH_BYTES_MAX: usize = 255;
 
 /// Returns true if the reference has the tag `latest`, or has neither tag nor digest.
 #[must_use]
@@ -25,6 +27,7 @@ fn is_reference(name: &str) -> bool {
     let is_id = prefix.is_none() && tag.is_none() && digest.is_none() && last.len() == 64 && is_hex(last);
     is_component(last)
         && !is_id
+        && path_bytes(prefix, last) <= PATH_BYTES_MAX
         && tag.is_none_or(is_tag)
         && digest.is_none_or(is_digest)
         && prefix.is_none_or(|prefix| {
@@ -32,6 +35,14 @@ fn is_reference(name: &str) -> bool {
             let first = parts.next().unwrap_or_default();
             (is_component(first) || is_domain(first)) && parts.all(is_component)
         })
+}
+
+/// Returns the length of the repository without its registry. An official image gets `library/` first.
+fn path_bytes(prefix: Option<&str>, last: &str) -> usize {
+    let Some(prefix) = prefix else { return "library/".len() + last.len() };
+    let first = prefix.split('/').next().unwrap_or_default();
+    let is_registry = first == "localhost" || first.contains(['.', ':']) || !is_component(first);
+    prefix.len() + 1 + last.len() - if is_registry { first.len() + 1 } else { 0 }
 }
 
 /// A path component: lowercase letters and digits, separated by a dot, one or two underscores, or dashes.
@@ -84,6 +95,14 @@ fn is_hex(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::is_latest;
+
+    #[test]
+    fn a_repository_that_is_too_long_is_invalid() {
+        for (prefix, bytes_max) in [("", 247), ("a/", 253), ("r.test/", 255)] {
+            let name = format!("{prefix}{}", "a".repeat(bytes_max));
+            assert!(is_latest(&name) && !is_latest(&format!("{name}a")), "{prefix}");
+        }
+    }
 
     #[test]
     fn detects_latest_tag() {

@@ -2,7 +2,7 @@
 //! `plugin/pkg/admission/podresize`.
 
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Cause, Quantity, Status, Value};
+use coracle_api_meta::{Cause, Gate, Quantity, Status, Value};
 
 use super::{Lookup, Operation, Request, ResourceList, TotalMode, pod_requests};
 
@@ -12,7 +12,8 @@ const NODE_CAPACITY: &str = "NodeCapacity";
 pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
     let resize = request.operation == Operation::Update
         && request.is_or_subresource_of("", "pods")
-        && request.subresource == "resize";
+        && request.subresource == "resize"
+        && lookup.version().has(Gate::PodResizeAdmission);
     let node_name = pod.str_at(&["spec", "nodeName"]);
     if !resize || node_name.is_empty() || request.old.is_some_and(|old| old.get("spec") == pod.get("spec")) {
         return Ok(());

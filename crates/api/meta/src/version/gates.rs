@@ -239,7 +239,7 @@ gates! {
     "++++" RelaxedDNSSearchValidation,
     "++++" RelaxedEnvironmentVariableValidation,
     "--++" RelaxedServiceNameValidation,
-    "..++" ReloadKubeletClientCAFile Absent,
+    "..++" ReloadKubeletClientCAFile,
     "++++" ReloadKubeletServerCertificateFile,
     "++++" RemoteRequestHeaderUID,
     "++++" ResilientWatchCacheInitialization,
@@ -324,8 +324,12 @@ gates! {
     "+++-" FormerPrereleaseApis Ungated,
     /// `metrics.k8s.io/v1`.
     "---+" MetricsV1 Ungated,
+    /// The admission plugin PodResizeValidator.
+    "--++" PodResizeAdmission Ungated,
     /// The field selector `spec.pool.name` for ResourceSlices.
     "---+" ResourceSlicePoolSelector Ungated,
     /// `tcp_slow_start_after_idle` and `tcp_notsent_lowat` are safe sysctls.
     "---+" SafeTcpTuningSysctls Ungated,
+    /// An image volume needs its `reference` in pod templates too.
+    "---+" TemplateImageReference Ungated,
 }

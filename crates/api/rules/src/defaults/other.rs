@@ -5,8 +5,9 @@ use coracle_json::json;
 
 use crate::edit::{
     default_if_empty, default_if_zero, default_struct, ensure_object, is_blank, is_missing, items_mut, object_mut,
-    set_default, set_field,
+    remove_field, set_default, set_field,
 };
+use crate::equality::is_zero;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 
@@ -22,10 +23,8 @@ pub fn role_binding(binding: &mut Value) {
 }
 
 pub fn role(role: &mut Value) {
-    // Upstream does not distinguish an empty list from nil.
-    if role.get("rules").is_none_or(|rules| rules.as_array().is_some_and(Vec::is_empty)) {
-        set_field(role, "rules", Value::Null);
-    }
+    // An empty list stays until it is stored, so that its sender owns the field.
+    set_default(role, "rules", Value::Null);
 }
 
 pub fn endpoint_slice(slice: &mut Value) {
@@ -33,7 +32,13 @@ pub fn endpoint_slice(slice: &mut Value) {
         set_default(port, "name", "");
         set_default(port, "protocol", "TCP");
     });
-    items_mut(slice, "endpoints").for_each(|endpoint| default_struct(endpoint, "conditions"));
+    for endpoint in items_mut(slice, "endpoints") {
+        default_struct(endpoint, "conditions");
+        // It is dropped later anyway, but would make its sender the owner of all endpoints.
+        if endpoint.get("deprecatedTopology").is_some_and(is_zero) {
+            remove_field(endpoint, "deprecatedTopology");
+        }
+    }
     set_default(slice, "endpoints", Value::Null);
     set_default(slice, "ports", Value::Null);
 }

@@ -45,13 +45,18 @@ pub fn columns_in(gvk: &Gvk, version: KubeVersion) -> &'static [Column] {
 /// Returns the cells of an object, one per column.
 #[must_use]
 pub fn row(gvk: &Gvk, object: &Value, now: Timestamp) -> Vec<Value> {
-    row_in(gvk, KubeVersion::DEFAULT, object, now)
+    rows::printer(gvk, KubeVersion::DEFAULT).1(object, now)
 }
 
-/// Like [`row`], in any Kubernetes version.
+/// Like [`row`], for the objects of one list and in any Kubernetes version.
 #[must_use]
-pub fn row_in(gvk: &Gvk, version: KubeVersion, object: &Value, now: Timestamp) -> Vec<Value> {
-    rows::printer(gvk, version).1(object, now)
+pub fn rows_in(gvk: &Gvk, version: KubeVersion, objects: &[Value], now: Timestamp) -> Vec<Vec<Value>> {
+    let print = rows::printer(gvk, version).1;
+    let mut rows: Vec<_> = objects.iter().map(|object| print(object, now)).collect();
+    if gvk.group == "storage.k8s.io" && gvk.kind == "StorageClass" {
+        storage::keep_one_default(objects, &mut rows);
+    }
+    rows
 }
 
 /// Returns the `Completed` row condition for a pod in a terminal phase.
@@ -128,6 +133,18 @@ mod tests {
                 {"type": "PodScheduled", "status": "False", "reason": "SchedulingGated"}]}),
             expect!["web | 0/0 | SchedulingGated | 0 | 5m | <none> | <none> | <none> | 1/1"],
         );
+    }
+
+    #[test]
+    fn only_the_effective_storage_class_is_shown_as_the_default() {
+        let classes =
+            [("a", 1, "true"), ("b", 2, "true"), ("c", 2, "true"), ("d", 3, "false")].map(|(name, day, is)| {
+                json!({"metadata": {"name": name, "creationTimestamp": format!("2026-01-0{day}T00:00:00Z"),
+                "annotations": {"storageclass.kubernetes.io/is-default-class": is}}})
+            });
+        let gvk = Gvk::new("storage.k8s.io", "v1", "StorageClass");
+        let rows = rows_in(&gvk, KubeVersion::DEFAULT, &classes, Timestamp::UNIX_EPOCH);
+        assert_eq!(Vec::from_iter(rows.iter().filter_map(|row| row[0].as_str())), ["a", "b (default)", "c", "d"]);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Printers for PVs, PVCs and the `storage.k8s.io` group.
 
+use std::cmp::Reverse;
+
 use coracle_api_meta::{ObjectExt, Value};
 use jiff::Timestamp;
 
@@ -140,13 +142,25 @@ fn claim(object: &Value, now: Timestamp) -> Vec<Value> {
     ]
 }
 
-fn storage_class(object: &Value, now: Timestamp) -> Vec<Value> {
-    let annotations =
-        ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
-    let is_default = annotations
+fn is_default(class: &Value) -> bool {
+    ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"]
         .iter()
-        .any(|name| object.annotations().and_then(|all| all.get(*name)).and_then(Value::as_str) == Some("true"));
-    let suffix = if is_default { " (default)" } else { "" };
+        .any(|name| class.annotations().and_then(|all| all.get(*name)).and_then(Value::as_str) == Some("true"))
+}
+
+/// Leaves "(default)" only on the class that new claims get: the newest, and of those the first by name.
+pub(super) fn keep_one_default(classes: &[Value], rows: &mut [Vec<Value>]) {
+    let defaults = classes.iter().filter(|class| is_default(class));
+    let effective = defaults.min_by_key(|class| (Reverse(class.meta_str("creationTimestamp")), class.name()));
+    for (class, row) in classes.iter().zip(rows) {
+        if effective.is_some_and(|effective| effective.name() != class.name()) {
+            row[0] = class.name().into();
+        }
+    }
+}
+
+fn storage_class(object: &Value, now: Timestamp) -> Vec<Value> {
+    let suffix = if is_default(object) { " (default)" } else { "" };
     vec![
         format!("{}{suffix}", object.name()).into(),
         object.str_at(&["provisioner"]).into(),

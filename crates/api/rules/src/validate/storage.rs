@@ -7,7 +7,7 @@ use coracle_order::CollectOrdered as _;
 
 use crate::cursor::{Cursor, Errors, IMMUTABLE, NON_NEGATIVE};
 use crate::edit::remove_field;
-use crate::equality::{quantity, semantic_eq};
+use crate::equality::{quantity, typed_eq};
 use crate::meta::{label_name, label_selector};
 
 const DRIVER_BYTES_MAX: usize = 63;
@@ -246,7 +246,7 @@ pub fn csi_node_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) 
             remove_field(&mut new_value, "allocatable");
             remove_field(&mut old_value, "allocatable");
         }
-        if !semantic_eq(&new_value, &old_value) {
+        if !typed_eq("storage.v1.CSINodeDriver", &new_value, &old_value) {
             drivers.invalid_as(errors, new_value, IMMUTABLE);
         }
     }

@@ -284,10 +284,7 @@ fn stateful_template(spec: &Cursor<'_>, errors: &mut Errors) {
         let names: Vec<&str> = claims.iter().map(|claim| claim.get_path("metadata.name").str()).collect();
         // Claim templates with the same name produce one volume.
         let mut claim_names = BTreeSet::new();
-        let unique: Vec<&str> =
-            names.iter().copied().filter(|name| !name.is_empty() && claim_names.insert(*name)).collect();
-        let names = if unique.is_empty() { names.into_iter().take(1).collect() } else { unique };
-        claim_names.extend(&names);
+        let names: Vec<&str> = names.into_iter().filter(|name| claim_names.insert(*name)).collect();
         let existing = inner.get("volumes").and_then(Value::as_array).cloned().unwrap_or_default();
         let is_claimed = |volume: &Value| volume["name"].as_str().is_some_and(|name| claim_names.contains(name));
         let kept = existing.into_iter().filter(|volume| !is_claimed(volume));

@@ -172,3 +172,24 @@ fn an_empty_pointer_or_entry_is_a_change() {
     let collisions = |count: Value| json!({"status": {"collisionCount": count}});
     assert_eq!(update("DaemonSet", &collisions(json!(0)), "status", &collisions(Value::Null)), "---");
 }
+
+#[test]
+fn an_image_volume_of_a_template_needs_its_reference_from_1_37() {
+    let volumes = json!({"volumes": [{"name": "a", "image": {}}]});
+    let deployment = object("Deployment", &json!({"spec": {"template": {"spec": volumes}}}));
+    let (before, newest) = (KubeVersion::DEFAULT, KubeVersion::NEWEST);
+    let errors_in = |version| rules(&deployment, version).validate_create(&created(&deployment, version)).len();
+    assert_eq!((errors_in(before), errors_in(newest)), (0, 1));
+
+    let mut stored = created(&deployment, before);
+    stored["metadata"]["resourceVersion"] = "1".into();
+    let scaled = changed(&stored, &json!({"spec": {"replicas": 7}}));
+    assert_eq!(rules(&stored, newest).validate_update(&scaled, &stored), []);
+}
+
+#[test]
+fn each_claim_template_needs_a_name() {
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claims = json!([{"spec": spec.clone()}, {"metadata": {"name": "data"}, "spec": spec}]);
+    assert_eq!(create("StatefulSet", &json!({"spec": {"volumeClaimTemplates": claims}})), "---");
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Cause, Gvk, LabelSelector, Status, StatusDetails, Value};
+use coracle_api_meta::{Cause, Gvk, Gvr, LabelSelector, Status, StatusDetails, Value};
 use coracle_json::json;
 use http::StatusCode;
 
@@ -206,11 +206,15 @@ async fn check_pdb(ctx: &Ctx, target: &Target, pod: &Value, options: &DeleteOpti
     update::apply(&internal, &pdb_target, "status", &write_options(options.dry_run), &mut change).await.map(|_| None)
 }
 
+/// Clients tell a PDB's refusal from others by this cause.
+fn pdb_cause(message: String) -> Cause {
+    Cause { reason: "DisruptionBudget".to_owned(), message, field: String::new() }
+}
+
 fn pdb_violation(cause: String) -> Status {
     let message = "Cannot evict pod as it would violate the pod's disruption budget.";
     let mut status = Status::too_many_requests(message, 0);
-    let cause = Cause { reason: "DisruptionBudget".to_owned(), message: cause, field: String::new() };
-    status.details = Some(StatusDetails { causes: vec![cause], ..StatusDetails::default() });
+    status.details = Some(StatusDetails { causes: vec![pdb_cause(cause)], ..StatusDetails::default() });
     status
 }
 
@@ -232,11 +236,12 @@ fn decrement_pdb(pdb: &Value, pod: &str) -> Result<Value, Status> {
     let allowed = number(&["status", "disruptionsAllowed"]);
     let disrupted = pdb.at(&["status", "disruptedPods"]).and_then(Value::as_object).map_or(0, |pods| pods.len());
     if disrupted > DISRUPTED_PODS_MAX {
-        return Err(Status::forbidden(
-            &coracle_api_meta::Gvr::new("policy", "v1", "poddisruptionbudgets"),
-            name,
-            "DisruptedPods map too big - too many evictions not confirmed by PDB controller",
-        ));
+        let message = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
+        let mut status = Status::forbidden(&Gvr::new("policy", "v1", "poddisruptionbudgets"), name, message);
+        let cause =
+            format!("The disruption budget {name} has too many evictions that its controller has not confirmed");
+        status.details.get_or_insert_default().causes.push(pdb_cause(cause));
+        return Err(status);
     }
     if allowed <= 0 {
         return Err(pdb_violation(violation_cause(pdb)));
@@ -273,5 +278,23 @@ fn violation_cause(pdb: &Value) -> String {
             format!("The disruption budget {name} does not allow evicting pods currently ({reason}): {message}")
         }
         None => format!("The disruption budget {name} does not allow evicting pods currently"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_refusal_of_a_pdb_has_its_cause() {
+        let mut overfull = json!({"status": {"disruptionsAllowed": 1}});
+        for number in 0..=DISRUPTED_PODS_MAX {
+            overfull["status"]["disruptedPods"][number.to_string().as_str()] = "2026-01-01T00:00:00Z".into();
+        }
+
+        for pdb in [overfull, json!({"metadata": {"generation": 2}}), json!({})] {
+            let details = decrement_pdb(&pdb, "web").expect_err("a refusal").details.expect("details");
+            assert_eq!(details.causes[0].reason, "DisruptionBudget");
+        }
     }
 }

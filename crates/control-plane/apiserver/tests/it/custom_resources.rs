@@ -215,6 +215,17 @@ async fn apply_in_newer_version_covers_all_fields_of_the_manager() {
 }
 
 #[tokio::test]
+async fn a_label_that_is_applied_as_null_is_empty() {
+    let (_cluster, admin) = with_a_new_field().await;
+    let mut applied = host("v1", "h", json!({"a": "1"}));
+    applied["metadata"]["labels"] = json!({"b": null});
+    let location = format!("{}/h?fieldManager=m", path("v1"));
+    let body = applied.to_string().into_bytes();
+    admin.call(Method::PATCH, &location, "application/apply-patch+yaml", body).await.expect("applied");
+    assert_eq!(get(&admin, &location).await.expect("a host")["metadata"]["labels"], json!({"b": ""}));
+}
+
+#[tokio::test]
 async fn policies_for_one_version_preserve_fields_of_another() {
     let (_cluster, admin) = with_a_new_field().await;
     let rule = json!({"operations": ["CREATE"], "apiGroups": ["stable.example.com"], "apiVersions": ["v1"], "resources": ["hosts"]});

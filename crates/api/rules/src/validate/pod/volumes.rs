@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_api_meta::names;
+use coracle_api_meta::{Gate, names};
 
 use super::{Context, env};
 use crate::cursor::{Cursor, Errors, truncate};
@@ -143,7 +143,7 @@ fn source_fields(kind: &str, source: &Cursor<'_>, is_pod: bool, errors: &mut Err
         "csi" => csi(source, errors),
         "ephemeral" => ephemeral(source, errors),
         "image" => {
-            if is_pod && source.get("reference").is_empty() {
+            if (is_pod || source.has_gate(Gate::TemplateImageReference)) && source.get("reference").is_empty() {
                 source.get("reference").required(errors, "");
             }
             source.get("pullPolicy").required_one_of(errors, &["Always", "IfNotPresent", "Never"]);

@@ -98,7 +98,7 @@ pub(crate) fn apply(
     let mut object = merged()?;
     if let Some(compiled) = compiled(resource) {
         compiled.default(&mut object);
-        object.meta_mut().into_iter().for_each(|metadata| metadata.retain(|_, value| !is_blank(value)));
+        object.meta_mut().into_iter().for_each(normalize_metadata);
     }
     let Some(ty) = type_of(resource) else { return Ok(object) };
     // Normalize nulls and empty fields as the typed object would.
@@ -112,6 +112,15 @@ pub(crate) fn apply(
         object = merged()?;
     }
     schema::normalise(&object, built_in(resource), ty).map_err(|error| Status::failure(500, "", error.to_string()))
+}
+
+/// Gives a custom resource's metadata the form that decoding it as `ObjectMeta` would.
+fn normalize_metadata(metadata: &mut coracle_api_meta::Map) {
+    metadata.retain(|_, value| !is_blank(value));
+    for field in ["labels", "annotations"] {
+        let Some(entries) = metadata.get_mut(field).and_then(Value::as_object_mut) else { continue };
+        entries.values_mut().filter(|value| value.is_null()).for_each(|value| *value = "".into());
+    }
 }
 
 fn is_blank(value: &Value) -> bool {

@@ -29,9 +29,8 @@ pub(crate) fn table_of(gvk: &Gvk, version: KubeVersion, objects: &[Value]) -> Ta
                 "description": column.description, "priority": column.priority})
         })
         .collect();
-    let now = time::now();
-    let rows = objects.iter().map(|object| {
-        let cells = Value::Array(tables::row_in(gvk, version, object, now));
+    let rows = objects.iter().zip(tables::rows_in(gvk, version, objects, time::now())).map(|(object, cells)| {
+        let cells = Value::Array(cells);
         match tables::completion(gvk, object) {
             Some(condition) => json!({"cells": cells, "conditions": [condition]}),
             None => cells,

@@ -20,27 +20,35 @@ KNOWN = {
         r" (update|merge|strategic)\S* owners .*\.((matchLabels|limits|requests|labels|annotations) = \{\}$|678901)"
     ),
     "Upstream counts a generation for a field that it does not store": (
-        rf"^(ResourceSlice|EndpointSlice) .* \.metadata\.generation | \.metadata\.generation .*{EMPTY}"
+        rf"^(ResourceSlice|EndpointSlice|NetworkPolicy apply) .*\.metadata\.generation | \.metadata\.generation .*{EMPTY}"
     ),
     "Upstream believes the QoS class that a new pod claims": r"^Pod (create|apply) object \.status\.qosClass",
     "Upstream stores an ExternalName's traffic policy but hides it, except in the response of `status`": (
         r"^Service (\w+/status object \.spec\.|\w+ owners .*f:)internalTrafficPolicy"
     ),
     "Upstream cannot decode a template generation that is no number": r"^DaemonSet \S+ we accept .*strconv\.ParseInt",
+    "Upstream's conversions of an HPA move the owners of its status and of its own annotations": (
+        r"^HorizontalPodAutoscaler \S+ owners .*(autoscaling\.alpha\.kubernetes\.io|f:currentMetrics.* <- none$)"
+    ),
+    "Upstream fills a Node's emptied `allocatable` only when it reads the Node, so the field loses its owners": (
+        r"^Node \S+ owners .*f:allocatable.* <- \.status\.allocatable"
+    ),
     # Upstream changed these after 1.34, without a gate.
-    "1.34 forgets to drop the tolerations of a device request": r"^ResourceClaim\w* .*[tT]olerations",
+    "1.34 forgets to drop a claim's tolerations and `distinctAttribute`": (
+        r"^ResourceClaim\w* .*([tT]olerations|distinctAttribute)"
+    ),
     "1.34 writes absent devices as null": r"^ResourceSlice .*(object \.spec\.devices \| null|owners .*f:devices)",
     "1.34 lets `status` own the metadata of a custom resource or a claim": (
         r"^(Widget|ResourceClaim) \w+/status .*(f:metadata|conflict.*metadata)"
     ),
     "1.34 lets `status` drop the names of a pod's claims": r"^Pod \w+/status object \.status\.resourceClaimStatuses",
-    "1.34 does not check a resize against its node": r"^Pod \w+/resize we reject 200/403 .*node .* not found",
     "1.34 lets a resize add any resource to a container that has none": (
         r"^Pod \w+/resize we reject 200/422 .*only cpu and memory .* <- .*(example|hugepages|storage)"
     ),
     # Deliberate.
     "Coracle has a metrics server built in": r"^discovery \S*metrics\.k8s\.io",
     "The write that creates a CRD establishes it": r"^CustomResourceDefinition create object \.status\.",
+    "An invalid status does not block later updates of a Node": r"^Node \w+ we accept .*nodeSwapStatus",
     "An empty list or map is accepted where upstream allows only an absent one": (
         rf" we accept .*(cannot be set|Forbidden: (field is immutable|updates to)|[oO]verhead|dependencies).*{EMPTY}"
     ),
