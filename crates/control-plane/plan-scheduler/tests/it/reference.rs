@@ -343,7 +343,8 @@ fn incremental_decisions_match_the_reference() {
 #[test]
 #[ignore = "slow: the reference recounts everything for each of 5,000 decisions"]
 fn incremental_decisions_match_the_reference_on_more_clusters() {
-    compare(0..40);
+    let first: u64 = std::env::var("CORACLE_TEST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
+    compare(first..first + 40);
 }
 
 fn compare(seeds: impl Iterator<Item = u64>) {

@@ -65,7 +65,9 @@ fn all_commands_together_lose_no_file() -> Result<()> {
 }
 
 fn run(default_seeds: &str, goals: impl Fn(&mut World) -> Vec<&'static Command>) -> Result<()> {
-    let text = std::env::var("CORACLE_SEEDS").unwrap_or_else(|_| default_seeds.to_owned());
+    let of_the_gate = std::env::var("CORACLE_TEST_SEED").ok().and_then(|seed| seed.parse::<u64>().ok());
+    let default_seeds = of_the_gate.map_or_else(|| default_seeds.to_owned(), |seed| format!("{seed}..{}", seed + 1));
+    let text = std::env::var("CORACLE_SEEDS").unwrap_or(default_seeds);
     for seed in seeds(&text).context("CORACLE_SEEDS is `fresh`, or FIRST..END with at least one seed")? {
         // Printed first, because a test that times out returns no error.
         let replay = format!("replay it with CORACLE_SEEDS={seed}..{}", seed + 1);

@@ -128,5 +128,6 @@ fn decisions_match_kube_scheduler() {
 #[test]
 #[ignore = "slow: starts an API server and a kube-scheduler for each of 18 clusters"]
 fn decisions_match_kube_scheduler_on_more_clusters() {
-    (3..21).for_each(compare);
+    let first: u64 = std::env::var("CORACLE_TEST_SEED").map_or(3, |seed| seed.parse().expect("a number"));
+    (first..first + 18).for_each(compare);
 }

@@ -23,13 +23,14 @@ fn check(name: &str, target: fn(&[u8]), input: &[u8]) {
 #[test]
 fn decoders_survive_hostile_input() {
     let inputs = std::env::var("HOSTILE_INPUTS").ok().and_then(|text| text.parse().ok()).unwrap_or(INPUTS);
+    let first: u64 = std::env::var("CORACLE_TEST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
     let only = std::env::var("HOSTILE_TARGET").ok();
     let chosen = TARGETS.into_iter().filter(|(name, _)| only.as_ref().is_none_or(|only| only == name));
     let checks = chosen.map(|(name, target)| {
         std::thread::Builder::new().stack_size(2 << 20).spawn(move || {
             let seeds = seeds(name);
             seeds.iter().for_each(|seed| check(name, target, seed));
-            for number in 0..inputs {
+            for number in first..first + inputs {
                 check(name, target, &mutated(&seeds, &mut Rng::new(number.wrapping_mul(0x9e37_79b9_7f4a_7c15))));
             }
         })

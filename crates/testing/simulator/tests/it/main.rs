@@ -4,7 +4,8 @@ use coracle_simulator::{Sabotage, run};
 
 #[test]
 fn invariants_hold_and_everything_converges() {
-    let range = std::env::var("CORACLE_SEEDS").unwrap_or_else(|_| "0..200".to_owned());
+    let start: u64 = std::env::var("CORACLE_TEST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
+    let range = std::env::var("CORACLE_SEEDS").unwrap_or_else(|_| format!("{start}..{}", start + 200));
     let (first, end) = range.split_once("..").expect("CORACLE_SEEDS is FIRST..END");
     for seed in first.parse().expect("a number")..end.parse().expect("a number") {
         if let Err(report) = run(seed, None) {

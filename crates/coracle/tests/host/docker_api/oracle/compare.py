@@ -99,7 +99,8 @@ def main(name: str, directory: Path) -> None:
     if name == "builds":
         directory.mkdir(exist_ok=True)
         table = directory / table.name
-        table.write_text(builds.table(os.environ.get("CORACLE_SEEDS", "0..2")))
+        first = int(os.environ.get("CORACLE_TEST_SEED", "0"))
+        table.write_text(builds.table(os.environ.get("CORACLE_SEEDS", f"{first}..{first + 2}")))
     intended = tomllib.loads((HERE / "differences.toml").read_text())["difference"]
     unseen = {difference["text"] for difference in intended if difference["seen_in"] == name}
     check_manual(intended)
