@@ -30,7 +30,7 @@ enum Task {
     CheckProtobuf,
     /// Prints the bytes of machine code that each crate emits in a release build. Needs binutils.
     CodeSize,
-    /// Builds a tarball, a Debian package and a container image of the static binary.
+    /// Builds a tarball, a Debian package, an RPM and a container image of the static binary.
     Dist(dist::Options),
     /// Writes the table of the built-in kinds (`crates/api/schema/data/builtin.txt`).
     GenSchema {

@@ -84,15 +84,16 @@ impl Architecture {
         Ok(command)
     }
 
-    /// Returns the name that Rust, GCC and QEMU use.
-    fn cpu(self) -> &'static str {
+    /// Returns the name that Rust, GCC, QEMU and RPM use.
+    pub fn cpu(self) -> &'static str {
         match self {
             Self::Amd64 => "x86_64",
             Self::Arm64 => "aarch64",
         }
     }
 
-    fn is_native(self) -> bool {
+    /// Returns whether this machine has the architecture.
+    pub fn is_native(self) -> bool {
         self.cpu() == std::env::consts::ARCH
     }
 }

@@ -12,13 +12,21 @@ use coracle_json::json;
 
 /// Unlike the host's bundle, these include no private CA of the build machine.
 const ROOT_CERTIFICATES: &str = "/usr/share/ca-certificates/mozilla";
-const DIRS: [&str; 7] = ["etc/ssl/certs", "root", "run", "tmp", "usr/bin", "var/lib/coracle", "var/log"];
+const LICENSES: &str = "usr/share/licenses/coracle";
+const DIRS: [&str; 8] = ["etc/ssl/certs", "root", "run", "tmp", "usr/bin", LICENSES, "var/lib/coracle", "var/log"];
 
-/// Writes the image `coracle:VERSION` of a static binary into `out`, and returns the archive's path.
-pub fn write(binary: &Path, version: &str, architecture: &str, out: &Path) -> Result<PathBuf> {
+/// Writes the image `coracle:VERSION` of a static binary into `out`, and returns the archive's path. `licenses` has the
+/// names and contents of files.
+pub fn write(
+    binary: &Path,
+    version: &str,
+    architecture: &str,
+    licenses: &[(&str, Vec<u8>)],
+    out: &Path,
+) -> Result<PathBuf> {
     let staging = tempfile::tempdir_in(out)?;
     let staging = staging.path();
-    write_root(binary, &staging.join("root"))?;
+    write_root(binary, licenses, &staging.join("root"))?;
     tar(&staging.join("layer.tar"), &staging.join("root"), &["."])?;
 
     let sum = run(Command::new("sha256sum").arg("layer.tar").current_dir(staging))?;
@@ -42,11 +50,16 @@ pub fn write(binary: &Path, version: &str, architecture: &str, out: &Path) -> Re
     Ok(path)
 }
 
-fn write_root(binary: &Path, root: &Path) -> Result<()> {
+fn write_root(binary: &Path, licenses: &[(&str, Vec<u8>)], root: &Path) -> Result<()> {
     DIRS.iter().try_for_each(|dir| fs::create_dir_all(root.join(dir)))?;
     fs::set_permissions(root.join("tmp"), fs::Permissions::from_mode(0o1777))?;
     fs::copy(binary, root.join("usr/bin/coracle"))?;
     fs::write(root.join("etc/passwd"), "root:x:0:0:root:/root:/usr/bin/coracle\n")?;
+
+    licenses.iter().try_for_each(|(name, text)| fs::write(root.join(LICENSES).join(name), text))?;
+    let notice =
+        "The root certificates are Mozilla's, under the Mozilla Public License 2.0: https://mozilla.org/MPL/2.0/\n";
+    fs::write(root.join(LICENSES).join("root-certificates.txt"), notice)?;
 
     let entries = fs::read_dir(ROOT_CERTIFICATES).context("the image needs the package ca-certificates")?;
     let mut certificates = entries.map(|entry| fs::read(entry?.path())).collect::<Result<Vec<_>, _>>()?;

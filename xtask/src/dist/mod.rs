@@ -1,7 +1,9 @@
-//! Release artifacts: a tarball, a Debian package and a container image of the static binary.
+//! Release artifacts: a tarball, a Debian package, an RPM and a container image of the static binary.
 
 mod architecture;
 mod image;
+mod notices;
+mod system;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,44 +14,8 @@ use anyhow::{Context as _, Result, ensure};
 
 use architecture::Architecture;
 
-/// Each shell, its completion file's name, and the directory in which Debian's build of the shell looks for it.
-const COMPLETIONS: [(&str, &str, &str); 3] = [
-    ("bash", "coracle", "usr/share/bash-completion/completions"),
-    ("zsh", "_coracle", "usr/share/zsh/vendor-completions"),
-    ("fish", "coracle.fish", "usr/share/fish/vendor_completions.d"),
-];
-
-/// Lets ordinary users' commands create user namespaces where AppArmor restricts that, as Ubuntu's profile for Podman does.
-const APPARMOR_PROFILE: &str = "abi <abi/4.0>,
-
-profile usr.bin.coracle /usr/bin/coracle flags=(unconfined) {
-  userns,
-}
-";
-
-/// Loads the profile, which AppArmor before 4.0 cannot parse and does not need.
-/// After an upgrade, restarts a service that runs the package's binary. Pods keep running.
-const POSTINST: &str = r#"#!/bin/sh
-set -e
-if [ "$1" = configure ] && [ -e /etc/apparmor.d/abi/4.0 ] && [ ! -e /etc/apparmor.d/coracle ]; then
-  [ -e /etc/apparmor.d/usr.bin.coracle ] || cp /usr/share/coracle/apparmor /etc/apparmor.d/usr.bin.coracle
-  apparmor_parser -r /etc/apparmor.d/usr.bin.coracle || echo "the AppArmor profile is not loaded: see coracle doctor" >&2
-fi
-if [ "$1" = configure ] && [ -d /run/systemd/system ] && grep -qs '^ExecStart=/usr/bin/coracle ' /etc/systemd/system/coracle.service; then
-  systemctl try-restart coracle.service || echo "coracle.service failed to restart: see journalctl -u coracle" >&2
-fi
-"#;
-/// Removes a service that would lose its binary, and the profile unless it was edited.
-const PRERM: &str = r#"#!/bin/sh
-set -e
-if [ "$1" = remove ] && cmp -s /usr/share/coracle/apparmor /etc/apparmor.d/usr.bin.coracle; then
-  apparmor_parser -R /etc/apparmor.d/usr.bin.coracle || true
-  rm /etc/apparmor.d/usr.bin.coracle
-fi
-if [ "$1" = remove ] && [ -d /run/systemd/system ] && grep -qs '^ExecStart=/usr/bin/coracle ' /etc/systemd/system/coracle.service; then
-  /usr/bin/coracle service uninstall
-fi
-"#;
+/// Each shell, and the name of its completion file.
+const COMPLETIONS: [(&str, &str); 3] = [("bash", "coracle"), ("zsh", "_coracle"), ("fish", "coracle.fish")];
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
@@ -67,13 +33,14 @@ pub struct Options {
     out: Option<PathBuf>,
 }
 
-/// What the tarball and the package contain.
+/// What the packages contain.
 struct Release {
     version: String,
-    /// Debian's and Go's name: `amd64`.
-    architecture: &'static str,
+    architecture: Architecture,
     binary: Vec<u8>,
     license: Vec<u8>,
+    /// File names and contents of the licenses and the list of all that is linked.
+    notices: Vec<(&'static str, Vec<u8>)>,
     /// In the order of [`COMPLETIONS`].
     completions: Vec<String>,
     /// File names and contents, compressed with gzip.
@@ -82,23 +49,40 @@ struct Release {
 
 /// Builds the artifacts and prints their paths.
 pub fn run(options: &Options) -> Result<()> {
-    let binary =
-        std::path::absolute(options.binary.clone().map_or_else(|| build(&options.profile, options.arch), Ok)?)?;
-    let release = Release::of(&binary)?;
-    let out = std::path::absolute(options.out.clone().unwrap_or_else(|| workspace().join("target/dist")))?;
-    fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
-    let staging = tempfile::tempdir_in(&out)?;
-    println!("{}", tarball(&release, staging.path(), &out)?.display());
-    println!("{}", deb(&release, &staging.path().join("deb"), &out)?.display());
-    println!("{}", image::write(&binary, &release.version, release.architecture, &out)?.display());
-    Ok(())
+    // Before the long build, which a missing tool would waste.
+    let about = notices::program()?;
+    let binary = options.binary.clone().map_or_else(|| build(&options.profile, options.arch), Ok)?;
+    let out = options.out.clone().unwrap_or_else(|| workspace().join("target/dist"));
+    package(&std::path::absolute(binary)?, &about, &std::path::absolute(out)?)
+}
+
+/// Builds the artifacts of a release for this machine in `out`.
+pub fn release(out: PathBuf) -> Result<()> {
+    run(&Options { arch: None, profile: "dist".to_owned(), binary: None, out: Some(out) })
+}
+
+fn package(binary: &Path, about: &Path, out: &Path) -> Result<()> {
+    let release = Release::of(binary, about)?;
+    fs::create_dir_all(out).with_context(|| format!("create {}", out.display()))?;
+    let staging = tempfile::tempdir_in(out)?;
+
+    let texts = [("LICENSE", release.license.clone())].into_iter().chain(release.notices.clone()).collect::<Vec<_>>();
+    let mut files = vec![
+        tarball(&release, staging.path(), out)?,
+        system::deb(&release, &staging.path().join("deb"), out)?,
+        image::write(binary, &release.version, release.architecture.name(), &texts, out)?,
+    ];
+    files.extend(system::rpm(&release, &staging.path().join("rpm"), out)?);
+
+    files.iter().for_each(|file| println!("{}", file.display()));
+    write_checksums(files, out)
 }
 
 pub fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn cargo() -> Command {
+pub fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     // For `.cargo/config.toml`, which makes the binary static.
     command.current_dir(workspace());
@@ -132,7 +116,7 @@ pub fn build_messages(profile: &str, architecture: Option<Architecture>) -> Resu
 }
 
 impl Release {
-    fn of(binary: &Path) -> Result<Self> {
+    fn of(binary: &Path, about: &Path) -> Result<Self> {
         let mut readelf = Command::new("readelf");
         readelf.env("LC_ALL", "C").args(["--file-header", "--program-headers", "--wide"]).arg(binary);
         let architecture = Architecture::of_binary(&output(&mut readelf)?);
@@ -140,10 +124,11 @@ impl Release {
         let version = output(architecture.command(binary)?.arg("--version"))?;
         let version = version.trim().strip_prefix("coracle ").context("the binary is not coracle")?.to_owned();
         let completions =
-            COMPLETIONS.iter().map(|(shell, ..)| output(architecture.command(binary)?.args(["completion", shell])));
+            COMPLETIONS.iter().map(|(shell, _)| output(architecture.command(binary)?.args(["completion", shell])));
         Ok(Self {
+            notices: notices::collect(about, &version, architecture)?,
             version,
-            architecture: architecture.name(),
+            architecture,
             binary: fs::read(binary)?,
             license: fs::read(workspace().join("LICENSE"))?,
             completions: completions.collect::<Result<_>>()?,
@@ -161,11 +146,12 @@ fn man_pages(mut coracle: Command) -> Result<Vec<(String, Vec<u8>)>> {
 }
 
 fn tarball(release: &Release, staging: &Path, out: &Path) -> Result<PathBuf> {
-    let name = format!("coracle-{}-linux-{}", release.version, release.architecture);
+    let name = format!("coracle-{}-linux-{}", release.version, release.architecture.name());
     let root = staging.join(&name);
     install(&root, "coracle", &release.binary, 0o755)?;
     install(&root, "LICENSE", &release.license, 0o644)?;
-    for ((_, file, _), script) in COMPLETIONS.iter().zip(&release.completions) {
+    release.notices.iter().try_for_each(|(file, text)| install(&root, file, text, 0o644))?;
+    for ((_, file), script) in COMPLETIONS.iter().zip(&release.completions) {
         install(&root, &format!("completions/{file}"), script.as_bytes(), 0o644)?;
     }
     for (file, page) in &release.man_pages {
@@ -177,41 +163,14 @@ fn tarball(release: &Release, staging: &Path, out: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn deb(release: &Release, root: &Path, out: &Path) -> Result<PathBuf> {
-    // In Debian, `~` sorts a pre-release before its release.
-    let (version, architecture) = (release.version.replace('-', "~"), release.architecture);
-    let control = format!(
-        "Package: coracle
-Version: {version}
-Architecture: {architecture}
-Maintainer: The Coracle developers
-Installed-Size: {}
-Recommends: ca-certificates, passt, uidmap
-Suggests: apparmor
-Section: admin
-Priority: optional
-Description: Kubernetes in one binary
- API server, scheduler, controllers, kubelet, container runtime, pod network
- and DNS. Run \"coracle service install\" to start a cluster at boot.
-",
-        release.binary.len().div_ceil(1024)
-    );
-    install(root, "DEBIAN/control", control.as_bytes(), 0o644)?;
-    install(root, "DEBIAN/postinst", POSTINST.as_bytes(), 0o755)?;
-    install(root, "DEBIAN/prerm", PRERM.as_bytes(), 0o755)?;
-    install(root, "usr/bin/coracle", &release.binary, 0o755)?;
-    install(root, "usr/share/coracle/apparmor", APPARMOR_PROFILE.as_bytes(), 0o644)?;
-    install(root, "usr/share/doc/coracle/copyright", &release.license, 0o644)?;
-    for ((_, file, dir), script) in COMPLETIONS.iter().zip(&release.completions) {
-        install(root, &format!("{dir}/{file}"), script.as_bytes(), 0o644)?;
-    }
-    for (file, page) in &release.man_pages {
-        install(root, &format!("usr/share/man/man1/{file}"), page, 0o644)?;
-    }
-    let path = out.join(format!("coracle_{version}_{architecture}.deb"));
-    // Every release of dpkg reads gzip.
-    output(Command::new("dpkg-deb").args(["--root-owner-group", "-Zgzip", "--build"]).arg(root).arg(&path))?;
-    Ok(path)
+/// Makes `out` a release that the install script can use. Earlier files in it are left out.
+fn write_checksums(mut files: Vec<PathBuf>, out: &Path) -> Result<()> {
+    let script = out.join("install.sh");
+    fs::copy(workspace().join("packaging/install.sh"), &script)?;
+    files.push(script);
+
+    let names = files.iter().filter_map(|file| file.file_name());
+    Ok(fs::write(out.join("SHA256SUMS"), output(Command::new("sha256sum").args(names).current_dir(out))?)?)
 }
 
 /// Writes a file below `root`, with permissions that do not depend on the umask.

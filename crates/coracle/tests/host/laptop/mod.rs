@@ -89,6 +89,6 @@ fn an_ordinary_user_publishes_the_ports_of_several_clusters() -> Result<()> {
 fn the_image_runs_the_demo_in_a_container() -> Result<()> {
     let user = laptop(&Lab::new()?)?;
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-    image::write(Path::new(coracle_binary()), "test", architecture, user.machine.dir())?;
+    image::write(Path::new(coracle_binary()), "test", architecture, &[], user.machine.dir())?;
     run(&user, "env", include_str!("container.sh"))
 }
