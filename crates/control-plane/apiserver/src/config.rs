@@ -284,8 +284,8 @@ pub trait StorageEncryption: Send + Sync + 'static {
     fn has_health_check(&self) -> bool;
     /// Runs the health check. May block, so it is called on a blocking thread.
     fn check(&self) -> Result<(), Unhealthy>;
-    /// Returns metric families for `/metrics`.
-    fn metrics(&self) -> String;
+    /// Returns metric families for `/metrics`. `server` is the value of the label `apiserver_id_hash`.
+    fn metrics(&self, server: &str) -> String;
 }
 
 /// Dials directly from the server's network namespace.

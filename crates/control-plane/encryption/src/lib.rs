@@ -99,12 +99,12 @@ impl Encryption {
         self.rules.load_full().plugins.iter().for_each(|plugin| plugin.probe());
     }
 
-    /// Renders the metrics in the Prometheus text format.
+    /// Renders the metrics in the Prometheus text format. `server` is the value of the label `apiserver_id_hash`.
     #[must_use]
-    pub fn metrics(&self) -> String {
+    pub fn metrics(&self, server: &str) -> String {
         let mut families = kms::MetricFamilies::default();
-        self.rules.load().plugins.iter().for_each(|plugin| plugin.render(&mut families));
-        families.envelope() + &self.reloads.text()
+        self.rules.load().plugins.iter().for_each(|plugin| plugin.render(&mut families, server));
+        families.envelope() + &self.reloads.text(server)
     }
 }
 

@@ -31,18 +31,19 @@ impl ReloadMetrics {
         *entry = (entry.0 + 1, now_seconds());
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn text(&self, server: &str) -> String {
         let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut families = MetricFamilies::default();
+        let server = format!("apiserver_id_hash=\"{server}\"");
         for (status, (count, at)) in [("success", inner.success), ("failure", inner.failure)] {
             if count > 0 {
-                let labels = format!("{{status=\"{status}\"}}");
+                let labels = format!("{{{server},status=\"{status}\"}}");
                 families.add("counter", "automatic_reloads_total", format!("{labels} {count}"));
                 families.add("gauge", "automatic_reload_last_timestamp_seconds", format!("{labels} {at}"));
             }
         }
         if let Some(hash) = &inner.hash {
-            families.add("gauge", "last_config_info", format!("{{hash=\"{hash}\"}} 1"));
+            families.add("gauge", "last_config_info", format!("{{{server},hash=\"{hash}\"}} 1"));
         }
         families.text(SUBSYSTEM)
     }

@@ -119,16 +119,18 @@ impl Metrics {
         *self.inner().invalid.entry(code).or_default() += 1;
     }
 
-    pub(super) fn render(&self, out: &mut MetricFamilies, provider: &str, deks: usize) {
+    pub(super) fn render(&self, out: &mut MetricFamilies, server: &str, provider: &str, deks: usize) {
         let inner = self.inner();
         let provider = format!("provider_name=\"{}\"", provider.replace('\\', "\\\\").replace('"', "\\\""));
+        let server = format!("apiserver_id_hash=\"{server}\"");
         for ((direction, key), (count, at)) in &inner.used {
-            let labels = format!("{{transformation_type=\"{}\",{provider},key_id_hash=\"{key}\"}}", direction.name());
+            let direction = direction.name();
+            let labels = format!("{{{server},transformation_type=\"{direction}\",{provider},key_id_hash=\"{key}\"}}");
             out.add("counter", "key_id_hash_total", format!("{labels} {count}"));
             out.add("gauge", "key_id_hash_last_timestamp_seconds", format!("{labels} {at}"));
         }
         for (key, at) in &inner.reported {
-            let line = format!("{{{provider},key_id_hash=\"{key}\"}} {at}");
+            let line = format!("{{{server},{provider},key_id_hash=\"{key}\"}} {at}");
             out.add("gauge", "key_id_hash_status_last_timestamp_seconds", line);
         }
         for (code, count) in &inner.invalid {

@@ -216,9 +216,9 @@ impl Kms {
         let _ = self.request(|reply| Request::Probe { reply });
     }
 
-    pub(crate) fn render(&self, out: &mut MetricFamilies) {
+    pub(crate) fn render(&self, out: &mut MetricFamilies, server: &str) {
         let deks = locked(&self.shared.deks).len();
-        self.shared.metrics.render(out, &self.shared.name, deks);
+        self.shared.metrics.render(out, server, &self.shared.name, deks);
     }
 }
 

@@ -205,9 +205,9 @@ async fn encrypts_with_kms_plugin() {
     assert!(value(&again, "secrets", "ns/a").contains(SECRET) && value(&again, "secrets", "ns/b").contains(SECRET));
     assert_eq!(plugin.count("Decrypt"), 2);
     assert_eq!((plugin.count("Decrypt one"), plugin.count("Decrypt two")), (1, 1));
-    let metrics = seal.metrics();
+    let metrics = seal.metrics("a");
     for expected in [
-        "apiserver_envelope_encryption_key_id_hash_total{transformation_type=\"from_storage\",provider_name=\"vault\",key_id_hash=\"sha256:",
+        "apiserver_envelope_encryption_key_id_hash_total{apiserver_id_hash=\"a\",transformation_type=\"from_storage\",provider_name=\"vault\",key_id_hash=\"sha256:",
         "apiserver_envelope_encryption_dek_source_cache_size{provider_name=\"vault\"} 3",
         "method_name=\"/v2.KeyManagementService/Decrypt\",grpc_status_code=\"OK\"} 2",
     ] {
@@ -234,7 +234,8 @@ async fn reports_unhealthy_plugin() {
     assert!(reason.ends_with("got invalid KMSv2 KeyID hash \"\": keyID is empty"), "{reason}");
     let store = open(dir.path(), Some(&seal)).expect("store");
     put(&store, "secrets", "ns/a").await;
-    assert!(seal.metrics().contains("invalid_key_id_from_status_total{provider_name=\"vault\",error=\"empty\"} 1"));
+    let metrics = seal.metrics("a");
+    assert!(metrics.contains("invalid_key_id_from_status_total{provider_name=\"vault\",error=\"empty\"} 1"));
 }
 
 #[tokio::test]
@@ -249,9 +250,10 @@ async fn rejects_unusable_reload() {
     put(&store, "secrets", "ns/a").await;
     seal.reload(&config_with("secrets", &format!("{{{NEW}}}, {{{OLD}}}"))).expect("reloaded");
     assert!(stale(&store, "secrets", "ns/a"));
-    let metrics = seal.metrics();
-    assert!(metrics.contains("apiserver_encryption_config_controller_automatic_reloads_total{status=\"failure\"} 2\n"));
-    assert!(metrics.contains("apiserver_encryption_config_controller_automatic_reloads_total{status=\"success\"} 1\n"));
+    let metrics = seal.metrics("a");
+    let reloads = "apiserver_encryption_config_controller_automatic_reloads_total";
+    assert!(metrics.contains(&format!("{reloads}{{apiserver_id_hash=\"a\",status=\"failure\"}} 2\n")));
+    assert!(metrics.contains(&format!("{reloads}{{apiserver_id_hash=\"a\",status=\"success\"}} 1\n")));
 }
 
 #[tokio::test]

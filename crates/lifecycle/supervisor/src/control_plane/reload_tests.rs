@@ -175,9 +175,12 @@ async fn reloads_encryption_config_and_ignores_an_invalid_one() {
     let path = format!("{SECRETS}/a");
     assert!(on_disk(plane.dir.path(), "k8s:enc:aescbc:v1:old:"));
     plane.replace("encryption", &encryption(&format!("{NEW}, {OLD}")));
-    let reloads = "apiserver_encryption_config_controller_automatic_reloads_total";
-    wait_until("the new key", async || plane.metrics().await.contains(&format!("{reloads}{{status=\"success\"}} 1")))
-        .await;
+    let reloads = "apiserver_encryption_config_controller_automatic_reloads_total{apiserver_id_hash=\"sha256:";
+    let has_reloaded = async |status: &str| {
+        let end = format!("status=\"{status}\"}} 1");
+        plane.metrics().await.lines().any(|line| line.starts_with(reloads) && line.ends_with(&end))
+    };
+    wait_until("the new key", async || has_reloaded("success").await).await;
     assert!(!on_disk(plane.dir.path(), "k8s:enc:secretbox:v1:new:"), "nothing was written yet");
     // A no-op update re-encrypts the object and so gets a new resource version.
     let updated = admin.call(http::Method::PUT, &path, "application/json", created.to_string().into_bytes()).await;
@@ -191,8 +194,7 @@ async fn reloads_encryption_config_and_ignores_an_invalid_one() {
         "a second no-op update writes nothing"
     );
     plane.replace("encryption", "{kind: Nonsense}");
-    wait_until("the failure", async || plane.metrics().await.contains(&format!("{reloads}{{status=\"failure\"}} 1")))
-        .await;
+    wait_until("the failure", async || has_reloaded("failure").await).await;
     assert_eq!(status_code(&admin, &path).await, 200);
 }
 

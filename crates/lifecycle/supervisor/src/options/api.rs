@@ -182,8 +182,8 @@ impl StorageEncryption for EncryptionStatus {
         self.0.check().map_err(|error| coracle_apiserver::Unhealthy(error.to_string()))
     }
 
-    fn metrics(&self) -> String {
-        self.0.metrics()
+    fn metrics(&self, server: &str) -> String {
+        self.0.metrics(server)
     }
 }
 

@@ -306,7 +306,8 @@ impl Metrics {
         histogram::render(&mut out);
         coracle_monitor::process::write(&mut out);
         if let Some(encryption) = &ctx.server.config.encryption {
-            out.append(&encryption.metrics());
+            let server = crate::access::hash(crate::bootstrap::server_id().as_bytes());
+            out.append(&encryption.metrics(&server));
         }
         ctx.server.config.options.metric_filter.apply(out.finish(), &self.replaced_labels)
     }
