@@ -25,6 +25,9 @@ const ACCEPTED: [&str; 4] = [
     "application/strategic-merge-patch+json",
 ];
 
+/// How often an apply starts again because its object was deleted.
+const APPLY_ATTEMPTS_MAX: usize = 16;
+
 pub(crate) fn kind_of(resource: &Resource, content_type: &str) -> Result<PatchKind, Status> {
     let unknown = || match resource.custom {
         Some(_) => Status::unsupported_media_type(&ACCEPTED[..3]),
@@ -123,20 +126,26 @@ pub(crate) async fn patch(ctx: &Ctx, target: &Target, subresource: &str, body: B
         PatchKind::Apply => (objects::decode_applied(ctx, resource, &body, options.validation)?, Vec::new()),
         _ => parse(kind, &body)?,
     };
-    if kind == PatchKind::Apply {
-        let item = object_key(&target.namespace, &target.name);
-        if subresource.is_empty() && !storage::exists(&ctx.server, resource, &item) {
-            match Box::pin(apply_new(ctx, target, &patch, &options)).await {
+    let conversions = Arc::default();
+    let mut change =
+        PatchChange { ctx, resource, kind, patch, duplicates, target, subresource, options: &options, conversions };
+
+    let may_create = kind == PatchKind::Apply && subresource.is_empty();
+    let item = object_key(&target.namespace, &target.name);
+    for _ in 0..APPLY_ATTEMPTS_MAX {
+        if may_create && !storage::exists(&ctx.server, resource, &item) {
+            match Box::pin(apply_new(ctx, target, &change.patch, &options)).await {
                 Err(status) if status.is("AlreadyExists") => {}
                 other => return other,
             }
         }
+        match update::apply(ctx, target, subresource, &options, &mut change).await {
+            // The object was deleted meanwhile.
+            Err(status) if may_create && status == Status::not_found(resource.gvr(), &target.name) => {}
+            other => return transform::object_response(ctx, resource, StatusCode::OK, other?),
+        }
     }
-    let conversions = Arc::default();
-    let mut change =
-        PatchChange { ctx, resource, kind, patch, duplicates, target, subresource, options: &options, conversions };
-    let bytes = update::apply(ctx, target, subresource, &options, &mut change).await?;
-    transform::object_response(ctx, resource, StatusCode::OK, bytes)
+    Err(Status::stale(resource.gvr(), &target.name))
 }
 
 /// Creates an object by server-side apply.

@@ -457,6 +457,40 @@ async fn nothing_is_stored_if_parent_is_deleted_during_webhook_call() {
 }
 
 #[tokio::test]
+async fn an_apply_creates_an_object_that_is_deleted_during_webhook_call() {
+    const PATH: &str = "/api/v1/namespaces/default/configmaps/a";
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    let shared = admin.clone();
+    let handler = Arc::new(move |request: Request<hyper::body::Incoming>| {
+        let admin = shared.clone();
+        let work = async move {
+            call(&admin, Method::DELETE, PATH, &json!({})).await.expect("deleted");
+            handle(request).await
+        };
+        work.boxed() as BoxFuture<'static, Response<Body>>
+    });
+    let server = TlsServer::start_with(&["127.0.0.1"], handler, None, &["h2"]).await;
+    let client = json!({"url": format!("https://{}/", server.address), "caBundle": server.bundle});
+    let mut webhook = hook("remove", json!(["UPDATE"]), client);
+    webhook["timeoutSeconds"] = 20.into();
+    register(&admin, "Validating", "v", json!([webhook])).await;
+    let apply = async |metadata: Value, value: &str| {
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"k": value}});
+        let path = format!("{PATH}?fieldManager=me");
+        let answer = admin.call(Method::PATCH, &path, "application/apply-patch+yaml", object.to_string().into_bytes());
+        answer.await.map(|bytes| coracle_json::from_slice::<Value>(&bytes).expect("an object"))
+    };
+
+    let first = apply(json!({"name": "a"}), "1").await.expect("created");
+    let second = apply(json!({"name": "a"}), "2").await.expect("created again");
+    assert_ne!(first["metadata"]["uid"], second["metadata"]["uid"]);
+
+    let refused = apply(json!({"name": "a", "uid": second["metadata"]["uid"]}), "3").await.expect_err("refused");
+    assert!(refused.is_conflict(), "a UID names the deleted object: {refused}");
+}
+
+#[tokio::test]
 async fn webhooks_are_called_for_connect() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
