@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use coracle_api_meta::{Gvr, ObjectKey, Value};
+use coracle_api_meta::{Gvk, Gvr, ObjectKey, Value};
 use coracle_api_types::Object;
 use coracle_api_types::promoted::StorageVersionMigration;
 use coracle_client::{DynamicApi, Error, Informer, ListParams, Patch, PatchParams, WriteParams};
@@ -16,7 +16,8 @@ use coracle_tasks::locked;
 use jiff::Timestamp;
 use serde::Deserialize;
 
-use crate::{Context, Controller, discovery};
+use crate::discovery::{self, Resource};
+use crate::{Context, Controller};
 
 const NAME: &str = "storage-version-migrator-controller";
 /// Few, since each object may be large, and each write may wait for webhooks.
@@ -46,6 +47,7 @@ struct Migrator {
 struct Cursor {
     uid: String,
     gvr: Gvr,
+    kind: String,
     continue_token: String,
     objects: usize,
 }
@@ -100,6 +102,7 @@ struct Item {
 struct Metadata {
     namespace: String,
     name: String,
+    uid: String,
     resource_version: String,
     #[serde(rename = "continue")]
     continue_token: String,
@@ -142,8 +145,8 @@ impl Migrator {
         let mut cursor = match cursor {
             Some(cursor) => cursor,
             None => {
-                let gvr = self.discover(current, now).await?;
-                Cursor { uid: current.uid().to_owned(), gvr, continue_token: String::new(), objects: 0 }
+                let Resource { gvr, kind, .. } = self.discover(current, now).await?;
+                Cursor { uid: current.uid().to_owned(), gvr, kind, continue_token: String::new(), objects: 0 }
             }
         };
         let Some(begun_at) = migration::begun_at(current) else {
@@ -154,7 +157,7 @@ impl Migrator {
         let page = self.list(&cursor.gvr, &cursor.continue_token, PAGE_OBJECTS_MAX).await?;
         let items = page.items.unwrap_or_default();
         for item in items.iter().filter(|item| migration::is_due(&item.metadata.resource_version, begun_at)) {
-            self.rewrite(&cursor.gvr, &item.metadata).await?;
+            self.rewrite(&cursor, &item.metadata).await?;
         }
         if page.metadata.continue_token.is_empty() {
             self.finish(current, None, now).await?;
@@ -170,7 +173,7 @@ impl Migrator {
         Ok(Some(cursor))
     }
 
-    async fn discover(&self, current: &StorageVersionMigration, now: Timestamp) -> Result<Gvr, Halt> {
+    async fn discover(&self, current: &StorageVersionMigration, now: Timestamp) -> Result<Resource, Halt> {
         let discovered = discovery::preferred(self.executor.client()).await;
         let (resources, failed) = discovered.map_err(|error| Failure::read("discovery", &error))?;
         let wanted = &current.spec.resource;
@@ -178,7 +181,7 @@ impl Migrator {
             resources.into_iter().find(|own| own.gvr.group == wanted.group && own.gvr.resource == wanted.resource);
 
         match found {
-            Some(resource) if resource.has_verbs(&migration::VERBS) => Ok(resource.gvr),
+            Some(resource) if resource.has_verbs(&migration::VERBS) => Ok(resource),
             Some(resource) => Err(Halt::Fail(format!(
                 "resource {:?} does not support discovery operations: [{}]",
                 resource.gvr.group_resource(),
@@ -240,16 +243,19 @@ impl Migrator {
         page.map_err(|error| Halt::of("read", gvr, &error))
     }
 
-    /// Sends a patch that changes nothing. The server stores the object again if its version or encryption is outdated.
-    async fn rewrite(&self, gvr: &Gvr, object: &Metadata) -> Result<(), Halt> {
+    /// Applies no field. The server stores the object again if its version or encryption is outdated.
+    async fn rewrite(&self, Cursor { gvr, kind, .. }: &Cursor, object: &Metadata) -> Result<(), Halt> {
         let api = DynamicApi::namespaced(self.executor.client(), gvr, &object.namespace);
-        let patch = Patch::Merge(json!({"metadata": {"resourceVersion": object.resource_version}}));
+        // The UID makes it a conflict if the object was deleted, and the resource version if it was written.
+        let metadata = json!({"name": object.name, "uid": object.uid, "resourceVersion": object.resource_version});
+        let api_version = Gvk::new(&gvr.group, &gvr.version, kind).api_version();
+        let patch = Patch::Apply(json!({"apiVersion": api_version, "kind": kind, "metadata": metadata}));
         let write = WriteParams { field_manager: NAME.to_owned(), ..WriteParams::default() };
         let Err(error) = api.patch(&object.name, "", &patch, &PatchParams { write, force: false }).await else {
             return Ok(());
         };
 
-        // A 404 that does not name the object is about its resource or namespace.
+        // An aggregated server may answer 404. One that does not name the object is about its resource or namespace.
         let details = error.status().and_then(|status| status.details.as_ref());
         let is_gone = error.is_not_found() && details.is_some_and(|details| details.name == object.name);
         if is_gone || error.is_conflict() { Ok(()) } else { Err(Halt::of("patch", gvr, &error)) }
