@@ -4,6 +4,7 @@ mod architecture;
 mod bench;
 mod code_size;
 mod dist;
+mod gate;
 mod gen_schema;
 mod manual;
 mod markdown;
@@ -22,7 +23,7 @@ use clap::Parser;
 
 #[derive(Parser)]
 enum Task {
-    /// Runs the benchmarks on a release build, and rewrites their tables in the manual. Needs root.
+    /// Runs the benchmarks on the binary of the packages, and rewrites their tables in the manual. Needs root.
     Bench(bench::Options),
     /// Compares `architecture.toml` with the manifests.
     CheckArchitecture,
@@ -32,6 +33,8 @@ enum Task {
     CodeSize,
     /// Builds a tarball, a Debian package, an RPM and a container image of the static binary.
     Dist(dist::Options),
+    /// Builds the packages, and runs the host and slow tests on their binary. Continues an unfinished run. Needs root.
+    Gate(gate::Options),
     /// Writes the table of the built-in kinds (`crates/api/schema/data/builtin.txt`).
     GenSchema {
         /// Directory with the inputs; see `gen_schema` for how to fill it.
@@ -55,6 +58,7 @@ fn main() -> anyhow::Result<()> {
         Task::CheckProtobuf => protobuf::check(Path::new(".")),
         Task::CodeSize => code_size::run(),
         Task::Dist(options) => dist::run(&options),
+        Task::Gate(options) => gate::run(&options),
         Task::GenSchema { inputs, against, out } => gen_schema::run(&inputs, against.as_deref(), &out),
         Task::Manual => manual::build(&dist::workspace()),
     }

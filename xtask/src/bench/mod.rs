@@ -20,9 +20,12 @@ const PLOT: &str = "docs/reference/benchmarks.svg";
 pub struct Options {
     /// The benchmarks to run [default: all].
     names: Vec<String>,
-    /// Measures this binary instead of a release build, even on a busy machine, and only prints the tables.
+    /// Measures this binary instead of building one, even on a busy machine, and only prints the tables.
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
+    /// Measures this binary of a package instead of building it, and rewrites the tables.
+    #[arg(long, value_name = "FILE", conflicts_with = "binary")]
+    packaged: Option<PathBuf>,
 }
 
 /// Runs the benchmarks. One that fails keeps its earlier table, and does not stop the others.
@@ -31,13 +34,16 @@ pub fn run(options: &Options) -> Result<()> {
     let catalog = Catalog::parse(&fs::read_to_string(root.join("scripts/bench/benchmarks.toml"))?)?;
     let chosen = catalog.choose(&options.names)?;
     let publishes = options.binary.is_none();
-    let binary = std::path::absolute(options.binary.clone().map_or_else(|| crate::dist::build("release", None), Ok)?)?;
+    let given = options.binary.clone().or_else(|| options.packaged.clone());
+    let binary = std::path::absolute(given.map_or_else(|| crate::dist::build("dist", None), Ok)?)?;
+    let commit = publishes.then(|| crate::dist::commit_of(&binary)).transpose()?;
+
     let mut failed = Vec::new();
     for benchmark in chosen {
         eprintln!("== {}", benchmark.name);
         let published = measure(benchmark, &root, &binary, publishes).and_then(|table| {
             println!("{table}");
-            if publishes { publish(&root, &catalog, benchmark, &table) } else { Ok(()) }
+            commit.as_deref().map_or(Ok(()), |commit| publish(&root, &catalog, benchmark, commit, &table))
         });
         if let Err(error) = published {
             eprintln!("{}: {error:#}", benchmark.name);
@@ -64,14 +70,13 @@ fn measure(benchmark: &Benchmark, root: &Path, binary: &Path, needs_quiet: bool)
     figures::table(&samples, &benchmark.targets)
 }
 
-fn publish(root: &Path, catalog: &Catalog, benchmark: &Benchmark, table: &str) -> Result<()> {
-    let commit = Command::new("git").current_dir(root).args(["rev-parse", "--short=8", "HEAD"]).output()?;
+fn publish(root: &Path, catalog: &Catalog, benchmark: &Benchmark, commit: &str, table: &str) -> Result<()> {
     let cpus = fs::read_to_string("/proc/cpuinfo")?;
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ")).map(|(_, model)| model);
     let source = format!(
-        "`{}`, with the release build of commit {}, on {} cores of {}.",
+        "`{}`, with the package of commit {}, on {} cores of {}.",
         benchmark.command_line(),
-        String::from_utf8_lossy(&commit.stdout).trim(),
+        &commit[..8],
         std::thread::available_parallelism()?,
         model.unwrap_or(std::env::consts::ARCH)
     );

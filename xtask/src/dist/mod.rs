@@ -115,6 +115,14 @@ pub fn build_messages(profile: &str, architecture: Option<Architecture>) -> Resu
     output(&mut cargo)
 }
 
+/// Returns the commit that a binary names.
+pub fn commit_of(binary: &Path) -> Result<String> {
+    let text = output(Command::new(binary).arg("version"))?;
+    let commit = text.lines().find_map(|line| line.strip_prefix("commit "));
+    let commit = commit.filter(|commit| commit.len() >= 8 && commit.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    Ok(commit.with_context(|| format!("{} names no commit: build it in a clone", binary.display()))?.to_owned())
+}
+
 impl Release {
     fn of(binary: &Path, about: &Path) -> Result<Self> {
         let mut readelf = Command::new("readelf");

@@ -45,6 +45,21 @@ fn a_release_installs_by_its_script_and_its_action() -> Result<()> {
     run(&laptop(&Lab::new()?)?, "env", &format!("{variables}\n{}", include_str!("release.sh")))
 }
 
+/// The gate names the directory. Without it, the test packages the binary under test.
+#[test]
+#[ignore = "slow: scripts/test-slow runs it"]
+fn the_packages_have_one_binary_that_runs_the_demo() -> Result<()> {
+    let user = laptop(&Lab::new()?)?;
+    let packages = std::env::var_os("CORACLE_TEST_PACKAGES");
+    let dir = packages.clone().map_or_else(|| user.machine.dir().join("packages"), Into::into);
+    if packages.is_none() {
+        let mut cargo = std::process::Command::new(env!("CARGO"));
+        cargo.args(["xtask", "dist", "--binary", coracle_binary(), "--out"]).arg(&dir);
+        ensure!(cargo.status()?.success(), "failed to build the packages: run scripts/setup --slow");
+    }
+    run(&user, "env", &format!("PACKAGES='{}'\n{}", dir.display(), include_str!("packages.sh")))
+}
+
 #[test]
 fn a_private_cluster_leaves_nothing() -> Result<()> {
     let user = laptop(&Lab::new()?)?;

@@ -12,7 +12,7 @@ use crate::cluster::host::{Host, with_logs};
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
 fn no_request_fails_on_the_way_up_from_the_latest_release_and_back() -> Result<()> {
-    let built = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/0.3.0/coracle");
+    let built = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/0.4.0/coracle");
     let release = PathBuf::from(std::env::var_os("CORACLE_LATEST_RELEASE").unwrap_or_else(|| built.into()));
     let dir = tempfile::tempdir()?;
     let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
@@ -29,8 +29,8 @@ fn scenario(hosts: &mut [Host; 3], old: &Path, new: &Path) -> Result<()> {
     start_cluster(hosts, "")?;
     shop::deploy(hosts)?;
     new_pods_work(hosts, 0)?;
-    let upgrade = format!("{0} upgrade {0}", new.display());
-    hosts[0].fails(&upgrade, "nothing was changed, because of these nodes: main")?;
+    let dry_run = format!("coracle upgrade --dry-run {}", new.display());
+    hosts[0].sh(&dry_run)?;
     let traffic = Traffic::start(hosts, 0.5)?;
 
     for (step, (index, binary)) in (1..).zip([(0, new), (1, new), (2, new), (2, old), (1, old), (0, old)]) {
@@ -44,7 +44,7 @@ fn scenario(hosts: &mut [Host; 3], old: &Path, new: &Path) -> Result<()> {
         new_pods_work(hosts, step)?;
         hosts[0].prints("coracle status >/dev/null", "")?;
         if step == 1 {
-            hosts[0].fails(&upgrade, "still need their manual step: east, west")?;
+            hosts[0].sh(&dry_run)?;
         }
     }
     traffic.finish(hosts)

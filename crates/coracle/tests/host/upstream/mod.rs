@@ -37,7 +37,10 @@ fn writes_have_the_results_of_kube_apiserver() {
 #[ignore = "slow: scripts/test-slow runs it"]
 fn fresh_writes_have_the_results_of_kube_apiserver() {
     let requests = std::env::var("CORACLE_ORACLE_REQUESTS").unwrap_or_else(|_| "20000".to_owned());
-    run_with("oracle/run.sh", &["--requests", &requests], 7000);
+    let mut arguments = vec!["--requests", &requests];
+    let seed = std::env::var("CORACLE_TEST_SEED");
+    arguments.extend(seed.iter().flat_map(|seed| ["--seed", seed]));
+    run_with("oracle/run.sh", &arguments, 7000);
 }
 
 fn run(script: &str) {

@@ -1,0 +1,152 @@
+//! The gate of a release: builds the packages, and runs the host and slow tests on their binary with fresh seeds.
+
+mod plan;
+mod record;
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+
+use self::plan::{Resume, Test};
+use self::record::Record;
+use crate::dist::{self, commit_of, output};
+
+/// Mutated inputs for each decoder. The ordinary run has 200.
+const HOSTILE_INPUTS: &str = "5000";
+/// As in `scripts/testing.sh`: most tests mostly wait.
+const SLOTS_PER_CORE: usize = 3;
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Runs only those of the remaining tests whose names contain one of these texts.
+    filters: Vec<String>,
+    /// Tests the packages in this directory instead of building them.
+    #[arg(long, value_name = "DIR")]
+    packages: Option<PathBuf>,
+    #[command(flatten)]
+    resume: Resume,
+}
+
+/// The packages under test.
+struct Candidate {
+    packages: PathBuf,
+    binary: PathBuf,
+    commit: String,
+}
+
+/// Runs the tests that have not passed yet. Fails unless all of the gate has passed then.
+pub fn run(options: &Options) -> Result<()> {
+    ensure!(fs::metadata("/proc/self")?.uid() == 0, "the gate needs root");
+    let root = dist::workspace().canonicalize()?;
+    let dir = root.join("target/gate");
+    succeed(Command::new(root.join("scripts/setup")).arg("--slow"))?;
+    succeed(&mut Command::new(root.join("scripts/build-old-releases")))?;
+
+    let candidate = match &options.packages {
+        Some(packages) => Candidate::unpack(&packages.canonicalize().context("--packages")?, &dir)?,
+        None => Candidate::of_checkout(&root, &dir)?,
+    };
+    let record = Record::open(dir.join("run"), options.resume, &candidate.commit)?;
+    let list = output(nextest(&root, "list").args(["--message-format=json"]))?;
+    let tests = plan::tests(&coracle_json::from_str(&list)?);
+    ensure!(!tests.is_empty(), "cargo-nextest lists no tests");
+
+    let mut chosen = plan::left(&tests, &record.passed()?);
+    chosen.retain(|test| options.filters.is_empty() || options.filters.iter().any(|part| test.name.contains(part)));
+    println!("Running {} tests on commit {}, with CORACLE_TEST_SEED={}.", chosen.len(), candidate.commit, record.seed);
+    for is_slow in [false, true] {
+        let tier = Vec::from_iter(chosen.iter().copied().filter(|test| test.is_slow == is_slow));
+        run_tests(&root, &candidate, &record, &tier)?;
+    }
+
+    let passed = record.passed()?;
+    passed.iter().for_each(|(commit, tests)| println!("{} tests have passed on commit {commit}.", tests.len()));
+    let left = plan::left(&tests, &passed);
+    left.iter().for_each(|test| println!("Not passed: {}", test.line()));
+    ensure!(
+        left.is_empty(),
+        "{} of {} tests have not passed; the same command runs only those",
+        left.len(),
+        tests.len()
+    );
+    println!("The gate has passed. The packages are in {}.", candidate.packages.display());
+    record.finish()
+}
+
+impl Candidate {
+    /// Builds the packages of the commit that is checked out, unless an earlier run has.
+    fn of_checkout(root: &Path, dir: &Path) -> Result<Self> {
+        let git = |arguments: &[&str]| output(Command::new("git").current_dir(root).args(arguments));
+        let changes = git(&["status", "--porcelain"])?;
+        ensure!(changes.is_empty(), "commit these changes first, because the binary names its commit:\n{changes}");
+
+        let (head, packages) = (git(&["rev-parse", "HEAD"])?, dir.join("packages"));
+        // The checksums are written last.
+        let built = packages.join("SHA256SUMS").exists().then(|| Self::unpack(&packages, dir)).transpose()?;
+        if let Some(built) = built.filter(|built| built.commit == head.trim()) {
+            return Ok(built);
+        }
+
+        if packages.exists() {
+            fs::remove_dir_all(&packages)?;
+        }
+        dist::release(packages.clone())?;
+        Self::unpack(&packages, dir)
+    }
+
+    /// Takes the binary from this machine's tarball. A test compares the other packages with it.
+    fn unpack(packages: &Path, dir: &Path) -> Result<Self> {
+        let ending = format!("-linux-{}.tar.gz", if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" });
+        let mut files = fs::read_dir(packages)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+        files.retain(|file| file.to_string_lossy().ends_with(&ending));
+        ensure!(files.len() == 1, "{} must have one file that ends in {ending}", packages.display());
+
+        let unpacked = dir.join("unpacked");
+        fs::create_dir_all(&unpacked)?;
+        output(Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(&files[0]).arg("-C").arg(&unpacked))?;
+        let binary = unpacked.join("coracle");
+        Ok(Self { packages: packages.to_owned(), commit: commit_of(&binary)?, binary })
+    }
+}
+
+/// Returns `cargo nextest VERB` for the build that the other tiers use.
+fn nextest(root: &Path, verb: &str) -> Command {
+    let path = std::env::var("PATH").unwrap_or_default();
+    let mut cargo = dist::cargo();
+    cargo.env("PATH", format!("{path}:{}", root.join("target/conda-forge/bin").display()));
+    cargo.env("CARGO_INCREMENTAL", std::env::var_os("CARGO_INCREMENTAL").unwrap_or_else(|| "0".into()));
+    cargo.args(["nextest", verb, "--workspace", "--lib", "--bins", "--test=*", "--run-ignored=all"]);
+    cargo
+}
+
+/// Runs the tests of one tier. The record tells which have passed, so a failure is no error here.
+fn run_tests(root: &Path, candidate: &Candidate, record: &Record, tests: &[&Test]) -> Result<()> {
+    let Some(first) = tests.first() else { return Ok(()) };
+    let mut command = nextest(root, "run");
+    command.arg(if first.is_slow { "--profile=slow" } else { "--profile=host" });
+    command.arg(format!("--test-threads={}", SLOTS_PER_CORE * std::thread::available_parallelism()?.get()));
+    command.arg(format!("--config=target.'cfg(unix)'.runner = ['{}/scripts/test-runner']", root.display()));
+    // A run that is stopped must not lose them.
+    command.arg("--failure-output=immediate");
+    for Test { binary, name, .. } in tests {
+        command.arg(format!("--filterset=binary_id(={binary}) & test(={name})"));
+    }
+
+    for variable in ["CORACLE_TEST_SEED", "CORACLE_FAULT_SEED", "GROWTH_SEED"] {
+        command.env(variable, record.seed.to_string());
+    }
+    command.env("HOSTILE_INPUTS", HOSTILE_INPUTS);
+    command.env("CORACLE_TEST_BINARY", &candidate.binary).env("CORACLE_TEST_PACKAGES", &candidate.packages);
+    command.env("CORACLE_TEST_PASSED", record.file_of(&candidate.commit));
+    command.env("CORACLE_TEST_TIMES", root.join("target/gate/run/times.tsv"));
+    command.status().map(drop).context("run cargo-nextest")
+}
+
+fn succeed(command: &mut Command) -> Result<()> {
+    let status = command.status().with_context(|| format!("run {command:?}"))?;
+    ensure!(status.success(), "{command:?}: {status}");
+    Ok(())
+}
