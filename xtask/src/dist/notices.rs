@@ -38,11 +38,7 @@ pub(super) fn collect(about: &Path, version: &str, architecture: Architecture) -
     let rustc = |arguments: &[&str]| output(Command::new("rustc").current_dir(workspace()).args(arguments));
     let toolchain = Toolchain {
         rust: rustc(&["--version"])?.split(' ').nth(1).context("rustc names no version")?.to_owned(),
-        glibc: output(
-            Command::new("dpkg-query")
-                .args(["--show", "--showformat=${Version}"])
-                .arg(format!("{c_library}:{}", if architecture.is_native() { architecture.name() } else { "all" })),
-        )?,
+        glibc: glibc_version(architecture)?,
     };
 
     let mut text = crate_licenses(&report)?;
@@ -61,6 +57,14 @@ pub(super) fn collect(about: &Path, version: &str, architecture: Architecture) -
         ("rust-library-licenses.html", read(&standard_library)?.into_bytes()),
         ("components.cdx.json", components(&report, version, &toolchain).to_string().into_bytes()),
     ])
+}
+
+/// Reads the banner of the shared library beside the static one, such as `GNU C Library (Debian GLIBC 2.36-9)`.
+fn glibc_version(architecture: Architecture) -> Result<String> {
+    let compiler = format!("{}-linux-gnu-gcc", architecture.cpu());
+    let library = read(Path::new(output(Command::new(compiler).arg("-print-file-name=libc.so.6"))?.trim()))?;
+    let version = library.split_once(" GLIBC ").and_then(|(_, rest)| rest.split_once(')'));
+    Ok(version.context("the C library is not Debian's or Ubuntu's")?.0.to_owned())
 }
 
 /// Runs `cargo-about`, which accepts the licenses that `deny.toml` allows.

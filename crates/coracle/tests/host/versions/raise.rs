@@ -7,6 +7,8 @@ use coracle_testkit::{Cluster, Options, busybox_files, coracle_binary, wait_for,
 
 const IMAGE: &str = "example.test/busybox:1.0";
 const TIMEOUT: Duration = Duration::from_secs(180);
+/// From `notBefore` to `beginRefreshAt`.
+const RENEWAL: Duration = Duration::from_secs(600);
 
 const SET: &str = r#"---
 {apiVersion: apps/v1, kind: StatefulSet, metadata: {name: old}, spec: {selector: {matchLabels: {a: old}}, template: {
@@ -26,18 +28,19 @@ printf 'apiVersion: certificates.k8s.io/v1\nkind: ClusterTrustBundle\nmetadata: 
 "#;
 
 /// Issues a certificate for the request that has none, into `tls.crt`. Fails if there is none.
+/// It is due for renewal as early as the API server allows.
 const SIGN: &str = r#"
 name=$(k get podcertificaterequests | awk '$NF == "Pending" { print $1 }' | grep .)
 k get podcertificaterequest "$name" -o 'jsonpath={.spec.stubPKCS10Request}' | base64 -d |
   openssl req -inform DER | openssl x509 -req -subj /CN=new -CA ca.crt -CAkey ca.key -days 1 -out tls.crt
 from=$(openssl x509 -in tls.crt -noout -startdate | cut -d = -f 2)
-at() { date -u -d "$from + $1 hours" +%FT%TZ; }
+at() { date -u -d "$from + $1" +%FT%TZ; }
 k patch podcertificaterequest "$name" --subresource status --type merge --patch "
 status:
-  conditions: [{type: Issued, status: 'True', reason: Signed, message: '', lastTransitionTime: '$(at 0)'}]
-  notBefore: '$(at 0)'
-  beginRefreshAt: '$(at 12)'
-  notAfter: '$(at 24)'
+  conditions: [{type: Issued, status: 'True', reason: Signed, message: '', lastTransitionTime: '$(at '0 hours')'}]
+  notBefore: '$(at '0 hours')'
+  beginRefreshAt: '$(at '10 minutes')'
+  notAfter: '$(at '1 day')'
   certificateChain: |
 $(sed 's/^/    /' tls.crt)"
 "#;
@@ -65,18 +68,40 @@ fn upgrade(cluster: &Cluster, arguments: &[&str]) -> String {
     [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat()
 }
 
-#[test]
-fn raises_a_running_cluster_and_restarts_no_pod() {
-    let mut cluster = Cluster::start(Options {
+fn start(arguments: &[&str]) -> Cluster {
+    let cluster = Cluster::start(Options {
         binary: coracle_binary().into(),
         pod_cidr: "10.187.0.0/24".to_owned(),
         service_cidr: "10.57.0.0/16".to_owned(),
+        arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),
         ..Options::default()
     })
     .expect("start the cluster");
     let layout = cluster.scratch().join("busybox");
     write_layout(&layout, IMAGE, &busybox_files().expect("read busybox")).expect("write the image");
     cluster.load_image(&layout).expect("load the image");
+    cluster
+}
+
+#[test]
+#[ignore = "slow: waits ten minutes for the renewal"]
+fn a_pod_certificate_is_renewed_when_its_signer_says() {
+    let cluster = start(&["--kubernetes-version", "1.37"]);
+    let kubectl = cluster.kubectl("default");
+    script(&cluster, PUBLISH).expect("publish a bundle");
+    kubectl.apply(&POD.replace("IMAGE", IMAGE));
+    wait_for("a request to sign", TIMEOUT, || script(&cluster, SIGN));
+    wait_for("the pod's files", TIMEOUT, || script(&cluster, COMPARE));
+
+    std::thread::sleep(RENEWAL.saturating_sub(TIMEOUT));
+    wait_for("a request for the renewal", RENEWAL, || script(&cluster, SIGN));
+    wait_for("the pod's new files", TIMEOUT, || script(&cluster, COMPARE));
+    assert_eq!(kubectl.value("pod/new", ".status.containerStatuses[0].restartCount"), "0");
+}
+
+#[test]
+fn raises_a_running_cluster_and_restarts_no_pod() {
+    let mut cluster = start(&[]);
     let kubectl = cluster.kubectl("default");
     kubectl.apply(&SET.replace("IMAGE", IMAGE));
     kubectl.wait("statefulset/old", ".status.readyReplicas", "1", TIMEOUT);
