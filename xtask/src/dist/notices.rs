@@ -71,7 +71,9 @@ fn glibc_version(architecture: Architecture) -> Result<String> {
 fn report(about: &Path, architecture: Architecture) -> Result<Value> {
     let policy: toml::Table = toml::from_str(&read(&workspace().join("deny.toml"))?)?;
     let config = tempfile::NamedTempFile::new()?;
-    let settings = "ignore-build-dependencies = true\nignore-dev-dependencies = true\nprivate.ignore = true";
+    // Searching every source file for the text of a license would take many minutes.
+    let settings =
+        "max-depth = 1\nignore-build-dependencies = true\nignore-dev-dependencies = true\nprivate.ignore = true";
     let allowed = policy["licenses"]["allow"].as_array().into_iter().flatten().filter_map(toml::Value::as_str);
     fs::write(&config, format!("accepted = {:?}\n{settings}\n", Vec::from_iter(allowed)))?;
 
