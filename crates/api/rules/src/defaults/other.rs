@@ -5,9 +5,8 @@ use coracle_json::json;
 
 use crate::edit::{
     default_if_empty, default_if_zero, default_struct, ensure_object, is_blank, is_missing, items_mut, object_mut,
-    remove_field, set_default, set_field,
+    set_default, set_field,
 };
-use crate::equality::is_zero;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 
@@ -32,13 +31,7 @@ pub fn endpoint_slice(slice: &mut Value) {
         set_default(port, "name", "");
         set_default(port, "protocol", "TCP");
     });
-    for endpoint in items_mut(slice, "endpoints") {
-        default_struct(endpoint, "conditions");
-        // It is dropped later anyway, but would make its sender the owner of all endpoints.
-        if endpoint.get("deprecatedTopology").is_some_and(is_zero) {
-            remove_field(endpoint, "deprecatedTopology");
-        }
-    }
+    items_mut(slice, "endpoints").for_each(|endpoint| default_struct(endpoint, "conditions"));
     set_default(slice, "endpoints", Value::Null);
     set_default(slice, "ports", Value::Null);
 }

@@ -64,7 +64,8 @@ fn by_type(service: &Cursor<'_>, errors: &mut Errors) {
         }
         "ExternalName" => {
             for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"].map(|field| spec.get(field)) {
-                if !field.is_empty() {
+                // The policy is a pointer, which `""` sets too.
+                if !field.is_empty() || field.value().is_string() {
                     field.forbidden(errors, "may not be set for ExternalName services");
                 }
             }

@@ -193,3 +193,10 @@ fn each_claim_template_needs_a_name() {
     let claims = json!([{"spec": spec.clone()}, {"metadata": {"name": "data"}, "spec": spec}]);
     assert_eq!(create("StatefulSet", &json!({"spec": {"volumeClaimTemplates": claims}})), "---");
 }
+
+#[test]
+fn an_external_name_has_no_family_policy_even_an_empty_one() {
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "a", "namespace": "a"},
+        "spec": {"type": "ExternalName", "externalName": "a.test", "ipFamilyPolicy": ""}});
+    assert_eq!(accepted(|version| rules(&service, version).validate_create(&created(&service, version))), "---");
+}

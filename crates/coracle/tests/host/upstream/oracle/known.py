@@ -3,6 +3,7 @@
 import re
 
 EMPTY = r" = (\{\}|\[\])$"
+MAPS = r"(matchLabels|limits|requests|labels|annotations|min|max|default|defaultRequest|max\w+Ratio|\w+Topology)"
 
 # Each pattern is searched in `KIND VERB[/SUBRESOURCE] ASPECT WHERE | UPSTREAM'S | OURS <- CHANGE`.
 KNOWN = {
@@ -14,13 +15,14 @@ KNOWN = {
     "Upstream cannot apply to the `scale` of a custom resource": r"^Widget apply/scale \D*(409|500)/",
     "Upstream wraps 2^31 around in patches": r"^\S+ (merge|strategic|apply).*2147483648",
     "Upstream forgets all owners, and cannot apply, if an item of a list lacks its key": (
-        r" untracked |we accept 500/.*failed to create manager for existing fields.*omits all key fields"
+        r" untracked |we accept 500/.*failed to create (manager|typed live).*omits all key fields"
     ),
     "Upstream counts an empty map, or a fraction of a second, as a change of the atomic list around it": (
-        r" (update|merge|strategic)\S* owners .*\.((matchLabels|limits|requests|labels|annotations) = \{\}$|678901)"
+        rf" (update|merge|strategic)\S* owners .*\.({MAPS} = \{{\}}$|678901)"
     ),
     "Upstream counts a generation for a field that it does not store": (
-        rf"^(ResourceSlice|EndpointSlice|NetworkPolicy apply) .*\.metadata\.generation | \.metadata\.generation .*{EMPTY}"
+        r"^(ResourceSlice|EndpointSlice|NetworkPolicy apply) .*\.metadata\.generation "
+        rf"| \.metadata\.generation .*{EMPTY}"
     ),
     "Upstream believes the QoS class that a new pod claims": r"^Pod (create|apply) object \.status\.qosClass",
     "Upstream stores an ExternalName's traffic policy but hides it, except in the response of `status`": (
@@ -28,7 +30,8 @@ KNOWN = {
     ),
     "Upstream cannot decode a template generation that is no number": r"^DaemonSet \S+ we accept .*strconv\.ParseInt",
     "Upstream's conversions of an HPA move the owners of its status and of its own annotations": (
-        r"^HorizontalPodAutoscaler \S+ owners .*(autoscaling\.alpha\.kubernetes\.io|f:currentMetrics.* <- none$)"
+        r"^HorizontalPodAutoscaler \S+ owners .*(autoscaling/v1 status\.f:metadata|autoscaling\.alpha\.kubernetes\.io)"
+        r"|^HorizontalPodAutoscaler \S+ owners .*f:currentMetrics.* <- (?!\.status\.currentMetrics)"
     ),
     "Upstream fills a Node's emptied `allocatable` only when it reads the Node, so the field loses its owners": (
         r"^Node \S+ owners .*f:allocatable.* <- \.status\.allocatable"
@@ -48,9 +51,11 @@ KNOWN = {
     # Deliberate.
     "Coracle has a metrics server built in": r"^discovery \S*metrics\.k8s\.io",
     "The write that creates a CRD establishes it": r"^CustomResourceDefinition create object \.status\.",
-    "An invalid status does not block later updates of a Node": r"^Node \w+ we accept .*nodeSwapStatus",
+    "An invalid status does not block later updates of a Node": (
+        r"^Node \w+ we accept 422/200 .* invalid: (metadata\.nodeSwapStatus|status\.)"
+    ),
     "An empty list or map is accepted where upstream allows only an absent one": (
-        rf" we accept .*(cannot be set|Forbidden: (field is immutable|updates to)|[oO]verhead|dependencies).*{EMPTY}"
+        rf" we accept .*(not be set|Forbidden: (field is immutable|updates to)|[oO]verhead|dependencies).*{EMPTY}"
     ),
     "An object that is applied to a custom resource as `{}` stays, where upstream's pruning makes it null": (
         r"^Widget apply object \.spec\.free\S* \| null \| \{\} "
