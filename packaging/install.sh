@@ -49,7 +49,11 @@ main() {
   check_url
   if [ "$(id -u)" = 0 ]; then usual=/usr/local/bin; else usual=${HOME:-}/.local/bin; fi
   dir=${CORACLE_INSTALL_DIR:-$usual}
+  case $dir in
+    '~'* | -*) fail "$dir would not be what it seems: give CORACLE_INSTALL_DIR an absolute path" ;;
+  esac
   arch=$(architecture)
+  for program in sha256sum tar gzip; do command -v $program >/dev/null || fail "install $program first"; done
   [ ! -d "$dir/coracle" ] || fail "$dir/coracle is a directory"
 
   work=$(mktemp -d)

@@ -35,6 +35,17 @@ export function run([program, ...words], variables = {}) {
 }
 
 /**
+ * Returns the lines that a command prints. Ends the step if the command fails.
+ * @param {string[]} command
+ * @returns {string[]}
+ */
+export function lines([program, ...words]) {
+  const { status, stdout } = spawnSync(program, words, { stdio: ["ignore", "pipe", "inherit"], encoding: "utf8" });
+  if (status !== 0) fail(`${[program, ...words].join(" ")} has failed`);
+  return stdout.split("\n");
+}
+
+/**
  * Returns the command that runs another as root. Hosted runners forbid ordinary users the namespaces that a node needs.
  * @param {string[]} command
  * @returns {string[]}

@@ -5,7 +5,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 
-import { append, asRoot, fail, input, run } from "./runner.mjs";
+import { append, asRoot, fail, input, lines, run } from "./runner.mjs";
 
 /** @returns {string} */
 function ownRelease() {
@@ -28,5 +28,11 @@ const binary = join(dir, "coracle");
 const version = input("kubernetes-version");
 const more = input("args").split("\n").map((word) => word.trim()).filter(Boolean);
 if (version) more.push(`--kubernetes-version=${version}`);
-if (!run(asRoot([binary, "up", `--name=${input("name")}`, "--detach", ...more]))) fail("failed to start the cluster");
+
+// The last step removes the cluster, so it must be this job's own, and be known even if the job is cancelled during the start.
+const name = input("name");
+if (lines(asRoot([binary, "cluster", "ls", "--quiet"])).includes(name)) {
+  fail(`the runner has a cluster ${name} already: choose another name, or run "sudo coracle cluster rm ${name}"`);
+}
 append("GITHUB_STATE", `binary=${binary}`);
+if (!run(asRoot([binary, "up", `--name=${name}`, "--detach", ...more]))) fail("failed to start the cluster");

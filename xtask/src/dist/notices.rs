@@ -12,6 +12,22 @@ use coracle_json::{Value, json};
 
 use super::{Architecture, output, workspace};
 
+/// The crates that come compiled with Rust's standard library, and the license that Coracle takes each under.
+/// Rust's own list of them is not complete.
+const OF_THE_STANDARD_LIBRARY: [(&str, &str); 10] = [
+    ("addr2line", "Apache-2.0"),
+    ("adler2", "Apache-2.0"),
+    ("cfg-if", "Apache-2.0"),
+    ("gimli", "Apache-2.0"),
+    ("hashbrown", "Apache-2.0"),
+    ("libc", "Apache-2.0"),
+    ("memchr", "Unlicense"),
+    ("miniz_oxide", "Apache-2.0"),
+    ("object", "Apache-2.0"),
+    ("rustc-demangle", "Apache-2.0"),
+];
+const GCC_RUNTIME_LICENSE: &str = "GPL-3.0-or-later WITH GCC-exception-3.1";
+
 /// What is linked and is no crate.
 struct Toolchain {
     rust: String,
@@ -49,7 +65,9 @@ pub(super) fn collect(about: &Path, version: &str, architecture: Architecture) -
     );
     let texts = [format!("/usr/share/doc/{c_library}/copyright"), "/usr/share/common-licenses/LGPL-2.1".to_owned()];
     section(&mut text, &title, &texts.iter().map(|path| read(Path::new(path))).collect::<Result<String>>()?);
-    section(&mut text, "GCC's runtime library", "GPL-3.0-or-later, with the GCC Runtime Library Exception 3.1");
+    section(&mut text, "GCC's runtime library", GCC_RUNTIME_LICENSE);
+    let parts = OF_THE_STANDARD_LIBRARY.map(|(name, license)| format!("{name}: {license}"));
+    section(&mut text, "The crates inside Rust's standard library", &parts.join("\n"));
 
     let standard_library = Path::new(rustc(&["--print=sysroot"])?.trim()).join("share/doc/rust/COPYRIGHT-library.html");
     Ok(vec![
@@ -109,7 +127,12 @@ fn crate_licenses(report: &Value) -> Result<String> {
             .to_owned();
     for license in items(&report["licenses"]) {
         let users = Vec::from_iter(items(&license["used_by"]).map(|user| name_and_version(&user["crate"])));
-        section(&mut text, &format!("{}\n{}", text_of(&license["name"]), users.join(", ")), text_of(&license["text"]));
+        let mut title = format!("{}\n{}", text_of(&license["name"]), users.join(", "));
+        // Without a file in the crate, the text is the license's template, which names nobody.
+        if license["source_path"].is_null() {
+            items(&license["used_by"]).for_each(|user| title += &holders(&user["crate"]));
+        }
+        section(&mut text, &title, text_of(&license["text"]));
     }
 
     for package in crates(report).map(|entry| &entry["package"]) {
@@ -120,6 +143,15 @@ fn crate_licenses(report: &Value) -> Result<String> {
         }
     }
     Ok(text)
+}
+
+/// Returns lines with a crate's authors and repository, and the copyright notice at the top of its source.
+fn holders(package: &Value) -> String {
+    let source = read(&Path::new(text_of(&package["manifest_path"])).with_file_name("src/lib.rs")).unwrap_or_default();
+    let notices = source.lines().take(10).filter(|line| line.contains("Copyright"));
+    let notices = notices.map(|line| line.trim_start_matches(['/', ' ', '*', '!']));
+    let named = items(&package["authors"]).chain([&package["repository"]]).filter_map(Value::as_str);
+    notices.chain(named).map(|line| format!("\n  {}: {line}", text_of(&package["name"]))).collect::<Vec<_>>().concat()
 }
 
 /// Returns a crate's NOTICE, which the Apache license wants passed on, and the licenses of the C code that it bundles.
@@ -150,7 +182,12 @@ fn components(report: &Value, version: &str, toolchain: &Toolchain) -> Value {
     };
 
     let mut list = Vec::from_iter(crates(report).map(of_crate));
-    list.push(component("generic", "rust-std", &toolchain.rust, "MIT OR Apache-2.0"));
+    // The toolchain does not tell the versions of these.
+    let part =
+        |(name, license): (&str, &str)| json!({"type": "library", "name": name, "licenses": [{"expression": license}]});
+    let mut standard_library = component("generic", "rust-std", &toolchain.rust, "MIT OR Apache-2.0");
+    standard_library["components"] = Vec::from(OF_THE_STANDARD_LIBRARY.map(part)).into();
+    list.extend([standard_library, part(("libgcc", GCC_RUNTIME_LICENSE))]);
     list.push(component("generic", "glibc", &toolchain.glibc, "LGPL-2.1-or-later"));
     json!({
         "bomFormat": "CycloneDX", "specVersion": "1.5", "version": 1, "components": list,

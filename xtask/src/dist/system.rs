@@ -38,7 +38,7 @@ const BEFORE_REMOVAL: &str = r#"if [ -e /etc/apparmor.d/usr.bin.coracle ] && cmp
   rm /etc/apparmor.d/usr.bin.coracle
 fi
 if [ -d /run/systemd/system ] && grep -qs '^ExecStart=/usr/bin/coracle ' /etc/systemd/system/coracle.service; then
-  /usr/bin/coracle service uninstall
+  /usr/bin/coracle service uninstall || echo "coracle.service is still installed: disable it with systemctl" >&2
 fi
 "#;
 

@@ -17,6 +17,7 @@ int main(int argc, char **argv) {
 /// Stands in for `cargo-about`, whose build takes minutes. The gate checks the real one's result.
 const ABOUT: &str = r#"#!/bin/sh
 package='{"name": "squeeze-sys", "version": "1.0.0+c.2", "source": "registry", "links": "squeeze",
+  "authors": ["The squeeze project"],
   "manifest_path": "'${0%/*}'/crate/Cargo.toml"}'
 echo '{"licenses": [{"name": "MIT License", "text": "Text of the crate", "used_by": [{"crate": '$package'}]}],
   "crates": [{"license": "MIT", "package": '$package'}, {"package": {"name": "coracle-cli"}}]}'
@@ -103,14 +104,21 @@ fn notices_name_all_that_is_linked(dir: &Path) {
         shell(dir, &format!("tar -xOf out/*-image-* layer.tar | tar -xO ./usr/share/licenses/coracle/{file}"))
     };
     let licenses = in_image("third-party-licenses.txt");
-    for text in ["squeeze-sys 1.0.0", "Text of the crate", "Text of the C code", "GNU LESSER GENERAL PUBLIC LICENSE"] {
+    for text in [
+        "squeeze-sys 1.0.0",
+        "The squeeze project",
+        "Text of the crate",
+        "Text of the C code",
+        "miniz_oxide",
+        "GNU LESSER",
+    ] {
         assert!(licenses.contains(text), "{text}");
     }
 
     let list: coracle_json::Value = coracle_json::from_str(&in_image("components.cdx.json")).expect("JSON");
     let components = list["components"].as_array().expect("a list");
     let names = Vec::from_iter(components.iter().filter_map(|component| component["name"].as_str()));
-    assert_eq!(names, ["squeeze-sys", "rust-std", "glibc"]);
+    assert_eq!(names, ["squeeze-sys", "rust-std", "libgcc", "glibc"]);
     assert_eq!(components[0]["purl"], "pkg:cargo/squeeze-sys@1.0.0%2Bc.2");
 }
 

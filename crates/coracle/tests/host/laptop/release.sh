@@ -44,6 +44,7 @@ changes_nothing $url/broken 'does not run'
 changes_nothing $url/absent 'failed to download'
 changes_nothing http://127.0.0.1.invalid 'neither HTTPS'
 changes_nothing '' 'belongs to no release'
+exits 1 'absolute path' ../as-ada env CORACLE_INSTALL_DIR=\~/bin CORACLE_RELEASE_URL=$url/good sh "$PWD/install.sh"
 head -n -1 install.sh >cut.sh
 install_from $url/good cut.sh
 [ "$(cat tools/coracle)" = earlier ]
@@ -59,6 +60,9 @@ step() {
 step start.mjs INPUT_KUBERNETES-VERSION=1.35 INPUT_ARGS=$'--disable\ningress'
 "$(cat path)/coracle" kubectl version | grep 'Server Version: v1.35'
 coracle kubectl create service clusterip lonely --tcp 80
+# A second job on the runner leaves the cluster to the first.
+exits 1 'has a cluster ci already' step start.mjs GITHUB_STATE=other-state
+[ ! -e other-state ]
 step finish.mjs "STATE_$(cat state)" INPUT_JOB-STATUS=failure >out
 grep service/lonely out
 if coracle cluster ls | grep -w ci; then false; fi
