@@ -29,6 +29,7 @@ mod install;
 mod kubectl;
 mod laptop;
 mod load_balancer;
+mod machines;
 mod monitoring;
 mod networks;
 #[path = "../no_node/mod.rs"]

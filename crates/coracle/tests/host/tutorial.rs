@@ -1,6 +1,7 @@
 //! Runs the `console` blocks of `docs/getting-started/tutorial.md` as an ordinary user without subordinate IDs, and
 //! compares their output with the page.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -10,13 +11,13 @@ use crate::rootless::User;
 
 const PAGE: &str = include_str!("../../../../docs/getting-started/tutorial.md");
 const DOCKERFILE: &str = include_str!("../../../../examples/hello/Dockerfile");
-const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples");
+pub const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples");
 const TIMEOUT: Duration = Duration::from_secs(180);
 /// Commands that only look. A reader repeats them until the cluster has caught up.
 const QUERIES: [&str; 3] = ["coracle kubectl get ", "coracle why ", "curl "];
 
 /// The commands of a block, and what they print.
-struct Block {
+pub struct Block {
     commands: Vec<&'static str>,
     output: String,
 }
@@ -28,13 +29,14 @@ fn the_tutorial_works_as_written() -> Result<()> {
     user.machine.sh(&format!("install -d -o 1234 work; cp -r '{EXAMPLES}' work/examples"))?;
     let blocks = blocks();
     let [start, steps @ ..] = blocks.as_slice() else { panic!("the tutorial has no blocks") };
+    let run = |script: &str| user.sh(&format!("cd ../work; export TMPDIR=$PWD\n{script}"));
 
-    start.run(&user)?;
-    load_base_image(&user)?;
+    start.follow(TIMEOUT, run)?;
+    write_base_image(&user.machine.dir().join("base"))?;
+    user.machine.sh("chmod -R a+rX base work")?;
+    user.sh("coracle load -i ../base")?;
     for step in steps {
-        let is_query = step.commands.iter().all(|command| QUERIES.iter().any(|query| command.starts_with(query)));
-        let result =
-            if is_query { try_wait_for("the page's output", TIMEOUT, || step.run(&user)) } else { step.run(&user) };
+        let result = step.follow(TIMEOUT, run);
         result.with_context(|| format!("the cluster's log: {:?}", user.sh("coracle cluster logs tutorial")))?;
     }
 
@@ -43,15 +45,14 @@ fn the_tutorial_works_as_written() -> Result<()> {
     user.has_left_nothing()
 }
 
-/// Stands in for Docker Hub with an image that has the base image's name.
-fn load_base_image(user: &User) -> Result<()> {
+/// Writes the OCI layout of an image that has the base image's name, and stands in for Docker Hub.
+pub fn write_base_image(dir: &Path) -> Result<PathBuf> {
     let base = DOCKERFILE.lines().find_map(|line| line.strip_prefix("FROM ")).context("no base image")?;
-    write_layout(&user.machine.dir().join("base"), base, &busybox_files()?)?;
-    user.machine.sh("chmod -R a+rX base work")?;
-    user.sh("coracle load -i ../base").map(drop)
+    write_layout(dir, base, &busybox_files()?)
 }
 
-fn blocks() -> Vec<Block> {
+/// Returns the page's blocks. The first starts the cluster, and the last removes it.
+pub fn blocks() -> Vec<Block> {
     let block = |text: &'static str| {
         let (commands, output): (Vec<_>, Vec<_>) =
             text.lines().take_while(|line| *line != "```").partition(|line| line.starts_with("$ "));
@@ -61,9 +62,15 @@ fn blocks() -> Vec<Block> {
 }
 
 impl Block {
-    fn run(&self, user: &User) -> Result<()> {
-        let script = format!("cd ../work; export TMPDIR=$PWD\n{}", self.commands.join("\n"));
-        self.check(&user.sh(&script)?)
+    /// Passes the commands to `run`, and compares its output with the page. Queries are repeated for up to `timeout`.
+    pub fn follow(&self, timeout: Duration, run: impl Fn(&str) -> Result<String>) -> Result<()> {
+        let attempt = || self.check(&run(&self.script())?);
+        let is_query = self.commands.iter().all(|command| QUERIES.iter().any(|query| command.starts_with(query)));
+        if is_query { try_wait_for("the page's output", timeout, attempt) } else { attempt() }
+    }
+
+    pub fn script(&self) -> String {
+        self.commands.join("\n")
     }
 
     fn check(&self, output: &str) -> Result<()> {

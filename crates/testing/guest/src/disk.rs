@@ -12,6 +12,7 @@ use crate::{Options, System};
 /// Path, mode and contents of a file.
 type Entry = (&'static str, u32, &'static str);
 
+const PATH: &str = "/usr/sbin:/sbin:/usr/bin:/bin";
 const COMMON_FILES: [Entry; 5] = [
     ("etc/agent", 0o755, include_str!("files/agent.sh")),
     ("etc/start-network", 0o755, include_str!("files/network.sh")),
@@ -44,23 +45,55 @@ pub struct File {
     pub target: String,
 }
 
-/// Writes the ext4 image of the root disk, using `scratch` for temporary files.
+/// Writes the image of the root disk, using `scratch` for temporary files.
 pub(crate) fn write(image: &Path, options: &Options, scratch: &Path) -> Result<()> {
     let root = scratch.join("root");
     match options.system {
         System::Busybox | System::Arm64 => populate_busybox(&root, options.system)?,
-        System::Debian12 => populate_debian(&root)?,
+        System::Debian12 | System::Debian13 => populate_debian(&root, options.system)?,
     }
     write_files(&root, &COMMON_FILES)?;
     for file in &options.files {
-        copy(&file.source, &root.join(file.target.trim_start_matches('/')))?;
+        // A hard link would give the label to the host's file too.
+        copy(&file.source, &root.join(file.target.trim_start_matches('/')), !options.selinux)?;
     }
-    let mut mkfs = Command::new("mkfs.ext4");
-    let journal = if options.journal { "has_journal" } else { "^has_journal" };
-    mkfs.env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin").args(["-q", "-O", journal, "-d"]).arg(&root);
-    run(mkfs.arg(image).arg(format!("{}M", options.disk_mib)))?;
+    if let Some(script) = &options.prepare {
+        run(Command::new("chroot").env_clear().env("PATH", PATH).arg(&root).args(["sh", "-ec", script]))?;
+    }
+    if options.selinux {
+        label(&root)?;
+    }
+
+    make_file_system(image, &root, options)?;
     fs::remove_dir_all(&root)?;
     Ok(())
+}
+
+fn make_file_system(image: &Path, root: &Path, options: &Options) -> Result<()> {
+    if options.btrfs {
+        fs::File::create(image)?.set_len(u64::from(options.disk_mib) << 20)?;
+        // Older releases of the program drop the label of the top directory.
+        return run(guests_program(root, "usr/sbin/mkfs.btrfs").args(["--quiet", "--rootdir"]).arg(root).arg(image));
+    }
+
+    let mut mkfs = Command::new("mkfs.ext4");
+    let journal = if options.journal { "has_journal" } else { "^has_journal" };
+    mkfs.env("PATH", PATH).args(["-q", "-O", journal, "-d"]).arg(root);
+    run(mkfs.arg(image).arg(format!("{}M", options.disk_mib)))
+}
+
+/// Gives each file its SELinux label, which would take the guest minutes and a reboot.
+fn label(root: &Path) -> Result<()> {
+    let policy = root.join("etc/selinux/default/contexts/files/file_contexts");
+    run(guests_program(root, "usr/sbin/setfiles").args(["-F", "-m", "-r"]).arg(root).arg(policy).arg(root))
+}
+
+/// Returns a command that runs a program of a Debian root on the host, with the root's libraries.
+fn guests_program(root: &Path, program: &str) -> Command {
+    let libraries = root.join("usr/lib/x86_64-linux-gnu");
+    let mut command = Command::new(libraries.join("ld-linux-x86-64.so.2"));
+    command.arg("--library-path").arg(libraries).arg(root.join(program));
+    command
 }
 
 fn populate_busybox(root: &Path, system: System) -> Result<()> {
@@ -87,9 +120,9 @@ fn populate_busybox(root: &Path, system: System) -> Result<()> {
     Ok(())
 }
 
-fn populate_debian(root: &Path) -> Result<()> {
+fn populate_debian(root: &Path, system: System) -> Result<()> {
     fs::create_dir(root)?;
-    let archive = System::Debian12.cache_dir().join("root.tar");
+    let archive = system.cache_dir().join("root.tar");
     run(Command::new("tar").args(["--numeric-owner", "--exclude=./dev/*", "-xf"]).arg(archive).arg("-C").arg(root))?;
     fs::create_dir_all(root.join("usr/lib/modules"))?;
     write_files(root, &DEBIAN_FILES)?;
@@ -110,16 +143,20 @@ fn write_files(root: &Path, files: &[Entry]) -> Result<()> {
     Ok(())
 }
 
-/// Copies like `cp -a`, with hard links if both paths are on one file system.
-fn copy(source: &Path, target: &Path) -> Result<()> {
+/// Copies like `cp -a`, with hard links if `may_link` and both paths are on one file system.
+fn copy(source: &Path, target: &Path, may_link: bool) -> Result<()> {
     if let Some(parent) = target.parent() {
         fs::create_dir_all(parent)?;
     }
-    run(Command::new("cp").arg("-al").arg(source).arg(target)).or_else(|_| {
-        // The failed attempt may have created directories.
+    if may_link && run(Command::new("cp").arg("-al").arg(source).arg(target)).is_ok() {
+        return Ok(());
+    }
+
+    // A failed attempt may have created directories.
+    if may_link {
         let _ = fs::remove_dir_all(target);
-        run(Command::new("cp").arg("-a").arg(source).arg(target))
-    })
+    }
+    run(Command::new("cp").arg("-a").arg(source).arg(target))
 }
 
 fn run(command: &mut Command) -> Result<()> {

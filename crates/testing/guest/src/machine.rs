@@ -28,6 +28,9 @@ pub enum System {
     Busybox,
     /// A minimal Debian 12 on its own kernel (6.1), with systemd, AppArmor and sudo.
     Debian12,
+    /// A Debian 13 server on its own kernel (6.12), with systemd, udev, SSH, sudo, apt and rpm. It runs AppArmor 4, unless it
+    /// has [`Options::selinux`].
+    Debian13,
     /// [`Self::Busybox`] on arm64, with the CPU and the 16 KiB pages of a Raspberry Pi 5. Needs `scripts/setup --slow`.
     Arm64,
 }
@@ -38,7 +41,7 @@ impl System {
     pub fn busybox(self) -> PathBuf {
         match self {
             // From Debian's `busybox-static`.
-            Self::Busybox | Self::Debian12 => PathBuf::from("/bin/busybox"),
+            Self::Busybox | Self::Debian12 | Self::Debian13 => PathBuf::from("/bin/busybox"),
             Self::Arm64 => self.cache_dir().join("busybox"),
         }
     }
@@ -48,6 +51,7 @@ impl System {
         let name = match self {
             Self::Busybox => "guest-kernel",
             Self::Debian12 => "guest-debian12",
+            Self::Debian13 => "guest-debian13",
             Self::Arm64 => "guest-arm64",
         };
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target").join(name)
@@ -65,8 +69,15 @@ pub struct Options {
     pub disk_mib: u32,
     /// Whether its file system has a journal, which [`Guest::cut_power`] needs.
     pub journal: bool,
+    /// Whether its file system is Btrfs and not ext4. Needs [`System::Debian13`].
+    pub btrfs: bool,
+    /// Whether it enforces Debian's SELinux policy from the first boot. Needs [`System::Debian13`].
+    pub selinux: bool,
     /// Files to put into the guest.
     pub files: Vec<File>,
+    /// A script that runs before the first boot, at the host's speed, with the guest's files as its root directory.
+    /// It must change none of [`Options::files`], which may be hard links. Needs root, and a system of the host's architecture.
+    pub prepare: Option<String>,
     /// The guest's address, in 10.0.2.0/24.
     pub address: Ipv4Addr,
     /// TCP ports of the guest that the host reaches through [`Guest::port`].
@@ -84,7 +95,10 @@ impl Default for Options {
             memory_mib: 1024,
             disk_mib: 1024,
             journal: false,
+            btrfs: false,
+            selinux: false,
             files: Vec::new(),
+            prepare: None,
             address: Ipv4Addr::new(10, 0, 2, 15),
             ports: Vec::new(),
             host_ports: Vec::new(),

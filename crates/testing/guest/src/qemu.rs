@@ -27,7 +27,7 @@ impl Qemu {
     /// Boots the disk and initramfs in `dir`. QEMU exits when the guest powers off or reboots.
     pub fn spawn(kernel: &Kernel, options: &Options, forwards: &[Forward], dir: &Path) -> Result<Self> {
         let (program, machine, cpu) = match options.system {
-            System::Busybox | System::Debian12 => ("qemu-system-x86_64", "q35", "max,la57=off"),
+            System::Busybox | System::Debian12 | System::Debian13 => ("qemu-system-x86_64", "q35", "max,la57=off"),
             System::Arm64 => ("qemu-system-aarch64", "virt", "cortex-a76"),
         };
         let mut command = Command::new(program);
@@ -82,9 +82,11 @@ fn kernel_command_line(options: &Options) -> String {
         System::Arm64 => "console=ttyAMA0 cgroup_no_v1=all",
         // Without udev, the getty would wait for its device forever.
         System::Debian12 => "console=ttyS0 systemd.getty_auto=no systemd.default_timeout_start_sec=600",
+        System::Debian13 => "console=ttyS0 systemd.getty_auto=no systemd.default_timeout_start_sec=600 net.ifnames=0",
     };
+    let security = if options.selinux { "security=selinux enforcing=1" } else { "" };
     format!(
-        "quiet loglevel=4 panic=-1 {LESS_WORK} random.trust_cpu=on no_timer_check {system} guest_address={} {}",
+        "quiet loglevel=4 panic=-1 {LESS_WORK} random.trust_cpu=on no_timer_check {system} {security} guest_address={} {}",
         options.address, options.kernel_arguments
     )
 }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 /// Returns the directory with PostgreSQL and rclone.
-fn tools() -> Result<PathBuf> {
+pub fn tools() -> Result<PathBuf> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/backup-tools");
     dir.canonicalize().context("target/backup-tools: run scripts/setup")
 }

@@ -8,7 +8,7 @@ mod growth;
 mod laptop;
 mod power_cuts;
 mod rootless;
-mod selinux;
+pub mod selinux;
 mod settings;
 mod storage;
 

@@ -37,6 +37,12 @@ fn selinux_confines_pods_and_containers() {
     the_demo_responds(&cluster);
 }
 
+/// Returns the guide's policy module for Debian.
+pub fn rules_of_the_guide() -> &'static str {
+    let (_, rules) = GUIDE.split_once("```cil\n").expect("rules in the guide");
+    rules.split_once("```").expect("the end of the rules").0
+}
+
 fn the_demo_responds(cluster: &GuestCluster) {
     cluster.start_again("--demo");
     wait_for("the end of the demo", TIMEOUT, || {
@@ -51,8 +57,7 @@ fn the_demo_responds(cluster: &GuestCluster) {
 fn policy_files(dir: &Path) -> Vec<File> {
     let packages = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/selinux");
     assert!(packages.exists(), "{}: run scripts/setup --slow", packages.display());
-    let (_, rules) = GUIDE.split_once("```cil\n").expect("rules in the guide");
-    let (rules, _) = rules.split_once("```").expect("the end of the rules");
+    let rules = rules_of_the_guide();
     std::fs::write(dir.join("coracle.cil"), format!("{rules}{GUEST_RULES}")).expect("write the rules");
     std::fs::write(dir.join("boot.sh"), include_str!("selinux_boot.sh")).expect("write the script");
 
