@@ -35,7 +35,8 @@ pub struct Database {
 
 impl Database {
     pub fn deploy(machine: &Machine) -> Result<()> {
-        machine.admin(&format!("sudo coracle load -i /srv/database; coracle kubectl apply -f - <<'END'\n{MANIFEST}END"))?;
+        machine
+            .admin(&format!("sudo coracle load -i /srv/database; coracle kubectl apply -f - <<'END'\n{MANIFEST}END"))?;
         Self::wait(machine)?;
         query(machine, "create table rows (id integer primary key)").map(drop)
     }
@@ -46,7 +47,10 @@ impl Database {
         let found = try_wait_for("the database", TIMEOUT, || {
             query(machine, "select count(*), coalesce(max(id), 0) from rows")
         })?;
-        ensure!(found == format!("{count}|{count}"), "{count} rows were acknowledged, but count and maximum are {found}");
+        ensure!(
+            found == format!("{count}|{count}"),
+            "{count} rows were acknowledged, but count and maximum are {found}"
+        );
 
         let inserted = query(machine, &format!("insert into rows select generate_series({count} + 1, {count} + 100)"))?;
         ensure!(inserted == "INSERT 0 100", "{inserted}");

@@ -108,7 +108,10 @@ impl Machine {
 
     fn wait_for_boot(&self) -> Result<()> {
         try_wait_for("a login", TIMEOUT, || self.admin("true"))?;
-        self.expect("systemctl is-system-running --wait || systemctl --failed; stat -fc %T /sys/fs/cgroup", "running\ncgroup2fs")
+        self.expect(
+            "systemctl is-system-running --wait || systemctl --failed; stat -fc %T /sys/fs/cgroup",
+            "running\ncgroup2fs",
+        )
     }
 
     fn login(&self, user: &str, script: &str) -> Result<String> {

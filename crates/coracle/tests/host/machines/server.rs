@@ -79,7 +79,8 @@ impl Server {
 
     /// Checks that the service runs `binary`, which is the same as `coracle` on the PATH, and has restarted no container.
     pub fn check_runs(&mut self, binary: &str) -> Result<()> {
-        let script = format!("cmp {binary} /proc/$(systemctl show -P MainPID coracle)/exe; cmp {binary} $(command -v coracle)");
+        let script =
+            format!("cmp {binary} /proc/$(systemctl show -P MainPID coracle)/exe; cmp {binary} $(command -v coracle)");
         self.machine.root(&script)?;
         self.check_same_containers()
     }
