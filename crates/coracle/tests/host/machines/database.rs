@@ -17,10 +17,15 @@ pub fn write_image(dir: &Path) -> Result<PathBuf> {
     let list = Command::new("bash").args(["-c", include_str!("database_files.sh")]).current_dir(&tools).output()?;
     ensure!(list.status.success(), "list PostgreSQL's files: {}", String::from_utf8_lossy(&list.stderr));
 
+    // PostgreSQL looks for its files where it was installed.
+    let options = String::from_utf8(Command::new(tools.join("bin/pg_config")).arg("--configure").output()?.stdout)?;
+    let prefix = options.split('\'').find_map(|option| option.strip_prefix("--prefix=/")).context("no prefix")?;
+
     let mut image = busybox_files()?;
+    image.env = vec![format!("PATH=/bin:/{prefix}/bin")];
     for path in String::from_utf8(list.stdout)?.lines() {
         let contents = std::fs::read(tools.join(path)).with_context(|| format!("read {path}"))?;
-        let target = path.strip_prefix('/').map_or_else(|| format!("usr/{path}"), str::to_owned);
+        let target = path.strip_prefix('/').map_or_else(|| format!("{prefix}/{path}"), str::to_owned);
         image.files.push((target, contents, 0o755));
     }
     let (_, users, _) = image.files.iter_mut().find(|(path, ..)| path == "etc/passwd").context("no users")?;
