@@ -13,8 +13,8 @@ use super::server::Server;
 use super::{Step, packages};
 use crate::guest::selinux::rules_of_the_guide;
 
-/// Debian's RPM database does not list the shell, which the package needs.
-const RPM: &str = "sudo rpm --nodeps";
+/// On Debian, the RPM database does not list the shell, and the policy rejects the context that rpm's plugin gives to scripts.
+const RPM: &str = "sudo rpm --nodeps --noplugins";
 
 #[test]
 #[ignore = "slow: emulates a whole machine"]

@@ -16,6 +16,10 @@ const CONTAINERS: &str = r#"for pid in $(pgrep -x 'httpd|postgres'); do
     if grep -sqP '^NSpid:\t\d+\t1$' /proc/$pid/status; then echo $pid; fi
 done"#;
 
+/// Other programs use these too, so they may stay. The inventory lists what they contain.
+const SHARED_DIRECTORIES: [&str; 7] =
+    ["/.kube", "/.local", "/.local/share", "/.local/state", "/run/netns", "/usr/share/licenses", "/usr/share/man/man1"];
+
 /// A machine, and what it is expected to have.
 pub struct Server {
     pub machine: Machine,
@@ -112,8 +116,10 @@ impl Server {
     /// Uninstalls as the manual says, where `remove` removes the package, and checks that the machine is as it was.
     pub fn uninstall(&mut self, remove: &str) -> Result<()> {
         self.machine.admin(&format!("sudo coracle service uninstall; sudo coracle reset --yes; {remove}"))?;
+
         let inventory = self.machine.inventory()?;
-        let left: Vec<_> = inventory.difference(&self.clean).filter(|item| !is_kubeconfig(item)).collect();
+        let is_shared = |item: &str| SHARED_DIRECTORIES.iter().any(|suffix| item.ends_with(suffix));
+        let left: Vec<_> = inventory.difference(&self.clean).filter(|item| !is_shared(item)).collect();
         let lost: Vec<_> = self.clean.difference(&inventory).collect();
         ensure!(left.is_empty() && lost.is_empty(), "left: {left:#?}\nlost: {lost:#?}");
         Ok(())
@@ -145,9 +151,4 @@ fn tutorial_halves() -> Result<(Vec<Block>, Vec<Block>)> {
     let middle = blocks.iter().position(|block| block.script().contains("hello:2")).context("no second image")?;
     let second = blocks.split_off(middle);
     Ok((blocks, second))
-}
-
-/// `reset` removes its contexts, and the kubeconfig if it is then empty, but not its directory.
-fn is_kubeconfig(item: &str) -> bool {
-    item.ends_with("/.kube")
 }
