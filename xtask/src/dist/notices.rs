@@ -38,11 +38,7 @@ pub(super) fn collect(about: &Path, version: &str, architecture: Architecture) -
     let rustc = |arguments: &[&str]| output(Command::new("rustc").current_dir(workspace()).args(arguments));
     let toolchain = Toolchain {
         rust: rustc(&["--version"])?.split(' ').nth(1).context("rustc names no version")?.to_owned(),
-        glibc: output(
-            Command::new("dpkg-query")
-                .args(["--show", "--showformat=${Version}"])
-                .arg(format!("{c_library}:{}", if architecture.is_native() { architecture.name() } else { "all" })),
-        )?,
+        glibc: glibc_version(architecture)?,
     };
 
     let mut text = crate_licenses(&report)?;
@@ -63,11 +59,21 @@ pub(super) fn collect(about: &Path, version: &str, architecture: Architecture) -
     ])
 }
 
+/// Reads the banner of the shared library beside the static one, such as `GNU C Library (Debian GLIBC 2.36-9)`.
+fn glibc_version(architecture: Architecture) -> Result<String> {
+    let compiler = format!("{}-linux-gnu-gcc", architecture.cpu());
+    let library = read(Path::new(output(Command::new(compiler).arg("-print-file-name=libc.so.6"))?.trim()))?;
+    let version = library.split_once(" GLIBC ").and_then(|(_, rest)| rest.split_once(')'));
+    Ok(version.context("the C library is not Debian's or Ubuntu's")?.0.to_owned())
+}
+
 /// Runs `cargo-about`, which accepts the licenses that `deny.toml` allows.
 fn report(about: &Path, architecture: Architecture) -> Result<Value> {
     let policy: toml::Table = toml::from_str(&read(&workspace().join("deny.toml"))?)?;
     let config = tempfile::NamedTempFile::new()?;
-    let settings = "ignore-build-dependencies = true\nignore-dev-dependencies = true\nprivate.ignore = true";
+    // Searching every source file for the text of a license would take many minutes.
+    let settings =
+        "max-depth = 1\nignore-build-dependencies = true\nignore-dev-dependencies = true\nprivate.ignore = true";
     let allowed = policy["licenses"]["allow"].as_array().into_iter().flatten().filter_map(toml::Value::as_str);
     fs::write(&config, format!("accepted = {:?}\n{settings}\n", Vec::from_iter(allowed)))?;
 
