@@ -26,7 +26,9 @@ profile usr.bin.coracle /usr/bin/coracle flags=(unconfined) {
 /// After an upgrade, restarts a service that runs the package's binary. Pods keep running.
 const AFTER_INSTALL: &str = r#"if [ -e /etc/apparmor.d/abi/4.0 ] && [ ! -e /etc/apparmor.d/coracle ]; then
   [ -e /etc/apparmor.d/usr.bin.coracle ] || cp /usr/share/coracle/apparmor /etc/apparmor.d/usr.bin.coracle
-  apparmor_parser -r /etc/apparmor.d/usr.bin.coracle || echo "the AppArmor profile is not loaded: see coracle doctor" >&2
+  if grep -qs Y /sys/module/apparmor/parameters/enabled; then
+    apparmor_parser -r /etc/apparmor.d/usr.bin.coracle || echo "the AppArmor profile is not loaded: see coracle doctor" >&2
+  fi
 fi
 if [ -d /run/systemd/system ] && grep -qs '^ExecStart=/usr/bin/coracle ' /etc/systemd/system/coracle.service; then
   systemctl try-restart coracle.service || echo "coracle.service failed to restart: see journalctl -u coracle" >&2
@@ -34,7 +36,7 @@ fi
 "#;
 /// Removes a service that would lose its binary, and the profile unless it was edited.
 const BEFORE_REMOVAL: &str = r#"if [ -e /etc/apparmor.d/usr.bin.coracle ] && cmp -s /usr/share/coracle/apparmor /etc/apparmor.d/usr.bin.coracle; then
-  apparmor_parser -R /etc/apparmor.d/usr.bin.coracle || true
+  apparmor_parser -R /etc/apparmor.d/usr.bin.coracle 2>/dev/null || true
   rm /etc/apparmor.d/usr.bin.coracle
 fi
 if [ -d /run/systemd/system ] && grep -qs '^ExecStart=/usr/bin/coracle ' /etc/systemd/system/coracle.service; then
