@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::mover::Mover;
-use crate::plan::Record;
+use crate::plan::{Phase, Record};
 
 /// The name of the controller, and of its Lease.
 pub const NAME: &str = "coracle-volume-mover";
@@ -65,9 +65,10 @@ fn key_of(volume: &PersistentVolume) -> Option<ObjectKey> {
 }
 
 /// Returns what differs after a command has asked for a move or canceled one.
-fn request_of(volume: &PersistentVolume) -> Option<(bool, bool)> {
+fn request_of(volume: &PersistentVolume) -> Option<(bool, bool, bool)> {
     let record: Record = coracle_json::from_str(volume.annotation(VOLUME_MOVE)?).ok()?;
-    Some((record.attempts == 0, record.is_canceled))
+    // A move that has turned back ends as failed without an attempt.
+    Some((record.attempts == 0, record.is_canceled, record.phase == Phase::Failed))
 }
 
 /// The driver's own loop would report a copy that takes hours as stuck.
@@ -112,4 +113,26 @@ async fn on_thread(mover: Mover, key: ObjectKey, stop: CancellationToken) -> Res
         sender.send(mover.run(&key.name, !key.namespace.is_empty(), &stop)).ok();
     })?;
     result.await?
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_new_move_is_noticed_after_one_that_has_turned_back() {
+        let request = |record: &Record| {
+            let annotations = json!({(VOLUME_MOVE): coracle_json::to_string(record).expect("JSON")});
+            request_of(&PersistentVolume::from_value(&json!({"metadata": {"annotations": annotations}})).expect("a PV"))
+        };
+        let new = Record::new("b", Vec::new());
+
+        let mut ended = new.clone();
+        ended.begin("copy".to_owned());
+        ended.turn_back("its pod does not start", true);
+        ended.enter(Phase::Failed);
+        assert_ne!(request(&ended), request(&new));
+    }
 }
