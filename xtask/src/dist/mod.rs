@@ -82,8 +82,13 @@ pub fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-pub fn cargo() -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+fn cargo() -> Command {
+    builder(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+}
+
+/// Returns a command for a program that builds the workspace.
+pub fn builder(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut command = Command::new(program);
     // For `.cargo/config.toml`, which makes the binary static.
     command.current_dir(workspace());
     // `cargo run` has described xtask in these. Build scripts that watch them would run again, and with them the long link.

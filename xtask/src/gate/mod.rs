@@ -114,9 +114,9 @@ impl Candidate {
 
 /// Returns `cargo nextest VERB` for the build that the other tiers use.
 fn nextest(root: &Path, verb: &str) -> Command {
-    let path = std::env::var("PATH").unwrap_or_default();
-    let mut cargo = dist::cargo();
-    cargo.env("PATH", format!("{path}:{}", root.join("target/conda-forge/bin").display()));
+    // The programs beside it must stay off the tests' PATH.
+    let installed = root.join("target/conda-forge/bin/cargo-nextest");
+    let mut cargo = dist::builder(if installed.exists() { installed } else { "cargo-nextest".into() });
     cargo.env("CARGO_INCREMENTAL", std::env::var_os("CARGO_INCREMENTAL").unwrap_or_else(|| "0".into()));
     cargo.args(["nextest", verb, "--workspace", "--lib", "--bins", "--test=*", "--run-ignored=all"]);
     cargo
