@@ -196,16 +196,16 @@ async fn handle(ctx: &Ctx, request: Request<Incoming>, peer: &Peer) -> Response<
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     match parts.as_slice() {
         ["exec", namespace, pod, container] => {
-            exec::remote_command(ctx, exec::Verb::Exec, [namespace, pod, container], "", request)
+            exec::remote_command(ctx, exec::Verb::Exec, [namespace, pod, container], "", request).await
         }
         ["exec", namespace, pod, uid, container] => {
-            exec::remote_command(ctx, exec::Verb::Exec, [namespace, pod, container], uid, request)
+            exec::remote_command(ctx, exec::Verb::Exec, [namespace, pod, container], uid, request).await
         }
         ["attach", namespace, pod, container] => {
-            exec::remote_command(ctx, exec::Verb::Attach, [namespace, pod, container], "", request)
+            exec::remote_command(ctx, exec::Verb::Attach, [namespace, pod, container], "", request).await
         }
         ["attach", namespace, pod, uid, container] => {
-            exec::remote_command(ctx, exec::Verb::Attach, [namespace, pod, container], uid, request)
+            exec::remote_command(ctx, exec::Verb::Attach, [namespace, pod, container], uid, request).await
         }
         ["portForward", namespace, pod] => exec::forward_ports(ctx, [namespace, pod], "", request),
         ["portForward", namespace, pod, uid] => exec::forward_ports(ctx, [namespace, pod], uid, request),

@@ -56,7 +56,7 @@ impl Verb {
     }
 }
 
-pub(super) fn remote_command(
+pub(super) async fn remote_command(
     ctx: &Ctx,
     verb: Verb,
     [namespace, pod, container]: [&str; 3],
@@ -82,8 +82,18 @@ pub(super) fn remote_command(
         Ok(accepted) => accepted,
         Err(error) => return upgrade_error(&error),
     };
-    let ctx = ctx.clone();
+
+    // Before the response: a client that reads the log after it must find there all that the stream lacks.
     let id = running.id.clone();
+    let attachment = match verb {
+        Verb::Exec => None,
+        Verb::Attach => {
+            let AttachOptions { stdin, stdout, stderr } = options.into();
+            Some(ctx.runtime.attach(&id, &AttachRequest { tty: options.tty, stdin, stdout, stderr }).await)
+        }
+    };
+
+    let ctx = ctx.clone();
     coracle_tasks::Task::request("remote command", async move {
         let streams = match upgrade.streams().await {
             Ok(streams) => streams,
@@ -92,12 +102,9 @@ pub(super) fn remote_command(
                 return;
             }
         };
-        let session = match verb {
-            Verb::Exec => ctx.runtime.exec(&id, &exec_request(command, options)).await,
-            Verb::Attach => {
-                let AttachOptions { stdin, stdout, stderr } = options.into();
-                ctx.runtime.attach(&id, &AttachRequest { tty: options.tty, stdin, stdout, stderr }).await
-            }
+        let session = match attachment {
+            Some(attachment) => attachment,
+            None => ctx.runtime.exec(&id, &exec_request(command, options)).await,
         };
         match session {
             Ok(command) => {
