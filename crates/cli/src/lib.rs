@@ -33,6 +33,7 @@ use crate::commands::{components, detached, node, service};
 /// `commit` is the one that the binary was built from.
 pub fn main(commit: &str) -> ExitCode {
     coracle_tasks::supervise();
+    coracle_host::process::restore_sigchld();
     let mut arguments: Vec<String> =
         std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     if let Some(words) = kubectl_words(&arguments) {

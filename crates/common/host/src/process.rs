@@ -189,6 +189,13 @@ pub fn restore_sigpipe() {
     }
 }
 
+/// Restores the default action of SIGCHLD. A process inherits it as ignored from a parent that ignores it, and then every
+/// wait for a child fails.
+pub fn restore_sigchld() {
+    // SAFETY: SIG_DFL installs no handler, so no code runs in signal context.
+    unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
+}
+
 /// Sets `oom_score_adj` for this process and its children, from -1000 (never killed) to 1000.
 pub fn set_oom_score(score: i32) -> Result<()> {
     std::fs::write("/proc/self/oom_score_adj", score.to_string()).context(|| format!("set the OOM score to {score}"))
