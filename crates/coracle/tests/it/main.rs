@@ -9,6 +9,7 @@ mod failures;
 mod memory;
 #[path = "../no_node/mod.rs"]
 mod no_node;
+mod signals;
 mod simulated;
 mod startup_errors;
 mod volume_snapshots;
