@@ -1,5 +1,6 @@
 //! The packages for a system's package manager: Debian's and RPM. They have the same files and scripts.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -78,11 +79,18 @@ Description: {SUMMARY}
         install(root, &format!("DEBIAN/{name}"), script.as_bytes(), 0o755)?;
     }
     write_files(release, &DEBIAN, root)?;
+    install(root, "DEBIAN/md5sums", md5sums(root)?.as_bytes(), 0o644)?;
 
     let path = out.join(format!("coracle_{version}_{architecture}.deb"));
     // Every release of dpkg reads gzip.
     output(Command::new("dpkg-deb").args(["--root-owner-group", "-Zgzip", "--build"]).arg(root).arg(&path))?;
     Ok(path)
+}
+
+/// Returns the checksums that `dpkg --verify` and `debsums` compare the installed files with.
+fn md5sums(root: &Path) -> Result<String> {
+    let found = output(Command::new("find").args(["usr", "-type", "f"]).current_dir(root))?;
+    output(Command::new("md5sum").args(BTreeSet::from_iter(found.lines())).current_dir(root))
 }
 
 /// Returns `None`, and says so, on a machine without `rpmbuild`.

@@ -68,7 +68,8 @@ fn packages_the_binary_licenses_man_pages_and_completions() {
         shell(&format!(
             "dpkg-deb -R out/*.deb deb; cd deb; {list}; cat usr/share/zsh/*/_coracle; zcat usr/share/man/*/*"
         )),
-        "644 DEBIAN/control\n644 usr/share/bash-completion/completions/coracle\n644 usr/share/coracle/apparmor\n\
+        "644 DEBIAN/control\n644 DEBIAN/md5sums\n\
+         644 usr/share/bash-completion/completions/coracle\n644 usr/share/coracle/apparmor\n\
          644 usr/share/doc/coracle/components.cdx.json\n644 usr/share/doc/coracle/copyright\n\
          644 usr/share/doc/coracle/rust-library-licenses.html\n644 usr/share/doc/coracle/third-party-licenses.txt\n\
          644 usr/share/fish/vendor_completions.d/coracle.fish\n644 usr/share/man/man1/coracle.1.gz\n\
@@ -79,6 +80,7 @@ fn packages_the_binary_licenses_man_pages_and_completions() {
         shell("sh -n deb/DEBIAN/postinst; sh -n deb/DEBIAN/prerm; dpkg-deb -f out/*.deb Version"),
         "1.2.3~rc.1\n"
     );
+    assert_eq!(shell("cd deb; md5sum --quiet -c DEBIAN/md5sums; wc -l <DEBIAN/md5sums"), "10\n");
 
     the_rpm_has_the_same_binary_and_scripts(dir.path());
     notices_name_all_that_is_linked(dir.path());
