@@ -285,8 +285,9 @@ impl DataDir {
         let pid = std::fs::read_to_string(&path).ok()?.trim().parse().ok()?;
         // The file outlives its holder, whose ID may have been reused.
         let mut descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-        let lock = File::open(&path).ok()?;
-        descriptors.any(|descriptor| is_same_file(&lock, &descriptor.path())).then_some(pid)
+        // Opening the file would make this process its holder, if the ID is its own.
+        let lock = identity(std::fs::metadata(&path))?;
+        descriptors.any(|descriptor| identity(std::fs::metadata(descriptor.path())) == Some(lock)).then_some(pid)
     }
 
     fn open_lock(&self, path: &Path) -> Result<File> {
@@ -299,13 +300,27 @@ impl DataDir {
 
 /// Returns whether `path` still refers to the open file.
 fn is_same_file(file: &File, path: &Path) -> bool {
-    let identity = |metadata: std::io::Result<std::fs::Metadata>| metadata.map(|found| (found.dev(), found.ino())).ok();
     identity(file.metadata()) == identity(std::fs::metadata(path))
+}
+
+fn identity(metadata: std::io::Result<std::fs::Metadata>) -> Option<(u64, u64)> {
+    metadata.map(|found| (found.dev(), found.ino())).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_process_holds_the_lock_only_until_it_releases_it() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let data_dir = DataDir::new(&dir.path().join("data"));
+        let lock = data_dir.lock().expect("the lock");
+        assert_eq!(data_dir.lock_holder(), Some(std::process::id()));
+
+        drop(lock);
+        assert_eq!(data_dir.lock_holder(), None);
+    }
 
     #[test]
     fn entries_include_interrupted_writes() {
