@@ -86,7 +86,8 @@ impl Gate {
             return Ok(());
         }
         let error = self.progress.borrow().error.clone();
-        Err(not_enforced(error.as_deref().unwrap_or("the Pod object could not be read from the API server")))
+        let unknown = "their rules are still being installed, or the Pod object could not be read from the API server";
+        Err(not_enforced(error.as_deref().unwrap_or(unknown)))
     }
 }
 

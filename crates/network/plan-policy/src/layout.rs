@@ -25,6 +25,9 @@ const ENTRY_BYTES: usize = 32;
 const ELEMENT_BYTES: usize = 512;
 /// What a chain or a set is charged.
 const OBJECT_BYTES: usize = 3 << 10;
+/// What a set is charged in steps, which leaves a namespace fewer than 4,000. The kernel scans all sets of a table to add
+/// or find one, and no other rule of the node can change meanwhile.
+const SET_STEPS: usize = 12_500;
 /// The sets of a namespace may hold each pod of the cluster this many times before their elements are charged.
 const MEMBERSHIPS_FREE: usize = 16;
 /// How many elements the sets of pods may gain before they are charged again.
@@ -272,6 +275,11 @@ impl Builder<'_> {
         name
     }
 
+    fn add_set(&mut self, name: &str, set: Set) {
+        spend(SET_STEPS);
+        self.layout.parts.set(name, set);
+    }
+
     fn verdict(&mut self, pod: &LocalPod, direction: Direction) -> Verdict {
         let in_namespace = self.inputs.policies.get(&pod.namespace).into_iter().flatten();
         let mut isolating = in_namespace.filter_map(|(name, policy)| Some((name, policy, policy.rules(direction)?)));
@@ -393,7 +401,7 @@ impl Builder<'_> {
     fn ports_map(&mut self, intervals: Vec<(u16, u16, String)>) -> String {
         self.intern(Identity::Ports(intervals.clone()), |builder, map| {
             produce(intervals.len() * ELEMENT_BYTES);
-            builder.layout.parts.set(map, Set::verdicts(vec![Type::Port]).of_ranges());
+            builder.add_set(map, Set::verdicts(vec![Type::Port]).of_ranges());
             for (first, last, chain) in intervals {
                 let verdict = Some(Data::Verdict(Verdict::Goto(chain)));
                 builder.layout.parts.element(map, vec![Value::PortRange(first, last)], verdict);
@@ -446,7 +454,7 @@ impl Builder<'_> {
                 PodSet::Addresses(_) => vec![Type::Address],
                 PodSet::NamedPorts(_) => vec![Type::Address, Type::Proto, Type::Port],
             };
-            builder.layout.parts.set(name, Set::plain(key));
+            builder.add_set(name, Set::plain(key));
             builder.layout.pod_sets.insert(name.to_owned(), pods);
         })
     }
@@ -455,7 +463,7 @@ impl Builder<'_> {
         let family = self.inputs.settings.family;
         self.intern(Identity::Blocks(blocks.clone()), |builder, name| {
             produce(blocks.len() * ELEMENT_BYTES);
-            builder.layout.parts.set(name, Set::plain(vec![Type::Address]).of_ranges());
+            builder.add_set(name, Set::plain(vec![Type::Address]).of_ranges());
             for (first, last) in blocks {
                 let range = Value::AddressRange(ranges::address(family, first), ranges::address(family, last));
                 builder.layout.parts.element(name, vec![range], None);

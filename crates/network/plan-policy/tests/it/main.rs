@@ -296,6 +296,22 @@ fn a_policy_over_budget_allows_nothing() {
 }
 
 #[test]
+fn a_policy_is_set_aside_if_it_needs_too_many_sets() {
+    let mut fixture = Fixture::with_web();
+    for (count, reasons) in [(3500, Vec::new()), (4000, vec!["SetAside"])] {
+        // Each port gets a set of its own.
+        let rules = Vec::from_iter((1..=count).map(|port| {
+            let cidr = format!("198.18.{}.{}/32", port / 250, port % 250);
+            json!({"from": [{"ipBlock": {"cidr": cidr}}], "ports": [{"port": port}]})
+        }));
+        fixture.set_policy("x", "many", Some(json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": rules})));
+        fixture.plan();
+        assert_eq!(Vec::from_iter(fixture.planner.take_warnings().iter().map(|warning| warning.reason)), reasons);
+        assert_eq!(fixture.accepts("198.18.0.80", WEB, Proto::Tcp, 80), reasons.is_empty());
+    }
+}
+
+#[test]
 fn a_policy_is_set_aside_while_its_sets_hold_too_many_pods() {
     let mut fixture = Fixture::with_web();
     // Each port gets a set of its own, which holds every pod.
