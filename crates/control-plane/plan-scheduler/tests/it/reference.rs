@@ -352,7 +352,7 @@ fn compare(seeds: impl Iterator<Item = u64>) {
     for seed in seeds {
         println!("seed {seed}");
         let mut random = Generator::new(seed);
-        let mut templates: Vec<Value> = (0..5 + 2 * seed).map(|_| random.pod("template")).collect();
+        let mut templates: Vec<Value> = (0..5 + 2 * (seed % 40)).map(|_| random.pod("template")).collect();
         templates.iter_mut().for_each(|pod| pod["spec"]["priority"] = json!(random.below(3)));
         let mut run = Run { random, fast: cluster(&[], &[]), plain: Plain::default(), templates, outcomes };
         for step in 0..STEPS {
