@@ -20,6 +20,9 @@ KNOWN = {
     "Upstream counts an empty map, or a fraction of a second, as a change of the atomic list around it": (
         rf" (update|merge|strategic)\S* owners .*\.({MAPS} = \{{\}}$|678901)"
     ),
+    "Upstream counts another spelling of the same quantity as a change of the atomic list around it": (
+        r' (update|merge|strategic)\S* owners .* <- \S*\[\]\S* = ("(1000m|1024Mi|0\.1)"|0\.5)$'
+    ),
     "Upstream counts a generation for a field that it does not store": (
         r"^(ResourceSlice|EndpointSlice|NetworkPolicy apply) .*\.metadata\.generation "
         rf"| \.metadata\.generation .*{EMPTY}"
