@@ -17,6 +17,17 @@ pub fn collection(gvk: &Gvk) -> Option<String> {
     Some(format!("{}/{}", row.group, row.plural).trim_start_matches('/').to_owned())
 }
 
+/// Returns the lists and maps of `seed` that can grow in a valid object. The schema alone does not always give a valid item.
+pub fn lists(seed: &Seed) -> Vec<Part> {
+    if seed.is_written {
+        return seed.long_lists();
+    }
+
+    let mut parts = seed.parts();
+    parts.retain(|part| part.has_items && is_valid(seed, &seed.build(&[part], 2)));
+    parts
+}
+
 /// Returns the most items that `part` can have, to within a tenth, by the limits of a request and by validation.
 /// Admission and managed fields can add enough for a server to refuse it.
 pub fn size(seed: &Seed, part: &Part) -> usize {

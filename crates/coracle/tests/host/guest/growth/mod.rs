@@ -47,13 +47,13 @@ fn the_largest_objects_leave_room_for_another_namespace() {
     }
 
     for seed in generate::seeds().iter().filter(|seed| largest::collection(&seed.gvk).is_some()) {
-        let lists = if seed.is_written { seed.long_lists() } else { seed.parts() };
-        for part in lists.iter().filter(|part| part.has_items) {
+        for part in &largest::lists(seed) {
             let name = format!("{} {}", seed.gvk.kind, part.name());
             if is_chosen(&name) {
                 node.check(&name, |node| {
                     node.create_largest(largest::size(seed, part), |size| seed.build(&[part], size))
                 });
+                node.remove_finalizers(&seed.build(&[part], 1));
             }
         }
     }

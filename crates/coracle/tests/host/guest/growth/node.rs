@@ -66,6 +66,16 @@ impl<'a> Node<'a> {
         println!("{size} items are accepted");
     }
 
+    /// No controller removes those of a generated object, so its namespace would never end.
+    pub fn remove_finalizers(&self, object: &Value) {
+        if object["metadata"]["finalizers"].is_null() {
+            return;
+        }
+
+        let patch = r#"--patch={"metadata":{"finalizers":null}}"#;
+        let _ = self.cluster.kubectl.ok(&["patch", "-n", TENANT, object.kind(), object.name(), "--type=merge", patch]);
+    }
+
     /// Creates objects until the namespace has its share of the store.
     pub fn fill_store(&self, build: impl Fn(usize) -> Value) {
         let error = (0..100).find_map(|index| self.create(&build(index)).err()).expect("a refusal");
