@@ -16,6 +16,8 @@ use crate::dist::{self, commit_of, output};
 
 /// Mutated inputs for each decoder. The ordinary run has 200.
 const HOSTILE_INPUTS: &str = "5000";
+/// Pairs of fields to grow for each kind. The ordinary run has 2.
+const GROWTH_PAIRS: &str = "30";
 /// As in `scripts/testing.sh`: most tests mostly wait.
 const SLOTS_PER_CORE: usize = 3;
 
@@ -138,7 +140,7 @@ fn run_tests(root: &Path, candidate: &Candidate, record: &Record, tests: &[&Test
     for variable in ["CORACLE_TEST_SEED", "CORACLE_FAULT_SEED", "GROWTH_SEED"] {
         command.env(variable, record.seed.to_string());
     }
-    command.env("HOSTILE_INPUTS", HOSTILE_INPUTS);
+    command.env("HOSTILE_INPUTS", HOSTILE_INPUTS).env("GROWTH_PAIRS", GROWTH_PAIRS);
     command.env("CORACLE_TEST_BINARY", &candidate.binary).env("CORACLE_TEST_PACKAGES", &candidate.packages);
     command.env("CORACLE_TEST_PASSED", record.file_of(&candidate.commit));
     command.env("CORACLE_TEST_TIMES", root.join("target/gate/run/times.tsv"));

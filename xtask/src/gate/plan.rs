@@ -8,7 +8,7 @@ use coracle_json::Value;
 /// Crates whose ordinary tests generate cases from a seed.
 const SEEDED: [&str; 3] = ["coracle-growth", "coracle-hostile", "coracle-simulator"];
 /// Parts of the names of tests that the gate leaves out.
-const LEFT_OUT: [&str; 4] = [
+const LEFT_OUT: [&str; 5] = [
     // Entry points of helper processes.
     "subprocess_",
     // Only a debug build injects faults.
@@ -16,6 +16,8 @@ const LEFT_OUT: [&str; 4] = [
     // These have scripts of their own, for releases that change the store.
     "soak::",
     "guest::power_cuts::",
+    // There are hundreds of thousands. The gate takes a fresh sample.
+    "all_pairs_",
 ];
 
 /// The tests that have passed, as `BINARY TEST`, by the commit of the packages that they ran on.
