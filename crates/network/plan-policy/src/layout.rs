@@ -25,9 +25,9 @@ const ENTRY_BYTES: usize = 32;
 const ELEMENT_BYTES: usize = 512;
 /// What a chain or a set is charged.
 const OBJECT_BYTES: usize = 3 << 10;
-/// What a set is charged in steps, which leaves a namespace fewer than 4,000. The kernel scans all sets of a table to add
+/// What a set is charged in steps, which leaves a namespace about 5,500. The kernel scans all sets of a table to add
 /// or find one, and no other rule of the node can change meanwhile.
-const SET_STEPS: usize = 12_500;
+const SET_STEPS: usize = 9000;
 /// The sets of a namespace may hold each pod of the cluster this many times before their elements are charged.
 const MEMBERSHIPS_FREE: usize = 16;
 /// How many elements the sets of pods may gain before they are charged again.

@@ -64,7 +64,7 @@ pub fn policy_sets(node: &Node) {
         )
     };
     let mut policy = object("networking.k8s.io/v1", "NetworkPolicy", "sets");
-    policy["spec"] = json!({"podSelector": {}, "ingress": rules(2000, "from"), "egress": rules(5000, "to")});
+    policy["spec"] = json!({"podSelector": {}, "ingress": rules(2000, "from"), "egress": rules(6000, "to")});
     node.create(&policy).expect("a policy");
     node.create(&pod("selected")).expect("a pod");
     node.wait_for_text("events", "nothing is allowed for some pods");
