@@ -25,9 +25,9 @@ const ENTRY_BYTES: usize = 32;
 const ELEMENT_BYTES: usize = 512;
 /// What a chain or a set is charged.
 const OBJECT_BYTES: usize = 3 << 10;
-/// What a set is charged in steps, which leaves a namespace about 5,500. The kernel scans all sets of a table to add
-/// or find one, and no other rule of the node can change meanwhile.
-const SET_STEPS: usize = 9000;
+/// What a set is charged for each earlier set of its namespace, which leaves room for about 5,700. The kernel scans
+/// them all to add or find one, and no other rule of the node can change meanwhile.
+const SET_STEPS: usize = 3;
 /// The sets of a namespace may hold each pod of the cluster this many times before their elements are charged.
 const MEMBERSHIPS_FREE: usize = 16;
 /// How many elements the sets of pods may gain before they are charged again.
@@ -220,6 +220,7 @@ impl Layout {
             layout,
             budgets: BTreeMap::new(),
             free_elements: 0,
+            sets: 0,
             added: Vec::new(),
         };
         if let Some(own) = &inputs.own_cidr {
@@ -251,9 +252,11 @@ struct Builder<'a> {
     previous: &'a BTreeMap<Identity, String>,
     layout: Layout,
     /// What each namespace has left. Its pods share one budget, because each can have another set of policies.
-    budgets: BTreeMap<String, (Cost, usize)>,
+    budgets: BTreeMap<String, (Cost, usize, usize)>,
     /// What the current namespace has left of [`MEMBERSHIPS_FREE`].
     free_elements: usize,
+    /// How many sets the current namespace has added.
+    sets: usize,
     /// The names of the chains and sets, in the order in which they were begun.
     added: Vec<String>,
 }
@@ -276,7 +279,8 @@ impl Builder<'_> {
     }
 
     fn add_set(&mut self, name: &str, set: Set) {
-        spend(SET_STEPS);
+        spend(SET_STEPS * self.sets);
+        self.sets += 1;
         self.layout.parts.set(name, set);
     }
 
@@ -310,9 +314,10 @@ impl Builder<'_> {
         policies: &[(&String, &[Allow])],
         direction: Direction,
     ) -> Vec<Rule> {
-        let unused = (Cost::OBJECT_MAX, MEMBERSHIPS_FREE * self.inputs.pods);
-        let (left, free_elements) = self.budgets.get(namespace).copied().unwrap_or(unused);
+        let unused = (Cost::OBJECT_MAX, MEMBERSHIPS_FREE * self.inputs.pods, 0);
+        let (left, free_elements, sets) = self.budgets.get(namespace).copied().unwrap_or(unused);
         self.free_elements = free_elements;
+        self.sets = sets;
         let before = coracle_budget::charged();
         let known = self.added.len();
         let rules = coracle_budget::run(left, || {
@@ -325,7 +330,7 @@ impl Builder<'_> {
             self.profile_rules(&profile, direction)
         });
         let left = left.minus(coracle_budget::charged().minus(before));
-        self.budgets.insert(namespace.to_owned(), (left, self.free_elements));
+        self.budgets.insert(namespace.to_owned(), (left, self.free_elements, self.sets));
 
         rules.unwrap_or_else(|fault| {
             self.discard_from(known);

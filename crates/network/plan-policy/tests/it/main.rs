@@ -298,7 +298,7 @@ fn a_policy_over_budget_allows_nothing() {
 #[test]
 fn a_policy_is_set_aside_if_it_needs_too_many_sets() {
     let mut fixture = Fixture::with_web();
-    for (count, reasons) in [(5400, Vec::new()), (5600, vec!["SetAside"])] {
+    for (count, reasons) in [(5600, Vec::new()), (5800, vec!["SetAside"])] {
         // Each port gets a set of its own.
         let rules = Vec::from_iter((1..=count).map(|port| {
             let cidr = format!("198.18.{}.{}/32", port / 250, port % 250);
