@@ -131,8 +131,7 @@ impl Settings {
 async fn set(config: &Config, host: &dyn HostNet, key: &str, target: Target) -> Result<(), Error> {
     let current = host.sysctl(key).await?.and_then(|current| current.parse().ok());
     let Some(value) = current.and_then(|current| target.replacing(current)) else { return Ok(()) };
-    let dir = config.state_dir.as_deref();
-    Journal::load(dir).set(host, dir, key, &value.to_string()).await
+    Journal::open(config.state_dir.as_deref()).await?.set(host, key, &value.to_string()).await
 }
 
 #[cfg(test)]

@@ -74,12 +74,12 @@ pub enum Error {
     #[error("{0}")]
     Cni(String),
     /// The file that records changes to the host, for undoing them, could not be written.
-    #[error("write the network journal {}: {source}", path.display())]
+    #[error("write the network journal {}: {cause}", path.display())]
     Journal {
         /// The file.
         path: PathBuf,
         /// The operating system's error.
-        source: std::io::Error,
+        cause: std::io::Error,
     },
 }
 

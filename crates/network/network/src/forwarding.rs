@@ -15,17 +15,7 @@ pub async fn enable_forwarding(
     families: &[Family],
     state_dir: Option<&Path>,
 ) -> Result<(), Error> {
-    let mut journal = Journal::load(state_dir);
-    for family in families {
-        if host.sysctl(sysctl(*family)).await?.as_deref() != Some("1") {
-            prepare(host, bridge, *family, &mut journal, state_dir).await?;
-        }
-        journal.set(host, state_dir, sysctl(*family), "1").await?;
-    }
-    // ICMP redirects would tell pods to bypass the gateway, and they use up the ICMP rate limit that "port
-    // unreachable" needs. They are sent if either `all` or the interface enables them; other interfaces keep their
-    // own setting.
-    journal.set(host, state_dir, "net/ipv4/conf/all/send_redirects", "0").await?;
+    enable_on_host(host, bridge, families, &mut Journal::open(state_dir).await?).await?;
     // These belong to the bridge and vanish with it. `route_localnet` allows DNAT from 127.0.0.1 to a pod.
     for (name, value) in [("send_redirects", "0"), ("route_localnet", "1")] {
         host.set_sysctl(&format!("net/ipv4/conf/{bridge}/{name}"), value).await?;
@@ -39,6 +29,25 @@ pub async fn enable_forwarding(
     Ok(())
 }
 
+/// The host-wide part of [`enable_forwarding`].
+pub(crate) async fn enable_on_host(
+    host: &dyn HostNet,
+    bridge: &str,
+    families: &[Family],
+    journal: &mut Journal,
+) -> Result<(), Error> {
+    for family in families {
+        if host.sysctl(sysctl(*family)).await?.as_deref() != Some("1") {
+            prepare(host, bridge, *family, journal).await?;
+        }
+        journal.set(host, sysctl(*family), "1").await?;
+    }
+    // ICMP redirects would tell pods to bypass the gateway, and they use up the ICMP rate limit that "port
+    // unreachable" needs. They are sent if either `all` or the interface enables them; other interfaces keep their
+    // own setting.
+    journal.set(host, "net/ipv4/conf/all/send_redirects", "0").await
+}
+
 /// The sysctl that enables forwarding for the family.
 pub(crate) fn sysctl(family: Family) -> &'static str {
     match family {
@@ -48,22 +57,16 @@ pub(crate) fn sysctl(family: Family) -> &'static str {
 }
 
 /// Deals with the side effects of turning forwarding on. Source: the kernel's `ip-sysctl.rst`.
-async fn prepare(
-    host: &dyn HostNet,
-    bridge: &str,
-    family: Family,
-    journal: &mut Journal,
-    dir: Option<&Path>,
-) -> Result<(), Error> {
+async fn prepare(host: &dyn HostNet, bridge: &str, family: Family, journal: &mut Journal) -> Result<(), Error> {
     if family == Family::Ip {
         // The kernel overwrites it whenever `ip_forward` changes.
-        return journal.remember(host, dir, "net/ipv4/conf/all/accept_redirects").await;
+        return journal.remember(host, "net/ipv4/conf/all/accept_redirects").await;
     }
     // A forwarding host ignores router advertisements, and loses its default route, unless `accept_ra` is 2.
     for route in host.routes().await?.iter().filter(|route| route.device != bridge) {
         let key = format!("net/ipv6/conf/{}/accept_ra", route.device);
         if host.sysctl(&key).await?.as_deref() == Some("1") {
-            journal.set(host, dir, &key, "2").await?;
+            journal.set(host, &key, "2").await?;
         }
     }
     Ok(())

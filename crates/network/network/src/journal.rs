@@ -1,7 +1,7 @@
 //! Records the original values of the sysctls that were changed.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -11,11 +11,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 use crate::conntrack::Timeout;
+use crate::state_dir::{self, Lock};
 
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
+struct Record {
+    sysctls: BTreeMap<String, String>,
+}
+
+/// The journal, locked: no other cluster changes or restores the host's sysctls meanwhile.
+#[derive(Default)]
 pub(crate) struct Journal {
-    /// The original value of each sysctl.
-    pub(crate) sysctls: BTreeMap<String, String>,
+    record: Record,
+    file: Option<(PathBuf, Lock)>,
 }
 
 /// Each network namespace has its own sysctls, and so its own journal.
@@ -26,79 +33,77 @@ fn path(dir: &Path) -> PathBuf {
 
 impl Journal {
     /// An unreadable journal is treated as empty, so that it is replaced instead of failing every start.
-    pub(crate) fn load(dir: Option<&Path>) -> Journal {
-        let Some(dir) = dir else { return Journal::default() };
-        match std::fs::read(path(dir)) {
+    pub(crate) async fn open(dir: Option<&Path>) -> Result<Journal, Error> {
+        let Some(path) = dir.map(path) else { return Ok(Journal::default()) };
+        let lock = Lock::acquire(path.with_extension("lock")).await;
+        let lock = lock.map_err(|cause| Error::Journal { path: path.clone(), cause })?;
+        let record = match std::fs::read(&path) {
             Ok(bytes) => coracle_json::from_slice(&bytes).unwrap_or_else(|error| {
-                tracing::warn!(%error, path = %path(dir).display(), "failed to parse the network journal");
-                Journal::default()
+                tracing::warn!(%error, path = %path.display(), "failed to parse the network journal");
+                Record::default()
             }),
-            Err(_) => Journal::default(),
-        }
-    }
-
-    fn save(&self, dir: Option<&Path>) -> Result<(), Error> {
-        let Some(dir) = dir else { return Ok(()) };
-        let path = path(dir);
-        let write = || -> std::io::Result<()> {
-            std::fs::create_dir_all(dir)?;
-
-            Replace::new(&path, Durability::Cached).write(&coracle_json::to_vec(self).map_err(std::io::Error::other)?)
+            Err(_) => Record::default(),
         };
-        write().map_err(|source| Error::Journal { path: path.clone(), source })
+        Ok(Journal { record, file: Some((path, lock)) })
     }
 
-    pub(crate) fn remove(dir: Option<&Path>) -> Result<(), Error> {
-        let Some(dir) = dir else { return Ok(()) };
-        match std::fs::remove_file(path(dir)) {
-            Err(source) if source.kind() != ErrorKind::NotFound => Err(Error::Journal { path: path(dir), source }),
-            _ => {
-                // Fails while it holds the journals of other network namespaces.
-                let _ = std::fs::remove_dir(dir);
-                Ok(())
-            }
+    /// Like [`Self::open`], but needs no right to write if nothing was recorded.
+    pub(crate) async fn open_if_present(dir: Option<&Path>) -> Result<Journal, Error> {
+        if let Some(path) = dir.map(path).filter(|path| !path.exists()) {
+            state_dir::remove_if_empty(&path);
+            return Ok(Journal::default());
+        }
+        Self::open(dir).await
+    }
+
+    /// Returns the original value of each sysctl.
+    pub(crate) fn sysctls(&self) -> &BTreeMap<String, String> {
+        &self.record.sysctls
+    }
+
+    fn save(&self) -> Result<(), Error> {
+        let Some((path, _)) = &self.file else { return Ok(()) };
+        let bytes = coracle_json::to_vec(&self.record).map_err(io::Error::other);
+        let written = bytes.and_then(|bytes| Replace::new(path, Durability::Cached).write(&bytes));
+        written.map_err(|cause| Error::Journal { path: path.clone(), cause })
+    }
+
+    pub(crate) fn remove(self) -> Result<(), Error> {
+        let Some((path, _lock)) = self.file else { return Ok(()) };
+        match std::fs::remove_file(&path) {
+            Err(cause) if cause.kind() != ErrorKind::NotFound => Err(Error::Journal { path, cause }),
+            _ => Ok(()),
         }
     }
 
     /// Records the value of a sysctl that is about to change as a side effect.
-    pub(crate) async fn remember(&mut self, host: &dyn HostNet, dir: Option<&Path>, key: &str) -> Result<(), Error> {
+    pub(crate) async fn remember(&mut self, host: &dyn HostNet, key: &str) -> Result<(), Error> {
         let Some(current) = host.sysctl(key).await? else { return Ok(()) };
-        self.sysctls.entry(key.to_owned()).or_insert(current);
-        self.save(dir)
+        self.record.sysctls.entry(key.to_owned()).or_insert(current);
+        self.save()
     }
 
     /// Sets a timeout to the preferred value if it has the kernel's default.
-    pub(crate) async fn replace_default(
-        &mut self,
-        host: &dyn HostNet,
-        dir: Option<&Path>,
-        timeout: &Timeout,
-    ) -> Result<(), Error> {
+    pub(crate) async fn replace_default(&mut self, host: &dyn HostNet, timeout: &Timeout) -> Result<(), Error> {
         if host.sysctl(timeout.key).await? != Some(timeout.kernel.to_string()) {
             return Ok(());
         }
-        self.set(host, dir, timeout.key, &timeout.preferred.to_string()).await
+        self.set(host, timeout.key, &timeout.preferred.to_string()).await
     }
 
     /// Sets a host-wide sysctl, recording its original value first.
-    pub(crate) async fn set(
-        &mut self,
-        host: &dyn HostNet,
-        dir: Option<&Path>,
-        key: &str,
-        value: &str,
-    ) -> Result<(), Error> {
+    pub(crate) async fn set(&mut self, host: &dyn HostNet, key: &str, value: &str) -> Result<(), Error> {
         match host.sysctl(key).await? {
             Some(current) if current == value => Ok(()),
             Some(current) => {
-                let is_new = !self.sysctls.contains_key(key);
-                self.sysctls.entry(key.to_owned()).or_insert(current);
-                self.save(dir)?;
+                let is_new = !self.record.sysctls.contains_key(key);
+                self.record.sysctls.entry(key.to_owned()).or_insert(current);
+                self.save()?;
                 let written = host.set_sysctl(key, value).await;
                 // A reset could not write it either.
                 if written.is_err() && is_new {
-                    self.sysctls.remove(key);
-                    self.save(dir)?;
+                    self.record.sysctls.remove(key);
+                    self.save()?;
                 }
                 Ok(written?)
             }

@@ -44,6 +44,7 @@ pub mod overlay;
 mod pool;
 mod reset;
 mod rules;
+mod state_dir;
 
 pub use config::Config;
 pub use coracle_nft::Proto;

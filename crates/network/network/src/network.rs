@@ -377,9 +377,11 @@ impl Network {
         changes.extend(desired.changes_from_empty());
         self.host.apply(family, &self.config.table, &changes).await?;
         tables.insert(family, desired);
+        let mut journal = Journal::open(self.config.state_dir.as_deref()).await?;
+        // While the table was missing, the reset of another cluster may have restored the sysctls.
+        forwarding::enable_on_host(&*self.host, &self.config.bridge, &[family], &mut journal).await?;
         // The table has loaded conntrack, and with it this setting. A container may not be allowed to change it.
-        let dir = self.config.state_dir.as_deref();
-        if let Err(error) = Journal::load(dir).replace_default(&*self.host, dir, &CLOSE_WAIT).await {
+        if let Err(error) = journal.replace_default(&*self.host, &CLOSE_WAIT).await {
             tracing::info!(%error, "failed to raise the conntrack timeout of half-closed connections");
         }
         Ok(())

@@ -5,7 +5,7 @@ use coracle_nft::{Change, Family};
 
 use crate::journal::Journal;
 use crate::names::VETH_PREFIX;
-use crate::{Config, overlay};
+use crate::{Config, Error, overlay};
 
 /// Something that could not be removed or restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,9 @@ pub async fn reset(config: &Config, host: &dyn HostNet) -> Vec<Leftover> {
             record_failure(&mut leftovers, format!("nftables table {family} {table}"), removed);
         }
     }
-    restore_sysctls(config, host, &mut leftovers).await;
+    if let Err(error) = restore_sysctls(config, host, &mut leftovers).await {
+        leftovers.push(Leftover { what: "network journal".to_owned(), reason: error.to_string() });
+    }
     leftovers
 }
 
@@ -64,25 +66,21 @@ pub async fn remove_links(config: &Config, host: &dyn HostNet) -> Vec<Leftover> 
 }
 
 /// The last cluster on the host restores the values that the first one found.
-async fn restore_sysctls(config: &Config, host: &dyn HostNet, leftovers: &mut Vec<Leftover>) {
+async fn restore_sysctls(config: &Config, host: &dyn HostNet, leftovers: &mut Vec<Leftover>) -> Result<(), Error> {
+    // The lock comes first: a cluster that starts takes it after creating its table.
+    let journal = Journal::open_if_present(config.state_dir.as_deref()).await?;
     if has_other_cluster(config, host).await {
-        return;
+        return Ok(());
     }
-    let dir = config.state_dir.as_deref();
     let before = leftovers.len();
     // In reverse order `ip_forward` precedes `conf/all/accept_redirects`, which it overwrites.
-    for (key, value) in Journal::load(dir).sysctls.iter().rev() {
+    for (key, value) in journal.sysctls().iter().rev() {
         // The interface of a setting may be gone.
         if !matches!(host.sysctl(key).await, Ok(None)) {
             record_failure(leftovers, format!("sysctl {key}"), host.set_sysctl(key, value).await);
         }
     }
-    if leftovers.len() > before {
-        return;
-    }
-    if let Err(error) = Journal::remove(dir) {
-        leftovers.push(Leftover { what: "network journal".to_owned(), reason: error.to_string() });
-    }
+    if leftovers.len() > before { Ok(()) } else { journal.remove() }
 }
 
 /// Whether another cluster's pod network has a table on this host.

@@ -7,7 +7,7 @@ use coracle_host_net::{Admitted, HostAccess, HostNet, Opening};
 use coracle_nft::{Change, Family};
 
 use super::names::Names;
-use crate::Error;
+use crate::{Error, state_dir};
 
 /// Accepts the traffic of the devices, and exactly these openings.
 pub(super) async fn open(
@@ -80,14 +80,14 @@ fn read_record(names: &Names) -> Vec<Opening> {
 }
 
 fn write_record(names: &Names, openings: &[Opening]) -> Result<(), Error> {
-    let (Some(dir), Some(path)) = (&names.state_dir, record_path(names)) else { return Ok(()) };
+    let Some(path) = record_path(names) else { return Ok(()) };
     let lines: Vec<String> = openings.iter().map(Opening::to_string).collect();
     let written = match lines.is_empty() {
         true => std::fs::remove_file(&path),
-        false => std::fs::create_dir_all(dir).and_then(|()| std::fs::write(&path, lines.join("\n"))),
+        false => state_dir::create_file(&path, || std::fs::write(&path, lines.join("\n"))),
     };
     match written {
-        Err(source) if source.kind() != ErrorKind::NotFound => Err(Error::Journal { path, source }),
+        Err(cause) if cause.kind() != ErrorKind::NotFound => Err(Error::Journal { path, cause }),
         _ => Ok(()),
     }
 }

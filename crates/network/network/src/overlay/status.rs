@@ -20,8 +20,8 @@ use tokio::net::UdpSocket;
 
 use super::Backend;
 use super::names::Names;
-use crate::Error;
 use crate::pool::Pool;
+use crate::{Error, state_dir};
 
 /// The traceroute port, on which nothing listens. The "port unreachable" reply proves that a datagram arrived.
 const PROBE_PORT: u16 = 33434;
@@ -173,13 +173,13 @@ async fn probe(address: IpAddr, payload_bytes: usize) -> io::Result<Duration> {
 
 /// Replaces or removes the record.
 pub(super) fn write_record(names: &Names, record: Option<&Record>) -> Result<(), Error> {
-    let (Some(dir), Some(path)) = (&names.state_dir, record_path(names)) else { return Ok(()) };
+    let Some(path) = record_path(names) else { return Ok(()) };
     let write = |record| -> io::Result<()> {
-        std::fs::create_dir_all(dir)?;
-        Replace::new(&path, Durability::Cached).write(&coracle_json::to_vec(record).map_err(io::Error::other)?)
+        let bytes = coracle_json::to_vec(record).map_err(io::Error::other)?;
+        state_dir::create_file(&path, || Replace::new(&path, Durability::Cached).write(&bytes))
     };
     match record.map_or_else(|| std::fs::remove_file(&path), write) {
-        Err(source) if source.kind() != ErrorKind::NotFound => Err(Error::Journal { path, source }),
+        Err(cause) if cause.kind() != ErrorKind::NotFound => Err(Error::Journal { path, cause }),
         _ => Ok(()),
     }
 }

@@ -40,6 +40,29 @@ async fn last_cluster_restores_the_original_sysctls() {
     assert!(!dir.path().exists());
 }
 
+#[test]
+fn clusters_start_and_reset_at_the_same_time() {
+    let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("temp dir"));
+    let forwarding = async || host.sysctl("net/ipv4/ip_forward").await.expect("a sysctl");
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let cycle = async |number: u8| {
+        let config = config(&dir, &format!("c{number}"), &format!("10.{number}.0.0/24"));
+        for _ in 0..200 {
+            let network = Network::start(config.clone(), host.clone()).await.expect("a network");
+            assert_eq!(forwarding().await.as_deref(), Some("1"));
+            drop(network);
+            assert_eq!(reset(&config, &*host).await, []);
+        }
+    };
+    std::thread::scope(|scope| {
+        for number in 1..=3 {
+            scope.spawn(move || runtime().block_on(cycle(number)));
+        }
+    });
+    assert_eq!(runtime().block_on(forwarding()).as_deref(), Some("0"));
+    assert!(!dir.path().exists());
+}
+
 #[tokio::test]
 async fn added_service_cidrs_are_routed() {
     let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("temp dir"));

@@ -35,8 +35,8 @@ impl Sessions {
     /// Stores the record for [`withdraw`].
     pub(crate) fn save(&self, names: &Names) -> std::io::Result<()> {
         let Some(path) = record_path(names) else { return Ok(()) };
-        path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        std::fs::write(path, coracle_json::to_vec(self).map_err(std::io::Error::other)?)
+        let bytes = coracle_json::to_vec(self).map_err(std::io::Error::other)?;
+        crate::state_dir::create_file(&path, || std::fs::write(&path, &bytes))
     }
 
     /// Returns a speaker that announces and accepts nothing.
