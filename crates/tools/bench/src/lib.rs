@@ -8,20 +8,28 @@
 
 pub mod api;
 pub mod cluster;
+mod in_flight;
 mod load;
 mod namespace;
 pub mod pods;
 mod process;
 pub mod scheduler;
 mod stats;
+#[cfg(test)]
+mod tests;
 mod workloads;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow, bail};
 use clap::{Args, Subcommand};
 use coracle_client::{Client, Kubeconfig};
+use in_flight::TrackedWrites;
 use namespace::BenchNamespace;
+use tokio::signal::unix::{SignalKind, signal};
+
+const USER_AGENT: &str = "coracle-bench";
 
 /// The benchmark to run.
 #[derive(Debug, Subcommand)]
@@ -35,6 +43,17 @@ pub enum Bench {
     Scheduler(scheduler::Options),
     /// Fills the cluster with Deployments, then measures a rollout and the latency of API calls.
     Cluster(cluster::Options),
+}
+
+impl Bench {
+    fn target(&self) -> &Target {
+        match self {
+            Self::Api(options) => &options.target,
+            Self::Pods(options) => &options.target,
+            Self::Scheduler(options) => &options.target,
+            Self::Cluster(options) => &options.target,
+        }
+    }
 }
 
 /// The server to benchmark.
@@ -59,43 +78,57 @@ impl Target {
         let path = self.kubeconfig.clone().unwrap_or_else(Kubeconfig::default_path);
         let kubeconfig = Kubeconfig::load(&path)?;
         let dir = path.parent().unwrap_or(Path::new("."));
-        Ok(Client::connect(kubeconfig.client_config(self.context.as_deref(), dir)?, "coracle-bench")?)
+        Ok(Client::connect(kubeconfig.client_config(self.context.as_deref(), dir)?, USER_AGENT)?)
     }
 }
 
 /// Runs a benchmark and prints its results. Cleans up its objects however the run ends.
 #[coracle_tasks::boxed(?Send)]
 pub async fn run(bench: Bench) -> Result<()> {
-    let target = match &bench {
-        Bench::Api(options) => &options.target,
-        Bench::Pods(options) => &options.target,
-        Bench::Scheduler(options) => &options.target,
-        Bench::Cluster(options) => &options.target,
+    let client = bench.target().client()?;
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let next_signal = async || {
+        tokio::select! {
+            _ = interrupt.recv() => "interrupted",
+            _ = terminate.recv() => "terminated",
+        }
     };
+    run_until(bench, &client, next_signal).await
+}
+
+/// The first signal ends the measurement, and the next one the cleanup.
+async fn run_until(bench: Bench, client: &Client, mut next_signal: impl AsyncFnMut() -> &'static str) -> Result<()> {
     let keep = matches!(&bench, Bench::Cluster(options) if options.keep);
     let has_cluster_objects = matches!(&bench, Bench::Scheduler(_));
-    let client = target.client()?;
-    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-    let bench_namespace = BenchNamespace::acquire(&client, &target.namespace).await?;
+    let bench_namespace = tokio::select! {
+        biased;
+        acquired = BenchNamespace::acquire(client, &bench.target().namespace) => acquired?,
+        signal = next_signal() => bail!(signal),
+    };
+    let writes = Arc::new(TrackedWrites::new(client.transport().clone()));
+    let tracked = Client::new(writes.clone(), USER_AGENT);
     let result = tokio::select! {
-        result = measure(bench, &client, &bench_namespace) => result,
-        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
-        _ = terminate.recv() => Err(anyhow::anyhow!("terminated")),
+        result = measure(bench, &tracked, &bench_namespace) => result,
+        signal = next_signal() => Err(anyhow!(signal)),
     };
     if keep {
         return result;
     }
     let clean_up = async {
+        let drained = writes.drain().await;
         if has_cluster_objects {
-            scheduler::clean_up(&client).await?;
+            scheduler::clean_up(client).await?;
         }
-        bench_namespace.clean_up().await
+        bench_namespace.clean_up().await.and(drained)
     };
     let cleanup = tokio::select! {
         cleanup = clean_up => cleanup,
-        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted before cleanup finished")),
+        signal = next_signal() => Err(anyhow!("{signal} before cleanup finished")),
     };
-    result.and(cleanup)
+    match (result, cleanup) {
+        (Err(error), Err(cleanup)) => bail!("{error:#}; {cleanup:#}"),
+        (result, cleanup) => result.and(cleanup),
+    }
 }
 
 async fn measure(bench: Bench, client: &Client, bench_namespace: &BenchNamespace) -> Result<()> {
