@@ -1,5 +1,6 @@
 //! The operations that the network components need from a host.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -72,9 +73,11 @@ pub trait HostNet: Send + Sync + 'static {
     /// owners, so it needs the `previous` openings.
     async fn set_openings(&self, owner: &str, desired: &[Opening], previous: &[Opening]) -> Result<Admitted>;
     /// The UDP flows in conntrack.
-    async fn udp_flows(&self, family: Family) -> Result<Vec<UdpFlow>>;
+    async fn udp_flows(&self, family: Family) -> Result<Vec<Flow>>;
     /// Deletes UDP flows from conntrack, so that their next packet is translated again. Returns how many existed.
-    async fn delete_udp_flows(&self, flows: &[UdpFlow]) -> Result<usize>;
+    async fn delete_udp_flows(&self, flows: &[Flow]) -> Result<usize>;
+    /// Deletes the TCP flows that were translated to one of `endpoints` and have had no reply. Returns how many existed.
+    async fn delete_unanswered_tcp_flows(&self, endpoints: &BTreeSet<IpAddr>) -> Result<usize>;
 }
 
 /// Which of an interface's packets to the host itself a firewall is made to accept.
@@ -186,9 +189,9 @@ pub struct Port {
     pub name: String,
 }
 
-/// One UDP flow.
+/// One flow in conntrack.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct UdpFlow {
+pub struct Flow {
     /// The client's address, before any SNAT.
     pub source: SocketAddr,
     /// The original destination.

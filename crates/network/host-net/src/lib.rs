@@ -33,8 +33,8 @@ pub use echo::EchoSocket;
 pub use error::{Error, Result};
 pub use floating::{FloatingAddresses, Interface};
 pub use host::{
-    Admitted, BridgeSpec, DeviceRoute, FirewallFinding, HostAccess, HostNet, PodAttachment, PodInterface, Port,
-    UdpFlow, VethSpec,
+    Admitted, BridgeSpec, DeviceRoute, FirewallFinding, Flow, HostAccess, HostNet, PodAttachment, PodInterface, Port,
+    VethSpec,
 };
 pub use kernel::Kernel;
 pub use listeners::{Listener, Listeners, listening_sockets};

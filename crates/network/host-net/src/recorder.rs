@@ -10,7 +10,7 @@ use coracle_nft::{Change, Family, Proto};
 use ipnet::IpNet;
 use tokio::sync::mpsc;
 
-use crate::host::{Admitted, BridgeSpec, DeviceRoute, HostNet, PodAttachment, PodInterface, Port, UdpFlow, VethSpec};
+use crate::host::{Admitted, BridgeSpec, DeviceRoute, Flow, HostNet, PodAttachment, PodInterface, Port, VethSpec};
 use crate::{HostAccess, Listener, Opening, Result, RouteEntry, RouteTable, RulesetEvent, RulesetEvents};
 
 /// Succeeds at everything and logs a line for each call that changes something.
@@ -26,7 +26,7 @@ struct State {
     sysctls: BTreeMap<String, String>,
     tables: BTreeSet<String>,
     changes: Vec<(String, Vec<Change>)>,
-    flows: Vec<UdpFlow>,
+    flows: Vec<Flow>,
     routes: Vec<DeviceRoute>,
     sockets: Vec<Listener>,
     listeners: Vec<mpsc::Sender<RulesetEvent>>,
@@ -73,7 +73,7 @@ impl Recorder {
     }
 
     /// Sets the UDP flows in conntrack.
-    pub fn set_udp_flows(&self, flows: Vec<UdpFlow>) {
+    pub fn set_udp_flows(&self, flows: Vec<Flow>) {
         self.state().flows = flows;
     }
 }
@@ -227,11 +227,16 @@ impl HostNet for Recorder {
         Ok(0)
     }
 
-    async fn udp_flows(&self, _family: Family) -> Result<Vec<UdpFlow>> {
+    async fn udp_flows(&self, _family: Family) -> Result<Vec<Flow>> {
         Ok(self.state().flows.clone())
     }
 
-    async fn delete_udp_flows(&self, flows: &[UdpFlow]) -> Result<usize> {
+    async fn delete_unanswered_tcp_flows(&self, endpoints: &BTreeSet<IpAddr>) -> Result<usize> {
+        self.state().lines.push(format!("deleted the unanswered TCP flows to {endpoints:?}"));
+        Ok(0)
+    }
+
+    async fn delete_udp_flows(&self, flows: &[Flow]) -> Result<usize> {
         let mut state = self.state();
         let before = state.flows.len();
         state.flows.retain(|flow| !flows.contains(flow));

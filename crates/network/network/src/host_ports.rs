@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use coracle_cri::PodNetworkRequest;
-use coracle_host_net::{Listener, UdpFlow};
+use coracle_host_net::{Flow, Listener};
 use coracle_nft::Proto;
 
 use crate::Error;
@@ -41,19 +41,19 @@ pub(crate) fn protocol(protocol: coracle_cri::Protocol) -> Proto {
 }
 
 /// Whether the flow is addressed to the host port. `own` are the host's addresses.
-pub(crate) fn is_addressed_to(port: &HostPort, flow: &UdpFlow, own: &[IpAddr]) -> bool {
+pub(crate) fn is_addressed_to(port: &HostPort, flow: &Flow, own: &[IpAddr]) -> bool {
     let address = flow.destination.ip();
     let to_host = port.host_ip.map_or_else(|| own.contains(&address), |host_ip| host_ip == address);
     port.protocol == Proto::Udp && flow.destination.port() == port.host_port && to_host
 }
 
 /// Whether the flow is addressed to the socket of the host.
-pub(crate) fn is_received_by((protocol, socket): &Listener, flow: &UdpFlow, own: &[IpAddr]) -> bool {
+pub(crate) fn is_received_by((protocol, socket): &Listener, flow: &Flow, own: &[IpAddr]) -> bool {
     let address = flow.destination.ip();
     let to_socket = socket.ip() == address || (socket.ip().is_unspecified() && own.contains(&address));
     *protocol == Proto::Udp && flow.destination.port() == socket.port() && to_socket
 }
 
-pub(crate) fn is_translated_to(port: &HostPort, flow: &UdpFlow) -> bool {
+pub(crate) fn is_translated_to(port: &HostPort, flow: &Flow) -> bool {
     flow.translated.ip() == port.pod_ip && flow.translated.port() == port.pod_port
 }

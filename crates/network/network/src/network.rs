@@ -10,8 +10,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_cri::{NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus};
 use coracle_host_net::{
-    Admitted, BridgeSpec, FirewallFinding, HostNet, Listener, PodAttachment, PodInterface, RulesetEvent, RulesetEvents,
-    UdpFlow, VethSpec,
+    Admitted, BridgeSpec, FirewallFinding, Flow, HostNet, Listener, PodAttachment, PodInterface, RulesetEvent,
+    RulesetEvents, VethSpec,
 };
 use coracle_nft::{Change, Family, Parts, Proto};
 use coracle_order::{CollectOrdered as _, Order as _};
@@ -467,7 +467,7 @@ impl Network {
             self.state().sandboxes.values().flat_map(|sandbox| sandbox.host_ports.clone()).collect();
         let spared = self.state().spared_sockets.clone();
         for family in self.families() {
-            let is_stale = |flow: &UdpFlow| {
+            let is_stale = |flow: &Flow| {
                 if spared.iter().any(|socket| is_received_by(socket, flow, &own)) {
                     return flow.translated != flow.destination;
                 }
@@ -475,7 +475,7 @@ impl Network {
                 affected
                     && !current.iter().any(|port| is_addressed_to(port, flow, &own) && is_translated_to(port, flow))
             };
-            let stale: Vec<UdpFlow> = self.host.udp_flows(family).await?.into_iter().filter(is_stale).collect();
+            let stale: Vec<Flow> = self.host.udp_flows(family).await?.into_iter().filter(is_stale).collect();
             if !stale.is_empty() {
                 self.host.delete_udp_flows(&stale).await?;
             }

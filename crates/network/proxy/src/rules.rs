@@ -7,7 +7,7 @@ use std::sync::Arc;
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_budget::Fault;
-use coracle_host_net::{HostNet, RulesetEvent, UdpFlow};
+use coracle_host_net::{Flow, HostNet, RulesetEvent};
 use coracle_nft::{Change, Family};
 use coracle_plan_network::{HealthCheck, Node, Planner, ServiceName, Settings, Withheld, namespace_bytes_max};
 use ipnet::IpNet;
@@ -44,6 +44,8 @@ pub struct Rules {
     set_aside: Vec<(Arc<Service>, Fault)>,
     exposure: Exposure,
     unreachable_nodes: BTreeSet<String>,
+    /// The endpoints of the nodes that became unreachable since the last sync.
+    lost_endpoints: BTreeSet<IpAddr>,
     /// See [`Rules::take_withheld`].
     withheld: Vec<(Arc<Service>, Vec<Withheld>)>,
 }
@@ -93,6 +95,7 @@ impl Rules {
             set_aside: Vec::new(),
             exposure: Exposure::new(config),
             unreachable_nodes: BTreeSet::new(),
+            lost_endpoints: BTreeSet::new(),
             withheld: Vec::new(),
         }
     }
@@ -144,9 +147,12 @@ impl Rules {
     pub fn set_unreachable_nodes(&mut self, names: &BTreeSet<String>) {
         let changed: BTreeSet<&String> = names.symmetric_difference(&self.unreachable_nodes).collect();
         for (service, slices) in &self.slices {
-            let endpoints = slices.values().flat_map(|slice| slice.endpoints.iter().flatten());
-            if endpoints.filter_map(|endpoint| endpoint.node_name.as_ref()).any(|node| changed.contains(node)) {
+            for endpoint in slices.values().flat_map(|slice| slice.endpoints.iter().flatten()) {
+                let Some(node) = endpoint.node_name.as_ref().filter(|node| changed.contains(node)) else { continue };
                 self.dirty.insert(service.clone());
+                if names.contains(node) {
+                    self.lost_endpoints.extend(endpoint.addresses.first().and_then(|text| text.parse::<IpAddr>().ok()));
+                }
             }
         }
         self.unreachable_nodes.clone_from(names);
@@ -254,7 +260,7 @@ impl Rules {
         std::mem::take(&mut self.set_aside)
     }
 
-    /// Applies the pending changes to the table, then deletes stale UDP flows.
+    /// Applies the pending changes to the table, then deletes stale flows.
     pub async fn sync(&mut self) -> Result<(), Error> {
         self.update_guard().await?;
         let mut dirty = self.take_dirty();
@@ -280,6 +286,7 @@ impl Rules {
             modes::remove_all_except(Some(self.mode), &self.table, &*self.host).await?;
             self.cleaned_up = true;
         }
+        self.delete_unanswered_flows().await;
         for index in 0..self.families.len() {
             self.delete_stale_flows(index).await?;
         }
@@ -369,6 +376,19 @@ impl Rules {
         self.sync().await
     }
 
+    /// An unanswered SYN keeps its translation for two minutes. Its retransmissions, and any new connection from the same
+    /// port, would still go to the dead node.
+    async fn delete_unanswered_flows(&mut self) {
+        if self.lost_endpoints.is_empty() {
+            return;
+        }
+        // The flows expire anyway, so a failure does not make the proxy unhealthy.
+        match self.host.delete_unanswered_tcp_flows(&std::mem::take(&mut self.lost_endpoints)).await {
+            Ok(count) => tracing::debug!(count, "deleted unanswered TCP flows"),
+            Err(error) => tracing::warn!(error = error.chain(), "failed to delete the flows to an unreachable node"),
+        }
+    }
+
     async fn delete_stale_flows(&mut self, index: usize) -> Result<(), Error> {
         let Some(family) = self.families.get_mut(index) else { return Ok(()) };
         let generation = family.planner.udp_generation();
@@ -378,11 +398,11 @@ impl Rules {
         let flows = self.host.udp_flows(family.planner.settings().family).await?;
         if !flows.is_empty() {
             let own: HashSet<IpAddr> = self.host.addresses().await?.into_iter().collect();
-            let is_stale = |flow: &UdpFlow| {
+            let is_stale = |flow: &Flow| {
                 let on_this_host = own.contains(&flow.destination.ip());
                 family.planner.is_stale_udp(flow.destination, flow.translated, on_this_host)
             };
-            let stale: Vec<UdpFlow> = flows.into_iter().filter(is_stale).collect();
+            let stale: Vec<Flow> = flows.into_iter().filter(is_stale).collect();
             if !stale.is_empty() {
                 let count = self.host.delete_udp_flows(&stale).await?;
                 tracing::debug!(count, "deleted stale UDP flows");

@@ -1,5 +1,6 @@
-//! Lists and deletes UDP flows in conntrack. Source: `linux/netfilter/nfnetlink_conntrack.h`.
+//! Lists and deletes flows in conntrack. Source: `linux/netfilter/nfnetlink_conntrack.h`.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use coracle_nft::Family;
@@ -8,30 +9,60 @@ use netlink_bindings::traits::NetlinkRequest as _;
 
 use crate::Result;
 use crate::error::Context;
-use crate::host::UdpFlow;
+use crate::host::Flow;
 use crate::netlink::{Connection, Message, existed, wire};
 
+const TCP: u8 = nix::libc::IPPROTO_TCP as u8;
 const UDP: u8 = nix::libc::IPPROTO_UDP as u8;
 /// `CTA_FILTER_F_CTA_PROTO_NUM`.
 const FILTER_BY_PROTOCOL: u32 = 1 << 3;
+/// `IPS_SEEN_REPLY`.
+const STATUS_ANSWERED: u32 = 1 << 1;
 /// `IPCTNL_MSG_CT_DELETE` in its subsystem. The library lacks it, but it has the attributes of a get.
 const MESSAGE_DELETE: u16 = 0x102;
 
-pub(super) async fn udp_flows(connection: &Connection, family: Family) -> Result<Vec<UdpFlow>> {
-    let mut request = Request::new().op_get_dump(&header(family));
-    request.encode().nested_tuple_orig().nested_tuple_proto().push_proto_num(UDP);
-    request.encode().nested_filter().push_orig_flags(FILTER_BY_PROTOCOL);
-
-    let entries = connection.request(Message::of(&request)).await.context(|| "list UDP flows".to_owned())?;
-    Ok(entries.iter().filter_map(|entry| flow(entry)).collect())
+pub(super) async fn udp_flows(connection: &Connection, family: Family) -> Result<Vec<Flow>> {
+    list(connection, family, UDP, 0).await
 }
 
-pub(super) async fn delete_udp_flows(connection: &Connection, flows: &[UdpFlow]) -> Result<usize> {
+pub(super) async fn delete_udp_flows(connection: &Connection, flows: &[Flow]) -> Result<usize> {
+    delete(connection, UDP, flows).await
+}
+
+pub(super) async fn delete_unanswered_tcp_flows(
+    connection: &Connection,
+    endpoints: &BTreeSet<IpAddr>,
+) -> Result<usize> {
+    let mut flows = Vec::new();
+    for family in [Family::Ip, Family::Ip6] {
+        if endpoints.iter().any(|address| Family::of(*address) == family) {
+            flows.extend(list(connection, family, TCP, STATUS_ANSWERED).await?);
+        }
+    }
+    flows.retain(|flow| flow.translated != flow.destination && endpoints.contains(&flow.translated.ip()));
+    delete(connection, TCP, &flows).await
+}
+
+/// Lists the flows that have none of the bits of `without_status`.
+async fn list(connection: &Connection, family: Family, protocol: u8, without_status: u32) -> Result<Vec<Flow>> {
+    let mut request = Request::new().op_get_dump(&header(family));
+    request.encode().nested_tuple_orig().nested_tuple_proto().push_proto_num(protocol);
+    request.encode().nested_filter().push_orig_flags(FILTER_BY_PROTOCOL);
+    if without_status != 0 {
+        request.encode().push_status(0).push_status_mask(without_status);
+    }
+
+    let entries =
+        connection.request(Message::of(&request)).await.context(|| "list the flows in conntrack".to_owned())?;
+    Ok(entries.iter().filter_map(|entry| flow(entry, protocol, without_status)).collect())
+}
+
+async fn delete(connection: &Connection, protocol: u8, flows: &[Flow]) -> Result<usize> {
     let mut deleted = 0;
     for flow in flows {
-        let Some(request) = deletion(flow.source, flow.destination) else { continue };
+        let Some(request) = deletion(protocol, flow.source, flow.destination) else { continue };
         let result = existed(connection.change(request).await);
-        deleted += usize::from(result.context(|| format!("delete the UDP flow from {}", flow.source))?);
+        deleted += usize::from(result.context(|| format!("delete the flow from {}", flow.source))?);
     }
     Ok(deleted)
 }
@@ -40,23 +71,27 @@ fn header(family: Family) -> Nfgenmsg {
     Nfgenmsg { nfgen_family: wire::family(family), ..Nfgenmsg::new() }
 }
 
-fn flow(entry: &[u8]) -> Option<UdpFlow> {
+/// Filters again, because kernels before 5.15 ignore the status in a request.
+fn flow(entry: &[u8], protocol: u8, without_status: u32) -> Option<Flow> {
     let (_, attrs) = OpGetDump::decode_reply(entry);
-    let (source, destination) = ends(attrs.get_tuple_orig().ok()?)?;
-    let (translated, _) = ends(attrs.get_tuple_reply().ok()?)?;
-    Some(UdpFlow { source, destination, translated })
+    if attrs.get_status().ok()? & without_status != 0 {
+        return None;
+    }
+    let (source, destination) = ends(attrs.get_tuple_orig().ok()?, protocol)?;
+    let (translated, _) = ends(attrs.get_tuple_reply().ok()?, protocol)?;
+    Some(Flow { source, destination, translated })
 }
 
-/// Returns the source and the destination of a UDP tuple.
-fn ends(tuple: IterableTupleAttrs) -> Option<(SocketAddr, SocketAddr)> {
-    let ports = tuple.get_tuple_proto().ok().filter(|proto| proto.get_proto_num().ok() == Some(UDP))?;
+/// Returns the source and the destination of a tuple of this protocol.
+fn ends(tuple: IterableTupleAttrs, protocol: u8) -> Option<(SocketAddr, SocketAddr)> {
+    let ports = tuple.get_tuple_proto().ok().filter(|proto| proto.get_proto_num().ok() == Some(protocol))?;
     let ips = tuple.get_tuple_ip().ok()?;
     let source = ips.get_ip_v4_src().map(IpAddr::V4).or_else(|_| ips.get_ip_v6_src().map(IpAddr::V6)).ok()?;
     let destination = ips.get_ip_v4_dst().map(IpAddr::V4).or_else(|_| ips.get_ip_v6_dst().map(IpAddr::V6)).ok()?;
     Some(((source, ports.get_proto_src_port().ok()?).into(), (destination, ports.get_proto_dst_port().ok()?).into()))
 }
 
-fn deletion(source: SocketAddr, destination: SocketAddr) -> Option<Message> {
+fn deletion(protocol: u8, source: SocketAddr, destination: SocketAddr) -> Option<Message> {
     let mut request = Request::new().op_get_do(&header(Family::of(source.ip())));
     let ips = request.encode().nested_tuple_orig().nested_tuple_ip();
     let ips = match (source.ip(), destination.ip()) {
@@ -64,7 +99,7 @@ fn deletion(source: SocketAddr, destination: SocketAddr) -> Option<Message> {
         (IpAddr::V6(source), IpAddr::V6(destination)) => ips.push_ip_v6_src(source).push_ip_v6_dst(destination),
         _ => return None,
     };
-    let proto = ips.end_nested().nested_tuple_proto().push_proto_num(UDP);
+    let proto = ips.end_nested().nested_tuple_proto().push_proto_num(protocol);
     proto.push_proto_src_port(source.port()).push_proto_dst_port(destination.port());
     Some(Message { kind: MESSAGE_DELETE, ..Message::of(&request) })
 }

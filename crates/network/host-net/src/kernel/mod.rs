@@ -15,6 +15,7 @@ mod tables;
 mod tunnels;
 mod wireguard;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -28,7 +29,7 @@ use nix::sys::socket::{SockProtocol, setsockopt, sockopt};
 
 use crate::error::Context;
 use crate::host::{
-    Admitted, BridgeSpec, DeviceRoute, FirewallFinding, HostNet, PodAttachment, PodInterface, Port, UdpFlow, VethSpec,
+    Admitted, BridgeSpec, DeviceRoute, FirewallFinding, Flow, HostNet, PodAttachment, PodInterface, Port, VethSpec,
 };
 use crate::netlink::{Connection, Nftables, Route, Socket};
 use crate::{Error, HostAccess, Opening, Result, RouteEntry, RouteTable, RulesetEvents};
@@ -223,11 +224,15 @@ impl HostNet for Kernel {
         firewall::set_openings(&self.nftables, owner, desired, previous).await
     }
 
-    async fn udp_flows(&self, family: Family) -> Result<Vec<UdpFlow>> {
+    async fn udp_flows(&self, family: Family) -> Result<Vec<Flow>> {
         conntrack::udp_flows(&self.conntrack, family).await
     }
 
-    async fn delete_udp_flows(&self, flows: &[UdpFlow]) -> Result<usize> {
+    async fn delete_unanswered_tcp_flows(&self, endpoints: &BTreeSet<IpAddr>) -> Result<usize> {
+        conntrack::delete_unanswered_tcp_flows(&self.conntrack, endpoints).await
+    }
+
+    async fn delete_udp_flows(&self, flows: &[Flow]) -> Result<usize> {
         conntrack::delete_udp_flows(&self.conntrack, flows).await
     }
 }

@@ -5,6 +5,7 @@ mod modes;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -182,6 +183,7 @@ in_every_mode!(
     session_affinity_keeps_a_client_at_one_endpoint,
     without_endpoints_connections_are_refused,
     udp_flows_move_off_a_removed_endpoint,
+    unanswered_tcp_flows_move_off_a_dead_node,
     dual_stack_services,
     a_program_of_the_host_keeps_its_port,
     stale_rules_for_the_clusters_ports_are_removed,
@@ -341,6 +343,38 @@ fn udp_flows_move_off_a_removed_endpoint(fixture: &Fixture) {
         vec![(dns(), vec![slice("dns", port, &[1])])],
     );
     assert_eq!(fixture.pods[2].call_udp("10.96.0.10:53", 5353), "pod1 10.244.0.4", "from the same port");
+}
+
+fn unanswered_tcp_flows_move_off_a_dead_node(fixture: &Fixture) {
+    lab::ip_in(fixture.outside.path(), "route add blackhole 203.0.113.9");
+    let web = |live_pods: &[usize]| {
+        let mut dead = slice("web", http(), &[]);
+        dead["metadata"]["name"] = json!("web-dead");
+        dead["endpoints"] = json!([{"addresses": ["203.0.113.9"], "nodeName": "dead"}]);
+        vec![(service("web", "10.96.0.1", json!({})), vec![dead, slice("web", http(), live_pods)])]
+    };
+    let connects_within = |time: Duration| {
+        fixture.pods[2].block_on(async move || {
+            let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+            socket.bind(([0, 0, 0, 0], 5000).into()).expect("bind");
+            let connect = socket.connect(([10, 96, 0, 1], 8000).into());
+            tokio::time::timeout(time, connect).await.map(|stream| stream.expect("a connection")).is_ok()
+        })
+    };
+    fixture.proxy(web(&[]));
+    assert!(!connects_within(Duration::from_millis(300)));
+
+    let config = fixture.config.clone();
+    fixture.host.block_on(async move || {
+        let mut rules = Rules::new(&config, Arc::new(Kernel::new().expect("netlink")));
+        set(&mut rules, web(&[0]), &[]);
+        rules.set_unreachable_nodes(&strings(&["dead"]));
+        rules.sync().await.expect("sync");
+    });
+    assert!(connects_within(Duration::from_secs(20)), "from the same port");
+    let live = [[10, 244, 0, 2].into()].into();
+    let delete = async move || Kernel::new().expect("netlink").delete_unanswered_tcp_flows(&live).await;
+    assert_eq!(fixture.host.block_on(delete).expect("delete"), 0, "an answered flow stays");
 }
 
 fn dual_stack_services(fixture: &Fixture) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_fake_api::FakeApi;
-use coracle_host_net::{Recorder, UdpFlow};
+use coracle_host_net::{Flow, Recorder};
 use coracle_json::{Value, json};
 use coracle_nft::{Change, Family};
 use coracle_proxy::{Config, run_on};
@@ -67,7 +67,7 @@ async fn changes_become_transactions() {
     let (api, host, stop) = (FakeApi::default(), Arc::new(Recorder::new()), CancellationToken::new());
     api.put(SERVICES, service(json!({})));
     api.put(SLICES, slice(&["10.244.0.5"]));
-    let flow = |to: &str| UdpFlow {
+    let flow = |to: &str| Flow {
         source: "10.244.0.9:5353".parse().expect("a socket"),
         destination: "10.96.0.1:53".parse().expect("a socket"),
         translated: to.parse().expect("a socket"),
@@ -147,4 +147,20 @@ async fn wait_for_status(port: u16, status: &str) -> String {
         if text.starts_with(&format!("HTTP/1.1 {status}\r\n")) { Ok(text) } else { Err(text) }
     };
     wait_for_async(status, TIMEOUT, probe).await
+}
+
+#[tokio::test]
+async fn unanswered_flows_are_deleted_once_when_their_node_dies() {
+    let host = Arc::new(Recorder::new());
+    let mut rules = coracle_proxy::Rules::new(&config(), host.clone());
+    let mut slice = slice(&["10.244.1.5", "10.244.0.5"]);
+    slice["endpoints"][0]["nodeName"] = json!("dead");
+    rules.set_slice(None, Some(&Arc::new(coracle_json::from_value(slice).expect("a slice"))));
+    for unreachable in [Some("dead"), Some("dead"), None] {
+        rules.set_unreachable_nodes(&unreachable.into_iter().map(str::to_owned).collect());
+        rules.sync().await.expect("sync");
+    }
+    let mut lines = host.take();
+    lines.retain(|line| line.contains("TCP"));
+    assert_eq!(lines, ["deleted the unanswered TCP flows to {10.244.1.5}"]);
 }
