@@ -12,6 +12,8 @@ use tokio::time::sleep;
 
 use super::*;
 
+const NOT_FOUND: &str = r#"{"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404}"#;
+
 /// Commits each ConfigMap after `delay`, whether or not its client still waits.
 struct SlowServer {
     delay: Duration,
@@ -31,7 +33,7 @@ impl Transport for SlowServer {
                 Task::finite("commit", commit).spawn().await.expect("committed");
             }
             ("DELETE", true) => self.stored.store(0, SeqCst),
-            ("GET", _) => return Ok(Response::builder().status(404).body(full_body("")).expect("response")),
+            ("GET", _) => return Ok(Response::builder().status(404).body(full_body(NOT_FOUND)).expect("response")),
             _ => {}
         }
         Ok(Response::new(full_body("{}")))
