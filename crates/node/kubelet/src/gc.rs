@@ -19,6 +19,15 @@ const ROUNDS_PER_IMAGE_GC: u64 = 30;
 const ROUNDS_PER_CONTAINER_GC: u64 = 6;
 
 pub(crate) async fn run(ctx: Ctx) {
+    // A kubelet that stops while it removes a pod can leave the pod's files, with its Secrets, and nothing in the runtime.
+    let at_start = async {
+        ctx.workers.wait_complete().await;
+        remove_orphaned_dirs(&ctx).await;
+    };
+    tokio::join!(at_start, collect_periodically(ctx.clone()));
+}
+
+async fn collect_periodically(ctx: Ctx) {
     let mut exits = BTreeMap::new();
     for round in 1_u64.. {
         tokio::time::sleep(ctx.config.monitor_interval).await;

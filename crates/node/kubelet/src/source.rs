@@ -1,7 +1,6 @@
 //! The registry of pod workers, and the inbox through which each receives updates.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api_types::Object;
@@ -9,6 +8,7 @@ use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::RuntimePod;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
 
 /// The inboxes of all pod workers by pod UID. Clones share the same state.
 #[derive(Clone, Default)]
@@ -18,8 +18,8 @@ pub(crate) struct Workers {
     changed: Arc<Notify>,
     /// Notified when a pod is removed.
     closed: Arc<Notify>,
-    /// Set once every pod of the initial list has a worker.
-    complete: Arc<AtomicBool>,
+    /// Cancelled once every pod of the initial list has a worker.
+    complete: CancellationToken,
 }
 
 /// Holds the pending updates for a worker, which are coalesced, and the state that it last published.
@@ -149,7 +149,7 @@ impl Workers {
 
     /// Records that every pod of the initial list has a worker.
     pub(crate) fn set_complete(&self) {
-        self.complete.store(true, Ordering::Release);
+        self.complete.cancel();
     }
 
     /// Returns whether the pod is certainly gone. Before the initial list, running pods may have no worker yet.
@@ -158,7 +158,12 @@ impl Workers {
     }
 
     pub(crate) fn is_complete(&self) -> bool {
-        self.complete.load(Ordering::Acquire)
+        self.complete.is_cancelled()
+    }
+
+    /// Waits until every pod of the initial list has a worker.
+    pub(crate) async fn wait_complete(&self) {
+        self.complete.cancelled().await;
     }
 
     pub(crate) fn close(&self, uid: &str) {

@@ -70,3 +70,19 @@ async fn a_container_whose_status_cannot_be_read_is_not_started_twice() {
     node.wait_until(POD, "the pod's removal", Value::is_null).await;
     assert_eq!(node.runtime.state().history, ["start app", "stop app"]);
 }
+
+#[tokio::test]
+async fn the_files_of_a_pod_whose_removal_was_interrupted_are_removed_at_the_start() {
+    let (mut node, _) = node_with_running_pod("Always").await;
+    node.stop_kubelet().await;
+    let pods = node.config.root_dir.join("pods");
+    let running = std::fs::read_dir(&pods).expect("pods").next().expect("a pod").expect("entry").path();
+    std::fs::write(running.join("kept"), "").expect("file");
+    std::fs::create_dir_all(pods.join("gone/volumes")).expect("directory");
+
+    // No periodic collection runs.
+    node.config.monitor_interval = std::time::Duration::from_secs(3600);
+    node.start_kubelet().await;
+    node.wait_until(POD, "the directory's removal", |_| !pods.join("gone").exists()).await;
+    assert!(running.join("kept").exists());
+}
