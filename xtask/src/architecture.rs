@@ -10,7 +10,7 @@ use serde::Deserialize;
 const IMPURE: [&str; 8] = ["tokio", "hyper", "rand", "netlink-sys", "rustix", "nix", "libc", "coracle-tasks"];
 
 /// Crates that depend on no other of ours, and that every crate may use without declaring it.
-const UNDECLARED: [&str; 6] = ["json", "backoff", "budget", "order", "tasks", "well-known"];
+const UNDECLARED: [&str; 5] = ["json", "backoff", "budget", "tasks", "well-known"];
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -5,7 +5,6 @@ use std::sync::{Arc, RwLock, Weak};
 
 use coracle_api_cel::{Env, ObjectType, Ty, compile};
 use coracle_api_meta::{FieldError, FieldPath, KubeVersion, Value};
-use coracle_order::CollectOrdered as _;
 
 use crate::{input::environment, mutating};
 
@@ -96,7 +95,7 @@ impl ObjectType for VariablesType {
 }
 
 fn object_type(name: &'static str, fields: &[(&str, Ty)]) -> Ty {
-    let fields = fields.iter().map(|(field, ty)| ((*field).to_owned(), ty.clone())).collect_ordered();
+    let fields = fields.iter().map(|(field, ty)| ((*field).to_owned(), ty.clone())).collect();
     Ty::Object(Arc::new(DeclaredType { name, fields }))
 }
 

@@ -4,7 +4,6 @@
 use std::rc::Rc;
 
 use coracle_api_meta::{FieldError, FieldPath, Gate, KubeVersion, Value};
-use coracle_order::Order as _;
 
 pub use crate::errors::Errors;
 
@@ -242,7 +241,7 @@ impl<'v> Cursor<'v> {
     #[must_use]
     pub fn sorted_entries(&self) -> Vec<(&'v str, Self)> {
         let mut entries = self.entries();
-        entries.order_by_key(|(key, _)| *key);
+        entries.sort_by_key(|(key, _)| *key);
         entries
     }
 

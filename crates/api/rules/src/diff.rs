@@ -5,7 +5,6 @@ use std::fmt::Write;
 use std::ops::Range;
 
 use coracle_api_meta::{Value, go_json};
-use coracle_order::Order as _;
 
 const CONTEXT_LINES: usize = 3;
 /// For longer inputs, everything between the common prefix and suffix is shown as replaced.
@@ -89,7 +88,7 @@ fn matching_blocks(old: &[&str], new: &[&str]) -> Vec<Block> {
             ranges.push((row + length..rows.end, column + length..columns.end));
         }
     }
-    blocks.order();
+    blocks.sort();
     blocks
 }
 

@@ -7,7 +7,6 @@ use std::sync::LazyLock;
 use coracle_api_meta::{FieldError, Map, ObjectExt, Value};
 use coracle_api_schema::model::{Field, StructType};
 use coracle_api_schema::{ScalarKind, Type, TypeId, builtin};
-use coracle_order::{CollectOrdered as _, Order as _};
 
 /// Pairs of JSON name and Go name, where the Go name is not just the capitalized JSON name. `Type.name` takes
 /// precedence over `name`.
@@ -156,7 +155,7 @@ fn internal(ty: TypeId, value: &Value) -> Value {
         (ty, Value::Object(fields)) => {
             let value_type = if let Type::Map(map) = ty { Some(map.value) } else { None };
             let mut sorted: Vec<_> = fields.iter().collect();
-            sorted.order_by_key(|(key, _)| *key);
+            sorted.sort_by_key(|(key, _)| *key);
             let convert = |value: &Value| value_type.map_or_else(|| value.clone(), |ty| internal(ty, value));
             Value::Object(sorted.into_iter().map(|(key, value)| (key.clone(), convert(value))).collect())
         }
@@ -227,7 +226,7 @@ fn zero_value(owner: &str, field: &Field) -> Value {
 fn go_name(owner: &str, field: &str) -> String {
     static EXCEPTIONS: LazyLock<BTreeMap<(&str, &str), &str>> = LazyLock::new(|| {
         let names = GO_NAMES.split(' ').filter_map(|name| name.split_once('='));
-        names.map(|(json_name, go)| (json_name.split_once('.').unwrap_or(("", json_name)), go)).collect_ordered()
+        names.map(|(json_name, go)| (json_name.split_once('.').unwrap_or(("", json_name)), go)).collect()
     });
     if let Some(go) = EXCEPTIONS.get(&(owner, field)).or_else(|| EXCEPTIONS.get(&("", field))) {
         return (*go).to_owned();

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use coracle_api_meta::{Map, Quantity, Value};
-use coracle_order::CollectOrdered as _;
 
 use crate::edit::object_mut;
 use crate::equality::quantity;
@@ -15,7 +14,7 @@ pub type ResourceList = BTreeMap<String, Quantity>;
 #[must_use]
 pub fn parse_list(list: Option<&Value>) -> ResourceList {
     let entries = list.and_then(Value::as_object).into_iter().flatten();
-    entries.filter_map(|(name, value)| Some((name.clone(), quantity(value)?))).collect_ordered()
+    entries.filter_map(|(name, value)| Some((name.clone(), quantity(value)?))).collect()
 }
 
 /// Adds each entry of `more` to `total`.

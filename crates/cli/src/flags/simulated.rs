@@ -2,7 +2,6 @@
 
 use clap::Args;
 use coracle_api_meta::{Quantity, names};
-use coracle_order::CollectOrdered as _;
 use coracle_simulated::{Config as SimulatedNodes, NODES_MAX as SIMULATED_NODES_MAX};
 
 #[derive(Debug, Args)]
@@ -26,8 +25,8 @@ impl SimulatedFlags {
     pub fn options(&self) -> Option<SimulatedNodes> {
         Some(SimulatedNodes {
             count: self.simulated_nodes?,
-            capacity: self.simulated_node_capacity.iter().cloned().collect_ordered(),
-            labels: self.simulated_node_labels.iter().cloned().collect_ordered(),
+            capacity: self.simulated_node_capacity.iter().cloned().collect(),
+            labels: self.simulated_node_labels.iter().cloned().collect(),
             zones: self.simulated_zones.unwrap_or(3),
             ..SimulatedNodes::default()
         })

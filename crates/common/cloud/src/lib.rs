@@ -16,7 +16,6 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use coracle_client::{Api, Client, EventRecorder, Informer, ListParams};
-use coracle_order::Order as _;
 use ipnet::IpNet;
 use tokio_util::sync::CancellationToken;
 
@@ -114,6 +113,6 @@ fn watch<K: Object>(client: &Client, stop: &CancellationToken) -> Informer<K> {
 }
 
 fn oldest_first<K: Object>(mut objects: Vec<Arc<K>>) -> Vec<Arc<K>> {
-    objects.order_by_key(|object| object.metadata().creation_timestamp.as_ref().map(|time| time.0));
+    objects.sort_by_key(|object| object.metadata().creation_timestamp.as_ref().map(|time| time.0));
     objects
 }

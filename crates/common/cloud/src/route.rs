@@ -7,7 +7,6 @@ use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use coracle_client::{Patch, PatchParams, reference_to};
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::warn_limited;
 
 use crate::{Config, Context, Result, Route, Routes, node_condition};
@@ -31,7 +30,7 @@ fn routes_to(node: &Node) -> Vec<Route> {
 /// Deletions go first, because a pod CIDR may have moved to another node.
 async fn sync(context: &Context<'_>, routes: &dyn Routes, config: &Config) -> Result<()> {
     let (existing, nodes) = (routes.list().await?, context.nodes.list());
-    let desired: BTreeSet<Route> = nodes.iter().flat_map(|node| routes_to(node)).collect_ordered();
+    let desired: BTreeSet<Route> = nodes.iter().flat_map(|node| routes_to(node)).collect();
     let is_ours = |route: &&Route| config.route_cidrs.iter().any(|cidr| cidr.contains(&route.destination));
     for route in existing.difference(&desired).filter(is_ours) {
         if let Err(error) = routes.delete(route).await {

@@ -4,7 +4,6 @@ mod functions;
 mod parse;
 
 use coracle_json::Value;
-use coracle_order::Order as _;
 
 use self::functions::{is_true, print};
 use crate::{Error, Result};
@@ -318,7 +317,7 @@ fn elements(value: &Value) -> Result<Vec<(Value, &Value)>> {
         Value::Array(items) => Ok((0_u64..).map(Value::from).zip(items).collect()),
         Value::Object(map) => {
             let mut entries = map.iter().collect::<Vec<_>>();
-            entries.order_by_key(|(key, _)| *key);
+            entries.sort_by_key(|(key, _)| *key);
             Ok(entries.into_iter().map(|(key, value)| (Value::String(key.clone()), value)).collect())
         }
         other => Err(Error::Execution(format!("range can't iterate over {}", print(other)))),

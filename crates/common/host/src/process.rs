@@ -4,7 +4,6 @@ use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-use coracle_order::Order as _;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, WaitStatus};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 
@@ -228,7 +227,7 @@ pub fn redirect_to_null(file: impl AsFd) -> Result<()> {
 /// Closes every descriptor except the standard streams and `kept`. The caller must never use or drop the others again.
 pub fn close_all_except(kept: &[BorrowedFd<'_>]) -> Result<()> {
     let mut numbers: Vec<u32> = kept.iter().filter_map(|file| u32::try_from(file.as_raw_fd()).ok()).collect();
-    numbers.order();
+    numbers.sort();
     let mut first = 3;
     for number in numbers.into_iter().chain([u32::MAX]) {
         if first < number {

@@ -1,7 +1,5 @@
 //! Matches the server names of credentials against images. Source: Kubernetes `pkg/credentialprovider/keyring.go`.
 
-use coracle_order::Order as _;
-
 const DOCKER_HUB: &str = "docker.io";
 const DOCKER_HUB_ALIASES: [&str; 2] = ["index.docker.io", "registry-1.docker.io"];
 
@@ -13,7 +11,7 @@ pub fn lookup<T>(entries: impl IntoIterator<Item = (String, T)>, image: &str) ->
     let repository = repository(image);
     let entries = entries.into_iter().map(|(server, value)| (normalize_server(&server), value));
     let mut found: Vec<_> = entries.filter(|(pattern, _)| matches(pattern, &repository)).collect();
-    found.order_by(|(left, _), (right, _)| right.cmp(left));
+    found.sort_by(|(left, _), (right, _)| right.cmp(left));
     found.into_iter().map(|(_, value)| value).collect()
 }
 

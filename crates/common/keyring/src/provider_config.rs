@@ -4,7 +4,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use coracle_api_meta::yaml;
-use coracle_order::Order as _;
 use jiff::SignedDuration;
 use serde::Deserialize;
 
@@ -142,7 +141,7 @@ fn config_files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
     }
     let mut files = path.read_dir()?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
     files.retain(|file| file.extension().is_some_and(|end| end == "json" || end == "yaml" || end == "yml"));
-    files.order();
+    files.sort();
     Ok(files)
 }
 

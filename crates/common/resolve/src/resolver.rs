@@ -8,7 +8,6 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use coracle_order::Order as _;
 use coracle_tasks::Task;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -135,7 +134,7 @@ impl Resolver {
         let down =
             |server: &Nameserver| state.silent.get(server).filter(|silence| silence.since.elapsed() >= DOWN_AFTER);
         servers
-            .order_by_cached_key(|server| down(server).is_some_and(|down| down.last_query.elapsed() < PROBE_INTERVAL));
+            .sort_by_cached_key(|server| down(server).is_some_and(|down| down.last_query.elapsed() < PROBE_INTERVAL));
         let edns = conf.has_option("edns0") || query.dnssec_ok;
         let tcp_only = conf.has_option("use-vc");
         let mut attempts = VecDeque::new();

@@ -11,7 +11,6 @@ mod verifier;
 
 use std::sync::{Arc, LazyLock};
 
-use coracle_order::Order as _;
 use rustls::client::WantsClientCert;
 use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
@@ -48,7 +47,7 @@ pub fn client(trust: Trust) -> ConfigBuilder<ClientConfig, WantsClientCert> {
 #[must_use]
 pub fn client_preferring_aes128(trust: Trust) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let mut provider = CryptoProvider::clone(&provider());
-    provider.cipher_suites.order_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
     client_with(Arc::new(provider), trust)
 }
 

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use coracle_order::Order as _;
 use coracle_tasks::locked;
 use coracle_tls::ClientVerifier;
 use jiff::Timestamp;
@@ -142,7 +141,7 @@ impl CaBundle {
                 }
             }
         }
-        found.order();
+        found.sort();
         found
     }
 }

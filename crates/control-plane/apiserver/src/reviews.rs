@@ -9,7 +9,6 @@ use coracle_api_meta::{FieldSelector, Gvk, Gvr, LabelSelector, Status, UserInfo,
 use coracle_api_rules::subresource::{ReviewKind, validate_access_review};
 use coracle_client::Body;
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 use http::{Request, StatusCode};
 
 use crate::http::authz::{self, Verdict};
@@ -102,7 +101,7 @@ fn subject(review: &Value) -> UserInfo {
         username: review.str_at(&["spec", "user"]).to_owned(),
         uid: review.str_at(&["spec", "uid"]).to_owned(),
         groups: texts(review.at(&["spec", "groups"])),
-        extra: extra.into_iter().flatten().map(|(key, values)| (key.clone(), texts(Some(values)))).collect_ordered(),
+        extra: extra.into_iter().flatten().map(|(key, values)| (key.clone(), texts(Some(values)))).collect(),
     }
 }
 

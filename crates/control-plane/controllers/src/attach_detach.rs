@@ -7,7 +7,6 @@ use coracle_api_types::Object;
 use coracle_api_types::node::is_ready;
 use coracle_client::{Api, Change, Informer, ListParams};
 use coracle_driver::{Caches, PlanExecutor, Planned, Queue, Request, enqueue_mapped, run};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_controllers::attach_detach::{self, Unneeded, User, View, VolumeId, has_terminated};
 use coracle_plan_controllers::volumes::claims_of;
 use coracle_plan_core::{Plan, node, pod};
@@ -117,7 +116,7 @@ impl Controller {
     fn of_node(&self, change: &Change<Node>) -> Vec<VolumeId> {
         let relevant =
             |node: &Node| (is_ready(node), node::taints(node).to_vec(), VolumeId::on(node).collect::<Vec<_>>());
-        let mut ids: BTreeSet<VolumeId> = changed(change, relevant).flat_map(VolumeId::on).collect_ordered();
+        let mut ids: BTreeSet<VolumeId> = changed(change, relevant).flat_map(VolumeId::on).collect();
         if change.old.is_none() || change.new.is_none() {
             let pods = pods_on(&self.informers.pods, &change.key.name).into_iter();
             ids.extend(pods.flat_map(|pod| self.of_pod(&pod)));

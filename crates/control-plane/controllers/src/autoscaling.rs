@@ -10,7 +10,6 @@ use coracle_api_types::Object;
 use coracle_budget::{Cost, limited};
 use coracle_client::{Client, ClusterVersion, DynamicApi, Error, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Queue, Reconcile, Request, enqueue_mapped};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_controllers::autoscaling::{self, PodUsage, Sample, Scale, ScaleHistory, View};
 use coracle_plan_core::{Target, select};
 use jiff::Timestamp;
@@ -273,7 +272,7 @@ fn read_usage(item: &Value) -> Option<PodUsage> {
         let usage = container.get("usage").and_then(Value::as_object).into_iter().flatten();
         let amounts = usage
             .filter_map(|(name, amount)| Some((name.clone(), Quantity::parse(amount.as_str()?).ok()?.milli_value())));
-        containers.insert(container.get("name")?.as_str()?.to_owned(), amounts.collect_ordered());
+        containers.insert(container.get("name")?.as_str()?.to_owned(), amounts.collect());
     }
     Some(PodUsage {
         name: text("/metadata/name").to_owned(),

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use coracle_api_meta::selector::Requirement;
 use coracle_api_types::Object;
 use coracle_client::{Index, Informer};
-use coracle_order::Order as _;
 use coracle_plan_controllers::volumes::claims_of;
 use coracle_plan_core::devices::claim_names;
 use coracle_plan_core::owner::controller_of;
@@ -51,7 +50,7 @@ pub fn claimable<K: Object>(informer: &Informer<K>, namespace: &str, kind: &str,
 pub fn merged<K: Object>(mut objects: Vec<Arc<K>>, others: Vec<Arc<K>>) -> Vec<Arc<K>> {
     if !others.is_empty() {
         objects.extend(others);
-        objects.order_by(|a, b| a.name().cmp(b.name()));
+        objects.sort_by(|a, b| a.name().cmp(b.name()));
         objects.dedup_by(|a, b| a.name() == b.name());
     }
     objects

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::time::left;
 use coracle_plan_core::{Action, Plan};
 use jiff::Timestamp;
@@ -67,7 +66,7 @@ pub fn plan_signatures<'a>(
 ) -> Plan {
     let data = info.data.clone().unwrap_or_default();
     let Some(text) = data.get(KUBECONFIG) else { return Plan::nothing() };
-    let tokens: BTreeMap<&str, &str> = secrets.filter_map(|secret| signing(secret, now)).collect_ordered();
+    let tokens: BTreeMap<&str, &str> = secrets.filter_map(|secret| signing(secret, now)).collect();
     let signatures =
         tokens.iter().map(|(id, token_secret)| (format!("{SIGNATURE_PREFIX}{id}"), sign(id, token_secret, text)));
     let mut desired = data.clone();

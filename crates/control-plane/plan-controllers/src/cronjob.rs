@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use coracle_api_meta::cron::Schedule;
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::owner::{controller_ref, is_controlled_by};
 use coracle_plan_core::time::{from_seconds, since};
 use coracle_plan_core::{Action, EventKind, ObjectRef, Plan, Propagation, Report};
@@ -147,7 +146,7 @@ fn delete_finished(cron_job: &CronJob, spec: &CronJobSpec, jobs: &[&Arc<Job>], p
                 finished_condition(job).is_some_and(|condition| condition.type_ == kind) && !job.is_deleting()
             })
             .collect();
-        finished.order_by_key(|job| {
+        finished.sort_by_key(|job| {
             (job.status.as_ref().and_then(|status| status.start_time.clone()), job.name().to_owned())
         });
         let excess = finished.len().saturating_sub(limit);

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::owner::{self, Claim, claim, controller_ref};
 use coracle_plan_core::select::{self, compile};
 use coracle_plan_core::time::{from_seconds, left};
@@ -107,7 +106,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     if !plan.is_empty() {
         return plan;
     }
-    revisions.order_by_key(|revision| (revision.revision, revision.name().to_owned()));
+    revisions.sort_by_key(|revision| (revision.revision, revision.name().to_owned()));
     let Some(hash) = reconciler.sync_revision(&revisions, view.name_taken, &mut plan) else { return plan };
     reconciler.manage(&hash, &mut plan);
     if plan.is_empty() && !is_on_delete(spec) {
@@ -331,7 +330,7 @@ impl<'a> Reconciler<'a> {
                 _ => running.push(pod),
             }
         }
-        running.order_by_key(|pod| age(pod));
+        running.sort_by_key(|pod| age(pod));
         let has_pod = in_backoff || !running.is_empty();
         if !surges {
             // Keep the oldest.

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use coracle_api_types::Object;
-use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_plan_core::owner::controller_ref;
 use coracle_plan_core::{Action, Plan, pod};
 use jiff::Timestamp;
@@ -171,7 +170,7 @@ fn ports_of(service: &Service, pod: &Pod) -> Vec<Port> {
             Some((port.name.clone().unwrap_or_default(), protocol, number, port.app_protocol.clone()))
         })
         .collect();
-    ports.order();
+    ports.sort();
     ports
 }
 
@@ -236,7 +235,7 @@ fn mirrored_subsets(endpoints: &Endpoints, addresses_max: usize) -> DesiredEndpo
             let protocol = port.protocol.clone().unwrap_or("TCP".to_owned());
             (name.clone(), (name, protocol, port.port, port.app_protocol.clone()))
         });
-        let ports: BTreeMap<String, Port> = ports.collect_ordered();
+        let ports: BTreeMap<String, Port> = ports.collect();
 
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let not_ready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
@@ -351,7 +350,7 @@ fn slice_key(slice: &EndpointSlice) -> SliceKey {
             (name, protocol, port.port.unwrap_or_default(), port.app_protocol.clone())
         })
         .collect();
-    ports.order();
+    ports.sort();
     (address_type, ports)
 }
 
@@ -391,7 +390,7 @@ fn fill<'a>(
 ) {
     let placeholder = endpoints.is_empty();
     let mut unassigned: BTreeMap<(String, String), Endpoint> =
-        endpoints.into_iter().map(|endpoint| (identity(&endpoint), endpoint)).collect_ordered();
+        endpoints.into_iter().map(|endpoint| (identity(&endpoint), endpoint)).collect();
     let mut kept: Vec<(&EndpointSlice, Vec<Endpoint>)> = Vec::new();
     for slice in current {
         let retained =
@@ -399,7 +398,7 @@ fn fill<'a>(
         kept.push((slice, retained));
     }
     let mut fresh: std::collections::VecDeque<Endpoint> = unassigned.into_values().collect();
-    kept.order_by_key(|(_, retained)| std::cmp::Reverse(retained.len()));
+    kept.sort_by_key(|(_, retained)| std::cmp::Reverse(retained.len()));
     let mut placed = false;
     for (slice, mut retained) in kept {
         while retained.len() < template.endpoints_max

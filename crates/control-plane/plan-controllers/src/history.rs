@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use coracle_api_meta::fnv;
 use coracle_api_types::Object;
 use coracle_json::{Map, Value, json};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::hash::safe_encode;
 use coracle_plan_core::owner::controller_ref;
 use k8s_openapi::api::apps::v1::ControllerRevision;
@@ -24,7 +23,7 @@ pub const HISTORY_HASH: &str = "controller.kubernetes.io/hash";
 fn sorted(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
-            let ordered: BTreeMap<&String, &Value> = fields.iter().collect_ordered();
+            let ordered: BTreeMap<&String, &Value> = fields.iter().collect();
             Value::Object(ordered.into_iter().map(|(key, value)| (key.clone(), sorted(value))).collect::<Map<_, _>>())
         }
         Value::Array(items) => Value::Array(items.iter().map(sorted).collect()),

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use coracle_api_types::Object;
 use coracle_json::json;
-use coracle_order::Order as _;
 use coracle_plan_core::{Action, EventKind, Plan};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
@@ -79,7 +78,7 @@ impl NodeIpam {
 pub fn plan(ipam: &NodeIpam, nodes: &[Arc<Node>]) -> Plan {
     let is_real = |node: &&Node| node.label(coracle_plan_core::SIMULATED_NODE_LABEL).is_none();
     let mut nodes: Vec<&Node> = nodes.iter().map(Arc::as_ref).filter(is_real).collect();
-    nodes.order_by_key(|node| (node.metadata.creation_timestamp.as_ref().map(|time| time.0), node.name()));
+    nodes.sort_by_key(|node| (node.metadata.creation_timestamp.as_ref().map(|time| time.0), node.name()));
     let mut plan = Plan::nothing();
     let mut assigned = Ranges::default();
     for node in &nodes {
@@ -98,7 +97,7 @@ pub fn plan(ipam: &NodeIpam, nodes: &[Arc<Node>]) -> Plan {
         used.insert(cidr.trunc(), "");
     }
     // New nodes go first, because upstream's API server does not let a Node gain a second family.
-    nodes.order_by_key(|node| pod_cidrs(node).len());
+    nodes.sort_by_key(|node| pod_cidrs(node).len());
     for node in nodes.into_iter().filter(|node| pod_cidrs(node).len() < ipam.cluster_cidrs.len() && !node.is_deleting())
     {
         match choose(ipam, node, &assigned, &used) {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_api_types::node::is_ready;
 use coracle_json::{Value, json};
-use coracle_order::Order as _;
 use coracle_plan_core::time::{left, seconds};
 use coracle_plan_core::{Action, Plan, node, pod};
 use jiff::Timestamp;
@@ -76,7 +75,7 @@ pub fn plan_finished(pods: &[Arc<Pod>], threshold: usize) -> Plan {
         return Plan::nothing();
     }
     let is_evicted = |pod: &Pod| pod.status.as_ref().and_then(|status| status.reason.as_deref()) == Some("Evicted");
-    finished.order_by_key(|pod| {
+    finished.sort_by_key(|pod| {
         let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
         (!is_evicted(pod), created, pod.name().to_owned())
     });

@@ -9,7 +9,6 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::quantity::Format;
 use coracle_api_meta::{Quantity, Value};
 use coracle_api_types::Object;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::time::{from_seconds, left};
 use coracle_plan_core::{Action, Plan};
 use jiff::Timestamp;
@@ -67,8 +66,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         }
     }
     let text = |name: &String| TypedQuantity(amounts.get(name).copied().unwrap_or(Quantity::ZERO).to_string());
-    let mut used: BTreeMap<String, TypedQuantity> =
-        hard.keys().map(|name| (name.clone(), text(name))).collect_ordered();
+    let mut used: BTreeMap<String, TypedQuantity> = hard.keys().map(|name| (name.clone(), text(name))).collect();
 
     // Zero would let a tenant exceed the quota. Without any usage, admission rejects new objects.
     for name in unknown {
@@ -112,7 +110,7 @@ fn devices(view: &View<'_>) -> DeviceContext {
 fn same(a: &ResourceQuotaStatus, b: &ResourceQuotaStatus) -> bool {
     let parsed = |amounts: &Option<BTreeMap<String, TypedQuantity>>| -> BTreeMap<String, Option<Quantity>> {
         let amounts = amounts.iter().flatten();
-        amounts.map(|(name, quantity)| (name.clone(), Quantity::parse(&quantity.0).ok())).collect_ordered()
+        amounts.map(|(name, quantity)| (name.clone(), Quantity::parse(&quantity.0).ok())).collect()
     };
     parsed(&a.hard) == parsed(&b.hard) && parsed(&a.used) == parsed(&b.used)
 }

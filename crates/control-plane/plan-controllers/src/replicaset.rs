@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use coracle_api_types::Object;
 use coracle_backoff::Backoff;
-use coracle_order::Order as _;
 use coracle_plan_core::owner::{self, Claim, claim, controller_of};
 use coracle_plan_core::select::{self, compile};
 use coracle_plan_core::time::{from_seconds, left, seconds};
@@ -260,7 +259,7 @@ pub fn ranked_for_deletion<'a>(pods: &[&'a Arc<Pod>], related: &[&Arc<Pod>], now
         )
     };
     let mut ranked = pods.to_vec();
-    ranked.order_by_cached_key(|&pod| (key(pod), pod.uid()));
+    ranked.sort_by_cached_key(|&pod| (key(pod), pod.uid()));
     ranked
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use coracle_api_types::Object;
 use coracle_json::json;
-use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_plan_core::owner::{self, Claim, claim, controller_ref};
 use coracle_plan_core::select::{self, compile};
 use coracle_plan_core::time::{from_seconds, left};
@@ -80,7 +79,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     if !plan.is_empty() {
         return plan;
     }
-    revisions.order_by_key(|revision| (revision.revision, revision.name().to_owned()));
+    revisions.sort_by_key(|revision| (revision.revision, revision.name().to_owned()));
     let Some(update) = sync_revision(view, spec, &revisions, &mut plan) else { return plan };
     let named = view.set.status.as_ref().and_then(|status| status.current_revision.as_deref());
     let current = revisions.iter().find(|revision| Some(revision.name()) == named).copied().unwrap_or(update);
@@ -159,7 +158,7 @@ impl<'a> Reconciler<'a> {
         let start = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or_default();
         let desired = start..start.saturating_add(spec.replicas.unwrap_or(1));
         let numbered: BTreeMap<i32, &'a Arc<Pod>> =
-            pods.iter().rev().filter_map(|pod| Some((ordinal(view.set, pod)?, *pod))).collect_ordered();
+            pods.iter().rev().filter_map(|pod| Some((ordinal(view.set, pod)?, *pod))).collect();
         let mut missing = 0;
         let replicas = desired.clone().map(|number| (number, numbered.get(&number).copied())).take_while(|(_, pod)| {
             missing += usize::from(pod.is_none());
@@ -168,7 +167,7 @@ impl<'a> Reconciler<'a> {
         let replicas = replicas.collect();
         let beyond = |pod: &&&'a Arc<Pod>| ordinal(view.set, pod).is_some_and(|number| !desired.contains(&number));
         let mut condemned: Vec<&Arc<Pod>> = pods.iter().filter(beyond).copied().collect();
-        condemned.order_by_key(|pod| std::cmp::Reverse(ordinal(view.set, pod)));
+        condemned.sort_by_key(|pod| std::cmp::Reverse(ordinal(view.set, pod)));
         Self {
             set: view.set,
             spec,
@@ -176,7 +175,7 @@ impl<'a> Reconciler<'a> {
             current,
             update,
             now,
-            claims: view.claims.iter().map(|claim| (claim.name(), claim)).collect_ordered(),
+            claims: view.claims.iter().map(|claim| (claim.name(), claim)).collect(),
             failed_wait: view.failed_wait,
             pods,
             replicas,

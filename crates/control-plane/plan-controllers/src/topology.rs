@@ -7,7 +7,6 @@ use std::sync::Arc;
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_api_types::node::is_ready;
-use coracle_order::CollectOrdered as _;
 use k8s_openapi::api::core::v1::{Node, Service};
 
 /// Maximum expected overload of an endpoint.
@@ -43,8 +42,7 @@ pub fn shares(nodes: &[Arc<Node>]) -> Option<Shares> {
         *by_zone.entry(zone.to_owned()).or_default() += cpu;
     }
     let total: i64 = by_zone.values().sum();
-    (by_zone.len() > 1)
-        .then(|| by_zone.into_iter().map(|(zone, cpu)| (zone, cpu as f64 / total as f64)).collect_ordered())
+    (by_zone.len() > 1).then(|| by_zone.into_iter().map(|(zone, cpu)| (zone, cpu as f64 / total as f64)).collect())
 }
 
 /// Returns the hinted zone of each endpoint, given their actual zones, or `None` if some would be overloaded.

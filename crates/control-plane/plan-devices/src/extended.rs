@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
-use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_plan_core::devices::pod_owner;
 use coracle_plan_core::hash::short_hash;
 use k8s_openapi::api::core::v1::{
@@ -32,7 +31,7 @@ pub(crate) fn classes(pod: &Pod, inventory: &Inventory) -> BTreeMap<String, Stri
     let each = requests.filter(|(_, count)| *count > 0).filter_map(|(resource, _)| {
         Some((resource.to_owned(), inventory.class_for_resource(resource)?.name().to_owned()))
     });
-    each.collect_ordered()
+    each.collect()
 }
 
 /// Builds the claim for the resources that no device plugin of the node provides, if there are any.
@@ -52,7 +51,7 @@ pub(crate) fn claim_on(
     if requests.is_empty() {
         return None;
     }
-    requests.order_by(|a, b| a.name.cmp(&b.name));
+    requests.sort_by(|a, b| a.name.cmp(&b.name));
     let (key, mut claim) = (claim_key(pod), ResourceClaim::default());
     claim.metadata.namespace = Some(pod.namespace().to_owned());
     claim.metadata.name = Some(key.name.clone());

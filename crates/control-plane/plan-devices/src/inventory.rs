@@ -7,7 +7,6 @@ use std::sync::Arc;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_api_types::promoted::DeviceTaintRule;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::devices::{IMPLICIT_RESOURCE_PREFIX, allocated_devices};
 use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice,
@@ -140,7 +139,7 @@ impl Inventory {
     pub(crate) fn pools_near(&self, node: &str) -> impl Iterator<Item = (&Slices, Option<&PoolUsage>)> {
         let names = [node, ""].into_iter().filter_map(|node| self.slices_by_node.get(node)).flatten();
         let ids: BTreeSet<PoolId> =
-            names.filter_map(|name| self.slices.get(name)).map(|slice| pool_id(slice)).collect_ordered();
+            names.filter_map(|name| self.slices.get(name)).map(|slice| pool_id(slice)).collect();
         ids.into_iter().filter_map(|id| Some((self.pools.get(&id)?, self.usage.get(&id))))
     }
 

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{ObjectKey, Quantity};
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::node::selector_matches;
 use k8s_openapi::api::core::v1::{Node, NodeSelector};
 use k8s_openapi::api::resource::v1::{Device, DeviceRequestAllocationResult, DeviceTaint, ResourceSliceSpec};
@@ -51,7 +50,7 @@ impl<'a> NodeDevices<'a> {
             *added_taints = inventory.taints_by_rules(&slice.driver, &slice.pool.name, &device.name);
         }
         // Devices that are ready at once are preferred.
-        found.devices.order_by_key(|candidate| candidate.device.binding_conditions.iter().flatten().next().is_some());
+        found.devices.sort_by_key(|candidate| candidate.device.binding_conditions.iter().flatten().next().is_some());
         found
     }
 

@@ -2,7 +2,6 @@
 
 use coracle_api_meta::fnv;
 use coracle_api_types::Object;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::rng::Rng;
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 use k8s_openapi::api::resource::v1::{
@@ -37,7 +36,7 @@ fn result(pick: &Pick<'_>, rng: &mut Rng) -> DeviceRequestAllocationResult {
         binding_conditions: device.binding_conditions.clone(),
         binding_failure_conditions: device.binding_failure_conditions.clone(),
         share_id: pick.candidate.is_shareable().then(|| share_id(rng)),
-        consumed_capacity: (!pick.consumed.is_empty()).then(|| consumed.collect_ordered()),
+        consumed_capacity: (!pick.consumed.is_empty()).then(|| consumed.collect()),
     }
 }
 

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::pod::condition;
 use coracle_plan_core::rng::Rng;
 use coracle_plan_core::select;
@@ -169,7 +168,7 @@ fn dry_run(cycle: &Cycle<'_>, id: NodeId) -> Result<Arc<Candidate>, Rejection> {
         requested.subtract(&victim.requests, requests_without(&node.info.pods, &removed[..=position]));
     }
     cycle.check(&NodeView { removed: &removed, requested: &requested, ..node })?;
-    removed.order_by_key(importance);
+    removed.sort_by_key(importance);
     let (violating, others) = split_by_budget(cycle.cluster, removed);
     let protected = violating.len();
     let mut removed = violating;
@@ -186,7 +185,7 @@ fn dry_run(cycle: &Cycle<'_>, id: NodeId) -> Result<Arc<Candidate>, Rejection> {
             violations += usize::from(position < protected);
         }
     }
-    removed.order_by_key(importance);
+    removed.sort_by_key(importance);
     // An extender may have rejected a node on which the pod fits as it is.
     let first = removed.first().ok_or_else(no_victims)?;
     let sum = removed.iter().map(|victim| i64::from(victim.priority()) + i64::from(i32::MAX) + 1).sum();

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use coracle_api_meta::Quantity;
 use coracle_api_types::k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use coracle_api_types::k8s_openapi::apimachinery::pkg::api::resource::Quantity as TypedQuantity;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::pod::condition;
 
 /// The requests assumed for scoring when a container has none. Source: `pkg/scheduler/util/pod_resources.go`.
@@ -83,7 +82,7 @@ impl Resources {
 
     /// Returns a copy with only those extended resources that `other` names.
     fn restricted_to(&self, other: &Self) -> Self {
-        Self { scalars: other.scalars.keys().map(|name| (name.clone(), self.get(name))).collect_ordered(), ..*self }
+        Self { scalars: other.scalars.keys().map(|name| (name.clone(), self.get(name))).collect(), ..*self }
     }
 
     /// Takes the maximum of each amount.
@@ -154,7 +153,7 @@ fn aggregate(pod: &Pod, measure: impl Fn(&[&Amounts]) -> Resources) -> Resources
     let status = pod.status.as_ref();
     let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
     let statuses = lists.into_iter().flatten().flatten().flatten();
-    let statuses: BTreeMap<&str, _> = statuses.map(|status| (status.name.as_str(), status)).collect_ordered();
+    let statuses: BTreeMap<&str, _> = statuses.map(|status| (status.name.as_str(), status)).collect();
     let running = |container: &Container| {
         let container_status = statuses.get(container.name.as_str()).copied();
         let (actual, allocated) = (

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::rng::Rng;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -27,9 +26,9 @@ const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 pub fn simulate(config: &Config, objects: impl IntoIterator<Item = ApiObject>, pods: &[Arc<Pod>]) -> Vec<Placement> {
     let mut simulation = Simulation::new(config, objects, 0);
     let mut order: Vec<(usize, &Arc<Pod>)> = pods.iter().enumerate().collect();
-    order.order_by_key(|(_, pod)| std::cmp::Reverse(pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)));
+    order.sort_by_key(|(_, pod)| std::cmp::Reverse(pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)));
     let mut placements: Vec<_> = order.into_iter().map(|(index, pod)| (index, simulation.schedule(pod))).collect();
-    placements.order_by_key(|(index, _)| *index);
+    placements.sort_by_key(|(index, _)| *index);
     placements.into_iter().map(|(_, placement)| placement).collect()
 }
 

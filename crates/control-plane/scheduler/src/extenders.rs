@@ -6,7 +6,6 @@ use std::sync::Arc;
 use coracle_api_types::Object;
 use coracle_client::{Client, ClientConfig};
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_scheduler::{ExtenderVerdict, PodInfo, Rejection, Shortlist, config};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -50,7 +49,7 @@ pub(crate) async fn judge(extenders: &[Extender], shortlist: &Shortlist) -> Resu
     let interested: Vec<&Extender> = extenders.iter().filter(|own| own.config.is_interested(&shortlist.pod)).collect();
     let (pod, mut nodes, mut verdict) = (&**shortlist.pod.pod(), shortlist.nodes.clone(), ExtenderVerdict::default());
     filter_all(&interested, pod, &mut nodes, &mut verdict).await?;
-    verdict.scores = nodes.iter().map(|node| (node.name().to_owned(), 0)).collect_ordered();
+    verdict.scores = nodes.iter().map(|node| (node.name().to_owned(), 0)).collect();
     for extender in &interested {
         if !extender.config.prioritize_verb.is_empty()
             && nodes.len() > 1

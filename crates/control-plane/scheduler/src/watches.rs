@@ -8,7 +8,6 @@ use coracle_api_meta::Gate;
 use coracle_api_types::Object;
 use coracle_api_types::promoted::DeviceTaintRule;
 use coracle_client::{Api, Change, Client, ClusterVersion, Informer, ListParams};
-use coracle_order::Order as _;
 use coracle_plan_core::pod::node_name;
 use coracle_plan_scheduler::{ApiObject, LoadPod, Source};
 use coracle_tasks::Task;
@@ -128,7 +127,7 @@ impl Watches {
             let mut changes = informer.subscribe();
             let mut existing = changes.take();
             // Pods that waited for a scheduler are queued in the order of their creation.
-            existing.order_by_key(|change| Some(change.new.as_ref()?.metadata().creation_timestamp.as_ref()?.0));
+            existing.sort_by_key(|change| Some(change.new.as_ref()?.metadata().creation_timestamp.as_ref()?.0));
             send(&inputs, updates(&informer, existing)).await;
             Task::until("scheduler watch", &stop, async move {
                 loop {

@@ -19,7 +19,6 @@ pub use context::{Context, Source};
 pub use coracle_dockerfile::{Format, NamedContext, Options, Outcome};
 use coracle_engine::{Endpoint, Engine, HostAddress, NetworkMode, Resources};
 use coracle_image::{Credentials, Digest, ImageRecord, ImageStore};
-use coracle_order::CollectOrdered as _;
 pub use error::{Error, Result};
 pub use sink::{Event, Sink, TextSink};
 
@@ -113,7 +112,7 @@ impl Builder<'_> {
     fn collect(&self) -> coracle_image::Result<u64> {
         let layers_of_pods = || -> coracle_image::Result<BTreeSet<Digest>> {
             let containers = coracle_runtime::pod_containers(&self.images.dir().with_file_name("runtime"))?;
-            Ok(containers.into_iter().flat_map(|container| container.layers).collect_ordered())
+            Ok(containers.into_iter().flat_map(|container| container.layers).collect())
         };
         self.images.try_collect(layers_of_pods)
     }

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use coracle_builder::{Format, Outcome, try_each};
 use coracle_engine::{Event, parse};
 use coracle_image::{ImageRecord, Reference};
-use coracle_order::CollectOrdered as _;
 
 use crate::build::Build;
 use crate::filesync;
@@ -154,9 +153,5 @@ fn describe(image: &ImageRecord, export: &Export) -> Attributes {
     let digest = if export.kind == Kind::Image { &image.id } else { &image.manifest };
     let fields =
         [(IMAGE_ID, image.id.to_string()), (IMAGE_DIGEST, digest.to_string()), ("image.name", names.join(","))];
-    fields
-        .into_iter()
-        .filter(|(_, value)| !value.is_empty())
-        .map(|(key, value)| (key.to_owned(), value))
-        .collect_ordered()
+    fields.into_iter().filter(|(_, value)| !value.is_empty()).map(|(key, value)| (key.to_owned(), value)).collect()
 }

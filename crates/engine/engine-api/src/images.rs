@@ -11,7 +11,6 @@ use bollard_stubs::models::ContainerConfig;
 use coracle_engine::images::{ImageFilter, LocalImages, Removed, created_time, familiar, image_history, inspect_image};
 use coracle_image::{Config, History, ImageStore, ProcessConfig, Proxies, Reference, Temporary};
 use coracle_json::{Value, json};
-use coracle_order::Order as _;
 
 use crate::Service;
 use crate::error::{Error, Result};
@@ -120,7 +119,7 @@ pub(crate) fn summaries(
             "Containers": users.iter().filter(|(id, _)| id == image.id.as_str()).count(),
         }));
     }
-    summaries.order_by_key(|summary| std::cmp::Reverse(summary["Created"].as_i64()));
+    summaries.sort_by_key(|summary| std::cmp::Reverse(summary["Created"].as_i64()));
     Ok(summaries)
 }
 

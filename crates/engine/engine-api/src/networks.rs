@@ -5,7 +5,6 @@ pub(crate) mod endpoints;
 use bollard_stubs::models::{IpamConfig, NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest};
 use coracle_engine::{NetworkConfig, Subnet};
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 
 use crate::Service;
 use crate::containers::settings::{optional, parse_text};
@@ -76,9 +75,9 @@ pub(crate) fn config(body: NetworkCreateRequest) -> Result<NetworkConfig> {
     ])?;
     Ok(NetworkConfig {
         name: body.name,
-        labels: body.labels.into_iter().flatten().collect_ordered(),
-        options: body.options.into_iter().flatten().collect_ordered(),
-        ipam_options: ipam.options.into_iter().flatten().collect_ordered(),
+        labels: body.labels.into_iter().flatten().collect(),
+        options: body.options.into_iter().flatten().collect(),
+        ipam_options: ipam.options.into_iter().flatten().collect(),
         macvlan,
         internal: body.internal == Some(true),
         attachable: body.attachable == Some(true),

@@ -6,7 +6,6 @@ use std::time::Duration;
 use coracle_host::fs::disk_usage;
 use coracle_host::info;
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 
 use crate::error::Result;
 use crate::http::{JSON, Request, Response};
@@ -104,7 +103,7 @@ pub(crate) fn disk_usage_report(service: &Service, request: &mut Request, _: &st
             .list()
             .into_iter()
             .flat_map(|image| images.store.layer_sizes(&image).into_iter().zip(image.layers));
-        let layers: std::collections::BTreeSet<_> = layers.collect_ordered();
+        let layers: std::collections::BTreeSet<_> = layers.collect();
         usage["LayersSize"] = json!(layers.iter().map(|(size, _)| size).sum::<u64>());
         usage["Images"] = json!(images::summaries(&images, &[], request.version, true)?);
     }

@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use bollard_stubs::models::VolumeCreateRequest;
 use coracle_engine::Volume;
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 
 use crate::Service;
 use crate::error::{Error, Result, reject_settings};
@@ -55,6 +54,6 @@ pub(crate) fn volume(
     if let Some(driver) = driver.filter(|driver| !["", "local"].contains(&driver.as_str())) {
         return Err(Error::not_found(format!("plugin {driver:?} not found: Coracle has only the volume driver local")));
     }
-    let [options, labels] = [options, labels].map(|map| map.into_iter().flatten().collect_ordered());
+    let [options, labels] = [options, labels].map(|map| map.into_iter().flatten().collect());
     Ok(Volume { name: name.unwrap_or_default(), options, labels, ..Volume::default() })
 }

@@ -13,7 +13,6 @@ use clap::{ArgAction, Args};
 use coracle_engine::{
     Config, DeviceRequest, Dns, HostAddress, LogConfig, Mount, RestartPolicy, Security, Ulimit, parse,
 };
-use coracle_order::CollectOrdered as _;
 
 use self::health::HealthFlags;
 use self::limits::{FixedLimitFlags, LimitFlags};
@@ -229,7 +228,7 @@ impl ContainerFlags {
             groups: self.group_add,
             working_dir: self.workdir.unwrap_or_default(),
             hostname: network.hostname.unwrap_or_default(),
-            labels: self.label.into_iter().collect_ordered(),
+            labels: self.label.into_iter().collect(),
             tty: self.tty,
             open_stdin: self.interactive,
             stdin_once: false,
@@ -250,17 +249,14 @@ impl ContainerFlags {
             publish_all: network.publish_all,
             dns: Dns { servers: network.dns, searches: network.dns_search, options: network.dns_option },
             extra_hosts: network.add_host,
-            sysctls: self.security.sysctl.iter().cloned().collect_ordered(),
+            sysctls: self.security.sysctl.iter().cloned().collect(),
             shm_size: storage.shm_size,
             resources: self.fixed_limits.add_to(self.limits.into_resources()),
             security: self.security.into_security()?,
             healthcheck: self.health.into_check()?,
             init: self.init,
             ulimits: self.ulimit,
-            log: LogConfig {
-                driver: self.log_driver.unwrap_or_default(),
-                options: self.log_opt.into_iter().collect_ordered(),
-            },
+            log: LogConfig { driver: self.log_driver.unwrap_or_default(), options: self.log_opt.into_iter().collect() },
             lxcfs: self.lxcfs,
             ..Config::default()
         })

@@ -8,7 +8,6 @@ use clap::{Args, Subcommand};
 use coracle_engine::{Endpoint, Error, IpNet, NetworkConfig, Subnet};
 use coracle_json::json;
 use coracle_location::ClusterLocation;
-use coracle_order::CollectOrdered as _;
 
 use crate::flags::values;
 use crate::lifecycle::{Prune, deleted};
@@ -207,11 +206,11 @@ impl Create {
         let config = NetworkConfig {
             subnets: self.subnets()?,
             name: self.name,
-            labels: self.label.into_iter().collect_ordered(),
+            labels: self.label.into_iter().collect(),
             internal: self.internal,
             ipv6: self.ipv6,
             attachable: self.attachable,
-            options: self.opt.into_iter().collect_ordered(),
+            options: self.opt.into_iter().collect(),
             macvlan: self.driver == "macvlan",
             ..NetworkConfig::default()
         };

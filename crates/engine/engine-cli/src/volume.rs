@@ -7,7 +7,6 @@ use clap::{Args, Subcommand};
 use coracle_engine::{Error, Volume};
 use coracle_json::Value;
 use coracle_location::ClusterLocation;
-use coracle_order::CollectOrdered as _;
 
 use crate::flags::values;
 use crate::lifecycle::{Prune, deleted, print_reclaimed};
@@ -146,7 +145,7 @@ impl Command {
             Self::Ls(options) => options.run(),
             Self::Move(_) => anyhow::bail!("`volume move` needs a cluster, and is not a command of the engine"),
             Self::Create { location, label, driver: _, opt, name } => {
-                let (labels, options) = (label.into_iter().collect_ordered(), opt.into_iter().collect_ordered());
+                let (labels, options) = (label.into_iter().collect(), opt.into_iter().collect());
                 let volume = Volume { name: name.unwrap_or_default(), labels, options, ..Volume::default() };
                 let volume = open(&location)?.create_volume_from(volume)?;
                 print(&format!("{}\n", volume.name)).map(|()| ExitCode::SUCCESS)

@@ -8,7 +8,6 @@ use std::path::{Component, Path, PathBuf};
 
 use coracle_host::{Context as _, fs as host_fs, info};
 use coracle_image::{ImageRecord, ImageStore};
-use coracle_order::CollectOrdered as _;
 use coracle_runtime::standalone::new_id;
 
 pub(crate) use self::validate::{networks as validate_networks, update as validate_update};
@@ -157,7 +156,7 @@ impl Engine {
     }
 
     fn free_host_ids(&self) -> Result<u32> {
-        let used: BTreeSet<u32> = self.records()?.iter().filter_map(|record| record.first_host_id).collect_ordered();
+        let used: BTreeSet<u32> = self.records()?.iter().filter_map(|record| record.first_host_id).collect();
         let free = HOST_IDS.step_by(USER_NAMESPACE_IDS as usize).find(|first| !used.contains(first));
         free.ok_or_else(|| Error::Conflict("no IDs are left for a user namespace: remove some containers".to_owned()))
     }

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 
 use coracle_host::{Context as _, info};
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 use rustix::fs::inotify;
 use serde::{Deserialize, Serialize};
 
@@ -39,8 +38,7 @@ impl Event {
     /// Creates an event that happens now.
     #[must_use]
     pub fn new(kind: &str, action: &str, id: &str, attributes: &[(&str, &str)]) -> Self {
-        let attributes =
-            attributes.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect_ordered();
+        let attributes = attributes.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         Self { kind: kind.into(), action: action.into(), id: id.into(), attributes, time: info::now_nanos() }
     }
 
@@ -118,7 +116,7 @@ impl Engine {
         let config = container.config();
         let own = [("name", config.name.as_str()), ("image", config.image.as_str())];
         let mut event = Event::new("container", action, container.id(), &[&own, attributes].concat());
-        event.attributes = config.labels.clone().into_iter().chain(event.attributes).collect_ordered();
+        event.attributes = config.labels.clone().into_iter().chain(event.attributes).collect();
         self.record(event);
     }
 

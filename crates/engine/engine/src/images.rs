@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use coracle_image::{Digest, ImageRecord, ImageStore, Reference};
-use coracle_order::CollectOrdered as _;
 use coracle_runtime::pod_containers;
 
 pub use self::build_cache::{CacheFilter, CacheLimits};
@@ -79,7 +78,7 @@ impl LocalImages {
     /// Removes the content that nothing uses. Returns the bytes freed.
     pub fn collect(&self) -> Result<u64> {
         let layers_of_pods = || -> coracle_image::Result<BTreeSet<Digest>> {
-            Ok(pod_containers(&self.runtime_dir)?.into_iter().flat_map(|container| container.layers).collect_ordered())
+            Ok(pod_containers(&self.runtime_dir)?.into_iter().flat_map(|container| container.layers).collect())
         };
         Ok(self.store.try_collect(layers_of_pods)?)
     }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use coracle_host::info;
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 
 use self::network::port_map;
 use crate::{
@@ -180,10 +179,9 @@ fn state(status: &Status) -> Value {
 }
 
 fn process_config(config: &Config) -> Value {
-    let exposed: BTreeMap<_, _> = config.exposed_ports.iter().map(|port| (port, json!({}))).collect_ordered();
+    let exposed: BTreeMap<_, _> = config.exposed_ports.iter().map(|port| (port, json!({}))).collect();
     let volumes = config.mounts.iter().filter(|mount| matches!(mount.source, MountSource::Volume { .. }));
-    let volumes: BTreeMap<_, _> =
-        volumes.map(|mount| (mount.target.display().to_string(), json!({}))).collect_ordered();
+    let volumes: BTreeMap<_, _> = volumes.map(|mount| (mount.target.display().to_string(), json!({}))).collect();
     let mut process = json!({
         "Hostname": config.hostname,
         "Domainname": config.domainname,

@@ -4,8 +4,6 @@
 
 use std::net::Ipv4Addr;
 
-use coracle_order::Order as _;
-
 use crate::{Config, Container, DEFAULT_NETWORK, Endpoint, Engine, Result, names};
 
 impl Config {
@@ -70,7 +68,7 @@ impl Engine {
 
 fn variables(target: &Config, ip: Ipv4Addr) -> Vec<String> {
     let mut ports: Vec<_> = target.exposed_ports.iter().filter_map(|port| port.split_once('/')).collect();
-    ports.order_by_key(|(port, _)| port.parse::<u16>().ok());
+    ports.sort_by_key(|(port, _)| port.parse::<u16>().ok());
 
     let mut entries = Vec::from_iter(ports.first().map(|(port, protocol)| format!("PORT={protocol}://{ip}:{port}")));
     for (port, protocol) in ports {

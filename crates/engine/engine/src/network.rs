@@ -19,7 +19,6 @@ use std::path::PathBuf;
 
 use coracle_api_meta::fnv;
 use coracle_host::{fs as host_fs, info};
-use coracle_order::Order as _;
 use coracle_runtime::standalone::new_id;
 use serde::{Deserialize, Serialize};
 
@@ -183,7 +182,7 @@ impl Engine {
         for id in entry_names(&self.networks_dir())?.iter().filter_map(|name| name.strip_suffix(".json")) {
             networks.extend(read_json::<Network>(&self.network_file(id))?);
         }
-        networks.order_by(|a, b| a.config.name.cmp(&b.config.name));
+        networks.sort_by(|a, b| a.config.name.cmp(&b.config.name));
         Ok(networks)
     }
 

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use coracle_order::CollectOrdered as _;
 use coracle_selinux::{Labels, Options, Pool, files, free_level, policy, setting};
 
 use crate::{Config, Container, Engine, Error, IpcMode, Mount, MountSource, Record, Relabel, Result, Security};
@@ -101,7 +100,7 @@ fn for_container(of_policy: &Labels, record: &Record, others: &[Record]) -> Resu
         Some(Some(of_peer)) => of_peer.clone(),
         peer => {
             let labelled = others.iter().filter_map(|other| other.selinux.as_ref());
-            let used: BTreeSet<&str> = labelled.map(Labels::level).collect_ordered();
+            let used: BTreeSet<&str> = labelled.map(Labels::level).collect();
             let level = free_level(&record.id, Pool::Engine, &used)?;
             let own = of_policy.with(&Options { level, ..Options::default() })?.with(&request.options)?;
             // The peer was created before labels were turned on.

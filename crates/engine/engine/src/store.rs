@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 
 use coracle_host::cgroup::Cgroups;
 use coracle_host::{Context as _, fs as host_fs, info, unix};
-use coracle_order::Order as _;
 use serde::de::DeserializeOwned;
 
 use crate::mounts::SharedMount;
@@ -111,7 +110,7 @@ impl Engine {
                 Err(error) => errors.push(error),
             }
         }
-        containers.order_by_key(|container| std::cmp::Reverse(container.record.created_at));
+        containers.sort_by_key(|container| std::cmp::Reverse(container.record.created_at));
         Ok((containers, errors))
     }
 

@@ -12,7 +12,6 @@ use coracle_api_meta::Value;
 use coracle_api_types::k8s_openapi::api::core::v1::ConfigMap;
 use coracle_client::{Api, Client, ListParams};
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::warn_limited;
 
 use crate::Config;
@@ -59,7 +58,7 @@ pub async fn disagreements(admin: &Client) -> Result<Vec<String>> {
     // A server can answer this without etcd's quorum.
     let params = ListParams { resource_version: "0".to_owned(), ..ListParams::default().labels(SERVER_RECORD_LABEL) };
     let records = Api::<ConfigMap>::namespaced(admin, RECORDS_NAMESPACE).list(&params).await?.items;
-    Ok(compare(&records.iter().filter_map(|record| parse(record.data.as_ref()?.get(KEY)?)).collect_ordered()))
+    Ok(compare(&records.iter().filter_map(|record| parse(record.data.as_ref()?.get(KEY)?)).collect()))
 }
 
 /// Logs the disagreements that are not yet in `reported`.
@@ -117,13 +116,13 @@ fn parse(entry: &str) -> Option<(String, Record)> {
     let entry: Value = coracle_json::from_str(entry).ok()?;
     let texts = |field: &str| -> Option<Texts> {
         let settings = entry[field].as_object()?.iter();
-        Some(settings.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect_ordered())
+        Some(settings.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect())
     };
     Some((entry["node"].as_str()?.to_owned(), Record { written: texts("settings")?, canonical: texts("canonical") }))
 }
 
 fn compare(planes: &BTreeMap<String, Record>) -> Vec<String> {
-    let names: BTreeSet<&String> = planes.values().flat_map(|record| record.written.keys()).collect_ordered();
+    let names: BTreeSet<&String> = planes.values().flat_map(|record| record.written.keys()).collect();
     let is_one_value = |name: &String| {
         let values = planes.values().map(|record| Some(record.canonical.as_ref()?.get(name)));
         values.collect::<Option<BTreeSet<_>>>().is_some_and(|values| values.len() == 1)

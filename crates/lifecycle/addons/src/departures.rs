@@ -10,7 +10,6 @@ use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::api::core::v1::{ConfigMap, Node, ObjectReference};
 use coracle_client::{Api, Client, DeleteParams, EventRecorder, Informer, ListParams, Preconditions};
 use coracle_instance::nodes::{CONTROL_PLANE_LABEL, LEAVE_ANNOTATION};
-use coracle_order::Order as _;
 use coracle_tasks::warn_limited;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -88,7 +87,7 @@ async fn prune(admin: &Client, nodes: &Informer<Node>) -> Result<()> {
     // The records of holds have another value.
     let selector = format!("{}=true", departure::RECORD_LABEL);
     let mut records = api.list(&ListParams::default().labels(&selector)).await?.items;
-    records.order_by_key(|record| std::cmp::Reverse(record.metadata.creation_timestamp.as_ref().map(|time| time.0)));
+    records.sort_by_key(|record| std::cmp::Reverse(record.metadata.creation_timestamp.as_ref().map(|time| time.0)));
     for (index, record) in records.iter().enumerate() {
         let field = |key: &str| record.data.as_ref().and_then(|data| data.get(key)).map_or("", String::as_str);
         let (name, uid) = (field(departure::NAME_KEY), field(departure::UID_KEY));

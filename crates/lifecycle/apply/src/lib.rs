@@ -18,7 +18,6 @@ use coracle_backoff::Backoff;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Client, Patch, PatchParams};
 use coracle_kubectl::Discovery;
-use coracle_order::Order as _;
 use coracle_tasks::{blocking, warn_limited};
 
 use crate::files::Stamps;
@@ -147,7 +146,7 @@ impl Applier {
     }
 
     async fn apply_pending(&mut self) {
-        self.pending.order_by_key(|pending| (plan::rank(pending.object.kind()), hooks::phase(&pending.object)));
+        self.pending.sort_by_key(|pending| (plan::rank(pending.object.kind()), hooks::phase(&pending.object)));
         let mut kinds = Kinds::default();
         let mut index = 0;
         while let Some(pending) = self.pending.get_mut(index) {

@@ -1,7 +1,6 @@
 //! Decides which files are read, in which order objects are applied, and what is retried.
 
 use coracle_api_meta::Gvk;
-use coracle_order::CollectOrdered as _;
 
 use crate::files::Stamps;
 
@@ -50,7 +49,7 @@ pub(crate) fn rank(kind: &str) -> u8 {
 pub(crate) fn settled_changes(read: &Stamps, seen: Option<&Stamps>, now: &Stamps) -> Stamps {
     let changed = now.iter().filter(|(file, stamp)| read.get(*file) != Some(*stamp));
     let settled = changed.filter(|(file, stamp)| seen.is_none_or(|seen| seen.get(*file) == Some(*stamp)));
-    settled.map(|(file, stamp)| (file.clone(), *stamp)).collect_ordered()
+    settled.map(|(file, stamp)| (file.clone(), *stamp)).collect()
 }
 
 /// Refuses a Secret with a value that is no string. The API server's message would quote the value, and it is logged.

@@ -8,7 +8,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use anyhow::{Context as _, Result, ensure};
 use coracle_bootstrap::{ClusterSettings, DataDir, FORMAT_VERSION};
 use coracle_format::human_size;
-use coracle_order::Order as _;
 use coracle_storage::objects::{Object, Snapshot};
 use jiff::Timestamp;
 
@@ -63,7 +62,7 @@ impl Setup {
                 files.push(File { dir: dir.to_owned(), name, mode: file.permissions().mode() & 0o777, content });
             }
         }
-        files.order_by(|one, other| (&one.dir, &one.name).cmp(&(&other.dir, &other.name)));
+        files.sort_by(|one, other| (&one.dir, &one.name).cmp(&(&other.dir, &other.name)));
         Ok(Self { settings, files })
     }
 

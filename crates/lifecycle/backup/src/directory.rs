@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use coracle_bootstrap::DataDir;
 use coracle_host::fs::{remove_all, sync_dir};
-use coracle_order::Order as _;
 
 /// It is inside the target, which may be a mount point.
 const DRAFT_DIR: &str = ".coracle-unfinished-backup";
@@ -50,7 +49,7 @@ impl NewDirectory {
     pub fn finish(self) -> Result<()> {
         let settings = DataDir::new(&self.draft).settings();
         let mut entries = self.draft.read_dir()?.collect::<Result<Vec<_>, _>>()?;
-        entries.order_by_key(|entry| entry.path() == settings);
+        entries.sort_by_key(|entry| entry.path() == settings);
 
         for entry in entries {
             let path = self.target.join(entry.file_name());

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail};
-use coracle_order::Order as _;
 use jiff::Timestamp;
 
 use crate::Location;
@@ -35,7 +34,7 @@ pub(crate) fn by_series(files: Vec<(String, u64)>) -> BTreeMap<String, Vec<Store
             all.entry(series).or_default().push(Stored { number, name, bytes });
         }
     }
-    all.values_mut().for_each(|series| series.order());
+    all.values_mut().for_each(|series| series.sort());
     all
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use coracle_bootstrap::Phase;
-use coracle_order::{CollectOrdered as _, Order as _};
 
 use crate::record::Report;
 
@@ -64,8 +63,7 @@ impl Snapshot<'_> {
     pub fn control_planes(&self) -> Vec<Holdout> {
         let is_done = |report: &Report| report.authorities == self.wanted && report.error.is_none();
         let listed = self.machines.iter().filter(|machine| machine.is_control_plane && machine.name != self.own_name);
-        let mut expected: BTreeMap<&str, bool> =
-            self.reports.keys().map(|name| (name.as_str(), true)).collect_ordered();
+        let mut expected: BTreeMap<&str, bool> = self.reports.keys().map(|name| (name.as_str(), true)).collect();
         expected.extend(listed.map(|machine| (machine.name.as_str(), machine.is_ready)).chain([(self.own_name, true)]));
         let mut found = Vec::new();
         for (name, is_ready) in expected.iter().filter(|(name, _)| !self.reports.get(**name).is_some_and(is_done)) {
@@ -102,7 +100,7 @@ impl Snapshot<'_> {
             .map(|address| format!("kubernetes-admin at {address}"))
             .collect();
         clients.retain(|client| !own.contains(*client));
-        clients.order();
+        clients.sort();
         clients.dedup();
         found.extend(clients.into_iter().map(|client| {
             Holdout {

@@ -7,7 +7,6 @@ use coracle_api_types::k8s_openapi::ByteString;
 use coracle_api_types::k8s_openapi::api::core::v1::Secret;
 use coracle_bootstrap::{DataDir, Rotation};
 use coracle_client::{Api, Client};
-use coracle_order::CollectOrdered as _;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const NAMESPACE: &str = "kube-system";
@@ -50,7 +49,7 @@ impl Record {
         Ok(Self {
             rotation: Rotation::open(data_dir, &data.get(SEALED).with_context(context)?.0).with_context(context)?,
             is_complete: data.contains_key(COMPLETE),
-            reports: data.iter().filter_map(report).collect_ordered(),
+            reports: data.iter().filter_map(report).collect(),
         })
     }
 }

@@ -8,7 +8,6 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_image::{ImageStore, NewContent, NewFile, ProcessConfig};
-use coracle_order::CollectOrdered as _;
 
 /// Source: elf(5).
 const PT_INTERP: u64 = 3;
@@ -76,5 +75,5 @@ fn shared_libraries(loader: &Path, binary: &Path) -> Result<BTreeSet<PathBuf>> {
     ensure!(output.status.success(), "list shared libraries: {}", String::from_utf8_lossy(&output.stderr).trim());
     // `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x00007f5e2a200000)`
     let path = |line: &str| Some(PathBuf::from(line.split_once(" => ")?.1.rsplit_once(" (")?.0));
-    Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(path).collect_ordered())
+    Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(path).collect())
 }

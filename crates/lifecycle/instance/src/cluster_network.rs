@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_bootstrap::{ClusterSettings, NetworkSettings, SecondaryFamily};
 use coracle_network::overlay;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_controllers::node_ipam::NodeIpam;
 use ipnet::IpNet;
 
@@ -140,7 +139,7 @@ impl ClusterNetwork {
             mask_size_ipv4: IPV4_PREFIXES.0,
             mask_size_ipv6: IPV6_PREFIXES.0,
             excluded_cidrs: in_use.into_iter().chain(self.service_cidrs()).collect(),
-            preassigned: local.map(|(name, cidrs)| (name.to_owned(), cidrs)).into_iter().collect_ordered(),
+            preassigned: local.map(|(name, cidrs)| (name.to_owned(), cidrs)).into_iter().collect(),
         }
     }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use coracle_api_types::k8s_openapi::api::core::v1::Secret;
 use coracle_client::{Api, Client, DeleteParams, ListParams};
-use coracle_order::CollectOrdered as _;
 pub use coracle_pki::BootstrapToken;
 use jiff::Timestamp;
 
@@ -59,7 +58,7 @@ pub async fn create(admin: &Client, token: &BootstrapToken, ttl: Duration, descr
         let expires = Timestamp::now().checked_add(ttl).context("the token's lifetime is too long")?;
         data.insert("expiration", format!("{expires:.0}"));
     }
-    let string_data = Some(data.into_iter().map(|(key, value)| (key.to_owned(), value)).collect_ordered());
+    let string_data = Some(data.into_iter().map(|(key, value)| (key.to_owned(), value)).collect());
     let mut secret = Secret { type_: Some(SECRET_TYPE.to_owned()), string_data, ..Secret::default() };
     secret.metadata.name = Some(secret_name(&token.id));
     match secrets(admin).0.create(&secret).await {

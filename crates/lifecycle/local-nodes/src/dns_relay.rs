@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use coracle_order::CollectOrdered as _;
 use coracle_resolve::ResolvConf;
 use coracle_tasks::Task;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -27,7 +26,7 @@ const ERROR_DELAY: Duration = Duration::from_millis(100);
 pub fn start(netns: &Path, resolv_conf: &Path) -> JoinSet<()> {
     let files = [Path::new(HOST_RESOLV_CONF), resolv_conf];
     let servers = files.into_iter().flat_map(|path| ResolvConf::read(path).unwrap_or_default().effective_nameservers());
-    let servers: BTreeSet<SocketAddr> = servers.map(|server| server.address).collect_ordered();
+    let servers: BTreeSet<SocketAddr> = servers.map(|server| server.address).collect();
     let mut tasks = JoinSet::new();
     for server in servers.into_iter().filter(|server| server.ip().is_loopback()) {
         match bind(netns, server) {

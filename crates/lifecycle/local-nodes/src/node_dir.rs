@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::DataDir;
 use coracle_instance::names::LOCAL_NODE_FILE;
-use coracle_order::Order as _;
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
@@ -53,7 +52,7 @@ impl NodeDir {
                 read().with_context(|| format!("read {}: restore it, or delete its directory", path.display()))?;
             nodes.push(Self::new(cluster, &entry.file_name().to_string_lossy(), record.address));
         }
-        nodes.order_by_key(|node| node.address);
+        nodes.sort_by_key(|node| node.address);
         Ok(nodes)
     }
 

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_cri::{NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus, Result};
-use coracle_order::CollectOrdered as _;
 use ipnet::IpNet;
 use tokio_util::sync::CancellationToken;
 
@@ -40,7 +39,7 @@ impl Cache {
             former.insert((pod.namespace().to_owned(), pod.name().to_owned()), ips.collect());
         }
 
-        let taken: BTreeSet<&String> = former.values().flatten().collect_ordered();
+        let taken: BTreeSet<&String> = former.values().flatten().collect();
         let mut spare = Vec::new();
         for cidr in pod_cidrs {
             let hosts = cidr.hosts().filter(|ip| ![cidr.network(), cidr.broadcast()].contains(ip));

@@ -7,7 +7,6 @@ use anyhow::{Result, ensure};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::value::{RawValue, to_raw_value};
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 use serde::{Deserialize, Serialize};
 
 const VERSION: u32 = 1;
@@ -77,7 +76,7 @@ impl Saved {
 
         list.resource_version = version_of(&response);
         let items = response.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default();
-        list.items = items.into_iter().filter_map(|item| Some((name_of(&item), compact(item)?))).collect_ordered();
+        list.items = items.into_iter().filter_map(|item| Some((name_of(&item), compact(item)?))).collect();
         self.is_changed = true;
     }
 

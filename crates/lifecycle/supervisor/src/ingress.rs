@@ -17,7 +17,6 @@ use coracle_ingress::{agent, control_plane};
 use coracle_instance::Scope;
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::nodes::{AGENT_ANNOTATION, DNS_MONITOR_PORT, DNS_PORT, is_ready};
-use coracle_order::CollectOrdered as _;
 use coracle_rootless::{Forward, Protocol, Publisher};
 use coracle_well_known::names::DEPARTED_NODE;
 use coracle_well_known::ports;
@@ -95,7 +94,7 @@ async fn join_failures(
             Ok(()) = unforwarded.changed() => {}
             else => std::future::pending().await,
         }
-        all.send_replace(unbound.borrow().clone().into_iter().chain(unforwarded.borrow().clone()).collect_ordered());
+        all.send_replace(unbound.borrow().clone().into_iter().chain(unforwarded.borrow().clone()).collect());
     }
 }
 
@@ -103,7 +102,7 @@ async fn join_failures(
 async fn report_ports(mut models: watch::Receiver<Option<Arc<Model>>>, ports: watch::Sender<BTreeSet<u16>>) {
     loop {
         let model = models.borrow_and_update().clone();
-        let new: BTreeSet<u16> = model.iter().flat_map(|model| model.listeners.keys().copied()).collect_ordered();
+        let new: BTreeSet<u16> = model.iter().flat_map(|model| model.listeners.keys().copied()).collect();
         ports.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
         drop(model);
 
@@ -128,7 +127,7 @@ async fn forward_from_localhost(
         let forwards = models
             .borrow_and_update()
             .as_ref()
-            .map(|model| model.listeners.keys().filter(is_shared).map(forward).collect_ordered());
+            .map(|model| model.listeners.keys().filter(is_shared).map(forward).collect());
         let keep = async {
             match forwards {
                 Some(forwards) => publisher.keep(forwards).await,

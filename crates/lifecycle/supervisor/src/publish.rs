@@ -17,7 +17,6 @@ use anyhow::{Context as _, Result, anyhow};
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use coracle_client::{Api, Informer, ListParams};
 use coracle_http_proxy::PublishedListener;
-use coracle_order::CollectOrdered as _;
 use coracle_rootless::{Listener, Protocol, Relay};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -74,13 +73,13 @@ impl Published {
 
     /// Returns where the Ingress proxy listens for each TCP port, should it get routes for that.
     pub(crate) fn proxy_listeners(&self, bridge: IpAddr) -> BTreeMap<u16, PublishedListener> {
-        let ports: BTreeSet<u16> = self.mappings.iter().map(|it| it.port).collect_ordered();
+        let ports: BTreeSet<u16> = self.mappings.iter().map(|it| it.port).collect();
         let listener = |(mapping, own_port): (Mapping, u16)| {
             let Mapping { host, port, is_private, .. } = mapping;
             (port, PublishedListener { address: SocketAddr::new(bridge, own_port), host_port: host.port(), is_private })
         };
         let mappings = ports.into_iter().filter_map(|port| self.find(Protocol::Tcp, port));
-        mappings.zip(PROXY_PORTS_START..).map(listener).collect_ordered()
+        mappings.zip(PROXY_PORTS_START..).map(listener).collect()
     }
 }
 

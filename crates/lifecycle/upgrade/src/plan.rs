@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use coracle_format::human_size;
-use coracle_order::Order as _;
 
 use crate::Offer;
 use crate::binary::precedence;
@@ -85,7 +84,7 @@ impl Plan {
 
     /// Control planes come first, because no worker may be newer than they are.
     pub(crate) fn upgrade(mut nodes: Vec<Node>, offers: &[Offer]) -> Self {
-        nodes.order_by_key(|node| (!node.is_control_plane, node.name.clone()));
+        nodes.sort_by_key(|node| (!node.is_control_plane, node.name.clone()));
         let latest = latest_generation(&nodes);
         let is_upgraded = |report: &&Report| offers.iter().any(|offer| offer.binary == report.running);
         let upgraded: Vec<&Report> = nodes.iter().filter_map(Node::report).filter(is_upgraded).collect();
@@ -101,7 +100,7 @@ impl Plan {
 
     /// Workers come first, for the same reason. `intent` is that of the latest command on this machine.
     pub(crate) fn rollback(mut nodes: Vec<Node>, intent: Option<Intent>, ignores_failed: bool) -> Self {
-        nodes.order_by_key(|node| (node.is_control_plane, node.name.clone()));
+        nodes.sort_by_key(|node| (node.is_control_plane, node.name.clone()));
         let generation = latest_generation(&nodes);
         let kept = |node: &Node| node.report().filter(|it| it.generation == generation)?.previous.clone();
 

@@ -12,7 +12,6 @@ use coracle_api_meta::ObjectExt as _;
 use coracle_backup::claims_of;
 use coracle_client::Client;
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_scheduler::{ApiObject, Config, Simulation};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
@@ -56,7 +55,7 @@ impl Fit {
     }
 
     fn new(config: &Config, mut cluster: Vec<Value>, volumes: Vec<Value>, users: &[User]) -> Result<Self> {
-        let leaving: BTreeSet<&str> = users.iter().map(|user| user.present.uid()).collect_ordered();
+        let leaving: BTreeSet<&str> = users.iter().map(|user| user.present.uid()).collect();
         cluster.retain(|it| it.kind() != "Pod" || (api::is_active(it) && !leaving.contains(it.uid())));
         for claim in cluster.iter_mut().filter(|it| it.kind() == "ResourceClaim") {
             if items(&claim["status"]["reservedFor"]).all(|pod| leaving.contains(pod.str_at(&["uid"]))) {
@@ -94,7 +93,7 @@ impl Fit {
     pub fn scores(&self) -> Result<BTreeMap<String, i64>> {
         let simulation = self.with_volumes_on(None)?;
         let reports = self.pods.iter().take(1).flat_map(|first| simulation.explain(&first.pod).nodes);
-        Ok(reports.map(|report| (report.name.clone(), report.total_score())).collect_ordered())
+        Ok(reports.map(|report| (report.name.clone(), report.total_score())).collect())
     }
 
     /// Returns why some pod could not run on `node` without preempting another.

@@ -8,7 +8,6 @@ use coracle_api_meta::ObjectExt as _;
 use coracle_backup::claims_of;
 use coracle_client::Client;
 use coracle_json::{Value, from_value, json};
-use coracle_order::Order as _;
 use coracle_volumes::tree::Outline;
 
 use crate::disks::{self, Disks};
@@ -38,7 +37,7 @@ pub(crate) fn choose(
 
     let (users, fit) = simulate(client, volumes)?;
     let scores = fit.scores()?;
-    candidates.order_by_key(|node| Reverse(scores.get(node.name()).copied()));
+    candidates.sort_by_key(|node| Reverse(scores.get(node.name()).copied()));
 
     let outlines = volumes.iter().map(|volume| Ok((volume, measure(client, volume)?))).collect::<Result<Vec<_>>>()?;
     let warnings = &needs::check_host_paths(&users, options)? | &fit.warnings;

@@ -8,7 +8,6 @@ use coracle_backup::claims_of;
 use coracle_backup::placement::pod_of;
 use coracle_client::Client;
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 
 use crate::api::{self, items};
 
@@ -56,9 +55,9 @@ pub(crate) fn read(client: &Client, namespace: &str) -> Result<Vec<User>> {
 }
 
 pub(crate) fn users_among(objects: &[Value]) -> Vec<User> {
-    let by_uid: BTreeMap<&str, &Value> = objects.iter().map(|object| (object.uid(), object)).collect_ordered();
+    let by_uid: BTreeMap<&str, &Value> = objects.iter().map(|object| (object.uid(), object)).collect();
     let claims = objects.iter().filter(|object| object.kind() == "PersistentVolumeClaim");
-    let claims: BTreeSet<String> = claims.map(|claim| claim.object_key().to_string()).collect_ordered();
+    let claims: BTreeSet<String> = claims.map(|claim| claim.object_key().to_string()).collect();
 
     let mut users = Vec::new();
     for object in objects {

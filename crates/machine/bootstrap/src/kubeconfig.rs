@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use coracle_client::Kubeconfig;
 use coracle_json::{Map, Value, json};
-use coracle_order::CollectOrdered as _;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{failed, read, write};
@@ -270,7 +269,7 @@ pub fn remove_from_kubeconfig(record: &KubeconfigRecord, name: &str, data_dir: &
 /// Returns the data directories of the local clusters in a kubeconfig.
 #[must_use]
 pub fn data_dirs(config: &Kubeconfig) -> BTreeSet<PathBuf> {
-    config.contexts.iter().filter_map(|context| data_dir_of(config, Some(&context.name))).collect_ordered()
+    config.contexts.iter().filter_map(|context| data_dir_of(config, Some(&context.name))).collect()
 }
 
 /// Passes a removed cluster's record on to a cluster that displaced its context, so that the last removal restores the

@@ -2,8 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use coracle_order::Order as _;
-
 use crate::Result;
 use crate::files::{failed, temporary_file_target};
 
@@ -145,7 +143,7 @@ impl Contents {
         if root.is_dir() {
             contents.add(root, Path::new(""))?;
         }
-        contents.own.order();
+        contents.own.sort();
         Ok(contents)
     }
 

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use coracle_order::{CollectOrdered as _, Order as _};
 use serde::{Deserialize, Serialize};
 
 use crate::files::{failed, read, write};
@@ -44,7 +43,7 @@ impl Ownership {
     pub fn contents(&self, data_dir: &DataDir) -> Result<Contents> {
         let mut contents = Contents::read(data_dir.root())?;
         contents.others.extend(contents.own.extract_if(.., |path| self.found.contains(path)));
-        contents.others.order();
+        contents.others.sort();
         Ok(contents)
     }
 
@@ -52,7 +51,7 @@ impl Ownership {
     pub fn hand_over(&self, data_dir: &DataDir, volumes: &[PathBuf]) -> Result<bool> {
         let is_needed = !volumes.is_empty() || self.found.iter().any(|path| path.starts_with("volumes"));
         if is_needed {
-            Self { kept: volumes.iter().cloned().collect_ordered(), ..self.clone() }.save(data_dir)?;
+            Self { kept: volumes.iter().cloned().collect(), ..self.clone() }.save(data_dir)?;
         }
         Ok(is_needed)
     }
@@ -87,7 +86,7 @@ impl Ownership {
                 || (root.join(path).is_symlink() && is_empty(&root.join(path).join(".")))
                 || (!path.starts_with("volumes") && is_empty(&root.join(path)))
         };
-        let found = Contents::read(root)?.own.into_iter().filter(|path| !is_ours(path)).collect_ordered();
+        let found = Contents::read(root)?.own.into_iter().filter(|path| !is_ours(path)).collect();
         Ok(Self { found, ..self })
     }
 

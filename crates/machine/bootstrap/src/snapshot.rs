@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use coracle_order::CollectOrdered as _;
-
 use crate::files::failed;
 use crate::{DataDir, Result, load_settings};
 
@@ -20,7 +18,7 @@ pub(crate) struct DirSnapshot {
 impl DirSnapshot {
     pub fn of(data_dir: &DataDir) -> Self {
         let missing = data_dir.root().ancestors().take_while(|path| !path.exists()).map(PathBuf::from).collect();
-        Self { data_dir: data_dir.clone(), missing, entries: entries(data_dir).into_iter().collect_ordered() }
+        Self { data_dir: data_dir.clone(), missing, entries: entries(data_dir).into_iter().collect() }
     }
 
     /// Removes what the start created, unless the cluster existed before or has stored data since.

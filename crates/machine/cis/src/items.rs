@@ -5,8 +5,6 @@ mod files;
 mod node;
 mod policies;
 
-use coracle_order::Order as _;
-
 use crate::facts::{Api, Kubelet, Machine, Probed};
 use crate::{Item, Verdict};
 
@@ -30,7 +28,7 @@ pub(crate) fn judge(machine: &Machine, kubelet: &Kubelet, api: Option<&Api>) -> 
                 .concat(),
         );
     }
-    all.order_by_key(|(id, _)| id.split('.').map(|part| part.parse::<u8>().ok()).collect::<Vec<_>>());
+    all.sort_by_key(|(id, _)| id.split('.').map(|part| part.parse::<u8>().ok()).collect::<Vec<_>>());
     all.into_iter().map(|(id, (verdict, message))| Item { id, verdict, message }).collect()
 }
 

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use coracle_bootstrap::{DataDir, EtcdLocation, StackedMember};
 use coracle_host::socket_table::{self, TCP_LISTENING};
-use coracle_order::Order as _;
 use coracle_well_known::ports;
 
 use crate::Request;
@@ -77,7 +76,7 @@ fn files(data_dir: &DataDir, cni_dir: Option<PathBuf>, kubelet_config: Option<Pa
 
 fn entries(dir: &Path) -> Vec<PathBuf> {
     let mut paths: Vec<_> = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    paths.order();
+    paths.sort();
     paths
 }
 

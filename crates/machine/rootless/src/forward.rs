@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use coracle_order::CollectOrdered as _;
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::{self, Request, Response};
@@ -125,7 +124,7 @@ impl Publisher {
             let request = Request::Publish { owner: self.owner.clone(), forwards: wanted.clone() };
             // Not on another thread, where a dropped request could overtake the next one.
             match coracle_tasks::blocking(|| call(&request)) {
-                Ok((_, bound)) => self.report(wanted.iter().copied().zip(bound).collect_ordered(), &forwards),
+                Ok((_, bound)) => self.report(wanted.iter().copied().zip(bound).collect(), &forwards),
                 Err(error) => coracle_tasks::warn_limited!("failed to forward ports from localhost: {error:#}"),
             }
             if !self.results.as_ref().is_some_and(is_done) {
@@ -146,7 +145,7 @@ impl Publisher {
         }
         let failures =
             results.iter().filter_map(|(forward, result)| Some((forward.target.port(), result.clone().err()?)));
-        self.failures.send_replace(failures.collect_ordered());
+        self.failures.send_replace(failures.collect());
         self.results = Some(results);
     }
 }

@@ -7,7 +7,6 @@ use std::path::Path;
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, Service, ServicePort};
 use coracle_client::{Api, Client, Informer, ListParams};
-use coracle_order::CollectOrdered as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::{Forward, Protocol, Publisher};
@@ -25,7 +24,7 @@ pub async fn publish_services(client: &Client, node_name: &str, run_dir: &Path, 
     let mut publisher = Publisher::new(run_dir, "services");
     loop {
         let node_ips = nodes.get("", node_name).map(|node| internal_ips(&node)).unwrap_or_default();
-        let forwards = services.list().iter().flat_map(|service| plan(service, &node_ips, published)).collect_ordered();
+        let forwards = services.list().iter().flat_map(|service| plan(service, &node_ips, published)).collect();
         tokio::select! {
             () = publisher.keep(forwards) => {}
             _ = service_changes.next() => {}

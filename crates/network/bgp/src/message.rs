@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use coracle_order::CollectOrdered as _;
 use zettabgp::message::notification::BgpNotificationMessage;
 use zettabgp::message::open::BgpOpenMessage;
 use zettabgp::{BgpCapGR, BgpCapability, BgpMessage as _, BgpSessionParams, BgpTransportMode};
@@ -170,7 +169,7 @@ impl Open {
         }
         let families = match multiprotocol.is_empty() {
             true => BTreeSet::from([Afi::Ipv4]),
-            false => multiprotocol.into_iter().filter_map(|(afi, safi)| Afi::of(afi, safi)).collect_ordered(),
+            false => multiprotocol.into_iter().filter_map(|(afi, safi)| Afi::of(afi, safi)).collect(),
         };
         let as_number = as_number.ok_or(Notification::UNSUPPORTED_CAPABILITY)?;
         Ok(Open { as_number, hold_seconds: message.hold_time, router_id: message.router_id, families, restart })

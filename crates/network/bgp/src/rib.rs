@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use coracle_order::CollectOrdered as _;
 use ipnet::IpNet;
 
 use crate::Config;
@@ -37,7 +36,7 @@ pub(crate) fn select<'a>(
             *current = route;
         }
     }
-    best.into_iter().map(|(prefix, route)| (prefix, route.clone())).collect_ordered()
+    best.into_iter().map(|(prefix, route)| (prefix, route.clone())).collect()
 }
 
 /// Rejects loops and impossible next hops.
@@ -75,7 +74,7 @@ pub(crate) fn export(
     internal: bool,
 ) -> BTreeMap<IpNet, Path> {
     let own = config.networks.iter().filter_map(|prefix| Some((*prefix, Path::originated(config.next_hop(prefix)?))));
-    let mut paths: BTreeMap<IpNet, Path> = own.collect_ordered();
+    let mut paths: BTreeMap<IpNet, Path> = own.collect();
     if config.reflector {
         let learned = best.iter().filter(|(_, route)| route.peer != peer);
         paths.extend(learned.filter_map(|(prefix, route)| Some((*prefix, pass_on(config, prefix, route, internal)?))));

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use coracle_order::CollectOrdered as _;
 use ipnet::IpNet;
 
 use crate::Config;
@@ -67,11 +66,7 @@ impl Speaker {
         let open = open_message(&config, restarted);
         Speaker {
             context: Context { open, actions: Vec::new(), routes_changed: false, connections_made: 0 },
-            peers: config
-                .peers
-                .iter()
-                .map(|(address, peer)| (*address, Peer::new(*address, *peer, now)))
-                .collect_ordered(),
+            peers: config.peers.iter().map(|(address, peer)| (*address, Peer::new(*address, *peer, now))).collect(),
             config,
             best: BTreeMap::new(),
             restarting_until: restarted.then(|| now + CONVERGENCE_TIMEOUT),
@@ -154,7 +149,7 @@ impl Speaker {
     /// The next hop of each learned prefix, as of the last poll.
     #[must_use]
     pub fn routes(&self) -> BTreeMap<IpNet, IpAddr> {
-        self.best.iter().map(|(prefix, route)| (*prefix, route.path.next_hop)).collect_ordered()
+        self.best.iter().map(|(prefix, route)| (*prefix, route.path.next_hop)).collect()
     }
 
     /// Whether [`Speaker::routes`] is complete. Until then, the routes of the earlier run must be kept.

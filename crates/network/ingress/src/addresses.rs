@@ -8,7 +8,6 @@ use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_backoff::Backoff;
 use coracle_client::{Api, Client, Patch, PatchParams};
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::warn_limited;
 use coracle_well_known::names::UNBOUND_PORTS;
 use tokio::sync::watch;
@@ -22,7 +21,7 @@ pub(crate) struct Addresses(BTreeSet<(String, BTreeSet<u16>)>);
 impl Addresses {
     pub fn add(&mut self, address: String, node: &Node) {
         let unbound = node.annotation(UNBOUND_PORTS).unwrap_or_default().split(',');
-        self.0.insert((address, unbound.filter_map(|port| port.parse().ok()).collect_ordered()));
+        self.0.insert((address, unbound.filter_map(|port| port.parse().ok()).collect()));
     }
 
     /// Returns those that listen on one of the ports, sorted.

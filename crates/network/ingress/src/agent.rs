@@ -9,7 +9,6 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, Service};
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_client::{Api, Change, Client, Index};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_routes::class::Classes;
 use coracle_plan_routes::{Model, PROXY_NAME_LABEL, ServicePort};
 use tokio::sync::watch;
@@ -189,7 +188,7 @@ impl Agent {
         }
         model.listeners.retain(|port, _| !displaced.contains_key(port));
         self.displaced = displaced;
-        self.open = model.listeners.keys().copied().collect_ordered();
+        self.open = model.listeners.keys().copied().collect();
     }
 }
 

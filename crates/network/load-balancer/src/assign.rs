@@ -8,7 +8,6 @@ use coracle_api_types::k8s_openapi::api::core::v1::{LoadBalancerIngress, Service
 use coracle_budget::{Cost, SET_ASIDE};
 use coracle_cloud::{Balancer, Cluster, Warning};
 use coracle_fair_share::leaves_room;
-use coracle_order::CollectOrdered as _;
 use ipnet::IpNet;
 
 use crate::report::{ENTRIES_MAX, Port, PortState, Reach};
@@ -118,7 +117,7 @@ struct Owners<'a> {
 
 impl<'a> Owners<'a> {
     fn of(cluster: &Cluster<'a>) -> Self {
-        let of_nodes = cluster.nodes.iter().flat_map(|node| view::node_addresses(node)).collect_ordered();
+        let of_nodes = cluster.nodes.iter().flat_map(|node| view::node_addresses(node)).collect();
         let is_contended = cluster.served.windows(2).any(|pair| pair[0].namespace() != pair[1].namespace());
         let mut owners = Self {
             ports: BTreeMap::new(),

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use coracle_api_meta::fnv;
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
-use coracle_order::Order as _;
 
 use crate::report::{Port, PortState, Reach};
 use crate::view::{self, FROM_RANGE, Member};
@@ -35,7 +34,7 @@ pub(crate) fn by_address(services: &[Arc<Service>]) -> BTreeMap<IpAddr, (&Servic
 pub(crate) fn candidates<'a>(ports: &BTreeSet<Port>, address: IpAddr, members: &[&'a Member]) -> Vec<&'a Member> {
     let mut candidates: Vec<&Member> =
         members.iter().copied().filter(|member| can_hold(member, ports, address, Reach::OnLink)).collect();
-    candidates.order_by_cached_key(|member| rank(&format!("{}/{address}", member.name)));
+    candidates.sort_by_cached_key(|member| rank(&format!("{}/{address}", member.name)));
     candidates.truncate(CANDIDATES_MAX);
     candidates
 }

@@ -17,7 +17,6 @@ use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_client::{Api, Client, Informer, ListParams, Patch, PatchParams};
 use coracle_cloud::ownership;
 use coracle_json::json;
-use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_tasks::warn_limited;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -114,7 +113,7 @@ fn start<K: Object>(client: &Client, fields: &str, stop: &CancellationToken) -> 
 fn served(services: &Informer<Service>) -> Vec<Arc<Service>> {
     let mut served = services.list();
     served.retain(|service| ownership::condition(service).is_some());
-    served.order_by_key(|service| service.metadata.creation_timestamp.as_ref().map(|time| time.0));
+    served.sort_by_key(|service| service.metadata.creation_timestamp.as_ref().map(|time| time.0));
     served
 }
 
@@ -284,8 +283,7 @@ impl Active<'_> {
         if let Some(advertise) = &self.config.advertise {
             advertise(advertised);
         }
-        self.shared
-            .send_replace(held.iter().filter(|(_, it)| it.has_standby).map(|(address, _)| *address).collect_ordered());
+        self.shared.send_replace(held.iter().filter(|(_, it)| it.has_standby).map(|(address, _)| *address).collect());
         self.holder.sync(&held, Instant::now()).await
     }
 }

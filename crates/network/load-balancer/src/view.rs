@@ -10,7 +10,6 @@ use coracle_api_types::k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice
 use coracle_budget::Cost;
 use coracle_cloud::ownership;
 use coracle_fair_share::Shares;
-use coracle_order::CollectOrdered as _;
 
 use crate::report::{ENTRIES_MAX, Port, Report};
 
@@ -130,8 +129,7 @@ pub(crate) struct Locality<'a>(BTreeMap<(&'a str, &'a str), Vec<&'a Endpoint>>);
 impl<'a> Locality<'a> {
     pub fn new(services: &'a [Arc<Service>], slices: &'a [Arc<EndpointSlice>]) -> Self {
         let local = services.iter().filter(|service| is_local(service));
-        let mut by_service: BTreeMap<_, _> =
-            local.map(|it| ((it.namespace(), it.name()), Vec::new())).collect_ordered();
+        let mut by_service: BTreeMap<_, _> = local.map(|it| ((it.namespace(), it.name()), Vec::new())).collect();
         for slice in slices {
             let key = (slice.namespace(), slice.label(SERVICE_NAME_LABEL).unwrap_or_default());
             if let Some(endpoints) = by_service.get_mut(&key) {
@@ -149,8 +147,7 @@ impl<'a> Locality<'a> {
                 let conditions = endpoint.conditions.as_ref();
                 conditions.and_then(|it| if must_be_ready { it.ready } else { it.serving }).unwrap_or(true)
             };
-            let names: BTreeSet<_> =
-                endpoints.iter().filter(counts).filter_map(|it| it.node_name.as_ref()).collect_ordered();
+            let names: BTreeSet<_> = endpoints.iter().filter(counts).filter_map(|it| it.node_name.as_ref()).collect();
             let selected: Vec<&Member> = members.iter().filter(|member| names.contains(&member.name)).collect();
             if !selected.is_empty() {
                 return selected;

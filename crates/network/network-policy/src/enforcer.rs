@@ -13,7 +13,6 @@ use coracle_client::{
     Api, Change, Client, EventRecorder, Informer, ListParams, Summaries, SummaryChange, reference_to,
 };
 use coracle_host_net::{HostNet as _, Kernel, RulesetEvent, RulesetEvents};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_policy::{LocalPod, RemotePod, RemotePods, Workload};
 use coracle_tasks::warn_limited;
 use tokio::sync::watch;
@@ -167,7 +166,7 @@ impl Enforcer {
     async fn sync(&self, active: &mut Active, sandboxes: &Sandboxes) -> coracle_host_net::Result<BTreeSet<String>> {
         let complete = active.set_sandboxes(sandboxes);
         let ports = sandboxes.iter().map(|(id, sandbox)| ((self.config.port_name)(id), sandbox.addresses.clone()));
-        let result = active.tables.sync(&self.host, ports.collect_ordered()).await;
+        let result = active.tables.sync(&self.host, ports.collect()).await;
         for warning in active.tables.planners().flat_map(|planner| planner.take_warnings()) {
             if let Some(policy) = self.policies.get_key(&warning.policy) {
                 active.events.warning(&reference_to(&*policy), warning.reason, &warning.message);

@@ -10,7 +10,6 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::networking::v1::NetworkPolicy;
 use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_cri::{Error, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus, Result};
-use coracle_order::CollectOrdered as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -125,7 +124,7 @@ impl PodNetwork for Gate {
     async fn reconcile(&self, live: &[PodNetworkRequest]) -> Result<()> {
         self.network.reconcile(live).await?;
         let sandboxes = live.iter().map(|request| (request.sandbox_id.clone(), Sandbox::new(request, &request.ips)));
-        self.sandboxes.send_replace(Some(sandboxes.collect_ordered()));
+        self.sandboxes.send_replace(Some(sandboxes.collect()));
         Ok(())
     }
 

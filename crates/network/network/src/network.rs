@@ -14,7 +14,6 @@ use coracle_host_net::{
     RulesetEvents, VethSpec,
 };
 use coracle_nft::{Change, Family, Parts, Proto};
-use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_tasks::{Task, warn_limited};
 use ipnet::IpNet;
 
@@ -122,9 +121,7 @@ impl Network {
             links: tokio::sync::RwLock::default(),
             stopped: tokio::sync::Mutex::default(),
             advertised: tokio::sync::watch::Sender::default(),
-            peer_pod_cidrs: tokio::sync::watch::Sender::new(
-                peer_routes.iter().map(|route| route.net).collect_ordered(),
-            ),
+            peer_pod_cidrs: tokio::sync::watch::Sender::new(peer_routes.iter().map(|route| route.net).collect()),
             unreachable: tokio::sync::watch::Sender::default(),
             access: tokio::sync::Mutex::default(),
             conflicts: tokio::sync::Mutex::default(),
@@ -359,7 +356,7 @@ impl Network {
             return Parts::default();
         };
         let mut sandboxes: Vec<&Sandbox> = state.sandboxes.values().collect();
-        sandboxes.order_by_key(|sandbox| std::cmp::Reverse(sandbox.number));
+        sandboxes.sort_by_key(|sandbox| std::cmp::Reverse(sandbox.number));
         let host_ports: Vec<HostPort> = sandboxes.into_iter().flat_map(|sandbox| sandbox.host_ports.clone()).collect();
         rules::table(&rules::Inputs {
             bridge: &self.config.bridge,

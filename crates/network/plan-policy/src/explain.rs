@@ -9,7 +9,6 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{Namespace, Pod};
 use coracle_api_types::k8s_openapi::api::networking::v1::NetworkPolicy;
 use coracle_nft::{Data, Expr, Family, Field, Key, Parts, Proto, Value, Verdict};
-use coracle_order::CollectOrdered as _;
 
 pub use crate::policy::Direction;
 use crate::{LocalPod, Planner, Settings, Workload, base};
@@ -62,7 +61,7 @@ pub fn decide(cluster: &Cluster<'_>, connection: &Connection<'_>, direction: Dir
         Some((address, LocalPod { namespace: pod.namespace().to_owned(), workload: Some(Arc::new(Workload::of(pod))) }))
     };
     let pods: BTreeMap<IpAddr, LocalPod> =
-        [connection.source, connection.destination].into_iter().filter_map(local).collect_ordered();
+        [connection.source, connection.destination].into_iter().filter_map(local).collect();
     let mut planner = Planner::new(Settings { family: Family::of(address), bridge: String::new() });
     cluster.namespaces.iter().for_each(|namespace| planner.set_namespace(namespace.name(), Some(namespace)));
     planner.set_dns_servers(cluster.dns_servers);

@@ -9,7 +9,6 @@ use coracle_api_types::k8s_openapi::api::core::v1::{Namespace, Service};
 use coracle_api_types::k8s_openapi::api::networking::v1::NetworkPolicy;
 use coracle_budget::SET_ASIDE;
 use coracle_nft::{Change, Family, Key, Parts};
-use coracle_order::CollectOrdered as _;
 use ipnet::IpNet;
 
 use crate::endpoint::{Endpoint, Labels, LocalPod, RemotePod};
@@ -159,7 +158,7 @@ impl Planner {
 
     /// Sets the addresses of the nodes' DNS servers.
     pub fn set_dns_servers(&mut self, addresses: &[IpAddr]) {
-        let servers = addresses.iter().copied().filter(|address| self.is_own_family(*address)).collect_ordered();
+        let servers = addresses.iter().copied().filter(|address| self.is_own_family(*address)).collect();
         self.layout_is_stale |= servers != self.dns_servers;
         self.dns_servers = servers;
     }
@@ -168,7 +167,7 @@ impl Planner {
     pub fn set_pod_cidrs(&mut self, own: &[IpNet], others: &BTreeSet<IpNet>) {
         self.own_cidr = own.iter().copied().find(|cidr| self.is_own_family(cidr.addr()));
         self.peer_cidrs = others.iter().copied().filter(|cidr| self.is_own_family(cidr.addr())).collect();
-        let addresses: BTreeSet<IpAddr> = self.peer_cidrs.iter().map(ingress_address).collect_ordered();
+        let addresses: BTreeSet<IpAddr> = self.peer_cidrs.iter().map(ingress_address).collect();
         self.stale_addresses.extend(addresses.symmetric_difference(&self.ingress_addresses));
         (self.ingress_addresses, self.layout_is_stale) = (addresses, true);
     }
@@ -180,7 +179,7 @@ impl Planner {
             let mut internal = service_cidrs.iter().chain(&self.peer_cidrs).chain(&self.own_cidr);
             self.is_own_family(address) && !internal.any(|net| net.contains(&address))
         };
-        let keys = services.iter().flat_map(|service| ingress::frontends(service, counts)).collect_ordered();
+        let keys = services.iter().flat_map(|service| ingress::frontends(service, counts)).collect();
         self.layout_is_stale |= keys != self.load_balancers;
         self.load_balancers = keys;
     }

@@ -12,7 +12,6 @@ use coracle_api_types::k8s_openapi::api::networking::v1::{
 use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as TypedSelector;
 use coracle_api_types::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use coracle_nft::{Family, Field, Proto};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::select::{self, LabelSelector};
 use ipnet::IpNet;
 
@@ -206,7 +205,7 @@ impl Parser<'_> {
     fn allow(&mut self, peers: Option<&[NetworkPolicyPeer]>, ports: Option<&[NetworkPolicyPort]>) -> Allow {
         let peers = match peers.unwrap_or_default() {
             [] => Peers::from([Arc::new(Peer::Any)]),
-            peers => peers.iter().filter_map(|peer| self.peer(peer)).map(Arc::new).collect_ordered(),
+            peers => peers.iter().filter_map(|peer| self.peer(peer)).map(Arc::new).collect(),
         };
         let ports = match ports.unwrap_or_default() {
             [] => vec![Port::Any],

@@ -3,7 +3,6 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use coracle_nft::Family;
-use coracle_order::Order as _;
 use ipnet::IpNet;
 
 /// The first and the last address, as numbers.
@@ -29,7 +28,7 @@ pub(crate) fn of_net(net: &IpNet) -> Range {
 
 /// Sorts the ranges and joins those that overlap or touch.
 pub(crate) fn merge(mut ranges: Vec<Range>) -> Vec<Range> {
-    ranges.order();
+    ranges.sort();
     let mut merged: Vec<Range> = Vec::new();
     for (first, last) in ranges {
         match merged.last_mut() {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_api_types::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use coracle_order::Order as _;
 
 use crate::compile::{Context, Unusable};
 use crate::model::{Endpoint, Endpoints};
@@ -63,7 +62,7 @@ pub fn endpoints(port: &ServicePort, slices: &[Arc<EndpointSlice>], unreachable:
     if addresses.iter().any(is_reachable) {
         addresses.retain(is_reachable);
     }
-    addresses.order();
+    addresses.sort();
     addresses.dedup_by_key(|endpoint| endpoint.address);
     Endpoints { addresses, ..Endpoints::default() }
 }

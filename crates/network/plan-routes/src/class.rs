@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use coracle_api_meta::{ObjectExt as _, Value};
-use coracle_order::CollectOrdered as _;
 use coracle_well_known::names;
 
 use crate::model::Settings;
@@ -155,7 +154,7 @@ pub(crate) fn default_certificate(class: &Value) -> Option<Reference> {
 pub(crate) fn administration(class: &Value) -> (Administration<'_>, Vec<String>) {
     let (mut read, mut problems) = (Administration::default(), Vec::new());
     let annotations = class.annotations().into_iter().flat_map(|all| all.iter());
-    let ours: BTreeMap<&str, &str> = annotations.map(|(name, value)| (name.as_str(), text(value))).collect_ordered();
+    let ours: BTreeMap<&str, &str> = annotations.map(|(name, value)| (name.as_str(), text(value))).collect();
     for (name, value) in ours.into_iter().filter(|(name, _)| name.starts_with(names::PREFIX)) {
         let ranges = || words(value).map(|word| word.parse::<Range>().ok()).collect::<Option<Vec<_>>>();
         let (valid, form) = match name {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 
 use crate::access::{self, Read};
 use crate::class::{self, Classes};
@@ -192,7 +191,7 @@ impl Cluster for Listed<'_> {
     fn namespace_labels(&self, name: &str) -> Known<BTreeMap<String, String>> {
         self.read(["Namespace", "", name], |object| {
             let labels = object.labels().into_iter().flat_map(|labels| labels.iter());
-            Some(labels.map(|(key, value)| (key.clone(), text(value).to_owned())).collect_ordered())
+            Some(labels.map(|(key, value)| (key.clone(), text(value).to_owned())).collect())
         })
     }
 }

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use coracle_order::Order as _;
-
 use crate::compile::{HTTP_PORT, HTTPS_PORT, Problem, shortened};
 use crate::ingress::ACME_PREFIX;
 use crate::model::{Certificate, ClientCertificates, Host, Match, PathMatch, Rule, Scope, Tls, TlsRule};
@@ -136,7 +134,7 @@ fn tls_rules(merge: &mut Merge<'_>, sites: &[&Site]) -> Vec<TlsRule> {
     let is_default =
         |tls: &Tls| matches!(tls, Tls::Terminate { certificates, clients: None } if certificates.is_empty());
     let mut all = Vec::from_iter(sites.iter().filter_map(|site| Some((site, site.tls.as_ref()?))));
-    all.order_by_key(|(_, tls)| is_default(tls));
+    all.sort_by_key(|(_, tls)| is_default(tls));
     for (site, tls) in all {
         let loaded = |keys: &[String]| Vec::from_iter(keys.iter().map(|key| merge.certificates.get(key)));
         let differs = |older: &&TlsRule| match (&older.tls, tls) {

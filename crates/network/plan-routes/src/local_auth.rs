@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_budget::{Cost, SET_ASIDE};
-use coracle_order::CollectOrdered as _;
 use foldhash::HashMap;
 
 use crate::compile::Problem;
@@ -89,7 +88,7 @@ impl OfNamespace {
             Err(fault) => {
                 let why = format!("its auth-url is resolved by DNS, and not among the routes: {fault}");
                 let titles = rules.iter().map(|(_, _, rule)| Arc::<str>::from(rule.route.source.as_str()));
-                this.problems = titles.map(|title| (title, SET_ASIDE, why.clone())).collect_ordered();
+                this.problems = titles.map(|title| (title, SET_ASIDE, why.clone())).collect();
             }
         }
         this

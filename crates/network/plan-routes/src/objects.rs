@@ -6,7 +6,6 @@ use std::sync::Arc;
 use base64::Engine as _;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
-use coracle_order::CollectOrdered as _;
 
 use crate::model::Certificate;
 use crate::ownership::SHARE_ANNOTATION;
@@ -225,8 +224,7 @@ impl Content {
             _ => text.to_owned(),
         };
         let entries = object["data"].as_object().into_iter().flat_map(|data| data.iter());
-        let data: BTreeMap<String, String> =
-            entries.map(|(key, value)| (key.clone(), decode(text(value)))).collect_ordered();
+        let data: BTreeMap<String, String> = entries.map(|(key, value)| (key.clone(), decode(text(value)))).collect();
         let field = |name: &str| data.get(name).filter(|value| !value.is_empty()).cloned();
         let certificate =
             field("tls.crt").zip(field("tls.key")).map(|(chain, key)| Arc::new(Certificate { chain, key }));

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::Value;
 use coracle_budget::{Fault, contain};
-use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_well_known::names;
 use foldhash::HashMap;
 
@@ -99,7 +98,7 @@ impl Ledger {
             }
         }
         let mut smallest_first = Vec::from_iter(data.iter_mut());
-        smallest_first.order_by_key(|(_, lines)| lines.len());
+        smallest_first.sort_by_key(|(_, lines)| lines.len());
         let (mut room, count) = (LEDGER_BYTES_MAX, smallest_first.len());
         for (index, (namespace, lines)) in smallest_first.into_iter().enumerate() {
             let share = (room / (count - index)).saturating_sub(namespace.len());
@@ -161,7 +160,7 @@ impl Ledger {
     }
 
     pub(crate) fn joined(&self, other: &Ledger) -> Ledger {
-        Ledger(self.0.clone().into_iter().chain(other.0.clone()).collect_ordered())
+        Ledger(self.0.clone().into_iter().chain(other.0.clone()).collect())
     }
 }
 

@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use coracle_order::Order as _;
 use foldhash::{HashMap, HashSet};
 
 use crate::hosts::{Merge, Site, overlap};
@@ -110,7 +109,7 @@ pub(crate) fn rules(merge: &mut Merge<'_>, sites: &[&Site]) -> (Option<Box<Rule>
         all.extend(server.locations.get(has_regexes).map(|rule| (site, rule)));
     }
     all.extend(sites.iter().flat_map(|&site| site.ranked(has_regexes).map(move |rule| (site, rule))));
-    all.order_by_cached_key(|(_, (rank, matches, _))| {
+    all.sort_by_cached_key(|(_, (rank, matches, _))| {
         Reverse((rank.clone(), matches.method.is_some(), matches.headers.len(), matches.query.len()))
     });
 

@@ -7,7 +7,6 @@ use std::net::{IpAddr, SocketAddr};
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
-use coracle_order::CollectOrdered as _;
 use serde::{Deserialize, Serialize};
 
 use crate::objects::words;
@@ -50,7 +49,7 @@ impl Translation {
     /// Reads the addresses of a node. `own_name` is that of the proxy's node.
     pub fn of_node(node: &Node, own_name: &str) -> Self {
         let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-        let addresses = entries.filter_map(|entry| entry.address.parse().ok()).collect_ordered();
+        let addresses = entries.filter_map(|entry| entry.address.parse().ok()).collect();
         Self(Source::Node { name: node.name().to_owned(), addresses, is_own: node.name() == own_name })
     }
 
@@ -75,13 +74,13 @@ impl Translation {
         let spec = service.spec.as_ref().filter(|spec| spec.type_.as_deref() != Some("ExternalName"))?;
         let all = || spec.ports.iter().flatten();
         let external_ips: BTreeSet<IpAddr> =
-            spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok()).collect_ordered();
+            spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok()).collect();
         let node_ports = BTreeSet::from_iter(all().filter_map(|it| tcp_port(it.protocol.as_deref(), it.node_port?)));
         if external_ips.is_empty() && node_ports.is_empty() {
             return None;
         }
 
-        let ports = all().filter_map(|it| tcp_port(it.protocol.as_deref(), it.port)).collect_ordered();
+        let ports = all().filter_map(|it| tcp_port(it.protocol.as_deref(), it.port)).collect();
         let guests = words(service.annotation(SHARE_ANNOTATION).unwrap_or_default());
         let namespaces = guests.chain([service.namespace()]).map(str::to_owned).collect();
         Some(Self(Source::Service { namespaces, external_ips, ports, node_ports }))

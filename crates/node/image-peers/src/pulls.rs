@@ -23,7 +23,6 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_client::{Api, Body, Client, ClientConfig, ListParams, full_body};
 use coracle_image::{Chunks, Digest, LayerExchange, LayerState, SharedImage, SharedPull};
-use coracle_order::Order as _;
 use coracle_tasks::{locked, warn_limited};
 use coracle_well_known::names;
 use futures::StreamExt as _;
@@ -127,7 +126,7 @@ impl Exchange {
             None => Vec::new(),
         };
         trackers.retain(|it| self.tracker.is_none() || it.name < self.node_name);
-        trackers.order_by(|one, other| one.name.cmp(&other.name));
+        trackers.sort_by(|one, other| one.name.cmp(&other.name));
         let path = format!("peers?key={key}&node={}", self.node_name);
         for Kubelet { name, socket } in trackers {
             // One that is avoided as a source of layers is still asked.

@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex};
 use coracle_api_types::k8s_openapi::api::core::v1::Pod;
 use coracle_client::{Api, Body, BoxError, Client, ListParams, full_body};
 use coracle_image::{Digest, ImageRecord, ImageStore};
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::{blocking, locked};
 use futures::StreamExt as _;
 use http::{Response, StatusCode, Uri};
@@ -61,8 +60,7 @@ impl Server {
         uri: &Uri,
         is_public: &(dyn Fn(&str, &str) -> bool + Sync),
     ) -> Response<Body> {
-        let query =
-            Query(form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned().collect_ordered());
+        let query = Query(form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned().collect());
         let result = self.route(caller, uri.path().trim_start_matches("/images/"), &query, is_public).await;
         let (status, body) =
             result.map_or_else(|(status, text)| (status, full_body(text)), |body| (StatusCode::OK, body));

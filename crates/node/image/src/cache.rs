@@ -8,7 +8,6 @@ use std::time::{Duration, SystemTime};
 
 use coracle_files::{Durability, Replace};
 use coracle_host::{Context, fs as host_fs};
-use coracle_order::{CollectOrdered as _, Order as _};
 use serde::{Deserialize, Serialize};
 
 use crate::bases::Base;
@@ -122,7 +121,7 @@ impl ImageStore {
     fn expire_contexts(&self) -> Result<()> {
         let mut contexts = list(&self.dir().join(MOUNTS_DIR))?;
         contexts.retain(|entry| entry.file_name().to_string_lossy().starts_with(CONTEXT_PREFIX));
-        contexts.order_by_cached_key(|entry| entry.metadata().and_then(|it| it.modified()).ok());
+        contexts.sort_by_cached_key(|entry| entry.metadata().and_then(|it| it.modified()).ok());
 
         let locks = Locks::new(self.dir())?;
         for (newer, entry) in contexts.iter().rev().enumerate() {
@@ -144,14 +143,13 @@ impl ImageStore {
             records.push(CacheRecord { id, kind, bytes, used_at: last_use(&entry), paths: vec![entry.path()] });
         }
 
-        records.order_by_key(|record| record.used_at);
+        records.sort_by_key(|record| record.used_at);
         Ok(records)
     }
 
     fn step_records(&self) -> Result<Vec<CacheRecord>> {
         self.expire_cache()?;
-        let shared: BTreeSet<Digest> =
-            self.list().iter().flat_map(|image| image.layers.iter().cloned()).collect_ordered();
+        let shared: BTreeSet<Digest> = self.list().iter().flat_map(|image| image.layers.iter().cloned()).collect();
         let size = |id: Digest| self.layer_dirs(&[id]).iter().map(|dir| host_fs::disk_usage(dir).0).sum::<u64>();
 
         let mut records = BTreeMap::new();
@@ -189,7 +187,7 @@ impl ImageStore {
 
     /// Returns the bytes of each cache mount by its directory, and of each cached layer that no image has by its ID.
     pub fn build_cache_usage(&self) -> Result<BTreeMap<String, u64>> {
-        Ok(self.cache_records()?.into_iter().filter_map(|record| Some((record.id, record.bytes?))).collect_ordered())
+        Ok(self.cache_records()?.into_iter().filter_map(|record| Some((record.id, record.bytes?))).collect())
     }
 
     /// Returns an entry and marks it as used. One that is unreadable is a cache miss.

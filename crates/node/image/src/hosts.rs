@@ -9,7 +9,6 @@ use std::time::Duration;
 use coracle_host::Context;
 use coracle_http_client::TlsOptions;
 use coracle_http_client::url::{self, Origin};
-use coracle_order::Order as _;
 use http::header::{HeaderName, HeaderValue};
 use http::{HeaderMap, Uri};
 use toml_edit::{DocumentMut, Item, TableLike, Value};
@@ -139,7 +138,7 @@ fn load_host_dir(dir: &Path) -> Result<Vec<Endpoint>> {
 fn certificate_files(dir: &Path) -> Result<TlsOptions> {
     let entries = std::fs::read_dir(dir).context(|| format!("list {}", dir.display()))?;
     let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).filter(|path| !path.is_dir()).collect();
-    files.order();
+    files.sort();
     let mut tls = TlsOptions::default();
     for file in files {
         match file.extension().and_then(|extension| extension.to_str()) {

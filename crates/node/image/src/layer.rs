@@ -12,7 +12,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use coracle_host::{Context, fs as host_fs};
-use coracle_order::CollectOrdered as _;
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, Timespec};
 
 use crate::archive::{Entry, Kind, Reader, unreadable};
@@ -82,8 +81,7 @@ pub(crate) fn unpack_beside(
     };
     // The digest covers whatever follows the trailer.
     let ((), diff_id) = pipeline::hashed(decompress(archive)?, hasher, |stream| unpacker.unpack_all(stream))?;
-    let (skipped_xattrs, directories) =
-        (unpacker.skipped_xattrs, unpacker.directory_times.into_keys().collect_ordered());
+    let (skipped_xattrs, directories) = (unpacker.skipped_xattrs, unpacker.directory_times.into_keys().collect());
     Ok(Unpacked { diff_id, skipped_xattrs, directories })
 }
 

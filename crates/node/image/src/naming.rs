@@ -3,8 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use coracle_order::CollectOrdered as _;
-
 use crate::{Error, Reference, Result};
 
 /// Annotations that carry a name, the more complete one first. Source: OCI image specification, annotations;
@@ -43,8 +41,7 @@ impl Naming {
         if embedded.is_empty() {
             return Ok(self.apply_override(None).into_iter().collect());
         }
-        let names: BTreeSet<_> =
-            embedded.into_iter().filter_map(|name| self.apply_override(Some(name))).collect_ordered();
+        let names: BTreeSet<_> = embedded.into_iter().filter_map(|name| self.apply_override(Some(name))).collect();
         Ok(names.into_iter().collect())
     }
 

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use coracle_host::{Context, fs as host_fs};
-use coracle_order::Order as _;
 use rustix::fs::{Dir, FileType, Mode, OFlags, Stat};
 
 use crate::inode::{Node, file_type, is_whiteout};
@@ -143,7 +142,7 @@ impl TreeNode {
         let target = if kind == Kind::Symlink { self.node().read_link()? } else { PathBuf::new() };
         let mut metadata = self.node().metadata(&self.stat)?;
         metadata.xattrs.retain(|(name, _)| name != SELINUX_XATTR);
-        metadata.xattrs.order();
+        metadata.xattrs.sort();
         Ok(Entry {
             kind,
             path: path.as_os_str().as_bytes().to_vec(),

@@ -12,7 +12,6 @@ use coracle_api_types::Object;
 use coracle_client::Informer;
 use coracle_devices::Devices;
 use coracle_host::lsm::is_apparmor_enabled;
-use coracle_order::Order as _;
 use coracle_plan_pods::admission::{NodeState, Rejection, admit, preemption_victims};
 use coracle_plan_pods::resize::{retry_order, same_resources, with_reported_resources, with_resources_of};
 use coracle_plan_pods::{Ended, KillReason, grace_seconds};
@@ -338,7 +337,7 @@ impl State {
     fn reserve_deferred(&mut self, node: &Node, pressure: &[&str]) -> Vec<String> {
         let mut waiting = self.deferred.clone();
         waiting.retain(|pod| !self.reserved.contains_key(pod.uid()));
-        waiting.order_by_cached_key(|pod| retry_order(pod));
+        waiting.sort_by_cached_key(|pod| retry_order(pod));
         for pod in waiting {
             if self.check(&pod, node, pressure).is_ok()
                 && let Some(earlier) = self.pods.insert(pod.uid().to_owned(), pod)

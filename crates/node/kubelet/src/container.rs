@@ -13,7 +13,6 @@ use coracle_cri::{
     ContainerConfig, ContainerMetadata, ContainerState, Device, Image, LinuxContainerConfig, Mount, MountPropagation,
     NamespaceMode,
 };
-use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::content::Part;
 use coracle_plan_pods::expansion::{self, Environment, expand_all, expand_with};
 use coracle_plan_pods::{grace_seconds, resources, spec_hash};
@@ -135,7 +134,7 @@ fn annotations(inputs: &ContainerInputs<'_>) -> BTreeMap<String, String> {
         (ANNOTATION_MESSAGE_POLICY, policy.to_owned()),
         (ANNOTATION_GRACE, grace.to_string()),
     ];
-    list.into_iter().map(|(key, value)| (key.to_owned(), value)).collect_ordered()
+    list.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 fn message_path(container: &Container) -> &str {

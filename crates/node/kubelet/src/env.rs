@@ -7,7 +7,6 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_budget::{Allowance, Fault};
 use coracle_host::fs as host_fs;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::admission::is_static;
 use coracle_plan_pods::expansion::{self, Environment, expand};
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, FileKeySelector, Pod, Service};
@@ -200,7 +199,7 @@ fn service_environment(services: &[std::sync::Arc<Service>], namespace: &str, li
     // So many variables already exceed any allowance.
     let count_max = expansion::CONTAINER_BYTES_MAX / VARIABLE_BYTES;
     let variables = linked.values().flat_map(|service| variables_of(service)).take(count_max);
-    variables.map(|(name, value)| (name, value.into_bytes())).collect_ordered()
+    variables.map(|(name, value)| (name, value.into_bytes())).collect()
 }
 
 fn variables_of(service: &Service) -> Vec<(String, String)> {

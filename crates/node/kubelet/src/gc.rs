@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Instant;
 
 use coracle_cri::ContainerState;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::gc::UnusedImage;
 use coracle_tasks::warn_limited;
 
@@ -55,7 +54,7 @@ async fn collect_containers(ctx: &Context, exits: &mut BTreeMap<String, Instant>
     let snapshots = ctx.workers.snapshots();
     let pods: Vec<_> = snapshots.values().map(|snapshot| &*snapshot.runtime).collect();
     let dead = pods.iter().flat_map(|pod| &pod.containers).filter(|each| each.state == ContainerState::Exited);
-    *exits = dead.map(|each| (each.id.clone(), exits.get(&each.id).copied().unwrap_or(now))).collect_ordered();
+    *exits = dead.map(|each| (each.id.clone(), exits.get(&each.id).copied().unwrap_or(now))).collect();
     let excess = policy.excess(&pods, &|id| exits.get(id).map(|exit| now - *exit).unwrap_or_default());
     for container in excess {
         cleanup::remove_dead_container(ctx, container).await;

@@ -6,8 +6,6 @@ mod rotate;
 
 use std::path::{Path, PathBuf};
 
-use coracle_order::Order as _;
-
 pub(crate) use follow::{LogQuery, stream};
 pub(crate) use rotate::rotate_all;
 
@@ -60,6 +58,6 @@ pub(crate) fn rotated(path: &Path) -> Vec<PathBuf> {
         .filter(|entry| entry.file_name().to_str().is_some_and(|name| name.starts_with(&prefix)))
         .map(|entry| entry.path())
         .collect();
-    found.order();
+    found.sort();
     found
 }

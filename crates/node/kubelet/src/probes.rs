@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_budget::{Allowance, Fault};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::expansion::{Environment, expand_all};
 use coracle_plan_pods::{DueProbe, ProbeKind, ProbeRun, ProbeVerdict};
 use coracle_tasks::Task;
@@ -222,7 +221,7 @@ const COMMAND_BYTES_MAX: usize = 256 << 10;
 fn expand_command(command: &[String], container: &Container) -> Result<Vec<String>, Fault> {
     let variables = container.env.iter().flatten();
     let env: Environment =
-        variables.map(|var| (var.name.clone(), var.value.clone().unwrap_or_default().into())).collect_ordered();
+        variables.map(|var| (var.name.clone(), var.value.clone().unwrap_or_default().into())).collect();
     let words = expand_all(command, &env, &mut Allowance::new(COMMAND_BYTES_MAX))?;
     Ok(words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect())
 }

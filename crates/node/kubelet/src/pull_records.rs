@@ -9,7 +9,6 @@ use coracle_api_types::Object;
 use coracle_cri::{AuthConfig, Image};
 use coracle_host::fs::replace;
 use coracle_keyring::{Credentials, repository};
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::locked;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -133,8 +132,7 @@ impl PullRecords {
         let is_damaged = stored.is_none();
         // Without records, any image that was not preloaded may be private, so its next user pulls it again.
         let pulled = present.iter().filter(|image| !image.pinned && !image.repo_digests.is_empty());
-        let records =
-            stored.unwrap_or_else(|| pulled.map(|image| (image.id.clone(), BTreeMap::new())).collect_ordered());
+        let records = stored.unwrap_or_else(|| pulled.map(|image| (image.id.clone(), BTreeMap::new())).collect());
         let mut state = State { records, ..State::default() };
         state.records.retain(|id, _| present.iter().any(|image| image.id == *id));
         let interrupted = read::<Vec<String>>(&pulling_path(&path)).unwrap_or_default();
@@ -204,7 +202,7 @@ impl PullRecords {
     /// Drops the records of images that are not in `present`, which was listed after `pulls_ended` was read. It does
     /// nothing if a pull has ended since, because that image would lose its record and be open to every pod.
     pub(crate) fn prune(&self, present: &[Image], pulls_ended: u64) {
-        let present: BTreeSet<&String> = present.iter().map(|image| &image.id).collect_ordered();
+        let present: BTreeSet<&String> = present.iter().map(|image| &image.id).collect();
         if locked(&self.state).records.keys().all(|id| present.contains(id)) {
             return;
         }

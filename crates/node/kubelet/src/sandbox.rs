@@ -7,7 +7,6 @@ use coracle_cri::{
     LinuxContainerResources, LinuxPodSandboxConfig, PodSandboxConfig, PodSandboxMetadata, PortMapping, Protocol,
     UserNamespace,
 };
-use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::{qos, resources};
 use k8s_openapi::api::core::v1::{ContainerPort, Pod, PodSpec};
 
@@ -23,7 +22,7 @@ pub(crate) const LABEL_CONTAINER_NAME: &str = "io.kubernetes.container.name";
 /// Returns the labels by which a restarted kubelet finds a pod's sandboxes and containers.
 pub(crate) fn labels(pod: &Pod) -> BTreeMap<String, String> {
     let pairs = [(LABEL_POD_NAME, pod.name()), (LABEL_POD_NAMESPACE, pod.namespace()), (LABEL_POD_UID, pod.uid())];
-    pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect_ordered()
+    pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
 /// Returns the directory of `Localhost` seccomp profiles.
@@ -115,7 +114,7 @@ pub(crate) async fn remove_cgroup(ctx: &Context, uid: &str) {
 /// Returns the pod's sysctls with their names normalized to dots.
 fn sysctls(spec: &PodSpec) -> BTreeMap<String, String> {
     let listed = spec.security_context.iter().flat_map(|context| context.sysctls.iter().flatten());
-    listed.map(|sysctl| (coracle_plan_pods::sysctls::sysctl_name(&sysctl.name), sysctl.value.clone())).collect_ordered()
+    listed.map(|sysctl| (coracle_plan_pods::sysctls::sysctl_name(&sysctl.name), sysctl.value.clone())).collect()
 }
 
 fn port_mappings(spec: &PodSpec) -> Vec<PortMapping> {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api_types::Object;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::RuntimePod;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::{Notify, watch};
@@ -197,7 +196,7 @@ impl Workers {
 
     /// Returns the snapshots of all pods by UID.
     pub(crate) fn snapshots(&self) -> BTreeMap<String, Snapshot> {
-        self.locked().iter().map(|(uid, inbox)| (uid.clone(), inbox.snapshot())).collect_ordered()
+        self.locked().iter().map(|(uid, inbox)| (uid.clone(), inbox.snapshot())).collect()
     }
 
     /// Finds a pod by name and, unless `uid` is empty, by UID.

@@ -13,7 +13,6 @@ use std::net::SocketAddr;
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_budget::{Cost, SET_ASIDE};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::node::{affinity_allows, conflicts_with_host, taints, tolerates};
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, ContainerPort, Node, Pod, PodSpec, Taint};
 
@@ -205,7 +204,7 @@ fn amounts(list: &ResourceList) -> Amounts {
         let quantity = Quantity::parse(&amount.0).ok()?;
         Some((name.clone(), if name == "cpu" { quantity.milli_value() } else { quantity.value() }))
     });
-    parsed.collect_ordered()
+    parsed.collect()
 }
 
 fn check_resources(pod: &Pod, node_state: &NodeState<'_>) -> Result<(), Rejection> {

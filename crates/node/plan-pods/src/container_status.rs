@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use coracle_cri::{ContainerState as State, ContainerStatus as RuntimeStatus};
-use coracle_order::{CollectOrdered as _, Order as _};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus,
@@ -39,7 +38,7 @@ pub(crate) enum Lifecycle {
 pub(crate) type ByName<'a> = BTreeMap<&'a str, &'a ContainerStatus>;
 
 pub(crate) fn by_name<'a>(statuses: impl Iterator<Item = &'a ContainerStatus>) -> ByName<'a> {
-    statuses.map(|status| (status.name.as_str(), status)).collect_ordered()
+    statuses.map(|status| (status.name.as_str(), status)).collect()
 }
 
 /// Returns the statuses of one list of containers: init containers in spec order, others by name.
@@ -65,7 +64,7 @@ pub(crate) fn statuses(
     });
     let mut all: Vec<ContainerStatus> = each.collect();
     if kind != ContainerKind::Init {
-        all.order_by(|a, b| a.name.cmp(&b.name));
+        all.sort_by(|a, b| a.name.cmp(&b.name));
     }
     all
 }

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use coracle_cri::{ContainerState, ContainerStatus, Image};
-use coracle_order::{CollectOrdered as _, Order as _};
 
 use crate::RuntimePod;
 use crate::eviction::PolicyError;
@@ -84,10 +83,7 @@ impl ImageAges {
     /// The images that are `present` at the start have reached the minimum age.
     #[must_use]
     pub fn new(present: &[Image], now: Instant) -> Self {
-        Self {
-            started: now,
-            records: present.iter().map(|image| (image.id.clone(), ImageAge::default())).collect_ordered(),
-        }
+        Self { started: now, records: present.iter().map(|image| (image.id.clone(), ImageAge::default())).collect() }
     }
 
     /// Records that a container is about to use an image.
@@ -124,7 +120,7 @@ impl ImageAges {
             let is_expired = !policy.age_max.is_zero() && idle > policy.age_max;
             unused.push((*age, UnusedImage { id: image.id.clone(), size: image.size, is_expired }));
         }
-        unused.order_by_key(|(age, _)| *age);
+        unused.sort_by_key(|(age, _)| *age);
         unused.into_iter().map(|(_, image)| image).collect()
     }
 }
@@ -165,7 +161,7 @@ impl ContainerGcPolicy {
                 }
             }
         }
-        kept.order_by_key(|container| std::cmp::Reverse(age(&container.id)));
+        kept.sort_by_key(|container| std::cmp::Reverse(age(&container.id)));
         let above_total = self.total_max.map_or(0, |max| (dead - excess.len()).saturating_sub(max));
         excess.extend(kept.into_iter().take(above_total));
         excess

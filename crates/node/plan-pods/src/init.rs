@@ -1,7 +1,6 @@
 //! Plans init containers and sidecars in order.
 
 use coracle_cri::{ContainerState, ContainerStatus};
-use coracle_order::Order as _;
 use k8s_openapi::api::core::v1::Container;
 
 use crate::plan::{ContainerKind, Outlook, Plan, kill_unknown, may_run_again, plan_container, plan_update, start_of};
@@ -55,7 +54,7 @@ pub(crate) fn plan_init(view: &View<'_>, plan: &mut Plan) -> bool {
     if !past {
         starts.push(0);
     }
-    starts.order();
+    starts.sort();
     starts.dedup();
     let starts = starts.iter().filter_map(|&index| all.get(index));
     plan.start.extend(starts.map(|container| start_of(view, ContainerKind::Init, container)));

@@ -5,7 +5,6 @@
 
 use coracle_cri::ContainerState;
 use coracle_json::{Map, Value};
-use coracle_order::CollectOrdered as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodStatus, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -136,7 +135,7 @@ pub fn with_reported_resources(pod: &Pod) -> Pod {
             // The status also has the containers' totals, which are no pod-level resources.
             let names = desired.take().unwrap_or_default().into_keys();
             let known = names.filter_map(|name| Some((name.clone(), reported.as_ref()?.get(&name)?.clone())));
-            *desired = Some(known.collect_ordered::<ResourceList>()).filter(|list| !list.is_empty());
+            *desired = Some(known.collect::<ResourceList>()).filter(|list| !list.is_empty());
         }
     }
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {

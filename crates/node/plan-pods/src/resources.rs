@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::Quantity;
 use coracle_cri::LinuxContainerResources;
-use coracle_order::CollectOrdered as _;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
@@ -94,7 +93,7 @@ fn page_name(bytes: u64) -> String {
 
 /// Sets a limit of 0 for each of the page sizes, in bytes, that has none. Source: kubelet `GetHugepageLimitsFromResources`.
 pub fn forbid_other_huge_pages(resources: &mut LinuxContainerResources, sizes: &[u64]) {
-    let mut limits: BTreeMap<String, u64> = sizes.iter().map(|size| (page_name(*size), 0)).collect_ordered();
+    let mut limits: BTreeMap<String, u64> = sizes.iter().map(|size| (page_name(*size), 0)).collect();
     limits.extend(std::mem::take(&mut resources.hugepage_limits));
     resources.hugepage_limits = limits.into_iter().collect();
 }
@@ -199,8 +198,7 @@ pub fn pod_requests(pod: &Pod) -> ResourceList {
         } else {
             // For other resources, the sidecars alone never exceed the total.
             let names = requested.into_iter().flat_map(BTreeMap::keys);
-            let mut together =
-                Sums(names.filter_map(|name| Some((name.clone(), *sidecars.0.get(name)?))).collect_ordered());
+            let mut together = Sums(names.filter_map(|name| Some((name.clone(), *sidecars.0.get(name)?))).collect());
             together.add(requested);
             init_max.max(&together);
         }
@@ -212,7 +210,7 @@ pub fn pod_requests(pod: &Pod) -> ResourceList {
         }
     }
     running.add(spec.overhead.as_ref());
-    running.0.into_iter().map(|(name, quantity)| (name, ApiQuantity(quantity.to_string()))).collect_ordered()
+    running.0.into_iter().map(|(name, quantity)| (name, ApiQuantity(quantity.to_string()))).collect()
 }
 
 #[derive(Clone, Default)]

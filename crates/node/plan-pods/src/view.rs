@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use coracle_cri::{ContainerState, ContainerStatus, PodSandboxStatus, SandboxState};
-use coracle_order::Order as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
 
@@ -58,10 +57,10 @@ impl RuntimePod {
     /// Sorts sandboxes, and the runs of each container, newest first. Creation times only break ties, because the wall
     /// clock may have been set back.
     pub fn sort(&mut self) {
-        self.sandboxes.order_by_key(|sandbox| {
+        self.sandboxes.sort_by_key(|sandbox| {
             (std::cmp::Reverse(sandbox.metadata.attempt), std::cmp::Reverse(sandbox.created_at))
         });
-        self.containers.order_by_key(|container| {
+        self.containers.sort_by_key(|container| {
             // A container that was never started shares its attempt with its replacement.
             let has_started = container.state != ContainerState::Created;
             std::cmp::Reverse((container.metadata.attempt, has_started, container.created_at))

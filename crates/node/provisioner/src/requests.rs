@@ -10,7 +10,6 @@ use std::path::Path;
 pub(crate) use coracle_api_access::admission::node_isolation::VOLUME_REQUESTS as REQUESTS_ANNOTATION;
 use coracle_api_types::Object as _;
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 use coracle_well_known::{names, volume_dirs};
 use k8s_openapi::api::core::v1::Node;
 
@@ -113,7 +112,7 @@ fn entries<T>(node: &Node, annotation: &str, parse: impl Fn(&Value) -> Option<T>
         node.annotation(annotation).and_then(|text| coracle_json::from_slice(text.as_bytes()).ok());
     let all = all.iter().filter_map(Value::as_object).flatten();
     let named = all.filter(|(name, _)| Path::new(name.as_str()).file_name().is_some_and(|file| file == name.as_str()));
-    named.filter_map(|(name, value)| Some((name.clone(), parse(value)?))).collect_ordered()
+    named.filter_map(|(name, value)| Some((name.clone(), parse(value)?))).collect()
 }
 
 fn patch<T>(annotation: &str, entries: &BTreeMap<String, T>, encode: impl Fn(&str, &T) -> Value) -> Value {

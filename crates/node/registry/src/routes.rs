@@ -6,7 +6,6 @@ use std::time::Duration;
 use coracle_client::{Body, BoxError, full_body};
 use coracle_image::{Digest, Reference, Temporary};
 use coracle_json::json;
-use coracle_order::Order as _;
 use coracle_tasks::blocking;
 use futures::StreamExt as _;
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, LOCATION, RANGE};
@@ -126,7 +125,7 @@ fn send_tags(content: &Content, name: &Reference) -> Result<Response<Body>> {
     let prefix = format!("{}:", name.name());
     let images = content.own_images();
     let mut tags: Vec<&str> = images.iter().flat_map(|it| &it.tags).filter_map(|it| it.strip_prefix(&prefix)).collect();
-    tags.order();
+    tags.sort();
 
     let body = full_body(json!({"name": &name.repository, "tags": tags}).to_string());
     response(StatusCode::OK).header(CONTENT_TYPE, "application/json").body(body).map_err(Refusal::internal)

@@ -9,7 +9,6 @@ use coracle_api_meta::yaml;
 use coracle_cri::ContainerConfig;
 use coracle_host::cgroup::DeviceRule;
 use coracle_json::Value;
-use coracle_order::Order as _;
 use serde::Deserialize;
 
 use crate::prepare::{Prepared, check_target};
@@ -205,7 +204,7 @@ fn read_dir(dir: &Path) -> Vec<(PathBuf, Result<Spec, String>)> {
     let mut paths: Vec<PathBuf> =
         std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     paths.retain(|path| path.extension().is_some_and(|suffix| suffix == "json" || suffix == "yaml") && path.is_file());
-    paths.order();
+    paths.sort();
     paths.into_iter().map(|path| (path.clone(), read_spec(&path))).collect()
 }
 

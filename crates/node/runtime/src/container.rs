@@ -10,7 +10,6 @@ use coracle_cri::{
 };
 use coracle_host::{Context, fs as host_fs, info};
 use coracle_image::{Claim, ImageRecord};
-use coracle_order::Order as _;
 
 use crate::client::into_result;
 use crate::image_volumes;
@@ -79,7 +78,7 @@ impl Runtime {
         let dir = self.dirs.container(id);
         let anonymous = image_volumes::create(&image_config, &config, &prepared.spec.layers, &dir);
         prepared.spec.mounts.extend(anonymous.map_err(internal)?);
-        prepared.spec.mounts.order_by_key(|mount| mount.target.components().count());
+        prepared.spec.mounts.sort_by_key(|mount| mount.target.components().count());
         for name in ["", "upper", "work", "rootfs"] {
             create_public_dir(&dir.join(name)).map_err(internal)?;
         }

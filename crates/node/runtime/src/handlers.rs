@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use coracle_cri::{Error, PodSandboxConfig, Result, RuntimeFeatures, RuntimeHandler};
-use coracle_order::Order as _;
 
 use crate::runtime::Runtime;
 
@@ -20,7 +19,7 @@ impl Runtime {
         let mut all = Vec::from_iter(
             handlers.chain(configured.keys().map(|name| RuntimeHandler { name: name.clone(), features })),
         );
-        all.order_by_key(|handler| !handler.name.is_empty());
+        all.sort_by_key(|handler| !handler.name.is_empty());
         all
     }
 

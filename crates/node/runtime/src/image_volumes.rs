@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use coracle_cri::ContainerConfig;
 use coracle_host::{Result, fs as host_fs};
 use coracle_image::ImageConfig;
-use coracle_order::CollectOrdered as _;
 
 use crate::prepare::clean_path;
 use crate::records::create_public_dir;
@@ -48,8 +47,7 @@ pub(crate) fn create(
 
 /// Returns the image's volume paths, cleaned, except `/` and those where the container has a mount of its own.
 fn targets(image: &ImageConfig, config: &ContainerConfig) -> BTreeSet<PathBuf> {
-    let mut targets: BTreeSet<_> =
-        image.config.volumes.keys().map(|path| clean_path(Path::new(path))).collect_ordered();
+    let mut targets: BTreeSet<_> = image.config.volumes.keys().map(|path| clean_path(Path::new(path))).collect();
     for path in config.mounts.iter().map(|mount| mount.container_path.as_str()).chain(["/"]) {
         targets.remove(&clean_path(Path::new(path)));
     }

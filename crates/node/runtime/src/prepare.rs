@@ -9,7 +9,6 @@ use coracle_host::cgroup::{DeviceRule, Limits};
 use coracle_host::userns::{IdMap, IdRange};
 use coracle_host::{Context, fs as host_fs, rootless};
 use coracle_image::{ImageConfig, ImageRecord, ImageStore};
-use coracle_order::Order as _;
 
 use crate::records::Directories;
 use crate::spec::{ContainerSpec, DeviceSpec, MountSource, MountSpec, PidMode, ProcessSpec, Propagation, StopSpec};
@@ -235,7 +234,7 @@ fn mounts(request: &Request<'_>) -> Result<Vec<MountSpec>> {
         mounts.push(mount_spec(mount, request)?);
     }
     // Parents must be mounted before the mounts inside them.
-    mounts.order_by_key(|mount| mount.target.components().count());
+    mounts.sort_by_key(|mount| mount.target.components().count());
     Ok(mounts)
 }
 

@@ -11,7 +11,6 @@ use coracle_host::cgroup::Cgroups;
 use coracle_host::mount::{self, Attributes};
 use coracle_host::{Context, info};
 use coracle_image::{Digest, ImageStore};
-use coracle_order::CollectOrdered as _;
 use tokio::sync::{broadcast, watch};
 
 use crate::client::ShimClient;
@@ -185,7 +184,7 @@ impl Runtime {
     /// Returns the layers that existing containers use.
     pub(crate) fn layers_in_use(&self) -> BTreeSet<Digest> {
         let state = self.state();
-        state.containers.values().flat_map(|container| container.record.layers.iter().cloned()).collect_ordered()
+        state.containers.values().flat_map(|container| container.record.layers.iter().cloned()).collect()
     }
 
     pub(crate) fn emit(&self, event: RuntimeEvent) {

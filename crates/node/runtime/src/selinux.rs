@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use coracle_cri::{ContainerSecurityContext, Error, PodSandboxConfig, Result};
-use coracle_order::CollectOrdered as _;
 use coracle_selinux::{Labels, Options, Pool, files, free_level, policy};
 
 use crate::runtime::{Runtime, internal};
@@ -97,7 +96,7 @@ fn for_sandbox(of_policy: &Labels, id: &str, config: &PodSandboxConfig, held: &[
         options.level = match held.iter().find(|held| held.chosen_for.as_deref() == Some(uid)) {
             Some(earlier) => earlier.level.clone(),
             None => {
-                let used: BTreeSet<&str> = held.iter().map(|held| held.level.as_str()).collect_ordered();
+                let used: BTreeSet<&str> = held.iter().map(|held| held.level.as_str()).collect();
                 free_level(if uid.is_empty() { id } else { uid }, Pool::Pods, &used).map_err(internal)?
             }
         };

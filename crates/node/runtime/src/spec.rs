@@ -8,7 +8,6 @@ use coracle_cri::MountPropagation;
 use coracle_host::caps::Caps;
 use coracle_host::seccomp::Instruction;
 use coracle_host::userns::IdMap;
-use coracle_order::CollectOrdered as _;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Cause, Failure};
@@ -214,7 +213,7 @@ impl ProcessSpec {
     pub fn exact_environment(&self) -> Vec<&[u8]> {
         // By the whole entry, because a CDI device or an exec may have replaced the value.
         let binary = self.binary_environment.iter().map(|bytes| (String::from_utf8_lossy(bytes), bytes.as_slice()));
-        let exact: std::collections::BTreeMap<_, _> = binary.collect_ordered();
+        let exact: std::collections::BTreeMap<_, _> = binary.collect();
         self.environment.iter().map(|entry| exact.get(entry.as_str()).copied().unwrap_or(entry.as_bytes())).collect()
     }
 }

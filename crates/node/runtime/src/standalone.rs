@@ -15,7 +15,6 @@ use coracle_cri::{ContainerConfig, Error, NamespaceMode, Result};
 use coracle_host::cgroup::{Cgroups, DeviceRule};
 use coracle_host::{Context as _, caps};
 use coracle_image::ImageConfig;
-use coracle_order::Order as _;
 
 pub use self::client::{Exec, Exit, Shim, Streams};
 pub use self::root::{Mount, MountSource, Root, enter_running};
@@ -135,7 +134,7 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
     for group in &container.groups {
         user.groups.push(tables.group(group).map_err(Error::InvalidArgument)?);
     }
-    user.groups.order();
+    user.groups.sort();
     user.groups.dedup();
     let own_caps = caps::effective().map_err(internal)?;
     let host = ProcessHost { hostname: &container.hostname, own_caps, instance: &container.instance };
@@ -173,7 +172,7 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
     let mut prepared = Prepared { spec, user, device_rules };
     crate::cdi::inject(config, &mut prepared)?;
     let Prepared { mut spec, device_rules, .. } = prepared;
-    spec.mounts.order_by_key(|mount| mount.target.components().count());
+    spec.mounts.sort_by_key(|mount| mount.target.components().count());
     group.set_devices(&device_rules).map_err(internal)?;
     if let Some(labels) = &container.selinux {
         crate::selinux::apply(labels, &mut spec, &[])?;

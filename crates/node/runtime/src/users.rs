@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use coracle_cri::ContainerSecurityContext;
 use coracle_host::{fs as host_fs, mount, rootless};
-use coracle_order::Order as _;
 
 /// Maximum bytes read from `/etc/passwd` or `/etc/group`.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -73,7 +72,7 @@ impl Tables {
         }
         // The primary group is also a supplementary group.
         user.groups.push(user.gid);
-        user.groups.order();
+        user.groups.sort();
         user.groups.dedup();
         user.groups.truncate(GROUPS_MAX);
         Ok(user)

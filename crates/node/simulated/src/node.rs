@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::Quantity;
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::SIMULATED_NODE_LABEL;
 use coracle_plan_core::time::seconds;
 use jiff::Timestamp;
@@ -49,7 +48,7 @@ pub(crate) fn is_applied(config: &Config, index: u32, node: &Node) -> bool {
 
 fn capacity(config: &Config) -> BTreeMap<&str, &str> {
     let given = config.capacity.iter().map(|(name, quantity)| (name.as_str(), quantity.as_str()));
-    CAPACITY_DEFAULT.into_iter().chain(given).collect_ordered()
+    CAPACITY_DEFAULT.into_iter().chain(given).collect()
 }
 
 pub(crate) fn status(config: &Config, now: Timestamp) -> Value {

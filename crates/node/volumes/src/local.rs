@@ -5,7 +5,6 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_order::Order as _;
 use coracle_well_known::volume_dirs;
 use serde::{Deserialize, Serialize};
 
@@ -68,7 +67,7 @@ impl Volumes {
         let containers = names_in(&self.containers_dir)?.into_iter().map(VolumeId::Container);
 
         let mut all: Vec<VolumeId> = claims.chain(containers).filter(|id| self.exists(id)).collect();
-        all.order();
+        all.sort();
         all.dedup();
         Ok(all)
     }

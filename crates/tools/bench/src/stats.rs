@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use coracle_order::Order as _;
-
 /// The results of one measurement.
 #[derive(Debug, Default)]
 pub struct Stats {
@@ -32,7 +30,7 @@ impl Stats {
     /// Returns the latency at `quantile` (0 to 1).
     #[must_use]
     pub fn percentile(&mut self, quantile: f64) -> Duration {
-        self.latencies.order();
+        self.latencies.sort();
         let last = self.latencies.len().saturating_sub(1);
         #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         let index = (last as f64 * quantile).round() as usize;

@@ -12,7 +12,6 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::Client;
 use coracle_host::socket_table::{self, TCP_LISTENING, UDP_UNCONNECTED};
 use coracle_kubectl::{forward_ports, items, start_command};
-use coracle_order::Order as _;
 use http_body_util::BodyExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -144,7 +143,7 @@ fn from_sockets(sockets: &[SocketAddr], address: SocketAddr) -> Listener {
         return Listener::Elsewhere(if ip.is_unspecified() { "IPv4 addresses".to_owned() } else { ip.to_string() });
     }
     let mut others: Vec<u16> = sockets.iter().filter(|it| accepts(it.ip())).map(SocketAddr::port).collect();
-    others.order();
+    others.sort();
     others.dedup();
     Listener::Nothing(others)
 }

@@ -11,7 +11,6 @@ use coracle_api_meta::{Gvr, ObjectExt as _, Value};
 use coracle_api_types::Object;
 use coracle_client::{DynamicApi, Error, WriteParams};
 use coracle_json::json;
-use coracle_order::Order as _;
 use coracle_plan_core::owner::controller_of;
 use coracle_plan_core::pod::node_name;
 use coracle_plan_core::select::{compile_opt, matches};
@@ -87,7 +86,7 @@ pub async fn what_if(connection: &Connection, mut documents: Vec<Document>, drai
         scenario.drain(node)?;
     }
     // The order of a manifest does not matter to workloads, whose controllers retry.
-    documents.order_by_key(|document| !PREREQUISITES.contains(&document.object.kind()));
+    documents.sort_by_key(|document| !PREREQUISITES.contains(&document.object.kind()));
     for mut document in documents {
         if scenario.defines(&document.object) {
             continue;
@@ -301,7 +300,7 @@ impl Scenario {
     }
 
     fn schedule(mut self) -> BTreeMap<String, Outcome> {
-        self.pods.order_by_key(|(_, pod)| std::cmp::Reverse(pod.spec.as_ref().and_then(|spec| spec.priority)));
+        self.pods.sort_by_key(|(_, pod)| std::cmp::Reverse(pod.spec.as_ref().and_then(|spec| spec.priority)));
         for (workload, pod) in self.pods {
             let outcome = self.outcomes.entry(workload).or_default();
             if !node_name(&pod).is_empty() {

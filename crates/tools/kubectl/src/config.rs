@@ -11,7 +11,6 @@ use clap::{Args, Subcommand};
 use coracle_api_meta::Value;
 use coracle_client::{Kubeconfig, Named};
 use coracle_json::json;
-use coracle_order::Order as _;
 
 use super::connection::{Flags, kubeconfig};
 use super::output::{Format, PrintFlags, padded};
@@ -272,7 +271,7 @@ fn contexts_table(config: &Kubeconfig, no_headers: bool) -> String {
         [marker.to_owned(), context.name.clone()].into_iter().chain(fields).collect::<Vec<_>>()
     };
     let mut rows: Vec<_> = config.contexts.iter().map(row).collect();
-    rows.order_by(|a, b| a[1].cmp(&b[1]));
+    rows.sort_by(|a, b| a[1].cmp(&b[1]));
     rows.insert(0, ["CURRENT", "NAME", "CLUSTER", "AUTHINFO", "NAMESPACE"].map(String::from).into());
     padded(&rows[usize::from(no_headers)..])
 }
@@ -366,7 +365,7 @@ impl View {
             config.current_context = name;
         }
         for kind in ["cluster", "context", "user"] {
-            entries(&mut config, kind).order_by(|a, b| a.name.cmp(&b.name));
+            entries(&mut config, kind).sort_by(|a, b| a.name.cmp(&b.name));
             for body in
                 entries(&mut config, kind).iter_mut().filter_map(|entry| entry.body.get_mut(kind)?.as_object_mut())
             {

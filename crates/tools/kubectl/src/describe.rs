@@ -13,7 +13,6 @@ use anyhow::Result;
 use clap::Args;
 use coracle_api_meta::{Gvr, LabelSelector, Value, object::ObjectExt as _};
 use coracle_client::{DynamicApi, ListParams};
-use coracle_order::Order as _;
 use jiff::Timestamp;
 
 pub use self::other::rule_lines;
@@ -235,7 +234,7 @@ async fn events(reader: &Reader<'_>, resource: &Resource, object: &Value) -> Str
     if events.is_empty() {
         return String::new();
     }
-    events.order_by_key(last_seen);
+    events.sort_by_key(last_seen);
     text.raw(0, "Events:");
     text.raw(0, "  Type\tReason\tAge\tFrom\tMessage");
     text.raw(1, "----\t------\t----\t----\t-------");

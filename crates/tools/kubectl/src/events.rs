@@ -4,7 +4,6 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
-use coracle_order::Order as _;
 use jiff::Timestamp;
 
 use crate::describe::event_age;
@@ -69,7 +68,7 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
 
     let mut events = listing.objects(&api).await?;
     events.retain(is_wanted);
-    events.order_by_key(last_seen);
+    events.sort_by_key(last_seen);
     match events.is_empty() {
         true if options.all_namespaces => eprintln!("No events found."),
         true => eprintln!("No events found in {} namespace.", session.namespace),

@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_api_meta::{Value, object::ObjectExt as _};
-use coracle_order::Order as _;
 
 use super::connection::Connection;
 use super::discovery::Discovery;
@@ -139,7 +138,7 @@ impl<'a> Text<'a> {
         ancestors.extend(name);
         let resolved = self.resolve(schema);
         let mut fields: Vec<_> = resolved.get("properties").and_then(Value::as_object).into_iter().flatten().collect();
-        fields.order_by(|a, b| a.0.cmp(b.0));
+        fields.sort_by(|a, b| a.0.cmp(b.0));
         for (field, schema) in fields {
             let required = items(resolved, "required").any(|required| required.as_str() == Some(field));
             self.field(field, schema, required, level * 2);

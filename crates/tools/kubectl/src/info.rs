@@ -5,7 +5,6 @@ use clap::Args;
 use coracle_api_meta::{Gvr, ObjectExt as _};
 use coracle_client::{DynamicApi, ListParams};
 use coracle_json::json;
-use coracle_order::Order as _;
 
 use super::connection::Connection;
 use super::discovery::{Discovery, Resource};
@@ -106,7 +105,7 @@ pub async fn api_versions(connection: &Connection) -> Result<()> {
     let groups = connection.client.get_json("/apis").await.map_err(kubectl_error)?;
     let versions = items(&groups["groups"]).iter().flat_map(|group| items(&group["versions"]));
     let mut versions: Vec<&str> = versions.map(|version| version.str_at(&["groupVersion"])).chain(["v1"]).collect();
-    versions.order();
+    versions.sort();
     println!("{}", versions.join("\n"));
     Ok(())
 }
@@ -120,7 +119,7 @@ pub async fn api_resources(connection: &Connection, options: &ResourcesOptions) 
             && options.verbs.iter().all(|verb| resource.verbs.contains(verb))
             && options.categories.iter().all(|name| resource.categories.contains(name))
     });
-    resources.order_by_key(|resource| match options.sort_by.as_deref() {
+    resources.sort_by_key(|resource| match options.sort_by.as_deref() {
         Some("kind") => (&resource.kind, &resource.gvr.resource),
         Some(_) => (&resource.gvr.resource, &resource.gvr.group),
         None => (&resource.gvr.group, &resource.gvr.resource),

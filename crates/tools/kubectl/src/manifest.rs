@@ -9,7 +9,6 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
 use coracle_api_meta::{Gvk, Value, object::ObjectExt as _, yaml};
 use coracle_http_client::Proxies;
-use coracle_order::Order as _;
 
 use super::connection::{Connection, is_path_segment};
 use super::discovery::{Discovery, Resource};
@@ -173,7 +172,7 @@ fn files(source: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
             found.push(path);
         }
     }
-    found.order();
+    found.sort();
     Ok(found)
 }
 

@@ -10,7 +10,6 @@ use clap::Args;
 use coracle_api_meta::{ObjectExt as _, Value, go_json};
 use coracle_format::{JsonPath, Template};
 use coracle_json::json;
-use coracle_order::Order as _;
 
 pub use self::columns::{Columns, columns_of, padded};
 use crate::fields::{items, items_mut, remove};
@@ -212,7 +211,7 @@ pub fn sorted(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
             let mut pairs: Vec<_> = fields.iter().collect();
-            pairs.order_by(|a, b| a.0.cmp(b.0));
+            pairs.sort_by(|a, b| a.0.cmp(b.0));
             Value::Object(pairs.into_iter().map(|(key, value)| (key.clone(), sorted(value))).collect())
         }
         Value::Array(items) => Value::Array(items.iter().map(sorted).collect()),

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
-use coracle_order::Order as _;
 
 const PREFIX: &str = "kubectl-";
 
@@ -73,7 +72,7 @@ fn all() -> Vec<(String, PathBuf)> {
         let entries = std::fs::read_dir(&dir).into_iter().flatten().flatten();
         let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
         names.retain(|name| name.starts_with(PREFIX) && !dir.join(name).is_dir());
-        names.order();
+        names.sort();
         found.extend(names.into_iter().map(|name| (name.clone(), dir.join(name))));
     }
     found

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_api_meta::{Value, object::ObjectExt as _};
-use coracle_order::Order as _;
 
 use crate::fields::{duration, items};
 use crate::listing::{Listing, RETRY_INTERVAL};
@@ -38,7 +37,7 @@ impl PodFlags {
         let started = Instant::now();
         loop {
             let mut pods = Listing::new(&selector, "").objects(&session.core("pods", object.namespace())).await?;
-            pods.order_by_key(|pod| Reverse((pod.meta_str("deletionTimestamp").is_empty(), readiness_rank(pod))));
+            pods.sort_by_key(|pod| Reverse((pod.meta_str("deletionTimestamp").is_empty(), readiness_rank(pod))));
             if !pods.is_empty() {
                 return Ok(pods);
             }

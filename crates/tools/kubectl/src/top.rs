@@ -6,7 +6,6 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 use coracle_api_meta::{Gvr, ObjectExt as _, Quantity, Value};
 use coracle_client::{DynamicApi, ListParams};
-use coracle_order::Order as _;
 
 use super::connection::Connection;
 use super::output::padded;
@@ -87,9 +86,9 @@ pub async fn run(connection: &crate::session::Session, command: &Command) -> Res
         connection.report_no_resources(matches!(command, Command::Pod { all_namespaces: false, .. }));
         return Ok(());
     }
-    rows.order();
+    rows.sort();
     if let Some(resource) = &options.sort_by {
-        rows.order_by_key(|(_, used)| Reverse(used[usize::from(resource == "memory")]));
+        rows.sort_by_key(|(_, used)| Reverse(used[usize::from(resource == "memory")]));
     }
     if matches!(command, Command::Pod { sum: true, .. }) {
         let total = [0, 1].map(|index| rows.iter().map(|(_, used)| used[index]).sum());

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, Status, Value};
-use coracle_order::CollectOrdered as _;
 
 use super::{Lookup, MIRROR_POD, Operation, Request, annotation, list};
 use crate::Attributes;
@@ -424,7 +423,7 @@ pub fn api_reference(pod: &Value) -> Option<&'static str> {
 fn forbidden_labels(node: &Value, old: &Value) -> Vec<String> {
     let get = |object: &Value, key: &str| object.labels().and_then(|labels| labels.get(key)).cloned();
     let keys = [node, old].into_iter().filter_map(|object| object.labels()).flat_map(|labels| labels.keys());
-    let changed: BTreeSet<&String> = keys.filter(|key| get(node, key) != get(old, key)).collect_ordered();
+    let changed: BTreeSet<&String> = keys.filter(|key| get(node, key) != get(old, key)).collect();
     changed.into_iter().filter(|key| is_restricted_node_label(key)).cloned().collect()
 }
 

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, Status, Value, names};
-use coracle_order::CollectOrdered as _;
 
 use super::plugins::Settings;
 use super::{Lookup, Request, annotation, ensure_object};
@@ -34,7 +33,7 @@ fn parse(text: &str) -> Result<Labels, Status> {
 
 fn pod_selector(pod: &Value) -> Labels {
     let all = pod.at(&["spec", "nodeSelector"]).and_then(Value::as_object).into_iter().flatten();
-    all.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect_ordered()
+    all.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect()
 }
 
 /// Returns the namespace's node selector, or the cluster default if it has no annotation.

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Map, Quantity, Value};
-use coracle_order::CollectOrdered as _;
 
 /// Parsing a quantity, and copying its name into a few lists.
 const STEPS_PER_QUANTITY: usize = 16;
@@ -20,7 +19,7 @@ impl ResourceList {
     #[must_use]
     pub fn parse(list: Option<&Value>) -> Self {
         let items = list.and_then(Value::as_object).into_iter().flatten();
-        Self(items.filter_map(|(name, value)| Some((name.clone(), quantity(value)?))).collect_ordered())
+        Self(items.filter_map(|(name, value)| Some((name.clone(), quantity(value)?))).collect())
     }
 
     #[must_use]
@@ -120,7 +119,7 @@ impl ResourceList {
 
 impl FromIterator<(String, Quantity)> for ResourceList {
     fn from_iter<I: IntoIterator<Item = (String, Quantity)>>(items: I) -> Self {
-        Self(items.into_iter().collect_ordered())
+        Self(items.into_iter().collect())
     }
 }
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Quantity, Status, Value};
-use coracle_order::Order as _;
 
 use super::{Lookup, Operation, Request, ResourceList, annotation, list, push, set};
 
@@ -21,7 +20,7 @@ const PROTECTED: [(&str, &str, &str); 3] = [
 
 /// Returns the newest object. Ties go to the first name in sort order.
 pub(super) fn newest(mut objects: Vec<Arc<Value>>) -> Option<Arc<Value>> {
-    objects.order_by(|a, b| {
+    objects.sort_by(|a, b| {
         let created = |object: &Value| object.meta_str("creationTimestamp").to_owned();
         created(b).cmp(&created(a)).then_with(|| a.name().cmp(b.name()))
     });

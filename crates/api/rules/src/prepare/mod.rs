@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use coracle_api_meta::{Map, ObjectExt, Value};
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 
 use crate::edit::{
     copy_field, copy_meta_field, ensure_object, items_mut, object_mut, remove_field, set_default, set_field,
@@ -234,7 +233,7 @@ pub fn resource_claim_status(new: &mut Value, old: &Value) {
     let device = |entry: &Value| ["driver", "pool", "device", "shareID"].map(|field| entry.str_at(&[field]).to_owned());
     let allocated = |claim: &Value| -> BTreeSet<[String; 4]> {
         let results = get_or_null(claim, &["status", "allocation", "devices", "results"]).as_array();
-        results.into_iter().flatten().map(device).collect_ordered()
+        results.into_iter().flatten().map(device).collect()
     };
     let (new_devices, old_devices) = (allocated(new), allocated(old));
     let Some(status) = object_mut(new, "status") else { return };

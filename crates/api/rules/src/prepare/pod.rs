@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::{Gate, KubeVersion, ObjectExt, Value, names};
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 
 use crate::edit::{copy_field, ensure_object, items_mut, object_mut, remove_field, set_default, set_field};
 use crate::equality::semantic_eq;
@@ -36,7 +35,7 @@ fn app_armor(pod: &mut Value) {
     let parse = |(key, value): (&String, &Value)| {
         Some((key.strip_prefix(profiles::APP_ARMOR)?.to_owned(), profiles::app_armor(value.as_str()?)?))
     };
-    let found: BTreeMap<String, Value> = pod.annotations().into_iter().flatten().filter_map(parse).collect_ordered();
+    let found: BTreeMap<String, Value> = pod.annotations().into_iter().flatten().filter_map(parse).collect();
     if found.is_empty() || pod.str_at(&["spec", "os", "name"]) == "windows" {
         return;
     }

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{Map, ObjectExt, Value};
-use coracle_order::CollectOrdered as _;
 
 use super::get_or_null;
 use crate::edit::{copy_field, ensure_object, items_mut, object_mut, remove_field, set_field};
@@ -162,8 +161,8 @@ fn ports(spec: &Value) -> Vec<Value> {
 fn keep_node_ports(spec: &mut Value, old_spec: &Value) {
     let old = ports(old_spec);
     // If names repeat, the last port wins.
-    let old: BTreeMap<&str, &Value> = old.iter().map(|port| (port.str_at(&["name"]), port)).collect_ordered();
-    let sent: BTreeSet<i64> = ports(spec).iter().map(node_port).filter(|port| *port != 0).collect_ordered();
+    let old: BTreeMap<&str, &Value> = old.iter().map(|port| (port.str_at(&["name"]), port)).collect();
+    let sent: BTreeSet<i64> = ports(spec).iter().map(node_port).filter(|port| *port != 0).collect();
     for port in items_mut(spec, "ports").filter(|port| node_port(port) == 0) {
         let Some(from) = old.get(port.str_at(&["name"])) else { continue };
         if node_port(from) != 0 && !sent.contains(&node_port(from)) {
@@ -176,7 +175,7 @@ fn keep_node_ports(spec: &mut Value, old_spec: &Value) {
 fn adds_no_node_ports(new: &Value, old: &Value) -> bool {
     let all = |service: &Value| -> BTreeSet<i64> {
         let list = service.get("spec").map(ports).unwrap_or_default();
-        list.iter().map(node_port).filter(|port| *port != 0).collect_ordered()
+        list.iter().map(node_port).filter(|port| *port != 0).collect()
     };
     all(new).is_subset(&all(old))
 }

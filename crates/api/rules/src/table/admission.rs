@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use coracle_api_meta::{ObjectExt, Value};
-use coracle_order::CollectOrdered as _;
 use jiff::Timestamp;
 
 use super::Column;
@@ -92,7 +91,7 @@ fn binding(object: &Value, now: Timestamp) -> Vec<Value> {
 fn selector_text(selector: &Value) -> String {
     let labels = selector.get("matchLabels").and_then(Value::as_object).into_iter().flatten();
     let labels: BTreeMap<&str, &str> =
-        labels.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default())).collect_ordered();
+        labels.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default())).collect();
     let labels: String = labels.iter().map(|(key, value)| format!("{key}: {value},")).collect();
     let terms = list(selector, &["matchExpressions"]).iter().map(|term| {
         let values: Vec<&str> = list(term, &["values"]).iter().filter_map(Value::as_str).collect();

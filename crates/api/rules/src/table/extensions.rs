@@ -1,7 +1,6 @@
 //! Printers for trust bundles, pod certificates, migrations and CRDs.
 
 use coracle_api_meta::{ObjectExt, Value};
-use coracle_order::Order as _;
 use jiff::Timestamp;
 
 use super::Column;
@@ -77,7 +76,7 @@ fn crd(crd: &Value, _: Timestamp) -> Vec<Value> {
         [version.str_at(&["name"]), if flag(version, &["storage"]) { "(storage)" } else { "" }].concat()
     };
     let mut versions: Vec<String> = served.map(label).collect();
-    versions.order();
+    versions.sort();
 
     let short_names: Vec<&str> = list(crd, &["spec", "names", "shortNames"]).iter().filter_map(Value::as_str).collect();
     vec![

@@ -1,7 +1,6 @@
 //! Printers for the core group and the smaller groups.
 
 use coracle_api_meta::{ObjectExt, Value};
-use coracle_order::Order as _;
 use jiff::Timestamp;
 
 use super::duration::{age, human, since};
@@ -95,7 +94,7 @@ fn load_balancer_addresses(object: &Value) -> String {
     let ingress = list(object, &["status", "loadBalancer", "ingress"]).iter();
     let mut names: Vec<&str> = ingress.map(|item| text_or(item, &["ip"], item.str_at(&["hostname"]))).collect();
     names.retain(|name| !name.is_empty());
-    names.order();
+    names.sort();
     names.dedup();
     names.join(",")
 }
@@ -242,7 +241,7 @@ fn roles(node: &Value) -> String {
         })
         .filter(|role| !role.is_empty())
         .collect();
-    roles.order();
+    roles.sort();
     roles.dedup();
     if roles.is_empty() { "<none>".to_owned() } else { roles.join(",") }
 }
@@ -329,7 +328,7 @@ fn quota(object: &Value, now: Timestamp) -> Vec<Value> {
     let (mut requests, mut limits) = (Vec::new(), Vec::new());
     let hard = object.at(&["status", "hard"]).and_then(Value::as_object).into_iter().flatten();
     let mut hard: Vec<(&String, &Value)> = hard.collect();
-    hard.order_by_key(|(name, _)| *name);
+    hard.sort_by_key(|(name, _)| *name);
     for (name, limit) in hard {
         let used = format_scalar(object.at(&["status", "used", name])).unwrap_or_else(|| "0".to_owned());
         let cell = format!("{name}: {used}/{}", format_scalar(Some(limit)).unwrap_or_default());

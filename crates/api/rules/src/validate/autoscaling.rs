@@ -1,7 +1,6 @@
 //! Validation of HPAs in both versions.
 
 use coracle_api_meta::{Gvk, ObjectExt, names};
-use coracle_order::Order as _;
 
 use super::pod::requirements;
 use crate::convert::convert;
@@ -128,7 +127,7 @@ fn metric(metric: &Cursor<'_>, errors: &mut Errors) {
         kind.required(errors, "must specify a metric source type");
     }
     let mut names: Vec<&str> = SOURCES.iter().map(|(name, _)| *name).collect();
-    names.order();
+    names.sort();
     kind.one_of(errors, &names);
     let present: Vec<&'static str> =
         SOURCES.iter().map(|(_, field)| *field).filter(|field| metric.has(field)).collect();

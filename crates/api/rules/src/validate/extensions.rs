@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use base64::Engine;
 use coracle_api_meta::{FieldError, FieldPath, Value, go_is_print, names};
-use coracle_order::Order as _;
 
 use super::webhook;
 use crate::cursor::{Cursor, Errors};
@@ -161,7 +160,7 @@ fn spec(spec: &Cursor<'_>, require_supported_version: bool, errors: &mut Errors)
         deprecation_warning(&version, errors);
     }
     let count = seen.len();
-    seen.order();
+    seen.sort();
     seen.dedup();
     if seen.len() != count {
         versions.invalid_as(errors, internal_versions(&versions), "must contain unique version names");

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{FieldError, Gate, Quantity, Value, names};
-use coracle_order::CollectOrdered as _;
 
 use super::pod::requirements::{is_extended, is_native};
 use super::pod::scheduling::node_selector;
@@ -122,7 +121,7 @@ fn requests_of<'v>(devices: &Cursor<'v>) -> Requests<'v> {
     requests
         .iter()
         .map(|request| (name(request), request.get("firstAvailable").items().iter().map(name).collect()))
-        .collect_ordered()
+        .collect()
 }
 
 fn claim_spec(spec: &Cursor<'_>, errors: &mut Errors) {

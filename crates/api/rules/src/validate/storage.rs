@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{FieldError, FieldPath, Gate, names};
-use coracle_order::CollectOrdered as _;
 
 use crate::cursor::{Cursor, Errors, IMMUTABLE, NON_NEGATIVE};
 use crate::edit::remove_field;
@@ -71,7 +70,7 @@ pub fn storage_class(class: &Cursor<'_>, errors: &mut Errors) {
         let expressions = term.get("matchLabelExpressions");
         let values = |item: &Cursor<'_>| item.get("values").strings().into_iter().map(str::to_owned).collect();
         let requirements: BTreeMap<String, BTreeSet<String>> =
-            expressions.items().iter().map(|item| (item.str_field("key").to_owned(), values(item))).collect_ordered();
+            expressions.items().iter().map(|item| (item.str_field("key").to_owned(), values(item))).collect();
         // Upstream reports an empty term as a duplicate.
         if requirements.is_empty() || !seen.insert(requirements) {
             expressions.duplicate_as(errors, "");
@@ -238,7 +237,7 @@ pub fn csi_node(node: &Cursor<'_>, errors: &mut Errors) {
 pub fn csi_node_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let (drivers, old_drivers) = (new.get_path("spec.drivers"), old.get_path("spec.drivers").items());
     let old_drivers: BTreeMap<&str, &Cursor<'_>> =
-        old_drivers.iter().map(|driver| (driver.str_field("name"), driver)).collect_ordered();
+        old_drivers.iter().map(|driver| (driver.str_field("name"), driver)).collect();
     for driver in drivers.items() {
         let Some(old_driver) = old_drivers.get(driver.str_field("name")) else { continue };
         let (mut new_value, mut old_value) = (driver.value().clone(), old_driver.value().clone());

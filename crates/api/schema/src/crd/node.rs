@@ -7,7 +7,6 @@ use coracle_api_meta::{
     regexp::{self, SizeBudget},
 };
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 use regex::Regex;
 
 use super::format;
@@ -85,7 +84,7 @@ impl Node {
             nullable: set("nullable"),
             described: !text("title").is_empty() || !text("description").is_empty(),
             default: schema.get("default").filter(|default| !default.is_null()).cloned(),
-            properties: properties.map(|(name, schema)| (name.clone(), Self::read(schema, budget))).collect_ordered(),
+            properties: properties.map(|(name, schema)| (name.clone(), Self::read(schema, budget))).collect(),
             items: schema["items"].is_object().then(|| Box::new(Self::read(&schema["items"], budget))),
             additional: match &schema["additionalProperties"] {
                 Value::Bool(allowed) => Some(Additional::Allowed(*allowed)),

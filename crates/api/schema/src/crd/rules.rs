@@ -9,7 +9,6 @@ use coracle_api_cel::{
     REQUEST_COST_MAX, Size, Ty, Val, compile as compile_cel,
 };
 use coracle_api_meta::{FieldError, FieldErrorKind, FieldPath, Value};
-use coracle_order::{CollectOrdered as _, Order as _};
 
 use super::{
     node::{Additional, Node},
@@ -73,7 +72,7 @@ pub(super) fn compile(node: &mut Node, path: &FieldPath, rule_cost_max: u64, env
     let mut compiler = Compiler { env, errors: Vec::new(), rule_cost_max, total: 0, costly: Vec::new() };
     compiler.node(node, path, Context { root: true, cardinality: Some(1), uncorrelatable_list: None });
     if compiler.total > CRD_COST_MAX {
-        compiler.costly.order_by(|(one, _), (other, _)| other.cmp(one));
+        compiler.costly.sort_by(|(one, _), (other, _)| other.cmp(one));
         for (_, path) in compiler.costly.drain(..).take(REPORTED_RULES_MAX) {
             let detail = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
             compiler.errors.push(FieldError::forbidden(&path, detail));
@@ -337,7 +336,7 @@ fn order(node: &Node) -> Order {
 
 fn object_type(node: &Node, is_resource: bool) -> Ty {
     let field_type = |(name, property): (&String, &Node)| Some((name.clone(), type_of(property, property.embedded)?));
-    let mut fields: BTreeMap<String, Ty> = node.properties.iter().filter_map(field_type).collect_ordered();
+    let mut fields: BTreeMap<String, Ty> = node.properties.iter().filter_map(field_type).collect();
     if is_resource {
         let names = ["name", "generateName"].map(|name| (name.to_owned(), name_type(node, name)));
         fields.insert("metadata".to_owned(), Ty::Object(Arc::new(RuleObjectType { fields: names.into() })));

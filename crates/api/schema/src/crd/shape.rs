@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use coracle_api_meta::{FieldError, FieldPath, Map, Value};
-use coracle_order::CollectOrdered as _;
 
 use super::{
     node::{Additional, Node},
@@ -234,7 +233,7 @@ fn map_duplicates(node: &Node, items: &[Value], path: &FieldPath, errors: &mut V
     let keys = |item: &Value| {
         let present = node.list_map_keys.iter().filter_map(|key| Some((key.clone(), item.get(key)?.clone())));
         // Sorted, as Go prints maps.
-        Value::Object(present.collect_ordered::<BTreeMap<_, _>>().into_iter().collect())
+        Value::Object(present.collect::<BTreeMap<_, _>>().into_iter().collect())
     };
     report_duplicates(items.iter().map(keys), path, errors);
 }

@@ -1,7 +1,6 @@
 //! Checks that a schema is structural: every validated value has a declared type.
 
 use coracle_api_meta::{FieldError, FieldPath};
-use coracle_order::Order as _;
 
 use super::node::{Additional, Checks, Node};
 use crate::Capped as _;
@@ -20,7 +19,7 @@ pub(super) fn check(node: &Node, path: &FieldPath) -> Vec<FieldError> {
     if let Some(checks) = &node.checks {
         check_completeness(checks, Some(node), path, path, &mut errors);
     }
-    errors.order_by_key(ToString::to_string);
+    errors.sort_by_key(ToString::to_string);
     errors
 }
 

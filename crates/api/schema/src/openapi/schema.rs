@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, VecDeque};
 
 use coracle_api_meta::{GroupVersion, Map, Value};
 use coracle_json::json;
-use coracle_order::Order as _;
 
 use super::{Dialect, describe};
 use crate::model::{Field, ListKind, MapKind, ScalarKind, Schemas, StructType, Type, TypeId};
@@ -132,7 +131,7 @@ impl Renderer<'_> {
         }
         let id = self.schemas.named(&ty.name);
         let mut kinds: Vec<_> = self.schemas.by_gvk.iter().filter(|(_, named)| Some(**named) == id).collect();
-        kinds.order();
+        kinds.sort();
         let kind =
             |gvk: &coracle_api_meta::Gvk| json!({ "group": gvk.group, "version": gvk.version, "kind": gvk.kind });
         kinds.into_iter().map(|(gvk, _)| kind(gvk)).collect()

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use coracle_api_meta::{Value, yaml};
 use coracle_json::json;
-use coracle_order::Order as _;
 
 use super::compat::{Flag, Translated};
 
@@ -146,7 +145,7 @@ fn drop_ins(root: &Path) -> Result<Vec<PathBuf>, String> {
     }
 
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "conf") && !path.is_dir());
-    paths.order();
+    paths.sort();
     Ok(paths)
 }
 

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use coracle_backup::{Key, Location, S3Options};
 use coracle_bootstrap::{DataDir, RunningFlags};
-use coracle_order::Order as _;
 
 const PREFIX: &str = "coracle-upgrade-";
 const KEPT_MAX: usize = 3;
@@ -18,7 +17,7 @@ pub(super) fn take(data_dir: &DataDir) -> Result<PathBuf> {
     let entries = created.and_then(|()| dir.read_dir()).with_context(|| format!("open {}", dir.display()))?;
     let number_of = |name: &str| name.strip_prefix(PREFIX)?.strip_suffix(".backup")?.parse::<u32>().ok();
     let mut numbers: Vec<u32> = entries.flatten().filter_map(|entry| number_of(entry.file_name().to_str()?)).collect();
-    numbers.order();
+    numbers.sort();
 
     let path_of = |number: u32| dir.join(format!("{PREFIX}{number}.backup"));
     let path = path_of(numbers.last().map_or(1, |last| last.saturating_add(1)));

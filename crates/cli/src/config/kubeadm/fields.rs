@@ -3,7 +3,6 @@
 use anyhow::{Context as _, Result, ensure};
 use coracle_api_meta::Value;
 use coracle_join::tokens;
-use coracle_order::Order as _;
 
 use super::components::Component;
 use super::{Reader, is_empty, scalar};
@@ -159,7 +158,7 @@ impl Reader<'_> {
         for (name, value) in fields.iter().filter(|(_, value)| !is_empty(value)) {
             let field = format!("bootstrapTokens[0].{name}");
             let mut items: Vec<&str> = value.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-            items.order();
+            items.sort();
             match name.as_str() {
                 "token" | "ttl" => {
                     let text = scalar(value);

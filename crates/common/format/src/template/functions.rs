@@ -4,7 +4,6 @@ use std::cmp::Ordering;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use coracle_json::Value;
-use coracle_order::Order as _;
 
 use crate::{Error, Result};
 
@@ -199,7 +198,7 @@ pub(super) fn print(value: &Value) -> String {
         Value::Array(items) => format!("[{}]", join(items, " ")),
         Value::Object(map) => {
             let mut entries: Vec<_> = map.iter().collect();
-            entries.order_by_key(|(key, _)| *key);
+            entries.sort_by_key(|(key, _)| *key);
             let entries: Vec<_> = entries.into_iter().map(|(key, value)| format!("{key}:{}", print(value))).collect();
             format!("map[{}]", entries.join(" "))
         }

@@ -2,8 +2,6 @@
 
 use std::path::{Component, Path};
 
-use coracle_order::Order as _;
-
 use super::{make_dir, read, write};
 use crate::mount::MountInfo;
 use crate::{Error, Result};
@@ -24,7 +22,7 @@ pub fn usable_mounts() -> Result<Vec<MountInfo>> {
 
     let mut mounts = crate::mount::mounts()?;
     mounts.retain(|info| is_whole(info) || (is_subtree(info) && !crate::rootless::is_active()));
-    mounts.order_by_key(|info| !is_whole(info));
+    mounts.sort_by_key(|info| !is_whole(info));
     Ok(mounts)
 }
 

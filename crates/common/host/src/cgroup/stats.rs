@@ -6,8 +6,6 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_order::CollectOrdered as _;
-
 use super::{Cgroup, Cgroups, processes, tracked};
 
 /// The unit of `cpuacct.stat`: `USER_HZ` is 100 on every supported architecture.
@@ -191,7 +189,7 @@ fn read_v1(read: impl Fn(&str, &str) -> String) -> Stats {
         writes: field(&operations, &format!("{device} Write")).unwrap_or(0),
     };
     let devices = bytes.lines().filter_map(|line| Some(line.split_once(" Read ")?.0));
-    let io = devices.filter_map(|device| Some((device_number(device)?, io_stats(device)))).collect_ordered();
+    let io = devices.filter_map(|device| Some((device_number(device)?, io_stats(device)))).collect();
     Stats { cpu, memory, io, ..Stats::default() }
 }
 
@@ -230,7 +228,7 @@ fn read_v2(read: impl Fn(&str, &str) -> String) -> Stats {
         };
         Some((device_number(line.split(' ').next()?)?, stats))
     };
-    Stats { cpu, memory, io: read("io", "io.stat").lines().filter_map(parse_io).collect_ordered(), ..Stats::default() }
+    Stats { cpu, memory, io: read("io", "io.stat").lines().filter_map(parse_io).collect(), ..Stats::default() }
 }
 
 fn parse_pressure(text: &str) -> Pressure {

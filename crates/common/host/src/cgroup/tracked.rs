@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use coracle_order::CollectOrdered as _;
 use rustix::thread::UnshareFlags;
 
 use super::subtree;
@@ -121,9 +120,8 @@ pub(super) fn clear(dir: &Path) -> Result<()> {
 
 fn members(dir: &Path, scan: impl FnOnce() -> Arc<Scan>) -> Vec<i32> {
     let groups = subtree(dir);
-    let mut pids: BTreeSet<i32> =
-        groups.iter().flat_map(|dir| added(dir)).filter_map(|(_, live)| live).collect_ordered();
-    let namespaces: BTreeSet<_> = groups.iter().filter_map(|dir| identity(&dir.join(NAMESPACE_FILE))).collect_ordered();
+    let mut pids: BTreeSet<i32> = groups.iter().flat_map(|dir| added(dir)).filter_map(|(_, live)| live).collect();
+    let namespaces: BTreeSet<_> = groups.iter().filter_map(|dir| identity(&dir.join(NAMESPACE_FILE))).collect();
     if !namespaces.is_empty() {
         pids.extend(scan().iter().filter(|(_, namespace)| namespaces.contains(namespace)).map(|(pid, _)| *pid));
     }

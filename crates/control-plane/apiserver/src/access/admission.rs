@@ -10,7 +10,6 @@ use coracle_api_access::admission::quota::LimitedResourceRule;
 use coracle_api_access::admission::{Plugin, Settings, TolerationSeconds, Tolerations, is_toleration};
 use coracle_api_meta::{FieldError, FieldPath, Value, names};
 use coracle_client::{ClientConfig, Kubeconfig};
-use coracle_order::CollectOrdered as _;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -342,7 +341,7 @@ impl Admission {
             Plugin::PodNodeSelector => {
                 let config: NodeSelectors = read_untyped(text, "podNodeSelectorPluginConfig")?;
                 let all = config.selectors.into_iter().map(|(name, text)| (name, text.unwrap_or_default()));
-                self.settings.node_selectors = all.collect_ordered();
+                self.settings.node_selectors = all.collect();
             }
             Plugin::PodTolerationRestriction => {
                 let lists: TolerationLists = read(text, "Configuration", &TOLERATIONS)?;

@@ -16,7 +16,6 @@ use coracle_api_policy::{
 };
 use coracle_api_schema::{Limits, builtin_of, decode_value};
 use coracle_json::json;
-use coracle_order::Order as _;
 use coracle_store::{Entry, Store};
 use sha2::{Digest, Sha256};
 
@@ -207,7 +206,7 @@ impl<P: Send + Sync + 'static> PolicySet<P> {
         let bound = Derived::new(&[policies, bindings], move |store| {
             let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
             let mut policies = stored(store, policies);
-            policies.order_by(|a, b| a.name().cmp(b.name()));
+            policies.sort_by(|a, b| a.name().cmp(b.name()));
             let bindings = stored(store, bindings);
             let bound: Vec<Bound<P>> = policies
                 .into_iter()

@@ -4,8 +4,6 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use coracle_order::Order as _;
-
 use super::services::ApiService;
 use super::{GROUP, priorities};
 use crate::registry::resources::version_rank;
@@ -60,7 +58,7 @@ pub(crate) fn groups(server: &Server) -> Vec<Group> {
 fn sorted(mut entries: Vec<Entry>) -> Vec<Group> {
     let is_pinned = |entry: &Entry| entry.group.is_empty() || entry.group == GROUP;
     let name = |entry: &Entry| format!("{}.{}", entry.version, entry.group);
-    entries.order_by_cached_key(|entry| {
+    entries.sort_by_cached_key(|entry| {
         (!entry.group.is_empty(), !is_pinned(entry), Reverse(entry.priorities.0), name(entry))
     });
     let mut groups: Vec<(String, Vec<Entry>)> = Vec::new();
@@ -71,7 +69,7 @@ fn sorted(mut entries: Vec<Entry>) -> Vec<Group> {
         }
     }
     let groups = groups.into_iter().map(|(name, mut versions)| {
-        versions.order_by_key(|entry| (Reverse(entry.priorities.1), Reverse(version_rank(&entry.version))));
+        versions.sort_by_key(|entry| (Reverse(entry.priorities.1), Reverse(version_rank(&entry.version))));
         Group { name, versions: versions.into_iter().map(|entry| (entry.version, entry.source)).collect() }
     });
     groups.collect()

@@ -8,7 +8,6 @@ use std::sync::{Arc, Weak};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 use tokio_util::sync::CancellationToken;
 
 use super::services::MANAGED;
@@ -40,7 +39,7 @@ pub(crate) fn built_in_services(server: &Server) -> Vec<Value> {
     let resources = server.resources();
     let built_in = resources.all().iter().filter(|resource| resource.custom.is_none());
     let versions: BTreeSet<(&str, &str)> =
-        built_in.map(|resource| (resource.group.as_str(), resource.version.as_str())).collect_ordered();
+        built_in.map(|resource| (resource.group.as_str(), resource.version.as_str())).collect();
     let desired = versions.into_iter();
     desired
         .filter_map(|(group, version)| Some(api_service(group, version, priorities::of(group, version)?, "onstart")))
@@ -102,7 +101,7 @@ fn crd_group_versions(server: &Server) -> BTreeSet<(String, String)> {
     let resources = server.resources();
     let served = resources.all().iter().filter(|resource| resource.custom.is_some());
     let mut desired: BTreeSet<(String, String)> =
-        served.map(|resource| (resource.group.clone(), resource.version.clone())).collect_ordered();
+        served.map(|resource| (resource.group.clone(), resource.version.clone())).collect();
     desired.retain(|(group, version)| {
         priorities::of(group, version).is_none() && group != GROUP && group != computed::GROUP
     });
@@ -115,8 +114,7 @@ async fn reconcile(server: &Arc<Server>) -> Result<(), Status> {
     let desired = crd_group_versions(server);
     let present = server.aggregation.services(&*server.store);
     let group_version = |service: &ApiService| (service.group.clone(), service.version.clone());
-    let existing: BTreeSet<(String, String)> =
-        present.all().iter().map(|service| group_version(service)).collect_ordered();
+    let existing: BTreeSet<(String, String)> = present.all().iter().map(|service| group_version(service)).collect();
     for (group, version) in desired.difference(&existing) {
         ensure(&ctx, api_service(group, version, priorities::CUSTOM, "true")).await?;
     }

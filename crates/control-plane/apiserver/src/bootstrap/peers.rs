@@ -6,7 +6,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coracle_api_meta::Status;
-use coracle_order::Order as _;
 use coracle_store::{Content, Etcd, Key, Transaction, Write};
 use coracle_tasks::warn_limited;
 use tokio::time::Instant;
@@ -32,7 +31,7 @@ pub(crate) fn addresses(server: &Server) -> Vec<SocketAddr> {
     let entries = if server.store.is_shared() { server.store.local_range(PEERS, "") } else { Vec::new() };
     let mut addresses: Vec<SocketAddr> = entries.iter().filter_map(|entry| entry.name().parse().ok()).collect();
     addresses.extend((!server.is_shutting_down() || !server.store.is_shared()).then(|| server.addresses.advertised()));
-    addresses.order();
+    addresses.sort();
     addresses.dedup();
     addresses
 }

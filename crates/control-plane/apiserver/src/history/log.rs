@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use coracle_files::{Durability, Replace};
 use coracle_json::{Value, json};
-use coracle_order::Order as _;
 use coracle_store::Key;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -141,7 +140,7 @@ impl Log {
             entries => entries?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
         };
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
-        paths.order();
+        paths.sort();
         Ok(paths)
     }
 
@@ -216,7 +215,7 @@ impl Log {
                 }
             }
         }
-        found.make_contiguous().order_by_key(|(header, _)| (header.time, header.revision));
+        found.make_contiguous().sort_by_key(|(header, _)| (header.time, header.revision));
         Ok(found.iter().map(|(header, objects)| self.change(header, objects)).collect())
     }
 

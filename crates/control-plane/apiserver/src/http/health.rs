@@ -1,7 +1,6 @@
 //! `/healthz`, `/livez` and `/readyz`. Source: `k8s.io/apiserver/pkg/server/healthz`.
 
 use coracle_api_meta::go_quote;
-use coracle_order::Order as _;
 use http::{HeaderValue, StatusCode};
 
 use super::metrics::histogram::Text;
@@ -98,7 +97,7 @@ pub(crate) async fn handle(ctx: &Ctx, endpoint: &str, check: &[&str]) -> Reply {
 
 fn check_all(ctx: &Ctx, endpoint: &str, checks: &[&str], failure: impl Fn(&str) -> Option<String>) -> Reply {
     let mut unknown: Vec<&str> = ctx.query.all("exclude").collect();
-    unknown.order();
+    unknown.sort();
     unknown.dedup();
     let excluded = unknown.clone();
     let (mut text, mut failed) = (String::new(), false);

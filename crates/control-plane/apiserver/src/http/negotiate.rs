@@ -1,7 +1,6 @@
 //! Content negotiation. Source: `k8s.io/apiserver/pkg/endpoints/handlers/negotiation`.
 
 use coracle_api_meta::Status;
-use coracle_order::Order as _;
 use http::{HeaderMap, header};
 
 pub(crate) const JSON: &str = "application/json";
@@ -67,7 +66,7 @@ pub(crate) fn media_types(text: &str) -> Vec<MediaType<'_>> {
             Some(MediaType { name, parameters: parameters.collect() })
         })
         .collect();
-    types.order_by(|a, b| b.quality().total_cmp(&a.quality()));
+    types.sort_by(|a, b| b.quality().total_cmp(&a.quality()));
     types
 }
 

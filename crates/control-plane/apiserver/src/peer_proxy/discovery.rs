@@ -8,7 +8,6 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_api_meta::{UserInfo, Value};
 use coracle_client::full_body;
 use coracle_json::json;
-use coracle_order::Order as _;
 use http::{Request, header};
 use http_body_util::{BodyExt as _, Limited};
 
@@ -48,7 +47,7 @@ pub(crate) fn merge(groups: &mut Vec<Value>, extras: &[Extra]) {
         if let Some(resources) = find_or_add(versions, &["version"], version)["resources"].as_array_mut() {
             find_or_add(resources, &["resource"], extra.entry.clone());
         }
-        versions.order_by_key(|version| Reverse(version_rank(version.str_at(&["version"]))));
+        versions.sort_by_key(|version| Reverse(version_rank(version.str_at(&["version"]))));
     }
 }
 

@@ -4,7 +4,6 @@ use coracle_api_access::admission::node_isolation::hold::{self, Caller};
 use coracle_api_access::admission::node_isolation::{Policy, RECORDS_NAMESPACE};
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
-use coracle_order::Order as _;
 use coracle_store::{Condition, Entry, Expectation, Key, Store, Write};
 
 use super::guards::SideEffects;
@@ -59,7 +58,7 @@ fn make_room(store: &dyn Store) -> Vec<Write> {
 
     let mut records = store.local_range(RECORDS, &object_key(RECORDS_NAMESPACE, hold::RECORD_PREFIX));
     let excess = (records.len() + 1).saturating_sub(hold::RECORDS_MAX).min(DELETED_MAX);
-    records.order_by_key(|record| record.modified);
+    records.sort_by_key(|record| record.modified);
 
     let is_absent = |node: &str| store.local_get(&Key::new("nodes", node)).is_none();
     let unused = records.iter().filter(|record| hold::node_of(&parsed(record)).is_some_and(is_absent));

@@ -7,7 +7,6 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Gvr, KubeVersion, Value};
 use coracle_api_schema::crd::CompiledSchema;
 use coracle_api_types::catalogue::{self, CATALOGUE};
-use coracle_order::Order as _;
 use coracle_store::Store;
 
 use super::crd::Crd;
@@ -134,7 +133,7 @@ pub(crate) fn is_built_in(group: &str, plural: &str) -> bool {
 impl Resources {
     fn new(version: KubeVersion, resources: Vec<Arc<Resource>>) -> Self {
         let mut index: Vec<usize> = (0..resources.len()).collect();
-        index.order_by(|a, b| resources[*a].path().cmp(&resources[*b].path()));
+        index.sort_by(|a, b| resources[*a].path().cmp(&resources[*b].path()));
         Self { version, rows: resources, index }
     }
 
@@ -214,7 +213,7 @@ impl Resources {
             }
         }
         for (_, versions) in &mut groups {
-            versions.order_by_key(|version| std::cmp::Reverse(version_rank(version)));
+            versions.sort_by_key(|version| std::cmp::Reverse(version_rank(version)));
         }
         groups
     }

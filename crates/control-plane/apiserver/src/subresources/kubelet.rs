@@ -7,7 +7,6 @@ use coracle_api_access::Attributes;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Gvk, Gvr, Status, StatusDetails, Value, reason};
 use coracle_client::Body;
-use coracle_order::Order as _;
 use coracle_streams::Translation;
 use coracle_streams::remote::RemoteOptions;
 use coracle_well_known::ports;
@@ -63,7 +62,7 @@ fn target_of(node: &Value) -> NodeTarget {
             Some((address.str_at(&["type"]) != "InternalIP", address.str_at(&["address"]).parse().ok()?))
         })
         .collect();
-    addresses.order_by_key(|(other, _)| *other);
+    addresses.sort_by_key(|(other, _)| *other);
     let port = node.at(&["status", "daemonEndpoints", "kubeletEndpoint", "Port"]).and_then(Value::as_u64);
     NodeTarget {
         name: node.name().to_owned(),

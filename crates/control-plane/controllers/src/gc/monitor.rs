@@ -8,7 +8,6 @@ use coracle_api_meta::{Gvr, ObjectKey};
 use coracle_backoff::Backoff;
 use coracle_client::{Client, DynamicApi, Error, ListParams, Result, WatchEvent, WatchFailures};
 use coracle_json::value::RawValue;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_controllers::gc::Item;
 use coracle_tasks::{Task, Warning, locked, warn_failing};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -193,7 +192,7 @@ impl Monitors {
         }
         let by_kind =
             resources.iter().map(|resource| ((resource.gvr.group.clone(), resource.kind.clone()), resource.clone()));
-        *locked(&self.shared.resources) = by_kind.collect_ordered();
+        *locked(&self.shared.resources) = by_kind.collect();
         for resource in monitored {
             if !self.running.contains_key(&resource.gvr) {
                 let running = self.start(resource);

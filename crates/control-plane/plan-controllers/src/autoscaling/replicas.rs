@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_api_meta::Quantity;
 use coracle_api_meta::quantity::Format;
 use coracle_api_types::Object;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::{pod, time};
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::{
@@ -226,7 +225,7 @@ fn used(usage: &[PodUsage], source: &Source<'_>) -> BTreeMap<String, i64> {
         let all: Option<Vec<i64>> = pod.containers.values().map(|one| one.get(source.resource).copied()).collect();
         all.filter(|all| !all.is_empty()).map(|all| all.iter().sum())
     };
-    usage.iter().filter_map(|pod| Some((pod.name.clone(), of(pod)?))).collect_ordered()
+    usage.iter().filter_map(|pod| Some((pod.name.clone(), of(pod)?))).collect()
 }
 
 #[derive(Default)]

@@ -8,7 +8,6 @@ mod status;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::owner::{self, Claim, claim};
 use coracle_plan_core::select::{self, compile};
 use coracle_plan_core::{Action, EventKind, Plan};
@@ -119,7 +118,7 @@ fn claim_sets(view: &View<'_>, selector: &select::LabelSelector, plan: &mut Plan
             Claim::Ignore => {}
         }
     }
-    owned.order_by_key(|set| sets::age(set));
+    owned.sort_by_key(|set| sets::age(set));
     owned
 }
 

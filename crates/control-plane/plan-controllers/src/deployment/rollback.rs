@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::{Action, EventKind, Plan};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 
@@ -30,7 +29,7 @@ impl Rollout<'_> {
 
     fn last_revision(&self) -> i64 {
         let mut revisions: Vec<i64> = self.all().map(|set| revision(set)).collect();
-        revisions.order();
+        revisions.sort();
         revisions.iter().rev().nth(1).copied().unwrap_or_default()
     }
 

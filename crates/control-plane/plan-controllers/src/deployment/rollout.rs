@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::{Plan, owner::is_controlled_by, pod};
 use k8s_openapi::api::apps::v1::ReplicaSet;
 
@@ -136,7 +135,7 @@ impl Rollout<'_> {
         let allowed = if self.replicas > 0 { self.replicas + self.max_surge } else { 0 };
         let add = allowed - active.iter().map(|set| replicas(set)).sum::<i32>();
         // Larger ReplicaSets first. Ties go to the newer when scaling up and the older when scaling down.
-        active.order_by(|a, b| {
+        active.sort_by(|a, b| {
             let by_age = if add > 0 { sets::age(b).cmp(&sets::age(a)) } else { sets::age(a).cmp(&sets::age(b)) };
             replicas(b).cmp(&replicas(a)).then(by_age)
         });

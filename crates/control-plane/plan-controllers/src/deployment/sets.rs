@@ -1,7 +1,6 @@
 //! A Deployment's ReplicaSets: revisions, annotations and sizes.
 
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::{Action, EventKind, Plan, owner};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
@@ -246,7 +245,7 @@ impl Rollout<'_> {
         let mut cleanable: Vec<_> = self.old.iter().filter(|set| !set.is_deleting()).collect();
         let limit = usize::try_from(limit).unwrap_or_default();
         let excess = cleanable.len().saturating_sub(limit);
-        cleanable.order_by_key(|set| (revision(set), age(set)));
+        cleanable.sort_by_key(|set| (revision(set), age(set)));
         for set in cleanable.into_iter().take(excess) {
             let status = set.status.clone().unwrap_or_default();
             let up_to_date = set.metadata.generation <= status.observed_generation;

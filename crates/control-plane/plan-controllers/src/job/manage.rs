@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use coracle_api_types::Object;
 use coracle_backoff::Backoff;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::time::left;
 use coracle_plan_core::{Action, ObjectRef, Plan, Report, pod};
 use jiff::Timestamp;
@@ -114,7 +113,7 @@ impl<'a> Reconciler<'a> {
                 pod::is_active(pod) || (pod.is_deleting() && self.replaces_failed_only() && !pod::is_finished(pod))
             })
             .filter_map(|pod| index_of(pod))
-            .collect_ordered();
+            .collect();
         let mut free = Vec::new();
         let mut next = 0;
         while next < self.completions() && free.len() < count {

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::node::{selector_matches, taints, tolerates};
 use k8s_openapi::api::core::v1::{Node, NodeSelector, Toleration};
 
@@ -144,7 +143,7 @@ impl Partition {
             is_included[id] = topology.includes(&node.node);
             included_domains.extend(is_included[id].then_some(domain_of[id]));
         }
-        included_domains.order();
+        included_domains.sort();
         included_domains.dedup();
         Self { topology, domain_of, is_included, domains: ids.len(), included_domains }
     }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::owner::controller_of;
 use coracle_plan_core::select::{self, LabelSelector};
 use k8s_openapi::api::core::v1::{Pod, Service};
@@ -88,7 +87,7 @@ impl Workloads {
             self.controllers.get(&(owner.api_version.clone(), owner.kind.clone(), key))
         });
         selector.requirements.extend(controller.into_iter().flat_map(|own| own.requirements.iter().cloned()));
-        selector.requirements.order();
+        selector.requirements.sort();
         selector.requirements.dedup();
         (!selector.requirements.is_empty()).then_some(selector)
     }

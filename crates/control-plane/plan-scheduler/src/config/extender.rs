@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use coracle_json::Value;
-use coracle_order::Order as _;
 use k8s_openapi::ByteString;
 use serde::Deserialize;
 
@@ -125,6 +124,6 @@ pub(super) fn parse(list: &Value) -> Result<Vec<Extender>> {
         own.timeout = if timeout.is_zero() { TIMEOUT_DEFAULT } else { timeout };
         extenders.push(own);
     }
-    extenders.order_by_key(|extender| extender.ignorable);
+    extenders.sort_by_key(|extender| extender.ignorable);
     Ok(extenders)
 }

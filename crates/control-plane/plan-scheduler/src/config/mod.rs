@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use coracle_backoff::Backoff;
 use coracle_json::Value;
-use coracle_order::CollectOrdered as _;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -113,7 +112,7 @@ impl Profile {
     pub(crate) fn requeue_events(&self, names: &BTreeSet<&'static str>) -> BTreeSet<ClusterEvent> {
         let plugins = self.filters.iter().filter(|(plugin, _)| names.contains(plugin.name()));
         let events = plugins.flat_map(|(plugin, _)| plugin.requeues_on()).copied();
-        events.chain((!names.is_empty()).then_some(ClusterEvent::Node)).collect_ordered()
+        events.chain((!names.is_empty()).then_some(ClusterEvent::Node)).collect()
     }
 }
 

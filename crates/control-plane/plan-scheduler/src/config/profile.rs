@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use coracle_order::CollectOrdered as _;
 use serde::Deserialize;
 
 use super::args::Args;
@@ -155,7 +154,7 @@ pub(super) fn default() -> Profile {
 pub(super) fn build(spec: &ProfileSpec, ignored: &[String], path: &str) -> Result<Profile> {
     let field = format!("{path}.plugins");
     let sets: BTreeMap<String, Option<PluginSet>> = decode(&spec.plugins, &field)?;
-    let selection = Selection(sets.into_iter().filter_map(|(point, set)| Some((point, set?))).collect_ordered());
+    let selection = Selection(sets.into_iter().filter_map(|(point, set)| Some((point, set?))).collect());
     selection.validate(&field)?;
     let args = Args::parse(&spec.plugin_config, ignored)
         .map_err(|error| invalid(format!("{path}.{}", error.field), error.problem))?;

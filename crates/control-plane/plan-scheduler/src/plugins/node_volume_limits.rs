@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 
 use coracle_api_meta::ObjectKey;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::volume::class_of_claim;
 
 use super::NODE_VOLUME_LIMITS;
@@ -37,7 +36,7 @@ impl Plugin for NodeVolumeLimits {
     fn pre_filter<'a>(&'a self, cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
         let storage = &cluster.storage;
         let wanted: BTreeSet<Volume<'_>> =
-            pod.claims.iter().filter_map(|claim| of_claim(storage, &claim.key)).collect_ordered();
+            pod.claims.iter().filter_map(|claim| of_claim(storage, &claim.key)).collect();
         if wanted.is_empty() {
             return Ok(None);
         }
@@ -94,7 +93,7 @@ fn fits(storage: &Storage, node: &NodeView<'_>, wanted: &BTreeSet<Volume<'_>>, d
         return true;
     }
     let mounted = node.pods().flat_map(|pod| &pod.claims).filter_map(|claim| of_claim(storage, &claim.key));
-    let mut volumes: BTreeSet<Volume<'_>> = mounted.filter(is_own).collect_ordered();
+    let mut volumes: BTreeSet<Volume<'_>> = mounted.filter(is_own).collect();
     let new = wanted().filter(|volume| !volumes.contains(volume)).count();
     // A volume stays attached for a while after its pod is gone.
     let sources = attachments.into_iter().flat_map(|all| all.values()).map(|attachment| &attachment.spec.source);

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use coracle_api_meta::Gate;
 use coracle_api_types::Object;
-use coracle_order::Order as _;
 use coracle_plan_core::node::selector_matches;
 use coracle_plan_core::owner::controller_of;
 use coracle_plan_core::select::{self, LabelSelector};
@@ -215,7 +214,7 @@ impl<'a> PodVolumes<'a> {
         if has_immediate {
             return Err(reject("pod has unbound immediate PersistentVolumeClaims".to_owned()));
         }
-        volumes.unbound.order_by_key(|unbound| unbound.bytes);
+        volumes.unbound.sort_by_key(|unbound| unbound.bytes);
         Ok(volumes)
     }
 

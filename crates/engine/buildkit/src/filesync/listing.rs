@@ -7,7 +7,6 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use coracle_image::Kind;
-use coracle_order::CollectOrdered as _;
 use prost::Message as _;
 
 use super::{CONTEXT_BYTES_MAX, ENTRIES_MAX, Peer, STAT};
@@ -68,7 +67,7 @@ pub(super) fn read(peer: &mut dyn Peer) -> Result<Vec<Stat>> {
 }
 
 pub(super) fn by_path(entries: &[Stat]) -> BTreeMap<&[u8], &Stat> {
-    entries.iter().map(|stat| (stat.path.as_slice(), stat)).collect_ordered()
+    entries.iter().map(|stat| (stat.path.as_slice(), stat)).collect()
 }
 
 /// Each entry must be new and directly in an earlier directory, so no symlink is ever part of a path.

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_image::{Tree, TreeNode};
-use coracle_order::CollectOrdered as _;
 
 use super::{CHUNK_BYTES, DATA, ENTRIES_MAX, FINISH, Peer, REQUEST, STAT};
 use crate::messages::session::{Packet, Stat};
@@ -62,7 +61,7 @@ fn list(peer: &mut dyn Peer, dir: &TreeNode, path: &Path, paths: &mut Vec<PathBu
                 .xattrs
                 .into_iter()
                 .filter_map(|(name, it)| Some((String::from_utf8(name).ok()?, it)))
-                .collect_ordered(),
+                .collect(),
         };
 
         peer.send(Packet { kind: STAT, stat: Some(stat), ..Packet::default() })?;

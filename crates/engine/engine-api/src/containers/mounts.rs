@@ -4,7 +4,6 @@ use std::path::Path;
 
 use bollard_stubs::models::{self, HostConfig, MountBindOptionsPropagationEnum as Sharing, MountType};
 use coracle_engine::{Config, Engine, Mount, MountOptions, MountSource, Propagation, Volume, parse};
-use coracle_order::CollectOrdered as _;
 
 use super::settings::convert_number;
 use crate::error::{Error, Result, reject_settings};
@@ -30,7 +29,7 @@ impl Mounts {
             all.mounts.push(mount);
         }
         host.mounts.iter().flatten().try_for_each(|mount| all.add(mount.clone()))?;
-        for (target, options) in host.tmpfs.iter().flatten().collect_ordered::<std::collections::BTreeMap<_, _>>() {
+        for (target, options) in host.tmpfs.iter().flatten().collect::<std::collections::BTreeMap<_, _>>() {
             all.mounts.push(Mount { target: target.into(), ..parse::tmpfs(&format!("/:{options}"))? });
         }
         for target in anonymous {

@@ -10,7 +10,6 @@ use coracle_engine::{
     RestartPolicy, Security, Ulimit, parse,
 };
 use coracle_image::Healthcheck;
-use coracle_order::{CollectOrdered as _, Order as _};
 
 use crate::error::{Error, Result};
 use crate::networks::endpoints;
@@ -34,7 +33,7 @@ pub(crate) fn config(body: ContainerCreateBody, host: HostConfig, mac: &str) -> 
         working_dir: body.working_dir.unwrap_or_default(),
         hostname: body.hostname.unwrap_or_default(),
         domainname: body.domainname.unwrap_or_default(),
-        labels: body.labels.into_iter().flatten().collect_ordered(),
+        labels: body.labels.into_iter().flatten().collect(),
         tty: body.tty == Some(true),
         open_stdin: body.open_stdin == Some(true),
         stdin_once: body.stdin_once == Some(true),
@@ -67,7 +66,7 @@ fn host_config(host: HostConfig) -> Result<Config> {
         count: request.count.unwrap_or_default(),
         ids: request.device_ids.unwrap_or_default(),
         capabilities: request.capabilities.unwrap_or_default(),
-        options: request.options.into_iter().flatten().collect_ordered(),
+        options: request.options.into_iter().flatten().collect(),
     });
     let ulimits = host.ulimits.into_iter().flatten().map(|limit| Ulimit {
         name: limit.name.unwrap_or_default(),
@@ -96,12 +95,9 @@ fn host_config(host: HostConfig) -> Result<Config> {
             options: host.dns_options.unwrap_or_default(),
         },
         extra_hosts: extra_hosts.collect::<Result<_>>()?,
-        sysctls: host.sysctls.into_iter().flatten().collect_ordered(),
+        sysctls: host.sysctls.into_iter().flatten().collect(),
         shm_size: convert_number("ShmSize", host.shm_size)?,
-        log: LogConfig {
-            driver: log.typ.unwrap_or_default(),
-            options: log.config.into_iter().flatten().collect_ordered(),
-        },
+        log: LogConfig { driver: log.typ.unwrap_or_default(), options: log.config.into_iter().flatten().collect() },
         ..Config::default()
     })
 }
@@ -207,7 +203,7 @@ fn ports(map: PortMap) -> Result<Vec<PortBinding>> {
             ports.push(PortBinding { host_port, host_port_last, ..PortBinding::new(port, protocol, host_ip) });
         }
     }
-    ports.order();
+    ports.sort();
     Ok(ports)
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use coracle_json::Value;
-use coracle_order::CollectOrdered as _;
 use jiff::Timestamp;
 
 use crate::error::{Error, Result};
@@ -63,7 +62,7 @@ impl Query {
     /// Reads a JSON object of strings, without the fields that are `null`.
     pub fn map(&self, name: &str) -> Result<BTreeMap<String, String>> {
         let map: BTreeMap<String, Option<String>> = super::decode(&self.json(name)?)?;
-        Ok(map.into_iter().filter_map(|(key, value)| Some((key, value?))).collect_ordered())
+        Ok(map.into_iter().filter_map(|(key, value)| Some((key, value?))).collect())
     }
 
     /// Reads `filters`, in which each key has a list or a set of values.

@@ -6,7 +6,6 @@ use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use coracle_image::{Credentials, Reference};
 use coracle_json::Value;
-use coracle_order::CollectOrdered as _;
 use serde::Deserialize;
 
 use crate::error::{Error, Result};
@@ -47,7 +46,7 @@ pub(super) fn from_header(header: &str) -> Credentials {
 /// Reads `X-Registry-Config`.
 pub(crate) fn by_registry(header: &str) -> Result<BTreeMap<String, Credentials>> {
     let logins: BTreeMap<String, Login> = decode(&parse(header)?)?;
-    Ok(logins.into_iter().map(|(address, login)| (registry_name(&address), login.into_credentials())).collect_ordered())
+    Ok(logins.into_iter().map(|(address, login)| (registry_name(&address), login.into_credentials())).collect())
 }
 
 pub(crate) fn for_image(all: &BTreeMap<String, Credentials>, image: &str) -> Vec<Credentials> {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap};
 
 use bollard_stubs::models::EndpointSettings;
 use coracle_engine::{Endpoint, NetworkMode, parse};
-use coracle_order::{CollectOrdered as _, Order as _};
 
 use crate::containers::settings::{optional, parse_text};
 use crate::error::{Error, Result, reject_settings};
@@ -22,7 +21,7 @@ pub(crate) fn of_container(
     let mut requested: Vec<_> = requested.into_iter().map(|(name, settings)| (named(&name), settings)).collect();
     let is_mode = |(name, _): &(String, EndpointSettings)| *name == named(mode);
     // The first has the default route.
-    requested.order_by_key(|entry| (Reverse(entry.1.gw_priority.unwrap_or(0)), !is_mode(entry), entry.0.clone()));
+    requested.sort_by_key(|entry| (Reverse(entry.1.gw_priority.unwrap_or(0)), !is_mode(entry), entry.0.clone()));
     let first =
         if is_unset { requested.first().map(|(name, _)| name.as_str()) } else { Some(mode) }.unwrap_or("bridge");
     let special = match (first, first.strip_prefix("container:")) {
@@ -50,7 +49,7 @@ pub(crate) fn of_container(
 
 pub(super) fn endpoint(network: String, settings: EndpointSettings) -> Result<Endpoint> {
     let ipam = settings.ipam_config.unwrap_or_default();
-    let options: BTreeMap<_, _> = settings.driver_opts.into_iter().flatten().collect_ordered();
+    let options: BTreeMap<_, _> = settings.driver_opts.into_iter().flatten().collect();
     reject_settings(&[(
         "an endpoint's option com.docker.network.*",
         options.keys().any(|key| key.starts_with("com.docker.network.")),

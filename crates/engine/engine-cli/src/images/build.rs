@@ -16,7 +16,6 @@ use coracle_engine::{Engine, HostAddress, NetworkMode, Ulimit};
 use coracle_format::parse_size;
 use coracle_image::{ImageRecord, Platform, Reference};
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -235,7 +234,7 @@ impl Options {
         Ok(coracle_builder::Options {
             target: self.target.clone(),
             platform: self.platform.as_deref().map(Platform::parse).transpose().context("--platform")?,
-            build_args: super::docker_config::proxies().into_iter().chain(build_args).collect_ordered(),
+            build_args: super::docker_config::proxies().into_iter().chain(build_args).collect(),
             labels: pairs(&self.label, |_| Some(String::new())),
             secrets: secrets.collect::<Result<_>>()?,
             ssh_agents: agents.collect::<Result<_>>()?,

@@ -9,7 +9,6 @@ use clap::Subcommand;
 use coracle_bootstrap::{Error, control};
 use coracle_image::{ImageRecord, Platform};
 use coracle_location::ClusterLocation;
-use coracle_order::CollectOrdered as _;
 
 use super::ImageCommand;
 use super::archive::{Source, load_from};
@@ -150,7 +149,7 @@ fn remove(store: &Store, name: &str, force: bool) -> Result<()> {
     };
     let removal = store.local().removal(&image, name)?;
     // Pods come first, and a pod counts once however many of its containers use the image.
-    let users: BTreeSet<_> = removal.users.iter().map(|user| (!user.starts_with("pod "), user)).collect_ordered();
+    let users: BTreeSet<_> = removal.users.iter().map(|user| (!user.starts_with("pod "), user)).collect();
     match (users.first().filter(|_| !force), users.len()) {
         (None, _) => {}
         (Some((_, user)), 1) => bail!("image {name:?} is used by {user}: delete it first, or add --force"),

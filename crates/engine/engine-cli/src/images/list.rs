@@ -9,7 +9,6 @@ use coracle_format::{human_duration, human_size};
 use coracle_image::{Digest, ImageRecord, ImageStore};
 use coracle_json::{Value, json};
 use coracle_location::ClusterLocation;
-use coracle_order::Order as _;
 use jiff::Timestamp;
 
 use super::store::Store;
@@ -157,7 +156,7 @@ pub(super) fn select(store: &ImageStore, options: &ListOptions) -> Result<Vec<Ro
 pub(super) fn list(options: &ListOptions) -> Result<()> {
     let Store { images: store, .. } = Store::open(&options.table.location)?;
     let mut rows = select(&store, options)?;
-    rows.order_by_key(|row| std::cmp::Reverse(row.created));
+    rows.sort_by_key(|row| std::cmp::Reverse(row.created));
     let fields = |Row { image, columns: [repository, tag, digest], created, .. }: Row| {
         let size = if options.table.quiet { 0 } else { store.layer_sizes(&image).iter().sum() };
         json!({

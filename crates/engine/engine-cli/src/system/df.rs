@@ -11,7 +11,6 @@ use coracle_format::human_size;
 use coracle_host::fs::disk_usage;
 use coracle_json::{Value, json};
 use coracle_location::ClusterLocation;
-use coracle_order::CollectOrdered as _;
 
 use crate::{open, print, short_id};
 
@@ -102,7 +101,7 @@ fn volumes(engine: &Engine) -> Result<Vec<Object>> {
 
 /// Counts shared parts once.
 fn bytes<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
-    let parts: BTreeMap<_, _> = objects.into_iter().flat_map(|object| object.parts.iter().cloned()).collect_ordered();
+    let parts: BTreeMap<_, _> = objects.into_iter().flat_map(|object| object.parts.iter().cloned()).collect();
     parts.values().sum()
 }
 

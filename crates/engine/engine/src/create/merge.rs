@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use coracle_image::ProcessConfig;
-use coracle_order::CollectOrdered as _;
 
 use crate::{Config, Mount, MountSource, NetworkMode, PortBinding, Protocol};
 
@@ -30,7 +29,7 @@ pub(super) fn with_image(mut config: Config, image: &ProcessConfig) -> Config {
     if config.shell.is_empty() {
         config.shell.clone_from(&image.shell);
     }
-    config.labels = image.labels.clone().into_iter().chain(config.labels).collect_ordered();
+    config.labels = image.labels.clone().into_iter().chain(config.labels).collect();
     for target in image.volumes.keys().map(|path| Path::new("/").join(path)) {
         if target != Path::new("/") && !config.mounts.iter().any(|mount| mount.target == target) {
             let source = MountSource::Volume { name: String::new(), populate: true };

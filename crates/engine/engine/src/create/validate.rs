@@ -6,7 +6,6 @@ use std::path::{Component, Path};
 use coracle_host::caps::Caps;
 use coracle_host::fs as host_fs;
 use coracle_host::info::Machine;
-use coracle_order::CollectOrdered as _;
 
 use crate::{
     Config, Dns, Error, IpcMode, MountSource, NetworkMode, Propagation, Resources, RestartPolicy, Result, Ulimit,
@@ -91,7 +90,7 @@ fn changeable(config: &Config, machine: &Machine) -> Result<()> {
 }
 
 pub(crate) fn networks(config: &Config) -> Result<()> {
-    let names: BTreeSet<_> = config.networks.iter().map(|endpoint| &endpoint.network).collect_ordered();
+    let names: BTreeSet<_> = config.networks.iter().map(|endpoint| &endpoint.network).collect();
     reject(&[
         (
             config.network != NetworkMode::Bridge && !names.is_empty(),

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 
 use super::{merge, time};
 use crate::{
@@ -71,7 +70,7 @@ impl Engine {
             }
             (it.network.as_str(), details)
         });
-        let networks: BTreeMap<_, _> = networks.collect_ordered();
+        let networks: BTreeMap<_, _> = networks.collect();
         let settings = json!({
             "EndpointID": text(networks.get(DEFAULT_NETWORK).and_then(|it| it["EndpointID"].as_str())),
             "SandboxKey": text((status.pid != 0).then(|| format!("/proc/{}/ns/net", status.pid))),

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use coracle_host_net::DeviceRoute;
-use coracle_order::Order as _;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
@@ -159,7 +158,7 @@ pub(super) fn complete(network: &mut Network, others: &[Network], routes: &[Devi
         let address = Ipv6Addr::from_bits((0xfd << 120) | (random << 64));
         subnets.push(Subnet::new(Ipv6Net::new_assert(address, 64).into()));
     }
-    subnets.order_by_key(|subnet| subnet.net.addr().is_ipv6());
+    subnets.sort_by_key(|subnet| subnet.net.addr().is_ipv6());
     for subnet in subnets {
         subnet.gateway = Some(subnet.gateway_address());
     }

@@ -9,7 +9,6 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_client::{Client, DynamicApi, ListParams};
 use coracle_instance::nodes::AGENT_ANNOTATION;
 use coracle_json::Value;
-use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_volumes::VolumeId;
 
 use super::Selection;
@@ -98,7 +97,7 @@ impl Plan {
             );
         }
 
-        images.order_by_key(|(node, _)| node != own_node);
+        images.sort_by_key(|(node, _)| node != own_node);
         let (images, bytes) = assign_images(images, &mut plan.gaps.omitted);
         Ok(Self { images, bytes: plan.bytes.saturating_add(bytes), ..plan })
     }
@@ -194,7 +193,7 @@ fn select(
     let Selection { excluded_nodes, excluded_volumes, .. } = selection;
     let is_agent = |node: &&Value| node.at(&["metadata", "annotations", AGENT_ANNOTATION]).is_some();
     let mut wanted: BTreeMap<_, _> =
-        nodes.iter().filter(is_agent).map(|node| (node.name().to_owned(), Vec::new())).collect_ordered();
+        nodes.iter().filter(is_agent).map(|node| (node.name().to_owned(), Vec::new())).collect();
     let mut foreign = 0;
     for volume in volumes.iter().filter(|_| selection.volumes) {
         match LocalVolume::of(volume) {

@@ -9,7 +9,6 @@ use coracle_files::{Durability, Replace};
 use coracle_format::human_size;
 use coracle_instance::names::LOCAL_NODE_FILE;
 use coracle_json::Value;
-use coracle_order::Order as _;
 use coracle_storage::objects::{Keys, Object, write_store};
 use coracle_volumes::{VolumeId, Volumes};
 use coracle_well_known::volume_dirs;
@@ -224,7 +223,7 @@ impl Backup {
     ) -> Vec<Delivery> {
         let mut saved = Vec::from_iter(self.summary.container_volumes.keys());
         // This machine's own volumes keep their names.
-        saved.order_by_key(|(node, _)| succession.fate(node) == Fate::Gone);
+        saved.sort_by_key(|(node, _)| succession.fate(node) == Fate::Gone);
 
         let mut taken = BTreeSet::new();
         let mut deliveries = Vec::new();

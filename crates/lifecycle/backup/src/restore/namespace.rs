@@ -7,7 +7,6 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_client::{Client, ListParams};
 use coracle_json::{Value, json};
-use coracle_order::Order as _;
 
 use super::item::{Item, wait_until};
 use super::needs::{self, BINDINGS, CRDS};
@@ -116,7 +115,7 @@ impl Restore<'_> {
                 Err(error) => self.report.fail(format!("{label}: {error:#}")),
             }
         }
-        items.order_by_cached_key(|item| recreate::rank(&item.collection, self.is_custom(item)));
+        items.sort_by_cached_key(|item| recreate::rank(&item.collection, self.is_custom(item)));
         items
     }
 

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use coracle_api_meta::LabelSelector;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
-use coracle_order::Order as _;
 
 use super::item::Item;
 use super::snapshots::{CONTENTS, SNAPSHOTS};
@@ -63,7 +62,7 @@ pub(super) fn needed(namespace: &str, items: &[Item], global: &[Item]) -> Vec<It
         found.extend(named.into_iter().cloned());
         rest = others;
     }
-    found.order_by_key(|item| (item.collection != CRDS, item.collection == BINDINGS));
+    found.sort_by_key(|item| (item.collection != CRDS, item.collection == BINDINGS));
     found
 }
 

@@ -10,7 +10,6 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_client::Client;
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 use coracle_storage::objects::Object;
 use coracle_well_known::names::VOLUME_MOVE;
 
@@ -345,7 +344,7 @@ fn disk_of<'a>(storage: &'a Storage, node: &str) -> Result<&'a Disk> {
 
 fn read_storage(client: &Client, nodes: &[Value]) -> Result<Storage> {
     let claims = list(client, CLAIMS, "PersistentVolumeClaim")?;
-    let claims = claims.into_iter().map(|claim| (full_name(&claim["metadata"]), claim)).collect_ordered();
+    let claims = claims.into_iter().map(|claim| (full_name(&claim["metadata"]), claim)).collect();
     // A PV goes after its directory, so in this order a directory without a PV is not one that is being removed.
     let volumes = list(client, VOLUMES, "PersistentVolume")?;
 
@@ -356,11 +355,11 @@ fn read_storage(client: &Client, nodes: &[Value]) -> Result<Storage> {
         let directory = node.at(&["metadata", "annotations", coracle_provisioner::DIRECTORY_ANNOTATION]);
         ensure!(directory.is_some(), "it has no local-path volumes");
         let inventory = remote(client, node.name()).inventory()?;
-        Ok(Disk { claims_dir: inventory.claims_dir, volumes: inventory.volumes.into_iter().collect_ordered() })
+        Ok(Disk { claims_dir: inventory.claims_dir, volumes: inventory.volumes.into_iter().collect() })
     };
     let disks =
         nodes.iter().map(|node| (node.name().to_owned(), read_disk(node).map_err(|error| format!("{error:#}"))));
-    Ok(Storage { claims, volumes, disks: disks.collect_ordered() })
+    Ok(Storage { claims, volumes, disks: disks.collect() })
 }
 
 /// Returns the node of each volume: its own if that can take it.

@@ -10,7 +10,6 @@ use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_instance::host_address::is_local;
 use coracle_instance::nodes::{AGENT_ANNOTATION, CONTROL_PLANE_LABEL};
 use coracle_json::Value;
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::Task;
 use ipnet::IpNet;
 
@@ -95,7 +94,7 @@ impl Succession {
         let local_nodes: BTreeMap<_, _> = others()
             .filter(|node| can_recreate && node.name() != node_name)
             .filter_map(|node| Some((node.name().to_owned(), local_address(settings, node)?)))
-            .collect_ordered();
+            .collect();
         Self {
             predecessor: predecessor.to_owned(),
             node_name: node_name.to_owned(),

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, anyhow};
 use coracle_bootstrap::{DataDir, EtcdLocation, StackedMember};
 use coracle_grpc::etcd_cluster::Member;
-use coracle_order::Order as _;
 use coracle_storage::etcd::members::Members;
 
 use super::{EtcdMember, NodeStatus};
@@ -32,7 +31,7 @@ pub(super) async fn read(data_dir: &DataDir) -> Result<Vec<EtcdMember>> {
     };
     let probes = listed?.into_iter().map(|member| probe(members.clone(), member));
     let mut all = probes.collect::<tokio::task::JoinSet<_>>().join_all().await;
-    all.order_by(|a, b| a.name.cmp(&b.name));
+    all.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(all)
 }
 

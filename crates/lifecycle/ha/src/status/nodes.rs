@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_client::Client;
-use coracle_order::Order as _;
 use futures::StreamExt as _;
 
 use super::Status;
@@ -23,7 +22,7 @@ pub(super) async fn ask(client: &Client, names: Vec<String>, status: &mut Status
     let responses = futures::stream::iter(names).map(|name| async move { (client.stuck_on_node(&name).await, name) });
     let responses = responses.buffer_unordered(PARALLEL_MAX).take_until(tokio::time::sleep(TIME_MAX));
     let mut responses: Vec<_> = responses.collect().await;
-    responses.order_by(|a, b| a.1.cmp(&b.1));
+    responses.sort_by(|a, b| a.1.cmp(&b.1));
 
     for (response, name) in responses {
         // A request that was refused says nothing about the node.

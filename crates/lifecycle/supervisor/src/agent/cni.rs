@@ -9,7 +9,6 @@ use anyhow::{Context as _, Result};
 use coracle_cri::{PodNetwork, PodNetworkRequest};
 use coracle_instance::{HostNames, Scope};
 use coracle_network::cni::plugin;
-use coracle_order::CollectOrdered as _;
 
 use super::network_socket::{self, RemoteNetwork};
 
@@ -35,7 +34,7 @@ pub fn cni_plugin_main() -> ExitCode {
         let mut input = Vec::new();
         std::io::stdin().take(INPUT_BYTES_MAX).read_to_end(&mut input)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (output, code) = match runtime.block_on(plugin::run(&variables.collect_ordered(), &input, connect)) {
+        let (output, code) = match runtime.block_on(plugin::run(&variables.collect(), &input, connect)) {
             Ok(result) => (result, ExitCode::SUCCESS),
             Err(error) => (Some(error), ExitCode::FAILURE),
         };

@@ -14,7 +14,6 @@ use anyhow::{Context as _, ensure};
 use async_trait::async_trait;
 use coracle_cri::{Error, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus, Result};
 use coracle_instance::HostNames;
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::{Task, warn_limited};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -217,7 +216,7 @@ impl PodNetwork for RemoteNetwork {
     }
 
     async fn reconcile(&self, live: &[PodNetworkRequest]) -> Result<()> {
-        *self.live() = live.iter().map(|sandbox| (sandbox.sandbox_id.clone(), sandbox.clone())).collect_ordered();
+        *self.live() = live.iter().map(|sandbox| (sandbox.sandbox_id.clone(), sandbox.clone())).collect();
         match self.send_sandboxes().await {
             Err(Error::Unavailable(_)) => Ok(()),
             result => result,

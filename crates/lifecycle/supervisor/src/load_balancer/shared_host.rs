@@ -12,7 +12,6 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{LoadBalancerIngress, PortStatus, Service, ServicePort};
 use coracle_cloud::{Balancer, Cluster, LoadBalancers, Result, Warning, ownership};
 use coracle_instance::HostNames;
-use coracle_order::CollectOrdered as _;
 use coracle_rootless::Protocol;
 use coracle_tasks::{blocking, warn_limited};
 
@@ -55,7 +54,7 @@ impl Host {
         let dirs = entries.filter(|it| it.file_name().as_encoded_bytes().starts_with(b"coracle")).map(|it| it.path());
         let others = dirs.filter(|dir| Some(dir) != self.run_dir.as_ref());
         let lists: String = others.filter_map(|dir| std::fs::read_to_string(dir.join(list_name())).ok()).collect();
-        lists.lines().map(str::to_owned).collect_ordered()
+        lists.lines().map(str::to_owned).collect()
     }
 }
 
@@ -139,7 +138,7 @@ impl LoadBalancers for OnSharedHost {
         self.inner.observe(cluster);
         self.used_by_others = blocking(|| self.host.used_by_others());
 
-        let served: BTreeSet<&str> = cluster.served.iter().map(|service| service.uid()).collect_ordered();
+        let served: BTreeSet<&str> = cluster.served.iter().map(|service| service.uid()).collect();
         let count = self.used.len();
         self.used.retain(|uid, _| served.contains(uid.as_str()));
         if self.used.len() != count || served.is_empty() {

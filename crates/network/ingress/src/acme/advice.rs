@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use coracle_api_meta::fnv;
 use coracle_api_types::k8s_openapi::jiff::Timestamp;
 use coracle_json::Value;
-use coracle_order::Order as _;
 use coracle_tasks::warn_limited;
 use http::StatusCode;
 
@@ -78,7 +77,7 @@ impl Advice {
 
         // One whose request keeps failing must not hold up the others.
         let mut ids = ids.to_vec();
-        ids.order_by_key(|id| self.entries[*id].asked_at);
+        ids.sort_by_key(|id| self.entries[*id].asked_at);
 
         let started = Instant::now();
         for id in ids.into_iter().take_while(|_| started.elapsed() < TIME_MAX) {

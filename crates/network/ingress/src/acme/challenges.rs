@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_client::{Client, Patch, PatchParams};
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_routes::Ledger;
 use coracle_plan_routes::acme::CHALLENGE_PREFIX;
 use coracle_well_known::names::LEDGER_CHALLENGES;
@@ -28,7 +27,7 @@ pub(crate) fn read(config_map: &Value) -> Challenges {
     lines
         .filter_map(|line| line.split_once(' '))
         .map(|(host, response)| (host.to_owned(), response.to_owned()))
-        .collect_ordered()
+        .collect()
 }
 
 /// Replaces all challenges: a cluster has one order at a time.

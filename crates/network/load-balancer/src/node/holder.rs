@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use coracle_files::{Durability, Replace};
 use coracle_host_net::{Announcements, FloatingAddresses, HostNet as _, Interface, Kernel};
 use coracle_nft::{ChainHook, Change, Expr, Family, Field, Hook, Parts, Proto, Rule, Set, Type, Value};
-use coracle_order::CollectOrdered as _;
 
 use super::Error;
 use super::standby::Standby;
@@ -63,7 +62,7 @@ pub(super) async fn release(addresses: &BTreeSet<IpAddr>) -> Result<(), Error> {
 impl HostState {
     fn read(&self) -> Result<Option<BTreeSet<IpAddr>>, Error> {
         match std::fs::read_to_string(&self.file) {
-            Ok(text) => Ok(Some(text.lines().filter_map(|line| line.parse().ok()).collect_ordered())),
+            Ok(text) => Ok(Some(text.lines().filter_map(|line| line.parse().ok()).collect())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(cause) => Err(self.error(cause)),
         }
@@ -164,7 +163,7 @@ impl<'a> Holder<'a> {
             return Ok(());
         }
         self.synced = None;
-        let addresses: BTreeSet<IpAddr> = wanted.keys().copied().collect_ordered();
+        let addresses: BTreeSet<IpAddr> = wanted.keys().copied().collect();
         for address in self.recorded.difference(&addresses) {
             self.floating.release(*address).await?;
         }

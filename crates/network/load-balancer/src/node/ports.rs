@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, Pod};
 use coracle_nft::Proto;
-use coracle_order::CollectOrdered as _;
 
 use super::Error;
 use crate::report::{Port, PortState, Report};
@@ -34,7 +33,7 @@ impl Ports {
         if self.scanned.is_none() {
             // This process has restarted, and so may the Ingress controller in it.
             let taken = Report::of(node).ports.into_iter().filter(|(_, state)| *state == PortState::Listener);
-            self.last_seen = taken.map(|(port, _)| (port, now)).collect_ordered();
+            self.last_seen = taken.map(|(port, _)| (port, now)).collect();
         }
         if self.scanned.as_ref().is_none_or(|(at, ports)| now >= *at + SCAN_INTERVAL || ports != wanted) {
             let found = listeners(&crate::view::node_addresses(node), wanted).await?;
@@ -47,14 +46,14 @@ impl Ports {
             _ if self.last_seen.contains_key(port) => PortState::Listener,
             _ => PortState::Free,
         };
-        Ok(wanted.iter().map(|port| (*port, state(port))).collect_ordered())
+        Ok(wanted.iter().map(|port| (*port, state(port))).collect())
     }
 }
 
 pub(super) fn reserved(host_sockets: &[SocketAddr], pods: &[Arc<Pod>]) -> BTreeSet<Port> {
     let own = host_sockets.iter().filter(|socket| socket.ip().is_unspecified());
     let mapped = pods.iter().filter_map(|pod| crate::view::contained(&**pod, || host_ports(pod))).flatten();
-    own.map(|socket| Port(Proto::Tcp, socket.port())).chain(mapped).collect_ordered()
+    own.map(|socket| Port(Proto::Tcp, socket.port())).chain(mapped).collect()
 }
 
 fn host_ports(pod: &Pod) -> Vec<Port> {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use coracle_order::CollectOrdered as _;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
@@ -18,7 +17,7 @@ pub(super) struct Probes(BTreeMap<SocketAddr, u8>);
 impl Probes {
     /// A new target counts as healthy.
     pub fn set_targets(&mut self, targets: &BTreeSet<SocketAddr>) {
-        self.0 = targets.iter().map(|target| (*target, self.0.get(target).copied().unwrap_or(0))).collect_ordered();
+        self.0 = targets.iter().map(|target| (*target, self.0.get(target).copied().unwrap_or(0))).collect();
     }
 
     pub fn has_failed(&self, target: &SocketAddr) -> bool {

@@ -6,8 +6,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use coracle_order::CollectOrdered as _;
-
 /// Longer than an address stays on a node that no longer renews it.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 /// Each further candidate waits this much longer, and so hears the one before it take over.
@@ -31,7 +29,7 @@ impl Standby {
         let state = |(address, position): (&IpAddr, &usize)| {
             (*address, State { position: *position, seen_at: self.0.get(address).map_or(Some(now), |it| it.seen_at) })
         };
-        self.0 = positions.iter().map(state).collect_ordered();
+        self.0 = positions.iter().map(state).collect();
     }
 
     pub fn is_empty(&self) -> bool {

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use coracle_json::{Value, json};
-use coracle_order::Order as _;
 use serde::{Deserialize, Serialize};
 
 use super::VERSIONS;
@@ -94,7 +93,7 @@ fn files(dir: &Path, extensions: &[&str]) -> Vec<PathBuf> {
     paths.retain(|path| {
         path.is_file() && extensions.iter().any(|known| path.extension().is_some_and(|own| own == *known))
     });
-    paths.order();
+    paths.sort();
     paths
 }
 

@@ -10,7 +10,6 @@ use async_trait::async_trait;
 use coracle_cri::{DnsConfig, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus};
 use coracle_host_net::Kernel;
 use coracle_json::{Value, json};
-use coracle_order::Order as _;
 use coracle_tasks::locked;
 use futures::StreamExt as _;
 use ipnet::IpNet;
@@ -269,7 +268,7 @@ fn addresses(result: &Value, primary: Option<&IpNet>) -> Vec<IpAddr> {
     let entries = result["ips"].as_array().into_iter().flatten().filter(is_pods);
     let mut ips: Vec<IpAddr> =
         entries.filter_map(|entry| Some(entry["address"].as_str()?.parse::<IpNet>().ok()?.addr())).collect();
-    ips.order_by_key(|ip| ip.is_ipv4() != primary.is_none_or(|cidr| cidr.addr().is_ipv4()));
+    ips.sort_by_key(|ip| ip.is_ipv4() != primary.is_none_or(|cidr| cidr.addr().is_ipv4()));
     ips.dedup_by_key(|ip| ip.is_ipv4());
     ips
 }

@@ -5,7 +5,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use coracle_host_net::{Admitted, Listener, Listeners, RulesetEvent};
 use coracle_nft::{Change, Family, Parts, Proto};
-use coracle_order::CollectOrdered as _;
 
 use super::Network;
 use crate::host_access::{self, Inputs};
@@ -93,7 +92,7 @@ impl Network {
             wanted.extend(sandbox.host_ports.iter().map(|port| (sandbox.pod.clone(), *port)));
         }
         let mut ports: BTreeSet<(Proto, u16)> =
-            wanted.iter().map(|(_, port)| (port.protocol, port.host_port)).collect_ordered();
+            wanted.iter().map(|(_, port)| (port.protocol, port.host_port)).collect();
         ports.retain(|(_, port)| !self.config.redirectable_ports.contains(port));
         let mut sockets = conflicts.listeners.scan(&*self.host, &ports).await?;
         sockets.extend(self.config.reserved_ports.iter().copied().filter(|port| ports.contains(port)).map(everywhere));
@@ -108,7 +107,7 @@ impl Network {
                  choose another port, or start the node with --allow-redirect {port}"
             );
         }
-        let spared: BTreeSet<Listener> = found.iter().map(|(_, socket)| *socket).collect_ordered();
+        let spared: BTreeSet<Listener> = found.iter().map(|(_, socket)| *socket).collect();
         conflicts.reported = found;
         Ok(std::mem::replace(&mut self.state().spared_sockets, spared.clone()) != spared)
     }

@@ -5,7 +5,6 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 
 use coracle_host_net::{Kernel, TunnelKind};
 use coracle_nft::Family;
-use coracle_order::CollectOrdered as _;
 
 use super::names::Names;
 use super::nodes::{VNI, vtep_mac};
@@ -29,7 +28,7 @@ pub(super) fn tunnels(
     match (config.backend, port, underlay.get(&Family::Ip)) {
         (Backend::Vxlan, Some(port), _) => {
             let kind = |local| TunnelKind::Vxlan { vni: VNI, port, local, mac: vtep_mac(&config.node_name, port) };
-            underlay.iter().map(|(family, local)| (names.vxlan(*family), kind(*local))).collect_ordered()
+            underlay.iter().map(|(family, local)| (names.vxlan(*family), kind(*local))).collect()
         }
         (Backend::Ipip, _, Some(IpAddr::V4(local))) => [(names.ipip(), TunnelKind::Ipip { local: *local })].into(),
         (Backend::Udp, ..) => [(names.tun(), TunnelKind::Tun)].into(),

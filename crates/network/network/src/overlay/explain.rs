@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_host_net::{RouteEntry, RouteTable};
 use coracle_nft::Family;
-use coracle_order::{CollectOrdered as _, Order as _};
 use ipnet::IpNet;
 
 use super::names::Names;
@@ -29,7 +28,7 @@ pub fn explain_route(
     installed: Option<&RouteTable>,
 ) -> Result<String, NoRoute> {
     let mut nodes: Vec<NodeInfo> = nodes.iter().map(NodeInfo::of).collect();
-    nodes.order_by(|a, b| a.name.cmp(&b.name));
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let local = nodes
         .iter()
         .find(|node| node.name == config.node_name)
@@ -43,7 +42,7 @@ pub fn explain_route(
     let assumed = RouteTable { peers: Vec::new(), foreign: peer.sources().map(on_link).collect() };
     let announced = |cidr: &IpNet| Some((*cidr, peer.endpoint(Family::of(cidr.addr()))?));
     let learned: BTreeMap<IpNet, IpAddr> =
-        peer.pod_cidrs.iter().filter(|_| config.backend.uses_bgp()).filter_map(announced).collect_ordered();
+        peer.pod_cidrs.iter().filter(|_| config.backend.uses_bgp()).filter_map(announced).collect();
     let (names, routes) = (&Names::of(network), installed.unwrap_or(&assumed));
     let plan =
         plan(&Inputs { config, names, local, pod_cidrs: &local.pod_cidrs, peers: &peers, routes, learned: &learned });

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 
 use coracle_host_net::EchoSocket;
 use coracle_nft::Family;
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::{Task, warn_limited};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -61,13 +60,10 @@ async fn run(
     let (mut sockets, mut state) = (BTreeMap::new(), Reachability::default());
     loop {
         let targets = targets.borrow().clone();
-        let sent: BTreeSet<IpAddr> = targets
-            .values()
-            .map(|(address, _)| *address)
-            .filter(|address| send(&mut sockets, *address))
-            .collect_ordered();
+        let sent: BTreeSet<IpAddr> =
+            targets.values().map(|(address, _)| *address).filter(|address| send(&mut sockets, *address)).collect();
         tokio::time::sleep(ROUND_INTERVAL).await;
-        let replies: BTreeSet<IpAddr> = sockets.values().flat_map(EchoSocket::take_replies).collect_ordered();
+        let replies: BTreeSet<IpAddr> = sockets.values().flat_map(EchoSocket::take_replies).collect();
         state.record(&targets, |address| sent.contains(&address).then(|| replies.contains(&address)));
         let (before, now) = (unreachable.borrow().clone(), state.unreachable());
         for node in now.difference(&before) {

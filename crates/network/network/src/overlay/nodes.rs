@@ -10,7 +10,6 @@ use coracle_api_types::node::is_ready;
 use coracle_host_net::{Mac, PublicKey};
 use coracle_json::{Value, json};
 use coracle_nft::Family;
-use coracle_order::CollectOrdered as _;
 use coracle_well_known::names::{BEHIND_NAT, NETWORK_PORT, NETWORK_SILENT_NODES, NETWORK_SUSPECTED_NODES};
 use ipnet::IpNet;
 
@@ -80,7 +79,7 @@ impl NodeInfo {
 
     /// The first address of each family.
     pub(super) fn primary_addresses(&self) -> BTreeMap<Family, IpAddr> {
-        self.addresses.iter().rev().map(|address| (Family::of(*address), *address)).collect_ordered()
+        self.addresses.iter().rev().map(|address| (Family::of(*address), *address)).collect()
     }
 
     /// The addresses that this node publishes for its tunnel. Plain routes, BGP and IP-in-IP do not pass NAT.

@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 
 use coracle_host_net::{PublicKey, RouteEntry, RouteTable, VxlanPeers, WireguardPeer};
 use coracle_nft::Family;
-use coracle_order::CollectOrdered as _;
 use ipnet::IpNet;
 
 use super::names::Names;
@@ -98,8 +97,8 @@ impl<'a> Planner<'a> {
         Planner {
             inputs,
             // The kernel lists the preferred route of a prefix first.
-            foreign: inputs.routes.foreign.iter().rev().map(|route| (route.net, route)).collect_ordered(),
-            node_addresses: nodes.flat_map(outside_pods).collect_ordered(),
+            foreign: inputs.routes.foreign.iter().rev().map(|route| (route.net, route)).collect(),
+            node_addresses: nodes.flat_map(outside_pods).collect(),
             owners: BTreeMap::new(),
             plan: Plan::default(),
         }

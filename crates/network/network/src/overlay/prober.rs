@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::Task;
 use futures::future::join_all;
 use tokio::sync::watch;
@@ -65,7 +64,7 @@ async fn run(targets: watch::Receiver<Targets>, unreachable: watch::Sender<BTree
             failures.extend(result.err().map(|reason| (node, (count.saturating_add(1), reason))));
         }
         let lasting = failures.iter().filter(|(_, (count, _))| *count >= FAILURES_MIN);
-        unreachable.send_replace(lasting.map(|(node, (_, reason))| (node.clone(), reason.clone())).collect_ordered());
+        unreachable.send_replace(lasting.map(|(node, (_, reason))| (node.clone(), reason.clone())).collect());
     }
 }
 

@@ -9,8 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use coracle_order::{CollectOrdered as _, Order as _};
-
 use crate::names::fnv1a;
 
 pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(300);
@@ -53,11 +51,11 @@ pub(super) type Targets = BTreeMap<String, (IpAddr, Role)>;
 pub(super) fn targets(local: &str, peers: &[Peer<'_>]) -> Targets {
     let target = |peer: &Peer<'_>, role| Some((peer.name.to_owned(), (peer.gateway?, role)));
     if peers.len() <= PROBED_MAX {
-        return peers.iter().filter_map(|peer| target(peer, Role::Direct)).collect_ordered();
+        return peers.iter().filter_map(|peer| target(peer, Role::Direct)).collect();
     }
     // By hash, because nodes with similar names tend to fail together. `None` is this node.
     let mut ring: Vec<Option<&Peer<'_>>> = peers.iter().map(Some).chain([None]).collect();
-    ring.order_by_cached_key(|peer| fnv1a(peer.map_or(local, |peer| peer.name)).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    ring.sort_by_cached_key(|peer| fnv1a(peer.map_or(local, |peer| peer.name)).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let (mut suspects, mut own) = (Targets::new(), Targets::new());
     for (position, watcher) in ring.iter().enumerate() {
         for peer in (1..=WATCHED_MAX).filter_map(|step| ring[(position + step) % ring.len()]) {

@@ -9,7 +9,6 @@ use coracle_host_net::{
     HostAccess, HostNet, Kernel, Opening, RouteEntry, RulesetEvent, TunnelKind, TunnelSpec, VxlanPeers,
 };
 use coracle_nft::{Change, Family, Parts};
-use coracle_order::CollectOrdered as _;
 use ipnet::IpNet;
 
 use super::bgp::withdrawal::Sessions;
@@ -128,7 +127,7 @@ impl Overlay {
         // The filter and the exemption from masquerading must precede the first packet.
         let nodes = view.peers.iter().copied().chain([view.local]).flat_map(NodeInfo::sources);
         let routers = view.bgp.into_iter().flat_map(|settings| settings.routers(view.local));
-        let sources = nodes.chain(routers).collect_ordered();
+        let sources = nodes.chain(routers).collect();
         let any_host = backend == Backend::Mesh && view.peers.iter().any(|peer| peer.is_behind_nat);
         self.sync_tables(&sources, any_host).await?;
         let mut plan = self.plan(view).await?;
@@ -153,7 +152,7 @@ impl Overlay {
         let mut published = Published {
             backend: Some(backend.to_string()),
             addresses: view.local.tunnel_addresses(&self.config),
-            vteps: tunnels.values().filter_map(vtep).collect_ordered(),
+            vteps: tunnels.values().filter_map(vtep).collect(),
             port: self.port.filter(|port| Some(*port) != backend.default_port()),
             suspected_nodes: self.heartbeat.suspects(),
             ..Published::default()
@@ -213,8 +212,7 @@ impl Overlay {
     fn unreachable_nodes(&self, view: &View<'_>, plan: &Plan) -> Vec<String> {
         let gateway = |node: &NodeInfo| Some((node.name.clone(), routed_gateway(node, plan)?));
         let peers = view.peers.iter().filter(|node| node.ready && node.published.backend.is_some());
-        let targets =
-            Targets { gateways: peers.filter_map(|node| gateway(node)).collect_ordered(), mtu: self.network.mtu() };
+        let targets = Targets { gateways: peers.filter_map(|node| gateway(node)).collect(), mtu: self.network.mtu() };
         let openings: Vec<String> = self.config.backend.openings(self.port).iter().map(Opening::to_string).collect();
         let needed =
             if openings.is_empty() { "packets with the pods' addresses".to_owned() } else { openings.join(" and ") };
@@ -316,8 +314,7 @@ impl Overlay {
     async fn sync_routes(&self, plan: &mut Plan) -> Result<(), Error> {
         // Read again, because a replaced device has lost its routes.
         let existing = self.kernel.route_table(&self.names.bridge).await?.peers;
-        let existing: BTreeMap<IpNet, RouteEntry> =
-            existing.into_iter().map(|route| (route.net, route)).collect_ordered();
+        let existing: BTreeMap<IpNet, RouteEntry> = existing.into_iter().map(|route| (route.net, route)).collect();
         let gateways = self.network.gateways();
         for route in plan.routes.values().filter(|route| existing.get(&route.net) != Some(route)) {
             let Some(source) = gateways.iter().find(|source| source.is_ipv4() == route.net.addr().is_ipv4()) else {

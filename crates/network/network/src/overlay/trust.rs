@@ -7,7 +7,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use coracle_order::{CollectOrdered as _, Order as _};
 use ipnet::IpNet;
 
 use super::nodes::{NodeInfo, vtep_mac};
@@ -24,11 +23,11 @@ pub(super) fn check(
 ) -> (Nodes, BTreeSet<String>) {
     let mut nodes: Vec<NodeInfo> = claimed.values().cloned().collect();
     let mut checker = Checker { config, services, previous, pod_cidrs: BTreeMap::new(), problems: BTreeSet::new() };
-    nodes.order_by_key(|node| (node.name != config.node_name, !node.is_control_plane, node.created));
+    nodes.sort_by_key(|node| (node.name != config.node_name, !node.is_control_plane, node.created));
     checker.check_pod_cidrs(&mut nodes);
     checker.check_addresses(&mut nodes);
     checker.check_tunnels(&mut nodes);
-    (nodes.into_iter().map(|node| (node.name.clone(), node)).collect_ordered(), checker.problems)
+    (nodes.into_iter().map(|node| (node.name.clone(), node)).collect(), checker.problems)
 }
 
 struct Checker<'a> {
@@ -152,7 +151,7 @@ impl Checker<'_> {
             }
         }
         // The sort is stable, and the nodes are in order of age.
-        ranked.order_by_key(|(rank, ..)| *rank);
+        ranked.sort_by_key(|(rank, ..)| *rank);
         let mut owners = BTreeMap::new();
         for (_, value, name) in ranked {
             owners.entry(value).or_insert_with(|| name.clone());

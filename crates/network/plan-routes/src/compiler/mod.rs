@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_api_meta::ObjectExt as _;
-use coracle_order::{CollectOrdered as _, Order as _};
 use foldhash::HashMap;
 
 use self::linked::Linked;
@@ -77,7 +76,7 @@ impl Compiler {
 
     /// Replaces all objects.
     pub fn set_all(&mut self, items: impl Iterator<Item = Item>) {
-        self.items = items.map(|item| (item.title().into(), item)).collect_ordered();
+        self.items = items.map(|item| (item.title().into(), item)).collect();
         self.invalidate();
     }
 
@@ -270,7 +269,7 @@ impl Compiler {
     fn compile_base(&mut self, cluster: &dyn Cluster) {
         let mut items =
             Vec::from_iter(self.items.values().filter(|item| !self.is_idle && !Kind::WITH_RULES.contains(&item.kind)));
-        items.order_by_cached_key(|item| item.origin());
+        items.sort_by_cached_key(|item| item.origin());
         let (base, unit, output) = Base::compile(&items, self.ledger.as_ref(), cluster, &mut self.patterns);
 
         self.bytes_used = base.bytes_used.clone();

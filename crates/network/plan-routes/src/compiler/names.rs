@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_budget::SET_ASIDE;
-use coracle_order::Order as _;
 
 use crate::compile::{OBJECT_MAX, Problem};
 use crate::hosts::{Merge, Site, closed_host, merge_host};
@@ -113,7 +112,7 @@ impl Names {
 
         let groups = hosts.iter().filter_map(|host| self.all.get(host)).flat_map(|name| name.sites.values());
         let mut sites = Vec::from_iter(groups.flat_map(|group| group.iter().map(|(site, _)| site.clone()).enumerate()));
-        sites.order_by(|(_, one), (_, other)| one.origin.cmp(&other.origin));
+        sites.sort_by(|(_, one), (_, other)| one.origin.cmp(&other.origin));
         let claims = Vec::from_iter(sites.iter().map(|(_, site)| site.claim()));
         let previous = stored.map(|stored| {
             let mut part = Ledger::default();

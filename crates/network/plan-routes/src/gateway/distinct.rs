@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use coracle_api_meta::{ObjectExt as _, Value};
-use coracle_order::Order as _;
 
 use super::address;
 use super::listener::{Mode, mode};
@@ -39,7 +38,7 @@ impl<'a> Equals<'a> {
                 }
             }
         }
-        all.values_mut().for_each(|gateways| gateways.order_by_key(|(is_accepted, _)| !is_accepted));
+        all.values_mut().for_each(|gateways| gateways.sort_by_key(|(is_accepted, _)| !is_accepted));
         Self(all)
     }
 

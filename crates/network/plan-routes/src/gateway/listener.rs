@@ -4,7 +4,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_api_meta::{LabelSelector, ObjectExt as _, Value};
-use coracle_order::CollectOrdered as _;
 
 use super::address;
 use super::distinct::{Equals, Rival};
@@ -144,7 +143,7 @@ impl Gateway {
             && self.unusable_address.is_none()
             && address::is_offered(context, &self.item);
         let accepted = listeners.iter().filter(|listener| is_wanted && listener.refused.is_none());
-        match address::assign(context, &self.item, &accepted.map(|listener| listener.port).collect_ordered()) {
+        match address::assign(context, &self.item, &accepted.map(|listener| listener.port).collect()) {
             Ok(addresses) => self.addresses.extend(addresses),
             Err(fault) => self.unusable_address = Some(fault),
         }

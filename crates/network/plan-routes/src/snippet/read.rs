@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use coracle_order::Order as _;
-
 use super::syntax::{self, Directive};
 use super::{Condition, Effect, HeaderRule, Snippet, Step, Then};
 use crate::model::{PathMatch, TextMatch};
@@ -62,7 +60,7 @@ impl Reader<'_> {
     fn block(&mut self, directives: &[Directive], is_server: bool) -> Snippet {
         // nginx chooses among these blocks before it takes any step.
         let mut ordered = Vec::from_iter(directives);
-        ordered.order_by_key(|directive| !is_server && !matches!(&*directive.name, "location" | "limit_except"));
+        ordered.sort_by_key(|directive| !is_server && !matches!(&*directive.name, "location" | "limit_except"));
 
         let mut snippet = Snippet::default();
         for directive in ordered {

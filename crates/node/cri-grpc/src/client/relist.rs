@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_cri::{ContainerState, Result, RuntimeEvent, SandboxState};
-use coracle_order::CollectOrdered as _;
 
 use super::RemoteRuntime;
 use crate::convert::state::{decode_container_state, decode_sandbox_state};
@@ -86,7 +85,7 @@ impl RemoteRuntime {
         let sandboxes = self.sandbox_items().await?.into_iter();
         let sandboxes =
             sandboxes.map(|item| (item.id, (decode_sandbox_state(item.state), item.metadata.unwrap_or_default().uid)));
-        Ok(Listing { containers: containers.collect_ordered(), sandboxes: sandboxes.collect_ordered() })
+        Ok(Listing { containers: containers.collect(), sandboxes: sandboxes.collect() })
     }
 }
 

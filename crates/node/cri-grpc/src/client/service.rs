@@ -9,7 +9,6 @@ use coracle_cri::{
     PodSandboxStats, PodSandboxStatus, Result, RuntimeService, RuntimeStatus, RuntimeVersion,
 };
 use coracle_json::Value;
-use coracle_order::CollectOrdered as _;
 use coracle_streams::remote::RemoteOptions;
 use coracle_tasks::locked;
 
@@ -224,7 +223,7 @@ impl RemoteRuntime {
                 known.remove(&item.id).unwrap_or_else(|| super::Known { sandbox_id, ..Default::default() }),
             )
         });
-        *known = listed.collect_ordered();
+        *known = listed.collect();
         Ok(items)
     }
 

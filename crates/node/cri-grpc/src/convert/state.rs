@@ -4,7 +4,6 @@ use coracle_cri::{
     ContainerState, ContainerStatus, Image, LinuxContainerUser, PodSandboxStatus, RuntimeFeatures, RuntimeHandler,
     RuntimeStatus, SandboxState,
 };
-use coracle_order::Order as _;
 
 use super::{container, non_empty, number_of, sandbox, security, value_of};
 use crate::messages as m;
@@ -54,7 +53,7 @@ pub fn decode_runtime(response: m::StatusResponse) -> RuntimeStatus {
     });
     let mut handlers: Vec<RuntimeHandler> = handlers.collect();
     // containerd lists them in random order, which would look like a change of the Node.
-    handlers.order_by(|a, b| a.name.cmp(&b.name));
+    handlers.sort_by(|a, b| a.name.cmp(&b.name));
     RuntimeStatus {
         runtime_ready: condition(RUNTIME_READY),
         network_ready: condition(NETWORK_READY),

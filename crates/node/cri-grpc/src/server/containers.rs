@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_cri::{AttachRequest, ContainerState, ContainerStatus, Error, ExecRequest, ExecSync, Result, RuntimeEvent};
-use coracle_order::CollectOrdered as _;
 use futures::Stream;
 use prost::Message as _;
 
@@ -58,7 +57,7 @@ impl Server {
         let status = self.runtime.container_status(&self.container_id(request.id).await?).await?;
         // In containerd's format, which scripts expect.
         let info = coracle_json::json!({"sandboxID": status.sandbox_id, "pid": status.pid.unwrap_or(0)});
-        let info = request.verbose.then(|| ("info".to_owned(), info.to_string())).into_iter().collect_ordered();
+        let info = request.verbose.then(|| ("info".to_owned(), info.to_string())).into_iter().collect();
         encode(&m::ContainerStatusResponse { status: Some(state::encode_container(status)), info })
     }
 

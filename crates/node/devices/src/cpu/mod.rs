@@ -9,7 +9,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::admission::Rejection;
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
@@ -64,7 +63,7 @@ pub(crate) struct State {
 
 impl State {
     fn assigned(&self) -> BTreeSet<u32> {
-        self.pods.values().flat_map(BTreeMap::values).flat_map(|cpus| &cpus.0).copied().collect_ordered()
+        self.pods.values().flat_map(BTreeMap::values).flat_map(|cpus| &cpus.0).copied().collect()
     }
 }
 

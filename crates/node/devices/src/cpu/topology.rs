@@ -4,8 +4,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use coracle_order::{CollectOrdered as _, Order as _};
-
 use super::CpuSet;
 
 /// The cores of a machine, grouped by socket and NUMA node. A core is the set of its hardware threads.
@@ -37,7 +35,7 @@ impl Topology {
     }
 
     pub fn cpus(&self) -> BTreeSet<u32> {
-        self.cores().flatten().copied().collect_ordered()
+        self.cores().flatten().copied().collect()
     }
 
     pub fn threads_per_core(&self) -> usize {
@@ -47,7 +45,7 @@ impl Topology {
     /// Returns the CPUs of `free` whose whole core is free and has all its threads.
     pub fn whole_cores(&self, free: &BTreeSet<u32>) -> BTreeSet<u32> {
         let threads = self.threads_per_core();
-        self.cores().filter(|core| core.len() == threads && core.is_subset(free)).flatten().copied().collect_ordered()
+        self.cores().filter(|core| core.len() == threads && core.is_subset(free)).flatten().copied().collect()
     }
 
     /// Chooses `count` of the `free` CPUs: from the fullest domain that suffices, whole cores first, and single
@@ -66,7 +64,7 @@ impl Topology {
                 }
             }
             let mut rest: Vec<BTreeSet<u32>> = cores.iter().map(|core| &(core & &left) - &taken).collect();
-            rest.order_by_key(BTreeSet::len);
+            rest.sort_by_key(BTreeSet::len);
             let missing = count - taken.len();
             taken.extend(rest.into_iter().flatten().take(missing));
         }

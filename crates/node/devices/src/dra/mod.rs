@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use coracle_api_types::Object;
 use coracle_client::Api;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_core::devices::{allocated_devices, claim_name, claim_names, is_reserved_for};
 use coracle_plan_core::owner::is_controlled_by;
 use coracle_plugins::dra::{Claim, Claims, Device, PrepareResponse, UnprepareResponse};
@@ -103,7 +102,7 @@ impl DraManager {
     async fn prepare_claim(&self, claim: &ResourceClaim, pod: &Pod) -> Result<(), String> {
         let (uid, name) = (claim.uid(), claim.name());
         let _guard = self.0.locks.lock(uid).await;
-        let names: BTreeSet<&String> = allocated_devices(claim).map(|result| &result.driver).collect_ordered();
+        let names: BTreeSet<&String> = allocated_devices(claim).map(|result| &result.driver).collect();
         // A driver that was never called must not be needed to delete the pod.
         let endpoints = names.iter().map(|driver| self.endpoint(driver)).collect::<Result<Vec<_>, _>>()?;
         if self.0.checkpoint.update(|state| record(state, claim, pod))? {

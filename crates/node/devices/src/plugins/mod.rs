@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex};
 
 use coracle_api_types::Object;
 use coracle_cri::ContainerConfig;
-use coracle_order::CollectOrdered as _;
 use coracle_plugins::device::{ContainerEdits, Device, HEALTHY, Options};
 use coracle_plugins::pod_resources::Devices;
 use coracle_tasks::locked;
@@ -92,10 +91,8 @@ impl PluginManager {
     }
 
     pub fn counts(&self) -> BTreeMap<String, ResourceCount> {
-        let known: BTreeMap<String, usize> = self
-            .0
-            .checkpoint
-            .read(|state| state.devices.iter().map(|(name, ids)| (name.clone(), ids.len())).collect_ordered());
+        let known: BTreeMap<String, usize> =
+            self.0.checkpoint.read(|state| state.devices.iter().map(|(name, ids)| (name.clone(), ids.len())).collect());
         let resources = locked(&self.0.resources);
         let each = resources.iter().map(|(name, resource)| {
             let count = match &resource.devices {
@@ -111,7 +108,7 @@ impl PluginManager {
             };
             (name.clone(), count)
         });
-        each.collect_ordered()
+        each.collect()
     }
 
     pub fn holders(&self) -> Vec<String> {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use coracle_api_meta::names::is_qualified_name;
-use coracle_order::CollectOrdered as _;
 use coracle_plugins::device::{DeviceList, GET_OPTIONS, LIST_AND_WATCH, Options, REGISTER, RegisterRequest, VERSION};
 use coracle_plugins::{Code, Handler, Plugin, Refused, Service, Status, call, call_stream, connect, describe};
 use coracle_tasks::locked;
@@ -105,7 +104,7 @@ impl PluginManager {
         let mut is_first = true;
         while let Some(list) = lists.message().await? {
             let named = list.devices.into_iter().filter(|device| !device.id.is_empty());
-            let devices: BTreeMap<_, _> = named.map(|device| (device.id.clone(), device)).collect_ordered();
+            let devices: BTreeMap<_, _> = named.map(|device| (device.id.clone(), device)).collect();
             self.store(|state| drop(state.devices.insert(name.to_owned(), devices.keys().cloned().collect())));
             let old = {
                 let mut resources = locked(&self.0.resources);

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use coracle_host::Context;
 use coracle_image::{CacheMount, Digest, Draft, History, Temporary};
-use coracle_order::{CollectOrdered as _, Order as _};
 use rustix::fs::{CWD, RenameFlags};
 
 use super::destination::Destination;
@@ -116,7 +115,7 @@ impl Builder<'_> {
             let mount = |(source, target)| Mount { source, target, read_only: spec.read_only };
             mounts.extend(source.zip(spec.target.clone()).map(mount));
         }
-        mounts.order_by_key(|mount| mount.target.components().count());
+        mounts.sort_by_key(|mount| mount.target.components().count());
         let mut mount_points = self.backend.mount_points();
         mount_points.extend(mounts.iter().map(|mount| mount.target.clone()));
         let upper = resources.scratch.path().join("upper");
@@ -166,7 +165,7 @@ impl Builder<'_> {
         }
         self.check_canceled()?;
         let mut environment: Variables =
-            self.args.proxies().map(|(name, value)| (name.clone(), value.clone())).collect_ordered();
+            self.args.proxies().map(|(name, value)| (name.clone(), value.clone())).collect();
         environment.extend(step.environment.clone());
         let scratch = self.store.temporary("run");
         scratch.create_dir()?;

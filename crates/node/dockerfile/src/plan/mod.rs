@@ -14,7 +14,6 @@ use std::sync::Mutex;
 
 pub(crate) use copy::{CopyStep, Source};
 use coracle_image::{ImageConfig, Platform};
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::locked;
 pub(crate) use mode::Mode;
 pub use mount::Permissions;
@@ -189,7 +188,7 @@ impl Scope {
     }
 
     pub fn plan(&mut self, instruction: &Instruction, image: &mut ImageConfig, args: &BuildArgs) -> Result<Step> {
-        let variables: Variables = environment(image).chain(self.args.clone()).collect_ordered();
+        let variables: Variables = environment(image).chain(self.args.clone()).collect();
         let input = Input {
             instruction,
             variables: &variables,

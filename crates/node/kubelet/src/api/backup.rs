@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api_types::Object as _;
 use coracle_client::Body;
-use coracle_order::Order as _;
 use coracle_plan_pods::qos::qos_class;
 use coracle_tasks::locked;
 use http::{Request, Response, StatusCode};
@@ -63,7 +62,7 @@ impl Pods {
         // Just after a start, running pods are admitted but not published yet.
         pods.extend(self.0.admission.pods());
         pods.retain(|pod| claims_of(pod).any(|claim| claims.contains(&claim)));
-        pods.order_by(|one, other| one.uid().cmp(other.uid()));
+        pods.sort_by(|one, other| one.uid().cmp(other.uid()));
         pods.dedup_by(|one, other| one.uid() == other.uid());
         let user = |pod: &Arc<Pod>| ClaimUser {
             name: format!("{}/{}", pod.namespace(), pod.name()),

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::duration::format as duration;
 use coracle_json::{Value, json};
-use coracle_order::CollectOrdered as _;
 
 use crate::{Amount, Config, CpuPolicy, PullVerification, Signal};
 
@@ -95,10 +94,10 @@ fn pods(config: &Config) -> Value {
 fn reclaim(config: &Config) -> Value {
     let eviction = &config.eviction;
     let amounts = |all: &BTreeMap<Signal, Amount>| -> BTreeMap<String, String> {
-        all.iter().map(|(signal, amount)| (signal.to_string(), amount.to_string())).collect_ordered()
+        all.iter().map(|(signal, amount)| (signal.to_string(), amount.to_string())).collect()
     };
     let grace: BTreeMap<String, String> =
-        eviction.soft_grace.iter().map(|(signal, grace)| (signal.to_string(), duration(*grace))).collect_ordered();
+        eviction.soft_grace.iter().map(|(signal, grace)| (signal.to_string(), duration(*grace))).collect();
 
     json!({
         "evictionHard": amounts(&eviction.hard),

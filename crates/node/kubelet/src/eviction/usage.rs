@@ -11,7 +11,6 @@ use coracle_client::Api;
 use coracle_cri::{ContainerState, ContainerStats};
 use coracle_host::cgroup::Cgroups;
 use coracle_host::fs::{disk_usage, same_file_system};
-use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::RuntimePod;
 use coracle_plan_pods::eviction::{ContainerUsage, PodUsage, Signal};
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
@@ -46,7 +45,7 @@ pub(crate) fn measure_files(ctx: &Context, pod: &Pod) -> Files {
     let volumes = on_disk.map(|volume| (volume.name.clone(), disk_usage(&dir.join(EMPTY_DIRS).join(&volume.name))));
     let (bytes, inodes) = disk_usage(&dir.join(CONTAINERS_DIR));
     let hosts = dir.join(HOSTS_FILE).metadata().map_or(0, |file| file.blocks() * 512);
-    Files { logs: logs.collect_ordered(), volumes: volumes.collect_ordered(), other: (bytes + hosts, inodes) }
+    Files { logs: logs.collect(), volumes: volumes.collect(), other: (bytes + hosts, inodes) }
 }
 
 /// Measures what counts for `signal`, or without one what counts toward the pod's ephemeral storage limits.
@@ -138,6 +137,6 @@ fn add_up(containers: &[ContainerStats], has_layers: bool, files: Files) -> PodU
             }
         }
     }
-    usage.volumes = files.volumes.into_iter().map(|(name, (bytes, _))| (name, bytes)).collect_ordered();
+    usage.volumes = files.volumes.into_iter().map(|(name, (bytes, _))| (name, bytes)).collect();
     usage
 }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, Informer, ListParams};
 use coracle_cri::RuntimeEvent;
-use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_plan_pods::admission::{is_static, matches_labels};
 use coracle_tasks::{Task, Watchdog, warn_limited};
 use futures::FutureExt;
@@ -199,7 +198,7 @@ impl PodManager {
     /// Terminates the static pods whose manifest is gone. The pods of an API server stay, and with them all files, because
     /// its kubeconfig may be missing by mistake.
     fn complete_without_api(&mut self) {
-        let others: BTreeMap<_, _> = self.found.extract_if(.., |_, found| !found.is_static).collect_ordered();
+        let others: BTreeMap<_, _> = self.found.extract_if(.., |_, found| !found.is_static).collect();
         self.terminate_orphans();
         if others.is_empty() {
             self.ctx.workers.set_complete();
@@ -217,7 +216,7 @@ impl PodManager {
             pods.list().into_iter().filter(|pod| !is_mirror(pod)).map(mark_api_source).collect();
         // Admit running pods first, then the rest from oldest to newest.
         let runs = |pod: &Arc<Pod>| self.found.contains_key(pod.uid());
-        all.order_by_key(|pod| (!runs(pod), pod.metadata.creation_timestamp.as_ref().map(|time| time.0)));
+        all.sort_by_key(|pod| (!runs(pod), pod.metadata.creation_timestamp.as_ref().map(|time| time.0)));
         // The first worker may ask for a resize, which must fit beside all pods that run.
         all.iter().filter(|pod| runs(pod)).for_each(|pod| self.ctx.admission.adopt(pod));
 

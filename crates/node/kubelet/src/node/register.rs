@@ -7,7 +7,6 @@ use coracle_api_types::Object;
 use coracle_backoff::Backoff;
 use coracle_client::{Api, Patch, PatchParams};
 use coracle_host::info::Machine;
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::{Warning, warn_failing};
 use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -62,7 +61,7 @@ async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<Node> 
     let missing: BTreeMap<_, _> = labels(&ctx.config, &ctx.machine)
         .into_iter()
         .filter(|(key, value)| existing.label(key) != Some(value.as_str()))
-        .collect_ordered();
+        .collect();
     let annotations = &ctx.config.annotations;
     if missing.is_empty() && annotations.iter().all(|(key, value)| existing.annotation(key) == Some(value.as_str())) {
         return Ok(existing);
@@ -121,7 +120,7 @@ async fn initial(ctx: &Context, port: u16) -> Node {
         metadata: ObjectMeta {
             name: Some(ctx.config.node_name.clone()),
             labels: Some(labels(&ctx.config, &ctx.machine)),
-            annotations: Some(ctx.config.annotations.clone().into_iter().chain(annotations).collect_ordered()),
+            annotations: Some(ctx.config.annotations.clone().into_iter().chain(annotations).collect()),
             ..ObjectMeta::default()
         },
         spec: Some(NodeSpec {
@@ -143,7 +142,7 @@ fn labels(config: &Config, machine: &Machine) -> BTreeMap<String, String> {
         ("kubernetes.io/os", "linux"),
     ];
     let mut labels: BTreeMap<_, _> =
-        defaults.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect_ordered();
+        defaults.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
     labels.extend(config.labels.clone());
     labels
 }

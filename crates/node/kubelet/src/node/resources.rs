@@ -4,7 +4,6 @@
 use coracle_api_meta::Quantity;
 use coracle_host::cgroup::Limits;
 use coracle_host::info::Machine;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::resources::{ResourceList, cpu_shares};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
@@ -86,7 +85,7 @@ impl Capacity {
         let pools =
             self.huge_pages.iter().map(|(page, total)| (format!("hugepages-{}", binary(*page)), binary(*total)));
         let all = fixed.into_iter().map(|(name, amount)| (name.to_owned(), amount)).chain(pools);
-        all.map(|(name, amount)| (name, ApiQuantity(amount))).collect_ordered()
+        all.map(|(name, amount)| (name, ApiQuantity(amount))).collect()
     }
 
     /// Returns the limits of the cgroup that holds all pods. Source: `enforceNodeAllocatableCgroups`.

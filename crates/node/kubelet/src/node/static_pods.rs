@@ -14,7 +14,6 @@ use coracle_api_meta::{Gvk, yaml};
 use coracle_api_types::Object;
 use coracle_client::{Api, DeleteParams, ListParams};
 use coracle_files::{WatchFlags, Watcher};
-use coracle_order::Order as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -139,7 +138,7 @@ fn manifest_files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
     };
     let visible = entries.flatten().filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
     let mut files: Vec<PathBuf> = visible.map(|entry| entry.path()).filter(|path| path.is_file()).collect();
-    files.order();
+    files.sort();
     Ok(files)
 }
 

@@ -8,7 +8,6 @@ use coracle_backoff::Backoff;
 use coracle_client::{Api, Changes, Patch, PatchParams};
 use coracle_devices::ResourceCount;
 use coracle_json::Value;
-use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_plan_pods::resources::ResourceList as QuantityMap;
 use coracle_tasks::{Warning, warn_failing};
 use k8s_openapi::api::core::v1::{
@@ -233,7 +232,7 @@ fn extended_resources(node: &Node, plugins: &BTreeMap<String, ResourceCount>) ->
     let status = node.status.as_ref()?;
     let extended = |map: &Option<QuantityMap>| {
         let all = map.iter().flatten().filter(|(name, _)| name.contains('/'));
-        all.map(|(name, amount)| (name.clone(), amount.clone())).collect_ordered::<QuantityMap>()
+        all.map(|(name, amount)| (name.clone(), amount.clone())).collect::<QuantityMap>()
     };
     let (mut capacity, mut allocatable) = (extended(&status.capacity), extended(&status.capacity));
     let canonical = |count: usize| Quantity(coracle_api_meta::Quantity::from_millis(count as i64 * 1000).to_string());
@@ -371,7 +370,7 @@ fn node_info(ctx: &Context) -> NodeSystemInfo {
 /// Lists the largest images first, because they matter most to the scheduler.
 async fn images(ctx: &Context) -> Vec<ContainerImage> {
     let mut images = ctx.images.service().list_images().await.unwrap_or_default();
-    images.order_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
+    images.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
     let named = images.into_iter().map(|image| ContainerImage {
         names: Some(image.repo_digests.into_iter().chain(image.repo_tags).take(5).collect::<Vec<_>>()),
         size_bytes: i64::try_from(image.size).ok(),

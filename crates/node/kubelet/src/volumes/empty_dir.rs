@@ -5,7 +5,6 @@ use std::path::Path;
 
 use coracle_api_meta::Quantity;
 use coracle_host::mount;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::resources::{pod_memory_limit, pod_requests};
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 
@@ -84,8 +83,7 @@ fn memory_size(node_memory: i64, pod: &Pod, source: &EmptyDirVolumeSource) -> u6
 fn page_size(medium: &str, pod: &Pod) -> Result<i64> {
     let bytes = |size: &str| Quantity::parse(size).ok().map(|size| size.value());
     let requests = pod_requests(pod);
-    let mut sizes: BTreeSet<i64> =
-        requests.keys().filter_map(|name| bytes(name.strip_prefix("hugepages-")?)).collect_ordered();
+    let mut sizes: BTreeSet<i64> = requests.keys().filter_map(|name| bytes(name.strip_prefix("hugepages-")?)).collect();
     if let Some(size) = medium.strip_prefix("HugePages-") {
         sizes.retain(|requested| Some(*requested) == bytes(size));
     }

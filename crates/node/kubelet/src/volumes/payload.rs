@@ -4,7 +4,6 @@ use std::time::Instant;
 
 use coracle_api_types::Object as _;
 use coracle_budget::Allowance;
-use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::content::file_bytes;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
@@ -250,7 +249,7 @@ async fn config_map(
     let binary = map.binary_data.iter().flatten().map(|(key, value)| (key.as_str(), value.0.as_slice()));
     let text = map.data.iter().flatten().map(|(key, value)| (key.as_str(), value.as_bytes()));
     let missing = |key: &str| format!("configmap references non-existent config key: {key}");
-    select_items(binary.chain(text).collect_ordered(), items, optional, mode, round, missing)
+    select_items(binary.chain(text).collect(), items, optional, mode, round, missing)
 }
 
 async fn secret(
@@ -268,7 +267,7 @@ async fn secret(
     };
     let secret: &Secret = &secret;
     let data = secret.data.iter().flatten().map(|(key, ByteString(value))| (key.as_str(), value.as_slice()));
-    select_items(data.collect_ordered(), items, optional, mode, round, |key| {
+    select_items(data.collect(), items, optional, mode, round, |key| {
         format!("references non-existent secret key: {key}")
     })
 }
@@ -292,7 +291,7 @@ fn select_items(
         let all = data
             .into_iter()
             .map(|(key, bytes)| (key.to_owned(), File { bytes: bytes.to_vec(), mode: bits(mode), user: None }));
-        return Ok(all.collect_ordered());
+        return Ok(all.collect());
     };
     let mut files = Files::new();
     for item in items {

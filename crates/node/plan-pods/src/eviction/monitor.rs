@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use coracle_order::Order as _;
-
 use super::{Amount, EvictionPolicy, Signal};
 
 /// The measured value of a signal, in bytes, inodes or PIDs.
@@ -69,7 +67,7 @@ impl Monitor {
             threshold(*signal, *amount, policy.soft_grace.get(signal).copied().unwrap_or_default())
         });
         let mut thresholds: Vec<_> = hard.chain(allocatable).chain(soft).filter(|each| !each.amount.is_off()).collect();
-        thresholds.order_by_key(|threshold| (!threshold.grace.is_zero(), threshold.signal));
+        thresholds.sort_by_key(|threshold| (!threshold.grace.is_zero(), threshold.signal));
         Self {
             thresholds,
             pod_grace_seconds_max: policy.pod_grace_seconds_max,

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use coracle_order::CollectOrdered as _;
-
 /// Set in the number of every x32 system call. Source: asm/unistd.h `__X32_SYSCALL_BIT`.
 pub const X32_BIT: u32 = 0x4000_0000;
 
@@ -32,7 +30,7 @@ impl Abi {
     pub fn number(self, name: &str) -> Option<u32> {
         static ROWS: LazyLock<BTreeMap<&str, &str>> = LazyLock::new(|| {
             let rows = include_str!("syscalls.txt").lines().filter(|line| !line.starts_with('#'));
-            rows.filter_map(|line| line.split_once(' ')).collect_ordered()
+            rows.filter_map(|line| line.split_once(' ')).collect()
         });
         let number: u32 = ROWS.get(name)?.split_whitespace().nth(self as usize)?.parse().ok()?;
         Some(if self == Self::X32 { number | X32_BIT } else { number })

@@ -1,6 +1,5 @@
 //! Parses `Localhost` profiles. Source: OCI runtime specification, config-linux "Seccomp".
 
-use coracle_order::Order as _;
 use serde::Deserialize;
 
 use super::numbers::Abi;
@@ -63,7 +62,7 @@ fn resolve(file: &File, abi: Abi) -> Result<Profile, String> {
         }
     }
     // Unconditional rules go last, or they would shadow the conditional ones.
-    rules.order_by_key(|rule| rule.conditions.is_empty());
+    rules.sort_by_key(|rule| rule.conditions.is_empty());
     Ok(Profile { abi, default, rules })
 }
 

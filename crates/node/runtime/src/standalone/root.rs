@@ -6,7 +6,6 @@ use coracle_cri::{ContainerSecurityContext, Error, MountPropagation, Result};
 use coracle_host::process::{self, Namespace};
 use coracle_host::userns::{self, IdMap};
 use coracle_host::{fs as host_fs, mount, rootless};
-use coracle_order::Order as _;
 
 use crate::failure::Failure;
 use crate::records::create_public_dir;
@@ -117,7 +116,7 @@ impl Root {
             std::os::unix::fs::chown(&self.upper, Some(map.uid(0)), Some(map.gid(0)))?;
         }
         let mut mounts = self.mounts.iter().map(|mount| self.mount_spec(mount)).collect::<Result<Vec<_>>>()?;
-        mounts.order_by_key(|mount| mount.target.components().count());
+        mounts.sort_by_key(|mount| mount.target.components().count());
         let options = OVERLAY_OPTIONS.into_iter().chain(self.volatile.then_some("volatile"));
         Ok(ContainerSpec {
             id: super::id_of(&self.dir),

@@ -11,7 +11,6 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
-use coracle_order::Order as _;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
@@ -156,7 +155,7 @@ pub(super) fn for_each_child(
     if names.len() > NAMES_MAX {
         return Err(invalid(format!("a directory has more than {NAMES_MAX} entries")));
     }
-    names.order();
+    names.sort();
     names.dedup();
     for name in names {
         match rustix::fs::openat2(dir, &name, FLAGS, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_XDEV) {
@@ -190,6 +189,6 @@ pub(super) fn xattrs_of(path: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     for name in names.filter(|name| name != "security.selinux") {
         xattrs.extend(xattr::get_deref(path, &name)?.map(|value| (name.as_bytes().to_vec(), value)));
     }
-    xattrs.order();
+    xattrs.sort();
     Ok(xattrs)
 }

@@ -1,7 +1,6 @@
 //! The examination of one object: its faults, what it depends on, and what was and was not checked.
 
 use coracle_api_meta::{ObjectExt as _, Value};
-use coracle_order::Order as _;
 
 use super::facts::View;
 use super::fields::{is_deleting, message, time};
@@ -294,7 +293,7 @@ impl<'a> Exam<'a> {
         let named = all[all.partition_point(|event| event.name() < name)..].iter();
         let named = named.take_while(|event| event.name().starts_with(name));
         let mut events: Vec<&Value> = named.filter(|it| it["involvedObject"]["uid"] == self.object.uid()).collect();
-        events.order_by_key(|event| (time(last_seen(event)), event.resource_version().parse::<u64>().ok()));
+        events.sort_by_key(|event| (time(last_seen(event)), event.resource_version().parse::<u64>().ok()));
         events
     }
 

@@ -8,7 +8,6 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_api_types::Object as _;
 use coracle_client::{Client, DynamicApi, Error, ListParams};
 use coracle_kubectl::{Discovery, items};
-use coracle_order::Order as _;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
@@ -162,7 +161,7 @@ impl Inquiry<'_> {
         if matches!(want, Want::List { .. }) {
             objects.iter_mut().for_each(|object: &mut Value| object.remove_meta("managedFields"));
         }
-        objects.order_by(|a, b| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
+        objects.sort_by(|a, b| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
         Ok(Answer::Objects(objects))
     }
 

@@ -3,7 +3,6 @@
 use std::collections::{HashMap, HashSet};
 
 use coracle_api_meta::{ObjectExt as _, Value};
-use coracle_order::Order as _;
 use serde::Serialize;
 
 use super::exam::{Examination, Presence, examine};
@@ -182,7 +181,7 @@ impl Graph {
             link.to = owners.get(&link.to).unwrap_or(&link.to).clone();
         }
         self.links
-            .order_by_key(|link| (link.from.clone(), link.to.clone(), link.problem.is_none(), link.label.is_empty()));
+            .sort_by_key(|link| (link.from.clone(), link.to.clone(), link.problem.is_none(), link.label.is_empty()));
         self.links.dedup_by(|later, first| {
             let is_same = (&later.from, &later.to) == (&first.from, &first.to);
             if is_same && !later.label.is_empty() && !first.label.contains(&later.label) {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_api_meta::quantity::Format;
 use coracle_api_meta::{ObjectExt as _, Quantity, Value};
 use coracle_api_types::Object as _;
-use coracle_order::Order as _;
 use coracle_plan_scheduler::{ApiObject, Explanation, NodeReport, Reason, Rejection};
 use k8s_openapi::api::core::v1::Node;
 
@@ -59,7 +58,7 @@ pub fn describe(pod: &Value, explanation: &Explanation, objects: &[ApiObject]) -
         groups.entry(node.rejections.iter().flat_map(Rejection::messages).collect()).or_default().push(node);
     }
     let mut groups: Vec<_> = groups.into_iter().collect();
-    groups.order_by_key(|(reasons, nodes)| (reasons.len(), std::cmp::Reverse(nodes.len())));
+    groups.sort_by_key(|(reasons, nodes)| (reasons.len(), std::cmp::Reverse(nodes.len())));
     let mut fault = Fault::new(format!("is pending: none of {} fits", counted(nodes.len(), "node")));
     if groups.iter().all(|(reasons, _)| reasons.iter().any(|reason| reason == "Insufficient cpu")) {
         fault.remedies.extend(units::huge_requests(&pod["spec"]));

@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::fmt;
 
 use coracle_kubectl::Resource;
-use coracle_order::Order as _;
 use serde::Serialize;
 
 use super::chains::Chain;
@@ -153,7 +152,7 @@ impl Report {
 
 /// Puts the essential gaps first.
 pub(super) fn gap_lines(mut gaps: Vec<&Gap>) -> Vec<String> {
-    gaps.order_by_key(|gap| !gap.is_essential);
+    gaps.sort_by_key(|gap| !gap.is_essential);
     lines(gaps.into_iter().map(|gap| &gap.text))
 }
 

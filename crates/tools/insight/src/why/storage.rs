@@ -1,7 +1,6 @@
 //! Examines PVCs and PVs.
 
 use coracle_api_meta::{ObjectExt as _, Quantity, Value};
-use coracle_order::Order as _;
 
 use super::exam::{Exam, Fault, Reach, unlisted};
 use super::facts::View;
@@ -55,7 +54,7 @@ fn unbound(exam: &mut Exam<'_>) -> Fault {
     let mut volumes: Vec<(Vec<String>, &Value)> =
         view.peek("persistentvolumes", "").iter().map(|it| (mismatches(claim, it), it)).collect();
     volumes.retain(|(_, volume)| volume.name() == named || (named.is_empty() && volume["status"]["phase"] != "Bound"));
-    volumes.order_by_key(|(reasons, _)| reasons.len());
+    volumes.sort_by_key(|(reasons, _)| reasons.len());
     let near = volumes.iter().take(VOLUMES_SHOWN_MAX).filter(|(reasons, _)| !reasons.is_empty());
     let near: Vec<String> =
         near.map(|(reasons, volume)| format!("PV {} {}", volume.name(), reasons.join(", and "))).collect();

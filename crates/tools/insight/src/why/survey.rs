@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::fmt;
 
 use coracle_api_meta::{ObjectExt as _, Value};
-use coracle_order::{CollectOrdered as _, Order as _};
 use serde::Serialize;
 
 use super::exam::{Gap, unlisted};
@@ -159,14 +158,13 @@ impl Survey {
         }
         let mut notes: Vec<String> =
             notes.into_iter().filter(|it| !places.contains_key(&it.0)).map(|it| it.1).collect();
-        let outdated: std::collections::BTreeMap<_, _> =
-            examined.all.iter().filter(|(_, it)| it.is_outdated).collect_ordered();
+        let outdated: std::collections::BTreeMap<_, _> = examined.all.iter().filter(|(_, it)| it.is_outdated).collect();
         for (subject, examination) in outdated {
             notes.extend(examination.notes.iter().map(|note| format!("{} {note}", subject.seen_from(""))));
         }
         let rank = |subject: &Subject| NAMESPACED.iter().position(|resource| *resource == subject.resource);
-        problems.iter_mut().for_each(|problem| problem.affected.order_by_key(rank));
-        problems.order_by_key(|problem| std::cmp::Reverse(problem.affected.len()));
+        problems.iter_mut().for_each(|problem| problem.affected.sort_by_key(rank));
+        problems.sort_by_key(|problem| std::cmp::Reverse(problem.affected.len()));
         let all = examined.reachable(&examined.roots.subjects).into_iter().filter_map(|it| examined.all.get(it));
         let gaps: Vec<&Gap> = examined.roots.gaps.iter().chain(all.flat_map(|it| &it.gaps)).collect();
         let verdict = Verdict::of(!problems.is_empty(), &gaps);

@@ -1,7 +1,6 @@
 //! Examines workloads: either their pods cannot be created, or their pods are the cause.
 
 use coracle_api_meta::{LabelSelector, ObjectExt as _, Value};
-use coracle_order::Order as _;
 
 use super::exam::{Exam, Fault, Reach};
 use super::facts::View;
@@ -37,7 +36,7 @@ fn count(object: &Value, field: &str) -> i64 {
 pub fn owned<'a>(exam: &mut Exam<'a>, resource: &str) -> Option<Vec<&'a Value>> {
     let (all, uid) = (exam.list(resource, exam.namespace())?, exam.object.uid());
     let mut objects: Vec<&Value> = all.iter().filter(|it| controller(it).is_some_and(|it| it["uid"] == uid)).collect();
-    objects.order_by_key(|object| object.meta_str("creationTimestamp"));
+    objects.sort_by_key(|object| object.meta_str("creationTimestamp"));
     Some(objects)
 }
 
@@ -52,7 +51,7 @@ pub fn with_labels<'a>(view: &View<'a>, namespace: &str, labels: &LabelSelector)
 
 /// Sorts pods so that those that tell most come first.
 pub fn worst_first(pods: &mut [&Value]) {
-    pods.order_by_cached_key(|pod| {
+    pods.sort_by_cached_key(|pod| {
         let statuses = items(&pod["status"]["containerStatuses"]).iter();
         let restarts: i64 = statuses.filter_map(|status| status["restartCount"].as_i64()).sum();
         (pod["status"]["phase"] == "Succeeded", is_deleting(pod), is_ready(pod), -restarts)
@@ -111,7 +110,7 @@ pub fn deployment(exam: &mut Exam<'_>) {
     };
     let mut sets = owned(exam, "replicasets.apps").unwrap_or_default();
     sets.retain(|set| set["spec"]["replicas"] != 0);
-    sets.order_by_key(|set| std::cmp::Reverse(revision(set)));
+    sets.sort_by_key(|set| std::cmp::Reverse(revision(set)));
     let pods = format!("pods: {wanted} wanted, {updated} new, {} old; {available} of these available", all - updated);
     let stalled = condition(deployment, "Progressing", "False").or(condition(deployment, "ReplicaFailure", "True"));
     let behind = Fault::new(format!("is not rolled out ({pods})")).details(stalled.map(message));

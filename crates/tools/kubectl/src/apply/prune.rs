@@ -4,7 +4,6 @@ use std::collections::HashSet;
 
 use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::{Gvk, ObjectExt as _, Value};
-use coracle_order::Order as _;
 
 use super::{Method, last_applied};
 use crate::listing::Listing;
@@ -40,7 +39,7 @@ impl Method {
         let kept: HashSet<&str> = applied.iter().map(|object| object.uid()).collect();
         let mut namespaces: Vec<&str> =
             applied.iter().map(|object| object.namespace()).filter(|it| !it.is_empty()).collect();
-        namespaces.order();
+        namespaces.sort();
         namespaces.dedup();
 
         let mut found = Vec::new();

@@ -8,7 +8,6 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
-use coracle_order::Order as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::fields::{named, set_some};
@@ -145,7 +144,7 @@ impl Data {
         if let Some((key, _)) = entries.iter().find(|(key, _)| !is_key(key)) {
             bail!("{key:?} is not a valid key name: it must consist of alphanumeric characters, '-', '_' or '.'");
         }
-        entries.order();
+        entries.sort();
         if let Some([(key, _), _]) = entries.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             bail!("cannot add key {key:?}, another key by that name already exists");
         }

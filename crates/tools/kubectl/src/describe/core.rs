@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use coracle_api_meta::{Quantity, Value, object::ObjectExt as _};
-use coracle_order::{CollectOrdered as _, Order as _};
 
 use super::Related;
 use super::pod::volume_source;
@@ -137,7 +136,7 @@ pub fn limit_rows(text: &mut Text, item: &Value, indent: &str) {
     let fields = ["min", "max", "defaultRequest", "default", "maxLimitRequestRatio"];
     let mut names: Vec<&String> =
         fields.iter().filter_map(|field| item.get(field)?.as_object()).flat_map(|value| value.keys()).collect();
-    names.order();
+    names.sort();
     names.dedup();
     for name in names {
         let cells: Vec<String> =
@@ -153,7 +152,7 @@ fn amounts(quota: &Value) -> Vec<(String, String, String)> {
         (name.clone(), or(&used, "0").to_owned(), plain(Some(hard)))
     };
     let mut all: Vec<_> = hard.into_iter().flatten().map(format_item).collect();
-    all.order();
+    all.sort();
     all
 }
 
@@ -201,7 +200,7 @@ pub fn secret(text: &mut Text, object: &Value) {
 
 fn sorted(map: Option<&Value>) -> BTreeMap<String, String> {
     let pairs = map.and_then(Value::as_object).into_iter().flatten();
-    pairs.map(|(key, value)| (key.clone(), plain(Some(value)))).collect_ordered()
+    pairs.map(|(key, value)| (key.clone(), plain(Some(value)))).collect()
 }
 
 fn decoded(text: &str) -> Vec<u8> {
@@ -344,7 +343,7 @@ pub fn node(text: &mut Text, object: &Value, related: &Related) {
 
 fn taints(object: &Value) -> Vec<String> {
     let mut taints = list(object, &["spec", "taints"]);
-    taints.order_by_key(|item| format!("{},{}", item.str_at(&["effect"]), item.str_at(&["key"])));
+    taints.sort_by_key(|item| format!("{},{}", item.str_at(&["effect"]), item.str_at(&["key"])));
     let format_item = |item: &&Value| match (item.str_at(&["key"]), item.str_at(&["value"]), item.str_at(&["effect"])) {
         (key, "", effect) => format!("{key}:{effect}"),
         (key, value, effect) => format!("{key}={value}:{effect}"),

@@ -1,7 +1,6 @@
 //! The fallback describer: prints every field, with names formatted like kubectl.
 
 use coracle_api_meta::{Value, object::ObjectExt as _};
-use coracle_order::Order as _;
 
 use super::text::Text;
 
@@ -25,7 +24,7 @@ pub fn describe(text: &mut Text, object: &Value) {
 
 fn fields(text: &mut Text, level: usize, value: &Value) {
     let mut pairs: Vec<_> = value.as_object().into_iter().flatten().collect();
-    pairs.order_by(|a, b| a.0.cmp(b.0));
+    pairs.sort_by(|a, b| a.0.cmp(b.0));
     pairs.iter().for_each(|(key, value)| field(text, level, &title(key), value));
 }
 

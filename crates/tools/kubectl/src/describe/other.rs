@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use coracle_api_meta::{LabelSelector, Value, object::ObjectExt as _};
-use coracle_order::{CollectOrdered as _, Order as _};
 
 use super::Related;
 use super::core::limit_rows;
@@ -51,7 +50,7 @@ pub fn priority_class(text: &mut Text, object: &Value) {
 /// Formats annotations on one line, as kubectl does for a few kinds.
 fn annotations(object: &Value) -> String {
     let pairs: BTreeMap<&String, String> =
-        object.annotations().into_iter().flatten().map(|(key, value)| (key, plain(Some(value)))).collect_ordered();
+        object.annotations().into_iter().flatten().map(|(key, value)| (key, plain(Some(value)))).collect();
     let all: Vec<String> = pairs.iter().map(|(key, value)| format!("{key}={value}")).collect();
     or(&all.join(","), "<none>").to_owned()
 }
@@ -210,7 +209,7 @@ pub fn rule_lines(rules: &[Value]) -> Vec<String> {
             (order, format!("{}\t[{url}]\t[{name}]\t[{verbs}]", qualified_resource(&resource, &group)))
         })
         .collect();
-    rows.order();
+    rows.sort();
     rows.into_iter().map(|(_, row)| row).collect()
 }
 

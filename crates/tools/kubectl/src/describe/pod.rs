@@ -1,7 +1,6 @@
 //! Describers for pods and pod templates.
 
 use coracle_api_meta::{Quantity, Value, object::ObjectExt as _};
-use coracle_order::Order as _;
 
 use super::text::{Text, format_time, is_true, list, number, or, plain, scalar_at};
 
@@ -182,7 +181,7 @@ fn amounts(text: &mut Text, level: usize, resources: &Value) {
         };
         text.raw(level, &format!("{key}:"));
         let mut names: Vec<&String> = amounts.keys().collect();
-        names.order();
+        names.sort();
         for name in names {
             text.field(level + 1, name, plain(amounts.get(name)));
         }
@@ -287,7 +286,7 @@ fn resource_of(spec: &Value, reference: &Value) -> String {
 
 fn mounts(text: &mut Text, spec: &Value) {
     let mut mounts = list(spec, &["volumeMounts"]);
-    mounts.order_by_key(|mount| mount.str_at(&["mountPath"]).to_owned());
+    mounts.sort_by_key(|mount| mount.str_at(&["mountPath"]).to_owned());
     text.raw(2, if mounts.is_empty() { "Mounts:\t<none>" } else { "Mounts:" });
     for mount in mounts {
         let mode = if is_true(mount.get("readOnly")) { "ro" } else { "rw" };
@@ -407,7 +406,7 @@ fn projected(text: &mut Text, source: &Value) {
 
 pub fn tolerations(text: &mut Text, title: &str, tolerations: &[&Value]) {
     let mut sorted = tolerations.to_vec();
-    sorted.order_by_key(|value| value.str_at(&["key"]).to_owned());
+    sorted.sort_by_key(|value| value.str_at(&["key"]).to_owned());
     let format_item = |value: &&Value| {
         let mut line = value.str_at(&["key"]).to_owned();
         if !value.str_at(&["value"]).is_empty() {

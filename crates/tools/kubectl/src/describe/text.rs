@@ -1,7 +1,6 @@
 //! Formatting helpers for describers.
 
 use coracle_api_meta::{LabelSelector, Map, Value, object::ObjectExt as _};
-use coracle_order::Order as _;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
@@ -116,7 +115,7 @@ fn sorted_pairs(map: Option<&Map>) -> Vec<(String, String)> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut pairs: Vec<(String, String)> =
         map.into_iter().flatten().map(|(key, value)| (key.clone(), text(value))).collect();
-    pairs.order();
+    pairs.sort();
     pairs
 }
 

@@ -1,7 +1,6 @@
 //! Describers for workloads such as Deployments, ReplicaSets and Jobs.
 
 use coracle_api_meta::{Value, object::ObjectExt as _};
-use coracle_order::Order as _;
 
 use super::Related;
 use super::pod::template;
@@ -73,7 +72,7 @@ fn sets(text: &mut Text, object: &Value, related: &Related) {
     if new.is_empty() && old.is_empty() {
         return;
     }
-    old.order_by_key(|set| (set.meta_str("creationTimestamp").to_owned(), set.name().to_owned()));
+    old.sort_by_key(|set| (set.meta_str("creationTimestamp").to_owned(), set.name().to_owned()));
     let format_sets = |sets: &[&Value]| {
         let format_item = |set: &&Value| {
             let (created, desired) = (number(set, &["status", "replicas"]), number(set, &["spec", "replicas"]));

@@ -3,7 +3,6 @@
 use anyhow::{Result, ensure};
 use coracle_api_meta::{Quantity, Value};
 use coracle_format::JsonPath;
-use coracle_order::Order as _;
 
 use super::Entry;
 
@@ -22,7 +21,7 @@ pub(super) fn by_field(entries: Vec<Entry>, path: &JsonPath, text: &str) -> Resu
         "couldn't find any field with path \"{{.{}}}\" in the list of objects",
         text.trim_matches(['{', '.', '}'])
     );
-    keyed.order_by(|a, b| a.0.cmp(&b.0));
+    keyed.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(keyed.into_iter().map(|(_, entry)| entry).collect())
 }
 

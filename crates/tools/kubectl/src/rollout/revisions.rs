@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result, ensure};
 use coracle_api_meta::{Gvr, ObjectExt as _, Value};
 use coracle_client::{DynamicApi, Patch};
 use coracle_json::json;
-use coracle_order::CollectOrdered as _;
 
 use crate::apply::last_applied::{self, ANNOTATION};
 use crate::describe::pod_template;
@@ -29,7 +28,7 @@ async fn revisions(target: &Target) -> Result<BTreeMap<i64, Value>> {
         items(&object["metadata"]["ownerReferences"]).iter().any(|owner| owner["uid"] == target.object.uid())
     };
     let number = |object: &Value| object["revision"].as_i64().or_else(|| annotation(object, REVISION)?.parse().ok());
-    Ok(objects.into_iter().filter(is_owned).filter_map(|object| Some((number(&object)?, object))).collect_ordered())
+    Ok(objects.into_iter().filter(is_owned).filter_map(|object| Some((number(&object)?, object))).collect())
 }
 
 fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {

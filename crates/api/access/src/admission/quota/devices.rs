@@ -7,7 +7,6 @@ use std::sync::Arc;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::quantity::Format;
 use coracle_api_meta::{Quantity, Value};
-use coracle_order::CollectOrdered as _;
 
 use super::super::{Lookup, Request, ResourceList, annotation, list};
 use super::usage::pod_usage;
@@ -39,7 +38,7 @@ impl DeviceContext {
             let resource = class.str_at(&["spec", "extendedResourceName"]);
             (!resource.is_empty()).then(|| (class.name().to_owned(), resource.to_owned()))
         };
-        Self { resources: classes.iter().filter_map(named).collect_ordered(), pods, claims }
+        Self { resources: classes.iter().filter_map(named).collect(), pods, claims }
     }
 
     /// Looks up only the state that one claim needs.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::names;
-use coracle_order::CollectOrdered as _;
 
 use crate::cursor::{Cursor, Errors};
 use crate::formats::{in_range, user_id};
@@ -18,7 +17,7 @@ pub(super) fn extended_claim(status: &Cursor<'_>, spec: &Cursor<'_>, errors: &mu
     }
     let lists = [spec.get("initContainers").items(), spec.get("containers").items()];
     let containers: BTreeMap<&str, &Cursor<'_>> =
-        lists.iter().flatten().map(|entry| (entry.str_field("name"), entry)).collect_ordered();
+        lists.iter().flatten().map(|entry| (entry.str_field("name"), entry)).collect();
     let mappings = status.get("requestMappings");
     if mappings.is_empty() {
         mappings.required(errors, "at least one request mapping is required");
@@ -76,7 +75,7 @@ pub(super) fn users(statuses: &Cursor<'_>, os: &str, errors: &mut Errors) {
 pub(super) fn devices(statuses: &Cursor<'_>, containers: &Cursor<'_>, errors: &mut Errors) {
     let containers = containers.items();
     let containers: BTreeMap<&str, &Cursor<'_>> =
-        containers.iter().map(|entry| (entry.str_field("name"), entry)).collect_ordered();
+        containers.iter().map(|entry| (entry.str_field("name"), entry)).collect();
     for status in statuses.items() {
         let container = containers.get(status.str_field("name"));
         for device in status.get("allocatedResourcesStatus").items() {

@@ -16,7 +16,6 @@ pub mod warnings;
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{FieldError, FieldPath, Value, names};
-use coracle_order::CollectOrdered as _;
 
 use crate::cursor::{Cursor, Errors};
 use crate::formats::{in_range, ip_legacy};
@@ -366,7 +365,7 @@ impl UnsupportedOs for Cursor<'_> {
 fn file_key_volumes(spec: &Cursor<'_>, errors: &mut Errors) {
     let volumes = spec.get("volumes").items();
     let volumes: BTreeMap<&str, &Cursor<'_>> =
-        volumes.iter().map(|volume| (volume.str_field("name"), volume)).collect_ordered();
+        volumes.iter().map(|volume| (volume.str_field("name"), volume)).collect();
     for container in all_containers(spec) {
         for variable in container.get("env").items() {
             let file = variable.get_path("valueFrom.fileKeyRef");

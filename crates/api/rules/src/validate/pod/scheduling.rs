@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{FieldError, names};
-use coracle_order::CollectOrdered as _;
 
 use crate::cursor::{Cursor, Errors};
 use crate::meta::{label_name, label_selector};
@@ -116,7 +115,7 @@ fn match_keys(term: &Cursor<'_>, errors: &mut Errors) {
         keys.items().iter().for_each(|key| label_name(key, key.str(), errors));
     }
     let key_indexes: BTreeMap<&str, usize> =
-        included.strings().into_iter().enumerate().map(|(at, key)| (key, at)).collect_ordered();
+        included.strings().into_iter().enumerate().map(|(at, key)| (key, at)).collect();
     let mut seen: BTreeSet<&str> = selector.get("matchLabels").entries().into_iter().map(|(key, _)| key).collect();
     for key in selector.get("matchExpressions").items().iter().map(|expression| expression.str_field("key")) {
         if let Some(index) = key_indexes.get(key).filter(|_| seen.contains(key)) {
@@ -185,7 +184,7 @@ pub(crate) fn topology_spread(constraints: &Cursor<'_>, errors: &mut Errors) {
     let pair = |constraint: &Cursor<'_>| {
         (constraint.str_field("topologyKey").to_owned(), constraint.str_field("whenUnsatisfiable").to_owned())
     };
-    let last: BTreeMap<_, usize> = all.iter().enumerate().map(|(index, item)| (pair(item), index)).collect_ordered();
+    let last: BTreeMap<_, usize> = all.iter().enumerate().map(|(index, item)| (pair(item), index)).collect();
     for (index, constraint) in all.iter().enumerate() {
         constraint.get("maxSkew").positive(errors);
         let (key, action) = (constraint.get("topologyKey"), constraint.get("whenUnsatisfiable"));

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{FieldError, FieldPath, Gate, ObjectExt, Value, names};
-use coracle_order::CollectOrdered as _;
 
 use super::{annotations, annotations_and_spec, container_status, is_mirror, is_sidecar, scheduling};
 use crate::cursor::{Cursor, Errors};
@@ -106,7 +105,7 @@ fn added_tolerations(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     fn identity<'v>(toleration: &Cursor<'v>) -> [&'v str; 4] {
         ["key", "operator", "value", "effect"].map(|field| toleration.str_field(field))
     }
-    let retained: BTreeSet<[&str; 4]> = new.items().iter().map(identity).collect_ordered();
+    let retained: BTreeSet<[&str; 4]> = new.items().iter().map(identity).collect();
     if old.items().iter().any(|old_value| !retained.contains(&identity(old_value))) {
         return new.forbidden(errors, "existing toleration can not be modified except its tolerationSeconds");
     }
@@ -252,7 +251,7 @@ fn transitions(list: &str, new: &Cursor<'_>, old: &Cursor<'_>, spec: &Cursor<'_>
         _ => (Vec::new(), true),
     };
     let specs: BTreeMap<&str, &Cursor<'_>> =
-        specs.iter().map(|container| (container.str_field("name"), container)).collect_ordered();
+        specs.iter().map(|container| (container.str_field("name"), container)).collect();
     let restarts_all = |container: &Cursor<'_>| {
         container
             .get("restartPolicyRules")
@@ -345,7 +344,7 @@ pub fn ephemeral_containers(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Err
     let list = new.get_path("spec.ephemeralContainers");
     let items = list.items();
     let current: BTreeMap<&str, &Cursor<'_>> =
-        items.iter().map(|container| (container.str_field("name"), container)).collect_ordered();
+        items.iter().map(|container| (container.str_field("name"), container)).collect();
     for stored in old.get_path("spec.ephemeralContainers").items() {
         let name = stored.str_field("name");
         match current.get(name) {

@@ -8,7 +8,6 @@ use coracle_api_meta::{Gvk, KubeVersion, ObjectExt as _, Status, Value, yaml};
 use coracle_api_policy::expression_errors;
 use coracle_api_rules::strategy_in;
 use coracle_api_schema::{Limits, builtin_of, decode_value};
-use coracle_order::Order as _;
 
 use super::{GROUP, SUFFIX};
 use crate::access::AccessError;
@@ -26,7 +25,7 @@ pub(super) fn read(directory: &Path) -> Result<Vec<File>, AccessError> {
         let extension = path.extension().unwrap_or_default();
         ["yaml", "yml", "json"].iter().any(|known| extension.eq_ignore_ascii_case(known)) && !path.is_dir()
     });
-    paths.order_by(Ord::cmp);
+    paths.sort_by(Ord::cmp);
 
     let mut files = Vec::new();
     let mut bytes_left = DIRECTORY_BYTES_MAX;
@@ -62,7 +61,7 @@ pub(super) fn parse(files: &[File], kinds: &[&str], version: KubeVersion) -> Res
         }
     }
 
-    objects.order_by(|(_, a), (_, b)| a.name().cmp(b.name()));
+    objects.sort_by(|(_, a), (_, b)| a.name().cmp(b.name()));
     Ok(objects.into_iter().map(|(_, object)| object).collect())
 }
 

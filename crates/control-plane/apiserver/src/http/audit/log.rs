@@ -9,7 +9,6 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use coracle_order::Order as _;
 use coracle_tasks::spawn_thread;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -221,7 +220,7 @@ impl Log {
             Some((Offset::UTC.to_timestamp(time).ok()?, file.path()))
         });
         let mut dated: Vec<_> = dated.collect();
-        dated.order_by(|one, other| other.cmp(one));
+        dated.sort_by(|one, other| other.cmp(one));
         dated
     }
 

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coracle_monitor::text::{Text, label};
-use coracle_order::Order as _;
 
 use crate::InvalidFlag;
 
@@ -82,7 +81,7 @@ fn merge(block: &[&str], lists: &[&AllowList], replaced: &AtomicU64, out: &mut T
     }
 
     let mut sums: Vec<_> = sums.into_iter().collect();
-    sums.order_by_key(|(_, (position, _))| *position);
+    sums.sort_by_key(|(_, (position, _))| *position);
     sums.iter().for_each(|(series, (_, sum))| out.sample(series, "", sum));
 }
 

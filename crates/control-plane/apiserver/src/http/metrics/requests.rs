@@ -4,8 +4,6 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Mutex, PoisonError};
 
-use coracle_order::Order as _;
-
 use super::histogram::{Histogram, Text, label};
 use crate::http::Ctx;
 use crate::http::request_info::RequestInfo;
@@ -214,7 +212,7 @@ impl Requests {
     pub(crate) fn render(&self, out: &mut Text) {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut all: Vec<&Series> = all.values().collect();
-        all.order_by(|a, b| a.labels.cmp(&b.labels));
+        all.sort_by(|a, b| a.labels.cmp(&b.labels));
         out.family("apiserver_request_total", "counter", "Requests by verb, resource and HTTP status code.");
         for series in &all {
             for ((code, client), count) in &series.codes {

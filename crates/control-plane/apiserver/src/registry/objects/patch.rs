@@ -3,7 +3,6 @@
 use coracle_api_merge as merge;
 use coracle_api_meta::{FieldError, FieldPath, Gvk, Status, Value};
 use coracle_api_schema::{self as schema, Decoded};
-use coracle_order::Order as _;
 
 use super::limits::{LIMITS, within_budget};
 use super::{built_in, compiled, type_of};
@@ -83,7 +82,7 @@ pub(crate) fn patch_undecoded(
 /// Formats a patched document as Go does, with only the top-level keys sorted.
 pub(super) fn go_json(value: &Value) -> String {
     let mut entries: Vec<_> = value.as_object().into_iter().flatten().collect();
-    entries.order_by_key(|(key, _)| key.as_str());
+    entries.sort_by_key(|(key, _)| key.as_str());
     let entries: coracle_api_meta::Map = entries.into_iter().map(|(key, value)| (key.clone(), value.clone())).collect();
     Value::Object(entries).to_string()
 }
@@ -93,7 +92,7 @@ fn go_map(value: &Value) -> String {
     match value {
         Value::Object(fields) => {
             let mut entries: Vec<_> = fields.iter().collect();
-            entries.order_by_key(|(key, _)| key.as_str());
+            entries.sort_by_key(|(key, _)| key.as_str());
             let entries: Vec<String> =
                 entries.into_iter().map(|(key, value)| format!("{key}:{}", go_map(value))).collect();
             format!("map[{}]", entries.join(" "))

@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_builder::BUILDX_ADVICE;
 use coracle_engine::HostAddress;
-use coracle_order::CollectOrdered as _;
 
 /// Source: BuildKit's limit.
 const SECRET_BYTES_MAX: u64 = 500 << 10;
@@ -20,7 +19,7 @@ pub(super) fn pairs(flags: &[String], default: impl Fn(&str) -> Option<String>) 
         Some((key, value)) => Some((key.to_owned(), value.to_owned())),
         None => Some((flag.clone(), default(flag)?)),
     };
-    flags.iter().filter_map(pair).collect_ordered()
+    flags.iter().filter_map(pair).collect()
 }
 
 /// Returns the ID and the content of a `--secret`. Without a source, the ID names a variable or else a file.

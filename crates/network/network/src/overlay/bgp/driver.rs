@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use coracle_bgp::{Action, Config, ConnectionId, Speaker};
-use coracle_order::CollectOrdered as _;
 use coracle_tasks::Task;
 use ipnet::IpNet;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -207,7 +206,7 @@ impl Worker {
             let (prefix, reason) = peer.malformed?;
             Some(format!("The BGP route to {prefix} from {address} is treated as withdrawn: {reason}"))
         });
-        let sessions = self.speaker.peers().map(|(address, peer)| (address, peer.established)).collect_ordered();
+        let sessions = self.speaker.peers().map(|(address, peer)| (address, peer.established)).collect();
         Status {
             routes: self.speaker.routes(),
             sessions,

@@ -7,7 +7,6 @@ use coracle_api_meta::{LabelSelector, yaml};
 use coracle_api_types::k8s_openapi::api::core::v1::ConfigMap;
 use coracle_bgp::{Config, PeerConfig};
 use coracle_nft::Family;
-use coracle_order::CollectOrdered as _;
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 
@@ -130,8 +129,8 @@ impl Settings {
             reflector: is_reflector(local),
             networks: pod_cidrs.to_vec(),
             next_hops: addresses.into_values().collect(),
-            accepted: self.accept.iter().copied().collect_ordered(),
-            whole: others.iter().flat_map(|node| &node.pod_cidrs).copied().collect_ordered(),
+            accepted: self.accept.iter().copied().collect(),
+            whole: others.iter().flat_map(|node| &node.pod_cidrs).copied().collect(),
             origins,
             peers,
         }

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_bgp::{Config, PeerConfig};
-use coracle_order::CollectOrdered as _;
 use serde::{Deserialize, Serialize};
 
 use super::Driver;
@@ -52,7 +51,7 @@ impl Sessions {
             accepted: Default::default(),
             whole: Default::default(),
             origins: Default::default(),
-            peers: self.routers.into_iter().map(peer).collect_ordered(),
+            peers: self.routers.into_iter().map(peer).collect(),
         }
     }
 }
