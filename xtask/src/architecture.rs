@@ -68,7 +68,8 @@ fn compare(architecture: &Architecture, found: &BTreeMap<String, Found>) -> Resu
         let ours: BTreeSet<String> = ours.filter(|name| !UNDECLARED.contains(name)).map(str::to_owned).collect();
         ensure!(ours == *uses, "{name} uses {ours:?}, but architecture.toml declares {uses:?}");
         for used in uses {
-            let (used_layer, used_group) = (declared(used)?.layer, &on_disk(used)?.group);
+            let used_layer = declared(used)?.layer;
+            let used_group = &on_disk(used)?.group;
             let is_allowed_planner = used_layer <= Layer::Planners
                 && architecture.pure_only.get(group).is_some_and(|groups| groups.contains(used_group));
             ensure!(
@@ -138,7 +139,9 @@ mod tests {
 
     #[test]
     fn reports_violations() {
-        let (types, io, component) = (("api", "types"), ("node", "io"), ("node", "components"));
+        let types = ("api", "types");
+        let io = ("node", "io");
+        let component = ("node", "components");
         assert_eq!(violation(io, types, &["coracle-b", "tokio"]), None);
         assert_eq!(violation(("tools", "binary"), ("node", "planners"), &["coracle-b"]), None);
         for (a, b, dependencies, expected) in [

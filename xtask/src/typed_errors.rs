@@ -22,7 +22,8 @@ pub fn check(root: &Path) -> Result<()> {
 
 /// Yields the first line of each such declaration in a formatted source file.
 fn violations(source: &str) -> impl Iterator<Item = &str> {
-    let (mut rest, mut in_public_trait) = (source, false);
+    let mut rest = source;
+    let mut in_public_trait = false;
     source.split_inclusive('\n').filter_map(move |line| {
         let declaration = rest.split(['{', ';']).next().unwrap_or_default();
         rest = &rest[line.len()..];

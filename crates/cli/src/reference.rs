@@ -55,7 +55,8 @@ impl Shared<'_> {
 }
 
 fn render(root: &Command) -> Result<String, std::fmt::Error> {
-    let (mut page, mut sections) = (HEADER.to_owned(), Vec::new());
+    let mut page = HEADER.to_owned();
+    let mut sections = Vec::new();
     for (task, names) in GROUPS {
         writeln!(page, "\n| {task} | |\n| --- | --- |")?;
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {

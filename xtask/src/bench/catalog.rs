@@ -85,8 +85,8 @@ mod tests {
     fn every_benchmark_has_its_script_and_its_block() {
         let root = crate::dist::workspace();
         let read = |path: &str| std::fs::read_to_string(root.join(path)).expect("a file");
-        let (catalog, page) =
-            (Catalog::parse(&read("scripts/bench/benchmarks.toml")).expect("valid"), read(super::super::PAGE));
+        let catalog = Catalog::parse(&read("scripts/bench/benchmarks.toml")).expect("valid");
+        let page = read(super::super::PAGE);
         for benchmark in catalog.choose(&[]).expect("all") {
             assert!(root.join("scripts/bench").join(&benchmark.script).is_file(), "{}", benchmark.script);
             page::replace(&page, &benchmark.name, "").expect("a block");

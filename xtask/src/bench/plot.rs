@@ -32,7 +32,8 @@ pub fn bars(ratios: &[(&str, f64)]) -> String {
     for (label, ratio) in &ratios {
         let (left, right) = (x(ratio.min(1.0)), x(ratio.max(1.0)));
         let color = if *ratio < 1.0 { "#d62728" } else { "#1f77b4" };
-        let (top, width) = (y + 4.0, right - left);
+        let top = y + 4.0;
+        let width = right - left;
         parts.push(format!(r#"<rect x="{left:.0}" y="{top}" width="{width:.0}" height="16" fill="{color}"/>"#));
         parts.push(text(AXIS.0 - 10.0, y + 17.0, "end", label));
         parts.push(text(right + 6.0, y + 17.0, "start", &number(*ratio)));

@@ -56,7 +56,8 @@ const DEBIAN: Layout = Layout { licenses: "doc/coracle", own_license: "copyright
 const FEDORA: Layout = Layout { licenses: "licenses/coracle", own_license: "LICENSE", zsh: "zsh/site-functions" };
 
 pub(super) fn deb(release: &Release, root: &Path, out: &Path) -> Result<PathBuf> {
-    let (version, architecture) = (version(release), release.architecture.name());
+    let version = version(release);
+    let architecture = release.architecture.name();
     let control = format!(
         "Package: coracle
 Version: {version}
@@ -100,7 +101,8 @@ pub(super) fn rpm(release: &Release, dir: &Path, out: &Path) -> Result<Option<Pa
         return Ok(None);
     }
 
-    let (version, cpu) = (version(release), release.architecture.cpu());
+    let version = version(release);
+    let cpu = release.architecture.cpu();
     write_files(release, &FEDORA, &dir.join("files"))?;
     fs::write(dir.join("coracle.spec"), spec(&version))?;
 

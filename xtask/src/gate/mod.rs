@@ -85,7 +85,8 @@ impl Candidate {
         let changes = git(&["status", "--porcelain"])?;
         ensure!(changes.is_empty(), "commit these changes first, because the binary names its commit:\n{changes}");
 
-        let (head, packages) = (git(&["rev-parse", "HEAD"])?, dir.join("packages"));
+        let head = git(&["rev-parse", "HEAD"])?;
+        let packages = dir.join("packages");
         // The checksums are written last.
         let built = packages.join("SHA256SUMS").exists().then(|| Self::unpack(&packages, dir)).transpose()?;
         if let Some(built) = built.filter(|built| built.commit == head.trim()) {

@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn takes_host_slow_and_seeded_tests_until_they_pass() {
-        let (quick, slow) = (json!({"ignored": false}), json!({"ignored": true}));
+        let quick = json!({"ignored": false});
+        let slow = json!({"ignored": true});
         let suite = |package: &str, binary: &str, cases: Value| json!({"package-name": package, "binary-name": binary, "testcases": cases});
         let list = json!({"rust-suites": {
             "coracle::host": suite("coracle", "host",

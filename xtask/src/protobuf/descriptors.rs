@@ -70,7 +70,8 @@ fn add_file(file: &[u8], messages: &mut Messages) {
 }
 
 fn add_message(parent: &str, message: &[u8], messages: &mut Messages) {
-    let (mut name, mut fields) = (String::new(), Vec::new());
+    let mut name = String::new();
+    let mut fields = Vec::new();
     for (number, _, bytes) in entries(message) {
         match number {
             1 => name = full_name(parent, &text(bytes)),

@@ -51,7 +51,8 @@ struct Api {
 /// Fails if the name, number or type of a field differs from upstream's, or if a message has no counterpart.
 pub fn check(root: &Path) -> Result<()> {
     let apis: BTreeMap<String, Api> = toml::from_str(&std::fs::read_to_string(root.join("xtask/protobuf.toml"))?)?;
-    let (mut programs, mut problems) = (BTreeMap::new(), Vec::new());
+    let mut programs = BTreeMap::new();
+    let mut problems = Vec::new();
     for program in apis.values().map(|api| &api.program).collect::<BTreeSet<_>>() {
         let bytes = std::fs::read(root.join(program));
         let bytes = bytes.with_context(|| format!("read {}, which scripts/setup unpacks", program.display()))?;
@@ -191,13 +192,16 @@ mod tests {
         };
         let outer = entry(4, &[&entry(1, &[b"Outer"]), &field(b"inner", 1, 11, b".v1.Inner")]);
         let inner = entry(4, &[&entry(1, &[b"Inner"]), &field(b"exitCode", 2, 14, b".v1.Code")]);
-        let (name, package, syntax) = (entry(1, &[b"api.proto"]), entry(2, &[b"v1"]), entry(12, &[b"proto3"]));
+        let name = entry(1, &[b"api.proto"]);
+        let package = entry(2, &[b"v1"]);
+        let syntax = entry(12, &[b"proto3"]);
         [b"before".to_vec(), name, package, outer, inner, syntax, b"after".to_vec()].concat()
     }
 
     #[test]
     fn reports_every_kind_of_difference() {
-        let (api, theirs) = (Api { packages: vec!["v1".to_owned()], ..Api::default() }, descriptors::find(&program()));
+        let api = Api { packages: vec!["v1".to_owned()], ..Api::default() };
+        let theirs = descriptors::find(&program());
         for (from, to, expected) in [
             ("", "", ""),
             ("\"2\"", "\"3\"", "Nested.exit_code: v1.Inner has no field 3"),

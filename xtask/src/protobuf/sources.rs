@@ -6,7 +6,8 @@ use super::{Field, Messages};
 
 /// Adds the messages of a formatted source file. The fields of a `oneof` become those of the message that holds it.
 pub fn parse(source: &str, messages: &mut Messages) -> Result<()> {
-    let (mut name, mut attribute) = ("", None);
+    let mut name = "";
+    let mut attribute = None;
     for line in source.lines().map(str::trim).filter(|line| !line.starts_with("//")) {
         let item = line.strip_prefix("pub ").or(line.strip_prefix("pub(crate) ")).unwrap_or(line);
         if let Some(rest) = item.strip_prefix("struct ").or(item.strip_prefix("enum ")) {

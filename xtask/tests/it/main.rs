@@ -20,7 +20,8 @@ fn read(path: &Path) -> String {
 fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in dir.read_dir().expect("a directory").map(|entry| entry.expect("an entry")) {
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().into_owned();
         if !entry.file_type().expect("a type").is_dir() {
             found.extend(path.extension().is_some_and(|it| it == extension).then_some(path));
         } else if !name.starts_with('.') && !["target", "node_modules"].contains(&name.as_str()) {

@@ -105,7 +105,8 @@ impl<'a> Attributes<'a> {
         } else {
             format!("in the namespace {}", go_quote(self.namespace))
         };
-        let (resource, group) = (go_quote(&resource), go_quote(self.group));
+        let resource = go_quote(&resource);
+        let group = go_quote(self.group);
         format!("User {user} cannot {} resource {resource} in API group {group} {scope}", self.verb)
     }
 }

@@ -273,7 +273,8 @@ impl NodeRequest<'_> {
     }
 
     fn own_node(&self) -> Decision {
-        let (node, name) = (self.node, self.attributes.name);
+        let node = self.node;
+        let name = self.attributes.name;
         match (self.attributes.subresource, self.attributes.verb) {
             ("", "create" | "update" | "patch") | ("status", "update" | "patch") => Ok(()),
             ("", "get" | "list" | "watch") if name == node => Ok(()),

@@ -68,7 +68,8 @@ impl Binding {
     /// Parses a `RoleBinding` or `ClusterRoleBinding`.
     #[must_use]
     pub fn from_value(binding: &Value) -> Self {
-        let (role_kind, role) = (binding.str_at(&["roleRef", "kind"]), binding.str_at(&["roleRef", "name"]));
+        let role_kind = binding.str_at(&["roleRef", "kind"]);
+        let role = binding.str_at(&["roleRef", "name"]);
         let namespace = binding.namespace();
         let (kind, name) = if namespace.is_empty() {
             ("ClusterRoleBinding", binding.name().to_owned())
@@ -209,7 +210,8 @@ impl<N: NamespacedRbac> Rbac<N> {
             rule.allows(attributes)
         };
 
-        let (mut allowed, mut missing) = (None, Vec::<String>::new());
+        let mut allowed = None;
+        let mut missing = Vec::<String>::new();
         let mut visited = 0;
         // By address. Keeping the rules keeps that from being reused.
         let mut checked = HashMap::new();

@@ -277,7 +277,8 @@ pub fn covers(owned: &[PolicyRule], requested: &[PolicyRule]) -> Vec<PolicyRule>
         compared += weight * found.unwrap_or(affordable);
         found.is_none()
     };
-    let (mut missing, mut budget) = (Vec::new(), ATOMS_MAX);
+    let mut missing = Vec::new();
+    let mut budget = ATOMS_MAX;
     for rule in requested {
         let parts = match budget.checked_sub(rule.size().saturating_mul(rule.weights().max().unwrap_or(1))) {
             Some(rest) => {
@@ -297,14 +298,17 @@ mod tests {
 
     fn rule(verbs: &[String], resources: &[String], names: &[String]) -> PolicyRule {
         let api_groups = vec![String::new()];
-        let (verbs, resources, resource_names) = (verbs.to_vec(), resources.to_vec(), names.to_vec());
+        let verbs = verbs.to_vec();
+        let resources = resources.to_vec();
+        let resource_names = names.to_vec();
         PolicyRule { verbs, api_groups, resources, resource_names, ..PolicyRule::default() }
     }
 
     #[test]
     fn covers_handles_very_large_rules() {
         let many: Vec<String> = (0..10_000).map(|number| format!("r{number}")).collect();
-        let (star, get) = (["*".to_owned()], ["get".to_owned()]);
+        let star = ["*".to_owned()];
+        let get = ["get".to_owned()];
         let requested = [rule(&many, &many, &many)];
         assert_eq!(covers(&[rule(&get, &star, &[])], &requested), requested);
         assert!(covers(&[rule(&star, &star, &[])], &requested).is_empty());

@@ -164,7 +164,8 @@ impl<'e> Checker<'e> {
     }
 
     fn index(&mut self, at: usize, operand: &Expr, index: &Expr, optional: bool) -> NodeInfo {
-        let (operand, index) = (self.expr(operand), self.expr(index));
+        let operand = self.expr(operand);
+        let index = self.expr(index);
         let (inner, was_optional) = match &operand.ty {
             Ty::Optional(inner) => (inner.as_ref().clone(), true),
             other => (other.clone(), false),
@@ -306,11 +307,13 @@ impl<'e> Checker<'e> {
     }
 
     fn map(&mut self, entries: &[(Expr, Expr, bool)]) -> NodeInfo {
-        let (mut keys, mut values) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut values = Vec::new();
         let mut total = cost::MAP;
         let mut element: Option<SizeRange> = None;
         for (key, value, optional) in entries {
-            let (key_at, value_at) = (key.at, value.at);
+            let key_at = key.at;
+            let value_at = value.at;
             let (key, value) = (self.expr(key), self.expr(value));
             total = total.saturating_add(key.cost).saturating_add(value.cost);
             element = Some(element.map_or(value.size_range(), |schema_type| schema_type.union(value.size_range())));
@@ -409,7 +412,8 @@ impl<'e> Checker<'e> {
                 }
             }
         }
-        let (count, max) = (range.size_range(), REQUEST_BYTES_MAX);
+        let count = range.size_range();
+        let max = REQUEST_BYTES_MAX;
         let loop_cost = iteration_cost.saturating_mul(count.max);
         let element = transform.as_ref().map_or(first.size, |transform| transform.size).map(|size| size.max);
         let (start, ty) = match comprehension.kind {

@@ -165,7 +165,8 @@ fn size_range(parts: &[NodeInfo], index: usize) -> SizeRange {
 
 /// Estimates for the Kubernetes libraries, and Kubernetes' overrides for others.
 fn kubernetes(name: &str, member: bool, expected: &[Ty], parts: &[NodeInfo]) -> Option<Estimate> {
-    let (first, second) = (size_range(parts, 0), size_range(parts, 1));
+    let first = size_range(parts, 0);
+    let second = size_range(parts, 1);
     let scan = |factor: f64| Some((scaled(first.max, factor), None));
     // A string argument is parsed first.
     let parsed = if matches!(expected.get(1), Some(Ty::String(_))) { scaled(second.max, TEXT) } else { 0 };
@@ -273,7 +274,8 @@ pub(crate) fn sort(keys: &NodeInfo) -> Estimate {
 }
 
 fn operators(name: &str, _member: bool, expected: &[Ty], parts: &[NodeInfo]) -> Option<Estimate> {
-    let (first, second) = (size_range(parts, 0), size_range(parts, 1));
+    let first = size_range(parts, 0);
+    let second = size_range(parts, 1);
     let text = expected.first().is_some_and(is_text);
     match name {
         "_&&_" | "_||_" => Some((0, None)),
@@ -288,7 +290,8 @@ fn operators(name: &str, _member: bool, expected: &[Ty], parts: &[NodeInfo]) -> 
 }
 
 fn texts(name: &str, member: bool, expected: &[Ty], parts: &[NodeInfo]) -> Option<Estimate> {
-    let (first, second) = (size_range(parts, 0), size_range(parts, 1));
+    let first = size_range(parts, 0);
+    let second = size_range(parts, 1);
     let scan = |size: Option<SizeRange>| Some((scaled(first.max, TEXT), size));
     match (name, expected.first()?) {
         ("format", _) if member => scan(None),

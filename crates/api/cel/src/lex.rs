@@ -134,7 +134,8 @@ impl<'a> Lexer<'a> {
         let rest = self.rest();
         if let Some(hex) = rest.strip_prefix("0x").or_else(|| rest.strip_prefix("0X")) {
             let end = hex.find(|c: char| !c.is_ascii_hexdigit()).unwrap_or(hex.len());
-            let (digits, unsigned) = (hex[..end].to_owned(), hex[end..].starts_with(['u', 'U']));
+            let digits = hex[..end].to_owned();
+            let unsigned = hex[end..].starts_with(['u', 'U']);
             self.at += 2 + end + usize::from(unsigned);
             return self.integer(u64::from_str_radix(&digits, 16).ok(), unsigned);
         }
@@ -182,7 +183,8 @@ impl<'a> Lexer<'a> {
     fn string_start(&mut self) -> Option<Result<Token, Issue>> {
         let rest = self.rest();
         let prefix = rest.bytes().take(3).position(|byte| matches!(byte, b'"' | b'\''))?;
-        let (mut raw, mut bytes) = (false, false);
+        let mut raw = false;
+        let mut bytes = false;
         for c in rest[..prefix].chars() {
             match c {
                 'r' | 'R' if !raw => raw = true,

@@ -390,7 +390,8 @@ impl<'a> Val<'a> {
 
     /// Concatenates two lists. In an unordered list, items of `other` replace those with the same key.
     pub(crate) fn concat(&self, other: &Self, work: &WorkBudget) -> Option<Vec<Self>> {
-        let (mut all, more) = (self.items()?, other.items()?);
+        let mut all = self.items()?;
+        let more = other.items()?;
         let Some(keys) = self.keys() else {
             all.extend(more);
             return Some(all);
@@ -505,7 +506,8 @@ pub(crate) fn parse_duration(text: &str) -> Option<i64> {
 
 /// Formats a duration in seconds, as CEL does: `90s`, `1.5s`.
 pub(crate) fn format_duration(nanos: i64) -> String {
-    let (whole, rest) = (nanos / 1_000_000_000, (nanos % 1_000_000_000).abs());
+    let whole = nanos / 1_000_000_000;
+    let rest = (nanos % 1_000_000_000).abs();
     if rest == 0 {
         return format!("{whole}s");
     }

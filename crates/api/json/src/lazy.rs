@@ -66,7 +66,8 @@ impl Value {
     /// On first access, if `text` is not a JSON object.
     #[must_use]
     pub fn lazy_object(text: &str) -> Self {
-        let (source, end): (Arc<str>, _) = (text.into(), text.len());
+        let source: Arc<str> = text.into();
+        let end = text.len();
         Self::Object(Map::lazy(LazyObject { source, start: 0, end, fields: OnceLock::new() }))
     }
 

@@ -34,7 +34,8 @@ fn text_of(value: &Value) -> Vec<u8> {
 
 /// Removes the line and column, which refer to text that the caller has not seen.
 fn without_position(error: Error) -> Error {
-    let (message, position) = (error.to_string(), format!(" at line {} column {}", error.line(), error.column()));
+    let message = error.to_string();
+    let position = format!(" at line {} column {}", error.line(), error.column());
     message.strip_suffix(&position).map_or(error, Error::custom)
 }
 

@@ -56,7 +56,8 @@ fn is_plain(bytes: &[u8]) -> bool {
 
 /// Returns the length of the object at the start of `bytes` without validating it, or `None` if it is unterminated.
 pub(crate) fn object_len(bytes: &[u8]) -> Option<usize> {
-    let (mut offset, mut depth) = (0, 0_usize);
+    let mut offset = 0;
+    let mut depth = 0_usize;
     loop {
         match bytes.get(offset)? {
             b'"' => offset += string_len(bytes.get(offset + 1..)?)?,

@@ -87,7 +87,9 @@ fn difference(original: &Map, modified: &Map) -> Map {
 pub fn create_three_way_json_merge_patch(original: &Value, modified: &Value, current: &Value) -> Value {
     let empty = Map::new();
     let map = |value: &Value| value.as_object().unwrap_or(&empty).clone();
-    let (original, modified, current) = (map(original), map(modified), map(current));
+    let original = map(original);
+    let modified = map(modified);
+    let current = map(current);
     let changes = keep(&difference(&current, &modified), Keep::Values);
     let mut patch = keep(&difference(&original, &modified), Keep::Nulls);
     merge(&mut patch, &changes);

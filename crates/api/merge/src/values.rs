@@ -72,7 +72,8 @@ fn compare_maps(left: &Map, right: &Map) -> Ordering {
         keys.sort();
         keys
     };
-    let (left_keys, right_keys) = (sorted(left), sorted(right));
+    let left_keys = sorted(left);
+    let right_keys = sorted(right);
     for (left_key, right_key) in left_keys.iter().zip(&right_keys) {
         let order = left_key.cmp(right_key).then_with(|| match (left.get(left_key), right.get(right_key)) {
             (Some(left), Some(right)) => compare(left, right),

@@ -216,7 +216,8 @@ impl Scale {
             Self::Decimal(power) | Self::Exponent(power) => (1, 9 + power - fraction_len),
         };
         let digits = whole.bytes().chain(fraction.bytes()).map(|digit| i128::from(digit - b'0'));
-        let (mut value, mut dropped) = (0_i128, 0_i32);
+        let mut value = 0_i128;
+        let mut dropped = 0_i32;
         for digit in digits {
             if value < DIGITS_MAX {
                 value = value * 10 + digit;

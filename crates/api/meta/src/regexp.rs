@@ -164,9 +164,11 @@ fn translate(pattern: &str) -> Result<String, SyntaxError<'_>> {
     let mut out = String::with_capacity(pattern.len() + 16);
     let mut rest = pattern;
     // The largest product of nested repetition counts, for each open group and for the last operand.
-    let (mut groups, mut last) = (vec![1], 1);
+    let mut groups = vec![1];
+    let mut last = 1;
     // Whether there is an operand to repeat, and where the preceding repetition operator starts.
-    let (mut is_operand, mut repeated) = (false, None);
+    let mut is_operand = false;
+    let mut repeated = None;
     while let Some(c) = rest.chars().next() {
         let before = rest;
         rest = &rest[c.len_utf8()..];
@@ -259,7 +261,8 @@ fn translate_flags<'a>(text: &'a str, out: &mut String) -> Result<(&'a str, bool
         return Ok((rest, true));
     }
     let mut rest = &text[2..];
-    let (mut negates, mut is_flag) = (false, false);
+    let mut negates = false;
+    let mut is_flag = false;
     while let Some(c) = rest.chars().next() {
         rest = &rest[c.len_utf8()..];
         match c {

@@ -350,7 +350,8 @@ fn new_requirement(key: &str, operator: &str, values: BTreeSet<String>) -> Resul
         }
         let messages = names::is_label_value(value);
         if !messages.is_empty() {
-            let (value, messages) = (go_quote(value), messages.join("; "));
+            let value = go_quote(value);
+            let messages = messages.join("; ");
             errors.push(format!("values[{index}][{key}]: Invalid value: {value}: {messages}"));
         }
     }
@@ -430,7 +431,8 @@ impl FieldSelector {
 
 fn split_unescaped(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
-    let (mut start, mut escaped) = (0, false);
+    let mut start = 0;
+    let mut escaped = false;
     for (index, c) in text.char_indices() {
         match c {
             '\\' if !escaped => escaped = true,

@@ -395,7 +395,8 @@ mod tests {
 
     #[test]
     fn quotes_names_like_go() {
-        let (gvr, name) = (Gvr::new("", "v1", "pods"), "\0\u{1b}\u{7f}");
+        let gvr = Gvr::new("", "v1", "pods");
+        let name = "\0\u{1b}\u{7f}";
         let invalid =
             Status::invalid(&Gvk::new("", "v1", "Pod"), name, &[FieldError::required(&FieldPath::new("a"), "")]);
         let all =

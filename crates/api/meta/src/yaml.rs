@@ -440,7 +440,8 @@ impl Decoder<'_> {
         let nodes = self.nodes;
         let Content::Map(pairs) = &nodes[index].content else { return Err(Error::syntax(INVALID_MERGE)) };
         for pair in pairs.chunks_exact(2) {
-            let (key, target) = (pair[0], pair[1]);
+            let key = pair[0];
+            let target = pair[1];
             if nodes[key].is_merge_key() {
                 self.merge(target, fields)?;
                 continue;

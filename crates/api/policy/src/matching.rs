@@ -92,7 +92,8 @@ pub fn namespace(selector: &Value, request: &Request<'_>) -> bool {
     }
     let labels = if is_namespace(request) {
         // A write to a subresource does not change the labels.
-        let (new, old) = (request.object.filter(|_| request.subresource.is_empty()), request.old_object);
+        let new = request.object.filter(|_| request.subresource.is_empty());
+        let old = request.old_object;
         new.or(old).and_then(|object| object.labels())
     } else if request.namespace.is_empty() {
         return true;

@@ -430,7 +430,8 @@ mod tests {
     #[test]
     fn omits_large_values_after_the_first_errors() {
         let object = coracle_json::json!({"list": vec![1; 5000]});
-        let (list, mut errors) = (Cursor::root(&object).get("list"), Errors::new());
+        let list = Cursor::root(&object).get("list");
+        let mut errors = Errors::new();
         list.items().iter().for_each(|_| list.invalid(&mut errors, "bad"));
         assert_eq!(errors.iter().filter(|error| error.value.is_array()).count(), LARGE_VALUE_ERRORS_MAX);
         assert_eq!(errors.len(), 5000);

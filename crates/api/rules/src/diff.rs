@@ -17,8 +17,10 @@ const POPULAR_LINES_MIN: usize = 200;
 /// Returns the diff from `old` to `new`, which is empty if they are equal.
 #[must_use]
 pub fn diff(old: &Value, new: &Value) -> String {
-    let (old, new) = (pretty(old), pretty(new));
-    let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
+    let old = pretty(old);
+    let new = pretty(new);
+    let old: Vec<&str> = old.lines().collect();
+    let new: Vec<&str> = new.lines().collect();
     hunks(&edits(&old, &new))
 }
 
@@ -51,7 +53,9 @@ fn edits<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<Line<'a>> {
         matching_blocks(old, new)
     };
     blocks.push((old.len(), new.len(), 0));
-    let (mut lines, mut row, mut column) = (Vec::new(), 0, 0);
+    let mut lines = Vec::new();
+    let mut row = 0;
+    let mut column = 0;
     for (old_start, new_start, length) in blocks {
         lines.extend(old[row..old_start].iter().map(|line| (Edit::Remove, *line)));
         lines.extend(new[column..new_start].iter().map(|line| (Edit::Add, *line)));
@@ -76,7 +80,8 @@ fn matching_blocks(old: &[&str], new: &[&str]) -> Vec<Block> {
     if new.len() >= POPULAR_LINES_MIN {
         positions.retain(|_, columns| columns.len() <= new.len() / 100 + 1);
     }
-    let (mut blocks, mut ranges) = (Vec::new(), vec![(0..old.len(), 0..new.len())]);
+    let mut blocks = Vec::new();
+    let mut ranges = vec![(0..old.len(), 0..new.len())];
     let mut budget = SCANNED_LINES_MAX;
     while let Some((rows, columns)) = ranges.pop() {
         let Some(rest) = budget.checked_sub(rows.len()) else { break };
@@ -99,7 +104,9 @@ fn longest_match(
     rows: &Range<usize>,
     columns: &Range<usize>,
 ) -> Block {
-    let (mut row, mut column, mut length) = (rows.start, columns.start, 0);
+    let mut row = rows.start;
+    let mut column = columns.start;
+    let mut length = 0;
     // Length of the match that ends at each column of the previous row.
     let mut runs: BTreeMap<usize, usize> = BTreeMap::new();
     for old_index in rows.clone() {
@@ -147,9 +154,11 @@ fn hunks(lines: &[Line<'_>]) -> String {
 
 fn hunk(lines: &[Line<'_>], from: usize, to: usize, text: &mut String) {
     let count = |range: &[Line<'_>], skipped: Edit| range.iter().filter(|(edit, _)| *edit != skipped).count();
-    let (before, body) = (lines.get(..from).unwrap_or_default(), lines.get(from..to).unwrap_or_default());
+    let before = lines.get(..from).unwrap_or_default();
+    let body = lines.get(from..to).unwrap_or_default();
     let range = |skipped: Edit| {
-        let (first, length) = (count(before, skipped) + 1, count(body, skipped));
+        let first = count(before, skipped) + 1;
+        let length = count(body, skipped);
         match length {
             1 => first.to_string(),
             0 => format!("{},0", first - 1),

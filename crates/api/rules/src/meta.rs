@@ -96,7 +96,8 @@ pub(crate) fn check(meta: &Cursor<'_>, namespaced: bool, rule: NameRule, errors:
 pub fn validate_embedded(object: &Value, path: &FieldPath) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let object = Cursor::at_path(object, path.clone());
-    let (version, kind) = (object.get("apiVersion"), object.get("kind"));
+    let version = object.get("apiVersion");
+    let kind = object.get("kind");
     for field in [&version, &kind] {
         if !field.exists() {
             field.required(&mut errors, "");

@@ -19,7 +19,8 @@ pub(crate) fn class_ignoring_empty_pod_level(pod: &Value) -> &'static str {
 
 fn class_with(pod: &Value, pod_level: Option<&Value>) -> &'static str {
     let Some(spec) = pod.get("spec") else { return "BestEffort" };
-    let (mut requests, mut limits) = (ResourceList::new(), ResourceList::new());
+    let mut requests = ResourceList::new();
+    let mut limits = ResourceList::new();
     let mut guaranteed = true;
     if let Some(resources) = pod_level {
         requests = qos_resources(resources.get("requests"));

@@ -93,7 +93,8 @@ pub fn container_total(spec: &Value, field: &str) -> ResourceList {
     for container in list(spec, "containers") {
         add(&mut total, &of_container(container));
     }
-    let (mut sidecars, mut init_peak) = (ResourceList::new(), ResourceList::new());
+    let mut sidecars = ResourceList::new();
+    let mut init_peak = ResourceList::new();
     for container in list(spec, "initContainers") {
         let mut resources = of_container(container);
         if is_sidecar(container) {

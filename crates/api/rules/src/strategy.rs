@@ -419,7 +419,9 @@ impl Strategy for Versioned {
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
-        let (object, new, old) = (new, self.root(new), self.root(old));
+        let object = new;
+        let new = self.root(new);
+        let old = self.root(old);
         // Upstream validates metadata once generically and once more per kind.
         self.check_common(object, &new, &old, &mut errors);
         meta::check_update(&new.get(META), &old.get(META), &mut errors);
@@ -436,7 +438,9 @@ impl Strategy for Versioned {
 
     fn validate_status_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
-        let (object, new, old) = (new, self.root(new), self.root(old));
+        let object = new;
+        let new = self.root(new);
+        let old = self.root(old);
         self.check_common(object, &new, &old, &mut errors);
         meta::check_update(&new.get(META), &old.get(META), &mut errors);
         (self.validate_status)(&new, &old, &mut errors);
@@ -469,7 +473,9 @@ impl Strategy for Versioned {
             _ => return self.validate_update(new, old),
         };
         let mut errors = validate_meta_update(new, old);
-        let (object, new, old) = (new, self.root(new), self.root(old));
+        let object = new;
+        let new = self.root(new);
+        let old = self.root(old);
         rule(&new, &old, &mut errors);
         self.drop_existing_errors(&old, &mut errors);
         internal::convert_error_values(object, &mut errors);

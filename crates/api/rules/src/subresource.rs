@@ -63,7 +63,8 @@ pub enum ReviewKind<'a> {
 pub fn validate_access_review(review: &Value, kind: ReviewKind<'_>) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let spec = Cursor::root(review).get("spec");
-    let (resource, non_resource) = (spec.get("resourceAttributes"), spec.get("nonResourceAttributes"));
+    let resource = spec.get("resourceAttributes");
+    let non_resource = spec.get("nonResourceAttributes");
     if resource.exists() && non_resource.exists() {
         let value =
             coracle_json::json!({"Path": non_resource.str_field("path"), "Verb": non_resource.str_field("verb")});
@@ -110,7 +111,8 @@ fn review_selector(selector: &Cursor<'_>, is_label: bool, errors: &mut Errors) {
     if !selector.exists() {
         return;
     }
-    let (raw, requirements) = (selector.get("rawSelector"), selector.get("requirements"));
+    let raw = selector.get("rawSelector");
+    let requirements = selector.get("requirements");
     match (raw.str().is_empty(), requirements.is_empty()) {
         (false, false) => raw.invalid(errors, "may not specified at the same time as requirements"),
         (true, true) => {

@@ -152,7 +152,10 @@ impl TableParser {
     fn kind(&mut self, rest: &str) {
         let mut words = rest.split(' ');
         let mut word = || words.next().unwrap_or_default();
-        let (group, version, kind, name) = (word(), word(), word(), word());
+        let group = word();
+        let version = word();
+        let kind = word();
+        let name = word();
         if let Some(&id) = self.ids.get(name) {
             let group = if group == "-" { "" } else { group };
             self.schemas.by_gvk.insert(Gvk::new(group, version, kind), id);
@@ -162,7 +165,10 @@ impl TableParser {
     fn field(&mut self, name: &str, rest: &str) -> Field {
         let mut words = rest.splitn(4, ' ');
         let mut word = || words.next().unwrap_or_default();
-        let (ty, numbers, flags, attributes) = (word(), word(), word(), word());
+        let ty = word();
+        let numbers = word();
+        let flags = word();
+        let attributes = word();
         let has = |flag: char| flags.contains(flag);
         let attribute = |key: &str| {
             attributes.split(' ').find_map(|word| word.strip_prefix(key)?.strip_prefix('=')).unwrap_or_default()

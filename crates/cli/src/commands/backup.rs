@@ -86,7 +86,8 @@ fn exit_code(summary: &Summary) -> ExitCode {
 }
 
 fn write_file(options: Options, data_dir: &DataDir) -> Result<ExitCode> {
-    let (target, key) = (options.access.location(&options.target)?, options.access.key()?);
+    let target = options.access.location(&options.target)?;
+    let key = options.access.key()?;
     let frozen_time_max = options.freeze_timeout;
     ensure!(frozen_time_max != Some(Duration::ZERO), "--freeze-timeout must be more than 0s");
 

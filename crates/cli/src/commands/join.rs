@@ -198,7 +198,8 @@ impl Options {
             _ => settings.pod_cidr,
         };
         let agent = self.agent.options(data_dir, Some(&pod_cidr))?;
-        let (check_kubelet_port, behind_nat) = (!self.skip_kubelet_port_check, self.behind_nat);
+        let check_kubelet_port = !self.skip_kubelet_port_check;
+        let behind_nat = self.behind_nat;
         Ok(WorkerConfig {
             data_dir: data_dir.clone(),
             agent,

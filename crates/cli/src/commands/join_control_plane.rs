@@ -108,7 +108,8 @@ async fn joining(options: &Options, data_dir: &DataDir) -> Result<Joining> {
 /// Returns an exit code if it was interrupted.
 async fn enroll(options: &Options, data_dir: &DataDir) -> Result<Option<ExitCode>> {
     let joining = joining(options, data_dir).await?;
-    let (mut signals, lock) = (Signals::new()?, data_dir.lock()?);
+    let mut signals = Signals::new()?;
+    let lock = data_dir.lock()?;
     let enrolled = tokio::select! {
         enrolled = ha::enroll(data_dir, &joining) => enrolled.map(|()| None),
         code = signals.received() => Ok(Some(code)),

@@ -65,9 +65,10 @@ async fn status(location: &coracle_location::ClusterLocation) -> Result<bool> {
 }
 
 async fn trace(options: &TraceOptions) -> Result<bool> {
-    let (request, data_dir) = (options.request()?, options.location.data_dir(coracle_instance::is_root())?);
-    let (client, settings) =
-        (crate::commands::token::admin_client(&data_dir)?, coracle_bootstrap::load_settings(&data_dir)?);
+    let request = options.request()?;
+    let data_dir = options.location.data_dir(coracle_instance::is_root())?;
+    let client = crate::commands::token::admin_client(&data_dir)?;
+    let settings = coracle_bootstrap::load_settings(&data_dir)?;
     let trace = coracle_net_trace::trace(&client, &settings, &request).await?;
     say!("{}", trace.lines.join("\n"));
     Ok(!trace.is_blocked)

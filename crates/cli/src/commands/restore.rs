@@ -49,7 +49,8 @@ pub struct Options {
 
 pub async fn run(options: Options) -> Result<ExitCode> {
     let (data_dir, storage, encryption) = options.import.resolve()?;
-    let (replace, stored) = (options.import.replace, EtcdLocation::load(&data_dir)?);
+    let replace = options.import.replace;
+    let stored = EtcdLocation::load(&data_dir)?;
     let uses_etcd = stored.is_some() || !storage.servers.is_empty();
     let encryption = encryption.or(stored.and_then(|location| location.encryption_provider_config));
     if options.namespace.is_some() || options.volumes || options.images {

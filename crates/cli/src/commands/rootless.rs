@@ -141,7 +141,8 @@ pub async fn forward_services(cluster: &Cluster, data_dir: &DataDir, published: 
     if !coracle_rootless::is_inside() {
         return std::future::pending().await;
     }
-    let (client, run_dir) = (cluster.admin(), &cluster.names().host.run_dir);
+    let client = cluster.admin();
+    let run_dir = &cluster.names().host.run_dir;
     let published = published.private_ports();
     match coracle_bootstrap::load_settings(data_dir) {
         Ok(settings) => tokio::select! {

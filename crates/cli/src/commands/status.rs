@@ -47,7 +47,8 @@ async fn read(location: &ClusterLocation) -> Result<Status> {
 fn render(status: &Status) -> String {
     let ready = |ready: bool| if ready { "Ready" } else { "NotReady" }.to_owned();
     let nodes = status.nodes.iter().map(|node| {
-        let (role, version) = (or_none(node.control_plane.then_some("control-plane")), node.coracle_version.as_ref());
+        let role = or_none(node.control_plane.then_some("control-plane"));
+        let version = node.coracle_version.as_ref();
         [node.name.clone(), ready(node.ready), role, or_none(node.address), or_none(version)]
     });
     let servers = status.api_servers.iter().map(|server| [server.url.clone(), ready(server.ready)]);
@@ -56,7 +57,8 @@ fn render(status: &Status) -> String {
         [leader.lease.clone(), or_none(Some(&leader.holder).filter(|name| !name.is_empty())), or_none(renewed)]
     });
     let members = status.etcd_members.iter().map(|member| {
-        let (version, size) = (member.version.as_ref(), member.size_bytes.map(|bytes| format!("{} MiB", bytes >> 20)));
+        let version = member.version.as_ref();
+        let size = member.size_bytes.map(|bytes| format!("{} MiB", bytes >> 20));
         [member.name.as_str(), &member.id, &member.url, member.role, &or_none(version), &or_none(size)]
             .map(str::to_owned)
     });

@@ -197,7 +197,8 @@ async fn restore(options: &Options, is_init: bool) -> Result<()> {
         return Ok(());
     }
     options.validate()?;
-    let (data_dir, api) = (options.data_dir()?, options.api.options()?);
+    let data_dir = options.data_dir()?;
+    let api = options.api.options()?;
     let role = crate::commands::restore::Role { is_init, has_node: !options.no_node };
     crate::commands::restore::create_cluster(&options.backups, &data_dir, &options.requested(), &api, role).await
 }

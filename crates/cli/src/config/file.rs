@@ -49,7 +49,8 @@ pub fn is_of_other_tool(text: &str) -> bool {
 
 /// Parses and checks the keys of all commands. `path` must be absolute.
 pub fn parse(text: &str, path: &Path) -> Result<Content> {
-    let (name, mut documents) = (path.display(), yaml::documents(text));
+    let name = path.display();
+    let mut documents = yaml::documents(text);
     let Some(first) = documents.next() else { return Ok(Content::default()) };
     let document = yaml::first_verbatim(&first).with_context(|| name.to_string())?;
     if let Some((tool, flags)) = document.value["apiVersion"].as_str().and_then(other_tool) {
@@ -66,7 +67,8 @@ pub fn parse(text: &str, path: &Path) -> Result<Content> {
     }
     let fields = document.value.as_object();
     ensure!(fields.is_some() || document.value.is_null(), "{name} must consist of lines such as `node-name: first`");
-    let (all, mut content) = (Keys::all(), Content::default());
+    let all = Keys::all();
+    let mut content = Content::default();
     for (key, value) in fields.into_iter().flat_map(|fields| fields.iter()) {
         let line = document.key_lines.iter().find(|(known, _)| known == key).map(|(_, line)| format!(":{line}"));
         let origin = format!("{name}{}", line.unwrap_or_default());

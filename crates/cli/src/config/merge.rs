@@ -141,7 +141,8 @@ fn choose_kind(
 
 /// Returns the command line for clap, which does not take `--demo=false`, and what it sets. Mistakes are left to clap.
 pub(super) fn scan(keys: &Keys, flags: Vec<String>) -> (Vec<String>, Vec<Setting>) {
-    let (mut kept, mut settings) = (Vec::new(), Vec::<Setting>::new());
+    let mut kept = Vec::new();
+    let mut settings = Vec::<Setting>::new();
     let mut rest = flags.into_iter().peekable();
     while let Some(word) = rest.next() {
         let (name, value) = match word.strip_prefix("--") {
@@ -204,7 +205,8 @@ fn add_layer(kind: Kind, keys: &Keys, settings: &mut Vec<Setting>, layer: Vec<Se
 /// Removes the keys that lack a flag which only the first start was given.
 fn drop_incomplete(kind: Kind, settings: &mut Vec<Setting>, warnings: &mut Vec<String>) {
     let has = |key: &str| settings.iter().any(|setting| setting.key == key && setting.values != ["false"]);
-    let (uploads, can_discover) = (has("upload-certs"), has("discovery-file") || has("endpoint") && has("token"));
+    let uploads = has("upload-certs");
+    let can_discover = has("discovery-file") || has("endpoint") && has("token");
     settings.retain(|setting| match (kind, &setting.source, setting.key.as_str()) {
         (_, Source::CommandLine, _) => true,
         (Kind::Init | Kind::Join, _, "certificate-key") if !uploads => {

@@ -8,7 +8,8 @@ use super::*;
 /// Resolves a command line whose default file has `content`, and checks that clap takes the result.
 fn resolved(kind: Kind, content: impl AsRef<[u8]>, line: &str) -> Result<(Resolved, String)> {
     let dir = tempfile::tempdir()?;
-    let (path, name) = (dir.path().join("config.yaml"), dir.path().display().to_string());
+    let path = dir.path().join("config.yaml");
+    let name = dir.path().display().to_string();
     std::fs::write(&path, content)?;
     let flags = line.replace("DIR", &name).split_whitespace().map(str::to_owned).collect();
     let resolved = resolve(Some(kind), flags, Location::Default(path));
@@ -140,7 +141,8 @@ fn later_starts_read_the_file_again() -> Result<()> {
 
 #[test]
 fn a_file_for_joining_also_suits_the_service() -> Result<()> {
-    let (token, key) = ("token: abcdef.0123456789abcdef\n", format!("certificate-key: {}\n", "0".repeat(64)));
+    let token = "token: abcdef.0123456789abcdef\n";
+    let key = format!("certificate-key: {}\n", "0".repeat(64));
     assert_eq!(outcome(Kind::Join, token, "a:1"), "--token=abcdef.0123456789abcdef a:1");
     assert_eq!(outcome(Kind::Join, token, "--foreground"), "--foreground");
 

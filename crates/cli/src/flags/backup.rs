@@ -122,7 +122,8 @@ impl BackupFlags {
     }
 
     pub fn schedule(&self) -> Result<Schedule> {
-        let (default, to) = (Schedule::default(), self.backup_to.as_deref().filter(|to| !to.is_empty()).map(Path::new));
+        let default = Schedule::default();
+        let to = self.backup_to.as_deref().filter(|to| !to.is_empty()).map(Path::new);
         let key_file = self.access.backup_key_file.as_deref().filter(|file| !file.as_os_str().is_empty());
         self.access.check_used(to.into_iter().chain(self.from.as_deref()))?;
         let interval = self.backup_interval.unwrap_or(default.interval);

@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn a_second_family_is_fixed_once_the_cluster_has_started_with_it() -> Result<()> {
-        let (pod_cidr, service_cidr) = ("10.244.0.0/24".to_owned(), "10.96.0.0/16".to_owned());
+        let pod_cidr = "10.244.0.0/24".to_owned();
+        let service_cidr = "10.96.0.0/16".to_owned();
         let mut settings = ClusterSettings { pod_cidr, service_cidr, ..ClusterSettings::default() };
         let defaults = Some(["fd00:1::/64".parse()?, "fd00:2::/112".parse()?]);
         let network = |cidr: &str| Requested { cluster_cidr: cidr.parse().ok(), ..Requested::default() };

@@ -69,7 +69,8 @@ impl KubeletSettingsFlags {
     /// Validates the flags. The caller sets the node's name, directories and sockets. `pod_cidr` is `None` if it is not
     /// known yet.
     pub fn settings(&self, pod_cidr: Option<&str>) -> Result<KubeletSettings> {
-        let (node, defaults) = (self.node.options(pod_cidr)?, KubeletSettings::default());
+        let node = self.node.options(pod_cidr)?;
+        let defaults = KubeletSettings::default();
         let mut settings = KubeletSettings {
             cluster_domain: self.cluster_domain.clone().unwrap_or(defaults.cluster_domain),
             resolv_conf: resolv_conf(&self.resolv_conf)?,

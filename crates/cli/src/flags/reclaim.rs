@@ -75,7 +75,8 @@ impl ReclaimFlags {
         images.age_min = self.minimum_image_ttl_duration.unwrap_or(images.age_min);
         images.age_max = self.image_maximum_gc_age.unwrap_or(images.age_max);
 
-        let (containers, limit) = (&mut settings.container_gc, |count: i32| usize::try_from(count).ok());
+        let containers = &mut settings.container_gc;
+        let limit = |count: i32| usize::try_from(count).ok();
         containers.per_container_max =
             self.maximum_dead_containers_per_container.map_or(containers.per_container_max, limit);
         containers.total_max = self.maximum_dead_containers.map_or(containers.total_max, limit);

@@ -64,7 +64,8 @@ impl TlsFlags {
     pub fn options(&self) -> Result<CertificateOptions> {
         let file = |path: &Option<PathBuf>| path.as_deref().map(absolute).transpose();
         let make_absolute = |files: &NamedFiles| {
-            let (cert_file, private_key_file) = (absolute(&files.cert_file)?, absolute(&files.private_key_file)?);
+            let cert_file = absolute(&files.cert_file)?;
+            let private_key_file = absolute(&files.private_key_file)?;
             Ok(NamedFiles { cert_file, private_key_file, names: files.names.clone() })
         };
         let ciphers = CipherSuites::new(&self.tls_min_version, &self.tls_cipher_suites);

@@ -75,7 +75,8 @@ mod tests {
 
     #[test]
     fn all_three_forms_double_up_to_the_maximum() {
-        let (mut delays, mut previous) = (BACKOFF.delays(), Duration::ZERO);
+        let mut delays = BACKOFF.delays();
+        let mut previous = Duration::ZERO;
         for (failures, seconds) in (1..).zip([10, 20, 40, 80, 160, 300, 300]) {
             previous = BACKOFF.after(previous);
             assert_eq!([delays.failed(), BACKOFF.delay(failures), previous], [Duration::from_secs(seconds); 3]);

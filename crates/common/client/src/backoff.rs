@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn delays_grow_with_jitter_up_to_a_limit() {
-        let (mut failures, error) = (WatchFailures::default(), Error::Config("failed".into()));
+        let mut failures = WatchFailures::default();
+        let error = Error::Config("failed".into());
         let delays: Vec<Duration> = (0..30).map(|_| failures.failed("Pod", &error)).collect();
         assert!(delays[0] <= 2 * BACKOFF.first);
         assert!(delays[10..].iter().all(|delay| (BACKOFF.max..=2 * BACKOFF.max).contains(delay)), "{delays:?}");
@@ -75,7 +76,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn lasting_failures_are_logged_at_intervals() {
-        let (failures, error, mut warned) = (WatchFailures::default(), Error::Config("failed".into()), Vec::new());
+        let failures = WatchFailures::default();
+        let error = Error::Config("failed".into());
+        let mut warned = Vec::new();
         for second in 0..70 {
             warned.extend(failures.should_warn(&error).then_some(second));
             tokio::time::advance(Duration::from_secs(1)).await;

@@ -62,7 +62,8 @@ impl Cached {
 
     fn new(object: &dyn AnyObject, form: Form) -> Arc<Self> {
         let (namespace, name) = object.key();
-        let (uid, resource_version) = (object.uid().into(), object.resource_version().into());
+        let uid = object.uid().into();
+        let resource_version = object.resource_version().into();
         Arc::new(Self { key: ObjectKey::new(namespace, name), uid, resource_version, form })
     }
 

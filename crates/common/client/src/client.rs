@@ -90,7 +90,8 @@ impl Client {
     }
 
     async fn send_once(&self, request: Request<Bytes>) -> Result<Response<Body>> {
-        let (method, started) = (request.method().clone(), Instant::now());
+        let method = request.method().clone();
+        let started = Instant::now();
         let response = self.transport.send(request).await;
         let code = response.as_ref().map_or("<error>".into(), |response| response.status().as_str().to_owned());
         metrics::count_request(

@@ -87,7 +87,10 @@ mod tests {
         let listed = |buckets: &Buckets, app| -> Vec<String> {
             buckets.list(app).iter().map(|pod| format!("{}{}", pod.key.name, pod.resource_version)).collect()
         };
-        let (b1, a2, b3, a4) = (pod("b", "1", "x"), pod("a", "2", "x"), pod("b", "3", "x"), pod("a", "4", "y"));
+        let b1 = pod("b", "1", "x");
+        let a2 = pod("a", "2", "x");
+        let b3 = pod("b", "3", "x");
+        let a4 = pod("a", "4", "y");
         buckets.replace(None, Some(&b1));
         buckets.replace(None, Some(&a2));
         buckets.replace(Some(&b1), Some(&b3));

@@ -182,7 +182,8 @@ impl<K> Changes<K> {
         let taken = self.mailbox.take();
         let mut changes = Vec::with_capacity(taken.len());
         for Versions { any, old, new } in taken {
-            let (old, new) = (old.as_ref().map(self.typed), new.as_ref().map(self.typed));
+            let old = old.as_ref().map(self.typed);
+            let new = new.as_ref().map(self.typed);
             changes.push(Change { key: any.key.clone(), old, new });
         }
         changes

@@ -102,7 +102,8 @@ pub fn render_requests_of(out: &mut Text, user_agent: &str) {
 }
 
 fn render_requests(out: &mut Text, user_agent: Option<&str>) {
-    let (mut responses, mut durations) = (BTreeMap::<String, u64>::new(), BTreeMap::new());
+    let mut responses = BTreeMap::<String, u64>::new();
+    let mut durations = BTreeMap::new();
     let sources = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
     for source in sources.iter().filter(|source| user_agent.is_none_or(|name| source.user_agent == name.as_bytes())) {
         let host = label(&source.host);
@@ -204,7 +205,8 @@ mod tests {
         fn counts(&self) -> QueueCounts {
             let mut waited = Histogram::new(&QUEUE_SECONDS);
             waited.observe(0.05);
-            let (unfinished, longest) = (Duration::from_secs(3), Duration::from_secs(2));
+            let unfinished = Duration::from_secs(3);
+            let longest = Duration::from_secs(2);
             QueueCounts { adds: 5, retries: 1, depth: 2, unfinished, longest, worked: waited.clone(), waited }
         }
     }

@@ -17,9 +17,11 @@ const TAINT_UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialize
 const PROVIDED_IPS: &str = "alpha.kubernetes.io/provided-node-ip";
 
 pub(crate) async fn run(context: Context<'_>, instances: &dyn Instances, refresh_period: Duration) {
-    let (mut changes, mut next_refresh) = (context.nodes.subscribe(), Instant::now());
+    let mut changes = context.nodes.subscribe();
+    let mut next_refresh = Instant::now();
     loop {
-        let (refresh, mut failed) = (Instant::now() >= next_refresh, false);
+        let refresh = Instant::now() >= next_refresh;
+        let mut failed = false;
         if refresh {
             next_refresh = Instant::now() + refresh_period;
         }
@@ -41,7 +43,8 @@ pub(crate) async fn run(context: Context<'_>, instances: &dyn Instances, refresh
 
 /// The addresses go first, so that no pod is scheduled to a node without them.
 async fn sync(context: &Context<'_>, instances: &dyn Instances, node: &Node) -> Result<()> {
-    let (instance, params) = (instances.describe(node).await?, PatchParams::default());
+    let instance = instances.describe(node).await?;
+    let params = PatchParams::default();
     let mut version = node.resource_version().to_owned();
     let addresses = addresses(node, &instance)?;
     if !instance.addresses.is_empty() && addresses != current_addresses(node) {

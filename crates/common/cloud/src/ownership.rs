@@ -97,8 +97,12 @@ mod tests {
     #[test]
     fn other_controllers_keep_their_services() {
         let of_class = |class: Option<&str>| json!({"type": "LoadBalancer", "loadBalancerClass": class});
-        let (plain, own, other) = (of_class(None), of_class(Some("own")), of_class(Some("other")));
-        let (a, b, cluster_ip) = (Some("192.0.2.1"), Some("192.0.2.2"), json!({"type": "ClusterIP"}));
+        let plain = of_class(None);
+        let own = of_class(Some("own"));
+        let other = of_class(Some("other"));
+        let a = Some("192.0.2.1");
+        let b = Some("192.0.2.2");
+        let cluster_ip = json!({"type": "ClusterIP"});
         for (spec, address, recorded, yields, expected) in [
             (&plain, None, None, false, Action::Serve),
             (&plain, None, None, true, Action::Yield),

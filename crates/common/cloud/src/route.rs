@@ -29,7 +29,8 @@ fn routes_to(node: &Node) -> Vec<Route> {
 
 /// Deletions go first, because a pod CIDR may have moved to another node.
 async fn sync(context: &Context<'_>, routes: &dyn Routes, config: &Config) -> Result<()> {
-    let (existing, nodes) = (routes.list().await?, context.nodes.list());
+    let existing = routes.list().await?;
+    let nodes = context.nodes.list();
     let desired: BTreeSet<Route> = nodes.iter().flat_map(|node| routes_to(node)).collect();
     let is_ours = |route: &&Route| config.route_cidrs.iter().any(|cidr| cidr.contains(&route.destination));
     for route in existing.difference(&desired).filter(is_ours) {
@@ -38,7 +39,8 @@ async fn sync(context: &Context<'_>, routes: &dyn Routes, config: &Config) -> Re
         }
     }
     for node in &nodes {
-        let (wanted, mut has_routes) = (routes_to(node), true);
+        let wanted = routes_to(node);
+        let mut has_routes = true;
         for route in wanted.iter().filter(|route| !existing.contains(route)) {
             if let Err(error) = routes.create(route).await {
                 has_routes = false;

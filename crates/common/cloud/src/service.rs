@@ -42,7 +42,8 @@ pub async fn release_all(client: &Client) -> Result<()> {
 pub async fn run(client: &Client, nodes: &Informer<Node>, provider: Box<dyn LoadBalancers>) {
     let stop = CancellationToken::new();
     let _stop_informers = stop.clone().drop_guard();
-    let (services, slices) = (watch::<Service>(client, &stop), watch::<EndpointSlice>(client, &stop));
+    let services = watch::<Service>(client, &stop);
+    let slices = watch::<EndpointSlice>(client, &stop);
     tokio::join!(services.wait_synced(), slices.wait_synced(), nodes.wait_synced());
     let mut changes = (services.subscribe(), slices.subscribe(), nodes.subscribe());
     let events = EventRecorder::new(client, "service-controller", "");
@@ -97,7 +98,8 @@ impl Controller<'_> {
         let decide = |service: &Service| ownership::decide(service, &class, other.is_some());
         let served = oldest_first(services.iter().filter(|it| decide(it) == Action::Serve).cloned().collect());
         self.provider.observe(&Cluster { served: &served, services, nodes, slices });
-        let (previous, mut succeeded) = (std::mem::take(&mut self.reported), true);
+        let previous = std::mem::take(&mut self.reported);
+        let mut succeeded = true;
         for service in services.iter().filter(|service| decide(service) != Action::Ignore) {
             let mut writer = Writer { client: self.client, service: Service::clone(service) };
             let result = match (decide(service), other) {

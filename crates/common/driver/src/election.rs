@@ -135,7 +135,8 @@ impl LeaderElection {
         stop.run_until_cancelled(elector.acquire()).await?;
         tracing::info!(lease = self.name, identity = self.identity, "became the leader");
         elector.report(true);
-        let (token, release) = (stop.child_token(), CancellationToken::new());
+        let token = stop.child_token();
+        let release = CancellationToken::new();
         let renewals =
             Task::finite("leader election", elector.lead(token.clone().drop_guard(), release.clone())).spawn();
         Some(Leadership { token, release: release.drop_guard(), renewals })
@@ -171,8 +172,10 @@ struct Elector {
 
 impl Elector {
     async fn acquire(&mut self) {
-        let (lease, retry_period) = (self.candidate.config.name.clone(), self.candidate.config.retry_period);
-        let (mut reported, warning) = (String::new(), Warning::new());
+        let lease = self.candidate.config.name.clone();
+        let retry_period = self.candidate.config.retry_period;
+        let mut reported = String::new();
+        let warning = Warning::new();
         loop {
             let stretch = self.candidate.stretch();
             match self.attempt().await {
@@ -207,8 +210,10 @@ impl Elector {
 
     /// Returns why the leadership ended.
     async fn renew_until_lost(&mut self) -> String {
-        let (mut term_end, retry_period) = (self.term_end.subscribe(), self.candidate.config.retry_period);
-        let (mut failure, warning) = ("timed out".to_owned(), Warning::new());
+        let mut term_end = self.term_end.subscribe();
+        let retry_period = self.candidate.config.retry_period;
+        let mut failure = "timed out".to_owned();
+        let warning = Warning::new();
         // After a slow acquisition, there is no time to lose.
         let mut next = Instant::now() + if self.candidate.stretch() > 1 { Duration::ZERO } else { retry_period };
         loop {
@@ -237,7 +242,8 @@ impl Elector {
     /// Acquires or renews the Lease, or else returns its holder.
     async fn attempt(&mut self) -> Result<Option<String>, Error> {
         // Half the deadline, so that there is time to try another server.
-        let (patience, client) = (self.candidate.config.renew_deadline / 2, self.api.dynamic().client().clone());
+        let patience = self.candidate.config.renew_deadline / 2;
+        let client = self.api.dynamic().client().clone();
         let result = tokio::select! {
             result = self.read_and_write() => result,
             _ = timeout(ATTEMPT_TIME_MAX, not_ready(&client, patience)) => {
@@ -318,7 +324,8 @@ async fn run_out(term_end: &mut watch::Receiver<Instant>) {
 async fn not_ready(client: &Client, patience: Duration) {
     loop {
         sleep(patience / 2).await;
-        let (deadline, is_ready) = (Instant::now() + patience / 2, client.get("/readyz"));
+        let deadline = Instant::now() + patience / 2;
+        let is_ready = client.get("/readyz");
         if !matches!(timeout_at(deadline, is_ready).await, Ok(Ok(_))) {
             return sleep_until(deadline).await;
         }
@@ -381,7 +388,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn terms_never_overlap() {
-        let (lease, stop) = (Arc::new(Mutex::new(None)), CancellationToken::new());
+        let lease = Arc::new(Mutex::new(None));
+        let stop = CancellationToken::new();
         let links = links(&lease);
         let acquire = async |index: usize| {
             let client = Client::new(links[index].clone(), "test");
@@ -409,7 +417,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_store_costs_no_term() {
-        let (lease, stop) = (Arc::new(Mutex::new(None)), CancellationToken::new());
+        let lease = Arc::new(Mutex::new(None));
+        let stop = CancellationToken::new();
         let links = links(&lease);
         let acquire = async |index: usize| {
             let client = Client::new(links[index].clone(), "test");

@@ -88,7 +88,8 @@ struct Counts<K> {
 impl<K: Clone + Eq + Hash> Counts<K> {
     fn new() -> Self {
         let times = Histogram::new(&QUEUE_SECONDS);
-        let (waiting, working) = (HashMap::new(), HashMap::new());
+        let waiting = HashMap::new();
+        let working = HashMap::new();
         Self { adds: 0, retries: 0, waiting, working, waited: times.clone(), worked: times }
     }
 

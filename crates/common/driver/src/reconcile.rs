@@ -160,7 +160,8 @@ impl<K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static> Worker<K> {
     async fn attempt(&self, key: K) {
         let failures = || self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         let (failure, since) = failures().remove(&key).unzip();
-        let (clock, started) = (self.queue.clock(), Instant::now());
+        let clock = self.queue.clock();
+        let started = Instant::now();
         let request = Request { key: key.clone(), now: clock.now(), steady: clock.steady(), failure };
         match self.reconciler.reconcile(request).await {
             Ok(after) => {
@@ -170,7 +171,8 @@ impl<K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static> Worker<K> {
                 }
             }
             Err(failure) => {
-                let (controller, since) = (self.reconciler.name(), since.unwrap_or(started));
+                let controller = self.reconciler.name();
+                let since = since.unwrap_or(started);
                 if since.elapsed() >= QUIET_PERIOD && self.warning.failed() {
                     let failing_keys = failures().len() + 1;
                     tracing::warn!(controller, %key, %failure, failing_keys, "reconcile keeps failing; retrying");
@@ -217,7 +219,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn ages_ignore_jumps_and_a_hanging_reconcile_is_reported() {
         let clock = Clock::simulated(Timestamp::UNIX_EPOCH);
-        let (queue, (sender, mut requests)) = (Queue::with_clock(clock.clone()), mpsc::unbounded_channel());
+        let queue = Queue::with_clock(clock.clone());
+        let (sender, mut requests) = mpsc::unbounded_channel();
         tokio::spawn(run(Recorder(sender), queue.clone(), 1, CancellationToken::new()));
         queue.add("a");
         let first = requests.recv().await.expect("request");

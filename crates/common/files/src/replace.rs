@@ -104,7 +104,8 @@ mod tests {
     #[test]
     fn a_leftover_passes_on_neither_its_content_nor_its_mode() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
-        let (path, leftover) = (dir.path().join("key"), dir.path().join("key.new"));
+        let path = dir.path().join("key");
+        let leftover = dir.path().join("key.new");
         std::fs::write(&leftover, "of an interrupted write")?;
         Replace::new(&path, Durability::Whole).via(&leftover).mode(0o600).write(b"new")?;
         assert_eq!((std::fs::read(&path)?, path.metadata()?.mode() & 0o777), (b"new".to_vec(), 0o600));

@@ -45,7 +45,8 @@ pub fn inspect(format: Option<&str>, objects: &[Value]) -> Result<String> {
     let failed = |error: coracle_json::Error| Error::Execution(error.to_string());
     match format {
         None | Some("") => {
-            let (mut bytes, formatter) = (Vec::new(), coracle_json::ser::PrettyFormatter::with_indent(b"    "));
+            let mut bytes = Vec::new();
+            let formatter = coracle_json::ser::PrettyFormatter::with_indent(b"    ");
             objects.serialize(&mut coracle_json::Serializer::with_formatter(&mut bytes, formatter)).map_err(failed)?;
             Ok(format!("{}\n", String::from_utf8_lossy(&bytes)))
         }

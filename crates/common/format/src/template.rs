@@ -193,7 +193,8 @@ impl Renderer<'_> {
     }
 
     fn block(&mut self, kind: BlockKind, head: &Pipeline, body: &[Node], other: &[Node], dot: &Value) -> Result<()> {
-        let (value, scope) = (self.pipeline(head, dot)?, self.variables.len());
+        let value = self.pipeline(head, dot)?;
+        let scope = self.variables.len();
         if let Some(name) = head.variables.first().filter(|_| kind != BlockKind::Range) {
             self.bind(name, value.clone(), head.is_assignment)?;
         }

@@ -17,7 +17,8 @@ pub fn binary_size(bytes: u64) -> String {
 }
 
 fn scaled(bytes: u64, base: f64, units: [&str; 6], digits: usize) -> String {
-    let (mut size, mut unit) = (bytes as f64, units[0]);
+    let mut size = bytes as f64;
+    let mut unit = units[0];
     for larger in &units[1..] {
         if size < base {
             break;

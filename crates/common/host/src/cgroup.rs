@@ -427,7 +427,8 @@ fn inherit_cpuset(dir: &Path) -> Result<()> {
 /// Enables the available controllers for the children of a v2 cgroup, skipping those that fail.
 fn enable_controllers(dir: &Path) {
     let text = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
-    let (available, enabled) = (text("cgroup.controllers"), text("cgroup.subtree_control"));
+    let available = text("cgroup.controllers");
+    let enabled = text("cgroup.subtree_control");
     let has = |list: &str, name: &str| list.split_whitespace().any(|item| item == name);
     for name in CONTROLLERS_V2.iter().filter(|name| has(&available, name) && !has(&enabled, name)) {
         if let Err(error) = std::fs::write(dir.join("cgroup.subtree_control"), format!("+{name}")) {

@@ -97,7 +97,10 @@ fn load(program: &[Instruction]) -> std::io::Result<OwnedFd> {
 /// Registers: 2 type, 3 access, 4 major, 5 minor. Source: linux/bpf.h `struct bpf_cgroup_dev_ctx`.
 fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
     let instruction = |code, registers, offset, immediate| Instruction { code, registers, offset, immediate };
-    let (load32, move32, and32, shift32) = (0x61, 0xbc, 0x54, 0x74);
+    let load32 = 0x61;
+    let move32 = 0xbc;
+    let and32 = 0x54;
+    let shift32 = 0x74;
     let mut out = vec![
         instruction(load32, 0x12, 0, 0),
         instruction(move32, 0x23, 0, 0),

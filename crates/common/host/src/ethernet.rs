@@ -24,7 +24,8 @@ pub fn send(interface_index: u32, frame: &[u8]) -> Result<()> {
         sll_halen: 0,
         sll_addr: [0; 8],
     };
-    let (to, length) = ((&raw const address).cast(), size_of_val(&address) as libc::socklen_t);
+    let to = (&raw const address).cast();
+    let length = size_of_val(&address) as libc::socklen_t;
     // SAFETY: `sendto` only reads `frame` and `address`, within the given lengths, and both live through the call.
     if unsafe { libc::sendto(socket.as_raw_fd(), frame.as_ptr().cast(), frame.len(), 0, to, length) } < 0 {
         return Err(io::Error::last_os_error()).context(operation);

@@ -84,7 +84,8 @@ pub fn mkdir_all_in_root(root: impl AsFd, path: &Path, mode: u32) -> Result<Owne
 
 /// Opens `path` below `root`. Fails on any symlink, even one that is created concurrently.
 pub fn open_without_links(root: impl AsFd, path: &Path) -> Result<OwnedFd> {
-    let (flags, resolve) = (OFlags::PATH | OFlags::CLOEXEC, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
     openat2(root, relative(path), flags, Mode::empty(), resolve).context(|| format!("open {}", path.display()))
 }
 
@@ -313,7 +314,8 @@ fn subdir_flags() -> OFlags {
 /// skipped.
 #[must_use]
 pub fn disk_usage(path: &Path) -> (u64, u64) {
-    let (mut bytes, mut inodes) = (0, 0);
+    let mut bytes = 0;
+    let mut inodes = 0;
     let mut linked = std::collections::BTreeSet::new();
     // One iterator per level, because a queue of pending names could be made arbitrarily large by a container.
     let mut open = std::fs::read_dir(path).into_iter().collect::<Vec<_>>();
@@ -390,7 +392,8 @@ mod tests {
     #[test]
     fn without_links_rejects_symlinks() {
         let dir = tempfile::tempdir().unwrap();
-        let (inner, outer) = (dir.path().join("inner"), dir.path().join("outer"));
+        let inner = dir.path().join("inner");
+        let outer = dir.path().join("outer");
         std::fs::create_dir_all(inner.join("a")).unwrap();
         std::fs::create_dir(&outer).unwrap();
         std::os::unix::fs::symlink("a", inner.join("near")).unwrap();
@@ -445,7 +448,8 @@ mod tests {
     #[test]
     fn trees_are_copied_and_measured_whole() {
         let dir = tempfile::tempdir().unwrap();
-        let (from, to) = (dir.path().join("from"), dir.path().join("to"));
+        let from = dir.path().join("from");
+        let to = dir.path().join("to");
         for name in ["a/b/c", "a/d", "e"] {
             std::fs::create_dir_all(from.join(name)).unwrap();
             std::fs::write(from.join(name).join("file"), [7; 4096]).unwrap();

@@ -56,7 +56,8 @@ impl Directory {
     /// Returns `None` if the file system does not enforce project quotas.
     pub fn open(path: &Path) -> Result<Option<Self>> {
         let file = File::open(path).context(|| format!("open {}", path.display()))?;
-        let (directory, mut state) = (Self { file, path: path.to_owned() }, Limits::default());
+        let directory = Self { file, path: path.to_owned() };
+        let mut state = Limits::default();
         let is_known = directory.quotactl(Q_XGETQSTAT, 0, &mut state).is_ok();
         // `qs_flags` is at offset 2.
         let [_, _, first, second, ..] = state.blocks_hard.to_ne_bytes();
@@ -94,7 +95,8 @@ impl Directory {
     }
 
     fn quotactl(&self, command: u32, project: u32, data: &mut Limits) -> Result<()> {
-        let (fd, command) = (self.file.as_raw_fd(), command << 8 | PRJQUOTA);
+        let fd = self.file.as_raw_fd();
+        let command = command << 8 | PRJQUOTA;
         // SAFETY: the descriptor is open, and `data` is live, valid for any bit pattern and, at 128 bytes, larger than
         // the structure of each command used here.
         let result = unsafe { libc::syscall(SYS_QUOTACTL_FD, fd, command, project, std::ptr::from_mut(data)) };

@@ -71,7 +71,8 @@ fn parse_auths(auths: &Value) -> Result<Vec<(String, Credentials)>> {
                 Error::Config(format!("the auth field of {server:?} must be formatted as base64(username:password)"))
             })?,
         };
-        let (identity_token, registry_token) = (field("identitytoken"), field("registrytoken"));
+        let identity_token = field("identitytoken");
+        let registry_token = field("registrytoken");
         let credentials = Credentials { username, password, identity_token, registry_token };
         if !credentials.is_anonymous() {
             entries.push((server.clone(), credentials));
@@ -109,7 +110,8 @@ impl ConfigFiles {
 
     /// Like [`Self::lookup`], but returns the errors instead of logging them.
     pub async fn lookup_with_errors(&self, image: &str) -> (Vec<Credentials>, Vec<Error>) {
-        let (mut found, mut errors) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut errors = Vec::new();
         for path in &self.paths {
             let config = read_file(path).unwrap_or_else(|error| {
                 errors.push(Error::Config(format!("{}: {error}", path.display())));

@@ -45,7 +45,8 @@ async fn communicate(command: &mut Command, input: &[u8]) -> std::io::Result<Out
         drop(stdin);
         std::future::pending().await
     };
-    let (stdout, stderr) = (read(child.stdout.take()), read(child.stderr.take()));
+    let stdout = read(child.stdout.take());
+    let stderr = read(child.stderr.take());
     let (stdout, stderr) = tokio::select! {
         failed = write => failed,
         outputs = async { tokio::try_join!(stdout, stderr) } => outputs,

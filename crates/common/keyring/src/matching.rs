@@ -58,8 +58,10 @@ fn split_port(authority: &str) -> (&str, &str) {
 }
 
 fn matches(pattern: &str, repository: &str) -> bool {
-    let ((pattern_authority, pattern_path), (authority, path)) = (split_path(pattern), split_path(repository));
-    let ((pattern_host, pattern_port), (host, port)) = (split_port(pattern_authority), split_port(authority));
+    let (pattern_authority, pattern_path) = split_path(pattern);
+    let (authority, path) = split_path(repository);
+    let (pattern_host, pattern_port) = split_port(pattern_authority);
+    let (host, port) = split_port(authority);
     pattern_port == port
         && path.starts_with(pattern_path)
         && pattern_host.split('.').count() == host.split('.').count()

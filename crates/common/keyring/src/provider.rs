@@ -240,7 +240,8 @@ providers:
 
     #[test]
     fn cached_credentials_expire_during_a_suspend() {
-        let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
+        let now = SystemTime::now();
+        let hour = Duration::from_secs(3600);
         let entry = CacheEntry { auths: Vec::new(), created: (Instant::now(), now), lifetime: hour };
         assert_eq!([now, now + hour].map(|now| entry.is_fresh(now)), [true, false]);
     }

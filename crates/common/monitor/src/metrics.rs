@@ -104,7 +104,8 @@ impl Histograms {
 /// Returns `N` bucket bounds, each `factor` times the one before.
 #[must_use]
 pub const fn exponential_buckets<const N: usize>(first: f64, factor: f64) -> [f64; N] {
-    let (mut bounds, mut index) = ([first; N], 1);
+    let mut bounds = [first; N];
+    let mut index = 1;
     while index < N {
         bounds[index] = bounds[index - 1] * factor;
         index += 1;
@@ -147,7 +148,8 @@ mod tests {
     #[test]
     fn writes_declared_series_and_no_empty_family() {
         const BOUNDS: [f64; 2] = exponential_buckets(0.5, 4.0);
-        let (times, mut out) = (Histograms::new(&BOUNDS), Text::default());
+        let times = Histograms::new(&BOUNDS);
+        let mut out = Text::default();
         times.render(&mut out, "x", "Unused.");
         Counters::new().render(&mut out, "y", "Unused.");
         times.declare("a=\"1\"");
@@ -165,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_full_family_still_counts_its_series() {
-        let (counters, mut out) = (Counters::new(), Text::default());
+        let counters = Counters::new();
+        let mut out = Text::default();
         (0..=SERIES_MAX).chain([0]).for_each(|index| counters.add(format!("n=\"{index}\"")));
         counters.render(&mut out, "x", "Help.");
         let text = out.finish();

@@ -121,7 +121,8 @@ mod tests {
         let address = listener.local_addr().expect("address");
         tokio::spawn(serve(listener, Response::text));
         let send = async |request: &str| {
-            let (mut stream, mut response) = (TcpStream::connect(address).await.expect("connect"), String::new());
+            let mut stream = TcpStream::connect(address).await.expect("connect");
+            let mut response = String::new();
             stream.write_all(request.as_bytes()).await.expect("write");
             stream.shutdown().await.expect("half close");
             stream.read_to_string(&mut response).await.expect("read");

@@ -79,8 +79,8 @@ async fn respond(
 /// Either side may disconnect at any time, so errors only end a direction.
 async fn splice(stream: OnUpgrade, mut socket: TcpStream) {
     let Ok(stream) = stream.await else { return };
-    let ((mut from_server, mut to_server), (mut from_node, mut to_node)) =
-        (split(TokioIo::new(stream)), socket.split());
+    let (mut from_server, mut to_server) = split(TokioIo::new(stream));
+    let (mut from_node, mut to_node) = socket.split();
     let mut inbound = pin!(async {
         if copy(&mut from_server, &mut to_node).await.is_err() {
             // The API server may still be reading the response.

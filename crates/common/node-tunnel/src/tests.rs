@@ -38,7 +38,8 @@ async fn transports() -> (Transport, Transport) {
 
 /// Opens a tunnel for the node `a`. Returns the task of the node's end.
 async fn open(tunnels: &Arc<Tunnels>, uid: &'static str) -> JoinHandle<io::Result<()>> {
-    let ((server, node), tunnels) = (transports().await, tunnels.clone());
+    let (server, node) = transports().await;
+    let tunnels = tunnels.clone();
     tokio::spawn(async move { tunnels.hold("a", uid, server).await });
     tokio::spawn(serve(node, Arc::new(|port| SocketAddr::from(([127, 0, 0, 1], port)))))
 }
@@ -50,13 +51,15 @@ async fn listen() -> io::Result<(TcpListener, u16)> {
 
 #[tokio::test]
 async fn a_stalled_connection_holds_up_no_other_and_loses_nothing() -> io::Result<()> {
-    let (tunnels, (listener, port)) = (Arc::new(Tunnels::default()), listen().await?);
+    let tunnels = Arc::new(Tunnels::default());
+    let (listener, port) = listen().await?;
     open(&tunnels, "1").await;
     let mut streams = Vec::new();
     let sent = vec![7; 8 * STREAM_WINDOW_BYTES as usize];
     for _ in 0..2 {
         streams.push(tunnels.connect("a", "1", port).await?);
-        let (mut socket, sent) = (listener.accept().await?.0, sent.clone());
+        let mut socket = listener.accept().await?.0;
+        let sent = sent.clone();
         tokio::spawn(async move { socket.write_all(&sent).await });
     }
     for stream in streams.iter_mut().rev() {
@@ -69,7 +72,8 @@ async fn a_stalled_connection_holds_up_no_other_and_loses_nothing() -> io::Resul
 
 #[tokio::test]
 async fn connections_are_limited_and_end_with_their_stream() -> io::Result<()> {
-    let (tunnels, (listener, port)) = (Arc::new(Tunnels::default()), listen().await?);
+    let tunnels = Arc::new(Tunnels::default());
+    let (listener, port) = listen().await?;
     open(&tunnels, "1").await;
     let mut pairs = Vec::new();
     for _ in 0..STREAMS_MAX {
@@ -89,7 +93,8 @@ async fn connections_are_limited_and_end_with_their_stream() -> io::Result<()> {
 
 #[tokio::test]
 async fn a_new_tunnel_replaces_the_old_and_serves_only_its_own_node() -> io::Result<()> {
-    let (tunnels, (_listener, port)) = (Arc::new(Tunnels::default()), listen().await?);
+    let tunnels = Arc::new(Tunnels::default());
+    let (_listener, port) = listen().await?;
     let old = open(&tunnels, "1").await;
     tunnels.connect("a", "1", port).await?;
     open(&tunnels, "2").await;
@@ -104,7 +109,8 @@ async fn a_new_tunnel_replaces_the_old_and_serves_only_its_own_node() -> io::Res
 
 #[tokio::test(start_paused = true)]
 async fn the_api_server_drops_a_silent_tunnel() {
-    let ((server, _silent), tunnels) = (transports().await, Tunnels::default());
+    let (server, _silent) = transports().await;
+    let tunnels = Tunnels::default();
     let ended = tokio::time::timeout(4 * (PING_INTERVAL + PING_TIME_MAX), tunnels.hold("a", "1", server)).await;
     assert!(ended.is_ok());
     assert!(tunnels.connect("a", "1", 1).await.is_err_and(|error| error.kind() == ErrorKind::NotConnected));

@@ -57,7 +57,8 @@ impl Authority {
 
     /// Loads an existing CA, which may be externally generated. It is the first certificate of `cert_pem`.
     pub fn load(cert_pem: &str, key_pem: &str) -> Result<Self> {
-        let (key, cert_pem) = (crate::pem::key_pair(key_pem)?, crate::split_bundle(cert_pem).concat());
+        let key = crate::pem::key_pair(key_pem)?;
+        let cert_pem = crate::split_bundle(cert_pem).concat();
         Ok(Self { issuer: Issuer::from_ca_cert_pem(&cert_pem, key)?, cert_pem })
     }
 
@@ -69,7 +70,8 @@ impl Authority {
         now: Timestamp,
         valid_for: SignedDuration,
     ) -> Result<(Issued, String)> {
-        let (own, own_der) = (crate::certificate_info(&self.cert_pem)?, self.der()?);
+        let own = crate::certificate_info(&self.cert_pem)?;
+        let own_der = self.der()?;
         let constraints = parse(&own_der)?.basic_constraints().ok().flatten().map(|found| found.value.clone());
         if constraints.is_some_and(|constraints| constraints.path_len_constraint.is_some()) {
             return Err(Error::PathLength);
@@ -105,8 +107,10 @@ impl Authority {
 
     /// `subject` replaces that of `params`.
     fn sign(&self, params: &CertificateParams, key: &KeyPair, subject: Option<&[u8]>) -> Result<String> {
-        let (certificate, own) = (params.signed_by(key, &self.issuer)?, self.der()?);
-        let (parsed, own) = (parse(certificate.der())?, parse(&own)?);
+        let certificate = params.signed_by(key, &self.issuer)?;
+        let own = self.der()?;
+        let parsed = parse(certificate.der())?;
+        let own = parse(&own)?;
         if subject.is_none() && parsed.issuer().as_raw() == own.subject().as_raw() {
             return Ok(certificate.pem());
         }
@@ -193,7 +197,8 @@ mod tests {
 
     #[test]
     fn issues_under_a_name_with_repeated_attributes() -> Result<()> {
-        let (mut params, key) = (authority_params("ca", now(), DAY)?, KeyPair::generate()?);
+        let mut params = authority_params("ca", now(), DAY)?;
+        let key = KeyPair::generate()?;
         params.distinguished_name.push(DnType::OrganizationalUnitName, "one");
         params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 11]), "two");
         let ca_pem = params.self_signed(&key)?.pem();

@@ -84,7 +84,8 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> (Vec<String>, Vec<std
 }
 
 pub(crate) fn names(names: Option<&SubjectAlternativeName<'_>>) -> (Vec<String>, Vec<std::net::IpAddr>) {
-    let (mut dns, mut addresses) = (Vec::new(), Vec::new());
+    let mut dns = Vec::new();
+    let mut addresses = Vec::new();
     for name in names.into_iter().flat_map(|names| &names.general_names) {
         match name {
             GeneralName::DNSName(name) => dns.push((*name).to_owned()),
@@ -171,7 +172,8 @@ mod tests {
             let created = crate::Authority::create("ca", now, SignedDuration::from_hours(hours)).expect("authority");
             created.1.cert_pem
         };
-        let (short, long) = (authority(1), authority(9));
+        let short = authority(1);
+        let long = authority(9);
         let both = unexpired_bundle(&[&short, "", &long, &short], now);
         let parse = |pem: &str| certificates_from_pem(pem).expect("PEM");
         assert_eq!(parse(&both), [parse(&short), parse(&long)].concat());

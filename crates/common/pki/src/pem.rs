@@ -39,7 +39,10 @@ struct Block {
 fn blocks(pem: &[u8]) -> Vec<Block> {
     // The text between blocks may be in any encoding.
     let text = coracle_api_meta::text::decode(pem.to_vec()).unwrap_or_else(|_| String::from_utf8_lossy(pem).into());
-    let (mut found, mut label, mut base64, mut is_encrypted) = (Vec::new(), None, String::new(), false);
+    let mut found = Vec::new();
+    let mut label = None;
+    let mut base64 = String::new();
+    let mut is_encrypted = false;
     // Concatenated files have a byte order mark each.
     for line in text.lines().map(|line| line.trim_start_matches('\u{feff}').trim()) {
         let marker = |prefix| line.strip_prefix(prefix).and_then(|rest| rest.strip_suffix("-----"));

@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn only_a_trusted_ca_vouches_for_a_successor() -> crate::Result<()> {
-        let (now, valid_for) = (Timestamp::constant(1_800_000_000, 0), SignedDuration::from_hours(1));
+        let now = Timestamp::constant(1_800_000_000, 0);
+        let valid_for = SignedDuration::from_hours(1);
         let (first, _) = Authority::create("first", now, valid_for)?;
         let (second, second_by_first) = first.create_successor("second", now, valid_for)?;
         let loaded = Authority::load(&second.cert_pem, &second.key_pem)?;

@@ -69,7 +69,8 @@ pub fn is_reserved_for(claim: &ResourceClaim, pod: &Pod) -> bool {
 /// Builds the pod's entry in `status.reservedFor`.
 #[must_use]
 pub fn reservation(pod: &Pod) -> ResourceClaimConsumerReference {
-    let (name, uid) = (pod.name().to_owned(), pod.uid().to_owned());
+    let name = pod.name().to_owned();
+    let uid = pod.uid().to_owned();
     ResourceClaimConsumerReference { api_group: None, resource: "pods".to_owned(), name, uid }
 }
 

@@ -181,7 +181,8 @@ async fn copes_with_limited_servers() {
 #[tokio::test]
 async fn rotate_spreads_queries() {
     let servers = [server(|request| Some(request.address(1))).await, server(|request| Some(request.address(2))).await];
-    let (resolver, conf) = (Resolver::default(), conf(&servers, "options rotate"));
+    let resolver = Resolver::default();
+    let conf = conf(&servers, "options rotate");
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..10 {
         seen.extend(addresses(&resolver, &conf, "a.test", wire::TYPE_A).await.unwrap());

@@ -92,7 +92,8 @@ impl Response {
     /// Whether another server may do better: an error, or an empty response from a server that does not recurse.
     /// Source: glibc `send_dg`.
     pub(crate) fn is_failure(&self) -> bool {
-        let (authoritative, recursive) = (self.0[2] & 0x04 != 0, self.0[3] & 0x80 != 0);
+        let authoritative = self.0[2] & 0x04 != 0;
+        let recursive = self.0[3] & 0x80 != 0;
         match self.code() {
             NOERROR => self.0[6..8] == [0, 0] && !authoritative && !recursive,
             code => code != NXDOMAIN,
@@ -110,7 +111,8 @@ impl Response {
         let mut addresses = Vec::new();
         for _ in 0..number(6)? {
             at = skip_name(message, at)?;
-            let (record_type, length) = (number(at)?, usize::from(number(at + 8)?));
+            let record_type = number(at)?;
+            let length = usize::from(number(at + 8)?);
             let data = message.get(at + 10..at + 10 + length)?;
             match (record_type, length) {
                 (TYPE_A, 4) => addresses.push(IpAddr::from(*data.first_chunk::<4>()?)),

@@ -320,7 +320,8 @@ mod tests {
         }
         local.write_all(&frames).await.expect("sent");
         let rejected = async {
-            let (mut decoder, mut buffer) = (Decoder::default(), vec![0; 1 << 16]);
+            let mut decoder = Decoder::default();
+            let mut buffer = vec![0; 1 << 16];
             loop {
                 let count = local.read(&mut buffer).await.expect("read");
                 assert!(count > 0, "the server closed the connection");

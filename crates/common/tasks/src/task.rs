@@ -187,7 +187,8 @@ mod tests {
         if let Ok(case) = std::env::var(CASE) {
             return run_case(&case).await;
         }
-        let (returned, panicked) = (Some("ended unexpectedly"), Some("panicked: out of luck"));
+        let returned = Some("ended unexpectedly");
+        let panicked = Some("panicked: out of luck");
         for (case, failure) in [
             ("until returns", returned),
             ("until panics", panicked),

@@ -39,7 +39,8 @@ impl Warning {
 
     /// Records a failure, and returns whether to warn of it.
     pub fn failed(&self) -> bool {
-        let (now, mut state) = (Instant::now(), self.state());
+        let now = Instant::now();
+        let mut state = self.state();
         let is_due = now - *state.failing_since.get_or_insert(now) >= self.quiet
             && state.warned.is_none_or(|warned| now - warned >= INTERVAL);
         if is_due {

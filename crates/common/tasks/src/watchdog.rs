@@ -80,7 +80,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_loop_is_stuck_only_while_a_round_is_overdue() {
-        let (watchdog, long) = (Watchdog::new("pods", Duration::from_secs(60)), Duration::from_secs(61));
+        let watchdog = Watchdog::new("pods", Duration::from_secs(60));
+        let long = Duration::from_secs(61);
         advance(long).await;
         assert_eq!(stuck_loops(), None, "waiting for work");
         let busy = watchdog.busy();

@@ -58,7 +58,8 @@ impl Search<'_> {
     fn extend(&mut self, chain: &[&X509Certificate<'_>]) -> Result<(), CertificateError> {
         let mut error = CertificateError::UnknownIssuer;
         let Some(child) = chain.last() else { return Err(error) };
-        let (roots, intermediates) = (self.roots.iter(), self.intermediates.iter());
+        let roots = self.roots.iter();
+        let intermediates = self.intermediates.iter();
         for (parent, is_root) in roots.map(|root| (root, true)).chain(intermediates.map(|other| (other, false))) {
             let is_repeated = !is_root && chain.iter().any(|used| used.as_raw() == parent.as_raw());
             if parent.subject().as_raw() != child.issuer().as_raw() || is_repeated {

@@ -54,7 +54,8 @@ fn alternative_names<'a>(certificate: &'a X509Certificate<'_>) -> &'a [GeneralNa
 fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
     match (name, base) {
         (GeneralName::DNSName(name), GeneralName::DNSName(domain)) => {
-            let (name, domain) = (name.to_ascii_lowercase(), domain.to_ascii_lowercase());
+            let name = name.to_ascii_lowercase();
+            let domain = domain.to_ascii_lowercase();
             let is_at_label = |head: &str| head.is_empty() || head.ends_with('.') || domain.starts_with('.');
             Some(domain.is_empty() || name.strip_suffix(&domain).is_some_and(is_at_label))
         }

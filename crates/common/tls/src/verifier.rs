@@ -114,7 +114,8 @@ mod tests {
 
     /// Returns a CA, and its certificate for `a.test` that is valid during the first hour of the second day of 1970.
     fn certificates(ca_name: &str) -> [CertificateDer<'static>; 2] {
-        let (start, hours) = (Timestamp::from_second(86_400).expect("time"), SignedDuration::from_hours);
+        let start = Timestamp::from_second(86_400).expect("time");
+        let hours = SignedDuration::from_hours;
         let (authority, ca) = Authority::create(ca_name, start, hours(100)).expect("CA");
         let alt_names = &["a.test".to_owned()];
         let leaf = LeafParams {
@@ -131,7 +132,8 @@ mod tests {
 
     #[test]
     fn checks_the_issuer_the_period_and_the_name() {
-        let ([ca, leaf], [other, _]) = (certificates("ca"), certificates("other"));
+        let [ca, leaf] = certificates("ca");
+        let [other, _] = certificates("other");
         let trusting = |root: &CertificateDer<'static>| Verifier::new(vec![root.clone()]);
         for (verifier, presented, name, hour, expected) in [
             (trusting(&ca), &leaf, "a.test", 24, "Ok"),

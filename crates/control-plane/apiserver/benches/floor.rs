@@ -70,7 +70,8 @@ async fn main() {
     let response = Bytes::from(vec![b'x'; RESPONSE_BYTES]);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (acceptor, response) = (acceptor.clone(), response.clone());
+            let acceptor = acceptor.clone();
+            let response = response.clone();
             tokio::spawn(async move {
                 let stream = acceptor.accept(stream).await.expect("handshake");
                 let service = hyper::service::service_fn(|_: Request<Incoming>| {

@@ -61,7 +61,8 @@ impl Ca {
     }
 
     fn record(&self, user: &str, address: IpAddr, now: Instant) -> Arc<()> {
-        let (mut clients, key) = (locked(&self.clients), (user.to_owned(), address.to_canonical()));
+        let mut clients = locked(&self.clients);
+        let key = (user.to_owned(), address.to_canonical());
         if clients.len() >= CLIENTS_MAX && !clients.contains_key(&key) {
             let oldest =
                 clients.iter().min_by_key(|(_, visit)| (visit.is_open(), visit.at)).map(|(key, _)| key.clone());
@@ -86,7 +87,8 @@ impl CaBundle {
             if let Some(known) = previous.0.iter().find(|ca| ca.certificate == certificate) {
                 return Some(Arc::clone(known));
             }
-            let (verifier, expires) = (ClientVerifier::new(vec![certificate.clone()])?, expiry_of(&certificate));
+            let verifier = ClientVerifier::new(vec![certificate.clone()])?;
+            let expires = expiry_of(&certificate);
             Some(Arc::new(Ca { certificate, verifier, expires, is_retired: false.into(), clients: Mutex::default() }))
         };
         let all: Vec<_> = coracle_tls::certificates(pem.as_bytes()).into_iter().filter_map(authority).collect();
@@ -186,10 +188,13 @@ mod tests {
     fn a_client_depends_on_a_ca_until_it_has_left_and_come_back_with_another() {
         let ca =
             |name| Authority::create(name, crate::time::now(), SignedDuration::from_hours(1)).expect("CA").1.cert_pem;
-        let (old, new, address) = (ca("old"), ca("new"), IpAddr::from([192, 0, 2, 1]));
+        let old = ca("old");
+        let new = ca("new");
+        let address = IpAddr::from([192, 0, 2, 1]);
         let both = CaBundle::new(&format!("{old}{new}"), &CaBundle::default()).expect("bundle");
         let session = Arc::clone(&both.0[0]).begin_session("open", address);
-        let (start, later) = (Instant::now(), Instant::now() + 2 * IN_USE_FOR);
+        let start = Instant::now();
+        let later = Instant::now() + 2 * IN_USE_FOR;
         for user in ["idle", "moved"] {
             both.0[0].record(user, address, start);
         }

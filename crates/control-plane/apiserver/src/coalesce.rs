@@ -215,7 +215,8 @@ mod tests {
 
     #[test]
     fn flushes_bytes_buffered_by_the_stream_when_writable() {
-        let (space, sent) = (Arc::new(AtomicUsize::new(2)), Arc::new(AtomicUsize::new(0)));
+        let space = Arc::new(AtomicUsize::new(2));
+        let sent = Arc::new(AtomicUsize::new(0));
         let buffering = Buffering { buffered: 0, space: Arc::clone(&space), sent: Arc::clone(&sent) };
         let (mut stream, pending) = coalescing(buffering, true);
         let mut cx = Context::from_waker(std::task::Waker::noop());
@@ -234,7 +235,8 @@ mod tests {
         let (mut stream, pending) = coalescing(Counting(near, Arc::clone(&writes)), true);
         let large = vec![b'x'; 3 * PENDING_BYTES_MAX];
         let total = 300 + large.len();
-        let (written, expected) = (Arc::clone(&writes), large.clone());
+        let written = Arc::clone(&writes);
+        let expected = large.clone();
         let reader = tokio::spawn(async move {
             let mut small = [0; 300];
             far.read_exact(&mut small).await.expect("read");

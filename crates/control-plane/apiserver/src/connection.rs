@@ -177,7 +177,8 @@ pub(crate) async fn serve(
         server.metrics.record_client_certificate(expires);
     }
     let activity = Activity::new(thread, place);
-    let (service_server, service_activity) = (Arc::clone(&server), Arc::clone(&activity));
+    let service_server = Arc::clone(&server);
+    let service_activity = Arc::clone(&activity);
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let running = service_activity.enter();
         if request.method() != Method::GET {

@@ -182,9 +182,11 @@ mod tests {
     #[tokio::test]
     async fn requests_run_concurrently() {
         let executor = RequestExecutor::default();
-        let (first, second) = (oneshot::channel::<()>(), oneshot::channel::<()>());
+        let first = oneshot::channel::<()>();
+        let second = oneshot::channel::<()>();
         executor.execute(async { panic!("expected") });
-        let (ready, waits) = (second.0, first.1);
+        let ready = second.0;
+        let waits = first.1;
         executor.execute(async move {
             waits.await.expect("received");
             ready.send(()).expect("sent");
@@ -193,7 +195,8 @@ mod tests {
             std::thread::yield_now();
             first.0.send(()).expect("sent");
         });
-        let (late, ended) = (executor.clone(), second.1);
+        let late = executor.clone();
+        let ended = second.1;
         let connection = async move {
             ended.await.expect("received");
             let (done, ended) = oneshot::channel();

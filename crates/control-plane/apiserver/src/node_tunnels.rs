@@ -43,7 +43,9 @@ pub(crate) fn accept(ctx: &Ctx, request: Request<Body>) -> Result<Reply, Status>
             format!("Node {name} was deleted, replaced or is not marked as behind NAT: restart Coracle there");
         return Err(Status::failure(409, reason::CONFLICT, message));
     };
-    let (server, name, upgrade) = (Arc::clone(&ctx.server), name.to_owned(), hyper::upgrade::on(request));
+    let server = Arc::clone(&ctx.server);
+    let name = name.to_owned();
+    let upgrade = hyper::upgrade::on(request);
     Task::request("node tunnel", async move {
         let Ok(transport) = upgrade.await else { return };
         let ended = server.stopping().run_until_cancelled(server.node_tunnels.hold(&name, &uid, transport)).await;

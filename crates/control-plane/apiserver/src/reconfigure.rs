@@ -39,7 +39,8 @@ pub struct Authorities {
 
 impl Authorities {
     pub(crate) fn of(config: &Config) -> Self {
-        let (cluster_pem, clients_pem) = (config.cluster_ca_pem.clone(), config.client_ca_pem.clone());
+        let cluster_pem = config.cluster_ca_pem.clone();
+        let clients_pem = config.client_ca_pem.clone();
         Self { cluster_pem, clients_pem, retired_pem: String::new(), proxies_pem: None }
     }
 }

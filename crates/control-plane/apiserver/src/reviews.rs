@@ -33,7 +33,8 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, target: &Target, request: Request<Bod
     let mut review =
         objects::decode(ctx, content_type(&ctx.headers), &body, target.resource.gvk(), None, options.validation)?;
     create::check_namespace(target, &mut review)?;
-    let (operation, name) = (Operation::Create, review.name().to_owned());
+    let operation = Operation::Create;
+    let name = review.name().to_owned();
     let attempt = Attempt {
         ctx,
         target,
@@ -160,7 +161,8 @@ fn parse_selectors(attributes: &Value) -> (Option<Selectors>, Vec<String>) {
     };
     let mut selectors = Selectors::default();
     let given = |name: &str| attributes.get(name).filter(|value| value.is_object());
-    let (field, label) = (given("fieldSelector"), given("labelSelector"));
+    let field = given("fieldSelector");
+    let label = given("labelSelector");
     if let Some(field) = field {
         let raw = FieldSelector::parse(field.str_at(&["rawSelector"]));
         // Multiple values are reserved for later versions.

@@ -257,7 +257,8 @@ impl Current {
         suites: &CipherSuites,
     ) -> Result<Self, StartError> {
         let authorities: Vec<_> = clients.certificates().chain(proxies.certificates()).collect();
-        let (verifier, provider) = (Arc::new(ClientVerifier::deferred(&authorities)), suites.provider());
+        let verifier = Arc::new(ClientVerifier::deferred(&authorities));
+        let provider = suites.provider();
         let config = |at_address: Option<Slot>| {
             let resolver = CertificateResolver { certificates: Arc::clone(certificates), at_address };
             let mut tls = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -284,7 +285,8 @@ impl Tls {
         let clients = read(&config.client_ca_pem)?;
         let proxies = config.access.request_header.as_ref().map(|proxy| read(&proxy.client_ca_pem));
         let proxies = proxies.transpose()?.unwrap_or_default();
-        let (certificates, suites) = (Arc::new(Certificates::new(config)?), config.options.tls.cipher_suites.clone());
+        let certificates = Arc::new(Certificates::new(config)?);
+        let suites = config.options.tls.cipher_suites.clone();
         let current = RwLock::new(Arc::new(Current::new(clients, Arc::new(proxies), &certificates, &suites)?));
         Ok(Self { certificates, suites, current })
     }

@@ -90,7 +90,9 @@ impl WebhookClient {
 
     /// Like [`Self::post_with_retries`], for synchronous callers. Runs on a dedicated thread.
     pub(crate) fn post_blocking(&self, review: &Value, timeout: Duration) -> Result<Value, String> {
-        let (config, user_agent, review) = (self.config.clone(), self.user_agent, review.clone());
+        let config = self.config.clone();
+        let user_agent = self.user_agent;
+        let review = review.clone();
         let request = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| error.to_string())?;

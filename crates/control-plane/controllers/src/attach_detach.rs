@@ -23,8 +23,10 @@ use crate::informers::Informers;
 const NAME: &str = "attachdetach-controller";
 
 pub fn start(context: &Context) {
-    let (informers, clients) = (context.informers.clone(), context.clients.clone());
-    let (tasks, stop) = (context.tasks.clone(), context.stop.clone());
+    let informers = context.informers.clone();
+    let clients = context.clients.clone();
+    let tasks = context.tasks.clone();
+    let stop = context.stop.clone();
     let detaches_on_timeout = context.config.settings.detaches_on_timeout;
     Task::graceful(NAME, &context.stop, async move {
         let starting = async {

@@ -40,7 +40,8 @@ pub fn pods_of(claim: &ResourceClaim) -> impl Iterator<Item = ObjectKey> {
 }
 
 fn start_pods(context: &Context) {
-    let (queue, informers) = (Queue::new(), context.informers.clone());
+    let queue = Queue::new();
+    let informers = context.informers.clone();
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, pod_with_claims);
     enqueue_mapped(&context.tasks, &context.stop, &informers.resource_claims, &queue, {
         let pods = informers.pods.clone();
@@ -79,7 +80,8 @@ fn start_pods(context: &Context) {
 }
 
 fn start_claims(context: &Context) {
-    let (queue, informers) = (Queue::new(), context.informers.clone());
+    let queue = Queue::new();
+    let informers = context.informers.clone();
     enqueue_changes(&context.tasks, &context.stop, &informers.resource_claims, &queue);
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let claims = informers.resource_claims.clone();

@@ -40,7 +40,8 @@ fn enqueue_batched<K: Object>(
 
 /// Returns the Services that select the old or new pod, if the change affects endpoints.
 fn services_of(informers: &Informers, change: &Change<Pod>) -> Vec<ObjectKey> {
-    let (old, new) = (change.old.as_deref(), change.new.as_deref());
+    let old = change.old.as_deref();
+    let new = change.new.as_deref();
     if let (Some(old), Some(new)) = (old, new)
         && !affects_endpoints(old, new)
     {
@@ -119,7 +120,8 @@ fn start_endpoints(context: &Context) {
             service.as_deref().filter(|_| has_selector).map(|service| pods_of(&informers, service)).unwrap_or_default();
         pace::after(&paced, &request.key, pods.len(), pace::ENDPOINTS);
 
-        let (service, endpoints) = (service.as_deref(), current.as_deref());
+        let service = service.as_deref();
+        let endpoints = current.as_deref();
         let plan = endpoints::plan(&endpoints::View { service, had_service, endpoints, pods: &pods });
         failures::reported(plan, request.failure.as_ref(), |failure, _| {
             Some(failures::endpoints(service?, endpoints, failure))
@@ -219,7 +221,8 @@ mod tests {
 
     #[test]
     fn service_is_remembered_until_endpoints_are_deleted() {
-        let (mut known, key) = (HashSet::new(), ObjectKey::new("d", "s"));
+        let mut known = HashSet::new();
+        let key = ObjectKey::new("d", "s");
         let mut had = |exists, has_endpoints| had_service(&mut known, &key, exists, has_endpoints);
         assert_eq!([had(true, true), had(false, true), had(false, true)], [false, true, true]);
         assert_eq!([had(false, false), had(false, true)], [true, false]);

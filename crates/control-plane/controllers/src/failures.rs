@@ -23,14 +23,17 @@ pub fn reported(
 
 /// Source: `pkg/controller/endpointslice`.
 pub fn endpoint_slices(service: &Service, failure: &Failure) -> EventPlan {
-    let (namespace, name) = (service.namespace(), service.name());
+    let namespace = service.namespace();
+    let name = service.name();
     let message = format!("Error updating Endpoint Slices for Service {namespace}/{name}: {}", failure.message);
     warning(ObjectRef::of(service), "FailedToUpdateEndpointSlices", message)
 }
 
 /// Source: `pkg/controller/endpoint`.
 pub fn endpoints(service: &Service, current: Option<&Endpoints>, failure: &Failure) -> EventPlan {
-    let (namespace, name, error) = (service.namespace(), service.name(), &failure.message);
+    let namespace = service.namespace();
+    let name = service.name();
+    let error = &failure.message;
     if let Some(current) = current {
         let message = format!("Failed to update endpoint {namespace}/{name}: {error}");
         return warning(ObjectRef::of(current), "FailedToUpdateEndpoint", message);
@@ -85,7 +88,9 @@ mod tests {
 
     #[test]
     fn failed_writes_have_the_events_of_upstream() {
-        let (service, scaler, denied) = (named("s"), named("h"), failure("deployments", "Forbidden"));
+        let service = named("s");
+        let scaler = named("h");
+        let denied = failure("deployments", "Forbidden");
         let claims = Plan::from(vec![Action::ensure(&named::<PersistentVolumeClaim>("p-data"))]);
         let rescale = Plan::from(vec![Action::event(&scaler, EventKind::Normal, "SuccessfulRescale", "New size: 2")]);
         let events = [

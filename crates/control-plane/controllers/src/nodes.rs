@@ -90,7 +90,8 @@ impl EvictionLimiter {
 const HEALTH: Index<Node> = Index {
     name: "health",
     values: |node| {
-        let (zone, is_ready) = (node_lifecycle::zone(node), is_ready(node));
+        let zone = node_lifecycle::zone(node);
+        let is_ready = is_ready(node);
         let mut values = if is_ready { Vec::new() } else { vec![FAILED.to_owned()] };
         if node_lifecycle::counts_for_disruption(node) {
             values.push(format!("{is_ready}/{zone}"));
@@ -105,7 +106,8 @@ const READY: &str = "ready";
 const REVIEW_DELAY: Duration = Duration::from_millis(500);
 
 fn eviction_mode(informers: &Informers, node: &Node, settings: &node_lifecycle::Settings) -> EvictionMode {
-    let (zone, count) = (node_lifecycle::zone(node), |value: &str| informers.nodes.count_indexed(&HEALTH, value));
+    let zone = node_lifecycle::zone(node);
+    let count = |value: &str| informers.nodes.count_indexed(&HEALTH, value);
     let health = node_lifecycle::ZoneHealth {
         ready: count(&format!("true/{zone}")),
         failed: count(&format!("false/{zone}")),

@@ -212,7 +212,8 @@ fn container_statuses(pod: &Pod) -> Vec<&ContainerStatus> {
 /// Returns whether a pod update leaves its quota usage unchanged.
 fn has_same_usage(old: &Pod, new: &Pod) -> bool {
     let has_same_allocation = || {
-        let (old, new) = (container_statuses(old), container_statuses(new));
+        let old = container_statuses(old);
+        let new = container_statuses(new);
         old.len() == new.len()
             && old
                 .iter()
@@ -248,7 +249,8 @@ fn start_quota(context: &Context, index: &ResourceIndex) {
         move |change| quotas_in(&quotas, &change.key.namespace)
     });
     index.on_change({
-        let (quotas, queue) = (informers.quotas.clone(), queue.clone());
+        let quotas = informers.quotas.clone();
+        let queue = queue.clone();
         move |namespace| quotas_in(&quotas, namespace).into_iter().for_each(|key| queue.add(key))
     });
     let name = "resourcequota-controller";
@@ -278,7 +280,8 @@ impl QuotaController {
             let all = informer.list_namespace(namespace).into_iter();
             all.map(|object| object.to_value()).collect()
         }
-        let (informers, namespace) = (&self.informers, quota.namespace());
+        let informers = &self.informers;
+        let namespace = quota.namespace();
         let count = |resource: &str| self.index.count(resource, namespace);
         let has_device_claims = !informers.resource_claims.list_namespace(namespace).is_empty();
         let is_cached = |(group, resource): &(&str, &str)| {

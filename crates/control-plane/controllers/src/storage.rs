@@ -119,7 +119,8 @@ impl Binder {
 
     fn plan(&self, claim: &PersistentVolumeClaim, pods: &[Arc<Pod>]) -> Plan {
         let class = class_of_claim(claim).and_then(|name| self.informers.classes.get("", name));
-        let (volumes, classes) = (self.informers.volumes.list(), self.informers.classes.list());
+        let volumes = self.informers.volumes.list();
+        let classes = self.informers.classes.list();
         let default_class = volumes::default_class(&classes);
         let class = class.as_deref();
         let view = volumes::ClaimView { claim, volumes: &volumes, class, default_class, pods, duties: self.duties };
@@ -216,7 +217,8 @@ impl Reconcile for VolumeController {
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let Some(volume) = self.informers.volumes.get_key(&request.key) else { return Ok(None) };
         let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
-        let (namespace, name) = (owner.namespace.unwrap_or_default(), owner.name.unwrap_or_default());
+        let namespace = owner.namespace.unwrap_or_default();
+        let name = owner.name.unwrap_or_default();
         let uid = owner.uid.unwrap_or_default();
         let mut claim = self.informers.claims.get(&namespace, &name).filter(|claim| claim.uid() == uid);
         let mut plan = volumes::plan_volume(&volume, claim.as_deref(), self.duties);

@@ -146,7 +146,8 @@ fn validate(config: &EncryptionConfiguration) -> Option<FieldError> {
     }
     let mut masks = Masks::default();
     config.resources.iter().enumerate().find_map(|(index, entry)| {
-        let (resources, providers) = (root.index(index).child("resources"), root.index(index).child("providers"));
+        let resources = root.index(index).child("resources");
+        let providers = root.index(index).child("providers");
         if entry.resources.is_empty() {
             return Some(FieldError::required(&resources, format!("at least one {resources} is required")));
         }

@@ -53,7 +53,8 @@ impl Series {
     fn push(&mut self, step: u32, amount: Amount) {
         let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         self.0.retain(|point| point.step != step && step.saturating_sub(point.step) <= STEPS_MAX);
-        let (micro_cores, kibibytes) = (narrow(amount.nano_cores / 1000), narrow(amount.bytes / 1024));
+        let micro_cores = narrow(amount.nano_cores / 1000);
+        let kibibytes = narrow(amount.bytes / 1024);
         self.0.push_back(Point { step, micro_cores, kibibytes });
     }
 }
@@ -61,7 +62,8 @@ impl Series {
 impl History {
     /// Records a node's scrape, and forgets the pods that it no longer lists. A pod without an amount keeps its past.
     pub fn record(&mut self, now: Duration, node: &str, own: Option<Amount>, pods: &[(&str, Option<Amount>)]) {
-        let (step, history) = (step_at(now), self.nodes.entry(node.to_owned()).or_default());
+        let step = step_at(now);
+        let history = self.nodes.entry(node.to_owned()).or_default();
         if let Some(own) = own {
             history.own.push(step, own);
         }
@@ -90,7 +92,8 @@ impl History {
     /// Nodes with one boot ID share a machine, and each reports all of it, so only one counts. The step in progress is
     /// left out, because only some nodes have reported for it.
     pub fn total(&self, now: Duration, objects: &[Value]) -> Vec<Value> {
-        let (current, mut machines) = (step_at(now), HashSet::new());
+        let current = step_at(now);
+        let mut machines = HashSet::new();
         let mut totals: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
         for object in objects {
             let series = if object.kind() == "Node" {

@@ -116,7 +116,8 @@ fn object(kind: &str, measured: &Value, rate: &Rate, extra: (&str, Value)) -> Va
 
 /// Formats a duration as Go does: `15s`, `1m0.5s`.
 fn window(span: Duration) -> String {
-    let (minutes, seconds) = (span.as_secs() / 60, span.as_secs() % 60);
+    let minutes = span.as_secs() / 60;
+    let seconds = span.as_secs() % 60;
     let fraction = format!("{:03}", span.subsec_millis());
     let fraction = fraction.trim_end_matches('0');
     let seconds = if fraction.is_empty() { format!("{seconds}s") } else { format!("{seconds}.{fraction}s") };
@@ -138,7 +139,8 @@ pub fn pod_metrics(pod: &Value, window: &Window) -> Option<Value> {
     }
     let uid = pod.pointer("/metadata/uid")?.as_str()?;
     let find_pod = |summary: &'_ Summary| summary.pods.iter().find(|pod| pod.pod_ref.uid == uid).cloned();
-    let (before, last) = (find_pod(window.before.as_ref()?)?, find_pod(window.last.as_ref()?)?);
+    let before = find_pod(window.before.as_ref()?)?;
+    let last = find_pod(window.last.as_ref()?)?;
     let mut containers = Vec::new();
     let mut oldest: Option<Rate> = None;
     for current in last.containers.iter().filter(|container| is_running(pod, &container.name)) {

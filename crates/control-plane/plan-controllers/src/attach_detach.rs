@@ -131,7 +131,8 @@ pub fn plan(view: &View<'_>, unneeded: &mut Unneeded, now: Timestamp) -> Plan {
 }
 
 fn detach(view: &View<'_>, node_name: &str, since: Timestamp, now: Timestamp, plan: &mut Plan) {
-    let (node, name) = (find_node(view, node_name), view.id.to_string());
+    let node = find_node(view, node_name);
+    let name = view.id.to_string();
     // A machine may still be running after its Node was deleted.
     let may_be_mounted = node.is_none_or(|node| in_use(node).contains(&name));
     let is_out_of_service =
@@ -159,7 +160,8 @@ fn detach(view: &View<'_>, node_name: &str, since: Timestamp, now: Timestamp, pl
 /// Passes the state of an attachment on to its Node and its pods.
 fn report(view: &View<'_>, node: &Node, attachment: Option<&VolumeAttachment>, users: &[&User], plan: &mut Plan) {
     let status = attachment.filter(|attachment| !attachment.is_deleting()).and_then(|found| found.status.as_ref());
-    let (is_attached, name) = (status.is_some_and(|status| status.attached), view.id.to_string());
+    let is_attached = status.is_some_and(|status| status.attached);
+    let name = view.id.to_string();
     let is_news = is_attached != is_listed(node, &name);
     if is_news {
         plan.push(set_listed(node, name, is_attached));
@@ -168,7 +170,8 @@ fn report(view: &View<'_>, node: &Node, attachment: Option<&VolumeAttachment>, u
     for User { pod, volume } in users {
         let volume = volume.name();
         if let Some(error) = error {
-            let (driver, reason) = (&view.id.driver, error.message.as_deref().unwrap_or_default());
+            let driver = &view.id.driver;
+            let reason = error.message.as_deref().unwrap_or_default();
             let message = format!("AttachVolume.Attach failed for volume {volume:?} : {reason} (CSI driver {driver})");
             plan.push(Action::event(&**pod, EventKind::Warning, "FailedAttachVolume", message));
         } else if is_news && is_attached {
@@ -300,7 +303,8 @@ mod tests {
 
     #[test]
     fn attaches_to_one_node_and_detaches_only_what_is_unmounted() {
-        let (once, many) = ("ReadWriteOnce", "ReadWriteMany");
+        let once = "ReadWriteOnce";
+        let many = "ReadWriteMany";
         let cases: [(&str, &[&str], &str, i64, &str); 14] = [
             (once, &["a"], "", 0, "attach a"),
             (once, &["a", "b"], "", 0, "attach a, FailedAttachVolume"),

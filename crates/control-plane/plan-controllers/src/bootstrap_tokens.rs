@@ -50,7 +50,8 @@ pub fn plan(secret: &Secret, now: Timestamp) -> Plan {
 
 /// Returns the ID and secret of a token that is valid for signing.
 fn signing(secret: &Secret, now: Timestamp) -> Option<(&str, &str)> {
-    let (id, token_secret) = (data(secret, "token-id")?, data(secret, "token-secret")?);
+    let id = data(secret, "token-id")?;
+    let token_secret = data(secret, "token-secret")?;
     let named = secret.metadata.name.as_deref()?.strip_prefix(NAME_PREFIX) == Some(id);
     let expired = expiration(secret).is_some_and(|expires| expires.is_none_or(|expires| expires <= now));
     let signs = secret.type_.as_deref() == Some(TYPE) && data(secret, "usage-bootstrap-signing") == Some("true");

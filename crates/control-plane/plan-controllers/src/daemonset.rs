@@ -399,8 +399,11 @@ impl<'a> Reconciler<'a> {
 
     fn roll_with_surge(&self, hash: &str, max: usize, plan: &mut Plan) {
         let mut surging = 0;
-        let (mut delete, mut create, mut candidates) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut available, mut unwanted) = (0, Vec::new());
+        let mut delete = Vec::new();
+        let mut create = Vec::new();
+        let mut candidates = Vec::new();
+        let mut available = 0;
+        let mut unwanted = Vec::new();
         for (node, pods) in &self.by_node {
             let (new, old) = self.pair(pods, hash);
             available += usize::from(old.or(new).is_some_and(|pod| self.is_available(pod)));
@@ -449,7 +452,8 @@ impl<'a> Reconciler<'a> {
             conditions: self.set.status.as_ref().and_then(|status| status.conditions.clone()),
             ..DaemonSetStatus::default()
         };
-        let (mut updated, mut available) = (0, 0);
+        let mut updated = 0;
+        let mut available = 0;
         for node in self.nodes {
             let pods = self.pods_on(node.name());
             if !self.should_run(node).0 {

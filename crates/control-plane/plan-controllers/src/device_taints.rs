@@ -125,7 +125,8 @@ mod tests {
         let taint = json!({"key": "k", "effect": "NoExecute", "timeAdded": "2026-01-01T00:00:00Z"});
         let slice = json!({"metadata": {}, "spec": {"driver": "d", "devices": [{"name": "a", "taints": [taint]}],
             "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}}});
-        let (pod, slices): (Pod, _) = (from_value(pod).expect("pod"), [Arc::new(from_value(slice).expect("slice"))]);
+        let pod: Pod = from_value(pod).expect("pod");
+        let slices = [Arc::new(from_value(slice).expect("slice"))];
         let rule = |device: &str, effect: &str| {
             let mut spec = json!({"deviceSelector": {"device": device}, "taint": taint});
             spec["taint"]["effect"] = effect.into();

@@ -532,7 +532,8 @@ mod tests {
 
     #[test]
     fn records_when_the_change_of_a_slice_was_triggered() {
-        let (service, node) = (service(&json!({})), Arc::new(Node::default()));
+        let service = service(&json!({}));
+        let node = Arc::new(Node::default());
         let pod = |uid: &str, ready: &str, minute: u8| {
             let ready =
                 json!({"type": "Ready", "status": ready, "lastTransitionTime": format!("2026-01-01T00:0{minute}:00Z")});

@@ -501,7 +501,8 @@ mod tests {
 
     #[test]
     fn warns_once_about_cross_namespace_owner() {
-        let (owner, mut dependent) = (item("a", &[], &[]), item("b", &["a"], &[]));
+        let owner = item("a", &[], &[]);
+        let mut dependent = item("b", &["a"], &[]);
         dependent.key.namespace = "other".to_owned();
         for order in [[&owner, &dependent], [&dependent, &owner]] {
             let mut graph = Graph::default();

@@ -58,7 +58,8 @@ impl NodeIpam {
                 )));
             }
             let longest = (cidr.prefix_len() + MASK_DIFFERENCE_MAX).min(cidr.max_prefix_len() - HOST_BITS_MIN);
-            let (shortest, mask) = (cidr.prefix_len(), self.mask_size(cidr));
+            let shortest = cidr.prefix_len();
+            let mask = self.mask_size(cidr);
             if !(shortest..=longest).contains(&mask) {
                 return Err(InvalidCidrs(format!(
                     "the cluster CIDR {cidr} cannot be divided into /{mask} ranges for nodes: choose another CIDR, or a node mask size from {shortest} to {longest}"

@@ -34,7 +34,8 @@ impl PodTimes {
     /// Replaces each pod whose reported time is off with a corrected copy. `steady` is the time on a clock that does not
     /// jump. At the first call nothing has been observed, so only times in the future are corrected.
     pub fn correct(&mut self, pods: &mut [Arc<Pod>], since: Since, now: Timestamp, steady: Timestamp) {
-        let (before, mut seen) = (self.seen.take(), HashMap::new());
+        let before = self.seen.take();
+        let mut seen = HashMap::new();
         for pod in pods {
             let Some(reported) = reported(pod, since) else { continue };
             let age = match before.as_ref().map(|before| before.get(pod.uid())) {

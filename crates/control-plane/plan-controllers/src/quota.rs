@@ -51,7 +51,8 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         }
     }
 
-    let (measured, quota) = (measured(view.quota), view.quota.to_value());
+    let measured = measured(view.quota);
+    let quota = view.quota.to_value();
     let devices = if measured.contains(&CLAIMS) { devices(view) } else { DeviceContext::default() };
     for (group, resource) in measured {
         let mut objects = (view.objects)(group, resource);

@@ -49,7 +49,8 @@ impl<'a> View<'a> {
     /// The view of a real ReplicaSet, without siblings.
     #[must_use]
     pub fn of(set: &'a ReplicaSet, pods: &'a [Arc<Pod>], failure: Option<String>) -> Self {
-        let (about, owner) = (ObjectRef::of(set), owner::controller_ref(set));
+        let about = ObjectRef::of(set);
+        let owner = owner::controller_ref(set);
         Self { set, about, owner, pods, siblings: Vec::new(), failure }
     }
 

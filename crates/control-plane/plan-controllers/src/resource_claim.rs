@@ -35,7 +35,8 @@ pub struct PodView<'a> {
 /// Generates the pod's claims and records their names. Reserves them for a pod that bypassed the scheduler.
 #[must_use]
 pub fn plan_pod(view: &PodView<'_>) -> Plan {
-    let (pod, mut plan) = (view.pod, Plan::nothing());
+    let pod = view.pod;
+    let mut plan = Plan::nothing();
     if pod.is_deleting() || is_finished(pod) {
         return plan;
     }
@@ -202,7 +203,8 @@ mod tests {
     #[test]
     fn generates_records_and_reserves_a_claim() {
         let plan = |pod: &Pod, claims: &[_], templates: &[_]| plan_pod(&PodView { pod, claims, templates }).to_string();
-        let (mut pending, claims) = (pod("Pending"), [Arc::new(claim(json!({"allocation": {}})))]);
+        let mut pending = pod("Pending");
+        let claims = [Arc::new(claim(json!({"allocation": {}})))];
         assert!(plan(&pending, &[], &[]).contains(r#"resource claim template "t""#));
         assert_eq!(plan(&pod("Failed"), &[], &[template()]), "");
         let mut steps = plan(&pending, &[], &[template()]) + &plan(&pending, &claims, &[]);

@@ -53,7 +53,8 @@ pub fn owners(
     is_desired: bool,
     claim: &PersistentVolumeClaim,
 ) -> Option<Vec<OwnerReference>> {
-    let (by_set, by_pod) = (controller_ref(set), controller_ref(pod));
+    let by_set = controller_ref(set);
+    let by_pod = controller_ref(pod);
     if is_stale(claim, &by_set) || is_stale(claim, &by_pod) {
         return None;
     }

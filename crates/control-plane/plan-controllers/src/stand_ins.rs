@@ -199,7 +199,8 @@ mod tests {
             let addresses = pod(PROXY, &node(sockets)).map(|pod| service::addresses(&pod).join(" "));
             assert_eq!(addresses.unwrap_or_default(), expected, "{sockets}");
         }
-        let (before, after) = (node("kube-proxy=0.0.0.0:1"), node(""));
+        let before = node("kube-proxy=0.0.0.0:1");
+        let after = node("");
         assert!(differ(Some(&before), Some(&after)) && differ(Some(&before), None));
         assert!(!differ(Some(&before), Some(&before)) && !differ(None, Some(&Node::default())));
     }

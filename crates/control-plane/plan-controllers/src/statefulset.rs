@@ -387,7 +387,8 @@ impl<'a> Reconciler<'a> {
     }
 
     fn delete(&self, pod: &Pod) -> Action {
-        let (name, set) = (pod.name(), self.set.name());
+        let name = pod.name();
+        let set = self.set.name();
         Action::delete(pod).reported(Report::new(
             ObjectRef::of(self.set),
             ("SuccessfulDelete", &format!("Delete Pod {name} in StatefulSet {set} successful")),

@@ -54,7 +54,8 @@ pub fn assign(shares: &Shares, zones: &[String]) -> Option<Vec<String>> {
     if shares.len() > zones.len() || shares.values().map(|&share| minimum(share)).sum::<f64>() > count {
         return None;
     }
-    let (mut giving, mut receiving) = (BTreeMap::new(), BTreeMap::new());
+    let mut giving = BTreeMap::new();
+    let mut receiving = BTreeMap::new();
     for (zone, &share) in shares {
         let actual = zones.iter().filter(|other| *other == zone).count() as f64;
         let desired = (share * count).max(minimum(share));

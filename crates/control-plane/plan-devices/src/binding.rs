@@ -28,7 +28,9 @@ pub fn readiness(claim: &ResourceClaim) -> Readiness {
         let conditions: Vec<_> = statuses.flat_map(|status| status.conditions.iter().flatten()).collect();
         let find = |name: &String| conditions.iter().find(|found| found.type_ == *name && found.status == "True");
         if let Some(failed) = result.binding_failure_conditions.iter().flatten().find_map(find) {
-            let (name, reason, message) = (claim.name(), &failed.reason, &failed.message);
+            let name = claim.name();
+            let reason = &failed.reason;
+            let message = &failed.message;
             return Readiness::Failed(format!(
                 "device binding failed: claim={name}, reason={reason}, message={message:?}"
             ));

@@ -21,7 +21,8 @@ const POD_NAME_CHARS_MAX: usize = 200;
 /// Returns the key of the pod's claim. It is derived from the UID, so a retry finds the claim of an earlier attempt.
 pub(crate) fn claim_key(pod: &Pod) -> ObjectKey {
     let prefix: String = pod.name().chars().take(POD_NAME_CHARS_MAX).collect();
-    let (prefix, hash) = (prefix.trim_end_matches('.'), short_hash(pod.uid().as_bytes(), None));
+    let prefix = prefix.trim_end_matches('.');
+    let hash = short_hash(pod.uid().as_bytes(), None);
     ObjectKey::new(pod.namespace(), format!("{prefix}-extended-resources-{hash}"))
 }
 
@@ -41,7 +42,8 @@ pub(crate) fn claim_on(
     node: &Node,
 ) -> Option<(ResourceClaim, PodExtendedResourceClaimStatus)> {
     let allocatable = node.status.as_ref().and_then(|status| status.allocatable.as_ref());
-    let (mut requests, mut request_mappings) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut request_mappings = Vec::new();
     for (resource, class) in classes {
         if allocatable.and_then(|all| all.get(resource)).is_none_or(|count| amount(count).is_zero()) {
             let counts = plan_requests(pod, resource, &mut request_mappings);
@@ -52,7 +54,8 @@ pub(crate) fn claim_on(
         return None;
     }
     requests.sort_by(|a, b| a.name.cmp(&b.name));
-    let (key, mut claim) = (claim_key(pod), ResourceClaim::default());
+    let key = claim_key(pod);
+    let mut claim = ResourceClaim::default();
     claim.metadata.namespace = Some(pod.namespace().to_owned());
     claim.metadata.name = Some(key.name.clone());
     claim.metadata.annotations = Some([(ANNOTATION.to_owned(), "true".to_owned())].into());
@@ -74,14 +77,16 @@ fn plan_requests(
     });
     let users: Vec<_> = each.collect();
     let mut map = |container: &Container, request: &str| {
-        let (container_name, request_name) = (container.name.clone(), request.to_owned());
+        let container_name = container.name.clone();
+        let request_name = request.to_owned();
         mappings.push(ContainerExtendedResourceRequest {
             container_name,
             request_name,
             resource_name: resource.to_owned(),
         });
     };
-    let (mut counts, mut short) = (Vec::new(), Vec::new());
+    let mut counts = Vec::new();
+    let mut short = Vec::new();
     for (index, (container, is_transient, name, count)) in users.iter().enumerate() {
         if !is_transient {
             map(container, name);

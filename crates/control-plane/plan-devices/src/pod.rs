@@ -71,7 +71,8 @@ impl<'a> PodClaims<'a> {
         if !extended.is_empty() && inventory.claim(&extended::claim_key(pod)).is_some() {
             return Err(Refusal::Unschedulable("cannot schedule extended resource claim".to_owned()));
         }
-        let (mut allocated, mut pending) = (Vec::new(), Vec::new());
+        let mut allocated = Vec::new();
+        let mut pending = Vec::new();
         for claim in claims_of(pod, inventory).map_err(Refusal::Unschedulable)? {
             let key = key_of(&claim);
             if allocation_of(&claim).is_some() {

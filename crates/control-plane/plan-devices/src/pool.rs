@@ -118,7 +118,8 @@ pub(crate) fn consumed_counters(device: &Device) -> impl Iterator<Item = ((&str,
 
 /// Returns `None` if a counter set is defined twice.
 fn shared_counters<'a>(slices: &[&'a ResourceSliceSpec]) -> Option<Counters<'a>> {
-    let (mut names, mut counters) = (BTreeSet::new(), Counters::new());
+    let mut names = BTreeSet::new();
+    let mut counters = Counters::new();
     for set in slices.iter().flat_map(|slice| slice.shared_counters.iter().flatten()) {
         names.insert(&set.name).then_some(())?;
         let each = set.counters.iter();

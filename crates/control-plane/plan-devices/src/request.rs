@@ -53,7 +53,8 @@ impl PendingClaim {
 impl Alternative {
     /// Returns whether the `requests` of a constraint or configuration cover this one. An empty list covers all.
     pub fn is_in(&self, requests: Option<&[String]>) -> bool {
-        let (requests, parent) = (requests.unwrap_or_default(), self.name.split('/').next());
+        let requests = requests.unwrap_or_default();
+        let parent = self.name.split('/').next();
         requests.is_empty() || requests.iter().any(|name| *name == self.name || Some(name.as_str()) == parent)
     }
 

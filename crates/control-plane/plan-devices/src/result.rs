@@ -24,7 +24,8 @@ pub(crate) fn allocation(claim: &ResourceClaim, picks: &[&Pick<'_>], node: &str)
 }
 
 fn result(pick: &Pick<'_>, rng: &mut Rng) -> DeviceRequestAllocationResult {
-    let (slice, device) = (pick.candidate.slice, pick.candidate.device);
+    let slice = pick.candidate.slice;
+    let device = pick.candidate.device;
     let consumed = pick.consumed.iter().map(|(name, amount)| ((*name).to_owned(), Quantity(amount.to_string())));
     DeviceRequestAllocationResult {
         request: pick.request.name.clone(),
@@ -48,8 +49,11 @@ fn share_id_source(claim: &ResourceClaim) -> Rng {
 
 /// Formats a version 4 UUID.
 fn share_id(rng: &mut Rng) -> String {
-    let (high, low) = (rng.next_u64(), rng.next_u64());
-    let (first, second, third) = (high >> 32, (high >> 16) & 0xffff, high & 0xfff);
+    let high = rng.next_u64();
+    let low = rng.next_u64();
+    let first = high >> 32;
+    let second = (high >> 16) & 0xffff;
+    let third = high & 0xfff;
     format!("{first:08x}-{second:04x}-4{third:03x}-8{:03x}-{:012x}", low >> 52, low & 0xffff_ffff_ffff)
 }
 
@@ -71,7 +75,8 @@ fn config(claim: &ResourceClaim, requests: &[&Alternative]) -> Vec<DeviceAllocat
     for config in claim.spec.devices.iter().flat_map(|devices| devices.config.iter().flatten()) {
         let names = config.requests.as_deref().unwrap_or_default();
         if names.is_empty() || requests.iter().any(|request| request.is_in(Some(names))) {
-            let (requests, opaque) = (config.requests.clone(), config.opaque.clone());
+            let requests = config.requests.clone();
+            let opaque = config.opaque.clone();
             all.push(DeviceAllocationConfiguration { source: "FromClaim".to_owned(), requests, opaque });
         }
     }
@@ -80,11 +85,13 @@ fn config(claim: &ResourceClaim, requests: &[&Alternative]) -> Vec<DeviceAllocat
 
 /// Selects the nodes that reach all devices. A selector of a slice has exactly one term.
 fn node_selector(picks: &[&Pick<'_>], node: &str) -> Option<NodeSelector> {
-    let (mut fields, mut expressions) = (Vec::new(), Vec::new());
+    let mut fields = Vec::new();
+    let mut expressions = Vec::new();
     for pick in picks {
         let (name, selector) = pick.candidate.location();
         if name.is_some() || pick.candidate.device.binds_to_node == Some(true) {
-            let (key, operator) = ("metadata.name".to_owned(), "In".to_owned());
+            let key = "metadata.name".to_owned();
+            let operator = "In".to_owned();
             fields = vec![NodeSelectorRequirement { key, operator, values: Some(vec![node.to_owned()]) }];
             expressions.clear();
             break;

@@ -133,7 +133,8 @@ impl<'a> Search<'_, 'a> {
     fn choose_all(&mut self, goal: Goal<'a>) -> Result<bool, Refusal> {
         let updating = self.node.incomplete.iter().map(|pool| (pool, "being updated"));
         if let Some((pool, state)) = updating.chain(self.node.invalid.iter().map(|pool| (pool, "invalid"))).next() {
-            let (claim, request) = (key_of(&self.claims[goal.claim].claim), &goal.request.name);
+            let claim = key_of(&self.claims[goal.claim].claim);
+            let request = &goal.request.name;
             return Err(Refusal::Error(format!(
                 "claim {claim}, request {request}: asks for all devices, but resource pool {pool} is currently {state}"
             )));
@@ -243,7 +244,8 @@ impl<'a> Search<'_, 'a> {
             return false;
         };
         let value_of = |candidate: &Candidate<'a>| attribute(&candidate.slice.driver, candidate.device, name);
-        let (value, must_match) = (value_of(candidate), constraint.match_attribute.is_some());
+        let value = value_of(candidate);
+        let must_match = constraint.match_attribute.is_some();
         let mut others = self.picks.iter().filter(|pick| pick.claim == goal.claim && covers(pick.request));
         value.is_some() && others.all(|other| (value_of(other.candidate) == value) == must_match)
     }

@@ -121,7 +121,8 @@ mod tests {
     fn check(user: &str, request: &str, expected: &str) {
         let user = UserInfo::authenticated(user, &[]);
         let parts: Vec<&str> = request.split(' ').collect();
-        let (is_resource, path) = (parts[1] != "path", if parts[1] == "path" { parts[2] } else { "" });
+        let is_resource = parts[1] != "path";
+        let path = if parts[1] == "path" { parts[2] } else { "" };
         let part = |index: usize| parts.get(index).copied().filter(|_| is_resource).unwrap_or_default();
         let request = Request {
             user: &user,

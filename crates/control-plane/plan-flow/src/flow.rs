@@ -181,7 +181,9 @@ impl Flow {
         self.adjusted = now;
         let total: u32 = self.levels.values().map(|level| level.nominal).sum();
         let mut remaining = i64::from(total);
-        let (mut allocations, mut lows, mut floors) = (Vec::new(), 0_i64, 0_i64);
+        let mut allocations = Vec::new();
+        let mut lows = 0_i64;
+        let mut floors = 0_i64;
         for level in self.levels.values_mut() {
             level.demand.close(i32::try_from(periods).unwrap_or(i32::MAX), now);
             if level.spec.response == Response::Exempt {
@@ -189,7 +191,8 @@ impl Flow {
                 continue;
             }
             let low = level.min.max(level.nominal.min(level.demand.high));
-            let (low_seats, high) = (f64::from(low), f64::from(level.max));
+            let low_seats = f64::from(low);
+            let high = f64::from(level.max);
             allocations.push(Allocation { target: low_seats.max(level.demand.smoothed), low: low_seats, high });
             lows += i64::from(low);
             floors += i64::from(level.min);

@@ -159,7 +159,8 @@ impl Level {
         if elapsed == 0.0 || self.queues.is_empty() {
             return;
         }
-        let (mut active, mut expected) = (0_u32, 0_u32);
+        let mut active = 0_u32;
+        let mut expected = 0_u32;
         for queue in self.queues.values() {
             expected = expected.saturating_add(queue.seats + queue.seats_waiting);
             active += u32::from(queue.is_active());

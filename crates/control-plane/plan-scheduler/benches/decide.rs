@@ -47,7 +47,8 @@ fn service(app: &str) -> ApiObject {
 
 /// Fills the nodes evenly. Every tenth application has preferred anti-affinity.
 fn cluster(nodes: usize, pods: usize) -> Planner {
-    let (mut planner, now) = (Planner::new(Arc::default(), 1), Timestamp::UNIX_EPOCH);
+    let mut planner = Planner::new(Arc::default(), 1);
+    let now = Timestamp::UNIX_EPOCH;
     Source::ALL.into_iter().for_each(|source| planner.source_synced(source));
     planner.set(
         &object(
@@ -81,7 +82,8 @@ fn arrival(workload: &str, index: usize, nodes: usize) -> (Value, Vec<ApiObject>
         "unschedulable" | "preemption" => "32".to_owned(),
         _ => "100m".to_owned(),
     };
-    let (mut pod, mut before) = (pod(&name, &app, &cpu), Vec::new());
+    let mut pod = pod(&name, &app, &cpu);
+    let mut before = Vec::new();
     let term = |key: &str| json!({"topologyKey": key, "labelSelector": {"matchLabels": {"app": app}}});
     let spec = &mut pod["spec"];
     match workload {
@@ -137,8 +139,10 @@ fn measure(mut planner: Planner, workload: &str, nodes: usize, pods: usize) -> f
     let decode = |(pod, before): (Value, _)| (Arc::new(Pod::from_value(&pod).expect("pod")), before);
     let arrivals: Vec<(Arc<Pod>, Vec<ApiObject>)> =
         (0..pods).map(|index| decode(arrival(workload, index, nodes))).collect();
-    let (mut now, mut bound) = (Timestamp::UNIX_EPOCH, 0);
-    let (started, cpu_before) = (Instant::now(), cpu_time());
+    let mut now = Timestamp::UNIX_EPOCH;
+    let mut bound = 0;
+    let started = Instant::now();
+    let cpu_before = cpu_time();
     for (pod, before) in &arrivals {
         before.iter().for_each(|object| planner.set(object, now));
         planner.set(&pod.clone().into(), now);

@@ -275,7 +275,8 @@ impl Planner {
     }
 
     fn decide(&mut self, index: usize, pod: &Arc<PodInfo>) -> Decision {
-        let (cluster, profile) = (&self.cluster, &self.config.profiles[index]);
+        let cluster = &self.cluster;
+        let profile = &self.config.profiles[index];
         let cycle = match start_cycle(cluster, profile, pod) {
             Ok(cycle) => cycle,
             Err(failure) => return Decision::Fail(*failure),
@@ -314,7 +315,8 @@ impl Planner {
             Ok(cycle) => cycle,
             Err(failure) => return Decision::Fail(*failure),
         };
-        let (mut feasible, mut totals) = (Vec::new(), Vec::new());
+        let mut feasible = Vec::new();
+        let mut totals = Vec::new();
         for (name, id) in nodes.iter().filter_map(|node| Some((node.name(), self.cluster.node_id(node.name())?))) {
             if let Some(score) = verdict.scores.get(name) {
                 feasible.push(id);

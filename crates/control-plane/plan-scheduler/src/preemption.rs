@@ -97,7 +97,8 @@ pub fn try_preempt(
     diagnosis: &Diagnosis,
     rng: &mut Rng,
 ) -> (Nomination, String) {
-    let (cluster, pod) = (cycle.cluster, cycle.pod);
+    let cluster = cycle.cluster;
+    let pod = cycle.pod;
     if let Some(reason) = ineligibility(cluster, pod, diagnosis) {
         return (Nomination::Keep, reason.to_owned());
     }
@@ -113,7 +114,8 @@ pub fn try_preempt(
     let wanted = (potential.len() * args.percentage / 100).max(args.absolute);
     let (before, after) = potential.split_at(if wanted < potential.len() { rng.below(potential.len()) } else { 0 });
     let mut cached = cached.filter(|_| cycle.is_node_local());
-    let (mut best, mut found): (Option<Arc<Candidate>>, usize) = (None, 0);
+    let mut best: Option<Arc<Candidate>> = None;
+    let mut found: usize = 0;
     for &id in after.iter().chain(before) {
         match cached_dry_run(cycle, cached.as_deref_mut(), id) {
             Ok(candidate) => {
@@ -174,7 +176,8 @@ fn dry_run(cycle: &Cycle<'_>, id: NodeId) -> Result<Arc<Candidate>, Rejection> {
     let mut removed = violating;
     removed.extend(others);
     // The victims so far are at the front, and the next pod to try follows them.
-    let (mut victims, mut violations) = (0, 0);
+    let mut victims = 0;
+    let mut violations = 0;
     for position in 0..removed.len() {
         let pod = removed.remove(victims);
         requested.add(&pod.requests);

@@ -156,10 +156,8 @@ fn aggregate(pod: &Pod, measure: impl Fn(&[&Amounts]) -> Resources) -> Resources
     let statuses: BTreeMap<&str, _> = statuses.map(|status| (status.name.as_str(), status)).collect();
     let running = |container: &Container| {
         let container_status = statuses.get(container.name.as_str()).copied();
-        let (actual, allocated) = (
-            container_status.and_then(|container_status| container_status.resources.as_ref()),
-            container_status.and_then(|container_status| container_status.allocated_resources.as_ref()),
-        );
+        let actual = container_status.and_then(|container_status| container_status.resources.as_ref());
+        let allocated = container_status.and_then(|container_status| container_status.allocated_resources.as_ref());
         measure(&effective(pod, requests(container), actual, allocated))
     };
     let mut total = Resources::default();
@@ -186,10 +184,8 @@ fn with_pod_level(pod: &Pod, mut total: Resources) -> Resources {
     let Some(spec) = &pod.spec else { return total };
     if let Some(requests) = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()) {
         let status = pod.status.as_ref();
-        let (actual, allocated) = (
-            status.and_then(|status| status.resources.as_ref()),
-            status.and_then(|status| status.allocated_resources.as_ref()),
-        );
+        let actual = status.and_then(|status| status.resources.as_ref());
+        let allocated = status.and_then(|status| status.allocated_resources.as_ref());
         let level = largest(&effective(pod, Some(requests), actual, allocated));
         if requests.contains_key("cpu") {
             total.milli_cpu = level.milli_cpu;

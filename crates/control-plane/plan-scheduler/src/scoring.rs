@@ -13,11 +13,13 @@ pub fn for_each_plugin(
     nodes: &[NodeId],
     mut visit: impl FnMut(&'static str, i64, &[i64]),
 ) {
-    let (cluster, pod) = (cycle.cluster, &**cycle.pod);
+    let cluster = cycle.cluster;
+    let pod = &**cycle.pod;
     let local = || cycle.profile.scores.iter().filter(|(plugin, _)| plugin.is_node_local());
     if let Some(signature) = &mut cached {
         for &id in nodes {
-            let (entry, generation) = (&mut signature.scored[id.index()], cluster.generation(id));
+            let entry = &mut signature.scored[id.index()];
+            let generation = cluster.generation(id);
             if entry.generation != generation {
                 *entry = Scored { generation, ..Scored::default() };
                 for (score, (plugin, _)) in entry.scores.iter_mut().zip(local()) {

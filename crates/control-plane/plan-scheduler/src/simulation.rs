@@ -168,7 +168,8 @@ impl Simulation {
     /// Runs every plugin for a pod that is not on a node, on all nodes and without cached results. Changes nothing.
     #[must_use]
     pub fn explain(&self, pod: &Arc<Pod>) -> Explanation {
-        let (cluster, pod) = (self.cluster(), Arc::new(PodInfo::new(with_uid(pod))));
+        let cluster = self.cluster();
+        let pod = Arc::new(PodInfo::new(with_uid(pod)));
         let profile = match self.admit(&pod) {
             Ok(index) => &self.config.profiles[index],
             Err(rejection) => {

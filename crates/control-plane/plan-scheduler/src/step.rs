@@ -52,7 +52,8 @@ pub struct Failure {
 
 impl Failure {
     pub(crate) fn new(pod: &Arc<PodInfo>, reason: &'static str, message: String) -> Self {
-        let (plugins, nomination) = (BTreeSet::new(), Nomination::Clear);
+        let plugins = BTreeSet::new();
+        let nomination = Nomination::Clear;
         Self { pod: pod.clone(), reason, message, plugins, nomination, writes: Vec::new() }
     }
 }

@@ -57,7 +57,8 @@ pub(crate) async fn wait_ready(
     timeout: Duration,
 ) -> Result<(), String> {
     let DeviceWrite::Reserve(planned, _) = write else { return Ok(()) };
-    let (api, deadline) = (Api::<ResourceClaim>::namespaced(client, pod.namespace()), Instant::now() + timeout);
+    let api = Api::<ResourceClaim>::namespaced(client, pod.namespace());
+    let deadline = Instant::now() + timeout;
     loop {
         let claim = api.get(planned.claim.name()).await.map_err(|error| error.to_string())?;
         if !coracle_plan_core::devices::is_reserved_for(&claim, pod) {

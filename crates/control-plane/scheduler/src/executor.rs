@@ -64,7 +64,8 @@ impl Executor {
             (profile.name.clone(), (EventRecorder::new(&client, &profile.name, ""), timeouts))
         });
         let binder = config.extenders.iter().find(|extender| extender.binds()).cloned();
-        let (profiles, slots) = (profiles.collect(), Arc::new(Semaphore::new(CALLS_MAX)));
+        let profiles = profiles.collect();
+        let slots = Arc::new(Semaphore::new(CALLS_MAX));
         Self {
             shared: Arc::new(Shared { client, profiles, binder, metrics: config.metrics.clone(), slots, inputs, stop }),
             tasks,
@@ -89,7 +90,8 @@ impl Executor {
             match shared.bind(&binding, watches, *timeouts, slot).await {
                 Ok(()) => {
                     shared.metrics.bound(binding.pod.scheduler_name(), attempt);
-                    let (pod, node) = (&**binding.pod.pod(), &binding.node);
+                    let pod = &**binding.pod.pod();
+                    let node = &binding.node;
                     let message = format!("Successfully assigned {}/{} to {node}", pod.namespace(), pod.name());
                     recorder.normal(&reference_to(pod), "Scheduled", &message);
                 }
@@ -145,7 +147,8 @@ impl Shared {
         timeouts: Timeouts,
         mut slot: Slot,
     ) -> Result<(), BindError> {
-        let (pod, node) = (&**binding.pod.pod(), binding.node.as_str());
+        let pod = &**binding.pod.pod();
+        let node = binding.node.as_str();
         if !watches.is_empty() {
             slot = self.bind_volumes(binding, watches, timeouts.volumes, slot).await?;
         }
@@ -170,7 +173,8 @@ impl Shared {
 
     /// Gives up the slot if it has to wait for drivers, and returns a new one.
     async fn bind_devices(&self, binding: &Binding, timeout: Duration, slot: Slot) -> Result<Slot, BindError> {
-        let (pod, mut waiting) = (&**binding.pod.pod(), Vec::new());
+        let pod = &**binding.pod.pod();
+        let mut waiting = Vec::new();
         for write in &binding.writes {
             if let Write::Devices(write) = write {
                 devices::write(&self.client, pod, write).await.map_err(BindError::Failed)?;
@@ -239,7 +243,9 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_for_volumes_holds_up_neither_other_pods_nor_shutdown() {
-        let (stop, tasks, (sender, mut inputs)) = (CancellationToken::new(), TaskTracker::new(), mpsc::channel(1));
+        let stop = CancellationToken::new();
+        let tasks = TaskTracker::new();
+        let (sender, mut inputs) = mpsc::channel(1);
         let client = Client::new(Arc::new(NoVolumes), "test");
         let mut executor = Executor::new(&Config::default(), client, sender, tasks, stop.clone());
         let claim = json!({"metadata": {"name": "data", "namespace": "x", "resourceVersion": "1"}});

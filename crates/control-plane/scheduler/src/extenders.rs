@@ -47,7 +47,9 @@ fn pem(data: Option<ByteString>, file: Option<String>) -> Result<Option<Vec<u8>>
 /// cannot filter.
 pub(crate) async fn judge(extenders: &[Extender], shortlist: &Shortlist) -> Result<ExtenderVerdict, String> {
     let interested: Vec<&Extender> = extenders.iter().filter(|own| own.config.is_interested(&shortlist.pod)).collect();
-    let (pod, mut nodes, mut verdict) = (&**shortlist.pod.pod(), shortlist.nodes.clone(), ExtenderVerdict::default());
+    let pod = &**shortlist.pod.pod();
+    let mut nodes = shortlist.nodes.clone();
+    let mut verdict = ExtenderVerdict::default();
     filter_all(&interested, pod, &mut nodes, &mut verdict).await?;
     verdict.scores = nodes.iter().map(|node| (node.name().to_owned(), 0)).collect();
     for extender in &interested {

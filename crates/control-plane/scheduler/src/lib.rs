@@ -222,7 +222,8 @@ impl Scheduler {
         let started = Instant::now();
         while started.elapsed() < TURN_TIME_MAX {
             let Some(slot) = self.executor.try_slot() else { return Pause::NoSlot };
-            let (attempt_started, now) = (Instant::now(), self.clock.steady());
+            let attempt_started = Instant::now();
+            let now = self.clock.steady();
             let Some(mut step) = self.planner.next(now) else { return Pause::NoPod };
             loop {
                 match step {

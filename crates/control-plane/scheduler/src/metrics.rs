@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_pods_time_includes_its_earlier_attempts() {
-        let (metrics, mut out) = (Metrics::default(), Text::default());
+        let metrics = Metrics::default();
+        let mut out = Text::default();
         metrics.bound("a", Attempt { started: Instant::now(), number: 20, waited: Duration::from_secs(3000) });
         metrics.render(&mut out, &["a"]);
         let text = out.finish();

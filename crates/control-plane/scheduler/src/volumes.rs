@@ -122,8 +122,8 @@ mod tests {
             (claim(3, &json!({}), ""), true, Err("provisioning failed for PVC \"data\"")),
             (claim(3, &json!({}), ""), false, Err("persistentvolumeclaim \"data\" not found")),
         ] {
-            let (mut waiters, action) =
-                (Waiters::default(), VolumeAction::Provision { claim: claim(1, &json!({}), "") });
+            let mut waiters = Waiters::default();
+            let action = VolumeAction::Provision { claim: claim(1, &json!({}), "") };
             let waiting = wait_bound(&action, "a", 2, waiters.watch(action.claim()));
             let (result, ()) = tokio::join!(waiting, async { waiters.notify(&last, exists) });
             assert_eq!(result, expected.map_err(str::to_owned));

@@ -121,7 +121,8 @@ impl Watches {
         ApiObject: From<Arc<K>>,
     {
         let informer = Informer::<K>::start(Api::all(&self.client), params, self.stop.clone());
-        let (inputs, stop) = (self.inputs.clone(), self.stop.clone());
+        let inputs = self.inputs.clone();
+        let stop = self.stop.clone();
         Box::pin(async move {
             informer.wait_synced().await;
             let mut changes = informer.subscribe();

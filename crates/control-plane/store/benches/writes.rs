@@ -59,12 +59,14 @@ async fn main() {
     let mut arguments = std::env::args().skip(1).filter(|word| word != "--bench");
     let parent = arguments.next().map_or_else(std::env::temp_dir, PathBuf::from);
     let mut number = |default: usize| arguments.next().map_or(default, |text| text.parse().expect("a number"));
-    let (clients, writes) = (number(64), number(50_000));
+    let clients = number(64);
+    let writes = number(50_000);
     let dir = tempfile::tempdir_in(parent).expect("directory");
     println!("append and fdatasync of 4 KiB: {:?}", sync_time(dir.path()));
     let store = Arc::new(Embedded::open(&dir.path().join("store"), Options::default()).expect("store"));
     for name in ["new keys", "the same keys again"] {
-        let (before, started) = (cpu_seconds(), Instant::now());
+        let before = cpu_seconds();
+        let started = Instant::now();
         round(&store, clients, writes).await;
         #[allow(clippy::cast_precision_loss)]
         let (seconds, count) = (started.elapsed().as_secs_f64(), writes as f64);

@@ -96,7 +96,9 @@ impl Disk {
             // Write the snapshot before changing anything else. It holds all surviving data, and until it has a log a
             // normal start refuses to open the store.
             let relaxed = history.floors.iter().map(|(collection, floor)| (Arc::clone(collection), *floor)).collect();
-            let (dir, state, seal) = (dir.to_owned(), group_by_collection(&entries), options.seal.clone());
+            let dir = dir.to_owned();
+            let state = group_by_collection(&entries);
+            let seal = options.seal.clone();
             SnapshotJob { dir, generation, checkpoint, relaxed, state, seal }.run(&false.into())?;
         }
         // The mark must exist before the store accepts any write.
@@ -215,7 +217,8 @@ impl Disk {
 
     /// Starts a new log for subsequent writes.
     fn rotate_log(&mut self) -> Result<(), StoreError> {
-        let (end, generation) = (self.log.end(), self.generation + 1);
+        let end = self.log.end();
+        let generation = self.generation + 1;
         match Log::create(&self.dir, generation, self.checkpoint.revision, end) {
             Ok(log) => {
                 std::mem::replace(&mut self.log, log).set_headroom(0);

@@ -57,7 +57,8 @@ impl Export {
     pub(crate) fn batches(&self) -> impl Iterator<Item = Vec<Write>> + Send {
         let mut rest = self.entries.iter().peekable();
         std::iter::from_fn(move || {
-            let (mut writes, mut bytes) = (Vec::new(), 0);
+            let mut writes = Vec::new();
+            let mut bytes = 0;
             while let Some((collection, entry)) = rest.next_if(|(_, entry)| {
                 writes.is_empty() || (writes.len() < BATCH_WRITES_MAX && bytes + entry.value.len() <= BATCH_BYTES_MAX)
             }) {

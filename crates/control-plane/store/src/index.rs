@@ -51,7 +51,8 @@ impl Index {
     }
 
     pub(crate) fn replace(&mut self, name: &Arc<str>, old: Option<&Entry>, new: Option<&Entry>) {
-        let (old, new) = (old.map(|entry| self.hash_of(entry)), new.map(|entry| self.hash_of(entry)));
+        let old = old.map(|entry| self.hash_of(entry));
+        let new = new.map(|entry| self.hash_of(entry));
         if old == new {
             return;
         }

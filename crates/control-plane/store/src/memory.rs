@@ -259,7 +259,9 @@ impl State {
 
     /// Loads the history replayed from disk.
     fn load_history(&mut self, history: History, limits: &Limits) {
-        let (floor, start, at) = (self.floor, self.start, Instant::now());
+        let floor = self.floor;
+        let start = self.start;
+        let at = Instant::now();
         for (name, collection_floor) in history.floors {
             let collection = self.collections.entry(name).or_insert_with(|| Collection::new(floor, start));
             collection.floor = collection.floor.max(collection_floor);
@@ -340,7 +342,8 @@ impl Memory {
         let mut touched: Vec<Arc<str>> = Vec::new();
         for change in changes {
             state.revision = state.revision.max(change.revision);
-            let (floor, start) = (state.floor, state.start);
+            let floor = state.floor;
+            let start = state.start;
             let collection = state
                 .collections
                 .entry(Arc::clone(&change.key.collection))
@@ -524,7 +527,8 @@ impl Memory {
     /// Returns a receiver that is notified of the changes of one topic only.
     pub(crate) fn subscribe_topic(&self, name: &str, key: TopicKey) -> watch::Receiver<Revision> {
         let mut state = self.write();
-        let (floor, start) = (state.floor, state.start);
+        let floor = state.floor;
+        let start = state.start;
         let collection = state.collections.entry(name.into()).or_insert_with(|| Collection::new(floor, start));
         let last_change = *collection.changed.borrow();
         collection.topics.entry(key).or_insert_with(|| Topic::new(last_change)).changed.subscribe()
@@ -535,7 +539,8 @@ impl Memory {
             return collection.changed.subscribe();
         }
         let mut state = self.write();
-        let (floor, start) = (state.floor, state.start);
+        let floor = state.floor;
+        let start = state.start;
         let collection = state.collections.entry(name.into()).or_insert_with(|| Collection::new(floor, start));
         collection.changed.subscribe()
     }
@@ -563,7 +568,8 @@ impl Memory {
             event.name.starts_with(prefix)
                 && topic.is_none_or(|topic| TopicKey::of(event, collection.index.as_ref()).any(|key| key == *topic))
         };
-        let (mut events, mut bytes): (Vec<Arc<Event>>, usize) = (Vec::new(), 0);
+        let mut events: Vec<Arc<Event>> = Vec::new();
+        let mut bytes: usize = 0;
         for event in candidates.filter(is_watched) {
             let is_full = events.len() >= events_max || bytes >= bytes_max;
             if is_full && events.last().is_some_and(|last| last.revision != event.revision) {

@@ -111,7 +111,8 @@ impl<'a> Replay<'a> {
         let mut entry = meta.entry(Arc::clone(&key.name));
         entry.value = opened.value.map_or_else(|| stored.to_vec().into(), Into::into);
         entry.seal = opened.id;
-        let (revision, entry) = (entry.modified, Arc::new(entry));
+        let revision = entry.modified;
+        let entry = Arc::new(entry);
         let prev = self.entries.insert(key.clone(), Arc::clone(&entry));
         let before = prev.as_ref().map(|prev| (prev.created, prev.version + 1));
         if before.unwrap_or((revision, 1)) != (entry.created, entry.version) {

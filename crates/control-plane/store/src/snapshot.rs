@@ -39,7 +39,8 @@ pub(crate) struct SnapshotTask {
 
 impl SnapshotTask {
     pub(crate) fn start(job: SnapshotJob) -> io::Result<Self> {
-        let (generation, cancelled) = (job.generation, Arc::new(AtomicBool::new(false)));
+        let generation = job.generation;
+        let cancelled = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&cancelled);
         let thread = spawn_thread("store-snapshot", move || job.run(&flag))?;
         Ok(Self { generation, cancelled, thread })

@@ -40,7 +40,8 @@ impl Watch {
         after: Revision,
     ) -> Result<Self, StoreError> {
         let changed = memory.subscribe(collection, after)?;
-        let (collection, prefix) = (collection.to_owned(), prefix.to_owned());
+        let collection = collection.to_owned();
+        let prefix = prefix.to_owned();
         Ok(Self { memory, changed, collection, prefix, topic: None, position: after })
     }
 

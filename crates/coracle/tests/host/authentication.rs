@@ -91,10 +91,12 @@ impl Issuer {
 fn cluster_trusts_tokens_and_front_proxy_of_another() {
     let issuer = Issuer::start();
     let dir = TestDir::new();
-    let (config, tokens) = (dir.path("authentication.yaml"), dir.path("tokens.csv"));
+    let config = dir.path("authentication.yaml");
+    let tokens = dir.path("tokens.csv");
     std::fs::write(&config, issuer.configuration()).expect("write");
     std::fs::write(&tokens, "tina-token,tina,1\n").expect("write");
-    let (reviews, proxies) = (issuer.reviews(), issuer.file("front-proxy-ca.crt"));
+    let reviews = issuer.reviews();
+    let proxies = issuer.file("front-proxy-ca.crt");
     let flags = [
         ["--authentication-config", text(&config)],
         ["--authentication-token-webhook-config-file", text(&reviews)],
@@ -107,7 +109,8 @@ fn cluster_trusts_tokens_and_front_proxy_of_another() {
     let server = kubectl(&dir.path("kubeconfig"), &["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]);
     let server = server.expect("a server");
     let authority = dir.path("data").join("pki/ca.crt");
-    let (to, trust) = (format!("--server={server}"), format!("--certificate-authority={}", authority.display()));
+    let to = format!("--server={server}");
+    let trust = format!("--certificate-authority={}", authority.display());
     let run_with_token = |token: &str, arguments: &[&str]| {
         let token = format!("--token={token}");
         kubectl(Path::new("/dev/null"), &[&[to.as_str(), &trust, &token], arguments].concat())
@@ -139,7 +142,8 @@ fn cluster_trusts_tokens_and_front_proxy_of_another() {
     assert!(anonymous("/version").expect("a response").contains("Unauthorized"));
 
     // The front proxy authenticates the user `rosa`.
-    let (certificate, key) = (issuer.file("front-proxy-client.crt"), issuer.file("front-proxy-client.key"));
+    let certificate = issuer.file("front-proxy-client.crt");
+    let key = issuer.file("front-proxy-client.key");
     let url = format!("{server}/apis/authentication.k8s.io/v1/selfsubjectreviews");
     let review = r#"{"apiVersion":"authentication.k8s.io/v1","kind":"SelfSubjectReview"}"#;
     let curl = |identity: &[&str]| {
@@ -165,8 +169,9 @@ fn cluster_trusts_tokens_and_front_proxy_of_another() {
 
 /// Writes a private key and submits a CSR for it.
 fn submit_csr(dir: &TestDir, kubeconfig: &Path, name: &str, subject: &str, signer: &str) {
-    let (key, request, file) =
-        (dir.path(&format!("{name}.key")), dir.path(&format!("{name}.csr")), dir.path(&format!("{name}.json")));
+    let key = dir.path(&format!("{name}.key"));
+    let request = dir.path(&format!("{name}.csr"));
+    let file = dir.path(&format!("{name}.json"));
     let new = [
         "req",
         "-new",
@@ -196,7 +201,8 @@ fn user_of_certificate(dir: &TestDir, kubeconfig: &Path, name: &str) -> String {
     let encoded = wait_for("the certificate", Duration::from_secs(30), || {
         kubectl(kubeconfig, &get).ok().filter(|text| !text.is_empty())
     });
-    let (coded, certificate) = (dir.path("coded"), dir.path(&format!("{name}.crt")));
+    let coded = dir.path("coded");
+    let certificate = dir.path(&format!("{name}.crt"));
     std::fs::write(&coded, encoded).expect("write");
     std::fs::write(&certificate, run("base64", &["-d", text(&coded)]).expect("base64")).expect("write");
     let user_kubeconfig = dir.path(&format!("{name}.kubeconfig"));

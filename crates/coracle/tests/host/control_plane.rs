@@ -12,7 +12,8 @@ fn kubectl(dir: &TestDir) -> Kubectl {
 #[test]
 fn lease_changes_survive_sigkill() {
     let dir = TestDir::new();
-    let (data, kubectl) = (dir.path("data"), kubectl(&dir));
+    let data = dir.path("data");
+    let kubectl = kubectl(&dir);
     // Any later synced write would flush the Lease too, so nothing else may write.
     let start = || dir.start_with(&data, &["--no-controllers", "--no-scheduler"]);
     let patch = |spec: Value| {

@@ -16,7 +16,8 @@ fn text(path: &Path) -> &str {
 
 /// Creates a self-signed certificate for `api.example.test`.
 fn certificate(dir: &TestDir) -> (std::path::PathBuf, std::path::PathBuf) {
-    let (certificate, key) = (dir.path("tls.crt"), dir.path("tls.key"));
+    let certificate = dir.path("tls.crt");
+    let key = dir.path("tls.key");
     let created = run(
         "openssl",
         &[

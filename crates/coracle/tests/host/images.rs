@@ -20,7 +20,8 @@ fn options(arguments: &[&str], home: &Path) -> Options {
 
 /// Runs a shell script in `dir`, with `image COMMAND` standing for `coracle image COMMAND` on the cluster.
 fn shell(cluster: &Cluster, dir: &Path, script: &str) -> Result<String, String> {
-    let (binary, data_dir) = (coracle_binary(), cluster.data_dir());
+    let binary = coracle_binary();
+    let data_dir = cluster.data_dir();
     let script = format!("image() {{ {binary} image \"$@\" --data-dir {}; }}\n{script}", data_dir.display());
     let mut command = Command::new("bash");
     command.args(["-ec", &script]).current_dir(dir).env("DOCKER_CONFIG", dir.join("caller")).stdin(Stdio::null());
@@ -98,7 +99,8 @@ fn pulls_with_every_source_of_credentials_and_loads_from_pipes() {
     let config = format!("--image-credential-provider-config={}/providers.yaml", dir.display());
     let bin_dir = format!("--image-credential-provider-bin-dir={}", dir.display());
     let cluster = Cluster::start(options(&[&config, &bin_dir], dir)).unwrap();
-    let (kubectl, shell) = (cluster.kubectl("default"), |script: &str| shell(&cluster, dir, script));
+    let kubectl = cluster.kubectl("default");
+    let shell = |script: &str| shell(&cluster, dir, script);
     let image = |name: &str| registry.image(&format!("{name}:1"));
 
     kubectl.apply(SERVICE_ACCOUNT);

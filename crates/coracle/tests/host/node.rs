@@ -212,7 +212,8 @@ fn first_cluster_gets_the_standard_port_and_paths() {
     check_node_flags(&second);
     check_huge_pages(&second);
     let says_what_it_uses = |cluster: &Cluster| {
-        let (log, logs) = (cluster.output() + &cluster.log(), cluster.scratch().join("data/node/logs"));
+        let log = cluster.output() + &cluster.log();
+        let logs = cluster.scratch().join("data/node/logs");
         for part in ["127.0.0.1:6444", "192.0.2.10:11250", "10.244.1.0/24", "10.97.0.0/16", &*logs.to_string_lossy()] {
             assert!(log.contains(part), "{part} is missing in:\n{log}");
         }

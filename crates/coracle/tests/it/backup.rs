@@ -115,7 +115,8 @@ fn format_3_opens_as_a_file_and_as_a_stream() {
 
 #[test]
 fn backups_happen_by_themselves_and_bring_a_lost_store_back() {
-    let (dir, flags) = (TestDir::new(), ["--backup-interval=1s", "--backup-keep=2"]);
+    let dir = TestDir::new();
+    let flags = ["--backup-interval=1s", "--backup-keep=2"];
     let running = dir.start_with(&dir.path("data"), &flags);
     let stored = || {
         let paths = dir.path("data/backups").read_dir().into_iter().flatten().flatten().map(|entry| entry.path());

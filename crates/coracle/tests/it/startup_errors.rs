@@ -36,8 +36,11 @@ fn rejects_invalid_data_dir_and_kubeconfig() {
 
 #[test]
 fn writes_into_no_file_of_another_kind() {
-    let (dir, kubeadm) = (TestDir::new(), "apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\n");
-    let (data, kubeconfig, log) = (dir.path("data"), dir.path("kubeconfig"), dir.path("log"));
+    let dir = TestDir::new();
+    let kubeadm = "apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\n";
+    let data = dir.path("data");
+    let kubeconfig = dir.path("kubeconfig");
+    let log = dir.path("log");
     std::fs::write(&log, kubeadm).expect("write");
     let output = dir.up(&data).arg("--audit-log-path").arg(&log).output().expect("run");
     assert!(String::from_utf8_lossy(&output.stderr).contains("is not an audit log"), "{output:?}");
@@ -219,7 +222,8 @@ fn reset_leaves_a_directory_of_another_kind() {
 #[test]
 fn resetting_a_copy_keeps_the_original() {
     let dir = TestDir::new();
-    let (data, copy) = (dir.path("data"), dir.path("copy"));
+    let data = dir.path("data");
+    let copy = dir.path("copy");
     let running = dir.start(&data);
     std::fs::write(data.join("mine"), "precious").expect("write");
     let copied = Command::new("cp").arg("-a").args([&data, &copy]).status().expect("run");
@@ -245,7 +249,8 @@ fn resetting_a_copy_keeps_the_original() {
 #[test]
 fn starts_from_a_backup() {
     let dir = TestDir::new();
-    let (data, copy) = (dir.path("data"), dir.path("copy"));
+    let data = dir.path("data");
+    let copy = dir.path("copy");
     let running = dir.start(&data);
     let coracle = |arguments: &[&str]| {
         let mut command = Command::new(coracle_binary());

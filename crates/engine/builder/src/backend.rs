@@ -99,7 +99,9 @@ impl Backend for EngineBackend<'_> {
 
     fn run(&self, command: Command) -> BackendResult<i32> {
         let Builder { engine, settings, sink, cancel, .. } = self.builder;
-        let (network, mut mounts, mut agents) = (self.network(&command)?, Vec::new(), Vec::new());
+        let network = self.network(&command)?;
+        let mut mounts = Vec::new();
+        let mut agents = Vec::new();
         for mount in command.mounts {
             let source = match mount.source {
                 dockerfile::MountSource::Tmpfs { size } => {

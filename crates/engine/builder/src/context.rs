@@ -91,7 +91,8 @@ impl Context {
 
     /// Like [`Self::remote`], with the secrets, SSH agents and arguments of a build.
     pub fn remote_with(images: &ImageStore, url: &str, options: &Options, cancel: &Cancel) -> Result<Self> {
-        let (temporary, runtime) = (images.temporary("context"), Handle::current());
+        let temporary = images.temporary("context");
+        let runtime = Handle::current();
         let Some(mut source) = GitSource::parse(url)? else {
             let header = authorization(url, options);
             cancel.block_on(&runtime, images.download(url, header.as_deref(), None, temporary.create_file()?))??;

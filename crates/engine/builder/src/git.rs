@@ -60,7 +60,8 @@ async fn fetch(git: Git<'_>) -> Result<String> {
     git.run(&["init", "-q"]).await?;
     git.run(&["remote", "add", "origin", "--", &without_password(remote)]).await?;
     let reference = if source.reference.is_empty() { "HEAD" } else { &source.reference };
-    let (refspec, mut fetched) = (format!("{reference}:{FETCHED}"), FETCHED);
+    let refspec = format!("{reference}:{FETCHED}");
+    let mut fetched = FETCHED;
     // A server may refuse a shallow fetch, or a commit that is not the tip of a ref.
     if git.run(&["fetch", "-q", "--depth=1", "--", remote, &refspec]).await.is_err() {
         let is_commit = [40, 64].contains(&reference.len()) && reference.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -132,7 +133,8 @@ impl Git<'_> {
         let mut group = Group(pid);
         let output = output.await.context(|| "run git".to_owned());
         group.0 = None;
-        let (output, remote) = (output?, &self.source.remote);
+        let output = output?;
+        let remote = &self.source.remote;
         match output.status.code() {
             Some(0) => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
             Some(NOT_FOUND) => Err(Error::Git("a Git repository needs the program git: install it".to_owned())),

@@ -23,7 +23,8 @@ pub(crate) fn forward(
     Permissions { uid, gid, mode }: Permissions,
     runtime: &Handle,
 ) -> Result<AbortOnDropHandle<()>> {
-    let (_entered, action) = (runtime.enter(), || format!("create {}", socket.display()));
+    let _entered = runtime.enter();
+    let action = || format!("create {}", socket.display());
     // The address of a socket has room for only 107 bytes.
     let dir = coracle_host::fs::open_dir(socket.parent().unwrap_or(socket))?;
     let short = Path::new(&format!("/proc/self/fd/{}", dir.as_raw_fd())).join(socket.file_name().unwrap_or_default());

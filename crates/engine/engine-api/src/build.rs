@@ -20,15 +20,19 @@ use crate::images::{self, credentials, progress};
 const RED: [&str; 2] = ["\x1b[91m", "\x1b[0m"];
 
 pub(crate) fn build(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
-    let (options, mut settings) = (options(&request.query)?, settings(&request.query)?);
+    let options = options(&request.query)?;
+    let mut settings = settings(&request.query)?;
     let all = credentials::by_registry(request.header("x-registry-config"))?;
     settings.credentials = Arc::new(move |image| credentials::for_image(&all, image));
     if request.query.text("version") == "2" {
         return crate::buildkit::build(service, request, options, settings);
     }
 
-    let (store, cancel) = (images::open(service)?.store, Cancel::new()?);
-    let (client, output, tags) = (request.client.clone(), request.output.clone(), options.tags.clone());
+    let store = images::open(service)?.store;
+    let cancel = Cancel::new()?;
+    let client = request.client.clone();
+    let output = request.output.clone();
+    let tags = options.tags.clone();
     let sink = Messages { output: output.clone(), unsent: Mutex::default() };
     let built = client.cancel_if_gone(
         || cancel.cancel(),

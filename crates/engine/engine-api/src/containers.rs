@@ -64,7 +64,9 @@ pub(crate) fn changes(service: &Service, _: &mut Request, name: &str) -> Result<
 }
 
 pub(crate) fn stop(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
-    let (container, signal, seconds) = (service.container(name)?, signal(&request.query)?, request.query.number("t")?);
+    let container = service.container(name)?;
+    let signal = signal(&request.query)?;
+    let seconds = request.query.number("t")?;
     if !container.status.phase.is_active() {
         return Ok(Response::empty(304));
     }
@@ -113,12 +115,14 @@ pub(crate) fn remove(service: &Service, request: &mut Request, name: &str) -> Re
     if request.query.flag("link") {
         return Err(Error::unsupported("removing a link"));
     }
-    let (container, volumes) = (service.container(name)?, request.query.flag("v"));
+    let container = service.container(name)?;
+    let volumes = request.query.flag("v");
     if request.query.flag("force") {
         return done(service.engine.force_remove(&container, volumes));
     }
     if container.status.phase.is_active() {
-        let (name, state) = (&container.config().name, container.status.phase.name());
+        let name = &container.config().name;
+        let state = container.status.phase.name();
         return Err(Error::conflict(format!(
             "cannot remove container \"/{name}\": container is {state}: stop the container before removing or force remove"
         )));

@@ -102,7 +102,8 @@ pub(crate) fn start(service: &Service, request: &mut Request, id: &str) -> Resul
     let exec = service.execs.get(id)?;
     let container = service.container(&exec.container_id)?;
     let mut shim = service.engine.shim(&container)?;
-    let (is_attached, is_multiplexed) = (options.detach != Some(true), options.tty != Some(true));
+    let is_attached = options.detach != Some(true);
+    let is_multiplexed = options.tty != Some(true);
     let launched =
         exec.launch(&container, &mut shim, is_attached, size_of_terminal(options.console_size.as_deref()))?;
     let mut streams = match launched {
@@ -132,7 +133,8 @@ pub(crate) fn start(service: &Service, request: &mut Request, id: &str) -> Resul
 }
 
 pub(crate) fn resize(service: &Service, request: &mut Request, id: &str) -> Result<Response> {
-    let (exec, (width, height)) = (service.execs.get(id)?, request.query.terminal_size()?);
+    let exec = service.execs.get(id)?;
+    let (width, height) = request.query.terminal_size()?;
     let mut state = locked(&exec.state);
     state.terminal_size = Some((width, height));
     if let Phase::Running(Some(terminal)) = &state.phase {
@@ -143,7 +145,8 @@ pub(crate) fn resize(service: &Service, request: &mut Request, id: &str) -> Resu
 
 pub(crate) fn inspect(service: &Service, _: &mut Request, id: &str) -> Result<Response> {
     let exec = service.execs.get(id)?;
-    let (config, command) = (&exec.config, exec.config.cmd.as_deref().unwrap_or_default());
+    let config = &exec.config;
+    let command = exec.config.cmd.as_deref().unwrap_or_default();
     let (is_running, exit_code) = match locked(&exec.state).phase {
         Phase::Created => (false, None),
         Phase::Running(_) => (true, None),
@@ -212,7 +215,8 @@ impl Exec {
         if !matches!(state.phase, Phase::Created) {
             return Err(Error::conflict(format!("exec command {} has already been started", self.id)));
         }
-        let (config, tty) = (self.config.clone(), self.has_terminal() && is_attached);
+        let config = self.config.clone();
+        let tty = self.has_terminal() && is_attached;
         let process = coracle_engine::Exec {
             arguments: config.cmd.unwrap_or_default(),
             environment: config.env.into_iter().flatten().filter(|entry| entry.contains('=')).collect(),
@@ -242,7 +246,8 @@ impl Exec {
 
     /// Returns a descriptor that becomes readable once the exit code is known.
     fn await_exit(self: Arc<Self>, service: &Service, container: Container, mut shim: Shim) -> Result<OwnedFd> {
-        let ((exited, running), engine) = (std::io::pipe()?, service.engine.clone());
+        let (exited, running) = std::io::pipe()?;
+        let engine = service.engine.clone();
         spawn_request_thread("docker-api-exec", move || {
             let code = shim.wait_for_exec().unwrap_or(KILLED_CODE);
             self.end(code);

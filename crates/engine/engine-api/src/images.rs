@@ -71,8 +71,10 @@ pub(crate) fn prune(service: &Service, request: &mut Request, _: &str) -> Result
 }
 
 pub(crate) fn commit(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
-    let (overrides, query) = (decode(&request.json()?)?, &request.query);
-    let (container, name) = (service.container(query.text("container"))?, new_name(query)?);
+    let overrides = decode(&request.json()?)?;
+    let query = &request.query;
+    let container = service.container(query.text("container"))?;
+    let name = new_name(query)?;
     let mut config = service.engine.image_config(&container)?;
     override_config(&mut config.config, overrides);
     apply_changes(&mut config, query)?;
@@ -83,7 +85,8 @@ pub(crate) fn commit(service: &Service, request: &mut Request, _: &str) -> Resul
         comment: query.text("comment").to_owned(),
         ..History::default()
     };
-    let (name, pause) = (name.map(|name| name.to_string()), query.flag_or_true("pause"));
+    let name = name.map(|name| name.to_string());
+    let pause = query.flag_or_true("pause");
     let id = Job::Commit { config: Box::new(config), history, name, pause }.output(service, &container)?;
     Ok(Response::json(201, &json!({"Id": String::from_utf8_lossy(&id)})))
 }
@@ -95,7 +98,9 @@ pub(crate) fn summaries(
     version: Version,
     has_shared_size: bool,
 ) -> Result<Vec<Value>> {
-    let (all, users, mut summaries) = (images.store.list(), images.users()?, Vec::new());
+    let all = images.store.list();
+    let users = images.users()?;
+    let mut summaries = Vec::new();
     for image in &all {
         // An image whose configuration is damaged must still be listed, so that it can be removed.
         let config = images.store.image_config(&image.id).unwrap_or_default();
@@ -111,7 +116,8 @@ pub(crate) fn summaries(
         let is_shared = |layer| all.iter().any(|other| other.id != image.id && other.layers.contains(layer));
         let shared =
             image.layers.iter().zip(&sizes).filter(|(layer, _)| is_shared(*layer)).map(|(_, size)| size.cast_signed());
-        let (size, shared_size) = (sizes.iter().sum::<u64>(), if has_shared_size { shared.sum() } else { -1 });
+        let size = sizes.iter().sum::<u64>();
+        let shared_size = if has_shared_size { shared.sum() } else { -1 };
         summaries.push(json!({
             "Id": image.id, "ParentId": "", "RepoTags": tags, "RepoDigests": familiar_names(&image.digests),
             "Created": created_time(&config.created).as_second(), "Labels": config.config.labels,

@@ -50,7 +50,9 @@ impl Relay<'_> {
         }
         let has_output = self.streams.stdout.is_some() || self.streams.stderr.is_some();
         let (mut input, mut is_detached) = self.keys.filter(&std::mem::take(&mut self.connection.early_input));
-        let (mut buffer, mut drained, mut has_input_ended) = (vec![0; BUFFER_BYTES], 0, false);
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let mut drained = 0;
+        let mut has_input_ended = false;
         while !is_detached {
             if has_input_ended && input.is_empty() {
                 self.streams.stdin = None;
@@ -165,7 +167,8 @@ mod tests {
         let ends = [ends.stdin, ends.stdout, ends.stderr].map(|end| File::from(end.expect("a pipe")));
         std::thread::scope(|scope| {
             let _peer = scope.spawn(|| peer(client, ends));
-            let (connection, keys) = (&mut Hijacked::for_test(ours), DetachKeys::parse(keys).expect("keys"));
+            let connection = &mut Hijacked::for_test(ours);
+            let keys = DetachKeys::parse(keys).expect("keys");
             Relay { connection, streams: &mut streams, is_multiplexed: true, keys, exited: None }.run().expect("an end")
         })
     }

@@ -72,8 +72,9 @@ pub(crate) fn plugins(_: &Service, _: &mut Request, _: &str) -> Result<Response>
 pub(crate) fn events(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
     let nanos =
         |name| Result::Ok(request.query.time(name)?.map(|time| time.as_nanosecond().try_into().unwrap_or(i64::MAX)));
-    let (since, until, filters): (Option<i64>, Option<i64>, _) =
-        (nanos("since")?, nanos("until")?, request.query.filters()?);
+    let since: Option<i64> = nanos("since")?;
+    let until: Option<i64> = nanos("until")?;
+    let filters = request.query.filters()?;
     coracle_engine::Event::check_filters(&filters)?;
     let mut events = service.engine.events(since)?;
     request.output.begin(JSON);
@@ -94,7 +95,9 @@ pub(crate) fn events(service: &Service, request: &mut Request, _: &str) -> Resul
 }
 
 pub(crate) fn disk_usage_report(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
-    let (engine, types, mut usage) = (&service.engine, request.query.all("type"), json!({"BuildCache": []}));
+    let engine = &service.engine;
+    let types = request.query.all("type");
+    let mut usage = json!({"BuildCache": []});
     let is_wanted = |kind| types.is_empty() || types.iter().any(|wanted| wanted == kind);
     if is_wanted("image") {
         let images = images::open(service)?;
@@ -114,7 +117,8 @@ pub(crate) fn disk_usage_report(service: &Service, request: &mut Request, _: &st
         let mut volumes = Vec::new();
         // The files of a volume with options are elsewhere.
         for volume in engine.volumes()?.into_iter().filter(|volume| volume.options.is_empty()) {
-            let (size, users) = (disk_usage(&engine.volume_path(&volume.name)).0, engine.volume_users(&volume.name)?);
+            let size = disk_usage(&engine.volume_path(&volume.name)).0;
+            let users = engine.volume_users(&volume.name)?;
             let mut details = engine.inspect_volume(&volume);
             details["UsageData"] = json!({"Size": size, "RefCount": users.len()});
             volumes.push(details);

@@ -77,7 +77,8 @@ impl Watches {
         let mut state = locked(&self.0);
         if state.events.is_none() {
             let events = engine.events(None)?;
-            let (changed, shared) = (events.as_fd().try_clone_to_owned()?, self.0.clone());
+            let changed = events.as_fd().try_clone_to_owned()?;
+            let shared = self.0.clone();
             spawn_request_thread("docker-api-events", move || follow(&shared, &changed))?;
             state.events = Some(events);
         }

@@ -52,7 +52,8 @@ impl Exec {
             terminal_size: session::terminal_size(),
             detached: self.detach,
         };
-        let (pid, engine_error) = (container.status.pid, coracle_engine::Error::from);
+        let pid = container.status.pid;
+        let engine_error = coracle_engine::Error::from;
         if self.detach {
             shim.exec(pid, exec, &Streams::default()).map_err(engine_error)?;
             return Ok(ExitCode::SUCCESS);

@@ -82,7 +82,8 @@ impl Import {
         if !self.change.is_empty() {
             coracle_dockerfile::apply_changes(&mut config, &self.change)?;
         }
-        let (engine, source) = (open(&self.location)?, self.source.as_str());
+        let engine = open(&self.location)?;
+        let source = self.source.as_str();
         let store = crate::images::open_store(&self.location.engine_dir(true)?)?;
         let copy = store.temporary("import");
         let mut archive = copy.create_file()?;

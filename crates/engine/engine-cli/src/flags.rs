@@ -204,7 +204,9 @@ struct SecurityFlags {
 
 impl ContainerFlags {
     pub fn into_config(self) -> Result<Config> {
-        let (mut storage, network, mut arguments) = (self.storage, self.network, self.arguments.into_iter());
+        let mut storage = self.storage;
+        let network = self.network;
+        let mut arguments = self.arguments.into_iter();
         let ports = |specs: &[String], flag: &str| -> Result<Vec<_>> {
             let parsed = specs.iter().map(|spec| values::ports(spec).with_context(|| format!("invalid {flag} {spec}")));
             Ok(parsed.collect::<Result<Vec<_>>>()?.concat())

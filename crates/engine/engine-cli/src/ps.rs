@@ -81,7 +81,8 @@ impl Ps {
     }
 
     fn row(&self, engine: &Engine, container: &Container, has_size: bool) -> Result<Value> {
-        let (config, now) = (container.config(), coracle_host::info::now_nanos());
+        let config = container.config();
+        let now = coracle_host::info::now_nanos();
         let mut command = config.arguments().join(" ");
         if !self.no_trunc && command.chars().count() > COMMAND_WIDTH_MAX {
             command = command.chars().take(COMMAND_WIDTH_MAX - 1).chain(['…']).collect();

@@ -161,7 +161,8 @@ fn spawn(
 
 /// Copies until end of file, or until `exited` is closed and nothing more is pending.
 fn copy_output(from: &OwnedFd, mut to: File, exited: Option<io::PipeReader>) -> io::Result<()> {
-    let (mut buffer, mut drained) = (vec![0; BUFFER_BYTES], 0);
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut drained = 0;
     while drained < DRAINED_BYTES_MAX {
         // The exit is polled first, so that output written before it is seen in the same call.
         let sources = exited.iter().map(|exited| exited.as_fd()).chain([from.as_fd()]);

@@ -58,7 +58,8 @@ impl Stats {
         let clears = !self.no_stream && std::io::stdout().is_terminal();
         let mut previous: Option<BTreeMap<String, (Instant, Duration)>> = None;
         loop {
-            let (mut rows, mut current) = (Vec::new(), BTreeMap::new());
+            let mut rows = Vec::new();
+            let mut current = BTreeMap::new();
             for (index, container) in self.select(&engine)?.iter().enumerate() {
                 let usage = engine.usage(container)?;
                 let earlier = previous.as_ref().and_then(|previous| previous.get(container.id()));

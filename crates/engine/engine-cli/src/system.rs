@@ -81,7 +81,8 @@ impl Info {
             Some(format) => Template::parse(format)?.render(&info)?,
             None => {
                 let lines = INFO_LINES.map(|(title, field)| format!("{title}: {{{{.{field}}}}}\n")).concat();
-                let (lines, memory) = (Template::parse(&lines)?.render(&info)?, info["MemTotal"].as_u64().unwrap_or(0));
+                let lines = Template::parse(&lines)?.render(&info)?;
+                let memory = info["MemTotal"].as_u64().unwrap_or(0);
                 format!(
                     "{lines}Total Memory: {}\nError Log: {}",
                     binary_size(memory),

@@ -145,7 +145,8 @@ impl Command {
             Self::Ls(options) => options.run(),
             Self::Move(_) => anyhow::bail!("`volume move` needs a cluster, and is not a command of the engine"),
             Self::Create { location, label, driver: _, opt, name } => {
-                let (labels, options) = (label.into_iter().collect(), opt.into_iter().collect());
+                let labels = label.into_iter().collect();
+                let options = opt.into_iter().collect();
                 let volume = Volume { name: name.unwrap_or_default(), labels, options, ..Volume::default() };
                 let volume = open(&location)?.create_volume_from(volume)?;
                 print(&format!("{}\n", volume.name)).map(|()| ExitCode::SUCCESS)

@@ -66,7 +66,8 @@ impl Engine {
 
     /// Replaces the configuration of a container by the result of [`Change::apply`].
     pub(crate) fn save_change(&self, container: &mut Container, config: Config, change: &Change) -> Result<()> {
-        let (mut record, old_name) = (container.record.clone(), container.config().name.clone());
+        let mut record = container.record.clone();
+        let old_name = container.config().name.clone();
         record.config = config;
         if matches!(change, Change::Rename(_)) {
             let _lock = self.lock()?;

@@ -82,7 +82,8 @@ impl Engine {
         let (all, filters): (Vec<_>, Vec<_>) = filters.iter().cloned().partition(|(key, _)| key == "all");
         let all = all.last().map_or(Ok(false), |(_, value)| parse::boolean(value))?;
         self.check_records()?;
-        let (mut volumes, is_unused) = (self.volumes()?, self.volume_filter("dangling", "true")?);
+        let mut volumes = self.volumes()?;
+        let is_unused = self.volume_filter("dangling", "true")?;
         // A volume with options takes no space here, and its name would come back as an empty local one.
         volumes.retain(|volume| (all || volume.is_anonymous()) && volume.options.is_empty() && is_unused(volume));
         let selected = select(volumes, &filters, &["label", "label!"], |key, value| self.volume_filter(key, value))?;
@@ -94,7 +95,8 @@ impl Engine {
 
     /// Removes the networks that match and that no container runs on. Returns their names, and 0 bytes.
     pub fn prune_networks(&self, filters: &[(String, String)]) -> Result<(Vec<String>, u64)> {
-        let (mut networks, is_unused) = (self.networks()?, self.network_filter("dangling", "true")?);
+        let mut networks = self.networks()?;
+        let is_unused = self.network_filter("dangling", "true")?;
         networks.retain(is_unused);
         let selected = select(networks, filters, &PRUNE_KEYS, |key, value| self.network_filter(key, value))?;
         prune(&selected, |network| self.remove_network(&network.id).map(|()| (network.config.name.clone(), 0)))
@@ -161,7 +163,8 @@ impl Engine {
             "label!" => Box::new(move |volume| !has_label(&volume.labels, value)),
             "driver" => Box::new(move |_| value == "local"),
             _ => {
-                let (expected, records) = (parse::boolean(value)?, self.records()?);
+                let expected = parse::boolean(value)?;
+                let records = self.records()?;
                 let used = records.iter().flat_map(|record| record.config.volume_names().map(str::to_owned));
                 let used: BTreeSet<String> = used.collect();
                 Box::new(move |volume| used.contains(&volume.name) != expected)
@@ -189,7 +192,8 @@ impl Engine {
                 Box::new(move |network| network.created_at < time)
             }
             _ => {
-                let (expected, running) = (parse::boolean(value)?, self.find_containers(false, &[])?);
+                let expected = parse::boolean(value)?;
+                let running = self.find_containers(false, &[])?;
                 let used: BTreeSet<String> = running.iter().flat_map(|it| it.config().network_names()).collect();
                 Box::new(move |network| (network.is_predefined() || used.contains(&network.config.name)) != expected)
             }
@@ -237,7 +241,8 @@ fn select<'a, T>(
 
 /// Skips what has come into use or was removed meanwhile.
 fn prune<T>(objects: &[T], remove: impl Fn(&T) -> Result<(String, u64)>) -> Result<(Vec<String>, u64)> {
-    let (mut names, mut total) = (Vec::new(), 0);
+    let mut names = Vec::new();
+    let mut total = 0;
     for object in objects {
         match remove(object) {
             Ok((name, bytes)) => {

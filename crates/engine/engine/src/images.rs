@@ -85,7 +85,8 @@ impl LocalImages {
 
     /// Returns the tags of the repository `name`, each with its image.
     pub fn tags_of(&self, name: &str) -> Result<Vec<(ImageRecord, Reference)>> {
-        let (repository, mut tags) = (Reference::parse(name)?.name(), Vec::new());
+        let repository = Reference::parse(name)?.name();
+        let mut tags = Vec::new();
         for image in self.store.list() {
             let references = image.tags.iter().filter_map(|tag| Reference::parse(tag).ok());
             tags.extend(references.filter(|tag| tag.name() == repository).map(|tag| (image.clone(), tag)));
@@ -155,7 +156,8 @@ impl LocalImages {
 
     /// Removes the images that pass all filters and that no container or pod uses. Returns the bytes freed too.
     pub fn prune(&self, filters: &[ImageFilter]) -> Result<(Vec<Removed>, u64)> {
-        let (users, mut removed) = (self.users()?, Vec::new());
+        let users = self.users()?;
+        let mut removed = Vec::new();
         for image in self.store.list() {
             let config = self.store.image_config(&image.id).unwrap_or_default();
             let name = image.tags.first().map(|tag| familiar(tag)).unwrap_or_default();

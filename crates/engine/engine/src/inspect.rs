@@ -17,7 +17,8 @@ use crate::{
 impl Engine {
     /// Describes a container, and with `size` measures its layers.
     pub fn inspect_container(&self, container: &Container, size: bool) -> Result<Value> {
-        let (config, arguments) = (container.config(), container.config().arguments());
+        let config = container.config();
+        let arguments = container.config().arguments();
         let lower: Vec<_> = self.layer_dirs(container)?.iter().rev().map(|dir| dir.display().to_string()).collect();
         let mounts: Vec<_> = config.mounts.iter().map(|mount| self::mount(self, mount)).collect();
         let layers = json!({"LowerDir": lower.join(":"), "UpperDir": container.upper_dir(), "WorkDir": container.dir.join("work")});
@@ -69,9 +70,12 @@ impl Engine {
 
     /// Describes the engine and its host.
     pub fn info(&self) -> Result<Value> {
-        let (machine, (containers, _), cgroups) = (info::machine(), self.containers()?, self.cgroups()?);
+        let machine = info::machine();
+        let (containers, _) = self.containers()?;
+        let cgroups = self.cgroups()?;
         let count = |phase| containers.iter().filter(|container| container.status.phase == phase).count();
-        let (running, paused) = (count(Phase::Running) + count(Phase::Restarting), count(Phase::Paused));
+        let running = count(Phase::Running) + count(Phase::Restarting);
+        let paused = count(Phase::Paused);
         let is_confining = coracle_selinux::setting::labels_for(&self.data_dir).is_ok_and(|labels| labels.is_some());
         let mut security_options = vec!["name=seccomp,profile=builtin", "name=cgroupns"];
         security_options.extend(is_confining.then_some("name=selinux"));
@@ -126,7 +130,8 @@ impl Container {
         let since = |time: i64| {
             coracle_format::human_duration(Duration::from_nanos((info::now_nanos() - time).try_into().unwrap_or(0)))
         };
-        let (code, since_start) = (self.status.exit_code, since(self.status.started_at));
+        let code = self.status.exit_code;
+        let since_start = since(self.status.started_at);
         match (self.status.phase, self.status.health.as_ref().map(|health| health.status)) {
             (Phase::Created, _) => "Created".to_owned(),
             (Phase::Running, None) => format!("Up {since_start}"),
@@ -216,7 +221,8 @@ fn host_config(config: &Config) -> Value {
     });
     let retries = if let RestartPolicy::OnFailure(retries) = config.restart { retries } else { 0 };
     let extra_hosts: Vec<_> = config.extra_hosts.iter().map(|(name, ip)| format!("{name}:{ip}")).collect();
-    let (binds, devices): (Vec<_>, Vec<_>) = (binds.collect(), devices.collect());
+    let binds: Vec<_> = binds.collect();
+    let devices: Vec<_> = devices.collect();
     let ulimits = config.ulimits.iter().map(|it| json!({"Name": it.name, "Soft": it.soft, "Hard": it.hard}));
     let ulimits: Vec<_> = ulimits.collect();
     let log_driver = if config.log.driver.is_empty() { "json-file" } else { &config.log.driver };

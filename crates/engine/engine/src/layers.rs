@@ -89,7 +89,8 @@ impl Engine {
     pub fn image_config(&self, container: &Container) -> Result<ImageConfig> {
         let images = self.images()?;
         let mut image = ImageConfig::clone(&images.image_config(&images.leased_image(container.id())?.id)?);
-        let (config, process) = (container.config().clone(), &mut image.config);
+        let config = container.config().clone();
+        let process = &mut image.config;
         let volumes = config.mounts.iter().filter(|mount| match &mount.source {
             MountSource::Volume { name, .. } => self.volume(name).is_ok_and(|volume| volume.is_anonymous()),
             _ => false,
@@ -107,7 +108,8 @@ impl Engine {
     /// Writes the container's files, without its mounts, as a tar archive. With a user namespace, the process must have one
     /// thread.
     pub fn export(&self, container: &Container, output: &mut dyn Write) -> Result<()> {
-        let (mut layers, upper) = (self.all_layers(container)?, container.upper_dir());
+        let mut layers = self.all_layers(container)?;
+        let upper = container.upper_dir();
         let first_host_id = container.record.first_host_id.filter(|_| upper.exists());
         let mapped = first_host_id.map(|first| with_container_ids(&upper, first)).transpose()?;
         let top = mapped.as_ref().map_or(upper, |mapped| format!("/proc/self/fd/{}/.", mapped.as_raw_fd()).into());
@@ -127,7 +129,8 @@ impl Engine {
         names: &[Reference],
     ) -> Result<ImageRecord> {
         let images = self.images()?;
-        let (mut draft, files) = (images.draft(None)?, images.temporary("import"));
+        let mut draft = images.draft(None)?;
+        let files = images.temporary("import");
         (draft.config.config, draft.config.author) = (config.config, config.author);
         if !config.architecture.is_empty() {
             draft.config.architecture = config.architecture;

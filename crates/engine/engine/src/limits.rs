@@ -31,7 +31,8 @@ impl Engine {
 
 /// Returns `resources` without the limits of skipped controllers, and the controllers that have lost any.
 pub(crate) fn enforceable(resources: &Resources, is_skipped: impl Fn(&str) -> bool) -> (Resources, Vec<&'static str>) {
-    let (mut kept, mut lost) = (resources.clone(), Vec::new());
+    let mut kept = resources.clone();
+    let mut lost = Vec::new();
     for controller in ["cpu", "cpuset", "io", "memory", "pids"].into_iter().filter(|name| is_skipped(name)) {
         let all = kept.clone();
         // The values -1 ask for no limit, which needs no controller.

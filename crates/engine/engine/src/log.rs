@@ -24,7 +24,8 @@ const SLACK_DIVISOR: u64 = 32;
 
 /// Frees the disk space of all but about the allowed end of a container's log, if it has one.
 pub(crate) fn limit(container: &Container) -> Result<()> {
-    let (path, bytes_max) = (container.log_path(), bytes_max(&container.config().log)?);
+    let path = container.log_path();
+    let bytes_max = bytes_max(&container.config().log)?;
     let Ok(metadata) = path.metadata() else { return Ok(()) };
     // A hole of whole blocks leaves no zeros to read.
     let block = metadata.blksize().max(1);

@@ -47,7 +47,10 @@ impl LogRecord {
     /// Returns `None` for a line that a full disk has cut short.
     fn parse(line: &[u8]) -> Option<Self> {
         let mut fields = line.splitn(4, |byte| *byte == b' ');
-        let (time, stream, tag, text) = (fields.next()?, fields.next()?, fields.next()?, fields.next()?);
+        let time = fields.next()?;
+        let stream = fields.next()?;
+        let tag = fields.next()?;
+        let text = fields.next()?;
         let text = if tag == b"P" { text.strip_suffix(b"\n")? } else { text };
         Some(Self {
             time: std::str::from_utf8(time).ok()?.to_owned(),
@@ -147,7 +150,8 @@ mod tests {
     #[test]
     fn a_tail_grows_only_if_it_is_followed() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (path, line) = (dir.path().join("log"), "1970-01-01T00:00:01Z stdout F a\n");
+        let path = dir.path().join("log");
+        let line = "1970-01-01T00:00:01Z stdout F a\n";
         for (follows, expected) in [(false, 1), (true, 2)] {
             std::fs::write(&path, line.repeat(2)).expect("a file");
             let selection = LogSelection { tail: Some(1), follows, ..LogSelection::default() };

@@ -141,7 +141,8 @@ impl Monitor {
             // The first error is the one to report.
             finalize(&engine, &container, false).ok();
         })?;
-        let (clients, intent) = (Vec::new(), Intent::FollowPolicy);
+        let clients = Vec::new();
+        let intent = Intent::FollowPolicy;
         Ok(Some(Self {
             engine,
             container,
@@ -161,7 +162,8 @@ impl Monitor {
     /// Runs until the container stays stopped, and replies to all clients.
     fn supervise(mut self) {
         let mut backoff = RestartDelay::default();
-        let (mut result, mut next) = (Ok(()), self.finish_run(&mut backoff));
+        let mut result = Ok(());
+        let mut next = self.finish_run(&mut backoff);
         while let Some(delay) = next.take() {
             self.container.status.phase = Phase::Restarting;
             self.report("save the status", self.engine.save_status(&self.container));
@@ -172,7 +174,8 @@ impl Monitor {
             if !self.wait_for_restart(delay) {
                 break;
             }
-            let (is_by_policy, count) = (self.intent == Intent::FollowPolicy, self.container.status.restart_count);
+            let is_by_policy = self.intent == Intent::FollowPolicy;
+            let count = self.container.status.restart_count;
             match self.restart() {
                 Ok(()) => next = self.finish_run(&mut backoff),
                 // Space may be freed, and the attempt is not the container's failure.
@@ -262,8 +265,8 @@ impl Monitor {
         let sources = clients.chain([self.listener.as_fd(), self.signals.as_fd()]).chain(check).chain(shim);
         let mut polled: Vec<_> = sources.map(|source| PollFd::from_borrowed_fd(source, PollFlags::IN)).collect();
         let deadline = self.deadline.into_iter().chain(checks.and_then(|checks| checks.due())).min();
-        let (has_check, timeout) =
-            (check.is_some(), deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())));
+        let has_check = check.is_some();
+        let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let timeout = timeout.unwrap_or(Duration::MAX).min(log::TRIM_INTERVAL);
         match poll(&mut polled, Timespec::try_from(timeout).ok().as_ref()) {
             Err(rustix::io::Errno::INTR) => return Ok(()),

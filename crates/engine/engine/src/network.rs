@@ -208,7 +208,8 @@ impl Engine {
         self.register()?;
         create_private_dir(&self.networks_dir())?;
         let _lock = lease::Pool::of_default(&self.names).lock()?;
-        let (name, others) = (&config.name, self.networks()?);
+        let name = &config.name;
+        let others = self.networks()?;
         if others.iter().any(|other| other.config.name == *name) {
             return Err(Error::Conflict(format!("network with name {name} already exists")));
         }
@@ -220,7 +221,8 @@ impl Engine {
         if others.len() >= NETWORKS_MAX + PREDEFINED.len() {
             return Err(Error::Forbidden(format!("there are {NETWORKS_MAX} networks: remove those that are not used")));
         }
-        let (id, has_own_subnet) = (new_id()?, !config.subnets.is_empty());
+        let id = new_id()?;
+        let has_own_subnet = !config.subnets.is_empty();
         let mut network = Network { id, created_at: info::now_nanos(), has_own_subnet, config, ..Network::default() };
         let file = self.network_file(&network.id);
         bridge::create(&self.names, &mut network, &others, |network| {
@@ -286,7 +288,8 @@ fn validate(config: &NetworkConfig) -> Result<()> {
 }
 
 fn validate_endpoint(endpoint: &Endpoint, network: &Network) -> Result<()> {
-    let (name, invalid) = (&network.config.name, |text: String| Err(Error::Invalid(text)));
+    let name = &network.config.name;
+    let invalid = |text: String| Err(Error::Invalid(text));
     if network.driver != NetworkDriver::Bridge {
         return invalid(format!("the network {name} cannot be connected to, or combined with another"));
     }

@@ -91,7 +91,9 @@ pub fn volume(text: &str) -> Result<Mount> {
         [source, target, options] if !source.is_empty() => (source, target, options),
         _ => return invalid("use [SOURCE:]TARGET[:OPTIONS]"),
     };
-    let (mut read_only, mut populate, mut mode) = (false, true, Propagation::Private);
+    let mut read_only = false;
+    let mut populate = true;
+    let mut mode = Propagation::Private;
     let mut relabel = None;
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match (option, propagation(option)) {
@@ -124,7 +126,10 @@ pub fn tmpfs(text: &str) -> Result<Mount> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     let mut others: Vec<String> = Vec::new();
     let (mut uid, mut gid) = (None, None);
-    let (mut size, mut mode, mut exec, mut read_only) = (None, None, false, false);
+    let mut size = None;
+    let mut mode = None;
+    let mut exec = false;
+    let mut read_only = false;
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=').unwrap_or((option, "")) {
             ("size", value) if !value.ends_with('%') => size = Some(parse_size(value).map_err(unparsable)?),

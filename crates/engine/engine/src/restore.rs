@@ -10,7 +10,8 @@ impl Engine {
     /// called at any time: a container that the user has stopped since the host booted stays stopped.
     pub fn restore(&self) -> Result<Vec<(Container, Result<()>)>> {
         let booted_at = info::now_nanos() - clock_gettime(ClockId::Boottime).tv_sec * 1_000_000_000;
-        let (boot_id, (mut containers, _)) = (info::boot_id(), self.containers()?);
+        let boot_id = info::boot_id();
+        let (mut containers, _) = self.containers()?;
         containers.retain(|Container { record, status, .. }| {
             // Earlier releases did not record the boot.
             let is_of_earlier_boot =

@@ -101,7 +101,8 @@ impl Engine {
 
     /// Returns all containers, the newest first, and an error for each that cannot be read.
     pub fn containers(&self) -> Result<(Vec<Container>, Vec<Error>)> {
-        let (mut containers, mut errors) = (Vec::new(), Vec::new());
+        let mut containers = Vec::new();
+        let mut errors = Vec::new();
         for id in self.ids()? {
             match self.load(&id) {
                 Ok(container) if container.record.step.is_some() => {}
@@ -168,7 +169,8 @@ impl Engine {
     }
 
     pub(crate) fn save_status(&self, container: &Container) -> Result<()> {
-        let (bytes, spare) = (coracle_json::to_vec(&container.status)?, self.spare_status_path(container.id()));
+        let bytes = coracle_json::to_vec(&container.status)?;
+        let spare = self.spare_status_path(container.id());
         match host_fs::replace(&container.dir.join(STATUS_FILE), &bytes, false) {
             Ok(()) => Ok(host_fs::remove_all(&spare)?),
             Err(error) => Ok(host_fs::replace(&spare, &bytes, false).map_err(|_| error)?),
@@ -245,7 +247,8 @@ impl Engine {
 
     /// Removes what an interrupted creation or removal left behind.
     fn remove_incomplete(&self, id: &str) -> Result<()> {
-        let (_lock, dir) = (self.lock()?, self.container_dir(id));
+        let _lock = self.lock()?;
+        let dir = self.container_dir(id);
         let Ok(file) = File::open(&dir) else { return Ok(()) };
         if file.try_lock().is_ok() && !dir.join(CONFIG_FILE).exists() { self.delete_files(id) } else { Ok(()) }
     }

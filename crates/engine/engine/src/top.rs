@@ -38,8 +38,11 @@ fn row(pid: i32, uptime: i64, users: &str) -> Option<String> {
     let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
     // Numbered as in proc_pid_stat(5).
     let field = |number: usize| fields.split_whitespace().nth(number - 3)?.parse::<i64>().ok();
-    let (parent, terminal, ticks) = (field(4)?, field(7)?, field(14)? + field(15)?);
-    let (age, seconds) = (uptime - field(22)? / TICKS_PER_SECOND, ticks / TICKS_PER_SECOND);
+    let parent = field(4)?;
+    let terminal = field(7)?;
+    let ticks = field(14)? + field(15)?;
+    let age = uptime - field(22)? / TICKS_PER_SECOND;
+    let seconds = ticks / TICKS_PER_SECOND;
     let started = Zoned::now().checked_sub(SignedDuration::from_secs(age)).ok()?;
     let started = started.strftime(if age < 24 * 3600 { "%H:%M" } else { "%b%d" });
     let terminal = if terminal >> 8 == PTY_MAJOR { format!("pts/{}", terminal & 0xff) } else { "?".to_owned() };
@@ -50,7 +53,8 @@ fn row(pid: i32, uptime: i64, users: &str) -> Option<String> {
         "" => format!("[{name}]"),
         arguments => arguments.to_owned(),
     };
-    let (command, percent) = (command.replace(char::is_control, " "), (ticks / age.max(1)).min(99));
+    let command = command.replace(char::is_control, " ");
+    let percent = (ticks / age.max(1)).min(99);
     let time = format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60);
     Some(format!("{user}\t{pid}\t{parent}\t{percent}\t{started}\t{terminal}\t{time}\t{command}\n"))
 }

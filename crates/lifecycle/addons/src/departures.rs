@@ -19,7 +19,8 @@ const RECORDS_MAX: usize = 1000;
 pub(crate) async fn run(admin: Client, nodes: Informer<Node>) {
     let mut changes = nodes.subscribe();
     let events = EventRecorder::new(&admin, "node-controller", "");
-    let (mut leaving, mut has_new_node) = (BTreeSet::new(), false);
+    let mut leaving = BTreeSet::new();
+    let mut has_new_node = false;
     loop {
         tokio::select! {
             batch = changes.next() => for change in batch {
@@ -68,7 +69,8 @@ fn asks_to_leave(node: &Node) -> bool {
 }
 
 async fn remove(admin: &Client, name: &str) -> Result<()> {
-    let (nodes, records) = (Api::<Node>::all(admin), Api::<ConfigMap>::namespaced(admin, RECORDS_NAMESPACE));
+    let nodes = Api::<Node>::all(admin);
+    let records = Api::<ConfigMap>::namespaced(admin, RECORDS_NAMESPACE);
     // Read before the Node, so that it is no record of a later one.
     let earlier = records.get_opt(&departure::record_name(name)).await?;
     let Some(node) = nodes.get_opt(name).await?.filter(asks_to_leave) else { return Ok(()) };
@@ -90,7 +92,8 @@ async fn prune(admin: &Client, nodes: &Informer<Node>) -> Result<()> {
     records.sort_by_key(|record| std::cmp::Reverse(record.metadata.creation_timestamp.as_ref().map(|time| time.0)));
     for (index, record) in records.iter().enumerate() {
         let field = |key: &str| record.data.as_ref().and_then(|data| data.get(key)).map_or("", String::as_str);
-        let (name, uid) = (field(departure::NAME_KEY), field(departure::UID_KEY));
+        let name = field(departure::NAME_KEY);
+        let uid = field(departure::UID_KEY);
         // The cached Node may be older than the record.
         let is_back = nodes.get("", name).is_some()
             && Api::<Node>::all(admin).get_opt(name).await?.is_some_and(|node| node.uid() != uid);
@@ -102,7 +105,8 @@ async fn prune(admin: &Client, nodes: &Informer<Node>) -> Result<()> {
 }
 
 async fn delete_unchanged<K: Object>(api: &Api<K>, object: &K) -> Result<()> {
-    let (uid, resource_version) = (Some(object.uid().to_owned()), Some(object.resource_version().to_owned()));
+    let uid = Some(object.uid().to_owned());
+    let resource_version = Some(object.resource_version().to_owned());
     let params =
         DeleteParams { preconditions: Some(Preconditions { uid, resource_version }), ..DeleteParams::default() };
     match api.delete(object.name(), &params).await {

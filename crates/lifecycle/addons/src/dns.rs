@@ -47,10 +47,13 @@ impl Endpoints {
         nodes.wait_synced().await;
         let mut changes = nodes.subscribe();
         let mut batch = changes.take();
-        let (mut desired, mut written, mut backends) = (Servers::new(), None, Backends::BuiltIn);
+        let mut desired = Servers::new();
+        let mut written = None;
+        let mut backends = Backends::BuiltIn;
         let mut is_due = true;
         let every = |period| tokio::time::interval_at(tokio::time::Instant::now() + period, period);
-        let (mut reconcile, mut resync) = (every(RECONCILE_INTERVAL), every(RESYNC_INTERVAL));
+        let mut reconcile = every(RECONCILE_INTERVAL);
+        let mut resync = every(RESYNC_INTERVAL);
         loop {
             for change in std::mem::take(&mut batch) {
                 let name = change.key.name.to_string();

@@ -56,7 +56,8 @@ pub async fn start(config: &Config, admin: &Client, scope: &Scope) -> Result<Inf
     }
     // An admission webhook may reject this until pods are running.
     if remove_disabled(&config.settings, admin).await.is_err() {
-        let (settings, admin) = (config.settings.clone(), admin.clone());
+        let settings = config.settings.clone();
+        let admin = admin.clone();
         scope.spawn_once("removal of disabled add-ons", async move {
             while let Err(error) = remove_disabled(&settings, &admin).await {
                 tracing::warn!("failed to remove the objects of a disabled add-on: {error:#}");
@@ -132,7 +133,8 @@ async fn create_if_missing(client: &Client, object: Value) -> Result<()> {
 /// Returns the collection and the name of an object.
 fn locate(client: &Client, object: &Value) -> (DynamicApi, String) {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (api_version, kind) = (text(&object["apiVersion"]), text(&object["kind"]).to_ascii_lowercase());
+    let api_version = text(&object["apiVersion"]);
+    let kind = text(&object["kind"]).to_ascii_lowercase();
     let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
     let plural = match kind.strip_suffix('y') {
         Some(stem) => format!("{stem}ies"),

@@ -27,7 +27,8 @@ pub(super) async fn create_services(admin: Client) {
 
 /// The name is the one that kube-prometheus uses on kubeadm, so that applying its manifests adds no second target.
 fn service(component: &str, label: &str, port_name: &str, port: u16) -> Value {
-    let (name, mut selector) = (format!("{component}-prometheus-discovery"), json!({}));
+    let name = format!("{component}-prometheus-discovery");
+    let mut selector = json!({});
     selector[label] = json!(component);
     json!({
         "apiVersion": "v1",

@@ -92,7 +92,8 @@ fn agent_roles() -> Vec<Value> {
 /// Returns a Role and its binding in `kube-system`. A ClusterRole would open the ConfigMaps of these names everywhere.
 fn config_map_reader(name: &str, config_maps: &[&str], verbs: &[&str], group: &str) -> [Value; 2] {
     let rule = json!({"apiGroups": [""], "resources": ["configmaps"], "resourceNames": config_maps, "verbs": verbs});
-    let (mut role, mut binding) = (cluster_role(name, vec![rule]), cluster_role_binding(name, name, group));
+    let mut role = cluster_role(name, vec![rule]);
+    let mut binding = cluster_role_binding(name, name, group);
     for (object, kind) in [(&mut role, "Role"), (&mut binding, "RoleBinding")] {
         object["kind"] = kind.into();
         object["metadata"]["namespace"] = "kube-system".into();

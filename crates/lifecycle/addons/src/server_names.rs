@@ -35,7 +35,8 @@ pub(crate) async fn all(admin: &Client, data_dir: &DataDir) -> Result<Vec<String
 
 /// Keeps this control plane's record current. Never returns.
 pub(crate) async fn publish(admin: &Client, config: &Config, nodes: &Informer<Node>) {
-    let (mut stored, mut reported) = (Value::Null, Vec::new());
+    let mut stored = Value::Null;
+    let mut reported = Vec::new();
     loop {
         let node = nodes.get("", &config.settings.node_name).filter(|_| config.node);
         let result = store(admin, config, node.as_deref(), &mut stored).await;

@@ -49,7 +49,8 @@ impl Approver {
         let serving = ListParams::default().fields(&format!("spec.signerName={SERVING_SIGNER}"));
         let requests = Informer::<CertificateSigningRequest>::start(Api::all(&self.admin), serving, stop);
         self.nodes.wait_synced().await;
-        let (mut request_changes, mut node_changes) = (requests.subscribe(), self.nodes.subscribe());
+        let mut request_changes = requests.subscribe();
+        let mut node_changes = self.nodes.subscribe();
         loop {
             let mut pending = requests.list();
             pending.retain(|request| {
@@ -71,7 +72,8 @@ impl Approver {
         if pending.is_empty() {
             return Ok(());
         }
-        let (servers, nodes) = (crate::server_names::all(&self.admin, &self.data_dir).await?, self.nodes.list());
+        let servers = crate::server_names::all(&self.admin, &self.data_dir).await?;
+        let nodes = self.nodes.list();
         let mut updates = tokio::task::JoinSet::new();
         for request in pending {
             let Ok(info) = coracle_pki::request_info(&String::from_utf8_lossy(&request.spec.request.0)) else {

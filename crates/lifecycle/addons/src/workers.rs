@@ -61,7 +61,8 @@ impl Workers {
         let _stop_informer = stop.clone().drop_guard();
         let (api, params) = coracle_join::tokens::secrets(&self.admin);
         let tokens = Informer::start(api, params, stop);
-        let (mut tokens, mut nodes) = (tokens.subscribe(), self.nodes.subscribe());
+        let mut tokens = tokens.subscribe();
+        let mut nodes = self.nodes.subscribe();
         let is_worker = |node: &Node| {
             let is_local = self.config.node && node.name() == self.config.settings.node_name;
             !is_local && node.annotation(AGENT_ANNOTATION).is_some()

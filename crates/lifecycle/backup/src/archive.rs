@@ -133,7 +133,8 @@ pub(crate) fn read(
     let mut input = BufReader::with_capacity(BUFFER_BYTES, sections(input, key)?);
     loop {
         let section: Section = coracle_json::from_slice(&wire::get_bytes(&mut input, HEADER_BYTES_MAX)?)?;
-        let (is_last, mut body) = (matches!(section, Section::End(_)), Chunks::new(&mut input));
+        let is_last = matches!(section, Section::End(_));
+        let mut body = Chunks::new(&mut input);
         visit(section, &mut body)?;
         wire::skip(&mut body)?;
         if is_last {
@@ -169,8 +170,10 @@ pub(crate) fn read_objects(body: &mut dyn Read, visit: &mut dyn FnMut(Object)) -
         let mut text = || {
             String::from_utf8(wire::get_bytes(&mut body, NAME_BYTES_MAX)?).map_err(|_| invalid("a name is not UTF-8"))
         };
-        let (collection, name) = (text()?, text()?);
-        let (revision, revision_at) = (wire::get_u64(&mut body)?, wire::get_u64(&mut body)?);
+        let collection = text()?;
+        let name = text()?;
+        let revision = wire::get_u64(&mut body)?;
+        let revision_at = wire::get_u64(&mut body)?;
         // No real offset is that high, and sums with it cannot overflow.
         let revision_at = revision_at.checked_sub(1).map(|offset| offset.min(OBJECT_BYTES_MAX as u64) as usize);
         visit(Object { collection, name, revision, revision_at, value: wire::get_bytes(&mut body, OBJECT_BYTES_MAX)? });

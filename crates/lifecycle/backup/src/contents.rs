@@ -52,7 +52,8 @@ impl Setup {
             };
             for entry in entries {
                 let entry = entry.with_context(|| format!("read {}", path.display()))?;
-                let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+                let path = entry.path();
+                let name = entry.file_name().to_string_lossy().into_owned();
                 // Hidden files are being written, or belong to an editor.
                 let Some(file) = path.metadata().ok().filter(|file| file.is_file() && !name.starts_with('.')) else {
                     continue;
@@ -221,7 +222,8 @@ fn usages<K: Ord>(scans: BTreeMap<K, Option<Scan>>) -> Result<BTreeMap<K, Usage>
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (node, release) = (printable(&self.setup.settings.node_name), printable(&self.release));
+        let node = printable(&self.setup.settings.node_name);
+        let release = printable(&self.release);
         let bytes = self.volumes.values().map(|usage| usage.bytes).sum();
         writeln!(f, "  Taken:    {:.0} on {node}, by Coracle {release}", self.created)?;
         writeln!(f, "  Objects:  {}", self.objects)?;
@@ -283,7 +285,8 @@ impl Backup {
     }
 
     fn of_directory(location: &Location, dir: &DataDir) -> Result<Self> {
-        let (setup, snapshot) = (Setup::read(dir)?, wait(Snapshot::read(dir))?);
+        let setup = Setup::read(dir)?;
+        let snapshot = wait(Snapshot::read(dir))?;
         let objects = snapshot.objects().collect::<Result<Vec<_>>>()?;
         let summary = Summary {
             created: dir.settings().metadata()?.modified()?.try_into()?,

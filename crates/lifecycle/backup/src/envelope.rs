@@ -149,7 +149,8 @@ impl Tags {
 
     /// Removes the tag, and returns whether it was right.
     fn open(&mut self, length: u32, frame: &mut Vec<u8>) -> bool {
-        let (nonce, end) = (self.next_nonce(length), frame.len() - TAG_BYTES);
+        let nonce = self.next_nonce(length);
+        let end = frame.len() - TAG_BYTES;
         let is_right = match &self.cipher {
             None => self.checksum(nonce, &frame[..end]).is_ok_and(|tag| frame[end..] == tag),
             Some(cipher) => {
@@ -241,8 +242,10 @@ impl<R: Read> Reader<R> {
                 "it was written by a newer Coracle, in format {version}; this one reads format {VERSION}: install the newer release"
             )));
         }
-        let (iterations, salt) = (wire::get_u32(&mut fields)?, wire::get(&mut fields)?);
-        let (check, sum): ([u8; 16], _) = (wire::get(&mut fields)?, wire::get(&mut fields)?);
+        let iterations = wire::get_u32(&mut fields)?;
+        let salt = wire::get(&mut fields)?;
+        let check: [u8; 16] = wire::get(&mut fields)?;
+        let sum = wire::get(&mut fields)?;
         if sum != checksum(&[&header[..HEADER_BYTES]]) || iterations > ITERATIONS_MAX {
             return Err(altered());
         }
@@ -323,7 +326,8 @@ mod tests {
     fn frames_cannot_be_moved_dropped_or_taken_from_another_file() {
         for key in [None, Some(&Key::new(b"right"))] {
             let content = vec![7; 2 * FRAME_BYTES_MAX + 1];
-            let (file, other) = (seal(&content, key), seal(&content, key));
+            let file = seal(&content, key);
+            let other = seal(&content, key);
             assert_eq!(open(&file, key), Ok(content));
             let (header, frames) = file.split_at(HEADER_BYTES + TAG_BYTES);
             let frames: Vec<&[u8]> = frames.chunks(4 + FRAME_BYTES_MAX + TAG_BYTES).collect();
@@ -339,8 +343,10 @@ mod tests {
 
     #[test]
     fn says_what_is_wrong_with_a_file_or_a_key() {
-        let (right, wrong) = (Key::new(b"right"), Key::new(b"wrong"));
-        let (plain, encrypted) = (seal(b"", None), seal(b"", Some(&right)));
+        let right = Key::new(b"right");
+        let wrong = Key::new(b"wrong");
+        let plain = seal(b"", None);
+        let encrypted = seal(b"", Some(&right));
         let newer = [&MAGIC[..], &4_u32.to_le_bytes()].concat();
         for (file, key, message) in [
             (&b"#!/bin/sh"[..], None, "it is not a Coracle backup"),

@@ -35,7 +35,8 @@ pub fn thaw_main(record: Option<&String>) -> ExitCode {
 /// Thaws the cgroups that `record` lists, if it exists, and removes it.
 fn thaw(record: &Path) -> Result<()> {
     let Ok(paths) = std::fs::read_to_string(record) else { return Ok(()) };
-    let (groups, mut result) = (Cgroups::discover()?, Ok(()));
+    let groups = Cgroups::discover()?;
+    let mut result = Ok(());
     for group in paths.lines().filter_map(|path| groups.group(path).ok()).filter(Cgroup::is_frozen) {
         result = result.and(group.freeze(false));
     }

@@ -140,7 +140,8 @@ impl NodeData {
             }
         }
         for image in self.images.list().into_iter().filter(|image| image.pinned && !image.tags.is_empty()) {
-            let (id, can_save) = (image.id.to_string(), self.images.can_save(&image));
+            let id = image.id.to_string();
+            let can_save = self.images.can_save(&image);
             survey.images.push(Image { id, tags: image.tags.into_iter().collect(), bytes: image.size, can_save });
         }
         Ok(survey)

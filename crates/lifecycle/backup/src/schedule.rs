@@ -102,7 +102,9 @@ struct Task {
 impl Task {
     /// Works on a thread that the process does not wait for when it stops.
     async fn attempt(&self, store: &Live, last: Option<LastBackup>) -> Result<(LastBackup, Result<()>)> {
-        let (snapshot, task, runtime) = (store.snapshot().await?, self.clone(), tokio::runtime::Handle::current());
+        let snapshot = store.snapshot().await?;
+        let task = self.clone();
+        let runtime = tokio::runtime::Handle::current();
         let (sender, receiver) = tokio::sync::oneshot::channel();
         coracle_tasks::spawn_request_thread("automatic backup", move || {
             let _context = runtime.enter();
@@ -121,7 +123,8 @@ impl Task {
         let series = format!("{}-{}", setup.settings.node_name, &cluster[..8]);
         let files = dir.list(&series).with_context(|| format!("list {dir}"))?;
         let mut stored = retention::by_series(files).remove(&series).unwrap_or_default();
-        let (fingerprint, newest) = (self.fingerprint(&setup, snapshot)?, stored.last().cloned());
+        let fingerprint = self.fingerprint(&setup, snapshot)?;
+        let newest = stored.last().cloned();
         let is_current = |last: &LastBackup| {
             let is_last = |it: &Stored| dir.join(&it.name).to_string() == last.location && it.bytes == last.bytes;
             last.fingerprint == fingerprint && newest.as_ref().is_some_and(is_last)
@@ -129,7 +132,8 @@ impl Task {
         let last = match last.filter(is_current) {
             Some(last) => last,
             None => {
-                let (created, number) = (Timestamp::now(), newest.map_or(1, |newest| newest.number + 1));
+                let created = Timestamp::now();
+                let number = newest.map_or(1, |newest| newest.number + 1);
                 let name = retention::name(&series, number, created);
                 let target = dir.join(&name);
                 let bytes =
@@ -146,7 +150,8 @@ impl Task {
     }
 
     fn write(&self, setup: &Setup, snapshot: &Snapshot, created: Timestamp, target: &Location) -> Result<u64> {
-        let (key, mut draft) = (self.schedule.key.as_ref(), target.create(Reserve::Everywhere)?);
+        let key = self.schedule.key.as_ref();
+        let mut draft = target.create(Reserve::Everywhere)?;
         let mut limited = Limited { out: &mut draft, left: self.schedule.bytes_max };
         let mut out = archive::Writer::new(&mut limited, key, crate::envelope::OBJECTS_ONLY_VERSION)?;
         setup.write(snapshot, created, &mut out)?;
@@ -158,7 +163,8 @@ impl Task {
     fn fingerprint(&self, setup: &Setup, snapshot: &Snapshot) -> Result<String> {
         let read = |path: &PathBuf| std::fs::read(path).with_context(|| format!("read {}", path.display()));
         let at_rest = self.encryption_config.as_ref().map(read).transpose()?.unwrap_or_default();
-        let (settings, objects) = (coracle_json::to_vec(&setup.settings)?, hash_objects(&mut snapshot.versions()));
+        let settings = coracle_json::to_vec(&setup.settings)?;
+        let objects = hash_objects(&mut snapshot.versions());
         let key = self.schedule.key.as_ref().map(Key::passphrase).unwrap_or_default();
         let files = setup.files.iter().flat_map(|file| [file.name.as_bytes(), &file.content[..]]);
         Ok(hash([&settings[..], objects.as_bytes(), &at_rest[..], key].into_iter().chain(files)))
@@ -226,7 +232,9 @@ mod tests {
         let of = |objects: &[(&str, u64, &str)]| {
             hash_objects(&mut objects.iter().map(|(collection, at, value)| (*collection, "x", *at, value.as_bytes())))
         };
-        let (a, b, lease) = (node("a", "{}", 1), node("b", "{}", 2), "coordination.k8s.io/leases");
+        let a = node("a", "{}", 1);
+        let b = node("b", "{}", 2);
+        let lease = "coordination.k8s.io/leases";
         let before = of(&[("nodes", 1, &a), ("nodes", 2, &b), ("pods", 3, ""), (lease, 4, "")]);
         assert_eq!(before, of(&[("nodes", 2, &b), ("pods", 3, ""), (lease, 5, ""), ("nodes", 6, &node("a", "{}", 6))]));
         assert_ne!(before, of(&[("nodes", 1, &a), ("nodes", 2, &b), ("pods", 5, "")]));

@@ -25,7 +25,8 @@ impl BodyReader {
 impl Read for BodyReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() {
-            let (body, limit) = (&mut self.body, self.stall_time_max);
+            let body = &mut self.body;
+            let limit = self.stall_time_max;
             match self.runtime.block_on(async move { tokio::time::timeout(limit, body.frame()).await }) {
                 Ok(Some(Ok(frame))) => self.chunk = frame.into_data().unwrap_or_default(),
                 Ok(Some(Err(error))) => return Err(io::Error::other(format!("the connection broke: {error}"))),

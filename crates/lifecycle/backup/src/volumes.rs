@@ -28,7 +28,8 @@ pub struct LocalVolume {
 impl LocalVolume {
     /// Returns `None` for any other PV.
     pub fn of(volume: &Value) -> Option<Self> {
-        let (name, spec) = (volume.name(), &volume["spec"]);
+        let name = volume.name();
+        let spec = &volume["spec"];
         let provisioner = volume.str_at(&["metadata", "annotations", "pv.kubernetes.io/provisioned-by"]);
         let dir = Path::new(spec["local"]["path"].as_str()?).file_name()?.to_str()?;
         let term = spec.pointer("/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0")?;

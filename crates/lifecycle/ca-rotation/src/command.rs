@@ -49,7 +49,8 @@ pub struct Progress {
 
 /// Returns the rotation that is under way, if there is one. Changes nothing.
 pub async fn status(data_dir: &DataDir) -> Result<Option<Progress>> {
-    let (own_name, client) = (control_plane_name(data_dir)?, connect(data_dir)?);
+    let own_name = control_plane_name(data_dir)?;
+    let client = connect(data_dir)?;
     let secret = secrets(&client).get_opt(NAME).await.context("read the state of the rotation")?;
     let record = secret.map(|secret| Record::read(&secret, data_dir)).transpose()?;
     let Some(record) = record.filter(|record| !record.is_complete) else { return Ok(None) };
@@ -106,7 +107,8 @@ impl Driver<'_> {
             |record: &Record| !record.is_complete || self.current.as_ref() == Some(&record.rotation.new_pem);
         let Some(record) = record.filter(is_current) else { return self.begin(&client, secret).await };
         self.current = Some(record.rotation.new_pem.clone());
-        let (rotation, phase) = (&record.rotation, record.rotation.phase);
+        let rotation = &record.rotation;
+        let phase = record.rotation.phase;
         if record.is_complete || phase > self.options.until {
             return Ok(Step::Done);
         }

@@ -37,7 +37,8 @@ pub async fn follow(
 ) {
     let by_name = ListParams::default().fields(&format!("metadata.name={NAME}"));
     let informer = Informer::start(secrets(&admin), by_name, stop);
-    let (mut changes, mut adopted) = (informer.subscribe(), None);
+    let mut changes = informer.subscribe();
+    let mut adopted = None;
     loop {
         changes.next().await;
         while let Some(secret) = informer.get(NAMESPACE, NAME) {

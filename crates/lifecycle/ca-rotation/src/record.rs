@@ -63,7 +63,8 @@ pub(crate) async fn write(
     is_complete: bool,
     data_dir: &DataDir,
 ) -> Result<()> {
-    let (api, exists) = (secrets(client), previous.is_some());
+    let api = secrets(client);
+    let exists = previous.is_some();
     let mut secret = previous.unwrap_or_default();
     secret.metadata.name = Some(NAME.to_owned());
     let data = secret.data.insert(BTreeMap::from([(SEALED.to_owned(), ByteString(rotation.seal(data_dir)?))]));

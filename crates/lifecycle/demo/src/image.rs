@@ -55,11 +55,14 @@ fn interpreter(binary: &Path) -> Result<Option<PathBuf>> {
     };
     ensure!(number(0, 6)?.to_le_bytes().starts_with(b"\x7fELF\x02\x01"), "not a 64-bit little-endian ELF file");
     // e_phoff, e_phentsize and e_phnum.
-    let (table, entry_size, entries) = (number(0x20, 8)?, number(0x36, 2)?, number(0x38, 2)?);
+    let table = number(0x20, 8)?;
+    let entry_size = number(0x36, 2)?;
+    let entries = number(0x38, 2)?;
     for header in (0..entries).map(|index| table + index * entry_size) {
         if number(header, 4)? == PT_INTERP {
             // p_offset and p_filesz.
-            let (offset, size) = (number(header + 0x08, 8)?, number(header + 0x20, 8)?);
+            let offset = number(header + 0x08, 8)?;
+            let size = number(header + 0x20, 8)?;
             let mut path = vec![0; usize::try_from(size.min(INTERPRETER_BYTES_MAX))?];
             file.read_exact_at(&mut path, offset)?;
             return Ok(Some(String::from_utf8(path)?.trim_end_matches('\0').into()));

@@ -44,7 +44,8 @@ pub async fn deploy(client: &Client, images: ImageStore, dns: IpAddr, domain: &s
     timings.push(("Deployment and Service applied", lap.millis()));
     wait_available(client).await?;
     timings.push(("two replicas available", lap.millis()));
-    let (server, name) = (SocketAddr::new(dns, 53), format!("demo.default.svc.{domain}"));
+    let server = SocketAddr::new(dns, 53);
+    let name = format!("demo.default.svc.{domain}");
     let response = tokio::time::timeout(STEP_TIMEOUT, call(server, &name)).await.context("call the demo")??;
     timings.push(("called through DNS and Service", lap.millis()));
     Ok(DemoResult { name, response, timings })

@@ -63,7 +63,8 @@ pub async fn remove_dead_members(admin: Client, data_dir: DataDir, stop: Cancell
 /// Removes the member `name` if it is dead and has no Node. Returns whether it is still a member.
 async fn reconcile(nodes: &Api<Node>, data_dir: &DataDir, name: &str) -> Result<bool> {
     let own = blocking(|| StackedMember::load(data_dir))?.context("this machine has no etcd member")?;
-    let (members, url) = (Members::stacked(data_dir, &own), own.client_url());
+    let members = Members::stacked(data_dir, &own);
+    let url = own.client_url();
     let listed = members.list(&url).await?;
     let Some(member) = listed.iter().find(|member| member.name == name) else { return Ok(false) };
     for delay in [Duration::ZERO, PROBE_INTERVAL] {

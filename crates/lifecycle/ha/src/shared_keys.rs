@@ -48,7 +48,8 @@ pub(crate) struct Shared {
 pub async fn upload_certificates(admin: &Client, data_dir: &DataDir, key: &CertificateKey) -> Result<()> {
     let sealed = key.seal(coracle_json::to_string(&Shared::collect(data_dir)?)?.into_bytes())?;
     let owner = create_expiring_owner(admin).await?;
-    let (rbac, metadata) = ("rbac.authorization.k8s.io", json!({"name": SECRET, "namespace": "kube-system"}));
+    let rbac = "rbac.authorization.k8s.io";
+    let metadata = json!({"name": SECRET, "namespace": "kube-system"});
     let objects = [
         json!({"apiVersion": format!("{rbac}/v1"), "kind": "Role", "metadata": metadata.clone(),
             "rules": [{"apiGroups": [""], "resources": ["secrets"], "resourceNames": [SECRET], "verbs": ["get"]}]}),
@@ -68,7 +69,8 @@ pub async fn upload_certificates(admin: &Client, data_dir: &DataDir, key: &Certi
 
 /// Creates a bootstrap token that is good for nothing. The token cleaner deletes it, and with it what it owns.
 async fn create_expiring_owner(admin: &Client) -> Result<Secret> {
-    let (token, expires) = (coracle_join::tokens::generate()?, Timestamp::now() + LIFETIME);
+    let token = coracle_join::tokens::generate()?;
+    let expires = Timestamp::now() + LIFETIME;
     let owner = json!({"apiVersion": "v1", "kind": "Secret", "type": "bootstrap.kubernetes.io/token",
         "metadata": {"name": format!("bootstrap-token-{}", token.id)},
         "stringData": {"token-id": token.id, "token-secret": token.secret, "expiration": format!("{expires:.0}"),
@@ -138,7 +140,8 @@ impl Shared {
     pub fn external_location(&self, data_dir: &DataDir) -> EtcdLocation {
         let [ca_file, cert_file, key_file] =
             EXTERNAL_FILES.map(|name| self.files.contains_key(name).then(|| data_dir.pki(name)));
-        let (servers, prefix) = (self.etcd_servers.clone(), self.etcd_prefix.clone());
+        let servers = self.etcd_servers.clone();
+        let prefix = self.etcd_prefix.clone();
         EtcdLocation { servers, prefix, ca_file, cert_file, key_file, encryption_provider_config: None }
     }
 }

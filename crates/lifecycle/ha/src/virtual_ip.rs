@@ -60,12 +60,14 @@ pub struct VirtualIp {
 impl VirtualIp {
     /// `address` is the virtual IP with the API's port. `identity` must differ between control planes.
     pub fn start(address: SocketAddr, identity: &str, client: &Client, data_dir: &DataDir, scope: &Scope) -> Self {
-        let (resign, (alive, running)) = (scope.stop.child_token(), watch::channel(()));
-        let (api, own) = (Api::namespaced(client, NAMESPACE), format!("metadata.name={LEASE}"));
+        let resign = scope.stop.child_token();
+        let (alive, running) = watch::channel(());
+        let api = Api::namespaced(client, NAMESPACE);
+        let own = format!("metadata.name={LEASE}");
         let leases = Informer::start(api.clone(), ListParams::default().fields(&own), scope.stop.clone());
         let claim = Mutex::new(Claim::new(identity));
-        let (candidate, resigned) =
-            (Candidate { address, api, leases, data_dir: data_dir.clone(), claim }, resign.clone());
+        let candidate = Candidate { address, api, leases, data_dir: data_dir.clone(), claim };
+        let resigned = resign.clone();
         Task::finite("virtual IP", async move {
             candidate.run(&resigned).await;
             drop(alive);
@@ -164,12 +166,15 @@ impl Candidate {
 
     /// Keeps the address on this machine while the claim says so. Returns only if that fails.
     async fn hold(&self) -> Result<()> {
-        let (addresses, ip) = (FloatingAddresses::new()?, self.address.ip());
+        let addresses = FloatingAddresses::new()?;
+        let ip = self.address.ip();
         loop {
             while !self.claim().holds() {
                 sleep(CHECK_INTERVAL).await;
             }
-            let (interface, mut renewals, mut renewed) = (interface(&addresses, ip).await?, 0_u64, Instant::now());
+            let interface = interface(&addresses, ip).await?;
+            let mut renewals = 0_u64;
+            let mut renewed = Instant::now();
             while self.claim().holds() {
                 if renewed.elapsed() >= LEASE_DURATION {
                     // The process was paused, and another machine may have the address by now.

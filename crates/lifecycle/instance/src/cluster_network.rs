@@ -120,7 +120,8 @@ impl ClusterNetwork {
             Some(Ok(backend)) => backend,
             None => overlay::Backend::default(),
         };
-        let (cross_subnet, cluster_cidrs) = (self.overlay.cross_subnet, self.cluster_cidrs());
+        let cross_subnet = self.overlay.cross_subnet;
+        let cluster_cidrs = self.cluster_cidrs();
         let config = overlay::Config {
             node_name: node_name.to_owned(),
             backend,

@@ -34,7 +34,8 @@ impl Endpoint {
     /// Returns `https://HOST:PORT`.
     #[must_use]
     pub fn url(&self, default_port: u16) -> String {
-        let (host, port) = (&self.host, self.port.unwrap_or(default_port));
+        let host = &self.host;
+        let port = self.port.unwrap_or(default_port);
         if host.contains(':') { format!("https://[{host}]:{port}") } else { format!("https://{host}:{port}") }
     }
 }

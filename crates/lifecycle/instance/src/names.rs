@@ -165,7 +165,8 @@ impl Names {
     pub fn describe_networks(&self) -> String {
         let cni =
             self.cni_cidrs.as_ref().map(|_| "; a CNI plugin must make the node Ready and enforce NetworkPolicies");
-        let (pods, services) = (comma_separated(&self.pod_cidrs()), comma_separated(&self.service_cidrs()));
+        let pods = comma_separated(&self.pod_cidrs());
+        let services = comma_separated(&self.service_cidrs());
         format!("pods {pods}, services {services}{}", cni.unwrap_or_default())
     }
 }

@@ -82,7 +82,8 @@ impl Reservations {
         let own = preferred.filter(|port| recorded.is_some() || !reserved(port));
         let listener = bind_first(ipv6, own.into_iter().chain(OTHER_KUBELET_PORTS.filter(|port| !reserved(port))))?;
 
-        let (kubelet_port, network_namespace) = (listener.local_addr()?.port(), network_namespace());
+        let kubelet_port = listener.local_addr()?.port();
+        let network_namespace = network_namespace();
         let current =
             Record { instance: instance.to_owned(), network_namespace, kubelet_port, standard_root, standard_logs };
         // A fallback lasts for one run: the next start tries the recorded choice again.
@@ -131,11 +132,14 @@ pub fn kubelet_dir(data_dir: &DataDir) -> PathBuf {
 }
 
 fn private_logs(data_dir: &DataDir, instance: &str) -> LogDirs {
-    let (pods, containers) = (data_dir.node().join("logs"), data_dir.node().join("container-logs"));
+    let pods = data_dir.node().join("logs");
+    let containers = data_dir.node().join("container-logs");
     if crate::names::cluster_of(data_dir).is_some() {
         // With this layout, the pods of an added node get the directory in place of `/var/log`.
-        let (root, former_pods) = (data_dir.node().join("var-log"), Some(pods));
-        let (pods, containers) = (root.join("pods"), root.join("containers"));
+        let root = data_dir.node().join("var-log");
+        let former_pods = Some(pods);
+        let pods = root.join("pods");
+        let containers = root.join("containers");
         return LogDirs { pods, containers, former_pods, owner: instance.to_owned() };
     }
     LogDirs { pods, containers, former_pods: None, owner: instance.to_owned() }

@@ -53,7 +53,8 @@ impl Scope {
 
     /// `component` returns its error. Unlike a panic, a return leaves the process fit for an orderly stop.
     fn supervise(&self, name: &'static str, mut component: Boxed<Option<String>>) {
-        let (stop, failed) = (self.stop.clone(), self.failed.clone());
+        let stop = self.stop.clone();
+        let failed = self.failed.clone();
         let task = async move {
             let slow_stop = async {
                 stop.cancelled().await;
@@ -116,7 +117,8 @@ mod tests {
         scope.shut_down().await;
         assert_eq!(*scope.failed.borrow(), None);
 
-        let (with_loop, with_component) = (Scope::default(), Scope::default());
+        let with_loop = Scope::default();
+        let with_component = Scope::default();
         with_loop.spawn("a", async {});
         with_component.run("a", async { Ok::<_, std::io::Error>(()) });
         for scope in [with_loop, with_component] {

@@ -43,7 +43,8 @@ pub fn urls(slice: &EndpointSlice) -> Vec<String> {
 pub async fn follow(client: Client, servers: Servers, data_dir: DataDir, stop: CancellationToken) {
     let (api, params) = slices(&client);
     let slices = Informer::start(api, params, stop);
-    let (mut changes, mut known) = (slices.subscribe(), remembered(&data_dir));
+    let mut changes = slices.subscribe();
+    let mut known = remembered(&data_dir);
     loop {
         changes.next().await;
         let current: Vec<String> = slices.list().iter().flat_map(|slice| urls(slice)).collect();

@@ -213,7 +213,8 @@ impl NodeCertificates {
     pub async fn rotate_client(self, client: Client) {
         let mut retry = Retry::default();
         loop {
-            let (current, now) = (self.load(Purpose::Client), Timestamp::now());
+            let current = self.load(Purpose::Client);
+            let now = Timestamp::now();
             if let Some(current) = current.as_ref().filter(|current| now < current.info.not_before) {
                 warn_limited!(
                     "the node's certificate is not yet valid: it starts at {}, and the clock shows {now:.0}. Correct the \
@@ -241,7 +242,8 @@ impl NodeCertificates {
         mut ips: watch::Receiver<Vec<IpAddr>>,
         install: impl Fn(&Issued) -> Result<()>,
     ) {
-        let (mut installed, mut retry) = (None, Retry::default());
+        let mut installed = None;
+        let mut retry = Retry::default();
         loop {
             let wanted = ips.borrow_and_update().clone();
             retry.notice(self.ca_pem());
@@ -350,7 +352,8 @@ mod tests {
 
     #[test]
     fn rotates_late_in_the_lifetime_and_ignores_foreign_files() {
-        let (now, hours) = (Timestamp::now(), SignedDuration::from_hours);
+        let now = Timestamp::now();
+        let hours = SignedDuration::from_hours;
         let (authority, ca) = Authority::create("ca", now, hours(1000)).expect("CA");
         let leaf = LeafParams {
             common_name: "system:node:a",

@@ -152,7 +152,8 @@ mod tests {
 
     #[test]
     fn rejects_skewed_clocks() {
-        let (now, minutes) = (Timestamp::now(), SignedDuration::from_mins);
+        let now = Timestamp::now();
+        let minutes = SignedDuration::from_mins;
         check_clock(now, now + minutes(3)).expect("tolerated");
         let error = check_clock(now, now + minutes(90)).expect_err("behind").to_string();
         assert!(error.contains("1h 30m behind the API server's") && error.contains("NTP"), "{error}");
@@ -162,7 +163,8 @@ mod tests {
     #[test]
     fn trusts_only_signed_and_pinned_cas() {
         let ca = || Authority::create("ca", Timestamp::now(), SignedDuration::from_hours(1)).expect("CA").1.cert_pem;
-        let (pinned, other) = (ca(), ca());
+        let pinned = ca();
+        let other = ca();
         let token = |text| BootstrapToken::parse(text).expect("token");
         let valid = token("abcdef.0123456789abcdef");
         let object = ClusterInfo::object("https://192.0.2.1:6443", &format!("{other}{pinned}"));

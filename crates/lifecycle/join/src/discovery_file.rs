@@ -64,7 +64,8 @@ mod tests {
             let file = Kubeconfig::parse(text.unwrap_or_default().into(), "file")?;
             Discovery::from_kubeconfig(file, Path::new("."), token, Duration::ZERO)
         };
-        let (server, token) = ("https://192.0.2.1:6443", BootstrapToken::parse("abcdef.0123456789abcdef")?);
+        let server = "https://192.0.2.1:6443";
+        let token = BootstrapToken::parse("abcdef.0123456789abcdef")?;
         let found = read(server, &ca.cert_pem.replace('\n', "\r\n"), Some(&token))?;
         assert_eq!(found.ca_hashes, [coracle_pki::public_key_sha256(&ca.cert_pem)?]);
         assert!(matches!(&found.ca, CaSource::File(pem) if *pem == ca.cert_pem));

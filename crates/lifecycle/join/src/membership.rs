@@ -58,7 +58,8 @@ impl Membership {
         let server = self.settings.server.clone().context("the node is not a worker")?;
         ensure!(self.certificates.load(Purpose::Client).is_some(), self.certificates.expired_message());
         let config = ClientConfig { server, ca_pem: Some(self.ca_pem.clone().into_bytes()), ..ClientConfig::default() };
-        let (fallback_servers, ca_file) = (self.servers.clone(), Some(self.certificates.ca_path()));
+        let fallback_servers = self.servers.clone();
+        let ca_file = Some(self.certificates.ca_path());
         Ok(self.certificates.client_config(ClientConfig { fallback_servers, ca_file, ..config }))
     }
 

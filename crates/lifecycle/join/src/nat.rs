@@ -47,8 +47,10 @@ impl NodeTunnels {
     /// Keeps a tunnel to each endpoint of the `kubernetes` Service. Never returns.
     pub async fn run(self, client: Client, stop: CancellationToken) {
         let (api, params) = api_servers::slices(&client);
-        let (slices, this) = (Informer::start(api, params, stop), Arc::new(self));
-        let (mut changes, mut tasks) = (slices.subscribe(), BTreeMap::new());
+        let slices = Informer::start(api, params, stop);
+        let this = Arc::new(self);
+        let mut changes = slices.subscribe();
+        let mut tasks = BTreeMap::new();
         loop {
             changes.next().await;
             let urls: Vec<String> =
@@ -63,7 +65,8 @@ impl NodeTunnels {
     }
 
     async fn keep(self: Arc<Self>, server: String) {
-        let (mut delays, warning) = (RETRY.delays(), Warning::after(SETTLED_AFTER));
+        let mut delays = RETRY.delays();
+        let warning = Warning::after(SETTLED_AFTER);
         loop {
             let error = match self.open(&server).await {
                 Ok(transport) => {

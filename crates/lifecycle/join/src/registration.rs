@@ -74,7 +74,8 @@ pub async fn register(
     ips: &[IpAddr],
     kubelet_port: u16,
 ) -> Result<Node> {
-    let (api, name) = (Api::<Node>::all(client), &settings.node_name);
+    let api = Api::<Node>::all(client);
+    let name = &settings.node_name;
     let internal = ips.iter().map(|ip| json!({"type": "InternalIP", "address": ip.to_string()}));
     let external = options.external_ips.iter().map(|ip| json!({"type": "ExternalIP", "address": ip.to_string()}));
     let addresses: Vec<_> = internal.chain(external).chain([json!({"type": "Hostname", "address": name})]).collect();
@@ -116,10 +117,12 @@ pub async fn wait_for_pod_cidrs(
     mut node: Node,
     network: &ClusterNetwork,
 ) -> Result<(IpNet, Option<IpNet>)> {
-    let (api, cluster_cidr) = (Api::<Node>::all(client), network.cluster_cidr);
+    let api = Api::<Node>::all(client);
+    let cluster_cidr = network.cluster_cidr;
     let remedy =
         "delete nodes that are gone with `kubectl delete node`, or create the cluster with a larger --pod-network-cidr";
-    let (started, mut interval) = (Instant::now(), POLL_INTERVAL_MIN);
+    let started = Instant::now();
+    let mut interval = POLL_INTERVAL_MIN;
     loop {
         let secondary = network.secondary.map(|(pods, _)| pod_cidr_of(&node, pods.addr()));
         if let Some(cidr) = pod_cidr_of(&node, cluster_cidr.addr()).filter(|_| secondary != Some(None)) {

@@ -96,7 +96,8 @@ pub async fn delete(admin: &Client, token: &str) -> Result<()> {
 /// Returns the command with which a machine joins the cluster.
 pub async fn join_command(admin: &Client, token: &BootstrapToken) -> Result<String> {
     let info = ClusterInfo::fetch(admin).await?;
-    let (endpoint, hash) = (info.server.trim_start_matches("https://"), coracle_pki::public_key_sha256(&info.ca_pem)?);
+    let endpoint = info.server.trim_start_matches("https://");
+    let hash = coracle_pki::public_key_sha256(&info.ca_pem)?;
     // Brackets are a pattern to the shell.
     let endpoint = if endpoint.starts_with('[') { format!("'{endpoint}'") } else { endpoint.to_owned() };
     Ok(format!("coracle join {endpoint} --token {token} --discovery-token-ca-cert-hash sha256:{hash}"))
@@ -128,7 +129,8 @@ mod tests {
             let data = fields.iter().map(|(key, value)| ((*key).to_owned(), ByteString(value.as_bytes().to_vec())));
             parse(&Secret { data: Some(data.collect()), ..Secret::default() }).map(|info| info.expires)
         };
-        let (id, secret) = (("token-id", "abcdef"), ("token-secret", "0123456789abcdef"));
+        let id = ("token-id", "abcdef");
+        let secret = ("token-secret", "0123456789abcdef");
         assert_eq!(parsed(&[id]), None);
         assert_eq!(parsed(&[id, secret]), Some(None));
         assert_eq!(

@@ -52,7 +52,8 @@ pub async fn create(data_dir: &DataDir, request: &Request<'_>) -> Result<UserKub
     let root = data_dir.root();
     ensure!(settings.server.is_none(), "{} belongs to a worker: run this on the control plane", root.display());
     let admin = Kubeconfig::load(&data_dir.admin_kubeconfig())?.client_config(None, root)?;
-    let (local, has_custom_certificate) = (Endpoint::parse(&admin.server)?, admin.tls_server_name.is_some());
+    let local = Endpoint::parse(&admin.server)?;
+    let has_custom_certificate = admin.tls_server_name.is_some();
     let listen = settings.listen.replace("localhost", "127.0.0.1").parse::<std::net::SocketAddr>();
     let is_local_only = listen.is_ok_and(|address| address.ip().is_loopback());
     let server = match request.server {

@@ -75,7 +75,8 @@ fn socket_path(instance: &str) -> PathBuf {
 
 /// Sends a request to the cluster that runs from `data_dir`, and returns the nodes that it concerns.
 pub async fn call(data_dir: &DataDir, request: &Request) -> Result<Vec<NodeRow>> {
-    let (settings, root) = (coracle_bootstrap::load_settings(data_dir)?, data_dir.root().display());
+    let settings = coracle_bootstrap::load_settings(data_dir)?;
+    let root = data_dir.root().display();
     if settings.init.is_some() || settings.server.is_some() {
         bail!(
             "a cluster of `coracle init` has no local nodes: to add a machine, run `coracle token create --print-join-command` on the control plane"

@@ -43,7 +43,8 @@ pub fn start(netns: &Path, resolv_conf: &Path) -> JoinSet<()> {
 fn bind(netns: &Path, address: SocketAddr) -> Result<(UdpSocket, TcpListener)> {
     let bind = || (std::net::UdpSocket::bind(address), std::net::TcpListener::bind(address));
     let (udp, tcp) = coracle_host::netns::run_in(netns, bind)?;
-    let (udp, tcp) = (udp?, tcp?);
+    let udp = udp?;
+    let tcp = tcp?;
     udp.set_nonblocking(true)?;
     tcp.set_nonblocking(true)?;
     Ok((UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?))

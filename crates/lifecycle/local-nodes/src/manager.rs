@@ -63,7 +63,8 @@ impl LocalNodes {
         for (node, _) in &nodes {
             starts.push(self.launch(node, &mut agents).await);
         }
-        let (mut steps, mut failure) = (Vec::new(), None);
+        let mut steps = Vec::new();
+        let mut failure = None;
         for ((node, is_new), started) in nodes.iter().zip(starts) {
             match wait_started(node, started).await {
                 Ok(()) => steps.push(Step::done("local node", format!("{} at {}", node.name, node.address))),

@@ -98,7 +98,8 @@ impl AgentProcess {
         // That of a killed cluster may still be stopping.
         crate::power::kill_agent(&self.node.data_dir).await?;
         // A node that has joined needs the token only for a new server address or an expired certificate.
-        let (token, description) = (tokens::generate()?, format!("Created for local node {}", self.node.name));
+        let token = tokens::generate()?;
+        let description = format!("Created for local node {}", self.node.name);
         match stop.run_until_cancelled(tokens::create(admin, &token, TOKEN_TTL, &description)).await {
             Some(created) => created?,
             None => return Ok(()),
@@ -131,7 +132,8 @@ impl AgentProcess {
             }
             return Ok(());
         };
-        let (status, message) = (status?, tokio::time::timeout(STOP_TIMEOUT, log).await);
+        let status = status?;
+        let message = tokio::time::timeout(STOP_TIMEOUT, log).await;
         match message {
             Ok(Ok(Some(message))) => bail!(message),
             _ => bail!("the process ended ({status})"),
@@ -142,7 +144,8 @@ impl AgentProcess {
         let Launcher { server, ca_file, flags, .. } = &*self.launcher;
         let ca_hash =
             coracle_pki::public_key_sha256(&tokio::fs::read_to_string(ca_file).await.context("read the CA")?)?;
-        let (NodeDir { name, data_dir, .. }, ips) = (&self.node, coracle_instance::names::comma_separated(&self.ips));
+        let NodeDir { name, data_dir, .. } = &self.node;
+        let ips = coracle_instance::names::comma_separated(&self.ips);
         // The file on disk may already be another release.
         let mut command = std::process::Command::new("/proc/self/exe");
         command.arg0("coracle").arg(COMMAND).arg(&self.netns).arg(name);
@@ -160,7 +163,8 @@ impl AgentProcess {
 
 /// Copies the agent's log to standard error. Returns the last error message of the command itself.
 async fn relay_log(name: String, stderr: ChildStderr) -> Option<String> {
-    let (mut lines, mut error) = (BufReader::new(stderr).split(b'\n'), None);
+    let mut lines = BufReader::new(stderr).split(b'\n');
+    let mut error = None;
     while let Ok(Some(line)) = lines.next_segment().await {
         let line = String::from_utf8_lossy(&line);
         if let Some(message) = line.strip_prefix(ERROR_PREFIX) {

@@ -41,7 +41,8 @@ impl Switch {
     /// the host's firewall.
     pub async fn start(data_dir: &DataDir, settings: &ClusterSettings, open: &OpenToPods) -> Result<Option<Self>> {
         let Some(cidr) = cidr_of(settings) else { return Ok(None) };
-        let (instance, gateway) = (&settings.instance, gateway_of(&cidr)?);
+        let instance = &settings.instance;
+        let gateway = gateway_of(&cidr)?;
         let cluster_cidrs = ClusterNetwork::of(settings)?.cluster_cidrs();
         let pods = [cluster_cidrs.clone(), coracle_instance::Names::of(settings)?.pod_cidrs()].concat();
         let pod_cidrs = [cidr].into_iter().chain(ipv6_cidr(cidr, &cluster_cidrs)).collect();
@@ -225,7 +226,9 @@ mod tests {
 
     #[test]
     fn the_bridge_has_ipv6_only_if_the_cluster_has() -> Result<()> {
-        let (bridge, ipv4, ipv6) = ("10.243.2.0/24".parse()?, "10.202.0.0/16".parse()?, "fd00:10:244::/48".parse()?);
+        let bridge = "10.243.2.0/24".parse()?;
+        let ipv4 = "10.202.0.0/16".parse()?;
+        let ipv6 = "fd00:10:244::/48".parse()?;
         assert_eq!(ipv6_cidr(bridge, &[ipv4]), None);
         assert_eq!(ipv6_cidr(bridge, &[ipv4, ipv6]), Some("fd00:10:243:2::/64".parse()?));
         assert_eq!(to_ipv6("10.243.2.17".parse()?).to_string(), "fd00:10:243:2::11");
@@ -235,7 +238,8 @@ mod tests {
     #[test]
     fn the_bridge_has_a_valid_name_of_its_own() {
         for instance in ["coracle", "coracle-01234567"] {
-            let (nodes, pods) = (network_config(instance), HostNames::of(instance).network_config());
+            let nodes = network_config(instance);
+            let pods = HostNames::of(instance).network_config();
             assert!(nodes.bridge.len() <= 15 && nodes.bridge != pods.bridge && nodes.table != pods.table, "{instance}");
         }
     }

@@ -142,7 +142,8 @@ impl Trace {
 
     /// Corrects the result in a line by what listens at its address.
     fn conclude(&mut self, line: usize, address: SocketAddr, listener: Listener) {
-        let (later, port) = (self.lines.split_off(line + 1), address.port());
+        let later = self.lines.split_off(line + 1);
+        let port = address.port();
         self.lines.pop();
         match listener {
             Listener::Listening => self.step("Result", "delivered"),
@@ -196,7 +197,8 @@ impl Tracer<'_> {
         let labels = self.node(&name).and_then(|node| node.metadata.labels.as_ref());
         let zone = labels.and_then(|labels| labels.get("topology.kubernetes.io/zone").cloned());
         let node = coracle_plan_network::Node { name, zone, pod_cidrs: Vec::new() };
-        let (mode, family) = (Mode::Nftables, Family::of(to.ip()));
+        let mode = Mode::Nftables;
+        let family = Family::of(to.ip());
         let mut planner =
             Planner::new(Settings { mode, family, node, service_cidrs: Vec::new(), host_sockets: Vec::new() });
         for service in &self.services {

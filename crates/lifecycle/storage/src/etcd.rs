@@ -103,7 +103,8 @@ pub async fn start(
         move_in(config, &member).await?;
     }
     let (servers, other_servers) = watch::channel(member.others.clone());
-    let (data_dir, address) = (data_dir.clone(), storage.address.subscribe());
+    let data_dir = data_dir.clone();
+    let address = storage.address.subscribe();
     scope.spawn("etcd maintenance", Maintenance { data_dir, member, process: process.clone(), address, servers }.run());
     // A machine that is no member must not go on as a control plane: the others may have recovered without it.
     let stop = scope.stop.clone();
@@ -236,7 +237,8 @@ async fn move_in(config: &Config<'_>, member: &StackedMember) -> Result<()> {
 /// Waits until the member votes and has a leader, and promotes it if it is a learner. Fails only if etcd exits: after a
 /// power failure, the other machines may take any time to come back.
 async fn wait_until_voting(data_dir: &DataDir, process: &Process, member: &StackedMember) -> Result<()> {
-    let (members, mut warned) = (Members::stacked(data_dir, member), Instant::now());
+    let members = Members::stacked(data_dir, member);
+    let mut warned = Instant::now();
     let voting = async {
         loop {
             let reason = match members.status(&member.client_url()).await {

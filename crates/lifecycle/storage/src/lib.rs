@@ -139,7 +139,8 @@ pub async fn open(
     opened: &Arc<Opened>,
     scope: &Scope,
 ) -> Result<Arc<dyn Store>> {
-    let (storage, data_dir) = (config.storage, config.data_dir);
+    let storage = config.storage;
+    let data_dir = config.data_dir;
     let Some(mut location) = storage.location(data_dir)? else {
         ensure!(storage.compaction_interval.is_none(), "--etcd-compaction-interval needs etcd: omit the flag");
         return open_embedded(config, encryption, opened, scope).await;
@@ -178,7 +179,8 @@ async fn open_embedded(
         must_exist: config.must_exist,
         accept_data_loss: config.accept_data_loss,
     };
-    let (data_dir, opened) = (config.data_dir.store(), opened.clone());
+    let data_dir = config.data_dir.store();
+    let opened = opened.clone();
     // Tracked, because an aborted start must wait for it before cleaning the data directory.
     let opening = scope.tasks.spawn_blocking(move || {
         let store = Arc::new(Embedded::open(&data_dir, options)?);
@@ -392,7 +394,8 @@ mod tests {
     #[tokio::test]
     async fn etcd_does_not_silently_replace_an_embedded_store() -> Result<()> {
         let dir = tempfile::tempdir()?;
-        let (data_dir, settings) = (DataDir::new(dir.path()), ClusterSettings::default());
+        let data_dir = DataDir::new(dir.path());
+        let settings = ClusterSettings::default();
         let refusal = |storage: &StorageOptions, accept_data_loss| {
             check(&data_dir, &settings, storage, accept_data_loss)
                 .err()

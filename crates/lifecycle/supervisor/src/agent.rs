@@ -219,7 +219,8 @@ impl Agent {
         if let Err(error) = images.save_registries() {
             tracing::warn!(%error, "failed to save the registry settings for image commands");
         }
-        let (node_name, client) = (&config.settings.node_name, clients.client(Identity::Agent, "coracle-network"));
+        let node_name = &config.settings.node_name;
+        let client = clients.client(Identity::Agent, "coracle-network");
         let pods_outside = watch::Sender::new(false);
         let pod_network: Arc<dyn coracle_cri::PodNetwork> = if let Some(cluster_cidrs) = &names.cni_cidrs {
             network_policy::hand_over(&names.host).await?;
@@ -240,7 +241,9 @@ impl Agent {
             None => pod_network,
         };
         let pod_network = cni_chain::after(pod_network, config, names)?;
-        let (options, data_dir, shim) = (&config.options.runtime, &config.data_dir, config.options.shim.as_path());
+        let options = &config.options.runtime;
+        let data_dir = &config.data_dir;
+        let shim = config.options.shim.as_path();
         let setup = RuntimeSetup { options, data_dir, shim, names: &names.host, images, network: pod_network.clone() };
         let runtime = NodeRuntime::start(setup, scope).await?;
         runtime.serve(&cri::socket_path(&names.host), scope)?;
@@ -271,7 +274,8 @@ impl Agent {
             let servers = coracle_instance::names::comma_separated(&cluster_dns(config, names));
             return Ok(Step::done("DNS", format!("disabled; pods ask {servers} for {domain}")));
         }
-        let (server, name) = (SocketAddr::new(names.gateway, DNS_PORT), format!("kubernetes.default.svc.{domain}"));
+        let server = SocketAddr::new(names.gateway, DNS_PORT);
+        let name = format!("kubernetes.default.svc.{domain}");
         let resolves = async {
             while let Err(error) = coracle_instance::dns_probe::resolve(server, &name).await {
                 tracing::warn!("waiting for cluster DNS: {error:#}");
@@ -294,7 +298,8 @@ async fn remove_disabled(config: &AgentConfig, names: &Names) -> Result<()> {
         if config.options.proxy_backend.mode != coracle_proxy::Mode::default() {
             tracing::warn!("--proxy-mode has no effect: the cluster runs with --disable proxy");
         }
-        let (proxy, kernel) = (proxy_config(&config.settings.node_name, names), Kernel::new().context("open netlink")?);
+        let proxy = proxy_config(&config.settings.node_name, names);
+        let kernel = Kernel::new().context("open netlink")?;
         coracle_proxy::reset(&proxy, &kernel).await.context("remove the Service rules")?;
     }
     Ok(())

@@ -175,7 +175,8 @@ impl ControlPlane {
         let Some(init) = &config.settings.init else { return };
         let admin = self.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
         if self.store.is_shared() {
-            let (data_dir, stop) = (config.data_dir.clone(), scope.stop.clone());
+            let data_dir = config.data_dir.clone();
+            let stop = scope.stop.clone();
             scope.spawn(
                 "API server list",
                 coracle_join::api_servers::follow(admin.clone(), Default::default(), data_dir, stop),
@@ -207,7 +208,8 @@ impl ControlPlane {
     }
 
     fn serve(&self, listener: TcpListener, scope: &ProcessScope) {
-        let (server, stop) = (self.server.clone(), scope.stop.clone());
+        let server = self.server.clone();
+        let stop = scope.stop.clone();
         scope.run("API server", async move {
             // The server is already stopped by then, unless the start was aborted.
             let stopped = async {
@@ -254,10 +256,12 @@ impl ControlPlane {
             settings: config.parts.controller_settings.clone(),
             ..Default::default()
         };
-        let (server, manager) = (self.server.clone(), self.client(manager, "kube-controller-manager"));
+        let server = self.server.clone();
+        let manager = self.client(manager, "kube-controller-manager");
         let election = election(config, &*self.store, "kube-controller-manager");
         let controllers = leader::run(election, manager.clone(), scope.stop.clone(), move |term| {
-            let (server, fence) = (server.clone(), term.clone());
+            let server = server.clone();
+            let fence = term.clone();
             let account = move |name: &str| {
                 Client::new(Arc::new(server.in_process(system_account(name))), "kube-controller-manager").until(&fence)
             };
@@ -270,7 +274,8 @@ impl ControlPlane {
 
     fn start_scheduler(&self, config: &Config, scope: &ProcessScope) {
         let scheduler = UserInfo::authenticated("system:kube-scheduler", &[]);
-        let (client, settings) = (self.client(scheduler, "kube-scheduler"), config.scheduler.clone());
+        let client = self.client(scheduler, "kube-scheduler");
+        let settings = config.scheduler.clone();
         let scheduler = leader::run(
             election(config, &*self.store, "kube-scheduler"),
             client.clone(),

@@ -54,8 +54,8 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
     let AgentContext { config, names, host, clients, scope, .. } = *context;
-    let ((model_sender, models), (mut unbound, unbound_receiver)) =
-        (watch::channel(None), watch::channel(BTreeMap::new()));
+    let (model_sender, models) = watch::channel(None);
+    let (mut unbound, unbound_receiver) = watch::channel(BTreeMap::new());
     let node_name = config.settings.node_name.clone();
     let kept_directory = Some(config.data_dir.node().join("last-valid-certificates"));
     let agent_config = agent::Config { node_name, unreachable_nodes: host.network.unreachable_nodes(), kept_directory };
@@ -73,7 +73,9 @@ pub(crate) fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
         scope.spawn("Ingress ports", forward_from_localhost(publisher, models.clone(), published.private_ports()));
         unbound = of_proxy;
     }
-    let (server, network, tasks) = (proxy::server(&names.host), host.network.clone(), scope.tasks.clone());
+    let server = proxy::server(&names.host);
+    let network = host.network.clone();
+    let tasks = scope.tasks.clone();
     let supervisor = proxy::Supervisor { config: proxy_config(context)?, server, models, unbound, network, tasks };
     scope.spawn("Ingress proxy", supervisor.run());
     Ok(())
@@ -191,7 +193,8 @@ pub(crate) fn start_controller(config: &crate::Config, admin: &Client, nodes: &I
     let enabled = config.parts.ingress;
     let acme = config.parts.acme.clone();
     let relay = relay(config);
-    let (client, nodes) = (admin.with_user_agent("coracle-ingress"), nodes.clone());
+    let client = admin.with_user_agent("coracle-ingress");
+    let nodes = nodes.clone();
     scope.spawn("Ingress controller", async move {
         while let Err(error) =
             if enabled { control_plane::enable(&client).await } else { control_plane::disable(&client).await }

@@ -65,7 +65,9 @@ pub(crate) fn start_controller(
     nodes: &Informer<Node>,
     scope: &Scope,
 ) {
-    let (client, nodes, stop) = (admin.with_user_agent(NAME), nodes.clone(), scope.stop.clone());
+    let client = admin.with_user_agent(NAME);
+    let nodes = nodes.clone();
+    let stop = scope.stop.clone();
     let host = shared_host::Host::of(config);
     match config.parts.load_balancer.clone() {
         LoadBalancer::External => {}
@@ -80,7 +82,8 @@ pub(crate) fn start_controller(
                 return Ok(());
             }
             let terms = crate::control_plane::leader::run(election, client.clone(), stop, move |term| {
-                let (client, nodes) = (client.until(&term), nodes.clone());
+                let client = client.until(&term);
+                let nodes = nodes.clone();
                 let mut provider = provider::load_balancers(ranges.clone());
                 if ranges.is_empty() && coracle_rootless::is_inside() {
                     provider = Box::new(localhost::OnLocalhost(provider));
@@ -105,7 +108,8 @@ pub(crate) fn start_node(
     scope: &ProcessScope,
 ) {
     let advertise = |network: Arc<Network>| -> Advertise { Box::new(move |addresses| network.advertise(addresses)) };
-    let (leaving, process_leaving) = (scope.stop.child_token(), scope.leaving.clone());
+    let leaving = scope.stop.child_token();
+    let process_leaving = scope.leaving.clone();
     let config = node::Config {
         leaving: leaving.clone(),
         node_name: overlay.node_name.clone(),
@@ -113,7 +117,8 @@ pub(crate) fn start_node(
         state: coracle_instance::configs::load_balancer_state(names),
         advertise: network.filter(|_| overlay.backend.uses_bgp()).map(advertise),
     };
-    let (node, stop) = (node::run(config, client.with_user_agent(NAME)), scope.stop.clone());
+    let node = node::run(config, client.with_user_agent(NAME));
+    let stop = scope.stop.clone();
     scope.run("load balancer ports", async move {
         tokio::join!(node, async {
             stop.run_until_cancelled(process_leaving.cancelled()).await;

@@ -120,7 +120,8 @@ impl Server {
 }
 
 async fn accept(listener: TcpListener, handler: Arc<Handler>) {
-    let (mut acceptor, mut client_cas) = (None, handler.server.client_ca_pem.clone());
+    let mut acceptor = None;
+    let mut client_cas = handler.server.client_ca_pem.clone();
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(slot) = slots.clone().acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
@@ -149,7 +150,9 @@ async fn serve_connection(stream: TcpStream, acceptor: TlsAcceptor, handler: Arc
     let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let peer = leaf.map(|der| CertificateInfo::from_der(der)).transpose()?;
     let respond = move |request: Request<hyper::body::Incoming>| {
-        let (handler, peer, request) = (handler.clone(), peer.clone(), request.map(drop));
+        let handler = handler.clone();
+        let peer = peer.clone();
+        let request = request.map(drop);
         async move { handler.respond(&request, peer).await }
     };
     let mut builder = hyper::server::conn::http1::Builder::new();

@@ -112,7 +112,8 @@ impl Worker {
         let ipv6 = ips.iter().chain(&options.node.ips).any(IpAddr::is_ipv6);
         let reservations = Reservations::acquire(data_dir, &member.settings.instance, ipv6).await?;
         let reservations = reservations.listen_on(options.kubelet_addresses.ip, options.kubelet_addresses.port)?;
-        let (mut steps, socket) = (Vec::new(), reservations.kubelet_listener.local_addr()?);
+        let mut steps = Vec::new();
+        let socket = reservations.kubelet_listener.local_addr()?;
         if is_online {
             register(config, &mut member, &client, &ips, socket.port()).await?;
             steps.push(Step::done("API server", member.settings.server.clone().unwrap_or_default()));
@@ -140,7 +141,8 @@ impl Worker {
         let agent = Agent::start(&agent_config, &names, &host, tls, &clients, &scope).await?;
         steps.extend(host.steps(&agent_config)?);
 
-        let (addresses, kubelet) = (watch::Sender::new(options.node.with_external_ips(&ips)), agent.kubelet.updater());
+        let addresses = watch::Sender::new(options.node.with_external_ips(&ips));
+        let kubelet = agent.kubelet.updater();
         let installed = start_rotation(&member, &client, data_dir, addresses.subscribe(), kubelet.clone(), &scope);
         if member.settings.behind_nat {
             steps.push(nat::start_tunnels(&member, &client, socket, addresses.subscribe(), &scope)?);
@@ -261,13 +263,15 @@ async fn register(
     ips: &[IpAddr],
     port: u16,
 ) -> Result<()> {
-    let (data_dir, settings) = (&config.data_dir, &mut member.settings);
+    let data_dir = &config.data_dir;
+    let settings = &mut member.settings;
     let node = registration::register(client, settings, &config.agent.node, ips, port).await?;
     settings.node_uid = Some(node.uid().to_owned());
     coracle_bootstrap::save_settings(data_dir, settings)?;
     registration::check_external_ips(&node, &config.agent.node)?;
     let (pod_cidr, second) = registration::wait_for_pod_cidrs(client, node, &ClusterNetwork::of(settings)?).await?;
-    let (pod_cidr, second) = (pod_cidr.to_string(), second.map(|cidr| cidr.to_string()).unwrap_or_default());
+    let pod_cidr = pod_cidr.to_string();
+    let second = second.map(|cidr| cidr.to_string()).unwrap_or_default();
     let previous = settings.secondary.as_mut().map(|other| std::mem::replace(&mut other.pod_cidr, second.clone()));
     let second_changed = previous.is_some_and(|previous| !previous.is_empty() && previous != second);
     if settings.begun && (settings.pod_cidr != pod_cidr || second_changed) {
@@ -292,7 +296,8 @@ fn start_rotation(
     kubelet: Updater,
     scope: &ProcessScope,
 ) -> watch::Receiver<(String, String)> {
-    let (certificates, data_dir) = (member.certificates.clone(), data_dir.clone());
+    let certificates = member.certificates.clone();
+    let data_dir = data_dir.clone();
     let (installed, receiver) = watch::channel(Default::default());
     let install = move |issued: &coracle_pki::Issued| {
         let member = Membership::load(&data_dir)?;

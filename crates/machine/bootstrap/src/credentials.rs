@@ -113,7 +113,8 @@ pub fn issue_user(
     valid_for: SignedDuration,
 ) -> Result<(Issued, String)> {
     let ca = read_pair(data_dir, "ca")?.ok_or_else(|| Error::NoCluster(data_dir.root().to_owned()))?;
-    let (authority, now) = (load_authority(data_dir, &ca)?, Timestamp::now());
+    let authority = load_authority(data_dir, &ca)?;
+    let now = Timestamp::now();
     let valid_for = valid_for.min(certificate_info(&ca.cert_pem)?.not_after.duration_since(now));
     Ok((authority.issue_rsa(&LeafParams { organizations: groups, valid_for, ..client(user) }, now)?, ca.cert_pem))
 }
@@ -406,7 +407,8 @@ mod tests {
         let data_dir = DataDir::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
         let prepared = || prepare(&data_dir, "n1", &[], &[], now, false).expect("credentials");
-        let (first, second) = (prepared(), prepared());
+        let first = prepared();
+        let second = prepared();
         assert_eq!(first.front_proxy_client, second.front_proxy_client);
         assert_ne!(first.front_proxy_ca_cert_pem, first.ca_cert_pem);
         std::fs::remove_file(data_dir.pki("front-proxy-ca.key")).expect("remove");

@@ -23,7 +23,8 @@ const SETTINGS: &str = "cluster.json";
 /// Returns whether a process is exiting or has a pending SIGKILL.
 fn is_exiting(pid: &str) -> bool {
     let read = |file: &str| std::fs::read_to_string(Path::new("/proc").join(pid).join(file)).unwrap_or_default();
-    let (stat, status) = (read("stat"), read("status"));
+    let stat = read("stat");
+    let status = read("status");
     // The command name may contain parentheses, so the fields start after the last one.
     let mut fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     let state = fields.next().unwrap_or("X");

@@ -52,7 +52,8 @@ impl EtcdLocation {
 
 /// Moves the embedded store's files where no version of Coracle opens them, and returns that directory.
 pub fn retire_embedded_store(data_dir: &DataDir) -> Result<PathBuf> {
-    let (store, moved) = (data_dir.store(), data_dir.store().join(MOVED));
+    let store = data_dir.store();
+    let moved = data_dir.store().join(MOVED);
     create_dir(&moved)?;
     for entry in std::fs::read_dir(&store).map_err(failed("read", &store))? {
         let name = entry.map_err(failed("read", &store))?.file_name();

@@ -102,7 +102,8 @@ pub fn merge_kubeconfig(path: &Path, access: &KubeconfigContext<'_>) -> Result<K
 
 /// Like [`merge_kubeconfig`], with the options of `target`.
 pub fn merge_kubeconfig_into(target: &KubeconfigTarget, access: &KubeconfigContext<'_>) -> Result<KubeconfigRecord> {
-    let (path, owner) = (target.path.as_path(), target.owner);
+    let path = target.path.as_path();
+    let owner = target.owner;
     let found = as_owner(owner, path, load)?;
     let made = found.is_none();
     let mut config = found.unwrap_or_default();
@@ -440,7 +441,8 @@ users: [{name: coracle, user: {token: mine}}]
 contexts: [{name: coracle, context: {cluster: coracle, user: coracle}}, {name: both, context: {cluster: coracle, user: me}}]
 ";
         std::fs::write(&path, foreign).expect("written");
-        let (own, other) = (Path::new("/own"), Path::new("/other"));
+        let own = Path::new("/own");
+        let other = Path::new("/other");
         let merged = merge_kubeconfig(&path, &access("coracle", own)).expect("merged");
         assert_eq!((merged.former_context.as_str(), merged.set_aside.as_str()), ("coracle-1", "coracle-1"));
         let config = Kubeconfig::load(&path).expect("kubeconfig");
@@ -550,7 +552,8 @@ contexts: [{name: coracle, context: {cluster: coracle, user: coracle}}, {name: b
     #[test]
     fn does_not_overwrite_a_file_of_another_kind() {
         let temporary = tempfile::tempdir().expect("directory");
-        let (path, access) = (temporary.path().join("file"), access("a", Path::new("/data")));
+        let path = temporary.path().join("file");
+        let access = access("a", Path::new("/data"));
         let kubeadm = "apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\n";
         for text in [kubeadm, "kind: Config\n---\nkind: Pod\n", "replicas: 3\n", "{\"auths\": {}}", "notes\n"] {
             std::fs::write(&path, text).expect("write");

@@ -31,7 +31,8 @@ pub fn renew_leaves(data_dir: &DataDir, now: Timestamp) -> Result<()> {
 
 /// Returns when each certificate of a data directory expires, by name; `None` for a damaged one.
 pub fn expiration_times(data_dir: &DataDir) -> Result<BTreeMap<String, Option<Timestamp>>> {
-    let (dir, mut times) = (data_dir.pki(""), BTreeMap::new());
+    let dir = data_dir.pki("");
+    let mut times = BTreeMap::new();
     for entry in std::fs::read_dir(&dir).map_err(failed("read", &dir))?.flatten() {
         let file_name = entry.file_name().to_string_lossy().into_owned();
         let Some(name) = file_name.strip_suffix(".crt").or_else(|| file_name.strip_suffix("-current.pem")) else {

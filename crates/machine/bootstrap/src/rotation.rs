@@ -99,9 +99,11 @@ impl Rotation {
     pub fn apply(&self, data_dir: &DataDir) -> Result<()> {
         settle(data_dir)?;
         let hashes = |file| Ok::<_, Error>(key_hashes(&read(&data_dir.pki(file))?.unwrap_or_default()));
-        let (trusted, retired) = (hashes("ca.crt")?, hashes(RETIRED_FILE)?);
+        let trusted = hashes("ca.crt")?;
+        let retired = hashes(RETIRED_FILE)?;
         let first = |pem: &str| key_hashes(pem).into_iter().next().unwrap_or_default();
-        let (old, new) = (first(&self.old_pem), first(&self.new_pem));
+        let old = first(&self.old_pem);
+        let new = first(&self.new_pem);
         let reached = match trusted.first() {
             // A record of an earlier rotation.
             _ if retired.contains(&new) => return Ok(()),

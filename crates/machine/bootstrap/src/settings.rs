@@ -304,7 +304,8 @@ impl RequestedSettings<'_> {
             ("service CIDR", self.service_cidr, &stored.service_cidr),
         ] {
             if let Some(requested) = requested.filter(|requested| requested != stored) {
-                let (stored, requested) = (stored.clone(), requested.to_owned());
+                let stored = stored.clone();
+                let requested = requested.to_owned();
                 return Err(Error::Changed { path: root.to_owned(), setting, stored, requested });
             }
         }
@@ -444,7 +445,8 @@ mod tests {
         let instance = |data_dir: &DataDir, name: &str| {
             load_or_create_settings(data_dir, &RequestedSettings::default(), named(name)).expect("settings").instance
         };
-        let (first, copy) = (data_dir("first"), data_dir("copy"));
+        let first = data_dir("first");
+        let copy = data_dir("copy");
         let text = coracle_json::to_string(&named(one)).expect("json");
         std::fs::write(first.settings(), text).expect("written");
         assert_eq!(instance(&first, other), one);

@@ -172,7 +172,8 @@ fn pod(spec: Value, context: Value) -> Value {
 }
 
 fn privileged_pods() -> [(&'static str, Value); 11] {
-    let (with_spec, with_context) = (|spec| pod(spec, json!({})), |context| pod(json!({}), context));
+    let with_spec = |spec| pod(spec, json!({}));
+    let with_context = |context| pod(json!({}), context);
     let mut host_port = with_spec(json!({}));
     if let Some(container) = host_port.pointer_mut("/spec/containers/0") {
         container["ports"] = json!([{"containerPort": 8080, "hostPort": 8080}]);

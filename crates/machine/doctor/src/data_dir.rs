@@ -87,7 +87,8 @@ fn try_overlay(dir: &Path) -> Option<String> {
 }
 
 pub(crate) fn check(dir: &DataDir, node: bool) -> Vec<Finding> {
-    let (path, fs_type) = (dir.path.display(), dir.fs_type.as_str());
+    let path = dir.path.display();
+    let fs_type = dir.fs_type.as_str();
     if dir.blocked_by_file {
         return vec![Check::DataDir.error(format!("{path} is not a directory: choose another with --data-dir"))];
     }
@@ -113,7 +114,8 @@ pub(crate) fn check(dir: &DataDir, node: bool) -> Vec<Finding> {
 }
 
 fn check_overlay(dir: &DataDir) -> Option<Finding> {
-    let (path, fs_type) = (dir.path.display(), dir.fs_type.as_str());
+    let path = dir.path.display();
+    let fs_type = dir.fs_type.as_str();
     let problem = match &dir.overlay_error {
         _ if OVERLAY_INCAPABLE.contains(&fs_type) => "which cannot hold the overlay mounts of containers".to_owned(),
         _ if dir.lacks_d_type => "formatted without d_type (xfs: ftype=0), which overlay mounts need".to_owned(),

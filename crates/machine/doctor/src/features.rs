@@ -96,8 +96,9 @@ pub(crate) fn check(features: &Features) -> Vec<Finding> {
         let remedy = format!("install the kernel's extra modules, or use a kernel with CONFIG_{option}");
         findings.push(Check::Features.error(format!("no {feature} (module {name}): {remedy}")));
     }
-    let (loadable, not_installed, unknown) =
-        (names(State::Loadable), names(State::NotInstalled), names(State::Unknown));
+    let loadable = names(State::Loadable);
+    let not_installed = names(State::NotInstalled);
+    let unknown = names(State::Unknown);
     if features.loading_disabled && !loadable.is_empty() {
         let message = format!("kernel.modules_disabled is set: list {loadable} in /etc/modules-load.d and reboot");
         findings.push(Check::Features.error(message));

@@ -59,7 +59,8 @@ impl Listener {
         // The IPv6 wildcard covers IPv4 too.
         let covers =
             |wildcard: IpAddr, other: IpAddr| wildcard.is_unspecified() && (wildcard.is_ipv6() || other.is_ipv4());
-        let (taken, needed) = (self.address.ip().to_canonical(), port.address.ip());
+        let taken = self.address.ip().to_canonical();
+        let needed = port.address.ip();
         self.protocol == port.protocol
             && self.address.port() == port.address.port()
             && (taken == needed || covers(taken, needed) || covers(needed, taken))

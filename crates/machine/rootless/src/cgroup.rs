@@ -109,7 +109,8 @@ fn user_bus_command(program: &str) -> Option<Command> {
 /// Enables the controllers for the children of `dir`. Its processes, such as the user's shell, must move to a child for that.
 /// A failure shows as a missing controller.
 fn pass_controllers_on(dir: &Path) {
-    let (processes, others) = (read(dir.join("cgroup.procs")), dir.join("others"));
+    let processes = read(dir.join("cgroup.procs"));
+    let others = dir.join("others");
     if !processes.is_empty() && std::fs::create_dir_all(&others).is_ok() {
         processes.lines().for_each(|pid| drop(move_to(&others, pid)));
     }

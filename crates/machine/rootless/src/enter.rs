@@ -66,7 +66,8 @@ pub fn enter(reach: Reach) -> Result<()> {
         cgroup.join()?;
     }
     let unprivileged_start = forward::unprivileged_start();
-    let (dir_path, dir) = (std::env::current_dir(), std::fs::File::open("."));
+    let dir_path = std::env::current_dir();
+    let dir = std::fs::File::open(".");
     for (kind, namespace) in NAMESPACES.into_iter().zip(namespaces) {
         let is_needed = match kind {
             Namespace::Cgroup => reach != Reach::Files && cgroup.is_some(),

@@ -25,7 +25,9 @@ pub(crate) struct Subordinate {
 pub(crate) fn find() -> Result<[Subordinate; 2], Lack> {
     let [uid, gid] = own_ids();
     let name = coracle_bootstrap::User::find(&uid.to_string()).map_or_else(|| uid.to_string(), |user| user.name);
-    let (uids, gids, owners) = (read("/etc/subuid"), read("/etc/subgid"), [name.clone(), uid.to_string()]);
+    let uids = read("/etc/subuid");
+    let gids = read("/etc/subgid");
+    let owners = [name.clone(), uid.to_string()];
     let ranges = [ranges_of(&uids, &owners, uid), ranges_of(&gids, &owners, gid)];
     if ranges.iter().any(Vec::is_empty) {
         let first = entries(&uids).chain(entries(&gids)).map(|(_, range)| range.end).fold(FIRST_SUBORDINATE, u64::max);
@@ -98,7 +100,8 @@ fn ranges_of(text: &str, owners: &[String], own: u64) -> Vec<Range<u64>> {
 
 /// Returns the first ID inside, the first ID outside and the count of each line of the map.
 fn map_numbers(own: u64, ranges: &[Range<u64>]) -> Vec<u64> {
-    let (mut numbers, mut inside) = (vec![0, own, 1], 1);
+    let mut numbers = vec![0, own, 1];
+    let mut inside = 1;
     for range in ranges {
         numbers.extend([inside, range.start, range.end - range.start]);
         inside += range.end - range.start;

@@ -203,7 +203,8 @@ struct Flow {
 
 async fn relay_udp(socket: Arc<UdpSocket>, to: Side, target: SocketAddr) {
     let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let (mut flows, mut tasks) = (HashMap::<SocketAddr, Flow>::new(), JoinSet::new());
+    let mut flows = HashMap::<SocketAddr, Flow>::new();
+    let mut tasks = JoinSet::new();
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     for number in 0_u64.. {
         let Ok((size, client)) = socket.recv_from(&mut buffer).await else {
@@ -223,7 +224,8 @@ async fn relay_udp(socket: Arc<UdpSocket>, to: Side, target: SocketAddr) {
             {
                 oldest.task.abort();
             }
-            let (server, used) = (Arc::new(server), Arc::new(Notify::new()));
+            let server = Arc::new(server);
+            let used = Arc::new(Notify::new());
             let replies = relay_replies(server.clone(), socket.clone(), client, used.clone());
             let task = Task::request("relayed flow", replies).spawn_in(&mut tasks);
             flows.insert(client, Flow { server, used, task, number });

@@ -19,7 +19,8 @@ pub async fn publish_services(client: &Client, node_name: &str, run_dir: &Path, 
     let services = Informer::<Service>::start(Api::all(client), ListParams::default(), stop.clone());
     let own_node = ListParams::default().fields(&format!("metadata.name={node_name}"));
     let nodes = Informer::<Node>::start(Api::all(client), own_node, stop);
-    let (mut service_changes, mut node_changes) = (services.subscribe(), nodes.subscribe());
+    let mut service_changes = services.subscribe();
+    let mut node_changes = nodes.subscribe();
     tokio::join!(services.wait_synced(), nodes.wait_synced());
     let mut publisher = Publisher::new(run_dir, "services");
     loop {

@@ -155,7 +155,9 @@ impl Open {
         let mut message = BgpOpenMessage::new();
         let body = without_unused_capabilities(body).ok_or(Notification::MALFORMED_OPEN)?;
         message.decode_from(&session_params(), &body).map_err(|_| Notification::MALFORMED_OPEN)?;
-        let (mut as_number, mut restart, mut multiprotocol) = (None, None, Vec::new());
+        let mut as_number = None;
+        let mut restart = None;
+        let mut multiprotocol = Vec::new();
         for capability in &message.caps {
             match capability {
                 BgpCapability::CapASN32(number) => as_number = Some(*number),

@@ -275,7 +275,8 @@ impl Peer {
 
     fn apply(&mut self, update: Update, context: &mut Context) {
         let Some(established) = &mut self.established else { return };
-        let (peer_id, internal) = (established.remote.router_id, self.config.as_number == context.open.as_number);
+        let peer_id = established.remote.router_id;
+        let internal = self.config.as_number == context.open.as_number;
         established.malformed.take_if(|(bad, _)| {
             update.withdrawn.contains(bad) || update.announced.iter().any(|(prefix, _)| *prefix == *bad)
         });

@@ -59,7 +59,8 @@ impl Route {
     /// A stale route loses to any other, so that a node that took over a prefix is used at once.
     fn cost(&self) -> impl Ord + use<> {
         let hops = |segment: &Segment| if let Segment::Sequence(numbers) = segment { numbers.len() } else { 1 };
-        let (path, preference) = (&self.path, Reverse(self.local_pref()));
+        let path = &self.path;
+        let preference = Reverse(self.local_pref());
         let length: usize = path.as_path.iter().map(hops).sum();
         let id = path.originator.unwrap_or(self.peer_id);
         (self.stale, preference, length, path.origin, self.internal, id, path.cluster_list.len(), self.peer)

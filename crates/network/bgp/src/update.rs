@@ -177,7 +177,9 @@ impl Update {
 
     /// Encodes the result of one of the constructors.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let (mut withdrawn, mut attributes, mut reachable) = (Vec::new(), Vec::new(), Vec::new());
+        let mut withdrawn = Vec::new();
+        let mut attributes = Vec::new();
+        let mut reachable = Vec::new();
         let ipv6_unicast = [0, Afi::Ipv6 as u8, SAFI_UNICAST];
         if let Some((prefix, path)) = self.announced.first() {
             let next_hop = octets(path.next_hop);
@@ -266,7 +268,8 @@ struct Attributes<'a> {
 
 impl<'a> Attributes<'a> {
     fn decode(mut section: Reader<'a>, internal: bool) -> Result<Attributes<'a>, Notification> {
-        let (mut attributes, mut seen) = (Attributes::default(), BTreeSet::new());
+        let mut attributes = Attributes::default();
+        let mut seen = BTreeSet::new();
         while !section.0.is_empty() {
             let has_prefixes = matches!(section.0, [_, MP_REACH_NLRI | MP_UNREACH_NLRI, ..]);
             let Some((flags, kind, value)) = section.attribute() else {

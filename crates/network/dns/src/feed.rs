@@ -68,9 +68,12 @@ impl Feed {
         let optional = async { tokio::join!(self.config_map.wait_synced(), self.pods.wait_synced()) };
         let _ = tokio::time::timeout(OPTIONAL_SYNC_TIMEOUT, optional).await;
 
-        let (mut config_map, mut events) = (self.config_map.subscribe(), None);
-        let (mut services, mut slices) = (self.services.subscribe(), self.slices.subscribe());
-        let (mut namespaces, mut pods) = (self.namespaces.subscribe(), self.pods.subscribe());
+        let mut config_map = self.config_map.subscribe();
+        let mut events = None;
+        let mut services = self.services.subscribe();
+        let mut slices = self.slices.subscribe();
+        let mut namespaces = self.namespaces.subscribe();
+        let mut pods = self.pods.subscribe();
         let mut writer = BufWriter::new(writer);
         let mut initial = messages(&namespaces.take(), namespace);
         initial.extend(messages(&services.take(), service));

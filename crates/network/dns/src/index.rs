@@ -107,7 +107,8 @@ impl Update {
     /// Returns `None` when neither the addresses nor the search path have changed.
     pub(crate) fn pod(old: Option<&Pod>, new: Option<&Pod>) -> Option<Update> {
         let reduce = |pod: &Pod| Some((addresses(pod), SearchPath::of(pod)?)).filter(|(ips, _)| !ips.is_empty());
-        let (old, new) = (old.and_then(reduce), new.and_then(reduce));
+        let old = old.and_then(reduce);
+        let new = new.and_then(reduce);
         (old != new).then_some(Update::Pod { old, new })
     }
 }

@@ -299,8 +299,10 @@ impl LookupContext<'_> {
 
     fn srv(&self, targets: &[(u16, Name, Vec<IpAddr>)]) -> Lookup {
         let weight = u16::try_from((SRV_WEIGHT_SUM / targets.len().max(1)).max(1)).unwrap_or(1);
-        let (mut answers, mut additionals) = (Vec::new(), Vec::new());
-        let (mut seen_targets, mut seen_addresses) = (HashSet::new(), HashSet::new());
+        let mut answers = Vec::new();
+        let mut additionals = Vec::new();
+        let mut seen_targets = HashSet::new();
+        let mut seen_addresses = HashSet::new();
         for (port, target, addresses) in targets {
             if seen_targets.insert((port, target)) {
                 answers.push(self.zone.record(self.name, RData::SRV(SRV::new(0, weight, *port, target.clone()))));

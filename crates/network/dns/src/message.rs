@@ -165,7 +165,9 @@ fn encode(mut response: Message, request: &Message, transport: Transport) -> Opt
         return Some(all);
     }
     let too_many = answers.len().min(bytes_max / RECORD_BYTES_MIN + 1);
-    let (mut fitting, mut count_fits, mut count_fails) = (fits(0, true)?, 0, too_many);
+    let mut fitting = fits(0, true)?;
+    let mut count_fits = 0;
+    let mut count_fails = too_many;
     while count_fails - count_fits > 1 {
         let middle = count_fits.midpoint(count_fails);
         match fits(middle, true) {

@@ -35,7 +35,9 @@ struct Counts {
 
 impl Default for Metrics {
     fn default() -> Self {
-        let (requests, responses, durations) = (BTreeMap::new(), BTreeMap::new(), Histogram::new(&SECONDS));
+        let requests = BTreeMap::new();
+        let responses = BTreeMap::new();
+        let durations = Histogram::new(&SECONDS);
         Self(Mutex::new(Counts {
             requests,
             responses,
@@ -56,7 +58,8 @@ impl Metrics {
 
     pub fn record_response(&self, response: &[u8], start: Instant) {
         let Some(code) = response.get(3) else { return };
-        let (elapsed, mut counts) = (start.elapsed(), self.counts());
+        let elapsed = start.elapsed();
+        let mut counts = self.counts();
         *counts.responses.entry(code_name(code & 0x0f)).or_default() += 1;
         counts.durations.took(elapsed);
     }
@@ -72,7 +75,8 @@ impl Metrics {
     }
 
     pub fn render(&self, cache_entries: usize) -> String {
-        let (counts, mut out) = (self.counts(), Text::default());
+        let counts = self.counts();
+        let mut out = Text::default();
         out.family("coredns_build_info", "gauge", "Version of the server.");
         out.sample("coredns_build_info", concat!("version=\"coracle-", env!("CARGO_PKG_VERSION"), "\""), 1);
         for (name, kind, help, value) in [

@@ -26,7 +26,8 @@ pub(crate) struct Entries {
 impl Entries {
     /// Also returns what is wrong with the entries that are left out.
     pub(crate) fn parse(data: &BTreeMap<String, String>) -> (Entries, Vec<String>) {
-        let (mut entries, mut errors) = (Entries::default(), Vec::new());
+        let mut entries = Entries::default();
+        let mut errors = Vec::new();
         for (key, text) in data.iter().filter(|(_, text)| !text.trim().is_empty()) {
             let results = match key.as_str() {
                 "stubDomains" => entries.add_stub_domains(text),

@@ -318,7 +318,8 @@ impl Server {
             }
         };
         let Some(permit) = self.forwarded.take(peer.ip()) else { return request.fail() };
-        let (server, socket) = (self.clone(), socket.clone());
+        let server = self.clone();
+        let socket = socket.clone();
         Task::request("DNS query", async move {
             let response = server.finish(&request, step).await.unwrap_or_default();
             server.metrics.record_response(&response, start);

@@ -74,7 +74,9 @@ impl DnsService {
 
     /// Source: kubeadm's `CoreDNSService`, without the selector.
     fn service(&self) -> Value {
-        let (ip, port, monitor) = (self.cluster_ip.to_string(), self.endpoint_port, self.monitor_port);
+        let ip = self.cluster_ip.to_string();
+        let port = self.endpoint_port;
+        let monitor = self.monitor_port;
         let mut metadata = metadata(NAME, &[]);
         metadata["annotations"] = json!({"prometheus.io/port": monitor.to_string(), "prometheus.io/scrape": "true"});
         json!({
@@ -136,7 +138,8 @@ impl DnsService {
 
 /// Deletes the EndpointSlices of the nodes that `keep` rejects.
 pub async fn prune_slices(client: &Client, keep: impl Fn(&str) -> bool) -> Result<(), Error> {
-    let (api, prefix) = (slices(client), format!("{NAME}-"));
+    let api = slices(client);
+    let prefix = format!("{NAME}-");
     let own = ListParams::default().labels(&format!("{SLICE_MANAGER_LABEL}={MANAGED_BY}"));
     for slice in api.list(&own).await.map_err(failed)? {
         if name_of(&slice).strip_prefix(&prefix).is_some_and(|node_name| !keep(node_name)) {

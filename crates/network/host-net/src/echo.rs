@@ -59,7 +59,8 @@ impl EchoSocket {
 fn request(kind: u8, token: u32) -> [u8; 8] {
     let sum = (u32::from(kind) << 8) + (token >> 16) + (token & 0xffff);
     let sum = (sum & 0xffff) + (sum >> 16);
-    let ([high, low], [a, b, c, d]) = ((!((sum + (sum >> 16)) as u16)).to_be_bytes(), token.to_be_bytes());
+    let [high, low] = (!((sum + (sum >> 16)) as u16)).to_be_bytes();
+    let [a, b, c, d] = token.to_be_bytes();
     [kind, 0, high, low, a, b, c, d]
 }
 

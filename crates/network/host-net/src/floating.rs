@@ -138,7 +138,8 @@ pub(crate) fn arp_announcement(mac: [u8; 6], ip: Ipv4Addr) -> Vec<u8> {
 pub(crate) fn neighbor_advertisement(mac: [u8; 6], ip: Ipv6Addr) -> Vec<u8> {
     // The type and the flag "override"; then the target, and the option with its link-layer address.
     let mut message = [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &ip.octets(), &[2, 1], &mac].concat();
-    let (addresses, length) = ([ip.octets(), ALL_NODES.octets()].concat(), message.len() as u8);
+    let addresses = [ip.octets(), ALL_NODES.octets()].concat();
+    let length = message.len() as u8;
     let sum = checksum(&[&addresses[..], &[0, length, 0, ICMPV6], &message].concat());
     message[2..4].copy_from_slice(&sum.to_be_bytes());
     // The EtherType; then the version, the payload's length and protocol, and the hop limit.

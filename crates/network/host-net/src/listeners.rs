@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn finds_listeners_with_their_addresses() -> io::Result<()> {
-        let (tcp, udp) = (std::net::TcpListener::bind("127.0.0.77:0")?, std::net::UdpSocket::bind("127.0.0.77:0")?);
+        let tcp = std::net::TcpListener::bind("127.0.0.77:0")?;
+        let udp = std::net::UdpSocket::bind("127.0.0.77:0")?;
         assert!(read_files(Proto::Tcp)?.contains(&tcp.local_addr()?));
         assert!(read_files(Proto::Udp)?.contains(&udp.local_addr()?));
         Ok(())

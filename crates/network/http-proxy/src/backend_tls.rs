@@ -65,8 +65,8 @@ impl Connectors {
         }
         let server_name = tls.server_name.as_deref().or(external_name);
         let server_name = server_name.map(|name| name.trim_end_matches('.').to_owned().try_into()).transpose().ok()?;
-        let (number, inner) =
-            (self.1.fetch_add(1, Ordering::Relaxed), Arc::new(config(tls, identity, is_http2)).into());
+        let number = self.1.fetch_add(1, Ordering::Relaxed);
+        let inner = Arc::new(config(tls, identity, is_http2)).into();
         let connector = Arc::new(Connector { number, inner, server_name, identity: identity.cloned() });
         let mut connectors = locked(&self.0);
         if connectors.len() >= CONNECTORS_MAX {

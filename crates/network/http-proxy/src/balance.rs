@@ -45,7 +45,8 @@ impl Balancer {
 
     pub fn of(endpoints: &Endpoints) -> Self {
         let addresses = endpoints.addresses.iter().map(|endpoint| endpoint.address).collect();
-        let (external_name, service_name) = (endpoints.external_name.clone(), endpoints.service_name.clone());
+        let external_name = endpoints.external_name.clone();
+        let service_name = endpoints.service_name.clone();
         Self { external_name, service_name, ..Self::new(addresses) }
     }
 
@@ -137,7 +138,8 @@ mod tests {
     #[test]
     fn an_unreachable_endpoint_comes_last() {
         let [dead, live] = addresses();
-        let (balancer, avoided) = (Balancer::new(vec![dead, live]), Avoided::default());
+        let balancer = Balancer::new(vec![dead, live]);
+        let avoided = Avoided::default();
         avoided.add(dead);
         let picked = [&[][..], &[], &[live]].map(|failed| balancer.pick(Preference::None, &avoided, failed));
         assert_eq!(picked, [live, live, dead].map(Some));

@@ -61,7 +61,8 @@ impl Passwords {
         if is_known() {
             return true;
         }
-        let (computing, hash) = (self.computing.clone().lock_owned().await, hash.to_owned());
+        let computing = self.computing.clone().lock_owned().await;
+        let hash = hash.to_owned();
         let compute = move || {
             // Held here, because the computation goes on if the client leaves.
             let _computing = computing;

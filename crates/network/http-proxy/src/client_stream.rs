@@ -157,7 +157,8 @@ impl ClientStream {
 
 impl AsyncRead for ClientStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let (this, start) = (self.get_mut(), buffer.filled().len());
+        let this = self.get_mut();
+        let start = buffer.filled().len();
         if this.encoded.is_empty() {
             ready!(Pin::new(&mut this.inner).poll_read(context, buffer))?;
             if buffer.filled().len() == start {
@@ -230,7 +231,9 @@ impl Part {
 /// Advances `part` and `target_bytes` over the bytes. Returns their replacement, if they need one.
 fn encode(part: &mut Part, target_bytes: &mut usize, turns: &Turns, bytes: &[u8]) -> Option<Vec<u8>> {
     let start = *target_bytes;
-    let (mut current, mut length, mut is_rejected) = (*part, 0, false);
+    let mut current = *part;
+    let mut length = 0;
+    let mut is_rejected = false;
     while *part != Part::None
         && let Some(&byte) = bytes.get(length)
     {
@@ -271,7 +274,8 @@ mod tests {
         let request = b"GET /<\"?\"<\xe9> HTTP/1.1\r\nA: <\xe9\r\n\r\nGET /<";
         let expected = b"GET /%3C\"?%22%3C%E9%3E HTTP/1.1\r\nA: <\xe9\r\n\r\nGET /<";
         for at in 0..request.len() {
-            let (mut part, (first, second)) = (Part::Method, request.split_at(at));
+            let mut part = Part::Method;
+            let (first, second) = request.split_at(at);
             let turns = Turns::default();
             let mut length = 0;
             let pieces =

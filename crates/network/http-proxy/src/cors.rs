@@ -16,7 +16,8 @@ pub(crate) enum Kind {
 }
 
 pub(crate) fn add_headers(cors: &Cors, request: &Request<'_>, is_nginx: bool, added: &mut HeaderMap) -> Kind {
-    let (origin, method) = (request.headers.get(ORIGIN), request.headers.get(ACCESS_CONTROL_REQUEST_METHOD));
+    let origin = request.headers.get(ORIGIN);
+    let method = request.headers.get(ACCESS_CONTROL_REQUEST_METHOD);
     let is_preflight = request.method == "OPTIONS" && origin.is_some() && method.is_some();
     let kind = if is_preflight && !is_nginx { Kind::Preflight } else { Kind::Other };
     let origin = if !cors.echo_origin && cors.origins.iter().any(|listed| listed == "*") {

@@ -93,7 +93,8 @@ impl Progress {
 
     /// Postpones the deadlines. Returns false if the request is over its limit.
     pub fn record(&self) -> bool {
-        let (now, mut timing) = (Instant::now(), locked(&self.timing));
+        let now = Instant::now();
+        let mut timing = locked(&self.timing);
         let idle = now + timing.idle;
         timing.until = Some(timing.limit.map_or(idle, |limit| limit.min(idle)));
         if let Some(connection) = &self.connection {

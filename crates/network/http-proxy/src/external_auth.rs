@@ -37,7 +37,8 @@ pub(crate) async fn ask(
     connection: &Connection,
     Additions { headers: added, edits, .. }: &mut Additions,
 ) -> Result<Admission, StatusCode> {
-    let (shared, pool) = (&connection.context.shared, &connection.context.pool);
+    let shared = &connection.context.shared;
+    let pool = &connection.context.pool;
     let slot = shared.limits.reserve(&route.source, Purpose::Authentication, IN_FLIGHT_MAX);
     let _slot = slot.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
     let mut headers = request.headers.clone();

@@ -70,7 +70,8 @@ impl Destination<'_> {
         failed: &[SocketAddr],
         is_http2: bool,
     ) -> Result<(Target, bool), StatusCode> {
-        let (shared, mut balancer) = (self.shared, balancer.ok_or(StatusCode::SERVICE_UNAVAILABLE)?);
+        let shared = self.shared;
+        let mut balancer = balancer.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
         let (external_name, resolved);
         external_name = balancer.external_name.as_ref();
         if let Some(name) = external_name {
@@ -98,7 +99,8 @@ impl Destination<'_> {
         mut body: Body,
         progress: &Arc<Progress>,
     ) -> Result<(Response<Body>, SocketAddr), StatusCode> {
-        let (is_repeatable, mut failed) = (head.method.is_safe() && body.is_end_stream(), Vec::new());
+        let is_repeatable = head.method.is_safe() && body.is_end_stream();
+        let mut failed = Vec::new();
         loop {
             let is_http2 = head.version == Version::HTTP_2;
             let (target, has_further) = self.target(balancer.as_ref(), preference, &failed, is_http2).await?;

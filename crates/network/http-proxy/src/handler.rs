@@ -43,7 +43,8 @@ pub(crate) async fn handle(
         edits.change_response(response.status(), response.headers_mut());
     }
 
-    let (status, duration) = (response.status(), started.elapsed());
+    let status = response.status();
+    let duration = started.elapsed();
     // hyper closes a connection whose request body is left unread, and does not tell the client.
     let is_early = has_body && progress.turn.as_ref().map_or(is_own, |turn| !turn.is_read());
     if (connection.finish_if_draining() || is_early) && is_http1 && status != StatusCode::SWITCHING_PROTOCOLS {
@@ -90,7 +91,8 @@ async fn respond(
         plan.balancer = context.shared.state().endpoints.get(&plan.backend()?.endpoints).cloned();
     }
 
-    let (route, backend) = (&plan.route, plan.backend()?);
+    let route = &plan.route;
+    let backend = plan.backend()?;
     if let Some((_, protocols)) = &upgrade {
         headers::set_upgrade(&mut head.headers, protocols.clone());
     } else if !route.mirrors.is_empty() {
@@ -128,7 +130,8 @@ fn rewrite(
     edits: Option<&Edits>,
     connection: &Connection,
 ) -> Result<Hops, StatusCode> {
-    let (route, headers) = (&plan.route, &mut head.headers);
+    let route = &plan.route;
+    let headers = &mut head.headers;
     let hops = headers::prepare(headers, &plan.authority, &connection.peer, plan.client)?;
     if let Some(edits) = edits {
         edits.prepare(headers);
@@ -177,7 +180,8 @@ fn switch(
 fn complete(response: &mut Response<Body>, plan: &Plan, backend: &Backend, added: &HeaderMap) {
     // The backend's version must not decide whether the client's connection is kept alive.
     *response.version_mut() = Version::HTTP_11;
-    let (status, headers) = (response.status(), response.headers_mut());
+    let status = response.status();
+    let headers = response.headers_mut();
     headers::remove_hop_by_hop(headers);
     for (name, value) in added {
         if name == SET_COOKIE || name == VARY {

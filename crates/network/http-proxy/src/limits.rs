@@ -59,7 +59,8 @@ impl Limits {
     }
 
     fn take(self: &Arc<Self>, source: &str, purpose: Purpose, limit: &RateLimit, now: Instant) -> Option<Slot> {
-        let (key, mut entries) = ((self.hasher.hash_one(source), purpose), locked(&self.entries));
+        let key = (self.hasher.hash_one(source), purpose);
+        let mut entries = locked(&self.entries);
         let mut entry = entries.get(&key).copied().unwrap_or(Entry { due: [now; 2], in_flight: 0 });
         if limit.concurrent > 0 && entry.in_flight >= limit.concurrent {
             return None;
@@ -99,10 +100,12 @@ mod tests {
 
     #[test]
     fn a_client_gets_its_burst_and_then_its_rate() {
-        let (limits, start) = (Arc::<Limits>::default(), Instant::now());
+        let limits = Arc::<Limits>::default();
+        let start = Instant::now();
         let limit = RateLimit { per_second: 2, burst_multiplier: 5, ..RateLimit::default() };
         let admitted = |source: &str, host: u8, seconds: u64| {
-            let (client, now) = ([192, 0, 2, host].into(), start + Duration::from_secs(seconds));
+            let client = [192, 0, 2, host].into();
+            let now = start + Duration::from_secs(seconds);
             (0..100).filter_map(|_| limits.admit(source, client, &limit, now)).count()
         };
         let counts = [admitted("a", 1, 0), admitted("a", 1, 1), admitted("a", 2, 1), admitted("b", 1, 1)];

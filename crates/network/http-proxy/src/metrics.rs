@@ -28,7 +28,8 @@ impl Metrics {
     }
 
     pub fn encode(&self) -> String {
-        let ((requests, durations), mut out) = (locked(&self.0).clone(), Text::default());
+        let (requests, durations) = locked(&self.0).clone();
+        let mut out = Text::default();
         let name = "coracle_ingress_requests_total";
         out.family(name, "counter", "Ingress requests by status code.");
         requests.iter().for_each(|(code, count)| out.sample(name, &format!("code=\"{code}\""), count));

@@ -88,7 +88,9 @@ pub(crate) fn start(context: &Context, route: &Arc<Route>, head: &Parts, hops: H
         if headers::finish(&mut head, &mirror.backend, hops.counted(), !body.is_end_stream()).is_err() {
             continue;
         }
-        let (shared, pool, route) = (context.shared.clone(), context.pool.clone(), route.clone());
+        let shared = context.shared.clone();
+        let pool = context.pool.clone();
+        let route = route.clone();
         let recorded = finished.subscribe();
         let copy = async move {
             let backend = &route.mirrors[position].backend;

@@ -231,7 +231,8 @@ impl Pool {
         });
         Task::request("Ingress backend", drive).spawn();
         // The limit of streams comes with the endpoint's settings, for which hyper has no notification.
-        let (started, timeout) = (Instant::now(), target.timeout.max(HANDSHAKE_TIMEOUT));
+        let started = Instant::now();
+        let timeout = target.timeout.max(HANDSHAKE_TIMEOUT);
         while connection.streams_max() == 0 {
             if connection.sender.is_closed() || started.elapsed() > timeout {
                 return Err(Failure::new(io::Error::other("the endpoint accepts no HTTP/2 stream")));

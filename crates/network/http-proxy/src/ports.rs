@@ -59,7 +59,8 @@ impl Ports {
 
     /// Listens on exactly the ports of the server's state, as far as it may and can.
     pub fn update(&mut self, server: &Server, now: Instant) {
-        let (state, config) = (server.shared.state(), &server.shared.config);
+        let state = server.shared.state();
+        let config = &server.shared.config;
         let check = |port: u16| check(port, &config.cluster_ports, &state.settings.extra_ports);
         let is_wanted = |address: &SocketAddr| {
             let port = config.published_at(*address).unwrap_or(address.port());

@@ -55,7 +55,8 @@ pub(crate) async fn to_backend(
 }
 
 async fn connect(destination: Destination<'_>, peer: &Peer) -> io::Result<Box<dyn Stream>> {
-    let (balancer, mut failed) = (destination.balancer(), Vec::new());
+    let balancer = destination.balancer();
+    let mut failed = Vec::new();
     loop {
         let target = destination.target(balancer.as_ref(), Preference::None, &failed, false).await;
         // A connection to this listener would be relayed again.
@@ -76,7 +77,8 @@ async fn connect(destination: Destination<'_>, peer: &Peer) -> io::Result<Box<dy
 }
 
 async fn both_ways(client: Box<dyn Stream>, backend: Box<dyn Stream>, progress: &Progress) -> io::Result<()> {
-    let ((from_client, to_client), (from_backend, to_backend)) = (tokio::io::split(client), tokio::io::split(backend));
+    let (from_client, to_client) = tokio::io::split(client);
+    let (from_backend, to_backend) = tokio::io::split(backend);
     tokio::try_join!(copy(from_client, to_backend, progress), copy(from_backend, to_client, progress)).map(drop)
 }
 

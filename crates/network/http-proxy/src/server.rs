@@ -70,7 +70,8 @@ impl Server {
     /// Serves the listener until the result is dropped. Its connections then drain.
     pub fn start(&self, listener: &std::net::TcpListener) -> io::Result<DropGuard> {
         listener.set_nonblocking(true)?;
-        let (listener, stop) = (TcpListener::from_std(listener.try_clone()?)?, CancellationToken::new());
+        let listener = TcpListener::from_std(listener.try_clone()?)?;
+        let stop = CancellationToken::new();
         Task::until("Ingress listener", &stop, self.clone().run(listener, stop.clone())).spawn();
         Ok(stop.drop_guard())
     }
@@ -83,7 +84,8 @@ impl Server {
                 Ok((stream, remote)) => {
                     let Some(place) = self.shared.pools.admit_connection(remote.ip()) else { continue };
                     let deadline = Arc::new(Deadline::after(self.shared.config.head_timeout));
-                    let (shared, pool) = (self.shared.clone(), worker.pool.clone());
+                    let shared = self.shared.clone();
+                    let pool = worker.pool.clone();
                     let context = Context { shared, pool, deadline, place, _tracked: tracked.clone() };
                     // Polling a token takes its lock, so each connection gets its own.
                     let serving = serve_in_time(stream, remote, context, stop.child_token());
@@ -163,7 +165,8 @@ async fn serve(
 }
 
 async fn serve_http(stream: Box<dyn Stream>, connection: Arc<Connection>, stop: CancellationToken) -> io::Result<()> {
-    let (stream, own) = (TokioIo::new(ClientStream::new(stream, connection.clone())), connection.clone());
+    let stream = TokioIo::new(ClientStream::new(stream, connection.clone()));
+    let own = connection.clone();
     let service = hyper::service::service_fn(move |request| {
         // Not in the future, because hyper reads on before it polls that.
         let progress = Progress::of_request(&own, &request);

@@ -61,7 +61,8 @@ pub(crate) async fn decide(
     progress: &Progress,
     added: &mut Additions,
 ) -> Result<Plan, StatusCode> {
-    let (shared, peer) = (&connection.context.shared, &connection.peer);
+    let shared = &connection.context.shared;
+    let peer = &connection.peer;
     let authority = headers::validate(head, peer)?;
     if head.method == Method::OPTIONS && head.uri.path() == "*" {
         return Err(StatusCode::OK);

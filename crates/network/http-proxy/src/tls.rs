@@ -120,7 +120,8 @@ pub(crate) async fn accept(mut stream: TcpStream, shared: &Shared, local: Socket
 
 /// Also returns the bytes that were read.
 async fn read_hello(stream: &mut TcpStream) -> io::Result<(rustls::server::Accepted, Vec<u8>)> {
-    let (mut acceptor, mut read) = (Acceptor::default(), Vec::new());
+    let mut acceptor = Acceptor::default();
+    let mut read = Vec::new();
     while read.len() < HELLO_BYTES_MAX {
         let start = read.len();
         read.reserve(READ_BYTES);

@@ -30,7 +30,8 @@ impl Worker {
     }
 
     fn start() -> io::Result<Worker> {
-        let (pool, stop) = (Arc::new(Pool::default()), CancellationToken::new());
+        let pool = Arc::new(Pool::default());
+        let stop = CancellationToken::new();
         let (sender, started) = std::sync::mpsc::sync_channel(1);
         let work = stop.clone().run_until_cancelled_owned(sweep(pool.clone()));
         // The runtime is built on its thread, because dropping one in a task panics.

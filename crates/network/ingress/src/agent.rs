@@ -70,7 +70,8 @@ async fn follow(
     mut unbound: watch::Receiver<BTreeMap<u16, String>>,
     lacking: watch::Sender<Option<BTreeSet<u16>>>,
 ) {
-    let (mut events, mut unreachable) = (Events::new(&client, &config.node_name), config.unreachable_nodes.clone());
+    let mut events = Events::new(&client, &config.node_name);
+    let mut unreachable = config.unreachable_nodes.clone();
     let watched = Watched::start(&client, config.kept_directory.clone().map(Kept::open).unwrap_or_default());
     let mut agent =
         Agent { config, watched, node: None, slices: None, open: BTreeSet::new(), displaced: BTreeMap::new() };
@@ -91,7 +92,8 @@ async fn follow(
         if is_new && let Some(model) = agent.model(&mut translations) {
             models.send_replace(Some(Arc::new(model)));
         }
-        let (unbound, node) = (unbound.borrow_and_update().clone(), &agent.config.node_name);
+        let unbound = unbound.borrow_and_update().clone();
+        let node = &agent.config.node_name;
         let message = |(port, why): (&u16, &String)| {
             (*port, format!("node {node} cannot listen on port {port} and keeps trying: {why}"))
         };
@@ -120,7 +122,9 @@ impl Agent {
     /// Returns whether there is a new plan.
     fn compile(&mut self) -> bool {
         let Some(items) = self.watched.list(None) else { return false };
-        let (client, wake, name) = (self.watched.client.clone(), self.watched.wake.clone(), &self.config.node_name);
+        let client = self.watched.client.clone();
+        let wake = self.watched.wake.clone();
+        let name = &self.config.node_name;
         let classes = Classes::new(&items);
         let own = || {
             Source::start(Api::all(&client), Some(name), &wake, |change: &Change<Node>, pending| {

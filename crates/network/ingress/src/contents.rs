@@ -54,7 +54,8 @@ impl Contents {
             if !is_wanted || self.watches.contains_key(reference) {
                 continue;
             }
-            let (slot, stop) = (Arc::new(Mutex::new(Known::Unknown)), CancellationToken::new());
+            let slot = Arc::new(Mutex::new(Known::Unknown));
+            let stop = CancellationToken::new();
             let api = DynamicApi::namespaced(client, &Gvr::new("", "v1", reference.resource), &reference.namespace);
             let kept = self.kept.clone();
             let loader = Loader { api, reference: reference.clone(), slot: slot.clone(), kept, wake: wake.clone() };

@@ -80,7 +80,8 @@ async fn follow(
     demand: watch::Sender<Arc<Demand>>,
 ) {
     nodes.wait_synced().await;
-    let (watched, mut node_changes) = (Watched::start(&client, Kept::default()), nodes.subscribe());
+    let watched = Watched::start(&client, Kept::default());
+    let mut node_changes = nodes.subscribe();
     let (definitions, statuses, classes, addresses) = Default::default();
     let events = Events::new(&client, "");
     let mut controller =
@@ -121,7 +122,8 @@ impl Controller {
             problems.extend(report.problems.iter().map(|(reason, message)| (&report.item, *reason, message.as_str())));
         }
         self.events.report(problems);
-        let (classes, addresses) = (Classes::new(&items), self.node_addresses());
+        let classes = Classes::new(&items);
+        let addresses = self.node_addresses();
         let mut result = Ok(());
         if classes.is_enabled() {
             result = self.write_state(&plan, &resources).await.and(self.write_classes(&items).await);
@@ -176,7 +178,8 @@ impl Controller {
         );
         let mut new = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": data,
             "metadata": {"name": Ledger::NAME, "namespace": Ledger::NAMESPACE, "annotations": annotations}});
-        let (api, params) = (state_api(&self.watched.client), WriteParams::default());
+        let api = state_api(&self.watched.client);
+        let params = WriteParams::default();
         let Some(old) = &self.watched.compiled_state else {
             return ignore_outdated(api.create(new.to_string().into_bytes(), &params).await.map(drop));
         };

@@ -101,7 +101,9 @@ impl<K: Object> Source<K> {
         let params =
             ListParams::default().fields(&name.map(|name| format!("metadata.name={name}")).unwrap_or_default());
         let informer = Informer::start(api, params, stop.clone());
-        let (synced, mut changes, wake) = (informer.clone(), informer.subscribe(), wake.clone());
+        let synced = informer.clone();
+        let mut changes = informer.subscribe();
+        let wake = wake.clone();
         let forward = async move {
             synced.wait_synced().await;
             wake.add(|pending| pending.objects = true);
@@ -280,7 +282,8 @@ impl Watched {
             self.compiler.invalidate();
         }
 
-        let (client, wake) = (&self.client, &self.wake);
+        let client = &self.client;
+        let wake = &self.wake;
         let services = || {
             Source::start(Api::all(client), None, wake, |change: &Change<Service>, pending| {
                 pending.services = true;

@@ -21,7 +21,8 @@ const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer
 
 /// Returns the load balancer of each served Service, by UID.
 pub(crate) fn assign(ranges: &[Range], cluster: &Cluster<'_>) -> BTreeMap<String, Balancer> {
-    let (members, locality) = (view::members(cluster.nodes), Locality::new(cluster.served, cluster.slices));
+    let members = view::members(cluster.nodes);
+    let locality = Locality::new(cluster.served, cluster.slices);
     let mut owners = Owners::of(cluster);
     let mut balancers = BTreeMap::new();
     for service in cluster.served {

@@ -134,7 +134,8 @@ async fn serve(config: &Config, client: &Client, services: &Informer<Service>, s
         report: watch::Sender::new(None),
     };
     tokio::join!(active.nodes.wait_synced(), active.slices.wait_synced(), active.pods.wait_synced());
-    let (nodes, report) = (active.nodes.clone(), active.report.subscribe());
+    let nodes = active.nodes.clone();
+    let report = active.report.subscribe();
     // Apart from the rest, so that failover does not wait for the API server.
     tokio::select! {
         () = keep_published(client, &config.node_name, &nodes, report) => {}
@@ -187,7 +188,8 @@ struct Active<'a> {
 
 impl Active<'_> {
     async fn run(&mut self, services: &Informer<Service>) {
-        let (mut service_changes, mut node_changes) = (services.subscribe(), self.nodes.subscribe());
+        let mut service_changes = services.subscribe();
+        let mut node_changes = self.nodes.subscribe();
         let mut slice_changes = self.slices.subscribe();
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -201,7 +203,8 @@ impl Active<'_> {
             if served.is_empty() {
                 return;
             }
-            let (reported, announced) = (self.update_report(&served).await, self.announce(&served).await);
+            let reported = self.update_report(&served).await;
+            let announced = self.announce(&served).await;
             let error = reported.and(announced).err().map(|error| error.to_string());
             if let Some(error) = error.as_ref().filter(|error| last_error.as_ref() != Some(*error)) {
                 tracing::warn!(error, "failed to sync the load balancers of this node");
@@ -245,7 +248,9 @@ impl Active<'_> {
     }
 
     async fn announce(&mut self, served: &[Arc<Service>]) -> Result<(), Error> {
-        let (mut held, mut advertised, mut targets) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let mut held = BTreeMap::new();
+        let mut advertised = BTreeSet::new();
+        let mut targets = BTreeSet::new();
         let mut positions = BTreeMap::new();
         let mut served = served.to_vec();
         served.retain(|service| {
@@ -253,7 +258,8 @@ impl Active<'_> {
         });
         let members = if served.is_empty() { Vec::new() } else { view::members(&self.nodes.list()) };
         let slices = if served.iter().any(|service| view::is_local(service)) { self.slices.list() } else { Vec::new() };
-        let (locality, name) = (Locality::new(&served, &slices), &self.config.node_name);
+        let locality = Locality::new(&served, &slices);
+        let name = &self.config.node_name;
         // Services that share an address select the same members.
         for (address, (service, ports)) in election::by_address(&served) {
             let elect = || {

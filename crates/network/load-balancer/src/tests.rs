@@ -96,7 +96,8 @@ fn an_external_address_comes_before_its_internal_one() {
 
 #[test]
 fn a_port_stays_with_the_service_that_has_it() {
-    let (nodes, [a, b]) = (nodes(&["tcp/80=free,tcp/81=free"]), ["a", "b"].map(|name| service(name, &json!({}))));
+    let nodes = nodes(&["tcp/80=free,tcp/81=free"]);
+    let [a, b] = ["a", "b"].map(|name| service(name, &json!({})));
     assert_eq!(outcome(&[], &nodes, &[a.clone(), b.clone()]), ["192.0.2.1", "PortConflict"]);
     let holder = holding(&b, NODE_ADDRESSES, "192.0.2.1");
     assert_eq!(outcome(&[], &nodes, &[a.clone(), holder]), ["PortConflict", "192.0.2.1"]);
@@ -106,7 +107,8 @@ fn a_port_stays_with_the_service_that_has_it() {
 
 #[test]
 fn each_service_gets_its_own_address_of_the_range() {
-    let (nodes, range) = (nodes(&["192.0.2.3=none"]), ["192.0.2.0/30"]);
+    let nodes = nodes(&["192.0.2.3=none"]);
+    let range = ["192.0.2.0/30"];
     let [a, b, c] = ["a", "b", "c"].map(|name| service(name, &json!({})));
     let holder = holding(&c, FROM_RANGE, "192.0.2.2");
     let expected = ["192.0.2.3 AddressNotAnnounced", "RangeExhausted", "192.0.2.2"];
@@ -128,7 +130,8 @@ fn annotated(service: &Service, namespace: &str, annotations: &Value) -> Arc<Ser
 
 #[test]
 fn services_share_an_address_if_both_agree() {
-    let (range, nodes) = (["198.51.100.1-198.51.100.9"], nodes(&[""]));
+    let range = ["198.51.100.1-198.51.100.9"];
+    let nodes = nodes(&[""]);
     let key = |key: &str| json!({"metallb.universe.tf/allow-shared-ip": key});
     let with = |names: &str| json!({"metallb.io/allow-shared-ip": "k", "coracle.local/share-address-with": names});
     let udp = json!({"ports": [{"port": 80, "protocol": "UDP"}]});
@@ -144,7 +147,8 @@ fn services_share_an_address_if_both_agree() {
         (with("other"), "other", key("k"), &udp, false),
         (with("third, other"), "other", with("ns"), &udp, true),
     ] {
-        let (a, mut asking) = (annotated(&service("a", &json!({})), "ns", &first), spec.clone());
+        let a = annotated(&service("a", &json!({})), "ns", &first);
+        let mut asking = spec.clone();
         let (a, b) = (holding(&a, FROM_RANGE, "198.51.100.5"), annotated(&service("b", spec), namespace, &second));
         asking["loadBalancerIP"] = "198.51.100.5".into();
         let asking = annotated(&service("b", &asking), namespace, &second);
@@ -205,7 +209,8 @@ fn addresses_are_spread_over_the_nodes_that_can_hold_them() {
     let addresses = (100..130).map(|host| format!("192.0.2.{host}"));
     let report = Vec::from_iter(addresses.clone().map(|ip| ip + "=on-link")).join(",");
     let members = view::members(&nodes(&[&report, &report, &report, "", &format!("tcp/80=reserved,{report}")]));
-    let (ports, members) = (view::ports(&service("a", &json!({}))).collect(), Vec::from_iter(&members));
+    let ports = view::ports(&service("a", &json!({}))).collect();
+    let members = Vec::from_iter(&members);
     let first = |ip: String| {
         let candidates = election::candidates(&ports, ip.parse().expect("an address"), &members);
         candidates[0].name.as_str()

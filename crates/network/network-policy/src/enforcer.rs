@@ -108,9 +108,12 @@ impl Enforcer {
         if self.stop.is_cancelled() {
             return None;
         }
-        let (mut policy_changes, mut pod_changes) = (self.policies.subscribe(), pods.subscribe());
-        let (mut namespace_changes, mut slice_changes) = (namespaces.subscribe(), slices.subscribe());
-        let (mut service_changes, mut peer_cidrs) = (services.subscribe(), self.config.peer_cidrs.clone());
+        let mut policy_changes = self.policies.subscribe();
+        let mut pod_changes = pods.subscribe();
+        let mut namespace_changes = namespaces.subscribe();
+        let mut slice_changes = slices.subscribe();
+        let mut service_changes = services.subscribe();
+        let mut peer_cidrs = self.config.peer_cidrs.clone();
         let mut active = Active {
             tables: Tables::new(&self.config),
             pods,
@@ -155,7 +158,8 @@ impl Enforcer {
 
     /// Watches the pods of this node, and of all others the little that policies can match.
     fn watch_pods(&self, stop: &CancellationToken) -> (Informer<Pod>, Summaries<RemotePod>) {
-        let (api, node) = (Api::<Pod>::all(&self.client), &self.config.node_name);
+        let api = Api::<Pod>::all(&self.client);
+        let node = &self.config.node_name;
         let mut remote = RemotePods::new(node);
         let summaries = Summaries::start(&api, ListParams::default(), stop, move |pod| remote.of(pod));
         let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
@@ -239,7 +243,8 @@ impl Active {
     /// Returns the sandboxes whose rules are final: their Pod is known, or their namespace has no policy.
     fn set_sandboxes(&mut self, sandboxes: &Sandboxes) -> BTreeSet<String> {
         self.workloads.retain(|id, _| sandboxes.contains_key(id));
-        let (mut local_pods, mut complete) = (BTreeMap::new(), BTreeSet::new());
+        let mut local_pods = BTreeMap::new();
+        let mut complete = BTreeSet::new();
         for (id, sandbox) in sandboxes {
             if let Some(pod) = self.pods.get(&sandbox.namespace, &sandbox.name).filter(|pod| runs_in(pod, sandbox)) {
                 self.workloads.insert(id.clone(), Arc::new(Workload::of(&pod)));

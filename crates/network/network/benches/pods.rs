@@ -21,7 +21,8 @@ fn main() {
         let start = Instant::now();
         let network = Network::start(config, kernel).await.expect("a network");
         println!("start: {:?}", start.elapsed());
-        let (mut setups, mut teardowns) = (Vec::new(), Vec::new());
+        let mut setups = Vec::new();
+        let mut teardowns = Vec::new();
         for request in &requests {
             let start = Instant::now();
             network.setup(request).await.expect("set up");

@@ -145,7 +145,8 @@ mod tests {
             let after: Vec<u64> = targets.map(|((_, target), now)| target.replacing(now).unwrap_or(now)).collect();
             assert_eq!(after, expected, "{settings:?}");
         };
-        let (default, kernel) = (Settings::default(), [8192, 8192, 432_000, 60, 0, 30, 120]);
+        let default = Settings::default();
+        let kernel = [8192, 8192, 432_000, 60, 0, 30, 120];
         check(default, 2, kernel, [131_072, 32_768, 86_400, 3600, 0, 30, 120]);
         check(default, 8, kernel, [262_144, 65_536, 86_400, 3600, 0, 30, 120]);
         check(default, 256, kernel, [1 << 20, 1 << 18, 86_400, 3600, 0, 30, 120]);

@@ -20,7 +20,8 @@ pub(crate) fn host_ports(request: &PodNetworkRequest, ips: &[IpAddr]) -> Result<
         }
         let protocol = protocol(mapping.protocol);
         let host_ip: Option<IpAddr> = mapping.host_ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified());
-        let (host_port, pod_port) = (mapping.host_port, mapping.container_port);
+        let host_port = mapping.host_port;
+        let pod_port = mapping.container_port;
         if ports.len() >= HOST_PORTS_PER_SANDBOX_MAX {
             let pod = format!("{}/{}", request.pod_namespace, request.pod_name);
             let max = HOST_PORTS_PER_SANDBOX_MAX;

@@ -301,7 +301,8 @@ impl Network {
 
     /// A failure is only logged: the entries protect against spoofing, and traffic works without them.
     async fn bind(&self, sandbox_id: &str, ips: &[IpAddr]) {
-        let (bridge, port) = (self.config.bridge.clone(), veth_name(sandbox_id));
+        let bridge = self.config.bridge.clone();
+        let port = veth_name(sandbox_id);
         let attachment = PodAttachment { bridge, port, mac: pod_mac(ips), addresses: ips.to_vec() };
         if let Err(error) = self.host.bind(&attachment).await {
             tracing::warn!(error = error.chain(), "failed to add static neighbor entries for a pod");
@@ -565,7 +566,8 @@ impl Network {
     async fn pin_gateways(&self, request: &PodNetworkRequest, ips: &[IpAddr]) {
         let result = self.host.pin_gateways(Path::new(&request.netns_path), &self.interface(ips)).await;
         if let Err(error) = result {
-            let (pod, namespace) = (&request.pod_name, &request.pod_namespace);
+            let pod = &request.pod_name;
+            let namespace = &request.pod_namespace;
             tracing::warn!(
                 pod,
                 namespace,

@@ -58,7 +58,8 @@ impl Pool {
 
     /// Allocates a free address to the sandbox.
     pub(crate) fn allocate(&mut self, sandbox: &str) -> Option<IpAddr> {
-        let (first, end) = (FIRST, self.end());
+        let first = FIRST;
+        let end = self.end();
         let start = if self.next < end { self.next } else { first };
         let offset = (start..end).chain(first..start).find(|offset| !self.used.contains_key(&self.at(*offset)))?;
         let address = self.at(offset);

@@ -78,7 +78,8 @@ fn host_ports(inputs: &Inputs<'_>, family: Family, parts: &mut Parts) {
 
 fn host_port(port: &HostPort, parts: &mut Parts) {
     let target = Some(Data::Values(vec![Value::Address(port.pod_ip), Value::Port(port.pod_port)]));
-    let (proto, number) = (Value::Proto(port.protocol), Value::Port(port.host_port));
+    let proto = Value::Proto(port.protocol);
+    let number = Value::Port(port.host_port);
     // Two pods share a host port while a force-deleted one is still terminating. The newest wins.
     let (set, key) = match port.host_ip {
         Some(address) if Family::of(address) != Family::of(port.pod_ip) => return,

@@ -70,7 +70,8 @@ mod tests {
     #[test]
     fn creates_the_directory_again_after_its_removal() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
-        let (path, is_first) = (dir.path().join("state/record"), Cell::new(true));
+        let path = dir.path().join("state/record");
+        let is_first = Cell::new(true);
         create_file(&path, || {
             if is_first.take() {
                 remove_if_empty(&path);

@@ -132,7 +132,8 @@ fn expr_text(family: Family, expr: &Expr) -> String {
         Expr::Dnat { address: std::net::IpAddr::V6(v6), port } => format!("dnat to [{v6}]:{port}"),
         Expr::DnatRandom(targets) => {
             let choices = targets.iter().enumerate().map(|(i, to)| format!("{i} : {} . {}", to.ip(), to.port()));
-            let (count, choices) = (targets.len(), join(choices, ", "));
+            let count = targets.len();
+            let choices = join(choices, ", ");
             format!("dnat {family} addr . port to numgen random mod {count} map {{ {choices} }}")
         }
         Expr::DnatMap { fields: of, map } => format!("dnat {family} addr . port to {} map @{map}", fields(of)),

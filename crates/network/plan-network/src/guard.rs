@@ -65,7 +65,8 @@ enum Reason {
 
 impl fmt::Display for Withheld {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (protocol, port) = (self.protocol.name(), self.port);
+        let protocol = self.protocol.name();
+        let port = self.port;
         match self.address {
             Some(address) => write!(formatter, "{}/{protocol}", SocketAddr::new(address, port))?,
             None => write!(formatter, "node port {port}/{protocol}")?,
@@ -95,7 +96,8 @@ impl Guard {
             withheld.extend(problem.map(|reason| Withheld { address, protocol, port, reason }));
             reason.is_none()
         };
-        let (mut screened, mut port) = (service.without_ports(), port.clone());
+        let mut screened = service.without_ports();
+        let mut port = port.clone();
         let assigned = if service.has_floating_addresses { Origin::Floating } else { Origin::Status };
         for (addresses, origin) in
             [(&mut screened.external_ips, Origin::Spec), (&mut screened.load_balancer_ips, assigned)]

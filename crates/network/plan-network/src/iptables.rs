@@ -70,7 +70,9 @@ pub struct Listing {
 impl Listing {
     /// Reads the output of `iptables-save`. `owner` identifies the cluster whose chains are looked for.
     pub fn parse(saved: &str, owner: &str) -> Listing {
-        let (mut listing, mut current, (_, owner_chain)) = (Listing::default(), None, owner_chain(owner));
+        let mut listing = Listing::default();
+        let mut current = None;
+        let (_, owner_chain) = owner_chain(owner);
         for line in saved.lines() {
             if let Some(name) = line.strip_prefix('*') {
                 current = TABLES.into_iter().find(|table| *table == name);

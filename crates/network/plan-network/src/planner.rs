@@ -50,7 +50,9 @@ pub struct Planner {
 impl Planner {
     /// Creates a planner that knows no Services.
     pub fn new(settings: Settings) -> Planner {
-        let (by_service, claims, udp) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let by_service = BTreeMap::new();
+        let claims = BTreeMap::new();
+        let udp = BTreeMap::new();
         Planner {
             settings,
             guard: Guard::default(),

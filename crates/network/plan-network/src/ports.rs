@@ -65,7 +65,8 @@ pub(crate) fn without_conflicts(mut ports: Vec<ServicePort>) -> Vec<ServicePort>
     let cluster_ips: BTreeSet<IpAddr> = ports.iter().map(|port| port.cluster_ip).collect();
     let mut taken = BTreeSet::new();
     for port in &mut ports {
-        let (protocol, number) = (port.protocol, port.port);
+        let protocol = port.protocol;
+        let number = port.port;
         // Load balancer addresses first, so that source ranges apply to an address that is listed twice.
         for addresses in [&mut port.load_balancer_ips, &mut port.external_ips] {
             addresses.retain(|ip| !cluster_ips.contains(ip) && taken.insert((Some(*ip), protocol, number)));

@@ -68,7 +68,8 @@ impl ServiceRules {
         bytes_left: usize,
     ) -> ServiceRules {
         let mut service_rules = ServiceRules::default();
-        let (mut local_ready, mut entries) = (0, 0);
+        let mut local_ready = 0;
+        let mut entries = 0;
         service_rules.parts.element(CLUSTER_IPS, vec![Value::Address(service.cluster_ip)], None);
         for (index, port) in service.ports.iter().enumerate() {
             let selected =
@@ -286,8 +287,8 @@ impl Builder<'_> {
             return vec![Rule::new(vec![protocol, Expr::DnatRandom(endpoints.to_vec())])];
         }
         let rule = |(left, endpoint): (u32, &SocketAddr)| {
-            let (chance, dnat) =
-                ((left > 1).then_some(Expr::OneIn(left)), Expr::Dnat { address: endpoint.ip(), port: endpoint.port() });
+            let chance = (left > 1).then_some(Expr::OneIn(left));
+            let dnat = Expr::Dnat { address: endpoint.ip(), port: endpoint.port() };
             Rule::new([protocol.clone()].into_iter().chain(chance).chain([dnat]).collect())
         };
         (1..=endpoints.len() as u32).rev().zip(endpoints).map(rule).collect()
@@ -295,7 +296,8 @@ impl Builder<'_> {
 
     /// The kernel cannot change the timeout of a set, so the timeout is part of the name.
     fn affinity_set(&self, endpoint: SocketAddr, seconds: u32) -> String {
-        let (ip, port) = (endpoint.ip(), endpoint.port());
+        let ip = endpoint.ip();
+        let port = endpoint.port();
         chain_name("affinity", &format!("{}__{ip}/{port}/{seconds}s", self.id))
     }
 

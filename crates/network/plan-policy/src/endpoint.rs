@@ -95,7 +95,8 @@ impl RemotePods {
 
     /// Returns `None` for a pod without an address, and for one of this node, whose sandbox tells the address sooner.
     pub fn of(&mut self, pod: &Pod) -> Option<RemotePod> {
-        let (mut v4, mut v6) = (None, None);
+        let mut v4 = None;
+        let mut v6 = None;
         for address in addresses(pod) {
             match address {
                 IpAddr::V4(address) => v4 = v4.or(Some(address)),
@@ -141,7 +142,8 @@ mod tests {
     fn a_replica_takes_a_few_words() {
         let mut remote = RemotePods::new("here");
         let mut replica = |ip: &str| {
-            let (metadata, spec) = (json!({"name": ip, "labels": {"app": "web"}}), json!({"containers": []}));
+            let metadata = json!({"name": ip, "labels": {"app": "web"}});
+            let spec = json!({"containers": []});
             let pod = Pod::from_value(&json!({"metadata": metadata, "spec": spec, "status": {"podIP": ip}}));
             remote.of(&pod.expect("a pod")).expect("it has an address")
         };

@@ -155,9 +155,12 @@ mod tests {
             policy("block", "b", block),
             policy("other", "c", json!([{}])),
         ];
-        let (a, b, cluster) = (pod("a"), pod("b"), Cluster { policies: &policies, namespaces: &[], dns_servers: &[] });
+        let a = pod("a");
+        let b = pod("b");
+        let cluster = Cluster { policies: &policies, namespaces: &[], dns_servers: &[] };
         let decide = |port, direction| {
-            let (source, destination) = (([10, 0, 0, 1].into(), Some(&a)), ([10, 0, 0, 2].into(), Some(&b)));
+            let source = ([10, 0, 0, 1].into(), Some(&a));
+            let destination = ([10, 0, 0, 2].into(), Some(&b));
             let decision = decide(&cluster, &Connection { source, destination, protocol: Proto::Tcp, port }, direction);
             format!("{} / {}", decision.selecting.join(" "), decision.allowing.join(" "))
         };

@@ -425,7 +425,8 @@ impl Builder<'_> {
 
     /// The rules that allow packets of these peers.
     fn peer_rules(&mut self, peers: &Peers, direction: Direction) -> Vec<Rule> {
-        let (mut selectors, mut blocks) = (Peers::new(), Vec::new());
+        let mut selectors = Peers::new();
+        let mut blocks = Vec::new();
         for peer in peers {
             match &**peer {
                 Peer::Any => return vec![Rule::new(vec![Expr::r#return()])],

@@ -186,7 +186,8 @@ impl Planner {
 
     /// Returns the changes since the last call, for one transaction. The first call starts from an empty table.
     pub fn plan(&mut self) -> Vec<Change> {
-        let (mut changes, mut new_sets) = (Vec::new(), BTreeSet::new());
+        let mut changes = Vec::new();
+        let mut new_sets = BTreeSet::new();
         let replaced = self.update_endpoints();
         if std::mem::take(&mut self.layout_is_stale) || self.layout.is_outgrown(self.endpoints.len()) {
             let layout = self.next_layout();
@@ -194,7 +195,8 @@ impl Planner {
             new_sets.extend(layout.pod_sets.keys().filter(|name| !self.layout.pod_sets.contains_key(*name)).cloned());
             self.layout = layout;
         }
-        let (mut before, mut after) = (Parts::default(), Parts::default());
+        let mut before = Parts::default();
+        let mut after = Parts::default();
         for (address, old) in replaced {
             for (name, set) in self.layout.pod_sets.iter().filter(|(name, _)| !new_sets.contains(*name)) {
                 for (parts, endpoint) in [(&mut before, old.as_ref()), (&mut after, self.endpoints.get(&address))] {

@@ -145,7 +145,8 @@ pub(crate) fn object_reference(namespace: &str, reference: &Value) -> Option<Ref
         ("", "ConfigMap") => "configmaps",
         _ => return None,
     };
-    let (namespace, name) = (reference["namespace"].as_str().unwrap_or(namespace), text(&reference["name"]));
+    let namespace = reference["namespace"].as_str().unwrap_or(namespace);
+    let name = text(&reference["name"]);
     (is_name(namespace) && is_name(name)).then(|| Reference {
         resource,
         namespace: namespace.to_owned(),
@@ -173,7 +174,9 @@ fn is_name(name: &str) -> bool {
 }
 
 fn named(object: &Value) -> Vec<(Reference, Purpose)> {
-    let (namespace, spec, mut found) = (object.namespace(), &object["spec"], Vec::new());
+    let namespace = object.namespace();
+    let spec = &object["spec"];
+    let mut found = Vec::new();
     let mut add = |reference: Option<Reference>, purpose| found.extend(reference.map(|reference| (reference, purpose)));
     let secret = |reference| object_reference(namespace, reference).filter(|reference| reference.resource == "secrets");
     let mut validations = Vec::new();

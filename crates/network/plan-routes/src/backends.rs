@@ -42,7 +42,8 @@ pub(crate) struct Resolved {
 /// Returns the ready endpoints of a port or, if there are none, those that still serve while they terminate. Endpoints on
 /// `unreachable` nodes are left out, unless no other remains.
 pub fn endpoints(port: &ServicePort, slices: &[Arc<EndpointSlice>], unreachable: &BTreeSet<String>) -> Endpoints {
-    let (mut ready, mut serving) = (Vec::new(), Vec::new());
+    let mut ready = Vec::new();
+    let mut serving = Vec::new();
     for slice in slices {
         let target = slice.ports.iter().flatten().find(|own| own.name.as_deref().unwrap_or_default() == port.name);
         let Some(number) = target.and_then(|port| u16::try_from(port.port?).ok()) else { continue };

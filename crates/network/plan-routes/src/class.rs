@@ -152,7 +152,8 @@ pub(crate) fn default_certificate(class: &Value) -> Option<Reference> {
 
 /// Reads the annotations of one of our IngressClasses, and describes those that have no effect.
 pub(crate) fn administration(class: &Value) -> (Administration<'_>, Vec<String>) {
-    let (mut read, mut problems) = (Administration::default(), Vec::new());
+    let mut read = Administration::default();
+    let mut problems = Vec::new();
     let annotations = class.annotations().into_iter().flat_map(|all| all.iter());
     let ours: BTreeMap<&str, &str> = annotations.map(|(name, value)| (name.as_str(), text(value))).collect();
     for (name, value) in ours.into_iter().filter(|(name, _)| name.starts_with(names::PREFIX)) {

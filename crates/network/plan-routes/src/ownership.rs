@@ -99,7 +99,8 @@ impl Ledger {
         }
         let mut smallest_first = Vec::from_iter(data.iter_mut());
         smallest_first.sort_by_key(|(_, lines)| lines.len());
-        let (mut room, count) = (LEDGER_BYTES_MAX, smallest_first.len());
+        let mut room = LEDGER_BYTES_MAX;
+        let count = smallest_first.len();
         for (index, (namespace, lines)) in smallest_first.into_iter().enumerate() {
             let share = (room / (count - index)).saturating_sub(namespace.len());
             let kept = lines.bytes().take(share).rposition(|byte| byte == b'\n').map_or(0, |last| last + 1);

@@ -33,7 +33,8 @@ pub(crate) fn rebuild(path: &str, keeps_all: bool) -> Result<String, BadPath> {
             _ => push_encoded(&mut decoded, byte),
         }
     }
-    let (mut normal, mut is_directory) = (String::with_capacity(decoded.len()), false);
+    let mut normal = String::with_capacity(decoded.len());
+    let mut is_directory = false;
     for segment in decoded.split('/') {
         if segment.split(';').any(|part| part == "..") {
             return Err(BadPath);
@@ -68,7 +69,8 @@ pub(crate) fn encoded(text: &str) -> String {
 /// Returns what follows a normalized prefix in the path as the client wrote it: nothing, or a slash and more.
 pub(crate) fn after_prefix(path: &str, prefix: &str) -> String {
     let mut segments = prefix.matches('/').count();
-    let (mut name, mut in_parameters) = (Vec::new(), false);
+    let mut name = Vec::new();
+    let mut in_parameters = false;
     let mut bytes = decode(path).peekable();
     while let Some((_, byte)) = bytes.next() {
         match byte {
@@ -89,9 +91,11 @@ pub(crate) fn after_prefix(path: &str, prefix: &str) -> String {
 
 /// Yields each decoded byte with its offset. A `%` without two digits stands for itself.
 pub(crate) fn decode(text: &str) -> impl Iterator<Item = (usize, u8)> {
-    let (bytes, mut next) = (text.as_bytes(), 0);
+    let bytes = text.as_bytes();
+    let mut next = 0;
     std::iter::from_fn(move || {
-        let (at, byte) = (next, *bytes.get(next)?);
+        let at = next;
+        let byte = *bytes.get(next)?;
         let digit = |offset: usize| char::from(*bytes.get(at + offset)?).to_digit(16);
         let encoded = if byte == b'%' { digit(1).zip(digit(2)) } else { None };
         next += if encoded.is_some() { 3 } else { 1 };

@@ -165,7 +165,8 @@ fn joined<'a>(name: &str, lines: impl IntoIterator<Item = &'a http::HeaderValue>
 
 /// Returns the variables of a template that [`Request::expand`] does not know.
 pub(crate) fn unknown_variables(template: &str) -> impl Iterator<Item = &str> {
-    let (any, headers) = (IpAddr::from([0; 4]), &HeaderMap::new());
+    let any = IpAddr::from([0; 4]);
+    let headers = &HeaderMap::new();
     let (method, authority, host, path, raw_path) = Default::default();
     let request = Request {
         port: 0,

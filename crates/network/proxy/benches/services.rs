@@ -14,7 +14,8 @@ use coracle_proxy::{Config, Rules};
 
 fn main() {
     let mut numbers = std::env::args().skip(1).filter_map(|number| number.parse::<usize>().ok());
-    let (services, endpoints) = (numbers.next().unwrap_or(5000), numbers.next().unwrap_or(2));
+    let services = numbers.next().unwrap_or(5000);
+    let endpoints = numbers.next().unwrap_or(2);
     Namespace::new().block_on(async move || measure(services, endpoints).await);
 }
 

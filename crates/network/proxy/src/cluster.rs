@@ -75,7 +75,8 @@ struct Follower {
 
 impl Follower {
     async fn run(mut self, sender: watch::Sender<Cluster>) {
-        let (mut nodes, mut slices) = (self.nodes.subscribe(), self.api_slices.subscribe());
+        let mut nodes = self.nodes.subscribe();
+        let mut slices = self.api_slices.subscribe();
         let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + RESOLVE_INTERVAL, RESOLVE_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let matters =

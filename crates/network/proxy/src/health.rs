@@ -54,7 +54,8 @@ impl Servers {
 /// Source: `hcInstance.ServeHTTP` of kube-proxy.
 fn response(check: &HealthCheck) -> Response {
     let HealthCheck { service, local_endpoints } = check;
-    let (namespace, name) = (&service.namespace, &service.name);
+    let namespace = &service.namespace;
+    let name = &service.name;
     let body = format!(
         "{{\n\t\"service\": {{\n\t\t\"namespace\": \"{namespace}\",\n\t\t\"name\": \"{name}\"\n\t}},\n\t\
          \"localEndpoints\": {local_endpoints},\n\t\"serviceProxyHealthy\": true\n}}"

@@ -42,7 +42,8 @@ fn local_delivery(family: Family, table: &str) -> LocalDelivery {
 
 impl VirtualServers {
     pub(crate) fn new(family: Family, config: &Config) -> VirtualServers {
-        let (table, scheduler) = (config.table.clone(), config.ipvs_scheduler.clone());
+        let table = config.table.clone();
+        let scheduler = config.ipvs_scheduler.clone();
         VirtualServers { family, table, scheduler, ipvs: None, current: None }
     }
 
@@ -79,7 +80,8 @@ impl VirtualServers {
             Some(current) => current,
             None => self.read(host).await?,
         };
-        let (owner, scheduler) = (owner(&self.table), self.scheduler.clone());
+        let owner = owner(&self.table);
+        let scheduler = self.scheduler.clone();
         let ipvs = self.connect().await?;
         for (frontend, server) in &desired {
             let options =

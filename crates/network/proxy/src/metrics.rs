@@ -103,7 +103,8 @@ mod tests {
             slice.metadata.annotations = Some([(TRIGGER_TIME.to_owned(), at(second).to_string())].into());
             slice
         };
-        let (mut metrics, mut out) = (Metrics { started: at(100), ..Metrics::default() }, Text::default());
+        let mut metrics = Metrics { started: at(100), ..Metrics::default() };
+        let mut out = Text::default();
         metrics.slice_changed(None, Some(&slice(50)));
         metrics.slice_changed(Some(&slice(50)), Some(&slice(110)));
         metrics.slice_changed(Some(&slice(110)), Some(&slice(110)));

@@ -73,7 +73,8 @@ impl Rules {
         let service_cidrs: Vec<IpNet> = config.service_cidrs.iter().map(IpNet::trunc).collect();
         let families = families.into_iter().map(|family| {
             let node = Node { name: config.node_name.clone(), zone: None, pod_cidrs: config.pod_cidrs.clone() };
-            let (service_cidrs, host_sockets) = (of_family(&service_cidrs, family), config.host_sockets.clone());
+            let service_cidrs = of_family(&service_cidrs, family);
+            let host_sockets = config.host_sockets.clone();
             let settings = Settings { mode: config.mode, family, node, service_cidrs, host_sockets };
             let iptables = (config.mode == Mode::Iptables).then(|| IptablesRules::new(family, &config.table));
             let ipvs = (config.mode == Mode::Ipvs).then(|| VirtualServers::new(family, config));

@@ -33,7 +33,10 @@ pub(crate) type Variables = BTreeMap<String, String>;
 
 /// Splits at whitespace outside quotes and `${...}`. The words keep their quotes and escapes.
 pub(crate) fn split_words(text: &str, escape: char) -> Vec<&str> {
-    let (mut words, mut start, mut closer, mut is_escaped) = (Vec::new(), None, None, false);
+    let mut words = Vec::new();
+    let mut start = None;
+    let mut closer = None;
+    let mut is_escaped = false;
     for (index, character) in text.char_indices() {
         if character.is_whitespace() && closer.is_none() && !is_escaped {
             words.extend(start.take().map(|start| &text[start..index]));
@@ -109,7 +112,8 @@ impl Lexer<'_> {
     }
 
     fn quoted(&mut self) -> Result<String> {
-        let (mut output, escape) = (String::new(), self.escape);
+        let mut output = String::new();
+        let escape = self.escape;
         loop {
             match self.input.next() {
                 Some('"') => return Ok(output),
@@ -163,7 +167,8 @@ impl Lexer<'_> {
 
     /// Reads a pattern up to one of `stops`. Returns it as a regular expression, with `star` for each `*`.
     fn pattern(&mut self, stops: &[char], star: &str) -> Result<String> {
-        let (mut pattern, stops) = (String::new(), [stops, &[self.escape]].concat());
+        let mut pattern = String::new();
+        let stops = [stops, &[self.escape]].concat();
         loop {
             pattern += &regex::escape(&self.until(&stops)?).replace("\\*", star).replace("\\?", ".");
             if self.input.next_if_eq(&self.escape).is_none() {

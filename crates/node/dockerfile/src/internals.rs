@@ -10,10 +10,12 @@ use crate::{Dockerfile, Result};
 
 /// Parses a Dockerfile and plans every instruction, each stage on an empty image.
 pub fn plan(content: &[u8]) -> Result<()> {
-    let (dockerfile, mut args) = (Dockerfile::parse("Dockerfile", content)?, BuildArgs::default());
+    let dockerfile = Dockerfile::parse("Dockerfile", content)?;
+    let mut args = BuildArgs::default();
     dockerfile.global_args.iter().try_for_each(|instruction| args.declare_global(instruction))?;
     for stage in &dockerfile.stages {
-        let (mut scope, mut image) = (Scope::default(), ImageConfig::default());
+        let mut scope = Scope::default();
+        let mut image = ImageConfig::default();
         stage.instructions.iter().try_for_each(|instruction| scope.plan(instruction, &mut image, &args).map(drop))?;
     }
     Ok(())

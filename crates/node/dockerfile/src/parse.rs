@@ -88,7 +88,8 @@ pub(crate) fn decode(bytes: &[u8]) -> String {
 /// Parses all instructions. `file` names the text in errors.
 pub(crate) fn parse(file: &str, text: &str) -> Result<Vec<Instruction>> {
     let escape = parse_directives(file, text)?;
-    let (mut lines, mut instructions) = (text.lines().zip(1..), Vec::new());
+    let mut lines = text.lines().zip(1..);
+    let mut instructions = Vec::new();
     while let Some((first, number)) = lines.next() {
         if is_blank_or_comment(first) {
             continue;
@@ -223,7 +224,8 @@ pub(crate) fn json_array(arguments: &str) -> Option<Vec<String>> {
 }
 
 fn read_heredocs(arguments: &str, escape: char, lines: &mut dyn Iterator<Item = &str>) -> Result<Vec<Heredoc>> {
-    let (mut heredocs, mut words) = (Vec::new(), split_words(arguments, escape).into_iter());
+    let mut heredocs = Vec::new();
+    let mut words = split_words(arguments, escape).into_iter();
     let mut in_arithmetic = false;
     while let Some(marker) = words.next() {
         // In `$(( 1 << n ))` the operator is a shift.

@@ -29,7 +29,9 @@ pub(crate) fn clean(path: &Path) -> PathBuf {
 
 /// Compiles a pattern that matches a path and everything below it.
 pub(crate) fn compile(pattern: &str) -> Result<Regex> {
-    let (mut regex, mut characters, mut in_class) = (String::from("(?s)^"), pattern.chars().peekable(), false);
+    let mut regex = String::from("(?s)^");
+    let mut characters = pattern.chars().peekable();
+    let mut in_class = false;
     let literal = |character: char| regex::escape(character.encode_utf8(&mut [0; 4]));
     while let Some(character) = characters.next() {
         match character {

@@ -141,7 +141,8 @@ mod tests {
     fn a_target_needs_its_base_and_its_sources() {
         let text = "FROM i AS a\nFROM i AS unused\nFROM i AS b\nFROM i AS c\nFROM b AS b\nCOPY --from=0 x y\n\
             FROM $BASE\nRUN --mount=target=/x,from=c true\nCOPY --from=image x y";
-        let (file, args) = (parsed(text).unwrap(), Variables::from([("BASE".into(), "b".into())]));
+        let file = parsed(text).unwrap();
+        let args = Variables::from([("BASE".into(), "b".into())]);
         assert_eq!(Vec::from_iter(file.needed_by(5, &args, &|_| false)), [0, 2, 3, 4]);
         assert_eq!(Vec::from_iter(file.needed_by(5, &args, &|name| name == "b")), [3, 4]);
         assert!(file.find_source("c", 2).is_err() && file.find_source("5", 5).is_err());

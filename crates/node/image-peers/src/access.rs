@@ -42,7 +42,8 @@ mod tests {
             let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
             Pod::from_slice(pod.to_string().as_bytes()).unwrap()
         };
-        let (bound, mirror) = (pod(json!({})), pod(json!({"annotations": {MIRROR_ANNOTATION: ""}})));
+        let bound = pod(json!({}));
+        let mirror = pod(json!({"annotations": {MIRROR_ANNOTATION: ""}}));
         for image in ["docker.io/library/app:latest", "init:1", "debug:1", "data:1"] {
             assert!(entitles(&bound, "a", image), "{image}");
             assert!(!entitles(&bound, "b", image) && !entitles(&mirror, "a", image), "{image}");

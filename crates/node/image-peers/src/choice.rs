@@ -17,7 +17,8 @@ impl Offer {
     /// Blocks.
     pub fn of(images: &ImageStore, image: &ImageRecord) -> coracle_image::Result<Self> {
         let config = images.image_config(&image.id)?;
-        let (id, manifest) = (image.id.clone(), image.manifest.clone());
+        let id = image.id.clone();
+        let manifest = image.manifest.clone();
         Ok(Self { id, manifest, created: config.created, architecture: config.architecture })
     }
 
@@ -57,7 +58,8 @@ mod tests {
     use super::*;
 
     fn offer(year: u32, architecture: &str) -> Offer {
-        let (created, id) = (format!("{year}-01-01T00:00:00Z"), Digest::of(&year.to_be_bytes()));
+        let created = format!("{year}-01-01T00:00:00Z");
+        let id = Digest::of(&year.to_be_bytes());
         Offer { manifest: id.clone(), id, created, architecture: architecture.to_owned() }
     }
 

@@ -54,7 +54,8 @@ impl Copier {
         let Some(index) = choose(present.as_ref(), &offers, &Platform::native().architecture, all_answered) else {
             return Ok(None);
         };
-        let (peer, offer) = (&peers[index], &offers[index]);
+        let peer = &peers[index];
+        let offer = &offers[index];
         // A tag beside a digest was not resolved, so it may stand for another image.
         let reference = Reference { tag: reference.tag.filter(|_| reference.digest.is_none()), ..reference };
         let names = if name == offer.id.as_str() { Vec::new() } else { vec![reference] };

@@ -99,7 +99,8 @@ impl BlobSource for Peer {
 
 /// Reads a short body. One that is long, slow or broken is cut off.
 async fn message(mut body: Body) -> Vec<u8> {
-    let (mut content, deadline) = (Vec::new(), tokio::time::Instant::now() + RESPONSE_TIMEOUT);
+    let mut content = Vec::new();
+    let deadline = tokio::time::Instant::now() + RESPONSE_TIMEOUT;
     while content.len() < MESSAGE_BYTES_MAX
         && let Ok(Some(Ok(frame))) = tokio::time::timeout_at(deadline, body.frame()).await
     {

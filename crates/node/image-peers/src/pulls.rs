@@ -76,7 +76,8 @@ impl Exchange {
         control_planes: Option<Arc<ControlPlanes>>,
         is_control_plane: bool,
     ) -> Self {
-        let (node_name, tracker) = (node_name.to_owned(), is_control_plane.then(Mutex::default));
+        let node_name = node_name.to_owned();
+        let tracker = is_control_plane.then(Mutex::default);
         let (holdings, avoided) = Default::default();
         Self { node_name, client, credentials, control_planes, tracker, holdings, avoided }
     }

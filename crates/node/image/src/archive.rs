@@ -218,7 +218,8 @@ impl<R: Read> Reader<R> {
         let size = extensions.text("GNU.sparse.size").or(extensions.text("GNU.sparse.realsize"));
         let file_size = unsigned(size.map_or_else(|| header.number(483..495), decimal)?)?;
         let (pairs, odd) = extents.as_chunks::<2>();
-        let (mut end, mut data_bytes) = (0, 0);
+        let mut end = 0;
+        let mut data_bytes = 0;
         for &[offset, length] in pairs {
             if offset < end || offset + length > file_size {
                 return Err(invalid("invalid sparse map"));
@@ -233,7 +234,9 @@ impl<R: Read> Reader<R> {
 
     /// Reads the old GNU format: four extents in the header, and 21 in each block that follows it.
     fn read_gnu_extents(&mut self, header: &Header) -> io::Result<Vec<u64>> {
-        let (mut block, mut fields, mut extents) = (Header(header.0), 386..482, Vec::new());
+        let mut block = Header(header.0);
+        let mut fields = 386..482;
+        let mut extents = Vec::new();
         for _ in 0..METADATA_BYTES_MAX / BLOCK_BYTES as u64 {
             for start in fields.clone().step_by(24).take_while(|start| block.0[*start] != 0) {
                 extents.push(unsigned(block.number(start..start + 12)?)?);
@@ -250,7 +253,8 @@ impl<R: Read> Reader<R> {
 
     /// Reads format 1.0: the data begins with the number of extents and the extents, one number on each line.
     fn read_inline_extents(&mut self) -> io::Result<Vec<u64>> {
-        let (mut numbers, mut line) = (Vec::new(), Vec::new());
+        let mut numbers = Vec::new();
+        let mut line = Vec::new();
         for _ in 0..METADATA_BYTES_MAX / BLOCK_BYTES as u64 {
             let mut block = [0; BLOCK_BYTES];
             let remaining = self.remaining.checked_sub(BLOCK_BYTES as u64);

@@ -84,7 +84,8 @@ impl ImageStore {
     /// Opens the manifest, the configuration or the archive of a layer of an image. Fails for any other blob. Blocks.
     pub fn open_blob_of(&self, image: &ImageRecord, digest: &Digest) -> Result<File> {
         if ![&image.id, &image.manifest].contains(&digest) {
-            let (manifest, ImageConfig { rootfs, .. }) = (self.manifest(image)?, self.image_config(&image.id)?);
+            let manifest = self.manifest(image)?;
+            let ImageConfig { rootfs, .. } = self.image_config(&image.id)?;
             if !manifest.filesystem_layers(rootfs.diff_ids.len())?.iter().any(|layer| layer.digest == *digest) {
                 return Err(Error::NotFound(format!("blob {digest} is not part of image {}", image.id)));
             }
@@ -96,14 +97,17 @@ impl ImageStore {
 
     /// Gives names to the image `id` and returns it, if the store has it complete.
     pub async fn name_if_present(&self, id: &Digest, names: &[Reference]) -> Result<Option<ImageRecord>> {
-        let (store, id, names) = (self.clone(), id.clone(), names.to_vec());
+        let store = self.clone();
+        let id = id.clone();
+        let names = names.to_vec();
         blocking(move || store.add_names_if_present(id.as_str(), &names, false)).await
     }
 }
 
 /// Downloads and verifies a manifest or a configuration.
 async fn document(source: &dyn BlobSource, digest: &Digest) -> Result<Vec<u8>> {
-    let (mut chunks, mut content) = (unless_stalled(source.open(digest, 0).await?), Vec::new());
+    let mut chunks = unless_stalled(source.open(digest, 0).await?);
+    let mut content = Vec::new();
     while let Some(chunk) = chunks.try_next().await? {
         content.extend_from_slice(&chunk);
         if content.len() as u64 > DOCUMENT_BYTES_MAX {

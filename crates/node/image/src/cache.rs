@@ -96,7 +96,8 @@ impl CacheMount {
 impl ImageStore {
     /// Waits until the cache directory `id` can be used: together with other builds, or `exclusively`.
     pub fn cache_mount(&self, id: &str, exclusively: bool) -> Result<CacheMount> {
-        let (name, lock) = (Digest::of(id.as_bytes()), Locks::new(self.dir())?);
+        let name = Digest::of(id.as_bytes());
+        let lock = Locks::new(self.dir())?;
         let key = Key::CacheMount(name.hex());
         if exclusively { lock.lock(key) } else { lock.share(key) }?;
 
@@ -198,7 +199,8 @@ impl ImageStore {
     }
 
     pub(crate) fn put_cache_entry(&self, key: &Digest, entry: &CacheEntry) -> Result<()> {
-        let (temporary, path) = (self.temporary("step"), self.cache_dir(STEPS_DIR)?.join(key.hex()));
+        let temporary = self.temporary("step");
+        let path = self.cache_dir(STEPS_DIR)?.join(key.hex());
         let written = Replace::new(&path, Durability::Cached).via(temporary.path()).write(&to_json(entry)?);
         Ok(written.context(|| format!("write {}", path.display()))?)
     }

@@ -51,7 +51,8 @@ fn split_value(text: &str) -> (String, &str) {
         let (value, rest) = text.split_once(',').unwrap_or((text, ""));
         return (value.trim().to_owned(), rest);
     };
-    let (mut value, mut characters) = (String::new(), quoted.chars());
+    let mut value = String::new();
+    let mut characters = quoted.chars();
     while let Some(character) = characters.next() {
         match character {
             '"' => break,

@@ -64,7 +64,8 @@ impl ImageStore {
     pub fn save_registries(&self) -> Result<()> {
         let Config { insecure_registries, mirrors, hosts_dirs, .. } = self.config().clone();
         let text = to_json(&SavedRegistries { insecure_registries, mirrors, hosts_dirs })?;
-        let (path, temporary) = (self.dir().join(SAVED_FILE), self.temporary("registries"));
+        let path = self.dir().join(SAVED_FILE);
+        let temporary = self.temporary("registries");
         if std::fs::read(&path).is_ok_and(|saved| saved == text) {
             return Ok(());
         }

@@ -100,7 +100,8 @@ fn walk(upper: &Path, lower: &[PathBuf], exclude: &[PathBuf], visitor: Visitor<'
         excluded.extend(lower.resolve(path));
         excluded.push(path.strip_prefix("/").unwrap_or(path).to_owned());
     }
-    let (path, upper) = (PathBuf::new(), Tree(vec![upper.to_owned()]));
+    let path = PathBuf::new();
+    let upper = Tree(vec![upper.to_owned()]);
     let root = Visit { upper: upper.get(&path)?, lower: lower.get(&path)?, path, in_opaque: false };
     Walker { excluded, visitor }.visit_children(&root)
 }

@@ -56,7 +56,8 @@ impl Download<'_> {
     }
 
     async fn fill(&self, partial: &mut Partial) -> Result<()> {
-        let (digest, resumed_at) = (&self.layer.digest, partial.length);
+        let digest = &self.layer.digest;
+        let resumed_at = partial.length;
         if let Some(shared) = &self.shared {
             let chunks = shared.pull.clone().read(shared.index, resumed_at..self.layer.size);
             match self.append(partial, (resumed_at, chunks)).await {
@@ -81,7 +82,8 @@ impl Download<'_> {
 
     /// Gets the rest from the supplier.
     async fn complete(&self, partial: &mut Partial) -> Result<()> {
-        let (mut backoff, mut furthest) = (Backoff::default(), partial.length);
+        let mut backoff = Backoff::default();
+        let mut furthest = partial.length;
         while partial.length < self.layer.size || partial.length == 0 {
             self.first_error.check()?;
             let response = self.supplier.layer(self.layer, partial.length).await?;

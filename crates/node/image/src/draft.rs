@@ -80,7 +80,8 @@ impl ImageStore {
             return Ok(Draft::new(self, config, Vec::new(), self.try_claim([])?));
         };
         let claim = self.claim_image(parent)?;
-        let (mut config, manifest) = (self.image_config(&parent.id)?, self.manifest(parent)?);
+        let mut config = self.image_config(&parent.id)?;
+        let manifest = self.manifest(parent)?;
         let blobs = manifest.filesystem_layers(config.rootfs.diff_ids.len())?;
         let layer = |((id, diff_id), blob): ((&Digest, &Digest), &Descriptor)| Layer {
             id: id.clone(),

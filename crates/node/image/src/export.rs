@@ -70,7 +70,8 @@ fn walk(dir: &TreeNode, path: &Path, visit: &mut dyn FnMut(&Path, &TreeNode) -> 
 }
 
 fn write_node(parent: &OwnedFd, path: &Path, source: &TreeNode, (uid, gid): (u32, u32)) -> Result<()> {
-    let (node, entry) = (Node { parent, name: path.file_name().unwrap_or_default() }, source.entry(path)?);
+    let node = Node { parent, name: path.file_name().unwrap_or_default() };
+    let entry = source.entry(path)?;
     match node.stat()?.map(|stat| file_type(&stat)) {
         Some(FileType::Directory) if source.is_dir() => return Ok(()),
         Some(FileType::Directory) => return Err(Error::Config("it is a directory".into())),

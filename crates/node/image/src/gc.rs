@@ -142,7 +142,8 @@ impl ImageStore {
         if !locks.try_lock(Key::Collection)? {
             return Ok(());
         }
-        let (mut blobs, mut layers) = (BTreeSet::new(), BTreeSet::new());
+        let mut blobs = BTreeSet::new();
+        let mut layers = BTreeSet::new();
         for record in self.current_index()?.images.values().chain(self.leases()?.values()) {
             blobs.extend(self.blobs_of(record));
             layers.extend(record.layers.iter().cloned());

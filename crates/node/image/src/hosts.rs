@@ -324,7 +324,8 @@ mod tests {
     #[test]
     fn prefers_the_directory_of_the_host_to_the_default() {
         let dir = tempfile::tempdir().unwrap();
-        let (first, second) = (dir.path().join("first"), dir.path().join("second"));
+        let first = dir.path().join("first");
+        let second = dir.path().join("second");
         write(first.join("_default/hosts.toml"), "[host.'https://any.test']");
         write(second.join("a.test_5000_/hosts.toml"), "server = 'http://a.test:5000'");
         for name in ["ca.crt", "me.cert", "me.key"] {
@@ -335,7 +336,8 @@ mod tests {
         assert_eq!(describe(&config, "a.test:5000"), ["http://a.test:5000/v2"]);
         assert_eq!(describe(&config, "c.test"), ["https://b.test:5000/v2", "https://any.test/v2", "https://c.test/v2"]);
         for registry in ["b.test:5000", "c.test"] {
-            let (tls, dir) = (endpoints(&config, registry).unwrap().remove(0).tls, second.join("b.test:5000"));
+            let tls = endpoints(&config, registry).unwrap().remove(0).tls;
+            let dir = second.join("b.test:5000");
             assert_eq!(tls.ca_files, [dir.join("ca.crt")]);
             assert_eq!(tls.client_pairs, [(dir.join("me.cert"), dir.join("me.key"))]);
         }

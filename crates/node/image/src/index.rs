@@ -165,7 +165,8 @@ impl ImageStore {
         if let Some(record) = self.find(image) {
             return Ok(record);
         }
-        let (index, prefix) = (self.index(), image.trim_start_matches("sha256:"));
+        let index = self.index();
+        let prefix = image.trim_start_matches("sha256:");
         let mut matches = index.images.values().filter(|it| !prefix.is_empty() && it.id.hex().starts_with(prefix));
         match (matches.next(), matches.next()) {
             (Some(record), None) => Ok(record.clone()),

@@ -42,11 +42,13 @@ impl CachedIndex {
         };
         let mut text = Vec::new();
         file.read_to_end(&mut text).context(action)?;
-        let (inode, parsed) = (file.metadata().context(action)?.ino(), parse(&path, &text)?);
+        let inode = file.metadata().context(action)?.ino();
+        let parsed = parse(&path, &text)?;
         let is_damaged = parsed.is_none();
         let index = parsed.unwrap_or_else(|| read_copy(dir));
         if is_damaged {
-            let (path, restored) = (path.display(), index.images.len());
+            let path = path.display();
+            let restored = index.images.len();
             tracing::warn!(%path, restored, "the image index is damaged; images that its copy lacks must be pulled or loaded again");
         }
         Ok(Self { index: Arc::new(index), file: Some((file, inode)), is_damaged })
@@ -64,7 +66,9 @@ impl CachedIndex {
 impl ImageStore {
     /// Replaces the index, which must be locked.
     pub(crate) fn write_index(&self, index: &Index) -> Result<()> {
-        let (path, copy, text) = (self.dir().join(INDEX_FILE), self.dir().join(COPY_FILE), to_json(index)?);
+        let path = self.dir().join(INDEX_FILE);
+        let copy = self.dir().join(COPY_FILE);
+        let text = to_json(index)?;
         let fits_copy = || copy.metadata().is_ok_and(|copy| copy.len() >= text.len() as u64);
         match host_fs::replace(&path, &text, true) {
             Err(error) if error.errno() == rustix::io::Errno::NOSPC.raw_os_error() && fits_copy() => {
@@ -87,7 +91,8 @@ impl ImageStore {
     /// Sets a damaged index aside and replaces it, and updates a copy that is missing or outdated. Only logs a failure,
     /// because the store works without either.
     pub(crate) fn repair_index(&self) {
-        let (path, copy) = (self.dir().join(INDEX_FILE), self.dir().join(COPY_FILE));
+        let path = self.dir().join(INDEX_FILE);
+        let copy = self.dir().join(COPY_FILE);
         if !locked(&self.inner.index).is_damaged && std::fs::read(&path).ok() == std::fs::read(&copy).ok() {
             return;
         }

@@ -196,7 +196,8 @@ impl Node<'_> {
 
     /// Reads the attributes of an existing file, without those of overlayfs.
     pub fn metadata(&self, stat: &Stat) -> Result<Metadata> {
-        let (path, mut buffer) = (self.proc_path(), vec![0_u8; XATTR_BYTES_MAX]);
+        let path = self.proc_path();
+        let mut buffer = vec![0_u8; XATTR_BYTES_MAX];
         let names = match rustix::fs::llistxattr(&path, &mut buffer[..]) {
             Err(Errno::NOTSUP) => Vec::new(),
             result => buffer[..result.context(|| "list attributes".into())?].to_vec(),

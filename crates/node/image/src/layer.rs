@@ -81,7 +81,8 @@ pub(crate) fn unpack_beside(
     };
     // The digest covers whatever follows the trailer.
     let ((), diff_id) = pipeline::hashed(decompress(archive)?, hasher, |stream| unpacker.unpack_all(stream))?;
-    let (skipped_xattrs, directories) = (unpacker.skipped_xattrs, unpacker.directory_times.into_keys().collect());
+    let skipped_xattrs = unpacker.skipped_xattrs;
+    let directories = unpacker.directory_times.into_keys().collect();
     Ok(Unpacked { diff_id, skipped_xattrs, directories })
 }
 
@@ -119,7 +120,8 @@ struct Unpacker<'a> {
 
 impl Unpacker<'_> {
     fn unpack_all(&mut self, stream: &mut Output) -> Result<()> {
-        let (mut reader, mut count) = (Reader::new(stream), 0);
+        let mut reader = Reader::new(stream);
+        let mut count = 0;
         while let Some(entry) = reader.next_entry().map_err(unreadable)? {
             count += 1;
             if count > ENTRIES_MAX {
@@ -184,7 +186,8 @@ impl Unpacker<'_> {
         if let Ok(dir) = self.open_without_symlinks(path) {
             return Ok((dir, path.to_owned()));
         }
-        let (mut dir, mut current) = (self.root.try_clone().context(|| "dup".into())?, PathBuf::new());
+        let mut dir = self.root.try_clone().context(|| "dup".into())?;
+        let mut current = PathBuf::new();
         for name in &self.own.resolve(path)? {
             current.push(name);
             let node = Node { parent: &dir, name };

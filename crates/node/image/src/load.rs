@@ -223,7 +223,8 @@ fn extract(archive: impl Read, dir: &Path) -> Result<()> {
     let create_dir = |path: &Path| std::fs::create_dir_all(path).context(|| format!("create {}", path.display()));
     create_dir(dir)?;
     let archive = std::io::BufReader::with_capacity(crate::compression::BUFFER_BYTES, archive);
-    let (mut reader, mut links) = (Reader::new(archive), BTreeMap::<PathBuf, PathBuf>::new());
+    let mut reader = Reader::new(archive);
+    let mut links = BTreeMap::<PathBuf, PathBuf>::new();
     for count in 0.. {
         let entry = reader.next_entry().map_err(|error| match error.raw_os_error() {
             None if count == 0 && error.kind() != ErrorKind::UnexpectedEof => Error::Corrupt(UNKNOWN_FORMAT.into()),

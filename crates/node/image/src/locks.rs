@@ -93,6 +93,7 @@ impl Drop for Locks {
 }
 
 fn range(kind: libc::c_int, start: i64, length: i64) -> libc::flock {
-    let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
+    let l_type = kind as libc::c_short;
+    let l_whence = libc::SEEK_SET as libc::c_short;
     libc::flock { l_type, l_whence, l_start: start, l_len: length, l_pid: 0 }
 }

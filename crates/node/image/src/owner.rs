@@ -26,7 +26,8 @@ const SET_GID: u32 = 0o2000;
 /// Fails if this process would misread the layers of the store in `dir`, and gives them the owners that now exist.
 pub(crate) fn prepare_store(dir: &Path) -> Result<()> {
     let path = dir.join(MARKER_FILE);
-    let (recorded, owner) = (std::fs::read_to_string(&path).ok(), path.metadata().map(|file| file.uid()).ok());
+    let recorded = std::fs::read_to_string(&path).ok();
+    let owner = path.metadata().map(|file| file.uid()).ok();
     let Some(rootless) = rootless::current() else {
         if owner.is_some() && rustix::process::geteuid().is_root() {
             let dir = dir.display();
@@ -57,7 +58,8 @@ pub(crate) fn prepare_store(dir: &Path) -> Result<()> {
 fn apply_originals(top: &Path) -> Result<()> {
     let mut dirs = vec![top.to_owned()];
     while let Some(dir) = dirs.pop() {
-        let (action, parent) = (|| format!("list {}", dir.display()), host_fs::open_dir(&dir)?);
+        let action = || format!("list {}", dir.display());
+        let parent = host_fs::open_dir(&dir)?;
         for entry in std::fs::read_dir(&dir).context(action)? {
             let entry = entry.context(action)?;
             let name = entry.file_name();

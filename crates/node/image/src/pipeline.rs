@@ -45,7 +45,8 @@ pub(crate) fn hashed<T>(
             }
             hasher.finish()
         };
-        let (thread, action) = (|name: &str| Builder::new().name(name.to_owned()), || "start a thread".to_owned());
+        let thread = |name: &str| Builder::new().name(name.to_owned());
+        let action = || "start a thread".to_owned();
         let hashing = thread("layer hash").spawn_scoped(scope, hash).context(action)?;
         thread("layer read").spawn_scoped(scope, move || fill(stream, &reusable, &to_hash)).context(action)?;
         // Dropping this ends both threads.
@@ -61,7 +62,8 @@ fn fill(mut stream: impl Read, reusable: &Receiver<Vec<u8>>, to: &SyncSender<io:
     loop {
         let mut buffer = reusable.try_recv().unwrap_or_default();
         buffer.resize(BUFFER_BYTES, 0);
-        let (mut length, mut end) = (0, None);
+        let mut length = 0;
+        let mut end = None;
         while length < BUFFER_BYTES && end.is_none() {
             match stream.read(&mut buffer[length..]) {
                 Ok(0) => end = Some(Ok(())),

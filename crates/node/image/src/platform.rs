@@ -86,7 +86,8 @@ impl Platform {
 
     /// Returns `architecture[/variant]` with aliases and default variants resolved.
     fn normalized(&self) -> String {
-        let (architecture, variant) = (self.architecture.to_ascii_lowercase(), self.variant.to_ascii_lowercase());
+        let architecture = self.architecture.to_ascii_lowercase();
+        let variant = self.variant.to_ascii_lowercase();
         let (architecture, variant) = match (architecture.as_str(), variant.trim_start_matches('v')) {
             ("i386" | "386", _) => ("386", ""),
             ("x86_64" | "x86-64" | "amd64", variant) => ("amd64", if variant == "1" { "" } else { variant }),

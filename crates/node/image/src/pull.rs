@@ -98,7 +98,9 @@ impl ImageStore {
         let repository = self.repository(reference, credentials).await?;
         let unresolved = |error: Error| error.during(&format!("failed to resolve reference \"{reference}\""));
         let resolved = repository.resolve().await.map_err(unresolved)?;
-        let (store, names, keep) = (self.clone(), names_of(reference, &resolved.digest), options.keep);
+        let store = self.clone();
+        let names = names_of(reference, &resolved.digest);
+        let keep = options.keep;
         let reuse = move || match store.find(&names[0].to_string()).filter(|image| !image.foreign) {
             Some(image) => store.add_names_if_present(image.id.as_str(), &names, keep),
             None => Ok(None),
@@ -107,7 +109,8 @@ impl ImageStore {
             && let Some(mut image) = blocking(reuse).await?
         {
             if keep {
-                let (store, id) = (self.clone(), image.id.clone());
+                let store = self.clone();
+                let id = image.id.clone();
                 blocking(move || store.pin(id.as_str())).await?;
                 image.pinned = true;
             }

@@ -50,7 +50,8 @@ struct Running<'a> {
 
 impl LayerPull<'_> {
     pub async fn run(self, layers: &[&Descriptor]) -> Result<()> {
-        let (downloads, finished) = (Semaphore::new(DOWNLOADS_MAX), watch::Sender::new(0));
+        let downloads = Semaphore::new(DOWNLOADS_MAX);
+        let finished = watch::Sender::new(0);
         let running = Running { pull: self, downloads, finished, first_error: Arc::default() };
         let mut tasks = Vec::new();
         for (index, layer) in layers.iter().enumerate() {
@@ -73,11 +74,13 @@ impl Running<'_> {
 
     async fn fetch_if_missing(&self, index: usize, layer: &Descriptor) -> Result<()> {
         let LayerPull { store, options, downloads_all, chain, .. } = self.pull;
-        let (id, _lock) = (&chain.ids[index], self.lock(index).await?);
+        let id = &chain.ids[index];
+        let _lock = self.lock(index).await?;
         // Before its origins are read, which a pull that is adding it writes first.
         let is_blob_present = store.has_blob(&layer.digest);
         let read = |content| self.checked().map(|from| Origins::read(store, content, from, &layer.digest)).transpose();
-        let (mut of_layer, mut of_blob) = (read(id)?, read(&layer.digest)?);
+        let mut of_layer = read(id)?;
+        let mut of_blob = read(&layer.digest)?;
         let has_layer = store.has_layer(id) && allow_reuse(of_layer.as_ref()).await;
         let needs_blob = !has_layer || options.keep || downloads_all;
         let has_blob = needs_blob && !downloads_all && is_blob_present && allow_reuse(of_blob.as_ref()).await;
@@ -120,7 +123,8 @@ impl Running<'_> {
 
     /// Waits while another pull fetches the same layer. That waits only for lower layers, so this cannot deadlock.
     async fn lock(&self, index: usize) -> Result<Locks> {
-        let (locks, key) = (Locks::new(self.pull.store.dir())?, Key::Download(self.pull.chain.ids[index].hex()));
+        let locks = Locks::new(self.pull.store.dir())?;
+        let key = Key::Download(self.pull.chain.ids[index].hex());
         if !locks.try_lock(key)? {
             // That pull may be waiting for a node which waits for this one.
             self.report(index, LayerState::Skipped);
@@ -163,7 +167,9 @@ impl Running<'_> {
             Err(Error::Registry(_)) => return result,
             Err(_) => {}
             Ok(()) => {
-                let (store, path, digest) = (store.clone(), path.clone(), layer.digest.clone());
+                let store = store.clone();
+                let path = path.clone();
+                let digest = layer.digest.clone();
                 result = blocking(move || store.adopt_blob(&path, &digest)).await;
             }
         }
@@ -176,8 +182,10 @@ impl Running<'_> {
         self.wait_until_finished((index + 1).saturating_sub(UNPACKS_MAX)).await;
         self.first_error.check()?;
         self.pull.options.progress.report(&layer.digest, Transfer::Extracting);
-        let (store, chain) = (self.pull.store.clone(), self.pull.chain.clone());
-        let (finished, first_error) = (self.finished.subscribe(), self.first_error.clone());
+        let store = self.pull.store.clone();
+        let chain = self.pull.chain.clone();
+        let finished = self.finished.subscribe();
+        let first_error = self.first_error.clone();
         let wait_for_lower = move || {
             let is_running = futures::executor::block_on(finished.clone().wait_for(|count| *count >= index)).is_ok();
             // A lower layer that exists may still be one that this pull may not use.

@@ -78,8 +78,8 @@ impl ImageStore {
         if !response.status().is_success() {
             return Err(session.status_error(&Method::PUT, &path, response).await);
         }
-        let (store, name) =
-            (self.clone(), Reference { tag: None, digest: Some(pushed.digest.clone()), ..reference.clone() });
+        let store = self.clone();
+        let name = Reference { tag: None, digest: Some(pushed.digest.clone()), ..reference.clone() };
         blocking(move || store.update_index(|index| add_names(index, &image.id, &[name]))).await?;
         Ok(pushed)
     }
@@ -97,7 +97,8 @@ impl ImageStore {
 
     /// Sends a blob in a new upload, unless the registry has it.
     async fn upload(&self, session: &Session<'_>, blob: &Descriptor, progress: &Progress) -> Result<Attempt> {
-        let (digest, no_headers) = (&blob.digest, HeaderMap::new());
+        let digest = &blob.digest;
+        let no_headers = HeaderMap::new();
         if session.request(&Method::HEAD, &format!("blobs/{digest}"), &no_headers).await?.status().is_success() {
             progress.report(digest, Transfer::Exists);
             return Ok(Attempt::Done);
@@ -171,7 +172,8 @@ impl Config {
 
     /// Returns the endpoint of the registry itself, without its mirrors.
     async fn server(&self, reference: &Reference) -> Result<Endpoint> {
-        let (config, registry) = (self.clone(), reference.registry.clone());
+        let config = self.clone();
+        let registry = reference.registry.clone();
         let server = blocking(move || hosts::endpoints(&config, &registry)).await?.pop();
         server.ok_or_else(|| Error::Config(format!("no server is configured for {}", reference.registry)))
     }

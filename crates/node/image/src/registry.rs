@@ -46,7 +46,8 @@ impl<'a> Repository<'a> {
 
     /// Resolves the reference with `HEAD`, which does not count against Docker Hub's pull quota.
     pub async fn resolve(&self) -> Result<Resolved> {
-        let (mut failures, by_tag) = (Failures::default(), self.reference.digest.is_none());
+        let mut failures = Failures::default();
+        let by_tag = self.reference.digest.is_none();
         for session in self.sessions(by_tag) {
             match self.resolve_at(session).await {
                 Ok(resolved) => return Ok(resolved),
@@ -136,7 +137,8 @@ impl<'a> Repository<'a> {
         if offset > 0 {
             headers.insert(RANGE, header_value(&format!("bytes={offset}-"))?);
         }
-        let (mut failures, path) = (Failures::default(), format!("blobs/{}", layer.digest));
+        let mut failures = Failures::default();
+        let path = format!("blobs/{}", layer.digest);
         for session in self.sessions(false) {
             match self.get(session, &path, &headers).await {
                 Ok(response) => return Ok(response),

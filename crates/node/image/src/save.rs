@@ -22,7 +22,9 @@ impl ImageStore {
     /// Writes the images, each with the given tags. Nothing is written if a layer's archive is missing. Blocks.
     pub fn save(&self, images: &[(ImageRecord, Vec<Reference>)], output: impl Write) -> Result<()> {
         let _guard = self.pause_collection()?;
-        let (mut blobs, mut descriptors, mut saved) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut blobs = BTreeMap::new();
+        let mut descriptors = Vec::new();
+        let mut saved = Vec::new();
         let mut times = BTreeMap::new();
         for (image, tags) in images {
             let manifest = self.manifest(image)?;

@@ -109,7 +109,9 @@ impl<'a> Session<'a> {
         headers: &HeaderMap,
         body: &Payload,
     ) -> Result<Response<Incoming>> {
-        let (mut redirects, mut backoff, mut challenged) = (0, Backoff::default(), Vec::new());
+        let mut redirects = 0;
+        let mut backoff = Backoff::default();
+        let mut challenged = Vec::new();
         let repeats = !matches!(body, Payload::Blob { .. });
         loop {
             let authorization = self.authorizations.lock().await.get(&Origin::of(&uri)).cloned();
@@ -123,7 +125,8 @@ impl<'a> Session<'a> {
                     return Err(error.into());
                 }
             };
-            let (status, origin) = (response.status(), Origin::of(&uri));
+            let status = response.status();
+            let origin = Origin::of(&uri);
             let retry_after = retry::retry_after(response.headers(), SystemTime::now());
             if let Some(target) = redirect_target(&uri, &response)? {
                 redirects += 1;
@@ -269,7 +272,8 @@ impl<'a> Session<'a> {
         if is_registry_itself(origin, &self.reference.registry) {
             return self.credentials.clone();
         }
-        let (name, repository) = (origin.registry_name(), &self.reference.repository);
+        let name = origin.registry_name();
+        let repository = &self.reference.repository;
         // In an image name, a bare host name such as `mirror` would be read as a Docker Hub user.
         if !name.contains(['.', ':']) && name != "localhost" {
             return Credentials::default();

@@ -36,7 +36,8 @@ impl Stack<'_> {
     /// Finds a relative path that has no symlinks, `.` or `..` among its parents.
     pub fn find(&self, path: &Path) -> Result<Option<Found>> {
         for (layer, dir) in self.0.iter().enumerate().rev() {
-            let (mut parent, mut opaque) = (host_fs::open_dir(dir)?, false);
+            let mut parent = host_fs::open_dir(dir)?;
+            let mut opaque = false;
             let mut names = path.iter().peekable();
             while let Some(name) = names.next() {
                 let node = Node { parent: &parent, name };
@@ -59,7 +60,9 @@ impl Stack<'_> {
 
     /// Resolves the symlinks in a path as if the stack were the root directory. What does not exist is kept as it is.
     pub fn resolve(&self, path: &Path) -> Result<PathBuf> {
-        let (mut resolved, mut rest, mut symlinks) = (PathBuf::new(), path.to_owned(), 0);
+        let mut resolved = PathBuf::new();
+        let mut rest = path.to_owned();
+        let mut symlinks = 0;
         loop {
             let mut components = rest.components();
             let Some(component) = components.next() else { return Ok(resolved) };

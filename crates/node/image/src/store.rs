@@ -97,7 +97,8 @@ impl ImageStore {
             std::fs::create_dir_all(&path).context(|| format!("create {}", path.display()))?;
         }
         crate::owner::prepare_store(&config.dir)?;
-        let (owner, owner_lock) = (format!("{:016x}", RandomState::new().hash_one(())), Locks::new(&config.dir)?);
+        let owner = format!("{:016x}", RandomState::new().hash_one(()));
+        let owner_lock = Locks::new(&config.dir)?;
         owner_lock.share(Key::Temporary(&owner))?;
         let inner = Inner {
             index: Mutex::new(CachedIndex::read(&config.dir)?),
@@ -254,9 +255,11 @@ impl ImageStore {
         config: &[u8],
         chain: &LayerChain,
     ) -> Result<ImageRecord> {
-        let (user, document) = (ImageConfig::parse(config)?.config.user, parse_manifest(manifest)?);
+        let user = ImageConfig::parse(config)?.config.user;
+        let document = parse_manifest(manifest)?;
         let layers_size = document.layers.iter().fold(0_u64, |sum, layer| sum.saturating_add(layer.size));
-        let (id, mut layers) = (self.put_blob(config)?, chain.ids.clone());
+        let id = self.put_blob(config)?;
+        let mut layers = chain.ids.clone();
         if layers.is_empty() {
             // An overlay needs a lower directory.
             layers.push(Digest::of(b""));

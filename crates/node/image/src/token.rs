@@ -64,7 +64,8 @@ impl<'a> TokenRequest<'a> {
                 response = second;
             }
         }
-        let (status, realm) = (response.status(), url::redacted(&self.realm));
+        let status = response.status();
+        let realm = url::redacted(&self.realm);
         if !status.is_success() {
             let text =
                 format!("failed to authorize: failed to fetch oauth token: unexpected status from {realm}: {status}");
@@ -82,7 +83,8 @@ impl<'a> TokenRequest<'a> {
     /// Sends the request, following redirects and retrying transient failures.
     async fn send(&self, method: &Method) -> Result<Response<Incoming>> {
         let (mut uri, headers, body) = if method == Method::GET { self.get_request()? } else { self.post_request() };
-        let (mut redirects, mut backoff) = (0, Backoff::default());
+        let mut redirects = 0;
+        let mut backoff = Backoff::default();
         let is_realm = |uri: &Uri| Origin::of(uri) == Origin::of(&self.realm);
         loop {
             let headers = if is_realm(&uri) { headers.clone() } else { HeaderMap::new() };

@@ -31,8 +31,10 @@ impl ImageStore {
         index: usize,
         wait_for_lower: &dyn Fn() -> Result<()>,
     ) -> Result<()> {
-        let (temporary, expected) = (self.temporary("layer"), &chain.diff_ids[index]);
-        let (dir, lower) = (temporary.path(), self.layer_dirs(&chain.ids[..index]));
+        let temporary = self.temporary("layer");
+        let expected = &chain.diff_ids[index];
+        let dir = temporary.path();
+        let lower = self.layer_dirs(&chain.ids[..index]);
         create_layer_dir(dir)?;
         // Opened before the writes, it reports their errors even if another sync has reported them too.
         let handle = File::open(dir).context(|| format!("open {}", dir.display()))?;
@@ -47,7 +49,8 @@ impl ImageStore {
         rustix::fs::syncfs(&handle).context(|| format!("sync {}", dir.display()))?;
         wait_for_lower()?;
         let destination = self.layer_dir(&chain.ids[index]);
-        let (cwd, flags) = (rustix::fs::CWD, rustix::fs::RenameFlags::NOREPLACE);
+        let cwd = rustix::fs::CWD;
+        let flags = rustix::fs::RenameFlags::NOREPLACE;
         match rustix::fs::renameat_with(cwd, dir, cwd, &destination, flags) {
             // Another thread or process has unpacked the same layer.
             Err(rustix::io::Errno::EXIST) => {}

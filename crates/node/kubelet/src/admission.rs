@@ -84,8 +84,10 @@ impl Admission {
         devices: Devices,
         version: coracle_client::ClusterVersion,
     ) -> Self {
-        let (pressure, releases) = (watch::Sender::default(), watch::Sender::default());
-        let (host_sockets, unsafe_sysctls) = (config.host_sockets.clone(), config.unsafe_sysctls.clone());
+        let pressure = watch::Sender::default();
+        let releases = watch::Sender::default();
+        let host_sockets = config.host_sockets.clone();
+        let unsafe_sysctls = config.unsafe_sysctls.clone();
         let state = Mutex::new(State { host_sockets, unsafe_sysctls, version, ..State::default() });
         Self { node, initial_node, workers, devices, closed: CancellationToken::new(), state, pressure, releases }
     }
@@ -180,7 +182,8 @@ impl Admission {
 
     /// Allocates the pod's desired resources if they fit. Returns the pod with its allocated resources.
     pub(crate) fn resize(&self, pod: &Arc<Pod>) -> (Arc<Pod>, Resized) {
-        let (node, pressure) = (self.node_with_devices(), self.pressure());
+        let node = self.node_with_devices();
+        let pressure = self.pressure();
         let mut state = self.locked();
         let uid = pod.uid();
         let Some(held) = state.pods.get(uid).cloned() else { return (pod.clone(), Resized::Unchanged) };

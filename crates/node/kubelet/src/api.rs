@@ -96,7 +96,8 @@ impl Listener {
 
     pub(crate) async fn serve(self, ctx: Ctx) {
         let work = |tcp: TcpStream, activity: Arc<Activity>| {
-            let (tls, ctx) = (TlsAcceptor::from(self.tls.borrow().clone()), ctx.clone());
+            let tls = TlsAcceptor::from(self.tls.borrow().clone());
+            let ctx = ctx.clone();
             async move {
                 let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_WAIT_MAX, tls.accept(tcp)).await else { return };
                 let peer = peer_of(stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()));
@@ -152,7 +153,8 @@ fn peer_of(certificate: Option<&CertificateDer<'_>>) -> Peer {
 /// Serves one connection until it closes.
 pub(crate) async fn serve(ctx: Ctx, io: impl BoxIo, peer: Peer) {
     let respond = move |request: Request<Incoming>| {
-        let (ctx, peer) = (ctx.clone(), peer.clone());
+        let ctx = ctx.clone();
+        let peer = peer.clone();
         async move { handle(&ctx, request, &peer).await }
     };
     let mut builder = hyper::server::conn::http1::Builder::new();

@@ -17,7 +17,8 @@ impl Worker {
     /// Removes the earlier runs of containers beyond the limit, and earlier sandboxes that no container is left in.
     pub(crate) async fn remove_dead_containers(&mut self) {
         // The limit of the whole node is for the garbage collector.
-        let (policy, now) = (ContainerGcPolicy { total_max: None, ..self.ctx.config.container_gc }, Instant::now());
+        let policy = ContainerGcPolicy { total_max: None, ..self.ctx.config.container_gc };
+        let now = Instant::now();
         let age = |id: &str| self.records.exited_at(id).map(|exit| now - exit).unwrap_or_default();
         let excess: Vec<_> = policy.excess(&[&self.runtime], &age).into_iter().cloned().collect();
         for container in excess {
@@ -52,7 +53,9 @@ impl Worker {
                 }
             }
         }
-        let (ctx, pod, dir) = (self.ctx.clone(), self.pod.clone(), self.ctx.pod_dir(self.pod.uid()));
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
+        let dir = self.ctx.pod_dir(self.pod.uid());
         if let Err(error) = volumes::tear_down_empty_dirs(&dir).await {
             tracing::warn!(%error, pod = pod.name(), "failed to tear down volumes");
         }
@@ -87,7 +90,8 @@ pub(crate) async fn remove_dead_container(ctx: &Context, container: &ContainerSt
         ctx.events.warning(&ctx.node_reference(), "ContainerGCFailed", &error.to_string());
         return false;
     }
-    let (log, name) = (container.log_path.clone(), &container.metadata.name);
+    let log = container.log_path.clone();
+    let name = &container.metadata.name;
     let message: Option<PathBuf> = (container.labels.get(LABEL_POD_UID))
         .map(|uid| crate::container::message_file(&ctx.pod_dir(uid), name, container.metadata.attempt));
     blocking(move || {

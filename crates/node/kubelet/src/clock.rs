@@ -15,7 +15,8 @@ const JUMP_MIN: Duration = Duration::from_secs(5);
 
 /// Returns when the wall clock showed `time`, or the present if that seems to lie ahead.
 pub(crate) fn instant_of(clock: &Clock, time: Timestamp) -> Instant {
-    let (now, age) = (Instant::now(), Duration::try_from(clock.now().duration_since(time)).unwrap_or_default());
+    let now = Instant::now();
+    let age = Duration::try_from(clock.now().duration_since(time)).unwrap_or_default();
     now.checked_sub(age).unwrap_or(now)
 }
 

@@ -59,7 +59,8 @@ pub(crate) struct ContainerInputs<'a> {
 
 /// Builds the configuration. Errors are reported as `CreateContainerConfigError`.
 pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> Result<ContainerConfig> {
-    let (pod, container) = (inputs.pod, inputs.container);
+    let pod = inputs.pod;
+    let container = inputs.container;
     let environment = env::environment(ctx, pod, container, inputs.downward_values, inputs.volumes).await?;
     let mut security_context = security::container_context(pod, container, &inputs.image, &seccomp_dir(ctx))?;
     if ctx.config.seccomp_default && security::lacks_seccomp_profile(pod, container) {
@@ -148,15 +149,18 @@ pub(crate) fn message_file(pod_dir: &Path, container: &str, attempt: u32) -> Pat
 
 /// Creates the log directory and all that the container mounts, and returns the mounts.
 async fn prepare_files(ctx: &Context, inputs: &ContainerInputs<'_>, environment: &Environment) -> Result<Vec<Mount>> {
-    let (pod, name) = (inputs.pod, inputs.container.name.clone());
+    let pod = inputs.pod;
+    let name = inputs.container.name.clone();
     let volumes = inputs.container.volume_mounts.iter().flatten().enumerate();
     let planned = volumes.map(|(index, mount)| volume_mount(ctx, inputs, environment, index, mount));
     let mut planned = planned.collect::<Result<Vec<_>>>()?;
     let has_hosts = planned.iter().any(|each| each.mount.container_path.trim_end_matches('/') == "/etc/hosts");
     let hosts = if has_hosts { None } else { hosts_content(ctx, inputs).await? };
-    let (dir, logs, pod_name) = (ctx.pod_dir(pod.uid()), ctx.pod_log_dir(pod).join(&name), pod.name().to_owned());
-    let (message, message_target) =
-        (message_file(&dir, &name, inputs.attempt), message_path(inputs.container).to_owned());
+    let dir = ctx.pod_dir(pod.uid());
+    let logs = ctx.pod_log_dir(pod).join(&name);
+    let pod_name = pod.name().to_owned();
+    let message = message_file(&dir, &name, inputs.attempt);
+    let message_target = message_path(inputs.container).to_owned();
     let has_lxcfs = lxcfs::is_requested(pod)?;
     let runtime = ctx.runtime.clone();
     blocking(move || {
@@ -187,7 +191,8 @@ fn file_mount(path: &Path, content: &str, mode: u32, container_path: String) -> 
 
 /// Returns the pod's `/etc/hosts`, or `None` if it has no address.
 async fn hosts_content(ctx: &Context, inputs: &ContainerInputs<'_>) -> Result<Option<String>> {
-    let (pod, ips) = (inputs.pod, &inputs.downward_values.pod_ips);
+    let pod = inputs.pod;
+    let ips = &inputs.downward_values.pod_ips;
     let Some(spec) = &pod.spec else { return Ok(None) };
     let aliases = spec.host_aliases.as_deref().unwrap_or_default();
     if spec.host_network == Some(true) {
@@ -251,7 +256,8 @@ fn volume_mount(
 fn devices(container: &Container, volumes: &Volumes) -> Result<Vec<Device>> {
     let each = container.volume_devices.iter().flatten().map(|device| {
         let Some(PreparedVolume::Device { path, readonly }) = volumes.by_name.get(&device.name) else {
-            let (volume, container) = (&device.name, &container.name);
+            let volume = &device.name;
+            let container = &container.name;
             return Err(Error::message(format!("cannot find volume {volume:?} to pass into container {container:?}")));
         };
         Ok(Device {
@@ -338,7 +344,8 @@ mod tests {
         assert!(devices(&container, &Volumes::default()).is_err());
         let prepared = PreparedVolume::Device { path: "/dev/vdb".into(), readonly: true };
         let volumes = Volumes { by_name: [("v".to_owned(), prepared)].into(), ..Volumes::default() };
-        let (container_path, host_path) = ("/dev/x".to_owned(), "/dev/vdb".to_owned());
+        let container_path = "/dev/x".to_owned();
+        let host_path = "/dev/vdb".to_owned();
         let device = Device { container_path, host_path, permissions: "r".to_owned() };
         assert_eq!(devices(&container, &volumes).expect("devices"), [device]);
     }

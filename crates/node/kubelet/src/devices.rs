@@ -47,7 +47,8 @@ pub(crate) fn start(
     events: &EventRecorder,
     stop: &CancellationToken,
 ) -> crate::Result<Devices> {
-    let (name, events) = (Some(config.node_name.clone()), events.clone());
+    let name = Some(config.node_name.clone());
+    let events = events.clone();
     let node = ObjectReference { kind: Some("Node".to_owned()), name: name.clone(), uid: name, ..Default::default() };
     let started = Devices::start(coracle_devices::Config {
         node_name: config.node_name.clone(),
@@ -149,7 +150,8 @@ pub(crate) async fn apply_cpus(ctx: &Context) {
 impl Worker {
     /// Prepares devices and CPUs before the first sandbox. The inner error is the time to retry.
     pub(crate) async fn ensure_devices(&mut self) -> Result<Result<(), Instant>, Interrupted> {
-        let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
         if self.devices.is_prepared || self.runtime.ready_sandbox().is_some() || !ctx.devices.concern(&pod) {
             return Ok(Ok(()));
         }

@@ -265,7 +265,8 @@ mod tests {
             pod.metadata.annotations = Some([("kubernetes.io/config.source".to_owned(), source.to_owned())].into());
             pod
         };
-        let (from_api, from_file) = (pod("api"), pod("file"));
+        let from_api = pod("api");
+        let from_file = pod("file");
         tokio::select! {
             biased;
             () = wait_for_services(&from_api, std::future::pending(), Duration::ZERO) => panic!("it must wait"),

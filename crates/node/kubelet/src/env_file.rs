@@ -20,7 +20,8 @@ pub(crate) fn value_of(file: &str, key: &str) -> Option<String> {
             }
             continue;
         }
-        let (mut text, mut rest) = (String::new(), value.strip_prefix('\'')?);
+        let mut text = String::new();
+        let mut rest = value.strip_prefix('\'')?;
         let after = loop {
             if let Some((last, after)) = rest.split_once('\'') {
                 text.push_str(last);

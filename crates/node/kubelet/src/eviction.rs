@@ -119,7 +119,8 @@ impl Manager {
         let message = format!("Attempting to reclaim {}", signal.resource());
         ctx.events.warning(&ctx.node_reference(), "EvictionThresholdMet", &message);
         // Measured first: a pod that terminates from here on either has its files freed below or is still a candidate.
-        let (mut measured, mut is_partial) = (Vec::new(), false);
+        let mut measured = Vec::new();
+        let mut is_partial = false;
         for (uid, snapshot) in ctx.workers.snapshots() {
             // A worker publishes its pod only once it has read the runtime's state, which is after `is_complete`.
             is_partial |= snapshot.pod.is_none();

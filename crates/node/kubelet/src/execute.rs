@@ -61,7 +61,8 @@ impl Worker {
         }
         for victim in &plan.kill {
             let pod_ip = self.pod_ip();
-            let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
+            let ctx = self.ctx.clone();
+            let pod = self.pod.clone();
             let call = kill::kill_one(&ctx, &pod, &victim.id, &victim.name, &victim.message, victim.reason, &pod_ip);
             if !self.unless_terminating(call).await? {
                 // It may still be running, so its replacement must wait.
@@ -128,7 +129,8 @@ impl Worker {
             };
             let limit = update.resources.memory_limit;
             if stats.memory_usage >= u64::try_from(limit).unwrap_or(0) {
-                let (name, usage) = (&update.name, stats.memory_usage);
+                let name = &update.name;
+                let usage = stats.memory_usage;
                 errors.push(format!(
                     "attempting to set container {name:?} memory limit ({limit}) below current usage ({usage})"
                 ));
@@ -142,7 +144,8 @@ impl Worker {
     }
 
     async fn resize_pod(&self, step: resize::Step) -> Result<(), String> {
-        let (resources, started) = (pod_resources(&self.pod, &self.ctx.node.cgroups), Instant::now());
+        let resources = pod_resources(&self.pod, &self.ctx.node.cgroups);
+        let started = Instant::now();
         let tree = crate::cgroups::CgroupTree::of(&self.ctx.config);
         let result = self.with_pod_cgroup(move |path| resize::resize(&tree, path, &resources, step)).await;
         self.ctx.metrics.observe(CGROUP_MANAGER_DURATION, &[("operation_type", "update")], started.elapsed());
@@ -187,7 +190,8 @@ impl Worker {
     }
 
     async fn create_sandbox(&mut self, attempt: u32) -> bool {
-        let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
         let prepared = async {
             let (config, warnings) = self.sandbox_config(attempt).await?;
             warnings.iter().for_each(|(reason, message)| ctx.warning(&pod, None, reason, message));
@@ -234,7 +238,8 @@ impl Worker {
     }
 
     async fn sandbox_config(&self, attempt: u32) -> crate::Result<(PodSandboxConfig, crate::dns::Warnings)> {
-        let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
         blocking(move || sandbox::config_for(&ctx, &pod, attempt)).await
     }
 
@@ -379,7 +384,9 @@ impl Worker {
     async fn post_start(&mut self, container: &Container, id: &str) -> Result<Result<(), Waiting>, Interrupted> {
         let lifecycle = container.lifecycle.as_ref();
         let Some(hook) = lifecycle.and_then(|lifecycle| lifecycle.post_start.clone()) else { return Ok(Ok(())) };
-        let (ctx, pod, pod_ip) = (self.ctx.clone(), self.pod.clone(), self.pod_ip());
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
+        let pod_ip = self.pod_ip();
         let result = self.unless_terminating(hooks::run(&ctx, &pod, container, id, &pod_ip, &hook)).await?;
         let Err(message) = result else { return Ok(Ok(())) };
         ctx.warning(&pod, Some(container), "FailedPostStartHook", "PostStartHook failed");
@@ -454,7 +461,8 @@ impl Worker {
         if let Some(waiting) = self.back_off(&key, requested, event_container) {
             return Ok(Err(waiting));
         }
-        let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
         let on_copy = |node: &str| {
             ctx.normal(&pod, event_container, "Pulling", &format!("Pulling image {requested:?} from node {node}"));
         };
@@ -515,7 +523,8 @@ impl Worker {
         }
         self.ctx.normal(&self.pod, event_container, "Pulling", &format!("Pulling image {requested:?}"));
         let started = Instant::now();
-        let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
         let pull = async {
             let (credentials, unreadable) = pull_secrets::credentials(&ctx, &pod, image).await;
             ctx.images.pull(image, &credentials).await.inspect_err(|_| pull_secrets::report(&ctx, &pod, &unreadable))

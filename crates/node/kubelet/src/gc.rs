@@ -47,7 +47,8 @@ async fn collect_periodically(ctx: Ctx) {
 /// Applies the node's limit of dead containers, and their minimum age. Each worker applies the limit per container at
 /// once. `exits` holds when each dead container was first seen.
 async fn collect_containers(ctx: &Context, exits: &mut BTreeMap<String, Instant>) {
-    let (policy, now) = (&ctx.config.container_gc, Instant::now());
+    let policy = &ctx.config.container_gc;
+    let now = Instant::now();
     if policy.total_max.is_none() && policy.age_min.is_zero() {
         return;
     }
@@ -74,7 +75,8 @@ async fn collect_images(ctx: &Context) {
         return ctx.events.warning(&ctx.node_reference(), "InvalidDiskCapacity", message);
     }
 
-    let (wanted, mut freed) = (ctx.config.image_gc.bytes_to_free(stat.capacity, stat.available), 0);
+    let wanted = ctx.config.image_gc.bytes_to_free(stat.capacity, stat.available);
+    let mut freed = 0;
     for image in &others {
         if freed < wanted && remove_image(ctx, image, "space").await {
             freed += image.size;

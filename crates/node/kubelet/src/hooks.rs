@@ -88,7 +88,8 @@ mod tests {
     async fn an_http_hook_may_take_long() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
         let port = listener.local_addr().expect("address").port();
-        let (host, path) = ("127.0.0.1".to_owned(), "/drain".to_owned());
+        let host = "127.0.0.1".to_owned();
+        let path = "/drain".to_owned();
         let target = Target { secure: false, host, port, path, headers: Vec::new() };
         let server = async {
             let (mut tcp, _) = listener.accept().await.expect("accept");

@@ -43,7 +43,8 @@ impl ImagePuller {
         ages: ImageAges,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(parallel_max.max(1)));
-        let (fs_path, records) = (tokio::sync::OnceCell::new(), Arc::new(records));
+        let fs_path = tokio::sync::OnceCell::new();
+        let records = Arc::new(records);
         Self { service, permits, running: Arc::default(), fs_path, records, ages: Mutex::new(ages) }
     }
 
@@ -80,7 +81,8 @@ impl ImagePuller {
 
     /// Drops the pull records of images that the node no longer has.
     pub(crate) async fn prune_records(&self) -> coracle_cri::Result<()> {
-        let (records, pulls_ended) = (self.records.clone(), self.records.pulls_ended());
+        let records = self.records.clone();
+        let pulls_ended = self.records.pulls_ended();
         let present = self.service.list_images().await?;
         crate::context::blocking(move || records.prune(&present, pulls_ended)).await;
         Ok(())
@@ -112,19 +114,23 @@ impl ImagePuller {
     }
 
     fn begin(&self, key: PullKey, credential: Option<Credential>) -> Pull {
-        let (service, permits, running) = (self.service.clone(), self.permits.clone(), self.running.clone());
+        let service = self.service.clone();
+        let permits = self.permits.clone();
+        let running = self.running.clone();
         let records = self.records.clone();
         let task = Task::finite("image pull", async move {
             let permit = permits.acquire_owned().await;
             // Without the list, the pull only restricts more.
             let preloaded = service.list_images().await.map_or_else(|_| Vec::new(), |all| records.preloaded(all));
-            let (pending_records, image) = (records.clone(), key.0.clone());
+            let pending_records = records.clone();
+            let image = key.0.clone();
             let _ = coracle_tasks::spawn_blocking(move || pending_records.begin(&image)).await;
             let started = Instant::now();
             let result = service.pull_image(&key.0, credential.as_ref().map(|credential| &credential.auth)).await;
             let took = started.elapsed();
             drop(permit);
-            let (image, id) = (key.0.clone(), result.as_ref().ok().filter(|id| !preloaded.contains(id)).cloned());
+            let image = key.0.clone();
+            let id = result.as_ref().ok().filter(|id| !preloaded.contains(id)).cloned();
             let source = credential.and_then(|credential| credential.source);
             let _ = coracle_tasks::spawn_blocking(move || records.end(&image, id.as_deref(), source)).await;
             running.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);

@@ -142,7 +142,8 @@ async fn stop(
     }
     loop {
         let stop_timeout = stop_timeout(*deadline.borrow_and_update());
-        let (runtime, id) = (ctx.runtime.clone(), target.id.clone());
+        let runtime = ctx.runtime.clone();
+        let id = target.id.clone();
         // Spawned, so that the call completes even if the deadline changes.
         let call =
             Task::finite("StopContainer", async move { runtime.stop_container(&id, stop_timeout).await }).spawn();

@@ -233,7 +233,8 @@ mod tests {
     #[test]
     fn former_logs_move_and_their_paths_stay_valid() {
         let root = tempfile::tempdir().expect("directory");
-        let (dirs, old_path) = (dirs(root.path()), root.path().join("former/ns_web_uid/main/0.log"));
+        let dirs = dirs(root.path());
+        let old_path = root.path().join("former/ns_web_uid/main/0.log");
         write(&old_path);
         assert_eq!(dirs.pod_dir(&pod("web")), root.path().join("former/ns_web_uid"));
         for _ in 0..2 {
@@ -267,13 +268,15 @@ mod tests {
     #[test]
     fn another_root_stands_in_for_var_log() {
         let root = tempfile::tempdir().expect("directory");
-        let (dirs, web) = (dirs(root.path()), pod("web"));
+        let dirs = dirs(root.path());
+        let web = pod("web");
         let mapped = ["/var/log", "/var/log/pods/", "/var/logs"].map(|path| dirs.host_path(Path::new(path)));
         assert_eq!(mapped, [root.path(), dirs.pods.as_path(), Path::new("/var/logs")]);
         assert_eq!(LogDirs::standard("ours").host_path(Path::new("/var/log/a")), Path::new("/var/log/a"));
 
         dirs.prepare().expect("prepare");
-        let (log, link) = (dirs.pod_dir(&web).join("main/0.log"), dirs.containers.join("web"));
+        let log = dirs.pod_dir(&web).join("main/0.log");
+        let link = dirs.containers.join("web");
         write(&log);
         assert_eq!(dirs.link_target(&log), Path::new("../pods/ns_web_uid/main/0.log"));
         std::os::unix::fs::symlink(dirs.link_target(&log), &link).expect("link");

@@ -222,7 +222,8 @@ impl Metrics {
             None => "unknown",
         };
         let subject = [("container", container), ("namespace", pod.namespace()), ("pod", pod.name())];
-        let (uid, kind) = (("pod_uid", pod.uid()), ("probe_type", kind.title()));
+        let uid = ("pod_uid", pod.uid());
+        let kind = ("probe_type", kind.title());
         series.add(PROBE_TOTAL, &[&subject[..], &[uid, kind, ("result", result)]].concat(), 1);
         series.observe(PROBE_DURATION, &[&subject[..], &[kind]].concat(), took);
     }

@@ -71,7 +71,8 @@ impl<K: Object> ObjectCache<K> {
         let informer = Informer::start(Api::<K>::namespaced(&self.client, namespace), params, stop.clone());
         let users: Arc<Mutex<Users<K>>> = Arc::default();
         let mut changes = informer.subscribe();
-        let (subscribers, workers) = (users.clone(), self.workers.clone());
+        let subscribers = users.clone();
+        let workers = self.workers.clone();
         coracle_tasks::Task::finite(
             "watch of a pod's object",
             stop.clone().run_until_cancelled_owned(async move {

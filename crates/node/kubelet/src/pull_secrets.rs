@@ -44,7 +44,8 @@ pub(crate) fn report(ctx: &Context, pod: &Pod, unreadable: &[String]) {
 
 async fn from_secrets(ctx: &Context, pod: &Pod, image: &str) -> (Vec<Credential>, Vec<String>) {
     let references = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
-    let (mut entries, mut failed) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut failed = Vec::new();
     for name in references.map(|reference| reference.name.as_str()).filter(|name| !name.is_empty()) {
         match ctx.secrets.get(pod, name).await {
             Ok(Some(secret)) => match parse_secret(&secret) {

@@ -134,7 +134,8 @@ impl Sender {
                     }
                 }
                 Err(error) => {
-                    let (namespace, pod) = (&self.namespace, &self.name);
+                    let namespace = &self.namespace;
+                    let pod = &self.name;
                     warn_failing!(warning, namespace, pod, %error, "failed to update pod status; retrying");
                     tokio::time::sleep(retry).await;
                     retry = RETRY.after(retry);
@@ -172,7 +173,8 @@ impl Sender {
                     }
                     // An invalid status stays invalid, and must not keep the pod in Terminating.
                     Err(coracle_client::Error::Api(error)) if desired.delete && error.code == 422 => {
-                        let (namespace, pod) = (&self.namespace, &self.name);
+                        let namespace = &self.namespace;
+                        let pod = &self.name;
                         tracing::warn!(namespace, pod, error = error.message, "failed to write the final pod status");
                     }
                     Err(error) => return Err(error),
@@ -232,7 +234,8 @@ fn merged_list(old: Option<&Value>, new: &Value, key: &str) -> Value {
     let items = |list: Option<&Value>| -> Vec<Value> {
         list.and_then(Value::as_array).into_iter().flatten().filter(is_kubelet_owned).cloned().collect()
     };
-    let (old, new) = (&items(old), &items(Some(new)));
+    let old = &items(old);
+    let new = &items(Some(new));
     let find = |list: &[Value], item: &Value| list.iter().find(|other| other.get(key) == item.get(key)).cloned();
     let mut changes: Vec<Value> = Vec::new();
     for item in new {

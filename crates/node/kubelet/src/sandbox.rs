@@ -94,7 +94,9 @@ pub(crate) async fn create_cgroup(ctx: &Context, config: &PodSandboxConfig) -> s
     let Some(resources) = config.linux.resources.as_ref().filter(|_| config.linux.external_cgroup) else {
         return Ok(());
     };
-    let (tree, path, limits) = (CgroupTree::of(&ctx.config), config.linux.cgroup_parent.clone(), pod_limits(resources));
+    let tree = CgroupTree::of(&ctx.config);
+    let path = config.linux.cgroup_parent.clone();
+    let limits = pod_limits(resources);
     let result =
         coracle_tasks::spawn_blocking(move || tree.apply(&path, &limits)).await.map_err(|error| error.to_string())?;
     result.map_err(|error| format!("failed to create the pod's cgroup: {error}"))
@@ -105,7 +107,8 @@ pub(crate) async fn remove_cgroup(ctx: &Context, uid: &str) {
     if ctx.config.cgroup_driver.is_none() {
         return;
     }
-    let (tree, owned_uid) = (CgroupTree::of(&ctx.config), uid.to_owned());
+    let tree = CgroupTree::of(&ctx.config);
+    let owned_uid = uid.to_owned();
     if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || tree.remove_pod(&owned_uid)).await {
         tracing::warn!(%error, uid, "failed to remove the cgroup of a pod");
     }

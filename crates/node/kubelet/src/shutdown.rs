@@ -175,7 +175,8 @@ mod tests {
     #[test]
     fn asks_for_time_only_with_grace_periods_or_volumes() {
         let seconds = |periods| [false, true].map(|has_volumes| duration_max(periods, has_volumes).as_secs());
-        let (none, one) = (BTreeMap::new(), BTreeMap::from([(0, Duration::from_secs(60))]));
+        let none = BTreeMap::new();
+        let one = BTreeMap::from([(0, Duration::from_secs(60))]);
         assert_eq!([seconds(&none), seconds(&one)], [[0, 150], [65, 100]]);
     }
 

@@ -158,7 +158,8 @@ pub(crate) struct Failure {
 /// Sets up or refreshes every volume that a container mounts or uses as a device.
 pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiValues) -> (Volumes, Vec<Failure>) {
     let mut volumes = Volumes::default();
-    let (mut failures, mut infos) = (Vec::new(), Vec::new());
+    let mut failures = Vec::new();
+    let mut infos = Vec::new();
     let (mounted, devices) = used_names(pod);
     let mut round = payload::Round::new();
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
@@ -226,7 +227,8 @@ fn unsupported(spec: &impl serde::Serialize, other_fields: &[&str]) -> Error {
 
 /// Returns the names in all `volumeMounts`, and those in all `volumeDevices`.
 fn used_names(pod: &Pod) -> (BTreeSet<&str>, BTreeSet<&str>) {
-    let (mut mounted, mut devices) = (BTreeSet::new(), BTreeSet::new());
+    let mut mounted = BTreeSet::new();
+    let mut devices = BTreeSet::new();
     let Some(spec) = &pod.spec else { return (mounted, devices) };
     let init = spec.init_containers.as_deref().unwrap_or_default();
     let containers = spec.containers.iter().chain(init);
@@ -254,12 +256,14 @@ async fn set_up_one(
         let allocatable = coracle_plan_pods::resources::quantity(Some(&downward_values.allocatable), "memory");
         let memory = allocatable.map_or(ctx.node.memory_capacity, |memory| memory.value());
         let medium = empty_dir::Medium::of(source, pod, memory)?;
-        let (target, group) = (path.clone(), fs_group(pod));
+        let target = path.clone();
+        let group = fs_group(pod);
         blocking(move || empty_dir::set_up(&target, medium, group)).await?;
         return Ok(PreparedVolume::Directory { path, readonly: false });
     }
     if let Some(source) = &volume.host_path {
-        let (path, kind) = (ctx.config.host_path(Path::new(&source.path)), source.type_.clone().unwrap_or_default());
+        let path = ctx.config.host_path(Path::new(&source.path));
+        let kind = source.type_.clone().unwrap_or_default();
         let root_dir = ctx.config.root_dir.clone();
         let path = blocking(move || host_path::prepare(path, &kind, &root_dir)).await?;
         return Ok(PreparedVolume::Directory { path, readonly: false });
@@ -283,7 +287,8 @@ async fn set_up_one(
     }
     if let Some(payload) = payload::of(ctx, pod, volume, downward_values, round).await? {
         let path = volume_dir(ctx, pod, payload.plugin, &volume.name);
-        let (target, group) = (path.clone(), fs_group(pod));
+        let target = path.clone();
+        let group = fs_group(pod);
         blocking(move || {
             create_volume_dir(&target)?;
             if payload.in_memory {

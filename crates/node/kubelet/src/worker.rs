@@ -134,7 +134,8 @@ impl Worker {
     pub(crate) fn stay_rejected(&mut self) {
         let PodStatus { reason, message, container_statuses, init_container_statuses, .. } = &self.status;
         if let (Some(reason), None, None) = (reason, container_statuses, init_container_statuses) {
-            let (reason, message) = (reason.clone(), message.clone().unwrap_or_default());
+            let reason = reason.clone();
+            let message = message.clone().unwrap_or_default();
             self.termination = Termination::rejected(Ended { reason, message, ..Ended::default() });
             self.publish();
         }
@@ -324,7 +325,8 @@ impl Worker {
         if self.termination.cause().is_none() && !self.pod.is_deleting() {
             let message = "Pod was active on the node longer than the specified deadline";
             self.ctx.normal(&self.pod, None, "DeadlineExceeded", message);
-            let (reason, message) = ("DeadlineExceeded".to_owned(), message.to_owned());
+            let reason = "DeadlineExceeded".to_owned();
+            let message = message.to_owned();
             self.termination.request(&Ended { reason, message, ..Ended::default() });
         }
         None
@@ -385,11 +387,14 @@ impl Worker {
             return Ok(Ok(()));
         }
         let references = coracle_plan_pods::references(&self.pod);
-        let (uid, namespace) = (self.pod.uid().to_owned(), self.pod.namespace().to_owned());
+        let uid = self.pod.uid().to_owned();
+        let namespace = self.pod.namespace().to_owned();
         self.ctx.config_maps.follow(&uid, &namespace, &references.config_maps);
         self.ctx.secrets.follow(&uid, &namespace, &references.secrets);
         self.volumes_stale = false;
-        let (ctx, pod, downward_values) = (self.ctx.clone(), self.pod.clone(), self.downward_values());
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
+        let downward_values = self.downward_values();
         let (prepared, failures) = self.unless_terminating(volumes::set_up(&ctx, &pod, &downward_values)).await?;
         if failures.is_empty() {
             self.volume_backoff.forget("");

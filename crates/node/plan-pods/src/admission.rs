@@ -255,8 +255,8 @@ fn check_ports(spec: &PodSpec, node_state: &NodeState<'_>) -> Result<(), Rejecti
         node_state.others.iter().filter_map(|other| other.spec.as_ref()).flat_map(host_ports).collect();
     coracle_budget::spend(host_ports(spec).count() * taken.len());
     let used_by_host = |requested: &ContainerPort| {
-        let (address, port) =
-            (requested.host_ip.as_deref().unwrap_or_default(), requested.host_port.unwrap_or_default());
+        let address = requested.host_ip.as_deref().unwrap_or_default();
+        let port = requested.host_port.unwrap_or_default();
         conflicts_with_host(node_state.host_sockets, address, protocol(requested), port)
     };
     if host_ports(spec).any(|requested| used_by_host(requested) || taken.iter().any(|taken| conflict(requested, taken)))
@@ -490,7 +490,8 @@ mod tests {
     #[test]
     fn a_critical_pod_yields_only_to_a_higher_priority() {
         let with_priority = |priority: i32| pod("p", &json!({"containers": [], "priority": priority}));
-        let (cluster_critical, node_critical) = (with_priority(2_000_000_000), with_priority(2_000_001_000));
+        let cluster_critical = with_priority(2_000_000_000);
+        let node_critical = with_priority(2_000_001_000);
         let mut from_file = pod("static", &json!({"containers": []}));
         from_file.metadata.annotations = Some([("kubernetes.io/config.source".to_owned(), "file".to_owned())].into());
         assert!(can_preempt(&node_critical, &cluster_critical));

@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn delay_doubles_up_to_the_maximum_and_resets() {
-        let (mut backoff, start) = (Backoff::default(), Instant::now());
+        let mut backoff = Backoff::default();
+        let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         assert_eq!(backoff.hold_since_raised("a", at(0)), None);
         let mut seen = Vec::new();

@@ -155,7 +155,8 @@ fn names(list: &[&str]) -> String {
 fn containers_ready(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str) -> ConditionValue {
     let sidecars = spec.init_containers.as_deref().unwrap_or_default().iter().filter(|container| is_sidecar(container));
     let named = by_name(statuses.iter().copied());
-    let (mut unknown, mut unready) = (Vec::new(), Vec::new());
+    let mut unknown = Vec::new();
+    let mut unready = Vec::new();
     for container in sidecars.chain(&spec.containers) {
         match named.get(container.name.as_str()) {
             None => unknown.push(container.name.as_str()),
@@ -203,7 +204,8 @@ fn gates(spec: &PodSpec, conditions: &[PodCondition]) -> ConditionValue {
 
 fn initialized(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str, old: &PodStatus) -> ConditionValue {
     let named = by_name(statuses.iter().copied());
-    let (mut unknown, mut incomplete) = (Vec::new(), Vec::new());
+    let mut unknown = Vec::new();
+    let mut incomplete = Vec::new();
     for container in spec.init_containers.as_deref().unwrap_or_default() {
         match named.get(container.name.as_str()) {
             None => unknown.push(container.name.as_str()),

@@ -152,7 +152,8 @@ fn rank(signal: Signal, candidate: &Candidate<'_>) -> (bool, i32, Reverse<i128>,
 }
 
 fn message(shortage: &Shortage, candidate: &Candidate<'_>) -> String {
-    let (signal, resource) = (shortage.signal, shortage.signal.resource());
+    let signal = shortage.signal;
+    let resource = shortage.signal.resource();
     let mut text = format!(
         "The node was low on resource: {resource}. Threshold quantity: {}, available: {}. ",
         signal.text(shortage.threshold),
@@ -330,8 +331,10 @@ mod tests {
 
     #[test]
     fn spares_pods_that_hold_next_to_nothing_of_a_full_disk() {
-        let (small, filler) = (pod("small", 0, "0", &json!({})), pod("filler", 1000, "0", &json!({})));
-        let (little, much) = (usage(0, MIB, 0), usage(0, 900 * MIB, 0));
+        let small = pod("small", 0, "0", &json!({}));
+        let filler = pod("filler", 1000, "0", &json!({}));
+        let little = usage(0, MIB, 0);
+        let much = usage(0, 900 * MIB, 0);
         for signal in [Signal::NodeFsAvailable, Signal::ImageFsInodesFree] {
             let shortage = Shortage { signal, threshold: 1, available: 0, pod_grace_seconds_max: None };
             let chosen = |is_active| {
@@ -367,7 +370,8 @@ mod tests {
 
     #[test]
     fn only_soft_evictions_grant_a_grace_period() {
-        let (pod, usage) = (pod("p", 0, "0", &json!({"terminationGracePeriodSeconds": 30})), usage(1, 1, 1));
+        let pod = pod("p", 0, "0", &json!({"terminationGracePeriodSeconds": 30}));
+        let usage = usage(1, 1, 1);
         let grace = |pod_grace_seconds_max| {
             let shortage = Shortage { signal: Signal::PidAvailable, threshold: 1, available: 0, pod_grace_seconds_max };
             choose(&shortage, &[Candidate { pod: &pod, usage: &usage, is_active: true }])?.1.grace_seconds

@@ -27,7 +27,8 @@ pub struct ImageGcPolicy {
 
 impl Default for ImageGcPolicy {
     fn default() -> Self {
-        let (age_min, age_max) = (Duration::from_secs(120), Duration::ZERO);
+        let age_min = Duration::from_secs(120);
+        let age_max = Duration::ZERO;
         Self { high_percent: 85, low_percent: 80, available_bytes_max: 4 << 30, age_min, age_max }
     }
 }
@@ -44,7 +45,8 @@ impl ImageGcPolicy {
     /// Returns how many bytes to free on a file system, which is 0 below the high threshold.
     #[must_use]
     pub fn bytes_to_free(&self, capacity: u64, available: u64) -> u64 {
-        let (start, stop) = (100_u64.saturating_sub(self.high_percent), 100_u64.saturating_sub(self.low_percent));
+        let start = 100_u64.saturating_sub(self.high_percent);
+        let stop = 100_u64.saturating_sub(self.low_percent);
         if start == 0 {
             return 0;
         }
@@ -146,7 +148,9 @@ impl Default for ContainerGcPolicy {
 impl ContainerGcPolicy {
     /// Returns the containers of `pods` to remove. `age` tells how long ago the container with an ID exited.
     pub fn excess<'a>(&self, pods: &[&'a RuntimePod], age: &dyn Fn(&str) -> Duration) -> Vec<&'a ContainerStatus> {
-        let (mut excess, mut kept, mut dead) = (Vec::new(), Vec::new(), 0);
+        let mut excess = Vec::new();
+        let mut kept = Vec::new();
+        let mut dead = 0;
         for pod in pods {
             let mut runs: BTreeMap<&str, usize> = BTreeMap::new();
             for container in &pod.containers {

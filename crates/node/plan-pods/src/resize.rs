@@ -143,7 +143,8 @@ pub fn with_reported_resources(pod: &Pod) -> Pod {
         let Some(current) = reported.find(|status| status.name == container.name) else { continue };
         let (Some(requests), Some(resources)) = (&current.allocated_resources, &current.resources) else { continue };
         let claims = container.resources.as_ref().and_then(|resources| resources.claims.clone());
-        let (requests, limits) = (Some(requests.clone()), resources.limits.clone());
+        let requests = Some(requests.clone());
+        let limits = resources.limits.clone();
         container.resources = Some(ResourceRequirements { claims, limits, requests });
     }
     allocated
@@ -228,7 +229,8 @@ mod tests {
                 "spec": {"initContainers": init, "containers": [{"name": "c"}]}}))
             .expect("pod")
         };
-        let (old, new) = (pod("1"), pod("2"));
+        let old = pod("1");
+        let new = pod("2");
         assert!(!same_resources(&old, &new));
         assert!(same_resources(&with_resources_of(&new, &old), &old));
     }
@@ -246,7 +248,8 @@ mod tests {
 
     #[test]
     fn allocated_resources_replace_desired_ones() {
-        let (old, new) = (pod("1"), pod("2"));
+        let old = pod("1");
+        let new = pod("2");
         assert!(!same_resources(&old, &new));
         assert!(same_resources(&with_resources_of(&new, &old), &old));
         assert!(same_resources(&with_reported_resources(&new), &old));

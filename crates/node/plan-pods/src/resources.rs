@@ -158,7 +158,8 @@ fn pod_limits(pod: &Pod) -> PodLimits {
     let init = spec.init_containers.as_deref().unwrap_or_default();
     let limit_of = |list: Option<&ResourceList>, name: &str| quantity(list, name).filter(|limit| !limit.is_zero());
     let container_total = |name: &str| -> Option<Quantity> {
-        let (mut sidecars, mut init_max) = (Quantity::ZERO, Quantity::ZERO);
+        let mut sidecars = Quantity::ZERO;
+        let mut init_max = Quantity::ZERO;
         for container in init {
             let with_sidecars = sidecars.plus(&limit_of(limits(container.resources.as_ref()), name)?);
             init_max = init_max.max(with_sidecars);

@@ -159,7 +159,8 @@ mod tests {
         let check = |name: &str, on_host: bool| {
             let sysctls = Some(vec![Sysctl { name: name.to_owned(), value: "1".to_owned() }]);
             let security_context = Some(PodSecurityContext { sysctls, ..PodSecurityContext::default() });
-            let (host_ipc, host_network) = (Some(on_host), Some(on_host));
+            let host_ipc = Some(on_host);
+            let host_network = Some(on_host);
             let spec = PodSpec { security_context, host_ipc, host_network, ..PodSpec::default() };
             forbidden(&spec, &allowed).unwrap_or_default()
         };

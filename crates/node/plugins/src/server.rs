@@ -67,7 +67,8 @@ impl Service {
 
     /// Serves clients until the future is dropped, which closes their connections.
     pub async fn serve(self, listener: UnixListener) {
-        let (service, mut connections) = (Arc::new(self), JoinSet::new());
+        let service = Arc::new(self);
+        let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 Some(_) = connections.join_next() => {}
@@ -111,7 +112,8 @@ mod tests {
             .unary("/t.T/Hang", |(): ()| std::future::pending::<Result<(), Status>>())
             .stream("/t.T/Count", |count: u32| futures::stream::iter((0..count).map(Ok)));
         let server = tokio::spawn(service.serve(listen(&socket).expect("listen")));
-        let (wait, text) = (Duration::from_secs(60), "a".repeat(100_000));
+        let wait = Duration::from_secs(60);
+        let text = "a".repeat(100_000);
         assert_eq!(call::<_, String>(&socket, "/t.T/Echo", text.clone(), wait).await.expect("call"), text);
         let code = |result: Result<(), Status>| result.expect_err("an error").code();
         assert_eq!(code(call(&socket, "/t.T/Other", (), wait).await), Code::Unimplemented);

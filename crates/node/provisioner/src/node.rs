@@ -42,7 +42,8 @@ pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Res
 
     let own = ListParams::default().fields(&format!("metadata.name={}", config.node_name));
     let nodes = Informer::<Node>::start(Api::all(&client), own, stop.clone());
-    let (tasks, queue) = (TaskTracker::new(), Queue::new());
+    let tasks = TaskTracker::new();
+    let queue = Queue::new();
     enqueue_mapped(&tasks, &stop, &nodes, &queue, |change| {
         let [old, new] = [&change.old, &change.new].map(|node| node.as_deref().map(requests_of).unwrap_or_default());
         let added = new.into_iter().filter(|(name, operation)| old.get(name) != Some(operation));
@@ -119,7 +120,8 @@ impl Directories {
         if results == results_of(node) {
             return Ok(());
         }
-        let (api, patch) = (Api::<Node>::all(&self.client), Patch::Merge(results_patch(&results)));
+        let api = Api::<Node>::all(&self.client);
+        let patch = Patch::Merge(results_patch(&results));
         let patched = api.patch(node.name(), &patch, &PatchParams::default()).await;
         patched.map(drop).map_err(|error| Failure::new("patch", "nodes", &error))
     }

@@ -16,7 +16,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Removes the provisioner's finalizer from PVs that are being deleted and whose Node is gone, until the future is
 /// dropped. A released PV that nobody deletes stays: its Node may register again and remove the directory.
 pub(crate) async fn release_orphans(client: Client, nodes: Informer<Node>, volumes: Informer<PersistentVolume>) {
-    let (mut changes, mut waiting) = (volumes.subscribe(), BTreeSet::new());
+    let mut changes = volumes.subscribe();
+    let mut waiting = BTreeSet::new();
     let recorder = EventRecorder::new(&client, PROVISIONER, "");
     loop {
         tokio::select! {

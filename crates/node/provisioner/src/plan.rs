@@ -106,7 +106,8 @@ pub(crate) enum Step {
 
 /// A result counts only for a request that the PVCs and PVs call for, so the node cannot cause anything else.
 pub(crate) fn plan(view: &View<'_>) -> Plan {
-    let (asked, results) = (requests_of(view.node), results_of(view.node));
+    let asked = requests_of(view.node);
+    let results = results_of(view.node);
     let mut planner = Planner { node: view.node, asked, results, wanted: Vec::new(), steps: Vec::new() };
     for (volume, claim) in view.volumes {
         planner.add_volume(volume, claim.as_deref());
@@ -162,7 +163,8 @@ impl Planner<'_> {
         let Some(dir) = directory_of(self.node).filter(|_| is_supported && volume::allows(class, self.node)) else {
             return;
         };
-        let (name, reference) = (volume::dir_name(claim, class), reference_to(claim));
+        let name = volume::dir_name(claim, class);
+        let reference = reference_to(claim);
         // Until the node has discarded the directory, its result may be that of an earlier request to create it.
         let is_discarded = self.results.get(&name).is_some_and(|outcome| outcome.operation == Operation::Discard);
         if self.asked.get(&name) == Some(&Operation::Discard) && !is_discarded {

@@ -60,7 +60,9 @@ pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Res
         return Ok(());
     }
     let tasks = TaskTracker::new();
-    let (claims, nodes, manual) = (shared.claim_queue(&tasks, &stop), shared.node_queue(&tasks, &stop), Queue::new());
+    let claims = shared.claim_queue(&tasks, &stop);
+    let nodes = shared.node_queue(&tasks, &stop);
+    let manual = Queue::new();
     enqueue_mapped(&tasks, &stop, &shared.volumes, &manual, move |change| {
         let is_due =
             config.reclaim_manual_volumes && change.new.as_deref().and_then(volume::plan_manual_reclaim).is_some();
@@ -113,7 +115,9 @@ fn node_key(name: &str) -> ObjectKey {
 
 impl Shared {
     fn claim_queue(&self, tasks: &TaskTracker, stop: &CancellationToken) -> Queue<ObjectKey> {
-        let (queue, claims, provision) = (Queue::new(), self.claims.clone(), self.config.provision);
+        let queue = Queue::new();
+        let claims = self.claims.clone();
+        let provision = self.config.provision;
         let key = move |claim: &PersistentVolumeClaim| {
             (provision && volume::awaits_volume(claim)).then(|| ObjectKey::new(claim.namespace(), claim.name()))
         };
@@ -134,7 +138,9 @@ impl Shared {
     }
 
     fn node_queue(&self, tasks: &TaskTracker, stop: &CancellationToken) -> Queue<ObjectKey> {
-        let (queue, claims, volumes) = (Queue::new(), self.claims.clone(), self.volumes.clone());
+        let queue = Queue::new();
+        let claims = self.claims.clone();
+        let volumes = self.volumes.clone();
         enqueue_mapped(tasks, stop, &self.nodes, &queue, |change| {
             let is_same = change.old.as_ref().zip(change.new.as_ref()).is_some_and(|(old, new)| {
                 let keys = [DIRECTORY_ANNOTATION, REQUESTS_ANNOTATION, RESULTS_ANNOTATION];
@@ -172,7 +178,8 @@ impl Shared {
 
     /// Asks the API server whether the directory has a PV or is about to get one, maybe from another control plane.
     async fn is_in_use(&self, node: &str, dir_name: &str) -> Result<bool, Failure> {
-        let (name, namespace) = (volume::name_of_dir(dir_name), dir_name.split('_').nth(1).unwrap_or_default());
+        let name = volume::name_of_dir(dir_name);
+        let namespace = dir_name.split('_').nth(1).unwrap_or_default();
         // The PVCs come first, because one is bound only after its PV was created.
         let claims =
             Api::<PersistentVolumeClaim>::namespaced(&self.client, namespace).list(&ListParams::default()).await;
@@ -310,7 +317,8 @@ impl Reconcile for Nodes {
 impl Nodes {
     /// Writes the requests, apart from removals that only stale caches call for.
     async fn ask(&self, node: &Node, planned: requests::Requests) -> Result<(), Failure> {
-        let (asked, mut wanted) = (requests::requests_of(node), requests::Requests::new());
+        let asked = requests::requests_of(node);
+        let mut wanted = requests::Requests::new();
         for (name, operation) in planned {
             let before = asked.get(&name).copied();
             let is_premature = match operation {

@@ -88,7 +88,8 @@ fn planned(node: &Node, claim: Option<Arc<PersistentVolumeClaim>>, volume: Optio
 
 #[test]
 fn a_pvc_gets_a_node_that_can_serve_it() {
-    let (waits, immediate) = (class("WaitForFirstConsumer"), class("Immediate"));
+    let waits = class("WaitForFirstConsumer");
+    let immediate = class("Immediate");
     let tainted = node("tainted", &[("spec taints", json!([{"key": "k", "effect": "NoSchedule"}]))]);
     let old = node("old", &[("metadata annotations", json!({}))]);
     let nodes = [node("down", &[("status", json!({}))]), old, tainted, node("n1", &[])];
@@ -171,8 +172,8 @@ fn deletes_only_provisioned_directories() {
         let volume = provisioned(&[&[("status phase", json!("Released"))][..], changes].concat());
         planned(&done(Operation::Remove), has_claim.then(|| claim(None, &[])), Some(volume))
     };
-    let (retain, deleted) =
-        (("spec persistentVolumeReclaimPolicy", json!("Retain")), ("metadata deletionTimestamp", json!(DELETED)));
+    let retain = ("spec persistentVolumeReclaimPolicy", json!("Retain"));
+    let deleted = ("metadata deletionTimestamp", json!(DELETED));
     let bound = ("status phase", json!("Bound"));
     assert_eq!(reclaim(&[], false), "remove, no PV");
     assert_eq!(reclaim(&[], true), "");

@@ -58,7 +58,8 @@ impl Runtime {
             tracing::warn!(%error, "failed to update the AppArmor profile of running containers");
         }
 
-        let (containers, sandboxes) = (self.dirs.load_containers(), self.dirs.load_sandboxes());
+        let containers = self.dirs.load_containers();
+        let sandboxes = self.dirs.load_sandboxes();
         let live = sandboxes.iter().filter(|record| record.phase == Phase::Ready).filter_map(network_request);
         self.network.reconcile(&live.collect::<Vec<_>>()).await?;
         for record in containers {

@@ -118,7 +118,8 @@ fn resolve(config: &ContainerConfig, dirs: &[&Path]) -> Result<Vec<Edits>, Strin
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    let (mut specs, mut problems) = (Vec::new(), String::new());
+    let mut specs = Vec::new();
+    let mut problems = String::new();
     // The indexes of spec and device by qualified name; `None` if two specs of one directory have that name.
     let mut index: BTreeMap<String, Option<(usize, usize)>> = BTreeMap::new();
     for dir in dirs {
@@ -137,7 +138,8 @@ fn resolve(config: &ContainerConfig, dirs: &[&Path]) -> Result<Vec<Edits>, Strin
         }
         index.extend(found);
     }
-    let (mut edits, mut applied) = (Vec::new(), Vec::new());
+    let mut edits = Vec::new();
+    let mut applied = Vec::new();
     for name in names {
         let found = index.get(name).ok_or_else(|| format!("unresolvable CDI devices {name}{problems}"))?;
         let (spec, device) = found.ok_or_else(|| format!("CDI device {name} is defined twice"))?;
@@ -169,7 +171,8 @@ fn apply(edits: &Edits, prepared: &mut Prepared) -> Result<(), String> {
         let device = device(node, spec.process.uid, spec.process.gid)?;
         let access = if node.permissions.is_empty() { "rwm" } else { &node.permissions };
         if !spec.privileged && access != "none" {
-            let (kind, access) = (if device.character { 'c' } else { 'b' }, access.to_owned());
+            let kind = if device.character { 'c' } else { 'b' };
+            let access = access.to_owned();
             prepared.device_rules.push(DeviceRule {
                 kind,
                 major: Some(device.major),
@@ -228,7 +231,9 @@ fn device(node: &DeviceNode, uid: u32, gid: u32) -> Result<DeviceSpec, String> {
         _ => return Err(format!("{} is not a character or block device", host_path.display())),
     };
     let mode = node.file_mode.or(host.map(|host| host.mode)).unwrap_or(0o666) & 0o777;
-    let (path, uid, gid) = (Path::new("/").join(&node.path), node.uid.unwrap_or(uid), node.gid.unwrap_or(gid));
+    let path = Path::new("/").join(&node.path);
+    let uid = node.uid.unwrap_or(uid);
+    let gid = node.gid.unwrap_or(gid);
     Ok(DeviceSpec { path, host_path: host_path.clone(), character, major, minor, mode, uid, gid })
 }
 

@@ -38,10 +38,13 @@ impl Runtime {
             return Err(Error::FailedPrecondition(format!("sandbox container {sandbox_id:?} is not running")));
         }
         let id = new_id()?;
-        let (runtime, config, mut sandbox_config) = (self.clone(), config.clone(), sandbox_config.clone());
+        let runtime = self.clone();
+        let config = config.clone();
+        let mut sandbox_config = sandbox_config.clone();
         // The request may have left it to the runtime.
         sandbox_config.linux.cgroup_parent.clone_from(&sandbox.record.config.linux.cgroup_parent);
-        let (new, owner_id) = (id.clone(), sandbox_id.to_owned());
+        let new = id.clone();
+        let owner_id = sandbox_id.to_owned();
         // The claim protects the layers until the container is registered.
         let (record, _claim) = blocking(move || {
             let created = runtime.create_container_files(&new, &owner_id, config, &sandbox_config);
@@ -210,7 +213,9 @@ impl Runtime {
 
     /// Saves and reports an exit that no shim has.
     async fn record_exit(&self, id: &str, run: RunState) {
-        let (dirs, container, state) = (self.dirs.clone(), id.to_owned(), run.clone());
+        let dirs = self.dirs.clone();
+        let container = id.to_owned();
+        let state = run.clone();
         if let Err(error) = blocking(move || dirs.save_run_state(&container, &state).map_err(internal)).await {
             tracing::warn!(container = id, %error, "failed to save container state");
         }
@@ -224,7 +229,8 @@ impl Runtime {
             return;
         }
         container.run = run;
-        let (sandbox_id, exited) = (container.record.sandbox_id.clone(), container.exited.clone());
+        let sandbox_id = container.record.sandbox_id.clone();
+        let exited = container.exited.clone();
         drop(state);
         exited.send_replace(true);
         let pod_uid = self.pod_uid(&sandbox_id);
@@ -240,7 +246,8 @@ impl Runtime {
         };
         for container in running {
             let id = container.record.id.clone();
-            let (dirs, name) = (self.dirs.clone(), id.clone());
+            let dirs = self.dirs.clone();
+            let name = id.clone();
             let on_disk = blocking(move || Ok(dirs.run_state(&name))).await.unwrap_or_default();
             if on_disk.finished_at != 0 {
                 self.container_exited(&id, on_disk);
@@ -277,7 +284,8 @@ impl Runtime {
     }
 
     async fn kill_leftovers(self: &Arc<Self>, cgroup: &str) {
-        let (runtime, cgroup) = (self.clone(), cgroup.to_owned());
+        let runtime = self.clone();
+        let cgroup = cgroup.to_owned();
         let killed = blocking(move || {
             let group = runtime.cgroups.group(&cgroup).map_err(internal)?;
             group.kill().map_err(internal)
@@ -322,7 +330,9 @@ impl Runtime {
         if let Ok(shim) = self.shim_of(&container) {
             shim.call_unit(Call::Forget { container: id.to_owned() }).await?;
         }
-        let (runtime, cgroup, container_id) = (self.clone(), container.record.cgroup.clone(), id.to_owned());
+        let runtime = self.clone();
+        let cgroup = container.record.cgroup.clone();
+        let container_id = id.to_owned();
         blocking(move || {
             runtime.remove_container_files(&container_id, &cgroup);
             Ok(())
@@ -354,7 +364,9 @@ impl Runtime {
         let mut record = (*container.record).clone();
         let current = &mut record.config.linux.resources;
         merge(current, resources);
-        let (runtime, limits, cgroup) = (self.clone(), prepare::limits(resources), record.cgroup.clone());
+        let runtime = self.clone();
+        let limits = prepare::limits(resources);
+        let cgroup = record.cgroup.clone();
         let saved = record.clone();
         blocking(move || {
             let group = runtime.cgroups.group(&cgroup).map_err(internal)?;
@@ -369,7 +381,8 @@ impl Runtime {
     }
 
     pub(crate) fn status_of(&self, container: &Container) -> ContainerStatus {
-        let (record, run) = (&container.record, &container.run);
+        let record = &container.record;
+        let run = &container.run;
         let state = match (run.started_at, run.finished_at) {
             (_, finished) if finished != 0 => ContainerState::Exited,
             (started, _) if started != 0 => ContainerState::Running,

@@ -12,7 +12,8 @@ const OWN_NAMES: [&str; 3] = ["", "coracle", "runc"];
 impl Runtime {
     /// Returns the handlers, the default one first.
     pub(crate) async fn handlers(&self) -> Vec<RuntimeHandler> {
-        let (own, configured) = (self.features().await, &self.config.oci_runtimes);
+        let own = self.features().await;
+        let configured = &self.config.oci_runtimes;
         let names = OWN_NAMES.into_iter().filter(|name| !configured.contains_key(*name));
         let handlers = names.map(|name| RuntimeHandler { name: name.to_owned(), features: own });
         let features = RuntimeFeatures { user_namespaces: false, ..own };

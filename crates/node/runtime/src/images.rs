@@ -43,7 +43,8 @@ impl ImageService for Runtime {
     }
 
     async fn image_status(&self, name: &str) -> Result<Option<Image>> {
-        let (images, name) = (self.images.clone(), name.to_owned());
+        let images = self.images.clone();
+        let name = name.to_owned();
         blocking(move || {
             let Some(record) = images.find(&name).filter(|it| !it.foreign || it.is_id(&name)) else { return Ok(None) };
             let error = match images.image_config(&record.id) {
@@ -81,7 +82,8 @@ impl ImageService for Runtime {
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {
-        let (runtime, name) = (self.to_arc(), name.to_owned());
+        let runtime = self.to_arc();
+        let name = name.to_owned();
         blocking(move || {
             runtime.images.remove(&name).map_err(image_error)?;
             runtime.images.collect(|| runtime.layers_in_use()).map_err(image_error).map(drop)

@@ -180,12 +180,14 @@ impl Namespaces {
     pub fn of(pid: i32) -> coracle_host::Result<Self> {
         let of = |kind| process::namespace_of(pid, kind);
         let unless_own = |kind: Namespace| {
-            let (theirs, own) = (of(kind)?, rustix::fs::stat(format!("/proc/self/ns/{}", kind.name())).ok());
+            let theirs = of(kind)?;
+            let own = rustix::fs::stat(format!("/proc/self/ns/{}", kind.name())).ok();
             let is_own =
                 rustix::fs::fstat(&theirs).ok().zip(own).is_some_and(|(theirs, own)| theirs.st_ino == own.st_ino);
             coracle_host::Result::Ok((!is_own).then_some(theirs))
         };
-        let (cgroup, pids) = (unless_own(Namespace::Cgroup)?, unless_own(Namespace::Pid)?);
+        let cgroup = unless_own(Namespace::Cgroup)?;
+        let pids = unless_own(Namespace::Pid)?;
         Ok(Self { mount: of(Namespace::Mount)?, cgroup, pid: pids })
     }
 }

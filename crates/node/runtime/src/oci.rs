@@ -86,7 +86,8 @@ impl Cli<'_> {
     }
 
     fn finish(&self, mut command: Command) -> Result<(), Failure> {
-        let (log, program) = (Scratch::new(self.bundle, "log"), self.program.display());
+        let log = Scratch::new(self.bundle, "log");
+        let program = self.program.display();
         let mut child = command.arg(self.id).spawn().map_err(|error| format!("run {program}: {error}"))?;
         let exited = process::pidfd(child.id().cast_signed()).is_ok_and(|pidfd| is_readable_soon(&pidfd));
         if !exited {

@@ -175,7 +175,8 @@ pub(crate) fn process(
 
 /// Source: Kubernetes, "Define a Command and Arguments for a Container": a command drops the image's arguments too.
 fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<String>> {
-    let (mut command, mut args) = (config.command.clone(), config.args.clone());
+    let mut command = config.command.clone();
+    let mut args = config.args.clone();
     if command.is_empty() {
         if args.is_empty() {
             args.clone_from(&image.config.cmd);
@@ -342,7 +343,8 @@ fn host_source(path: &str) -> Result<PathBuf> {
 }
 
 pub(crate) fn devices(config: &ContainerConfig) -> Result<(Vec<DeviceSpec>, Vec<DeviceRule>)> {
-    let (mut specs, mut rules) = (Vec::new(), DeviceRule::defaults());
+    let mut specs = Vec::new();
+    let mut rules = DeviceRule::defaults();
     for device in &config.devices {
         let host_path = Path::new(&device.host_path);
         let spec = device_spec(host_path, Path::new(&device.container_path))
@@ -383,7 +385,8 @@ fn device_spec(host_path: &Path, container_path: &Path) -> Option<DeviceSpec> {
 fn find_devices(dir: &Path, found: &mut Vec<DeviceSpec>) {
     const OWN: [&str; 8] = ["pts", "shm", "fd", "mqueue", ".lxc", ".lxd-mounts", ".udev", "console"];
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-        let (path, name) = (entry.path(), entry.file_name());
+        let path = entry.path();
+        let name = entry.file_name();
         if OWN.iter().any(|own| *own == name) || entry.file_type().is_ok_and(|kind| kind.is_symlink()) {
             continue;
         }

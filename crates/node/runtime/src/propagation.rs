@@ -34,7 +34,8 @@ fn share_mount(info: &MountInfo, run_dir: &Path) -> Result<()> {
     if info.shared {
         return Ok(());
     }
-    let (path, entry) = (run_dir.join(RECORD_FILE), [info.target.as_os_str().as_bytes(), b"\0"].concat());
+    let path = run_dir.join(RECORD_FILE);
+    let entry = [info.target.as_os_str().as_bytes(), b"\0"].concat();
     let record = std::fs::File::options().create(true).append(true).open(&path);
     record.and_then(|mut record| record.write_all(&entry)).context(|| format!("write {}", path.display()))?;
     mount::set_propagation(&info.target, Propagation::Shared, false)

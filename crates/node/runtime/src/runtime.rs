@@ -118,8 +118,8 @@ impl Runtime {
     pub async fn start(config: Config, images: ImageStore, network: Arc<dyn PodNetwork>) -> Result<Arc<Self>> {
         let dirs = Directories { data: config.data_dir.clone(), run: config.run_dir.clone() };
         dirs.prepare().map_err(internal)?;
-        let (cgroups, own_caps) =
-            (Cgroups::discover().map_err(internal)?, coracle_host::caps::effective().map_err(internal)?);
+        let cgroups = Cgroups::discover().map_err(internal)?;
+        let own_caps = coracle_host::caps::effective().map_err(internal)?;
         for controller in ["cpu", "memory", "pids"].into_iter().filter(|name| !cgroups.has_controller(name)) {
             if cgroups.skips(controller) {
                 // The checks of the host report it once, with the cure.

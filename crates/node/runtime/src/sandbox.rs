@@ -95,12 +95,14 @@ impl Runtime {
     }
 
     async fn save_sandbox(&self, record: &SandboxRecord) -> Result<()> {
-        let (dirs, record) = (self.dirs.clone(), record.clone());
+        let dirs = self.dirs.clone();
+        let record = record.clone();
         blocking(move || dirs.save_sandbox(&record).map_err(internal)).await
     }
 
     fn create_sandbox_files(&self, record: &SandboxRecord) -> Result<()> {
-        let (dir, run) = (self.dirs.sandbox(&record.id), self.dirs.sandbox_run(&record.id));
+        let dir = self.dirs.sandbox(&record.id);
+        let run = self.dirs.sandbox_run(&record.id);
         for dir in [&dir, &run] {
             std::fs::create_dir_all(dir).context(|| format!("create {}", dir.display())).map_err(internal)?;
         }
@@ -226,7 +228,8 @@ impl Runtime {
     pub(crate) fn connect_shim(self: &Arc<Self>, sandbox_id: &str) -> Result<Arc<ShimClient>> {
         let (sender, mut events) = mpsc::unbounded_channel();
         let shim = Arc::new(ShimClient::connect(&self.dirs.socket(sandbox_id), sender)?);
-        let (runtime, id) = (Arc::downgrade(self), sandbox_id.to_owned());
+        let runtime = Arc::downgrade(self);
+        let id = sandbox_id.to_owned();
         coracle_tasks::Task::finite("shim events", async move {
             while let Some(events) = events.recv().await {
                 let Some(runtime) = runtime.upgrade() else { return };
@@ -374,7 +377,8 @@ impl Runtime {
             tracing::warn!(sandbox = record.id, %error, "failed to tear down sandbox");
             return;
         }
-        let (runtime, files) = (self.clone(), record.clone());
+        let runtime = self.clone();
+        let files = record.clone();
         if let Err(error) = blocking(move || runtime.remove_sandbox_files(&files)).await {
             tracing::warn!(sandbox = record.id, %error, "failed to remove sandbox files");
         }

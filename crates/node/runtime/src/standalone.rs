@@ -181,7 +181,8 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
 }
 
 fn shim_spec(container: &Container) -> ShimSpec {
-    let (dir, own_network) = (&container.root.dir, container.network == Network::New);
+    let dir = &container.root.dir;
+    let own_network = container.network == Network::New;
     let has_users = container.root.users.is_some();
     // The default range of groups that may ping has IDs that a user namespace does not map.
     let defaults =

@@ -15,13 +15,15 @@ impl Runtime {
         let record = &container.record;
         let usage = self.cgroups.group(&record.cgroup).map(|group| group.usage()).unwrap_or_default();
         let upper = self.dirs.container(&record.id).join("upper");
-        let (layer, volumes) = (host_fs::disk_usage(&upper), host_fs::disk_usage(&upper.with_file_name(VOLUMES_DIR)));
+        let layer = host_fs::disk_usage(&upper);
+        let volumes = host_fs::disk_usage(&upper.with_file_name(VOLUMES_DIR));
         // The container can write to these files of the sandbox too. Their first block is not its doing.
         let shared = ["resolv.conf", "hostname", "hosts"].map(|name| {
             let file = self.dirs.sandbox(&record.sandbox_id).join(name).metadata();
             file.map_or(0, |file| (file.blocks() * 512).saturating_sub(file.blksize()))
         });
-        let (used_bytes, inodes_used) = (layer.0 + volumes.0 + shared.iter().sum::<u64>(), layer.1 + volumes.1);
+        let used_bytes = layer.0 + volumes.0 + shared.iter().sum::<u64>();
+        let inodes_used = layer.1 + volumes.1;
         ContainerStats {
             id: record.id.clone(),
             sandbox_id: record.sandbox_id.clone(),

@@ -144,7 +144,9 @@ impl Runtime {
         coracle_tasks::Task::request("exec exit", watch_exec(shim, exec, code, exit_sender)).spawn();
         let terminal = files.into_iter().next();
         let Some(terminal) = terminal else {
-            let (stdin, stdout, stderr) = (writer(stdin)?, reader(stdout)?, reader(stderr)?);
+            let stdin = writer(stdin)?;
+            let stdout = reader(stdout)?;
+            let stderr = reader(stderr)?;
             return Ok(ExecStreams { stdin, stdout, stderr, resize, exit });
         };
         let copy = |file: &OwnedFd| file.try_clone().map_err(internal);
@@ -159,7 +161,8 @@ impl Runtime {
         let streams = self.start_exec(id, &request).await?;
         let ExecStreams { stdout, stderr, exit, .. } = streams;
         let run = async {
-            let (mut out, mut err) = (Vec::new(), Vec::new());
+            let mut out = Vec::new();
+            let mut err = Vec::new();
             let code = read_to_exit((stdout, &mut out), (stderr, &mut err), exit).await;
             let exit_code =
                 code.map_err(|_| Error::Unavailable("the sandbox stopped while the command was running".into()))??;
@@ -188,7 +191,8 @@ impl Runtime {
         let [stdin, stdout, stderr] = selected.map(|selected| if selected { files.next() } else { None });
         let (resize, mut sizes) = mpsc::channel::<TerminalSize>(RESIZES_MAX);
         let (exit_sender, exit) = oneshot::channel();
-        let (runtime, id) = (self.clone(), id.to_owned());
+        let runtime = self.clone();
+        let id = id.to_owned();
         let mut exited = container.exited.subscribe();
         drop(container);
         coracle_tasks::Task::request("attach", async move {

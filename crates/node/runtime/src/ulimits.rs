@@ -42,7 +42,8 @@ impl Ulimit {
 
     /// Raises the hard limit if [`Self::apply`] needs that. Only a process with the host's `CAP_SYS_RESOURCE` can.
     pub(crate) fn allow(&self) -> Result<()> {
-        let (now, maximum) = (getrlimit(self.resource()?), u64::try_from(self.hard).ok());
+        let now = getrlimit(self.resource()?);
+        let maximum = u64::try_from(self.hard).ok();
         let is_higher = maximum.unwrap_or(u64::MAX) > now.maximum.unwrap_or(u64::MAX);
         if is_higher { self.set(Rlimit { maximum, ..now }) } else { Ok(()) }
     }

@@ -41,14 +41,17 @@ impl Kubelet {
         let on_node = ListParams::default().fields(&format!("spec.nodeName={}", self.name));
         let pods = Informer::<Pod>::start(Api::all(&self.client), on_node, stop);
         pods.wait_synced().await;
-        let (mut changes, mut addresses) = (pods.subscribe(), Addresses::new(self.index));
+        let mut changes = pods.subscribe();
+        let mut addresses = Addresses::new(self.index);
         pods.list().iter().for_each(|pod| addresses.adopt(pod));
         // Spreads the groups of nodes over the interval.
-        let (group, groups) = (self.index / RENEWALS_TOGETHER, self.config.count.div_ceil(RENEWALS_TOGETHER));
+        let group = self.index / RENEWALS_TOGETHER;
+        let groups = self.config.count.div_ceil(RENEWALS_TOGETHER);
         let first = self.epoch + RENEW_INTERVAL * group / groups;
         let mut renewals = tokio::time::interval_at(first, RENEW_INTERVAL);
         renewals.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (mut failed, mut checked_version): (Vec<ObjectKey>, _) = (Vec::new(), String::new());
+        let mut failed: Vec<ObjectKey> = Vec::new();
+        let mut checked_version = String::new();
         loop {
             let keys = tokio::select! {
                 changes = changes.next() => changes.into_iter().map(|change| {
@@ -93,7 +96,8 @@ impl Kubelet {
     /// `checked_version` is the last version of the Node whose status was found current.
     async fn heartbeat(&self, checked_version: &mut String) -> Result<()> {
         let Some(node) = self.nodes.get("", &self.name) else { return Ok(()) };
-        let (now, params) = (Timestamp::now(), PatchParams::default());
+        let now = Timestamp::now();
+        let params = PatchParams::default();
         let leases = Api::<Lease>::namespaced(&self.client, "kube-node-lease");
         let renewal = Patch::Merge(json!({"spec": {"renewTime": MicroTime(now)}}));
         match leases.dynamic().patch(&self.name, "", &renewal, &params).await {

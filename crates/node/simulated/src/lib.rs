@@ -59,7 +59,8 @@ pub async fn register(config: &Config, admin: &Client) -> Result<()> {
     let wanted: HashSet<String> = (0..config.count).map(node::name).collect();
     let existing = &existing;
     let register = |index| async move {
-        let (name, object) = (node::name(index), node::object(config, index));
+        let name = node::name(index);
+        let object = node::object(config, index);
         if let Some(old) = existing.get(name.as_str()) {
             // Before the scheduler starts. Later, resources that a user has added stay.
             if !node::is_current(config, old) || node::has_surplus(config, old) {
@@ -89,7 +90,8 @@ pub async fn register(config: &Config, admin: &Client) -> Result<()> {
 pub async fn run(config: Config, admin: Client, client_of: impl Fn(&str) -> Client, stop: CancellationToken) {
     let nodes = Informer::<Node>::start(Api::all(&admin), selector(), stop.clone());
     nodes.wait_synced().await;
-    let (config, epoch) = (std::sync::Arc::new(config), tokio::time::Instant::now());
+    let config = std::sync::Arc::new(config);
+    let epoch = tokio::time::Instant::now();
     let mut kubelets = JoinSet::new();
     for index in 0..config.count {
         let name = node::name(index);

@@ -77,7 +77,8 @@ pub(crate) fn has_surplus(config: &Config, node: &Node) -> bool {
 
 /// Returns the merge patch that makes the Node Ready, with exactly the configured capacity.
 pub(crate) fn status_patch(config: &Config, node: &Node, now: Timestamp) -> Value {
-    let (mut status, wanted) = (status(config, now), capacity(config));
+    let mut status = status(config, now);
+    let wanted = capacity(config);
     let reported = node.status.iter().flat_map(|status| status.capacity.iter().flat_map(BTreeMap::keys));
     for name in reported.filter(|name| !wanted.contains_key(name.as_str())) {
         status["capacity"][name.as_str()] = Value::Null;

@@ -120,10 +120,14 @@ impl Entry {
         if tag == END {
             return Ok(None);
         }
-        let (name, target) = (wire::get_bytes(input, NAME_BYTES_MAX)?, wire::get_bytes(input, TARGET_BYTES_MAX)?);
-        let (size, shared) = (get_u64(input)?, get_u64(input)?);
+        let name = wire::get_bytes(input, NAME_BYTES_MAX)?;
+        let target = wire::get_bytes(input, TARGET_BYTES_MAX)?;
+        let size = get_u64(input)?;
+        let shared = get_u64(input)?;
         let modified = (get_u64(input)?.cast_signed(), get_u32(input)? % 1_000_000_000);
-        let (mode, uid, gid) = (get_u32(input)? & 0o7777, get_u32(input)?, get_u32(input)?);
+        let mode = get_u32(input)? & 0o7777;
+        let uid = get_u32(input)?;
+        let gid = get_u32(input)?;
         let kind = match tag {
             1 => Kind::Directory,
             2 if size <= FILE_BYTES_MAX => Kind::File(size),
@@ -136,7 +140,8 @@ impl Entry {
             7 => Kind::Device,
             _ => return Err(invalid(format!("the file {} is of no known type", quoted(&name)))),
         };
-        let (mut xattrs, mut bytes) = (Vec::new(), 0);
+        let mut xattrs = Vec::new();
+        let mut bytes = 0;
         for _ in 0..get_u32(input)? {
             let xattr = (wire::get_bytes(input, NAME_BYTES_MAX)?, wire::get_bytes(input, XATTR_BYTES_MAX)?);
             bytes += size_of_val(&xattr) + xattr.0.len() + xattr.1.len();
@@ -197,7 +202,8 @@ fn walk_tree(input: &mut dyn Read, visitor: &mut dyn Visitor) -> io::Result<()> 
         Entry::get(input)?.filter(|root| root.kind == Kind::Directory && root.name.is_empty() && root.shared == 0);
     visitor.entry(root.ok_or_else(|| invalid("it does not begin with a directory"))?)?;
     // The last name in each open directory. Names ascend, so none can replace another.
-    let (mut open, mut shared) = (vec![Vec::new()], 0);
+    let mut open = vec![Vec::new()];
+    let mut shared = 0;
     while let Some(previous) = open.last_mut() {
         let Some(entry) = Entry::get(input)? else {
             open.pop();

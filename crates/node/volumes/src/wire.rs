@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn chunks_tell_their_end_from_a_failure_and_from_a_lost_connection() -> io::Result<()> {
-        let (mut whole, mut failed) = (Vec::new(), Vec::new());
+        let mut whole = Vec::new();
+        let mut failed = Vec::new();
         put_chunks(&mut whole, |out| out.write_all(b"text"))?;
         assert_eq!(read(&[&whole[..], b"what follows"].concat()), Ok("text".to_owned()));
         for length in 0..whole.len() {

@@ -30,7 +30,8 @@ impl Case {
 /// Returns the cases and the objects of the side `broken` or `fine`. `words` are replaced, in order.
 pub fn read(file: &str, side: &str, words: &[(&str, String)]) -> (Vec<Case>, Vec<Value>) {
     let namespace = |name: &str| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-    let (mut cases, mut objects) = (Vec::<Case>::new(), vec![namespace(side)]);
+    let mut cases = Vec::<Case>::new();
+    let mut objects = vec![namespace(side)];
     for line in file.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let line = choose(line, side == "broken").replace("SIDE", side);
         let line = words.iter().fold(line, |line, (word, text)| line.replace(word, text));
@@ -39,7 +40,8 @@ pub fn read(file: &str, side: &str, words: &[(&str, String)]) -> (Vec<Case>, Vec
             continue;
         };
         let mut texts: Vec<String> = heading.split(" | ").map(str::to_owned).collect();
-        let (object, mut name) = (texts.remove(0), side.to_owned());
+        let object = texts.remove(0);
+        let mut name = side.to_owned();
         if texts.iter().any(|text| text == "!own") {
             name = format!("{side}-{}", object.replace('/', "-"));
             objects.push(namespace(&name));

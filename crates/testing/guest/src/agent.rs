@@ -57,7 +57,8 @@ impl Agent {
         let line = self.read_line(timeout).with_context(|| format!("a script did not finish:\n{script}"))?;
         let (code, length) =
             line.split_once(' ').with_context(|| format!("unexpected line from the guest: {line:?}"))?;
-        let (code, length): (i32, u64) = (code.parse()?, length.trim().parse()?);
+        let code: i32 = code.parse()?;
+        let length: u64 = length.trim().parse()?;
         ensure!(length <= OUTPUT_BYTES_MAX, "a script in the guest printed {length} bytes");
         let mut text = Vec::new();
         (&mut self.reader).take(length).read_to_end(&mut text)?;

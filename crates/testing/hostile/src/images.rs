@@ -75,7 +75,8 @@ fn unpack_confined(archives: &[Vec<u8>]) {
     let state = |path: &Path| {
         path.symlink_metadata().ok().map(|it| (it.mode(), it.nlink(), it.len(), it.ctime(), it.ctime_nsec()))
     };
-    let (before, mut lower) = (state(&outside), Vec::new());
+    let before = state(&outside);
+    let mut lower = Vec::new();
     for (index, archive) in archives.iter().enumerate() {
         let dir = root.path().join(index.to_string());
         std::fs::create_dir(&dir).expect("a directory");

@@ -58,7 +58,8 @@ fn pod() -> TypeId {
 
 fn parts(data: &[u8]) -> Option<(Value, Value)> {
     let at = data.iter().position(|byte| *byte == SEPARATOR)?;
-    let (first, second) = (data.get(..at)?, data.get(at + 1..)?);
+    let first = data.get(..at)?;
+    let second = data.get(at + 1..)?;
     Some((coracle_json::from_slice(first).ok()?, coracle_json::from_slice(second).ok()?))
 }
 
@@ -104,7 +105,8 @@ pub fn patches(data: &[u8]) {
 /// Runs server-side apply on a live object and an applied configuration.
 pub fn apply(data: &[u8]) {
     let Some((live, applied)) = parts(data) else { return };
-    let (schemas, gvk) = (builtin(), Gvk::new("", "v1", "Pod"));
+    let schemas = builtin();
+    let gvk = Gvk::new("", "v1", "Pod");
     for ty in [None, Some(pod())] {
         let versions = merge::SameSchemaVersions { schemas, ty };
         let manager = merge::FieldManager {

@@ -154,8 +154,10 @@ impl Controllers {
     }
 
     fn plan(&mut self, api: &Api, target: &Target, name_taken: bool) -> Option<Plan> {
-        let (objects, now) = (&self.cache.objects, api.now + self.skew);
-        let (stored, pods) = (objects.get(target)?, &list(objects));
+        let objects = &self.cache.objects;
+        let now = api.now + self.skew;
+        let stored = objects.get(target)?;
+        let pods = &list(objects);
         Some(match stored.value.kind() {
             "Deployment" => {
                 let failure =

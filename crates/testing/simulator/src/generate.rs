@@ -135,8 +135,8 @@ impl Generator {
     }
 
     fn affinity(&mut self) -> Value {
-        let (required, preferred) =
-            ("requiredDuringSchedulingIgnoredDuringExecution", "preferredDuringSchedulingIgnoredDuringExecution");
+        let required = "requiredDuringSchedulingIgnoredDuringExecution";
+        let preferred = "preferredDuringSchedulingIgnoredDuringExecution";
         let mut affinity = json!({});
         for kind in ["podAffinity", "podAntiAffinity"] {
             let count = if self.one_in(7) { 1 + usize::from(self.one_in(4)) } else { 0 };

@@ -78,7 +78,8 @@ impl Scheduler {
     }
 
     fn bind(&mut self, api: &mut Api, binding: &Binding, conflicts: bool) -> Result<(), String> {
-        let (target, node) = (Target::of(&**binding.pod.pod()), binding.node.as_str());
+        let target = Target::of(&**binding.pod.pod());
+        let node = binding.node.as_str();
         let current = api.find_uid(binding.pod.uid()).map(|(_, stored)| stored.value.clone());
         if let Some(bound) = current.as_ref().and_then(|pod| pod["spec"]["nodeName"].as_str()) {
             return Err(format!("pod {} is on {bound} and was bound again, to {node}", target.key));

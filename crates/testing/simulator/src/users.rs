@@ -68,7 +68,9 @@ pub fn set_up(api: &mut Api) {
 
 pub fn act(api: &mut Api, rng: &mut Rng) {
     let (name, priority) = [("low", 0), ("high", 10)][rng.below(2)];
-    let (key, replicas, image) = (ObjectKey::new(NAMESPACE, name), rng.below(4), format!("app:{}", rng.below(3)));
+    let key = ObjectKey::new(NAMESPACE, name);
+    let replicas = rng.below(4);
+    let image = format!("app:{}", rng.below(3));
     let set_image =
         |object: &mut Value| object["spec"]["template"]["spec"]["containers"][0]["image"] = image.as_str().into();
     let pods = list::<Pod>(&api.objects);

@@ -122,7 +122,8 @@ fn bind_volume(driver: &Options, volume: &str, target: &Path) -> Outcome {
 
 /// A raw block volume is the device in its attribute `device`.
 fn publish_volume(driver: &Options, request: &csi::PublishRequest) -> Outcome {
-    let (staging, target) = (Path::new(&request.staging_target_path), Path::new(&request.target_path));
+    let staging = Path::new(&request.staging_target_path);
+    let target = Path::new(&request.target_path);
     if mount::is_mountpoint(target)? {
         return Ok(());
     }

@@ -24,8 +24,10 @@ const CALL_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Serves forever, and registers again whenever the kubelet has removed the socket.
 #[tokio::main(flavor = "current_thread")]
 pub async fn run() -> Result<()> {
-    let (socket, kubelet) = (Path::new(DIR).join("gpu.sock"), Path::new(DIR).join("kubelet.sock"));
-    let (version, endpoint) = (VERSION.to_owned(), "gpu.sock".to_owned());
+    let socket = Path::new(DIR).join("gpu.sock");
+    let kubelet = Path::new(DIR).join("kubelet.sock");
+    let version = VERSION.to_owned();
+    let endpoint = "gpu.sock".to_owned();
     let request = RegisterRequest { version, endpoint, resource_name: "example.com/gpu".to_owned() };
     loop {
         let server = tokio::spawn(service().serve(listen(&socket)?));
@@ -112,7 +114,8 @@ async fn allocate(request: ContainerDevices) -> Result<AllocateResponse, Status>
 }
 
 fn edits(devices: &DeviceIds) -> ContainerEdits {
-    let (container_path, host_path) = ("/dev/gpu".to_owned(), "/dev/zero".to_owned());
+    let container_path = "/dev/gpu".to_owned();
+    let host_path = "/dev/zero".to_owned();
     let node = DeviceNode { container_path, host_path, permissions: "r".to_owned() };
     let mount = Mount { container_path: "/driver".to_owned(), host_path: DIR.to_owned(), read_only: true };
     let envs = [("GPUS".to_owned(), devices.ids.join(","))].into();

@@ -25,7 +25,8 @@ const HOOK: &str = r#"cd "$(sed 's/.*"bundle":"\([^"]*\)".*/\1/')" && echo hooke
 /// Serves forever.
 #[tokio::main(flavor = "current_thread")]
 pub async fn run() -> Result<()> {
-    let (socket, [version, _]) = (Path::new("/var/lib/kubelet/plugins_registry/dra.sock"), VERSIONS);
+    let socket = Path::new("/var/lib/kubelet/plugins_registry/dra.sock");
+    let [version, _] = VERSIONS;
     let health = |device_name| {
         let device = Some(DeviceName { pool_name: "node".to_owned(), device_name });
         let report = DeviceHealth { device, health: 2, timeout_seconds: 3600, message: "too hot".to_owned() };
@@ -70,7 +71,8 @@ fn write_spec(claim: &Claim) -> Result<Vec<Device>> {
     let arguments = ["get", "resourceclaim", &claim.name, "--namespace", &claim.namespace, "--output=json"];
     let stored: Value =
         coracle_json::from_slice(&std::process::Command::new("kubectl").args(arguments).output()?.stdout)?;
-    let (mut devices, mut entries) = (Vec::new(), Vec::new());
+    let mut devices = Vec::new();
+    let mut entries = Vec::new();
     for result in stored["status"]["allocation"]["devices"]["results"].as_array().into_iter().flatten() {
         let [request, pool_name, device_name] =
             ["request", "pool", "device"].map(|field| result[field].as_str().unwrap_or_default().to_owned());

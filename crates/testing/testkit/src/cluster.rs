@@ -100,7 +100,8 @@ impl Cluster {
         std::fs::write(dir.path().join(OWNER_FILE), std::process::id().to_string())?;
         let port = free_port()?;
         let local = |port: u16| format!("127.0.0.1:{port}");
-        let (proxy_health, proxy_metrics) = (local(free_port()?), local(free_port()?));
+        let proxy_health = local(free_port()?);
+        let proxy_metrics = local(free_port()?);
         Ok(Self { options, dir, process: None, output: Arc::default(), port, proxy_health, proxy_metrics })
     }
 

@@ -38,7 +38,8 @@ impl EtcdServer {
         // No other program takes a port on a random loopback address.
         let [a, b, c, ..] = RandomState::new().hash_one(0).to_be_bytes();
         let ip = Ipv4Addr::new(127, a.clamp(1, 254), b, c.clamp(1, 254));
-        let (client, peer) = (TcpListener::bind((ip, 0))?, TcpListener::bind((ip, 0))?);
+        let client = TcpListener::bind((ip, 0))?;
+        let peer = TcpListener::bind((ip, 0))?;
         let mut server = Self {
             address: client.local_addr()?,
             scheme: if flags.iter().any(|flag| flag.starts_with("--cert-file")) { "https" } else { "http" },
@@ -80,7 +81,8 @@ impl EtcdServer {
     /// Kills the member if it runs, starts it and waits until it serves clients.
     pub fn restart(&mut self) -> Result<()> {
         self.kill();
-        let (log, url) = (self.dir().join("etcd.log"), self.url());
+        let log = self.dir().join("etcd.log");
+        let url = self.url();
         let mut command = self.member_command("etcd", &[]);
         command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
         command.args(["--listen-peer-urls", &self.peer_url, "--heartbeat-interval=10", "--election-timeout=100"]);

@@ -236,7 +236,8 @@ impl Drop for Namespaces {
 
 fn run_script(mut bash: Command, script: &str) -> Result<String> {
     let output = bash.args(["-euo", "pipefail", "-c", script]).output().context("run nsenter")?;
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "`{script}` failed ({}):\n{stdout}{stderr}", output.status);
     Ok(stdout.into_owned())
 }

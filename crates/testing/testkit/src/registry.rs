@@ -44,7 +44,8 @@ impl Registry {
     pub fn start_secure(host: &str) -> Result<Self> {
         Self::start_with(|dir| {
             make_certificate(dir, host)?;
-            let (certificate, key) = (dir.join(CERTIFICATE), dir.join(KEY));
+            let certificate = dir.join(CERTIFICATE);
+            let key = dir.join(KEY);
             Ok(format!("  tls:\n    certificate: {}\n    key: {}\n", certificate.display(), key.display()))
         })
     }

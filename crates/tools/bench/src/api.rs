@@ -231,7 +231,8 @@ impl Run {
     /// Measures the time from the start of a write until the last watcher receives it. Every watcher must receive every
     /// event.
     async fn watch_step(self: &Arc<Self>) -> Result<()> {
-        let (watchers, events) = (self.options.watchers, self.options.events);
+        let watchers = self.options.watchers;
+        let events = self.options.events;
         if watchers == 0 || events == 0 {
             return Ok(());
         }

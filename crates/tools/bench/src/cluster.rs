@@ -59,14 +59,16 @@ fn deployment(name: &str, replicas: usize, image: &str) -> Value {
 }
 
 fn is_rolled_out(deployment: &Value) -> bool {
-    let (status, replicas) = (&deployment["status"], &deployment["spec"]["replicas"]);
+    let status = &deployment["status"];
+    let replicas = &deployment["spec"]["replicas"];
     status["observedGeneration"] == deployment["metadata"]["generation"]
         && ["replicas", "updatedReplicas", "availableReplicas"].iter().all(|count| status[*count] == *replicas)
 }
 
 /// Runs `work`, and prints its rate and the server's CPU time for each of `pods`.
 async fn report(options: &Options, name: &str, pods: usize, work: impl Future<Output = Result<()>>) -> Result<()> {
-    let (before, begin) = (process::cpu_seconds(&options.target.server_pids)?, Instant::now());
+    let before = process::cpu_seconds(&options.target.server_pids)?;
+    let begin = Instant::now();
     work.await?;
     let rate = pods as f64 / begin.elapsed().as_secs_f64();
     let cpu = process::cpu_seconds(&options.target.server_pids)?.zip(before);
@@ -93,7 +95,8 @@ async fn fill(options: &Options, deployments: &DynamicApi) -> Result<()> {
 }
 
 async fn roll_out(options: &Options, deployments: &DynamicApi) -> Result<()> {
-    let (name, replicas) = ("bench-rollout", options.rollout_pods as usize);
+    let name = "bench-rollout";
+    let replicas = options.rollout_pods as usize;
     let own = ListParams::default().fields(&format!("metadata.name={name}"));
     let mut stream = watch(deployments, own).await?;
     create_all(deployments, std::iter::once(deployment(name, replicas, &options.image))).await?;
@@ -118,7 +121,9 @@ async fn latencies(options: &Options, client: &Client) -> Result<()> {
         stats[operation].wall += begin.elapsed();
         anyhow::Ok(())
     };
-    let (write, patch, delete) = (WriteParams::default(), PatchParams::default(), DeleteParams::default().grace(0));
+    let write = WriteParams::default();
+    let patch = PatchParams::default();
+    let delete = DeleteParams::default().grace(0);
     let label = Patch::Merge(json!({"metadata": {"labels": {"changed": "true"}}}));
     for index in 0..options.samples {
         let name = format!("bench-{}-{index}", std::process::id());

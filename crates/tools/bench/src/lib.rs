@@ -86,7 +86,8 @@ impl Target {
 #[coracle_tasks::boxed(?Send)]
 pub async fn run(bench: Bench) -> Result<()> {
     let client = bench.target().client()?;
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let next_signal = async || {
         tokio::select! {
             _ = interrupt.recv() => "interrupted",

@@ -41,7 +41,8 @@ pub(crate) async fn run(options: Options, client: &Client) -> Result<()> {
     let params = ListParams { resource_version: version.to_owned(), ..ListParams::default() }.labels("app=bench-pods");
     let mut stream = pods.watch(&params).await?;
     let mut stats = Stats::default();
-    let (mut cpu, mut begin) = (None, Instant::now());
+    let mut cpu = None;
+    let mut begin = Instant::now();
     for index in 0..options.warm_up + options.count {
         if index == options.warm_up {
             cpu = process::cpu_seconds(&options.target.server_pids)?;

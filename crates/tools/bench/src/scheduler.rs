@@ -46,7 +46,8 @@ pub(crate) async fn run(options: Options, client: &Client) -> Result<()> {
     let nodes = api(client, "", "nodes", "").list(&ListParams::default()).await.context("list nodes")?;
     let usable = nodes.iter().filter(|node| node["spec"]["taints"].as_array().is_none_or(Vec::is_empty));
     let hosts = usable.filter_map(|node| node["metadata"]["labels"]["kubernetes.io/hostname"].as_str()).map(Into::into);
-    let (pods, id) = (api(client, "", "pods", &options.target.namespace), format!("bench-{}", std::process::id()));
+    let pods = api(client, "", "pods", &options.target.namespace);
+    let id = format!("bench-{}", std::process::id());
     let run = Run { options: &options, client, pods, hosts: hosts.collect(), id };
     ensure!(!run.hosts.is_empty(), "no node takes pods: start the cluster with `coracle up --simulated-nodes NUMBER`");
     println!("workload                    pods    pods/s  cpu ms/pod");
@@ -77,7 +78,8 @@ impl Run<'_> {
     }
 
     fn pod(&self, workload: Workload, group: &str, index: usize) -> Value {
-        let (name, mut spec) = (format!("{group}-{index}"), pod_spec(&self.options.image));
+        let name = format!("{group}-{index}");
+        let mut spec = pod_spec(&self.options.image);
         workload.constrain(&mut spec, &name, group, &self.hosts[index % self.hosts.len()]);
         json!({"metadata": {"name": name, "labels": self.labels(group)}, "spec": spec})
     }
@@ -92,7 +94,8 @@ impl Run<'_> {
         self.prepare(workload, group, count).await?;
         let bound = ListParams::default().labels(&format!("group={group}")).fields("spec.nodeName!=");
         let mut stream = watch(&self.pods, bound).await?;
-        let (cpu_before, begin) = (process::cpu_seconds(&self.options.target.server_pids)?, Instant::now());
+        let cpu_before = process::cpu_seconds(&self.options.target.server_pids)?;
+        let begin = Instant::now();
         let create = create_all(&self.pods, (0..count).map(|index| self.pod(workload, group, index)));
         let scheduled = async { tokio::try_join!(create, wait_for(&mut stream, count, |_| true)).map(drop) };
         tokio::select! {
@@ -129,7 +132,8 @@ impl Run<'_> {
         let selected = ListParams::default().labels(&format!("group={others}"));
         match workload {
             Workload::Volumes => {
-                let (namespace, labels) = (&self.options.target.namespace, self.labels(&others));
+                let namespace = &self.options.target.namespace;
+                let labels = self.labels(&others);
                 let objects = |kind: usize| {
                     let labels = &labels;
                     (0..count)

@@ -44,7 +44,9 @@ impl Stats {
         let count = self.count() as f64;
         let rate = count / self.wall.as_secs_f64().max(1e-9);
         let millis = |duration: Duration| duration.as_secs_f64() * 1e3;
-        let (p50, p90, p99) = (self.percentile(0.5), self.percentile(0.9), self.percentile(0.99));
+        let p50 = self.percentile(0.5);
+        let p90 = self.percentile(0.9);
+        let p99 = self.percentile(0.99);
         let cpu = self.server_cpu.map_or_else(|| "-".to_owned(), |cpu| format!("{:.4}", cpu * 1e3 / count.max(1.0)));
         format!(
             "{name:<22}{rate:>10.0}{:>10.2}{:>10.2}{:>10.2}{cpu:>12}{:>8}",

@@ -25,7 +25,8 @@ impl Transport for SlowServer {
     async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
         match (request.method().as_str(), request.uri().path().ends_with("/configmaps")) {
             ("POST", true) => {
-                let (delay, stored) = (self.delay, self.stored.clone());
+                let delay = self.delay;
+                let stored = self.stored.clone();
                 let commit = async move {
                     sleep(delay).await;
                     stored.fetch_add(1, SeqCst);

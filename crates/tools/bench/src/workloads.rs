@@ -73,7 +73,8 @@ impl Workload {
 
 /// Returns a PV and a PVC that are bound to each other.
 pub fn bound_volume(name: &str, namespace: &str, labels: &Value) -> [Value; 2] {
-    let (modes, size) = (json!(["ReadWriteOnce"]), json!({"storage": "1Gi"}));
+    let modes = json!(["ReadWriteOnce"]);
+    let size = json!({"storage": "1Gi"});
     let volume = json!({"capacity": &size, "accessModes": &modes, "claimRef": {"namespace": namespace, "name": name},
         "csi": {"driver": "bench.coracle.local", "volumeHandle": name}});
     let claim =

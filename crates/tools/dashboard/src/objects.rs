@@ -21,7 +21,8 @@ pub(crate) async fn read(client: &Client, path: &str, query: &str) -> Result<Str
         let namespace = Some(namespace).filter(|name| !name.is_empty());
         return Ok(coracle_json::to_string(&survey(client, &discovery, namespace).await?)?);
     }
-    let (resource, name) = (discovery.find(parameter("resource")?)?, parameter("name")?);
+    let resource = discovery.find(parameter("resource")?)?;
+    let name = parameter("name")?;
     Ok(match path {
         "/why" => coracle_json::to_string(&explain(client, &discovery, resource, namespace, name).await?)?,
         "/graph" => coracle_json::to_string(&graph(client, &discovery, resource, namespace, name).await?)?,
@@ -76,7 +77,8 @@ pub(crate) struct Undo {
 /// Returns the text that `coracle undo` prints.
 pub(crate) async fn undo(connection: &Connection, request: Undo) -> Result<String> {
     let discovery = Discovery::load(&connection.client).await?;
-    let (connection, resource) = (in_namespace(connection, &request.namespace), discovery.find(&request.resource)?);
+    let connection = in_namespace(connection, &request.namespace);
+    let resource = discovery.find(&request.resource)?;
     coracle_insight::undo(&connection, resource, &request.name, Some(request.revision), request.dry_run).await
 }
 

@@ -58,7 +58,8 @@ impl Terminals {
 
     /// Starts a shell with the caller's rights, and returns the body that carries its screen.
     pub async fn open(&self, client: &Client, target: Target) -> Result<Body> {
-        let (id, (sender, inputs)) = (uuid::Uuid::new_v4().to_string(), mpsc::channel(QUEUED_INPUTS_MAX));
+        let id = uuid::Uuid::new_v4().to_string();
+        let (sender, inputs) = mpsc::channel(QUEUED_INPUTS_MAX);
         sender.send(Input { id: id.clone(), text: String::new(), size: Some(target.size), scroll: 0 }).await?;
         {
             let mut terminals = self.open_ones();

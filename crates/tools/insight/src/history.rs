@@ -87,7 +87,8 @@ pub fn diff(before: Option<&Value>, after: Option<&Value>) -> String {
         }
         to_yaml(&object)
     };
-    let (before, after) = (text(before, "(hidden, before)"), text(after, "(hidden, after)"));
+    let before = text(before, "(hidden, before)");
+    let after = text(after, "(hidden, after)");
     similar::TextDiff::from_lines(&before, &after).unified_diff().to_string()
 }
 

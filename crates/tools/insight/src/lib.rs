@@ -68,7 +68,8 @@ pub struct WhyOptions {
 
 impl WhyOptions {
     async fn run(self) -> Result<ExitCode> {
-        let (as_json, enters_pods) = (self.output.is_some(), !self.read_only);
+        let as_json = self.output.is_some();
+        let enters_pods = !self.read_only;
         let verdict = if self.what.is_empty() {
             let Connection { client, namespace, .. } = &Connection::open(&self.connection)?;
             let inquiry = why::Inquiry { client, discovery: &Discovery::load(client).await?, enters_pods };
@@ -119,7 +120,8 @@ impl ObjectArguments {
         let selected = select(&discovery, &self.what, false)?;
         let [one] = selected.as_slice() else { bail!("name one object, such as deployment/web") };
         let [name] = one.names.as_slice() else { bail!("name one object, such as {}/web", one.resource.singular) };
-        let (resource, name) = (one.resource.clone(), name.clone());
+        let resource = one.resource.clone();
+        let name = name.clone();
         Ok(Object { connection, discovery, resource, name })
     }
 }

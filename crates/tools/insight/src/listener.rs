@@ -104,7 +104,8 @@ fn brief(error: &anyhow::Error) -> String {
 }
 
 async fn read_tables(client: &Client, pod: &Value, protocol: &str) -> Result<String> {
-    let (ipv4, ipv6) = (format!("/proc/net/{protocol}"), format!("/proc/net/{protocol}6"));
+    let ipv4 = format!("/proc/net/{protocol}");
+    let ipv6 = format!("/proc/net/{protocol}6");
     let statuses = items(&pod["status"]["containerStatuses"]).iter();
     let running = statuses.filter(|status| status["state"].get("running").is_some());
     let names: Vec<&str> = running.take(CONTAINERS_MAX).map(|status| status.str_at(&["name"])).collect();
@@ -187,7 +188,8 @@ async fn proxy(client: &Client, pod: &Value, scheme: &str, port: u16) -> Result<
     if code < 400 {
         return Ok(None);
     }
-    let (mut body, mut text) = (response.into_body(), Vec::new());
+    let mut body = response.into_body();
+    let mut text = Vec::new();
     while text.len() < MESSAGE_BYTES_MAX
         && let Some(Ok(frame)) = body.frame().await
     {

@@ -21,7 +21,9 @@ pub async fn run(
     revision: Option<u64>,
     dry_run: bool,
 ) -> Result<String> {
-    let (client, namespace, described) = (&connection.client, &connection.namespace, resource.qualified_name(name));
+    let client = &connection.client;
+    let namespace = &connection.namespace;
+    let described = resource.qualified_name(name);
     let changes = changes(client, resource, namespace, name).await?;
     // The history has objects in the version in which they were stored.
     let stored = changes.iter().rev().find_map(|change| change.after.as_ref().or(change.before.as_ref())?.gvk());

@@ -80,7 +80,8 @@ pub(super) async fn run(options: &Options) -> Result<()> {
 pub async fn what_if(connection: &Connection, mut documents: Vec<Document>, drain: &[String]) -> Result<Forecast> {
     let discovery = Discovery::load(&connection.client).await?;
     let objects = snapshot::load(&connection.client).await.map_err(kubectl_error)?;
-    let (simulation, outcomes) = (snapshot::simulation(&objects), BTreeMap::new());
+    let simulation = snapshot::simulation(&objects);
+    let outcomes = BTreeMap::new();
     let mut scenario = Scenario { simulation, objects, pods: Vec::new(), outcomes, created: Vec::new() };
     for node in drain {
         scenario.drain(node)?;
@@ -201,7 +202,9 @@ impl Scenario {
     }
 
     async fn apply(&mut self, connection: &Connection, object: &Value) -> Result<()> {
-        let (kind, namespace, name) = (object.kind(), object.namespace(), object.name());
+        let kind = object.kind();
+        let namespace = object.namespace();
+        let name = object.name();
         let spec = if kind == "CronJob" { &object["spec"]["jobTemplate"]["spec"] } else { &object["spec"] };
         let template = if kind == "Pod" { object } else { &spec["template"] };
         if !template["spec"]["containers"].is_array() {

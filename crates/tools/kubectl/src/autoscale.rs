@@ -42,7 +42,8 @@ pub struct Options {
 }
 
 pub async fn run(session: &Session, options: &Options) -> Result<()> {
-    let (max, min) = (options.max, options.min.unwrap_or(1));
+    let max = options.max;
+    let min = options.min.unwrap_or(1);
     ensure!(max >= min.max(1), "--max=MAXPODS must be larger or equal to --min=MINPODS, max: {max}, min: {min}");
     if options.cpu_percent.is_some() {
         eprintln!(
@@ -57,7 +58,8 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
     let writer = options.write.writer("kubectl-autoscale")?.saving(&options.save);
 
     let create = async |target: Target| {
-        let (resource, name) = (&target.resource, target.object.name());
+        let resource = &target.resource;
+        let name = target.object.name();
         ensure!(resource.subresources.iter().any(|name| name == "scale"), "cannot autoscale a {}", resource.kind);
         let mut scaler = named("autoscaling/v2", "HorizontalPodAutoscaler", options.name.as_deref().unwrap_or(name));
         let reference = json!({"apiVersion": resource.api_version(), "kind": &resource.kind, "name": name});

@@ -39,7 +39,8 @@ pub async fn run(session: &Session, command: &Command) -> Result<()> {
     let printer = print.printer()?;
     let decide = async |mut target: crate::target::Target| {
         let original = target.object.clone();
-        let (name, shown) = (target.object.name().to_owned(), target.qualified_name());
+        let name = target.object.name().to_owned();
+        let shown = target.qualified_name();
         ensure!(target.resource.kind == "CertificateSigningRequest", "{shown} is not a certificate request");
         let mut conditions = items(&target.object["status"]["conditions"]).to_vec();
         let has = |kind: &str| conditions.iter().any(|it| it["type"] == kind);

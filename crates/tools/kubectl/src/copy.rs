@@ -146,11 +146,13 @@ fn pack(local: &Path, name: &Path, to: impl Write) -> Result<()> {
 /// out, a hard link becomes a copy, and an entry outside of `name` is an error.
 fn unpack(from: impl Read, name: &Path, local: &Path) -> Result<()> {
     let plain = |path: &Path| path.components().filter(|part| *part != Component::CurDir).collect::<PathBuf>();
-    let (name, mut archive) = (plain(name), tar::Archive::new(from));
+    let name = plain(name);
+    let mut archive = tar::Archive::new(from);
     let mut written = HashMap::new();
     for entry in archive.entries()? {
         let mut entry = entry.context("read the container's archive")?;
-        let (path, kind) = (plain(&entry.path()?), entry.header().entry_type());
+        let path = plain(&entry.path()?);
+        let kind = entry.header().entry_type();
         let is_inside = |rest: &&Path| rest.components().all(|part| matches!(part, Component::Normal(_)));
         let rest = path.strip_prefix(&name).ok().filter(is_inside);
         let rest = rest.with_context(|| format!("the container sent {path:?}, which was not requested"))?;
@@ -219,7 +221,8 @@ mod tests {
 
     #[test]
     fn a_hard_link_copies_only_what_the_archive_had() -> Result<()> {
-        let (dir, mut archive) = (tempfile::tempdir()?, tar::Builder::new(Vec::new()));
+        let dir = tempfile::tempdir()?;
+        let mut archive = tar::Builder::new(Vec::new());
         std::fs::write(dir.path().join("own"), "local")?;
         let mut header = tar::Header::new_gnu();
         header.set_mode(0o644);

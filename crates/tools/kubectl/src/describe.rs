@@ -243,7 +243,9 @@ async fn events(reader: &Reader<'_>, resource: &Resource, object: &Value) -> Str
             "" => event.str_at(&["reportingComponent"]),
             component => component,
         };
-        let (kind, reason, message) = (event.str_at(&["type"]), event.str_at(&["reason"]), event.str_at(&["message"]));
+        let kind = event.str_at(&["type"]);
+        let reason = event.str_at(&["reason"]);
+        let message = event.str_at(&["message"]);
         let message = match event.str_at(&["involvedObject", "fieldPath"]) {
             "" => message.trim().to_owned(),
             container => format!("{container}: {}", message.trim()),

@@ -196,7 +196,8 @@ pub struct Remaining {
 ///
 /// Nothing is changed if `losses` does not permit the loss of some pod.
 pub async fn drain_round(connection: &Connection, node: &str, losses: Losses) -> Result<Vec<Remaining>> {
-    let (all, on_node) = (pods_api(connection, ""), ListParams::default().fields(&format!("spec.nodeName={node}")));
+    let all = pods_api(connection, "");
+    let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
     evictable(losses, &all.list(&on_node).await?)?;
     let nodes = DynamicApi::all(&connection.client, &Gvr::new("", "v1", "nodes"));
     nodes.patch(node, "", &Patch::Merge(json!({"spec": {"unschedulable": true}})), &PatchParams::default()).await?;
@@ -253,7 +254,8 @@ fn evictable<'a>(options: Losses, pods: &'a [Value]) -> Result<(Vec<&'a Value>, 
             "--force to override",
         ),
     ];
-    let (mut errors, mut warnings) = (Vec::new(), Vec::new());
+    let mut errors = Vec::new();
+    let mut warnings = Vec::new();
     for (pods, allowed, action, what, remedy) in groups.into_iter().filter(|group| !group.0.is_empty()) {
         let names = pods.iter().map(|pod| pod.object_key().to_string()).collect::<Vec<_>>().join(", ");
         match allowed {
@@ -269,7 +271,9 @@ fn evictable<'a>(options: Losses, pods: &'a [Value]) -> Result<(Vec<&'a Value>, 
 
 /// Evicts a pod, retrying while a PodDisruptionBudget forbids it, and waits until it is gone.
 async fn evict(connection: &Connection, options: &Options, pod: &Value) -> Result<()> {
-    let (api, name, dry_run) = (pods_api(connection, pod.namespace()), pod.name(), options.cordon.write.dry_run.mode);
+    let api = pods_api(connection, pod.namespace());
+    let name = pod.name();
+    let dry_run = options.cordon.write.dry_run.mode;
     let mut params = DeleteParams::uid(pod.uid());
     params.grace_period_seconds = Some(options.grace_period).filter(|seconds| *seconds >= 0);
     let mut eviction = eviction(pod, &params);

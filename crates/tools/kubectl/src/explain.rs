@@ -229,11 +229,14 @@ fn wrapped(text: &str, width: usize) -> String {
 }
 
 fn wrapped_line(line: &str, width: usize) -> String {
-    let (mut out, mut used, mut rest) = (String::new(), 0, line);
+    let mut out = String::new();
+    let mut used = 0;
+    let mut rest = line;
     while !rest.is_empty() {
         let (spaces, after) = rest.split_at(rest.find(|c: char| !c.is_whitespace()).unwrap_or(rest.len()));
         let (word, after) = after.split_at(after.find(char::is_whitespace).unwrap_or(after.len()));
-        let (gap, length) = (spaces.chars().count(), word.chars().count());
+        let gap = spaces.chars().count();
+        let length = word.chars().count();
         if used + gap + length > width && used + gap > 1 && !word.is_empty() {
             out.push('\n');
             used = 0;

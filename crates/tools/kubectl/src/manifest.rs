@@ -252,7 +252,8 @@ impl Document {
                 gvk.api_version()
             )
         })?;
-        let (value, requested) = (self.object.namespace(), &connection.namespace);
+        let value = self.object.namespace();
+        let requested = &connection.namespace;
         if resource.namespaced && connection.explicit_namespace && !value.is_empty() && value != requested {
             bail!(
                 "error: the namespace from the provided object {value:?} does not match the namespace {requested:?}. You must pass '--namespace={value}' to perform this operation."

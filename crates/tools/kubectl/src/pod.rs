@@ -94,7 +94,8 @@ pub fn selector(object: &Value) -> Option<String> {
         labels.iter().map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
     for rule in selector.get("matchExpressions").and_then(Value::as_array).into_iter().flatten() {
         let values: Vec<&str> = super::items(&rule["values"]).iter().filter_map(Value::as_str).collect();
-        let (key, values) = (rule.str_at(&["key"]), values.join(","));
+        let key = rule.str_at(&["key"]);
+        let values = values.join(",");
         parts.push(match rule.str_at(&["operator"]) {
             "In" => format!("{key} in ({values})"),
             "NotIn" => format!("{key} notin ({values})"),

@@ -137,8 +137,8 @@ async fn serve(listener: TcpListener, client: Arc<PortForwardClient>, port: u16)
 }
 
 async fn copy(socket: TcpStream, Forwarded { data, error }: Forwarded) {
-    let ((mut from_local, mut to_local), (mut from_pod, mut to_pod)) =
-        (socket.into_split(), (data.reader, data.writer));
+    let (mut from_local, mut to_local) = socket.into_split();
+    let (mut from_pod, mut to_pod) = (data.reader, data.writer);
     // Either side may reset its connection, which only ends the copy.
     let upload = async {
         let _ = tokio::io::copy(&mut from_local, &mut to_pod).await;

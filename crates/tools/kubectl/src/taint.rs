@@ -75,7 +75,8 @@ fn parse(argument: &str) -> Result<Change<'_>> {
 }
 
 fn apply(node: &Value, changes: &[Change<'_>], overwrite: bool) -> Result<Vec<Value>> {
-    let (mut added, mut kept) = (Vec::new(), items(&node["spec"]["taints"]).to_vec());
+    let mut added = Vec::new();
+    let mut kept = items(&node["spec"]["taints"]).to_vec();
     for Change { text, key, value, effect, removes } in changes {
         let count = kept.len();
         kept.retain(|taint| taint["key"] != *key || !effect.is_empty() && taint["effect"] != *effect);

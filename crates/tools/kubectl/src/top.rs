@@ -136,6 +136,7 @@ async fn pods(connection: &Connection, options: &Options, containers: bool, all:
             push(None, each.fold([0, 0], |sum, (_, used)| [sum[0] + used[0], sum[1] + used[1]]));
         }
     }
-    let (first, second) = (if all { "NAMESPACE " } else { "" }, if containers { "POD " } else { "" });
+    let first = if all { "NAMESPACE " } else { "" };
+    let second = if containers { "POD " } else { "" };
     Ok((format!("{first}{second}NAME CPU(cores) MEMORY(bytes)"), rows))
 }

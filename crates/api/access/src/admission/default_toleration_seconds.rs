@@ -17,7 +17,8 @@ pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, defaults: Toleratio
     }
     let tolerates = |pod: &Value, taint: &str| {
         list(pod, &["spec", "tolerations"]).any(|toleration| {
-            let (key, effect) = (toleration.str_at(&["key"]), toleration.str_at(&["effect"]));
+            let key = toleration.str_at(&["key"]);
+            let effect = toleration.str_at(&["effect"]);
             (key == taint || key.is_empty()) && matches!(effect, "" | "NoExecute")
         })
     };

@@ -49,7 +49,8 @@ pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup
         return;
     }
     for range in ranges {
-        let (mut requests, mut limits) = (ResourceList::default(), ResourceList::default());
+        let mut requests = ResourceList::default();
+        let mut limits = ResourceList::default();
         for limit in list(&range, &["spec", "limits"]).filter(|limit| limit.str_at(&["type"]) == "Container") {
             for (name, amount) in ResourceList::at(limit, &["defaultRequest"]).iter() {
                 requests.set(name, *amount);

@@ -80,7 +80,8 @@ impl NodeRequest<'_> {
     }
 
     fn pod(&self, object: &Value) -> Result<(), Status> {
-        let (name, request) = (self.name, self.request);
+        let name = self.name;
+        let request = self.request;
         match (request.subresource, request.operation) {
             ("", Operation::Create) => self.mirror_pod(object),
             ("", Operation::Delete) => {
@@ -152,7 +153,8 @@ impl NodeRequest<'_> {
         }
         let node = self.lookup.find("", "nodes", "", name);
         let node = node.ok_or_else(|| Status::not_found(&Gvr::new("", "v1", "nodes"), name))?;
-        let (owner_uid, uid) = (owner.str_at(&["uid"]), node.uid());
+        let owner_uid = owner.str_at(&["uid"]);
+        let uid = node.uid();
         if owner_uid == uid {
             return Ok(());
         }
@@ -160,7 +162,8 @@ impl NodeRequest<'_> {
     }
 
     fn pod_status(&self, pod: &Value) -> Result<(), Status> {
-        let (name, old) = (self.name, self.request.old.unwrap_or(&Value::Null));
+        let name = self.name;
+        let old = self.request.old.unwrap_or(&Value::Null);
         if !self.is_bound_here(old) {
             return self
                 .reject(format!("node {name:?} can only update pod status for pods with spec.nodeName set to itself"));
@@ -212,7 +215,8 @@ impl NodeRequest<'_> {
     }
 
     fn node(&self, node: &Value) -> Result<(), Status> {
-        let (name, request) = (self.name, self.request);
+        let name = self.name;
+        let request = self.request;
         if request.name != name {
             return self.reject(format!("node {name:?} is not allowed to modify node {:?}", request.name));
         }
@@ -248,7 +252,8 @@ impl NodeRequest<'_> {
             return Ok(());
         }
         let reference = token_request.at(&["spec", "boundObjectRef"]).unwrap_or(&Value::Null);
-        let (pod_name, uid) = (reference.str_at(&["name"]), reference.str_at(&["uid"]));
+        let pod_name = reference.str_at(&["name"]);
+        let uid = reference.str_at(&["uid"]);
         if (reference.api_version(), reference.kind()) != ("v1", "Pod") || pod_name.is_empty() {
             return self.reject("node requested token not bound to a pod");
         }

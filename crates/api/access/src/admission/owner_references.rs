@@ -47,7 +47,8 @@ pub(super) fn validate(request: &Request<'_>, object: &Value, lookup: &dyn Looku
 
 /// Checks that the user may update the owner's finalizers.
 fn may_finalize(request: &Request<'_>, reference: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
-    let (api_version, kind) = (reference.api_version(), reference.kind());
+    let api_version = reference.api_version();
+    let kind = reference.kind();
     let gvk = GroupVersion::parse(api_version).map(|gv| Gvk::new(gv.group, gv.version, kind));
     let Some((gvr, namespaced)) = gvk.and_then(|gvk| lookup.resource_of(&gvk)) else {
         return Err(request.forbidden(&format!(

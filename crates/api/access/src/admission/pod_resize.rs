@@ -25,12 +25,13 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
         let message = format!("pod resize is only supported on linux nodes, node {node_name:?} is {os:?}");
         return Err(forbidden_with_cause(request, &message, UNSUPPORTED_PLATFORM));
     }
-    let (requested, allocatable) =
-        (pod_requests(pod, TotalMode::WithOverhead), ResourceList::at(&node, &["status", "allocatable"]));
+    let requested = pod_requests(pod, TotalMode::WithOverhead);
+    let allocatable = ResourceList::at(&node, &["status", "allocatable"]);
     let quantity_of = |amounts: &ResourceList, name: &str| amounts.get(name).copied().unwrap_or(Quantity::ZERO);
     let mut parts = Vec::new();
     for (name, number) in [("cpu", Quantity::milli_value as fn(&Quantity) -> i64), ("memory", Quantity::value)] {
-        let (requested, allocatable) = (quantity_of(&requested, name), quantity_of(&allocatable, name));
+        let requested = quantity_of(&requested, name);
+        let allocatable = quantity_of(&allocatable, name);
         if requested > allocatable {
             parts.push(format!("{name}, requested: {}, allocatable: {}", number(&requested), number(&allocatable)));
         }

@@ -80,7 +80,8 @@ fn total(pod: &Value, kind: ResourceField, mode: TotalMode) -> ResourceList {
     for container in list(pod, &["spec", "containers"]) {
         sum.add(&amounts(container));
     }
-    let (mut restartable, mut init) = (ResourceList::default(), ResourceList::default());
+    let mut restartable = ResourceList::default();
+    let mut init = ResourceList::default();
     for container in list(pod, &["spec", "initContainers"]) {
         if container.str_at(&["restartPolicy"]) == "Always" {
             let resources = amounts(container);

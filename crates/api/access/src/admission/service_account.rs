@@ -131,7 +131,9 @@ fn mirror(request: &Request<'_>, pod: &Value, account: &str) -> Result<(), Statu
 /// `limitSecretReferences`.
 fn forbidden_secret(pod: &Value, account: &Value, ephemeral: bool) -> Option<String> {
     let names_in = |field| list(account, &[field]).map(|item| item.str_at(&["name"])).collect::<HashSet<_>>();
-    let (mountable, pullable, account_name) = (names_in("secrets"), names_in("imagePullSecrets"), account.name());
+    let mountable = names_in("secrets");
+    let pullable = names_in("imagePullSecrets");
+    let account_name = account.name();
     let is_forbidden = |name: &str| !name.is_empty() && !mountable.contains(name);
     let suffix = |name: &str| {
         format!(

@@ -33,8 +33,9 @@ pub(super) fn includes(superset: &Value, subset: &Value) -> bool {
     if superset == subset {
         return true;
     }
-    let (key, effect, operator) =
-        (superset.str_at(&["key"]), superset.str_at(&["effect"]), superset.str_at(&["operator"]));
+    let key = superset.str_at(&["key"]);
+    let effect = superset.str_at(&["effect"]);
+    let operator = superset.str_at(&["operator"]);
     if subset.str_at(&["key"]) != key && (!key.is_empty() || operator != "Exists") {
         return false;
     }

@@ -218,7 +218,8 @@ fn cost_is_bounded_and_estimated() {
 #[test]
 fn compares_large_maps_in_linear_time() {
     let fields: Vec<(String, Value)> = (0..100_000).map(|name| (format!("{name}"), json!(1))).collect();
-    let (one, other): (Value, Value) = (fields.iter().cloned().collect(), fields.into_iter().rev().collect());
+    let one: Value = fields.iter().cloned().collect();
+    let other: Value = fields.into_iter().rev().collect();
     assert_eq!(value("self[0] == self[1]", &json!([one, other])), Ok(json!(true)));
 }
 

@@ -41,14 +41,16 @@ fn nearly_json() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #[test]
     fn fast_parser_matches_serde_json(text in nearly_json()) {
-        let (fast, slow) = (Value::read(&text), from_slice::<Value>(&text));
+        let fast = Value::read(&text);
+        let slow = from_slice::<Value>(&text);
         prop_assert_eq!(fast.map_err(|error| error.to_string()), slow.map_err(|error| error.to_string()));
     }
 
     #[test]
     fn lazy_and_eager_parsing_agree(reference in reference(), name in "[a-z]") {
         let text = json!({"kept": reference, "changed": {"deep": reference, "text": "long enough to stay unread for a while"}}).to_string();
-        let (mut read, mut lazy) = (Value::read(text.as_bytes()).expect("JSON"), Value::parse_lazy(text.as_bytes(), "changed").expect("JSON"));
+        let mut read = Value::read(text.as_bytes()).expect("JSON");
+        let mut lazy = Value::parse_lazy(text.as_bytes(), "changed").expect("JSON");
         let before = lazy.clone();
         prop_assert_eq!(lazy.to_string(), text.as_str());
         prop_assert_eq!(&lazy, &before);
@@ -93,7 +95,8 @@ proptest! {
 
     #[test]
     fn map_operations_match_serde_json(steps in prop::collection::vec((0..6_u8, 0..40_u8), 0..120)) {
-        let (mut ours, mut reference) = (Map::new(), serde_json::Map::new());
+        let mut ours = Map::new();
+        let mut reference = serde_json::Map::new();
         for (index, (step, name)) in steps.into_iter().enumerate() {
             let name = name.to_string();
             let (actual, expected) = match step {
@@ -115,7 +118,9 @@ proptest! {
 
 #[test]
 fn macro_accepts_literals_and_expressions() {
-    let (name, ports, key) = ("web".to_owned(), [80, 443], "c");
+    let name = "web".to_owned();
+    let ports = [80, 443];
+    let key = "c";
     let value = json!({
         "name": name, "none": null, "list": [1, null, [], {}, {"a": ports.len()}, [true].len(), format!("{name}!"),],
         key: ports, (format!("{key}{key}")): {"x": name.len() + 1, "y": -1.5}, "empty": {}, "some": Some("x"),

@@ -118,7 +118,8 @@ impl FieldSet {
 
     /// Returns whether `element` sorts after all members and children.
     pub(super) fn ends_before(&self, element: &PathElement) -> bool {
-        let (member, child) = (self.members.last(), self.children.last().map(|(child, _)| child));
+        let member = self.members.last();
+        let child = self.children.last().map(|(child, _)| child);
         [member, child].into_iter().flatten().all(|last| last < element)
     }
 

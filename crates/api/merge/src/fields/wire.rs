@@ -22,7 +22,8 @@ impl FieldSet {
         if is_member && !(self.members.is_empty() && self.children.is_empty()) {
             out.extend_from_slice(b"\".\":{}");
         }
-        let (mut members, mut children) = (self.members.iter().peekable(), self.children.iter().peekable());
+        let mut members = self.members.iter().peekable();
+        let mut children = self.children.iter().peekable();
         loop {
             let order = match (members.peek(), children.peek()) {
                 (None, None) => return out.push(b'}'),
@@ -63,7 +64,8 @@ fn read(scanner: &mut Scanner<'_>) -> Result<(FieldSet, bool), String> {
         Token::Null => return Ok(scanner.word("null").map(|()| (FieldSet::new(), true))?),
         _ => return Err("expect { or n".to_owned()),
     }
-    let (mut set, mut out_of_order) = (FieldSet::new(), Vec::new());
+    let mut set = FieldSet::new();
+    let mut out_of_order = Vec::new();
     let mut is_member = false;
     scanner.each(b'}', |scanner| {
         let key = scanner.key()?;

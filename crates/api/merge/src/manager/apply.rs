@@ -74,7 +74,8 @@ impl FieldManager<'_> {
     }
 
     fn applied_fields(&self, applied: &Value) -> Result<FieldSet, ApplyError> {
-        let (types, shape) = (self.types(), self.shape());
+        let types = self.types();
+        let shape = self.shape();
         validate(types, shape, applied).map_err(|error| {
             ApplyError::Failed(format!("failed to create typed patch object ({}): {error}", Self::describe(applied)))
         })?;

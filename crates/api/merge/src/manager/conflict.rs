@@ -22,7 +22,8 @@ pub struct Conflict {
 
 impl ApplyError {
     pub(super) fn conflicts(conflicting: ConflictingFields) -> Self {
-        let (mut conflicts, mut reported_bytes) = (Vec::new(), 0);
+        let mut conflicts = Vec::new();
+        let mut reported_bytes = 0;
         for (id, fields) in conflicting {
             let manager = format_manager(&id);
             fields.for_each_path_string(&FieldPath::default(), &mut |field| {

@@ -19,7 +19,8 @@ impl Updater<'_> {
             return self.prune_at(self.types, self.shape, &last.api_version, merged, managed, last);
         }
         let Some(converted) = self.versions.convert(&merged, &last.api_version) else { return merged };
-        let (types, shape) = (Types { schemas: converted.schemas }, converted.ty.map_or(Shape::Custom, Shape::Typed));
+        let types = Types { schemas: converted.schemas };
+        let shape = converted.ty.map_or(Shape::Custom, Shape::Typed);
         let pruned = self.prune_at(types, shape, &last.api_version, converted.object, managed, last);
         self.versions.convert(&pruned, &self.api_version).map_or(merged, |back| back.object)
     }

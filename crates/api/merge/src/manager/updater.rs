@@ -53,7 +53,8 @@ impl Updater<'_> {
             let changes = if entry.api_version == self.api_version {
                 Some(&delta)
             } else {
-                let (version, is_full) = (&entry.api_version, other_versions.len() >= VERSIONS_MAX);
+                let version = &entry.api_version;
+                let is_full = other_versions.len() >= VERSIONS_MAX;
                 let changes = || if is_full { None } else { self.delta_at(version, live, (new, form)) };
                 other_versions.entry(version.clone()).or_insert_with(changes).as_ref()
             };
@@ -106,7 +107,8 @@ impl Updater<'_> {
 
     /// Parses an entry's field set and reconciles it with the current schema.
     pub(crate) fn read(&self, entry: &mut Entry) {
-        let (set, is_request_version): (&FieldSet, _) = (&entry.set, entry.api_version == self.api_version);
+        let set: &FieldSet = &entry.set;
+        let is_request_version = entry.api_version == self.api_version;
         if let Some(set) = is_request_version.then(|| reconcile(self.types, self.shape, set)).flatten() {
             entry.set = set.into();
         }

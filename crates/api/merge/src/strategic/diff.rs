@@ -30,7 +30,8 @@ pub fn create_two_way_merge_patch(
     original: &Value,
     modified: &Value,
 ) -> Result<Value, PatchError> {
-    let (original, modified) = (map_of(original)?, map_of(modified)?);
+    let original = map_of(original)?;
+    let modified = map_of(modified)?;
     diff_maps(&original, &modified, Lookup::of(schemas, ty), Options::ALL).map(Value::Object)
 }
 
@@ -47,7 +48,9 @@ pub fn create_three_way_merge_patch(
     current: &Value,
     on_conflict: ThreeWay,
 ) -> Result<Value, PatchError> {
-    let (original, modified, current) = (map_of(original)?, map_of(modified)?, map_of(current)?);
+    let original = map_of(original)?;
+    let modified = map_of(modified)?;
+    let current = map_of(current)?;
     let lookup = Lookup::of(schemas, ty);
     let changes = diff_maps(&current, &modified, lookup, Options { deletions: false, ..Options::ALL })?;
     let deletions = diff_maps(&original, &modified, lookup, Options { changes: false, ..Options::ALL })?;
@@ -259,9 +262,12 @@ fn diff_objects(
     lookup: Lookup<'_>,
     options: Options,
 ) -> Result<(Vec<Value>, Vec<Value>), PatchError> {
-    let (mut patch, mut deletions) = (Vec::new(), Vec::new());
-    let (before, after) = (sorted_by_key(before, key)?, sorted_by_key(after, key)?);
-    let (mut before, mut after) = (before.into_iter().peekable(), after.into_iter().peekable());
+    let mut patch = Vec::new();
+    let mut deletions = Vec::new();
+    let before = sorted_by_key(before, key)?;
+    let after = sorted_by_key(after, key)?;
+    let mut before = before.into_iter().peekable();
+    let mut after = after.into_iter().peekable();
     loop {
         let side = match (before.peek(), after.peek()) {
             (None, None) => return Ok((patch, deletions)),
@@ -301,7 +307,8 @@ fn sorted_by_key<'v>(list: &'v [Value], key: &str) -> Result<Vec<(String, &'v Va
 
 fn diff_scalar_lists(before: &[Value], after: &[Value], options: Options) -> Result<ListDiff, PatchError> {
     let has = |list: &[Value]| list.iter().cloned().collect::<std::collections::HashSet<Value>>();
-    let (old_items, has) = (has(before), has(after));
+    let old_items = has(before);
+    let has = has(after);
     let mut diff = ListDiff::default();
     if options.deletions {
         let mut deleted: Vec<Value> = old_items.iter().filter(|item| !has.contains(*item)).cloned().collect();

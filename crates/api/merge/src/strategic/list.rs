@@ -97,7 +97,8 @@ pub(crate) fn identity<'v>(item: &'v Value, key: &str) -> Result<&'v Value, Patc
 /// Splits a list into the items whose identity is in `named` and the rest.
 pub(crate) fn partition(list: Vec<Value>, named: &[Value], key: &str) -> Result<(Vec<Value>, Vec<Value>), PatchError> {
     let named: HashSet<&Value> = named.iter().collect();
-    let (mut inside, mut outside) = (Vec::new(), Vec::new());
+    let mut inside = Vec::new();
+    let mut outside = Vec::new();
     for item in list {
         let side = if named.contains(identity(&item, key)?) { &mut inside } else { &mut outside };
         side.push(item);
@@ -116,7 +117,9 @@ fn apply_directives(
     patch: Vec<Value>,
     key: &str,
 ) -> Result<(Vec<Value>, Vec<Value>), PatchError> {
-    let (mut rest, mut deleted, mut replaces) = (Vec::with_capacity(patch.len()), HashSet::new(), false);
+    let mut rest = Vec::with_capacity(patch.len());
+    let mut deleted = HashSet::new();
+    let mut replaces = false;
     for item in patch {
         let Value::Object(map) = &item else { return Err(wrong_type("map[string]interface {}", &item)) };
         let Some(directive) = map.get(DIRECTIVE) else {

@@ -147,7 +147,8 @@ pub(crate) fn interleave(
     let position =
         |item: Option<&Value>| item.and_then(|item| identity(item, key).ok()).and_then(|id| positions.get(id));
     let mut out = Vec::with_capacity(named.len() + others.len());
-    let (mut named, mut others) = (named.into_iter().peekable(), others.into_iter().peekable());
+    let mut named = named.into_iter().peekable();
+    let mut others = others.into_iter().peekable();
     loop {
         let other_first = match (others.peek(), named.peek()) {
             (None, None) => return Ok(out),

@@ -143,14 +143,16 @@ impl Comparer<'_> {
     fn atom(&self, atom: Atom<'_>, left: Option<&Value>, right: Option<&Value>, change: &mut Change) -> bool {
         match atom {
             Atom::List(list) if !list.is_atomic() => {
-                let (one, other) = (as_list(left), as_list(right));
+                let one = as_list(left);
+                let other = as_list(right);
                 if !(one.is_empty() && other.is_empty()) {
                     self.items(list, one, other, change);
                     return false;
                 }
             }
             Atom::Map(map) if !map.atomic => {
-                let (one, other) = (left.and_then(Value::as_object), right.and_then(Value::as_object));
+                let one = left.and_then(Value::as_object);
+                let other = right.and_then(Value::as_object);
                 if one.is_some_and(|one| !one.is_empty()) || other.is_some_and(|other| !other.is_empty()) {
                     self.fields(map, one, other, change);
                     return false;
@@ -209,7 +211,8 @@ impl Comparer<'_> {
                 continue;
             }
             let (field, shape) = map.lenient_child(key);
-            let (mut one, mut other) = (left.and_then(|left| left.get(key)), right.and_then(|right| right.get(key)));
+            let mut one = left.and_then(|left| left.get(key));
+            let mut other = right.and_then(|right| right.get(key));
             // Identical values are equal in either form. For lists, this avoids computing item keys.
             let is_same = match (one, other) {
                 (Some(Value::Object(one)), Some(Value::Object(other))) => one.is_same_text(other),

@@ -77,7 +77,8 @@ fn index<'v>(types: Types<'_>, list: ListAtom<'_>, values: &'v [Value]) -> Index
 }
 
 fn items(types: Types<'_>, list: ListAtom<'_>, live: &[Value], applied: &[Value]) -> Option<Value> {
-    let (live, applied) = (index(types, list, live), index(types, list, applied));
+    let live = index(types, list, live);
+    let applied = index(types, list, applied);
     let mut out = Vec::with_capacity(live.elements.len().max(applied.elements.len()));
     for step in interleave(&live, &applied) {
         match step {
@@ -107,7 +108,8 @@ fn interleave<'i>(live: &'i Indexed<'_>, applied: &'i Indexed<'_>) -> Vec<Step<'
     let mut steps = Vec::with_capacity(live.elements.len().max(applied.elements.len()));
     let (mut left, mut right) = (0, 0);
     while left < live.elements.len() || right < applied.elements.len() {
-        let (one, other) = (live.elements.get(left), applied.elements.get(right));
+        let one = live.elements.get(left);
+        let other = applied.elements.get(right);
         if let (Some((one, _)), Some((other, _))) = (one, other) {
             if one == other {
                 merged.insert(one);

@@ -254,7 +254,8 @@ fn scaling_moves_the_replicas() {
         json!({"apiVersion": "autoscaling/v1", "kind": "Scale",
         "metadata": {"name": "web", "uid": "u", "managedFields": entries}, "spec": {"replicas": replicas}})
     };
-    let (before, mut after) = (scale(1, &scale_entries), scale(3, &scale_entries));
+    let before = scale(1, &scale_entries);
+    let mut after = scale(3, &scale_entries);
     with_manager(&before, "scale", &FieldFilter::All, |fields| fields.update(Some(&before), &mut after, "autoscaler"));
     let moved = scale_to_parent(parent, after.at(&["metadata", "managedFields"]), "apps/v1", &mapping);
     let moved = moved.expect("well formed").expect("entries");

@@ -129,7 +129,8 @@ fn json_patch_status_has_fixed_message() {
 #[test]
 fn json_patch_bounds_shifted_items() {
     let removals = |count| Value::from(vec![json!({"op": "remove", "path": "/0"}); count]);
-    let (few, many) = (json!(vec![0; 5000]), json!(vec![0; 50_000]));
+    let few = json!(vec![0; 5000]);
+    let many = json!(vec![0; 50_000]);
     check_json(few, removals(5000), expect!["[]"]);
     check_json(many, removals(5000), expect!["422 error in remove for path: '/0': too many items of lists are moved"]);
 }

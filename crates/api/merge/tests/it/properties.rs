@@ -210,7 +210,8 @@ proptest! {
                 let versions = SameSchemaVersions { schemas, ty };
                 let time = "2026-01-01T00:00:00Z";
                 let manager = FieldManager { schemas, ty, gvk, subresource: "", filter: &filter, versions: &versions, time };
-                let (mut new, mut compared) = (object.clone(), object.clone());
+                let mut new = object.clone();
+                let mut compared = object.clone();
                 manager.update(None, &mut new, "m");
                 manager.update(Some(&json!({})), &mut compared, "m");
                 prop_assert_eq!(new.to_string(), compared.to_string());
@@ -263,7 +264,8 @@ proptest! {
                     if applies {
                         return fields.apply(live.as_ref(), &object, &manager, true).map(|object| object.to_string());
                     }
-                    let (mut live, mut new) = (live, object.clone());
+                    let mut live = live;
+                    let mut new = object.clone();
                     if let Some(live) = &mut live {
                         live["metadata"]["uid"] = json!("u");
                         new["metadata"]["managedFields"] = live["metadata"]["managedFields"].clone();

@@ -370,7 +370,8 @@ proptest! {
             }
             object
         };
-        let (before, after) = (object(before, old_replicas), object(after, new_replicas));
+        let before = object(before, old_replicas);
+        let after = object(after, new_replicas);
         let patch = create_patch(&before, &after);
         let (schemas, ty) = common::workload();
         prop_assert_eq!(strategic_merge_patch(&schemas, ty, before, &patch).expect("applies"), after);

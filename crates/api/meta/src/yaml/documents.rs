@@ -5,9 +5,11 @@ use std::borrow::Cow;
 /// Returns each document that has more than comments. Line breaks stand for the text before it, so that a parser reports
 /// the lines of the file.
 pub fn documents(text: &str) -> impl Iterator<Item = String> {
-    let (mut lines, mut end) = (text.split_inclusive(['\n', '\r']).peekable(), 0);
+    let mut lines = text.split_inclusive(['\n', '\r']).peekable();
+    let mut end = 0;
     std::iter::from_fn(move || {
-        let (mut start, mut has_content) = (end, false);
+        let mut start = end;
+        let mut has_content = false;
         while let Some(line) = lines.next_if(|line| !has_content || after_marker(line).is_none()) {
             let rest = after_marker(line);
             if rest.is_some() {

@@ -244,7 +244,9 @@ impl Allowed {
         let chars: Vec<char> = text.chars().collect();
         let blank = |c: Option<&char>| c.is_none_or(|c| matches!(c, ' ' | '\t' | '\n' | '\r'));
         let mut indicator = text.starts_with("---") || text.starts_with("...");
-        let (mut special, mut space_break, mut break_space) = (false, false, false);
+        let mut special = false;
+        let mut space_break = false;
+        let mut break_space = false;
         for (at, c) in chars.iter().enumerate() {
             let next_blank = blank(chars.get(at + 1));
             indicator |= match c {

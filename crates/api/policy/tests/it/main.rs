@@ -179,7 +179,8 @@ fn enforces_per_call_and_total_cost_limits() {
         outcome.decisions.into_iter().map(|decision| decision.message).collect()
     };
     let check = "authorizer.group('').resource('pods').check('create').allowed()";
-    let (two, three) = ([check; 2].join(" && "), [check; 3].join(" && "));
+    let two = [check; 2].join(" && ");
+    let three = [check; 3].join(" && ");
     let cancelled = "operation cancelled: actual cost limit exceeded";
     assert_eq!(
         denials(json!({ "validations": [{ "expression": three }] })),

@@ -235,7 +235,8 @@ pub fn resource_claim_status(new: &mut Value, old: &Value) {
         let results = get_or_null(claim, &["status", "allocation", "devices", "results"]).as_array();
         results.into_iter().flatten().map(device).collect()
     };
-    let (new_devices, old_devices) = (allocated(new), allocated(old));
+    let new_devices = allocated(new);
+    let old_devices = allocated(old);
     let Some(status) = object_mut(new, "status") else { return };
     let Some(devices) = status.get_mut("devices").and_then(Value::as_array_mut) else { return };
     devices.retain(|entry| new_devices.contains(&device(entry)) || !old_devices.contains(&device(entry)));
@@ -294,7 +295,8 @@ pub fn claim_update(claim: &mut Value, old: &Value) {
     if unknown && !had("dataSource") && spec.get("dataSourceRef").is_none_or(Value::is_null) {
         remove_field(spec, "dataSource");
     }
-    let (old, new) = (spec.get("dataSource").cloned(), spec.get("dataSourceRef").cloned());
+    let old = spec.get("dataSource").cloned();
+    let new = spec.get("dataSourceRef").cloned();
     match (old.filter(Value::is_object), new.filter(Value::is_object)) {
         (Some(old), None) => set_field(spec, "dataSourceRef", old),
         (None, Some(new)) if new.str_at(&["namespace"]).is_empty() => set_field(spec, "dataSource", new),

@@ -71,7 +71,8 @@ pub fn create(service: &mut Value) {
 /// Keeps `clusterIP` and `clusterIPs` in sync for clients that know only one of them.
 /// Source: `normalizeClusterIPs` in `pkg/registry/core/service/storage/storage.go`.
 fn normalize(new: &mut Value, old: &Value) {
-    let (same_ip, same_ips) = (unchanged(new, old, "clusterIP"), unchanged(new, old, "clusterIPs"));
+    let same_ip = unchanged(new, old, "clusterIP");
+    let same_ips = unchanged(new, old, "clusterIPs");
     let Some(spec) = ensure_object(new, "spec") else { return };
     let single = spec.str_at(&["clusterIP"]).to_owned();
     if same_ip {

@@ -77,7 +77,8 @@ fn mutating_policy(object: &Value, now: Timestamp) -> Vec<Value> {
 
 fn binding(object: &Value, now: Timestamp) -> Vec<Value> {
     let param = object.at(&["spec", "paramRef"]).unwrap_or(&Value::Null);
-    let (name, namespace) = (param.str_at(&["name"]), text_or(param, &["namespace"], "*"));
+    let name = param.str_at(&["name"]);
+    let namespace = text_or(param, &["namespace"], "*");
     let selector = param.get("selector").filter(|selector| selector.is_object());
     let cell = match selector {
         _ if !name.is_empty() => format!("{namespace}/{name}"),
@@ -95,7 +96,9 @@ fn selector_text(selector: &Value) -> String {
     let labels: String = labels.iter().map(|(key, value)| format!("{key}: {value},")).collect();
     let terms = list(selector, &["matchExpressions"]).iter().map(|term| {
         let values: Vec<&str> = list(term, &["values"]).iter().filter_map(Value::as_str).collect();
-        let (key, operator, values) = (term.str_at(&["key"]), term.str_at(&["operator"]), values.join(" "));
+        let key = term.str_at(&["key"]);
+        let operator = term.str_at(&["operator"]);
+        let values = values.join(" ");
         format!("LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{values}],}},")
     });
     let terms: String = terms.collect();

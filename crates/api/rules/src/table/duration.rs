@@ -9,7 +9,9 @@ pub fn human(seconds: i64) -> String {
     let two_units = |first: i64, unit: &str, second: i64, second_unit: &str| {
         if second == 0 { format!("{first}{unit}") } else { format!("{first}{unit}{second}{second_unit}") }
     };
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86400;
     let years = days / 365;
     match seconds {
         ..-1 => "<invalid>".to_owned(),
@@ -48,7 +50,9 @@ mod tests {
 
     #[test]
     fn formats_like_kubectl() {
-        let (minute, hour, day) = (60, 3600, 86400);
+        let minute = 60;
+        let hour = 3600;
+        let day = 86400;
         let cases = [
             (0, "0s"),
             (119, "119s"),

@@ -117,7 +117,8 @@ fn external_ip(service: &Value) -> String {
 
 fn service(object: &Value, now: Timestamp) -> Vec<Value> {
     let ports = list(object, &["spec", "ports"]).iter().map(|port| {
-        let (number, protocol) = (int(port, &["port"]), port.str_at(&["protocol"]));
+        let number = int(port, &["port"]);
+        let protocol = port.str_at(&["protocol"]);
         match int(port, &["nodePort"]) {
             0 => format!("{number}/{protocol}"),
             node_port => format!("{number}:{node_port}/{protocol}"),
@@ -141,9 +142,11 @@ const ENDPOINTS_MAX: usize = 3;
 fn endpoints(object: &Value, now: Timestamp) -> Vec<Value> {
     let subsets = list(object, &["subsets"]);
     // Addresses times ports can be very large, so format only the first few and count the rest.
-    let (mut first, mut count) = (Vec::new(), 0_usize);
+    let mut first = Vec::new();
+    let mut count = 0_usize;
     for subset in subsets {
-        let (addresses, ports) = (list(subset, &["addresses"]), list(subset, &["ports"]));
+        let addresses = list(subset, &["addresses"]);
+        let ports = list(subset, &["ports"]);
         count += addresses.len() * ports.len().max(1);
         let ips = || addresses.iter().map(|address| address.str_at(&["ip"]));
         let bare = ips().filter(|_| ports.is_empty()).map(str::to_owned);
@@ -325,7 +328,8 @@ fn pod_template(object: &Value, _: Timestamp) -> Vec<Value> {
 }
 
 fn quota(object: &Value, now: Timestamp) -> Vec<Value> {
-    let (mut requests, mut limits) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut limits = Vec::new();
     let hard = object.at(&["status", "hard"]).and_then(Value::as_object).into_iter().flatten();
     let mut hard: Vec<(&String, &Value)> = hard.collect();
     hard.sort_by_key(|(name, _)| *name);
@@ -402,7 +406,8 @@ fn service_cidr(object: &Value, now: Timestamp) -> Vec<Value> {
 fn ip_address(object: &Value, _: Timestamp) -> Vec<Value> {
     let parent = object.at(&["spec", "parentRef"]).filter(|parent| parent.is_object()).map(|parent| {
         let mut cell = parent.str_at(&["resource"]).to_lowercase();
-        let (group, namespace) = (parent.str_at(&["group"]), parent.str_at(&["namespace"]));
+        let group = parent.str_at(&["group"]);
+        let namespace = parent.str_at(&["namespace"]);
         if !group.is_empty() {
             cell = format!("{cell}.{}", group.to_lowercase());
         }
@@ -465,7 +470,9 @@ fn lease(object: &Value, now: Timestamp) -> Vec<Value> {
 
 fn lease_candidate(object: &Value, now: Timestamp) -> Vec<Value> {
     let spec = |field: &str| Value::from(object.str_at(&["spec", field]));
-    let (lease, binary, emulation) = (spec("leaseName"), spec("binaryVersion"), spec("emulationVersion"));
+    let lease = spec("leaseName");
+    let binary = spec("binaryVersion");
+    let emulation = spec("emulationVersion");
     vec![object.name().into(), lease, binary, emulation, age(object, now).into()]
 }
 

@@ -126,7 +126,8 @@ fn init_containers<'v>(pod: &'v Value, summary: &mut Summary<'v>, mut sidecars: 
 
 /// Returns the reason why a container terminated.
 fn termination_reason(state: &Value) -> String {
-    let (reason, signal) = (state.str_at(&["reason"]), int(state, &["signal"]));
+    let reason = state.str_at(&["reason"]);
+    let signal = int(state, &["signal"]);
     match () {
         () if !reason.is_empty() => reason.to_owned(),
         () if signal != 0 => format!("Signal:{signal}"),

@@ -115,7 +115,9 @@ fn rule(rule: &Cursor<'_>, errors: &mut Errors) {
             list.required(errors, "");
         }
     };
-    let (operations, groups, versions) = (rule.get("operations"), rule.get("apiGroups"), rule.get("apiVersions"));
+    let operations = rule.get("operations");
+    let groups = rule.get("apiGroups");
+    let versions = rule.get("apiVersions");
     required(&operations, errors);
     exclusive_wildcard(&operations, "operations", errors);
     operations.items().iter().for_each(|operation| operation.one_of(errors, OPERATIONS));
@@ -131,8 +133,11 @@ fn rule(rule: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn resources(resources: &Cursor<'_>, errors: &mut Errors) {
-    let (mut wildcard_resources, mut wildcard_subresources) = (BTreeSet::new(), BTreeSet::new());
-    let (mut all, mut star, mut has_named) = (false, false, false);
+    let mut wildcard_resources = BTreeSet::new();
+    let mut wildcard_subresources = BTreeSet::new();
+    let mut all = false;
+    let mut star = false;
+    let mut has_named = false;
     for resource in resources.items() {
         let entry = resource.str();
         if entry.is_empty() {
@@ -173,7 +178,8 @@ fn match_conditions(conditions: &Cursor<'_>, errors: &mut Errors) {
     }
     let mut seen = BTreeSet::new();
     for condition in conditions.items() {
-        let (name, expression) = (condition.get("name"), condition.get("expression"));
+        let name = condition.get("name");
+        let expression = condition.get("expression");
         if expression.str().trim().is_empty() {
             expression.required(errors, "");
         }
@@ -191,7 +197,8 @@ fn match_conditions(conditions: &Cursor<'_>, errors: &mut Errors) {
 pub fn validating_policy(policy: &Cursor<'_>, errors: &mut Errors) {
     let spec = policy.get("spec");
     policy_common(&spec, &[], errors);
-    let (validations, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
+    let validations = spec.get("validations");
+    let annotations = spec.get("auditAnnotations");
     if validations.is_empty() && annotations.is_empty() {
         for list in [&validations, &annotations] {
             list.required(errors, "validations or auditAnnotations must contain at least one item");
@@ -234,7 +241,8 @@ fn policy_common(spec: &Cursor<'_>, operations: &[&str], errors: &mut Errors) {
     }
     match_conditions(&spec.get("matchConditions"), errors);
     for variable in spec.get("variables").items() {
-        let (name, expression) = (variable.get("name"), variable.get("expression"));
+        let name = variable.get("name");
+        let expression = variable.get("expression");
         if name.str().trim().is_empty() {
             name.required(errors, "name is not specified");
         } else if !is_cel_identifier(name.str()) {
@@ -263,7 +271,8 @@ fn only_operations(constraints: &Cursor<'_>, operations: &[&str], errors: &mut E
 }
 
 fn parameter_kind(parameters: &Cursor<'_>, errors: &mut Errors) {
-    let (version, kind) = (parameters.get("apiVersion"), parameters.get("kind"));
+    let version = parameters.get("apiVersion");
+    let kind = parameters.get("kind");
     let api_version = version.str();
     if api_version.is_empty() {
         version.required(errors, "");
@@ -316,7 +325,9 @@ fn match_resources(resources: &Cursor<'_>, errors: &mut Errors) {
 
 fn validation(validation: &Cursor<'_>, errors: &mut Errors) {
     let get = |field| validation.get(field);
-    let (expression, message, message_expression) = (get("expression"), get("message"), get("messageExpression"));
+    let expression = get("expression");
+    let message = get("message");
+    let message_expression = get("messageExpression");
     if expression.str().trim().is_empty() {
         expression.required(errors, "expression is not specified");
     }
@@ -332,7 +343,8 @@ fn validation(validation: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn audit_annotation(annotation: &Cursor<'_>, policy: &str, errors: &mut Errors) {
-    let (key, expression) = (annotation.get("key"), annotation.get("valueExpression"));
+    let key = annotation.get("key");
+    let expression = annotation.get("valueExpression");
     if policy.is_empty() {
         key.invalid(errors, "requires metadata.name be non-empty");
     } else {
@@ -366,7 +378,8 @@ fn binding(spec: &Cursor<'_>, operations: &[&str], errors: &mut Errors) {
 }
 
 fn parameter_ref(parameters: &Cursor<'_>, errors: &mut Errors) {
-    let (name, selector) = (parameters.get("name"), parameters.get("selector"));
+    let name = parameters.get("name");
+    let selector = parameters.get("selector");
     let both = "name and selector are mutually exclusive";
     if !name.is_empty() {
         name.invalid_all(errors, names::is_path_segment(name.str()));
@@ -426,7 +439,8 @@ fn mutation(mutation: &Cursor<'_>, errors: &mut Errors) {
         "ApplyConfiguration" => ("applyConfiguration", "jsonPatch"),
         _ => return kind.unsupported(errors, &["ApplyConfiguration", "JSONPatch"]),
     };
-    let (required, forbidden) = (mutation.get(required), mutation.get(other));
+    let required = mutation.get(required);
+    let forbidden = mutation.get(other);
     if !required.exists() {
         required.required(errors, format!("must be specified when patchType is {}", kind.str()));
     } else if required.str_field("expression").trim().is_empty() {

@@ -74,7 +74,8 @@ fn version(reference: &Cursor<'_>, any_group: bool, errors: &mut Errors) {
 }
 
 fn scales_to_zero(spec: &Cursor<'_>, errors: &mut Errors) {
-    let (min, metrics) = (spec.get("minReplicas"), spec.get("metrics"));
+    let min = spec.get("minReplicas");
+    let metrics = spec.get("metrics");
     let can_scale_from_zero = |metric: &Cursor<'_>| matches!(metric.str_field("type"), "Object" | "External");
     if min.exists() && min.int() == 0 && !metrics.items().iter().any(can_scale_from_zero) {
         metrics.forbidden(
@@ -151,7 +152,9 @@ fn metric(metric: &Cursor<'_>, errors: &mut Errors) {
 
 fn source(kind: &str, source: &Cursor<'_>, errors: &mut Errors) {
     let target = source.get("target");
-    let (value, average, percent) = (target.get("value"), target.get("averageValue"), target.get("averageUtilization"));
+    let value = target.get("value");
+    let average = target.get("averageValue");
+    let percent = target.get("averageUtilization");
     match kind {
         "object" => {
             let described = source.get("describedObject");
@@ -159,7 +162,8 @@ fn source(kind: &str, source: &Cursor<'_>, errors: &mut Errors) {
             version(&described, true, errors);
         }
         "resource" | "containerResource" => {
-            let (name, container) = (source.get("name"), source.get("container"));
+            let name = source.get("name");
+            let container = source.get("container");
             if name.is_empty() {
                 name.required(errors, "must specify a resource name");
             } else if kind == "containerResource" {

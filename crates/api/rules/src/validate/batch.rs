@@ -24,7 +24,8 @@ const INDEXES_BYTES_MAX: usize = 64 * 1024;
 pub fn job(job: &Cursor<'_>, errors: &mut Errors) {
     generated_selector(job, errors);
     job_spec_with_selector(&job.get("spec"), errors);
-    let (spec, name) = (job.get("spec"), job.get_path("metadata.name"));
+    let spec = job.get("spec");
+    let name = job.get_path("metadata.name");
     let completions = spec.int_field("completions");
     if spec.str_field("completionMode") == "Indexed" && completions > 0 {
         let host = format!("{}-{}", name.str(), completions - 1);
@@ -39,7 +40,8 @@ fn generated_selector(job: &Cursor<'_>, errors: &mut Errors) {
     if job.get_path("spec.manualSelector").bool() || !job.get_path("spec.selector").exists() {
         return;
     }
-    let (uid, name) = (job.get_path("metadata.uid").str(), job.get_path("metadata.name").str());
+    let uid = job.get_path("metadata.uid").str();
+    let name = job.get_path("metadata.name").str();
     let labels = job.get_path("spec.template.metadata.labels");
     let expected = [
         ("controller-uid", uid),
@@ -150,8 +152,10 @@ fn managed_by(managed: &Cursor<'_>, errors: &mut Errors) {
 fn completion_mode(spec: &Cursor<'_>, errors: &mut Errors) {
     let mode = spec.get("completionMode");
     mode.one_of_if_set(errors, &["NonIndexed", "Indexed"]);
-    let (completions, parallelism) = (spec.get("completions"), spec.get("parallelism"));
-    let (failed, backoff) = (spec.get("maxFailedIndexes"), spec.get("backoffLimitPerIndex"));
+    let completions = spec.get("completions");
+    let parallelism = spec.get("parallelism");
+    let failed = spec.get("maxFailedIndexes");
+    let backoff = spec.get("backoffLimitPerIndex");
     if mode.str() != "Indexed" {
         for field in
             [&backoff, &failed].into_iter().filter(|field| field.exists() && matches!(mode.str(), "" | "NonIndexed"))
@@ -200,7 +204,8 @@ fn failure_policy(spec: &Cursor<'_>, policy: &Cursor<'_>, errors: &mut Errors) {
             }
             _ => action.one_of(errors, &actions),
         }
-        let (codes, conditions) = (rule.get("onExitCodes"), rule.get("onPodConditions"));
+        let codes = rule.get("onExitCodes");
+        let conditions = rule.get("onPodConditions");
         if codes.exists() {
             exit_codes(&containers, &codes, errors);
         }
@@ -222,7 +227,8 @@ fn pod_conditions(conditions: &Cursor<'_>, errors: &mut Errors) {
         conditions.too_many(errors, RULES_MAX);
     }
     for pattern in conditions.items() {
-        let (kind, status) = (pattern.get("type"), pattern.get("status"));
+        let kind = pattern.get("type");
+        let status = pattern.get("status");
         kind.invalid_all(errors, names::is_qualified_name(kind.str()));
         if status.is_empty() {
             status.required(errors, "valid values: [\"False\" \"True\" \"Unknown\"]");
@@ -233,7 +239,9 @@ fn pod_conditions(conditions: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn exit_codes(containers: &BTreeSet<&str>, codes: &Cursor<'_>, errors: &mut Errors) {
-    let (operator, container, values) = (codes.get("operator"), codes.get("containerName"), codes.get("values"));
+    let operator = codes.get("operator");
+    let container = codes.get("containerName");
+    let values = codes.get("values");
     if operator.is_empty() {
         operator.required(errors, "valid values: [\"In\" \"NotIn\"]");
     } else {
@@ -273,7 +281,8 @@ fn success_policy(spec: &Cursor<'_>, policy: &Cursor<'_>, errors: &mut Errors) {
         rules.too_many(errors, RULES_MAX);
     }
     for rule in rules.items() {
-        let (count, indexes) = (rule.get("succeededCount"), rule.get("succeededIndexes"));
+        let count = rule.get("succeededCount");
+        let indexes = rule.get("succeededIndexes");
         if !count.exists() && !indexes.exists() {
             rule.required(errors, "at least one of succeededCount or succeededIndexes must be specified");
         }
@@ -344,8 +353,10 @@ fn overlap(completed: &str, failed: &str, completions: i64) -> Option<i64> {
     let intervals = |value: &str| -> Vec<(i64, i64)> {
         value.split(',').filter_map(|interval| parse_interval(interval, completions).ok()).collect()
     };
-    let (completed, failed) = (intervals(completed), intervals(failed));
-    let (mut completed, mut failed) = (completed.iter().peekable(), failed.iter().peekable());
+    let completed = intervals(completed);
+    let failed = intervals(failed);
+    let mut completed = completed.iter().peekable();
+    let mut failed = failed.iter().peekable();
     while let (Some(completed_range), Some(failed_range)) = (completed.peek(), failed.peek()) {
         if completed_range.0 <= failed_range.1 && failed_range.0 <= completed_range.1 {
             return Some(completed_range.0.max(failed_range.0));
@@ -360,9 +371,11 @@ fn overlap(completed: &str, failed: &str, completions: i64) -> Option<i64> {
 }
 
 pub fn job_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let spec = new.get("spec");
+    let old_spec = old.get("spec");
     job(new, errors);
-    let (completions, old_completions) = (spec.get("completions"), old_spec.get("completions"));
+    let completions = spec.get("completions");
+    let old_completions = old_spec.get("completions");
     if spec.str_field("completionMode") != "Indexed" {
         immutable(&completions, &old_completions, errors);
     } else if completions.exists()
@@ -404,7 +417,8 @@ fn template_update(spec: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
 
     if is_idle && spec.has_gate(Gate::MutablePodResourcesForSuspendedJobs) {
         copy_resources(&mut allowed["spec"], &template.value()["spec"]);
-        let (new_spec, allowed_spec) = (template.get("spec"), allowed.get("spec").unwrap_or(&Value::Null));
+        let new_spec = template.get("spec");
+        let allowed_spec = allowed.get("spec").unwrap_or(&Value::Null);
         if !typed_eq("core.v1.PodSpec", new_spec.value(), allowed_spec) {
             new_spec.invalid(errors, crate::cursor::IMMUTABLE);
         }
@@ -550,7 +564,8 @@ fn finished(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     if !is_finished(new) {
         return;
     }
-    let (status, just_finished) = (new.get("status"), !is_finished(old));
+    let status = new.get("status");
+    let just_finished = !is_finished(old);
     let applies = |field: &'static str| just_finished || status_changed(new, old, &[field]);
     for field in ["active", "terminating"].into_iter().filter(|field| applies(field)) {
         let count = status.get(field);
@@ -571,8 +586,10 @@ fn finished(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn timestamps(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (status, old_status) = (new.get("status"), old.get("status"));
-    let (end, start) = (status.get("completionTime"), status.get("startTime"));
+    let status = new.get("status");
+    let old_status = old.get("status");
+    let end = status.get("completionTime");
+    let start = status.get("startTime");
     let ends = condition_changed(new, old, &["Complete"]) || status_changed(new, old, &["completionTime"]);
     match (end.exists(), is_condition_true(new, "Complete")) {
         (true, false) if ends => {
@@ -585,7 +602,8 @@ fn timestamps(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     if times_changed && end.exists() && start.exists() && end.str() < start.str() {
         end.invalid(errors, "must be equal to or after `startTime`");
     }
-    let (old_end, old_start) = (old_status.get("completionTime"), old_status.get("startTime"));
+    let old_end = old_status.get("completionTime");
+    let old_start = old_status.get("startTime");
     if end.exists() && old_end.exists() && end.str() != old_end.str() {
         end.invalid(errors, crate::cursor::IMMUTABLE);
     }
@@ -596,10 +614,12 @@ fn timestamps(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn indexes(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (spec, status) = (new.get("spec"), new.get("status"));
-    let (completed, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
-    let (completes, fails) =
-        (status_changed(new, old, &["completedIndexes"]), status_changed(new, old, &["failedIndexes"]));
+    let spec = new.get("spec");
+    let status = new.get("status");
+    let completed = status.get("completedIndexes");
+    let failed = status.get("failedIndexes");
+    let completes = status_changed(new, old, &["completedIndexes"]);
+    let fails = status_changed(new, old, &["failedIndexes"]);
     let completions = spec.get("completions").opt_int();
     if completes && !completed.is_empty() && spec.str_field("completionMode") != "Indexed" {
         completed.invalid(errors, "cannot set non-empty completedIndexes when non-indexed completion mode");

@@ -106,7 +106,8 @@ fn first_invalid_segment(signer: &Cursor<'_>, name: &str, check: fn(&str) -> Vec
 fn conditions(list: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for condition in list.items() {
-        let (kind, status) = (condition.get("type"), condition.get("status"));
+        let kind = condition.get("type");
+        let status = condition.get("status");
         if kind.is_empty() {
             kind.required(errors, "");
         }
@@ -148,7 +149,8 @@ fn check_update(new: &Cursor<'_>, old: &Cursor<'_>, may_approve: bool, may_issue
         }
     }
     for kind in ["Approved", "Denied"].into_iter().filter(|_| !may_approve) {
-        let (new_conditions, stored) = (conditions_of_type(new, kind), conditions_of_type(old, kind));
+        let new_conditions = conditions_of_type(new, kind);
+        let stored = conditions_of_type(old, kind);
         if new_conditions.len() > stored.len() {
             forbid(format!("updates may not add a condition of type {kind:?}"));
         } else if new_conditions.len() == stored.len()
@@ -161,7 +163,8 @@ fn check_update(new: &Cursor<'_>, old: &Cursor<'_>, may_approve: bool, may_issue
             forbid(format!("updates may not modify a condition of type {kind:?}\n{changes}"));
         }
     }
-    let (certificate, stored) = (new.get_path("status.certificate"), old.get_path("status.certificate"));
+    let certificate = new.get_path("status.certificate");
+    let stored = old.get_path("status.certificate");
     if certificate.str() != stored.str() {
         if !may_issue {
             certificate.forbidden(errors, "updates may not set certificate content");

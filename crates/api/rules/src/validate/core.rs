@@ -57,7 +57,8 @@ fn decoded_len(encoded: &str) -> usize {
 }
 
 pub fn config_map(map: &Cursor<'_>, errors: &mut Errors) {
-    let (data, binary) = (map.get("data"), map.get("binaryData"));
+    let data = map.get("data");
+    let binary = map.get("binaryData");
     let mut bytes = 0;
     for (key, value) in data.entries() {
         config_key(key).into_iter().for_each(|message| value.invalid_as(errors, key, message));

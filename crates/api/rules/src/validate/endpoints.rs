@@ -10,7 +10,9 @@ use crate::formats::{ip, ip_legacy, parse_ip_sloppy, port_number};
 
 pub fn endpoints(endpoints: &Cursor<'_>, errors: &mut Errors) {
     for subset in endpoints.get("subsets").items() {
-        let (ready, not_ready, ports) = (subset.get("addresses"), subset.get("notReadyAddresses"), subset.get("ports"));
+        let ready = subset.get("addresses");
+        let not_ready = subset.get("notReadyAddresses");
+        let ports = subset.get("ports");
         if ready.is_empty() && not_ready.is_empty() {
             subset.required(errors, "must specify `addresses` or `notReadyAddresses`");
         }
@@ -24,7 +26,8 @@ fn address(address: &Cursor<'_>, errors: &mut Errors) {
     for message in ip_legacy(ip.str(), ip.version()) {
         ip.invalid(errors, message);
     }
-    let (host, node) = (address.get("hostname"), address.get("nodeName"));
+    let host = address.get("hostname");
+    let node = address.get("nodeName");
     if !host.is_empty() {
         host.invalid_all(errors, names::is_dns1123_label(host.str()));
     }
@@ -166,7 +169,8 @@ fn slice_ports(ports: &Cursor<'_>, errors: &mut Errors) {
     }
     let mut seen = BTreeSet::new();
     for port in ports.items() {
-        let (name, application) = (port.get("name"), port.get("appProtocol"));
+        let name = port.get("name");
+        let application = port.get("appProtocol");
         if !name.is_empty() {
             name.invalid_all(errors, names::is_dns1123_label(name.str()));
         }

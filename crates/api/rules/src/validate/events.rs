@@ -137,7 +137,8 @@ pub fn update_v1(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
         series(new, errors);
     }
     for (field, reported) in IMMUTABLE_FIELDS {
-        let (new_value, old_value) = (new.get(field), old.get(field));
+        let new_value = new.get(field);
+        let old_value = old.get(field);
         new.get(reported).with_value(new_value.value()).immutable(errors, &old_value);
     }
 }

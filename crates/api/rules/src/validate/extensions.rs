@@ -54,7 +54,8 @@ pub fn crd(crd: &Cursor<'_>, errors: &mut Errors) {
 }
 
 pub fn crd_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let spec = new.get("spec");
+    let old_spec = old.get("spec");
     let old_versions = old_spec.get_path("conversion.webhook.conversionReviewVersions");
     self::spec(&spec, old_versions.is_empty() || webhook::has_supported_version(&old_versions), errors);
     let established = old
@@ -260,7 +261,8 @@ fn names(names: &Cursor<'_>, errors: &mut Errors) {
         }
     }
     names.get("shortNames").items().iter().for_each(|name| check(name, false, errors));
-    let (kind, list) = (names.get("kind"), names.get("listKind"));
+    let kind = names.get("kind");
+    let list = names.get("listKind");
     if !kind.is_empty() && kind.str() == list.str() {
         list.invalid(errors, "kind and listKind may not be the same");
     }
@@ -300,7 +302,10 @@ fn subresources(subresources: &Cursor<'_>, errors: &mut Errors) {
 
 fn column(column: &Cursor<'_>, errors: &mut Errors) {
     let get = |field| column.get(field);
-    let (name, kind, format, path) = (get("name"), get("type"), get("format"), get("jsonPath"));
+    let name = get("name");
+    let kind = get("type");
+    let format = get("format");
+    let path = get("jsonPath");
     if name.is_empty() {
         name.required(errors, "");
     }
@@ -385,7 +390,8 @@ fn conversion(conversion: &Cursor<'_>, require_supported_version: bool, errors: 
     strategy.required_one_of(errors, &["None", "Webhook"]);
     let webhook = conversion.get("webhook");
     // Upstream's internal type has both fields next to `strategy`.
-    let (config, versions) = (webhook.get("clientConfig"), webhook.get("conversionReviewVersions"));
+    let config = webhook.get("clientConfig");
+    let versions = webhook.get("conversionReviewVersions");
     let config = conversion.get("webhookClientConfig").with_value(config.value());
     let versions = conversion.get("conversionReviewVersions").with_value(versions.value());
     if strategy.str() == "Webhook" {
@@ -490,7 +496,8 @@ fn preserve_unknown_fields(crd: &Cursor<'_>, errors: &mut Errors) {
 
 pub fn api_service(service: &Cursor<'_>, errors: &mut Errors) {
     let spec = service.get("spec");
-    let (group, version) = (spec.get("group"), spec.get("version"));
+    let group = spec.get("group");
+    let version = spec.get("version");
     let name = service.get_path("metadata.name");
     let expected = format!("{}.{}", version.str(), group.str());
     if !name.is_empty() && name.str() != expected && names::is_path_segment(name.str()).is_empty() {
@@ -509,7 +516,9 @@ pub fn api_service(service: &Cursor<'_>, errors: &mut Errors) {
             priority.invalid_as(errors, priority.int(), format!("must be positive and less than {max}"));
         }
     }
-    let (target, bundle, insecure) = (spec.get("service"), spec.get("caBundle"), spec.get("insecureSkipTLSVerify"));
+    let target = spec.get("service");
+    let bundle = spec.get("caBundle");
+    let insecure = spec.get("insecureSkipTLSVerify");
     if !target.exists() {
         if !bundle.is_empty() {
             let bytes = base64::engine::general_purpose::STANDARD.decode(bundle.str()).map_or(0, |bytes| bytes.len());

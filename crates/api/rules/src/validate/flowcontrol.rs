@@ -14,7 +14,8 @@ const HASH_BITS_MAX: u32 = 60;
 const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 
 pub fn flow_schema(schema: &Cursor<'_>, errors: &mut Errors) {
-    let (spec, name) = (schema.get("spec"), schema.get("metadata").str_field("name"));
+    let spec = schema.get("spec");
+    let name = schema.get("metadata").str_field("name");
     let precedence = spec.get("matchingPrecedence");
     if precedence.int() <= 0 {
         precedence.invalid_as(errors, precedence.int(), "must be a positive value");
@@ -95,7 +96,8 @@ fn rule(rule: &Cursor<'_>, errors: &mut Errors) {
         subjects.required(errors, "subjects must contain at least one value");
     }
     subjects.items().iter().for_each(|item| subject(item, errors));
-    let (resources, urls) = (rule.get("resourceRules"), rule.get("nonResourceRules"));
+    let resources = rule.get("resourceRules");
+    let urls = rule.get("nonResourceRules");
     if resources.is_empty() && urls.is_empty() {
         rule.required(errors, "at least one of resourceRules and nonResourceRules has to be non-empty");
     }
@@ -113,7 +115,8 @@ fn subject(subject: &Cursor<'_>, errors: &mut Errors) {
     if !details.exists() {
         details.required(errors, format!("{field} is required when subject kind is '{kind}'"));
     } else {
-        let (name, namespace) = (details.get("name"), details.get("namespace"));
+        let name = details.get("name");
+        let namespace = details.get("namespace");
         let account = kind == "ServiceAccount";
         if name.is_empty() {
             name.required(errors, "");
@@ -215,8 +218,11 @@ pub fn priority_level(level: &Cursor<'_>, errors: &mut Errors) {
     if annotations.has(PRESERVE_ZERO_SHARES) {
         annotations.forbidden(errors, format!("annotation '{PRESERVE_ZERO_SHARES}' is forbidden"));
     }
-    let (spec, name) = (level.get("spec"), level.get("metadata").str_field("name"));
-    let (kind, limited, exempt) = (spec.get("type"), spec.get("limited"), spec.get("exempt"));
+    let spec = level.get("spec");
+    let name = level.get("metadata").str_field("name");
+    let kind = spec.get("type");
+    let limited = spec.get("limited");
+    let exempt = spec.get("exempt");
     if (name == "exempt") != (kind.str() == "Exempt") {
         kind.invalid(errors, "must be 'Exempt' if and only if `name` is 'exempt'");
     }
@@ -278,7 +284,8 @@ fn lendable(part: &Cursor<'_>, errors: &mut Errors) {
 fn limited(limited: &Cursor<'_>, errors: &mut Errors) {
     shares(limited, errors);
     let response = limited.get("limitResponse");
-    let (kind, queuing) = (response.get("type"), response.get("queuing"));
+    let kind = response.get("type");
+    let queuing = response.get("queuing");
     match kind.str() {
         "Reject" if queuing.exists() => {
             queuing.forbidden(errors, "must be nil if limited.limitResponse.type is not Limited");
@@ -299,7 +306,8 @@ fn limited(limited: &Cursor<'_>, errors: &mut Errors) {
 
 fn queuing(queuing: &Cursor<'_>, errors: &mut Errors) {
     let positive = "must be positive";
-    let (length, queues) = (queuing.get("queueLengthLimit"), queuing.get("queues"));
+    let length = queuing.get("queueLengthLimit");
+    let queues = queuing.get("queues");
     if length.int() <= 0 {
         length.invalid_as(errors, length.int(), positive);
     }
@@ -309,7 +317,8 @@ fn queuing(queuing: &Cursor<'_>, errors: &mut Errors) {
         queues.invalid(errors, format!("must not be greater than {QUEUES_MAX}"));
     }
     let hand = queuing.get("handSize");
-    let (queues, size) = (queues.int(), hand.int());
+    let queues = queues.int();
+    let size = hand.int();
     if size <= 0 {
         hand.invalid_as(errors, size, positive);
     } else if size > queues {
@@ -324,7 +333,8 @@ fn queuing(queuing: &Cursor<'_>, errors: &mut Errors) {
 
 /// Returns the hash bits that shuffle sharding needs to deal `hand` cards from `deck`.
 fn entropy_bits(deck: i64, hand: i64) -> u32 {
-    let (deck, hand) = (i32::try_from(deck).unwrap_or(i32::MAX), i32::try_from(hand).unwrap_or(i32::MAX));
+    let deck = i32::try_from(deck).unwrap_or(i32::MAX);
+    let hand = i32::try_from(hand).unwrap_or(i32::MAX);
     let bits = (f64::from(deck).log2() * f64::from(hand)).ceil();
     // At most 24 × 10^7, far below 2^32.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "between 0 and 2^32")]

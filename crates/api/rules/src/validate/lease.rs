@@ -4,7 +4,8 @@ use crate::cursor::{Cursor, Errors, NON_NEGATIVE};
 
 pub fn lease(lease: &Cursor<'_>, errors: &mut Errors) {
     let spec = lease.get("spec");
-    let (seconds, transitions) = (spec.get("leaseDurationSeconds"), spec.get("leaseTransitions"));
+    let seconds = spec.get("leaseDurationSeconds");
+    let transitions = spec.get("leaseTransitions");
     if seconds.exists() && seconds.int() <= 0 {
         seconds.invalid(errors, "must be greater than 0");
     }

@@ -13,7 +13,8 @@ use crate::meta::{NameRule, label_selector};
 
 pub fn ingress(ingress: &Cursor<'_>, errors: &mut Errors) {
     let spec = ingress.get("spec");
-    let (rules, default_backend) = (spec.get("rules"), spec.get("defaultBackend"));
+    let rules = spec.get("rules");
+    let default_backend = spec.get("defaultBackend");
     if rules.is_empty() && !default_backend.exists() {
         let reported = if rules.exists() { rules.value().clone() } else { Value::Null };
         spec.invalid_as(errors, reported, "either `defaultBackend` or `rules` must be specified");
@@ -79,7 +80,8 @@ fn rule(rule: &Cursor<'_>, errors: &mut Errors) {
 const INVALID_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
 
 fn http_path(entry: &Cursor<'_>, errors: &mut Errors) {
-    let (kind, path) = (entry.get("pathType"), entry.get("path"));
+    let kind = entry.get("pathType");
+    let path = entry.get("path");
     if !kind.exists() {
         return kind.required(errors, "pathType must be specified");
     }
@@ -107,19 +109,22 @@ fn http_path(entry: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn backend(backend: &Cursor<'_>, errors: &mut Errors) {
-    let (resource, service) = (backend.get("resource"), backend.get("service"));
+    let resource = backend.get("resource");
+    let service = backend.get("service");
     match (resource.exists(), service.exists()) {
         (true, true) => backend.invalid_as(errors, "", "cannot set both resource and service backends"),
         (false, false) => backend.invalid_as(errors, "", "resource or service backend is required"),
         (true, false) => local_reference(&resource, errors),
         (false, true) => {
-            let (name, port) = (service.get("name"), service.get("port"));
+            let name = service.get("name");
+            let port = service.get("port");
             if name.is_empty() {
                 name.required(errors, "");
             } else {
                 name.invalid_all(errors, NameRule::of_services(name.version()).check(name.str(), false));
             }
-            let (port_name_field, number) = (port.get("name"), port.get("number"));
+            let port_name_field = port.get("name");
+            let number = port.get("number");
             match (!port_name_field.is_empty(), number.int() != 0) {
                 (true, true) => backend.invalid_as(errors, "", "cannot set both port name & port number"),
                 (true, false) => port_name_field.invalid_all(errors, port_name(port_name_field.str())),
@@ -146,7 +151,8 @@ fn local_reference(reference: &Cursor<'_>, errors: &mut Errors) {
 
 pub fn ingress_status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     for item in new.get_path("status.loadBalancer.ingress").items() {
-        let (ip, host) = (item.get("ip"), item.get("hostname"));
+        let ip = item.get("ip");
+        let host = item.get("hostname");
         if !ip.is_empty() {
             ip.invalid_all(errors, ip_legacy(ip.str(), ip.version()));
         }
@@ -173,7 +179,8 @@ pub fn ingress_class(class: &Cursor<'_>, errors: &mut Errors) {
         return;
     }
     local_reference(&parameters, errors);
-    let (scope, namespace) = (parameters.get("scope"), parameters.get("namespace"));
+    let scope = parameters.get("scope");
+    let namespace = parameters.get("namespace");
     match scope.str() {
         _ if !scope.exists() => scope.required(errors, ""),
         "Namespace" if !namespace.exists() => {
@@ -238,7 +245,8 @@ pub fn network_policy_update(_: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Erro
 
 fn policy_port(port: &Cursor<'_>, errors: &mut Errors) {
     port.get("protocol").one_of_if_set(errors, &["TCP", "UDP", "SCTP"]);
-    let (number, end) = (port.get("port"), port.get("endPort"));
+    let number = port.get("port");
+    let end = port.get("endPort");
     match number.value() {
         Value::Null if end.exists() => end.invalid(errors, "may not be specified when `port` is not specified"),
         Value::Null => {}
@@ -341,7 +349,8 @@ pub fn service_cidr(object: &Cursor<'_>, errors: &mut Errors) {
 }
 
 pub fn service_cidr_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (list, old_list) = (new.get_path("spec.cidrs"), old.get_path("spec.cidrs"));
+    let list = new.get_path("spec.cidrs");
+    let old_list = old.get_path("spec.cidrs");
     let grows = old_list.len() == 1 && list.len() == 2;
     if list.len() != old_list.len() && !grows {
         let reported: Value = list.items().iter().map(|item| item.value().clone()).collect();

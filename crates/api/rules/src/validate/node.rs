@@ -57,7 +57,8 @@ fn annotations(node: &Cursor<'_>, errors: &mut Errors) {
 
 fn avoided_pods(list: &Cursor<'_>, errors: &mut Errors) {
     for signature in list.items().iter().map(|entry| entry.get("podSignature")) {
-        let (at, owner) = (signature.sibling("PodSignature"), signature.get("podController"));
+        let at = signature.sibling("PodSignature");
+        let owner = signature.get("podController");
         if !owner.exists() {
             at.required(errors, "");
         } else if !owner.bool_field("controller") {
@@ -117,17 +118,20 @@ pub(crate) fn check_taints(taints: &Cursor<'_>, errors: &mut Errors) {
 
 pub fn update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     addresses(new, errors);
-    let (cidrs, stored) = (new.get_path("spec.podCIDRs"), old.get_path("spec.podCIDRs"));
+    let cidrs = new.get_path("spec.podCIDRs");
+    let stored = old.get_path("spec.podCIDRs");
     // Unlike upstream, so that a cluster can become dual-stack without recreating its Nodes.
     let gains_family = stored.len() == 1 && cidrs.len() == 2 && cidrs.strings().first() == stored.strings().first();
     if !stored.is_empty() && !gains_family && !semantic_eq(cidrs.value(), stored.value()) {
         cidrs.forbidden(errors, "node updates may not change podCIDR except from \"\" to valid");
     }
-    let (id, stored) = (new.get_path("spec.providerID"), old.get_path("spec.providerID"));
+    let id = new.get_path("spec.providerID");
+    let stored = old.get_path("spec.providerID");
     if !stored.is_empty() && id.str() != stored.str() {
         id.forbidden(errors, "node updates may not change providerID except from \"\" to valid");
     }
-    let (id, stored) = (new.get_path("spec.externalID"), old.get_path("spec.externalID"));
+    let id = new.get_path("spec.externalID");
+    let stored = old.get_path("spec.externalID");
     if id.str() != stored.str() {
         id.forbidden(errors, "may not be updated");
     }

@@ -86,7 +86,8 @@ fn scopes(spec: &Cursor<'_>, errors: &mut Errors) {
     if list.is_empty() {
         return;
     }
-    let (mut seen, incompatible_scopes) = (BTreeSet::new(), incompatible_scopes(spec));
+    let mut seen = BTreeSet::new();
+    let incompatible_scopes = incompatible_scopes(spec);
     for scope in list.strings() {
         if incompatible_scopes.contains(&scope) {
             list.invalid(errors, "unsupported scope applied to resource");
@@ -119,10 +120,13 @@ fn selector(spec: &Cursor<'_>, errors: &mut Errors) {
         return;
     }
     let list = selector.get("matchExpressions");
-    let (mut seen, incompatible_scopes) = (BTreeSet::new(), incompatible_scopes(spec));
+    let mut seen = BTreeSet::new();
+    let incompatible_scopes = incompatible_scopes(spec);
     let mut error_count = 0;
     for term in list.items() {
-        let (scope, operator, values) = (term.get("scopeName"), term.str_field("operator"), term.get("values"));
+        let scope = term.get("scopeName");
+        let operator = term.str_field("operator");
+        let values = term.get("values");
         // Upstream reports the path of the list, not of the element.
         let scope_name = list.with_value(term.value()).get("scopeName");
         if !SCOPES.contains(&scope.str()) {
@@ -248,7 +252,10 @@ fn relations_of(limit: &Cursor<'_>, name: &str, get: &impl Fn(&str) -> Option<Qu
         let path = limit.get(list).path().key(name);
         errors.push(FieldError::invalid(&path, reported.to_string(), message));
     };
-    let (min, max, default, request) = (get("min"), get("max"), get("default"), get("defaultRequest"));
+    let min = get("min");
+    let max = get("max");
+    let default = get("default");
+    let request = get("defaultRequest");
     let exceeds = |a: Option<Quantity>, b: Option<Quantity>| a.zip(b).filter(|(a, b)| a > b);
     if let Some((min, max)) = exceeds(min, max) {
         invalid("min", min, format!("min value {min} is greater than max value {max}"));

@@ -74,7 +74,8 @@ fn role_ref(binding: &Cursor<'_>, kinds: &[&str], errors: &mut Errors) {
 }
 
 fn subject(subject: &Cursor<'_>, namespaced: bool, errors: &mut Errors) {
-    let (name, group) = (subject.get("name"), subject.get("apiGroup"));
+    let name = subject.get("name");
+    let group = subject.get("apiGroup");
     if name.is_empty() {
         name.required(errors, "");
     }

@@ -132,7 +132,8 @@ fn claim_spec(spec: &Cursor<'_>, errors: &mut Errors) {
     unique(&requests, |request| request.str_field("name").to_owned(), errors);
     for constraint in items(&devices.get("constraints"), CONSTRAINTS_MAX, errors) {
         request_refs(&constraint.get("requests"), &known, errors);
-        let (matching, distinct) = (constraint.get("matchAttribute"), constraint.get("distinctAttribute"));
+        let matching = constraint.get("matchAttribute");
+        let distinct = constraint.get("distinctAttribute");
         if matching.exists() {
             fully_qualified_name(&matching, errors);
         } else if distinct.exists() {
@@ -153,7 +154,8 @@ fn claim_spec(spec: &Cursor<'_>, errors: &mut Errors) {
 
 fn request(request: &Cursor<'_>, errors: &mut Errors) {
     label(&request.get("name"), errors);
-    let (exactly, subrequests) = (request.get("exactly"), request.get("firstAvailable"));
+    let exactly = request.get("exactly");
+    let subrequests = request.get("firstAvailable");
     let exactly_one = "exactly one of `exactly` or `firstAvailable` is required";
     match (exactly.exists(), !subrequests.is_empty()) {
         (false, false) => request.required(errors, exactly_one),
@@ -178,7 +180,8 @@ fn request_details(request: &Cursor<'_>, errors: &mut Errors) {
         class.invalid_all(errors, names::is_dns1123_subdomain(class.str()));
     }
     selectors(&request.get("selectors"), errors);
-    let (mode, count) = (request.get("allocationMode"), request.get("count"));
+    let mode = request.get("allocationMode");
+    let count = request.get("count");
     match mode.str() {
         "All" if count.int() != 0 => {
             count.invalid(errors, "must not be specified when allocationMode is 'All'");
@@ -192,7 +195,10 @@ fn request_details(request: &Cursor<'_>, errors: &mut Errors) {
 
 fn toleration(toleration: &Cursor<'_>, errors: &mut Errors) {
     let get = |field| toleration.get(field);
-    let (key, operator, value, effect) = (get("key"), get("operator"), get("value"), get("effect"));
+    let key = get("key");
+    let operator = get("operator");
+    let value = get("value");
+    let effect = get("effect");
     if !key.is_empty() {
         label_name(&key, key.str(), errors);
     }
@@ -301,7 +307,8 @@ fn qualified_name(at: &Cursor<'_>, name: &str, errors: &mut Errors) {
 }
 
 pub fn claim_status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (status, old_status) = (new.get("status"), old.get("status"));
+    let status = new.get("status");
+    let old_status = old.get("status");
     let known = requests_of(&new.get_path("spec.devices"));
     let reserved = status.get("reservedFor");
     let consumers = items(&reserved, RESERVED_MAX, errors);
@@ -400,7 +407,8 @@ fn share_id(id: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn binding_conditions(device: &Cursor<'_>, errors: &mut Errors) {
-    let (conditions, failure_conditions) = (device.get("bindingConditions"), device.get("bindingFailureConditions"));
+    let conditions = device.get("bindingConditions");
+    let failure_conditions = device.get("bindingFailureConditions");
     for list in [&conditions, &failure_conditions] {
         items(list, BINDING_CONDITIONS_MAX, errors).iter().for_each(|name| label_name(name, name.str(), errors));
     }
@@ -431,7 +439,8 @@ pub fn device_class(class: &Cursor<'_>, errors: &mut Errors) {
 /// Validates the node selection of a slice or device, and returns the quoted names of the fields that are set.
 fn node_selection(at: &Cursor<'_>, of_slice: bool, empty: &str, errors: &mut Errors) -> Vec<&'static str> {
     let mut found = Vec::new();
-    let (name, selector) = (at.get("nodeName"), at.get("nodeSelector"));
+    let name = at.get("nodeName");
+    let selector = at.get("nodeSelector");
     if name.exists() && name.is_empty() {
         name.invalid(errors, empty);
     } else if name.exists() {
@@ -490,7 +499,8 @@ fn slice_spec(spec: &Cursor<'_>, old: Option<&Cursor<'_>>, errors: &mut Errors) 
     let found = node_selection(spec, true, "must be either unset or set to a non-empty string", errors);
     let exactly_one = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
     exactly_one_selection(spec, &found, exactly_one, &format!("{exactly_one}, but multiple fields are set"), errors);
-    let (devices, counters) = (spec.get("devices"), spec.get("sharedCounters"));
+    let devices = spec.get("devices");
+    let counters = spec.get("sharedCounters");
     if devices.exists() && counters.exists() {
         spec.invalid_as(errors, "", "only one of `sharedCounters` or `devices` is allowed");
     }
@@ -536,7 +546,8 @@ fn counter_map(counters: &Cursor<'_>, errors: &mut Errors) {
 
 fn device(device: &Cursor<'_>, old: Option<&Cursor<'_>>, per_device: bool, errors: &mut Errors) {
     label(&device.get("name"), errors);
-    let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
+    let attributes = device.get("attributes");
+    let capacity = device.get("capacity");
     let count = attributes.len() + capacity.len();
     if count > ATTRIBUTES_MAX {
         let detail = format!("the total number of attributes and capacities must not exceed {ATTRIBUTES_MAX}");
@@ -590,7 +601,8 @@ fn device(device: &Cursor<'_>, old: Option<&Cursor<'_>>, per_device: bool, error
         if !is_native(name) {
             mapping.invalid_as(errors, name, "must be a node allocatable resource name");
         }
-        let (multiplier, key) = (mapping.get("allocationMultiplier"), mapping.get("capacityKey"));
+        let multiplier = mapping.get("allocationMultiplier");
+        let key = mapping.get("capacityKey");
         if !multiplier.exists() && !key.exists() {
             mapping.invalid_as(errors, "", "at least one of allocationMultiplier or capacityKey must be set");
         }
@@ -606,7 +618,9 @@ fn device(device: &Cursor<'_>, old: Option<&Cursor<'_>>, per_device: bool, error
 }
 
 fn request_policy(policy: &Cursor<'_>, capacity: &Cursor<'_>, errors: &mut Errors) {
-    let (values, range, default) = (policy.get("validValues"), policy.get("validRange"), policy.get("default"));
+    let values = policy.get("validValues");
+    let range = policy.get("validRange");
+    let default = policy.get("default");
     if !values.is_empty() && range.exists() {
         let detail =
             r#"exactly one policy can be specified, cannot specify "validValues" and "validRange" at the same time"#;

@@ -11,7 +11,8 @@ const USER_VALUE_MAX: i64 = 1_000_000_000;
 const SYSTEM: [(&str, i64); 2] = [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 
 pub fn priority_class(class: &Cursor<'_>, errors: &mut Errors) {
-    let (name, value) = (class.get_path("metadata.name"), class.get("value"));
+    let name = class.get_path("metadata.name");
+    let value = class.get("value");
     if name.str().starts_with("system-") {
         if let Some(message) = system_class_error(name.str(), value.int(), class.bool_field("globalDefault")) {
             let reserved = "priority class names with 'system-' prefix are reserved for system use only. error";

@@ -21,7 +21,8 @@ fn is_headless(service: &Cursor<'_>) -> bool {
 pub fn service(service: &Cursor<'_>, errors: &mut Errors) {
     topology_annotations(service, errors);
     let spec = service.get("spec");
-    let (ports, headless) = (spec.get("ports"), is_headless(service));
+    let ports = spec.get("ports");
+    let headless = is_headless(service);
     if ports.is_empty() && !headless && service_type(service) != "ExternalName" {
         ports.required(errors, "");
     }
@@ -46,10 +47,8 @@ pub fn service(service: &Cursor<'_>, errors: &mut Errors) {
 
 fn topology_annotations(service: &Cursor<'_>, errors: &mut Errors) {
     let annotations = service.get_path("metadata.annotations");
-    let (mode, hints) = (
-        annotations.key("service.kubernetes.io/topology-mode"),
-        annotations.key("service.kubernetes.io/topology-aware-hints"),
-    );
+    let mode = annotations.key("service.kubernetes.io/topology-mode");
+    let hints = annotations.key("service.kubernetes.io/topology-aware-hints");
     if mode.exists() && hints.exists() && mode.str() != hints.str() {
         let message = "must match annotations[service.kubernetes.io/topology-aware-hints] when both are specified";
         mode.invalid(errors, message);
@@ -110,7 +109,8 @@ fn check_ports(ports: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn unique_ports(ports: &Cursor<'_>, kind: &str, errors: &mut Errors) {
-    let (mut node_ports, mut numbers) = (BTreeSet::new(), BTreeSet::new());
+    let mut node_ports = BTreeSet::new();
+    let mut numbers = BTreeSet::new();
     let items = ports.items();
     let with_node_port = || items.iter().filter(|port| port.int_field("nodePort") != 0);
     if kind == "ClusterIP" {
@@ -124,7 +124,8 @@ fn unique_ports(ports: &Cursor<'_>, kind: &str, errors: &mut Errors) {
         }
     }
     for port in &items {
-        let (protocol, number) = (port.str_field("protocol"), port.int_field("port"));
+        let protocol = port.str_field("protocol");
+        let number = port.int_field("port");
         if !numbers.insert((protocol, number)) {
             port.duplicate_as(errors, json!({"protocol": protocol, "port": number}));
         }
@@ -162,7 +163,8 @@ fn cluster_ips(service: &Cursor<'_>, errors: &mut Errors) {
         return;
     }
     let spec = service.get("spec");
-    let (cluster_ip, ips) = (spec.str_field("clusterIP"), spec.get("clusterIPs"));
+    let cluster_ip = spec.str_field("clusterIP");
+    let ips = spec.get("clusterIPs");
     match (cluster_ip.is_empty(), ips.strings().first()) {
         (false, None) => ips.required(errors, ""),
         (false, Some(first)) if *first != cluster_ip => ips.invalid(errors, "first value must match `clusterIP`"),
@@ -289,7 +291,8 @@ fn traffic(service: &Cursor<'_>, errors: &mut Errors) {
 /// Validates an update. Errors about immutable fields come first.
 pub fn update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     if service_type(new) != "ExternalName" && service_type(old) != "ExternalName" {
-        let (headless, was_headless) = (is_headless(new), is_headless(old));
+        let headless = is_headless(new);
+        let was_headless = is_headless(old);
         if !(headless && was_headless) {
             primary_immutable(new, old, "clusterIPs", "clusterIP", errors);
         }
@@ -297,11 +300,13 @@ pub fn update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
             primary_immutable(new, old, "ipFamilies", "ipFamily", errors);
         }
     }
-    let (class, old_class) = (new.get_path("spec.loadBalancerClass"), old.get_path("spec.loadBalancerClass"));
+    let class = new.get_path("spec.loadBalancerClass");
+    let old_class = old.get_path("spec.loadBalancerClass");
     if service_type(new) == "LoadBalancer" && service_type(old) == "LoadBalancer" && !class.is_same(&old_class) {
         class.invalid_as(errors, class.value().clone(), "may not change once set");
     }
-    let (port, old_port) = (new.get_path("spec.healthCheckNodePort"), old.get_path("spec.healthCheckNodePort"));
+    let port = new.get_path("spec.healthCheckNodePort");
+    let old_port = old.get_path("spec.healthCheckNodePort");
     if needs_health_check(new) && needs_health_check(old) && port.int() != old_port.int() {
         port.forbidden(errors, IMMUTABLE);
     }
@@ -320,8 +325,10 @@ fn existing_addresses<'v>(new: &Cursor<'v>, old: &Cursor<'v>) -> Vec<&'v str> {
 /// The primary value is immutable; the secondary one may be added or removed.
 fn primary_immutable(new: &Cursor<'_>, old: &Cursor<'_>, field: &'static str, singular: &str, errors: &mut Errors) {
     let spec = new.get("spec");
-    let (new_list, old_list) = (spec.get(field), old.get("spec").get(field));
-    let (values, old_values) = (new_list.strings(), old_list.strings());
+    let new_list = spec.get(field);
+    let old_list = old.get("spec").get(field);
+    let values = new_list.strings();
+    let old_values = old_list.strings();
     let first = new_list.index(0);
     let reported = || new_list.value().clone();
     if old_values.len() == values.len() {
@@ -360,7 +367,9 @@ pub fn status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
         return ingress.forbidden(errors, "may only be used when `spec.type` is 'LoadBalancer'");
     }
     for item in ingress.items() {
-        let (ip, mode, host) = (item.get("ip"), item.get("ipMode"), item.get("hostname"));
+        let ip = item.get("ip");
+        let mode = item.get("ipMode");
+        let host = item.get("hostname");
         if !ip.is_empty() {
             ip.invalid_all(errors, ip_legacy(ip.str(), ip.version()));
         }

@@ -81,7 +81,8 @@ pub fn storage_class(class: &Cursor<'_>, errors: &mut Errors) {
 fn topology_term(term: &Cursor<'_>, errors: &mut Errors) {
     let mut keys = BTreeSet::new();
     for expression in term.get("matchLabelExpressions").items() {
-        let (key, values) = (expression.get("key"), expression.get("values"));
+        let key = expression.get("key");
+        let values = expression.get("values");
         if values.is_empty() {
             values.required(errors, "");
         }
@@ -109,7 +110,8 @@ pub fn volume_attachment(attachment: &Cursor<'_>, errors: &mut Errors) {
     let spec = attachment.get("spec");
     driver_name(&spec.get("attacher"), errors);
     let source = spec.get("source");
-    let (inline, name) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
+    let inline = source.get("inlineVolumeSpec");
+    let name = source.get("persistentVolumeName");
     match (inline.exists(), name.exists()) {
         (false, false) => source.required(errors, EXACTLY_ONE),
         (true, true) => source.forbidden(errors, EXACTLY_ONE),
@@ -183,7 +185,8 @@ pub fn csi_driver(driver: &Cursor<'_>, errors: &mut Errors) {
 fn token_requests(requests: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for request in requests.items() {
-        let (audience, seconds) = (request.get("audience"), request.get("expirationSeconds"));
+        let audience = request.get("audience");
+        let seconds = request.get("expirationSeconds");
         if !seen.insert(audience.str()) {
             audience.duplicate(errors);
             continue;
@@ -198,7 +201,8 @@ fn token_requests(requests: &Cursor<'_>, errors: &mut Errors) {
 }
 
 pub fn csi_driver_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let spec = new.get("spec");
+    let old_spec = old.get("spec");
     let attach = spec.get("attachedRequired").with_value(spec.get("attachRequired").value());
     attach.immutable(errors, &old_spec.get("attachRequired"));
     spec.get("volumeLifecycleModes").immutable(errors, &old_spec.get("volumeLifecycleModes"));
@@ -235,12 +239,14 @@ pub fn csi_node(node: &Cursor<'_>, errors: &mut Errors) {
 
 /// Only `allocatable` may change in an existing driver entry.
 pub fn csi_node_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (drivers, old_drivers) = (new.get_path("spec.drivers"), old.get_path("spec.drivers").items());
+    let drivers = new.get_path("spec.drivers");
+    let old_drivers = old.get_path("spec.drivers").items();
     let old_drivers: BTreeMap<&str, &Cursor<'_>> =
         old_drivers.iter().map(|driver| (driver.str_field("name"), driver)).collect();
     for driver in drivers.items() {
         let Some(old_driver) = old_drivers.get(driver.str_field("name")) else { continue };
-        let (mut new_value, mut old_value) = (driver.value().clone(), old_driver.value().clone());
+        let mut new_value = driver.value().clone();
+        let mut old_value = old_driver.value().clone();
         if new.has_gate(Gate::MutableCSINodeAllocatableCount) {
             remove_field(&mut new_value, "allocatable");
             remove_field(&mut old_value, "allocatable");

@@ -138,7 +138,8 @@ pub(crate) fn inline_volume(spec: &Cursor<'_>, errors: &mut Errors) {
         get("csi").required(errors, format!("has to be specified {CONTEXT}"));
     }
     access_modes(spec, "", errors);
-    let (policy, mode) = (get("persistentVolumeReclaimPolicy"), get("volumeMode"));
+    let policy = get("persistentVolumeReclaimPolicy");
+    let mode = get("volumeMode");
     if !matches!(policy.str(), "" | "Retain") {
         policy.forbidden(errors, format!("may only be Retain {CONTEXT}"));
     }
@@ -343,7 +344,9 @@ fn is_reserved(option: &str) -> bool {
 }
 
 fn fibre_channel(source: &Cursor<'_>, errors: &mut Errors) {
-    let (names, ids, lun) = (source.get("targetWWNs"), source.get("wwids"), source.get("lun"));
+    let names = source.get("targetWWNs");
+    let ids = source.get("wwids");
+    let lun = source.get("lun");
     if names.is_empty() && ids.is_empty() {
         names.required(errors, "must specify either targetWWNs or wwids, but not both");
     }
@@ -367,7 +370,8 @@ fn partition(kind: &str, source: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn flocker(source: &Cursor<'_>, errors: &mut Errors) {
-    let (name, uuid) = (source.get("datasetName"), source.get("datasetUUID"));
+    let name = source.get("datasetName");
+    let uuid = source.get("datasetUUID");
     if name.is_empty() && uuid.is_empty() {
         source.required(errors, "one of datasetName and datasetUUID is required");
     }
@@ -423,7 +427,8 @@ fn initiator(name: &Cursor<'_>, errors: &mut Errors) {
 
 fn azure_disk(source: &Cursor<'_>, errors: &mut Errors) {
     source.get("cachingMode").one_of_if_set(errors, &["None", "ReadOnly", "ReadWrite"]);
-    let (kind, uri) = (source.get("kind"), source.get("diskURI"));
+    let kind = source.get("kind");
+    let uri = source.get("diskURI");
     if !kind.exists() {
         return;
     }
@@ -440,13 +445,15 @@ fn azure_disk(source: &Cursor<'_>, errors: &mut Errors) {
 }
 
 pub fn persistent_volume_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let spec = new.get("spec");
+    let old_spec = old.get("spec");
     let part = |spec: &Cursor<'_>| {
         let mut only = Value::Object(coracle_json::Map::new());
         SOURCES.iter().for_each(|kind| copy_field(&mut only, spec.value(), kind));
         only
     };
-    let (mut new_source, old_source) = (part(&spec), part(&old_spec));
+    let mut new_source = part(&spec);
+    let old_source = part(&old_spec);
     let secret = "controllerExpandSecretRef";
     if old_spec.has("csi")
         && !old_spec.get("csi").has(secret)
@@ -465,7 +472,8 @@ pub fn persistent_volume_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut
         errors.push(FieldError::forbidden(&path, message));
     }
     root_immutable(&spec, &old_spec, "volumeMode", errors);
-    let (affinity, old_affinity) = (spec.get("nodeAffinity"), old_spec.get("nodeAffinity"));
+    let affinity = spec.get("nodeAffinity");
+    let old_affinity = old_spec.get("nodeAffinity");
     if !is_moving && old_affinity.exists() && !is_same_affinity(&affinity, &old_affinity) {
         let reported = to_internal("core.v1.VolumeNodeAffinity", affinity.value());
         let message = format!("{IMMUTABLE}, except for updating from beta label to GA");
@@ -488,19 +496,21 @@ const RENAMED_LABELS: [(&str, &str); 5] = [
 
 /// Returns true if the affinities are equal, allowing beta labels to change to their GA names.
 fn is_same_affinity(new: &Cursor<'_>, old: &Cursor<'_>) -> bool {
-    let (new, old) =
-        (new.get_path("required.nodeSelectorTerms").items(), old.get_path("required.nodeSelectorTerms").items());
+    let new = new.get_path("required.nodeSelectorTerms").items();
+    let old = old.get_path("required.nodeSelectorTerms").items();
     new.len() == old.len()
         && new.iter().zip(&old).all(|(new, old)| {
             ["matchExpressions", "matchFields"].into_iter().all(|list| {
-                let (new, old) = (new.get(list).items(), old.get(list).items());
+                let new = new.get(list).items();
+                let old = old.get(list).items();
                 new.len() == old.len() && new.iter().zip(&old).all(|(new, old)| is_same_requirement(new, old))
             })
         })
 }
 
 fn is_same_requirement(new: &Cursor<'_>, old: &Cursor<'_>) -> bool {
-    let (new_key, old_key) = (new.str_field("key"), old.str_field("key"));
+    let new_key = new.str_field("key");
+    let old_key = old.str_field("key");
     (new_key == old_key || RENAMED_LABELS.contains(&(old_key, new_key)))
         && new.str_field("operator") == old.str_field("operator")
         && new.get("values").strings() == old.get("values").strings()
@@ -542,7 +552,8 @@ pub(crate) fn claim_spec(spec: &Cursor<'_>, errors: &mut Errors) {
     }
     class_name(&spec.get("storageClassName"), errors);
     spec.get("volumeMode").one_of_if_set(errors, &["Block", "Filesystem"]);
-    let (source, reference) = (spec.get("dataSource"), spec.get("dataSourceRef"));
+    let source = spec.get("dataSource");
+    let reference = spec.get("dataSourceRef");
     for item in [&source, &reference].into_iter().filter(|item| item.exists()) {
         data_source(item, errors);
     }
@@ -576,7 +587,8 @@ fn claim_access_modes(spec: &Cursor<'_>, errors: &mut Errors) {
 
 fn data_source(source: &Cursor<'_>, errors: &mut Errors) {
     required(source, &["name", "kind"], errors);
-    let (group, kind) = (source.get("apiGroup"), source.str_field("kind"));
+    let group = source.get("apiGroup");
+    let kind = source.str_field("kind");
     if group.is_empty() {
         if kind != "PersistentVolumeClaim" {
             source.invalid_as(errors, kind, "must be 'PersistentVolumeClaim' when referencing the default apiGroup");
@@ -589,8 +601,10 @@ fn data_source(source: &Cursor<'_>, errors: &mut Errors) {
 const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
 pub fn claim_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
-    let (mut new_copy, mut old_copy) = (spec.value().clone(), old_spec.value().clone());
+    let spec = new.get("spec");
+    let old_spec = old.get("spec");
+    let mut new_copy = spec.value().clone();
+    let mut old_copy = old_spec.value().clone();
     if old_spec.str_field("volumeName").is_empty() {
         copy_field(&mut old_copy, &new_copy.clone(), "volumeName");
     }
@@ -613,8 +627,8 @@ pub fn claim_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
         spec.forbidden(errors, format!("{message}\n{}", diff(&internal_form(&old_copy), &internal_form(&new_copy))));
     }
     let size = |at: Cursor<'_>| quantity(at.value());
-    let (requested, old_size) =
-        (size(spec.get_path("resources.requests.storage")), size(old_spec.get_path("resources.requests.storage")));
+    let requested = size(spec.get_path("resources.requests.storage"));
+    let old_size = size(old_spec.get_path("resources.requests.storage"));
     if let Some((requested, _)) = requested.zip(old_size).filter(|(requested, old_size)| requested < old_size) {
         let capacity = size(old.get_path("status.capacity.storage"));
         if capacity.is_none_or(|capacity| requested <= capacity) && capacity.is_some() {
@@ -622,7 +636,8 @@ pub fn claim_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
         }
     }
     root_immutable(&spec, &old_spec, "volumeMode", errors);
-    let (class, current) = (spec.get("volumeAttributesClassName"), old.get("status"));
+    let class = spec.get("volumeAttributesClassName");
+    let current = old.get("status");
     if current.has("currentVolumeAttributesClassName")
         && !semantic_eq(class.value(), old_spec.get("volumeAttributesClassName").value())
     {
@@ -638,19 +653,23 @@ pub fn claim_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
 /// Compares PVC specs. Only `resources` is compared as quantities, so that names which look like numbers are not.
 fn is_same_claim(a: &Value, b: &Value) -> bool {
     let split = |spec: &Value| {
-        let (mut rest, resources) = (spec.clone(), spec.get("resources").cloned().unwrap_or_default());
+        let mut rest = spec.clone();
+        let resources = spec.get("resources").cloned().unwrap_or_default();
         crate::edit::remove_field(&mut rest, "resources");
         (rest, resources)
     };
-    let ((a, amounts_a), (b, amounts_b)) = (split(a), split(b));
+    let (a, amounts_a) = split(a);
+    let (b, amounts_b) = split(b);
     typed_eq("core.v1.PersistentVolumeClaimSpec", &a, &b) && semantic_eq_quantities(&amounts_a, &amounts_b)
 }
 
 /// The storage class may be set once, or moved from the beta annotation to the field.
 fn class_upgrade(new: &Cursor<'_>, old: &Cursor<'_>, new_spec: &mut Value, errors: &mut Errors) {
     let annotation = |claim: &Cursor<'_>| claim.get_path("metadata.annotations").value().get(BETA_CLASS).cloned();
-    let (old_annotation, new_annotation) = (annotation(old), annotation(new));
-    let (old_class, new_class) = (old.get_path("spec.storageClassName"), new.get_path("spec.storageClassName"));
+    let old_annotation = annotation(old);
+    let new_annotation = annotation(new);
+    let old_class = old.get_path("spec.storageClassName");
+    let new_class = new.get_path("spec.storageClassName");
     let newly_set = !old_class.exists() && new_class.exists();
     let agrees = old_annotation.as_ref().is_none_or(|old_annotation| old_annotation == new_class.value());
     if newly_set && agrees {
@@ -693,7 +712,8 @@ pub fn claim_status(new: &Cursor<'_>, _: &Cursor<'_>, errors: &mut Errors) {
     }
     let status = new.get("status");
     for list in ["capacity", "allocatedResources"] {
-        let (amounts, is_allocated) = (status.get(list), list == "allocatedResources");
+        let amounts = status.get(list);
+        let is_allocated = list == "allocatedResources";
         for (name, amount) in amounts.sorted_entries() {
             if is_allocated && !resizable_resource(&amounts, name, errors) {
                 continue;

@@ -142,12 +142,14 @@ pub fn service(service: &Value, _: Option<&Value>) -> Vec<String> {
     if service.get("metadata").get("annotations").has("service.kubernetes.io/topology-aware-hints") {
         warnings.push_capped("annotation service.kubernetes.io/topology-aware-hints is deprecated, please use service.kubernetes.io/topology-mode instead".to_owned());
     }
-    let (kind, cluster_ip) = (spec.str_field("type"), spec.str_field("clusterIP"));
+    let kind = spec.str_field("type");
+    let cluster_ip = spec.str_field("clusterIP");
     if kind != "ExternalName" && !matches!(cluster_ip, "" | "None") {
         spec.get("clusterIPs").items().iter().for_each(|item| ip(item, &mut warnings));
     }
     let headless = kind == "ClusterIP" && cluster_ip == "None";
-    let (externals, balancer) = (spec.get("externalIPs"), spec.get("loadBalancerIP"));
+    let externals = spec.get("externalIPs");
+    let balancer = spec.get("loadBalancerIP");
     let mut warn_if = |condition: bool, message: &str| {
         if condition {
             warnings.push_capped(message.to_owned());
@@ -216,11 +218,13 @@ pub fn resource_quota(quota: &Value, old: Option<&Value>) -> Vec<String> {
     let hard = Cursor::root(quota).get_path("spec.hard");
     let amount = |name: &str| crate::equality::quantity(hard.value().get(name)?);
     let check = |resource: &&str| {
-        let (requests, limits) = (format!("requests.{resource}"), format!("limits.{resource}"));
+        let requests = format!("requests.{resource}");
+        let limits = format!("limits.{resource}");
         let bare = (*resource).to_owned();
         let has_bare = matches!(*resource, "cpu" | "memory") && amount(&requests).is_none();
         let requests = if has_bare { bare } else { requests };
-        let (request, limit) = (amount(&requests)?, amount(&limits)?);
+        let request = amount(&requests)?;
+        let limit = amount(&limits)?;
         let message = format!("ResourceQuota {requests} ({request}) should be less than {limits} ({limit})");
         (request > limit).then_some(message)
     };
@@ -260,7 +264,8 @@ const CLASS_MESSAGE: &str = r#"deprecated since v1.8; use "storageClassName" att
 pub fn persistent_volume(volume: &Value, _: Option<&Value>) -> Vec<String> {
     let mut warnings = Vec::new();
     let volume = Cursor::root(volume);
-    let (annotations, spec) = (volume.get_path("metadata.annotations"), volume.get("spec"));
+    let annotations = volume.get_path("metadata.annotations");
+    let spec = volume.get("spec");
     let mount_message = r#"deprecated since v1.31; use "mountOptions" attribute instead"#;
     for (key, message) in
         [(CLASS_ANNOTATION, CLASS_MESSAGE), ("volume.beta.kubernetes.io/mount-options", mount_message)]

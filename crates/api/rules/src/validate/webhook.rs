@@ -9,7 +9,8 @@ use crate::formats;
 
 /// Validates a client config, which has either `url` or `service`.
 pub fn client(config: &Cursor<'_>, errors: &mut Errors) {
-    let (url, service) = (config.get("url"), config.get("service"));
+    let url = config.get("url");
+    let service = config.get("service");
     if url.exists() == service.exists() {
         config.required(errors, "exactly one of url or service is required");
     } else if url.exists() {
@@ -58,7 +59,8 @@ fn url(url: &Cursor<'_>, errors: &mut Errors) {
 
 /// Upstream swaps the name and namespace arguments, so a missing one is reported under the other's path.
 fn service(service: &Cursor<'_>, errors: &mut Errors) {
-    let (name, namespace) = (service.get("name"), service.get("namespace"));
+    let name = service.get("name");
+    let namespace = service.get("namespace");
     if namespace.is_empty() {
         name.required(errors, "");
     }

@@ -37,7 +37,8 @@ pub fn pod_template(object: &Cursor<'_>, errors: &mut Errors) {
 pub fn replication_controller(object: &Cursor<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     spec.get("minReadySeconds").non_negative(errors);
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let selector = spec.get("selector");
+    let template = spec.get("template");
     if selector.is_empty() {
         selector.required(errors, "");
     }
@@ -130,7 +131,8 @@ fn deployment_strategy(strategy: &Cursor<'_>, errors: &mut Errors) {
         "Recreate" => {}
         "RollingUpdate" if !rolling.exists() => rolling.required(errors, "this should be defaulted and never be nil"),
         "RollingUpdate" => {
-            let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+            let unavailable = rolling.get("maxUnavailable");
+            let surge = rolling.get("maxSurge");
             int_or_percent(&unavailable, errors);
             int_or_percent(&surge, errors);
             if amount(&unavailable) == 0 && amount(&surge) == 0 {
@@ -169,7 +171,8 @@ pub(crate) fn at_most_100_percent(at: &Cursor<'_>, errors: &mut Errors) {
 
 pub fn daemon_set(object: &Cursor<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
-    let (selector_field, template) = (spec.get("selector"), spec.get("template"));
+    let selector_field = spec.get("selector");
+    let template = spec.get("template");
     let error_count = errors.len();
     label_selector(&selector_field, errors);
     if errors.len() == error_count
@@ -199,7 +202,8 @@ fn daemon_strategy(strategy: &Cursor<'_>, errors: &mut Errors) {
         "OnDelete" => {}
         "RollingUpdate" if !rolling.exists() => rolling.required(errors, ""),
         "RollingUpdate" => {
-            let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+            let unavailable = rolling.get("maxUnavailable");
+            let surge = rolling.get("maxSurge");
             [&unavailable, &surge].iter().for_each(|at| int_or_percent(at, errors));
             [&unavailable, &surge].iter().for_each(|at| at_most_100_percent(at, errors));
             match (amount(&unavailable) != 0, amount(&surge) != 0) {
@@ -358,7 +362,8 @@ fn at_most(status: &Cursor<'_>, fields: &[&'static str], ready: &str, errors: &m
 }
 
 fn collisions(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (new_count, old_count) = (new.get_path("status.collisionCount"), old.get_path("status.collisionCount"));
+    let new_count = new.get_path("status.collisionCount");
+    let old_count = old.get_path("status.collisionCount");
     if new_count.opt_int() < old_count.opt_int() {
         new_count.invalid_as(errors, new_count.int(), "cannot be decremented");
     }

@@ -177,7 +177,8 @@ fn an_empty_pointer_or_entry_is_a_change() {
 fn an_image_volume_of_a_template_needs_its_reference_from_1_37() {
     let volumes = json!({"volumes": [{"name": "a", "image": {}}]});
     let deployment = object("Deployment", &json!({"spec": {"template": {"spec": volumes}}}));
-    let (before, newest) = (KubeVersion::DEFAULT, KubeVersion::NEWEST);
+    let before = KubeVersion::DEFAULT;
+    let newest = KubeVersion::NEWEST;
     let errors_in = |version| rules(&deployment, version).validate_create(&created(&deployment, version)).len();
     assert_eq!((errors_in(before), errors_in(newest)), (0, 1));
 

@@ -101,7 +101,8 @@ fn table_rows_match_golden_file() {
     let now: jiff::Timestamp = "2026-01-01T00:10:00Z".parse().expect("a time");
     let mut text = String::new();
     for object in valid_objects() {
-        let (gvk, mut object) = (gvk(&object), created(object));
+        let gvk = gvk(&object);
+        let mut object = created(object);
         object["metadata"]["creationTimestamp"] = "2026-01-01T00:00:00Z".into();
         let columns = table::columns(&gvk);
         let cells = table::row(&gvk, &object, now);
@@ -148,7 +149,8 @@ fn errors_match_golden_file() {
         let (kind, changes) = case.split_once(' ').unwrap_or((case, ""));
         let object = valid.iter().find(|object| object["kind"] == kind).unwrap_or_else(|| panic!("no {kind}"));
         let strategy = strategy_for(object);
-        let (mut new, mut old) = (object.clone(), None);
+        let mut new = object.clone();
+        let mut old = None;
         for change in changes.split("; ") {
             let (path, value) = change.split_once('=').unwrap_or_else(|| panic!("{case}"));
             let value = coracle_json::from_str(value).unwrap_or_else(|error| panic!("{case}: {error}"));
@@ -217,7 +219,9 @@ fn malformed_objects_do_not_panic() {
         [Value::Null, "é".into(), (-1).into(), i64::MAX.into(), json!([null]), json!(["é"]), json!({"é": "é"})];
     let now: jiff::Timestamp = "2026-01-01T00:10:00Z".parse().expect("a time");
     for object in valid_objects() {
-        let (gvk, strategy, old) = (gvk(&object), strategy_for(&object), created(object));
+        let gvk = gvk(&object);
+        let strategy = strategy_for(&object);
+        let old = created(object);
         let mut found = Vec::new();
         collect_pointers(&old, "", &mut found);
         for (index, pointer) in found.iter().enumerate().filter(|(_, pointer)| !pointer.is_empty()) {

@@ -75,7 +75,8 @@ fn validates_hpa_object_metrics_and_status() {
             spec.metrics[0].object.describedObject.apiVersion: Invalid value: "a/b/c": unexpected GroupVersion string: a/b/c
         "#]],
     );
-    let (valid, invalid) = (created(with_object_metric("v1")), created(with_object_metric("a/b/c")));
+    let valid = created(with_object_metric("v1"));
+    let invalid = created(with_object_metric("a/b/c"));
     assert_eq!(
         render(&strategy_for(&invalid).validate_update(&annotated(&invalid), &invalid)),
         "",
@@ -149,7 +150,8 @@ fn pv_affinity_may_change_from_beta_to_ga_labels() {
             "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/a"},
             "nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}}))
     };
-    let (beta, stable) = ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone");
+    let beta = "failure-domain.beta.kubernetes.io/zone";
+    let stable = "topology.kubernetes.io/zone";
     let update = |new: Value, old: Value| strategy_for(&new).validate_update(&new, &old).len();
     assert_eq!(update(volume(stable, "a"), volume(beta, "a")), 0);
     assert_eq!(update(volume(stable, "b"), volume(beta, "a")), 1);
@@ -235,7 +237,8 @@ fn pvc_class_annotation_is_immutable() {
             "annotations": {"volume.beta.kubernetes.io/storage-class": class}},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}))
     };
-    let (old, new) = (claim("slow"), claim("fast"));
+    let old = claim("slow");
+    let new = claim("fast");
     expect![[r#"
         metadata.annotations.volume.beta.kubernetes.io/storage-class: Invalid value: "fast": field is immutable
     "#]]
@@ -426,7 +429,8 @@ fn daemon_set_continues_from_the_given_template_generation() {
                 "metadata": {"name": "a", "annotations": {GENERATION: sent}},
                 "spec": {"template": {"spec": {"containers": [{"name": "a", "image": image}]}}}})
         };
-        let (old, mut new) = (created(set("x")), set("y"));
+        let old = created(set("x"));
+        let mut new = set("y");
         strategy_for(&new).prepare_for_update(&mut new, &old);
         let generations = [&old, &new].map(|set| &set["metadata"]["annotations"][GENERATION]);
         assert_eq!(generations, [first, second], "{sent}");
@@ -445,7 +449,8 @@ fn job_status_validation_tolerates_spec_changes() {
         job
     };
     let change = |spec: Value, old: Value, new: Value| {
-        let (old, new) = (job(spec.clone(), old), job(spec, new));
+        let old = job(spec.clone(), old);
+        let new = job(spec, new);
         render(&strategy_for(&old).validate_status_update(&new, &old))
     };
     let indexed = json!({"completionMode": "Indexed", "completions": 2, "parallelism": 2});
@@ -610,7 +615,8 @@ fn immutable_config_map_rejects_new_empty_keys() {
             "immutable": true, "data": data}),
         )
     };
-    let (old, new) = (map(json!({"a": "b"})), map(json!({"a": "b", "c": ""})));
+    let old = map(json!({"a": "b"}));
+    let new = map(json!({"a": "b", "c": ""}));
     assert_eq!(render(&strategy_for(&old).validate_update(&annotated(&old), &old)), "");
     let expected = "data: Forbidden: field is immutable when `immutable` is set\n";
     assert_eq!(render(&strategy_for(&old).validate_update(&new, &old)), expected);

@@ -125,8 +125,9 @@ fn check_keywords(schema: &Value, path: &FieldPath, context: Context, errors: &m
 /// Validates `x-kubernetes-list-type`, `-list-map-keys` and `-map-type`.
 fn check_list_extensions(schema: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
     let extension_value = |key: &str| schema[key].as_str().unwrap_or_default();
-    let (ty, map_type, list_type) =
-        (extension_value("type"), extension_value("x-kubernetes-map-type"), extension_value("x-kubernetes-list-type"));
+    let ty = extension_value("type");
+    let map_type = extension_value("x-kubernetes-map-type");
+    let list_type = extension_value("x-kubernetes-list-type");
     let wrong_type = |expected: &str, extension: &str| {
         let detail = format!("must be {expected} if {extension} is specified");
         let path = path.child("type");
@@ -175,7 +176,8 @@ fn check_list_extensions(schema: &Value, path: &FieldPath, errors: &mut Vec<Fiel
 
 fn check_set_items(items: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
     const DETAIL: &str = "must be atomic as item of a list with x-kubernetes-list-type=set";
-    let (list_type, map_type) = (&items["x-kubernetes-list-type"], &items["x-kubernetes-map-type"]);
+    let list_type = &items["x-kubernetes-list-type"];
+    let map_type = &items["x-kubernetes-map-type"];
     if items["type"] == "array" && !list_type.is_null() && list_type != "atomic" {
         errors.push_capped(FieldError::invalid(&path.child("x-kubernetes-list-type"), list_type.clone(), DETAIL));
     }
@@ -185,7 +187,8 @@ fn check_set_items(items: &Value, path: &FieldPath, errors: &mut Vec<FieldError>
 }
 
 fn check_map_items(schema: &Value, keys: &[&str], path: &FieldPath, errors: &mut Vec<FieldError>) {
-    let (items, keys_path) = (&schema["items"], path.child("x-kubernetes-list-map-keys"));
+    let items = &schema["items"];
+    let keys_path = path.child("x-kubernetes-list-map-keys");
     if keys.is_empty() {
         errors.push_capped(FieldError::required(&keys_path, "must not be empty if x-kubernetes-list-type is map"));
     }
@@ -240,7 +243,8 @@ fn check_rules(schema: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
     for (index, rule) in schema["x-kubernetes-validations"].as_array().into_iter().flatten().enumerate() {
         let path = path.child("x-kubernetes-validations").index(index);
         let text = |key: &str| rule[key].as_str().unwrap_or_default();
-        let (code, message) = (text("rule").trim(), text("message").trim());
+        let code = text("rule").trim();
+        let message = text("message").trim();
         if code.is_empty() {
             errors.push_capped(FieldError::required(&path.child("rule"), "rule is not specified"));
         } else if message.is_empty() && !text("message").is_empty() {

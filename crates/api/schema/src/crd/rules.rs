@@ -476,7 +476,8 @@ impl Evaluator {
 
     fn defaults(&mut self, node: &Node, path: &FieldPath) -> Result<(), Stop> {
         if let Some(default) = node.default.as_ref().filter(|_| has_rules(node)) {
-            let (path, error_count) = (path.child("default"), self.errors.len());
+            let path = path.child("default");
+            let error_count = self.errors.len();
             // A default must be valid both when unchanged and when newly set.
             for old in [Some(default), None] {
                 if self.errors.len() == error_count {
@@ -509,7 +510,8 @@ impl Evaluator {
         match pair.new {
             Value::Array(items) => {
                 let Some(inner) = node.items.as_deref().filter(|inner| has_rules(inner)) else { return Ok(()) };
-                let (old_items, inherited) = (OldItems::of(node, pair.old), pair.is_unchanged(node));
+                let old_items = OldItems::of(node, pair.old);
+                let inherited = pair.is_unchanged(node);
                 for (index, item) in items.iter().enumerate() {
                     let pair = Pair { new: item, old: old_items.counterpart(node, item), inherited };
                     self.node(inner, pair, &Location::Item(path, index))?;

@@ -227,8 +227,8 @@ fn check_nested_completeness(
         );
     }
     for (name, property) in &inner.properties {
-        let (path, validation_path) =
-            (path.child("properties").key(name), validation_path.child("properties").key(name));
+        let path = path.child("properties").key(name);
+        let validation_path = validation_path.child("properties").key(name);
         check_nested_completeness(property, node.properties.get(name), &path, &validation_path, errors);
     }
 }

@@ -136,7 +136,9 @@ impl Violation {
 impl Outcome {
     fn push(&mut self, path: &Location<'_>, kind: FieldErrorKind, value: impl Into<Value>, detail: impl fmt::Display) {
         if self.bytes < ERRORS_BYTES_MAX {
-            let (name, value, detail): (_, Value, _) = (path.to_string(), value.into(), detail.to_string());
+            let name = path.to_string();
+            let value: Value = value.into();
+            let detail = detail.to_string();
             self.bytes += ERROR_BYTES_MIN.max(name.len() + value.to_string().len() + detail.len());
             self.violations.push(Violation::Field { name, kind, value, detail });
         }
@@ -187,7 +189,8 @@ fn check(node: &Node, value: &Value, old: Option<&Value>, path: &Location<'_>, o
         Value::String(text) => {
             check_string(checks, text, path, out);
             if !node.format.is_empty() && !format::matches(&node.format, text) {
-                let (format, kind) = (&node.format, FieldErrorKind::TypeInvalid);
+                let format = &node.format;
+                let kind = FieldErrorKind::TypeInvalid;
                 out.push(path, kind, text.as_str(), format_args!("{path} in body must be of type {format}: {text:?}"));
             }
         }
@@ -262,7 +265,8 @@ fn check_junctors(checks: &Checks, value: &Value, path: &Location<'_>, out: &mut
         }
     }
     if !checks.all_of.is_empty() {
-        let (mut valid, all) = (0, checks.all_of.len());
+        let mut valid = 0;
+        let all = checks.all_of.len();
         for outcome in checks.all_of.iter().map(outcome) {
             valid += usize::from(outcome.violations.is_empty());
             out.merge(outcome);
@@ -282,7 +286,8 @@ fn check_junctors(checks: &Checks, value: &Value, path: &Location<'_>, out: &mut
 
 /// Returns the valid outcomes, and the failure with the most checks, the first one on a tie.
 fn partition_valid(outcomes: impl Iterator<Item = Outcome>) -> (Vec<Outcome>, Outcome) {
-    let (mut valid, mut best) = (Vec::new(), Outcome::default());
+    let mut valid = Vec::new();
+    let mut best = Outcome::default();
     for outcome in outcomes {
         if outcome.violations.is_empty() {
             valid.push(outcome);

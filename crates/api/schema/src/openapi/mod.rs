@@ -200,7 +200,8 @@ pub fn write<T>(
     write_entries(&builder.paths, &mut written, &mut first, out)?;
     let name_of = |gvk: &Gvk| component_of(schemas, gvk);
     for (gv, row) in &custom {
-        let (mut entries, resource) = (Map::new(), make(row, false));
+        let mut entries = Map::new();
+        let resource = make(row, false);
         // The `scale` subresource has a built-in kind.
         let kinds = resource
             .subresources
@@ -221,7 +222,8 @@ pub fn write<T>(
     (first, written) = (true, BTreeSet::new());
     write_entries(&builder.definitions, &mut written, &mut first, out)?;
     for (gv, row) in &custom {
-        let (mut entries, resource) = (Map::new(), make(row, true));
+        let mut entries = Map::new();
+        let resource = make(row, true);
         custom::add(dialect, gv, &resource, resource.custom.as_ref().unwrap_or(&Value::Null), &mut entries);
         write_entries(&entries, &mut written, &mut first, out)?;
     }

@@ -147,7 +147,8 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
     fn resource(&self, resource: &Served, out: &mut Map) {
         let gvk = Gvk::new(self.gv.group.clone(), self.gv.version.clone(), resource.kind.clone());
         let list = Gvk { kind: resource.list_kind.clone(), ..gvk.clone() };
-        let (definition, list) = ((self.name_of)(&gvk), (self.name_of)(&list));
+        let definition = (self.name_of)(&gvk);
+        let list = (self.name_of)(&list);
         let scope = if resource.namespaced { "Namespaced" } else { "" };
         let group = self.group_id();
         let kind = &resource.kind;

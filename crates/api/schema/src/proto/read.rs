@@ -286,7 +286,9 @@ fn quantity(message: &[u8]) -> Result<Value, ProtoError> {
 
 #[allow(clippy::cast_possible_truncation)]
 fn int_or_string(message: &[u8]) -> Result<Value, ProtoError> {
-    let (mut is_text, mut number, mut text) = (false, 0, String::new());
+    let mut is_text = false;
+    let mut number = 0;
+    let mut text = String::new();
     for field in Fields::new(message) {
         match field? {
             (1, Payload::Varint(kind)) => is_text = kind == 1,
@@ -304,7 +306,8 @@ fn instant(message: &[u8], micro: bool) -> Result<Value, ProtoError> {
     if message.is_empty() {
         return Ok(Value::Null);
     }
-    let (mut seconds, mut nanos) = (0_i64, 0_u32);
+    let mut seconds = 0_i64;
+    let mut nanos = 0_u32;
     for field in Fields::new(message) {
         match field? {
             (1, Payload::Varint(value)) => seconds = value as i64,

@@ -384,7 +384,8 @@ fn evaluates_rules() {
             spec.x: Invalid value: "string": spec.x in body must be of type integer: "string"
             <nil>: Invalid value: null: some validation rules were not checked because the object was invalid; correct the existing errors to complete validation"#]],
     );
-    let (old, mut new) = (json!({ "spec": good }), json!({ "spec": good }));
+    let old = json!({ "spec": good });
+    let mut new = json!({ "spec": good });
     new["spec"]["grow"] = 2.into();
     assert_eq!(validate(&compiled, &new, Some(&old)), []);
     new["spec"]["grow"] = 0.into();

@@ -178,6 +178,7 @@ fn shutdown_period(item: &Value) -> Option<String> {
 }
 
 fn taint(item: &Value) -> Option<String> {
-    let (key, effect) = (item["key"].as_str()?, item["effect"].as_str()?);
+    let key = item["key"].as_str()?;
+    let effect = item["effect"].as_str()?;
     Some(format!("{key}={}:{effect}", item["value"].as_str().unwrap_or_default()))
 }

@@ -124,7 +124,9 @@ pub struct NetworkFlags {
 
 impl NetworkFlags {
     pub fn config(self) -> Result<NetworkConfig> {
-        let (node_name, backend, cross_subnet) = (self.node.node_name()?, self.network, self.network_cross_subnet);
+        let node_name = self.node.node_name()?;
+        let backend = self.network;
+        let cross_subnet = self.network_cross_subnet;
         Ok(NetworkConfig {
             connection: self.connection.connection(),
             data_dir: self.dir.data_dir()?,

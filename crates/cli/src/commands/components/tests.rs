@@ -12,7 +12,8 @@ struct Arguments {
 /// Parses a command line in which `FILE` stands for a file with the content `config` and `DIR` for its directory.
 fn parse(line: &str, config: &str) -> Result<(Component, Vec<String>), String> {
     let dir = tempfile::tempdir().expect("directory");
-    let (file, dir) = (dir.path().join("config.yaml"), dir.path().to_str().expect("UTF-8"));
+    let file = dir.path().join("config.yaml");
+    let dir = dir.path().to_str().expect("UTF-8");
     std::fs::write(&file, config).expect("write");
     let expand = |word: &str| word.replace("FILE", "DIR/config.yaml").replace("DIR", dir);
     let words: Vec<String> = line.split_whitespace().map(expand).collect();

@@ -141,7 +141,8 @@ fn binary_path() -> Result<PathBuf> {
 
 /// Copies this binary to [`binary_path`] unless it is there, and returns that path.
 pub(super) fn install_binary() -> Result<PathBuf> {
-    let (current, binary) = (std::env::current_exe().context("find this binary")?, binary_path()?);
+    let current = std::env::current_exe().context("find this binary")?;
+    let binary = binary_path()?;
     if binary != current {
         replace(&binary, fs::File::open("/proc/self/exe").context("open this binary")?, 0o755)?;
         say!("Copied {} to {BINARY_COPY}.", current.display());

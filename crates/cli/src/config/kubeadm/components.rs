@@ -70,7 +70,8 @@ impl Component {
 impl Reader<'_> {
     /// Reads a map, as in v1beta3, or a list of names and values, as in v1beta4.
     pub(super) fn extra_arguments(&mut self, parent: &str, name: &str, component: Component) -> Result<()> {
-        let (field, mounts) = (format!("{parent}.{name}"), self.mounts(parent)?);
+        let field = format!("{parent}.{name}");
+        let mounts = self.mounts(parent)?;
         let value = self.take(&field);
         let pairs: Option<Vec<(String, String)>> = match (value.as_object(), value.as_array()) {
             (Some(map), _) => map.iter().map(|(name, value)| Some((name.clone(), scalar(value)?))).collect(),
@@ -107,7 +108,8 @@ impl Reader<'_> {
 
     fn component_document(&mut self, component: Component) -> Result<()> {
         let format = component.compat().config_file.context("the component has no configuration file")?;
-        let (version, prefix) = (format.api_version, self.origin(""));
+        let version = format.api_version;
+        let prefix = self.origin("");
         ensure!(self.root["apiVersion"].as_str() == Some(version), "{prefix}apiVersion must be {version}");
         let fields = format.flags(&self.root, self.file).map_err(|error| anyhow!("{prefix}{error}"))?;
         let file = format!("{}: ", self.file.display());

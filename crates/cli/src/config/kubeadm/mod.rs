@@ -39,7 +39,9 @@ pub struct Documents {
 
 impl Documents {
     pub fn parse(text: &str, path: &Path) -> Result<Self> {
-        let (name, mut all, mut warnings) = (path.display(), Vec::<Value>::new(), Vec::new());
+        let name = path.display();
+        let mut all = Vec::<Value>::new();
+        let mut warnings = Vec::new();
         for text in yaml::documents(text) {
             ensure!(all.len() < DOCUMENTS_MAX, "{name} has more than {DOCUMENTS_MAX} documents");
             let yaml::Document { value, duplicates, .. } = yaml::first(&text).with_context(|| name.to_string())?;
@@ -73,7 +75,8 @@ impl Documents {
             Kind::Join => (&[JOIN], &[KUBELET, PROXY, JOIN]),
             Kind::JoinControlPlane => (&[JOIN], &[KUBELET, PROXY, CLUSTER, JOIN]),
         };
-        let (name, command) = (self.path.display().to_string(), kind.name());
+        let name = self.path.display().to_string();
+        let command = kind.name();
         ensure!(
             needed.iter().any(|kind| self.get(kind).is_some()),
             "{name} has no {}, which `coracle {command}` needs",
@@ -172,11 +175,13 @@ impl Reader<'_> {
 
     /// Sets a key, unless there are no values. An extra argument may be repeated, and several fields disable parts.
     fn set(&mut self, field: &str, key: &str, values: Vec<String>) -> Result<()> {
-        let (origin, argument) = (self.origin(field), self.keys.find(key));
+        let origin = self.origin(field);
+        let argument = self.keys.find(key);
         if let Some(argument) = argument {
             values.iter().try_for_each(|value| keys::check_value(argument, value)).with_context(|| origin.clone())?;
         }
-        let (key, source) = (argument.map_or(key, keys::key_of), Source::Kubeadm(origin));
+        let key = argument.map_or(key, keys::key_of);
+        let source = Source::Kubeadm(origin);
         match self.content.settings.iter_mut().find(|setting| setting.key == key) {
             _ if values.is_empty() => {}
             Some(it) if key == "disable" || it.source == source && argument.is_some_and(keys::is_repeatable) => {

@@ -34,7 +34,8 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn new(client: &Client, component: &str, host: &str, items: mpsc::Receiver<Item>) -> Self {
-        let (component, host) = (component.to_owned(), host.to_owned());
+        let component = component.to_owned();
+        let host = host.to_owned();
         Self { client: client.clone(), component, host, correlator: Correlator::default(), items }
     }
 

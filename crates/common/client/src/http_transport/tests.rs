@@ -58,10 +58,12 @@ impl TestServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let url = format!("https://{}", listener.local_addr().expect("address"));
         let server = Self { url, stop: CancellationToken::new(), freeze: Arc::default() };
-        let (stop, freeze) = (server.stop.clone(), server.freeze.clone());
+        let stop = server.stop.clone();
+        let freeze = server.freeze.clone();
         tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
             while let Ok((tcp, _)) = listener.accept().await {
-                let (acceptor, freeze) = (acceptor.clone(), freeze.clone());
+                let acceptor = acceptor.clone();
+                let freeze = freeze.clone();
                 tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
                     let Ok(stream) = acceptor.accept(tcp).await else { return };
                     let peer = stream.get_ref().1.peer_certificates().map(|chain| Bytes::from(chain[0].to_vec()));
@@ -107,8 +109,9 @@ async fn times_out_on_a_silent_server() {
 #[tokio::test]
 async fn fails_over_within_a_changing_list() {
     let ca = Ca::new();
-    let (a, b, c) =
-        (TestServer::start(&ca, "a").await, TestServer::start(&ca, "b").await, TestServer::start(&ca, "c").await);
+    let a = TestServer::start(&ca, "a").await;
+    let b = TestServer::start(&ca, "b").await;
+    let c = TestServer::start(&ca, "c").await;
     let config = ca.config(&a);
     let servers = config.fallback_servers.clone();
     let client = Client::connect(config, "test").expect("client");
@@ -139,7 +142,8 @@ async fn replaces_a_dead_connection() {
 
 #[tokio::test]
 async fn reloads_the_client_certificate() {
-    let (ca, dir) = (Ca::new(), tempfile::tempdir().expect("directory"));
+    let ca = Ca::new();
+    let dir = tempfile::tempdir().expect("directory");
     let server = TestServer::start(&ca, "a").await;
     let file = dir.path().join("client.pem");
     let rotate = || {
@@ -148,7 +152,8 @@ async fn reloads_the_client_certificate() {
         certificate.der().to_vec()
     };
     let first = rotate();
-    let (client_cert_file, client_key_file) = (Some(file.clone()), Some(file.clone()));
+    let client_cert_file = Some(file.clone());
+    let client_key_file = Some(file.clone());
     let config = ClientConfig { client_cert_file, client_key_file, ..ca.config(&server) };
     let client = Client::connect(config, "test").expect("client");
     wait_for_body(&client, &first).await;

@@ -135,7 +135,8 @@ impl Sink for Filler {
     }
 
     fn end_list(&mut self, undecodable: &Undecodable) {
-        let (cache, listed) = (&self.cache, std::mem::take(&mut self.listed));
+        let cache = &self.cache;
+        let listed = std::mem::take(&mut self.listed);
         for old in cache.list() {
             if !listed.contains(&old.key) && undecodable.get(&old.key).is_none_or(|uid| **uid != *old.uid) {
                 cache.set(&old.key, None);

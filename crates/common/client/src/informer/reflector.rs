@@ -72,7 +72,8 @@ pub(super) fn start(
     sink: Box<dyn Sink>,
     stop: &CancellationToken,
 ) -> Progress {
-    let (synced, version) = (watch::Sender::new(false), watch::Sender::new(0));
+    let synced = watch::Sender::new(false);
+    let version = watch::Sender::new(0);
     let progress = Progress { synced: synced.subscribe(), version: version.subscribe() };
     let reflector = Reflector { kind, api, params, sink, synced, version };
     Task::until(format!("{} informer", reflector.kind.name), stop, reflector.run()).spawn();
@@ -106,7 +107,8 @@ impl Reflector {
     /// Replaces the cache with a list, and returns the resource version of its first page. Each object goes into the
     /// pool at once, so that informers that list together hold one copy.
     async fn list(&mut self) -> Result<String> {
-        let (mut undecodable, mut version) = (Undecodable::new(), None);
+        let mut undecodable = Undecodable::new();
+        let mut version = None;
         self.sink.begin_list();
         let mut params = ListParams { limit: CHUNK_OBJECTS, ..self.params.clone() };
         loop {
@@ -201,7 +203,8 @@ impl Reflector {
 
     /// Returns an object, and decodes it only if no other informer has it.
     fn read(&self, bytes: &[u8]) -> coracle_json::Result<Arc<Cached>> {
-        let (client, Kind { id, decode, .. }) = (self.api.client(), &self.kind);
+        let client = self.api.client();
+        let Kind { id, decode, .. } = &self.kind;
         let pool = client.pool();
         if let Some(shared) = Peek::read(bytes).and_then(|peek| pool.find(*id, peek.uid, peek.resource_version)) {
             return Ok(shared);

@@ -50,7 +50,8 @@ impl Transport for Undecodable {
         } else if query.contains("watch=true") {
             return std::future::pending().await;
         } else {
-            let (odd, good) = (pod("odd", 5, "7"), pod("good", 6, r#"{"containers":[]}"#));
+            let odd = pod("odd", 5, "7");
+            let good = pod("good", 6, r#"{"containers":[]}"#);
             format!(r#"{{"metadata":{{"resourceVersion":"7"}},"items":[{odd},{good}]}}"#)
         };
         Ok(Response::new(full_body(body)))
@@ -138,7 +139,8 @@ async fn unread_pods_are_kept_as_json_and_come_back_whole() {
     let changes = informer.subscribe();
     let before: Vec<Pod> = changes.take().into_iter().flat_map(|change| change.new).map(Arc::unwrap_or_clone).collect();
     let copies: Vec<Weak<Pod>> = informer.list().iter().map(Arc::downgrade).collect();
-    let (held, handle) = (informer.get("x", "7").expect("a pod"), informer.handle(&before[1]).expect("a handle"));
+    let held = informer.get("x", "7").expect("a pod");
+    let handle = informer.handle(&before[1]).expect("a handle");
     pass(10).await;
     assert_eq!(decoded(&copies), 1);
     assert!(Arc::ptr_eq(&held, &informer.get("x", "7").expect("a pod")));
@@ -171,7 +173,8 @@ async fn few_pods_stay_decoded() {
 async fn changes_of_one_object_are_coalesced() {
     let stop = CancellationToken::new();
     let (informer, bodies) = with_pods(3, &stop).await;
-    let (early, late) = (informer.subscribe(), informer.subscribe());
+    let early = informer.subscribe();
+    let late = informer.subscribe();
     assert_eq!(early.take().len(), 3);
     let changes = [
         ("DELETED", pod("1", 2, "a")),
@@ -197,7 +200,8 @@ async fn changes_of_one_object_are_coalesced() {
 
 #[tokio::test(start_paused = true)]
 async fn summaries_follow_events_and_lists() {
-    let ((api, bodies, server), stop) = (scripted(), CancellationToken::new());
+    let (api, bodies, server) = scripted();
+    let stop = CancellationToken::new();
     let app = |pod: &Pod| pod.label("app").filter(|app| !app.is_empty()).map(str::to_owned);
     let summaries = Summaries::start(&api, ListParams::default(), &stop, app);
     let step = async |body: String| -> Vec<String> {

@@ -81,7 +81,8 @@ impl Candidate {
             ..LeaseSpec::default()
         };
         let Some((lease, since)) = &self.observed else {
-            let (name, namespace) = (Some(self.config.name.clone()), Some(self.config.namespace.clone()));
+            let name = Some(self.config.name.clone());
+            let namespace = Some(self.config.namespace.clone());
             return Step::Create(Lease {
                 metadata: ObjectMeta { name, namespace, ..Default::default() },
                 spec: Some(spec),

@@ -127,7 +127,9 @@ fn capitalize(word: &str) -> String {
 }
 
 fn printf(format: &str, values: &[Value]) -> Option<String> {
-    let (mut output, mut rest, mut values) = (String::new(), format, values.iter());
+    let mut output = String::new();
+    let mut rest = format;
+    let mut values = values.iter();
     while let Some((literal, directive)) = rest.split_once('%') {
         output.push_str(literal);
         let (options, tail) = directive.split_at(directive.find(|c: char| !c.is_ascii_digit() && !"-.".contains(c))?);

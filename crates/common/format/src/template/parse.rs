@@ -131,7 +131,8 @@ impl<'a> Parser<'a> {
 
     /// Consumes `$a :=`, `$a, $b :=` or `$a =`, if present.
     fn declaration(&mut self) -> Option<Pipeline> {
-        let (mut ahead, mut variables) = (Parser { rest: self.rest }, Vec::new());
+        let mut ahead = Parser { rest: self.rest };
+        let mut variables = Vec::new();
         while variables.is_empty() || (variables.len() == 1 && ahead.eat(",")) {
             variables.push(ahead.eat("$").then(|| format!("${}", ahead.identifier()))?);
         }

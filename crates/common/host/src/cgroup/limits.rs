@@ -211,7 +211,8 @@ impl Cgroup<'_> {
             }
             return write(&dir.join("memory.max"), if bytes < 0 { "max" } else { &number });
         }
-        let (memory, both) = (dir.join("memory.limit_in_bytes"), dir.join("memory.memsw.limit_in_bytes"));
+        let memory = dir.join("memory.limit_in_bytes");
+        let both = dir.join("memory.memsw.limit_in_bytes");
         if !both.exists() {
             return write(&memory, &number);
         }

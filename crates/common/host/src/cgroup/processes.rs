@@ -15,7 +15,11 @@ pub(super) fn measure(pids: &[i32]) -> Stats {
 
 /// Takes the files `stat` and `status` of each process. Source: proc_pid_stat(5), proc_pid_status(5).
 fn sum(processes: impl Iterator<Item = (String, String)>) -> Stats {
-    let (mut user, mut system, mut resident, mut anonymous, mut threads) = (0, 0, 0, 0, 0);
+    let mut user = 0;
+    let mut system = 0;
+    let mut resident = 0;
+    let mut anonymous = 0;
+    let mut threads = 0;
     for (stat, status) in processes {
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
         let ticks = |position: usize| fields.get(position - 3).and_then(|text| text.parse().ok()).unwrap_or(0_u64);

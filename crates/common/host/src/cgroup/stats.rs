@@ -155,7 +155,8 @@ impl Cgroup<'_> {
 
 /// `read` returns the content of a controller's file, or nothing if it does not exist.
 fn read_v1(read: impl Fn(&str, &str) -> String) -> Stats {
-    let (times, bandwidth) = (read("cpuacct", "cpuacct.stat"), read("cpu", "cpu.stat"));
+    let times = read("cpuacct", "cpuacct.stat");
+    let bandwidth = read("cpu", "cpu.stat");
     let ticks = |key: &str| field(&times, key).map(|ticks| Duration::from_millis(ticks.saturating_mul(TICK_MILLIS)));
     let cpu = CpuStats {
         total: number(&read("cpuacct", "cpuacct.usage")).map(Duration::from_nanos),
@@ -204,7 +205,8 @@ fn read_v2(read: impl Fn(&str, &str) -> String) -> Stats {
         throttled_periods: field(&stat, "nr_throttled"),
         throttled: micros("throttled_usec"),
     };
-    let (stat, events) = (read("memory", "memory.stat"), read("memory", "memory.events"));
+    let stat = read("memory", "memory.stat");
+    let events = read("memory", "memory.events");
     let memory = MemoryStats {
         usage: number(&read("memory", "memory.current")),
         max_usage: number(&read("memory", "memory.peak")),

@@ -133,7 +133,8 @@ fn added(dir: &Path) -> impl Iterator<Item = (PathBuf, Option<i32>)> + use<> {
     std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| {
         let name = entry.file_name();
         let (pid, start) = name.to_str()?.split_once('-')?;
-        let (pid, start) = (pid.parse::<i32>().ok()?, start.parse::<u64>().ok()?);
+        let pid = pid.parse::<i32>().ok()?;
+        let start = start.parse::<u64>().ok()?;
         let is_live = process::start_time(pid) == Some(start) && !matches!(state(pid), None | Some('Z' | 'X'));
         Some((entry.path(), is_live.then_some(pid)))
     })
@@ -167,7 +168,8 @@ mod tests {
     fn added_processes_are_listed_stopped_measured_and_killed() {
         let dir = tempfile::tempdir().unwrap();
         let all = Cgroups { tracked: Some(dir.path().join("groups")), is_rootless: true, ..Cgroups::default() };
-        let (parent, group) = (all.group("/a").unwrap(), all.group("/a/b").unwrap());
+        let parent = all.group("/a").unwrap();
+        let group = all.group("/a/b").unwrap();
         group.create().unwrap();
         let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
         let pid = child.id().cast_signed();

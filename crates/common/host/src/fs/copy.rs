@@ -33,7 +33,9 @@ fn copy_dir(source: PathBuf, target: &Path) -> io::Result<()> {
             continue;
         };
         let entry = entry?;
-        let (metadata, source, target) = (entry.metadata()?, entry.path(), target_dir.join(entry.file_name()));
+        let metadata = entry.metadata()?;
+        let source = entry.path();
+        let target = target_dir.join(entry.file_name());
         match FileType::from_raw_mode(metadata.mode()) {
             FileType::Directory => {
                 std::fs::create_dir(&target)?;

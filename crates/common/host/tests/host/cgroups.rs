@@ -126,7 +126,8 @@ fn the_suite_passes_on_cgroup_v2() {
 fn cgroups_track_limit_and_kill_processes() {
     let all = Cgroups::discover().unwrap();
     let name = format!("/coracle-test-{}", std::process::id());
-    let (parent, group) = (all.group(&name).unwrap(), all.group(&format!("{name}/inner")).unwrap());
+    let parent = all.group(&name).unwrap();
+    let group = all.group(&format!("{name}/inner")).unwrap();
     group.create().unwrap();
     let limits = Limits { memory: 64 << 20, cpu_quota: 50_000, cpu_period: 100_000, pids: 10, ..Limits::default() };
     group.set(&limits).unwrap();

@@ -7,7 +7,8 @@ use rustix::fs::{CWD, FileType, Mode, XattrFlags};
 
 #[test]
 fn preserves_times_attributes_hard_links_and_fifos() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     let file = from.path().join("file");
     std::fs::File::create(&file).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     rustix::fs::setxattr(&file, "trusted.note", b"kept", XattrFlags::empty()).unwrap();

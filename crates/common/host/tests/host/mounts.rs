@@ -8,7 +8,8 @@ use coracle_host::mount::{
 #[test]
 fn mounts_and_unmounts_binds_and_tmpfs() {
     let dir = tempfile::tempdir().unwrap();
-    let (source, target) = (dir.path().join("source"), dir.path().join("target"));
+    let source = dir.path().join("source");
+    let target = dir.path().join("target");
     std::fs::create_dir(&source).unwrap();
     std::fs::create_dir(&target).unwrap();
     tmpfs(&source, 1 << 20, 0o755).unwrap();
@@ -26,7 +27,8 @@ fn mounts_and_unmounts_binds_and_tmpfs() {
 #[test]
 fn umount_below_keeps_the_directory_itself_mounted() {
     let dir = tempfile::tempdir().unwrap();
-    let (disk, link) = (dir.path().join("disk"), dir.path().join("link"));
+    let disk = dir.path().join("disk");
+    let link = dir.path().join("link");
     let inner = disk.join("inner");
     std::fs::create_dir(&disk).unwrap();
     std::os::unix::fs::symlink(&disk, &link).unwrap();
@@ -89,7 +91,9 @@ fn overlays_show_the_highest_layer() {
         std::fs::create_dir_all(&path).unwrap();
         path
     };
-    let (low, high, target) = (subdir("low"), subdir("high"), subdir("target"));
+    let low = subdir("low");
+    let high = subdir("high");
+    let target = subdir("target");
     std::fs::write(low.join("a"), "low").unwrap();
     std::fs::write(low.join("b"), "low").unwrap();
     std::fs::write(high.join("a"), "high").unwrap();

@@ -81,7 +81,8 @@ mod tests {
 
     async fn connected_pair(tty: bool) -> (RemoteClient, RemoteStreams) {
         let options = RemoteOptions { stdin: true, stdout: true, stderr: true, tty };
-        let ((client, front), (back, server)) = (tokio::io::duplex(1024), tokio::io::duplex(1024));
+        let (client, front) = tokio::io::duplex(1024);
+        let (back, server) = tokio::io::duplex(1024);
         tokio::spawn(relay(front, back, options));
         let server = spdy_side::serve(server, Protocol::of("v4.channel.k8s.io"), options).await.expect("streams");
         (RemoteClient::start(client, RemoteClientOptions { stdin: true }), server)
@@ -97,7 +98,8 @@ mod tests {
             server.stderr.expect("errors").write_all(b"done").await.expect("written");
             server.outcome.exited(3).await;
         });
-        let (mut output, mut errors) = (Vec::new(), String::new());
+        let mut output = Vec::new();
+        let mut errors = String::new();
         tokio::try_join!(stdout.read_to_end(&mut output), stderr.read_to_string(&mut errors)).expect("read");
         assert_eq!((output.len(), &*errors), (1 << 20, "done"));
         assert_eq!(status.await.expect("a status"), super::super::exit_status(3));

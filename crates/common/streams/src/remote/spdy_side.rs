@@ -23,7 +23,9 @@ pub(super) async fn serve(io: impl Io, protocol: Protocol, options: RemoteOption
     let mut streams = opened.map_err(|_| Error::protocol("timed out waiting for client to create streams"))??;
     let mut take = |name: &str| streams.remove(name);
     let error = take("error").ok_or_else(|| Error::protocol("no error stream"))?;
-    let (stdin, stdout, stderr) = (take("stdin"), take("stdout"), take("stderr"));
+    let stdin = take("stdin");
+    let stdout = take("stdout");
+    let stderr = take("stderr");
     let (resize_sender, resize) = mpsc::channel(RESIZES_MAX);
     if let Some(stream) = take("resize") {
         Task::request("stream", read_sizes(stream.reader, resize_sender)).spawn();

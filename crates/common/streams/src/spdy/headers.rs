@@ -117,7 +117,8 @@ impl HeaderReader {
         let mut done = 0;
         loop {
             block.reserve(1024);
-            let (capacity, before) = (block.capacity(), self.inflate.total_in());
+            let capacity = block.capacity();
+            let before = self.inflate.total_in();
             let input = compressed.get(done..).unwrap_or_default();
             let result = self.inflate.decompress_vec(input, &mut block, FlushDecompress::Sync);
             done += usize::try_from(self.inflate.total_in() - before).unwrap_or(0);

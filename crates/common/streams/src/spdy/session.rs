@@ -396,7 +396,8 @@ mod tests {
         let (opened, _incoming) = mpsc::channel(STREAMS_MAX);
         let shared = Arc::new(Shared { state: Mutex::new(State { inbound: HashMap::new(), next_id: 2 }) });
         let budget = Arc::new(Semaphore::new(BUFFERED_BYTES_MAX));
-        let (frames, read_timeout) = (frames.downgrade(), Duration::from_millis(500));
+        let frames = frames.downgrade();
+        let read_timeout = Duration::from_millis(500);
         let receiver = Receiver { shared, frames, opened, role: Role::Server, budget, read_timeout };
         let mut buffered = 0;
         for id in (1..99).step_by(2) {

@@ -20,7 +20,8 @@ type Body = Full<Bytes>;
 
 /// Echoes stdin to stdout, writes `bye` to stderr, and exits with 3.
 async fn command(mut streams: remote::RemoteStreams) {
-    let (mut stdin, mut stdout) = (streams.stdin.take().expect("stdin"), streams.stdout.take().expect("stdout"));
+    let mut stdin = streams.stdin.take().expect("stdin");
+    let mut stdout = streams.stdout.take().expect("stdout");
     tokio::io::copy(&mut stdin, &mut stdout).await.expect("copy");
     if let Some(mut stderr) = streams.stderr.take() {
         stderr.write_all(b"bye").await.expect("stderr");
@@ -91,7 +92,8 @@ async fn runs_a_command_over_websocket() {
     let mut client = RemoteClient::start(io, RemoteClientOptions { stdin: true });
     let mut stdin = client.stdin.take().expect("stdin");
     tokio::spawn(async move { stdin.write_all(&payload()).await.expect("write") });
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let (stdout, stderr) = tokio::join!(client.stdout.read_to_end(&mut out), client.stderr.read_to_end(&mut err));
     stdout.expect("stdout");
     stderr.expect("stderr");
@@ -104,7 +106,8 @@ async fn runs_a_command_over_websocket() {
 #[tokio::test]
 async fn output_waits_for_the_first_pong() {
     let (read, write) = tokio::io::split(connect("/exec", RemoteClient::request_headers()).await);
-    let (mut reader, mut writer) = (ws::Reader::new(read), ws::Writer::new(write, ws::Role::Client));
+    let mut reader = ws::Reader::new(read);
+    let mut writer = ws::Writer::new(write, ws::Role::Client);
     writer.binary(&[&[0], b"echoed"]).await.expect("input");
     assert_eq!(reader.next().await.expect("read"), Some(ws::Message::Ping(Bytes::new())));
     writer.pong(&[]).await.expect("pong");
@@ -133,7 +136,9 @@ async fn runs_a_command_over_spdy() {
         stdin.writer.write_all(&payload()).await.expect("write");
         stdin.writer.shutdown().await.expect("end");
     });
-    let (mut out, mut err, mut status) = (Vec::new(), Vec::new(), String::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
+    let mut status = String::new();
     stdout.reader.read_to_end(&mut out).await.expect("stdout");
     stderr.reader.read_to_end(&mut err).await.expect("stderr");
     error.reader.read_to_string(&mut status).await.expect("status");

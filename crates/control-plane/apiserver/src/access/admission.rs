@@ -507,7 +507,8 @@ fn image_policy(text: &str, dir: &Path, files: &AdmissionFiles<'_>) -> Result<Im
             }
         }
     }
-    let (second, minutes) = (Duration::from_secs(1), |count: u64| Duration::from_secs(count * 60));
+    let second = Duration::from_secs(1);
+    let minutes = |count: u64| Duration::from_secs(count * 60);
     Ok(ImagePolicy {
         server: server.map_err(|error| AccessError::new(error.to_string()))?,
         allow_ttl: time("allowTTL", fields.allow_ttl, second, minutes(5), minutes(30))?,

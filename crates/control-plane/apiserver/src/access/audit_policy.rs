@@ -259,7 +259,8 @@ impl GroupResources {
             return false;
         }
         let named = self.resource_names.is_empty() || has(&self.resource_names, attributes.name);
-        let (resource, subresource) = (attributes.resource, attributes.subresource);
+        let resource = attributes.resource;
+        let subresource = attributes.subresource;
         self.resources.is_empty()
             || (named
                 && self.resources.iter().any(|pattern| match pattern.split_once('/') {
@@ -298,7 +299,8 @@ rules:
 "#,
         ));
         let policy = policy.expect("a policy");
-        let (jane, ops) = (UserInfo::authenticated("jane", &[]), UserInfo::authenticated("o", &["ops"]));
+        let jane = UserInfo::authenticated("jane", &[]);
+        let ops = UserInfo::authenticated("o", &["ops"]);
         let level = |user, verb, resource, subresource, namespace, name| {
             let base = Attributes::resource(user, verb, "", resource);
             policy.evaluate(&Attributes { subresource, namespace, name, ..base }).level.name()

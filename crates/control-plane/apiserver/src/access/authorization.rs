@@ -153,7 +153,8 @@ impl Authorization {
         if config.authorizers.is_empty() {
             return Err(FieldError::required(&root, "at least one authorization mode must be defined").into());
         }
-        let (mut kinds, mut seen) = (HashSet::new(), HashSet::new());
+        let mut kinds = HashSet::new();
+        let mut seen = HashSet::new();
         let mut modes = Vec::new();
         for (index, authorizer) in config.authorizers.iter().enumerate() {
             let path = root.index(index);

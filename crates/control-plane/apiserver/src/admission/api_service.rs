@@ -22,7 +22,8 @@ pub(super) fn check(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status>
     if !attempt.is("", "services") || super::is_internal(attempt) {
         return Ok(());
     }
-    let (ctx, server) = (attempt.ctx, &attempt.ctx.server);
+    let ctx = attempt.ctx;
+    let server = &attempt.ctx.server;
     let Some(what) = taken(&attempt.target.namespace, object, attempt.old, &server.config.service_cidr) else {
         return Ok(());
     };

@@ -44,7 +44,8 @@ impl EventRates {
 impl Limiter {
     /// Takes a token from the key's bucket. Returns false if it is empty.
     fn take(&self, key: &str, now: Instant) -> bool {
-        let (full, key) = (f64::from(self.limit.burst), self.hasher.hash_one(key));
+        let full = f64::from(self.limit.burst);
+        let key = self.hasher.hash_one(key);
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         if !buckets.contains_key(&key) && buckets.len() >= self.limit.keys_max {
             let oldest = buckets.iter().min_by_key(|(_, bucket)| bucket.at).map(|(key, _)| *key);
@@ -113,7 +114,8 @@ mod tests {
     fn buckets_refill() {
         let limit = EventLimit { kind: EventLimitKind::User, qps: 2.0, burst: 2, keys_max: 2 };
         let EventRates(limiters) = EventRates::new(&[limit]);
-        let (begin, limiter) = (Instant::now(), &limiters[0]);
+        let begin = Instant::now();
+        let limiter = &limiters[0];
         let at = |millis| begin + Duration::from_millis(millis);
         let allowed =
             [limiter.take("a", at(0)), limiter.take("a", at(0)), limiter.take("a", at(0)), limiter.take("b", at(0))];

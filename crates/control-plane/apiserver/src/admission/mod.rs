@@ -268,7 +268,8 @@ fn mutate_built_in(attempt: &Attempt<'_>, object: &mut Value) -> Result<Result<(
 /// Source: `getServiceAccount` in `plugin/pkg/admission/serviceaccount`.
 async fn await_service_account(attempt: &Attempt<'_>, pod: &mut Value, rejection: Status) -> Result<(), Status> {
     const DEFAULT: &str = "default";
-    let (view, namespace) = (View(attempt.ctx), attempt.target.namespace.as_str());
+    let view = View(attempt.ctx);
+    let namespace = attempt.target.namespace.as_str();
     let names = ["serviceAccountName", "serviceAccount"];
     let needs_default = attempt.operation == Operation::Create
         && attempt.is("", "pods")
@@ -298,7 +299,8 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     if is_internal(attempt) {
         return Ok(());
     }
-    let (settings, mut notes) = (settings(attempt), AdmissionOutput::default());
+    let settings = settings(attempt);
+    let mut notes = AdmissionOutput::default();
     let view = View(attempt.ctx);
     let result = within_budget(|| {
         with_request(attempt, |request| decide::validate(request, object, &view, settings, &mut notes))

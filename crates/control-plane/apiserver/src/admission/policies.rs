@@ -202,7 +202,8 @@ struct PolicySet<P> {
 impl<P: Send + Sync + 'static> PolicySet<P> {
     fn new(policies: &'static str, bindings: &'static str, compile: fn(&Value) -> P) -> Self {
         let prepared: Arc<Prepared<P>> = Arc::new(Cache::new(PREPARED_MAX));
-        let (cache, ready): (Compiled<P>, _) = (Mutex::default(), Arc::clone(&prepared));
+        let cache: Compiled<P> = Mutex::default();
+        let ready = Arc::clone(&prepared);
         let bound = Derived::new(&[policies, bindings], move |store| {
             let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
             let mut policies = stored(store, policies);
@@ -331,7 +332,8 @@ fn parameters(attempt: &Attempt<'_>, policy: &Value, binding: &Value) -> Result<
     if !reference.is_object() {
         return Ok(vec![None]);
     }
-    let (api_version, name) = (kind.str_at(&["apiVersion"]), kind.str_at(&["kind"]));
+    let api_version = kind.str_at(&["apiVersion"]);
+    let name = kind.str_at(&["kind"]);
     let version = GroupVersion::parse(api_version);
     let resource =
         version.and_then(|gv| attempt.ctx.server.resources().find_kind(&Gvk::new(gv.group, gv.version, name)));
@@ -590,7 +592,8 @@ async fn mutate_with_policy(
     object: &mut Value,
     reinvocation: &mut Reinvocation,
 ) -> Result<bool, Status> {
-    let (server, target) = (&attempt.ctx.server, &attempt.target.resource);
+    let server = &attempt.ctx.server;
+    let target = &attempt.target.resource;
     let applies;
     if resource.gvr() == target.gvr() {
         applies = mutate_with_bindings(attempt, input, (bound, bindings), target, object, reinvocation)?;
@@ -642,7 +645,8 @@ fn mutate_with_binding(
     object: &mut Value,
     reinvocation: &mut Reinvocation,
 ) -> Result<bool, Status> {
-    let (compiled, policy) = (&bound.compiled, &bound.policy);
+    let compiled = &bound.compiled;
+    let policy = &bound.policy;
     let failed = |error: String, reason: &str| {
         let message = format!("policy '{}' with binding '{}' denied request: {error}", policy.name(), binding.name());
         if !compiled.fail_closed {

@@ -88,7 +88,9 @@ fn kinds(server: &Server, policy: &Value) -> Vec<(String, Ty)> {
         let list = |field: &str| -> BTreeSet<&str> {
             rule.get(field).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str).collect()
         };
-        let (groups, versions, names) = (list("apiGroups"), list("apiVersions"), list("resources"));
+        let groups = list("apiGroups");
+        let versions = list("apiVersions");
+        let names = list("resources");
         if groups.iter().chain(&versions).any(|name| name.contains('*')) {
             continue;
         }

@@ -44,7 +44,8 @@ fn check_role(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
 
 fn check_binding(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let reference = |field: &str| object.str_at(&["roleRef", field]);
-    let (kind, name) = (reference("kind"), reference("name"));
+    let kind = reference("kind");
+    let name = reference("name");
     let plural = if kind == "Role" { "roles" } else { "clusterroles" };
     if attempt.old.is_some_and(|old| only_changes_gc_fields(object, old))
         || (matches!(kind, "Role" | "ClusterRole")
@@ -93,7 +94,8 @@ fn only_changes_gc_fields(new: &Value, old: &Value) -> bool {
 
 /// Checks that the user holds all `rules`. The error lists the missing ones in upstream's wording.
 fn confirm_no_escalation(attempt: &Attempt<'_>, rules: &[PolicyRule]) -> Result<(), String> {
-    let (ctx, namespace) = (attempt.ctx, attempt.target.namespace.as_str());
+    let ctx = attempt.ctx;
+    let namespace = attempt.target.namespace.as_str();
     let rbac = ctx.server.authorizer.rbac(&*ctx.server.store);
     let missing = covers(&rbac.rules_for(&ctx.user, namespace), rules);
     if missing.is_empty() {

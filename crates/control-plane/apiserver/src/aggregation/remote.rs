@@ -150,7 +150,9 @@ async fn get(
         let text = |name: header::HeaderName| {
             response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned()
         };
-        let (status, content_type, etag) = (response.status(), text(header::CONTENT_TYPE), text(header::ETAG));
+        let status = response.status();
+        let content_type = text(header::CONTENT_TYPE);
+        let etag = text(header::ETAG);
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         Ok(Fetched { status, content_type, etag, body: body.map_err(|error| error.to_string())?.to_bytes() })
     };

@@ -98,7 +98,8 @@ impl ApiService {
 }
 
 fn destination(spec: &Value, service: &Value) -> Destination {
-    let (namespace, name) = (service.str_at(&["namespace"]), service.str_at(&["name"]));
+    let namespace = service.str_at(&["namespace"]);
+    let name = service.str_at(&["name"]);
     let port = service.get("port").and_then(Value::as_u64).and_then(|port| u16::try_from(port).ok());
     let bundle = base64::engine::general_purpose::STANDARD.decode(spec.str_at(&["caBundle"])).unwrap_or_default();
     let trust = match spec.get("insecureSkipTLSVerify") {

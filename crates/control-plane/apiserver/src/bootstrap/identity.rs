@@ -120,7 +120,8 @@ mod tests {
             json!({"metadata": {"uid": uid, "labels": {COMPONENT: component}},
                 "spec": {"renewTime": renewed, "leaseDurationSeconds": DURATION_SECONDS}})
         };
-        let (mut seen, start) = (Seen::new(), Instant::now());
+        let mut seen = Seen::new();
+        let start = Instant::now();
         let mut expired_at = |seconds: u64| {
             let leases = vec![
                 lease("behind", "kube-apiserver", &format!("1970-01-01T00:00:00.{seconds:06}Z")),

@@ -150,7 +150,8 @@ pub(crate) async fn publish_authorities(server: &Arc<Server>) -> Result<(), Star
 /// Fails before anything is created if `--runtime-config` disables a required resource.
 fn check_served<'a>(server: &Server, mut objects: impl Iterator<Item = &'a Value>) -> Result<(), StartError> {
     let Some(object) = objects.find(|object| target_of(server, object).is_err()) else { return Ok(()) };
-    let (kind, version) = (object.str_at(&["kind"]), object.str_at(&["apiVersion"]));
+    let kind = object.str_at(&["kind"]);
+    let version = object.str_at(&["apiVersion"]);
     Err(StartError::Bootstrap(format!("the cluster needs {kind} of {version}, which --runtime-config turns off")))
 }
 

@@ -75,7 +75,8 @@ pub(super) async fn update_cluster_info(ctx: &Ctx) -> Result<(), Status> {
 
 /// Replaces one of the cluster's CAs in a kubeconfig that another manager owns. The owner stays another than [`MANAGER`].
 pub(super) async fn update_foreign_ca(ctx: &Ctx) -> Result<(), Status> {
-    let (base64, authorities) = (base64::engine::general_purpose::STANDARD, ctx.server.authorities.borrow().clone());
+    let base64 = base64::engine::general_purpose::STANDARD;
+    let authorities = ctx.server.authorities.borrow().clone();
     let own = key_hashes(&format!("{}\n{}", authorities.cluster_pem, authorities.retired_pem));
     let replaced = |text: &str| {
         let kubeconfig = coracle_api_meta::yaml::first(text).ok()?.value;

@@ -50,7 +50,8 @@ async fn renew_for(server: &Server, ttl: Duration) -> Result<(), Status> {
 pub(crate) async fn run(server: Weak<Server>, shutting_down: CancellationToken) {
     let mut ttl = TTL;
     while let Some(server) = server.upgrade() {
-        let (ctx, started) = (Ctx::internal(server), Instant::now());
+        let ctx = Ctx::internal(server);
+        let started = Instant::now();
         let result = async { renew_for(&ctx.server, ttl).await.and(service::ensure(&ctx).await) };
         let Some(result) = shutting_down.run_until_cancelled(result).await else { return };
         match result {

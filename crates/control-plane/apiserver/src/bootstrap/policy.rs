@@ -172,7 +172,8 @@ pub(super) async fn ensure(ctx: &Ctx, object: Value) -> Result<(), Status> {
 
 /// Deletes the object, unless someone else has created or changed it.
 pub(super) async fn remove(ctx: &Ctx, object: &Value) -> Result<(), Status> {
-    let (target, item) = (target_of(&ctx.server, object)?, object_key_of(object));
+    let target = target_of(&ctx.server, object)?;
+    let item = object_key_of(object);
     let key = storage::key(&target.resource, &item);
     let Some(entry) = ctx.server.store.local_get(&key) else { return Ok(()) };
     let current = storage::object(&target.resource, &entry)?;
@@ -180,7 +181,8 @@ pub(super) async fn remove(ctx: &Ctx, object: &Value) -> Result<(), Status> {
     if is_protected(&current) || managers.any(|entry| entry.str_at(&["manager"]) != "coracle") {
         return Ok(());
     }
-    let (unchanged, writes) = (Condition::Modified(entry.modified), vec![Write::Delete { key }]);
+    let unchanged = Condition::Modified(entry.modified);
+    let writes = vec![Write::Delete { key }];
     match storage::commit(ctx, &target.resource, &item, unchanged, writes, Default::default()).await {
         // Another API server was faster.
         Err(status) if !matches!(status.code, 404 | 409) => Err(status),

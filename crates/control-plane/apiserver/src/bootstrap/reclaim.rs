@@ -49,7 +49,8 @@ fn leads_elsewhere(service: &Value) -> bool {
 
 /// Gives the Service another cluster IP, which can change only by way of the type `ExternalName`.
 async fn move_away(ctx: &Ctx, holder: &Value) -> Result<(), Status> {
-    let (service, mut spec) = (format!("{}/{}", holder.namespace(), holder.name()), holder["spec"].clone());
+    let service = format!("{}/{}", holder.namespace(), holder.name());
+    let mut spec = holder["spec"].clone();
     tracing::warn!(service, %spec, "giving another cluster IP to a Service that has the address of the API");
     if let Some(fields) = spec.as_object_mut() {
         fields.remove("clusterIP");

@@ -54,7 +54,8 @@ pub(super) fn configured(server: &Server) -> Vec<String> {
 
 /// Returns the ranges to allocate from in one IP family: the configured `primary` range and any ready ServiceCIDRs.
 pub(crate) fn usable(store: &dyn Store, primary: &IpNet) -> Vec<IpNet> {
-    let (primary, all) = (primary.trunc(), all(store));
+    let primary = primary.trunc();
+    let all = all(store);
     let primary_terminating = all.iter().any(|range| range.name() == NAME && is_terminating(range));
     let is_ready = |range: &&Value| ready(range).is_some_and(|ready| ready.str_at(&["status"]) == "True");
     let added = all.iter().filter(is_ready).filter(|range| !is_terminating(range)).flat_map(networks).filter(|range| {

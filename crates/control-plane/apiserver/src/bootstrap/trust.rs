@@ -17,7 +17,8 @@ const PROXIES: &str = "requestheader-client-ca-file";
 
 /// Updates the ConfigMap. Entries added by others are kept, except for expired and retired CAs.
 pub(super) async fn reconcile(ctx: &Ctx) -> Result<(), Status> {
-    let (config, authorities) = (&ctx.server.config, &ctx.server.authorities.borrow().clone());
+    let config = &ctx.server.config;
+    let authorities = &ctx.server.authorities.borrow().clone();
     let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {"name": "extension-apiserver-authentication", "namespace": "kube-system"}});
     let target = target_of(&ctx.server, &map)?;
@@ -51,7 +52,8 @@ fn merged_data(config: &Config, own: &Authorities, existing: &Value) -> Value {
         .map(|proxy| RequestHeader { uid_headers, ..RequestHeader::new(proxy.ca_pem.clone(), names) });
     let proxies: Vec<&RequestHeader> = aggregator.iter().chain(configured).collect();
 
-    let (text, now) = (|key: &str| existing[key].as_str().unwrap_or_default(), time::now());
+    let text = |key: &str| existing[key].as_str().unwrap_or_default();
+    let now = time::now();
     let mut data = json!({});
     let retired = split_bundle(&own.retired_pem);
     let kept: String = split_bundle(text(CLIENTS)).into_iter().filter(|ca| !retired.contains(ca)).collect();

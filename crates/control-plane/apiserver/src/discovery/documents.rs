@@ -377,7 +377,8 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_requests_wait_for_one_rendering() {
-        let (documents, rendered) = (Documents::default(), OnceLock::new());
+        let documents = Documents::default();
+        let rendered = OnceLock::new();
         let other = documents.render_lock.lock().await;
         let waiting = documents.get_or_render(|| rendered.get().copied(), || panic!("rendered twice"));
         let work = async {

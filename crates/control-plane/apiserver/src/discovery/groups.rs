@@ -105,7 +105,8 @@ fn list(ctx: &Ctx, resources: &Resources, version: &str, core: bool, extras: &[E
 
 fn aggregated(ctx: &Ctx, version: &'static str, core: bool, extras: &[Extra]) -> Reply {
     let server = &ctx.server;
-    let (resources, services) = (server.resources(), server.aggregation.services(&*server.store));
+    let resources = server.resources();
+    let services = server.aggregation.services(&*server.store);
     let inputs = Inputs(Arc::downgrade(&resources), Arc::downgrade(&services), server.aggregation.remote.generation());
     let make = || list(ctx, &resources, version, core, extras);
     let list =
@@ -310,7 +311,9 @@ mod tests {
 
     #[test]
     fn rebuilds_lists_only_when_inputs_change() {
-        let (lists, resources, services) = (ListCache::default(), Arc::default(), Arc::default());
+        let lists = ListCache::default();
+        let resources = Arc::default();
+        let services = Arc::default();
         let cached_body = |resources: &Arc<Resources>, generation: u64, body: &str| {
             let inputs = Inputs(Arc::downgrade(resources), Arc::downgrade(&services), generation);
             lists.get(("v2", true), inputs, || body.to_owned()).body.clone()

@@ -173,7 +173,9 @@ impl Log {
         }
         self.current = None;
         for path in self.segments()? {
-            let (segment, mut rewritten, mut is_stale) = (fs::read(&path)?, MAGIC.to_vec(), false);
+            let segment = fs::read(&path)?;
+            let mut rewritten = MAGIC.to_vec();
+            let mut is_stale = false;
             for [header, before, after] in records(&segment) {
                 let Ok(key) = coracle_json::from_slice(header).map(|header: Header| header.key()) else { continue };
                 let [before, after] = [before, after].map(|stored| match self.config.seal.open(&key, stored) {
@@ -202,7 +204,8 @@ impl Log {
         // Headers start with the key, which spares parsing those of other objects.
         let prefix = json!({"collection": &*key.collection, "name": &*key.name}).to_string();
         let prefix = prefix.trim_end_matches('}').as_bytes();
-        let (mut found, mut bytes) = (VecDeque::new(), 0);
+        let mut found = VecDeque::new();
+        let mut bytes = 0;
         for path in self.segments()? {
             for [header, before, after] in records(&fs::read(path)?).filter(|[header, ..]| header.starts_with(prefix)) {
                 let Ok(header) = coracle_json::from_slice::<Header>(header) else { continue };
@@ -269,7 +272,9 @@ mod tests {
     fn change(name: &str, revision: u64, time: Timestamp) -> Change {
         let mut entry = Entry::default();
         entry.value = json!({"word": "hidden", "padding": "x".repeat(300)}).to_string().into();
-        let (user, agent, verb) = ("ann".to_owned(), "kubectl".to_owned(), "create".to_owned());
+        let user = "ann".to_owned();
+        let agent = "kubectl".to_owned();
+        let verb = "create".to_owned();
         let header = Header {
             collection: "secrets".into(),
             name: name.into(),
@@ -285,7 +290,9 @@ mod tests {
 
     #[test]
     fn is_bounded_encrypted_and_survives_a_torn_write() {
-        let (dir, seal, now) = (tempfile::tempdir().expect("directory"), Arc::new(Xor(1.into())), Timestamp::now());
+        let dir = tempfile::tempdir().expect("directory");
+        let seal = Arc::new(Xor(1.into()));
+        let now = Timestamp::now();
         let config = HistoryConfig {
             dir: dir.path().into(),
             age_max: Duration::from_secs(3600),

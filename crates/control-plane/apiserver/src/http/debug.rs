@@ -11,7 +11,9 @@ pub(crate) fn statusz(ctx: &Ctx, version: &str) -> Reply {
     let started = ctx.server.metrics.started;
     let up = crate::time::now().duration_since(started).as_secs();
     let started = started.strftime("%a %b %e %H:%M:%S UTC %Y");
-    let (hours, minutes, seconds) = (up / 3600, up / 60 % 60, up % 60);
+    let hours = up / 3600;
+    let minutes = up / 60 % 60;
+    let seconds = up % 60;
     let emulated = version.rsplit_once('.').map_or(version, |(minor, _)| minor);
     let text = format!(
         "\n\napiserver statusz\n{WARNING}\n\nStarted: {started}\nUp: {hours} hr {minutes:02} min {seconds:02} sec\nGo version: \nBinary version: {version}\nEmulation version: {emulated}\nPaths: {PATHS}\n"

@@ -100,7 +100,8 @@ fn check_all(ctx: &Ctx, endpoint: &str, checks: &[&str], failure: impl Fn(&str) 
     unknown.sort();
     unknown.dedup();
     let excluded = unknown.clone();
-    let (mut text, mut failed) = (String::new(), false);
+    let mut text = String::new();
+    let mut failed = false;
     for &name in checks {
         if excluded.contains(&name) {
             unknown.retain(|other| *other != name);

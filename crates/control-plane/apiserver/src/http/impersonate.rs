@@ -62,7 +62,8 @@ impl Mode {
 
     fn applies_to(self, requested: &UserInfo, user: &UserInfo) -> bool {
         let bare = requested.uid.is_empty() && requested.groups.is_empty() && requested.extra.is_empty();
-        let (node, account) = (node_of(&requested.username), account_of(&requested.username));
+        let node = node_of(&requested.username);
+        let account = account_of(&requested.username);
         match self {
             Self::AssociatedNode => {
                 let user_node =
@@ -95,7 +96,8 @@ pub(crate) struct Impersonated {
 /// Authorizes the impersonation headers and returns the assumed identity, or `None` if there are no such headers.
 pub(crate) async fn apply(ctx: &Ctx, headers: &HeaderMap) -> Result<Option<Impersonated>, Status> {
     let Some(requested) = requested_user(headers)? else { return Ok(None) };
-    let (state, started) = (&ctx.server.impersonation, Instant::now());
+    let state = &ctx.server.impersonation;
+    let started = Instant::now();
     let found = Box::pin(try_modes(ctx, &requested, state)).await;
     let (mode, decision) = match &found {
         Ok((mode, _)) => (mode.name(), "allowed"),
@@ -211,7 +213,8 @@ impl Attempt<'_> {
     }
 
     async fn username(&self, user: &mut UserInfo) -> Result<(), Status> {
-        let (verb, name) = (self.mode.verb(), self.requested.username.as_str());
+        let verb = self.mode.verb();
+        let name = self.requested.username.as_str();
         let base = self.attributes(&verb, self.mode.group(), "users");
         if let Some((namespace, name)) = account_of(name) {
             if user.groups.is_empty() {

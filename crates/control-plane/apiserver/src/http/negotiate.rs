@@ -90,7 +90,8 @@ fn encoding_of(name: &str) -> Option<Encoding> {
 }
 
 fn form_of(media: &MediaType<'_>) -> Option<Form> {
-    let (kind, group) = (media.parameter("as"), media.parameter("g"));
+    let kind = media.parameter("as");
+    let group = media.parameter("g");
     match (kind, group) {
         ("", "") => Some(Form::Whole),
         ("Table", "meta.k8s.io") => Some(Form::Table),

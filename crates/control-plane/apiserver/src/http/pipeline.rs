@@ -144,7 +144,8 @@ async fn build_context(
     audit_id: &str,
 ) -> Result<(Arc<Ctx>, Option<Status>), Status> {
     // Take the time first, because authentication may call a webhook.
-    let (received, started) = (time::now(), Instant::now());
+    let received = time::now();
+    let started = Instant::now();
     let raw_query = parts.uri.query().unwrap_or_default();
     if parts.uri.path().len() + raw_query.len() > PATH_BYTES_MAX {
         return Err(Status::failure(414, "", "the request URI is too long"));
@@ -166,7 +167,8 @@ async fn build_context(
         Ok(user) => (user, None),
         Err(status) => (Default::default(), Some(status)),
     };
-    let (headers, method) = (parts.headers.clone(), parts.method.clone());
+    let headers = parts.headers.clone();
+    let method = parts.method.clone();
     let query = (query, parts.uri.clone());
     let mut ctx = Ctx::new(Arc::clone(server), user, info, method, query, headers, audit_id.to_owned());
     (ctx.received, ctx.started) = (received, started);
@@ -439,7 +441,8 @@ fn hold_seat_while_streaming(response: Reply, seat: impl Send + 'static, timeout
 
 /// Records request metrics once the response is sent, and counts a long-running request while it runs.
 fn instrument(ctx: &Arc<Ctx>, response: Reply) -> Reply {
-    let (requests, code) = (&ctx.server.metrics.requests, response.status().as_u16());
+    let requests = &ctx.server.metrics.requests;
+    let code = response.status().as_u16();
     if let Some(bytes) = http_body::Body::size_hint(response.body()).exact() {
         requests.observe(ctx, code, bytes);
         return response;
@@ -527,7 +530,8 @@ mod tests {
 
     #[tokio::test]
     async fn unread_response_releases_its_seat_and_body() {
-        let (seat, listed) = (Arc::new(()), Arc::new(()));
+        let seat = Arc::new(());
+        let listed = Arc::new(());
         let captured = Arc::clone(&listed);
         let chunks = futures::stream::repeat_with(move || {
             let _ = &captured;

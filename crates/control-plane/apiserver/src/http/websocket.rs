@@ -50,7 +50,8 @@ impl WebSocketUpgrade {
         let (response, protocol) =
             accept_messages(&self.headers, supported).map_err(|error| Status::bad_request(error.to_string()))?;
         let stopping = ctx.server.stopping().clone();
-        let (client, lines) = (self.client, self.watch);
+        let client = self.client;
+        let lines = self.watch;
         let text = protocol == "base64.binary.k8s.io";
         Task::request("API watch", async move {
             let Ok(io) = client.await else { return };

@@ -43,7 +43,8 @@ impl Hook {
         let bundle = base64::engine::general_purpose::STANDARD.decode(bundle).unwrap_or_default();
         let trust = if bundle.trim_ascii().is_empty() { Trust::System } else { Trust::Bundle(bundle) };
         if let Some(service) = config.get("service").filter(|service| service.is_object()) {
-            let (namespace, name) = (service.str_at(&["namespace"]), service.str_at(&["name"]));
+            let namespace = service.str_at(&["namespace"]);
+            let name = service.str_at(&["name"]);
             let port = service.get("port").and_then(Value::as_u64).and_then(|port| u16::try_from(port).ok());
             let port = port.unwrap_or(HTTPS_PORT);
             let server_name = format!("{name}.{namespace}.svc");

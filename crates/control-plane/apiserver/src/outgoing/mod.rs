@@ -148,7 +148,8 @@ impl Outgoing {
     /// Opens a dedicated connection for one HTTP/1.1 exchange that may be upgraded.
     pub(crate) fn connect(&self, to: &Destination) -> Sending<Box<dyn ByteStream>> {
         let tls = tls::client_config(to, &self.dialers, false);
-        let (dialers, to) = (self.dialers.clone(), Arc::new(to.clone()));
+        let dialers = self.dialers.clone();
+        let to = Arc::new(to.clone());
         Box::pin(async move {
             let stream = connect::open(dialers, to, tls?).await.map_err(|error| error.to_string())?;
             Ok(Box::new(stream) as Box<dyn ByteStream>)
@@ -161,7 +162,8 @@ impl Outgoing {
         to: &Destination,
         stream: Box<dyn ByteStream>,
     ) -> Sending<Box<dyn ByteStream>> {
-        let (tls, to) = (tls::client_config(to, &self.dialers, false), to.clone());
+        let tls = tls::client_config(to, &self.dialers, false);
+        let to = to.clone();
         Box::pin(async move {
             let stream = connect::handshake(stream, &to, tls?).await.map_err(|error| error.to_string())?;
             Ok(Box::new(stream) as Box<dyn ByteStream>)

@@ -143,7 +143,8 @@ mod tests {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().expect("key");
         let root = params.self_signed(&key).expect("signed").der().clone();
-        let (issuer, verifier) = (Issuer::new(params, key), Verifier::new(vec![root]));
+        let issuer = Issuer::new(params, key);
+        let verifier = Verifier::new(vec![root]);
         let verify = |usage: ExtendedKeyUsagePurpose| {
             let mut params = CertificateParams::new(["hook.example".to_owned()]).expect("params");
             params.extended_key_usages = vec![usage];

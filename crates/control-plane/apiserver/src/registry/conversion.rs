@@ -293,7 +293,8 @@ async fn exchange(
     let review = json!({"kind": "ConversionReview", "apiVersion": api_version,
         "request": {"uid": uid, "desiredAPIVersion": requested, "objects": objects}});
     let mut result = server.outgoing.call_hook(&webhook.hook, &review, CALL_TIME_MAX, false).await?;
-    let (response_version, response_kind) = (result.api_version().to_owned(), result.kind().to_owned());
+    let response_version = result.api_version().to_owned();
+    let response_kind = result.kind().to_owned();
     if version == "v1" && (response_version != api_version || response_kind != "ConversionReview") {
         return Err(format!(
             "expected webhook response of {api_version}, Kind=ConversionReview, got {response_version}, Kind={response_kind}"

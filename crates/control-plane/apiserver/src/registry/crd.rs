@@ -88,7 +88,8 @@ impl Crd {
     pub(crate) fn serves_like(&self, other: &Self) -> bool {
         let read = |crd: &Self| Value::parse_lazy(&crd.bytes, "metadata").unwrap_or_default();
         self.changed == other.changed || {
-            let (this, other) = (read(self), read(other));
+            let this = read(self);
+            let other = read(other);
             this.uid() == other.uid() && this["spec"] == other["spec"]
         }
     }

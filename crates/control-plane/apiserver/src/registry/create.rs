@@ -74,7 +74,8 @@ async fn create_tracked(
     if track {
         objects::track_managed_fields(&ctx.server, resource, None, &mut object, "", options).await?;
     }
-    let (name, base) = (object.name().to_owned(), object.meta_str("generateName").to_owned());
+    let name = object.name().to_owned();
+    let base = object.meta_str("generateName").to_owned();
     let attempt = Attempt { generate_name: &base, ..attempt(ctx, target, &name, options) };
     admit::mutate(&attempt, &mut object).await?;
     // A Job without labels shares those of its template, including ones yet to be generated. They are copied again
@@ -235,7 +236,8 @@ async fn store(
     allocated: allocate::Allocated,
     options: &WriteOptions,
 ) -> Result<Option<Bytes>, Status> {
-    let (server, resource) = (&attempt.ctx.server, &attempt.target.resource);
+    let server = &attempt.ctx.server;
+    let resource = &attempt.target.resource;
     if !options.dry_run {
         // A version that is not a number counts as unset. Source: `etcd3.Create`.
         if object.resource_version().parse::<u64>().is_ok_and(|version| version != 0) {

@@ -276,7 +276,8 @@ mod tests {
 
     #[test]
     fn looks_up_packed_labels() {
-        let (long, longer) = ("k".repeat(300), "v".repeat(5000));
+        let long = "k".repeat(300);
+        let longer = "v".repeat(5000);
         let labels = coracle_json::json!({"app": "web", "": "none", "empty": "", "ä": "ö", &*long: &*longer, "number": 5, "last": "x"});
         let labels = labels.as_object().expect("labels");
         let packed = Labels::new(labels);

@@ -73,7 +73,8 @@ struct PatchChange<'a> {
 impl Change for PatchChange<'_> {
     fn make(&mut self, current: &Value) -> Result<Value, Status> {
         if self.kind == PatchKind::Apply {
-            let (subresource, conversions) = (self.subresource, &self.conversions);
+            let subresource = self.subresource;
+            let conversions = &self.conversions;
             let mut applied =
                 objects::apply(self.resource, current, &self.patch, subresource, self.options, conversions)?;
             update::check_name_and_namespace(self.target, &mut applied)?;

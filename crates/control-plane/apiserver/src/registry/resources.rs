@@ -66,7 +66,8 @@ pub(crate) struct Resource {
 
 impl Resource {
     fn ids(&self) -> &(Gvk, Gvr) {
-        let (group, version) = (&self.group, &self.version);
+        let group = &self.group;
+        let version = &self.version;
         self.ids.get_or_init(|| (Gvk::new(group, version, &self.kind), Gvr::new(group, version, &self.plural)))
     }
 

@@ -62,7 +62,9 @@ impl RuntimeConfig {
             if !CATALOGUE.iter().filter(in_group).any(|resource| resource.version == version) {
                 return Err(InvalidFlag(format!("group version {group}/{version} that has not been registered")));
             }
-            let (group, version, is_on) = (group.to_owned(), version.to_owned(), parse_bool(key, value)?);
+            let group = group.to_owned();
+            let version = version.to_owned();
+            let is_on = parse_bool(key, value)?;
             match plural {
                 Some(plural) => config.resources.push((group, version, plural.to_owned(), is_on)),
                 None => config.versions.push((group, version, is_on)),

@@ -433,7 +433,8 @@ impl WatchStream {
     fn put_event(&mut self, out: &mut Vec<u8>, event: &Event, resume_at: Revision, as_stored: bool) {
         let resource = &self.resource;
         let is_selected = |entry: &&Entry| self.selection.matches(resource, entry);
-        let (prev, entry) = (event.prev.as_deref().filter(is_selected), event.entry.as_deref().filter(is_selected));
+        let prev = event.prev.as_deref().filter(is_selected);
+        let entry = event.entry.as_deref().filter(is_selected);
         let (kind, value) = match (prev, entry) {
             (None, Some(entry)) => ("ADDED", storage::served_bytes(resource, entry)),
             (Some(_), Some(entry)) => ("MODIFIED", storage::served_bytes(resource, entry)),

@@ -118,7 +118,8 @@ impl Allocated {
     pub(crate) fn side_effects(&self, server: &Server) -> Option<SideEffects> {
         let mut effects = SideEffects::default();
         let Some(chosen) = &self.chosen else { return Some(effects) };
-        let (store, resource) = (&*server.store, ip_addresses(server));
+        let store = &*server.store;
+        let resource = ip_addresses(server);
         for claim in chosen.claimed.claims() {
             match (claim, &resource) {
                 (Claim::Address(address), Some(resource)) => {
@@ -133,7 +134,8 @@ impl Allocated {
             effects.writes.extend(self.released.iter().map(|address| release(resource, *address)));
         }
         // Checked last, so that an allocation that this misses fails one of the conditions.
-        let (stored, key) = (server.state.services.stored.lock(store), object_key(&self.service.0, &self.service.1));
+        let stored = server.state.services.stored.lock(store);
+        let key = object_key(&self.service.0, &self.service.1);
         (!chosen.claimed.claims().any(|claim| stored.is_taken(store, claim, &key))).then_some(effects)
     }
 
@@ -227,7 +229,8 @@ fn ip_address(address: IpAddr, (namespace, name): &(String, String)) -> Value {
 
 fn choose(ctx: &Ctx, target: &Target, service: &mut Value, old: Option<&Value>) -> Result<Allocated, Status> {
     let allocator = &ctx.server.state.services;
-    let (name, key) = (service.name().to_owned(), crate::registry::resources::object_key_of(service));
+    let name = service.name().to_owned();
+    let key = crate::registry::resources::object_key_of(service);
     let invalid = |errors: &[FieldError]| Status::invalid(target.resource.gvk(), &name, errors);
     // Hold the lock throughout, or concurrent requests could choose the same value.
     let mut held = allocator.held.lock().unwrap_or_else(PoisonError::into_inner);
@@ -305,7 +308,8 @@ fn choose_families(allocator: &Allocator, service: &mut Value, old: Option<&Valu
     let policy_of = |service: &Value| service.at(&["spec", "ipFamilyPolicy"])?.as_str().map(str::to_owned);
     let policy = policy_of(service).or_else(|| old.and_then(policy_of)).unwrap_or_else(|| default_policy.to_owned());
     let [(ips, old_ips), (mut families, old_families)] = ["clusterIPs", "ipFamilies"].map(|field| {
-        let (mut now, before) = (texts(service, field), old.map(|old| texts(old, field)).unwrap_or_default());
+        let mut now = texts(service, field);
+        let before = old.map(|old| texts(old, field)).unwrap_or_default();
         if policy == "SingleStack" && now == before {
             now.truncate(1);
         }
@@ -403,7 +407,8 @@ impl Allocation<'_> {
         if service.str_at(&["spec", "type"]) == "ExternalName" {
             return Ok(());
         }
-        let (primary, mut ips) = (service.str_at(&["spec", "clusterIP"]).to_owned(), texts(service, "clusterIPs"));
+        let primary = service.str_at(&["spec", "clusterIP"]).to_owned();
+        let mut ips = texts(service, "clusterIPs");
         if primary == HEADLESS {
             // Validation rejects any other list.
             if ips.is_empty() {
@@ -452,8 +457,8 @@ impl Allocation<'_> {
             self.chosen.addresses.insert(address);
             return Ok(());
         };
-        let (path, message) =
-            (FieldPath::new("spec").child("clusterIPs"), format!("failed to allocate IP {requested}: {message}"));
+        let path = FieldPath::new("spec").child("clusterIPs");
+        let message = format!("failed to allocate IP {requested}: {message}");
         Err(AllocationError::Field(FieldError::invalid(
             &path,
             json!(all[..all.len().min(FAMILIES_MAX)].to_vec()),
@@ -477,7 +482,8 @@ impl Allocation<'_> {
         let requested = list.iter().rev().map(|port| (number(port, "port"), number(port, "nodePort")));
         let mut shared: HashMap<i64, i64> = requested.filter(|(_, node_port)| is_new && *node_port != 0).collect();
         for (index, port) in list.iter_mut().enumerate() {
-            let (port_number, mut desired) = (number(port, "port"), number(port, "nodePort"));
+            let port_number = number(port, "port");
+            let mut desired = number(port, "nodePort");
             if desired == 0 && !fills {
                 continue;
             }
@@ -646,9 +652,11 @@ mod tests {
     /// Allocates the addresses of a Service in a dual-stack cluster, and returns its spec.
     fn dual_stack(spec: Value, old: Option<&Value>) -> Result<Value, String> {
         let allocator = Allocator { secondary_range: "fd00::/120".parse().ok(), ..allocator() };
-        let (mut service, old) = (json!({"spec": spec}), old.map(|spec| json!({"spec": spec})));
+        let mut service = json!({"spec": spec});
+        let old = old.map(|spec| json!({"spec": spec}));
         choose_families(&allocator, &mut service, old.as_ref()).map_err(|errors| errors[0].to_string())?;
-        let (ranges, previous) = (allocator.ranges().collect(), old.as_ref().map(Taken::by).unwrap_or_default());
+        let ranges = allocator.ranges().collect();
+        let previous = old.as_ref().map(Taken::by).unwrap_or_default();
         let mut allocation =
             Allocation { allocator: &allocator, ranges, is_taken: &|_| false, previous, chosen: Taken::default() };
         allocation.address(&mut service).map_err(|_| "not allocated".to_owned())?;

@@ -46,7 +46,8 @@ async fn admit(
     options: &WriteOptions,
 ) -> Result<(), Status> {
     let name = binding.name().to_owned();
-    let (operation, dry_run) = (Operation::Create, options.dry_run);
+    let operation = Operation::Create;
+    let dry_run = options.dry_run;
     let attempt = Attempt { ctx, target, operation, subresource, name: &name, generate_name: "", old: None, dry_run };
     admit::mutate(&attempt, binding).await?;
     admit::validate(&attempt, binding).await

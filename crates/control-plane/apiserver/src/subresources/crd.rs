@@ -157,7 +157,8 @@ pub(crate) fn schema_errors(kubernetes: KubeVersion, crd: &Value, old: Option<&V
     // Upstream reports a schema that all versions share under `spec.validation`.
     let schema_of = |version: &Value| version.get("schema").cloned();
     let shared = versions.iter().all(|version| schema_of(version) == versions.first().and_then(schema_of));
-    let (mut errors, shared_state) = (Vec::new(), schema::CompileContext::new(kubernetes));
+    let mut errors = Vec::new();
+    let shared_state = schema::CompileContext::new(kubernetes);
     for (index, version) in versions.iter().enumerate().take(if shared { 1 } else { versions.len() }) {
         let holder =
             if shared { FieldPath::new("spec").child("validation") } else { root.index(index).child("schema") };
@@ -302,7 +303,8 @@ fn claim_names(crd: &Value, [resources, kinds]: &[BTreeSet<String>; 2]) -> (Valu
 }
 
 fn short_names(requested: &Value, names: &mut Value, held: &BTreeSet<String>, condition: &mut Condition) {
-    let (short, accepted) = (texts(requested.get("shortNames")), texts(names.get("shortNames")));
+    let short = texts(requested.get("shortNames"));
+    let accepted = texts(names.get("shortNames"));
     let clashes = short.iter().filter(|name| !accepted.contains(name) && held.contains(*name));
     let clashes: Vec<String> = clashes.map(|name| format!("{name:?} is already in use")).collect();
     match clashes.as_slice() {
@@ -408,7 +410,8 @@ mod tests {
             let conversion = json!({"strategy": "Webhook", "webhook": {"clientConfig": {"caBundle": bundle}}});
             json!({"spec": {"conversion": conversion}, "status": {"conditions": conditions}})
         };
-        let (none, served) = (json!([]), json!([{"type": "Established", "status": "True"}]));
+        let none = json!([]);
+        let served = json!([{"type": "Established", "status": "True"}]);
         // A newline, the placeholder that tools write before the bundle is injected.
         let later = "Cg==";
         let outcome = |crd: &Value| established(crd, true).map(|(_, reason, _)| reason);

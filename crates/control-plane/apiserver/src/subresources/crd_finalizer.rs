@@ -174,7 +174,8 @@ fn group_and_plural(crd: &Value) -> (&str, &str) {
 async fn delete_objects(ctx: &Ctx, crd: &str, group: &str, plural: &str) -> Result<bool, Status> {
     let store = &ctx.server.store;
     let objects = collection(group, plural);
-    let (mut changes, mut crds) = (store.changes(&objects), store.changes(CRDS));
+    let mut changes = store.changes(&objects);
+    let mut crds = store.changes(CRDS);
     loop {
         changes.borrow_and_update();
         let entries = store.local_range(&objects, "");

@@ -65,7 +65,8 @@ fn check_dry_run(ctx: &Ctx, eviction: &Value) -> Result<(), Status> {
     if in_query.is_empty() || in_body.is_empty() || in_query == in_body {
         return Ok(());
     }
-    let (in_query, in_body) = (in_query.join(" "), in_body.join(" "));
+    let in_query = in_query.join(" ");
+    let in_body = in_body.join(" ");
     let message = format!("Non-matching dry-run options in request and content: [{in_query}] and [{in_body}]");
     Err(Status::failure(500, "", message))
 }
@@ -262,7 +263,8 @@ fn decrement_pdb(pdb: &Value, pod: &str) -> Result<Value, Status> {
 fn violation_cause(pdb: &Value) -> String {
     let name = pdb.name();
     let number = |field: &str| pdb.at(&["status", field]).and_then(Value::as_i64).unwrap_or(0);
-    let (desired, current) = (number("desiredHealthy"), number("currentHealthy"));
+    let desired = number("desiredHealthy");
+    let current = number("currentHealthy");
     let conditions = pdb.at(&["status", "conditions"]).and_then(Value::as_array);
     let condition = conditions.into_iter().flatten().find(|item| item.str_at(&["type"]) == "DisruptionAllowed");
     let failure = condition.filter(|item| item.str_at(&["status"]) == "False" && !item.str_at(&["message"]).is_empty());

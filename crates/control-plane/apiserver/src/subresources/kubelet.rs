@@ -115,7 +115,8 @@ fn container<'a>(requested: &'a str, pod: &'a Value) -> Result<&'a str, Status> 
 
 /// Builds the kubelet URL path and query. `options` are unused for logs.
 fn path(ctx: &Ctx, target: &Target, pod: &Value, options: &Value) -> Result<String, Status> {
-    let (namespace, name) = (&target.namespace, &target.name);
+    let namespace = &target.namespace;
+    let name = &target.name;
     let mut parameters: Vec<(String, String)> = Vec::new();
     let kind = ctx.info.subresource.as_str();
     let list = |field: &str| options.get(field).and_then(Value::as_array).into_iter().flatten();
@@ -257,7 +258,8 @@ async fn log(pod: &str, mut response: Reply) -> Result<Reply, Status> {
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         return Ok(response);
     }
-    let (mut body, mut text) = (response.into_body(), Vec::new());
+    let mut body = response.into_body();
+    let mut text = Vec::new();
     while text.len() < ERROR_BODY_BYTES_MAX
         && let Some(frame) = body.frame().await
     {

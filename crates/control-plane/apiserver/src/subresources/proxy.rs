@@ -319,7 +319,8 @@ fn endpoints(
     port_name: &str,
     allowed: Allowed<'_>,
 ) -> Result<Vec<SocketAddr>, Status> {
-    let (mut found, mut examined): (Vec<SocketAddr>, usize) = (Vec::new(), 0);
+    let mut found: Vec<SocketAddr> = Vec::new();
+    let mut examined: usize = 0;
     let of_service = LabelSelector::from_pairs([("kubernetes.io/service-name", service)]);
     for entry in store.local_range(SLICES, &format!("{namespace}/")) {
         if examined == ADDRESSES_MAX {

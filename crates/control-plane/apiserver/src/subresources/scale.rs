@@ -194,7 +194,8 @@ fn respond(ctx: &Ctx, resource: &Resource, object: &Value) -> Result<Reply, Stat
     let accept = ctx.accept()?;
     let scale = scale_of(resource, object);
     let body = if accept.form == Form::Table {
-        let (metadata, scales) = (transform::list_meta(&scale), [scale]);
+        let metadata = transform::list_meta(&scale);
+        let scales = [scale];
         let printed = objects::table_of(&scale_kind(), Default::default(), &scales);
         transform::assemble(printed, &scales, metadata, &accept, transform::Include::read(ctx)?, true)
     } else {

@@ -87,7 +87,8 @@ fn complete(ctx: &Ctx, target: &Target, account: &Value, request: &mut Value) ->
         }
         request.set_meta(field, expected);
     }
-    let (sent, uid) = (request.uid(), account.uid());
+    let sent = request.uid();
+    let uid = account.uid();
     if !sent.is_empty() && sent != uid {
         let message =
             format!("the UID in the token request ({sent}) does not match the UID of the service account ({uid})");
@@ -150,7 +151,8 @@ fn claims(ctx: &Ctx, target: &Target, account: &Value, request: &Value) -> Resul
     let Some(bound) = request.at(&["spec", "boundObjectRef"]).filter(|bound| bound.is_object()) else {
         return Ok(claims);
     };
-    let (kind, name) = (bound.kind(), bound.str_at(&["name"]));
+    let kind = bound.kind();
+    let name = bound.str_at(&["name"]);
     let (group, version) = bound.api_version().split_once('/').unwrap_or(("", bound.api_version()));
     let plural = match (group, kind) {
         ("", "Pod") => "pods",

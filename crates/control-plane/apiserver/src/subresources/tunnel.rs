@@ -134,7 +134,8 @@ pub(crate) async fn forward(
     let stopping = server.stopping().clone();
     Task::request("API tunnel", async move {
         let (Ok(client), Ok(backend)) = tokio::join!(client, backend) else { return };
-        let (client, backend) = (TokioIo::new(client), TokioIo::new(backend));
+        let client = TokioIo::new(client);
+        let backend = TokioIo::new(backend);
         let (backend, _work): (BoxIo, _) = match translation {
             Some(translation) => {
                 let (adapted, work) = translation.adapt(backend);
@@ -155,7 +156,8 @@ where
     C: AsyncRead + AsyncWrite,
     B: AsyncRead + AsyncWrite,
 {
-    let ((from_client, to_client), (from_backend, to_backend)) = (split(client), split(backend));
+    let (from_client, to_client) = split(client);
+    let (from_backend, to_backend) = split(backend);
     let upstream = Box::pin(copy_and_shutdown(from_client, to_backend, false));
     let downstream = Box::pin(copy_and_shutdown(from_backend, to_client, is_websocket));
     let _ = match select(upstream, downstream).await {
@@ -180,7 +182,8 @@ async fn copy_frames<F: AsyncRead, T: AsyncWrite>(
     from: &mut ReadHalf<F>,
     to: &mut WriteHalf<T>,
 ) -> std::io::Result<()> {
-    let (mut frames, mut buffer) = (Frames::default(), vec![0; FRAME_BUFFER_BYTES]);
+    let mut frames = Frames::default();
+    let mut buffer = vec![0; FRAME_BUFFER_BYTES];
     loop {
         let count = from.read(&mut buffer).await?;
         let mut bytes = buffer.get(..count).unwrap_or_default();
@@ -242,7 +245,8 @@ mod tests {
 
     #[tokio::test]
     async fn closes_a_half_closed_tunnel_after_the_timeout() {
-        let ((ours, client), (_silent, backend)) = (tokio::io::duplex(8), tokio::io::duplex(8));
+        let (ours, client) = tokio::io::duplex(8);
+        let (_silent, backend) = tokio::io::duplex(8);
         drop(ours);
         let spliced = splice(client, backend, false, Duration::ZERO);
         tokio::time::timeout(Duration::from_secs(10), spliced).await.expect("in time");
@@ -261,7 +265,9 @@ mod tests {
         let all = frames.concat();
         // Use chunks of various sizes, some of which end inside a header.
         for size in [1, 3, 250, all.len()] {
-            let (mut reader, mut ends, mut at) = (Frames::default(), Vec::new(), 0);
+            let mut reader = Frames::default();
+            let mut ends = Vec::new();
+            let mut at = 0;
             for mut chunk in all.chunks(size) {
                 while !chunk.is_empty() {
                     let taken = reader.take(chunk);

@@ -47,7 +47,9 @@ impl TlsServer {
         let counter = Arc::clone(&connections);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (acceptor, handler, counter) = (acceptor.clone(), Arc::clone(&handler), Arc::clone(&counter));
+                let acceptor = acceptor.clone();
+                let handler = Arc::clone(&handler);
+                let counter = Arc::clone(&counter);
                 tokio::spawn(async move {
                     let Ok(stream) = acceptor.accept(stream).await else { return };
                     counter.fetch_add(1, Ordering::SeqCst);

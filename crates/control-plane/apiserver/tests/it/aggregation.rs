@@ -301,7 +301,8 @@ async fn availability_follows_service_and_endpoints() {
     let admin = cluster.admin();
     let ca = cluster.config.front_proxy.as_ref().expect("front proxy").ca_pem.clone();
     let wardle = Wardle::start(&ca).await;
-    let (name, port) = ("v1alpha1.wardle.example.com", wardle.server.address.port());
+    let name = "v1alpha1.wardle.example.com";
+    let port = wardle.server.address.port();
     register(&cluster, &admin, port, &wardle.server.bundle).await;
     let found = service(&admin, name, "False EndpointsNotFound").await;
     assert_eq!(
@@ -361,7 +362,8 @@ async fn local_groups_have_api_services() {
 #[tokio::test]
 async fn publishes_all_front_proxies_to_aggregated_servers() {
     let cluster = Cluster::start_with("127.0.0.1:0", |config| {
-        let (now, hour) = (jiff::Timestamp::now(), jiff::SignedDuration::from_hours(1));
+        let now = jiff::Timestamp::now();
+        let hour = jiff::SignedDuration::from_hours(1);
         let (_, ca) = coracle_pki::Authority::create("other-proxy-ca", now, hour).expect("authority");
         config.access.request_header = Some(RequestHeader::new(ca.cert_pem, vec!["other".to_owned()]));
     })

@@ -185,7 +185,8 @@ async fn annotates_stale_token_use() {
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "robot"}});
     let created = call(&cluster.admin(), Method::POST, accounts, JSON, &account).await.expect("created");
     let uid = created["metadata"]["uid"].as_str().expect("a uid").to_owned();
-    let (issuer, now) = (&cluster.config.tokens.issuers[0], jiff::Timestamp::now());
+    let issuer = &cluster.config.tokens.issuers[0];
+    let now = jiff::Timestamp::now();
     let claims = coracle_pki::KubernetesClaims {
         namespace: "default".to_owned(),
         serviceaccount: coracle_pki::ObjectRef { name: "robot".to_owned(), uid },

@@ -69,7 +69,9 @@ impl Provider {
         let keys = [Arc::new(Signer::new("one")), Arc::new(Signer::new("two"))];
         let rotated = Arc::new(AtomicBool::new(false));
         let silent = Arc::new(AtomicUsize::new(0));
-        let (signing_keys, flag, requested) = (keys.clone(), Arc::clone(&rotated), Arc::clone(&silent));
+        let signing_keys = keys.clone();
+        let flag = Arc::clone(&rotated);
+        let requested = Arc::clone(&silent);
         let handler: Handler = Arc::new(move |request| {
             if requested.load(Ordering::SeqCst) > 0 {
                 requested.fetch_add(1, Ordering::SeqCst);
@@ -325,7 +327,8 @@ async fn trusts_front_proxy_headers() {
     })
     .await;
     let proxy = cluster.config.front_proxy.as_ref().expect("a front proxy");
-    let (certificate, key) = (proxy.client.certificate_pem.clone(), proxy.client.key_pem.clone());
+    let certificate = proxy.client.certificate_pem.clone();
+    let key = proxy.client.key_pem.clone();
     let as_proxy = transport(&cluster, |config| {
         config.client_cert_pem = Some(certificate.into_bytes());
         config.client_key_pem = Some(key.into_bytes());
@@ -566,7 +569,8 @@ async fn unusable_certificates_fall_back_to_tokens() {
     let mut unknown = rcgen::CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 99999, 1], vec![5, 0]);
     unknown.set_criticality(true);
     params.custom_extensions = vec![unknown];
-    let (key, other) = (rcgen::KeyPair::generate().expect("key"), rcgen::KeyPair::generate().expect("key"));
+    let key = rcgen::KeyPair::generate().expect("key");
+    let other = rcgen::KeyPair::generate().expect("key");
     let der = params.self_signed(&key).expect("signed").der().to_vec();
     for version in rustls::ALL_VERSIONS {
         let review = async |key: &rcgen::KeyPair, headers: &str| {
@@ -583,7 +587,8 @@ async fn unusable_certificates_fall_back_to_tokens() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_cas_authenticate_no_one() {
-    let (now, hour) = (Timestamp::now(), SignedDuration::from_hours(1));
+    let now = Timestamp::now();
+    let hour = SignedDuration::from_hours(1);
     for (created, expected_status) in [(now, "HTTP/1.1 201"), (now - hour - hour, "HTTP/1.1 401")] {
         let (authority, ca) = Authority::create("kubernetes", created, hour).expect("authority");
         let cluster = Cluster::start_with("127.0.0.1:0", |config| config.client_ca_pem = ca.cert_pem).await;
@@ -641,7 +646,8 @@ async fn review(client: &Client, token: &str) -> Value {
 async fn service_account_tokens_support_multiple_keys_and_issuers() {
     use coracle_pki::{TokenKey, TokenKeys};
     let pem = || TokenKey::generate_pem().expect("key");
-    let (old, new) = (pem(), pem());
+    let old = pem();
+    let new = pem();
     let key = |pem: &str| TokenKey::load(pem).expect("key");
     let cluster = Cluster::start_with("127.0.0.1:0", |config| {
         config.token_keys = std::sync::Arc::new(TokenKeys::new(key(&new), std::slice::from_ref(&old)).expect("keys"));

@@ -165,7 +165,8 @@ async fn policy_authorizer_checks_are_cached_and_report_errors() {
     let forgets = json!({"timeout": "3s", "failurePolicy": "NoOpinion", "cacheAuthorizedRequests": false});
     let chain = configuration(&authorizer.config(), forgets);
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.authorization = chain).await;
-    let (admin, jane) = (cluster.admin(), cluster.client(UserInfo::authenticated("jane", &[])));
+    let admin = cluster.admin();
+    let jane = cluster.client(UserInfo::authenticated("jane", &[]));
     let check = "authorizer.requestResource.check('test')";
     let both = "authorizer.group('').resource('services').check('test')";
     let policy = json!({"metadata": {"name": "p"}, "spec": {
@@ -363,7 +364,8 @@ fn cluster_binding(name: &str, role: &str, user: &str) -> Value {
 async fn prevents_privilege_escalation() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
-    let (roles, bindings) = (format!("{RBAC}/clusterroles"), format!("{RBAC}/clusterrolebindings"));
+    let roles = format!("{RBAC}/clusterroles");
+    let bindings = format!("{RBAC}/clusterrolebindings");
     let post = async |client: &Client, path: &str, object: Value| call(client, Method::POST, path, &object).await;
     let manage = json!([{"verbs": ["create", "update", "patch", "get"], "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["*"]},
         {"verbs": ["get", "list"], "apiGroups": [""], "resources": ["pods"]}]);
@@ -528,7 +530,8 @@ async fn create_through_other_verbs_requires_create_permission() {
     grant(&admin, "ann", rules).await;
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s"}}).to_string().into_bytes();
     let lease = json!({"metadata": {"name": "l"}});
-    let (apply, put) = (format!("{SECRETS}/s?fieldManager=x"), format!("{LEASES}/l"));
+    let apply = format!("{SECRETS}/s?fieldManager=x");
+    let put = format!("{LEASES}/l");
     let client = |user: &str| cluster.client(UserInfo::authenticated(user, &[]));
     let eve = client("eve");
     let rejected = eve.call(Method::PATCH, &apply, "application/apply-patch+yaml", secret.clone()).await;
@@ -582,7 +585,8 @@ async fn policies_require_read_access_to_params() {
         json!({"metadata": {"name": name}, "spec": {"policyName": policy, "validationActions": ["Deny"],
             "paramRef": {"name": "x", "namespace": "default", "parameterNotFoundAction": "Deny"}}})
     };
-    let (policies, bindings) = ("validatingadmissionpolicies", "validatingadmissionpolicybindings");
+    let policies = "validatingadmissionpolicies";
+    let bindings = "validatingadmissionpolicybindings";
     let reason = create(&eve, policies, policy("secrets", "Secret")).await.expect_err("rejected");
     let message = r#"spec.paramKind: Forbidden: user eve must have "get" permission on all objects of the referenced paramKind (kind=Secret, apiVersion=v1)"#;
     assert!(reason.ends_with(message), "{reason}");

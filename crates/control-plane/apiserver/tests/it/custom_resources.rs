@@ -47,7 +47,8 @@ fn convert(object: &Value, expected: &str) -> Value {
         fields.insert("port".to_owned(), port.into());
     } else {
         let text = |value: Option<Value>| value.and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default();
-        let (host, port) = (text(fields.shift_remove("host")), text(fields.shift_remove("port")));
+        let host = text(fields.shift_remove("host"));
+        let port = text(fields.shift_remove("port"));
         fields.insert("hostPort".to_owned(), format!("{host}:{port}").into());
     }
     object
@@ -375,7 +376,8 @@ async fn slow_conversions_do_not_block_other_requests() {
     let core = "/api/v1/namespaces/default";
     let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "9"}}});
     call(&admin, Method::POST, &format!("{core}/resourcequotas"), &quota).await.expect("a quota");
-    let (at, host) = (path("v2"), host("v2", "a", json!({"host": "h", "port": "1"})));
+    let at = path("v2");
+    let host = host("v2", "a", json!({"host": "h", "port": "1"}));
     let others = async {
         until("the webhook is called", async || converter.reviews.load(Ordering::SeqCst) > 0).await;
         call(&admin, Method::POST, &format!("{core}/configmaps"), &json!({"metadata": {"name": "m"}})).await
@@ -508,7 +510,8 @@ async fn drops_managed_fields_of_removed_versions() {
 
 #[tokio::test]
 async fn crds_with_invalid_ca_bundle_are_not_served() {
-    let (converter, cluster) = (Converter::start().await, Cluster::start().await);
+    let converter = Converter::start().await;
+    let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let conversion = |bundle: &str| {
         let mut conversion = converter.conversion("/");
@@ -585,7 +588,8 @@ async fn recreated_crds_keep_their_objects() {
     let admin = cluster.admin();
     let tubs = "/apis/stable.example.com/v1/namespaces/default/tubs";
     let held = json!({"name": "held", "finalizers": ["example.com/wait"]});
-    let (first, second) = (format!("{CRDS}/hosts.stable.example.com"), format!("{CRDS}/tubs.stable.example.com"));
+    let first = format!("{CRDS}/hosts.stable.example.com");
+    let second = format!("{CRDS}/tubs.stable.example.com");
     for (plural, kind, at, crd) in [("hosts", "Host", path("v1").as_str(), &first), ("tubs", "Tub", tubs, &second)] {
         make(&admin, &definition(plural, kind, json!([version("v1", true, &["a"])]))).await;
         let object = json!({"apiVersion": "stable.example.com/v1", "kind": kind, "metadata": held});
@@ -614,7 +618,8 @@ async fn recreated_crds_keep_their_objects() {
 async fn crds_with_other_finalizers_are_cleaned_up_once() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
-    let (first, second) = (format!("{CRDS}/hosts.stable.example.com"), format!("{CRDS}/tubs.stable.example.com"));
+    let first = format!("{CRDS}/hosts.stable.example.com");
+    let second = format!("{CRDS}/tubs.stable.example.com");
     let mut held = definition("hosts", "Host", json!([version("v1", true, &["a"])]));
     held["metadata"]["finalizers"] = json!(["example.com/wait"]);
     make(&admin, &held).await;
@@ -887,11 +892,13 @@ async fn open_hosts(admin: &Client, converter: &Converter) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_stored_objects_fit_in_one_conversion() {
-    let (cluster, converter) = (Cluster::start().await, Converter::start().await);
+    let cluster = Cluster::start().await;
+    let converter = Converter::start().await;
     let admin = cluster.admin();
     open_hosts(&admin, &converter).await;
     let deep = (0..94).fold(json!(1), |inner, _| json!({"a": inner}));
-    let (many, long) = (json!(vec![0; 110_000]), json!("x".repeat(1_700_000)));
+    let many = json!(vec![0; 110_000]);
+    let long = json!("x".repeat(1_700_000));
     for (name, spec) in [("a", &deep), ("b", &many), ("c", &many), ("d", &long), ("e", &long)] {
         call(&admin, Method::POST, &path("v1"), &host("v1", name, json!({"spec": spec}))).await.expect(name);
     }
@@ -901,7 +908,8 @@ async fn all_stored_objects_fit_in_one_conversion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_objects_that_could_not_be_written_back() {
-    let (cluster, converter) = (Cluster::start().await, Converter::start().await);
+    let cluster = Cluster::start().await;
+    let converter = Converter::start().await;
     let admin = cluster.admin();
     open_hosts(&admin, &converter).await;
     let create =

@@ -54,7 +54,8 @@ fn handle(mut request: Request<Incoming>) -> Response<Body> {
         Ok((response, upgrade)) => {
             tokio::spawn(async move {
                 let Ok(mut streams) = upgrade.streams().await else { return };
-                let (stdin, stdout) = (streams.stdin.take(), streams.stdout.take());
+                let stdin = streams.stdin.take();
+                let stdout = streams.stdout.take();
                 if let (Some(mut stdin), Some(mut stdout)) = (stdin, stdout) {
                     let _ = tokio::io::copy(&mut stdin, &mut stdout).await;
                     let _ = stdout.shutdown().await;

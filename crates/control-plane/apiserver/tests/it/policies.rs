@@ -290,8 +290,8 @@ async fn evictions_are_counted_by_the_server() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     default_account(&admin, "default").await;
-    let (pods, budgets) =
-        ("/api/v1/namespaces/default/pods", "/apis/policy/v1/namespaces/default/poddisruptionbudgets");
+    let pods = "/api/v1/namespaces/default/pods";
+    let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
     let status = async |path: &str, status: Value| {
         let patch = json!({ "status": status }).to_string().into_bytes();
         let path = format!("{path}/status");

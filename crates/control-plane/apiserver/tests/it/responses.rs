@@ -44,7 +44,8 @@ impl Admin {
 
     async fn send(&self, request: http::request::Builder, body: Bytes) -> TestResponse {
         let response = self.0.send(request.body(body).expect("request")).await.expect("sent");
-        let (code, headers) = (response.status().as_u16(), response.headers().clone());
+        let code = response.status().as_u16();
+        let headers = response.headers().clone();
         let bytes = response.into_body().collect().await.expect("body").to_bytes();
         TestResponse { code, headers, text: String::from_utf8_lossy(&bytes).into_owned() }
     }
@@ -295,7 +296,8 @@ async fn discovery_supports_etags() {
     let admin = Admin::of(&cluster);
     let accept = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
     let first = admin.get("/apis", accept).await;
-    let (tag, control) = (first.headers["etag"].clone(), first.headers["cache-control"].clone());
+    let tag = first.headers["etag"].clone();
+    let control = first.headers["cache-control"].clone();
     assert_eq!((first.code, control.as_bytes()), (200, &b"public"[..]));
     let again = Request::get("/apis").header("accept", accept).header("if-none-match", tag);
     let again = admin.send(again, Bytes::new()).await;
@@ -513,7 +515,8 @@ async fn partial_metadata_kind_must_match_the_response() {
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}});
     assert_eq!(admin.post(CONFIG_MAPS, map).await.code, 201);
     let metadata = |kind: &str| format!("application/json;as={kind};g=meta.k8s.io;v=v1");
-    let (one, list) = (metadata("PartialObjectMetadata"), metadata("PartialObjectMetadataList"));
+    let one = metadata("PartialObjectMetadata");
+    let list = metadata("PartialObjectMetadataList");
     let object = format!("{CONFIG_MAPS}/a");
     for (path, accept, message) in [
         (

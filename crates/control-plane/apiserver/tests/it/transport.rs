@@ -73,7 +73,8 @@ async fn proxies_to_kubelets() {
     assert_eq!(text(transport.send(wrong).await.expect("sent")).await.0, 400);
     let new = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "new"},
         "spec": {"containers": [{"name": "a", "image": "i"}]}});
-    let (pods, new) = ("/api/v1/namespaces/default/pods", new.to_string().into_bytes());
+    let pods = "/api/v1/namespaces/default/pods";
+    let new = new.to_string().into_bytes();
     cluster.admin().call(http::Method::POST, pods, "application/json", new).await.expect("created");
     let nowhere = Request::get(format!("{pods}/new/log")).body(Bytes::new()).expect("request");
     assert_eq!(text(transport.send(nowhere).await.expect("sent")).await.0, 204);

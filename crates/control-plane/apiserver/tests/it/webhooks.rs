@@ -142,7 +142,8 @@ async fn create(client: &Client, path: &str, name: &str) -> Result<Value, String
 
 #[tokio::test]
 async fn webhooks_deny_requests_matching_their_selectors() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     register(&admin, "Validating", "v", json!([hook("deny", json!(["CREATE"]), hooks.url("/deny"))])).await;
     assert_eq!(
@@ -154,7 +155,8 @@ async fn webhooks_deny_requests_matching_their_selectors() {
 
 #[tokio::test]
 async fn mutating_webhooks_run_in_order() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let all = json!(["CREATE"]);
     let two = json!([hook("first", all.clone(), hooks.url("/first")), hook("second", all, hooks.url("/second"))]);
@@ -165,7 +167,8 @@ async fn mutating_webhooks_run_in_order() {
 
 #[tokio::test]
 async fn mutations_are_limited_to_what_the_request_may_change() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let mut reach = hook("reach", json!(["UPDATE"]), hooks.url("/reach"));
     reach["rules"] = json!([{"operations": ["UPDATE"], "apiGroups": ["policy"], "apiVersions": ["v1"],
@@ -185,7 +188,8 @@ async fn mutations_are_limited_to_what_the_request_may_change() {
 
 #[tokio::test]
 async fn webhooks_are_called_for_reviews() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let about = |name: &str, group: &str, resource: &str| {
         let mut hook = hook(name, json!(["CREATE"]), hooks.url(&format!("/{name}")));
@@ -193,7 +197,8 @@ async fn webhooks_are_called_for_reviews() {
             json!([{"operations": ["CREATE"], "apiGroups": [group], "apiVersions": ["v1"], "resources": [resource]}]);
         json!([hook])
     };
-    let (access, tokens) = ("authorization.k8s.io", "authentication.k8s.io");
+    let access = "authorization.k8s.io";
+    let tokens = "authentication.k8s.io";
     register(&admin, "Mutating", "m", about("promote", access, "subjectaccessreviews")).await;
     register(&admin, "Validating", "v", about("deny", tokens, "tokenreviews")).await;
     let request = json!({"user": "nobody", "resourceAttributes": {"verb": "delete", "resource": "nodes"}});
@@ -209,7 +214,8 @@ async fn webhooks_are_called_for_reviews() {
 
 #[tokio::test]
 async fn names_are_generated_after_mutation() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     register(&admin, "Mutating", "m", json!([hook("unnamed", json!(["CREATE"]), hooks.url("/unnamed"))])).await;
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "a-"}, "data": {"k": "v"}});
@@ -220,7 +226,8 @@ async fn names_are_generated_after_mutation() {
 
 #[tokio::test]
 async fn webhooks_do_not_corrupt_managed_fields() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     register(&admin, "Mutating", "m", json!([hook("owners", json!(["CREATE"]), hooks.url("/owners"))])).await;
     let created = create(&admin, MAPS, "a").await.expect("a ConfigMap");
@@ -229,7 +236,8 @@ async fn webhooks_do_not_corrupt_managed_fields() {
 
 #[tokio::test]
 async fn webhooks_are_called_for_deletions() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     for name in ["kept", "free"] {
         create(&admin, MAPS, name).await.expect("a ConfigMap");
@@ -245,7 +253,8 @@ async fn webhooks_are_called_for_deletions() {
 
 #[tokio::test]
 async fn delete_collection_review_has_no_name() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     create(&admin, MAPS, "a").await.expect("a ConfigMap");
     create(&admin, MAPS, "b").await.expect("a ConfigMap");
@@ -257,7 +266,8 @@ async fn delete_collection_review_has_no_name() {
 
 #[tokio::test]
 async fn failures_follow_failure_policy() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let ignoring = |mut hook: Value| {
         hook["failurePolicy"] = "Ignore".into();
@@ -278,7 +288,8 @@ async fn failures_follow_failure_policy() {
 
 #[tokio::test]
 async fn reports_non_json_responses() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     register(&admin, "Validating", "v", json!([hook("garbled", json!(["CREATE"]), hooks.url("/garbled"))])).await;
     assert_eq!(
@@ -289,7 +300,8 @@ async fn reports_non_json_responses() {
 
 #[tokio::test]
 async fn rejects_untrusted_webhook_certificates() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let mut client = hooks.url("/x");
     client.as_object_mut().expect("fields").shift_remove("caBundle");
@@ -305,7 +317,8 @@ async fn rejects_untrusted_webhook_certificates() {
 
 #[tokio::test]
 async fn webhook_timeout_is_capped_by_request_timeout() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let mut untrusted = hook("x", json!(["CREATE"]), json!({"url": format!("https://{}/x", hooks.address)}));
     untrusted["timeoutSeconds"] = 30.into();
@@ -317,7 +330,8 @@ async fn webhook_timeout_is_capped_by_request_timeout() {
 
 #[tokio::test]
 async fn request_deadline_during_webhook_call_is_a_timeout() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     register(&admin, "Validating", "v", json!([hook("hang", json!(["CREATE"]), hooks.url("/hang"))])).await;
     let rejected = create(&admin, &format!("{MAPS}?timeout=300ms"), "a").await.expect_err("rejected");
@@ -326,7 +340,8 @@ async fn request_deadline_during_webhook_call_is_a_timeout() {
 
 #[tokio::test]
 async fn resolves_webhook_services_to_endpoints() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let client = json!({"service": {"namespace": "default", "name": "hook", "path": "/deny", "port": 8443}, "caBundle": hooks.bundle});
     register(&admin, "Validating", "v", json!([hook("deny", json!(["CREATE"]), client)])).await;
@@ -358,7 +373,8 @@ async fn resolves_webhook_services_to_endpoints() {
 
 #[tokio::test]
 async fn dry_run_requires_webhooks_without_side_effects() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let mut some = hook("some", json!(["CREATE"]), hooks.url("/allow"));
     some["sideEffects"] = "Some".into();
@@ -375,7 +391,8 @@ async fn dry_run_requires_webhooks_without_side_effects() {
 
 #[tokio::test]
 async fn match_conditions_select_webhooks() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let mut deny = hook("deny", json!(["CREATE"]), hooks.url("/deny"));
     deny["matchConditions"] = json!([{"name": "skip", "expression": "object.metadata.name != 'skip-me'"}]);
@@ -386,7 +403,8 @@ async fn match_conditions_select_webhooks() {
 
 #[tokio::test]
 async fn mutations_are_decoded_like_client_input() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     register(&admin, "Mutating", "m", json!([hook("odd", json!(["CREATE"]), hooks.url("/odd"))])).await;
     let created = create(&admin, MAPS, "a").await.expect("a ConfigMap");
@@ -395,7 +413,8 @@ async fn mutations_are_decoded_like_client_input() {
 
 #[tokio::test]
 async fn webhooks_can_mutate_eviction_options() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let mut hurry = hook("hurry", json!(["CREATE"]), hooks.url("/hurry"));
     hurry["rules"][0]["resources"] = json!(["pods/eviction"]);
@@ -418,7 +437,8 @@ async fn nothing_is_stored_if_parent_is_deleted_during_webhook_call() {
     // The webhook deletes the object named by its path before allowing the request.
     let shared = admin.clone();
     let handler = Arc::new(move |request: Request<hyper::body::Incoming>| {
-        let (admin, path) = (shared.clone(), request.uri().path().to_owned());
+        let admin = shared.clone();
+        let path = request.uri().path().to_owned();
         let work = async move {
             call(&admin, Method::DELETE, &path, &json!({})).await.expect("deleted");
             handle(request).await
@@ -492,7 +512,8 @@ async fn an_apply_creates_an_object_that_is_deleted_during_webhook_call() {
 
 #[tokio::test]
 async fn webhooks_are_called_for_connect() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let mut attach = hook("attach", json!(["CONNECT"]), hooks.url("/attach"));
     attach["rules"][0]["resources"] = json!(["pods/attach"]);
@@ -509,7 +530,8 @@ async fn webhooks_are_called_for_connect() {
 
 #[tokio::test]
 async fn webhooks_can_mutate_connect_options() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let mut lead = hook("lead", json!(["CONNECT"]), hooks.url("/lead"));
     lead["rules"][0]["resources"] = json!(["pods/exec", "nodes/proxy"]);
@@ -533,7 +555,8 @@ async fn webhooks_can_mutate_connect_options() {
 #[tokio::test]
 async fn reuses_webhook_connections() {
     for protocols in [&["h2"], &["http/1.1"]] {
-        let (cluster, hooks) = (Cluster::start().await, Hooks::start_with(protocols).await);
+        let cluster = Cluster::start().await;
+        let hooks = Hooks::start_with(protocols).await;
         let admin = cluster.admin();
         register(&admin, "Validating", "v", json!([hook("allow", json!(["CREATE"]), hooks.url("/allow"))])).await;
         for name in ["a", "b", "c"] {
@@ -545,7 +568,8 @@ async fn reuses_webhook_connections() {
 
 #[tokio::test]
 async fn resolves_webhook_host_names() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let url =
         |host: &str| json!({"url": format!("https://{host}:{}/deny", hooks.address.port()), "caBundle": hooks.bundle});
@@ -555,7 +579,8 @@ async fn resolves_webhook_host_names() {
 
 #[tokio::test]
 async fn webhook_certificate_must_match_service_name() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "other"},
         "spec": {"type": "ExternalName", "externalName": "localhost"}});
@@ -596,7 +621,8 @@ async fn webhook_mutations_are_audited() {
 
 #[tokio::test]
 async fn csr_approval_is_checked_against_the_final_signer() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
     let group = "certificates.k8s.io";
@@ -642,14 +668,15 @@ async fn csr_approval_is_checked_against_the_final_signer() {
         let sum = metrics.lines().find(is_sum).and_then(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok());
         sum.unwrap_or_else(|| panic!("{name} is not in {metrics}"))
     };
-    let (total, in_server) =
-        (seconds("apiserver_request_duration_seconds"), seconds("apiserver_request_sli_duration_seconds"));
+    let total = seconds("apiserver_request_duration_seconds");
+    let in_server = seconds("apiserver_request_sli_duration_seconds");
     assert!(total - in_server > 0.9, "{total} and {in_server}");
 }
 
 #[tokio::test]
 async fn webhooks_see_the_proxy_path() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let mut deny = hook("deny", json!(["CONNECT"]), hooks.url("/deny"));
     deny["namespaceSelector"] = json!({});
@@ -667,7 +694,8 @@ async fn webhooks_see_the_proxy_path() {
 
 #[tokio::test]
 async fn match_conditions_see_the_matched_version() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let mut deny = hook("deny", json!(["CREATE"]), hooks.url("/deny"));
     deny["rules"][0] = json!({"operations": ["CREATE"], "apiGroups": ["autoscaling"], "apiVersions": ["v2"],
@@ -685,7 +713,8 @@ async fn match_conditions_see_the_matched_version() {
 
 #[tokio::test]
 async fn webhooks_for_one_version_preserve_fields_of_another() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let data = json!({"type": "object", "additionalProperties": {"type": "string"}});
     let version = |name: &str, properties: &Value| {
@@ -710,7 +739,8 @@ async fn webhooks_for_one_version_preserve_fields_of_another() {
 
 #[tokio::test]
 async fn policies_see_webhook_mutations() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     register(&admin, "Mutating", "m", json!([hook("first", json!(["CREATE"]), hooks.url("/first"))])).await;
     let change = "Object{metadata: Object.metadata{annotations: {'keys': string(size(object.data))}}}";
@@ -728,7 +758,8 @@ async fn policies_see_webhook_mutations() {
 
 #[tokio::test]
 async fn mutations_cannot_set_status_through_the_main_resource() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let mut far = hook("far", json!(["UPDATE"]), hooks.url("/far"));
     far["rules"][0]["apiGroups"] = json!(["apps"]);
@@ -746,7 +777,8 @@ async fn mutations_cannot_set_status_through_the_main_resource() {
 
 #[tokio::test]
 async fn null_patch_is_empty_and_invalid_patch_is_a_webhook_failure() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let admin = cluster.admin();
     let with = |name: &str, policy: &str| {
         let mut hook = hook(name, json!(["CREATE"]), hooks.url(&format!("/{name}")));
@@ -765,7 +797,8 @@ async fn null_patch_is_empty_and_invalid_patch_is_a_webhook_failure() {
 
 #[tokio::test]
 async fn match_conditions_do_not_see_namespace_object() {
-    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
     let mut deny = hook("deny", json!(["CREATE"]), hooks.url("/deny"));
     deny["matchConditions"] = json!([{"name": "always", "expression": "namespaceObject == null"}]);
     register(&cluster.admin(), "Validating", "v", json!([deny])).await;

@@ -9,7 +9,8 @@ use crate::fixtures::{object, with};
 const GET: &str = "GET /apis/apps/v1/namespaces/ns/deployments/web";
 
 fn collector(server: &Script) -> Collector {
-    let (gvr, kind) = (Gvr::new("apps", "v1", "deployments"), "Deployment".to_owned());
+    let gvr = Gvr::new("apps", "v1", "deployments");
+    let kind = "Deployment".to_owned();
     let resource = Resource { gvr, kind: kind.clone(), namespaced: true, verbs: Vec::new() };
     let shared = Shared {
         graph: Arc::default(),
@@ -23,7 +24,8 @@ fn collector(server: &Script) -> Collector {
 }
 
 fn reference(kind: &str, uid: &str) -> OwnerReference {
-    let (api_version, name) = ("apps/v1".to_owned(), "web".to_owned());
+    let api_version = "apps/v1".to_owned();
+    let name = "web".to_owned();
     OwnerReference { api_version, kind: kind.to_owned(), name, uid: uid.to_owned(), ..OwnerReference::default() }
 }
 

@@ -14,7 +14,8 @@ const SERVICES: &str = "/api/v1/namespaces/ns/services";
 
 /// A server whose collections list these objects before their deletion, and after it.
 fn server(collections: [(&str, Value, Value); 3]) -> Script {
-    let (server, all) = (Script::default(), json!(["list", "delete", "deletecollection"]));
+    let server = Script::default();
+    let all = json!(["list", "delete", "deletecollection"]);
     let resources = json!([
         {"name": "secrets", "namespaced": true, "verbs": all},
         {"name": "services", "namespaced": true, "verbs": ["list", "delete"]},
@@ -41,7 +42,8 @@ async fn empty(server: &Script, groups: Value) -> (Content, Vec<String>) {
 
 #[tokio::test]
 async fn nothing_else_is_deleted_while_pods_remain() {
-    let (one, none) = (|| json!([object("a")]), || json!([]));
+    let one = || json!([object("a")]);
+    let none = || json!([]);
     let server = server([(PODS, one(), one()), (SECRETS, one(), none()), (SERVICES, one(), none())]);
     let (content, deleted) = empty(&server, none()).await;
     assert_eq!(deleted, [PODS]);

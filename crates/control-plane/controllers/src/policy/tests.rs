@@ -12,7 +12,8 @@ async fn a_budget_uses_the_scale_of_the_top_level_controller() {
     let scaled =
         |object, replicas: i32| with(object, "spec", json!({"replicas": replicas, "selector": {}, "template": {}}));
     let replaced = |name| with(object(name), "metadata.uid", json!("newer"));
-    let (sets, controllers) = ("/apis/apps/v1/replicasets", "/api/v1/replicationcontrollers");
+    let sets = "/apis/apps/v1/replicasets";
+    let controllers = "/api/v1/replicationcontrollers";
     let cached = informers(&[
         ("/apis/apps/v1/deployments", scaled(object("web"), 5)),
         ("/apis/apps/v1/deployments", scaled(replaced("replaced"), 9)),

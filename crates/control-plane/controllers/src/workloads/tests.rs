@@ -7,7 +7,9 @@ use crate::fixtures::{change, informers, names, object, owned, typed, with};
 
 #[test]
 fn the_old_and_new_owners_are_woken_and_adopters_only_for_an_orphan() {
-    let (of_a, of_b, orphan) = (owned("p", "ReplicaSet", "a"), owned("p", "ReplicaSet", "b"), object("p"));
+    let of_a = owned("p", "ReplicaSet", "a");
+    let of_b = owned("p", "ReplicaSet", "b");
+    let orphan = object("p");
     let of_other_kind = owned("p", "StatefulSet", "a");
     for (old, new, expected) in [
         (None, Some(&of_a), vec!["a"]),

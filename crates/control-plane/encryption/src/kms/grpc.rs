@@ -66,7 +66,9 @@ impl Plugin {
         method: &'static str,
         request: impl Message + 'static,
     ) -> Result<R, CallError> {
-        let (path, existing, limit) = (&self.path, self.connection.take(), self.timeout);
+        let path = &self.path;
+        let existing = self.connection.take();
+        let limit = self.timeout;
         let exchange = async {
             let connection = match existing.filter(|connection| !connection.is_closed()) {
                 Some(connection) => connection,

@@ -388,7 +388,8 @@ impl Worker {
 
     /// Extends the current seed's lifetime, or generates a new seed if the plugin's key changed.
     fn rotate(&mut self, key_id: &str) -> Result<(), String> {
-        let (expires, expires_at) = (Instant::now() + WRITE_TTL, SystemTime::now() + WRITE_TTL);
+        let expires = Instant::now() + WRITE_TTL;
+        let expires_at = SystemTime::now() + WRITE_TTL;
         let current = locked(&self.shared.state).clone();
         if let Some(current) = current.filter(|current| current.head.key_id == key_id) {
             let state = State {

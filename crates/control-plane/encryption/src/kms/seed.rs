@@ -81,7 +81,8 @@ mod tests {
     #[test]
     fn derives_a_key_per_value() {
         let dek = Dek::new(1, vec![7; SEED_BYTES]).expect("a seed");
-        let (one, other) = (dek.seal(b"value", b"/a").expect("sealed"), dek.seal(b"value", b"/a").expect("sealed"));
+        let one = dek.seal(b"value", b"/a").expect("sealed");
+        let other = dek.seal(b"value", b"/a").expect("sealed");
         assert_ne!(one[..INFO_BYTES], other[..INFO_BYTES]);
         assert_eq!(dek.open(&one, b"/a").expect("opened"), b"value");
         assert!(dek.open(&one, b"/b").is_err(), "the ciphertext is bound to its path");

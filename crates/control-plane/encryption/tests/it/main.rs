@@ -179,7 +179,8 @@ mod plugin;
 
 #[tokio::test]
 async fn encrypts_with_kms_plugin() {
-    let (dir, plugin) = (tempfile::tempdir().expect("directory"), plugin::Plugin::start());
+    let dir = tempfile::tempdir().expect("directory");
+    let plugin = plugin::Plugin::start();
     let config = config_with("secrets", &plugin.provider("vault"));
     let seal = encryption(Some(&config));
     seal.check().expect("healthy");
@@ -217,7 +218,8 @@ async fn encrypts_with_kms_plugin() {
 
 #[tokio::test]
 async fn reports_unhealthy_plugin() {
-    let (dir, plugin) = (tempfile::tempdir().expect("directory"), plugin::Plugin::start());
+    let dir = tempfile::tempdir().expect("directory");
+    let plugin = plugin::Plugin::start();
     plugin.set(|state| state.healthz = "sealed".to_owned());
     let seal = encryption(Some(&config_with("secrets", &plugin.provider("vault"))));
     assert_eq!(

@@ -466,7 +466,8 @@ mod tests {
 
     #[test]
     fn stabilization_outlasts_a_jump_of_the_wall_clock() {
-        let (scaler, pods) = (scaler(json!(null)), pods(4));
+        let scaler = scaler(json!(null));
+        let pods = pods(4);
         let view = view(&scaler, &pods, &[10; 4], ScaleHistory::default().with_recommendation(now(), 4));
         let text = plan(&view, now() + jiff::SignedDuration::from_hours(8)).0.to_string();
         assert_eq!(replicas(&text), None, "{text}");

@@ -302,7 +302,8 @@ pub(super) fn milli(text: &TypedQuantity) -> i64 {
 }
 
 fn request(pod: &Pod, source: &Source<'_>) -> Result<i64, String> {
-    let (resource, name) = (source.resource, pod.name());
+    let resource = source.resource;
+    let name = pod.name();
     let Some(spec) = &pod.spec else { return Ok(0) };
     let pod_level = spec.resources.as_ref().and_then(|entry| entry.requests.as_ref()).filter(|entry| !entry.is_empty());
     if let Some(pod_level) = pod_level.filter(|_| source.container.is_empty()) {

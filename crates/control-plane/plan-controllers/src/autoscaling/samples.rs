@@ -39,7 +39,8 @@ pub(super) fn compute(
         status.pods = Some(PodsMetricStatus { metric: metric_source.metric.clone(), current: value });
         (calculation.replicas, format!("pods metric {name}"))
     } else if let Some(metric_source) = &spec.object {
-        let (name, object) = (&metric_source.metric.name, &metric_source.described_object);
+        let name = &metric_source.metric.name;
+        let object = &metric_source.described_object;
         let value = value().map_err(|reason| {
             // Upstream's message puts the cause last.
             format!("unable to get metric {name}: {} on {namespace} {}/{reason}", object.kind, object.name)

@@ -26,7 +26,8 @@ fn run_until_stable(cluster: &mut FakeCluster) {
     for _ in 0..STEPS_MAX {
         let mut busy = false;
         if let Some(deployment) = cluster.get::<Deployment>(&key()) {
-            let (sets, pods) = (cluster.list::<ReplicaSet>(), cluster.list::<Pod>());
+            let sets = cluster.list::<ReplicaSet>();
+            let pods = cluster.list::<Pod>();
             let view = deployment::View { deployment: &deployment, sets: &sets, pods: &pods, failure: None };
             busy |= cluster.execute(&deployment::plan(&view, now()));
         }
@@ -308,7 +309,8 @@ fn scale_down_prefers_nodes_with_most_related_pods() {
             "metadata": {"name": name, "namespace": "default", "uid": name, "labels": {"set": of}, "ownerReferences": [owner]},
             "spec": {"nodeName": node, "containers": []}, "status": {"phase": "Running"}}));
     }
-    let (set, pods) = (cluster.get::<ReplicaSet>(&key()).expect("set"), cluster.list::<Pod>());
+    let set = cluster.get::<ReplicaSet>(&key()).expect("set");
+    let pods = cluster.list::<Pod>();
     let view = replicaset::View { siblings: cluster.list::<ReplicaSet>(), ..replicaset::View::of(&set, &pods, None) };
     let text = replicaset::plan(&view, now()).to_string();
     assert!(text.contains("delete pods default/2") && !text.contains("delete pods default/1"), "{text}");

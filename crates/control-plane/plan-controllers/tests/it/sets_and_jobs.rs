@@ -27,8 +27,9 @@ fn key(name: &str) -> ObjectKey {
 /// Reconciles every object once. Returns whether anything was done.
 fn reconcile_all(cluster: &mut FakeCluster) -> bool {
     let mut busy = false;
-    let (nodes, revisions, claims) =
-        (cluster.list::<Node>(), cluster.list::<ControllerRevision>(), cluster.list::<PersistentVolumeClaim>());
+    let nodes = cluster.list::<Node>();
+    let revisions = cluster.list::<ControllerRevision>();
+    let claims = cluster.list::<PersistentVolumeClaim>();
     for set in cluster.list::<StatefulSet>() {
         let pods = cluster.list::<Pod>();
         let view = statefulset::View {
@@ -479,7 +480,8 @@ fn a_pod_that_a_failed_job_stops_does_not_fail_its_index() {
 }
 
 fn job_plan(cluster: &FakeCluster) -> String {
-    let (item, pods) = (cluster.get::<Job>(&key("j")).expect("job"), cluster.list::<Pod>());
+    let item = cluster.get::<Job>(&key("j")).expect("job");
+    let pods = cluster.list::<Pod>();
     job::plan(&job::View { job: &item, pods: &pods }, now()).to_string()
 }
 
@@ -489,7 +491,8 @@ fn pods_of_a_suspended_job_do_not_count_as_failed() {
     reconcile_all(&mut cluster);
     cluster.edit_spec::<Job>(&key("j"), |spec| spec["suspend"] = json!(true));
     let plan = job_plan(&cluster);
-    let (patch, delete) = (plan.find("deleteFromPrimitiveList"), plan.find("delete pods"));
+    let patch = plan.find("deleteFromPrimitiveList");
+    let delete = plan.find("delete pods");
     assert!(patch.is_some() && patch < delete, "{plan}");
     cluster.edit_spec::<Job>(&key("j"), |spec| spec["managedBy"] = json!("example.com/other"));
     assert_eq!(job_plan(&cluster), "", "it is managed by another controller");

@@ -179,7 +179,8 @@ fn skips_tainted_devices_and_unusable_pools() {
     let tolerant = json!({"requests": [exactly("r", json!({"tolerations": [{"key": "k", "operator": "Exists"}]}))]});
     let expected = expect!["Unschedulable(\"cannot allocate all claims\")\nr=a\n"];
     check(inventory(&[tainted]), &[selecting("true"), tolerant], &expected);
-    let (old, mut new) = (slice(&json!([{"name": "old"}])), slice(&json!([{"name": "new"}])));
+    let old = slice(&json!([{"name": "old"}]));
+    let mut new = slice(&json!([{"name": "new"}]));
     new["pool"]["generation"] = json!(2);
     check(inventory(&[old.clone(), new]), &[selecting("true")], &expect!["r=new\n"]);
     let mut twice = old;
@@ -221,7 +222,8 @@ fn an_assumed_allocation_holds_its_devices() {
 fn an_allocation_pins_the_pod_and_can_be_released() {
     let mut inventory = gpus();
     let claim = allocate(&mut inventory, "c", &selecting("true")).expect("allocated");
-    let (pod, other) = (pod_of("c"), node("n2"));
+    let pod = pod_of("c");
+    let other = node("n2");
     assert!(assign(&inventory, &pod, &other).is_err());
     assert!(claims_to_release(&pod, &inventory, [&*other].into_iter()).0.is_some());
     let mut stranger = (*pod).clone();

@@ -183,7 +183,8 @@ fn equal_flows_get_equal_shares() {
     let clients: Vec<Client> = users.into_iter().map(|user| Client::new(user, 60, 20)).collect();
     let stats = simulate(&levels, &schemas, &clients, 30);
     let served: Vec<u32> = stats.iter().map(|stats| stats.served).collect();
-    let (least, most) = (served.iter().min().expect("one"), served.iter().max().expect("one"));
+    let least = served.iter().min().expect("one");
+    let most = served.iter().max().expect("one");
     assert!(f64::from(*most) / f64::from(*least) < 1.25, "{served:?}");
 }
 

@@ -133,7 +133,8 @@ struct Partition {
 
 impl Partition {
     fn new(cluster: &Cluster, topology: Topology) -> Self {
-        let (mut domain_of, mut is_included) = (vec![NO_DOMAIN; cluster.id_end()], vec![false; cluster.id_end()]);
+        let mut domain_of = vec![NO_DOMAIN; cluster.id_end()];
+        let mut is_included = vec![false; cluster.id_end()];
         let mut ids: HashMap<&str, u32> = HashMap::default();
         let mut included_domains = Vec::new();
         for (id, node) in cluster.nodes.iter().enumerate() {
@@ -276,7 +277,8 @@ impl Counters {
         cluster.pods.visit(&subject.alternatives(), |placed| {
             by_node[placed.node.index()] += subject.weight(&placed.pod, &cluster.namespaces);
         });
-        let (bits, partition) = (subject.bits(), self.partition(cluster, topology));
+        let bits = subject.bits();
+        let partition = self.partition(cluster, topology);
         let pods = by_node.iter().sum();
         let mut counter = Counter { subject, partition: partition.clone(), by_node, by_domain: Vec::new(), total: 0 };
         counter.sum_domains(partition);
@@ -348,7 +350,8 @@ mod tests {
 
     #[test]
     fn a_counter_is_dropped_with_its_last_pod() {
-        let (mut cluster, mut node) = (Cluster::default(), Node::default());
+        let mut cluster = Cluster::default();
+        let mut node = Node::default();
         node.metadata.name = Some("node".to_owned());
         cluster.set_node(&Arc::new(node));
         let add = |cluster: &mut Cluster, uid: &str| {

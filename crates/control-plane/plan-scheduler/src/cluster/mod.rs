@@ -249,7 +249,8 @@ impl Cluster {
         if images_of(&old) != images_of(node) {
             self.replace_images(id, images_of(&old), images_of(node));
         }
-        let (allocatable, sockets) = (self[id].allocatable.clone(), self[id].host_sockets.clone());
+        let allocatable = self[id].allocatable.clone();
+        let sockets = self[id].host_sockets.clone();
         self.node_mut(id).set_node(node.clone());
         for pod in self.awaiting_node.remove(node.name()).into_iter().flat_map(BTreeMap::into_values) {
             self.place(Placed { pod, node: id, is_assumed: false });
@@ -355,7 +356,8 @@ impl Cluster {
             && is_indexed_alike(&placed.pod)
         {
             placed.is_assumed = false;
-            let (old, node) = (std::mem::replace(&mut placed.pod, pod.clone()), placed.node);
+            let old = std::mem::replace(&mut placed.pod, pod.clone());
+            let node = placed.node;
             if let Some(slot) = self.node_mut(node).pods.iter_mut().find(|other| Arc::ptr_eq(other, &old)) {
                 *slot = pod;
             }

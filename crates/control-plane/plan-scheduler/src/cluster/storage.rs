@@ -164,7 +164,8 @@ impl Storage {
             ApiObject::CSINode(node) => put(&mut self.nodes, node.name().to_owned(), node, exists),
             ApiObject::CSIStorageCapacity(capacity) => self.apply_capacity(capacity, exists),
             ApiObject::VolumeAttachment(attachment) => {
-                let (node, name) = (&attachment.spec.node_name, attachment.name().to_owned());
+                let node = &attachment.spec.node_name;
+                let name = attachment.name().to_owned();
                 let on_node = self.attachments.entry(node.clone()).or_default();
                 if exists {
                     on_node.insert(name, attachment.clone())
@@ -221,7 +222,8 @@ impl Storage {
         let limit = object.maximum_volume_size.as_ref().or(object.capacity.as_ref());
         let (Some(limit), Some(topology), true) = (limit, &object.node_topology, exists) else { return };
         let location = topology.match_labels.iter().flatten().next().map(|(key, value)| (key.clone(), value.clone()));
-        let (class, bytes_max) = (object.storage_class_name.clone(), units(limit));
+        let class = object.storage_class_name.clone();
+        let bytes_max = units(limit);
         self.capacity_index.entry(class.clone()).or_default().set(location.clone(), (bytes_max, key.clone()), true);
         let free_bytes = object.capacity.as_ref().map_or(bytes_max, units);
         let nodes = select::compile(topology);

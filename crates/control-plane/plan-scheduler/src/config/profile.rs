@@ -128,7 +128,8 @@ impl Selection {
     }
 
     fn profile(&self, args: &Args) -> Profile {
-        let (filters, post_filters) = (self.at("filter"), self.at("postFilter"));
+        let filters = self.at("filter");
+        let post_filters = self.at("postFilter");
         let only_pre_filters = self.at("preFilter").into_iter().filter(|plugin| !has(&filters, &plugin.name));
         let filters = filters.iter().cloned().map(|own| (own, true)).chain(only_pre_filters.map(|own| (own, false)));
         let weighted = |own: &PluginRef| Some((args.plugin(&own.name)?, own.weight.unwrap_or(1).max(1).into()));

@@ -29,7 +29,8 @@ impl Plugin for BalancedAllocation {
         }
         let shares = |with_pod: bool| {
             self.resources.iter().filter_map(move |name| {
-                let (requested, allocatable) = (pod.requests.get(name), node.allocatable.get(name));
+                let requested = pod.requests.get(name);
+                let allocatable = node.allocatable.get(name);
                 let used = node.requested.get(name).saturating_add(if with_pod { requested } else { 0 });
                 let counts = allocatable > 0 && (requested > 0 || !is_scalar(name));
                 counts.then(|| (used as f64 / allocatable as f64).min(1.0))

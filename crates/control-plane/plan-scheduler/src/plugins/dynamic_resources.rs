@@ -148,7 +148,8 @@ impl Plugin for DynamicResources {
     fn unreserve(&self, cluster: &mut Cluster, _pod: &PodInfo, writes: &[Write]) {
         for write in writes {
             let Write::Devices(DeviceWrite::Reserve(planned, written)) = write else { continue };
-            let (key, devices) = (key_of(&*planned.claim), &mut cluster.devices);
+            let key = key_of(&*planned.claim);
+            let devices = &mut cluster.devices;
             let is_current = devices.writes.get(&key).is_some_and(|current| Arc::ptr_eq(current, written));
             if is_current && (written.get().is_none() || devices.has_seen_write(&key)) {
                 devices.forget(&key);

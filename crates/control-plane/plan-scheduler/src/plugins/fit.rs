@@ -54,9 +54,11 @@ impl Plugin for Fit {
 
     fn score_node(&self, pod: &PodInfo, node: &NodeInfo) -> i64 {
         let is_ratio = matches!(self.strategy, Strategy::RequestedToCapacityRatio(_));
-        let (mut sum, mut weights) = (0, 0);
+        let mut sum = 0;
+        let mut weights = 0;
         for (name, weight) in &self.resources {
-            let (requested, allocatable) = (pod.nonzero.get(name), node.allocatable.get(name));
+            let requested = pod.nonzero.get(name);
+            let allocatable = node.allocatable.get(name);
             if allocatable <= 0 || (requested == 0 && is_scalar(name)) {
                 continue;
             }
@@ -87,7 +89,9 @@ impl Filter for FitFilter<'_> {
     }
 
     fn check(&self, node: &NodeView<'_>) -> FilterResult {
-        let (wanted, used, allocatable) = (&self.pod.requests, node.requested, &node.info.allocatable);
+        let wanted = &self.pod.requests;
+        let used = node.requested;
+        let allocatable = &node.info.allocatable;
         let is_short = |requested: i64, used: i64, total: i64| requested > 0 && requested > total.saturating_sub(used);
         let mut shortages = Vec::new();
         for (name, requested, used, allocatable) in [
@@ -101,7 +105,8 @@ impl Filter for FitFilter<'_> {
             }
         }
         for (name, &requested) in &wanted.scalars {
-            let (used, allocatable) = (used.get(name), allocatable.get(name));
+            let used = used.get(name);
+            let allocatable = allocatable.get(name);
             let is_delegated = allocatable == 0 && self.from_classes.contains(&name);
             if is_short(requested, used, allocatable) && !self.fit.ignores(name) && !is_delegated {
                 shortages.push(Shortage { resource: Cow::Owned(name.clone()), requested, used, allocatable });
@@ -150,7 +155,8 @@ pub(super) fn interpolate(shape: &[(i64, i64)], utilization: i64) -> i64 {
         None => shape.last().map_or(0, |(_, score)| *score),
         Some(0) => shape[0].1,
         Some(index) => {
-            let ((from, low), (to, high)) = (shape[index - 1], shape[index]);
+            let (from, low) = shape[index - 1];
+            let (to, high) = shape[index];
             low + (high - low) * (utilization - from) / (to - from)
         }
     }

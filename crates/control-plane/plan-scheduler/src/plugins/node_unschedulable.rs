@@ -23,7 +23,8 @@ impl Plugin for NodeUnschedulable {
     }
 
     fn pre_filter<'a>(&'a self, _cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
-        let (key, effect) = ("node.kubernetes.io/unschedulable".to_owned(), "NoSchedule".to_owned());
+        let key = "node.kubernetes.io/unschedulable".to_owned();
+        let effect = "NoSchedule".to_owned();
         if tolerates(pod.tolerations(), &Taint { key, effect, ..Taint::default() }) {
             return Ok(None);
         }

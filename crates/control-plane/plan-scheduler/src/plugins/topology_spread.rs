@@ -157,7 +157,8 @@ impl Constraint<'_> {
     fn add_scores(&self, nodes: &[NodeId], sums: &mut [f64]) {
         let by_host = self.spec.topology_key == HOST_NAME;
         let domains = if by_host { nodes.len() } else { self.distinct_domains(nodes) };
-        let (weight, slack) = (((domains + 2) as f64).ln(), f64::from(self.spec.max_skew) - 1.0);
+        let weight = ((domains + 2) as f64).ln();
+        let slack = f64::from(self.spec.max_skew) - 1.0;
         for (id, sum) in nodes.iter().zip(sums) {
             if let Some(count) = self.counter.in_domain_of(*id) {
                 *sum += (if by_host { self.counter.on_node(*id) } else { count }) as f64 * weight + slack;
@@ -186,7 +187,9 @@ struct Limit<'a> {
 
 impl<'a> Limit<'a> {
     fn new(constraint: Constraint<'a>) -> Self {
-        let (mut lowest_domain, mut lowest, mut second_lowest) = (0, i64::MAX, i64::MAX);
+        let mut lowest_domain = 0;
+        let mut lowest = i64::MAX;
+        let mut second_lowest = i64::MAX;
         for (domain, count) in constraint.counter.included() {
             if count < lowest {
                 (lowest_domain, lowest, second_lowest) = (domain, count, lowest);

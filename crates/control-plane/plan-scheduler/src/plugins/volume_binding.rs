@@ -174,7 +174,8 @@ fn usable_claim<'a>(
     pod: &PodInfo,
     mounted: &PodClaim,
 ) -> Result<&'a Arc<PersistentVolumeClaim>, Rejection> {
-    let (namespace, name) = (&mounted.key.namespace, &mounted.key.name);
+    let namespace = &mounted.key.namespace;
+    let name = &mounted.key.name;
     let Some(claim) = storage.claims.get(&mounted.key) else {
         return Err(reject(match mounted.is_ephemeral {
             true => format!("waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}"),
@@ -281,7 +282,8 @@ impl<'a> Unbound<'a> {
     /// Returns `None` if the PVC is bound without the scheduler.
     fn new(cluster: &'a Cluster, claim: &'a Arc<PersistentVolumeClaim>) -> Option<Self> {
         let storage = &cluster.storage;
-        let (spec, class) = (claim.spec.as_ref()?, storage.classes.get(class_of_claim(claim)?)?);
+        let spec = claim.spec.as_ref()?;
+        let class = storage.classes.get(class_of_claim(claim)?)?;
         if class.volume_binding_mode.as_deref() != Some("WaitForFirstConsumer") || volume_name(claim).is_some() {
             return None;
         }

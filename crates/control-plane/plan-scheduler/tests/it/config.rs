@@ -27,7 +27,8 @@ fn scores(yaml: &str, plugin: &str, pod: &Arc<Pod>) -> Vec<i64> {
 
 #[test]
 fn strategies_and_weights_change_scores() {
-    let (fit, half) = ("NodeResourcesFit", pod("p", &cpu("500m")));
+    let fit = "NodeResourcesFit";
+    let half = pod("p", &cpu("500m"));
     let strategy = |rest: &str| with_args(fit, &format!("{{scoringStrategy: {{resources: [{{name: cpu}}], {rest}}}}}"));
     assert_eq!(scores(&strategy("type: LeastAllocated"), fit, &half), [25, 75]);
     assert_eq!(scores(&strategy("type: MostAllocated"), fit, &half), [75, 25]);

@@ -55,7 +55,8 @@ fn failed_binding_frees_the_node_for_others() {
 
 #[test]
 fn nomination_keeps_the_freed_room() {
-    let ([first, second], mut high) = (["first", "second"].map(|name| pod(name, &on("a", &cpu("1")))), cpu("2"));
+    let [first, second] = ["first", "second"].map(|name| pod(name, &on("a", &cpu("1"))));
+    let mut high = cpu("2");
     high["spec"]["priority"] = json!(9);
     let existing = objects(&[node("a", &json!({}))], &[first.clone(), second.clone(), pod("high", &high)]);
     let mut planner = planner(Config::default(), &existing);
@@ -120,7 +121,8 @@ fn pods_on_nodes_are_not_kept_and_only_loaded_for_their_disks() {
     let disk = json!({"spec": {"volumes": [{"name": "v", "iscsi": {"iqn": "i", "lun": 0, "targetPortal": "t"}}]}});
     let loaded = Arc::new(std::sync::Mutex::new(Vec::new()));
     for (name, extra) in [("web-1", on("a", &cpu("1"))), ("db-1", on("b", &disk))] {
-        let (assigned, loaded) = (pod(name, &extra), loaded.clone());
+        let assigned = pod(name, &extra);
+        let loaded = loaded.clone();
         let load = move || {
             loaded.lock().expect("lock").push(name);
             pod(name, &extra)

@@ -269,7 +269,8 @@ impl Run {
     }
 
     fn change(&mut self, step: usize) {
-        let (node, namespace) = (format!("node-{}", self.random.below(NODES)), self.random.pick(&NAMESPACES));
+        let node = format!("node-{}", self.random.below(NODES));
+        let namespace = self.random.pick(&NAMESPACES);
         let existing = self.plain.pods.values().nth(self.random.below(self.plain.pods.len())).cloned();
         let value = match (self.random.below(12), existing) {
             (0, _) => {
@@ -304,7 +305,8 @@ impl Run {
     fn schedule(&mut self, name: &str) {
         let mut value = self.replica(name);
         let pod = Arc::new(Pod::from_value(&value).expect("pod"));
-        let (info, explanation) = (PodInfo::new(pod.clone()), self.fast.explain(&pod));
+        let info = PodInfo::new(pod.clone());
+        let explanation = self.fast.explain(&pod);
         self.plain.assert_agrees(&info, &explanation);
         let (node, victims) = match self.fast.schedule(&pod) {
             Placement::Bound { node, victims } => (node, victims),

@@ -33,7 +33,8 @@ async fn a_filter_keeps_the_nodes_that_it_returns_and_a_failed_one_keeps_all() {
         (true, json!({"NodeNames": ["a", "unknown"]}), false, "abcd"),
         (true, json!({"NodeNames": ["a"], "Error": "broken"}), false, "abcd"),
     ] {
-        let (extender, mut nodes) = (extender(node_cache_capable, response.clone()), nodes());
+        let extender = extender(node_cache_capable, response.clone());
+        let mut nodes = nodes();
         let result = extender.filter(&Pod::default(), &mut nodes, &mut ExtenderVerdict::default()).await;
         let kept: String = nodes.iter().map(|node| node.name()).collect();
         assert_eq!((result.is_ok(), kept.as_str()), (succeeds, expected), "{response}");

@@ -48,7 +48,8 @@ async fn a_victim_is_marked_before_it_is_deleted_and_may_be_gone_already() {
         (Some((DELETE, 403, "Forbidden")), false, vec![PATCH, DELETE]),
         (Some((PATCH, 403, "Forbidden")), false, vec![PATCH]),
     ] {
-        let (server, victim) = (Script::default(), PodInfo::new(Arc::new(pod(json!({})))));
+        let server = Script::default();
+        let victim = PodInfo::new(Arc::new(pod(json!({}))));
         if let Some((call, code, reason)) = failure {
             server.fail(call, code, reason);
         }

@@ -92,7 +92,8 @@ mod tests {
     async fn a_slow_reader_gets_more_than_a_batch_in_order() {
         let sent: Vec<u8> = (0..=250).cycle().take(3 * BATCH_BYTES_MAX + 1).collect();
         let (near, mut far) = tokio::io::duplex(1000);
-        let (mut batched, mut received) = (Batched::new(near), Vec::new());
+        let mut batched = Batched::new(near);
+        let mut received = Vec::new();
         let send = async {
             batched.write_all(&sent).await?;
             assert!(batched.buffer.len() <= BATCH_BYTES_MAX);

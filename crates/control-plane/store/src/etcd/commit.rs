@@ -19,7 +19,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Commits `transaction` and waits until the mirror reflects the outcome. A transaction that may have been applied is
 /// never sent again, because it could then take effect twice or conflict with itself.
 pub(super) async fn run(handle: &Handle, transaction: &Transaction) -> Result<Outcome, StoreError> {
-    let (deadline, mut form) = (handle.deadline()?, Form::Plain);
+    let deadline = handle.deadline()?;
+    let mut form = Form::Plain;
     let _room = Room::take(handle, transaction)?;
     loop {
         let session = handle.session(deadline).await?;

@@ -58,7 +58,8 @@ impl Endpoint {
         }
 
         let is_valid = |uri: &Uri| {
-            let (host, authority) = (uri.host().unwrap_or_default(), uri.authority().map_or("", |all| all.as_str()));
+            let host = uri.host().unwrap_or_default();
+            let authority = uri.authority().map_or("", |all| all.as_str());
             let expected = uri.port_u16().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
             let has_only_origin = uri.path() == "/" && uri.query().is_none() && authority == expected;
             matches!(uri.scheme_str(), Some("http" | "https")) && !host.is_empty() && has_only_origin

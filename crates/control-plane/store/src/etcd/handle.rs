@@ -184,7 +184,8 @@ impl Handle {
         deadline: Instant,
         session: Option<&Arc<Session>>,
     ) -> Result<(), StoreError> {
-        let (mut applied, mut delay) = (self.applied.subscribe(), PROGRESS_DELAY);
+        let mut applied = self.applied.subscribe();
+        let mut delay = PROGRESS_DELAY;
         loop {
             let until = deadline.min(Instant::now() + delay);
             if timeout_at(until, applied.wait_for(|applied| *applied >= revision)).await.is_ok() {

@@ -80,7 +80,8 @@ async fn compare(handle: &Handle, member: &Member, sent: Instant, is_silent: &At
     // The first ping has a head start.
     sleep(QUICK_TIME_MAX).await;
     loop {
-        let (mut others, started) = (Endpoint::current(&handle.endpoints, &handle.options), Instant::now());
+        let mut others = Endpoint::current(&handle.endpoints, &handle.options);
+        let started = Instant::now();
         others.retain(|endpoint| endpoint.url != member.url);
         if let Ok(other) = Member::connect(&others, &handle.options, &handle.layout).await {
             let is_stuck = sent.elapsed() >= STUCK_AFTER && started.elapsed() <= QUICK_TIME_MAX;

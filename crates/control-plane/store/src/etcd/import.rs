@@ -9,7 +9,8 @@ use super::{EtcdOptions, commit, fatal};
 use crate::{Export, StoreError};
 
 pub(super) async fn run(options: &EtcdOptions, export: &Export, replace: bool) -> Result<(), StoreError> {
-    let (layout, prefix) = (Layout::new(options), &options.prefix);
+    let layout = Layout::new(options);
+    let prefix = &options.prefix;
     let member = Member::connect(&Endpoint::all(options)?, options, &layout).await?;
     let (revision, stored) = member.read_header(&layout).await?;
     // This also keeps `replace` from discarding another cluster's data.

@@ -104,7 +104,8 @@ impl Layout {
     }
 
     pub(super) fn parse_header(&self, stored: &KeyValue) -> Result<Header, StoreError> {
-        let (base, text) = (&self.base, String::from_utf8_lossy(&stored.value));
+        let base = &self.base;
+        let text = String::from_utf8_lossy(&stored.value);
         let mut fields = text.splitn(3, ' ');
         let mut number = || fields.next()?.parse::<u64>().ok();
         match (number(), number(), fields.next()) {
@@ -176,7 +177,8 @@ impl Layout {
 }
 
 fn decompress(compressed: &[u8]) -> Option<Vec<u8>> {
-    let (mut decoder, mut bytes) = (DeflateDecoder::new(compressed).take(CONTENT_BYTES_MAX), Vec::new());
+    let mut decoder = DeflateDecoder::new(compressed).take(CONTENT_BYTES_MAX);
+    let mut bytes = Vec::new();
     decoder.read_to_end(&mut bytes).ok()?;
     (decoder.limit() > 0).then_some(bytes)
 }
@@ -199,7 +201,8 @@ mod tests {
 
     #[test]
     fn keys_and_values_round_trip() {
-        let (layout, key) = (layout("/a/"), Key::new("rbac.authorization.k8s.io/roles", "default/system:a;b"));
+        let layout = layout("/a/");
+        let key = Key::new("rbac.authorization.k8s.io/roles", "default/system:a;b");
         assert_eq!(layout.parse_key(&layout.key(&key)), Some(key.clone()));
         assert_eq!(layout.parse_key(&layout.header), None);
         let content = Content { bytes: "a;;b".into(), revision_at: Some(2) };

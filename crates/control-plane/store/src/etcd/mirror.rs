@@ -49,8 +49,10 @@ pub(super) async fn run(handle: &Handle, queue: mpsc::Receiver<Read>, opened: Op
 }
 
 async fn run_sessions(mut mirror: Mirror<'_>, mut reader: Reader<'_>) {
-    let (handle, started) = (mirror.handle, Instant::now());
-    let (mut previous, mut is_transient) = (String::new(), true);
+    let handle = mirror.handle;
+    let started = Instant::now();
+    let mut previous = String::new();
+    let mut is_transient = true;
     loop {
         let mut endpoints = Endpoint::current(&handle.endpoints, &handle.options);
         // The member that has just failed is tried last.
@@ -147,7 +149,8 @@ impl Mirror<'_> {
 
     /// Writes the header of a new store, unless another server was faster.
     async fn create(&self, member: &Member) -> Result<(), StoreError> {
-        let (layout, prefix) = (&self.handle.layout, &self.handle.options.prefix);
+        let layout = &self.handle.layout;
+        let prefix = &self.handle.options.prefix;
         if self.handle.options.must_exist || self.applied() > Revision(0) {
             return Err(fatal(format!(
                 "etcd does not have the cluster's data under {prefix}; check --etcd-servers and --etcd-prefix, or restore a backup"
@@ -197,7 +200,9 @@ impl Mirror<'_> {
     /// Replaces the mirror with the data at `revision`.
     async fn load(&mut self, member: &Member, header: Header, revision: i64) -> Result<(), StoreError> {
         let layout = &self.handle.layout;
-        let (mut entries, mut last_put, mut next) = (Vec::new(), None::<KeyValue>, Some(layout.start.clone()));
+        let mut entries = Vec::new();
+        let mut last_put = None::<KeyValue>;
+        let mut next = Some(layout.start.clone());
         while let Some(key) = next {
             let request = RangeRequest { key, range_end: layout.end.clone(), limit: PAGE_KEYS_MAX, revision };
             let page = member.call(BULK_TIMEOUT, member.client().range(request)).await?;
@@ -265,11 +270,14 @@ impl Mirror<'_> {
 
     /// Applies a watch response, entirely or not at all.
     fn apply(&mut self, session: &Session, response: WatchResponse) -> Result<(), StoreError> {
-        let (layout, header, applied) = (&self.handle.layout, session.header, self.applied());
+        let layout = &self.handle.layout;
+        let header = session.header;
+        let applied = self.applied();
         // With events, the response's own revision may be ahead of those delivered so far.
         let mut reached =
             if response.events.is_empty() { header.revision(session::revision_of(response.header)) } else { applied };
-        let (mut changes, mut last_put) = (Vec::with_capacity(response.events.len()), None);
+        let mut changes = Vec::with_capacity(response.events.len());
+        let mut last_put = None;
         for event in response.events {
             let Some(stored) = event.kv.filter(|stored| header.revision(stored.mod_revision) > applied) else {
                 continue;
@@ -312,7 +320,8 @@ struct Reader<'a> {
 impl Reader<'_> {
     /// Publishes the session once the mirror has reached `revision`, and serves reads until one fails.
     async fn serve(&mut self, session: &Arc<Session>, revision: Revision) -> Result<Infallible, StoreError> {
-        let (handle, member) = (self.handle, &session.member);
+        let handle = self.handle;
+        let member = &session.member;
         let mut stall = Stall { target: revision, applied: *handle.applied.borrow(), since: Instant::now() };
         while handle.reach(revision, Instant::now() + HEARTBEAT_INTERVAL, Some(session)).await.is_err() {
             self.read(session).await?;

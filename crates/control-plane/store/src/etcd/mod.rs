@@ -153,7 +153,8 @@ impl Etcd {
         let failed = |error: std::io::Error| fatal(format!("failed to start the etcd client: {error}"));
         let (handle, reads) = Handle::new(options)?;
         let store = Self { handle: Arc::new(handle) };
-        let (handle, (opened, outcome)) = (Arc::clone(&store.handle), oneshot::channel());
+        let handle = Arc::clone(&store.handle);
+        let (opened, outcome) = oneshot::channel();
         // On a thread of its own, because decrypting may wait for a KMS plugin.
         let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime.block_on(mirror::run(&handle, reads, opened)),

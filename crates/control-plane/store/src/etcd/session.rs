@@ -75,7 +75,8 @@ impl Member {
             (index, Self::probe(&endpoints[index], options, layout).await)
         };
         let first = (0..endpoints.len()).zip(0..).map(|(index, position)| attempt(index, CONNECT_STAGGER * position));
-        let (mut attempts, mut failures) = (first.collect::<FuturesUnordered<_>>(), BTreeMap::new());
+        let mut attempts = first.collect::<FuturesUnordered<_>>();
+        let mut failures = BTreeMap::new();
         while failures.len() < endpoints.len()
             && let Some((index, result)) = attempts.next().await
         {
@@ -100,7 +101,8 @@ impl Member {
         let responses = timeout(CALL_TIMEOUT, futures::future::try_join(client.range(header), status)).await;
         let (_, status) = responses.map_err(silent)?.map_err(|status| describe(&status))?;
         let has_reliable_progress = status.is_none_or(|status| has_reliable_progress(&status.version));
-        let (lease, abandoned) = (Mutex::default(), OnceLock::new());
+        let lease = Mutex::default();
+        let abandoned = OnceLock::new();
         Ok(Self { url: endpoint.url.clone(), client, has_reliable_progress, lease, abandoned })
     }
 
@@ -183,7 +185,8 @@ impl Member {
     /// Returns a lease that expires after `ttl`, or up to a twentieth later.
     pub(super) async fn lease(&self, ttl: Duration) -> Result<i64, StoreError> {
         let ttl = Duration::from_secs(ttl.as_secs().clamp(1, u32::MAX.into()));
-        let (due, slack) = (Instant::now() + ttl, Duration::from_secs(ttl.as_secs() / 20).min(LEASE_SLACK_MAX));
+        let due = Instant::now() + ttl;
+        let slack = Duration::from_secs(ttl.as_secs() / 20).min(LEASE_SLACK_MAX);
         if let Some(lease) = self.lease.lock().unwrap_or_else(PoisonError::into_inner).as_mut()
             && (due..=due + slack).contains(&lease.expires)
             && lease.keys < LEASE_KEYS_MAX

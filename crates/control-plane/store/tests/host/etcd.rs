@@ -54,7 +54,8 @@ async fn out_of_reach(server: &mut EtcdServer, change: impl AsyncFnOnce(&EtcdSer
 
 #[tokio::test]
 async fn passes_store_suite() {
-    let (server, mut count) = (start(), 0);
+    let server = start();
+    let mut count = 0;
     suite::all(async || {
         count += 1;
         let options = EtcdOptions { prefix: format!("/suite-{count}"), ..options(&server) };
@@ -161,7 +162,8 @@ async fn revisions_rise_after_etcd_is_restored() {
     // With five later writes, etcd's revision has passed the mirror's again when the store reconnects.
     for later_writes in [0, 5] {
         let mut server = start();
-        let (store, snapshot) = (open(&server).await, server.dir().join("snapshot"));
+        let store = open(&server).await;
+        let snapshot = server.dir().join("snapshot");
         let kept = put(&store, "pods", "kept", "x", Synced).await;
         server.ctl(&["snapshot", "save", snapshot.to_str().expect("path")]).expect("snapshot");
         let lost = put(&store, "pods", "lost", "x", Synced).await;
@@ -339,7 +341,8 @@ async fn moves_data_between_engines() {
     for index in 0..150 {
         put(&embedded, "pods", &format!("a/{}", 999 - index), "x", Synced).await;
     }
-    let (key, ttl) = (Key::new("events", "a"), Some(Duration::from_secs(3600)));
+    let key = Key::new("events", "a");
+    let ttl = Some(Duration::from_secs(3600));
     let writes = vec![Write::Put { key: key.clone(), content: Content::plain("e"), ttl }];
     embedded.commit(Transaction { writes, ..Transaction::default() }).await.expect("commit");
     let check = |store: &dyn Store, above: Revision| {

@@ -130,7 +130,8 @@ async fn headroom_survives_a_start_on_a_full_disk() {
     let disk = SmallDisk::mount(&dir.path().join("disk"));
     open_with_headroom(&disk).close().await;
     // A torn write, which must still be discarded.
-    let (torn, at) = ([7; 64], 100_000);
+    let torn = [7; 64];
+    let at = 100_000;
     let log = std::fs::File::options().read(true).write(true).open(disk.0.join("log-1")).expect("log");
     log.write_all_at(&torn, at).expect("written");
     fill(&disk.0.join("filler"));
@@ -164,7 +165,8 @@ async fn headroom_returns_with_the_first_commit_after_space_is_freed() {
 #[tokio::test]
 async fn failed_copy_names_target_disk() {
     let dir = tempfile::tempdir().expect("directory");
-    let (original, disk) = (dir.path().join("own"), SmallDisk::mount(&dir.path().join("disk")));
+    let original = dir.path().join("own");
+    let disk = SmallDisk::mount(&dir.path().join("disk"));
     let store = Embedded::open(&original, Options::default()).expect("store");
     store.commit(put("a", 10)).await.expect("space available");
     fill(&disk.0.join("filler"));
@@ -216,7 +218,8 @@ async fn reserve_is_kept_for_deletions() {
     for name in ["a", "b"] {
         store.commit(put(name, LARGE_BYTES)).await.expect("space available");
     }
-    let (filler, greedy) = (disk.0.join("filler"), disk.0.join("greedy"));
+    let filler = disk.0.join("filler");
+    let greedy = disk.0.join("greedy");
     fill(&filler);
     // An update that does not grow the object may use the reserve. Other writes may not.
     store.commit(replace("a", LARGE_BYTES)).await.expect("the reserve is released");

@@ -260,7 +260,8 @@ fn opens_after_power_failure() {
 #[test]
 fn copies_store_in_use() {
     let dir = tempfile::tempdir().expect("directory");
-    let (original, copy) = (dir.path().join("own"), dir.path().join("copy"));
+    let original = dir.path().join("own");
+    let copy = dir.path().join("copy");
     let store = Embedded::open(&original, options()).expect("new");
     block_on(put(&store, "pods", "a", "1", Durability::Synced));
     Embedded::copy(&original, &copy).expect("copied");
@@ -295,7 +296,8 @@ fn copy_of_damaged_store_matches_open() {
     let (image, expected) = history.last();
     let copied = |image: &Files| {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("directory");
-        let (original, copy) = (dir.path().join("own"), dir.path().join("copy"));
+        let original = dir.path().join("own");
+        let copy = dir.path().join("copy");
         write(&original, image);
         Embedded::copy(&original, &copy)?;
         assert!(&files(&original) == image);

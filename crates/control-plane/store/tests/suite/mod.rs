@@ -82,7 +82,8 @@ async fn ranges(store: &dyn Store) {
     put(store, "pods", "a/3", "y", Durability::Synced).await;
     put(store, "pods", "a/4", "y", Durability::Synced).await;
     let read = async |prefix: &str, after: Option<&str>, limit, at| {
-        let (prefix, after) = (prefix.to_owned(), after.map(str::to_owned));
+        let prefix = prefix.to_owned();
+        let after = after.map(str::to_owned);
         let range = Range { collection: "pods".into(), prefix, after, limit, at, ..Range::default() };
         let page = store.range(range).await.expect("range");
         let text: Vec<String> = page.entries.iter().map(|e| format!("{}={}", e.name(), e.value[0] as char)).collect();
@@ -130,7 +131,8 @@ async fn watches(store: &dyn Store) {
     put(store, "none-yet", "x", "y", Durability::Synced).await;
     assert_eq!(other.next().await.expect("batch").events.len(), 1);
     // Batches are limited in size, so a slow watcher holds little memory.
-    let (before, large) = (store.local_revision(), "x".repeat(700_000));
+    let before = store.local_revision();
+    let large = "x".repeat(700_000);
     for name in ["1", "2", "3"] {
         put(store, "large", name, &large, Durability::Relaxed).await;
     }
@@ -154,8 +156,9 @@ async fn indexes(store: &dyn Store) {
     };
     assert_eq!([listed("x", "").await, listed("x", "b/").await], ["a/1 b/1", "b/1"]);
     let watch = || store.watch("pods", "", start).expect("watch");
-    let (mut on_x, mut on_z, mut named) =
-        (watch().only_indexed(on("x")), watch().only_indexed(on("z")), watch().only_name("a/2"));
+    let mut on_x = watch().only_indexed(on("x"));
+    let mut on_z = watch().only_indexed(on("z"));
+    let mut named = watch().only_name("a/2");
     let seen = |watch: &mut coracle_store::Watch| {
         let batch = watch.try_next().expect("batch");
         assert_eq!(batch.revision, store.local_revision());

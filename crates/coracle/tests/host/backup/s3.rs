@@ -12,7 +12,9 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 
 #[test]
 fn backups_of_etcd_go_to_s3_and_come_back() -> Result<()> {
-    let (dir, etcd, address) = (TestDir::new(), EtcdServer::start(&[])?, format!("127.0.0.1:{}", free_port()?));
+    let dir = TestDir::new();
+    let etcd = EtcdServer::start(&[])?;
+    let address = format!("127.0.0.1:{}", free_port()?);
     std::fs::create_dir_all(dir.path("s3/bucket"))?;
     let mut rclone = Command::new(super::tools()?.join("bin/rclone"));
     rclone.args(["serve", "s3", "-q", "--config=/dev/null", "--auth-key=tester,the-right-secret", "--addr", &address]);
@@ -28,7 +30,8 @@ fn backups_of_etcd_go_to_s3_and_come_back() -> Result<()> {
     )?;
     let access =
         |file: &str| format!("--s3-endpoint=http://{address} --s3-credentials-file={}", dir.path(file).display());
-    let (s3, data) = (access("right"), dir.path("data"));
+    let s3 = access("right");
+    let data = dir.path("data");
     let start = |data: &str, flags: &str| dir.start_with(&dir.path(data), &flags.split(' ').collect::<Vec<_>>());
 
     let automatic = "--backup-to=s3://bucket/hourly --backup-interval=1s --backup-keep=1";

@@ -48,7 +48,8 @@ fn scenario([first, one, two]: &mut [Host; 3]) -> Result<()> {
 }
 
 fn daemon_set(registry: &Registry<'_>) -> Result<()> {
-    let (layers, image) = (registry.push("app")?, registry.image("app"));
+    let layers = registry.push("app")?;
+    let image = registry.image("app");
     let set = format!(
         r#"{{"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {{"name": "app"}},
             "spec": {{"selector": {{"matchLabels": {{"a": "b"}}}}, "template": {{"metadata": {{"labels": {{"a": "b"}}}},
@@ -64,7 +65,8 @@ fn daemon_set(registry: &Registry<'_>) -> Result<()> {
 
 /// A tenant's manifest that names the layer of a private image, and a worker that knows its digests.
 fn digests_give_no_access(registry: &Registry<'_>, worker: &Host) -> Result<()> {
-    let (first, layers) = (registry.first, registry.push("private")?);
+    let first = registry.first;
+    let layers = registry.push("private")?;
     registry.runs("owner", "first", "private")?;
     first.sh(&format!(
         "cd registry/docker/registry/v2/repositories; cp -r private tenant; rm -r tenant/_layers/sha256/{}",

@@ -81,7 +81,8 @@ fn compare(host: &mut Host) -> Result<()> {
     let page = std::fs::read_to_string(Path::new(REPOSITORY).join("SECURITY.md"))?;
     let section = page.split("\n## ").find(|section| section.starts_with("Rights beyond")).context("no table")?;
     let allowed = [bound(host, UPSTREAM)?, listed(ADDED_UPSTREAM)?, listed(section)?].concat();
-    let (found, of_node) = ([bound(host, OURS)?, administrators(host)?].concat(), beyond_upstreams_node(host)?);
+    let found = [bound(host, OURS)?, administrators(host)?].concat();
+    let of_node = beyond_upstreams_node(host)?;
     let is_found = |identity: &str| found.iter().any(|grant| grant.identity == identity);
     ensure!([NODES, "view", "kubernetes-admin"].into_iter().all(is_found) && !of_node.is_empty(), "rights are missing");
     let rows = unlisted(&[found, of_node].concat(), &allowed);
@@ -201,7 +202,8 @@ fn rule(verbs: &[&str], resource: &str, name: &str) -> PolicyRule {
     let (kind, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
     let (plural, group) = kind.split_once('.').unwrap_or((kind, ""));
     let resource_names = Vec::from_iter((!name.is_empty()).then(|| name.to_owned()));
-    let (api_groups, resources) = (vec![group.to_owned()], vec![format!("{plural}{subresource}")]);
+    let api_groups = vec![group.to_owned()];
+    let resources = vec![format!("{plural}{subresource}")];
     PolicyRule { verbs, api_groups, resources, resource_names, ..PolicyRule::default() }
 }
 

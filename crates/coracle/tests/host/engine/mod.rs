@@ -8,7 +8,8 @@ const LOG_LINES_MAX: usize = 40;
 
 fn run(script: &str) -> Result<()> {
     let lab = Lab::new()?;
-    let (machine, neighbor) = (lab.machine("host")?, lab.machine("neighbor")?);
+    let machine = lab.machine("host")?;
+    let neighbor = lab.machine("neighbor")?;
     write_layout(&machine.dir().join("layout"), "busybox:latest", &busybox_files()?)?;
     // The neighbor serves a page that names the client's address.
     let serve = r#"mkdir -p www/cgi-bin; printf '#!/bin/sh\necho; echo $REMOTE_ADDR' > www/cgi-bin/client

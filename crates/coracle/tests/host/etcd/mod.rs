@@ -54,7 +54,8 @@ fn a_running_cluster_moves_to_etcd_and_is_restored_there() {
     let servers = format!("--etcd-servers={}", etcd.url());
     let mut cluster = cluster(&[]);
     cluster.up().expect("start");
-    let (kubectl, layout) = (cluster.kubectl("default"), cluster.scratch().join("image"));
+    let kubectl = cluster.kubectl("default");
+    let layout = cluster.scratch().join("image");
     write_layout(&layout, "busybox:test", &busybox_files().expect("busybox")).expect("write the image");
     cluster.load_image(&layout).expect("load the image");
     let _ = kubectl.ok(&["run", "web", "--image=busybox:test", "--command", "--", "sleep", "3600"]);
@@ -98,7 +99,8 @@ fn a_running_cluster_moves_to_etcd_and_is_restored_there() {
 fn servers_with_the_same_keys_share_a_prefix() {
     let etcd = EtcdServer::start(&[]).expect("etcd");
     let flags = ["--no-node", "--etcd-servers", &etcd.url(), "--etcd-prefix=/shared"];
-    let (mut first, mut second) = (cluster(&flags), cluster(&flags));
+    let mut first = cluster(&flags);
+    let mut second = cluster(&flags);
     first.up().expect("start");
     let leader = |cluster: &Cluster| {
         let mut get = cluster.kubectl("kube-system").command(&["get", "lease", "kube-controller-manager"]);

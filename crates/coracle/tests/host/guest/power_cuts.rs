@@ -47,7 +47,8 @@ struct Site {
 #[ignore = "emulates a machine for minutes"]
 fn nothing_acknowledged_is_lost_in_a_power_cut() -> Result<()> {
     let cuts = std::env::var("CORACLE_POWER_CUTS").map_or(Ok(CUTS_DEFAULT), |count| count.parse())?;
-    let (mut site, mut canaries_lost) = (Site::new()?, 0);
+    let mut site = Site::new()?;
+    let mut canaries_lost = 0;
     let mut client = site.start(0)?;
     for cut in 1..=cuts {
         let began = Instant::now();
@@ -56,7 +57,9 @@ fn nothing_acknowledged_is_lost_in_a_power_cut() -> Result<()> {
             Ok(client)
         });
         client = cycle.with_context(|| format!("cut {cut}; the log:\n{}", site.log()))?;
-        let (writes, images, seconds) = (site.written.len(), site.images.len(), began.elapsed().as_secs());
+        let writes = site.written.len();
+        let images = site.images.len();
+        let seconds = began.elapsed().as_secs();
         println!(
             "cut {cut}: {writes} writes in all, {images} new images, {canaries_lost} unsynced files lost, {seconds} s"
         );
@@ -68,7 +71,8 @@ fn nothing_acknowledged_is_lost_in_a_power_cut() -> Result<()> {
 
 impl Site {
     fn new() -> Result<Self> {
-        let (dir, registry) = (tempfile::tempdir()?, Registry::start()?);
+        let dir = tempfile::tempdir()?;
+        let registry = Registry::start()?;
         let layout = write_layout(&dir.path().join("busybox"), IMAGE, &busybox_files()?)?;
         // Emulation makes an unoptimized binary slow.
         let binary = stripped_binary(dir.path());
@@ -82,7 +86,8 @@ impl Site {
             journal: true,
             ..Options::default()
         };
-        let (guest, runtime) = (Guest::start(&options)?, Runtime::new()?);
+        let guest = Guest::start(&options)?;
+        let runtime = Runtime::new()?;
         Ok(Self { guest, registry, runtime, dir, written: BTreeSet::new(), images: BTreeSet::new(), image_time: None })
     }
 
@@ -112,7 +117,8 @@ impl Site {
         self.push_image(cut)?;
         self.step(&format!("work {cut}"))?;
         let stop = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
-        let (api, stopped) = (config_maps(client), stop.clone());
+        let api = config_maps(client);
+        let stopped = stop.clone();
         let writer = self.runtime.spawn(async move {
             let mut written = Vec::new();
             for name in (0..).map(|count| format!("cut-{cut}-{count}")).take_while(|_| !stopped.load(SeqCst)) {
@@ -145,7 +151,8 @@ impl Site {
     /// Waits for the moment of the cut. It is measured in images, so that it reaches every phase on a machine of any speed:
     /// anywhere within the first pull and build, just after one of them, or within the next.
     fn wait_for_moment(&mut self, random: u64) -> Result<()> {
-        let (began, share) = (Instant::now(), (random >> 8) as u8);
+        let began = Instant::now();
+        let share = (random >> 8) as u8;
         let (marker, delay_max) = match (random % 4, self.image_time) {
             (0, Some(time)) => (None, time),
             (1, Some(time)) => (Some("@has ".to_owned()), time / 2),

@@ -62,7 +62,8 @@ impl Load {
         client.sh("touch stop")?;
         self.writer.wait(TIMEOUT)?;
         client.prints("kubectl get configmaps -o name | cut -d/ -f2 >stored", "")?;
-        let (acknowledged, stored) = (self.names("acknowledged"), self.names("stored"));
+        let acknowledged = self.names("acknowledged");
+        let stored = self.names("stored");
         println!("{} writes were acknowledged, {} failed twice", acknowledged.len(), self.failed().len());
         ensure!(acknowledged.is_subset(&stored), "lost: {:?}", acknowledged.difference(&stored));
         Ok(())
@@ -87,7 +88,8 @@ pub fn check_leaders(logs: &[String]) -> Result<usize> {
     events.sort_by_key(|(time, ..)| *time);
     let mut terms = 0;
     for component in ["kube-scheduler", "kube-controller-manager"] {
-        let (mut holder, mut actor) = (None, None);
+        let mut holder = None;
+        let mut actor = None;
         terms = 0;
         for (_, server, event) in events.iter().filter(|(.., event)| event["userAgent"] == component) {
             if event["objectRef"]["resource"] == "leases" && event["objectRef"]["name"] == component {

@@ -19,7 +19,8 @@ fn survives_the_loss_of_each_machine_behind_nginx_and_keepalived() -> Result<()>
         write_files(site)?;
         let mut processes = Vec::new();
         (0..MEMBERS).try_for_each(|index| boot(site, index, &mut processes))?;
-        let (endpoint, servers) = (format!("{VIRTUAL_IP}:16443"), urls(site, 2379).join(","));
+        let endpoint = format!("{VIRTUAL_IP}:16443");
+        let servers = urls(site, 2379).join(",");
         let etcd = format!(
             "--etcd-servers={servers} --etcd-cafile=etcd-ca.crt --etcd-certfile=etcd.crt --etcd-keyfile=etcd.key"
         );
@@ -51,10 +52,12 @@ fn from_manual(path: &str) -> Result<&'static str> {
 }
 
 fn write_files(site: &Site) -> Result<()> {
-    let (now, valid_for) = (Timestamp::now(), SignedDuration::from_hours(24));
+    let now = Timestamp::now();
+    let valid_for = SignedDuration::from_hours(24);
     let (authority, ca) = Authority::create("etcd", now, valid_for)?;
     for host in &site.hosts[..MEMBERS] {
-        let (common_name, alt_names) = (host.machine.name(), &[host.machine.address().to_string()]);
+        let common_name = host.machine.name();
+        let alt_names = &[host.machine.address().to_string()];
         let leaf = LeafParams { common_name, organizations: &[], alt_names, client: true, server: true, valid_for };
         let issued = authority.issue(&leaf, now)?;
         for (name, text) in [
@@ -74,7 +77,8 @@ fn write_files(site: &Site) -> Result<()> {
 fn boot(site: &Site, index: usize, processes: &mut Vec<Process>) -> Result<()> {
     let machine = &site.hosts[index].machine;
     if index < MEMBERS {
-        let (peers, client) = (urls(site, 2380), &urls(site, 2379)[index]);
+        let peers = urls(site, 2380);
+        let client = &urls(site, 2379)[index];
         let cluster: Vec<String> = peers.iter().enumerate().map(|(index, url)| format!("e{index}={url}")).collect();
         let mut etcd = machine.command(etcd_program("etcd"));
         etcd.args(["--name", &format!("e{index}"), "--initial-cluster", &cluster.join(",")]);

@@ -172,7 +172,8 @@ fn failed_join_is_undone(site: &Site, join: &str) -> Result<()> {
 
 fn partitions(site: &Site, load: &Load) -> Result<()> {
     let leader = site.leader("kube-controller-manager")?;
-    let (second, last) = (&site.hosts[(leader + 1) % 3], &site.hosts[(leader + 2) % 3]);
+    let second = &site.hosts[(leader + 1) % 3];
+    let last = &site.hosts[(leader + 2) % 3];
     site.hosts[leader].machine.disconnect()?;
     load.wait_for_writes()?;
     site.wait_for_controllers_without(leader)?;

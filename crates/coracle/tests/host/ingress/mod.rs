@@ -76,7 +76,8 @@ fn deploy(first: &Host) -> Result<()> {
     let container = json!({"name": "main", "image": IMAGE, "env": [{"name": "TEXT", "value": "one"}],
         "command": ["sh", "-c", "echo $TEXT > /tmp/index.html; exec httpd -f -p 8080 -h /tmp"],
         "readinessProbe": {"httpGet": {"port": 8080}, "periodSeconds": 1, "timeoutSeconds": 30}});
-    let (metadata, labels) = (json!({"name": "web"}), json!({"app": "web"}));
+    let metadata = json!({"name": "web"});
+    let labels = json!({"app": "web"});
     let path =
         json!({"path": "/", "pathType": "Prefix", "backend": {"service": {"name": "web", "port": {"number": 80}}}});
     let list = json!({"apiVersion": "v1", "kind": "List", "items": [

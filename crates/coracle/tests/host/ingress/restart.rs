@@ -29,7 +29,8 @@ fn the_proxy_outlives_coracle() -> Result<()> {
 fn scenario(host: &mut Host) -> Result<()> {
     host.start(UP, "Ready after")?;
     ensure!(host.sh(PROCESSES)? == "0", "the proxy runs without an Ingress");
-    let (address, pid) = (host.machine.address(), host.process()?.pid().context("Coracle has exited")?);
+    let address = host.machine.address();
+    let pid = host.process()?.pid().context("Coracle has exited")?;
     let network = std::fs::File::open(format!("/proc/{pid}/ns/net"))?;
     let network_path = PathBuf::from(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&network)));
     let backend = coracle_host::netns::run_in(&network_path, || TcpListener::bind((address, BACKEND_PORT)))??;
@@ -147,7 +148,8 @@ impl Load {
             stream.set_read_timeout(Some(TIMEOUT))?;
             anyhow::Ok(BufReader::new(stream))
         };
-        let (mut socket, mut kept) = (connect()?, connect()?);
+        let mut socket = connect()?;
+        let mut kept = connect()?;
         socket
             .get_mut()
             .write_all(b"GET / HTTP/1.1\r\nHost: web.test\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")?;
@@ -191,7 +193,8 @@ fn read_head(stream: &mut BufReader<TcpStream>) -> Result<String> {
 
 /// Answers `ok`, and echoes after an upgrade.
 fn serve(stream: TcpStream) -> Result<()> {
-    let (mut writer, mut reader) = (stream.try_clone()?, BufReader::new(stream));
+    let mut writer = stream.try_clone()?;
+    let mut reader = BufReader::new(stream);
     while !read_head(&mut reader)?.contains("websocket") {
         writer.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")?;
     }

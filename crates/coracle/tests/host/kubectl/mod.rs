@@ -140,7 +140,8 @@ impl Clients<'_> {
         };
         // Controllers change objects too. A difference counts if kubectl saw the same before and after Coracle's turn.
         let (stock, coracle) = coracle_testkit::wait_for("the objects to settle", Duration::from_secs(60), || {
-            let (stock, coracle) = (comparable(self.stock(&arguments)), comparable(self.coracle(&arguments)));
+            let stock = comparable(self.stock(&arguments));
+            let coracle = comparable(self.coracle(&arguments));
             (stock == coracle || stock == comparable(self.stock(&arguments))).then_some((stock, coracle))
         });
         (stock != coracle)
@@ -412,7 +413,8 @@ fn writes_match_stock_kubectl() {
         };
         WRITES.trim().lines().map(step).collect::<Vec<String>>()
     };
-    let (stock, coracle) = (transcript(&[STOCK]), transcript(&[coracle_binary(), "kubectl"]));
+    let stock = transcript(&[STOCK]);
+    let coracle = transcript(&[coracle_binary(), "kubectl"]);
     let steps = WRITES.trim().lines().zip(stock.iter().zip(&coracle)).filter(|(_, (stock, coracle))| stock != coracle);
     let report: Vec<String> = steps
         .map(|(line, (stock, coracle))| format!("== {line}\n--- kubectl\n{stock}\n--- coracle\n{coracle}"))
@@ -435,8 +437,8 @@ fn reads_a_manifest_from_a_url() {
             write!(socket, "HTTP/1.0 {response}").expect("respond");
         }
     });
-    let (created, missing) =
-        (Clients(&dir).coracle(&["create", "-f", &url]), Clients(&dir).coracle(&["apply", "-f", &url]));
+    let created = Clients(&dir).coracle(&["create", "-f", &url]);
+    let missing = Clients(&dir).coracle(&["apply", "-f", &url]);
     assert_eq!(created.stdout, b"configmap/fetched created\n", "{created:?}");
     assert!(!missing.status.success() && String::from_utf8_lossy(&missing.stderr).contains("404"), "{missing:?}");
 }

@@ -92,7 +92,8 @@ async fn nodes_and_routes_follow_the_provider() -> anyhow::Result<()> {
         route_reconciliation_period: PERIOD,
         ..Config::default()
     };
-    let (instances, routes) = (Box::new(cloud.clone()), Box::new(cloud.clone()));
+    let instances = Box::new(cloud.clone());
+    let routes = Box::new(cloud.clone());
     let provider = Provider { instances: Some(instances), routes: Some(routes), load_balancers: None };
     tokio::spawn(coracle_cloud::run(config, provider, client));
 

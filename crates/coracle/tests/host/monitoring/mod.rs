@@ -98,7 +98,8 @@ fn start_prometheus(host: &Host) -> Result<Process> {
 }
 
 fn job(name: &str, role: &str, scheme: &str, path: &str, relabelings: &[Value]) -> Value {
-    let (token, tls) = (json!({"credentials_file": "token"}), json!({"insecure_skip_verify": true}));
+    let token = json!({"credentials_file": "token"});
+    let tls = json!({"insecure_skip_verify": true});
     let discovery = json!({"role": role, "api_server": "https://127.0.0.1:6443", "authorization": token.clone(), "tls_config": tls.clone()});
     json!({"job_name": name, "scheme": scheme, "metrics_path": path, "authorization": token, "tls_config": tls,
         "kubernetes_sd_configs": [discovery], "relabel_configs": relabelings.to_vec()})

@@ -47,7 +47,8 @@ fn mesh_in_a_guest() -> Result<()> {
 
 fn run_in_guest(flags: &str, addresses: &str) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (binary, image) = (dir.path().join("coracle"), dir.path().join("image"));
+    let binary = dir.path().join("coracle");
+    let image = dir.path().join("image");
     ensure!(Command::new("strip").arg("-o").arg(&binary).arg(coracle_binary()).status()?.success());
     write_layout(&image, "1.0", &busybox_files()?)?;
     let files = [(binary, "/bin/coracle"), (image, "/root/image"), (SCRIPT.into(), "/root/scenario.sh")];

@@ -90,7 +90,8 @@ fn collector_reads_the_logs_of_its_own_node(cluster: &Cluster<'_>) -> Result<()>
 }
 
 fn restart_keeps_pods(cluster: &mut Cluster<'_>) -> Result<()> {
-    let (pods, agent) = (cluster.sh(PODS)?, cluster.agent("node-2")?);
+    let pods = cluster.sh(PODS)?;
+    let agent = cluster.agent("node-2")?;
     ensure!(cluster.stop("INT")?, "Coracle failed to stop");
     cluster.fails(&format!("kill -0 {agent}"), "No such process")?;
     cluster.fails("coracle node ls", "is not running")?;
@@ -105,7 +106,8 @@ fn restart_keeps_pods(cluster: &mut Cluster<'_>) -> Result<()> {
 fn two_clusters_share_a_machine() -> Result<()> {
     let lab = Lab::new()?;
     let machine = machine(&lab)?;
-    let (mut one, mut two) = (Cluster::new(&machine, "one"), Cluster::new(&machine, "two"));
+    let mut one = Cluster::new(&machine, "one");
+    let mut two = Cluster::new(&machine, "two");
     side_by_side(&mut one, &mut two).map_err(|error| anyhow!("{error:#}\n{}\n{}", one.log_tail(), two.log_tail()))
 }
 

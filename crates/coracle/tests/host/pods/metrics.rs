@@ -82,7 +82,8 @@ pub fn endpoints_report_measured_values(kubectl: &Kubectl) {
 }
 
 fn check_cadvisor(kubectl: &Kubectl) {
-    let (path, pod) = ("metrics/cadvisor", r#"namespace="metrics",pod="busy""#);
+    let path = "metrics/cadvisor";
+    let pod = r#"namespace="metrics",pod="busy""#;
     let image = format!("image=\"{IMAGE}\"");
     let container = [r#"container="main""#, image.as_str(), pod];
     let usage = ["container_cpu_usage_seconds_total", "container_memory_working_set_bytes", "container_memory_rss"];

@@ -40,7 +40,8 @@ fn a_pod_that_exhausts_the_node_gets_only_itself_evicted() {
     enter_private_host();
     let options = Options { binary: coracle_binary().into(), ..Options::default() };
     let mut cluster = Cluster::new(options).expect("a cluster");
-    let (data, kubectl) = (cluster.data_dir(), cluster.kubectl("default"));
+    let data = cluster.data_dir();
+    let kubectl = cluster.kubectl("default");
     // The mount ends with the private host. It covers the whole directory, so that `reset` can remove the data.
     let scratch = cluster.scratch().to_owned();
     let disk = SmallDisk(&scratch);

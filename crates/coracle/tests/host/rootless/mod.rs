@@ -65,7 +65,8 @@ impl User {
         let rest = "pgrep -a -U 1234 -r D,R,S || true; ss -Htln 'not src 127.0.0.53 and not sport 8000'
             find home -mindepth 1 ! -path home/.local ! -path home/.local/share ! -path home/.local/state ! -path 'home/.kube*'";
         wait_for_output(rest, "", TIMEOUT, || self.machine.sh(rest))?;
-        let (before, after) = (&self.host_state, self.machine.sh(HOST_STATE)?);
+        let before = &self.host_state;
+        let after = self.machine.sh(HOST_STATE)?;
         ensure!(after == *before, "the host has changed from\n{before}to\n{after}");
         Ok(())
     }
@@ -128,7 +129,8 @@ fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
 }
 
 fn pods_reach_other_machines_but_not_loopback(lab: &Lab, user: &User) -> Result<()> {
-    let (other, root) = (lab.machine("server")?, user.machine.dir().join("context"));
+    let other = lab.machine("server")?;
+    let root = user.machine.dir().join("context");
     let serve = |machine: &Machine, address: &str| {
         machine.spawn("httpd", machine.command(BUSYBOX).args(["httpd", "-f", "-p", address, "-h"]).arg(&root))
     };

@@ -13,8 +13,8 @@ const WIDGET: &str = "example.com/widget";
 /// Serves an extender that rules out `a` and prefers `c`, and passes its binding requests on to the test.
 fn start_extender() -> (String, mpsc::Receiver<Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
-    let (url, (sender, bindings)) =
-        (format!("http://{}/api/", listener.local_addr().expect("address")), mpsc::channel());
+    let url = format!("http://{}/api/", listener.local_addr().expect("address"));
+    let (sender, bindings) = mpsc::channel();
     std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| respond(&stream, &sender)));
     (url, bindings)
 }
@@ -55,7 +55,8 @@ fn pod(name: &str, limits: Value, mut spec: Value) -> Value {
 
 #[test]
 fn configured_scheduler_places_pods() {
-    let (dir, (url, bindings)) = (TestDir::new(), start_extender());
+    let dir = TestDir::new();
+    let (url, bindings) = start_extender();
     let packing = json!({"name": "NodeResourcesFit", "args": {"scoringStrategy": {"type": "MostAllocated"}}});
     let config = scheduler_config(json!({
         "profiles": [{"schedulerName": "default-scheduler"}, {"schedulerName": "packing", "pluginConfig": [packing]}],

@@ -23,7 +23,8 @@ struct ControlPlane {
 }
 
 fn collection(object: &Value) -> String {
-    let (version, kind) = (object["apiVersion"].as_str().expect("version"), object["kind"].as_str().expect("kind"));
+    let version = object["apiVersion"].as_str().expect("version");
+    let kind = object["kind"].as_str().expect("kind");
     let root = if version == "v1" { "api" } else { "apis" };
     let namespace = object["metadata"]["namespace"].as_str().map(|name| format!("namespaces/{name}/"));
     let suffix = if kind.ends_with('s') { "es" } else { "s" };

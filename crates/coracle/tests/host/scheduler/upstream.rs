@@ -59,8 +59,8 @@ fn upstream_scores(log: &str, pod: &str) -> Scores {
     let pod = format!("/{pod}\"");
     for line in log.lines().filter(|line| line.contains("Plugin scored node for pod") && line.contains(&pod)) {
         let field = |name| line.split(' ').find_map(|word| word.strip_prefix(name)).expect(name).trim_matches('"');
-        let (of_node, score) =
-            (scores.entry(field("node=").to_owned()).or_default(), field("score=").parse().expect("score"));
+        let of_node = scores.entry(field("node=").to_owned()).or_default();
+        let score = field("score=").parse().expect("score");
         of_node.extend((score != 0).then(|| (field("plugin=").to_owned(), score)));
     }
     scores
@@ -78,8 +78,8 @@ fn reasons(message: &str) -> String {
 }
 
 fn compare(seed: u64) {
-    let (plane, mut random) =
-        (ControlPlane::start(TestDir::new(), &["--no-scheduler", "--no-controllers"]), Generator::new(seed));
+    let plane = ControlPlane::start(TestDir::new(), &["--no-scheduler", "--no-controllers"]);
+    let mut random = Generator::new(seed);
     let mut objects = Vec::new();
     for namespace in NAMESPACES {
         objects.extend([
@@ -99,7 +99,8 @@ fn compare(seed: u64) {
         let ApiObject::Pod(typed) = object(&pod) else { panic!("{pod}") };
         let explanation = ours.explain(&typed);
         let log = || std::fs::read_to_string(plane.dir.path("log")).expect("log");
-        let (outcome, scores) = (wait_for(&name, WAIT, || plane.outcome(&pod)), our_scores(&explanation));
+        let outcome = wait_for(&name, WAIT, || plane.outcome(&pod));
+        let scores = our_scores(&explanation);
         let Ok(node) = outcome else {
             assert_eq!(
                 explanation.message.as_deref().map(reasons),

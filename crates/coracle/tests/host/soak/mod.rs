@@ -105,7 +105,8 @@ impl Site<'_> {
     }
 
     fn step(&self, step: &str) -> Result<String> {
-        let (round, steps) = (self.rounds, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/soak/steps.sh"));
+        let round = self.rounds;
+        let steps = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/soak/steps.sh");
         let script = format!("round={round} registry={REGISTRY} base={IMAGE}; . {steps}; {step}");
         self.hosts[0].sh(&script).with_context(|| format!("round {round}"))
     }

@@ -28,7 +28,8 @@ fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> Value {
 /// Returns the driver's objects. It runs on the nodes that lack the label `no-driver`.
 pub fn driver(data: &Path) -> Result<Vec<Value>> {
     let program = std::env::current_exe()?;
-    let (both, none) = ("Bidirectional", "None");
+    let both = "Bidirectional";
+    let none = "None";
     let paths = [
         ("/driver", program.as_path(), "File", none),
         ("/data", data, "Directory", none),

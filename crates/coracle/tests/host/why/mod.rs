@@ -42,7 +42,9 @@ fn names_the_cause_of_each_mistake_and_passes_its_twin() -> Result<()> {
         write_layout(&layout, name, &files)?;
         cluster.load_image(&layout)?;
     }
-    let (open, locked, silent) = (Registry::start()?, Registry::start_locked()?, TcpListener::bind("127.0.0.1:0")?);
+    let open = Registry::start()?;
+    let locked = Registry::start_locked()?;
+    let silent = TcpListener::bind("127.0.0.1:0")?;
     let mut words = vec![
         ("SLEEP", r#"name: a, image: "IMAGE", command: [sleep, "9999"]"#.to_owned()),
         ("SERVE", r#"name: a, image: "IMAGE", command: [httpd, -f, -p, "8080", -h, /etc]"#.to_owned()),
@@ -54,7 +56,8 @@ fn names_the_cause_of_each_mistake_and_passes_its_twin() -> Result<()> {
         ("SILENT_REGISTRY", format!("{}/app:1", silent.local_addr()?)),
     ];
     words.extend(key_pairs()?);
-    let ((broken, objects), (fine, twins)) = (cases::read(CASES, "broken", &words), cases::read(CASES, "fine", &words));
+    let (broken, objects) = cases::read(CASES, "broken", &words);
+    let (fine, twins) = cases::read(CASES, "fine", &words);
     ensure!(broken.len() >= 50, "only {} cases", broken.len());
     let asker = Asker::new(&cluster)?;
     try_wait_for("a new cluster without problems", TIMEOUT, || expect(&cluster, "why -A --exit-code", 0, &[]))?;
@@ -72,7 +75,8 @@ fn names_the_cause_of_each_mistake_and_passes_its_twin() -> Result<()> {
     let fine = fine.iter().filter(|it| kinds.insert((&it.namespace, it.object.split('/').next())));
     let left = broken.iter().map(|it| (it, true)).chain(fine.map(|it| (it, false)));
     // One case at a time, so that waiting costs one question and not all of them.
-    let (start, mut failures) = (std::time::Instant::now(), Vec::new());
+    let start = std::time::Instant::now();
+    let mut failures = Vec::new();
     for (case, is_broken) in left {
         let what = format!("{} in {}", case.object, case.namespace);
         failures.extend(
@@ -91,7 +95,8 @@ fn names_the_cause_of_each_mistake_and_passes_its_twin() -> Result<()> {
 
 /// Returns the data of TLS Secrets.
 fn key_pairs() -> Result<[(&'static str, String); 4]> {
-    let (now, day) = (Timestamp::now(), SignedDuration::from_hours(24));
+    let now = Timestamp::now();
+    let day = SignedDuration::from_hours(24);
     let (authority, _) = Authority::create("test", now - day * 10, day * 400)?;
     let issue = |names: &[&str], start: Timestamp, valid_for| {
         let alt_names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
@@ -106,7 +111,8 @@ fn key_pairs() -> Result<[(&'static str, String); 4]> {
         authority.issue(&leaf, start)
     };
     let hosts = ["*.broken.test", "*.fine.test"];
-    let (good, old) = (issue(&hosts, now, day * 90)?, issue(&hosts, now - day * 5, day)?);
+    let good = issue(&hosts, now, day * 90)?;
+    let old = issue(&hosts, now - day * 5, day)?;
     let other = issue(&["other.test"], now, day * 90)?;
     let encode = |text: &str| base64::engine::general_purpose::STANDARD.encode(text);
     let pairs = [
@@ -155,7 +161,8 @@ impl Asker {
 
     fn judge(&self, case: &Case, is_broken: bool) -> Result<()> {
         let (kind, name) = case.object.split_once('/').expect("KIND/NAME");
-        let (client, resource) = (&self.connection.client, self.discovery.find(kind)?);
+        let client = &self.connection.client;
+        let resource = self.discovery.find(kind)?;
         let report = self.runtime.block_on(explain(client, &self.discovery, resource, &case.namespace, name))?;
         let text = report.to_string();
         match is_broken {
@@ -200,7 +207,8 @@ fn lists_root_causes(cluster: &Cluster) -> Result<()> {
 }
 
 fn draws_the_broken_link(asker: &Asker) -> Result<()> {
-    let (client, discovery) = (&asker.connection.client, &asker.discovery);
+    let client = &asker.connection.client;
+    let discovery = &asker.discovery;
     let drawn =
         asker.runtime.block_on(graph(client, discovery, discovery.find("ingress")?, "broken", "no-listener"))?;
     let states: Vec<(u8, State)> = drawn.nodes.iter().map(|node| (node.column, node.state)).collect();
@@ -278,7 +286,8 @@ fn traces_to_the_listener(cluster: &Cluster) -> Result<()> {
 
 /// `kubectl cp` is tested here because it needs containers.
 fn copies_files(cluster: &Cluster) -> Result<()> {
-    let (dir, content) = (cluster.scratch(), (0..300_000_u32).map(|index| index as u8).collect::<Vec<u8>>());
+    let dir = cluster.scratch();
+    let content = (0..300_000_u32).map(|index| index as u8).collect::<Vec<u8>>();
     std::fs::create_dir_all(dir.join("sent/inner"))?;
     std::fs::write(dir.join("sent/inner/file"), &content)?;
     for (line, copy) in [

@@ -43,8 +43,10 @@ pub(crate) fn attach(service: &Service, request: &mut Request, name: &str) -> Re
     if matches!(container.status.phase, Phase::Paused | Phase::Restarting) {
         container.require_running()?;
     }
-    let (config, query) = (container.config(), &request.query);
-    let (stdin, outputs) = (query.flag("stdin") && config.open_stdin, [query.flag("stdout"), query.flag("stderr")]);
+    let config = container.config();
+    let query = &request.query;
+    let stdin = query.flag("stdin") && config.open_stdin;
+    let outputs = [query.flag("stdout"), query.flag("stderr")];
     // A terminal has no separate stream for errors.
     let selected = [stdin, outputs[0], outputs[1] && !config.tty];
     let keys = DetachKeys::parse(query.optional("detachKeys").unwrap_or(DetachKeys::DEFAULT))?;

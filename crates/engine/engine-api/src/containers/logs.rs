@@ -38,7 +38,8 @@ impl Format {
 }
 
 pub(crate) fn logs(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
-    let (container, query) = (service.container(name)?, &request.query);
+    let container = service.container(name)?;
+    let query = &request.query;
     let outputs = [query.flag("stdout"), query.flag("stderr")];
     if outputs == [false; 2] {
         return Err(Error::invalid("Bad parameters: you must choose at least one stream"));

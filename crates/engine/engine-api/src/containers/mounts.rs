@@ -55,7 +55,8 @@ impl Mounts {
     }
 
     fn add(&mut self, mount: models::Mount) -> Result<()> {
-        let (source, bind) = (mount.source.unwrap_or_default(), mount.bind_options.unwrap_or_default());
+        let source = mount.source.unwrap_or_default();
+        let bind = mount.bind_options.unwrap_or_default();
         let sub_path = mount.volume_options.as_ref().and_then(|options| options.subpath.clone());
         let options = MountOptions {
             creates_source: bind.create_mountpoint == Some(true),
@@ -87,7 +88,8 @@ impl Mounts {
             Some(Sharing::SLAVE | Sharing::RSLAVE) => Propagation::Slave,
             _ => Propagation::Private,
         };
-        let (target, read_only) = (mount.target.unwrap_or_default().into(), mount.read_only == Some(true));
+        let target = mount.target.unwrap_or_default().into();
+        let read_only = mount.read_only == Some(true);
         self.mounts.push(Mount { source, target, read_only, propagation, options });
         Ok(())
     }

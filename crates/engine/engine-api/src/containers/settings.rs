@@ -51,7 +51,8 @@ pub(crate) fn config(body: ContainerCreateBody, host: HostConfig, mac: &str) -> 
 }
 
 fn host_config(host: HostConfig) -> Result<Config> {
-    let (restart, resources) = (restart_policy(&host)?.unwrap_or_default(), resources(&host)?);
+    let restart = restart_policy(&host)?.unwrap_or_default();
+    let resources = resources(&host)?;
     // Older clients send the name of a CDI device as a path.
     let cdi = |device: &DeviceMapping| DeviceRequest::cdi(device.path_on_host.as_deref()?);
     let named: Vec<_> = host.devices.iter().flatten().filter_map(cdi).collect();
@@ -138,8 +139,8 @@ pub(super) fn resources(host: &HostConfig) -> Result<Resources> {
     let mut io_rates = Vec::new();
     for (kind, devices) in rates {
         for limit in devices.iter().flatten() {
-            let (device, rate) =
-                (limit.path.clone().unwrap_or_default().into(), convert_number("Rate", limit.rate)?.unwrap_or(0));
+            let device = limit.path.clone().unwrap_or_default().into();
+            let rate = convert_number("Rate", limit.rate)?.unwrap_or(0);
             io_rates.push(IoRate { kind, device, rate });
         }
     }

@@ -16,12 +16,14 @@ const NO_TIME: &str = "0001-01-01T00:00:00Z";
 
 pub(crate) fn stats(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
     let mut container = service.container(name)?;
-    let (is_stream, is_one_shot) = (request.query.flag_or_true("stream"), request.query.flag("one-shot"));
+    let is_stream = request.query.flag_or_true("stream");
+    let is_one_shot = request.query.flag("one-shot");
     if is_stream && is_one_shot {
         return Err(Error::invalid("cannot have stream=true and one-shot=true"));
     }
     request.output.begin(JSON);
-    let (mut previous, cpus) = (None::<Value>, info::machine().cpus);
+    let mut previous = None::<Value>;
+    let cpus = info::machine().cpus;
     loop {
         let counters = service.engine.counters(&container)?;
         let mut sample = sample(&container, counters.as_ref(), cpus);
@@ -108,7 +110,8 @@ fn memory(counters: &Counters) -> Value {
 
 fn networks(counters: &Counters) -> Value {
     let interfaces = counters.interfaces.iter().map(|interface| {
-        let (rx, tx) = (&interface.receive, &interface.transmit);
+        let rx = &interface.receive;
+        let tx = &interface.transmit;
         let traffic = json!({
             "rx_bytes": rx.bytes, "rx_packets": rx.packets, "rx_errors": rx.errors, "rx_dropped": rx.dropped,
             "tx_bytes": tx.bytes, "tx_packets": tx.packets, "tx_errors": tx.errors, "tx_dropped": tx.dropped,

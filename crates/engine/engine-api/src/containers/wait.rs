@@ -44,7 +44,8 @@ fn await_condition(
     condition: Condition,
     client: &Client,
 ) -> Result<i32> {
-    let (mut code, mut awaits_exit) = (found.status.exit_code, condition != Condition::NextExit);
+    let mut code = found.status.exit_code;
+    let mut awaits_exit = condition != Condition::NextExit;
     loop {
         // The monitor's reply follows the cleanup, and its connection ends even if it is killed.
         if let Some(waiter) = service.engine.waiter(&found)? {

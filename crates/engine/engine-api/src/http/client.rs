@@ -91,7 +91,8 @@ impl Hijacked {
     #[cfg(test)]
     pub fn for_test(socket: std::os::unix::net::UnixStream) -> Self {
         socket.set_nonblocking(true).expect("a non-blocking socket");
-        let (client, early_input) = (Client::new(socket.into()), Bytes::new());
+        let client = Client::new(socket.into());
+        let early_input = Bytes::new();
         Self { client, early_input, _release: tokio::sync::oneshot::channel().0 }
     }
 }

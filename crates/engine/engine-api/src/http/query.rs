@@ -68,7 +68,8 @@ impl Query {
     /// Reads `filters`, in which each key has a list or a set of values.
     pub fn filters(&self) -> Result<Vec<(String, String)>> {
         let invalid = || self.invalid("filters", "a JSON object of lists");
-        let (parsed, mut filters) = (self.json("filters")?, Vec::new());
+        let parsed = self.json("filters")?;
+        let mut filters = Vec::new();
         if parsed.is_null() {
             return Ok(filters);
         }

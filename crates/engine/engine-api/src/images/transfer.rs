@@ -29,10 +29,13 @@ pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Resul
 
 fn pull(service: &Service, request: &Request, name: &str) -> Result<()> {
     let platform = super::platform::of_linux(&request.query)?;
-    let (reference, images, output) = (with_tag(name, &request.query)?, open(service)?, &request.output);
+    let reference = with_tag(name, &request.query)?;
+    let images = open(service)?;
+    let output = &request.output;
     let credentials = credentials::from_header(request.header("x-registry-auth"));
     let progress = progress::layers(output.clone(), progress::PULL, Some(progress::pulling(&reference)));
-    let (full_name, options) = (reference.to_string(), PullOptions { keep: true, progress });
+    let full_name = reference.to_string();
+    let options = PullOptions { keep: true, progress };
     let pulled =
         match while_connected(&request.client, images.store.pull_for(&platform, &full_name, &credentials, &options))? {
             // After a network failure, the next attempt continues with the layers of this one.
@@ -55,8 +58,9 @@ fn pull(service: &Service, request: &Request, name: &str) -> Result<()> {
 }
 
 fn import(service: &Service, request: &mut Request) -> Result<()> {
-    let (name, images, mut config) =
-        (new_name(&request.query)?, open(service)?, super::platform::for_import(&request.query)?);
+    let name = new_name(&request.query)?;
+    let images = open(service)?;
+    let mut config = super::platform::for_import(&request.query)?;
     apply_changes(&mut config, &request.query)?;
     let comment = request.query.optional("message").unwrap_or("Imported from -").to_owned();
     let upload = spool(&images.store, request)?;
@@ -67,7 +71,9 @@ fn import(service: &Service, request: &mut Request) -> Result<()> {
 }
 
 pub(crate) fn push(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
-    let (reference, images, output) = (with_tag(name, &request.query)?, open(service)?, &request.output);
+    let reference = with_tag(name, &request.query)?;
+    let images = open(service)?;
+    let output = &request.output;
     let is_all = !has_tag(name) && request.query.optional("tag").is_none();
     let mut tags = images.tags_of(name)?;
     tags.retain(|(_, tag)| is_all || *tag == reference);
@@ -80,10 +86,13 @@ pub(crate) fn push(service: &Service, request: &mut Request, name: &str) -> Resu
     let credentials = credentials::from_header(request.header("x-registry-auth"));
     output.message(&json!({"status": format!("The push refers to repository [{}]", reference.name())}))?;
     for (_, tag) in tags {
-        let (name, progress) = (tag.to_string(), progress::layers(output.clone(), progress::PUSH, None));
+        let name = tag.to_string();
+        let progress = progress::layers(output.clone(), progress::PUSH, None);
         let pushed = while_connected(&request.client, images.store.push(&name, &credentials, &progress))??;
         record(service, "push", &tag.familiar(), &tag.familiar());
-        let (tag, digest, size) = (tag.target(), pushed.digest, pushed.size);
+        let tag = tag.target();
+        let digest = pushed.digest;
+        let size = pushed.size;
         output.message(&json!({"status": format!("{tag}: digest: {digest} size: {size}")}))?;
         output.message(&json!({"progressDetail": {}, "aux": {"Tag": tag, "Digest": digest, "Size": size}}))?;
     }
@@ -141,8 +150,10 @@ pub(crate) fn load(service: &Service, request: &mut Request, _: &str) -> Result<
 }
 
 pub(crate) fn login(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
-    let (login, config) = (decode::<Login>(&request.json()?)?, super::config(service)?);
-    let (registry, credentials) = (login.registry(), login.into_credentials());
+    let login = decode::<Login>(&request.json()?)?;
+    let config = super::config(service)?;
+    let registry = login.registry();
+    let credentials = login.into_credentials();
     while_connected(&request.client, config.login(&registry, &credentials))??;
     Ok(Response::json(200, &json!({"Status": "Login Succeeded", "IdentityToken": ""})))
 }

@@ -33,7 +33,8 @@ impl EndpointFlags {
     pub fn into_networks(self) -> Result<(NetworkMode, Vec<Endpoint>)> {
         let (modes, endpoints): (Vec<_>, Vec<_>) = self.network.into_iter().unzip();
         let mut endpoints: Vec<Endpoint> = endpoints.into_iter().flatten().collect();
-        let (aliases, links) = (self.network_alias, self.link);
+        let aliases = self.network_alias;
+        let links = self.link;
         let own =
             Endpoint { aliases, ipv4: self.ip, ipv6: self.ip6, mac: self.mac_address, links, ..Endpoint::default() };
         if let Some(mode) = modes.iter().find(|mode| **mode != NetworkMode::Bridge) {

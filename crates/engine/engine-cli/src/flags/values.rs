@@ -95,8 +95,13 @@ pub(super) fn ports(text: &str) -> Result<Vec<PortBinding>> {
 }
 
 pub(super) fn mount(text: &str) -> Result<Mount> {
-    let (mut kind, mut source, mut target) = ("volume", "", None);
-    let (mut read_only, mut populate, mut size, mut mode) = (false, true, None, None);
+    let mut kind = "volume";
+    let mut source = "";
+    let mut target = None;
+    let mut read_only = false;
+    let mut populate = true;
+    let mut size = None;
+    let mut mode = None;
     let mut propagation = Propagation::Private;
     let mut options = MountOptions::default();
     for field in text.split(',') {

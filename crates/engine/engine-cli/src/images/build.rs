@@ -140,9 +140,11 @@ enum NetworkFlag {
 }
 
 pub(super) async fn run(options: Options) -> Result<()> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     // A closed connection or pipe must cause an error, not end this process.
-    let (_handler, cancel) = (signal(SignalKind::pipe())?, Cancel::new()?);
+    let _handler = signal(SignalKind::pipe())?;
+    let cancel = Cancel::new()?;
     let guard = cancel.on_drop();
     let mut work = std::pin::pin!(coracle_tasks::spawn_blocking(move || build(options, &cancel)));
     let kind = tokio::select! {
@@ -158,7 +160,8 @@ pub(super) async fn run(options: Options) -> Result<()> {
 
 fn build(mut options: Options, cancel: &Cancel) -> Result<()> {
     options.quiet |= options.progress.as_deref() == Some("quiet");
-    let (exports, mut inputs) = (options.exports()?, options.inputs()?);
+    let exports = options.exports()?;
+    let mut inputs = options.inputs()?;
     for value in options.cache_from.iter().filter(|value| cache_image(value).is_none()) {
         warn(&format!("--cache-from {value} has no effect: {BUILDX_ADVICE}"));
     }
@@ -168,7 +171,8 @@ fn build(mut options: Options, cancel: &Cancel) -> Result<()> {
     let store = options.registries.open()?;
     let (context, source) = read_context(&options, &store, &inputs, cancel)?;
     let _named = add_named_contexts(&options.build_context, &store, &mut inputs, cancel)?;
-    let (engine, report) = (Engine::open(store.data_dir.root())?, Report::new(options.progress_output()));
+    let engine = Engine::open(store.data_dir.root())?;
+    let report = Report::new(options.progress_output());
     let settings = Settings { resources: std::mem::take(&mut options.limits).into_resources(), ..options.settings() };
     let builder = Builder { engine: &engine, images: &store.images, settings, sink: &report, cancel: cancel.clone() };
     let outcome = builder.execute(&context, &source, inputs)?;
@@ -284,7 +288,9 @@ fn read_context(
     inputs: &coracle_builder::Options,
     cancel: &Cancel,
 ) -> Result<(Context, Source)> {
-    let (stdin, path, file) = (Path::new("-"), options.context.as_path(), options.file.as_deref());
+    let stdin = Path::new("-");
+    let path = options.context.as_path();
+    let file = options.file.as_deref();
     let url = path.to_str().filter(|text| !path.exists() && Context::is_remote(text));
     let context = match url {
         Some(url) => Context::remote_with(&store.images, url, inputs, cancel)?,

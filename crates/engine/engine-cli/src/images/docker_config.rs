@@ -65,7 +65,8 @@ impl DockerConfig {
 
     /// Stores credentials. Returns whether they are in the file itself, rather than with a helper.
     pub fn store(&mut self, registry: &str, Credentials { username, password, .. }: &Credentials) -> Result<bool> {
-        let (server, helper) = (server_of(registry), self.helper(registry));
+        let server = server_of(registry);
+        let helper = self.helper(registry);
         let entry = match &helper {
             Some(helper) => {
                 let input = json!({"ServerURL": server, "Username": username, "Secret": password});
@@ -125,7 +126,8 @@ fn server_of(registry: &str) -> &str {
 fn run_helper(program: &str, verb: &str, input: &str) -> Result<()> {
     ensure!(!program.contains('/'), "{program}: the name of a credential helper cannot contain '/'");
     // `command` keeps the reading end open, so the write cannot raise SIGPIPE if the helper exits first.
-    let ((reader, mut writer), mut command) = (std::io::pipe()?, Command::new(program));
+    let (reader, mut writer) = std::io::pipe()?;
+    let mut command = Command::new(program);
     let child = command.arg(verb).stdin(reader).stdout(Stdio::piped()).spawn();
     let child = child.with_context(|| format!("run {program}"))?;
     writer.write_all(input.as_bytes())?;

@@ -24,7 +24,8 @@ pub struct FetchOptions {
 }
 
 pub(super) async fn run(options: FetchOptions) -> Result<()> {
-    let (name, data_dir) = (Reference::parse_tag(&options.image)?, options.location.data_dir(true)?);
+    let name = Reference::parse_tag(&options.image)?;
+    let data_dir = options.location.data_dir(true)?;
     let path = data_dir.admin_kubeconfig();
     ensure!(
         path.exists(),
@@ -34,7 +35,8 @@ pub(super) async fn run(options: FetchOptions) -> Result<()> {
     coracle_bootstrap::control::check_has_node(&data_dir)?;
     let admin = Client::connect(Kubeconfig::load(&path)?.client_config(None, data_dir.root())?, "coracle")?;
     // A closed connection must cause an error, not end this process.
-    let (store, _handler) = (Store { images: super::open_store(&data_dir)?, data_dir }, signal(SignalKind::pipe())?);
+    let store = Store { images: super::open_store(&data_dir)?, data_dir };
+    let _handler = signal(SignalKind::pipe())?;
     let pull = PullOptions { keep: true, progress: Output::Stderr.progress(PULL) };
     let wanted = (&name, options.id.as_deref());
     let image = coracle_image_peers::copy_from_node(&store.images, admin, &options.node, wanted, pull).await;

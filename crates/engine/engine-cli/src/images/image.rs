@@ -107,7 +107,8 @@ fn open(location: &ClusterLocation) -> Result<Store> {
 }
 
 fn ls(options: &ListOptions) -> Result<()> {
-    let (store, flags) = (open(&options.table.location)?, &options.table);
+    let store = open(&options.table.location)?;
+    let flags = &options.table;
     if flags.format != "table" {
         return list::list(options);
     }
@@ -180,8 +181,9 @@ fn digest_of(image: &ImageRecord, name: &str) -> String {
 fn table(rows: &[[String; 4]]) -> String {
     let header = ["NAME", "DIGEST", "ID", "SIZE"].map(str::to_owned);
     let width = |column: usize, least: usize| rows.iter().map(|row| row[column].len()).fold(least, usize::max);
-    let (names, digests, ids) =
-        (width(0, "NAME".len()), width(1, SHORT_DIGEST_LENGTH), width(2, crate::SHORT_ID_LENGTH));
+    let names = width(0, "NAME".len());
+    let digests = width(1, SHORT_DIGEST_LENGTH);
+    let ids = width(2, crate::SHORT_ID_LENGTH);
     let line =
         |[name, digest, id, size]: &[String; 4]| format!("{name:<names$}   {digest:<digests$}   {id:<ids$}   {size}\n");
     std::iter::once(&header).chain(rows).map(line).collect()

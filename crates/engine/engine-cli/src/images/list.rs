@@ -191,9 +191,11 @@ fn names(image: &ImageRecord) -> Vec<[String; 3]> {
 pub fn history(options: &HistoryOptions) -> Result<()> {
     let Store { images: store, .. } = Store::open(&options.table.location)?;
     let image = store.resolve(&options.image)?;
-    let (entries, mut rows) = (image_history(&store, &image)?, Vec::new());
+    let entries = image_history(&store, &image)?;
+    let mut rows = Vec::new();
     for ((entry, size), number) in entries.iter().zip(1..) {
-        let (time, mut created_by) = (created_time(&entry.created), entry.created_by.replace(['\t', '\n'], " "));
+        let time = created_time(&entry.created);
+        let mut created_by = entry.created_by.replace(['\t', '\n'], " ");
         if !options.table.no_trunc && created_by.chars().count() > CREATED_BY_CHARS_MAX {
             created_by = created_by.chars().take(CREATED_BY_CHARS_MAX - 1).chain(['…']).collect();
         }
@@ -210,7 +212,8 @@ pub fn history(options: &HistoryOptions) -> Result<()> {
 }
 
 pub(super) fn inspect_command(options: &InspectOptions) -> Result<ExitCode> {
-    let (store, mut objects) = (Store::open(&options.location)?, Vec::new());
+    let store = Store::open(&options.location)?;
+    let mut objects = Vec::new();
     let code =
         for_each(&options.images, |name| Ok(inspect_image(&store.images, name).map(|object| objects.push(object))?));
     output!("{}", coracle_format::inspect(options.format.as_deref(), &objects)?);

@@ -41,7 +41,8 @@ pub struct LogoutOptions {
 }
 
 pub(super) async fn login(options: LoginOptions) -> Result<()> {
-    let (registry, mut config) = (registry_of(&options.server), DockerConfig::load()?);
+    let registry = registry_of(&options.server);
+    let mut config = DockerConfig::load()?;
     let username = options.username.map_or_else(|| prompt("Username", true), Ok)?;
     let password = match options.password {
         Some(password) => {

@@ -53,7 +53,8 @@ impl Output {
 fn bars(target: ProgressDrawTarget, status: impl Fn(Transfer) -> &'static str + Send + Sync + 'static) -> Progress {
     let style = |template| ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
     let with_bar = style("{prefix}: {msg} [{bar:30}] {decimal_bytes}/{decimal_total_bytes}").progress_chars("=> ");
-    let (plain, display) = (style("{prefix}: {msg}"), MultiProgress::with_draw_target(target));
+    let plain = style("{prefix}: {msg}");
+    let display = MultiProgress::with_draw_target(target);
     let bars = Mutex::new(BTreeMap::<Digest, ProgressBar>::new());
     Progress::new(move |layer, state| {
         let mut bars = bars.lock().unwrap_or_else(PoisonError::into_inner);

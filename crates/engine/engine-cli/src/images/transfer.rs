@@ -107,7 +107,8 @@ pub async fn pull(location: &ClusterLocation, name: &str, is_quiet: bool) -> Res
 
 pub(super) async fn pull_command(options: PullOptions) -> Result<()> {
     let platform = Platform::parse(options.platform.as_deref().unwrap_or("linux")).context("--platform")?;
-    let (reference, output) = (Reference::parse(&options.image)?, output(options.quiet));
+    let reference = Reference::parse(&options.image)?;
+    let output = output(options.quiet);
     if !has_tag(&options.image) {
         output.line("Using default tag: latest");
     }
@@ -152,7 +153,8 @@ async fn pull_as(
 }
 
 pub(super) async fn push(options: PushOptions) -> Result<()> {
-    let (reference, output) = (Reference::parse_tag(&options.image)?, output(options.quiet));
+    let reference = Reference::parse_tag(&options.image)?;
+    let output = output(options.quiet);
     ensure!(!options.all_tags || !has_tag(&options.image), "a tag cannot be used with --all-tags");
     let store = options.registries.open()?;
     let mut tags = store.tags_of(&options.image)?;
@@ -180,7 +182,8 @@ pub(super) async fn push_tag(
     credentials: &[Credentials],
     output: Output,
 ) -> Result<()> {
-    let (name, progress) = (tag.to_string(), output.progress(PUSH));
+    let name = tag.to_string();
+    let progress = output.progress(PUSH);
     let result = try_each(credentials, |credentials| store.push(&name, credentials, &progress)).await;
     drop(progress);
     let pushed = result?;

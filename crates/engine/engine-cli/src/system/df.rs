@@ -52,7 +52,8 @@ impl Object {
 
 impl Df {
     pub(super) fn run(&self) -> Result<ExitCode> {
-        let (engine, local) = (open(&self.location)?, super::local_images(&self.location)?);
+        let engine = open(&self.location)?;
+        let local = super::local_images(&self.location)?;
         let containers = crate::all_containers(&engine)?.into_iter().map(|container| {
             let bytes = disk_usage(&container.upper_dir()).0;
             Object::whole(container.record.config.name, container.status.phase.is_active(), bytes)
@@ -107,7 +108,8 @@ fn bytes<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
 
 fn summary(kind: &str, objects: &[Object]) -> Value {
     let active = || objects.iter().filter(|object| object.is_active);
-    let (total, unused) = (bytes(objects), bytes(objects) - bytes(active()));
+    let total = bytes(objects);
+    let unused = bytes(objects) - bytes(active());
     let share = (unused * 100).checked_div(total).map(|percent| format!(" ({percent}%)")).unwrap_or_default();
     json!({
         "Type": kind,

@@ -206,7 +206,8 @@ mod tests {
 
     #[test]
     fn writes_nothing_through_a_symlink_that_leaves_the_destination() -> io::Result<()> {
-        let (dir, outside) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        let dir = tempfile::tempdir()?;
+        let outside = tempfile::tempdir()?;
         let mut builder = Builder::new(Vec::new());
         let mut header = Header::new_gnu();
         header.set_metadata(&dir.path().metadata()?);

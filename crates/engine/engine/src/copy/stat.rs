@@ -28,7 +28,8 @@ impl Engine {
     /// Returns `None` if the container has no such file. The process must have one thread.
     pub fn stat_path(&self, container: &Container, path: &str) -> Result<Option<PathStat>> {
         let (reader, mut writer) = io::pipe().context(|| "create a pipe".to_owned())?;
-        let (path, mut found) = (PathBuf::from(super::absolute(path)), None);
+        let path = PathBuf::from(super::absolute(path));
+        let mut found = None;
         let inside = move || writer.write_all(&coracle_json::to_vec(&stat(&path)?)?);
         self.run_both(container, inside, || {
             found = coracle_json::from_str(&io::read_to_string(reader)?)?;

@@ -81,7 +81,8 @@ mod tests {
     #[test]
     fn inherits_environment_volumes_and_ports() {
         let keys = |key: &str| [(key.to_owned(), coracle_json::Value::Null)].into();
-        let (volumes, exposed_ports) = (keys("/data"), keys("80"));
+        let volumes = keys("/data");
+        let exposed_ports = keys("80");
         let image = ProcessConfig { env: strings(&["A=1", "B=1"]), volumes, exposed_ports, ..Default::default() };
         let config =
             with_image(Config { environment: strings(&["B=2"]), publish_all: true, ..Config::default() }, &image);

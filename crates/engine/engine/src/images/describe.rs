@@ -41,7 +41,8 @@ pub fn inspect_image(store: &ImageStore, name: &str) -> Result<Value> {
 
 /// Returns the steps that made an image, the oldest first, each with the bytes that it added.
 pub fn image_history(store: &ImageStore, image: &ImageRecord) -> Result<Vec<(History, u64)>> {
-    let (config, mut sizes) = (store.image_config(&image.id)?, store.layer_sizes(image).into_iter());
+    let config = store.image_config(&image.id)?;
+    let mut sizes = store.layer_sizes(image).into_iter();
     let mut entries = config.history;
     if entries.is_empty() {
         entries = vec![History { created: config.created, ..History::default() }; config.rootfs.diff_ids.len()];

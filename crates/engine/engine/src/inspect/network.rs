@@ -52,7 +52,9 @@ impl Engine {
 
     /// Returns the field `NetworkSettings` of a container.
     pub fn network_settings(&self, container: &Container) -> Result<Value> {
-        let (config, status, known) = (container.config(), &container.status, self.networks()?);
+        let config = container.config();
+        let status = &container.status;
+        let known = self.networks()?;
         let mut ports = port_map(&[status.ports.as_slice(), &status.implied_ports].concat());
         for port in config.exposed_ports.iter().filter(|_| status.address.is_some()) {
             ports.entry(port.clone()).or_default();
@@ -124,7 +126,8 @@ fn endpoint(container: &Container, endpoint: &Endpoint, network: Option<&Network
     if !endpoint.link_local.is_empty() {
         fixed = merge([fixed, json!({"LinkLocalIPs": endpoint.link_local})]);
     }
-    let (id, has_dns) = (text(network.map(|it| &it.id)), network.is_none_or(|it| !it.is_predefined()));
+    let id = text(network.map(|it| &it.id));
+    let has_dns = network.is_none_or(|it| !it.is_predefined());
     json!({
         "IPAMConfig": fixed,
         "Links": (!endpoint.links.is_empty()).then_some(&endpoint.links),
@@ -137,7 +140,8 @@ fn endpoint(container: &Container, endpoint: &Endpoint, network: Option<&Network
 }
 
 fn addresses(attachment: Option<&Attachment>) -> Value {
-    let (ipv4, ipv6) = (attachment.and_then(Attachment::ipv4), attachment.and_then(Attachment::ipv6));
+    let ipv4 = attachment.and_then(Attachment::ipv4);
+    let ipv6 = attachment.and_then(Attachment::ipv6);
     json!({
         "Gateway": text(ipv4.map(|address| address.gateway)),
         "IPAddress": text(ipv4.map(|address| address.ip)),

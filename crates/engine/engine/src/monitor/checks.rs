@@ -30,7 +30,8 @@ pub(super) struct Checks {
 impl Checks {
     /// Returns `None` if the container has no health check.
     pub fn new(container: &Container) -> Option<Self> {
-        let (check, run_began) = (Check::of(container.config())?, Instant::now());
+        let check = Check::of(container.config())?;
+        let run_began = Instant::now();
         let at = run_began + check.delay(&Health::default(), run_began.elapsed());
         Some(Self { check, run_began, at, running: None })
     }
@@ -53,9 +54,12 @@ impl Checks {
 
     pub fn begin(&mut self, container: &Container) -> Result<()> {
         let (ended, ends) = std::io::pipe().context(|| "create a pipe".to_owned())?;
-        let (dir, pid, check) = (container.dir.clone(), container.status.pid, self.check.clone());
+        let dir = container.dir.clone();
+        let pid = container.status.pid;
+        let check = self.check.clone();
         let thread = spawn_thread("health check", move || {
-            let (start, _ends) = (info::now_nanos(), ends);
+            let start = info::now_nanos();
+            let _ends = ends;
             let (exit_code, output) = run(&dir, pid, check).unwrap_or_else(|error| (-1, error.to_string()));
             HealthResult { start, end: info::now_nanos(), exit_code, output }
         });
@@ -82,7 +86,9 @@ fn run(dir: &Path, pid: i32, check: Check) -> Result<(i32, String)> {
 
     // The time that a loaded host takes to start it is not the check's.
     let deadline = Instant::now() + check.timeout;
-    let (mut pipe, mut output, mut buffer) = (own.stdout.map(File::from), Vec::new(), [0; OUTPUT_BYTES_MAX]);
+    let mut pipe = own.stdout.map(File::from);
+    let mut output = Vec::new();
+    let mut buffer = [0; OUTPUT_BYTES_MAX];
     loop {
         let code = shim.exec_code();
         let left = deadline.saturating_duration_since(Instant::now());

@@ -14,7 +14,8 @@ const LOCALHOST: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-
 
 /// Writes the files into the container's directory. `peer` is the container whose network it shares.
 pub(super) fn write(engine: &Engine, container: &Container, has_dns: bool, peer: Option<&Container>) -> Result<()> {
-    let (config, address) = (container.config(), container.status.address);
+    let config = container.config();
+    let address = container.status.address;
     let on_host = config.network == NetworkMode::Host;
     let mut hosts = if on_host { read_optional("/etc/hosts") } else { LOCALHOST.to_owned() };
     if !hosts.ends_with('\n') {

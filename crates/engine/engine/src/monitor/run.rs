@@ -44,7 +44,8 @@ impl Run {
         let uses_api = container.config().mounts.iter().any(|mount| mount.options.is_api_socket);
         let api_socket = uses_api.then(|| engine.hold_api_socket()).transpose()?;
 
-        let (cgroups, cgroup) = (engine.cgroups()?, engine.names.cgroup(container.id()));
+        let cgroups = engine.cgroups()?;
+        let cgroup = engine.names.cgroup(container.id());
         let resources = &container.config().resources;
         let spec = spec::container(engine, container, &peers, terminal_size)?;
         let group = cgroups.group(&cgroup)?;
@@ -85,7 +86,8 @@ impl Run {
             links.connect(engine, container, &config.networks)?;
         }
         self.publish_network(engine, container, peer)?;
-        let (started_at, pid) = (info::now_nanos(), self.shim.start(streams)?);
+        let started_at = info::now_nanos();
+        let pid = self.shim.start(streams)?;
         self.checks = Checks::new(container);
         let Status { finished_at, restart_count, address, attachments, ports, implied_ports, health, .. } =
             std::mem::take(&mut container.status);
@@ -175,9 +177,11 @@ fn set_up_cgroup(cgroups: &Cgroups, group: &Cgroup<'_>, resources: &Resources) -
         nano_cpus => (CPU_PERIOD, (nano_cpus * CPU_PERIOD / 1_000_000_000).cast_signed()),
     };
     let memory = resources.memory.cast_signed();
-    let (cpu_shares, pids) = (resources.cpu_shares, resources.pids);
+    let cpu_shares = resources.cpu_shares;
+    let pids = resources.pids;
     group.set(&Limits { cpu_shares, cpu_quota, cpu_period, memory, pids, ..Limits::default() })?;
-    let (cpuset_cpus, cpuset_mems) = (resources.cpuset_cpus.clone(), resources.cpuset_mems.clone());
+    let cpuset_cpus = resources.cpuset_cpus.clone();
+    let cpuset_mems = resources.cpuset_mems.clone();
     group.set(&Limits { cpuset_cpus, cpuset_mems, ..Limits::default() }).map_err(|error| {
         Error::Invalid(format!("the requested CPUs or memory nodes are not available on this host: {error}"))
     })?;

@@ -35,7 +35,8 @@ pub(super) fn container(
     }
     for (source, target, read_only) in files {
         if !config.mounts.iter().any(|mount| mount.target == target) {
-            let (source, propagation) = (MountSource::Path(source), cri::MountPropagation::Private);
+            let source = MountSource::Path(source);
+            let propagation = cri::MountPropagation::Private;
             root.mounts.push(Mount { source, target, read_only, writable_submounts: false, propagation });
         }
     }
@@ -108,7 +109,8 @@ fn security_context(security: &Security) -> cri::ContainerSecurityContext {
         "unconfined" => SecurityProfile::Unconfined,
         name => SecurityProfile::Localhost(name.to_owned()),
     });
-    let (pid, ipc) = (mode(security.host_pid), mode(security.host_ipc));
+    let pid = mode(security.host_pid);
+    let ipc = mode(security.host_ipc);
     cri::ContainerSecurityContext {
         add_capabilities: security.cap_add.clone(),
         drop_capabilities: security.cap_drop.clone(),

@@ -79,7 +79,8 @@ async fn delete(host: &Kernel, pool: &Pool) -> Result<()> {
 
 /// Creates or repairs the bridge of a user-defined network, whose pool is locked. Returns the firewalls that may block it.
 pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) -> Result<Vec<FirewallFinding>> {
-    let (pool, name) = (Pool::of(names, network), &network.config.name);
+    let pool = Pool::of(names, network);
+    let name = &network.config.name;
     if let Some((parent, _)) = network.config.macvlan_link() {
         let missing = || {
             Error::Invalid(format!("the parent of the network {name} does not exist: create the interface {parent}"))
@@ -99,7 +100,8 @@ pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) 
     let bridge = choose_name(host, &pool, &routes).await?;
     let exists = routes.iter().any(|route| route.device == bridge);
     routes.retain(|_| !exists);
-    let (mut addresses, mut families) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut families = Vec::new();
     for subnet in &network.config.subnets {
         if let Some(other) = subnets::conflict(subnet.net, &[], &routes) {
             return Err(Error::Conflict(format!("the network {name} overlaps {other}: remove it and create it again")));
@@ -207,7 +209,9 @@ fn failed(bridge: &str, error: &coracle_network::Error) -> Error {
 }
 
 fn network_config(pool: &Pool) -> coracle_network::Config {
-    let (bridge, table, state_dir) = (pool.bridge(), pool.table(), Some(STATE_DIR.into()));
+    let bridge = pool.bridge();
+    let table = pool.table();
+    let state_dir = Some(STATE_DIR.into());
     let open_to_pods = coracle_network::OpenToPods::MarkedElsewhere;
     coracle_network::Config { bridge, table, state_dir, open_to_pods, ..coracle_network::Config::default() }
 }
@@ -228,7 +232,9 @@ pub(crate) fn release_abandoned(names: &HostNames) -> Result<()> {
 
 /// Removes the bridges, links and tables. Returns what could not be removed.
 pub(crate) async fn reset(names: &HostNames) -> Result<Vec<String>> {
-    let (host, prefix, mut leftovers) = (Kernel::new()?, ports_table_prefix(names), Vec::new());
+    let host = Kernel::new()?;
+    let prefix = ports_table_prefix(names);
+    let mut leftovers = Vec::new();
     for family in [Family::Ip, Family::Ip6] {
         for table in host
             .tables(family)

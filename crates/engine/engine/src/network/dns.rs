@@ -75,7 +75,8 @@ impl Server {
     pub fn start(netns: &Path, servers: &[IpAddr]) -> Result<Self> {
         let (udp, tcp) = netns::run_in(netns, listen)??;
         let servers = servers.iter().copied().filter(|server| *server != ADDRESS).collect();
-        let (scope, workers) = (Mutex::default(), Arc::default());
+        let scope = Mutex::default();
+        let workers = Arc::default();
         let host_netns = netns::open(Path::new("/proc/thread-self/ns/net"))?;
         let shared = Arc::new(Shared { scope, udp, netns: netns::open(netns)?, host_netns, servers, workers });
         let (stopped, stop) = io::pipe().context(|| "create a pipe".to_owned())?;
@@ -92,7 +93,8 @@ impl Server {
 /// Listens on free ports and redirects port 53 to them, so that the container can run a DNS server of its own.
 fn listen() -> Result<(UdpSocket, TcpListener)> {
     let bind = || {
-        let (udp, tcp) = (UdpSocket::bind((ADDRESS, 0))?, TcpListener::bind((ADDRESS, 0))?);
+        let udp = UdpSocket::bind((ADDRESS, 0))?;
+        let tcp = TcpListener::bind((ADDRESS, 0))?;
         udp.set_nonblocking(true).and_then(|()| tcp.set_nonblocking(true))?;
         let ports = [(Proto::Udp, udp.local_addr()?.port()), (Proto::Tcp, tcp.local_addr()?.port())];
         io::Result::Ok((udp, tcp, ports))
@@ -135,7 +137,8 @@ impl Shared {
     /// Drops the work if there is too much of it. The client then asks again.
     fn spawn(self: &Arc<Self>, work: impl FnOnce(&Self) + Send + 'static) {
         if Arc::strong_count(&self.workers) <= WORKERS_MAX {
-            let (shared, permit) = (self.clone(), self.workers.clone());
+            let shared = self.clone();
+            let permit = self.workers.clone();
             let run = move || {
                 work(&shared);
                 drop(permit);
@@ -212,7 +215,8 @@ impl Directory for Scope {
 
 fn ask_over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let (socket, mut response) = (UdpSocket::bind((any, 0))?, vec![0; UDP_BYTES_MAX]);
+    let socket = UdpSocket::bind((any, 0))?;
+    let mut response = vec![0; UDP_BYTES_MAX];
     socket.set_read_timeout(Some(UPSTREAM_WAIT))?;
     socket.connect(server)?;
     socket.send(query)?;

@@ -110,7 +110,8 @@ impl Pool {
         let is_held = |key: &str| File::open(self.dir().join(key)).is_ok_and(|file| file.try_lock_shared().is_err());
         let keys = entry_names(&self.dir()).unwrap_or_default();
         let found = keys.iter().filter_map(|key| {
-            let (address, holder) = (key.parse().ok()?, self.holder(key)?);
+            let address = key.parse().ok()?;
+            let holder = self.holder(key)?;
             (!holder.has_left && is_wanted(address, &holder) && is_held(key)).then_some((address, holder))
         });
         found.collect()

@@ -144,11 +144,13 @@ impl Links {
         let lock = pool.lock()?;
         let subnets = prepare(engine, host, &network, &pool).await?;
         let avoided = if network.has_own_subnet { fixed_addresses(engine, endpoint)? } else { Vec::new() };
-        let (mut addresses, mut leases) = (Vec::new(), Vec::new());
+        let mut addresses = Vec::new();
+        let mut leases = Vec::new();
         for subnet in &subnets {
             let fixed = endpoint.fixed_addresses().find(|address| subnet.net.contains(address));
             let (ip, lease) = pool.lease(host, subnet, (fixed, &avoided), &holder(record, endpoint)).await?;
-            let (gateway, prefix_len) = (subnet.gateway_address(), subnet.net.prefix_len());
+            let gateway = subnet.gateway_address();
+            let prefix_len = subnet.net.prefix_len();
             addresses.push(InterfaceAddress { ip, gateway, prefix_len });
             leases.push(lease);
         }
@@ -185,7 +187,8 @@ impl Links {
             // The host cannot forward ports to a macvlan interface.
             let first = open.min_by_key(|(link, _)| link.network.config.macvlan && !self.ports.is_empty());
             let Some((link, index)) = first else { continue };
-            let (address, table) = (link.attachment.addresses[index], link.leases[index].table.clone());
+            let address = link.attachment.addresses[index];
+            let table = link.leases[index].table.clone();
             Kernel::set_default_route(&self.netns, &link.attachment.interface, address.gateway).await?;
             if self.ports.is_empty()
                 || link.network.config.macvlan
@@ -242,7 +245,8 @@ impl Links {
 
     /// Removes the rules and the links, and frees the ports.
     pub fn disconnect_all(self, engine: &Engine, id: &str) -> Result<LinkRemoval> {
-        let (mut removal, mut result) = (LinkRemoval::default(), Ok(()));
+        let mut removal = LinkRemoval::default();
+        let mut result = Ok(());
         let names: Vec<String> = self.links.iter().map(|link| link.veth().to_owned()).collect();
         for link in self.links {
             result = result.and(link.remove(engine, id, &self.ports).map(|thread| removal.0.push(thread)));
@@ -272,7 +276,8 @@ impl Link {
 
     async fn create(&mut self, host: &Kernel, netns: &std::path::Path) -> Result<()> {
         let Attachment { interface, mac, addresses, .. } = self.attachment.clone();
-        let (port, bridge) = (self.veth().to_owned(), self.pool.bridge());
+        let port = self.veth().to_owned();
+        let bridge = self.pool.bridge();
         let mut nets: Vec<_> = addresses.iter().map(|it| IpNet::new_assert(it.ip, it.prefix_len)).collect();
         nets.extend(
             self.endpoint.link_local.iter().map(|ip| IpNet::new_assert(*ip, if ip.is_ipv4() { 16 } else { 64 })),

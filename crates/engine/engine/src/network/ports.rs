@@ -114,7 +114,8 @@ fn bind(port: &PortBinding, listens: bool) -> std::io::Result<(SocketAddr, Owned
 
 /// Returns the table that forwards `ports` to the container at `address`.
 pub(super) fn table(address: InterfaceAddress, ports: &[PortBinding]) -> Parts {
-    let (ip, subnet) = (address.ip, IpNet::new_assert(address.ip, address.prefix_len).trunc());
+    let ip = address.ip;
+    let subnet = IpNet::new_assert(address.ip, address.prefix_len).trunc();
     let forward = |port: &PortBinding| {
         let destination = if port.host_ip.is_unspecified() {
             Expr::DestinationLocal { not: false }
@@ -135,7 +136,8 @@ pub(super) fn table(address: InterfaceAddress, ports: &[PortBinding]) -> Parts {
     parts.base_chain("prerouting", ChainHook::nat(Hook::Prerouting, PRIORITY_DESTINATION_NAT), external);
     let local = ports.iter().map(forward).collect();
     parts.base_chain("output", ChainHook::nat(Hook::Output, PRIORITY_DESTINATION_NAT), local);
-    let (from, to) = (Expr::Source { net: subnet, not: false }, Expr::Destination { net: ip.into(), not: false });
+    let from = Expr::Source { net: subnet, not: false };
+    let to = Expr::Destination { net: ip.into(), not: false };
     let hairpin = Rule::new(vec![from, to, Expr::CtDnat { not: false }, Expr::Masquerade]);
     let hairpin = hairpin.comment("the reply would bypass the host");
     parts.base_chain("postrouting", ChainHook::nat(Hook::Postrouting, PRIORITY_SOURCE_NAT), vec![hairpin]);
@@ -148,7 +150,8 @@ pub(super) async fn delete_udp_flows(host: &Kernel, family: Family, ports: &[Por
     if udp.is_empty() {
         return Ok(());
     }
-    let (mut flows, local) = (host.udp_flows(family).await?, host.addresses().await?);
+    let mut flows = host.udp_flows(family).await?;
+    let local = host.addresses().await?;
     flows.retain(|flow| udp.contains(&flow.destination.port()) && local.contains(&flow.destination.ip()));
     host.delete_udp_flows(&flows).await?;
     Ok(())
@@ -168,7 +171,8 @@ mod tests {
     fn a_port_on_loopback_is_not_forwarded_for_other_machines() {
         let ports =
             [(Ipv4Addr::LOCALHOST, 1), (Ipv4Addr::UNSPECIFIED, 2)].map(|(ip, port)| binding(ip, port, Protocol::Tcp));
-        let (ip, gateway) = (Ipv4Addr::new(192, 0, 2, 2), Ipv4Addr::new(192, 0, 2, 1));
+        let ip = Ipv4Addr::new(192, 0, 2, 2);
+        let gateway = Ipv4Addr::new(192, 0, 2, 1);
         let parts = table(InterfaceAddress { ip: ip.into(), gateway: gateway.into(), prefix_len: 24 }, &ports);
         let forwards = |chain: &str, port| {
             parts.chains[chain].rules.iter().any(|rule| rule.exprs.contains(&Expr::DestinationPort(port)))

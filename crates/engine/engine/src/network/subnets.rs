@@ -211,7 +211,8 @@ mod tests {
 
     #[test]
     fn a_new_network_overlaps_no_other_and_no_route() {
-        let (others, routes) = ([network(&["172.24.0.0/22", "fd00::/64"])], routes(&[("192.168.1.0/24", "eth0")]));
+        let others = [network(&["172.24.0.0/22", "fd00::/64"])];
+        let routes = routes(&[("192.168.1.0/24", "eth0")]);
         for text in ["172.24.1.0/24", "172.16.0.0/12", "fd00::/48", "192.168.0.0/16", "192.168.1.128/25"] {
             assert_eq!(complete(&mut network(&[text]), &others, &routes).expect_err(text).status(), 403);
         }

@@ -77,7 +77,9 @@ fn a_lost_status_counts_as_a_run_whose_monitor_died() {
 fn only_unused_anonymous_volumes_go_with_a_container() {
     let (_dir, engine) = engine();
     let create = |name| engine.create_volume(name, BTreeMap::new()).expect("a volume").name;
-    let (named, shared, own) = (create("data"), create(""), create(""));
+    let named = create("data");
+    let shared = create("");
+    let own = create("");
     add(&engine, "aa11", "other", mounting(&[&shared]));
     let by_name = create("");
     let mut config = mounting(&[&named, &shared, &by_name, &own]);

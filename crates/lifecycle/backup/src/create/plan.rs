@@ -221,9 +221,12 @@ fn select(
 
 /// Takes each tag from the first node that has it. Returns the tags by node, and the size of their images.
 fn assign_images(nodes: Vec<(String, Vec<Image>)>, omitted: &mut Vec<String>) -> (Vec<(String, Vec<String>)>, u64) {
-    let (mut taken, mut assigned, mut bytes) = (BTreeMap::<String, String>::new(), Vec::new(), 0_u64);
+    let mut taken = BTreeMap::<String, String>::new();
+    let mut assigned = Vec::new();
+    let mut bytes = 0_u64;
     for (node, images) in nodes {
-        let (mut tags, mut counted) = (Vec::new(), BTreeSet::new());
+        let mut tags = Vec::new();
+        let mut counted = BTreeSet::new();
         for (image, tag) in images.iter().flat_map(|image| image.tags.iter().map(move |tag| (image, tag))) {
             match taken.get(tag) {
                 Some(id) if *id == image.id => {}
@@ -257,11 +260,11 @@ mod tests {
         let agent = |name: &str| json!({"metadata": {"name": name, "annotations": {AGENT_ANNOTATION: "1"}}});
         let nodes = [agent("one"), agent("two"), agent("down"), json!({"metadata": {"name": "simulated"}})];
         let volumes = [volume("a", "one"), volume("b", "one"), volume("c", "down"), json!({"spec": {"csi": {}}})];
-        let (excluded_nodes, excluded_volumes) = (vec!["down".to_owned()], vec!["pv-b".to_owned()]);
-        let (selection, mut omitted) = (
-            Selection { volumes: true, images: true, excluded_nodes, excluded_volumes, frozen_time_max: None },
-            Vec::new(),
-        );
+        let excluded_nodes = vec!["down".to_owned()];
+        let excluded_volumes = vec!["pv-b".to_owned()];
+        let selection =
+            Selection { volumes: true, images: true, excluded_nodes, excluded_volumes, frozen_time_max: None };
+        let mut omitted = Vec::new();
         let wanted = select(&selection, &nodes, &volumes, &mut omitted)?;
         assert_eq!(
             wanted.iter().map(|(node, all)| (node.as_str(), all.len())).collect::<Vec<_>>(),

@@ -210,7 +210,10 @@ mod tests {
             draft.write_all(text.as_bytes())?;
             anyhow::Ok(draft)
         };
-        let (dropped, damaged, first, second) = (draft("a")?, draft("b")?, draft("first")?, draft("second")?);
+        let dropped = draft("a")?;
+        let damaged = draft("b")?;
+        let first = draft("first")?;
+        let second = draft("second")?;
         drop(dropped);
         damaged.finish(&mut |_, _| bail!("damaged")).expect_err("not verified");
         assert!(!path.exists());

@@ -90,7 +90,8 @@ pub(super) fn content(collection: &str, object: &Value) -> Value {
 
 /// Returns whether an object is restored. Those that controllers make, and finished work, are not.
 pub(super) fn is_restored(collection: &str, object: &Value) -> bool {
-    let (metadata, labels) = (&object["metadata"], &object["metadata"]["labels"]);
+    let metadata = &object["metadata"];
+    let labels = &object["metadata"]["labels"];
     let has_ended = |it: &Value| it["status"] == "True" && (it["type"] == "Complete" || it["type"] == "Failed");
     let is_skipped = match collection {
         "pods" => is_managed(object) || has_finished(object),

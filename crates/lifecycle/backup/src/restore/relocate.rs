@@ -178,7 +178,9 @@ mod tests {
     fn adapt_for(succession: &Succession, collection: &str, name: &str, value: &Value) -> Option<Value> {
         let volumes = BTreeMap::from([("pv-a".to_owned(), ("new".to_owned(), PathBuf::from("/new/pv-a_shop_a")))]);
         let machine = Machine { succession, has_node: true, volumes: &volumes };
-        let (collection, name, text) = (collection.to_owned(), name.to_owned(), value.to_string());
+        let collection = collection.to_owned();
+        let name = name.to_owned();
+        let text = value.to_string();
         let revision_at = text.find(r#"7""#);
         let adapted = machine.adapt(Object { collection, name, value: text.into(), revision: 7, revision_at });
         let object = adapted.expect("valid")?;
@@ -206,7 +208,8 @@ mod tests {
             let status = json!({"phase": phase, "podIP": "10.244.1.2", "qosClass": "Burstable"});
             json!({"metadata": metadata, "spec": {"nodeName": "old"}, "status": status})
         };
-        let (bare, owned) = (json!({"resourceVersion": "7"}), json!({"ownerReferences": [{"controller": true}]}));
+        let bare = json!({"resourceVersion": "7"});
+        let owned = json!({"ownerReferences": [{"controller": true}]});
         let pending = json!({"metadata": bare, "spec": {}, "status": {"qosClass": "Burstable", "phase": "Pending"}});
         for (before, after) in [
             (pod(bare.clone(), "Running"), Some(pending)),

@@ -15,7 +15,8 @@ const LEARNER: &str = "learner";
 /// Returns no members for the embedded store.
 pub(super) async fn read(data_dir: &DataDir) -> Result<Vec<EtcdMember>> {
     let Some(location) = EtcdLocation::load(data_dir)? else { return Ok(Vec::new()) };
-    let (members, others) = (Members::new(&location), StackedMember::load(data_dir)?.map(|own| own.others));
+    let members = Members::new(&location);
+    let others = StackedMember::load(data_dir)?.map(|own| own.others);
     let mut listed = Err(anyhow!("no server is configured"));
     for url in location.servers.iter().chain(others.iter().flatten()) {
         listed = members.list(url).await.with_context(|| url.clone());
@@ -41,7 +42,9 @@ pub(super) fn problems(members: &[EtcdMember], nodes: &[NodeStatus], is_stacked:
     for member in members {
         for error in &member.errors {
             let remedy = remedy(member, error, nodes).filter(|_| is_stacked).map(|text| format!(": {text}"));
-            let (name, id, error) = (&member.name, &member.id, error.trim());
+            let name = &member.name;
+            let id = &member.id;
+            let error = error.trim();
             problems.push(format!("etcd member {name} ({id}): {error}{}", remedy.unwrap_or_default()));
         }
     }
@@ -91,7 +94,8 @@ fn count(members: &[EtcdMember]) -> (usize, usize) {
 }
 
 fn remedy(member: &EtcdMember, error: &str, nodes: &[NodeStatus]) -> Option<String> {
-    let (name, id) = (&member.name, &member.id);
+    let name = &member.name;
+    let id = &member.id;
     Some(match member.role {
         UNREACHABLE if nodes.iter().any(|node| node.name == *name) => {
             format!("start Coracle on it; if it is gone for good, run `kubectl delete node {name}`")
@@ -116,7 +120,8 @@ async fn probe(members: Members, member: Member) -> EtcdMember {
         Err(error) => (UNREACHABLE, vec![format!("{error:#}")]),
     };
     let (version, size_bytes) = status.ok().map(|status| (status.version, status.db_size)).unzip();
-    let (id, votes) = (format!("{:x}", member.id), !member.is_learner);
+    let id = format!("{:x}", member.id);
+    let votes = !member.is_learner;
     EtcdMember { name: member.name, id, url, role, votes, version, size_bytes, errors }
 }
 

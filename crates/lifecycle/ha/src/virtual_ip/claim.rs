@@ -131,7 +131,8 @@ mod tests {
         assert_eq!([1, 2].map(|seconds| b.plan(at(seconds))), [Step::Wait, Step::Challenge(at(3))]);
         assert!(a.holds() && !a.is_in_doubt(at(2)) && a.is_in_doubt(at(1000)));
 
-        let (second, late) = (stored(&b, 11), stored(&a, 10));
+        let second = stored(&b, 11);
+        let late = stored(&a, 10);
         assert_eq!(second.spec.as_ref().and_then(|spec| spec.lease_transitions), Some(1));
         a.observe(&second, at(1000));
         a.confirm(&late, at(1001));
@@ -140,7 +141,8 @@ mod tests {
 
     #[test]
     fn only_its_own_write_gives_a_process_the_address() {
-        let (mut claim, now) = (Claim::new("a"), Instant::now());
+        let mut claim = Claim::new("a");
+        let now = Instant::now();
         let lease = stored(&claim, 5);
         claim.observe(&lease, now);
         assert_eq!((claim.holds(), claim.plan(now)), (false, Step::Write));

@@ -108,7 +108,8 @@ impl HostPaths {
     }
 
     fn logs_of(&self, instance: &str) -> LogDirs {
-        let (pods, containers) = (self.log_root.join("pods"), self.log_root.join("containers"));
+        let pods = self.log_root.join("pods");
+        let containers = self.log_root.join("containers");
         LogDirs { pods, containers, former_pods: None, owner: instance.to_owned() }
     }
 
@@ -242,7 +243,8 @@ mod tests {
     #[test]
     fn paths_of_another_kubelet_are_left_alone() {
         let root = tempfile::tempdir().expect("directory");
-        let (host, data_dir) = (host(root.path()), cluster(root.path(), "data"));
+        let host = host(root.path());
+        let data_dir = cluster(root.path(), "data");
         let foreign = [host.kubelet_root.join("pki"), host.log_root.join("pods")];
         for dir in &foreign {
             std::fs::create_dir_all(dir).expect("directory");

@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn moves_only_to_an_address_from_which_the_others_are_reached() {
-        let (new, other) = (IpAddr::from([192, 0, 2, 9]), IpAddr::from([198, 51, 100, 9]));
+        let new = IpAddr::from([192, 0, 2, 9]);
+        let other = IpAddr::from([198, 51, 100, 9]);
         assert!(suits(new, &[]) && suits(new, &[None, Some(new)]));
         assert!(!suits(new, &[None]) && !suits(new, &[Some(other), Some(other)]));
     }

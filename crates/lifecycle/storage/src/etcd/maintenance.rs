@@ -72,7 +72,8 @@ impl Maintenance {
     }
 
     async fn follow_members(&mut self, members: &Members) -> Result<()> {
-        let (own, own_url) = (self.member.clone(), self.member.client_url());
+        let own = self.member.clone();
+        let own_url = self.member.client_url();
         // The store and the supervisor of the process report an outage.
         let Ok(all) = members.list(&own_url).await else { return Ok(()) };
         self.change(StackedMember { others: voter_urls(&all).filter(|url| *url != own_url).collect(), ..own.clone() })?;
@@ -105,7 +106,8 @@ async fn free_space(data_dir: &DataDir, members: &Members, own: &StackedMember) 
         return Ok(());
     }
     let Ok(all) = members.list(&own_url).await else { return Ok(()) };
-    let (urls, mut statuses): (Vec<String>, _) = (voter_urls(&all).collect(), Vec::new());
+    let urls: Vec<String> = voter_urls(&all).collect();
+    let mut statuses = Vec::new();
     for url in &urls {
         let Ok(status) = members.status(url).await else { return Ok(()) };
         statuses.push(status);

@@ -130,7 +130,8 @@ impl Members {
     where
         F: Future<Output = Result<Option<T>>>,
     {
-        let (deadline, mut failures) = (Instant::now() + CHANGE_TIME_MAX, 0);
+        let deadline = Instant::now() + CHANGE_TIME_MAX;
+        let mut failures = 0;
         let connect_deadline = Instant::now() + connect_wait;
         loop {
             let client = match self.connect_to_other(own, failures).await {

@@ -70,7 +70,9 @@ impl Process {
         let (member, current) = watch::channel(member.clone());
         let mut launcher = Launcher { data_dir: data_dir.clone(), member: current, mode, log_start: 0 };
         let child = launcher.spawn().await?;
-        let (stop, restarts, (end, ended)) = (CancellationToken::new(), Arc::default(), watch::channel(None));
+        let stop = CancellationToken::new();
+        let restarts = Arc::default();
+        let (end, ended) = watch::channel(None);
         let supervised = launcher.supervise(child, stop.clone(), Arc::clone(&restarts));
         Task::finite("etcd supervisor", async move { end.send_replace(Some(supervised.await)) }).spawn();
         Ok(Self { _stop_on_drop: Arc::new(stop.clone().drop_guard()), stop, restarts, member, ended })
@@ -167,7 +169,8 @@ impl Launcher {
     }
 
     async fn spawn(&mut self) -> Result<Child> {
-        let (dir, member) = (self.data_dir.etcd(), self.member.borrow_and_update().clone());
+        let dir = self.data_dir.etcd();
+        let member = self.member.borrow_and_update().clone();
         ensure!(!self.data().join(REMOVED_MARKER).exists(), REMOVED);
         // A package upgrade may have replaced the program since the last start.
         let version = Version::of(&member.binary).await?;
@@ -193,7 +196,8 @@ impl Launcher {
 
     /// Returns why etcd is gone, or an empty text after `stop`.
     async fn supervise(mut self, child: Child, stop: CancellationToken, restarts: Arc<AtomicBool>) -> String {
-        let (mut spawned, mut delay) = (Ok(child), RESTART.first);
+        let mut spawned = Ok(child);
+        let mut delay = RESTART.first;
         loop {
             let started = Instant::now();
             let reason = match spawned {
@@ -247,7 +251,8 @@ impl Launcher {
 
     /// Returns the end of what the last process has logged.
     fn read_log(&self) -> std::io::Result<String> {
-        let (mut file, mut tail) = (std::fs::File::open(self.data_dir.etcd().join(LOG))?, Vec::new());
+        let mut file = std::fs::File::open(self.data_dir.etcd().join(LOG))?;
+        let mut tail = Vec::new();
         let length = file.metadata()?.len();
         // A shorter file was rotated.
         let start = if length < self.log_start { 0 } else { self.log_start };
@@ -273,8 +278,9 @@ fn identity(pid: i32) -> Option<String> {
 }
 
 fn arguments(data_dir: &DataDir, member: &StackedMember, mode: &Mode, version: Version) -> Vec<String> {
-    let (client, peer, file) =
-        (member.client_url(), member.peer_url(), |name| data_dir.pki(name).display().to_string());
+    let client = member.client_url();
+    let peer = member.peer_url();
+    let file = |name| data_dir.pki(name).display().to_string();
     let state = if member.others.is_empty() { "new" } else { "existing" };
     let initial_cluster = match mode {
         Mode::Join(initial_cluster) => initial_cluster.clone(),

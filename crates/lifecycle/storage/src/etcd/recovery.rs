@@ -54,7 +54,8 @@ pub async fn recover(data_dir: &DataDir) -> Result<Recovered> {
         running.join(", ")
     );
     let (_lock, member) = take_over(data_dir).await?;
-    let (dir, others) = (data_dir.etcd(), member.others.clone());
+    let dir = data_dir.etcd();
+    let others = member.others.clone();
     if !process::has_data(data_dir) {
         StackedMember { others: Vec::new(), ..member }.save(data_dir)?;
         return Ok(Recovered { others, previous_data: None });
@@ -124,7 +125,8 @@ impl Scratch {
     }
 
     async fn try_start(data_dir: &DataDir, member: &StackedMember) -> Result<Self> {
-        let (from, to) = (data_dir.etcd().join(DATA), data_dir.etcd().join(SCRATCH));
+        let from = data_dir.etcd().join(DATA);
+        let to = data_dir.etcd().join(SCRATCH);
         copy(&from, &to).with_context(|| format!("copy {} to {}", from.display(), to.display()))?;
         let address =
             Some(member.address).filter(|ip| coracle_instance::is_local(*ip)).unwrap_or(Ipv4Addr::LOCALHOST.into());
@@ -135,7 +137,8 @@ impl Scratch {
         )?;
         let [client, peer] = free_ports(address).context("find free ports")?;
         let process = Process::start(data_dir, member, Mode::Scratch { client, peer }).await?;
-        let (url, members) = (format!("https://{client}"), Members::stacked(data_dir, member));
+        let url = format!("https://{client}");
+        let members = Members::stacked(data_dir, member);
         let served = tokio::select! {
             served = timeout(START_TIME_MAX, wait_until_applying(&members, &url)) => served.context("etcd does not start"),
             error = process.exited() => Err(error),
@@ -147,7 +150,8 @@ impl Scratch {
     }
 
     async fn prepare_for_clients(&self, data_dir: &DataDir, member: &StackedMember) -> Result<()> {
-        let (members, url) = (Members::stacked(data_dir, member), &self.url);
+        let members = Members::stacked(data_dir, member);
+        let url = &self.url;
         let own = members.status(url).await?.id();
         // `--force-new-cluster` misses learners that are in a snapshot.
         for other in members.list(url).await?.iter().filter(|other| other.id != own) {
@@ -170,7 +174,8 @@ async fn wait_until_applying(members: &Members, url: &str) {
     let mut proposals = JoinSet::new();
     loop {
         if proposals.len() < PROPOSALS_MAX {
-            let (members, url) = (members.clone(), url.to_owned());
+            let members = members.clone();
+            let url = url.to_owned();
             Task::finite("etcd proposal", async move { members.out_of_space(&url).await.is_ok() })
                 .spawn_in(&mut proposals);
         }
@@ -219,7 +224,8 @@ fn set_aside(dir: &Path) -> Result<Option<PathBuf>> {
 }
 
 fn free_ports(address: IpAddr) -> std::io::Result<[SocketAddr; 2]> {
-    let (first, second) = (TcpListener::bind((address, 0))?, TcpListener::bind((address, 0))?);
+    let first = TcpListener::bind((address, 0))?;
+    let second = TcpListener::bind((address, 0))?;
     Ok([first.local_addr()?, second.local_addr()?])
 }
 
@@ -263,7 +269,8 @@ mod tests {
         ];
         for (directories, expected) in states {
             let root = tempfile::tempdir()?;
-            let (data_dir, others) = (DataDir::new(root.path()), vec!["https://192.0.2.2:2379".to_owned()]);
+            let data_dir = DataDir::new(root.path());
+            let others = vec!["https://192.0.2.2:2379".to_owned()];
             let settings = ClusterSettings { format_version: FORMAT_VERSION, ..ClusterSettings::default() };
             coracle_bootstrap::save_settings(&data_dir, &settings)?;
             let member =

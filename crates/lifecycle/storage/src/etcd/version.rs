@@ -31,8 +31,8 @@ impl Version {
 
     /// Runs the program. Fails if it is not etcd, or too old.
     pub async fn of(binary: &Path) -> Result<Self> {
-        let (path, output) =
-            (binary.display(), Command::new(binary).arg("--version").env_clear().kill_on_drop(true).output());
+        let path = binary.display();
+        let output = Command::new(binary).arg("--version").env_clear().kill_on_drop(true).output();
         let output = timeout(RUN_TIME_MAX, output).await.map_err(std::io::Error::from).and_then(|output| output);
         let output = output.map_err(|error| anyhow!("cannot run {path}: {error}: {INSTALL_HINT}"))?;
         let text = String::from_utf8_lossy(&output.stdout);

@@ -139,7 +139,8 @@ fn listen(path: &Path) -> Result<tokio::net::UnixListener> {
 }
 
 async fn connect(config: &RemoteConfig, requested: Option<CgroupDriver>) -> Result<(Arc<RemoteRuntime>, CgroupDriver)> {
-    let (runtime, started) = (RemoteRuntime::new(config.clone()), Instant::now());
+    let runtime = RemoteRuntime::new(config.clone());
+    let started = Instant::now();
     let mut has_warned = false;
     while let Err(error) = async { runtime.version().await.and(runtime.list_images().await) }.await {
         let reason = match error {

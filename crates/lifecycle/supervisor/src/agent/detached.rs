@@ -80,7 +80,8 @@ pub(crate) struct Start<'a> {
 impl Detached {
     /// `name` is that of its cgroup and its socket.
     pub fn new(name: &str, command: &'static str, names: &HostNames) -> Self {
-        let (cgroup, socket) = (format!("{}/{name}", names.cgroup_root), format!("{name}.sock"));
+        let cgroup = format!("{}/{name}", names.cgroup_root);
+        let socket = format!("{name}.sock");
         Self { command, cgroup, handover_socket: names.run_dir.join(socket) }
     }
 
@@ -105,7 +106,8 @@ impl Detached {
         if let Some(stderr) = child.stderr.take() {
             Task::finite("server log", relay_log(stderr, start.log)).spawn();
         }
-        let (pid, this) = (child.id().context("the process has no ID")?.cast_signed(), self.clone());
+        let pid = child.id().context("the process has no ID")?.cast_signed();
+        let this = self.clone();
         let predecessors = tasks.spawn_blocking(move || this.enter_cgroup(pid)).await??;
         stream.set_nonblocking(true)?;
         probe.set_nonblocking(true)?;
@@ -138,7 +140,8 @@ impl Detached {
     }
 
     fn enter_cgroup(&self, pid: i32) -> Result<Vec<OwnedFd>> {
-        let (others, cgroups) = (self.processes()?, Cgroups::discover()?);
+        let others = self.processes()?;
+        let cgroups = Cgroups::discover()?;
         let cgroup = cgroups.group(&self.cgroup)?;
         cgroup.create()?;
         cgroup.add(pid)?;

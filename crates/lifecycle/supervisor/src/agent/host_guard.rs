@@ -64,7 +64,8 @@ pub(crate) async fn remove_stale_redirects(
         return;
     }
     let remove = async {
-        let (config, kernel) = (proxy_config(settings, options, &Names::of(settings)?, etcd_servers)?, Kernel::new()?);
+        let config = proxy_config(settings, options, &Names::of(settings)?, etcd_servers)?;
+        let kernel = Kernel::new()?;
         let is_reserved = |_: Option<std::net::IpAddr>, protocol: Proto, port: u16| {
             config.reserved_ports.contains(&(protocol, port)) && !config.redirectable_ports.contains(&port)
         };
@@ -129,7 +130,8 @@ mod tests {
     #[test]
     fn only_a_node_of_an_earlier_release_stays_open() -> std::io::Result<()> {
         let dir = tempfile::tempdir()?;
-        let (data_dir, own) = (DataDir::new(dir.path()), OpenToPods::Ports(Vec::new()));
+        let data_dir = DataDir::new(dir.path());
+        let own = OpenToPods::Ports(Vec::new());
         assert_eq!(open_to_pods(None, &data_dir, false), own);
         assert_eq!(open_to_pods(None, &data_dir, true), OpenToPods::All);
         assert_eq!(open_to_pods(Some(&own), &data_dir, true), own);

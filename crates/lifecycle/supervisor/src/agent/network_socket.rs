@@ -73,7 +73,8 @@ pub(crate) async fn serve(listener: UnixListener, network: Arc<dyn PodNetwork>) 
         if !stream.peer_cred().is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw()) {
             continue;
         }
-        let (network, reconciled) = (network.clone(), reconciled.clone());
+        let network = network.clone();
+        let reconciled = reconciled.clone();
         Task::request("pod network request", async move {
             if let Err(error) = handle(stream, &*network, &reconciled).await {
                 tracing::debug!(%error, "failed to serve the kubelet");

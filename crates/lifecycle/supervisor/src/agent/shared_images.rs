@@ -22,7 +22,8 @@ struct Peers {
 
 pub(super) fn new(context: &AgentContext<'_>) -> Result<Arc<dyn SharedImages>> {
     let AgentContext { config, runtime, clients, .. } = *context;
-    let (images, client) = (runtime.images(), clients.client(Identity::Agent, "coracle-images"));
+    let images = runtime.images();
+    let client = clients.client(Identity::Agent, "coracle-images");
     let is_worker = matches!(clients, Clients::Remote(_));
     let credentials = if is_worker {
         coracle_join::Membership::load(&config.data_dir)?.client_config()?
@@ -34,7 +35,8 @@ pub(super) fn new(context: &AgentContext<'_>) -> Result<Arc<dyn SharedImages>> {
             ..ClientConfig::default()
         }
     };
-    let (name, has_others) = (&config.settings.node_name, is_worker || config.settings.init.is_some());
+    let name = &config.settings.node_name;
+    let has_others = is_worker || config.settings.init.is_some();
     let control_planes = has_others.then(|| Arc::new(ControlPlanes::new(name, client.clone())));
     let copier = control_planes.clone().map(|it| Copier::new(images.clone(), it, credentials.clone()));
     let exchange = config.settings.runs(Addon::PeerPulls).then(|| {

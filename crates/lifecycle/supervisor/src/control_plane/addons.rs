@@ -37,7 +37,8 @@ pub(super) async fn start(
     let election = election(config, &*plane.store, load_balancer::NAME);
     load_balancer::start_controller(config, election, &admin, &nodes, scope);
     // Other kubelets often sign their own certificates, unless `kubeadm join` has configured them.
-    let (known, verify_all) = (nodes.clone(), config.settings.init.is_some());
+    let known = nodes.clone();
+    let verify_all = config.settings.init.is_some();
     plane.kubelets.verify_with_cluster_ca(move |name| {
         verify_all || known.get("", name).is_none_or(|node| node.annotation(AGENT_ANNOTATION).is_some())
     });

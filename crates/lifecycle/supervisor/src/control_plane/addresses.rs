@@ -26,7 +26,8 @@ impl HostAddresses {
     pub async fn detect(config: &Config, names: &Names, current: Option<&Self>) -> Self {
         // Otherwise nothing depends on the host's address.
         let is_needed = config.node || config.listen.ip().is_unspecified();
-        let (cidrs, current) = (names.pod_cidrs(), current.map_or(&[][..], |current| &current.node));
+        let cidrs = names.pod_cidrs();
+        let current = current.map_or(&[][..], |current| &current.node);
         let detected = node_addresses(&config.agent.node.ips, &cidrs, config.settings.route_target, current);
         let node = if is_needed { detected.await } else { None }.unwrap_or_else(|| vec![names.gateway]);
         if let Some(api) = config.settings.init.as_ref().and_then(|init| init.advertise_address) {
@@ -98,7 +99,8 @@ impl AddressLoss {
     ) -> HostAddresses {
         let of_host =
             |addresses: &HostAddresses| Vec::from_iter(addresses.node.iter().copied().filter(|ip| *ip != gateway));
-        let (had, has) = (of_host(current), of_host(&detected));
+        let had = of_host(current);
+        let has = of_host(&detected);
         let is_loss = has.len() < had.len() && has.iter().all(|ip| had.contains(ip));
         self.deadline = is_loss.then(|| self.deadline.unwrap_or(now + LOSS_GRACE_PERIOD)).filter(|at| now < *at);
         if self.deadline.is_some() { current.clone() } else { detected }
@@ -115,7 +117,9 @@ mod tests {
             let node: Vec<IpAddr> = text.split(',').map(|ip| ip.parse().expect("address")).collect();
             HostAddresses { api: node[0], node }
         };
-        let (start, gateway, mut loss) = (Instant::now(), "10.244.0.1", AddressLoss::default());
+        let start = Instant::now();
+        let gateway = "10.244.0.1";
+        let mut loss = AddressLoss::default();
         let mut current = addresses("192.0.2.1,fd00::1");
         for (seconds, detected, published) in [
             (0, gateway, "192.0.2.1,fd00::1"),

@@ -88,7 +88,9 @@ impl Kubelets {
 
     /// Tries the addresses in order, without waiting long for one: from another network, only the external one responds.
     async fn dial(&self, node: &NodeTarget) -> Result<Box<dyn ByteStream>> {
-        let (mut attempts, tls, port) = (JoinSet::new(), self.tls(node), node.kubelet_port);
+        let mut attempts = JoinSet::new();
+        let tls = self.tls(node);
+        let port = node.kubelet_port;
         for (turn, address) in (0..ADDRESSES_MAX).zip(node.addresses.iter().copied()) {
             let tls = tls.clone();
             let attempt = async move {

@@ -40,7 +40,8 @@ impl Listeners {
             (true, false) => Ipv4Addr::UNSPECIFIED.into(),
             (false, _) => config.listen.ip(),
         };
-        let (ports, mut listeners) = (config.parts.secure_ports, Vec::new());
+        let ports = config.parts.secure_ports;
+        let mut listeners = Vec::new();
         for (component, is_enabled, port, flag) in [
             (SCHEDULER, config.parts.scheduler, ports.scheduler, "--scheduler-secure-port"),
             (
@@ -82,7 +83,8 @@ impl Listeners {
                 SCHEDULER => Metrics::Scheduler(config.scheduler.clone()),
                 _ => Metrics::Controllers(name),
             };
-            let (authenticator, client_ca_pem) = (client.clone(), Some(plane.cas.clients.subscribe()));
+            let authenticator = client.clone();
+            let client_ca_pem = Some(plane.cas.clients.subscribe());
             Server {
                 metrics,
                 authenticator,

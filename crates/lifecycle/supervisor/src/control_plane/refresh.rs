@@ -90,7 +90,8 @@ pub(crate) struct Refresher {
 impl Refresher {
     /// Starts the periodic checks, and follows rotations of the CA through `admin`.
     pub fn start(self, admin: coracle_client::Client, scope: &Scope) {
-        let (name, data_dir) = (self.config.settings.node_name.clone(), self.config.data_dir.clone());
+        let name = self.config.settings.node_name.clone();
+        let data_dir = self.config.data_dir.clone();
         let plane = Rotating { server: self.server.clone(), refresher: Arc::new(Mutex::new(self)) };
         scope.spawn("certificate renewal", Self::run(plane.refresher.clone()));
         scope.spawn("CA rotation", coracle_ca_rotation::follow(plane, name, admin, data_dir, scope.stop.clone()));
@@ -101,7 +102,8 @@ impl Refresher {
             .inspect_err(|error| tracing::warn!(%error, "failed to watch the host's addresses; polling instead"))
             .ok();
         let mut retry_at = None;
-        let (mut missing, mut loss) = (Vec::new(), super::addresses::AddressLoss::default());
+        let mut missing = Vec::new();
+        let mut loss = super::addresses::AddressLoss::default();
         loop {
             let mut this = shared.lock().await;
             let detected = HostAddresses::detect(&this.config, &this.names, Some(&this.addresses)).await;
@@ -154,7 +156,8 @@ impl Refresher {
     pub async fn reload(&mut self, now: Timestamp, is_rotation: bool) -> Result<()> {
         // A key that is lost while running must not be replaced.
         let config = Config { accept_data_loss: false, ..self.config.clone() };
-        let (names, addresses) = (self.names.clone(), self.addresses.clone());
+        let names = self.names.clone();
+        let addresses = self.addresses.clone();
         let credentials =
             coracle_tasks::spawn_blocking(move || prepare_credentials(&config, &names, &addresses, now)).await??;
         ensure!(

@@ -25,7 +25,8 @@ async fn renews_certificates_without_a_restart() {
     let now = Timestamp::now();
     let issued_at = now - SignedDuration::from_hours(24 * 300);
     let plane = Plane::start_at(issued_at).await;
-    let (data_dir, ca_pem) = (&plane.config.data_dir, &plane.credentials.ca_cert_pem);
+    let data_dir = &plane.config.data_dir;
+    let ca_pem = &plane.credentials.ca_cert_pem;
     let admin = coracle_bootstrap::prepare_admin(data_dir, issued_at).expect("admin certificate");
     let access = KubeconfigContext {
         name: "coracle",
@@ -60,8 +61,8 @@ async fn renews_certificates_without_a_restart() {
     assert!(served_expiry(plane.plane.listen, ca_pem).await > expiry_before);
     assert_ne!(std::fs::read_to_string(&kubeconfig).expect("read"), kubeconfig_before);
 
-    let (expiry_before, kubeconfig_before) =
-        (served_expiry(plane.plane.listen, ca_pem).await, std::fs::read(&kubeconfig).expect("read"));
+    let expiry_before = served_expiry(plane.plane.listen, ca_pem).await;
+    let kubeconfig_before = std::fs::read(&kubeconfig).expect("read");
     assert!(!refresher.was_renewed_on_disk());
     coracle_bootstrap::renew_leaves(data_dir, now + SignedDuration::from_mins(1)).expect("certs renew");
     assert!(refresher.was_renewed_on_disk());

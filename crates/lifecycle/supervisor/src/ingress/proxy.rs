@@ -107,7 +107,8 @@ impl Supervisor {
     async fn keep_running(&self) {
         let mut delay = None;
         loop {
-            let (spawned_at, is_host_guarded) = (Instant::now(), self.is_host_guarded());
+            let spawned_at = Instant::now();
+            let is_host_guarded = self.is_host_guarded();
             let firewall_changed = async {
                 while self.is_host_guarded() == is_host_guarded {
                     tokio::time::sleep(FIREWALL_CHECK_INTERVAL).await;

@@ -29,7 +29,8 @@ pub struct AdmissionOptions {
 
 impl AdmissionOptions {
     pub(crate) fn admission(&self) -> Result<Admission> {
-        let (mut enable, mut disable) = (self.enable.clone(), self.disable.clone());
+        let mut enable = self.enable.clone();
+        let mut disable = self.disable.clone();
         if !self.only.is_empty() {
             if !enable.is_empty() || !disable.is_empty() {
                 bail!(

@@ -79,7 +79,9 @@ pub struct ProxyBackend {
 impl ProxyBackend {
     /// Applies [`Self::conntrack`] as soon as the kernel has loaded connection tracking.
     pub(crate) fn tune_conntrack(&self, names: &HostNames, scope: &Scope) -> anyhow::Result<()> {
-        let (settings, network, host) = (self.conntrack, names.network_config(), coracle_host_net::Kernel::new()?);
+        let settings = self.conntrack;
+        let network = names.network_config();
+        let host = coracle_host_net::Kernel::new()?;
         scope.spawn_once("conntrack settings", async move { settings.apply(&network, &host).await });
         Ok(())
     }

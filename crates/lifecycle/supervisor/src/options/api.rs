@@ -402,7 +402,9 @@ impl ApiOptions {
     pub(crate) fn watch_files(&self, server: &Arc<Server>, scope: &Scope) -> Result<()> {
         self.certificates.watch_files(server, scope)?;
         if let Some(path) = &self.authentication_config {
-            let (server, issuers, anonymous) = (Arc::clone(server), self.accounts.issuers(), self.anonymous_auth);
+            let server = Arc::clone(server);
+            let issuers = self.accounts.issuers();
+            let anonymous = self.anonymous_auth;
             let current = files::read(AUTHENTICATION, path)?;
             files::watch(AUTHENTICATION, path.clone(), current, scope, move |text| {
                 let authentication = parse_authentication(text, &issuers, anonymous)

@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn skips_a_byte_order_mark() -> Result<()> {
-        let (file, line) = (tempfile::NamedTempFile::new()?, "token,jane,1\r\n");
+        let file = tempfile::NamedTempFile::new()?;
+        let line = "token,jane,1\r\n";
         let marked = format!("\u{feff}{line}");
         for bytes in [marked.as_bytes().to_vec(), marked.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
             std::fs::write(&file, bytes)?;

@@ -21,7 +21,8 @@ pub struct HistoryOptions {
 
 impl HistoryOptions {
     pub(crate) fn start(&self, server: &Arc<Server>, data_dir: &DataDir, seal: Arc<dyn Encryptor>) {
-        let (dir, age_max) = (data_dir.history(), self.age_max.unwrap_or(AGE_DEFAULT));
+        let dir = data_dir.history();
+        let age_max = self.age_max.unwrap_or(AGE_DEFAULT);
         let bytes_max = u64::from(self.mebibytes_max.unwrap_or(MEBIBYTES_DEFAULT)) << 20;
         if !age_max.is_zero() && bytes_max > 0 {
             server.keep_history(HistoryConfig { dir, age_max, bytes_max, seal });

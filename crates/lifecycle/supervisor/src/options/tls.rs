@@ -102,7 +102,9 @@ impl CertificateOptions {
 
         let Some((certificate, key)) = self.pair()? else { return Ok(()) };
         for (flag, path) in [(CERTIFICATE, certificate), (KEY, key)] {
-            let (server, certificate, key) = (Arc::clone(server), certificate.clone(), key.clone());
+            let server = Arc::clone(server);
+            let certificate = certificate.clone();
+            let key = key.clone();
             let current = files::read(flag, path)?;
             files::watch(flag, path.clone(), current, scope, move |_| {
                 // Read both files. While only one is new they do not match, and the next event brings the other.

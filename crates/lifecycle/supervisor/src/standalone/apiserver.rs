@@ -214,7 +214,8 @@ fn server_config(
     metrics: Arc<LocalMetrics>,
     kubelets: Arc<Kubelets>,
 ) -> Result<coracle_apiserver::Config> {
-    let (api, address) = (&config.api, SocketAddr::new(advertised, config.listen.port()));
+    let api = &config.api;
+    let address = SocketAddr::new(advertised, config.listen.port());
     let mut access = api.access(credentials)?;
     access.request_header = access.request_header.filter(|_| api.requestheader_client_ca_file.is_some());
     Ok(coracle_apiserver::Config {

@@ -15,7 +15,8 @@ const SELF_SIGNED_VALIDITY: SignedDuration = SignedDuration::from_hours(24 * 365
 
 /// Reads a certificate and its key, and checks that they match.
 pub(super) fn read_key_pair(pair: &KeyPairFiles, cert_flag: &str, key_flag: &str) -> Result<Issued> {
-    let (cert_pem, key_pem) = (files::read(cert_flag, &pair.cert)?, files::read(key_flag, &pair.key)?);
+    let cert_pem = files::read(cert_flag, &pair.cert)?;
+    let key_pem = files::read(key_flag, &pair.key)?;
     let issued = Issued { cert_pem, key_pem };
     let context = || format!("{cert_flag} {} and {key_flag} {}", pair.cert.display(), pair.key.display());
     crate::control_plane::refresh::serving_certificate(&issued).validate().with_context(context)?;
@@ -64,9 +65,12 @@ pub(super) fn watch_key_pair(
     scope: &Scope,
     install: impl Fn(&Issued) -> Result<()> + Send + Sync + 'static,
 ) -> Result<()> {
-    let (cert_flag, key_flag, install) = ("--tls-cert-file", "--tls-private-key-file", Arc::new(install));
+    let cert_flag = "--tls-cert-file";
+    let key_flag = "--tls-private-key-file";
+    let install = Arc::new(install);
     for (flag, path) in [(cert_flag, &pair.cert), (key_flag, &pair.key)] {
-        let (pair, install) = (pair.clone(), install.clone());
+        let pair = pair.clone();
+        let install = install.clone();
         files::watch(flag, path.clone(), files::read(flag, path)?, scope, move |_| {
             let installed = read_key_pair(&pair, cert_flag, key_flag).and_then(|issued| install(&issued));
             installed.map_err(|error| format!("{error:#}"))

@@ -47,7 +47,8 @@ pub(super) async fn start(config: DnsConfig, scope: &Scope) -> Result<()> {
 
     let feed = Feed::start(&client, &config.node_name, &scope.stop);
     let (writer, reader) = tokio::io::duplex(FEED_BUFFER_BYTES);
-    let (stop, index) = (scope.stop.clone(), server.clone());
+    let stop = scope.stop.clone();
+    let index = server.clone();
     let follow = async move {
         let mut reader = FeedReader::new(reader);
         reader.load(&index).await?;

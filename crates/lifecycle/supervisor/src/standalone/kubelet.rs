@@ -243,7 +243,9 @@ async fn start_runtime(config: &KubeletConfig, names: &HostNames, scope: &Proces
         .await
         .context("open the images")?;
     let network = Arc::new(RemoteNetwork::new(network_socket::path(names)));
-    let (options, data_dir, shim) = (&config.runtime, &config.data_dir, config.shim.as_path());
+    let options = &config.runtime;
+    let data_dir = &config.data_dir;
+    let shim = config.shim.as_path();
     let setup = RuntimeSetup { options, data_dir, shim, names, images, network: network.clone() };
     let runtime = NodeRuntime::start(setup, scope).await?;
     // Another runtime reaches the network through its CNI plugin.

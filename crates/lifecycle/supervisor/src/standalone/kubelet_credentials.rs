@@ -90,7 +90,8 @@ fn adopt_certificate(connection: &ClientConfig, certificates: &NodeCertificates,
         "the kubeconfig's certificate is for {}, not for node {node_name}: correct --hostname-override",
         info.common_name
     );
-    let (cert, key) = (connection.client_cert_pem.as_deref(), connection.client_key_pem.as_deref());
+    let cert = connection.client_cert_pem.as_deref();
+    let key = connection.client_key_pem.as_deref();
     let parts = if cert == key { vec![cert] } else { vec![cert, key] };
     let pem = parts.into_iter().flatten().collect::<Vec<_>>().join(&b'\n');
     Ok(coracle_bootstrap::write_private(&certificates.path(Purpose::Client), &pem)?)

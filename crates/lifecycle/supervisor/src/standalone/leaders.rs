@@ -92,7 +92,9 @@ pub(super) async fn start_controllers(config: ControllerManagerConfig, scope: &S
     }
     config.secure_port.serve(&client, Metrics::Controllers(MANAGER), scope).await?;
     let controllers = leader::run(config.election, client.clone(), scope.stop.clone(), move |term| {
-        let (manager, accounts, fence) = (client.until(&term), accounts.clone(), term.clone());
+        let manager = client.until(&term);
+        let accounts = accounts.clone();
+        let fence = term.clone();
         let own = manager.clone();
         let account = move |name: &str| match &accounts {
             Some(accounts) => accounts.client("kube-system", name, MANAGER).until(&fence),

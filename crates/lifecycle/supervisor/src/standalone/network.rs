@@ -94,7 +94,8 @@ pub(super) async fn start(config: NetworkConfig, scope: &ProcessScope) -> Result
 
 async fn start_network(config: &NetworkConfig, names: &HostNames, pod_cidrs: Vec<IpNet>) -> Result<Arc<Network>> {
     let host = Arc::new(Kernel::new().context("open netlink")?);
-    let (table, chosen) = (&names.network_table, config.host_guard.open_to_pods.as_ref());
+    let table = &names.network_table;
+    let chosen = config.host_guard.open_to_pods.as_ref();
     let ran_before = host.has_table(Family::Ip, table).await? || host.has_table(Family::Ip6, table).await?;
     let mut open_to_pods = host_guard::open_to_pods(chosen, &config.data_dir, ran_before);
     if let OpenToPods::Ports(ports) = &mut open_to_pods {

@@ -61,7 +61,9 @@ pub(super) async fn start(config: RuntimeServerConfig, scope: &Scope) -> Result<
     };
     let options =
         RuntimeOptions { oci_runtimes: config.oci_runtimes, selinux: config.selinux, ..RuntimeOptions::default() };
-    let (data_dir, shim, network) = (&config.data_dir, config.shim.as_path(), Arc::new(network));
+    let data_dir = &config.data_dir;
+    let shim = config.shim.as_path();
+    let network = Arc::new(network);
     let setup = RuntimeSetup { options: &options, data_dir, shim, names: &names, images, network };
     let runtime = NodeRuntime::start(setup, scope).await?;
     if let Some(remote) = remote {

@@ -26,7 +26,8 @@ pub(super) async fn request_serving(
     kubelet_port: u16,
 ) -> Result<NodeCertificate> {
     let node = &config.agent.node;
-    let (listed, check_port) = (node.with_external_ips(ips), config.check_kubelet_port && !member.settings.behind_nat);
+    let listed = node.with_external_ips(ips);
+    let check_port = config.check_kubelet_port && !member.settings.behind_nat;
     let error = match member.certificates.request_serving(client, &listed, check_port).await {
         Err(error) if error.is::<KubeletUnreachable>() && config.behind_nat.is_none() => error,
         result => return result,
@@ -50,7 +51,8 @@ pub(super) fn start_tunnels(
         true => kubelet,
         false => SocketAddr::new(ips.borrow()[0], port),
     };
-    let (config, node_uid) = (member.client_config()?, member.settings.node_uid.clone().unwrap_or_default());
+    let config = member.client_config()?;
+    let node_uid = member.settings.node_uid.clone().unwrap_or_default();
     let tunnels = NodeTunnels { config, node_uid, targets: Arc::new(target) };
     scope.spawn("node tunnels", tunnels.run(client.clone(), scope.stop.clone()));
     let backend = ClusterNetwork::of(&member.settings)?.overlay_config(&member.settings.node_name)?.backend;

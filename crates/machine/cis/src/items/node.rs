@@ -6,7 +6,8 @@ use crate::facts::{Kubelet, Machine};
 const READ_ONLY_PORT: u16 = 10255;
 
 pub(super) fn kubelet(machine: &Machine, kubelet: &Kubelet) -> Outcomes {
-    let (anonymous, unprivileged) = (&kubelet.anonymous, &kubelet.unprivileged);
+    let anonymous = &kubelet.anonymous;
+    let unprivileged = &kubelet.unprivileged;
     let answers = |client: &str, code: &u16| format!("the kubelet answers {client} with {code}");
     let has_read_only_port = machine.listeners.iter().any(|socket| socket.port() == READ_ONLY_PORT);
     let named = machine

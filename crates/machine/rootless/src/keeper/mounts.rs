@@ -56,7 +56,8 @@ fn seal_var_lib() -> Result<()> {
 /// Mounts a `/sys` that shows the namespace's links. With `is_delegated`, `/sys/fs/cgroup` shows this process's cgroup
 /// namespace.
 pub(super) fn mount_sys(is_delegated: bool) -> Result<()> {
-    let (flags, cgroups) = (Flags::NOSUID | Flags::NODEV | Flags::NOEXEC, Path::new(cgroup::MOUNT_POINT));
+    let flags = Flags::NOSUID | Flags::NODEV | Flags::NOEXEC;
+    let cgroups = Path::new(cgroup::MOUNT_POINT);
     let of_host = mount::clone_tree(cgroups, true);
     // The kernel refuses it where parts of `/sys` are hidden, as in a container. The host's serves then.
     let is_new =
@@ -82,7 +83,8 @@ pub(super) fn share_all() -> Result<()> {
 
 /// Mounts a tmpfs on `dir` and brings the entries back: as symlinks, or as mounts if they are to keep their real path.
 fn cover(dir: &Path, is_hidden: impl Fn(&str) -> bool, is_kept: impl Fn(&Path) -> bool) -> Result<()> {
-    let (tree, original) = (mount::clone_tree(dir, true)?, dir.join(ORIGINAL));
+    let tree = mount::clone_tree(dir, true)?;
+    let original = dir.join(ORIGINAL);
     mount::tmpfs(dir, 0, 0o755)?;
     std::fs::create_dir(&original).with_context(|| format!("create {}", original.display()))?;
     mount::attach_at(tree, &original)?;

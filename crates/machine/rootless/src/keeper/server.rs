@@ -51,8 +51,11 @@ struct Keeper {
 pub(super) async fn serve(listener: OwnedFd, state: StateDir, record: Record) -> Result<()> {
     let (published, name_servers) = Default::default();
     let keeper = Keeper { state, record, uplink: Uplink::default(), published, name_servers, clients: 0 };
-    let (keeper, listener) = (Arc::new(Mutex::new(keeper)), register(listener)?);
-    let (mut children, mut connections, mut delay) = (signal(SignalKind::child())?, JoinSet::new(), CHECK_DELAY_MIN);
+    let keeper = Arc::new(Mutex::new(keeper));
+    let listener = register(listener)?;
+    let mut children = signal(SignalKind::child())?;
+    let mut connections = JoinSet::new();
+    let mut delay = CHECK_DELAY_MIN;
     // The keeper has nobody to tell of a failure. The next command that needs the network tries again and gets the error.
     loop {
         tokio::select! {
@@ -178,7 +181,8 @@ impl Keeper {
         self.drop_orphans();
         let relays = self.published.entry(owner).or_default();
         relays.retain(|forward, _| forwards.contains(forward));
-        let (mut results, first_port) = (Vec::new(), unprivileged_start());
+        let mut results = Vec::new();
+        let first_port = unprivileged_start();
         for forward in forwards {
             let listen = SocketAddr::new(forward.listen.ip(), host_port(forward.listen.port(), first_port));
             let relay = match relays.remove(forward) {
@@ -214,7 +218,8 @@ async fn bind(forward: Forward) -> Result<Relay, String> {
         tokio::time::sleep(RELEASE_TIME).await;
         started = Relay::start(forward, Side::Own);
     }
-    let (address, port) = (forward.listen, forward.listen.port());
+    let address = forward.listen;
+    let port = forward.listen.port();
     started.map_err(|error| match error.kind() {
         ErrorKind::AddrInUse if error.raw_os_error().is_some() => format!("{address}: address already in use"),
         ErrorKind::AddrNotAvailable => format!("{address}: the host has no such address"),

@@ -173,7 +173,8 @@ fn expose_netns() -> Result<()> {
 
 /// Gives `link` the address and the default route.
 async fn configure(link: &str) -> Result<()> {
-    let (netns, address) = (Path::new(NETNS), IpNet::from(Ipv4Net::new_assert(NODE_IP, PREFIX_LENGTH)));
+    let netns = Path::new(NETNS);
+    let address = IpNet::from(Ipv4Net::new_assert(NODE_IP, PREFIX_LENGTH));
     let runtime = tokio::runtime::Handle::current();
     let kernel = netns::run_in(netns, || {
         let _entered = runtime.enter();

@@ -242,7 +242,8 @@ fn a_node_cannot_announce_the_network_of_another() {
 #[test]
 fn malformed_input_ends_only_its_connection() {
     let mut network = Network::new(0, [config(1, &[2]), config(2, &[1])]);
-    let (now, speaker) = (network.now, network.speakers.get_mut(&1).expect("running"));
+    let now = network.now;
+    let speaker = network.speakers.get_mut(&1).expect("running");
     assert_eq!(speaker.accepted(address(9).into(), now), None);
     let id = speaker.accepted(address(2).into(), now).expect("a peer");
     speaker.received(id, b"GET / HTTP/1.1\r\nHost: node\r\n\r\n", now);

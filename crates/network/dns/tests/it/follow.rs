@@ -41,7 +41,8 @@ async fn wait_for_result(server: SocketAddr, name: &str, expected: &str) {
 
 #[tokio::test]
 async fn names_follow_their_objects() {
-    let (api, stop) = (FakeApi::default(), CancellationToken::new());
+    let api = FakeApi::default();
+    let stop = CancellationToken::new();
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let sockets = Sockets::bind(any_port).expect("bind");
     let address = sockets.local_addr().expect("local address");
@@ -112,7 +113,8 @@ async fn start_server(api: &FakeApi) -> SocketAddr {
     let sockets = Sockets::bind((Ipv4Addr::LOCALHOST, 0).into()).expect("bind");
     let address = sockets.local_addr().expect("local address");
     let config = Config { listen: vec![address], upstreams: Upstreams::Fixed(Vec::new()), ..Config::default() };
-    let (server, stop) = (Server::new(&config).expect("server"), CancellationToken::new());
+    let server = Server::new(&config).expect("server");
+    let stop = CancellationToken::new();
     let (reader, writer) = tokio::io::duplex(64);
     let feed = Feed::start(&api.client(), "node-1", &stop);
     tokio::spawn(async move { feed.write_to(writer).await });
@@ -149,7 +151,8 @@ async fn the_config_map_sets_stub_domains_upstreams_and_hosts() {
 #[tokio::test]
 async fn ensure_service_creates_and_updates() {
     let api = FakeApi::default();
-    let (client, node) = (api.client(), "node-1");
+    let client = api.client();
+    let node = "node-1";
     let dns = DnsService { cluster_ip: Ipv4Addr::new(10, 96, 0, 10).into(), endpoint_port: 53, monitor_port: 9153 };
     assert_eq!(dns.ensure(&client).await.expect("created"), Backends::BuiltIn);
     let mut service = api.get(SERVICES, "kube-system", "kube-dns").expect("the Service");

@@ -88,7 +88,8 @@ pub(super) async fn add_veth(route: &Route, spec: &VethSpec) -> Result<()> {
 }
 
 pub(super) async fn attach(route: &Route, name: &str, bridge: &str) -> Result<()> {
-    let (port, bridge_index) = (index(route, name).await?, index(route, bridge).await?);
+    let port = index(route, name).await?;
+    let bridge_index = index(route, bridge).await?;
     let what = || format!("attach {name} to {bridge}");
     route.set_link(port, Setting::Master(bridge_index)).await.context(what)?;
     // With br_netfilter, a pod that calls itself through a Service leaves by the port that it came in on.
@@ -97,7 +98,8 @@ pub(super) async fn attach(route: &Route, name: &str, bridge: &str) -> Result<()
 }
 
 pub(super) async fn bind(route: &Route, attachment: &PodAttachment) -> Result<()> {
-    let (port, bridge) = (index(route, &attachment.port).await?, index(route, &attachment.bridge).await?);
+    let port = index(route, &attachment.port).await?;
+    let bridge = index(route, &attachment.bridge).await?;
     let what = || format!("add static entries for the pod at {}", attachment.port);
     route.replace_bridge_entry(port, attachment.mac).await.context(what)?;
     // Stops the bridge from learning source addresses, which a pod could spoof.

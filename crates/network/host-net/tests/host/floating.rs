@@ -18,7 +18,8 @@ fn sh(namespace: &Namespace, script: String) -> String {
 
 #[test]
 fn finds_addresses_that_are_taken_or_reserved() {
-    let (host, neighbor) = (Namespace::new(), Namespace::new());
+    let host = Namespace::new();
+    let neighbor = Namespace::new();
     let peer = neighbor.run(nix::unistd::gettid);
     sh(
         &host,
@@ -27,7 +28,8 @@ fn finds_addresses_that_are_taken_or_reserved() {
     sh(&neighbor, "ip link set veth1 up; ip address add 192.0.2.2/24 dev veth1".to_owned());
     let is_taken = |last: u8| {
         host.block_on(async move || {
-            let (addresses, ip) = (FloatingAddresses::new().expect("netlink"), IpAddr::from([192, 0, 2, last]));
+            let addresses = FloatingAddresses::new().expect("netlink");
+            let ip = IpAddr::from([192, 0, 2, last]);
             let interface = addresses.interface_for(ip).await.expect("list")?;
             Some(addresses.is_taken(&interface, ip).await.expect("neighbors"))
         })
@@ -39,7 +41,8 @@ fn finds_addresses_that_are_taken_or_reserved() {
 #[test]
 fn holds_announces_and_releases_addresses() {
     const MAC: &str = "02:00:00:00:00:0a";
-    let (holder, neighbor) = (Namespace::new(), Namespace::new());
+    let holder = Namespace::new();
+    let neighbor = Namespace::new();
     let peer = neighbor.run(nix::unistd::gettid);
     sh(&holder, format!("ip link add veth0 address {MAC} up type veth peer name veth1 netns {peer}"));
     sh(&holder, "ip address add 192.0.2.1/24 dev veth0; ip address add 2001:db8::1/64 dev veth0 nodad".to_owned());

@@ -81,7 +81,8 @@ fn everything(family: Family) -> Parts {
         Rule::new(vec![Expr::r#return()]),
     ];
     parts.base_chain("at-filter", ChainHook::filter(Hook::Input, -10), matches);
-    let (to, port) = (address(family, 7), 8080);
+    let to = address(family, 7);
+    let port = 8080;
     let target = |last| SocketAddr::new(address(family, last), 8000 + u16::from(last));
     let nat = vec![
         Rule::new(vec![Expr::VerdictMap { fields: all(), map: "verdicts".into() }]),
@@ -149,7 +150,8 @@ fn applies_thousands_of_endpoints() {
         }
         parts
     };
-    let (many, more) = (with(3000), with(3001));
+    let many = with(3000);
+    let more = with(3001);
     let mut changes = vec![Change::ReplaceTable];
     changes.extend(many.changes_from_empty());
     apply(&namespace, Family::Ip, changes).expect("applied");

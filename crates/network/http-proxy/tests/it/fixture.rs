@@ -69,7 +69,8 @@ impl Fixture {
 
     pub async fn with(config: Config) -> Result<Self> {
         let sockets = vec![std::net::TcpListener::bind("127.0.0.1:0")?, std::net::TcpListener::bind("127.0.0.1:0")?];
-        let (http, https) = (sockets[0].local_addr()?, sockets[1].local_addr()?);
+        let http = sockets[0].local_addr()?;
+        let https = sockets[1].local_addr()?;
         let listeners = [(http.port(), Listener { tls: false }), (https.port(), Listener { tls: true })].into();
         let model = Model { listeners, ..Model::default() };
         let mut fixture = Self { proxy: Proxy::new(config, sockets)?, model, applied: Model::default(), http, https };
@@ -155,11 +156,13 @@ pub async fn start_backend(
     name: &'static str,
     tls: Option<TlsAcceptor>,
 ) -> Result<(SocketAddr, mpsc::Receiver<String>)> {
-    let (listener, (sender, seen)) = (TcpListener::bind("127.0.0.1:0").await?, mpsc::channel(64));
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let (sender, seen) = mpsc::channel(64);
     let address = listener.local_addr()?;
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (tls, sender) = (tls.clone(), sender.clone());
+            let tls = tls.clone();
+            let sender = sender.clone();
             tokio::spawn(async move {
                 let stream: Box<dyn Stream> = match tls {
                     Some(tls) => Box::new(tls.accept(stream).await?),
@@ -210,8 +213,8 @@ async fn echo(
     let body = body.collect().await?.to_bytes();
     let text = format!("<{name}> {:?} {} {} {:?} {body:?}", head.version, head.method, head.uri, head.headers);
     let _ = seen.try_send(text.clone());
-    let (trailers, is_endless) =
-        (HeaderMap::from_iter([("grpc-status".parse()?, 0.into())]), head.uri.path() == "/endless");
+    let trailers = HeaderMap::from_iter([("grpc-status".parse()?, 0.into())]);
+    let is_endless = head.uri.path() == "/endless";
     let trailers = async move { if is_endless { std::future::pending().await } else { Some(Ok(trailers)) } };
     let response = Response::builder().status(head.uri.path().strip_prefix("/status/").unwrap_or("200"));
     let response = response.header("x-backend", name).header("set-cookie", format!("from={name}"));

@@ -12,7 +12,8 @@ use crate::fixture::*;
 
 #[tokio::test]
 async fn leaves_a_port_to_the_program_that_has_it() -> Result {
-    let (mut fixture, other) = (Fixture::new().await?, std::net::TcpListener::bind("127.0.0.1:0")?);
+    let mut fixture = Fixture::new().await?;
+    let other = std::net::TcpListener::bind("127.0.0.1:0")?;
     let port = other.local_addr()?.port();
     fixture.model.listeners.insert(port, Listener::default());
     fixture.apply();
@@ -29,7 +30,8 @@ async fn leaves_a_port_to_the_program_that_has_it() -> Result {
 #[tokio::test]
 async fn a_successor_takes_over_while_connections_drain() -> Result {
     let old = Fixture::new().await?;
-    let (mut socket, mut kept) = (TcpStream::connect(old.http).await?, TcpStream::connect(old.http).await?);
+    let mut socket = TcpStream::connect(old.http).await?;
+    let mut kept = TcpStream::connect(old.http).await?;
     socket.write_all(b"GET / HTTP/1.1\r\nHost: a.test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n").await?;
     check(&read_until(&mut socket, "\r\n\r\n").await?, 101, &[]);
     let mut is_told_to_close = async || {
@@ -40,7 +42,8 @@ async fn a_successor_takes_over_while_connections_drain() -> Result {
 
     let new = Proxy::new(config(), old.proxy.sockets()?.into_iter().map(Into::into).collect())?;
     let (ours, theirs) = UnixStream::pair()?;
-    let ((mut reports, writer), (mut changes, reporter)) = (ours.into_split(), theirs.into_split());
+    let (mut reports, writer) = ours.into_split();
+    let (mut changes, reporter) = theirs.into_split();
     let models = watch::Sender::new(Some(Arc::new(old.model.clone())));
     let sending = tokio::spawn(feed::send_models(writer, models.subscribe()));
     new.apply(feed::receive_change(&mut changes).await?);

@@ -38,7 +38,8 @@ async fn believes_only_trusted_proxies() -> Result {
 #[tokio::test]
 async fn reads_the_proxy_protocol_of_listed_peers() -> Result {
     let mut fixture = Fixture::new().await?;
-    let (http, get) = (fixture.http, request("GET /", "a.test", "\r\n"));
+    let http = fixture.http;
+    let get = request("GET /", "a.test", "\r\n");
     let after = async |header: &[u8]| exchange(http, &[header, get.as_bytes()].concat()).await;
     let line = b"PROXY TCP4 192.0.2.7 192.0.2.1 1000 80\r\n";
     check(&after(line).await?, 400, &[]);
@@ -192,7 +193,8 @@ async fn opens_connections_beyond_the_stream_limit_of_a_backend() -> Result {
 #[tokio::test]
 async fn times_out_slow_clients_and_backends() -> Result {
     let mut fixture = Fixture::new().await?;
-    let (short, none) = (Some(200), Timeouts::default());
+    let short = Some(200);
+    let none = Timeouts::default();
     for timeouts in [
         Timeouts { idle_ms: short, ..none },
         Timeouts { request_ms: short, ..none },

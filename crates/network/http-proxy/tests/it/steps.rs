@@ -76,7 +76,8 @@ async fn asks_for_a_password_except_in_a_preflight() -> Result {
     let cors = Cors { origins, methods: "PUT".into(), headers: "*".into(), credentials: true, ..Cors::default() };
     let auth = BasicAuth { realm: "shop".into(), users: pair("a", "{PLAIN}b:c") };
     fixture.route("a.test", Route { cors: Some(cors.into()), basic_auth: Some(auth.into()), ..to("web") });
-    let (origin, allowed) = ("Origin: https://x.b.test\r\n", "allow-origin: https://x.b.test\r\n");
+    let origin = "Origin: https://x.b.test\r\n";
+    let allowed = "allow-origin: https://x.b.test\r\n";
     let asks = "Access-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: x-a\r\n\r\n";
     let parts = [allowed, "methods: PUT", "headers: x-a", "credentials: true", "vary: Origin"];
     check(&fixture.send("OPTIONS /", "a.test", &format!("{origin}{asks}")).await?, 204, &parts);
@@ -95,7 +96,8 @@ async fn asks_for_a_password_except_in_a_preflight() -> Result {
 
 #[tokio::test]
 async fn asks_an_authentication_service() -> Result {
-    let (mut fixture, (address, mut asked)) = (Fixture::new().await?, start_backend("auth", None).await?);
+    let mut fixture = Fixture::new().await?;
+    let (address, mut asked) = start_backend("auth", None).await?;
     fixture.endpoints("auth", &[address]);
     // The service answers with the status that the client's path names.
     let auth = ExternalAuth {
@@ -135,7 +137,8 @@ async fn a_name_never_leads_to_loopback() -> Result {
         while let Ok((_, client)) = server.recv_from(&mut query).await {
             // The name ends at the first zero, and its type and class follow.
             let end = 12 + query[12..].iter().position(|byte| *byte == 0).unwrap_or_default() + 5;
-            let (head, answer) = (b"\x81\x80\0\x01\0\x01\0\0\0\0", b"\xc0\x0c\0\x01\0\x01\0\0\0\x01\0\x04\x7f\0\0\x01");
+            let head = b"\x81\x80\0\x01\0\x01\0\0\0\0";
+            let answer = b"\xc0\x0c\0\x01\0\x01\0\0\0\x01\0\x04\x7f\0\0\x01";
             let _ = sender.try_send(());
             let _ = server.send_to(&[&query[..2], head, &query[12..end], answer].concat(), client).await;
         }
@@ -157,7 +160,8 @@ async fn a_name_never_leads_to_loopback() -> Result {
 
 #[tokio::test]
 async fn mirrors_requests_without_waiting() -> Result {
-    let (mut fixture, (address, mut seen)) = (Fixture::new().await?, start_backend("copy", None).await?);
+    let mut fixture = Fixture::new().await?;
+    let (address, mut seen) = start_backend("copy", None).await?;
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     fixture.endpoints("copy", &[address]);
     fixture.endpoints("silent", &[silent.local_addr()?]);
@@ -197,7 +201,8 @@ async fn chooses_backends_by_weight_canary_and_affinity() -> Result {
     for (wish, is_canary) in [("always", true), ("never", false)] {
         let first = fixture.get("/", &format!("X-New: {wish}\r\nCookie: route=stale\r\n")).await?;
         let value = header(&first, "set-cookie: route=").trim_end_matches("; Path=/");
-        let (name, cookie) = (header(&first, "x-backend: "), format!("Cookie: route={value}\r\n"));
+        let name = header(&first, "x-backend: ");
+        let cookie = format!("Cookie: route={value}\r\n");
         assert_eq!((name == "web", answering(&fixture, &cookie).await?.as_str()), (is_canary, name));
         check(&fixture.get("/", &cookie).await?, 200, &["!set-cookie: route"]);
     }

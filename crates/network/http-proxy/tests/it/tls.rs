@@ -17,7 +17,8 @@ use crate::fixture::*;
 
 /// Returns a self-signed certificate for a DNS name and a URI.
 fn issue(name: &str) -> Result<Arc<Certificate>> {
-    let (key, mut params) = (rcgen::KeyPair::generate()?, rcgen::CertificateParams::new([name.to_owned()])?);
+    let key = rcgen::KeyPair::generate()?;
+    let mut params = rcgen::CertificateParams::new([name.to_owned()])?;
     params.subject_alt_names.push(rcgen::SanType::URI("spiffe://cluster.test/web".try_into()?));
     Ok(Arc::new(Certificate { chain: params.self_signed(&key)?.pem(), key: key.serialize_pem() }))
 }
@@ -112,7 +113,8 @@ async fn forwards_http2_and_grpc_trailers() -> Result {
 
 #[tokio::test]
 async fn relays_connections_by_their_server_name() -> Result {
-    let (mut fixture, own) = (Fixture::new().await?, issue("through.test")?);
+    let mut fixture = Fixture::new().await?;
+    let own = issue("through.test")?;
     let a = terminate(&mut fixture, "a.test", None)?;
     fixture.endpoints("secure", &[start_backend("secure", acceptor(&own, &own)?).await?.0]);
     fixture.tls("through.test", Tls::Passthrough(to("secure").into()));
@@ -127,7 +129,9 @@ async fn relays_connections_by_their_server_name() -> Result {
 
 #[tokio::test]
 async fn verifies_clients() -> Result {
-    let (mut fixture, user, stranger) = (Fixture::new().await?, issue("user")?, issue("user")?);
+    let mut fixture = Fixture::new().await?;
+    let user = issue("user")?;
+    let stranger = issue("user")?;
     let a = terminate(&mut fixture, "a.test", Some(ClientCertificates { name: "ca".into(), ca: user.chain.clone() }))?;
     let other = ClientCertificates { name: "other".into(), ca: stranger.chain.clone() };
     let b = terminate(&mut fixture, "b.test", Some(other))?;
@@ -142,13 +146,16 @@ async fn verifies_clients() -> Result {
 
 #[tokio::test]
 async fn verifies_backends() -> Result {
-    let (mut fixture, own, other) = (Fixture::new().await?, issue("web.test")?, issue("web.test")?);
+    let mut fixture = Fixture::new().await?;
+    let own = issue("web.test")?;
+    let other = issue("web.test")?;
     fixture
         .model
         .certificates
         .apply([("own".to_owned(), Some(own.clone())), ("other".to_owned(), Some(other.clone()))]);
     fixture.endpoints("web", &[start_backend("web", acceptor(&own, &own)?).await?.0]);
-    let (right, wrong) = (Trust::Authorities(own.chain.clone()), Trust::Authorities(other.chain.clone()));
+    let right = Trust::Authorities(own.chain.clone());
+    let wrong = Trust::Authorities(other.chain.clone());
     let uri = Some("spiffe://cluster.test/web");
     for (trust, name, alt_name, presented, status) in [
         (&Trust::Any, "x.test", None, None, 200),

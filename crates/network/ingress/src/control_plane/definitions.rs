@@ -20,7 +20,8 @@ pub(super) struct Definitions(BTreeMap<Kind, Source<Tree>>);
 impl Definitions {
     /// Returns the value of [`crate::watched::RESOURCES_ANNOTATION`], or `None` until it is known.
     pub fn resources(&mut self, watched: &Watched) -> Option<String> {
-        let (mut resources, mut is_synced) = (Vec::new(), true);
+        let mut resources = Vec::new();
+        let mut is_synced = true;
         for kind in Kind::ALL.into_iter().filter(|kind| kind.group() == GATEWAY_GROUP) {
             let name = format!("{}.{GATEWAY_GROUP}", kind.plural());
             let start = || {

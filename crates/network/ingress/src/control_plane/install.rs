@@ -17,7 +17,8 @@ const OLD_ROLE: &str = "coracle:ingress-tls";
 /// Creates the IngressClass, unless one of its name exists.
 pub async fn enable(client: &Client) -> Result<()> {
     remove_old_roles(client).await?;
-    let (classes_api, all) = (api(client, Kind::IngressClass), ListParams::default());
+    let classes_api = api(client, Kind::IngressClass);
+    let all = ListParams::default();
     let classes = classes_api.list(&all).await?;
     if classes.iter().any(|class| class.name() == class::NAME) {
         return Ok(());
@@ -31,7 +32,8 @@ pub async fn enable(client: &Client) -> Result<()> {
 /// Removes status addresses, the built-in classes, without which nodes serve nothing, and the ledger.
 pub async fn disable(client: &Client) -> Result<()> {
     remove_old_roles(client).await?;
-    let (mut items, all) = (Vec::new(), ListParams::default());
+    let mut items = Vec::new();
+    let all = ListParams::default();
     for kind in [Kind::IngressClass, Kind::GatewayClass, Kind::Ingress] {
         let objects = match api(client, kind).list(&all).await {
             Err(error) if error.is_not_found() => Vec::new(),

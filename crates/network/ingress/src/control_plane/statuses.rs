@@ -28,9 +28,11 @@ impl Statuses {
     /// An object that cannot be written does not hold up the others.
     pub async fn write(&mut self, watched: &Watched, items: &[Item], plan: &Plan, addresses: &Addresses) -> Result<()> {
         let now = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-        let (mut writes, mut result) = (0, Ok(()));
+        let mut writes = 0;
+        let mut result = Ok(());
         for status in &plan.statuses {
-            let (object, api) = (&status.item.value, || watched.api(status.item.kind, status.item.value.namespace()));
+            let object = &status.item.value;
+            let api = || watched.api(status.item.kind, status.item.value.namespace());
             if writes < WRITES_PER_ROUND_MAX
                 && let Some(update) = status.update(&addresses.with_any(&status.ports()), &now)
                 && let Some(api) = api()
@@ -40,7 +42,8 @@ impl Statuses {
                 result = result.and(ignore_outdated(written));
             }
         }
-        let (classes, mut previous) = (Classes::new(items), std::mem::take(&mut self.published));
+        let classes = Classes::new(items);
+        let mut previous = std::mem::take(&mut self.published);
         let ports = self.relay.as_ref().map(|relay| relay.ports);
         let plain = addresses.with_any(&[80]);
         let with_tls = addresses.with_any(&[80, 443]);

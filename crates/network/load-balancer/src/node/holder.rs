@@ -36,7 +36,8 @@ pub struct HostState {
 /// Releases the held addresses and removes the table.
 pub async fn reset(state: &HostState) -> Result<(), Error> {
     let Some(addresses) = state.read()? else { return Ok(()) };
-    let (floating, kernel) = (FloatingAddresses::new()?, Kernel::new()?);
+    let floating = FloatingAddresses::new()?;
+    let kernel = Kernel::new()?;
     for address in addresses {
         floating.release(address).await?;
     }
@@ -103,7 +104,9 @@ pub(super) struct Holder<'a> {
 
 impl<'a> Holder<'a> {
     pub fn new(state: &'a HostState) -> Result<Self, Error> {
-        let (floating, kernel, recorded) = (FloatingAddresses::new()?, Kernel::new()?, state.read()?);
+        let floating = FloatingAddresses::new()?;
+        let kernel = Kernel::new()?;
+        let recorded = state.read()?;
         Ok(Self {
             state,
             floating,

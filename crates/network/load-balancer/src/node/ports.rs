@@ -89,7 +89,8 @@ mod tests {
 
     #[tokio::test]
     async fn finds_listeners_at_the_given_addresses() -> Result<(), Box<dyn std::error::Error>> {
-        let (tcp, udp) = (std::net::TcpListener::bind("127.0.0.77:0")?, std::net::UdpSocket::bind("127.0.0.77:0")?);
+        let tcp = std::net::TcpListener::bind("127.0.0.77:0")?;
+        let udp = std::net::UdpSocket::bind("127.0.0.77:0")?;
         let ports = [Port(Proto::Tcp, tcp.local_addr()?.port()), Port(Proto::Udp, udp.local_addr()?.port())].into();
         assert_eq!(listeners(&[[127, 0, 0, 77].into()], &ports).await?, ports);
         assert_eq!(listeners(&[[127, 0, 0, 78].into()], &ports).await?, BTreeSet::new());

@@ -146,7 +146,8 @@ fn table_handles() -> String {
 fn follows_policies_and_pods_without_rebuilding() {
     Namespace::new().block_on(async || {
         let node = Node::start(&FakeApi::default(), &[]).await;
-        let (web, client) = (node.run_pod("web").await, node.run_pod("client").await);
+        let web = node.run_pod("web").await;
+        let client = node.run_pod("client").await;
         assert!(!sh("nft list tables").contains("policy"));
         node.put_policy("web", "Ingress", json!([]));
         expect_ports(&client, &web, &[]).await;
@@ -215,7 +216,9 @@ fn pods_are_isolated_from_their_start_and_across_restarts() {
 fn marked_traffic_is_the_ingress_pod_and_pod_addresses_from_outside_are_dropped() {
     Namespace::new().block_on(async || {
         let node = Node::start(&FakeApi::default(), &[]).await;
-        let (web, client, outside) = (node.run_pod("web").await, node.run_pod("client").await, Namespace::new());
+        let web = node.run_pod("web").await;
+        let client = node.run_pod("client").await;
+        let outside = Namespace::new();
         node.api.put("/api/v1/namespaces", json!({"metadata": {"name": "kube-system"}}));
         // Connections to port 81 get the mark that the Ingress controller sets on its sockets.
         sh("nft 'table inet test { chain o { type filter hook output priority -300; tcp dport 81 meta mark set 0x2000; }; }'");
@@ -228,7 +231,8 @@ fn marked_traffic_is_the_ingress_pod_and_pod_addresses_from_outside_are_dropped(
         let reply = std::io::read_to_string(TcpStream::connect(web.sockets(81)[0]).expect("connect"));
         assert_eq!(reply.expect("a reply"), "web 10.244.0.255");
 
-        let (path, forged) = (outside.path().display(), client.request.ips[0].clone());
+        let path = outside.path().display();
+        let forged = client.request.ips[0].clone();
         sh(&format!(
             "sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.default.rp_filter=0
              ip link add up0 type veth peer name up0 netns {path}; ip addr add 192.0.2.1/24 dev up0; ip link set up0 up
@@ -238,7 +242,8 @@ fn marked_traffic_is_the_ingress_pod_and_pod_addresses_from_outside_are_dropped(
         let listener = web.namespace.run(|| std::net::UdpSocket::bind("0.0.0.0:53").expect("bind"));
         listener.set_read_timeout(Some(CONNECT_TIMEOUT)).expect("set the timeout");
         let arrives = || {
-            let (from, to) = (forged.clone(), web.sockets(53)[0]);
+            let from = forged.clone();
+            let to = web.sockets(53)[0];
             outside.run(move || std::net::UdpSocket::bind((from, 0))?.send_to(b"?", to)).expect("send");
             listener.recv(&mut [0; 8]).is_ok()
         };
@@ -253,8 +258,9 @@ fn pods_cannot_bypass_the_host_or_use_other_addresses() {
     Namespace::new().block_on(async || {
         sh("for key in /proc/sys/net/bridge/bridge-nf-call-ip*; do test ! -e $key || echo 0 > $key; done");
         let node = Node::start(&FakeApi::default(), &[]).await;
-        let (web, client, other) =
-            (node.run_pod("web").await, node.run_pod("client").await, node.run_pod("other").await);
+        let web = node.run_pod("web").await;
+        let client = node.run_pod("client").await;
+        let other = node.run_pod("other").await;
         let address = |pod: &Pod| pod.request.ips[0].clone();
         let listener = web.namespace.run(|| std::net::UdpSocket::bind("0.0.0.0:53").expect("bind"));
         listener.set_read_timeout(Some(CONNECT_TIMEOUT)).expect("set the timeout");

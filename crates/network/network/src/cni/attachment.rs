@@ -29,7 +29,8 @@ pub(super) struct Attachment {
 impl Attachment {
     /// Runs DEL. A complete attachment stops at the first error; an incomplete one frees whatever it can.
     pub(super) async fn delete(&self, timeout: Duration) -> Result<(), Error> {
-        let (call, mut outcome) = (self.call("DEL", timeout), Ok(()));
+        let call = self.call("DEL", timeout);
+        let mut outcome = Ok(());
         let previous = self.result.as_ref().filter(|_| self.list.is_at_least("0.4.0"));
         for plugin in self.list.plugins.iter().rev() {
             // A plugin that is not installed has added nothing.

@@ -79,7 +79,8 @@ impl Plugins {
     /// Attachments are recorded in `state_dir`. The node's `pod_cidrs` are offered to plugins as `ipRanges`, and the first
     /// decides which address of a pod is the primary one.
     pub fn new(config: Config, pod_cidrs: Vec<IpNet>, state_dir: &Path) -> Plugins {
-        let (status, orphans) = (tokio::sync::Mutex::default(), Orphans::new(Store(state_dir.to_owned())));
+        let status = tokio::sync::Mutex::default();
+        let orphans = Orphans::new(Store(state_dir.to_owned()));
         Plugins {
             config,
             pod_cidrs,
@@ -187,7 +188,8 @@ impl Plugins {
         Kernel::enable_loopback(Path::new(&request.netns_path)).await?;
         // First, so that the next start can clean up after a crash.
         self.store.put(id, &attachment)?;
-        let (call, mut result) = (attachment.call("ADD", ATTACH_TIMEOUT), previous);
+        let call = attachment.call("ADD", ATTACH_TIMEOUT);
+        let mut result = previous;
         for plugin in &attachment.list.plugins {
             result = Some(call.run(&attachment.list.input(plugin, &attachment.arguments, result.as_ref())).await?);
         }

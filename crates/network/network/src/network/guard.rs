@@ -51,7 +51,8 @@ impl Network {
         if let Some(firewall) = firewall {
             tables.firewall = firewall.clone();
         }
-        let (name, peer_cidrs) = (host_access::table_name(&self.config.table), self.state().peer_cidrs.clone());
+        let name = host_access::table_name(&self.config.table);
+        let peer_cidrs = self.state().peer_cidrs.clone();
         let mut families = self.families();
         // The bridge of the nodes always has IPv4.
         if self.config.nodes_bridge.is_some() && !families.contains(&Family::Ip) {
@@ -64,7 +65,8 @@ impl Network {
                     let ports =
                         ports.iter().copied().chain(tables.ingress_ports.iter().map(|port| (Proto::Tcp, *port)));
                     let open: Vec<_> = self.config.host_sockets.iter().copied().chain(ports.map(everywhere)).collect();
-                    let (bridge, drop_others) = (self.config.bridge.as_str(), tables.firewall.ignores_marks);
+                    let bridge = self.config.bridge.as_str();
+                    let drop_others = tables.firewall.ignores_marks;
                     let nodes_bridge = self.config.nodes_bridge.as_deref();
                     let inputs = Inputs { bridge, nodes_bridge, peer_cidrs: &peer_cidrs, open: &open, drop_others };
                     host_access::table(family, &inputs)
@@ -101,7 +103,8 @@ impl Network {
             found.extend(sockets.iter().filter(|socket| would_take(port, socket)).map(|socket| (pod.clone(), *socket)));
         }
         for (pod, (protocol, socket)) in found.difference(&conflicts.reported) {
-            let (protocol, port) = (protocol.name(), socket.port());
+            let protocol = protocol.name();
+            let port = socket.port();
             tracing::warn!(
                 "pod {pod} does not get its host port at {socket}/{protocol}, which the host uses; \
                  choose another port, or start the node with --allow-redirect {port}"

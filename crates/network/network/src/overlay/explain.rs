@@ -43,7 +43,8 @@ pub fn explain_route(
     let announced = |cidr: &IpNet| Some((*cidr, peer.endpoint(Family::of(cidr.addr()))?));
     let learned: BTreeMap<IpNet, IpAddr> =
         peer.pod_cidrs.iter().filter(|_| config.backend.uses_bgp()).filter_map(announced).collect();
-    let (names, routes) = (&Names::of(network), installed.unwrap_or(&assumed));
+    let names = &Names::of(network);
+    let routes = installed.unwrap_or(&assumed);
     let plan =
         plan(&Inputs { config, names, local, pod_cidrs: &local.pod_cidrs, peers: &peers, routes, learned: &learned });
     let is_wanted = |route: &&RouteEntry| route.net.contains(&address);

@@ -23,8 +23,8 @@ pub(super) struct Heartbeat {
 impl Heartbeat {
     /// The names of the unreachable nodes are sent to `unreachable`.
     pub(super) fn start(unreachable: watch::Sender<BTreeSet<String>>) -> Heartbeat {
-        let ((targets, receiver), (sender, suspects)) =
-            (watch::channel(Targets::new()), watch::channel(BTreeSet::new()));
+        let (targets, receiver) = watch::channel(Targets::new());
+        let (sender, suspects) = watch::channel(BTreeSet::new());
         let task = Task::endless("node heartbeat", run(receiver, sender, unreachable.clone())).spawn();
         Heartbeat { targets, suspects, unreachable, _task: AbortOnDropHandle::new(task) }
     }
@@ -57,7 +57,8 @@ async fn run(
     suspects: watch::Sender<BTreeSet<String>>,
     unreachable: watch::Sender<BTreeSet<String>>,
 ) {
-    let (mut sockets, mut state) = (BTreeMap::new(), Reachability::default());
+    let mut sockets = BTreeMap::new();
+    let mut state = Reachability::default();
     loop {
         let targets = targets.borrow().clone();
         let sent: BTreeSet<IpAddr> =
@@ -65,7 +66,8 @@ async fn run(
         tokio::time::sleep(ROUND_INTERVAL).await;
         let replies: BTreeSet<IpAddr> = sockets.values().flat_map(EchoSocket::take_replies).collect();
         state.record(&targets, |address| sent.contains(&address).then(|| replies.contains(&address)));
-        let (before, now) = (unreachable.borrow().clone(), state.unreachable());
+        let before = unreachable.borrow().clone();
+        let now = state.unreachable();
         for node in now.difference(&before) {
             tracing::warn!(
                 "node {node} does not answer on the pod network; its endpoints get no new connections from here"

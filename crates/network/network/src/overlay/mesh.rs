@@ -115,7 +115,10 @@ mod tests {
 
     #[test]
     fn both_ends_choose_the_same_relay() {
-        let (a, b, c, d) = (node("a", &["d"]), node("b", &["d"]), node("c", &[]), node("d", &[]));
+        let a = node("a", &["d"]);
+        let b = node("b", &["d"]);
+        let c = node("c", &[]);
+        let d = node("d", &[]);
         assert_eq!(next_hop(&a, &b, &[&b, &c, &d]), Some(&b));
         assert_eq!(next_hop(&a, &d, &[&b, &c, &d]), Some(&c));
         assert_eq!(next_hop(&d, &a, &[&a, &b, &c]), Some(&c));
@@ -124,7 +127,8 @@ mod tests {
 
     #[test]
     fn a_peer_is_silent_until_bytes_arrive() {
-        let (start, peer) = (Instant::now(), node("b", &[]));
+        let start = Instant::now();
+        let peer = node("b", &[]);
         let update = |liveness: &mut Liveness, listed: &[&str], bytes, seconds| {
             let now = start + Duration::from_secs(seconds);
             let verdict = liveness.update(&node("a", listed), &[&peer], &[([b'b'; 32], bytes)].into(), now);

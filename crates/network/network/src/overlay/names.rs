@@ -17,7 +17,8 @@ pub(crate) struct Names {
 
 impl Names {
     pub(crate) fn of(config: &crate::Config) -> Names {
-        let (bridge, table) = (config.bridge.clone(), format!("{}-overlay", config.table));
+        let bridge = config.bridge.clone();
+        let table = format!("{}-overlay", config.table);
         Names { bridge, table, state_dir: config.state_dir.clone() }
     }
 

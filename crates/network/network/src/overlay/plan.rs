@@ -205,7 +205,8 @@ impl<'a> Planner<'a> {
         }
         let next_hop = mesh::next_hop(self.inputs.local, peer, self.inputs.peers);
         if next_hop.is_none() {
-            let (name, port) = (&peer.name, peer.published.port_for(Backend::Mesh));
+            let name = &peer.name;
+            let port = peer.published.port_for(Backend::Mesh);
             let problem = format!(
                 "Node {name} does not respond, and no node can relay to it: check that it runs and that its UDP port {port} is open"
             );

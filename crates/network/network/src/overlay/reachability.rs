@@ -56,7 +56,8 @@ pub(super) fn targets(local: &str, peers: &[Peer<'_>]) -> Targets {
     // By hash, because nodes with similar names tend to fail together. `None` is this node.
     let mut ring: Vec<Option<&Peer<'_>>> = peers.iter().map(Some).chain([None]).collect();
     ring.sort_by_cached_key(|peer| fnv1a(peer.map_or(local, |peer| peer.name)).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let (mut suspects, mut own) = (Targets::new(), Targets::new());
+    let mut suspects = Targets::new();
+    let mut own = Targets::new();
     for (position, watcher) in ring.iter().enumerate() {
         for peer in (1..=WATCHED_MAX).filter_map(|step| ring[(position + step) % ring.len()]) {
             match watcher {
@@ -142,7 +143,8 @@ mod tests {
 
     /// A round is `+` if answered, `-` if not, and ` ` if no probe was sent. Returns `x` where the node is excluded.
     fn history(role: Role, rounds: &str) -> String {
-        let (targets, mut state) = ([("a".to_owned(), ([10, 0, 0, 1].into(), role))].into(), Reachability::default());
+        let targets = [("a".to_owned(), ([10, 0, 0, 1].into(), role))].into();
+        let mut state = Reachability::default();
         let round = |round| {
             state.record(&targets, |_| (round != ' ').then_some(round == '+'));
             if state.unreachable().is_empty() { '.' } else { 'x' }
@@ -169,7 +171,8 @@ mod tests {
     #[test]
     fn probing_is_bounded_at_5000_nodes() {
         let names: Vec<String> = (0..5000).map(|number| format!("node-{number}")).collect();
-        let (none, all) = (BTreeSet::new(), names.iter().cloned().collect());
+        let none = BTreeSet::new();
+        let all = names.iter().cloned().collect();
         let targets_of = |local: &str, reports: &dyn Fn(&str) -> bool| {
             let others = names.iter().filter(|name| *name != local);
             let gateway = Some([10, 0, 0, 1].into());

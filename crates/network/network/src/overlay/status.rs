@@ -91,7 +91,8 @@ pub async fn status(config: &crate::Config) -> Result<Option<Status>, Error> {
         Err(error) => return Err(unreadable(&error)),
     };
     let routes = Kernel::new()?.route_table(&config.bridge).await?.peers;
-    let (backend, mtu) = (record.backend, record.mtu);
+    let backend = record.backend;
+    let mtu = record.mtu;
     let check = |cidr: Option<IpNet>| {
         let route = routes.iter().find(|route| Some(route.net) == cidr).cloned();
         // With BGP, a router on the default route may know the way.

@@ -119,7 +119,8 @@ impl Overlay {
     }
 
     pub(super) async fn sync(&mut self, view: &View<'_>) -> Result<Synced, Error> {
-        let (backend, underlay) = (self.config.backend, view.local.primary_addresses());
+        let backend = self.config.backend;
+        let underlay = view.local.primary_addresses();
         let mtu = devices::pod_mtu(&self.kernel, backend, &underlay).await?;
         if self.port.is_none() {
             self.port = devices::choose_port(&self.kernel, backend, &self.names, view.local.published.port).await?;
@@ -163,16 +164,20 @@ impl Overlay {
     }
 
     async fn plan(&mut self, view: &View<'_>) -> Result<Plan, Error> {
-        let (pod_cidrs, View { local, peers, .. }) = (self.network.pod_cidrs(), *view);
+        let pod_cidrs = self.network.pod_cidrs();
+        let View { local, peers, .. } = *view;
         let routes = self.kernel.route_table(&self.names.bridge).await?;
-        let (mut status, mut retained) = (bgp::Status::default(), Vec::new());
+        let mut status = bgp::Status::default();
+        let mut retained = Vec::new();
         if let Some(mut config) = view.bgp.map(|settings| settings.speaker(local, &pod_cidrs, peers)) {
             config.networks.extend(self.network.advertised.borrow().iter().copied().map(ipnet::IpNet::from));
             retained.extend(routes.peers.iter().filter(|route| config.accepts(&route.net)));
             self.record_sessions(Sessions::of(&config, |peer| view.bgp.is_some_and(|it| it.is_router(peer))));
             status = self.sync_speaker(config, !routes.peers.is_empty()).await?;
         }
-        let (config, names, learned) = (&self.config, &self.names, &status.routes);
+        let config = &self.config;
+        let names = &self.names;
+        let learned = &status.routes;
         let mut plan =
             plan::plan(&plan::Inputs { config, names, local, pod_cidrs: &pod_cidrs, peers, routes: &routes, learned });
         // After a restart, the previous routes carry the traffic until BGP has learned them again.

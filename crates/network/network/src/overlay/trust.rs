@@ -50,7 +50,8 @@ impl Checker<'_> {
 
     /// The first node keeps the range that it had before there was a cluster CIDR.
     fn check_pod_cidrs(&mut self, nodes: &mut [NodeInfo]) {
-        let (first, cluster) = (nodes.iter().map(|node| node.created).min(), &self.config.cluster_cidrs);
+        let first = nodes.iter().map(|node| node.created).min();
+        let cluster = &self.config.cluster_cidrs;
         for node in nodes {
             let may_be_outside = cluster.is_empty() || node.is_control_plane || Some(node.created) == first;
             node.pod_cidrs.retain(|cidr| {
@@ -184,7 +185,8 @@ mod tests {
             public_key: Some([number; 32]),
             ..Published::default()
         };
-        let (name, pod_cidrs) = (name.to_owned(), vec![net(&format!("10.244.{number}.0/24"))]);
+        let name = name.to_owned();
+        let pod_cidrs = vec![net(&format!("10.244.{number}.0/24"))];
         NodeInfo {
             name,
             addresses: vec![address],

@@ -257,7 +257,8 @@ impl Watcher {
     }
 
     async fn publish(&self, published: &Published) -> Result<(), Error> {
-        let (nodes, patch) = (Api::<Node>::all(&self.client), Patch::Merge(published.patch()));
+        let nodes = Api::<Node>::all(&self.client);
+        let patch = Patch::Merge(published.patch());
         let params = PatchParams::default();
         let reason = match timeout(PUBLISH_TIMEOUT, nodes.patch_status(&self.config.node_name, &patch, &params)).await {
             Ok(Ok(_)) => return Ok(()),

@@ -262,7 +262,8 @@ pub mod internals {
 
     /// Sends a packet from the first node. Returns the packets that are delivered, and all datagrams.
     pub(super) fn exchange(nodes: &mut [Peers; 2], packet: &[u8]) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
-        let (mut delivered, mut datagrams) = (Vec::new(), Vec::new());
+        let mut delivered = Vec::new();
+        let mut datagrams = Vec::new();
         nodes[0].encrypt(packet, &mut |datagram, _| datagrams.push((1, datagram.to_vec())));
         let mut next = 0;
         while let Some((to, datagram)) = datagrams.get(next).cloned() {
@@ -279,7 +280,8 @@ pub mod internals {
     /// stranger then sends it as a datagram.
     #[must_use]
     pub fn deliveries(data: &[u8]) -> Vec<Vec<u8>> {
-        let (mut nodes, data) = (pair(), &data[..data.len().min(PACKET_BYTES_MAX)]);
+        let mut nodes = pair();
+        let data = &data[..data.len().min(PACKET_BYTES_MAX)];
         let (mut delivered, _) = exchange(&mut nodes, data);
         nodes[1].decrypt(data, ENDPOINT, &mut |output| {
             if let Output::Packet(packet) = output {

@@ -32,7 +32,9 @@ struct Lab {
 
 impl Lab {
     fn new() -> Lab {
-        let (host, outside, dir) = (Namespace::new(), Namespace::new(), TempDir::new().expect("temp dir"));
+        let host = Namespace::new();
+        let outside = Namespace::new();
+        let dir = TempDir::new().expect("temp dir");
         host.isolate_mounts();
         let runtime = host.run(|| {
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -93,7 +95,8 @@ impl Lab {
             ..PodNetworkRequest::default()
         };
         let port = PortMapping { protocol: Protocol::Tcp, container_port: 80, host_port: 8080, host_ip: String::new() };
-        let (config, requests) = (self.config.clone(), [request(0, vec![port]), request(1, Vec::new())]);
+        let config = self.config.clone();
+        let requests = [request(0, vec![port]), request(1, Vec::new())];
         self.network = Some(self.with_kernel(async move |kernel| {
             let network = Network::start(config, Arc::new(kernel)).await.expect("network starts");
             for request in &requests {
@@ -104,7 +107,8 @@ impl Lab {
     }
 
     fn reset(&mut self) {
-        let (config, network) = (self.config.clone(), self.network.take().expect("started"));
+        let config = self.config.clone();
+        let network = self.network.take().expect("started");
         self.with_kernel(async move |kernel| {
             network.stop_repairing().await;
             assert_eq!(reset(&config, &kernel).await, []);

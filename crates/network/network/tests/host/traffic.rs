@@ -22,7 +22,8 @@ const OUTSIDE: &str = "192.0.2.2";
 
 impl Fixture {
     fn new() -> Fixture {
-        let (host, outside) = (Arc::new(Namespace::new()), Namespace::new());
+        let host = Arc::new(Namespace::new());
+        let outside = Namespace::new();
         let path = outside.path().to_owned();
         // A new namespace inherits the machine's values.
         host.run(|| {
@@ -114,7 +115,8 @@ fn host_ports_are_reachable_from_every_source() {
         mapping(Protocol::Tcp, "", 8083, 80),
     ];
     let with_ports = request("a", &a, ports);
-    let (setup, plain) = (with_ports.clone(), request("b", &b, Vec::new()));
+    let setup = with_ports.clone();
+    let plain = request("b", &b, Vec::new());
     fixture.network(async move |network| {
         network.reconcile(&[]).await.expect("reconcile");
         network.setup(&setup).await.expect("set up");
@@ -156,7 +158,8 @@ fn a_udp_host_port_moves_with_its_pod() {
     let fixture = Fixture::new();
     let (a, b) = (Namespace::new(), Namespace::new());
     let ports = || vec![mapping(Protocol::Udp, "", 8080, 80)];
-    let (first, second) = (request("a", &a, ports()), request("b", &b, ports()));
+    let first = request("a", &a, ports());
+    let second = request("b", &b, ports());
     let to = format!("{HOST}:8080");
     let gone = first.clone();
     fixture.network(async move |network| {

@@ -20,7 +20,8 @@ fn config(dir: &TempDir, name: &str, pod_cidr: &str) -> Config {
 
 #[tokio::test]
 async fn last_cluster_restores_the_original_sysctls() {
-    let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("temp dir"));
+    let host = Arc::new(Recorder::new());
+    let dir = TempDir::new().expect("temp dir");
     let (a, b) = (config(&dir, "a", "10.1.0.0/24"), config(&dir, "b", "10.2.0.0/24"));
     let _a = Network::start(a.clone(), host.clone()).await.expect("a network");
     expect![[r#"
@@ -42,7 +43,8 @@ async fn last_cluster_restores_the_original_sysctls() {
 
 #[test]
 fn clusters_start_and_reset_at_the_same_time() {
-    let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("temp dir"));
+    let host = Arc::new(Recorder::new());
+    let dir = TempDir::new().expect("temp dir");
     let forwarding = async || host.sysctl("net/ipv4/ip_forward").await.expect("a sysctl");
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let cycle = async |number: u8| {
@@ -65,7 +67,8 @@ fn clusters_start_and_reset_at_the_same_time() {
 
 #[tokio::test]
 async fn added_service_cidrs_are_routed() {
-    let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("temp dir"));
+    let host = Arc::new(Recorder::new());
+    let dir = TempDir::new().expect("temp dir");
     let network = Network::start(config(&dir, "a", "10.1.0.0/24"), host.clone()).await.expect("a network");
     host.set_routes(vec![DeviceRoute { net: "192.168.1.0/24".parse().expect("a CIDR"), device: "eth0".to_owned() }]);
     host.take();
@@ -82,7 +85,8 @@ async fn added_service_cidrs_are_routed() {
 
 #[tokio::test]
 async fn rejects_cidrs_routed_elsewhere() {
-    let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("temp dir"));
+    let host = Arc::new(Recorder::new());
+    let dir = TempDir::new().expect("temp dir");
     let start = async |net: &str| {
         let net = net.parse().expect("a CIDR");
         host.set_routes(vec![DeviceRoute { net, device: "docker0".to_owned() }]);

@@ -71,7 +71,9 @@ fn host_socket_exemptions(settings: &Settings) -> Vec<String> {
             address if Family::of(address) == settings.family => format!("-d {address}"),
             _ => continue,
         };
-        let (protocol, port, comment) = (protocol.name(), socket.port(), comment("a socket of the node"));
+        let protocol = protocol.name();
+        let port = socket.port();
+        let comment = comment("a socket of the node");
         rules.push(format!("{address} -p {protocol} -m {protocol} --dport {port} {comment} -j RETURN"));
     }
     rules
@@ -116,7 +118,8 @@ impl PortRules<'_> {
     }
 
     fn to(&self, address: Option<IpAddr>, port: u16) -> String {
-        let (address, protocol) = (address.map(|address| format!("-d {address} ")), self.port.protocol.name());
+        let address = address.map(|address| format!("-d {address} "));
+        let protocol = self.port.protocol.name();
         format!("{}-p {protocol} -m {protocol} --dport {port}", address.unwrap_or_default())
     }
 
@@ -135,7 +138,8 @@ impl PortRules<'_> {
     fn policy_chain(&mut self, local: bool) -> Option<String> {
         let port = self.port;
         let endpoints = Some(port.endpoints(local)).filter(|endpoints| !endpoints.is_empty())?;
-        let (chain, mut rules) = (self.chain(if local { "SVL" } else { "SVC" }, ""), Vec::new());
+        let chain = self.chain(if local { "SVL" } else { "SVC" }, "");
+        let mut rules = Vec::new();
         for net in of_family(&self.settings.node.pod_cidrs, self.settings.family) {
             rules.push(self.rule(&format!("! -s {net} -d {}", port.cluster_ip), "cluster IP", MARK));
         }

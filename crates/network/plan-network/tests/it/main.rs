@@ -554,7 +554,8 @@ fn first_service_by_name_wins_a_shared_address() {
     };
     let slices = two();
     let slices: Vec<&EndpointSlice> = slices.iter().collect();
-    let (b, a) = (named("b", "10.96.0.2"), named("a", "10.96.0.1"));
+    let b = named("b", "10.96.0.2");
+    let a = named("a", "10.96.0.1");
     planner.set(&b.0, Some(&b.1), &slices);
     let taken = planner.set(&a.0, Some(&a.1), &slices);
     assert!(taken.iter().any(

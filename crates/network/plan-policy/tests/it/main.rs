@@ -62,7 +62,8 @@ impl Fixture {
 
     fn set_pod(&mut self, address: &str, object: Option<Value>) {
         let address = ip(address);
-        let (old, new) = (self.cluster.pods.remove(&address).map(typed), object.clone().map(typed));
+        let old = self.cluster.pods.remove(&address).map(typed);
+        let new = object.clone().map(typed);
         self.cluster.pods.extend(object.map(|object| (address, object)));
         self.planner.set_pod(old.as_ref().and_then(remote).as_deref(), new.as_ref().and_then(remote).as_ref());
         self.local_pods.remove(&address);
@@ -99,7 +100,8 @@ fn is_local(address: IpAddr) -> bool {
 }
 
 fn packet(source: IpAddr, destination: IpAddr, protocol: Option<Proto>, port: u16) -> Packet {
-    let (from_bridge, to_bridge) = (is_local(source), is_local(destination));
+    let from_bridge = is_local(source);
+    let to_bridge = is_local(destination);
     Packet { source, destination, protocol, port, from_bridge, to_bridge, from_host: false, mark: 0 }
 }
 

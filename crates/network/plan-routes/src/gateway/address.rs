@@ -48,7 +48,8 @@ pub(super) fn is_offered(context: &Context<'_>, gateway: &Item) -> bool {
 /// Plans the Gateway's Service, which exists only while there are `ports`, and returns its addresses. There are none if
 /// no Service is needed, or if Services have not been read.
 pub(super) fn assign(context: &mut Context<'_>, gateway: &Item, ports: &BTreeSet<u16>) -> Result<Vec<IpAddr>, Fault> {
-    let (namespace, name) = (gateway.value.namespace().to_owned(), service_name(&gateway.value));
+    let namespace = gateway.value.namespace().to_owned();
+    let name = service_name(&gateway.value);
 
     let service = match context.cluster.service(&namespace, &name) {
         Known::Found(service) => Some(service),

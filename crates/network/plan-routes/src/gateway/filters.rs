@@ -52,11 +52,14 @@ pub(super) fn per_million(mirror: &Value) -> u32 {
 }
 
 fn redirect(filter: &Value) -> Result<Redirect, String> {
-    let (status, scheme) = (port(&filter["statusCode"]).unwrap_or(302), filter["scheme"].as_str());
+    let status = port(&filter["statusCode"]).unwrap_or(302);
+    let scheme = filter["scheme"].as_str();
     if !matches!((status, scheme), (301..=303 | 307 | 308, None | Some("http" | "https"))) {
         return Err("the redirect's status or scheme is not supported".to_owned());
     }
-    let (scheme, host, path) = (scheme.map(str::to_owned), host(filter)?, path(&filter["path"])?);
+    let scheme = scheme.map(str::to_owned);
+    let host = host(filter)?;
+    let path = path(&filter["path"])?;
     Ok(Redirect { status, scheme, host, port: port(&filter["port"]), path, ..Redirect::default() })
 }
 

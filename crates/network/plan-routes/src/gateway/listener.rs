@@ -122,7 +122,8 @@ impl Gateway {
 
     fn read_addresses(&mut self) {
         for address in list(&self.item.value["spec"]["addresses"]) {
-            let (kind, value) = (address["type"].as_str().unwrap_or("IPAddress"), text(&address["value"]));
+            let kind = address["type"].as_str().unwrap_or("IPAddress");
+            let value = text(&address["value"]);
             match value.parse::<IpAddr>() {
                 _ if kind != "IPAddress" => {
                     self.refused = Some(("UnsupportedAddress", format!("addresses of type {kind} are not supported")))
@@ -194,7 +195,8 @@ impl Gateway {
 
 impl Listener {
     fn read(context: &mut Context<'_>, gateway: &Item, spec: &Value) -> Self {
-        let (port, mode) = (port(&spec["port"]).unwrap_or_default(), mode(spec));
+        let port = port(&spec["port"]).unwrap_or_default();
+        let mode = mode(spec);
         let scope = Scope { namespace: gateway.value.namespace().to_owned(), ports: vec![port], ..Scope::default() };
         let (certificates, clients, attached, site, refused, unresolved, conflict) = Default::default();
         let mut listener = Listener {
@@ -346,7 +348,8 @@ impl Listener {
     /// Returns whether `allowedRoutes` admits the route. A namespace that has not been read is given the benefit of the
     /// doubt: only diagnoses run without them.
     pub fn admits(&self, context: &Context<'_>, route: &Item) -> bool {
-        let (namespaces, namespace) = (&self.spec["allowedRoutes"]["namespaces"], route.value.namespace());
+        let namespaces = &self.spec["allowedRoutes"]["namespaces"];
+        let namespace = route.value.namespace();
         self.kinds.contains(&route.kind)
             && match text(&namespaces["from"]) {
                 "All" => true,
@@ -427,7 +430,8 @@ pub(super) fn authorities(
     references: &Value,
     wrong_kind: &'static str,
 ) -> (String, Option<Fault>) {
-    let (mut pem, mut first_fault) = (String::new(), None);
+    let mut pem = String::new();
+    let mut first_fault = None;
     for reference in list(references) {
         let found = access::object_reference(from.value.namespace(), reference)
             .ok_or_else(|| Some((wrong_kind, "authorities must be in a ConfigMap or a Secret".to_owned())))

@@ -34,14 +34,16 @@ struct Policy {
 impl Policies {
     /// Takes the policies oldest first.
     pub fn add(&mut self, context: &mut Context<'_>, item: &Item) {
-        let (namespace, spec) = (item.value.namespace(), &item.value["spec"]);
+        let namespace = item.value.namespace();
+        let spec = &item.value["spec"];
         // A policy without `tls` closes the backends of its targets.
         let mut policy = context.within_budget(item, |context| Policy::read(context, item)).unwrap_or_else(|| {
             let refused = Some(("Invalid", "the policy is set aside".to_owned()));
             Policy { item: item.clone(), tls: None, refused, unresolved: None, ancestors: BTreeSet::new() }
         });
         for target in list(&spec["targetRefs"]) {
-            let (name, port) = (text(&target["name"]), text(&target["sectionName"]));
+            let name = text(&target["name"]);
+            let port = text(&target["sectionName"]);
             if (text(&target["group"]), text(&target["kind"])) != ("", "Service") {
                 policy.refused = Some(("Invalid", "only Services can be targets".to_owned()));
                 continue;

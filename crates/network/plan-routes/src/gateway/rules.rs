@@ -124,7 +124,8 @@ impl<'a> Reader<'_, 'a> {
             let nanos = duration::parse_nanos(written).map_err(|_| format!("{written:?} is not a duration"))?;
             Ok::<_, String>(Some(nanos.unsigned_abs() / 1_000_000))
         };
-        let (request, attempt) = (milliseconds("request")?, milliseconds("backendRequest")?);
+        let request = milliseconds("request")?;
+        let attempt = milliseconds("backendRequest")?;
         // 0 turns a timeout off. The limit on idle time must not cut a longer one short.
         const DAY_MS: u64 = 86_400_000;
         route.timeouts.idle_ms =
@@ -149,7 +150,8 @@ impl<'a> Reader<'_, 'a> {
     }
 
     fn resolve(&mut self, reference: &'a Value) -> Result<Backend, Option<Fault>> {
-        let (kind, name) = (reference["kind"].as_str().unwrap_or("Service"), text(&reference["name"]));
+        let kind = reference["kind"].as_str().unwrap_or("Service");
+        let name = text(&reference["name"]);
         let namespace = reference["namespace"].as_str().unwrap_or(self.item.value.namespace());
         if !text(&reference["group"]).is_empty() || kind != "Service" {
             return Err(Some(("InvalidKind", format!("{kind} {name} is not a Service"))));
@@ -187,7 +189,8 @@ impl<'a> Reader<'_, 'a> {
     }
 
     fn path(&mut self, path: &Value) -> Result<(usize, PathMatch), String> {
-        let (kind, written) = (text(&path["type"]), path["value"].as_str().unwrap_or("/"));
+        let kind = text(&path["type"]);
+        let written = path["value"].as_str().unwrap_or("/");
         if kind == "RegularExpression" {
             return Ok((written.len(), PathMatch::Regex(self.regex(written)?)));
         }
@@ -202,7 +205,8 @@ impl<'a> Reader<'_, 'a> {
 
     fn grpc_path(&mut self, written: &Value) -> Result<(usize, PathMatch), String> {
         const ANY: &str = "[^/]+";
-        let (service, method) = (written["service"].as_str(), written["method"].as_str());
+        let service = written["service"].as_str();
+        let method = written["method"].as_str();
         let length = service.map_or(0, str::len) * 2 + usize::from(method.is_some());
         let path = match (text(&written["type"]), service, method) {
             ("RegularExpression", ..) => {

@@ -108,7 +108,8 @@ pub(crate) fn add_closed<'a>(context: &mut Context<'a>, item: &'a Item) {
 
 impl<'a> Ingress<'_, 'a> {
     fn add(mut self) {
-        let (item, spec) = (self.item, &self.item.value["spec"]);
+        let item = self.item;
+        let spec = &self.item.value["spec"];
         let mut paths = BTreeMap::<&str, Vec<&Value>>::new();
         for rule in list(&spec["rules"]) {
             paths.entry(text(&rule["host"])).or_default().extend(list(&rule["http"]["paths"]));
@@ -239,7 +240,8 @@ impl<'a> Ingress<'_, 'a> {
     }
 
     fn site(&mut self, mut site: Site, paths: &[&Value]) -> Site {
-        let (shared, default) = (self.route_of_host(&site.host), &self.item.value["spec"]["defaultBackend"]);
+        let shared = self.route_of_host(&site.host);
+        let default = &self.item.value["spec"]["defaultBackend"];
         site.nginx = shared.is_nginx.then(Box::default);
         site.closes_host = self.closes_hosts;
         site.server.clone_from(&self.server);

@@ -212,7 +212,9 @@ fn redirects(annotations: &mut Annotations<'_>, is_nginx: bool) -> Vec<Redirect>
 
 fn rate_limit(annotations: &mut Annotations<'_>) -> Option<RateLimit> {
     let mut limit = |name| annotations.required(name, "a whole number", |value| value.parse().ok()).unwrap_or(0);
-    let (per_second, per_minute, concurrent) = (limit("limit-rps"), limit("limit-rpm"), limit("limit-connections"));
+    let per_second = limit("limit-rps");
+    let per_minute = limit("limit-rpm");
+    let concurrent = limit("limit-connections");
     if [per_second, per_minute, concurrent] == [0; 3] {
         return None;
     }
@@ -232,7 +234,8 @@ fn cors(annotations: &mut Annotations<'_>, one_label: bool) -> Option<Cors> {
     let methods = names("cors-allow-methods", "GET, PUT, POST, DELETE, PATCH, OPTIONS");
     let usual =
         "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
-    let (headers, expose) = (names("cors-allow-headers", usual), names("cors-expose-headers", ""));
+    let headers = names("cors-allow-headers", usual);
+    let expose = names("cors-expose-headers", "");
     let mut origins = Vec::new();
     for origin in words(annotations.take("cors-allow-origin").unwrap_or("*")) {
         let is_host = |host: &str| {
@@ -262,8 +265,8 @@ fn cookie(annotations: &mut Annotations<'_>) -> Option<Cookie> {
     let path = annotations.parsed("session-cookie-path", "a path", attribute);
     let domain =
         annotations.parsed("session-cookie-domain", "a domain", attribute).map(|domain| format!("; Domain={domain}"));
-    let (max_age, expires) =
-        (annotations.number("session-cookie-max-age"), annotations.number("session-cookie-expires"));
+    let max_age = annotations.number("session-cookie-max-age");
+    let expires = annotations.number("session-cookie-expires");
     let same_site = annotations.parsed("session-cookie-samesite", "None, Lax or Strict", |value| {
         ["None", "Lax", "Strict"]
             .iter()

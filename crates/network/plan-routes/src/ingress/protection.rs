@@ -120,11 +120,12 @@ impl Reader<'_, '_, '_> {
         };
         let content = self.content(&secret, Purpose::Passwords)?;
         let mut users = access::users(&content);
-        let (count, is_costly) = (users.len(), |hash: &str| {
+        let count = users.len();
+        let is_costly = |hash: &str| {
             hash.starts_with("$2") && hash.get(4..6).and_then(|cost| cost.parse().ok()) > Some(BCRYPT_COST_MAX)
                 || hash.split('$').nth(2).and_then(|it| it.strip_prefix("rounds=")?.parse().ok())
                     > Some(SHA_CRYPT_ROUNDS_MAX)
-        });
+        };
         users.retain(|(_, hash)| SCHEMES.iter().any(|scheme| hash.starts_with(scheme)) && !is_costly(hash));
         if users.len() < count {
             let message = format!(

@@ -194,7 +194,8 @@ impl Index {
     }
 
     fn first(&self, request: &Request<'_>, applies: &dyn Fn(&Scope) -> bool, budget: &Budget) -> Option<&Rule> {
-        let (path, rules) = (request.path, &self.host.rules);
+        let path = request.path;
+        let rules = &self.host.rules;
         let mut best = rules.len();
         let mut try_all = |positions: Option<&Vec<usize>>| {
             let mut earlier = positions.into_iter().flatten().take_while(|&&position| position < best);
@@ -316,8 +317,8 @@ impl<'a> Found<'a> {
         let own = redirect.scheme.is_none() && !(request.https && request.port == 80);
         let port = redirect.port.or(own.then_some(request.port)).filter(|&port| port != usual);
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-        let (host, target) =
-            (redirect.host.as_deref().unwrap_or(request.host), self.rewrite(redirect.path.as_ref(), request));
+        let host = redirect.host.as_deref().unwrap_or(request.host);
+        let target = self.rewrite(redirect.path.as_ref(), request);
         let target = target.strip_suffix('/').filter(|_| redirect.drops_slash).unwrap_or(&target);
         Some((redirect.status, format!("{scheme}://{host}{port}{target}")))
     }

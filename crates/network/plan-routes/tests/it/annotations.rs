@@ -65,7 +65,8 @@ fn the_work_of_matching_is_bounded_for_all_expressions_together() {
     let mut cluster = Fixture::new();
     cluster.ingress("ns/web", &Vec::from_iter(paths.iter().map(String::as_str)), &[("use-regex", "true")]);
     cluster.ingress("ns/open", &["a.test/", "b.test/"], &[]);
-    let (short, long) = ("a".repeat(301), "b".repeat(4000));
+    let short = "a".repeat(301);
+    let long = "b".repeat(4000);
     cluster.compile().check(&[
         (&format!("a.test/{short}x9"), "ns/web"),
         (&format!("a.test/{short}"), "ns/open"),

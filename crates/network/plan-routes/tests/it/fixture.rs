@@ -243,7 +243,8 @@ impl Compiled {
         let headers: &HeaderMap = &words.filter_map(|word| word.split_once(':')).map(header).collect();
         let local =
             headers.get("local").map_or("192.0.2.1", |ip| ip.to_str().expect("text")).parse().expect("an address");
-        let (path, client) = (&normalize(raw_path).expect("a valid path"), [198, 51, 100, 7].into());
+        let path = &normalize(raw_path).expect("a valid path");
+        let client = [198, 51, 100, 7].into();
         let request = Request { port, local, https, client, method, authority, host, path, raw_path, query, headers };
         run(&request, self.table.route(&request))
     }

@@ -190,7 +190,8 @@ fn a_listener_reports_why_it_cannot_serve() {
         let mut cluster = with_gateway(&format!("{{name: a, {listener}}}"));
         cluster.annotate("IngressClass", "coracle", "coracle.local/extra-ports", "9000");
         let compiled = cluster.compile();
-        let (status, serves) = (status(&compiled, "Gateway ns/edge"), !expected.contains("Programmed"));
+        let status = status(&compiled, "Gateway ns/edge");
+        let serves = !expected.contains("Programmed");
         assert_eq!(faults(&status["listeners"][0]), expected);
         let has_address = status["addresses"] == json!([{"type": "IPAddress", "value": "192.0.2.1"}]);
         assert_eq!(

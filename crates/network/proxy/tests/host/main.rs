@@ -30,7 +30,8 @@ struct Fixture {
 
 impl Fixture {
     fn new(mode: Mode) -> Fixture {
-        let (host, outside) = (Namespace::new(), Namespace::new());
+        let host = Namespace::new();
+        let outside = Namespace::new();
         let pods: Vec<Namespace> = (0..3).map(|_| Namespace::new()).collect();
         let requests: Vec<PodNetworkRequest> = pods.iter().enumerate().map(|(i, pod)| request(i, pod)).collect();
         let path = outside.path().to_owned();

@@ -108,7 +108,8 @@ fn iptables_lists_many_chains_less_often_unless_they_are_flushed() {
     fixture.host.block_on(async move || {
         let mut rules = Rules::new(&config, Arc::new(Kernel::new().expect("netlink")));
         let numbered = |number: u8| {
-            let (name, spec) = (format!("web{number}"), json!({"ports": [{"name": "http", "port": 8000}]}));
+            let name = format!("web{number}");
+            let spec = json!({"ports": [{"name": "http", "port": 8000}]});
             (service(&name, &format!("10.96.0.{number}"), spec), vec![slice(&name, http(), &[0, 1])])
         };
         set(&mut rules, (1..=200).map(numbered).collect(), &[]);

@@ -64,7 +64,9 @@ fn adds_rule_to(changes: &[Change], address: &str) -> bool {
 
 #[tokio::test]
 async fn changes_become_transactions() {
-    let (api, host, stop) = (FakeApi::default(), Arc::new(Recorder::new()), CancellationToken::new());
+    let api = FakeApi::default();
+    let host = Arc::new(Recorder::new());
+    let stop = CancellationToken::new();
     api.put(SERVICES, service(json!({})));
     api.put(SLICES, slice(&["10.244.0.5"]));
     let flow = |to: &str| Flow {
@@ -99,7 +101,9 @@ async fn changes_become_transactions() {
 
 #[tokio::test]
 async fn follows_added_service_cidrs() {
-    let (api, host, stop) = (FakeApi::default(), Arc::new(Recorder::new()), CancellationToken::new());
+    let api = FakeApi::default();
+    let host = Arc::new(Recorder::new());
+    let stop = CancellationToken::new();
     let running = tokio::spawn(run_on(config(), api.client(), host.clone(), stop.clone()));
     transaction(&host, |_| true).await;
     let network = json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "more"},
@@ -116,7 +120,9 @@ async fn follows_added_service_cidrs() {
 
 #[tokio::test]
 async fn health_check_reports_local_endpoints() {
-    let (api, host, stop) = (FakeApi::default(), Arc::new(Recorder::new()), CancellationToken::new());
+    let api = FakeApi::default();
+    let host = Arc::new(Recorder::new());
+    let stop = CancellationToken::new();
     let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = free.local_addr().expect("an address").port();
     drop(free);

@@ -32,7 +32,8 @@ impl RemoteRuntime {
     }
 
     async fn compare_lists(&self) {
-        let (mut last, mut is_down) = (Listing::default(), false);
+        let mut last = Listing::default();
+        let mut is_down = false;
         loop {
             match self.listing().await {
                 Ok(latest) => {
@@ -131,8 +132,9 @@ mod tests {
             sandboxes: [("s".to_owned(), (SandboxState::Ready, "u".to_owned()))].into(),
             containers: [("c".to_owned(), (state, "s".to_owned()))].into(),
         };
-        let (none, running, exited) =
-            (Listing::default(), listing(ContainerState::Running), listing(ContainerState::Exited));
+        let none = Listing::default();
+        let running = listing(ContainerState::Running);
+        let exited = listing(ContainerState::Exited);
         let names = |old, new| {
             let events = differences(old, new).into_iter().map(|event| format!("{event:?}"));
             let events: Vec<String> = events.inspect(|event| assert!(event.contains(r#"pod_uid: "u""#))).collect();

@@ -139,7 +139,8 @@ impl RuntimeService for RemoteRuntime {
     }
 
     async fn exec_sync(&self, id: &str, command: &[String], timeout: Option<Duration>) -> Result<ExecSync> {
-        let (container_id, cmd) = (id.to_owned(), command.to_vec());
+        let container_id = id.to_owned();
+        let cmd = command.to_vec();
         let request = m::ExecSyncRequest { container_id, cmd, timeout: timeout.map_or(0, whole_seconds) };
         let limit = timeout.unwrap_or(LONG_CALL_MAX).saturating_add(self.request_timeout);
         let m::ExecSyncResponse { stdout, stderr, exit_code } =

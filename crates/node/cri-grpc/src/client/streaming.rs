@@ -32,7 +32,8 @@ pub(super) async fn command(url: &str, options: RemoteOptions) -> Result<ExecStr
     };
     let status = session.open(Headers::of(&[("streamtype", "error")])).await.map_err(failed)?;
     let stdin = open("stdin", options.stdin).await?.map(|stream| Box::pin(stream.writer) as BoxWrite);
-    let (stdout, stderr) = (open("stdout", options.stdout).await?, open("stderr", options.stderr).await?);
+    let stdout = open("stdout", options.stdout).await?;
+    let stderr = open("stderr", options.stderr).await?;
     let terminal = open("resize", options.tty).await?;
     let (resize, sizes) = mpsc::channel(RESIZES_MAX);
     let (mut sender, exit) = oneshot::channel();

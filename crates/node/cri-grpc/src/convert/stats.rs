@@ -50,7 +50,8 @@ pub fn encode_container(stats: ContainerStats, status: &ContainerStatus) -> m::C
 /// The message has neither the sandbox nor the cgroup.
 pub fn decode_container(stats: m::ContainerStats) -> ContainerStats {
     let attributes = stats.attributes.unwrap_or_default();
-    let (cpu, memory) = (stats.cpu.unwrap_or_default(), stats.memory.unwrap_or_default());
+    let cpu = stats.cpu.unwrap_or_default();
+    let memory = stats.memory.unwrap_or_default();
     ContainerStats {
         id: attributes.id,
         name: attributes.metadata.unwrap_or_default().name,
@@ -100,8 +101,10 @@ pub fn encode_sandbox(
 
 /// The message lacks the cgroup.
 pub fn decode_sandbox(stats: m::PodSandboxStats) -> PodSandboxStats {
-    let (attributes, linux) = (stats.attributes.unwrap_or_default(), stats.linux.unwrap_or_default());
-    let (cpu, network) = (linux.cpu.unwrap_or_default(), linux.network.unwrap_or_default());
+    let attributes = stats.attributes.unwrap_or_default();
+    let linux = stats.linux.unwrap_or_default();
+    let cpu = linux.cpu.unwrap_or_default();
+    let network = linux.network.unwrap_or_default();
     let traffic =
         |bytes, errors| TrafficStats { bytes: unwrap(bytes), errors: unwrap(errors), ..TrafficStats::default() };
     let interfaces = network.default_interface.into_iter().chain(network.interfaces).map(|interface| InterfaceStats {

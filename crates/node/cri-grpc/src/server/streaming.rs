@@ -157,7 +157,8 @@ fn text(status: StatusCode, body: String) -> Response<String> {
 
 fn dial(runtime: Arc<dyn RuntimeService>, sandbox_id: String) -> port_forward::Dial {
     Arc::new(move |port| {
-        let (runtime, sandbox_id) = (runtime.clone(), sandbox_id.clone());
+        let runtime = runtime.clone();
+        let sandbox_id = sandbox_id.clone();
         Box::pin(async move {
             let stream = runtime.port_forward(&sandbox_id, port).await.map_err(std::io::Error::other)?;
             Ok(Box::pin(stream) as port_forward::Connection)
@@ -208,7 +209,8 @@ async fn relay(client: &mut RemoteStreams, command: ExecStreams, detach_on_stdin
         }
         std::future::pending().await
     };
-    let (to_stdout, to_stderr) = (client.stdout.take(), client.stderr.take());
+    let to_stdout = client.stdout.take();
+    let to_stderr = client.stderr.take();
     let mut output = AbortOnDropHandle::new(
         Task::request("CRI stream", futures::future::join(copy(stdout, to_stdout), copy(stderr, to_stderr))).spawn(),
     );

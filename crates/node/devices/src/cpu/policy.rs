@@ -67,7 +67,8 @@ impl Pools {
         if self.policy.full_cores {
             free = self.topology.whole_cores(&free);
         }
-        let (mut all, mut reusable) = (BTreeMap::new(), BTreeSet::new());
+        let mut all = BTreeMap::new();
+        let mut reusable = BTreeSet::new();
         for (container, is_transient) in containers(pod) {
             let count = exclusive_count(pod, container);
             if count == 0 {

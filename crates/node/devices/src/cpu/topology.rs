@@ -53,7 +53,8 @@ impl Topology {
     pub fn take(&self, free: &BTreeSet<u32>, count: usize) -> Option<BTreeSet<u32>> {
         let mut taken = BTreeSet::new();
         while taken.len() < count {
-            let (left, needed) = (free - &taken, count - taken.len());
+            let left = free - &taken;
+            let needed = count - taken.len();
             let free_in = |cores: &[BTreeSet<u32>]| cores.iter().flatten().filter(|cpu| left.contains(cpu)).count();
             let sizes = self.domains.iter().map(|cores| (cores, free_in(cores))).filter(|(_, size)| *size > 0);
             let sufficient = sizes.clone().filter(|(_, size)| *size >= needed).min_by_key(|(_, size)| *size);
@@ -85,7 +86,8 @@ pub(crate) mod tests {
         let sys = tempfile::tempdir().expect("directory");
         let cpus = sys.path().join("devices/system/cpu");
         for cpu in 0..8 {
-            let (dir, core) = (cpus.join(format!("cpu{cpu}/topology")), cpu % 4);
+            let dir = cpus.join(format!("cpu{cpu}/topology"));
+            let core = cpu % 4;
             std::fs::create_dir_all(&dir).expect("directory");
             std::fs::write(dir.join("thread_siblings_list"), format!("{core},{}\n", core + 4)).expect("write");
             std::fs::write(dir.join("physical_package_id"), format!("{}\n", core / 2)).expect("write");

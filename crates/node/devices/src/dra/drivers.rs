@@ -75,12 +75,15 @@ impl Handler for DraManager {
         let Some(version) =
             VERSIONS.into_iter().find(|version| plugin.versions.iter().any(|name| name == version.name))
         else {
-            let (offered, known) = (&plugin.versions, VERSIONS.map(|version| version.name));
+            let offered = &plugin.versions;
+            let known = VERSIONS.map(|version| version.name);
             return Err(Refused(format!(
                 "none of services supported by the plugin ({offered:?}) are supported by the kubelet ({known:?})"
             )));
         };
-        let (socket, id, removed) = (plugin.endpoint.clone(), plugin.socket.clone(), CancellationToken::new());
+        let socket = plugin.endpoint.clone();
+        let id = plugin.socket.clone();
+        let removed = CancellationToken::new();
         let endpoint = Endpoint { socket, version, id, connection: None, removed: removed.clone() };
         locked(&self.0.drivers).entry(plugin.name.clone()).or_default().endpoints.push(endpoint.clone());
         let monitor = self.clone().monitor(plugin.name.clone(), endpoint);
@@ -112,7 +115,8 @@ impl DraManager {
 
     /// Returns the health of a device and the driver's message.
     pub(super) fn health_of(&self, name: &str, device: &Device) -> (&'static str, Option<String>) {
-        let (drivers, key) = (locked(&self.0.drivers), (device.pool_name.clone(), device.device_name.clone()));
+        let drivers = locked(&self.0.drivers);
+        let key = (device.pool_name.clone(), device.device_name.clone());
         let found = drivers.get(name).and_then(|driver| driver.health.get(&key));
         found.map_or(("Unknown", None), |health| health.report.clone())
     }
@@ -154,7 +158,8 @@ impl DraManager {
 
     /// Adds reports, and drops those that have expired.
     fn record_health(&self, name: &str, list: HealthList) {
-        let (mut drivers, now) = (locked(&self.0.drivers), Instant::now());
+        let mut drivers = locked(&self.0.drivers);
+        let now = Instant::now();
         let Some(Driver { health, .. }) = drivers.get_mut(name) else { return };
         let mut changed = health.extract_if(.., |_, health| health.expires <= now).count() > 0;
         for mut reported in list.devices {
@@ -209,7 +214,8 @@ impl DraManager {
 
     async fn delete_slices(&self, only: Option<&str>) -> coracle_client::Result<()> {
         let config = &self.0.shared.config;
-        let (api, of_node) = (Api::<ResourceSlice>::all(&config.client), format!("spec.nodeName={}", config.node_name));
+        let api = Api::<ResourceSlice>::all(&config.client);
+        let of_node = format!("spec.nodeName={}", config.node_name);
         let slices = api.list(&ListParams::default().fields(&of_node)).await?.items;
         for name in slices.into_iter().map(|slice| slice.spec.driver).collect::<BTreeSet<_>>() {
             let is_expected =

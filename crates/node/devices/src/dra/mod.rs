@@ -88,7 +88,9 @@ impl DraManager {
             let claim = api.get(name).await.map_err(|error| format!("fetch ResourceClaim {name}: {error}"))?;
             let is_foreign = generated.contains(&name) && !is_controlled_by(&claim.metadata, pod.uid());
             if is_foreign || !is_reserved_for(&claim, pod) {
-                let (pod_name, pod_uid, uid) = (pod.name(), pod.uid(), claim.uid());
+                let pod_name = pod.name();
+                let pod_uid = pod.uid();
+                let uid = claim.uid();
                 return Err(format!("pod {pod_name} ({pod_uid}) is not allowed to use ResourceClaim {name} ({uid})"));
             }
             claims.push(claim);
@@ -100,7 +102,8 @@ impl DraManager {
     }
 
     async fn prepare_claim(&self, claim: &ResourceClaim, pod: &Pod) -> Result<(), String> {
-        let (uid, name) = (claim.uid(), claim.name());
+        let uid = claim.uid();
+        let name = claim.name();
         let _guard = self.0.locks.lock(uid).await;
         let names: BTreeSet<&String> = allocated_devices(claim).map(|result| &result.driver).collect();
         // A driver that was never called must not be needed to delete the pod.
@@ -148,7 +151,8 @@ impl DraManager {
             return self.change_record(uid, |record| record.pods.retain(|other| other != pod_uid));
         }
         locked(&self.0.prepared).remove(uid);
-        let (name, request) = (&record.name, request(uid, &record.namespace, &record.name));
+        let name = &record.name;
+        let request = request(uid, &record.namespace, &record.name);
         for driver in record.drivers.keys() {
             let failed = |error: &str| {
                 format!("NodeUnprepareResources failed for ResourceClaim {name}: DRA driver {driver}: {error}")
@@ -198,7 +202,8 @@ fn request(uid: &str, namespace: &str, name: &str) -> Claims {
 /// Records that a pod uses a claim. That must wait while an earlier claim of that name, or an earlier allocation of
 /// this claim, is still prepared for a pod that was force-deleted.
 fn record(state: &mut State, claim: &ResourceClaim, pod: &Pod) -> Result<(), String> {
-    let (namespace, name) = (claim.namespace(), claim.name());
+    let namespace = claim.namespace();
+    let name = claim.name();
     let mut same_name = state.iter().filter(|(_, record)| record.namespace == namespace && record.name == name);
     if let Some((old, _)) = same_name.find(|(uid, _)| *uid != claim.uid()) {
         return Err(format!(

@@ -72,7 +72,8 @@ impl PluginManager {
                 free.remove(id);
             }
         });
-        let (mut allocations, mut reusable) = (Vec::new(), BTreeSet::new());
+        let mut allocations = Vec::new();
+        let mut reusable = BTreeSet::new();
         let users: Vec<_> = containers(pod).filter(|(container, _)| count(container, resource) > 0).collect();
         for (container, is_transient) in users {
             let held = self.allocations(pod, container).into_iter().filter(|held| held.resource == resource);
@@ -83,7 +84,8 @@ impl PluginManager {
             free = &free - &ids;
             pass_on(&mut reusable, &ids, is_transient);
             let edits = edits(&endpoint, &ids).await?;
-            let (container, needs_pre_start) = (container.name.clone(), endpoint.options.pre_start_required);
+            let container = container.name.clone();
+            let needs_pre_start = endpoint.options.pre_start_required;
             allocations.push(Allocation { container, resource: resource.to_owned(), ids, edits, needs_pre_start });
         }
         let mut is_new = false;

@@ -136,8 +136,9 @@ impl PluginManager {
             }
             for mount in edits.mounts {
                 if !config.mounts.iter().any(|other| other.container_path == mount.container_path) {
-                    let (container_path, host_path, readonly) =
-                        (mount.container_path, mount.host_path, mount.read_only);
+                    let container_path = mount.container_path;
+                    let host_path = mount.host_path;
+                    let readonly = mount.read_only;
                     config.mounts.push(coracle_cri::Mount {
                         container_path,
                         host_path,
@@ -148,8 +149,9 @@ impl PluginManager {
             }
             for node in edits.devices {
                 if !config.devices.iter().any(|other| other.container_path == node.container_path) {
-                    let (container_path, host_path, permissions) =
-                        (node.container_path, node.host_path, node.permissions);
+                    let container_path = node.container_path;
+                    let host_path = node.host_path;
+                    let permissions = node.permissions;
                     config.devices.push(coracle_cri::Device { container_path, host_path, permissions });
                 }
             }

@@ -33,14 +33,17 @@ impl PluginManager {
             }
         }
         for name in self.0.checkpoint.read(|state| state.devices.keys().cloned().collect::<Vec<_>>()) {
-            let (manager, replaced) = (self.clone(), self.replace(&name, None));
+            let manager = self.clone();
+            let replaced = self.replace(&name, None);
             self.0.shared.spawn(async move {
                 replaced.run_until_cancelled(manager.expire(&name)).await;
             });
         }
-        let (manager, socket) = (self.clone(), dir.join("kubelet.sock"));
+        let manager = self.clone();
+        let socket = dir.join("kubelet.sock");
         let service = Service::default().unary(REGISTER, move |request: RegisterRequest| {
-            let (manager, dir) = (manager.clone(), dir.clone());
+            let manager = manager.clone();
+            let dir = dir.clone();
             async move {
                 manager.handle_request(&dir, &request).await.map_err(|error| {
                     let message = format!("device plugin {}: {error}", request.resource_name);
@@ -75,7 +78,8 @@ impl PluginManager {
             return Err(format!("a node has at most {RESOURCES_MAX} resources of device plugins"));
         }
         let replaced = self.replace(name, Some(Endpoint { socket: socket.clone(), options }));
-        let (manager, name) = (self.clone(), name.to_owned());
+        let manager = self.clone();
+        let name = name.to_owned();
         self.0.shared.spawn(async move {
             let follow = async {
                 let reason =
@@ -155,7 +159,9 @@ impl Handler for PluginManager {
         let has_socket =
             |resource: &Resource| resource.endpoint.as_ref().is_some_and(|at| at.socket == plugin.endpoint);
         if locked(&self.0.resources).get(&plugin.name).is_some_and(has_socket) {
-            let (manager, name, replaced) = (self.clone(), plugin.name.clone(), self.replace(&plugin.name, None));
+            let manager = self.clone();
+            let name = plugin.name.clone();
+            let replaced = self.replace(&plugin.name, None);
             self.disconnect(&name, &replaced, "its socket was removed");
             self.0.shared.spawn(async move {
                 replaced.run_until_cancelled(manager.expire(&name)).await;

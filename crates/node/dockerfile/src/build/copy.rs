@@ -25,7 +25,8 @@ pub(super) enum Input<'a> {
 
 impl Builder<'_> {
     pub(super) fn copy(&self, step: &CopyStep, files: &Files, draft: &mut Draft, current: Current) -> Result<()> {
-        let (mut inputs, excludes) = (Vec::new(), Arc::new(Ignore::of(step.excludes.iter().map(String::as_str))?));
+        let mut inputs = Vec::new();
+        let excludes = Arc::new(Ignore::of(step.excludes.iter().map(String::as_str))?);
         for source in &step.sources {
             match source {
                 Source::Path(path) if step.keeps_parents => inputs.extend(with_parents(path, files, &excludes)?),
@@ -76,7 +77,8 @@ impl Builder<'_> {
         let dir = self.store.temporary("git");
         dir.create_dir()?;
         let commit = self.backend_result(self.backend.check_out(repository, dir.path()))?;
-        let (files, subdir) = (Files::checkout(dir.path()), repository.subdir.to_string_lossy());
+        let files = Files::checkout(dir.path());
+        let subdir = repository.subdir.to_string_lossy();
         let found = files.find(&subdir).ok().and_then(|mut all| all.pop());
         let found = found.ok_or_else(|| invalid!("commit {commit} has no directory {subdir}"))?;
         Ok(Input::Checkout { files: files.filtered(&found.path, excludes.clone()), found, commit, _dir: dir })

@@ -97,7 +97,8 @@ impl<'a> Destination<'a> {
         let dir = store.temporary("extract");
         dir.create_dir()?;
         let Some(listed_dirs) = extract_archive(archive, dir.path())? else { return Ok(false) };
-        let (files, root) = (Files::extracted(dir.path()), Path::new(""));
+        let files = Files::extracted(dir.path());
+        let root = Path::new("");
         self.copy_contents(
             Origin { files: &files, listed_dirs: Some(&listed_dirs) },
             root,

@@ -130,7 +130,8 @@ impl Files {
     fn expand(&self, wildcards: &Path) -> Result<Vec<PathBuf>> {
         let mut paths = vec![PathBuf::new()];
         for component in wildcards {
-            let (pattern, mut matched) = (compile(&component.to_string_lossy())?, Vec::new());
+            let pattern = compile(&component.to_string_lossy())?;
+            let mut matched = Vec::new();
             for path in &paths {
                 let Some(dir) = self.tree.get(&self.tree.resolve(path)?)? else { continue };
                 let names = dir.names()?.into_iter().filter(|name| pattern.is_match(&name.to_string_lossy()));

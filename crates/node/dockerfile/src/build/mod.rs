@@ -399,7 +399,8 @@ impl Builder<'_> {
     }
 
     fn create_dir(&self, path: &Path, draft: &mut Draft, current: Current) -> Result<()> {
-        let (tree, user) = (draft.tree(), draft.config.config.user.clone());
+        let tree = draft.tree();
+        let user = draft.config.config.user.clone();
         let (path, key) = (tree.resolve(path)?, cache_key(&("WORKDIR", path, &user)));
         if path.as_os_str().is_empty() || tree.get(&path)?.is_some_and(|node| node.is_dir()) {
             draft.config.history.push(History { empty_layer: true, ..current.history });

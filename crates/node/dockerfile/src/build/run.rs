@@ -108,7 +108,8 @@ impl Builder<'_> {
         for name in &step.missing_devices {
             self.backend.report(Event::Warning(&format!("RUN does not get the optional device {name}")));
         }
-        let (mut resources, mut mounts) = (self.prepare(step, &inputs, current.uses_cache)?, Vec::new());
+        let mut resources = self.prepare(step, &inputs, current.uses_cache)?;
+        let mut mounts = Vec::new();
         for (index, (spec, input)) in step.mounts.iter().zip(&inputs).enumerate() {
             let path = resources.scratch.path().join(format!("mount-{index}"));
             let source = self.mount_source(spec, path, input.as_ref(), &mut resources)?;
@@ -264,7 +265,8 @@ impl Builder<'_> {
         writable_at: Option<PathBuf>,
         resources: &mut Resources,
     ) -> Result<PathBuf> {
-        let (mut copy, name) = (self.store.draft(None)?, Path::new("source"));
+        let mut copy = self.store.draft(None)?;
+        let name = Path::new("source");
         let empty = copy.tree();
         copy.add_layer(History::default(), |writer| {
             let mut destination = Destination::new(writer, &empty, None, None);
@@ -288,7 +290,8 @@ impl Builder<'_> {
 
 /// Returns the input of each mount that has one.
 fn find_inputs<'a>(step: &RunStep, sources: &'a [Files]) -> Result<Vec<Option<MountInput<'a>>>> {
-    let (mut inputs, mut sources) = (Vec::new(), sources.iter());
+    let mut inputs = Vec::new();
+    let mut sources = sources.iter();
     for mount in &step.mounts {
         inputs.push(match mount.input().and_then(|(_, source)| Some((source, sources.next()?))) {
             None => None,

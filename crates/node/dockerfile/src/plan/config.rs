@@ -12,7 +12,8 @@ const SIGNALS: &str = "ABRT ALRM BUS CHLD CLD CONT FPE HUP ILL INT IO IOT KILL P
     SYS TERM TRAP TSTP TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ RTMIN RTMAX";
 
 pub(super) fn apply(input: &Input<'_>, image: &mut ImageConfig) -> Result<()> {
-    let (instruction, config) = (input.instruction, &mut image.config);
+    let instruction = input.instruction;
+    let config = &mut image.config;
     let arguments = instruction.arguments.as_str();
     match instruction.keyword {
         "CMD" => config.cmd = command(arguments, config),
@@ -64,7 +65,8 @@ pub(super) fn set_variable(environment: &mut Vec<String>, name: &str, value: &st
 
 /// Parses `NAME=VALUE ...` or the older `NAME VALUE`.
 pub(super) fn pairs(input: &Input<'_>) -> Result<Vec<(String, String)>> {
-    let (keyword, words) = (input.instruction.keyword, input.words());
+    let keyword = input.instruction.keyword;
+    let words = input.words();
     let pair = |name: &str, value: &str| match input.expand(name)? {
         name if name.is_empty() => Err(invalid!("{keyword} names cannot be blank")),
         name => Ok((name, input.expand(value)?)),

@@ -92,7 +92,8 @@ pub(super) fn plan(input: &Input<'_>) -> Result<CopyStep> {
 }
 
 fn classify(source: String, input: &Input<'_>) -> Result<Source> {
-    let (repository, checksum) = (GitSource::parse(&source)?, input.flag("checksum")?);
+    let repository = GitSource::parse(&source)?;
+    let checksum = input.flag("checksum")?;
     if repository.is_none() && !source.starts_with("http://") && !source.starts_with("https://") {
         return Ok(Source::Path(source));
     } else if input.instruction.keyword == "COPY" {

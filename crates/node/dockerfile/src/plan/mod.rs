@@ -90,7 +90,8 @@ impl BuildArgs {
     pub fn new(given: Variables, target: &Platform, target_stage: &str) -> Self {
         let mut global = Variables::from([("TARGETSTAGE".to_owned(), target_stage.to_owned())]);
         for (prefix, platform) in [("BUILD", &Platform::native()), ("TARGET", target)] {
-            let (full, Platform { os, architecture, variant }) = (platform.to_string(), platform);
+            let full = platform.to_string();
+            let Platform { os, architecture, variant } = platform;
             let none = String::new();
             let values =
                 [("PLATFORM", &full), ("OS", os), ("OSVERSION", &none), ("ARCH", architecture), ("VARIANT", variant)];
@@ -268,7 +269,8 @@ impl Input<'_> {
 
 /// Applies instructions that change only the configuration, as `commit --change` does.
 pub fn apply_changes(image: &mut ImageConfig, changes: &[String]) -> Result<()> {
-    let (mut scope, args) = (Scope::default(), BuildArgs::default());
+    let mut scope = Scope::default();
+    let args = BuildArgs::default();
     for instruction in parse("--change", &changes.join("\n"))? {
         if !CHANGEABLE.contains(&instruction.keyword) {
             return Err(invalid!("{} is not a valid change command", instruction.keyword));

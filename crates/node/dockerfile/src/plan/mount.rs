@@ -123,14 +123,16 @@ pub(super) fn plan(text: &str, index: usize, input: &Input<'_>) -> Result<MountS
 
     let (kind, read_only) = match type_name.as_str() {
         "bind" => {
-            let (from, source) = (options.text("from"), options.text("source").unwrap_or_default());
+            let from = options.text("from");
+            let source = options.text("source").unwrap_or_default();
             (MountKind::Bind { from, source }, options.flag("readonly", true)?)
         }
         "cache" => (cache(&mut options, target.as_deref())?, options.flag("readonly", false)?),
         "secret" => (secret(&mut options, &mut target)?, true),
         "ssh" => {
             target.get_or_insert_with(|| format!("/run/buildkit/ssh_agent.{index}").into());
-            let (id, is_required) = (options.text("id").unwrap_or("default".into()), options.flag("required", false)?);
+            let id = options.text("id").unwrap_or("default".into());
+            let is_required = options.flag("required", false)?;
             (MountKind::Ssh { id, is_required, permissions: options.permissions(0o600)? }, false)
         }
         "tmpfs" => {

@@ -6,7 +6,8 @@ fn arm64() -> Platform {
 
 fn plan_all(text: &str, given: &[(&str, &str)]) -> Result<(ImageConfig, Vec<Step>)> {
     let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    let (mut image, mut scope) = (ImageConfig::default(), Scope::default());
+    let mut image = ImageConfig::default();
+    let mut scope = Scope::default();
     let args = BuildArgs::new(given, &arm64(), "default");
     image.config.cmd = vec!["inherited".into()];
     let steps = parse("f", text)?.iter().map(|it| scope.plan(it, &mut image, &args)).collect::<Result<_>>()?;
@@ -160,7 +161,8 @@ fn a_global_argument_reaches_only_stages_that_declare_it() {
     let given = ["GIVEN", "TYPO", "https_proxy"].map(|name| (name.to_owned(), "given".to_owned()));
     let mut args = BuildArgs::new(given.into_iter().collect(), &arm64(), "default");
     args.declare_global(&parse("f", "ARG A=global B=global GIVEN=default").unwrap()[0]).unwrap();
-    let (mut image, mut scope) = (ImageConfig::default(), Scope::default());
+    let mut image = ImageConfig::default();
+    let mut scope = Scope::default();
     for instruction in parse("f", "ARG A GIVEN\nENV V=$A,$B,$GIVEN").unwrap() {
         scope.plan(&instruction, &mut image, &args).unwrap();
     }

@@ -194,8 +194,10 @@ mod tests {
     async fn read(peers: &[&'static str]) -> (usize, u64, String) {
         let peer = |name: &&'static str| Peer::new(name, Client::new(Arc::new(Fake(name)), "test"), String::new());
         let reader = Reader::new("layers?".to_owned(), peers.iter().map(peer).map(Source::new).collect());
-        let (mut position, mut bytes) = (Position::new(0, 0..LAYER.len() as u64), 0);
-        let (started, avoided) = (Instant::now(), Mutex::new(Vec::new()));
+        let mut position = Position::new(0, 0..LAYER.len() as u64);
+        let mut bytes = 0;
+        let started = Instant::now();
+        let avoided = Mutex::new(Vec::new());
         while let Some(chunk) = reader.next(&mut position, &|node, _| locked(&avoided).push(node.to_owned())).await {
             bytes += chunk.len();
         }

@@ -75,7 +75,9 @@ mod tests {
 
     #[test]
     fn five_thousand_nodes_form_one_shallow_tree() {
-        let (mut tracker, mut depths, mut children) = (Tracker::default(), vec![0], [0; 5000]);
+        let mut tracker = Tracker::default();
+        let mut depths = vec![0];
+        let mut children = [0; 5000];
         assert_eq!(tracker.join(&key(0), "0"), (1, Vec::new()));
         for node in 1..5000 {
             let (_, peers) = tracker.join(&key(0), &node.to_string());

@@ -42,7 +42,8 @@ fn open(dir: &Path, name: &str) -> ImageStore {
 #[tokio::test]
 async fn a_copy_resumes_and_an_untrusted_source_must_have_every_blob() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, target) = (open(dir.path(), "source"), open(dir.path(), "target"));
+    let store = open(dir.path(), "source");
+    let target = open(dir.path(), "target");
     let file = NewFile { path: "file".into(), mode: 0o644, content: NewContent::Bytes(b"content".into()) };
     let image = store.import_single_layer("app:1", &[file], ProcessConfig::default()).unwrap();
     let layer = store.image_config(&image.id).unwrap().rootfs.diff_ids.remove(0);
@@ -50,7 +51,8 @@ async fn a_copy_resumes_and_an_untrusted_source_must_have_every_blob() {
     assert!(matches!(store.open_blob_of(&other, &layer), Err(Error::NotFound(_))));
 
     let mut source = Source { store, image: image.clone(), lacks: None, offsets: Mutex::default() };
-    let (names, options) = ([Reference::parse("app:1").unwrap()], PullOptions::default());
+    let names = [Reference::parse("app:1").unwrap()];
+    let options = PullOptions::default();
     let wanted = Wanted { manifest: &image.manifest, names: &names, downloads_all: false };
     let copy = target.copy_from(&source, wanted, &options).await.unwrap();
     assert_eq!((&copy.id, target.find("app:1").as_ref()), (&image.id, Some(&copy)));

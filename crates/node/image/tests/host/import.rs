@@ -17,7 +17,8 @@ fn claims_protect_only_their_layers() {
         store.remove(name).unwrap();
         record.layers
     };
-    let (claimed, old) = (import("claimed:1"), import("old:1"));
+    let claimed = import("claimed:1");
+    let old = import("old:1");
     let claim = store.claim(&claimed);
     assert!(store.collect(BTreeSet::new).unwrap() > 0);
     assert!(store.has_layer(&claimed[0]) && !store.has_layer(&old[0]));

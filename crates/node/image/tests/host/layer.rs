@@ -130,7 +130,8 @@ fn paths_cannot_leave_the_layer() {
     let victim = outside.path().join("victim");
     std::fs::write(&victim, "unchanged").unwrap();
     let before = victim.metadata().unwrap();
-    let (outside_path, victim_path) = (outside.path().as_os_str().as_bytes(), victim.as_os_str().as_bytes());
+    let outside_path = outside.path().as_os_str().as_bytes();
+    let victim_path = victim.as_os_str().as_bytes();
     let tar = archive(&[
         ("out", EntryType::Symlink, outside_path),
         ("up", EntryType::Symlink, b"../../../../../.."),

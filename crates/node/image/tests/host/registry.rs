@@ -58,7 +58,8 @@ fn store(dir: &Path, name: &str) -> ImageStore {
 
 /// An OCI layout of one image with two layers, made by umoci.
 fn layout(dir: &Path) -> PathBuf {
-    let (layout, bundle) = (dir.join("layout"), dir.join("bundle"));
+    let layout = dir.join("layout");
+    let bundle = dir.join("bundle");
     let image = format!("{}:latest", layout.display());
     let umoci = |arguments: &[&str]| {
         let output = Command::new("umoci").args(arguments).output().unwrap();
@@ -211,7 +212,8 @@ fn loads_layouts_and_archives() {
     skopeo(&["copy", &source, &format!("docker-archive:{}:example.test/app:v2", archive.display())]);
     let oci = dir.path().join("oci.tar");
     skopeo(&["copy", &source, &format!("oci-archive:{}:example.test/app:v3", oci.display())]);
-    let (by_archive, by_oci) = (store(dir.path(), "a"), store(dir.path(), "b"));
+    let by_archive = store(dir.path(), "a");
+    let by_oci = store(dir.path(), "b");
     by_archive.load(&archive, None).unwrap();
     check_content(&by_archive, "example.test/app:v2");
     by_oci.load(&oci, None).unwrap();
@@ -334,7 +336,8 @@ fn proxy(registry: &str) -> String {
                 let (method, path) = first.split_once(" http://far.test:81/").unwrap();
                 let mut server = std::net::TcpStream::connect(&registry).unwrap();
                 server.write_all(format!("{method} /{path}").as_bytes()).unwrap();
-                let (mut from_server, mut to_client) = (server.try_clone().unwrap(), client);
+                let mut from_server = server.try_clone().unwrap();
+                let mut to_client = client;
                 std::thread::spawn(move || {
                     std::io::copy(&mut from_server, &mut to_client).ok();
                     to_client.shutdown(std::net::Shutdown::Both).ok();
@@ -389,7 +392,8 @@ async fn digests_survive_pull_push_save_and_load() {
     for format in ["oci", "v2s2"] {
         let [name, copy] = ["from", "to"].map(|name| format!("{}/{format}/{name}:v1", registry.address));
         skopeo(&["copy", "--dest-tls-verify=false", "--format", format, &source, &format!("docker://{name}")]);
-        let (first, second) = (store(dir.path(), &format!("{format}-1")), store(dir.path(), &format!("{format}-2")));
+        let first = store(dir.path(), &format!("{format}-1"));
+        let second = store(dir.path(), &format!("{format}-2"));
         let pulled = first.pull_with(&name, &anonymous, &PullOptions::default()).await.unwrap();
         let mut archive = Vec::new();
         first.save(&[(pulled.image, vec![Reference::parse(&copy).unwrap()])], &mut archive).unwrap();
@@ -409,7 +413,9 @@ async fn an_image_without_archives_must_be_pulled_again_before_a_push() {
     let registry = Registry::start(dir.path(), None);
     let [name, copy] = ["from", "to"].map(|name| format!("{}/{name}:v1", registry.address));
     skopeo(&["copy", "--dest-tls-verify=false", &source, &format!("docker://{name}")]);
-    let (store, anonymous, silent) = (store(dir.path(), "store"), Credentials::default(), Progress::default());
+    let store = store(dir.path(), "store");
+    let anonymous = Credentials::default();
+    let silent = Progress::default();
     let record = store.pull(&name, &anonymous).await.unwrap();
     // Data format 1 kept only these two blobs.
     for blob in std::fs::read_dir(store.dir().join("blobs/sha256")).unwrap().flatten() {
@@ -433,10 +439,12 @@ async fn a_push_needs_credentials_and_a_live_registry() {
     let passwords = dir.path().join("htpasswd");
     std::fs::write(&passwords, HTPASSWD).unwrap();
     let registry = Registry::start(dir.path(), Some(&passwords));
-    let (store, name) = (store(dir.path(), "store"), format!("{}/app:v1", registry.address));
+    let store = store(dir.path(), "store");
+    let name = format!("{}/app:v1", registry.address);
     let files = [NewFile { path: "x".into(), mode: 0o644, content: NewContent::Bytes(random(1 << 20)) }];
     store.import_single_layer(&name, &files, ProcessConfig::default()).unwrap();
-    let (valid, invalid) = (Credentials::basic("me", "secret"), Credentials::basic("me", "wrong"));
+    let valid = Credentials::basic("me", "secret");
+    let invalid = Credentials::basic("me", "wrong");
     store.config().login(&registry.address, &valid).await.unwrap();
     assert!(
         store.config().login(&registry.address, &invalid).await.unwrap_err().to_string().ends_with("401 Unauthorized")

@@ -49,10 +49,12 @@ fn concurrent_writers_lose_no_image() {
 fn leases_claims_and_temporary_files_hold_across_stores() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let (leased, claimed) = (import(&store, "leased", &["a"]), import(&store, "claimed", &["b"]));
+    let leased = import(&store, "leased", &["a"]);
+    let claimed = import(&store, "claimed", &["b"]);
     store.add_lease("container", &leased).unwrap();
     assert!(store.find("leased").unwrap().pinned);
-    let (draft, temporary) = (store.draft(Some(&claimed)).unwrap(), store.temporary("work"));
+    let draft = store.draft(Some(&claimed)).unwrap();
+    let temporary = store.temporary("work");
     temporary.create_dir().unwrap();
 
     let other = open(dir.path());
@@ -76,7 +78,8 @@ fn a_commit_reproduces_the_overlay() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let parent = import(&store, "base", &["etc/passwd", "gone", "old/a", "replaced/sub/a", "edited"]);
-    let (lower, long) = (store.layer_dirs(&parent.layers), "n".repeat(150));
+    let lower = store.layer_dirs(&parent.layers);
+    let long = "n".repeat(150);
     let list = "find . -mindepth 1 ! -name hosts ! -path './run*' -printf '%p %y %m %U %l' \
         \\( -type f -printf ' %n %s' -o -true \\) -printf '\\n' | sort";
     let script = format!(
@@ -84,7 +87,8 @@ fn a_commit_reproduces_the_overlay() {
          echo new >{long}; ln {long} z; ln -s ./{long} link; mkfifo pipe; chown 7:8 z; chmod 4711 z; {list}"
     );
     let expected = in_overlay(&dir.path().join("first"), &lower, &script);
-    let (upper, exclude) = (dir.path().join("first/upper"), ["/etc/hosts".into(), "/run/secrets/key".into()]);
+    let upper = dir.path().join("first/upper");
+    let exclude = ["/etc/hosts".into(), "/run/secrets/key".into()];
     xattr::set(upper.join("edited"), "user.binary", b"a\nb\0").unwrap();
 
     let changes = changes(&upper, &lower, &exclude).unwrap();
@@ -93,7 +97,8 @@ fn a_commit_reproduces_the_overlay() {
         changes.join(", ").replace(&long, "long"),
         "C /edited, D /gone, A /link, A /long, D /old, A /pipe, C /replaced, C /replaced/sub, D /replaced/sub/a, A /z"
     );
-    let (config, history) = (store.image_config(&parent.id).unwrap(), History::default());
+    let config = store.image_config(&parent.id).unwrap();
+    let history = History::default();
     let commit = Commit { parent: &parent, upper: &upper, exclude: &exclude, config, history, names: &[] };
     let image = store.commit(commit).unwrap();
     let layers = store.layer_dirs(&image.layers);

@@ -35,7 +35,8 @@ fn serve(requests: RequestLog, handler: impl Fn(&Request, &str) -> Reply + Send 
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let Some(request) = read(&stream) else { continue };
-            let (auth, range) = (request.headers.get("authorization"), request.headers.get("range"));
+            let auth = request.headers.get("authorization");
+            let range = request.headers.get("range");
             let extra = [auth, range].into_iter().flatten().cloned().collect::<Vec<_>>().join(" ");
             requests.lock().unwrap().push(format!("{} {extra}", request.path).trim().to_owned());
             write(stream, handler(&request, &own_address));
@@ -97,7 +98,8 @@ async fn pulls_with_a_token_through_redirects_and_an_index() {
             .to_string();
 
     let requests = RequestLog::default();
-    let (storage_requests, body) = (RequestLog::default(), layer.clone());
+    let storage_requests = RequestLog::default();
+    let body = layer.clone();
     let storage = serve(storage_requests.clone(), move |request, _| {
         let from = request.headers.get("range").map(|range| range.trim_start_matches("bytes=").trim_end_matches('-'));
         let from = from.map_or(0, |from| from.parse::<usize>().unwrap());

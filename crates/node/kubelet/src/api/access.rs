@@ -32,7 +32,8 @@ pub(super) async fn check(
         (None, None) => return Err(unauthorized()),
     };
     let name = user.get("username").and_then(Value::as_str).unwrap_or_default();
-    let (verb, parts) = (verb(method), subresources(path));
+    let verb = verb(method);
+    let parts = subresources(path);
     for part in parts {
         let spec = json!({
             "user": name, "uid": user.get("uid"), "groups": user.get("groups"), "extra": user.get("extra"),

@@ -126,8 +126,8 @@ pub(super) async fn serve(
         Err(error) => return text(StatusCode::BAD_REQUEST, error.to_string()),
     };
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
-    let (pods, client) =
-        (Pods(ctx.clone()), Client { sender: Some(sender), runtime: Handle::current(), stop: ctx.stop.clone() });
+    let pods = Pods(ctx.clone());
+    let client = Client { sender: Some(sender), runtime: Handle::current(), stop: ctx.stop.clone() };
     let export = move || {
         let mut out = BufWriter::with_capacity(CHUNK_BYTES, client);
         if let Err(error) = exporter.export(&request, &pods, &mut out).and_then(|()| out.flush()) {

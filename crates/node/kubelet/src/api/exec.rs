@@ -318,7 +318,8 @@ pub(super) fn forward_ports(
     };
     let runtime = ctx.runtime.clone();
     let dial: port_forward::Dial = Arc::new(move |port| {
-        let (runtime, sandbox) = (runtime.clone(), sandbox.clone());
+        let runtime = runtime.clone();
+        let sandbox = sandbox.clone();
         Box::pin(async move {
             match runtime.port_forward(&sandbox, port).await {
                 Ok(stream) => Ok(Box::pin(stream) as port_forward::Connection),

@@ -47,7 +47,8 @@ mod tests {
 
     #[test]
     fn a_stuck_loop_fails_the_syncloop_check() {
-        let (healthy, stuck) = ([("ping", None), ("syncloop", None)], [("ping", None), ("syncloop", Some("x".into()))]);
+        let healthy = [("ping", None), ("syncloop", None)];
+        let stuck = [("ping", None), ("syncloop", Some("x".into()))];
         for (checks, path, query, status, body) in [
             (&healthy, &[][..], "", 200, "ok"),
             (&healthy, &[], "verbose", 200, "[+]ping ok\n[+]syncloop ok\nhealthz check passed\n"),

@@ -182,7 +182,8 @@ mod tests {
     #[tokio::test]
     async fn serves_nothing_outside_the_directory() {
         let dir = tempfile::tempdir().expect("create a directory");
-        let (root, outside) = (dir.path().join("log"), dir.path().join("outside"));
+        let root = dir.path().join("log");
+        let outside = dir.path().join("outside");
         std::fs::create_dir(&root).expect("create a directory");
         std::fs::write(&outside, "private").expect("write a file");
         symlink(&outside, root.join("absolute")).expect("create a symlink");

@@ -62,10 +62,12 @@ pub(super) async fn summary(ctx: &Ctx, query: &str) -> Response<Body> {
     let value = blocking(move || {
         let stored = || ctx.cpu_samples.0.lock().unwrap_or_else(PoisonError::into_inner);
         let earlier = stored().clone();
-        let (now, disk, groups) =
-            (info::now_nanos(), info::statfs(&ctx.config.root_dir).ok(), Cgroups::discover().ok());
+        let now = info::now_nanos();
+        let disk = info::statfs(&ctx.config.root_dir).ok();
+        let groups = Cgroups::discover().ok();
         let mut summary = Summary { ctx: &ctx, is_full, now, disk, groups, earlier, samples: BTreeMap::new() };
-        let (snapshots, volumes) = (ctx.workers.snapshots(), ctx.metrics.volumes());
+        let snapshots = ctx.workers.snapshots();
+        let volumes = ctx.metrics.volumes();
         let layers = images.as_ref().and_then(|images| info::statfs(images.mountpoint.as_ref()).ok());
         let pods = sandboxes.iter().map(|sandbox| {
             let uid = &sandbox.metadata.uid;
@@ -90,8 +92,10 @@ impl Summary<'_> {
         volumes: &[VolumeInfo],
         layers: Option<FsStat>,
     ) -> Value {
-        let (at, meta) = (time(sandbox.timestamp), &sandbox.metadata);
-        let (pod, runtime) = (snapshot.and_then(|each| each.pod.as_deref()), snapshot.map(|each| &*each.runtime));
+        let at = time(sandbox.timestamp);
+        let meta = &sandbox.metadata;
+        let pod = snapshot.and_then(|each| each.pod.as_deref());
+        let runtime = snapshot.map(|each| &*each.runtime);
         let files = pod.filter(|_| self.is_full).map(|pod| measure_files(self.ctx, pod)).unwrap_or_default();
         let each = containers.iter().map(|stats| {
             let status = runtime.and_then(|runtime| runtime.containers.iter().find(|status| status.id == stats.id));
@@ -151,7 +155,8 @@ impl Summary<'_> {
         files: &Files,
         layers: Option<FsStat>,
     ) -> Value {
-        let (at, started) = (time(stats.timestamp), status.map_or(0, |status| status.started_at));
+        let at = time(stats.timestamp);
+        let started = status.map_or(0, |status| status.started_at);
         let limit = status.and_then(|status| u64::try_from(status.resources.memory_limit).ok());
         let counters = MemoryStats {
             usage: Some(stats.memory_usage.max(stats.memory_working_set)),

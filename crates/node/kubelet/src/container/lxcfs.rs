@@ -31,7 +31,8 @@ pub(super) fn add_mounts(mounts: &mut Vec<Mount>) -> Result<()> {
     let text = |path: PathBuf| path.to_string_lossy().into_owned();
     for (on_host, target) in files.map_err(|error| Error::message(format!("the annotation {ANNOTATION}: {error}")))? {
         if !mounts.iter().any(|mount| Path::new(&mount.container_path) == target) {
-            let (host_path, container_path) = (text(on_host), text(target));
+            let host_path = text(on_host);
+            let container_path = text(target);
             mounts.push(Mount { container_path, host_path, readonly: true, ..Mount::default() });
         }
     }

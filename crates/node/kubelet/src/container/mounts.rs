@@ -51,7 +51,8 @@ pub(super) fn prepare(
     }
     let paths: Vec<_> = planned.iter().map(|each| clean(&each.mount.container_path)).collect();
     for (index, outer) in planned.iter().enumerate().filter(|(_, outer)| outer.holds_files) {
-        let (dir, nested) = (Path::new(&outer.mount.host_path), directly_below(&paths, index));
+        let dir = Path::new(&outer.mount.host_path);
+        let nested = directly_below(&paths, index);
         if nested.is_empty() || !dir.is_dir() {
             continue;
         }

@@ -50,7 +50,8 @@ pub(super) async fn holds_images(ctx: &Context, signal: Signal) -> bool {
 /// Without a reservation the pods may use all memory, and `memory.available` is the stricter signal.
 fn allocatable_memory(ctx: &Context) -> Option<Observation> {
     let reserved = Some(ctx.config.reserved.memory).filter(|reserved| *reserved > 0)?;
-    let (groups, path) = (Cgroups::discover().ok()?, CgroupTree::of(&ctx.config).class_path(QosClass::Guaranteed));
+    let groups = Cgroups::discover().ok()?;
+    let path = CgroupTree::of(&ctx.config).class_path(QosClass::Guaranteed);
     let capacity = ctx.machine.memory.saturating_sub(reserved);
     Some(Observation {
         available: capacity.saturating_sub(groups.group(&path).ok()?.usage().memory_working_set),

@@ -11,7 +11,8 @@ use rustix::fs::{AtFlags, CWD, Statx, StatxFlags};
 pub(super) fn deleted_usage(pids: &[i32], disk: &Path, roots: bool) -> (u64, u64) {
     let device = |stat: &Statx| (stat.stx_dev_major, stat.stx_dev_minor);
     let disk = cached_stat(disk).as_ref().map(device);
-    let (mut bytes, mut seen) = (0, BTreeSet::new());
+    let mut bytes = 0;
+    let mut seen = BTreeSet::new();
     for pid in pids {
         let process = Path::new("/proc").join(pid.to_string());
         let root = cached_stat(&process.join("root")).as_ref().map(device).filter(|_| roots);

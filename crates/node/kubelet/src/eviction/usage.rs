@@ -51,7 +51,8 @@ pub(crate) fn measure_files(ctx: &Context, pod: &Pod) -> Files {
 /// Measures what counts for `signal`, or without one what counts toward the pod's ephemeral storage limits.
 pub(super) async fn measure(ctx: &Ctx, pod: &Arc<Pod>, runtime: &RuntimePod, signal: Option<Signal>) -> PodUsage {
     let is_disk = signal.is_none_or(Signal::is_disk);
-    let (mut containers, mut is_partial) = (Vec::new(), false);
+    let mut containers = Vec::new();
+    let mut is_partial = false;
     for status in runtime.containers.iter().filter(|status| is_disk || status.state == ContainerState::Running) {
         match ctx.runtime.container_stats(&status.id).await {
             Ok(stats) => containers.push(stats),
@@ -67,7 +68,8 @@ pub(super) async fn measure(ctx: &Ctx, pod: &Arc<Pod>, runtime: &RuntimePod, sig
         Some((measured, _)) => measure_claim_excess(ctx, pod.uid(), measured).await,
         None => 0,
     };
-    let (ctx, pod) = (ctx.clone(), pod.clone());
+    let ctx = ctx.clone();
+    let pod = pod.clone();
     blocking(move || {
         let counts = |path: &Path| disks.as_ref().is_none_or(|(measured, _)| same_file_system(path, measured));
         let has_layers = disks.as_ref().is_none_or(|(_, layers)| counts(layers));
@@ -98,7 +100,8 @@ async fn measure_claim_excess(ctx: &Ctx, uid: &str, disk: &Path) -> u64 {
     let mut excess = 0;
     for info in ctx.metrics.volumes().remove(uid).unwrap_or_default() {
         let Some(dir) = info.provisioned else { continue };
-        let (path, disk) = (dir.path.clone(), disk.to_owned());
+        let path = dir.path.clone();
+        let disk = disk.to_owned();
         let used = blocking(move || if same_file_system(&path, &disk) { disk_usage(&path).0 } else { 0 }).await;
         if used > dir.capacity {
             // The PV may have been expanded since it was mounted.

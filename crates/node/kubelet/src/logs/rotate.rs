@@ -33,7 +33,8 @@ pub(crate) async fn rotate_all(ctx: &Context) {
 
 async fn rotate(ctx: &Context, id: &str, path: &Path) -> crate::Result<()> {
     let keep = ctx.config.container_log_files_max.max(2) - 2;
-    let (log, now) = (path.to_owned(), ctx.config.clock.now());
+    let log = path.to_owned();
+    let now = ctx.config.clock.now();
     let target = blocking(move || move_aside(&log, keep, now)).await;
     let target = target.map_err(|error| crate::Error::message(format!("rename the log: {error}")))?;
     if let Err(error) = ctx.runtime.reopen_container_log(id).await {

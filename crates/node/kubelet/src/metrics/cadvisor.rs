@@ -37,7 +37,8 @@ impl Workloads {
             tracing::warn!(%error, "failed to list containers for metrics");
         }
         let incomplete = error.is_some();
-        let (mut pods, container_stats) = (pods.unwrap_or_default(), container_stats.unwrap_or_default());
+        let mut pods = pods.unwrap_or_default();
+        let container_stats = container_stats.unwrap_or_default();
         // A runtime in another process does not report it.
         for pod in pods.iter_mut().filter(|pod| pod.cgroup.is_empty()) {
             let mut own = container_stats.iter().filter(|stats| stats.sandbox_id == pod.id);
@@ -202,8 +203,8 @@ fn read_subjects(ctx: &Context, cgroups: &Cgroups, workloads: &Workloads) -> Vec
         filesystem: node_fs,
         ..Subject::default()
     }];
-    let (tree, classes) =
-        (CgroupTree::of(&ctx.config), [QosClass::Guaranteed, QosClass::Burstable, QosClass::BestEffort]);
+    let tree = CgroupTree::of(&ctx.config);
+    let classes = [QosClass::Guaranteed, QosClass::Burstable, QosClass::BestEffort];
     subjects.extend(classes.into_iter().filter_map(|class| read(&tree.class_path(class), None, None)));
     for pod in &workloads.pods {
         let subject = read(&pod.cgroup, Some(pod), None);
@@ -257,7 +258,9 @@ fn write_cgroups(subjects: &[Subject], out: &mut Text) {
 /// Writes the families that have one series per network interface, block device or file system.
 fn write_devices(subjects: &[Subject], fs_device: &str, out: &mut Text) {
     let with = |subject: &Subject, name: &str, value: &str| format!("{},{}", subject.labels, labels(&[(name, value)]));
-    let (mut interfaces, mut disks, mut filesystems) = (Vec::new(), Vec::new(), Vec::new());
+    let mut interfaces = Vec::new();
+    let mut disks = Vec::new();
+    let mut filesystems = Vec::new();
     for subject in subjects {
         interfaces.extend(subject.interfaces.iter().map(|stats| (with(subject, "interface", &stats.name), stats)));
         disks.extend(subject.stats.io.iter().map(|(device, io)| (with(subject, "device", &device_path(*device)), io)));

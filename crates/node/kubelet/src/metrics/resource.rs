@@ -41,7 +41,8 @@ pub(crate) fn render(workloads: &Workloads) -> String {
     });
     let pod_families = ["pod_cpu_usage_seconds_total", "pod_memory_working_set_bytes", "pod_swap_usage_bytes"];
     write_usage(&mut out, pod_families, &pods.collect::<Vec<_>>());
-    let (mut containers, mut start_times) = (Vec::new(), Vec::new());
+    let mut containers = Vec::new();
+    let mut start_times = Vec::new();
     for (pod, stats, status) in workloads.containers() {
         let pod = &pod.metadata;
         let labels = labels(&[("container", &stats.name), ("namespace", &pod.namespace), ("pod", &pod.name)]);

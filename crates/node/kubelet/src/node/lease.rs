@@ -16,7 +16,9 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_s
 
 /// Renews the Lease every quarter of its duration.
 pub(super) async fn run(ctx: Ctx) {
-    let (mut cached, mut delays, warning) = (None, RETRY.delays(), Warning::after(super::QUIET_TIME));
+    let mut cached = None;
+    let mut delays = RETRY.delays();
+    let warning = Warning::after(super::QUIET_TIME);
     let interval = ctx.config.lease_duration / 4;
     let mut time_max = interval;
     loop {

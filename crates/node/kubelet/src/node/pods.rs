@@ -63,7 +63,8 @@ pub(super) async fn run(ctx: Ctx) {
     let Some(found) = stop.run_until_cancelled(list_runtime_pods(&ctx, &watchdog)).await else { return };
     let mirrors = Mirrors::start(&ctx, &stop);
     let registry = ctx.workers.clone();
-    let (manifests, ending) = (BTreeMap::new(), Vec::new());
+    let manifests = BTreeMap::new();
+    let ending = Vec::new();
     let mut manager = PodManager { found, workers: JoinSet::new(), manifests, ending, mirrors, watchdog, ctx };
     // Static pods run without the API server.
     if watching.is_some() {
@@ -348,7 +349,8 @@ impl PodManager {
         let found = self.found.remove(pod.uid());
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         let is_terminal = matches!(phase, Some("Succeeded" | "Failed"));
-        let (runs, uid) = (found.is_some(), pod.uid().to_owned());
+        let runs = found.is_some();
+        let uid = pod.uid().to_owned();
         let admission = match &found {
             Some(_) => {
                 ctx.admission.adopt(&pod);

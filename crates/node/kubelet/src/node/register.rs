@@ -20,7 +20,8 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_se
 
 /// Registers the node, retrying until it succeeds.
 pub(super) async fn register(ctx: &Context, port: u16) -> Node {
-    let (mut delays, warning) = (RETRY.delays(), Warning::after(super::QUIET_TIME));
+    let mut delays = RETRY.delays();
+    let warning = Warning::after(super::QUIET_TIME);
     loop {
         match try_register(ctx, port).await {
             Ok(node) => return node,
@@ -72,7 +73,8 @@ async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<Node> 
 
 /// A provider ID cannot change once it is set.
 async fn update_cloud_fields(ctx: &Context, node: Node) -> coracle_client::Result<Node> {
-    let (wanted, (key, value)) = (ctx.config.cloud.provider_id.as_ref(), ctx.config.cloud.annotation());
+    let wanted = ctx.config.cloud.provider_id.as_ref();
+    let (key, value) = ctx.config.cloud.annotation();
     let current = node.spec.as_ref().and_then(|spec| spec.provider_id.as_ref()).filter(|id| !id.is_empty());
     if current.zip(wanted).is_some_and(|(current, wanted)| current != wanted) {
         tracing::warn!("--provider-id differs from the Node's, which cannot change: delete the Node");

@@ -26,7 +26,8 @@ pub(crate) struct Capacity {
 impl Capacity {
     /// Huge page pools and the disk can be resized at any time, so they are read on every call.
     pub(crate) async fn of(ctx: &Context) -> Self {
-        let (root_dir, machine) = (ctx.config.root_dir.clone(), ctx.machine.clone());
+        let root_dir = ctx.config.root_dir.clone();
+        let machine = ctx.machine.clone();
         blocking(move || Self::read(&root_dir, &machine)).await
     }
 

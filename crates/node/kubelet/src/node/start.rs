@@ -198,7 +198,8 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
     let params = ListParams::default().fields(&format!("metadata.name={}", config.node_name));
     let node = Informer::start(Api::all(&client), params, stop.clone());
     let services = Informer::start(Api::all(&client), ListParams::default(), stop.clone());
-    let (path, images) = (config.root_dir.join(crate::pull_records::FILE), deps.images.list_images().await?);
+    let path = config.root_dir.join(crate::pull_records::FILE);
+    let images = deps.images.list_images().await?;
     let ages = ImageAges::new(&images, std::time::Instant::now());
     let pulls = blocking(move || PullRecords::open(path, &images)).await;
     let events = EventRecorder::new(&client, "kubelet", &config.node_name);

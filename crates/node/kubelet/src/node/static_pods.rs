@@ -82,7 +82,8 @@ pub(super) async fn watch(dir: PathBuf, node_name: String, sender: mpsc::Sender<
     let mut reported: BTreeMap<PathBuf, String> = BTreeMap::new();
     loop {
         let read_versions = versions(&dir).await.ok();
-        let (manifest_dir, node) = (dir.clone(), node_name.clone());
+        let manifest_dir = dir.clone();
+        let node = node_name.clone();
         let read = coracle_tasks::spawn_blocking(move || read_manifests(&manifest_dir, &node)).await;
         let (list, rejected) = read.unwrap_or_default();
         // Log each error once, however often the directory is read.
@@ -158,7 +159,8 @@ fn read_manifests(dir: &Path, node_name: &str) -> (Vec<Manifest>, BTreeMap<PathB
         Ok(files) => files,
         Err(error) => return (Vec::new(), [(dir.to_owned(), error.to_string())].into()),
     };
-    let (mut pods, mut rejected) = (BTreeMap::new(), BTreeMap::new());
+    let mut pods = BTreeMap::new();
+    let mut rejected = BTreeMap::new();
     if let Some(path) = files.get(FILES_MAX) {
         rejected.insert(path.clone(), format!("only the first {FILES_MAX} files of the directory are read"));
     }

@@ -92,8 +92,10 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
     ctx.events.normal(&reference, "Starting", "Starting kubelet.");
     let mut reported = node.status.unwrap_or_default();
     record_reboot(ctx, &reported);
-    let (mut sent, mut is_cordoned) = (None::<Instant>, false);
-    let (mut delays, warning) = (RETRY.delays(), Warning::after(super::QUIET_TIME));
+    let mut sent = None::<Instant>;
+    let mut is_cordoned = false;
+    let mut delays = RETRY.delays();
+    let warning = Warning::after(super::QUIET_TIME);
     let mut device_changes = ctx.devices.changes();
     let mut node_ips = ctx.node_ips.subscribe();
     let mut node_changes = ctx.admission.node_informer().subscribe();
@@ -188,7 +190,8 @@ async fn overwritten_status(ctx: &Context, reported: &NodeStatus) -> Option<Node
 
 async fn send(ctx: &Context, reported: &NodeStatus, latest: &NodeStatus) -> coracle_client::Result<()> {
     let value = |status: &NodeStatus| coracle_json::to_value(status).unwrap_or_default();
-    let (old, new) = (value(reported), value(latest));
+    let old = value(reported);
+    let new = value(latest);
     let mut patch = coracle_json::Map::new();
     for (field, value) in new.as_object().into_iter().flatten() {
         if old.get(field) == Some(value) {
@@ -234,7 +237,8 @@ fn extended_resources(node: &Node, plugins: &BTreeMap<String, ResourceCount>) ->
         let all = map.iter().flatten().filter(|(name, _)| name.contains('/'));
         all.map(|(name, amount)| (name.clone(), amount.clone())).collect::<QuantityMap>()
     };
-    let (mut capacity, mut allocatable) = (extended(&status.capacity), extended(&status.capacity));
+    let mut capacity = extended(&status.capacity);
+    let mut allocatable = extended(&status.capacity);
     let canonical = |count: usize| Quantity(coracle_api_meta::Quantity::from_millis(count as i64 * 1000).to_string());
     for (name, count) in plugins {
         capacity.insert(name.clone(), canonical(count.total));

@@ -191,7 +191,8 @@ fn mirror(dir: &Path, relative: &Path, visible: &Path) -> io::Result<()> {
         }
     }
     for entry in std::fs::read_dir(visible)? {
-        let (entry, is_top) = (entry?, visible == dir);
+        let entry = entry?;
+        let is_top = visible == dir;
         let name = entry.file_name();
         if is_top && name.as_encoded_bytes().starts_with(b"..") {
             continue;

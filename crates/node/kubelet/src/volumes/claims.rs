@@ -101,7 +101,8 @@ async fn fetch(ctx: &Ctx, pod: &Pod, volume: &Volume, name: &str) -> Result<(Per
         claims.get(name).await.map_err(|error| failed(format!("failed to fetch PVC from API server: {error}")))?;
     let bound_to = volume_of(&claim).map_err(failed)?;
     if volume.ephemeral.is_some() && !is_owned_by(&claim, pod) {
-        let (namespace, pod) = (pod.namespace(), pod.name());
+        let namespace = pod.namespace();
+        let pod = pod.name();
         let message = format!("PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)");
         return Err(Error::message(message));
     }
@@ -191,7 +192,8 @@ fn check_owner(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> std:
             "found PV object {name} but it has a nil pv.Spec.ClaimRef indicating it is not yet bound to the claim"
         ));
     };
-    let (owner, uid) = (owner.uid.as_deref().unwrap_or_default(), claim.uid());
+    let owner = owner.uid.as_deref().unwrap_or_default();
+    let uid = claim.uid();
     if owner == uid {
         return Ok(());
     }
@@ -232,7 +234,8 @@ mod tests {
             let value = json!({"metadata": meta, "spec": {"volumeName": "v"}, "status": status});
             PersistentVolumeClaim::from_value(&value).expect("claim")
         };
-        let (bound, when) = (json!({"phase": "Bound"}), json!("2026-01-01T00:00:00Z"));
+        let bound = json!({"phase": "Bound"});
+        let when = json!("2026-01-01T00:00:00Z");
         let good = claim(bound.clone(), json!(null), &[]);
         assert_eq!(volume_of(&good).as_deref(), Ok("v"));
         assert_eq!(volume_of(&claim(bound.clone(), when.clone(), &[PROTECTION])).as_deref(), Ok("v"));

@@ -101,7 +101,8 @@ fn format(device: &Path, fs_type: &str) -> Result<()> {
 fn check(device: &Path) -> Result<()> {
     match run("fsck", &["-a"], device) {
         Ok(output) if output.status.code().is_some_and(|code| code & FSCK_UNCORRECTED != 0) => {
-            let (device, output) = (device.display(), describe(&output));
+            let device = device.display();
+            let output = describe(&output);
             let message = format!("'fsck' found errors on device {device} but could not correct them: {output}");
             return Err(Error::message(message));
         }

@@ -128,7 +128,8 @@ mod tests {
 
     #[test]
     fn huge_pages_need_a_matching_request() {
-        let (one, two) = (json!({"hugepages-2Mi": "4Mi"}), json!({"hugepages-2Mi": "4Mi", "hugepages-1Gi": "1Gi"}));
+        let one = json!({"hugepages-2Mi": "4Mi"});
+        let two = json!({"hugepages-2Mi": "4Mi", "hugepages-1Gi": "1Gi"});
         assert_eq!(medium(json!({"medium": "HugePages"}), &one), Ok(Medium::HugePages(2 << 20)));
         assert_eq!(medium(json!({"medium": "HugePages-1Gi"}), &two), Ok(Medium::HugePages(1 << 30)));
         for (name, resources, expected) in [

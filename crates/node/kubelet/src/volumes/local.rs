@@ -28,7 +28,9 @@ pub(super) async fn set_up(
 ) -> Result<PathBuf> {
     let group = fs_group(pod).filter(|_| !options.is_read_only());
     let on_root_mismatch = super::changes_group_on_root_mismatch(pod);
-    let (context, user, claim) = (ctx.clone(), pod.clone(), claim.to_owned());
+    let context = ctx.clone();
+    let user = pod.clone();
+    let claim = claim.to_owned();
     let target = volume_dir(ctx, pod, PLUGIN_DIR, name);
     let marker = sharing::ready_marker(ctx, pod, name);
     let (path, other_group) = blocking(move || {

@@ -43,7 +43,8 @@ pub(super) async fn set_up(
     let address = find_server(server, &options.data).await.map_err(failed)?;
     // Created before the slow step: if the pod is deleted meanwhile, the mount fails instead of leaking.
     std::fs::create_dir_all(&target).context(|| format!("create {}", target.display()))?;
-    let (path, from) = (target.clone(), export.clone());
+    let path = target.clone();
+    let from = export.clone();
     blocking(move || mount(&from, &path, address, &options)).await.map_err(|error| failed(error.to_string()))?;
     Ok(target)
 }

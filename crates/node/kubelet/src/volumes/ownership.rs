@@ -110,8 +110,8 @@ mod tests {
 
     #[test]
     fn applies_fs_group_without_following_symlinks() {
-        let (dir, outside) =
-            (tempfile::tempdir().expect("create directory"), tempfile::NamedTempFile::new().expect("file"));
+        let dir = tempfile::tempdir().expect("create directory");
+        let outside = tempfile::NamedTempFile::new().expect("file");
         let root = dir.path();
         let mode = |path: &Path| path.metadata().expect("stat").mode() & 0o7777;
         let set = |path: &Path, mode: u32| {

@@ -45,7 +45,8 @@ fn open(volume: &Path, sub_path: &str) -> Result<OwnedFd> {
     let existing = requested.ancestors().find(|path| path.exists()).unwrap_or(&volume);
     let real = existing.canonicalize().context(|| format!("resolve {}", existing.display()))?;
     let Ok(inner) = real.strip_prefix(&volume) else {
-        let (path, volume) = (real.display(), volume.display());
+        let path = real.display();
+        let volume = volume.display();
         return Err(Error::message(format!("subpath \"{path}\" not within volume path \"{volume}\"")));
     };
     // The path has no symlinks left, so this fails if one is swapped in concurrently.
@@ -79,7 +80,8 @@ mod tests {
     #[test]
     fn symlinks_cannot_escape_the_volume() {
         let dir = tempfile::tempdir().expect("create directory");
-        let (volume, outside) = (dir.path().join("volume"), dir.path().join("outside"));
+        let volume = dir.path().join("volume");
+        let outside = dir.path().join("outside");
         std::fs::create_dir_all(volume.join("inner")).expect("volume");
         std::fs::create_dir(&outside).expect("outside");
         let link = |target: &Path, name: &str| std::os::unix::fs::symlink(target, volume.join(name)).expect("link");

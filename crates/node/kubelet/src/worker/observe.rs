@@ -23,7 +23,9 @@ impl Worker {
         self.remove_dead_containers().await;
 
         if self.log_links.is_outdated(&self.runtime.containers) {
-            let (ctx, pod, containers) = (self.ctx.clone(), self.pod.clone(), self.runtime.containers.clone());
+            let ctx = self.ctx.clone();
+            let pod = self.pod.clone();
+            let containers = self.runtime.containers.clone();
             let mut links = std::mem::take(&mut self.log_links);
             let sync = move || {
                 links.sync(&ctx.config.logs, &pod, &containers);

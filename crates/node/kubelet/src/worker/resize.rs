@@ -16,7 +16,8 @@ impl Worker {
         }
         let (allocated, resized) = self.ctx.admission.resize(&self.desired_pod);
         self.pod = allocated;
-        let (generation, since) = (self.desired_pod.metadata.generation, self.ctx.config.clock.now());
+        let generation = self.desired_pod.metadata.generation;
+        let since = self.ctx.config.clock.now();
         let is_infeasible = matches!(resized, Resized::Infeasible(_));
         match resized {
             Resized::Unchanged => self.resize.pending = None,
@@ -52,7 +53,8 @@ impl Worker {
 
     /// Records a resize error, and emits an event unless it is the same as the last one.
     pub(crate) fn resize_failed(&mut self, error: String) {
-        let (generation, since) = (self.pod.metadata.generation, self.ctx.config.clock.now());
+        let generation = self.pod.metadata.generation;
+        let since = self.ctx.config.clock.now();
         let progress = self.resize.in_progress.get_or_insert(InProgress { generation, since, error: None });
         if progress.error.as_ref() == Some(&error) {
             return;

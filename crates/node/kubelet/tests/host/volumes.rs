@@ -90,7 +90,8 @@ fn mounts_each_medium_once_with_its_mode() {
         let path = dir.path().join("volume");
         set_up_empty_dir(&path, medium, Some(123)).expect("set up");
         set_up_empty_dir(&path, medium, Some(123)).expect("set up again");
-        let (metadata, mounts) = (path.metadata().expect("stat"), mount::mounts().expect("read the mount table"));
+        let metadata = path.metadata().expect("stat");
+        let mounts = mount::mounts().expect("read the mount table");
         mount::umount_below(dir.path()).expect("unmount");
         let types: Vec<_> =
             mounts.into_iter().filter(|mount| mount.target == path).map(|mount| mount.fs_type).collect();
@@ -101,7 +102,8 @@ fn mounts_each_medium_once_with_its_mode() {
 #[test]
 fn mount_options_apply_to_a_directory() {
     let dir = tempfile::tempdir().expect("create a directory");
-    let (data, target) = (dir.path().join("data"), dir.path().join("target"));
+    let data = dir.path().join("data");
+    let target = dir.path().join("target");
     std::fs::create_dir(&data).expect("create a directory");
     let source = LocalVolumeSource { path: data.to_string_lossy().into_owned(), fs_type: None };
     let mount_with =

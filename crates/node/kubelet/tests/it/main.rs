@@ -90,7 +90,8 @@ async fn replaces_a_dead_sandbox() {
 
 #[tokio::test]
 async fn follows_the_readiness_probe() {
-    let (node, mut app) = (TestNode::start().await, container("app"));
+    let node = TestNode::start().await;
+    let mut app = container("app");
     app["readinessProbe"] = json!({"exec": {"command": ["check"]}, "periodSeconds": 1, "failureThreshold": 1});
     node.create_pod(json!({"containers": [app]})).await;
     node.wait_for_status(READY, json!(true)).await;

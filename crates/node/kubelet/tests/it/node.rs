@@ -80,7 +80,8 @@ impl TestNode {
         let store = Embedded::open(&dir.path().join("store"), Default::default()).expect("store");
         let server = Server::new(server_config(), Arc::new(store)).await.expect("server");
         let admin = UserInfo::authenticated("admin", &["system:masters"]);
-        let (pods, containers) = (dir.path().join("pods"), dir.path().join("containers"));
+        let pods = dir.path().join("pods");
+        let containers = dir.path().join("containers");
         let mut config = Config {
             node_name: "node".to_owned(),
             node_ips: vec![[192, 0, 2, 2].into()],

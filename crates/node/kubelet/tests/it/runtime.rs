@@ -94,7 +94,8 @@ impl FakeRuntime {
         };
         (container.state, container.exit_code, container.finished_at) = (ContainerState::Exited, code, self.now());
         container.reason = if code == 0 { "Completed" } else { "Error" }.to_owned();
-        let (container_id, sandbox_id) = (id.to_owned(), container.sandbox_id.clone());
+        let container_id = id.to_owned();
+        let sandbox_id = container.sandbox_id.clone();
         let pod_uid = state.sandboxes[&sandbox_id].metadata.uid.clone();
         // No kubelet may be running.
         let _ = self.events.send(RuntimeEvent::ContainerExited { container_id, sandbox_id, pod_uid });

@@ -93,7 +93,8 @@ impl Monitor {
             each.is_due = now.saturating_duration_since(*each.met_since.get_or_insert(now)) >= each.grace;
             if each.is_due {
                 let pod_grace_seconds_max = (!each.grace.is_zero()).then_some(self.pod_grace_seconds_max);
-                let (signal, threshold) = (each.signal, each.amount.of(capacity));
+                let signal = each.signal;
+                let threshold = each.amount.of(capacity);
                 shortages.push(Shortage { signal, threshold, available, pod_grace_seconds_max });
             }
         }

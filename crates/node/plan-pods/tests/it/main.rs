@@ -110,7 +110,8 @@ impl Simulation {
     }
 
     fn observe(&mut self) {
-        let (now, instant) = (self.now(), self.instant());
+        let now = self.now();
+        let instant = self.instant();
         self.records.observe(&self.runtime, now, instant);
     }
 

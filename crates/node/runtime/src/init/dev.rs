@@ -31,7 +31,9 @@ pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>
         None => (0, 0, 5),
     };
     let tty = if rootless::require_ids(&[], &[tty]).is_ok() { tty } else { gid };
-    let (uid, gid, tty) = (uid.to_string(), gid.to_string(), tty.to_string());
+    let uid = uid.to_string();
+    let gid = gid.to_string();
+    let tty = tty.to_string();
     let options = [("mode", "755"), ("size", "65536k"), ("uid", &uid), ("gid", &gid)];
     attach_dir(&root, "/dev", &labelled(spec, "tmpfs", &options, nosuid)?)?;
     let options = [("newinstance", ""), ("ptmxmode", "0666"), ("mode", "0620"), ("gid", &tty)];

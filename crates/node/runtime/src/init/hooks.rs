@@ -41,7 +41,8 @@ fn write_bundle(spec: &ContainerSpec, bundle: &Path) -> std::io::Result<()> {
 }
 
 fn run_one(hook: &HookSpec, bundle: &Path) -> std::io::Result<()> {
-    let (mut command, output) = (Command::new(&hook.path), File::create(bundle.join("output"))?);
+    let mut command = Command::new(&hook.path);
+    let output = File::create(bundle.join("output"))?;
     if let Some((name, arguments)) = hook.arguments.split_first() {
         command.arg0(name).args(arguments);
     }
@@ -50,7 +51,8 @@ fn run_one(hook: &HookSpec, bundle: &Path) -> std::io::Result<()> {
     }
     let mut child =
         command.stdin(File::open(bundle.join("state.json"))?).stdout(output.try_clone()?).stderr(output).spawn()?;
-    let (started, limit) = (Instant::now(), Duration::from_secs(hook.timeout_seconds.unwrap_or(RUN_SECONDS_DEFAULT)));
+    let started = Instant::now();
+    let limit = Duration::from_secs(hook.timeout_seconds.unwrap_or(RUN_SECONDS_DEFAULT));
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;

@@ -57,7 +57,8 @@ fn body(profile: &Profile) -> Result<Vec<Instruction>, String> {
     for rule in &profile.rules {
         by_number.entry(rule.number).or_default().push(rule);
     }
-    let (mut program, mut allowed) = (Vec::new(), Vec::new());
+    let mut program = Vec::new();
+    let mut allowed = Vec::new();
     for (number, rules) in &by_number {
         match rules.as_slice() {
             [Rule { conditions, action: Action::Allow, .. }, ..]
@@ -212,7 +213,8 @@ mod tests {
     fn run_on(architecture: u32, program: &[Instruction], number: u32, arguments: [u64; 6]) -> u32 {
         let mut data = vec![number, architecture, 0, 0];
         data.extend(arguments.iter().flat_map(|argument| [low(*argument), high(*argument)]));
-        let (mut index, mut accumulator) = (0, 0);
+        let mut index = 0;
+        let mut accumulator = 0;
         loop {
             let Instruction { code, jump_true, jump_false, k } = program[index];
             index += 1;

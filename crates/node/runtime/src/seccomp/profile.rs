@@ -120,7 +120,8 @@ mod tests {
         let profile = &profiles[0];
         assert_eq!(profile.default, Action::Errno(38));
         let actual = profile.rules.iter().map(|rule| (rule.number, rule.conditions.len(), rule.action));
-        let (read, write) = (Abi::X86_64.number("read").unwrap(), Abi::X86_64.number("write").unwrap());
+        let read = Abi::X86_64.number("read").unwrap();
+        let write = Abi::X86_64.number("write").unwrap();
         let expected = [(write, 1, Action::Log), (write, 1, Action::Log), (read, 0, Action::Allow)];
         assert_eq!(actual.collect::<Vec<_>>(), expected);
         assert!(parse(b"{}", Abi::HOST).is_err());

@@ -460,9 +460,10 @@ impl Shim {
     fn adopt_terminal(&mut self, id: &str, terminal: OwnedFd) -> Result<OwnedFd> {
         set_nonblocking(&terminal)?;
         let clone = |file: &OwnedFd| file.try_clone().context(|| "copy a descriptor".to_owned());
-        let (input, handle) = (clone(&terminal)?, clone(&terminal)?);
-        let (output_token, input_token) =
-            (self.token(Source::Output(id.to_owned(), 0)), self.token(Source::Input(id.to_owned())));
+        let input = clone(&terminal)?;
+        let handle = clone(&terminal)?;
+        let output_token = self.token(Source::Output(id.to_owned(), 0));
+        let input_token = self.token(Source::Input(id.to_owned()));
         self.add(&terminal, output_token, EventFlags::IN | EventFlags::ET)?;
         self.add(&input, input_token, EventFlags::ET)?;
         if let Some(container) = self.containers.get_mut(id) {

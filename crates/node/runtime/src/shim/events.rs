@@ -105,7 +105,8 @@ impl Shim {
             termination: None,
             exiting: false,
         };
-        let (listener, signals) = (shim.token(Source::Listener), shim.token(Source::Signals));
+        let listener = shim.token(Source::Listener);
+        let signals = shim.token(Source::Signals);
         shim.add(&shim.listener, listener, epoll::EventFlags::IN)?;
         shim.add(&shim.signals, signals, epoll::EventFlags::IN)?;
         let token = shim.token(Source::Owner);

@@ -174,8 +174,8 @@ impl Shim {
 
     /// Creates the pipes for a new attached client and returns the client's ends.
     fn add_attached(&mut self, id: &str, [stdin, stdout, stderr]: [bool; 3]) -> Result<Vec<OwnedFd>> {
-        let (mut client_ends, mut attached) =
-            (Vec::new(), Attached { outputs: [None, None], input: None, input_token: None });
+        let mut client_ends = Vec::new();
+        let mut attached = Attached { outputs: [None, None], input: None, input_token: None };
         if stdin {
             let (read, write) = pipe(End::Read)?;
             let token = self.token(Source::AttachedInput(id.to_owned()));

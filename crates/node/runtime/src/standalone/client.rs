@@ -31,7 +31,9 @@ impl Streams {
             let ends = is_selected.then(std::io::pipe).transpose().map_err(internal)?;
             Ok::<_, Error>(ends.map(|(reader, writer)| (OwnedFd::from(reader), OwnedFd::from(writer))).unzip())
         };
-        let (input, output, error) = (pipe(selected[0])?, pipe(selected[1])?, pipe(selected[2])?);
+        let input = pipe(selected[0])?;
+        let output = pipe(selected[1])?;
+        let error = pipe(selected[2])?;
         let client = Self { stdin: input.1, stdout: output.0, stderr: error.0 };
         Ok((client, Self { stdin: input.0, stdout: output.1, stderr: error.1 }))
     }

@@ -93,7 +93,8 @@ fn pids_named(fixture: &Fixture, process_name: &str) -> Vec<i32> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removes_partially_created_sandboxes() {
     let mut fixture = Fixture::new().await;
-    let (half, unknown) = (fixture.pod("half").await, fixture.pod("unknown").await);
+    let half = fixture.pod("half").await;
+    let unknown = fixture.pod("unknown").await;
     let dir = |id: &str| fixture.dir.path().join("runtime/sandboxes").join(id);
     let record = dir(&half.id).join("record.json");
     let text = std::fs::read_to_string(&record).unwrap();
@@ -144,7 +145,8 @@ async fn kills_containers_without_a_record() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_containers_with_damaged_files_and_no_shim() {
-    let (mut fixture, other) = (Fixture::new().await, Fixture::new().await);
+    let mut fixture = Fixture::new().await;
+    let other = Fixture::new().await;
     let pod = fixture.pod("damaged").await;
     let mut files = Vec::new();
     for name in ["record", "state"] {

@@ -8,7 +8,8 @@ use crate::support::{Fixture, WAIT_MAX};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_gives_containers_their_stop_signal_and_grace_period() {
     let fixture = Fixture::new().await;
-    let (pod, _idle) = (fixture.pod("busy").await, fixture.pod("idle").await);
+    let pod = fixture.pod("busy").await;
+    let _idle = fixture.pod("idle").await;
     let config = |name: &str, script: &str, grace_seconds: &str| {
         let mut config = fixture.config(name, &format!("{script}; trap '' TERM; while :; do sleep 0.1; done"));
         config.annotations.insert("io.kubernetes.pod.terminationGracePeriod".into(), grace_seconds.into());

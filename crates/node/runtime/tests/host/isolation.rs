@@ -218,7 +218,8 @@ async fn debugged_container_cannot_reach_the_host() {
 
     // The target's `/proc` is not reused if it belongs to another PID namespace.
     let mut config = fixture.config("host", "exec sleep 1234");
-    let (container_path, host_path) = ("/proc".to_owned(), "/proc".to_owned());
+    let container_path = "/proc".to_owned();
+    let host_path = "/proc".to_owned();
     config.mounts.push(Mount { container_path, host_path, ..Mount::default() });
     debugger.linux.security_context.namespaces.target_id = fixture.start_of(&pod, &config).await;
     let id = fixture.runtime.create_container(&pod.id, &debugger, &pod.config).await.unwrap();
@@ -442,7 +443,8 @@ async fn shim_executable_is_mounted_read_only() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removing_an_old_sandbox_keeps_the_new_one() {
     let fixture = Fixture::new().await;
-    let (old, mut config) = (fixture.pod("twice").await, fixture.pod_config("twice"));
+    let old = fixture.pod("twice").await;
+    let mut config = fixture.pod_config("twice");
     config.metadata.attempt = 1;
     let new = fixture.pod_of(config).await;
     let id = fixture.runtime.create_container(&new.id, &fixture.config("main", "true"), &new.config).await.unwrap();

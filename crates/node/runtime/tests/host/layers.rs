@@ -60,7 +60,8 @@ async fn run_deep_image(fixture: Fixture) {
         [("bin/sh", &busybox), ("etc/passwd", b"web:x:33:33::/:/bin/sh\n"), ("data/seed", b"seed\n")];
     let mut layers = vec![write_layer(dir.path(), "base", &base)];
     for index in 1..127 {
-        let (own, text) = (format!("all/{index}"), format!("{index}\n"));
+        let own = format!("all/{index}");
+        let text = format!("{index}\n");
         layers.push(write_layer(dir.path(), &index.to_string(), &[("top", text.as_bytes()), (&own, b"")]));
     }
     layers.push(layers[5].clone());

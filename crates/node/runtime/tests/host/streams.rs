@@ -35,7 +35,9 @@ async fn exec_sync_returns_output_and_exit_code() {
     let pod = fixture.pod("exec").await;
     let id = fixture.start(&pod, "main", "echo $$ > /tmp/pid; exec sleep 1000").await;
     let run = |command: &[&str], timeout| {
-        let (runtime, id, command) = (fixture.runtime.clone(), id.clone(), strings(command));
+        let runtime = fixture.runtime.clone();
+        let id = id.clone();
+        let command = strings(command);
         async move { runtime.exec_sync(&id, &command, timeout).await }
     };
     let result = run(&["sh", "-c", "echo out; echo err >&2; echo $FROM_IMAGE-$HOSTNAME; exit 5"], None).await.unwrap();
@@ -74,7 +76,8 @@ async fn exec_supports_streams_and_terminals() {
     let request = ExecRequest { command: strings(&["sh"]), tty: true, stdin: true, stdout: true, stderr: true };
     let streams = fixture.runtime.exec(&id, &request).await.unwrap();
     assert!(streams.stderr.is_none());
-    let (mut stdin, mut stdout) = (streams.stdin.unwrap(), streams.stdout.unwrap());
+    let mut stdin = streams.stdin.unwrap();
+    let mut stdout = streams.stdout.unwrap();
     streams.resize.send(TerminalSize { width: 123, height: 45 }).await.unwrap();
     stdin.write_all(b"until [ \"$(stty size)\" = '45 123' ]; do :; done; tty; echo si''ze ok\n").await.unwrap();
     let text = read_until(&mut stdout, "size ok").await;

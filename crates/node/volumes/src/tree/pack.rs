@@ -121,7 +121,8 @@ impl Packer<'_> {
     }
 
     fn add_extents(&mut self, file: &File, size: u64) -> io::Result<()> {
-        let (mut offset, mut hole) = (0, 0);
+        let mut offset = 0;
+        let mut hole = 0;
         while offset < size {
             if offset >= hole {
                 let data = next_data(file, offset, size)?;

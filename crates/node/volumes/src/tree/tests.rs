@@ -32,7 +32,8 @@ fn new_dir(parent: &Path, name: &str) -> io::Result<PathBuf> {
 #[test]
 fn links_holes_modes_and_attributes_survive_and_nothing_outside_is_read() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (from, to) = (new_dir(dir.path(), "from")?, new_dir(dir.path(), "to")?);
+    let from = new_dir(dir.path(), "from")?;
+    let to = new_dir(dir.path(), "to")?;
     fs::write(dir.path().join("outside"), "not of this volume")?;
     let file = new_dir(&from, "a/b")?.join(OsStr::from_bytes(b"\xff\n"));
     fs::write(&file, "content")?;
@@ -51,7 +52,8 @@ fn links_holes_modes_and_attributes_survive_and_nothing_outside_is_read() -> io:
     assert!(stream.len() < 4 << 20 && !stream.windows(11).any(|part| part == b"this volume"));
     assert_eq!(unpack(&mut &stream[..], &to)?, Default::default());
     assert!(packed(&to)? == stream, "the copy differs");
-    let (second, sparse) = (to.join("second").metadata()?, to.join("sparse").metadata()?);
+    let second = to.join("second").metadata()?;
+    let sparse = to.join("sparse").metadata()?;
     assert_eq!((second.nlink(), second.mode() & 0o7777, sparse.len()), (2, 0o4750, 4 << 30));
     assert_eq!(second.modified()?, file.metadata()?.modified()?);
     assert!(sparse.blocks() < 8192);
@@ -64,7 +66,8 @@ fn links_holes_modes_and_attributes_survive_and_nothing_outside_is_read() -> io:
 #[test]
 fn paths_may_be_longer_than_the_kernel_takes_but_not_of_any_depth() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (from, to) = (new_dir(dir.path(), "from")?, new_dir(dir.path(), "to")?);
+    let from = new_dir(dir.path(), "from")?;
+    let to = new_dir(dir.path(), "to")?;
     let mut deepest = File::open(&from)?;
     for _ in 1..DEPTH_MAX {
         deepest = File::open(new_dir(&path_of(&deepest), "a-name-of-some-length")?)?;
@@ -82,7 +85,8 @@ fn a_file_may_have_as_many_names_as_the_file_system_allows() -> io::Result<()> {
     // Above the limits of ext4 and Btrfs.
     const NAMES: usize = 66_000;
     let dir = tempfile::tempdir()?;
-    let (from, to) = (new_dir(dir.path(), "from")?, new_dir(dir.path(), "to")?);
+    let from = new_dir(dir.path(), "from")?;
+    let to = new_dir(dir.path(), "to")?;
     fs::write(from.join("0"), "content")?;
     let count = 1 + (1..NAMES).map_while(|n| fs::hard_link(from.join("0"), from.join(n.to_string())).ok()).count();
     unpack(&mut &packed(&from)?[..], &to)?;
@@ -94,9 +98,11 @@ fn a_file_may_have_as_many_names_as_the_file_system_allows() -> io::Result<()> {
 fn no_stream_writes_outside_of_its_root() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let outside = new_dir(dir.path(), "outside")?;
-    let (own, before) = (outside.metadata()?, packed(&outside)?);
+    let own = outside.metadata()?;
+    let before = packed(&outside)?;
     let entry = |name: &str, kind: Kind, shared: u64| {
-        let (name, mut bytes) = (name.as_bytes().to_vec(), Vec::new());
+        let name = name.as_bytes().to_vec();
+        let mut bytes = Vec::new();
         let entry = Entry { name, kind, shared, mode: 0o777, uid: own.uid(), gid: own.gid(), ..Entry::default() };
         entry.put(&mut bytes).expect("in memory");
         bytes

@@ -46,7 +46,8 @@ spec:
 #[test]
 fn operator_and_streams() {
     let binary = coracle_binary().into();
-    let (pod_cidr, service_cidr) = ("10.239.0.0/24".to_owned(), "10.111.0.0/16".to_owned());
+    let pod_cidr = "10.239.0.0/24".to_owned();
+    let service_cidr = "10.111.0.0/16".to_owned();
     let cluster = Cluster::start(Options { binary, pod_cidr, service_cidr, ..Options::default() }).expect("a cluster");
     let layout = write_layout(&cluster.scratch().join("image"), IMAGE, &busybox_files().expect("busybox"));
     cluster.load_image(&layout.expect("layout")).expect("load");

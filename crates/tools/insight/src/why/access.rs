@@ -21,7 +21,8 @@ const FALSE_VERBS: &[(&str, &[&str])] = &[
 const VERBS: &[&str] = &["get", "list", "watch", "create", "update", "patch", "delete", "deletecollection"];
 
 pub fn binding(exam: &mut Exam<'_>) {
-    let (binding, view) = (exam.object, exam.view);
+    let binding = exam.object;
+    let view = exam.view;
     let reference = &binding["roleRef"];
     let role = exam.neighbor(&format!("{}.rbac.authorization.k8s.io", reference.kind()), name(reference));
     exam.state(format!("grants {}", role.object));
@@ -60,7 +61,8 @@ pub fn binding(exam: &mut Exam<'_>) {
 
 /// Finds rules that name a built-in resource by its singular, or in another API group.
 pub fn role(exam: &mut Exam<'_>) {
-    let (rules, discovery) = (items(&exam.object["rules"]), exam.view.discovery);
+    let rules = items(&exam.object["rules"]);
+    let discovery = exam.view.discovery;
     exam.state("has no rule without effect");
     exam.checked("the names, API groups, scopes and verbs of built-in resources");
     let is_built_in = |group: &str| !group.contains('.') || group.ends_with(".k8s.io");

@@ -31,7 +31,8 @@ fn hosts(object: &Value) -> Vec<&str> {
 
 /// Returns those that exist of the Secrets that annotations name. `None` if there are none, or one cannot be read.
 fn annotated_secrets<'a>(exam: &mut Exam<'a>) -> Option<Vec<&'a Value>> {
-    let (annotations, mut found) = (&exam.object["metadata"]["annotations"], None);
+    let annotations = &exam.object["metadata"]["annotations"];
+    let mut found = None;
     for key in SECRET_ANNOTATIONS {
         let Some(value) = annotations[format!("nginx.ingress.kubernetes.io/{key}").as_str()].as_str() else { continue };
         let secret = exam.neighbor("secrets", value.rsplit('/').next().unwrap_or_default().trim());
@@ -47,8 +48,12 @@ fn annotated_secrets<'a>(exam: &mut Exam<'a>) -> Option<Vec<&'a Value>> {
 }
 
 pub fn check(exam: &mut Exam<'_>) {
-    let (object, view, own) = (exam.object, exam.view, hosts(exam.object));
-    let (mut others, mut rivals, mut is_whole) = (Vec::new(), Vec::new(), true);
+    let object = exam.object;
+    let view = exam.view;
+    let own = hosts(exam.object);
+    let mut others = Vec::new();
+    let mut rivals = Vec::new();
+    let mut is_whole = true;
     for resource in CONTEXT.iter().chain(gateway::ROUTES) {
         let all = view.list(resource, "").inspect_err(|_| is_whole = false);
         for other in all.unwrap_or_else(|_| view.peek(resource, object.namespace())) {
@@ -78,7 +83,8 @@ pub fn check(exam: &mut Exam<'_>) {
     let is_explained = !problems.is_empty();
     let mut seen = Vec::new();
     for event in exam.events().into_iter().rev().filter(|event| event["type"] == "Warning") {
-        let (reason, age) = (event.str_at(&["reason"]), view.age(last_seen(event)).unwrap_or_default());
+        let reason = event.str_at(&["reason"]);
+        let age = view.age(last_seen(event)).unwrap_or_default();
         let is_hidden = ["RouteClosed", "LimitExceeded"].contains(&reason)
             || (!is_whole && ["Conflict", "HostNotOwned"].contains(&reason));
         if (reason == "PortUnavailable" || (is_hidden && !is_explained)) && !seen.contains(&reason) {

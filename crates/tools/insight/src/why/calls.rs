@@ -44,7 +44,9 @@ pub fn check(exam: &mut Exam<'_>, own: &mut Option<Fault>) -> Vec<Fault> {
     let is_waiting = own.as_ref().is_some_and(|fault| fault.summary.starts_with("waits for its init"));
     let mut calls = if has_ended(exam.object) { Vec::new() } else { configured(exam.view, exam.object) };
     calls.extend(log.iter().filter_map(|line| unresolved(line)));
-    let (mut faults, mut seen, mut is_joined) = (Vec::new(), Vec::new(), false);
+    let mut faults = Vec::new();
+    let mut seen = Vec::new();
+    let mut is_joined = false;
     for mut call in calls {
         if seen.len() == CALLS_MAX || seen.contains(&(call.host.clone(), call.port, call.is_lookup)) {
             continue;
@@ -103,7 +105,8 @@ fn is_name_character(character: char) -> bool {
 }
 
 fn examine(exam: &mut Exam<'_>, call: &Call, subject: Subject) -> Option<Fault> {
-    let (pod, view) = (exam.object, exam.view);
+    let pod = exam.object;
+    let view = exam.view;
     let port = call.port.map(|port| format!(":{port}")).unwrap_or_default();
     let verb = if call.is_lookup { "looks up" } else { "calls" };
     let calls = format!("{verb} {}{port} ({})", call.host, call.source);

@@ -17,7 +17,8 @@ fn text(secret: &Value, key: &str) -> String {
 
 /// Returns the fault of a Secret that cannot serve TLS now, for any host.
 pub fn check(secret: &Value, now: Timestamp) -> Option<Fault> {
-    let (certificate, key) = (text(secret, "tls.crt"), text(secret, "tls.key"));
+    let certificate = text(secret, "tls.crt");
+    let key = text(secret, "tls.key");
     let again = "create it again with `kubectl create secret tls NAME --cert FILE --key FILE`";
     let Ok(info) = certificate_info(&certificate) else {
         let details = match certificate.starts_with("LS0tLS1") {
@@ -42,7 +43,8 @@ pub fn check(secret: &Value, now: Timestamp) -> Option<Fault> {
 
 /// Checks that a Secret can serve TLS for some hosts of the examined Ingress or Gateway.
 pub fn serves(exam: &mut Exam<'_>, namespace: &str, name: &str, hosts: &[&str]) {
-    let (subject, now) = (exam.view.subject("secrets", namespace, name), exam.view.now());
+    let subject = exam.view.subject("secrets", namespace, name);
+    let now = exam.view.now();
     exam.link(&subject, "TLS");
     let exists = !matches!(exam.view.get(&subject), Ok(None));
     if super::acme::check(exam, name, exists) && !exists {

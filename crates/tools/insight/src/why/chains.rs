@@ -33,7 +33,8 @@ impl Examined {
     /// Returns an object and all that it depends on, nearest first.
     pub fn reachable<'a>(&'a self, from: &'a [Subject]) -> Vec<&'a Subject> {
         let mut seen = HashSet::new();
-        let (mut found, mut next): (Vec<&Subject>, _) = (from.iter().filter(|it| seen.insert(*it)).collect(), 0);
+        let mut found: Vec<&Subject> = from.iter().filter(|it| seen.insert(*it)).collect();
+        let mut next = 0;
         while let Some(subject) = found.get(next).copied() {
             let dependencies = self.all.get(subject).into_iter().flat_map(|it| it.dependencies());
             found.extend(dependencies.filter(|dependency| seen.insert(*dependency)));
@@ -55,7 +56,8 @@ impl Examined {
         let Some(examination) = self.all.get(subject).filter(|_| depth < DEPTH_MAX) else { return Vec::new() };
         // An object that leads back to itself finds this, which ends the cycle.
         known.insert((subject, interest), Vec::new());
-        let (mut chains, mut causes) = (Vec::new(), HashSet::new());
+        let mut chains = Vec::new();
+        let mut causes = HashSet::new();
         for fault in examination.faults.iter().filter(|fault| interest.includes(fault.reach)) {
             let mut below = match &fault.cause {
                 Some((cause, interest)) => self.follow(cause, *interest, depth + 1, known),

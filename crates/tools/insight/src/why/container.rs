@@ -109,7 +109,8 @@ impl Container<'_> {
 
     /// Returns its events, oldest first.
     pub fn events<'a>(&self, exam: &mut Exam<'a>) -> Vec<&'a Value> {
-        let (mut events, path) = (exam.events(), format!("{{{}}}", self.name()));
+        let mut events = exam.events();
+        let path = format!("{{{}}}", self.name());
         events.retain(|event| event.str_at(&["involvedObject", "fieldPath"]).ends_with(&path));
         events
     }
@@ -137,7 +138,8 @@ pub fn most_telling(pod: &Value) -> Option<Container<'_>> {
 }
 
 pub fn examine(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
-    let (state, title) = (&container.status["state"], container.title());
+    let state = &container.status["state"];
+    let title = container.title();
     let said = message(&state["waiting"]);
     let ended = state.get("terminated").or(container.status["lastState"].get("terminated"));
     match (state.str_at(&["waiting", "reason"]), ended) {
@@ -164,7 +166,8 @@ pub fn examine(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
 /// Explains a running container that has ended not long ago. Older restarts become a note.
 pub fn restarts(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault> {
     let ended = container.status["lastState"].get("terminated")?;
-    let (ago, count) = (exam.view.age(&ended["finishedAt"]), container.status["restartCount"].as_i64().unwrap_or(0));
+    let ago = exam.view.age(&ended["finishedAt"]);
+    let count = container.status["restartCount"].as_i64().unwrap_or(0);
     let ran = exam.view.age(&ended["startedAt"]).zip(ago).map_or(0, |(started, ended)| started - ended);
     let was_killed = ended["reason"] == "OOMKilled" || probes::killer(exam, container, ended).is_some();
     let window = match count {
@@ -177,7 +180,9 @@ pub fn restarts(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault>
     if ago.is_some_and(|ago| ago.max(0) <= window) {
         return Some(crash(exam, container, ended).details([format!("It runs again, after it ended{when}.")]));
     }
-    let (title, reason, code) = (container.title(), ended.str_at(&["reason"]), &ended["exitCode"]);
+    let title = container.title();
+    let reason = ended.str_at(&["reason"]);
+    let code = &ended["exitCode"];
     exam.note(format!("had {title} end{when} with {reason}, code {code} (restarts: {count})"));
     None
 }
@@ -245,7 +250,8 @@ fn cannot_start(exam: &mut Exam<'_>, container: &Container<'_>, said: &str) -> F
 
     let is_not_executable = said.contains("exec") && said.to_lowercase().contains("permission denied");
     let general = remedy_for(said, START).or(is_not_executable.then_some(NOT_EXECUTABLE));
-    let (command, first_argument) = (texts(&container.spec["command"]).next(), texts(&container.spec["args"]).next());
+    let command = texts(&container.spec["command"]).next();
+    let first_argument = texts(&container.spec["args"]).next();
     let fault = match command.or(first_argument).filter(|program| program.contains(' ') && said.contains(*program)) {
         Some(line) => fault.remedy(format!("{line:?} is taken as one program: make each word an item, or use `sh -c`")),
         None => fault.remedies(hiding_volume(container, said).or_else(|| general.map(str::to_owned))),
@@ -262,7 +268,8 @@ fn hiding_volume(container: &Container<'_>, said: &str) -> Option<String> {
     };
     let covers = |mount: &&Value| places.iter().any(|it| Path::new(it).starts_with(mount.str_at(&["mountPath"])));
     let mount = items(&container.spec["volumeMounts"]).iter().find(covers)?;
-    let (volume, path) = (name(mount), mount.str_at(&["mountPath"]));
+    let volume = name(mount);
+    let path = mount.str_at(&["mountPath"]);
     Some(format!(
         "volume {volume} hides the image's files in {path}: mount it elsewhere or with `subPath`, or correct `command`"
     ))
@@ -278,7 +285,9 @@ fn crash(exam: &mut Exam<'_>, container: &Container<'_>, ended: &Value) -> Fault
         return cannot_start(exam, container, &message(ended));
     }
     let log = log(exam, container, container.status["state"].get("terminated").is_none());
-    let (title, code, restarts) = (container.title(), &ended["exitCode"], &container.status["restartCount"]);
+    let title = container.title();
+    let code = &ended["exitCode"];
+    let restarts = &container.status["restartCount"];
     let verb = if exam.object["spec"]["restartPolicy"] == "Never" { "has failed" } else { "is crashing" };
     let fault = |what: &str| Fault::new(format!("{verb}: {title} {what} (restarts: {restarts})"));
     let since_start = |event: &&Value| time(last_seen(event)) >= time(&ended["startedAt"]);

@@ -299,7 +299,8 @@ impl<'a> Exam<'a> {
 
     /// Returns the latest Warning event of each reason that is at most `seconds` old, as `Reason: message`.
     pub fn warnings(&mut self, seconds: i64) -> Vec<String> {
-        let (mut reasons, mut lines) = (Vec::new(), Vec::new());
+        let mut reasons = Vec::new();
+        let mut lines = Vec::new();
         for event in self.events().into_iter().rev().filter(|event| event["type"] == "Warning") {
             if self.view.age(last_seen(event)).is_none_or(|age| age <= seconds) && !reasons.contains(&&event["reason"])
             {

@@ -56,7 +56,9 @@ type FindRoots<'a> = &'a (dyn Fn(&View<'_>) -> Roots + Sync);
 impl Inquiry<'_> {
     pub(super) async fn gather(&self, roots: FindRoots<'_>) -> Examined {
         let mut facts = Facts { now: self.server_time().await, answers: HashMap::new() };
-        let (mut examined, mut settled, mut checks) = (Examined::default(), HashSet::new(), 0);
+        let mut examined = Examined::default();
+        let mut settled = HashSet::new();
+        let mut checks = 0;
         for _ in 0..ROUNDS_MAX {
             let wants = examined.update(View::new(&facts, self.discovery), roots, &mut settled);
             // Examinations that lack objects may ask for more than they will need, so the costly steps wait.
@@ -204,7 +206,8 @@ impl Examined {
     /// Examines all that the roots lead to, apart from the `settled` objects, whose examinations lacked nothing.
     fn update(&mut self, view: View<'_>, roots: FindRoots<'_>, settled: &mut HashSet<Subject>) -> BTreeSet<Want> {
         self.roots = roots(&view);
-        let (mut queue, mut earlier) = (self.roots.subjects.clone(), std::mem::take(&mut self.all));
+        let mut queue = self.roots.subjects.clone();
+        let mut earlier = std::mem::take(&mut self.all);
         while let Some(subject) = queue.pop() {
             if self.all.contains_key(&subject) {
                 continue;

@@ -36,7 +36,8 @@ fn is_current(object: &Value, conditions: &Value) -> bool {
 }
 
 pub fn gateway(exam: &mut Exam<'_>) {
-    let (gateway, status) = (exam.object, &exam.object["status"]);
+    let gateway = exam.object;
+    let status = &exam.object["status"];
     let addresses = listed(items(&status["addresses"]).iter().map(|address| address.str_at(&["value"])));
     exam.state(format!("has {} at {addresses}", counted(items(&gateway["spec"]["listeners"]).len(), "listener")));
     exam.checked("its class, and its own conditions and those of its listeners");
@@ -79,7 +80,8 @@ pub fn gateway(exam: &mut Exam<'_>) {
 }
 
 pub fn route(exam: &mut Exam<'_>) {
-    let (route, spec) = (exam.object, &exam.object["spec"]);
+    let route = exam.object;
+    let spec = &exam.object["spec"];
     let hosts = texts(&spec["hostnames"]).next().unwrap_or_default();
     let reports = items(&route["status"]["parents"]);
     let is_built_in = reports.iter().any(|it| it["controllerName"] == coracle_plan_routes::class::GATEWAY_CONTROLLER);
@@ -122,7 +124,8 @@ pub fn route(exam: &mut Exam<'_>) {
 
 /// Checks what a parent says about the route. Unless `is_resolved`, a missing backend has been reported already.
 fn attachment(exam: &mut Exam<'_>, reference: &Value, parent: Subject, is_resolved: bool) {
-    let (route, object) = (exam.object, parent.seen_from(exam.namespace()));
+    let route = exam.object;
+    let object = parent.seen_from(exam.namespace());
     let is_same = |it: &&Value| {
         ["name", "namespace", "sectionName", "port"]
             .iter()

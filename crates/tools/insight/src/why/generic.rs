@@ -24,7 +24,8 @@ pub fn missing(view: &View<'_>, subject: &Subject) -> Fault {
         };
         return Fault::new("is of a kind that the cluster does not have").remedy(remedy);
     }
-    let (all, name) = (view.names(&subject.resource, &subject.namespace), subject.name.as_str());
+    let all = view.names(&subject.resource, &subject.namespace);
+    let name = subject.name.as_str();
     let elsewhere: Vec<&str> = all.iter().filter(|it| it.name() == name).map(|it| it.namespace()).collect();
     let neighbors = || all.iter().filter(|it| it.namespace() == subject.namespace).map(|it| it.name());
     let fault = Fault::new("does not exist");
@@ -68,7 +69,8 @@ pub fn node(exam: &mut Exam<'_>) {
 }
 
 pub fn namespace(exam: &mut Exam<'_>) {
-    let (namespace, view) = (exam.object, exam.view);
+    let namespace = exam.object;
+    let view = exam.view;
     if !is_deleting(namespace) {
         let members = survey::members(view, namespace.name());
         exam.state(format!("is active, with no fault in {}", counted(members.subjects.len(), "object")));
@@ -96,7 +98,8 @@ pub fn namespace(exam: &mut Exam<'_>) {
 }
 
 pub fn deletion(exam: &mut Exam<'_>) {
-    let (object, view) = (exam.object, exam.view);
+    let object = exam.object;
+    let view = exam.view;
     let finalizers: Vec<&str> = texts(&object["metadata"]["finalizers"]).collect();
     let has = |finalizer: &str| finalizers.contains(&finalizer);
     let node = exam.neighbor("nodes", object.str_at(&["spec", "nodeName"]));
@@ -106,7 +109,8 @@ pub fn deletion(exam: &mut Exam<'_>) {
             Fault::new(format!("is being deleted, but pod/{} uses it", pod.name()))
                 .remedy(format!("kubectl delete {}", arguments(pod)))
         } else if let Some(claim) = object["spec"].get("claimRef").filter(|_| has("kubernetes.io/pv-protection")) {
-            let (namespace, name) = (claim.str_at(&["namespace"]), claim.str_at(&["name"]));
+            let namespace = claim.str_at(&["namespace"]);
+            let name = claim.str_at(&["name"]);
             Fault::new(format!("is being deleted, but is bound to the PVC {namespace}/{name}"))
                 .remedy(format!("kubectl delete pvc/{name} -n {namespace}"))
         } else if is_stranded {
@@ -139,7 +143,8 @@ pub fn data(exam: &mut Exam<'_>) {
 }
 
 pub fn any(exam: &mut Exam<'_>) {
-    let (object, status) = (exam.object, &exam.object["status"]);
+    let object = exam.object;
+    let status = &exam.object["status"];
     exam.state("has no failed condition and no recent warning");
     exam.checked("only its conditions and events, since `why` has no rules for this kind");
     let warnings = exam.warnings(RECENT_SECONDS);
@@ -179,7 +184,8 @@ pub fn any(exam: &mut Exam<'_>) {
 /// Returns the first of some conditions that reports trouble.
 pub fn failed_condition(conditions: &Value) -> Option<Fault> {
     items(conditions).iter().find_map(|condition| {
-        let (kind, is_true) = (condition.str_at(&["type"]), condition["status"] == "True");
+        let kind = condition.str_at(&["type"]);
+        let is_true = condition["status"] == "True";
         let summary = match is_true {
             false if GOOD.contains(&kind) => format!("is not {kind}"),
             false if kind == "ResolvedRefs" => "has a reference that cannot be resolved".to_owned(),

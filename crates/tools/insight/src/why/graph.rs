@@ -72,7 +72,8 @@ pub struct Link {
 
 /// Returns an object, and after it the Services, Ingresses and routes that lead to it.
 pub(super) fn with_entry_points(view: &View<'_>, subject: &Subject) -> Roots {
-    let (mut subjects, namespace) = (vec![subject.clone()], subject.namespace.as_str());
+    let mut subjects = vec![subject.clone()];
+    let namespace = subject.namespace.as_str();
     let Ok(Some(object)) = view.get(subject) else { return Roots { subjects, gaps: Vec::new() } };
     let mut services = Vec::from_iter((subject.resource == "services").then_some(object));
     let pod = if subject.resource == "pods" { object } else { &object["spec"]["template"] };
@@ -105,7 +106,8 @@ pub(super) fn application(view: &View<'_>, subject: &Subject) -> Roots {
             roots.subjects.extend(with_entry_points(view, &view.subject_of(pod)).subjects);
         }
     }
-    let (mut queue, mut seen) = (roots.subjects.clone(), HashSet::new());
+    let mut queue = roots.subjects.clone();
+    let mut seen = HashSet::new();
     while let Some(subject) = queue.pop() {
         if subject.resource == "pods" {
             roots.subjects.extend(view.get(&subject).ok().flatten().and_then(|pod| workload_of(view, pod)));
@@ -118,7 +120,8 @@ pub(super) fn application(view: &View<'_>, subject: &Subject) -> Roots {
 
 /// Returns the workload that a pod belongs to, as far up as can be read.
 fn workload_of(view: &View<'_>, pod: &Value) -> Option<Subject> {
-    let (mut workload, mut object) = (None, Some(pod));
+    let mut workload = None;
+    let mut object = Some(pod);
     for _ in 0..OWNERS_MAX {
         let Some(owner) = object.and_then(controller).filter(|it| matches!(it.api_version(), "apps/v1" | "batch/v1"))
         else {
@@ -149,7 +152,8 @@ fn column(kind: &str) -> u8 {
 impl Graph {
     pub(super) fn of(examined: &Examined) -> Self {
         let mut graph = Self { nodes: Vec::new(), links: Vec::new() };
-        let (mut queue, mut seen) = (examined.roots.subjects.iter().rev().collect::<Vec<_>>(), HashSet::new());
+        let mut queue = examined.roots.subjects.iter().rev().collect::<Vec<_>>();
+        let mut seen = HashSet::new();
         while let Some(subject) = queue.pop() {
             let Some(examination) = examined.all.get(subject).filter(|_| seen.insert(subject)) else { continue };
             graph.nodes.push(node(examined, subject, examination));

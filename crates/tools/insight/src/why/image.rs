@@ -29,7 +29,8 @@ pub fn is_failure(event: &Value) -> bool {
 }
 
 pub fn examine(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
-    let (image, waiting) = (container.spec.str_at(&["image"]), &container.status["state"]["waiting"]);
+    let image = container.spec.str_at(&["image"]);
+    let waiting = &container.status["state"]["waiting"];
     let mut said = message(waiting);
     let mut reason = waiting.str_at(&["reason"]);
     // A back-off does not say what has failed.
@@ -42,7 +43,8 @@ pub fn examine(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
     }
 
     let fault = Fault::new(format!("cannot get the image {image} of container {}", container.name()));
-    let (mut fault, error) = (fault.details([said.clone()]), said.replace(image, "").to_lowercase());
+    let mut fault = fault.details([said.clone()]);
+    let error = said.replace(image, "").to_lowercase();
     let has_host = |first: &&str| first.contains(['.', ':']) || *first == "localhost";
     let registry = image.split_once('/').map(|(first, _)| first).filter(has_host);
     match reason {
@@ -60,7 +62,8 @@ pub fn examine(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
 }
 
 fn denied(exam: &mut Exam<'_>, fault: Fault, registry: Option<&str>) -> Fault {
-    let (references, registry) = (items(&exam.object["spec"]["imagePullSecrets"]), registry.unwrap_or("docker.io"));
+    let references = items(&exam.object["spec"]["imagePullSecrets"]);
+    let registry = registry.unwrap_or("docker.io");
     let mut remedies = Vec::new();
     for reference in references {
         let subject = exam.neighbor("secrets", name(reference));

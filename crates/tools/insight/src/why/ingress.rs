@@ -23,7 +23,8 @@ pub fn backends(ingress: &Value) -> Vec<(String, &Value)> {
 }
 
 pub fn examine(exam: &mut Exam<'_>) {
-    let (ingress, backends) = (exam.object, backends(exam.object));
+    let ingress = exam.object;
+    let backends = backends(exam.object);
     let addresses = items(&ingress["status"]["loadBalancer"]["ingress"]).iter();
     let addresses: Vec<&str> = addresses.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str())).collect();
     exam.state(format!("serves {} at {}", counted(backends.len(), "route"), listed(&addresses)));
@@ -102,7 +103,8 @@ fn class(exam: &mut Exam<'_>, has_address: bool) -> bool {
 
 /// Follows a route to a port of a Service, which has a number or a name.
 pub fn follow(exam: &mut Exam<'_>, route: &str, subject: Subject, port: &Value, is_built_in: bool) {
-    let (view, object) = (exam.view, subject.seen_from(exam.namespace()));
+    let view = exam.view;
+    let object = subject.seen_from(exam.namespace());
     let sends = format!("sends {route} to {object}");
     exam.link(&subject, route);
     let found = view.get(&subject).ok().flatten().filter(|service| service["spec"]["type"] != "ExternalName");

@@ -16,7 +16,8 @@ fn suspended() -> Fault {
 }
 
 pub fn job(exam: &mut Exam<'_>) {
-    let (job, spec) = (exam.object, &exam.object["spec"]);
+    let job = exam.object;
+    let spec = &exam.object["spec"];
     if condition(job, "Complete", "True").or(condition(job, "SuccessCriteriaMet", "True")).is_some() {
         exam.checked("it has the condition Complete");
         return exam.state("has completed");
@@ -53,7 +54,8 @@ pub fn job(exam: &mut Exam<'_>) {
 }
 
 pub fn cron_job(exam: &mut Exam<'_>) {
-    let (cron_job, spec) = (exam.object, &exam.object["spec"]);
+    let cron_job = exam.object;
+    let spec = &exam.object["spec"];
     if spec["suspend"] == true {
         return exam.fault(suspended());
     }
@@ -81,9 +83,12 @@ pub fn cron_job(exam: &mut Exam<'_>) {
 }
 
 fn schedule(exam: &mut Exam<'_>) {
-    let (cron_job, spec, now) = (exam.object, &exam.object["spec"], exam.view.now());
+    let cron_job = exam.object;
+    let spec = &exam.object["spec"];
+    let now = exam.view.now();
     let zone = spec["timeZone"].as_str().and_then(|name| TimeZone::get(name).ok());
-    let (text, place) = (&spec["schedule"], spec["timeZone"].as_str().unwrap_or("the control plane's time zone"));
+    let text = &spec["schedule"];
+    let place = spec["timeZone"].as_str().unwrap_or("the control plane's time zone");
     exam.state(format!("runs on the schedule {text}, in {place}"));
     let Ok(schedule) = Schedule::parse(spec.str_at(&["schedule"])) else { return };
     let last = time(&cron_job["status"]["lastScheduleTime"]).or(time(&cron_job["metadata"]["creationTimestamp"]));
@@ -93,7 +98,8 @@ fn schedule(exam: &mut Exam<'_>) {
     // Without a zone the control plane's counts, which matters unless the schedule is the same in every hour.
     let is_hourly = spec.str_at(&["schedule"]).ends_with(" * * * *");
     let slack = if zone.is_some() || is_hourly { LATE_SECONDS_MAX } else { 14 * 3600 };
-    let (late, warnings) = (now.as_second() - due.as_second(), exam.warnings(RECENT_SECONDS));
+    let late = now.as_second() - due.as_second();
+    let warnings = exam.warnings(RECENT_SECONDS);
     let fault = Fault::new(format!("has missed the run that was due {} ago", span(late))).details(warnings.clone());
     match items(&cron_job["status"]["active"]).first().filter(|_| spec["concurrencyPolicy"] == "Forbid") {
         _ if late <= slack => warnings.into_iter().for_each(|warning| exam.note(format!("has the warning {warning}"))),

@@ -18,12 +18,14 @@ pub fn ask(view: &View<'_>, pod: &Value, address: SocketAddr, protocol: &str) ->
 
 /// Checks one ready pod. Returns whether it is known to listen.
 pub fn check(exam: &mut Exam<'_>, port: &Value, pod: &Value, address: SocketAddr) -> Result<bool, Box<Fault>> {
-    let (number, transport, subject) = (address.port(), protocol(port), exam.view.subject_of(pod));
+    let number = address.port();
+    let transport = protocol(port);
+    let subject = exam.view.subject_of(pod);
     if transport == "TCP" && is_probed(pod, address) {
         return Ok(true);
     }
-    let (sends, object) =
-        (format!("sends port {} to port {number}/{transport} of its pods", port["port"]), &subject.object);
+    let sends = format!("sends port {} to port {number}/{transport} of its pods", port["port"]);
+    let object = &subject.object;
     let declared: Vec<String> =
         declared_ports(pod).map(|it| format!("{}/{}", it["containerPort"], protocol(it))).collect();
     let fault = match ask(exam.view, pod, address, transport) {

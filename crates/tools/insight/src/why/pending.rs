@@ -163,7 +163,8 @@ fn labels(pod: &Value, node: &str, objects: &[ApiObject]) -> String {
         .collect();
     let terms = items(&pod["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]);
     for rule in terms.iter().flat_map(|term| items(&term["matchExpressions"])) {
-        let (key, operator) = (rule.str_at(&["key"]), rule.str_at(&["operator"]));
+        let key = rule.str_at(&["key"]);
+        let operator = rule.str_at(&["operator"]);
         if !selector(&coracle_json::json!({"matchExpressions": [rule]})).matches_with(|key| node.label(key)) {
             unmet.push((key, format!("{key} {operator} ({})", listed(texts(&rule["values"])))));
         }

@@ -51,7 +51,8 @@ pub fn examine(exam: &mut Exam<'_>) {
 
 /// Returns what the pod's status shows. `needs` are the faults of its references, which may say it better.
 fn own_fault(exam: &mut Exam<'_>, needs: &mut [Fault]) -> Option<Fault> {
-    let (pod, status) = (exam.object, &exam.object["status"]);
+    let pod = exam.object;
+    let status = &exam.object["status"];
     if let Some(reason) = status["reason"].as_str() {
         let remedy = remedy_for(&format!("{reason} {}", message(status)), FAILURES);
         return Some(Fault::new(format!("has failed: {reason}")).details([message(status)]).remedies(remedy));
@@ -91,7 +92,8 @@ fn own_fault(exam: &mut Exam<'_>, needs: &mut [Fault]) -> Option<Fault> {
 }
 
 fn unscheduled(exam: &mut Exam<'_>) -> Fault {
-    let (pod, view) = (exam.object, exam.view);
+    let pod = exam.object;
+    let view = exam.view;
     let recorded = condition(pod, "PodScheduled", "False").map(message);
     let (mut fault, may_wait_for_volumes) = match view.answer(Want::Schedule(view.subject_of(pod))) {
         Ok(Answer::Schedule(fault, volumes)) => ((**fault).clone(), *volumes),
@@ -126,7 +128,8 @@ fn not_ready(exam: &mut Exam<'_>) -> Fault {
     }
     let regular = || container::all(pod).filter(|container| !container.is_init);
     if let (Some(done), Some(left)) = (regular().find(|it| it.has_succeeded()), regular().find(|it| it.is_running())) {
-        let (done, left) = (done.name(), left.name());
+        let done = done.name();
+        let left = left.name();
         return Fault::new(format!("does not complete: container {done} has finished, but {left} keeps running"))
             .remedy(format!("if {left} is a sidecar, move it to `initContainers` with `restartPolicy: Always`"));
     }

@@ -75,7 +75,8 @@ impl<'a> Judge<'a> {
 
     /// Fails if the result depends on the labels of a namespace that cannot be read.
     fn allows(&self, source: End<'_>, (ip, pod): End<'_>, transport: &str, port: u16) -> Known<'a, bool> {
-        let (mut namespaces, mut hidden) = (Vec::new(), None);
+        let mut namespaces = Vec::new();
+        let mut hidden = None;
         for name in [source.1, pod].into_iter().flatten().map(|pod| pod.namespace()) {
             let found = self.view.get(&self.view.subject("namespaces", "", name));
             hidden = hidden.or(found.err());
@@ -104,7 +105,8 @@ impl<'a> Judge<'a> {
             let ports = items(&rule["ports"])
                 .iter()
                 .map(|it| format!("{}/{}", it.get("port").map_or("any".to_owned(), plain), protocol(it)));
-            let (ports, peers) = (listed(ports), listed(peers(rule).iter().map(describe_peer)));
+            let ports = listed(ports);
+            let peers = listed(peers(rule).iter().map(describe_peer));
             let or = |text: String, all: &str| if text == "none" { all.to_owned() } else { text };
             format!("Allowed: {} {word} {}.", or(ports, "all ports"), or(peers, "anywhere"))
         };
@@ -205,8 +207,11 @@ pub fn blocked_service(exam: &mut Exam<'_>, port: &Value, pod: &Value, address: 
         exam.checked("no NetworkPolicy isolates its pods");
         return None;
     };
-    let (ip, target) = (address.ip(), address.port());
-    let (mut clients, mut unmatched, mut hidden) = (vec![(anywhere(ip), None)], Vec::new(), None);
+    let ip = address.ip();
+    let target = address.port();
+    let mut clients = vec![(anywhere(ip), None)];
+    let mut unmatched = Vec::new();
+    let mut hidden = None;
     for peer in judge.peers() {
         match peer["ipBlock"]["cidr"].as_str().map(str::parse::<ipnet::IpNet>) {
             Some(block) => clients.extend(block.iter().flat_map(|it| [(it.network(), None), (it.broadcast(), None)])),
@@ -227,7 +232,9 @@ pub fn blocked_service(exam: &mut Exam<'_>, port: &Value, pod: &Value, address: 
             judge.allows((*from, client.as_ref()), (ip, Some(pod)), protocol(port), number) != Ok(false)
         })
     };
-    let (names, number, subject) = (judge.names(), &port["port"], exam.view.subject_of(pod));
+    let names = judge.names();
+    let number = &port["port"];
+    let subject = exam.view.subject_of(pod);
     let fault = |summary: String| Fault::new(summary).details(judge.describe()).towards(subject.clone());
     if admitted(target, false) {
         exam.checked(format!("{names} admits some clients to port {target}, and `coracle net trace` tells which"));
@@ -291,8 +298,10 @@ pub fn blocked_call(exam: &mut Exam<'_>, target: &Value, address: SocketAddr, tr
 
 /// Returns the fault of the examined Ingress or route if the built-in proxy may not connect to a pod.
 pub fn blocked_proxy(exam: &mut Exam<'_>, pod: &Value, address: SocketAddr) -> Option<Fault> {
-    let (judge, proxy) = (Judge::of(exam, pod, Direction::Ingress)?, stand_in(PROXY_LABEL));
-    let (port, (key, value)) = (address.port(), PROXY_LABEL);
+    let judge = Judge::of(exam, pod, Direction::Ingress)?;
+    let proxy = stand_in(PROXY_LABEL);
+    let port = address.port();
+    let (key, value) = PROXY_LABEL;
     let allowed = judge.allows((anywhere(address.ip()), Some(&proxy)), (address.ip(), Some(pod)), "TCP", port);
     if allowed.is_err() || (allowed == Ok(false) && judge.peers().any(|peer| peer.get("ipBlock").is_some())) {
         exam.unknown(format!("whether {} admits the Ingress proxy", judge.names()));
@@ -307,10 +316,12 @@ pub fn blocked_proxy(exam: &mut Exam<'_>, pod: &Value, address: SocketAddr) -> O
 
 /// Returns the fault of the examined pod if it may not reach cluster DNS.
 pub fn blocked_dns(exam: &mut Exam<'_>) -> Option<Fault> {
-    let (pod, view) = (exam.object, exam.view);
+    let pod = exam.object;
+    let view = exam.view;
     let from: IpAddr =
         pod.str_at(&["status", "podIP"]).parse().ok().filter(|_| pod["spec"]["dnsPolicy"] == "ClusterFirst")?;
-    let (judge, built_in) = (Judge::of(exam, pod, Direction::Egress)?, stand_in(DNS_LABEL));
+    let judge = Judge::of(exam, pod, Direction::Egress)?;
+    let built_in = stand_in(DNS_LABEL);
     let dns = view.find("services", "kube-system", "kube-dns");
     let port = dns.and_then(|dns| items(&dns["spec"]["ports"]).iter().find(|port| protocol(port) == "UDP"));
     let endpoints = dns.zip(port).map(|(dns, port)| service::endpoints(view, dns, port)).unwrap_or_default();
@@ -361,7 +372,8 @@ pub fn blocked_api(exam: &mut Exam<'_>, is_called: impl Fn(&str) -> bool) -> Opt
 
 /// Examines a NetworkPolicy itself.
 pub fn examine(exam: &mut Exam<'_>) {
-    let (spec, view) = (&exam.object["spec"], exam.view);
+    let spec = &exam.object["spec"];
+    let view = exam.view;
     let Some(all) = exam.list("pods", exam.namespace()) else { return };
     let labels = selector(&spec["podSelector"]);
     let pods: Vec<&Value> = all.iter().filter(|pod| labels.matches(pod.labels()) && !has_ended(pod)).collect();

@@ -31,7 +31,8 @@ pub fn killer(exam: &mut Exam<'_>, container: &Container<'_>, ended: &Value) -> 
 /// Explains a container that runs and is not ready.
 pub fn not_passed(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
     let is_starting = container.status["started"] != true && container.spec.get("startupProbe").is_some();
-    let (probe, title) = (if is_starting { "Startup" } else { "Readiness" }, container.name());
+    let probe = if is_starting { "Startup" } else { "Readiness" };
+    let title = container.name();
     if field(container, probe).is_null() {
         return Fault::new(format!(
             "is not ready yet: container {title} has only just started, or its hook still runs"
@@ -51,7 +52,8 @@ pub fn flapping(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault>
     let running = view.age(&container.status["state"]["running"]["startedAt"])?;
     let ready = view.age(&condition(exam.object, "Ready", "True")?["lastTransitionTime"])?;
     for probe in ["Liveness", "Readiness"] {
-        let (spec, failures) = (field(container, probe), failures(exam, container, probe));
+        let spec = field(container, probe);
+        let failures = failures(exam, container, probe);
         let Some(last) = failures.last().and_then(|event| view.age(last_seen(event))) else { continue };
         let first = failures.iter().filter_map(|event| view.age(&event["firstTimestamp"])).max().unwrap_or(last);
         let seconds = |field: &str| spec[field].as_i64().unwrap_or_default();
@@ -59,7 +61,9 @@ pub fn flapping(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault>
         let had_passed = running - first > start && container.spec.get("startupProbe").is_none();
         // Without a readiness probe a container is ready from its start, and may take a moment to listen.
         let counts = had_passed || (last + 1 < ready && (probe == "Readiness" || running - last > start));
-        let (title, kind, when) = (container.name(), probe.to_lowercase(), span(last));
+        let title = container.name();
+        let kind = probe.to_lowercase();
+        let when = span(last);
         if counts && last <= FLAPPING_SECONDS {
             let fault = Fault::new(format!("is unsteady: container {title} failed its {kind} probe {when} ago"));
             return Some(explain(exam, container, probe, fault));
@@ -74,10 +78,13 @@ pub fn flapping(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault>
 /// Adds the probe's last failure to a fault, and the remedy that follows from it.
 pub fn explain(exam: &mut Exam<'_>, container: &Container<'_>, probe: &str, fault: Fault) -> Fault {
     let said = failures(exam, container, probe).last().map(|event| message(event)).unwrap_or_default();
-    let (spec, field, text) = (field(container, probe), format!("{}Probe", probe.to_lowercase()), said.to_lowercase());
+    let spec = field(container, probe);
+    let field = format!("{}Probe", probe.to_lowercase());
+    let text = said.to_lowercase();
     let action = ["httpGet", "tcpSocket", "grpc"].iter().find_map(|kind| spec.get(*kind));
     let port = action.and_then(|action| port_number(exam.object, &action["port"]));
-    let (path, has) = (spec.str_at(&["httpGet", "path"]), |phrase: &str| text.contains(phrase));
+    let path = spec.str_at(&["httpGet", "path"]);
+    let has = |phrase: &str| text.contains(phrase);
     let remedy = match (action, port) {
         (Some(action), None) => {
             let names = listed(declared_ports(exam.object).map(name).filter(|name| !name.is_empty()));

@@ -66,7 +66,8 @@ fn reference<'a>(
 
 /// Returns the faults of the references in `spec`, which is that of the examined pod or of a template.
 pub fn check(exam: &mut Exam<'_>, spec: &Value) -> Vec<Fault> {
-    let (mut faults, is_running) = (Vec::new(), is_ready(exam.object));
+    let mut faults = Vec::new();
+    let is_running = is_ready(exam.object);
     let mut all = of(spec);
     // The PVC of an ephemeral volume is named after the pod.
     let ephemeral =
@@ -81,7 +82,8 @@ pub fn check(exam: &mut Exam<'_>, spec: &Value) -> Vec<Fault> {
         place: "an ephemeral volume".to_owned(),
     }));
     for reference in &all {
-        let (subject, place) = (exam.neighbor(reference.resource, reference.name), &reference.place);
+        let subject = exam.neighbor(reference.resource, reference.name);
+        let place = &reference.place;
         let found = exam.view.get(&subject);
         if reference.is_optional && matches!(found, Ok(None)) {
             exam.note(format!("runs without the optional {}, which does not exist", subject.object));
@@ -137,7 +139,8 @@ fn missing_sub_path(reference: &Reference<'_>, object: &Value, spec: &Value) -> 
     let exists =
         |path: &str| files.iter().any(|file| std::path::Path::new(file).starts_with(path.trim_start_matches("./")));
     let mount = mounts(spec, volume).find(|mount| !exists(mount.str_at(&["subPath"])))?;
-    let (path, at) = (mount.str_at(&["subPath"]), mount.str_at(&["mountPath"]));
+    let path = mount.str_at(&["subPath"]);
+    let at = mount.str_at(&["mountPath"]);
     let choice = nearest(path, files.iter().copied()).map_or_else(|| listed(&files), str::to_owned);
     let summary = format!("gets an empty directory at {at}: volume {} has no file {path}", name(volume));
     Some(Fault::new(summary).remedy(format!("set `subPath` to a file that it has: {choice}")))
@@ -149,7 +152,8 @@ fn mounts<'a>(spec: &'a Value, volume: &'a Value) -> impl Iterator<Item = &'a Va
 }
 
 fn doubts(exam: &mut Exam<'_>, reference: &Reference<'_>, subject: &Subject, object: &Value) {
-    let (pod, place) = (exam.object, &reference.place);
+    let pod = exam.object;
+    let place = &reference.place;
     if reference.volume.is_none() {
         let is_used = |key: &&str| reference.uses(key);
         for key in keys_not_encoded(object).into_iter().filter(is_used) {

@@ -115,7 +115,10 @@ impl Report {
         let chains: Vec<Chain<'_>> = asked.iter().flat_map(|subject| examined.chains(subject)).collect();
         let mut others: Vec<Vec<Finding>> = chains.iter().map(findings).collect();
         let namespace = asked.first().map_or("", |subject| &subject.namespace);
-        let (mut checked, mut gaps, mut notes, mut kinds) = (Vec::new(), Vec::new(), Vec::new(), HashSet::new());
+        let mut checked = Vec::new();
+        let mut gaps = Vec::new();
+        let mut notes = Vec::new();
+        let mut kinds = HashSet::new();
         for subject in examined.reachable(asked) {
             let (Some(examination), object) = (examined.all.get(subject), subject.seen_from(namespace)) else {
                 continue;
@@ -136,7 +139,8 @@ impl Report {
             if let (Some((entry, _)), Some((subject, fault))) = (chain.first(), chain.last())
                 && causes.insert(examined.cause_key(&chain))
             {
-                let (object, summary) = (subject.seen_from(namespace), &fault.summary);
+                let object = subject.seen_from(namespace);
+                let summary = &fault.summary;
                 notes.push(format!("on the way to it, {object} {summary}: see `coracle why {}`", entry.object));
             }
         }
@@ -145,7 +149,8 @@ impl Report {
             Finding::new(subject, &Fault::new(examined.all.get(subject).map_or("", |it| it.summary.as_str())))
         };
         let chain = if others.is_empty() { asked.iter().map(state).collect() } else { others.remove(0) };
-        let (healthy, unchecked) = (verdict == Verdict::Healthy, gap_lines(gaps));
+        let healthy = verdict == Verdict::Healthy;
+        let unchecked = gap_lines(gaps);
         Self { healthy, verdict, chain, others, checked, unchecked, notes: lines(&notes) }
     }
 }

@@ -7,9 +7,11 @@ use super::fields::{condition, is_ready, items, keys, listed, message, name, pla
 use super::similar::nearest_labels;
 
 pub fn autoscaler(exam: &mut Exam<'_>) {
-    let (scaler, spec) = (exam.object, &exam.object["spec"]);
+    let scaler = exam.object;
+    let spec = &exam.object["spec"];
     let target = exam.view.referent(&spec["scaleTargetRef"], exam.namespace(), name(&spec["scaleTargetRef"]));
-    let (found, failed) = (exam.view.get(&target), condition(scaler, "AbleToScale", "False"));
+    let found = exam.view.get(&target);
+    let failed = condition(scaler, "AbleToScale", "False");
     exam.state(format!("wants {} replicas", scaler["status"]["desiredReplicas"]));
     exam.checked("its target, the requests that its metrics need, and its conditions");
     if failed.is_some() || matches!(found, Ok(None)) {
@@ -58,7 +60,8 @@ fn missing_request(scaler: &Value, workload: &Value) -> Option<Fault> {
 }
 
 pub fn budget(exam: &mut Exam<'_>) {
-    let (spec, status) = (&exam.object["spec"], &exam.object["status"]);
+    let spec = &exam.object["spec"];
+    let status = &exam.object["status"];
     exam.state(format!("allows {} disruptions", status["disruptionsAllowed"]));
     exam.checked("it selects pods, and lets a node be drained");
     let Some(all) = exam.list("pods", exam.namespace()) else { return };

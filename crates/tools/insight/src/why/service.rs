@@ -66,12 +66,14 @@ pub fn endpoints<'a>(view: &View<'a>, service: &Value, port: &Value) -> Vec<Endp
 }
 
 pub fn examine(exam: &mut Exam<'_>) {
-    let (service, spec) = (exam.object, &exam.object["spec"]);
+    let service = exam.object;
+    let spec = &exam.object["spec"];
     if spec["type"] == "ExternalName" {
         return alias(exam);
     }
     exam.state("exists");
-    let (listed_slices, pods) = (exam.list(SLICES, exam.namespace()), exam.list("pods", exam.namespace()));
+    let listed_slices = exam.list(SLICES, exam.namespace());
+    let pods = exam.list("pods", exam.namespace());
     let (Some(_), Some(all)) = (listed_slices, pods) else { return };
     let slices = slices(exam.view, service);
     let count = slices.iter().flat_map(|slice| ready(slice)).map(|it| it.get("targetRef").unwrap_or(it).to_string());
@@ -194,7 +196,8 @@ fn selected_pods(exam: &mut Exam<'_>, all: &[Value], ready: usize) -> bool {
 }
 
 fn no_pods(exam: &mut Exam<'_>, labels: &LabelSelector, pods: &[Value]) -> Fault {
-    let (view, namespace) = (exam.view, exam.namespace());
+    let view = exam.view;
+    let namespace = exam.namespace();
     let fault = Fault::new(format!("has no endpoints: no pod in namespace {namespace} has the labels {labels}"));
     let kinds = ["deployments.apps", "statefulsets.apps", "daemonsets.apps"];
     let workloads: Vec<&Value> = kinds.iter().flat_map(|kind| view.peek(kind, namespace)).collect();
@@ -206,8 +209,8 @@ fn no_pods(exam: &mut Exam<'_>, labels: &LabelSelector, pods: &[Value]) -> Fault
         return Fault::new(format!("has no endpoints: pod/{} has ended", ended.name())).because(view.subject_of(ended));
     }
     if let Some(workload) = workloads.iter().find(|workload| labels.matches(workload.labels())) {
-        let (subject, selector) =
-            (view.subject_of(workload), label_map(&workload["spec"]["template"]["metadata"]["labels"]));
+        let subject = view.subject_of(workload);
+        let selector = label_map(&workload["spec"]["template"]["metadata"]["labels"]);
         exam.link(&subject, "");
         let fault = fault.details([format!("They are the labels of {} itself, not of its pods.", subject.object)]);
         return fault.remedy(format!("use the selector {selector}")).towards(subject);
@@ -258,7 +261,8 @@ fn unnamed_port(port: &Value, pods: &[&Value]) -> Option<Fault> {
 }
 
 fn check_port(exam: &mut Exam<'_>, port: &Value, all: &[Value], slices: &[&Value]) -> Vec<Fault> {
-    let (service, number) = (exam.object, &port["port"]);
+    let service = exam.object;
+    let number = &port["port"];
     let endpoints = endpoints(exam.view, service, port);
     let Some(first) = endpoints.first() else {
         let labels = label_map(&service["spec"]["selector"]);
@@ -273,7 +277,9 @@ fn check_port(exam: &mut Exam<'_>, port: &Value, all: &[Value], slices: &[&Value
     if service["spec"]["clusterIP"] == "None" && *number != target {
         exam.note(format!("is headless, so clients must use the pods' port {target}, not {number}"));
     }
-    let (mut faults, mut owners, mut listening) = (Vec::<Fault>::new(), Vec::new(), 0);
+    let mut faults = Vec::<Fault>::new();
+    let mut owners = Vec::new();
+    let mut listening = 0;
     for Endpoint { address, pod } in &endpoints {
         let Some(pod) = pod.filter(|pod| is_ready(pod)) else { continue };
         let owner = (controller(pod).map_or(pod.name(), name), address.is_ipv4());

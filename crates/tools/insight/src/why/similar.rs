@@ -18,7 +18,8 @@ pub fn nearest_labels<'a>(
 ) -> Option<(&'a Value, String)> {
     let compare = |object: &'a Value| {
         let labels = &object["metadata"]["labels"];
-        let (mut score, mut differences) = (0, Vec::new());
+        let mut score = 0;
+        let mut differences = Vec::new();
         for requirement in &selector.requirements {
             let Requirement::Equals(key, wanted) = requirement else { continue };
             let other_key = || keys(labels).find(|other| labels[*other] == *wanted).or(nearest(key, keys(labels)));

@@ -24,12 +24,14 @@ pub fn has_node(claim: &Value) -> bool {
 }
 
 pub fn claim(exam: &mut Exam<'_>) {
-    let (claim, volume) = (exam.object, exam.object.str_at(&["spec", "volumeName"]));
+    let claim = exam.object;
+    let volume = exam.object.str_at(&["spec", "volumeName"]);
     match claim.str_at(&["status", "phase"]) {
         "Bound" => {
             exam.state(format!("is bound to the PV {volume}"));
             exam.checked("it is bound, and as large as requested");
-            let (wanted, has) = (&claim["spec"]["resources"]["requests"], &claim["status"]["capacity"]);
+            let wanted = &claim["spec"]["resources"]["requests"];
+            let has = &claim["status"]["capacity"];
             if bytes(wanted) > bytes(has) {
                 let summary =
                     format!("has {} of the {} that it requests", has.str_at(&["storage"]), wanted.str_at(&["storage"]));
@@ -48,8 +50,11 @@ pub fn claim(exam: &mut Exam<'_>) {
 }
 
 fn unbound(exam: &mut Exam<'_>) -> Fault {
-    let (claim, view, warnings) = (exam.object, exam.view, exam.warnings(i64::MAX));
-    let (class_name, named) = (claim.str_at(&["spec", "storageClassName"]), claim.str_at(&["spec", "volumeName"]));
+    let claim = exam.object;
+    let view = exam.view;
+    let warnings = exam.warnings(i64::MAX);
+    let class_name = claim.str_at(&["spec", "storageClassName"]);
+    let named = claim.str_at(&["spec", "volumeName"]);
     let unbound = |text: &str| Fault::new(format!("is not bound: {text}"));
     let mut volumes: Vec<(Vec<String>, &Value)> =
         view.peek("persistentvolumes", "").iter().map(|it| (mismatches(claim, it), it)).collect();
@@ -117,11 +122,14 @@ fn waits_for_pod(exam: &mut Exam<'_>) -> Fault {
 
 /// Says why a PV cannot be bound to a PVC. Source: `pkg/controller/volume/persistentvolume/index.go`.
 fn mismatches(claim: &Value, volume: &Value) -> Vec<String> {
-    let (wanted, offered) = (&claim["spec"], &volume["spec"]);
-    let (size, holder) = (&wanted["resources"]["requests"], &offered["claimRef"]);
+    let wanted = &claim["spec"];
+    let offered = &volume["spec"];
+    let size = &wanted["resources"]["requests"];
+    let holder = &offered["claimRef"];
     let is_other = holder["name"] != claim.name() || holder.get("uid").is_some_and(|uid| uid != claim.uid());
     let differs = |field: &str| {
-        let (own, other) = (offered.str_at(&[field]), wanted.str_at(&[field]));
+        let own = offered.str_at(&[field]);
+        let other = wanted.str_at(&[field]);
         (own != other).then(|| format!("has {field} {own:?}, not {other:?}"))
     };
     let modes = || texts(&offered["accessModes"]);
@@ -148,7 +156,8 @@ fn bytes(resources: &Value) -> i64 {
 }
 
 pub fn volume(exam: &mut Exam<'_>) {
-    let (status, phase) = (&exam.object["status"], exam.object.str_at(&["status", "phase"]));
+    let status = &exam.object["status"];
+    let phase = exam.object.str_at(&["status", "phase"]);
     exam.state(format!("is {phase}"));
     exam.checked("its phase");
     let warnings = exam.warnings(i64::MAX);

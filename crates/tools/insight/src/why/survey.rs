@@ -135,7 +135,9 @@ fn stands_alone(object: &Value) -> bool {
 
 impl Survey {
     pub(super) fn of(examined: &Examined) -> Self {
-        let (mut problems, mut places, mut notes) = (Vec::<Problem>::new(), HashMap::new(), Vec::new());
+        let mut problems = Vec::<Problem>::new();
+        let mut places = HashMap::new();
+        let mut notes = Vec::new();
         for chain in examined.roots.subjects.iter().flat_map(|subject| examined.chains(subject)) {
             let Some(&(subject, fault)) = chain.last() else { continue };
             if chain.iter().all(|(_, fault)| fault.is_deliberate) {
@@ -168,7 +170,8 @@ impl Survey {
         let all = examined.reachable(&examined.roots.subjects).into_iter().filter_map(|it| examined.all.get(it));
         let gaps: Vec<&Gap> = examined.roots.gaps.iter().chain(all.flat_map(|it| &it.gaps)).collect();
         let verdict = Verdict::of(!problems.is_empty(), &gaps);
-        let (healthy, unchecked) = (verdict == Verdict::Healthy, gap_lines(gaps));
+        let healthy = verdict == Verdict::Healthy;
+        let unchecked = gap_lines(gaps);
         Self { healthy, verdict, examined: examined.all.len(), problems, unchecked, notes: lines(&notes) }
     }
 }

@@ -40,7 +40,8 @@ pub fn doubts(spec: &Value) -> Vec<String> {
 /// Returns what the quantity means, and what to write instead.
 fn tiny_memory(container: &Value, field: &str) -> Option<(String, String)> {
     let (text, quantity) = quantity(container, field, "memory")?;
-    let (bytes, millis) = (quantity.value(), quantity.milli_value());
+    let bytes = quantity.value();
+    let millis = quantity.milli_value();
     if !(1..MEMORY_BYTES_MIN).contains(&bytes) {
         return None;
     }

@@ -34,7 +34,8 @@ fn count(object: &Value, field: &str) -> i64 {
 
 /// Returns the objects that the examined one controls, oldest first.
 pub fn owned<'a>(exam: &mut Exam<'a>, resource: &str) -> Option<Vec<&'a Value>> {
-    let (all, uid) = (exam.list(resource, exam.namespace())?, exam.object.uid());
+    let all = exam.list(resource, exam.namespace())?;
+    let uid = exam.object.uid();
     let mut objects: Vec<&Value> = all.iter().filter(|it| controller(it).is_some_and(|it| it["uid"] == uid)).collect();
     objects.sort_by_key(|object| object.meta_str("creationTimestamp"));
     Some(objects)
@@ -177,7 +178,8 @@ pub fn cannot_create(exam: &mut Exam<'_>) -> Option<Fault> {
 }
 
 fn daemon_set(exam: &mut Exam<'_>, wanted: i64) {
-    let (set, nodes) = (exam.object, exam.view.peek("nodes", ""));
+    let set = exam.object;
+    let nodes = exam.view.peek("nodes", "");
     let spec = &set["spec"]["template"]["spec"];
     let is_selected = |node: &&Value| spec.get("nodeSelector").is_none_or(|it| label_map(it).matches(node.labels()));
     let tolerates = |taint: &Value| {
@@ -216,7 +218,8 @@ fn outdated_pods(exam: &mut Exam<'_>, pods: &[&Value]) {
     let set = exam.object;
     let is_old =
         |pod: &&&Value| pod["metadata"]["labels"]["controller-revision-hash"] != set["status"]["updateRevision"];
-    let (strategy, old) = (&set["spec"]["updateStrategy"], pods.iter().filter(is_old).collect::<Vec<_>>());
+    let strategy = &set["spec"]["updateStrategy"];
+    let old = pods.iter().filter(is_old).collect::<Vec<_>>();
     if let Some(pod) = old.iter().find(|pod| !is_ready(pod) && !is_deleting(pod)) {
         let summary =
             format!("does not roll out: it waits for pod/{}, which has the old template, to be ready", pod.name());
@@ -230,8 +233,8 @@ fn outdated_pods(exam: &mut Exam<'_>, pods: &[&Value]) {
 }
 
 fn governing_service(exam: &mut Exam<'_>) {
-    let (spec, service) =
-        (&exam.object["spec"], exam.neighbor("services", exam.object.str_at(&["spec", "serviceName"])));
+    let spec = &exam.object["spec"];
+    let service = exam.neighbor("services", exam.object.str_at(&["spec", "serviceName"]));
     let fault = Fault::new(format!("gives its pods no DNS names, which need {} (`serviceName`)", service.object));
     match exam.view.get(&service) {
         _ if service.name.is_empty() => {}

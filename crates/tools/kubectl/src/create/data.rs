@@ -157,7 +157,8 @@ impl Secret {
         let (name, kind, entries) = match self {
             Self::Generic { data, kind } => (&data.name, kind.as_str(), data.entries()?),
             Self::Tls { name, cert, key } => {
-                let (cert, key) = (read_pem(cert)?, read_pem(key)?);
+                let cert = read_pem(cert)?;
+                let key = read_pem(key)?;
                 let has = |pem: &[u8], label: &str| String::from_utf8_lossy(pem).contains(label);
                 ensure!(has(&cert, "BEGIN CERTIFICATE-"), "tls: failed to find any PEM data in certificate input");
                 ensure!(has(&key, "PRIVATE KEY-"), "tls: failed to find any PEM data in key input");

@@ -106,7 +106,8 @@ impl Ingress {
             !self.rule.is_empty() || self.default_backend.is_some(),
             "not enough information provided: every ingress has to either specify a default-backend (which catches all traffic) or a list of rules (which catch specific paths)"
         );
-        let (mut hosts, mut secrets) = (Vec::new(), Vec::<(&str, Vec<&str>)>::new());
+        let mut hosts = Vec::new();
+        let mut secrets = Vec::<(&str, Vec<&str>)>::new();
         for text in &self.rule {
             let (host, path, secret) = rule(text).with_context(|| {
                 format!("rule {text} is invalid and should be in format host/path=svcname:svcport[,tls[=secret]]")

@@ -91,7 +91,8 @@ impl Role {
                 Err(_) if ["*", "users", "groups"].contains(&name) || group == "*" => (name, group),
                 Err(error) => return Err(error),
             };
-            let (resources, resource) = (by_group.entry(group.to_owned()).or_default(), format!("{name}{subresource}"));
+            let resources = by_group.entry(group.to_owned()).or_default();
+            let resource = format!("{name}{subresource}");
             resources.extend((!resources.contains(&resource)).then_some(resource));
         }
         let rule = |(group, resources): (String, Vec<String>)| {

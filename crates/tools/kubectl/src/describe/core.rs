@@ -30,7 +30,8 @@ pub fn service(text: &mut Text, object: &Value, related: &Related) {
     let ingress: Vec<String> = list(object, &["status", "loadBalancer", "ingress"]).into_iter().map(ingress).collect();
     text.optional(0, "LoadBalancer Ingress", &ingress.join(", "));
     for port in list(object, &["spec", "ports"]) {
-        let (name, protocol) = (port.str_at(&["name"]), port.str_at(&["protocol"]));
+        let name = port.str_at(&["name"]);
+        let protocol = port.str_at(&["protocol"]);
         text.field(0, "Port", format!("{}\t{}/{protocol}", or(name, "<unset>"), number(port, &["port"])));
         text.field(0, "TargetPort", format!("{}/{protocol}", scalar_at(port, &["targetPort"])));
         text.optional(0, "AppProtocol", port.str_at(&["appProtocol"]));
@@ -95,7 +96,8 @@ pub fn namespace(text: &mut Text, object: &Value, related: &Related) {
     }
     for value in conditions {
         let since = format_time(value.str_at(&["lastTransitionTime"]));
-        let (kind, status) = (value.str_at(&["type"]), value.str_at(&["status"]));
+        let kind = value.str_at(&["type"]);
+        let status = value.str_at(&["status"]);
         text.raw(
             1,
             &format!("{kind}\t{status}\t{since}\t{}\t{}", value.str_at(&["reason"]), value.str_at(&["message"])),
@@ -368,8 +370,10 @@ fn node_conditions(text: &mut Text, object: &Value) {
     text.raw(1, "----\t------\t-----------------\t------------------\t------\t-------");
     for value in list(object, &["status", "conditions"]) {
         let field = |name: &str| value.str_at(&[name]);
-        let (heartbeat, since) = (format_time(field("lastHeartbeatTime")), format_time(field("lastTransitionTime")));
-        let (kind, status) = (field("type"), field("status"));
+        let heartbeat = format_time(field("lastHeartbeatTime"));
+        let since = format_time(field("lastTransitionTime"));
+        let kind = field("type");
+        let status = field("status");
         text.raw(1, &format!("{kind} \t{status} \t{heartbeat} \t{since} \t{} \t{}", field("reason"), field("message")));
     }
 }
@@ -429,7 +433,8 @@ fn usage(text: &mut Text, object: &Value, related: &Related) {
     let plain_resources = ["cpu", "memory", "ephemeral-storage"];
     let huge = capacity.keys().filter(|name| name.starts_with("hugepages-")).map(String::as_str);
     for resource in plain_resources.into_iter().chain(huge) {
-        let (requests, limits) = (total("requests", resource), total("limits", resource));
+        let requests = total("requests", resource);
+        let limits = total("limits", resource);
         text.raw(1, &format!("{resource}\t{}\t{}", with_percent(&requests, resource), with_percent(&limits, resource)));
     }
     let other = |name: &&String| {

@@ -64,7 +64,8 @@ fn rules(text: &mut Text, rules: &[&Value], direction: &Direction) {
             text.raw(2, "To Port: <any> (traffic allowed to all ports)");
         }
         for port in ports {
-            let (first, protocol) = (scalar_at(port, &["port"]), or(port.str_at(&["protocol"]), "TCP"));
+            let first = scalar_at(port, &["port"]);
+            let protocol = or(port.str_at(&["protocol"]), "TCP");
             match number(port, &["endPort"]) {
                 0 => text.raw(2, &format!("To Port: {first}/{protocol}")),
                 last => text.raw(2, &format!("To Port Range: {first}-{last}/{protocol}")),
@@ -115,8 +116,10 @@ pub fn slice(text: &mut Text, object: &Value) {
         text.raw(1, "----\t----\t--------");
     }
     for port in ports {
-        let (name, number) = (port.str_at(&["name"]), scalar_at(port, &["port"]));
-        let (name, number) = (or(name, "<unset>"), or(&number, "<unset>"));
+        let name = port.str_at(&["name"]);
+        let number = scalar_at(port, &["port"]);
+        let name = or(name, "<unset>");
+        let number = or(&number, "<unset>");
         text.raw(1, &format!("{name}\t{number}\t{}", port.str_at(&["protocol"])));
     }
     let endpoints = list(object, &["endpoints"]);

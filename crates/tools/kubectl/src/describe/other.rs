@@ -31,7 +31,8 @@ pub fn endpoints(text: &mut Text, object: &Value) {
             text.raw(2, "----\t----\t--------");
         }
         for port in ports {
-            let (name, protocol) = (or(port.str_at(&["name"]), "<unset>"), port.str_at(&["protocol"]));
+            let name = or(port.str_at(&["name"]), "<unset>");
+            let protocol = port.str_at(&["protocol"]);
             text.raw(2, &format!("{name}\t{}\t{protocol}", number(port, &["port"])));
         }
         text.raw(0, "");
@@ -146,12 +147,15 @@ pub fn ingress(text: &mut Text, object: &Value, related: &Related) {
 
 fn backend(backend: &Value, related: &Related) -> String {
     if let Some(service) = backend.get("service") {
-        let (name, number) = (service.str_at(&["name"]), number(service, &["port", "number"]));
+        let name = service.str_at(&["name"]);
+        let number = number(service, &["port", "number"]);
         let port = if number == 0 { service.str_at(&["port", "name"]).to_owned() } else { number.to_string() };
         return format!("{name}:{port} ({})", service_endpoints(name, &port, related));
     }
     let resource = backend.get("resource").unwrap_or(&Value::Null);
-    let (group, kind, name) = (resource.str_at(&["apiGroup"]), resource.kind(), resource.str_at(&["name"]));
+    let group = resource.str_at(&["apiGroup"]);
+    let kind = resource.kind();
+    let name = resource.str_at(&["name"]);
     format!("APIGroup: {group}, Kind: {kind}, Name: {name}")
 }
 

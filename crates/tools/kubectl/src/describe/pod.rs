@@ -203,7 +203,8 @@ fn probe(probe: &Value) -> String {
         format!("exec [{}]", values.join(" "))
     } else if let Some(get) = probe.get("httpGet") {
         let scheme = get.str_at(&["scheme"]).to_lowercase();
-        let (host, port) = (get.str_at(&["host"]), scalar_at(get, &["port"]));
+        let host = get.str_at(&["host"]);
+        let port = scalar_at(get, &["port"]);
         format!("http-get {scheme}://{host}:{port}{}", get.str_at(&["path"]))
     } else if let Some(tcp) = probe.get("tcpSocket") {
         format!("tcp-socket {}:{}", tcp.str_at(&["host"]), scalar_at(tcp, &["port"]))
@@ -253,8 +254,9 @@ fn env_var(text: &mut Text, spec: &Value, variable: &Value, pod: Option<&Value>)
     } else {
         for (field, part) in [("secretKeyRef", "in secret"), ("configMapKeyRef", "of config map")] {
             if let Some(item) = from.get(field) {
-                let (key, object, optional) =
-                    (item.str_at(&["key"]), item.str_at(&["name"]), is_true(item.get("optional")));
+                let key = item.str_at(&["key"]);
+                let object = item.str_at(&["name"]);
+                let optional = is_true(item.get("optional"));
                 text.field(3, name, format!("<set to the key '{key}' {part} '{object}'>\tOptional: {optional}"));
             }
         }

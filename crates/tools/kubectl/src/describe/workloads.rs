@@ -13,8 +13,10 @@ fn template_of(object: &Value) -> &Value {
 /// Writes the pod counts by phase.
 fn pods_status(text: &mut Text, related: &Related) {
     let count = |phase: &str| related.pods.iter().filter(|pod| pod.str_at(&["status", "phase"]) == phase).count();
-    let (running, waiting) = (count("Running"), count("Pending"));
-    let (succeeded, failed) = (count("Succeeded"), count("Failed"));
+    let running = count("Running");
+    let waiting = count("Pending");
+    let succeeded = count("Succeeded");
+    let failed = count("Failed");
     let status = format!("{running} Running / {waiting} Waiting / {succeeded} Succeeded / {failed} Failed");
     text.field(0, "Pods Status", status);
 }
@@ -28,7 +30,9 @@ fn conditions(text: &mut Text, object: &Value) {
     text.raw(0, "  Type\tStatus\tReason");
     text.raw(1, "----\t------\t------");
     for value in conditions {
-        let (kind, status, reason) = (value.str_at(&["type"]), value.str_at(&["status"]), value.str_at(&["reason"]));
+        let kind = value.str_at(&["type"]);
+        let status = value.str_at(&["status"]);
+        let reason = value.str_at(&["reason"]);
         text.raw(1, &format!("{kind} \t{status}\t{reason}"));
     }
 }
@@ -53,7 +57,8 @@ pub fn deployment(text: &mut Text, object: &Value, related: &Related) {
     text.field(0, "StrategyType", object.str_at(&["spec", "strategy", "type"]));
     text.field(0, "MinReadySeconds", number(object, &["spec", "minReadySeconds"]).to_string());
     if let Some(rolling) = object.at(&["spec", "strategy", "rollingUpdate"]) {
-        let (unavailable, surge) = (scalar_at(rolling, &["maxUnavailable"]), scalar_at(rolling, &["maxSurge"]));
+        let unavailable = scalar_at(rolling, &["maxUnavailable"]);
+        let surge = scalar_at(rolling, &["maxSurge"]);
         text.field(0, "RollingUpdateStrategy", format!("{unavailable} max unavailable, {surge} max surge"));
     }
     template(text, template_of(object));
@@ -75,7 +80,8 @@ fn sets(text: &mut Text, object: &Value, related: &Related) {
     old.sort_by_key(|set| (set.meta_str("creationTimestamp").to_owned(), set.name().to_owned()));
     let format_sets = |sets: &[&Value]| {
         let format_item = |set: &&Value| {
-            let (created, desired) = (number(set, &["status", "replicas"]), number(set, &["spec", "replicas"]));
+            let created = number(set, &["status", "replicas"]);
+            let desired = number(set, &["spec", "replicas"]);
             format!("{} ({created}/{desired} replicas created)", set.name())
         };
         let all: Vec<String> = sets.iter().map(format_item).collect();
@@ -95,7 +101,8 @@ pub fn replicas(text: &mut Text, object: &Value, related: &Related) {
     text.labels("Labels", object.labels());
     text.annotations("Annotations", object.annotations());
     text.controlled_by(object);
-    let (current, desired) = (number(object, &["status", "replicas"]), number(object, &["spec", "replicas"]));
+    let current = number(object, &["status", "replicas"]);
+    let desired = number(object, &["spec", "replicas"]);
     text.field(0, "Replicas", format!("{current} current / {desired} desired"));
     pods_status(text, related);
     template(text, template_of(object));
@@ -109,7 +116,8 @@ pub fn stateful_set(text: &mut Text, object: &Value, related: &Related) {
     text.field(0, "Selector", selector(object));
     text.labels("Labels", object.labels());
     text.annotations("Annotations", object.annotations());
-    let (desired, total) = (number(object, &["spec", "replicas"]), number(object, &["status", "replicas"]));
+    let desired = number(object, &["spec", "replicas"]);
+    let total = number(object, &["status", "replicas"]);
     text.field(0, "Replicas", format!("{desired} desired | {total} total"));
     text.field(0, "Update Strategy", object.str_at(&["spec", "updateStrategy", "type"]));
     let partition = scalar_at(object, &["spec", "updateStrategy", "rollingUpdate", "partition"]);
@@ -182,7 +190,9 @@ pub fn job(text: &mut Text, object: &Value) {
         Some(ready) => format!(" ({ready} Ready)"),
         None => String::new(),
     };
-    let (active, succeeded, failed) = (status("active"), status("succeeded"), status("failed"));
+    let active = status("active");
+    let succeeded = status("succeeded");
+    let failed = status("failed");
     text.field(0, "Pods Statuses", format!("{active} Active{ready} / {succeeded} Succeeded / {failed} Failed"));
     if spec("completionMode") == "Indexed" {
         text.field(0, "Completed Indexes", or(object.str_at(&["status", "completedIndexes"]), "<none>"));
@@ -257,7 +267,8 @@ fn describe_metric(text: &mut Text, metric: &Value, current: &Value) {
     let (source, field, subject) = match (metric.get("resource"), metric.get("containerResource")) {
         (Some(item), _) => (item, "resource", format!("resource {} on pods", item.str_at(&["name"]))),
         (None, Some(item)) => {
-            let (name, container) = (item.str_at(&["name"]), item.str_at(&["container"]));
+            let name = item.str_at(&["name"]);
+            let container = item.str_at(&["container"]);
             (item, "containerResource", format!("resource {name} of container {container:?} on pods"))
         }
         _ => return text.raw(1, &format!("<unknown metric type {:?}>", metric.str_at(&["type"]))),
@@ -290,8 +301,9 @@ fn direction(text: &mut Text, title: &str, rules: Option<&Value>) {
     text.raw(2, &format!("Select Policy: {}", or(rules.str_at(&["selectPolicy"]), "Max")));
     text.raw(2, "Policies:");
     for item in policies {
-        let (kind, value, period) =
-            (item.str_at(&["type"]), number(item, &["value"]), number(item, &["periodSeconds"]));
+        let kind = item.str_at(&["type"]);
+        let value = number(item, &["value"]);
+        let period = number(item, &["periodSeconds"]);
         text.raw(3, &format!("- Type: {kind}\tValue: {value}\tPeriod: {period} seconds"));
     }
 }

@@ -37,7 +37,9 @@ pub async fn follow(target: &Target, watch: bool, timeout: Duration, revision: u
 
 /// Returns a line about the rollout, and whether it is done. Source: `polymorphichelpers/rollout_status.go`.
 fn progress(kind: &str, object: &Value) -> Result<(String, bool)> {
-    let (name, spec, status) = (object.name(), &object["spec"], &object["status"]);
+    let name = object.name();
+    let spec = &object["spec"];
+    let status = &object["status"];
     let count = |field: &str| status[field].as_i64().unwrap_or_default();
     let replicas = spec["replicas"].as_i64().unwrap_or_default();
     let noun = match kind {
@@ -74,7 +76,8 @@ fn progress(kind: &str, object: &Value) -> Result<(String, bool)> {
 
 fn stateful_progress(replicas: i64, spec: &Value, status: &Value) -> (String, bool) {
     let count = |field: &str| status[field].as_i64().unwrap_or_default();
-    let (updated, revision) = (count("updatedReplicas"), status.str_at(&["updateRevision"]));
+    let updated = count("updatedReplicas");
+    let revision = status.str_at(&["updateRevision"]);
     if count("readyReplicas") < replicas {
         return (format!("Waiting for {} pods to be ready...", replicas - count("readyReplicas")), false);
     }

@@ -46,7 +46,8 @@ pub(super) struct Claims<'a> {
 impl Claims<'_> {
     /// Removes the new addresses that belong to others from the Node's status, and returns a warning for each.
     pub fn remove_foreign(&self, node: &mut Value, old: &Value) -> Vec<String> {
-        let (mut kept, mut warnings) = (Vec::new(), Vec::new());
+        let mut kept = Vec::new();
+        let mut warnings = Vec::new();
         for (index, entry) in list(node, &["status", "addresses"]).enumerate() {
             if index == ADDRESSES_MAX {
                 warnings.push(format!("only the first {ADDRESSES_MAX} addresses of a node are stored"));
@@ -135,7 +136,8 @@ impl Claims<'_> {
 
     /// Names the other node, the API server or the Service that has the address.
     fn owner(&self, ip: IpAddr) -> Option<String> {
-        let (text, owners) = (ip.to_string(), self.owners);
+        let text = ip.to_string();
+        let owners = self.owners;
         let quoted = format!("\"{text}\"");
         let is_other = |other: &&Value| other.name() != self.name && lists(other, &text);
         if let Some(other) = owners.mentioning("", "nodes", "", &quoted).iter().find(is_other) {

@@ -84,8 +84,8 @@ pub fn restore(request: &Request<'_>, node: &mut Value, owners: &dyn Owners) {
 
 /// Nodes cannot update requests, so the version of an issued one tells when it was signed.
 pub(super) fn has_joined_since(name: &str, record: &Value, owners: &dyn Owners) -> bool {
-    let (version, user) =
-        (|object: &Value| object.resource_version().parse::<u64>().ok(), format!("system:node:{name}"));
+    let version = |object: &Value| object.resource_version().parse::<u64>().ok();
+    let user = format!("system:node:{name}");
     owners.mentioning("certificates.k8s.io", "certificatesigningrequests", "", CLIENT_SIGNER).iter().any(|request| {
         version(request) > version(record)
             && request.str_at(&["spec", "signerName"]) == CLIENT_SIGNER

@@ -72,7 +72,8 @@ pub fn admit(
         return Ok(Vec::new());
     };
     let forbidden = |reason: String| request.forbidden(&format!("node {name:?} is not allowed to {reason}"));
-    let (claims, is_status) = (addresses::Claims { name, policy, owners }, request.subresource == "status");
+    let claims = addresses::Claims { name, policy, owners };
+    let is_status = request.subresource == "status";
     let mut warnings = Vec::new();
     // NodeRestriction rejects writes to the objects of other nodes.
     if is_node && request.name == name {

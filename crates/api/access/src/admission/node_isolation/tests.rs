@@ -187,7 +187,8 @@ fn pods_have_addresses_of_their_node() {
             let write = Write::update("", "pods", old.clone()).by_node("a").on("status");
             outcome(&write, &mut pod, &policy, &cluster).is_empty()
         };
-        let (agent, cni) = (node("a", 1), Policy { uses_pod_cidrs: false, ..policy() });
+        let agent = node("a", 1);
+        let cni = Policy { uses_pod_cidrs: false, ..policy() };
         let found = [is_allowed(policy(), &agent), is_allowed(policy(), &foreign_kubelet), is_allowed(cni, &agent)];
         assert_eq!(found, expected, "{address}");
     }

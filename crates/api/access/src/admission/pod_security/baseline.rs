@@ -151,7 +151,8 @@ pub(super) fn host_probes_and_lifecycle(pod: &Value, _: u32) -> Option<Violation
         &["lifecycle", "postStart"],
         &["lifecycle", "preStop"],
     ];
-    let (mut names, mut hosts) = (Set::new(), Set::new());
+    let mut names = Set::new();
+    let mut hosts = Set::new();
     for container in containers(pod) {
         let handlers = HANDLERS.into_iter().filter_map(|path| container.at(path));
         let found = handlers
@@ -211,7 +212,9 @@ pub(super) fn se_linux_options(pod: &Value, minor: u32) -> Option<Violation> {
         "container_engine_t" => minor >= 31,
         _ => false,
     };
-    let (mut types, mut user, mut role) = (Set::new(), false, false);
+    let mut types = Set::new();
+    let mut user = false;
+    let mut role = false;
     let mut forbidden = |options: Option<&Value>| {
         let Some(options) = options else { return false };
         let kind = options.str_at(&["type"]);

@@ -199,7 +199,8 @@ fn namespace(
     if !errors.is_empty() && errors != old_errors {
         return invalid();
     }
-    let (new, old_level) = (policy.enforce, previous.enforce);
+    let new = policy.enforce;
+    let old_level = previous.enforce;
     let looser = new.version == old_level.version && new.level <= old_level.level;
     if new == old_level || new.level == Level::Privileged || looser {
         return Ok(());

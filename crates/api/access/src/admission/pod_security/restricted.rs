@@ -82,7 +82,8 @@ pub(super) fn proc_mount(pod: &Value, _: u32) -> Option<Violation> {
 
 pub(super) fn volumes(pod: &Value, _: u32) -> Option<Violation> {
     let has = |volume: &Value, kind: &str| volume.get(kind).is_some_and(Value::is_object);
-    let (mut names, mut kinds) = (Vec::new(), Set::new());
+    let mut names = Vec::new();
+    let mut kinds = Set::new();
     for volume in list(pod, &["spec", "volumes"]) {
         if VOLUMES.iter().any(|kind| has(volume, kind)) {
             continue;

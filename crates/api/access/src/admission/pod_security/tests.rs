@@ -159,7 +159,8 @@ fn records_exemptions_and_violations_in_audit_annotations() {
         ["pod-security.kubernetes.io/enforce-policy=privileged:latest"]
     );
     // A rejected request gets audit annotations too.
-    let (write, object) = (Write::create("", "pods"), host_pid_pod());
+    let write = Write::create("", "pods");
+    let object = host_pid_pod();
     let mut output = super::AdmissionOutput::default();
     let settings = strict().pod_security;
     super::validate(&write.request(&object), &object, &unlabeled, &settings, &mut output).expect_err("rejected");
@@ -184,8 +185,10 @@ fn warns_about_labels_on_exempt_namespaces() {
 
 #[test]
 fn rejects_pods_in_a_missing_namespace() {
-    let (write, pod) = (Write::create("", "pods"), minimal_pod());
-    let (settings, mut output) = (super::Settings::default(), super::AdmissionOutput::default());
+    let write = Write::create("", "pods");
+    let pod = minimal_pod();
+    let settings = super::Settings::default();
+    let mut output = super::AdmissionOutput::default();
     let outcome = super::validate(&write.request(&pod), &pod, &Cluster::default(), &settings, &mut output);
     assert_eq!(outcome.expect_err("rejected").message, r#"Internal error occurred: failed to lookup namespace "n""#);
 }

@@ -184,7 +184,8 @@ fn scopes_select_pods() {
         (of_class("DoesNotExist"), &best_effort, true),
     ] {
         let expected = if matches { r#"{"pods":"1"}"# } else { "" };
-        let (create, quotas) = (Write::create("", "pods"), std::slice::from_ref(&quota));
+        let create = Write::create("", "pods");
+        let quotas = std::slice::from_ref(&quota);
         let changed = check(&create.request(pod), pod, &Cluster::default(), quotas, &[]).expect("admitted");
         let used = changed.first().map_or(String::new(), |quota| quota["status"]["used"].to_string());
         assert_eq!(used, expected, "{} {}", quota["spec"], pod["spec"]);

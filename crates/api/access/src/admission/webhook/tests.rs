@@ -49,7 +49,8 @@ fn matches_rules_and_selectors() {
         assert_eq!(found.is_some(), expected, "{hook}");
     }
     let unlabelled = json!({"objectSelector": {"matchExpressions": [{"key": "z", "operator": "DoesNotExist"}]}});
-    let (unlabelled, options) = (hook(json!({}), unlabelled), json!({"kind": "PodExecOptions"}));
+    let unlabelled = hook(json!({}), unlabelled);
+    let options = json!({"kind": "PodExecOptions"});
     let found = matches(&AdmissionWebhook(&unlabelled), &write.request(&options), &options, &v2, &cluster);
     assert_eq!(found.expect("matching succeeds"), None, "connect options have no labels");
     let exempt = Write::create("admissionregistration.k8s.io", "validatingwebhookconfigurations");
@@ -64,7 +65,8 @@ fn matches_rules_and_selectors() {
 fn builds_admission_review() {
     let write = Write::create("", "configmaps");
     let object = json!({"metadata": {"name": "c"}});
-    let (gvr, gvk) = (Gvr::new("", "v1", "configmaps"), Gvk::new("", "v1", "ConfigMap"));
+    let gvr = Gvr::new("", "v1", "configmaps");
+    let gvk = Gvk::new("", "v1", "ConfigMap");
     let params = ReviewParams {
         uid: "u",
         version: "v1",

@@ -170,7 +170,8 @@ fn ports(ports: &Cursor<'_>, errors: &mut Errors) {
                 seen.insert(name.str());
             }
         }
-        let (container_port, host) = (port.get("containerPort"), port.get("hostPort"));
+        let container_port = port.get("containerPort");
+        let host = port.get("hostPort");
         if container_port.int() == 0 {
             container_port.required(errors, "");
         } else {
@@ -203,7 +204,8 @@ fn host_ports(containers: &[Cursor<'_>], list: &Cursor<'_>, errors: &mut Errors)
 fn resize_policy(policies: &Cursor<'_>, context: &Context<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for policy in policies.items() {
-        let (resource, restart) = (policy.str_field("resourceName"), policy.str_field("restartPolicy"));
+        let resource = policy.str_field("resourceName");
+        let restart = policy.str_field("restartPolicy");
         if !seen.insert(resource) {
             policy.duplicate_as(errors, resource);
         }
@@ -222,7 +224,8 @@ const RESTART_RULES_MAX: usize = 20;
 const EXIT_CODES_MAX: usize = 255;
 
 fn restart_policy(container: &Cursor<'_>, errors: &mut Errors) {
-    let (policy, rules) = (container.get("restartPolicy"), container.get("restartPolicyRules"));
+    let policy = container.get("restartPolicy");
+    let rules = container.get("restartPolicyRules");
     if policy.exists() {
         policy.one_of(errors, &["Always", "Never", "OnFailure"]);
     } else if !rules.is_empty() {

@@ -87,7 +87,8 @@ const FIELD_LABELS: &[&str] = &[
 
 /// Validates a `fieldRef`.
 pub(crate) fn object_field(field: &Cursor<'_>, supported: &[&str], errors: &mut Errors) {
-    let (version, path) = (field.get("apiVersion"), field.get("fieldPath"));
+    let version = field.get("apiVersion");
+    let path = field.get("fieldPath");
     if version.is_empty() {
         return version.required(errors, "");
     }
@@ -178,7 +179,8 @@ pub(crate) fn resource_field(field: &Cursor<'_>, in_volume: bool, errors: &mut E
 }
 
 fn key_selector(selector: &Cursor<'_>, errors: &mut Errors) {
-    let (name, key) = (selector.get("name"), selector.get("key"));
+    let name = selector.get("name");
+    let key = selector.get("key");
     name.invalid_all(errors, NameRule::Subdomain.check(name.str(), false));
     if key.is_empty() {
         key.required(errors, "");
@@ -188,7 +190,9 @@ fn key_selector(selector: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn file_key(file: &Cursor<'_>, errors: &mut Errors) {
-    let (key, volume, path) = (file.get("key"), file.get("volumeName"), file.get("path"));
+    let key = file.get("key");
+    let volume = file.get("volumeName");
+    let path = file.get("path");
     if key.is_empty() {
         key.required(errors, "");
     } else {

@@ -174,7 +174,8 @@ fn resource_claims(claims: &Cursor<'_>, is_mirror: bool, errors: &mut Errors) {
             name.invalid_all(errors, names::is_dns1123_label(name.str()));
             seen.insert(name.str());
         }
-        let (claim_name, template) = (claim.get("resourceClaimName"), claim.get("resourceClaimTemplateName"));
+        let claim_name = claim.get("resourceClaimName");
+        let template = claim.get("resourceClaimTemplateName");
         if claim_name.exists() && template.exists() {
             claim.invalid(errors, "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified");
         }
@@ -193,7 +194,8 @@ fn host_network(context: &Context<'_>, errors: &mut Errors) {
     }
     for container in context.spec.get("containers").items() {
         for port in container.get("ports").items() {
-            let (host, container_port) = (port.int_field("hostPort"), port.int_field("containerPort"));
+            let host = port.int_field("hostPort");
+            let container_port = port.int_field("containerPort");
             if (context.is_pod || host != 0) && host != container_port {
                 port.get("hostPort").invalid_as(errors, host, "must match `containerPort` when `hostNetwork` is true");
             }

@@ -85,7 +85,8 @@ fn check_file<'v>(
     warnings: &mut Vec<String>,
 ) {
     for other in seen.iter().filter(|other| file.overlaps(other)).take(remaining_capacity(warnings)) {
-        let (this, other) = (file.describe(), other.describe());
+        let this = file.describe();
+        let other = other.describe();
         warnings.push_capped(format!("volume {volume:?} ({source_name}): overlapping paths: {this} with {other}"));
     }
     if seen.len() < COMPARED_MAX {
@@ -98,7 +99,9 @@ fn items<'v>(volume: &Cursor<'v>, source: (&'static str, Option<&'v str>)) -> Ve
 }
 
 fn files<'v>(source: &Cursor<'v>) -> Vec<File<'v>> {
-    let (map, secret, downward) = (source.get("configMap"), source.get("secret"), source.get("downwardAPI"));
+    let map = source.get("configMap");
+    let secret = source.get("secret");
+    let downward = source.get("downwardAPI");
     if map.has("items") {
         return items(&map, ("ConfigMap", Some(map.str_field("name"))));
     }

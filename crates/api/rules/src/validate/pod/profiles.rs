@@ -61,10 +61,8 @@ pub(super) fn check(annotations: &Cursor<'_>, spec: &Cursor<'_>, errors: &mut Er
     let is_windows = spec.get_path("os.name").str() == "windows";
     for container in &containers {
         let annotation = |prefix: &str| lookup(&format!("{prefix}{}", container.str_field("name")));
-        let (seccomp, container_profile) = (
-            container.get_path("securityContext.seccompProfile"),
-            container.get_path("securityContext.appArmorProfile"),
-        );
+        let seccomp = container.get_path("securityContext.seccompProfile");
+        let container_profile = container.get_path("securityContext.appArmorProfile");
         matches_field("seccomp", &seccomp, &seccomp, annotation(SECCOMP), errors);
         if !is_windows {
             let profile =

@@ -140,7 +140,8 @@ pub(crate) fn container(requirements: &Cursor<'_>, claims: &BTreeSet<&str>, erro
 }
 
 fn check(requirements: &Cursor<'_>, entry: fn(&str, &Cursor<'_>, &mut Errors), errors: &mut Errors) {
-    let (limits, requests) = (requirements.get("limits"), requirements.get("requests"));
+    let limits = requirements.get("limits");
+    let requests = requirements.get("requests");
     for (name, amount) in limits.sorted_entries() {
         entry(name, &amount, errors);
     }
@@ -188,7 +189,8 @@ fn claim_names(claims: &Cursor<'_>, known: &BTreeSet<&str>, errors: &mut Errors)
     let mut seen: BTreeSet<String> = BTreeSet::new();
     let mut with_request: BTreeSet<&str> = BTreeSet::new();
     for claim in claims.items() {
-        let (name, request) = (claim.str_field("name"), claim.str_field("request"));
+        let name = claim.str_field("name");
+        let request = claim.str_field("request");
         if name.is_empty() {
             claim.required(errors, "");
             continue;
@@ -235,8 +237,8 @@ pub(crate) fn pod_level(spec: &Cursor<'_>, context: &Context<'_>, errors: &mut E
     }
     claim_names(&pod_resources.get("claims"), &context.claims, errors);
     check(&pod_resources, pod_resource, errors);
-    let (requests, limits) =
-        (parse_list(pod_resources.value().get("requests")), parse_list(pod_resources.value().get("limits")));
+    let requests = parse_list(pod_resources.value().get("requests"));
+    let limits = parse_list(pod_resources.value().get("limits"));
     for (name, total) in container_total(spec.value(), "requests") {
         if let Some(requested) = requests.get(&name).filter(|requested| total > **requested) {
             let message = format!("must be greater than or equal to aggregate container requests of {total}");

@@ -70,7 +70,8 @@ fn node_term(term: &Cursor<'_>, strict: bool, errors: &mut Errors) {
 }
 
 fn node_field(requirement: &Cursor<'_>, errors: &mut Errors) {
-    let (values, key) = (requirement.get("values"), requirement.get("key"));
+    let values = requirement.get("values");
+    let key = requirement.get("key");
     match requirement.str_field("operator") {
         "In" | "NotIn" if values.len() == 1 => {}
         "In" | "NotIn" => {
@@ -106,7 +107,8 @@ fn pod_term(term: &Cursor<'_>, errors: &mut Errors) {
 /// Validates `matchLabelKeys` and `mismatchLabelKeys` against `labelSelector`.
 fn match_keys(term: &Cursor<'_>, errors: &mut Errors) {
     let selector = term.get("labelSelector");
-    let (included, mismatched) = (term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
+    let included = term.get("matchLabelKeys");
+    let mismatched = term.get("mismatchLabelKeys");
     for keys in [&included, &mismatched].into_iter().filter(|keys| !keys.is_empty()) {
         if !selector.exists() {
             keys.forbidden(errors, "must not be specified when labelSelector is not set");
@@ -131,7 +133,9 @@ fn match_keys(term: &Cursor<'_>, errors: &mut Errors) {
 
 pub(crate) fn tolerations(tolerations: &Cursor<'_>, errors: &mut Errors) {
     for toleration in tolerations.items() {
-        let (key, operator, effect) = (toleration.get("key"), toleration.get("operator"), toleration.get("effect"));
+        let key = toleration.get("key");
+        let operator = toleration.get("operator");
+        let effect = toleration.get("effect");
         let value = toleration.str_field("value");
         if !key.is_empty() {
             label_name(&key, key.str(), errors);
@@ -187,7 +191,8 @@ pub(crate) fn topology_spread(constraints: &Cursor<'_>, errors: &mut Errors) {
     let last: BTreeMap<_, usize> = all.iter().enumerate().map(|(index, item)| (pair(item), index)).collect();
     for (index, constraint) in all.iter().enumerate() {
         constraint.get("maxSkew").positive(errors);
-        let (key, action) = (constraint.get("topologyKey"), constraint.get("whenUnsatisfiable"));
+        let key = constraint.get("topologyKey");
+        let action = constraint.get("whenUnsatisfiable");
         if key.is_empty() {
             key.required(errors, "can not be empty");
         }

@@ -148,7 +148,8 @@ const DNS_DOMAIN: &str =
     r"^[a-zA-Z0-9]([a-zA-Z0-9-]{0,61}[a-zA-Z0-9])?(\.[a-zA-Z0-9]([a-zA-Z0-9-]{0,61}[a-zA-Z0-9])?)*$";
 
 pub(crate) fn windows_options(options: &Cursor<'_>, errors: &mut Errors) {
-    let (name, spec) = (options.get("gmsaCredentialSpecName"), options.get("gmsaCredentialSpec"));
+    let name = options.get("gmsaCredentialSpecName");
+    let spec = options.get("gmsaCredentialSpec");
     if name.exists() {
         name.invalid_all(errors, coracle_api_meta::names::is_dns1123_subdomain(name.str()));
     }
@@ -203,7 +204,8 @@ fn user_name(value: &str) -> Vec<String> {
 /// Windows HostProcess containers must be all or none of a pod's containers, and need `hostNetwork`.
 pub(crate) fn host_processes(spec: &Cursor<'_>, errors: &mut Errors) {
     let host_process = |at: &Cursor<'_>| at.get_path("securityContext.windowsOptions.hostProcess").value().as_bool();
-    let (pod, containers) = (host_process(spec), all_containers(spec));
+    let pod = host_process(spec);
+    let containers = all_containers(spec);
     for container in &containers {
         if let (Some(pod), Some(value)) = (pod, host_process(container))
             && pod != value

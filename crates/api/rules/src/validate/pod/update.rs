@@ -15,7 +15,8 @@ use crate::internal::to_internal;
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 pub fn update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let spec = new.get("spec");
+    let old_spec = old.get("spec");
     if spec.value() == old_spec.value() {
         // The spec is unchanged and was validated when it was stored.
         annotations(&new.get_path("metadata.annotations"), &spec, errors);
@@ -45,7 +46,8 @@ pub fn update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
 }
 
 fn annotation_changes(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    let (new, old) = (new.get_path("metadata.annotations"), old.get_path("metadata.annotations"));
+    let new = new.get_path("metadata.annotations");
+    let old = old.get_path("metadata.annotations");
     let what = |key: &str| match key {
         "kubernetes.io/config.mirror" => Some("mirror pod annotation"),
         _ if key.starts_with("container.apparmor.security.beta.kubernetes.io/") => Some("AppArmor annotations"),
@@ -139,12 +141,14 @@ fn revert_updatable(munged: &mut Value, old: &Value) {
 
 /// A pod with scheduling gates may narrow its node selector and node affinity.
 fn gated_pod(new: &Cursor<'_>, old: &Cursor<'_>, munged: &mut Value, errors: &mut Errors) {
-    let (selector, stored) = (new.get("nodeSelector"), old.get("nodeSelector"));
+    let selector = new.get("nodeSelector");
+    let stored = old.get("nodeSelector");
     if stored.entries().iter().any(|(key, value)| selector.key(key).value() != value.value()) {
         selector.invalid(errors, "only additions to spec.nodeSelector are allowed (no mutations or deletions)");
     }
     copy_field(munged, old.value(), "nodeSelector");
-    let (affinity, stored) = (new.get_path("affinity.nodeAffinity"), old.get_path("affinity.nodeAffinity"));
+    let affinity = new.get_path("affinity.nodeAffinity");
+    let stored = old.get_path("affinity.nodeAffinity");
     if affinity.is_same(&stored) {
         return;
     }
@@ -177,7 +181,8 @@ fn node_affinity(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     }
     for (term, old_term) in new_terms.items().iter().zip(&old_terms) {
         let grows = ["matchExpressions", "matchFields"].iter().all(|list| {
-            let (new_items, old_items) = (term.get(list).items(), old_term.get(list).items());
+            let new_items = term.get(list).items();
+            let old_items = old_term.get(list).items();
             new_items.len() >= old_items.len()
                 && new_items.iter().zip(&old_items).all(|(new, old)| semantic_eq(new.value(), old.value()))
         });
@@ -197,7 +202,8 @@ pub fn status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     if new_annotations.value() != old.get_path("metadata.annotations").value() {
         annotations(&new_annotations, &new.get("spec"), errors);
     }
-    let (status, old_status) = (new.get("status"), old.get("status"));
+    let status = new.get("status");
+    let old_status = old.get("status");
     for condition in status.get("conditions").items() {
         if condition.int_field("observedGeneration") < 0 {
             condition.get("observedGeneration").invalid(errors, "must be a non-negative integer");
@@ -368,7 +374,8 @@ pub fn resize(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     if old.get_path("spec.os.name").str() == "windows" {
         return forbid_request(errors, "windows pods cannot be resized");
     }
-    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let spec = new.get("spec");
+    let old_spec = old.get("spec");
     let has_pod_level =
         |spec: &Cursor<'_>| ["requests", "limits"].iter().any(|list| !spec.get("resources").get(list).is_empty());
     if !new.has_gate(Gate::InPlacePodLevelResourcesVerticalScaling)
@@ -405,7 +412,8 @@ fn removed(new: &Cursor<'_>, old: &Cursor<'_>, list: &str) -> bool {
 }
 
 fn pod_resize(spec: &Cursor<'_>, old_spec: &Cursor<'_>, munged: &mut Value, errors: &mut Errors) {
-    let (new, old) = (spec.get("resources"), old_spec.get("resources"));
+    let new = spec.get("resources");
+    let old = old_spec.get("resources");
     if old.exists() && !new.exists() {
         return new.forbidden(errors, "pod-level resources cannot be removed");
     }
@@ -426,7 +434,8 @@ fn pod_resize(spec: &Cursor<'_>, old_spec: &Cursor<'_>, munged: &mut Value, erro
 fn same_order(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) -> bool {
     let error_count = errors.len();
     for list in ["containers", "initContainers"] {
-        let (new_item, old_item) = (new.get(list), old.get(list));
+        let new_item = new.get(list);
+        let old_item = old.get(list);
         if new_item.len() != old_item.len() {
             new_item.forbidden(errors, format!("{list} may not be added or removed on resize"));
             continue;
@@ -443,7 +452,8 @@ fn same_order(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) -> bool {
 fn container_resizes(new: &Cursor<'_>, old: &Cursor<'_>, munged: &mut Value, errors: &mut Errors) {
     for list in ["initContainers", "containers"] {
         for (new_item, old_item) in new.get(list).items().iter().zip(&old.get(list).items()) {
-            let (new_item, old_item) = (new_item.get("resources"), old_item.get("resources"));
+            let new_item = new_item.get("resources");
+            let old_item = old_item.get("resources");
             for kind in ["requests", "limits"].into_iter().filter(|kind| removed(&new_item, &old_item, kind)) {
                 new_item.get(kind).forbidden(errors, format!("resource {kind} cannot be removed"));
             }

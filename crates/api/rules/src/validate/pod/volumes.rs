@@ -198,7 +198,8 @@ const VOLUME_FIELDS: &[&str] =
 fn downward_file(item: &Cursor<'_>, errors: &mut Errors) {
     required(item, &["path"], errors);
     local_path(&item.get("path"), errors);
-    let (field, resource) = (item.get("fieldRef"), item.get("resourceFieldRef"));
+    let field = item.get("fieldRef");
+    let resource = item.get("resourceFieldRef");
     if field.exists() {
         env::object_field(&field, VOLUME_FIELDS, errors);
         if resource.exists() {
@@ -374,7 +375,8 @@ pub(crate) fn mounts(container: &Cursor<'_>, context: &Context<'_>, errors: &mut
     let (devices, device_paths) = names_and_values(&container.get("volumeDevices"), "devicePath");
     let mut mount_paths = BTreeSet::new();
     for mount in list.items() {
-        let (name, path) = (mount.get("name"), mount.get("mountPath"));
+        let name = mount.get("name");
+        let path = mount.get("mountPath");
         if name.is_empty() {
             name.required(errors, "");
         }
@@ -400,7 +402,8 @@ pub(crate) fn mounts(container: &Cursor<'_>, context: &Context<'_>, errors: &mut
 /// Upstream reports these errors at the path of the list, not of the mount.
 fn mount_details(mount: &Cursor<'_>, list: &Cursor<'_>, container: &Cursor<'_>, errors: &mut Errors) {
     let part = |field: &'static str| list.with_value(mount.value()).get(field);
-    let (sub, expression) = (part("subPath"), part("subPathExpr"));
+    let sub = part("subPath");
+    let expression = part("subPathExpr");
     if !sub.is_empty() {
         descending_path(&sub, errors);
     }
@@ -436,9 +439,11 @@ fn mount_details(mount: &Cursor<'_>, list: &Cursor<'_>, container: &Cursor<'_>, 
 
 pub(crate) fn devices(container: &Cursor<'_>, context: &Context<'_>, errors: &mut Errors) {
     let (mounts, mount_paths) = names_and_values(&container.get("volumeMounts"), "mountPath");
-    let (mut paths, mut seen) = (BTreeSet::new(), BTreeSet::new());
+    let mut paths = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for device in container.get("volumeDevices").items() {
-        let (name, path) = (device.get("name"), device.get("devicePath"));
+        let name = device.get("name");
+        let path = device.get("devicePath");
         if name.is_empty() {
             name.required(errors, "");
         }

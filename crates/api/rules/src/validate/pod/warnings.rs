@@ -40,7 +40,8 @@ pub fn pod(pod: &Value, old: Option<&Value>) -> Vec<String> {
 #[must_use]
 pub fn new_pod(pod: &Value) -> Vec<String> {
     let pod = Cursor::root(pod);
-    let (spec, annotations) = (pod.get("spec"), pod.get("metadata").get("annotations"));
+    let spec = pod.get("spec");
+    let annotations = pod.get("metadata").get("annotations");
     let any = annotations.entries().iter().any(|(key, _)| key.starts_with(APP_ARMOR));
     if !any || spec.get("os").str_field("name") == "windows" {
         return Vec::new();
@@ -327,7 +328,8 @@ fn app_armor_annotation(container: &Cursor<'_>, annotations: &Cursor<'_>, pod_pr
 fn hidden_variables(container: &Cursor<'_>, warnings: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for variable in container.get("env").items() {
-        let (name, value) = (variable.str_field("name"), variable.str_field("value"));
+        let name = variable.str_field("name");
+        let value = variable.str_field("value");
         let is_repeated = !seen.insert(name);
         let reference = format!("$({name})");
         let hides = variable.has("valueFrom") || value == reference || !value.contains(&reference);
@@ -341,7 +343,8 @@ fn hidden_variables(container: &Cursor<'_>, warnings: &mut Vec<String>) {
 fn ports(containers: &[Cursor<'_>], warnings: &mut Vec<String>) {
     let mut seen: BTreeMap<(i64, &str), Vec<Cursor<'_>>> = BTreeMap::new();
     for port in containers.iter().flat_map(|container| container.get("ports").items()) {
-        let (ip, host) = (port.str_field("hostIP"), port.int_field("hostPort"));
+        let ip = port.str_field("hostIP");
+        let host = port.int_field("hostPort");
         if !ip.is_empty() && host == 0 {
             warnings.push_capped(format!(
                 "{}: hostIP set without hostPort: {{Name:{} HostPort:0 ContainerPort:{} Protocol:{} HostIP:{ip}}}",
@@ -353,7 +356,8 @@ fn ports(containers: &[Cursor<'_>], warnings: &mut Vec<String>) {
         }
         let others = seen.entry((port.int_field("containerPort"), port.str_field("protocol"))).or_default();
         for other in others.iter().take(remaining_capacity(warnings)) {
-            let (other_ip, other_host) = (other.str_field("hostIP"), other.int_field("hostPort"));
+            let other_ip = other.str_field("hostIP");
+            let other_host = other.int_field("hostPort");
             let what = if ip == other_ip && host == other_host {
                 "duplicate"
             } else if host == 0 || other_host == 0 {

@@ -24,7 +24,8 @@ fn message(number: u32, value: &Value, out: &mut Bytes, write: impl FnOnce(&Valu
 /// Writes the fields of an object as repeated pairs of name and message.
 fn named(number: u32, value: &Value, out: &mut Bytes, write: impl Fn(&Value, &mut Bytes)) {
     for (name, value) in value.as_object().unwrap_or(&Map::new()) {
-        let (mut pair, mut inner) = (Vec::new(), Vec::new());
+        let mut pair = Vec::new();
+        let mut inner = Vec::new();
         write(value, &mut inner);
         wire::bytes(1, name.as_bytes(), &mut pair);
         wire::bytes(2, &inner, &mut pair);

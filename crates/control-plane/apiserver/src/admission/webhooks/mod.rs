@@ -113,7 +113,8 @@ fn hooks_of(sources: &Sources) -> Vec<(AdmissionWebhook<'_>, &CompiledHook)> {
 
 /// Returns the resources that serve the same objects as the request's, and that have its subresource.
 pub(super) fn equivalents(attempt: &Attempt<'_>) -> Vec<Arc<Resource>> {
-    let (target, subresource) = (&attempt.target.resource, attempt.subresource);
+    let target = &attempt.target.resource;
+    let subresource = attempt.subresource;
     let serves = |resource: &&Arc<Resource>| {
         resource.stored
             && resource.collection == target.collection
@@ -233,7 +234,8 @@ fn record_call(
         Some(Failure::Rejected(status)) => (status.code, "no_error"),
         Some(Failure::Call(_)) => (500, "calling_webhook_error"),
     };
-    let (name, operation) = (label(hook.name()), attempt.operation.as_str());
+    let name = label(hook.name());
+    let operation = attempt.operation.as_str();
     let labels = format!("name=\"{name}\",operation=\"{operation}\",rejected=\"{}\",type=\"{kind}\"", !admitted);
     metrics.webhook_requests.add(format!("code=\"{code}\",{labels}"));
     metrics.webhook_durations.took(labels, took);
@@ -263,7 +265,9 @@ async fn call(
         ));
     };
     let resource = &attempt.target.resource;
-    let (uid, gvr, gvk) = (time::uid(), served.gvr(), served.gvk());
+    let uid = time::uid();
+    let gvr = served.gvr();
+    let gvk = served.gvk();
     let server = &attempt.ctx.server;
     // CONNECT options and some subresources are not of the resource's kind.
     let kind_of = |object: &Value| {
@@ -370,7 +374,8 @@ async fn call_mutating_hooks(
     reinvocation: &mut Reinvocation,
 ) -> Result<(), Status> {
     let server = &attempt.ctx.server;
-    let (is_second, invoked) = (reinvocation.is_second, &mut reinvocation.hooks);
+    let is_second = reinvocation.is_second;
+    let invoked = &mut reinvocation.hooks;
     let current = || [server.manifests.mutating_webhooks.get(), server.webhooks.mutating.get(&*server.store)];
     let configurations = invoked.configurations.get_or_insert_with(current).clone();
     let resources = equivalents(attempt);

@@ -202,7 +202,8 @@ impl Log {
     /// `audit-2026-01-02T03-04-05.678.log`.
     fn name_parts(&self) -> (String, String) {
         let text = |part: Option<&OsStr>| part.map(|part| part.to_string_lossy().into_owned());
-        let (stem, extension) = (text(self.config.path.file_stem()), text(self.config.path.extension()));
+        let stem = text(self.config.path.file_stem());
+        let extension = text(self.config.path.extension());
         (
             format!("{}-", stem.unwrap_or_default()),
             extension.map(|extension_name| format!(".{extension_name}")).unwrap_or_default(),

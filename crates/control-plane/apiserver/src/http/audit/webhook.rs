@@ -38,10 +38,12 @@ impl Webhook {
     pub(super) fn start(config: &AuditWebhook) -> Result<Self, String> {
         let client = Arc::new(WebhookClient::new(&config.server, "kube-apiserver-audit")?);
         let counts = Arc::<Counts>::default();
-        let (closing, sender) = (CancellationToken::new(), TaskTracker::new());
+        let closing = CancellationToken::new();
+        let sender = TaskTracker::new();
         let queue = (config.mode == AuditMode::Batch).then(|| {
             let (queue, events) = channel(config.buffer_events_max.max(1));
-            let (client, counts) = (Arc::clone(&client), Arc::clone(&counts));
+            let client = Arc::clone(&client);
+            let counts = Arc::clone(&counts);
             Task::finite(
                 "audit webhook",
                 Batches { config: config.clone(), client, counts, closing: closing.clone() }.run(events),

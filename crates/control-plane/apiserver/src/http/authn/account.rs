@@ -121,8 +121,10 @@ impl Accounts {
             "" => Err(format!("{name} claim is missing")),
             text => Ok(text.to_owned()),
         };
-        let (namespace, secret) = (claim("namespace")?, claim("secret.name")?);
-        let (name, uid) = (claim("service-account.name")?, claim("service-account.uid")?);
+        let namespace = claim("namespace")?;
+        let secret = claim("secret.name")?;
+        let name = claim("service-account.name")?;
+        let uid = claim("service-account.uid")?;
         if claims.str_at(&["sub"]) != format!("system:serviceaccount:{namespace}:{name}") {
             return Err("sub claim is invalid".to_owned());
         }
@@ -216,7 +218,8 @@ fn check_not_invalidated(secret: &Value, account: &str) -> Result<(), String> {
     if mark.is_empty() {
         return Ok(());
     }
-    let (namespace, name) = (secret.namespace(), secret.name());
+    let namespace = secret.namespace();
+    let name = secret.name();
     Err(format!(
         "the token in secret {namespace}/{name} for service account {namespace}/{account} has been marked invalid. Use tokens from the TokenRequest API or manually created secret-based tokens, or remove the '{INVALID_SINCE}' label from the secret to temporarily allow use of this token"
     ))

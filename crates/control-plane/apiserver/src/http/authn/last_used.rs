@@ -35,7 +35,9 @@ impl UsageReporter {
     pub(super) fn report(&self, secret: &Value) {
         let last_used = secret.labels().and_then(|labels| labels.get(LAST_USED)?.as_str());
         if last_used != Some(&today()) {
-            let (namespace, name, uid) = (secret.namespace(), secret.name(), secret.uid());
+            let namespace = secret.namespace();
+            let name = secret.name();
+            let uid = secret.uid();
             let metadata = coracle_json::json!({"namespace": namespace, "name": name, "uid": uid});
             let _ = self.0.try_send(coracle_json::json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata}));
         }

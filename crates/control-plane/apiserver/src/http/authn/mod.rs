@@ -224,7 +224,8 @@ impl Authenticator {
             authenticator.active.store(active);
             return;
         }
-        let (weak, stopping) = (Arc::downgrade(server), server.stopping().clone());
+        let weak = Arc::downgrade(server);
+        let stopping = server.stopping().clone();
         let next = Arc::clone(&active);
         let wait = async move {
             let mut has_failed = false;
@@ -448,7 +449,8 @@ fn bearer(headers: &HeaderMap) -> Option<String> {
     let value = String::from_utf8_lossy(headers.get(header::AUTHORIZATION)?.as_bytes());
     // Source: `bearertoken.go`, which splits at every space.
     let mut parts = value.trim().split(' ');
-    let (scheme, token) = (parts.next()?, parts.next()?);
+    let scheme = parts.next()?;
+    let token = parts.next()?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.to_owned())
 }
 
@@ -497,7 +499,8 @@ mod tests {
             reloads: Mutex::default(),
             waiting: Mutex::default(),
         };
-        let (older, newer) = (active(true), active(true));
+        let older = active(true);
+        let newer = active(true);
         authenticator.activate(Arc::clone(&older));
         assert!(!authenticator.active.load().anonymous.enabled, "superseded by a configuration without issuers");
         let task = tokio::spawn(async {}).abort_handle();

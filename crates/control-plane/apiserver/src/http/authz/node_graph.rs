@@ -272,7 +272,8 @@ mod tests {
     /// No edges remain once all objects are deleted.
     #[test]
     fn edges_follow_their_objects() {
-        let (mut volumes, mut reachability) = (Collection::default(), Reachability::default());
+        let mut volumes = Collection::default();
+        let mut reachability = Reachability::default();
         let pod = |name: &str, node: &str| {
             of_pod(&json!({"metadata": {"name": name, "namespace": "n"}, "spec": {"nodeName": node, "volumes": [
                 {"name": "a", "secret": {"secretName": "s"}}, {"name": "b", "secret": {"secretName": "s"}},
@@ -282,8 +283,10 @@ mod tests {
             of_volume(&json!({"metadata": {"name": "v"}, "spec": {"claimRef": {"namespace": "n", "name": claim},
                 "csi": {"nodeStageSecretRef": {"namespace": "x", "name": "stage"}}}}))
         };
-        let (secret, stage) = (object_id("secrets", "n", "s"), object_id("secrets", "x", "stage"));
-        let (pods, pv) = ([pod("one", ""), pod("two", "a")].map(Arc::new), Arc::<str>::from("v"));
+        let secret = object_id("secrets", "n", "s");
+        let stage = object_id("secrets", "x", "stage");
+        let pods = [pod("one", ""), pod("two", "a")].map(Arc::new);
+        let pv = Arc::<str>::from("v");
         volumes.put(&pv, Revision(4), Some(volume("c")), &mut reachability);
         assert!(!reachability.reaches("", &pods, &secret), "the pod is not scheduled");
         assert!(reachability.reaches("a", &pods, &secret) && reachability.reaches("a", &pods, &stage));

@@ -180,7 +180,8 @@ impl FlowController {
     }
 
     fn load(&self, ctx: &Ctx) -> Load {
-        let (info, query) = (&ctx.info, &ctx.query);
+        let info = &ctx.info;
+        let query = &ctx.query;
         let resources = ctx.server.resources();
         let Some(resource) = resources.find(&info.group, &info.version, &info.resource) else { return Load::default() };
         if !matches!(info.verb.as_str(), "list" | "watch") {

@@ -19,7 +19,8 @@ const MANAGER: &str = "api-priority-and-fairness-config-consumer-v1";
 /// Reloads on every change, until the server stops or is dropped.
 pub(crate) async fn run_reconciler(server: Weak<Server>) {
     let Some(strong) = server.upgrade() else { return };
-    let (mut schemas, mut levels) = (strong.store.changes(SCHEMAS), strong.store.changes(LEVELS));
+    let mut schemas = strong.store.changes(SCHEMAS);
+    let mut levels = strong.store.changes(LEVELS);
     let stopping = strong.stopping().clone();
     drop(strong);
     loop {

@@ -66,7 +66,8 @@ mod tests {
     fn cluster_wide_watches_count_in_every_namespace() {
         let flow_control = Arc::new(FlowController::new(600));
         let pods: Arc<str> = "pods".into();
-        let (all, one) = (flow_control.register_watch(&pods, ""), flow_control.register_watch(&pods, "a"));
+        let all = flow_control.register_watch(&pods, "");
+        let one = flow_control.register_watch(&pods, "a");
         assert_eq!(["", "a", "b"].map(|namespace| flow_control.watches.count("pods", namespace)), [1, 2, 1]);
         drop(all);
         assert_eq!(flow_control.watches.count("pods", "a"), 1);

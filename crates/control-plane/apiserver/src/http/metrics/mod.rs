@@ -173,7 +173,9 @@ impl Metrics {
     }
 
     pub(crate) fn record_deprecated_api(&self, info: &RequestInfo, removal: &str) {
-        let (group, version, resource) = (&info.group, &info.version, &info.resource);
+        let group = &info.group;
+        let version = &info.version;
+        let resource = &info.resource;
         let labels = format!(
             "group=\"{group}\",removed_release=\"{removal}\",resource=\"{resource}\",subresource=\"{}\",version=\"{version}\"",
             info.subresource
@@ -286,9 +288,11 @@ impl Metrics {
                 durations.render_with_labels(&mut out, plugin, "name", "operation", &more);
             }
         }
-        let (source, whole) = (&ctx.server.impersonation, "apiserver_impersonation");
+        let source = &ctx.server.impersonation;
+        let whole = "apiserver_impersonation";
         for (what, durations) in [("attempts", &source.attempts), ("authorization_attempts", &source.checks)] {
-            let (total, time) = (format!("{whole}_{what}_total"), format!("{whole}_{what}_duration_seconds"));
+            let total = format!("{whole}_{what}_total");
+            let time = format!("{whole}_{what}_duration_seconds");
             out.family(&total, "counter", "Attempts to act as somebody else, or checks of rights for that.");
             durations.render_counts(&mut out, &total, "mode", "decision");
             out.family(

@@ -192,7 +192,8 @@ pub(crate) async fn track_managed_fields(
 /// Applies a write to the `scale` subresource to a Scale, including its `managedFields`.
 pub(crate) fn change_scale(current: &Value, sent: &ScaleWrite, options: &WriteOptions) -> Result<Value, Status> {
     let gvk = Gvk::new("autoscaling", "v1", "Scale");
-    let (schemas, ty) = (schema::builtin(), schema::builtin().kind(&gvk));
+    let schemas = schema::builtin();
+    let ty = schema::builtin().kind(&gvk);
     let versions = merge::SameSchemaVersions { schemas, ty };
     let time = time::now_text();
     let filter = &merge::FieldFilter::All;

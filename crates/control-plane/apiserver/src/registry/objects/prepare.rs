@@ -126,7 +126,8 @@ pub(crate) fn dedup_owners(ctx: &Ctx, object: &mut Value, admitted: bool) {
     if owners.len() < 2 {
         return;
     }
-    let (mut seen, mut duplicates) = (HashSet::new(), Vec::new());
+    let mut seen = HashSet::new();
+    let mut duplicates = Vec::new();
     owners.retain(|owner| {
         let is_new = seen.insert(owner.clone());
         if !is_new {

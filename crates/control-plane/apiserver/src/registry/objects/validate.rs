@@ -60,8 +60,10 @@ pub(crate) fn validate_update(
     old: &Value,
 ) -> Vec<FieldError> {
     let rules = rules(resource);
-    let (stored_new, stored_old) = (for_validation(resource, new), for_validation(resource, old));
-    let (new, old) = (&*stored_new, &*stored_old);
+    let stored_new = for_validation(resource, new);
+    let stored_old = for_validation(resource, old);
+    let new = &*stored_new;
+    let old = &*stored_old;
     let mut errors = match subresource {
         INTERNAL => return Vec::new(),
         "" => rules.validate_update(new, old),

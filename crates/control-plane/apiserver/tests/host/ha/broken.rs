@@ -152,10 +152,12 @@ async fn checker_finds_the_defects_of_a_broken_engine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quota_delays_only_the_writes_that_it_counts() {
-    let (defect, held) = (Arc::new(Mutex::new(Defect::HeldSecrets)), Arc::<AtomicUsize>::default());
+    let defect = Arc::new(Mutex::new(Defect::HeldSecrets));
+    let held = Arc::<AtomicUsize>::default();
     let pair = Pair::start(|store| Arc::new(Broken(store, Arc::clone(&defect), Arc::clone(&held))), |_| {}).await;
-    let (client, quotas, hard) =
-        (&pair.clients[0], "/api/v1/namespaces/kube-public/resourcequotas", json!({"pods": "5"}));
+    let client = &pair.clients[0];
+    let quotas = "/api/v1/namespaces/kube-public/resourcequotas";
+    let hard = json!({"pods": "5"});
     create(client, quotas, json!({"metadata": {"name": "q"}, "spec": {"hard": hard.clone()}})).await.expect("quota");
     let status = json!({"status": {"hard": hard, "used": {"pods": "0"}}});
     call(client, Method::PATCH, &format!("{quotas}/q/status"), &status).await.expect("status");

@@ -116,7 +116,8 @@ fn record_and_check(cluster: &mut Cluster, faults: impl FnOnce(&mut Cluster)) ->
     let mut anchor = cluster.client.spawn("anchor", cluster.client.command("sleep").arg("infinity")).expect("sleep");
     let network = std::fs::File::open(format!("/proc/{}/ns/net", anchor.pid().expect("PID"))).expect("namespace");
     let urls = [0, 1].map(|server| cluster.server_url(server));
-    let (workload, running) = (Arc::clone(&cluster.workload), Arc::clone(&cluster.workload));
+    let workload = Arc::clone(&cluster.workload);
+    let running = Arc::clone(&cluster.workload);
     let clients = std::thread::spawn(move || {
         move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).expect("setns");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
@@ -128,7 +129,8 @@ fn record_and_check(cluster: &mut Cluster, faults: impl FnOnce(&mut Cluster)) ->
     clients.join().expect("the clients finish");
     let history = workload.history.lock().expect("history");
     let revisions = || history.watches.iter().flat_map(|log| &log.events).map(|event| event.revision);
-    let (operations, lists) = (history.operations.len(), history.allocations.len());
+    let operations = history.operations.len();
+    let lists = history.allocations.len();
     println!("{operations} operations, {} events, {lists} lists of Services", revisions().count());
     assert!(history.allocations.iter().any(|values| values.len() > 1));
     assert_eq!(check(&history), Findings::new());
@@ -164,7 +166,8 @@ impl Cluster {
     fn start(workload: Arc<Workload>) -> Self {
         let lab = Lab::new().expect("lab");
         let host = |name: &str| Host { process: None, machine: lab.machine(name).expect("machine") };
-        let (members, servers) = (["e0", "e1", "e2"].map(host), ["s0", "s1"].map(host));
+        let members = ["e0", "e1", "e2"].map(host);
+        let servers = ["s0", "s1"].map(host);
         let mut cluster = Self { members, servers, client: host("client").machine, workload };
         (0..3).for_each(|member| cluster.start_member(member));
         (0..2).for_each(|server| cluster.start_server(server));
@@ -192,8 +195,9 @@ impl Cluster {
 
     fn start_member(&mut self, member: usize) {
         let peers = self.peers();
-        let (client, peer, host) =
-            (self.member_url(member, 2379), self.member_url(member, 2380), &mut self.members[member]);
+        let client = self.member_url(member, 2379);
+        let peer = self.member_url(member, 2380);
+        let host = &mut self.members[member];
         let mut etcd = host.machine.command(etcd_program("etcd"));
         etcd.args(["--name", host.machine.name(), "--initial-cluster", &peers]);
         etcd.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
@@ -203,7 +207,8 @@ impl Cluster {
     }
 
     fn start_server(&mut self, server: usize) {
-        let (urls, host) = (self.member_urls(), &mut self.servers[server]);
+        let urls = self.member_urls();
+        let host = &mut self.servers[server];
         let mut command = host.machine.command(std::env::current_exe().expect("test binary"));
         command.args(["--exact", "ha::faults::subprocess_server", "--ignored", "--nocapture"]);
         command.env(SERVER_VARIABLE, format!("{}:6443 {urls}", host.machine.address()));
@@ -224,14 +229,16 @@ impl Cluster {
     }
 
     fn save_snapshot(&self) {
-        let (etcdctl, url) = (etcd_program("etcdctl"), self.member_url(0, 2379));
+        let etcdctl = etcd_program("etcdctl");
+        let url = self.member_url(0, 2379);
         self.script(&format!("'{}' --endpoints={url} snapshot save snapshot", etcdctl.display()));
     }
 
     /// Replaces the data of all members, while the API servers keep running.
     fn restore_snapshot(&mut self) {
         self.members.iter_mut().for_each(|member| member.process = None);
-        let (etcdutl, snapshot) = (etcd_program("etcdutl"), self.client.dir().join("snapshot"));
+        let etcdutl = etcd_program("etcdutl");
+        let snapshot = self.client.dir().join("snapshot");
         for member in 0..3 {
             let restore = format!(
                 "rm -r e{member}.etcd; '{}' snapshot restore '{}' --data-dir e{member}.etcd --name e{member} \
@@ -262,7 +269,8 @@ impl Cluster {
     /// Waits until each of the servers has acknowledged more writes.
     fn wait_for_writes(&self, servers: &[usize]) {
         let commits = |server: usize| self.workload.commits[server].load(Ordering::SeqCst);
-        let (before, started) = ([0, 1].map(commits), Instant::now());
+        let before = [0, 1].map(commits);
+        let started = Instant::now();
         for &server in servers {
             if let Err(error) =
                 try_wait_for("acknowledged writes", WAIT_MAX, || commits(server) >= before[server] + PROGRESS_WRITES)

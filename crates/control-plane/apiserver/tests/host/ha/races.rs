@@ -119,7 +119,8 @@ async fn one_crd_gets_a_name(Pair { clients: [a, b], .. }: &Pair) {
 }
 
 async fn quotas_hold(Pair { clients, .. }: &Pair) {
-    let (quotas, hard) = ("/api/v1/namespaces/new/resourcequotas", json!({"secrets": "5"}));
+    let quotas = "/api/v1/namespaces/new/resourcequotas";
+    let hard = json!({"secrets": "5"});
     create(&clients[0], quotas, json!({"metadata": {"name": "q"}, "spec": {"hard": hard}})).await.expect("quota");
     let status = json!({"status": {"hard": hard, "used": {"secrets": "0"}}});
     call(&clients[0], Method::PATCH, &format!("{quotas}/q/status"), &status).await.expect("status");
@@ -130,7 +131,8 @@ async fn quotas_hold(Pair { clients, .. }: &Pair) {
 
 /// As JSON, the data is larger than etcd's limit.
 async fn escaped_json_is_stored(Pair { clients: [a, b], .. }: &Pair) {
-    let (maps, data) = ("/api/v1/namespaces/default/configmaps", r#"["","\\",""]"#.repeat(83_333));
+    let maps = "/api/v1/namespaces/default/configmaps";
+    let data = r#"["","\\",""]"#.repeat(83_333);
     create(a, maps, json!({"metadata": {"name": "large"}, "data": {"a": data.as_str()}})).await.expect("create");
     let stored = get(b, &format!("{maps}/large")).await.expect("get");
     assert!(stored["data"]["a"].as_str() == Some(&data));

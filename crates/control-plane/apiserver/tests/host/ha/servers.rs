@@ -98,7 +98,8 @@ async fn lagging_proxy(target: SocketAddr) -> SocketAddr {
     let forward = move |mut client: TcpStream| async move {
         let mut server = TcpStream::connect(target).await?;
         client.set_nodelay(true).and(server.set_nodelay(true))?;
-        let ((mut requests, mut to_client), (mut responses, mut to_server)) = (client.split(), server.split());
+        let (mut requests, mut to_client) = client.split();
+        let (mut responses, mut to_server) = server.split();
         let delayed = async {
             let mut buffer = vec![0; 1 << 20];
             while let length @ 1.. = responses.read(&mut buffer).await? {

@@ -96,12 +96,14 @@ impl Workload {
         let mut key = writer;
         while self.pause().await {
             key = (key + 1) % KEYS;
-            let (path, start) = (self.path(&format!("configmaps/{key}")), Instant::now());
+            let path = self.path(&format!("configmaps/{key}"));
+            let start = Instant::now();
             let Ok(current) = request(client, Method::GET, &path, &Value::Null).await else { continue };
             let current = version(&current);
             self.record(start, Action::Get(current));
-            let (id, count, start) =
-                (self.next_write.fetch_add(1, Ordering::SeqCst), current.count + 1, Instant::now());
+            let id = self.next_write.fetch_add(1, Ordering::SeqCst);
+            let count = current.count + 1;
+            let start = Instant::now();
             let outcome =
                 match request(client, Method::PUT, &path, &counter(Version { count, write: id, ..current })).await {
                     Ok(written) => {
@@ -125,7 +127,8 @@ impl Workload {
     async fn list(&self, client: &Client) -> Option<(u64, Vec<Version>)> {
         let start = Instant::now();
         let list = request(client, Method::GET, &self.path("configmaps"), &Value::Null).await.ok()?;
-        let (revision, versions) = (revision(&list), items(&list["items"]).iter().map(version).collect::<Vec<_>>());
+        let revision = revision(&list);
+        let versions = items(&list["items"]).iter().map(version).collect::<Vec<_>>();
         self.record(start, Action::List { revision, versions: versions.clone() });
         Some((revision, versions))
     }
@@ -154,7 +157,8 @@ impl Workload {
         loop {
             tokio::time::sleep(PAUSE).await;
             let Some((after, _)) = self.list(next()).await else { continue };
-            let (mut log, mut is_expired) = (WatchLog { after, events: Vec::new() }, false);
+            let mut log = WatchLog { after, events: Vec::new() };
+            let mut is_expired = false;
             let mut stopped = None;
             while !is_expired {
                 let position = log.events.iter().map(|event| event.revision).fold(after, u64::max);
@@ -183,7 +187,8 @@ async fn request(client: &Client, method: Method, path: &str, body: &Value) -> R
 /// Appends a watch's events until it ends. Returns the code of an error event.
 async fn receive(client: &Client, path: &str, events: &mut Vec<Version>) -> Option<u64> {
     let response = client.send(Request::get(path).body(Bytes::new()).expect("request")).await.ok()?;
-    let (mut body, mut buffer) = (response.into_body(), Vec::new());
+    let mut body = response.into_body();
+    let mut buffer = Vec::new();
     loop {
         buffer.extend_from_slice(&body.frame().await?.ok()?.into_data().ok()?);
         while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
@@ -210,6 +215,7 @@ fn revision(object: &Value) -> u64 {
 }
 
 fn version(counter: &Value) -> Version {
-    let (key, data) = (number(&counter["metadata"]["name"]) as usize, &counter["data"]);
+    let key = number(&counter["metadata"]["name"]) as usize;
+    let data = &counter["data"];
     Version { revision: revision(counter), key, count: number(&data["count"]), write: number(&data["write"]) }
 }

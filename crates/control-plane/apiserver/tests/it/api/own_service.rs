@@ -18,7 +18,8 @@ async fn get(cluster: &Cluster, path: &str) -> Result<Value, (u16, String)> {
 #[tokio::test]
 async fn a_namespace_user_takes_neither() {
     let cluster = Cluster::start().await;
-    let (admin, user) = (cluster.admin(), cluster.client(UserInfo::authenticated("jane", &[])));
+    let admin = cluster.admin();
+    let user = cluster.client(UserInfo::authenticated("jane", &[]));
     let binding = json!({"metadata": {"name": "jane"}, "subjects": [{"kind": "User", "name": "jane"}],
         "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"}});
     let bindings = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings";

@@ -54,7 +54,8 @@ async fn concurrent_watchers_lose_no_events() {
     let watch = format!("{MAPS}?watch=1&resourceVersion={since}");
     let watchers: Vec<_> = (0..WATCHERS)
         .map(|_| {
-            let (admin, watch) = (admin.clone(), watch.clone());
+            let admin = admin.clone();
+            let watch = watch.clone();
             tokio::spawn(async move { events(&admin, &watch, OBJECTS).await })
         })
         .collect();

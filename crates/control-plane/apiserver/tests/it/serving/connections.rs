@@ -297,7 +297,9 @@ async fn unauthenticated_oversized_request_gets_complete_response() {
     let cluster = Cluster::start().await;
     let mut stream = handshake(cluster.dial(&[b"h2"], false).await).await;
     stream.write_all(&frame(HEADERS, 0x4, 1, b"\x83\x87\x84\x41\x09localhost")).await.expect("written");
-    let (mut pieces, mut window, mut seen) = (512, 0, Vec::new());
+    let mut pieces = 512;
+    let mut window = 0;
+    let mut seen = Vec::new();
     while let Some((kind, id, payload)) = read_frame(&mut stream).await {
         seen.push((kind, id));
         match (kind, id) {

@@ -115,7 +115,8 @@ async fn concurrent_writers_of_one_object_do_not_starve() {
     write(&client, Method::POST, MAPS, "application/json", json!({"metadata": {"name": "m"}})).await;
     let done = std::cell::Cell::new(0);
     let patch = async |number: usize| {
-        let (before, patch) = (done.get(), json!({"data": {"k": number.to_string()}}));
+        let before = done.get();
+        let patch = json!({"data": {"k": number.to_string()}});
         write(&client, Method::PATCH, &format!("{MAPS}/m"), "application/merge-patch+json", patch).await;
         done.replace(done.get() + 1) - before
     };

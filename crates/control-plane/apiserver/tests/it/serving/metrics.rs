@@ -12,7 +12,9 @@ use crate::serving::{MAPS, Method, get, make, send};
 fn problems(text: &str) -> Vec<String> {
     let mut problems = Vec::new();
     let mut kinds: BTreeMap<&str, &str> = BTreeMap::new();
-    let (mut helped, mut seen, mut over) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut helped = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    let mut over = BTreeSet::new();
     let mut current = "";
     let mut histograms: BTreeMap<String, Vec<(String, f64)>> = BTreeMap::new();
     for line in text.lines() {

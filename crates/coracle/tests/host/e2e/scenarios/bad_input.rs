@@ -53,8 +53,8 @@ pub fn images(world: &World, kubectl: &Kubectl) {
         (kubectl.value("pod/lost", ".status.containerStatuses[0].state.waiting.reason") == "ImagePullBackOff")
             .then_some(())
     });
-    let (failed, backed_off) =
-        (format!("Failed to pull image \"{missing}\""), format!("Back-off pulling image \"{missing}\""));
+    let failed = format!("Failed to pull image \"{missing}\"");
+    let backed_off = format!("Back-off pulling image \"{missing}\"");
     kubectl.wait_described("pod/lost", &[&failed, "not found", "Error: ErrImagePull", &backed_off], SOON);
     kubectl.apply(&format!("apiVersion: v1\nkind: Pod\nmetadata: {{name: big}}\nspec:\n  containers: [{{name: main, image: '{}', resources: {{requests: {{cpu: '1000'}}}}}}]\n", world.image));
     kubectl.wait_described("pod/big", &["0/1 nodes are available: 1 Insufficient cpu."], SOON);

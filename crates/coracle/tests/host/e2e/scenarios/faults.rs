@@ -31,11 +31,13 @@ impl FaultProxy {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let mode = Arc::new(AtomicU8::new(PASS));
-        let (registry, shared) = (registry.to_owned(), mode.clone());
+        let registry = registry.to_owned();
+        let shared = mode.clone();
         // The thread runs until the test process exits.
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (registry, mode) = (registry.clone(), shared.clone());
+                let registry = registry.clone();
+                let mode = shared.clone();
                 std::thread::spawn(move || relay(client, &registry, &mode));
             }
         });
@@ -70,7 +72,8 @@ fn relay(mut client: TcpStream, registry: &str, mode: &AtomicU8) {
         let _ = std::io::copy(&mut from_client, &mut to_server);
         let _ = to_server.shutdown(Shutdown::Write);
     });
-    let (mut buffer, mut relayed) = (vec![0; 64 << 10], 0);
+    let mut buffer = vec![0; 64 << 10];
+    let mut relayed = 0;
     while let Ok(count) = server.read(&mut buffer) {
         let mode = mode.load(Ordering::SeqCst);
         if count == 0 || (mode == CUT && relayed > CUT_BYTES) {
@@ -118,7 +121,9 @@ pub fn registry_failures(world: &World, kubectl: &Kubectl) {
         world.push(&layout, &format!("{name}:1.0"));
         format!("127.0.0.1:{}/{name}:1.0", proxy.port)
     };
-    let (held, cut, corrupted) = (push("held", 1), push("cut", 2), push("lied", 3));
+    let held = push("held", 1);
+    let cut = push("cut", 2);
+    let corrupted = push("lied", 3);
     let waiting =
         |pod: &str| kubectl.value(&format!("pod/{pod}"), ".status.containerStatuses[0].state.waiting.message");
 

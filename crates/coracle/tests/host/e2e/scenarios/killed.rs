@@ -394,7 +394,8 @@ impl DiskSnapshot {
             KillPoint::Pulling => names(&tmp).any(|name| name.ends_with(".partial")),
             KillPoint::Unpacking => names(&tmp).any(|name| !name.ends_with(".partial")),
             KillPoint::Stopped => {
-                let (now, existing) = (names(&runtime.join("containers")).collect::<BTreeSet<_>>(), &self.containers);
+                let now = names(&runtime.join("containers")).collect::<BTreeSet<_>>();
+                let existing = &self.containers;
                 existing.iter().any(|name| !now.contains(name))
             }
         }

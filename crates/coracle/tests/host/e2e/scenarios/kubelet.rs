@@ -264,7 +264,8 @@ fn get(address: &str, path: &str) -> Option<String> {
 
 /// The health and metrics endpoints that load balancers and monitoring query on a node.
 pub fn proxy_health_and_metrics(world: &World, kubectl: &Kubectl) {
-    let (health, metrics) = (&*world.cluster.proxy_health, &*world.cluster.proxy_metrics);
+    let health = &*world.cluster.proxy_health;
+    let metrics = &*world.cluster.proxy_metrics;
     for (address, path, expected) in [
         (health, "/healthz", "\"lastUpdated\""),
         (health, "/livez", "\"lastUpdated\""),

@@ -106,7 +106,8 @@ fn affinity(kubectl: &Kubectl) {
 }
 
 fn names(kubectl: &Kubectl) {
-    let (namespace, cluster_ip) = (&kubectl.namespace, kubectl.value("service/web", ".spec.clusterIP"));
+    let namespace = &kubectl.namespace;
+    let cluster_ip = kubectl.value("service/web", ".spec.clusterIP");
     let (a, b) = (kubectl.value("pod/a", ".status.podIP"), kubectl.value("pod/b", ".status.podIP"));
     let zone = format!("{namespace}.svc.cluster.local");
     assert_eq!(dig(&[&format!("web.{zone}")]), cluster_ip);

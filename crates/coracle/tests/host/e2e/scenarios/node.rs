@@ -440,7 +440,8 @@ spec:
         String::from_utf8_lossy(&output.stdout).contains("Running").then_some(())
     });
     let of = |path: &str| kubectl.value("pod/filed-node-1", path);
-    let (uid, container) = (of(".metadata.uid"), of(".status.containerStatuses[0].containerID"));
+    let uid = of(".metadata.uid");
+    let container = of(".status.containerStatuses[0].containerID");
     let _ = kubectl.ok(&["delete", "pod", "filed-node-1", "--timeout=30s"]);
     wait_for("a new mirror pod", SOON, || {
         let output =
@@ -460,7 +461,8 @@ spec:
 pub fn static_pod_restored(world: &World, kubectl: &Kubectl) {
     let dir = world.cluster.data_dir().join("manifests");
     std::fs::create_dir_all(&dir).expect("directory");
-    let (file, seen) = (dir.join("back.yaml"), world.cluster.scratch().join("comes-back"));
+    let file = dir.join("back.yaml");
+    let seen = world.cluster.scratch().join("comes-back");
     std::fs::create_dir_all(&seen).expect("directory");
     // After SIGTERM, the container exits only once the test creates the file `go`.
     let script = "mkdir /seen/alone || touch /seen/twice; echo >> /seen/begun; \

@@ -63,7 +63,8 @@ pub fn init_containers_wait_for_services(world: &World, kubectl: &Kubectl) {
             "[sh, -c, 'until nslookup {service}.init-containers.svc.cluster.local; do echo waiting for {service}; sleep 1; done']"
         )
     };
-    let (first, second) = (wait("myservice"), wait("mydb"));
+    let first = wait("myservice");
+    let second = wait("mydb");
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: Pod

@@ -25,7 +25,8 @@ impl Proxy {
         let recorded = requests.clone();
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (server, recorded) = (server.clone(), recorded.clone());
+                let server = server.clone();
+                let recorded = recorded.clone();
                 // A disconnect by either side ends only this connection.
                 std::thread::spawn(move || drop(relay(client, &server, &recorded)));
             }

@@ -177,7 +177,8 @@ fn invalid_owner_references(world: &World, kubectl: &Kubectl) {
         kubectl.apply("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: own}\n");
         kubectl.value("configmap/own", ".metadata.uid")
     };
-    let (near, far) = (owner(kubectl), owner(&other));
+    let near = owner(kubectl);
+    let far = owner(&other);
     let reference = |kind, name, uid: &str| format!("{{apiVersion: v1, kind: {kind}, name: {name}, uid: {uid}}}");
     let good = reference("ConfigMap", "own", &near);
     let wrong = [

@@ -29,7 +29,10 @@ impl Export {
         if !text.contains('=') {
             return Ok(if text == "-" { Self::Tar(text.into()) } else { Self::Dir(text.into()) });
         }
-        let (mut kind, mut file, mut names, mut pushes) = ("", None, Vec::new(), None);
+        let mut kind = "";
+        let mut file = None;
+        let mut names = Vec::new();
+        let mut pushes = None;
         let mut format = Format::default();
         for option in split_options(text) {
             match option.split_once('=').with_context(|| format!("{option:?} has no value"))? {

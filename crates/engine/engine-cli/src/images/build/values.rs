@@ -24,7 +24,9 @@ pub(super) fn pairs(flags: &[String], default: impl Fn(&str) -> Option<String>) 
 
 /// Returns the ID and the content of a `--secret`. Without a source, the ID names a variable or else a file.
 pub(super) fn read_secret(text: &str) -> Result<(String, Vec<u8>)> {
-    let (mut id, mut source, mut is_variable) = (None, None, None);
+    let mut id = None;
+    let mut source = None;
+    let mut is_variable = None;
     for option in text.split(',') {
         match option.split_once('=').unwrap_or((option, "")) {
             ("id", value) => id = Some(value),

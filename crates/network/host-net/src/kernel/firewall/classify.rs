@@ -32,7 +32,8 @@ enum Loaded {
 
 pub(super) fn classify(expressions: &[u8], interface: Option<&str>) -> Classified {
     let mut rule = Classified::default();
-    let (mut loaded, mut catch_all) = (Loaded::Other, true);
+    let mut loaded = Loaded::Other;
+    let mut catch_all = true;
     for (_, expression) in attributes(expressions) {
         let data = attribute(expression, 2).unwrap_or_default();
         match text(expression, 1).as_str() {
@@ -43,7 +44,8 @@ pub(super) fn classify(expressions: &[u8], interface: Option<&str>) -> Classifie
                 loaded = if let Loaded::State(_) = loaded { Loaded::State(keeps_new) } else { Loaded::Other };
             }
             "cmp" => {
-                let (equal, operand) = (number(data, 2) == Some(0), value_in(data, 3));
+                let equal = number(data, 2) == Some(0);
+                let operand = value_in(data, 3);
                 let is_ours = interface.is_some_and(|interface| matches_name(operand, interface));
                 rule.names_interface |= matches!(loaded, Loaded::InterfaceName) && equal && is_ours;
                 catch_all &= match loaded {

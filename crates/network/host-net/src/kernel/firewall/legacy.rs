@@ -75,7 +75,8 @@ impl Family {
         let chains = self.chains(None).await?;
         let edits = openings::plan(&chains, Some(family), owner, desired);
         for edit in &edits {
-            let (matches, comment) = (edit.rule.iptables_matches(), edit.rule.comment(owner));
+            let matches = edit.rule.iptables_matches();
+            let comment = edit.rule.comment(owner);
             let mut rule = vec![WAIT, if edit.delete.is_some() { "-D" } else { "-I" }, edit.chain];
             rule.extend(matches.split(' ').chain(["-m", "comment", "--comment", &comment, "-j", "ACCEPT"]));
             program::run(&self.find_program().await?, &rule).await?;
@@ -89,7 +90,8 @@ impl Family {
                 Edit::Insert { chain, side } => ("-I", chain, side),
                 Edit::Delete { chain, side, .. } => ("-D", chain, side),
             };
-            let (direction, comment) = (if side == Side::Out { "-o" } else { "-i" }, side.comment(interface));
+            let direction = if side == Side::Out { "-o" } else { "-i" };
+            let comment = side.comment(interface);
             let mark = if side == Side::InIfMarked { openings::iptables_mark() } else { String::new() };
             let mut rule = vec![WAIT, command, chain, direction, interface];
             rule.extend(mark.split_whitespace().chain(["-m", "comment", "--comment", &comment, "-j", "ACCEPT"]));
@@ -122,7 +124,8 @@ fn parse(listing: &str, interface: Option<&str>) -> Chains {
 }
 
 fn rule(mut words: &[&str], interface: Option<&str>) -> Rule {
-    let (mut rule, mut catch_all) = (Rule::default(), true);
+    let mut rule = Rule::default();
+    let mut catch_all = true;
     loop {
         let negated = words.first() == Some(&"!");
         let [option, value, rest @ ..] = &words[usize::from(negated)..] else { return rule };
@@ -144,7 +147,9 @@ fn rule(mut words: &[&str], interface: Option<&str>) -> Rule {
 
 /// Splits a line at spaces outside double quotes.
 fn split(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut quoted) = (Vec::new(), String::new(), false);
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut quoted = false;
     let mut characters = line.trim().chars();
     while let Some(character) = characters.next() {
         match character {

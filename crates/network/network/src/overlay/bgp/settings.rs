@@ -106,7 +106,8 @@ impl Settings {
         let is_reflector =
             |node: &NodeInfo| self.route_reflector_selector.as_ref().is_some_and(|selector| selector.matches(node));
         let with_all = is_reflector(local) || !others.iter().any(|node| is_reflector(node));
-        let (mut peers, mut origins) = (BTreeMap::new(), BTreeMap::new());
+        let mut peers = BTreeMap::new();
+        let mut origins = BTreeMap::new();
         for node in others.iter().filter(|node| self.node_to_node_mesh && (with_all || is_reflector(node))) {
             let config = PeerConfig { as_number: self.as_number(node), port: node.published.port_for(Backend::Bgp) };
             let address = addresses.keys().find_map(|family| node.endpoint(*family));

@@ -100,7 +100,8 @@ impl Transport for FakeApi {
         if segments[0] == "namespaces" {
             segments.drain(..2);
         }
-        let (resource, query) = (segments[0], request.uri().query().unwrap_or_default());
+        let resource = segments[0];
+        let query = request.uri().query().unwrap_or_default();
         let response = if request.method() != Method::GET {
             let body: Value = coracle_json::from_slice(request.body()).expect("JSON");
             self.merge(resource, segments.get(1).copied().or(body["metadata"]["name"].as_str()).expect("a name"), &body)

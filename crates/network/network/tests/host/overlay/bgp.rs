@@ -18,7 +18,8 @@ struct Bird {
 impl Bird {
     /// `neighbors` are host numbers with their AS numbers.
     fn start(host: &Host, as_number: u32, neighbors: &[(u8, u32)], networks: [&str; 2]) -> Bird {
-        let (number, [ipv4, ipv6]) = (host.number, networks);
+        let number = host.number;
+        let [ipv4, ipv6] = networks;
         let mut config = format!(
             "router id 192.0.2.{number}; protocol device {{}}
              protocol kernel {{ ipv4 {{ export where source = RTS_BGP; }}; }}
@@ -75,7 +76,8 @@ fn configure(cluster: &Cluster, text: &str) {
 
 #[test]
 fn bird_as_a_node_keeps_routes_across_a_restart() {
-    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Bgp));
+    let switch = Switch::new();
+    let cluster = Cluster::new(Backend::Bgp);
     let mut node = cluster.join(&switch.host(1));
     cluster.register(2);
     let bird = Bird::start(&switch.host(2), 64512, &[(1, 64512)], ["10.244.2", "fd00:244:2"]);
@@ -103,7 +105,8 @@ fn bird_as_a_node_keeps_routes_across_a_restart() {
 
 #[test]
 fn bird_as_the_router_between_racks() {
-    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Bgp));
+    let switch = Switch::new();
+    let cluster = Cluster::new(Backend::Bgp);
     let settings = "
 asNumber: 65001
 nodeToNodeMesh: false
@@ -134,7 +137,8 @@ accept: [10.9.0.0/16]";
 
 #[test]
 fn a_reflector_serves_nodes_and_bird() {
-    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Bgp));
+    let switch = Switch::new();
+    let cluster = Cluster::new(Backend::Bgp);
     configure(&cluster, "routeReflectorSelector: reflector");
     cluster.api.merge("nodes", "node1", &json!({"metadata": {"labels": {"reflector": ""}}}));
     let [a, b, c] = [1, 2, 3].map(|number| cluster.join(&switch.host(number)));

@@ -41,7 +41,8 @@ fn lifecycle_behind(cluster: &Cluster, pod_mtu: u32, firewalls: [&str; 3]) {
         hosts.iter().zip(&firewalls).map(|(host, script)| host.sh(script) + &host.dump()).collect();
     let mut a = cluster.join(&hosts[0]);
     let alone = a.host.dump();
-    let (mut b, mut c) = (cluster.join(&hosts[1]), cluster.join(&hosts[2]));
+    let mut b = cluster.join(&hosts[1]);
+    let mut c = cluster.join(&hosts[2]);
     wait_connected(&[&a, &b, &c]);
     if firewalls[1].contains("iptables-nft") {
         // Fails if iptables cannot parse the inserted rules.
@@ -141,7 +142,8 @@ fn mesh_lifecycle() {
 
 #[test]
 fn mesh_relays_around_a_broken_link() {
-    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Mesh));
+    let switch = Switch::new();
+    let cluster = Cluster::new(Backend::Mesh);
     let [a, b, c] = [1, 2, 3].map(|number| cluster.join(&switch.host(number)));
     wait_connected(&[&a, &b, &c]);
     a.host.sh("ip route add blackhole 192.0.2.3");
@@ -160,7 +162,8 @@ fn mesh_relays_around_a_broken_link() {
 #[test]
 fn restores_what_other_programs_remove() {
     for backend in [Backend::Vxlan, Backend::Udp] {
-        let (switch, cluster) = (Switch::new(), Cluster::new(backend));
+        let switch = Switch::new();
+        let cluster = Cluster::new(backend);
         let [a, b] = [1, 2].map(|number| cluster.join(&switch.host(number)));
         wait_connected(&[&a, &b]);
         a.host.sh("ip link del cor244-vx4 || ip link del cor244-tun; nft flush ruleset");
@@ -172,7 +175,8 @@ fn restores_what_other_programs_remove() {
 
 #[test]
 fn cross_subnet_tunnels_only_through_the_router() {
-    let (switch, cluster) = (Switch::new(), Cluster { cross_subnet: true, ..Cluster::new(Backend::Vxlan) });
+    let switch = Switch::new();
+    let cluster = Cluster { cross_subnet: true, ..Cluster::new(Backend::Vxlan) };
     let [router, a, b, far] = [9, 1, 2, 3].map(|number| switch.host(number));
     router.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; echo 0 | tee /proc/sys/net/ipv4/conf/*/send_redirects
                ip addr add 198.51.100.9/24 dev eth0");
@@ -191,7 +195,8 @@ fn cross_subnet_tunnels_only_through_the_router() {
 fn clusters_share_hosts() {
     let switch = Switch::new();
     let hosts = [1, 2].map(|number| switch.host(number));
-    let (first, second) = (Cluster::new(Backend::Vxlan), Cluster { id: 245, ..Cluster::new(Backend::Vxlan) });
+    let first = Cluster::new(Backend::Vxlan);
+    let second = Cluster { id: 245, ..Cluster::new(Backend::Vxlan) };
     let [mut a1, b1] = hosts.each_ref().map(|host| first.join(host));
     wait_connected(&[&a1, &b1]);
     // Only the first host is shared, so the second cluster's nodes listen on different ports.
@@ -206,8 +211,10 @@ fn clusters_share_hosts() {
 /// The other node is configured with the commands that flannel's VXLAN backend amounts to.
 #[test]
 fn exchanges_packets_with_a_flannel_node() {
-    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Vxlan));
-    let (node, flannel) = (cluster.join(&switch.host(1)), switch.host(2));
+    let switch = Switch::new();
+    let cluster = Cluster::new(Backend::Vxlan);
+    let node = cluster.join(&switch.host(1));
+    let flannel = switch.host(2);
     cluster.register(2);
     let annotations = json!({
         "flannel.alpha.coreos.com/backend-type": "vxlan",
@@ -222,7 +229,8 @@ fn exchanges_packets_with_a_flannel_node() {
     wait("the annotations", || check(annotation("backend-data").is_some(), String::new()));
     let data: coracle_json::Value =
         coracle_json::from_slice(annotation("backend-data").expect("set").as_bytes()).expect("JSON");
-    let (mac, address) = (data["VtepMAC"].as_str().expect("a MAC address"), annotation("public-ip").expect("set"));
+    let mac = data["VtepMAC"].as_str().expect("a MAC address");
+    let address = annotation("public-ip").expect("set");
     flannel.sh(&format!(
         "ip link add flannel.1 address 02:00:00:00:00:02 type vxlan id 1 local 192.0.2.2 dev eth0 dstport 8472 nolearning
          ip addr add 10.244.2.0/32 dev flannel.1; ip addr add 10.244.2.2/32 dev lo; ip link set flannel.1 up
@@ -236,7 +244,8 @@ fn exchanges_packets_with_a_flannel_node() {
 
 #[test]
 fn drops_tunnel_packets_that_are_not_from_a_node() {
-    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Vxlan));
+    let switch = Switch::new();
+    let cluster = Cluster::new(Backend::Vxlan);
     let [a, b] = [1, 2].map(|number| cluster.join(&switch.host(number)));
     wait_connected(&[&a, &b]);
     let other_host = switch.host(9);
@@ -253,7 +262,8 @@ fn drops_tunnel_packets_that_are_not_from_a_node() {
 
 #[test]
 fn reports_a_node_that_it_cannot_route_to() {
-    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::HostGw));
+    let switch = Switch::new();
+    let cluster = Cluster::new(Backend::HostGw);
     let [a, b] = [1, 2].map(|number| cluster.join(&switch.host(number)));
     let status = json!({"addresses": [{"type": "InternalIP", "address": "203.0.113.7"}]});
     cluster.api.merge("nodes", "far", &json!({"spec": {"podCIDR": "10.244.7.0/24"}, "status": status}));
@@ -263,7 +273,8 @@ fn reports_a_node_that_it_cannot_route_to() {
 
 #[test]
 fn status_finds_an_mtu_black_hole_and_a_dead_node() {
-    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Vxlan));
+    let switch = Switch::new();
+    let cluster = Cluster::new(Backend::Vxlan);
     let a = cluster.join(&switch.host(1));
     a.wait_status("none");
     let b = cluster.join(&switch.host(2));
@@ -278,7 +289,8 @@ fn status_finds_an_mtu_black_hole_and_a_dead_node() {
 
 #[test]
 fn reports_a_blocked_port_and_an_mtu_black_hole() {
-    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Vxlan));
+    let switch = Switch::new();
+    let cluster = Cluster::new(Backend::Vxlan);
     let [a, b] = [1, 2].map(|number| cluster.join(&switch.host(number)));
     wait_connected(&[&a, &b]);
     switch.sh("nft add table netdev path

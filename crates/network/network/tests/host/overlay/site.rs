@@ -112,7 +112,8 @@ impl Cluster {
             state_dir: Some(dir.path().to_owned()),
             ..Config::default()
         };
-        let (name, pod) = (format!("node{}", host.number), Namespace::new());
+        let name = format!("node{}", host.number);
+        let pod = Namespace::new();
         pod.serve_tcp(80, &name);
         pod.serve_udp(80, &name);
         let mut node = Node { name, host: host.clone(), pod, cluster: self.clone(), config, agent: None, _dir: dir };
@@ -161,7 +162,8 @@ impl Node {
 
     pub fn add_pod(&self, name: &str, netns: &Namespace) {
         let (network, runtime) = self.agent.as_ref().expect("running");
-        let (network, request) = (network.clone(), request(name, netns));
+        let network = network.clone();
+        let request = request(name, netns);
         let setup = runtime.spawn(async move { network.setup(&request).await });
         runtime.block_on(setup).expect("no panic").expect("pod network");
     }
@@ -187,7 +189,8 @@ impl Node {
     }
 
     pub fn pod_ips(&self) -> [String; 2] {
-        let (id, number) = (self.cluster.id, self.host.number);
+        let id = self.cluster.id;
+        let number = self.host.number;
         [format!("10.{id}.{number}.2"), format!("fd00:{id}:{number}::2")]
     }
 

@@ -69,7 +69,8 @@ pub type Tree = BTreeMap<PathBuf, (String, Option<(i64, i64)>)>;
 pub fn describe(layers: &[PathBuf]) -> Tree {
     let mount = coracle_host::mount::overlay(layers, None).unwrap();
     let root = PathBuf::from(format!("/proc/self/fd/{}", mount.as_raw_fd()));
-    let (mut tree, mut pending) = (Tree::new(), vec![root.clone()]);
+    let mut tree = Tree::new();
+    let mut pending = vec![root.clone()];
     while let Some(dir) = pending.pop() {
         for path in dir.read_dir().unwrap().map(|entry| entry.unwrap().path()) {
             let metadata = path.symlink_metadata().unwrap_or_else(|error| panic!("{}: {error}", path.display()));

@@ -94,7 +94,9 @@ fn sparse_layer(dir: &Path, options: &str) -> Vec<u8> {
 /// containerd's overlayfs snapshotter rejects or misapplies some valid layers. Those are compared with its native one.
 fn cases(dir: &Path) -> Vec<(&'static str, &'static str, Vec<Vec<u8>>)> {
     let over_base = |layer: Tar| vec![base(), layer.end()];
-    let (empty, one, two) = (tar().end(), tar().file("word", "one").end(), tar().file("word", "two").end());
+    let empty = tar().end();
+    let one = tar().file("word", "one").end();
+    let two = tar().file("word", "two").end();
     let sparse = |version: &str| vec![sparse_layer(dir, &format!("--format=pax --sparse-version={version}"))];
     let whiteouts =
         tar().file("etc/.wh.a", "").file("usr/bin/new", "").file("usr/.wh..wh..opq", "").file(".wh.tmp", "");
@@ -132,7 +134,8 @@ fn load(store: &ImageStore, dir: &Path, name: &str, layers: &[Vec<u8>]) -> (Vec<
 #[test]
 fn unpacks_the_same_tree_as_containerd() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, containerd) = (open_store(dir.path()), Containerd::start());
+    let store = open_store(dir.path());
+    let containerd = Containerd::start();
     let mut differences = Vec::new();
     for (name, snapshotter, layers) in cases(dir.path()) {
         let (layer_dirs, chain_id) = load(&store, dir.path(), name, &layers);

@@ -15,10 +15,15 @@ fn requests_for(registry: &Mock, blob: &Digest) -> Vec<String> {
 #[tokio::test]
 async fn a_private_layer_is_reused_only_for_a_repository_that_has_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, anonymous, me) = (open_store(dir.path()), Credentials::default(), Credentials::basic("me", "secret"));
-    let (private, link) = (Tar::default().file("secret", "x").end(), Tar::default().link("copy", "secret").end());
-    let (image, blob) = (Image::new(std::slice::from_ref(&private)), Digest::of(&private));
-    let (served, hidden) = (image.clone(), blob.to_string());
+    let store = open_store(dir.path());
+    let anonymous = Credentials::default();
+    let me = Credentials::basic("me", "secret");
+    let private = Tar::default().file("secret", "x").end();
+    let link = Tar::default().link("copy", "secret").end();
+    let image = Image::new(std::slice::from_ref(&private));
+    let blob = Digest::of(&private);
+    let served = image.clone();
+    let hidden = blob.to_string();
     let registry = Mock::start(move |request| match request.path() {
         path if path.starts_with("/v2/tenant/") && path.ends_with(&hidden) => Response::new(404, ""),
         _ => Response::from_image(&served, request),

@@ -31,7 +31,8 @@ fn challenge(realm: &str) -> Response {
 
 /// Starts a registry that accepts only the token `good`, which it expects from `realm`.
 fn registry_with_realm(realm: &Mock) -> Mock {
-    let (image, realm) = (Image::simple(), realm.address.clone());
+    let image = Image::simple();
+    let realm = realm.address.clone();
     Mock::start(move |request| match request.header("authorization") {
         Some("Bearer good") => Response::from_image(&image, request),
         _ => challenge(&realm),
@@ -49,7 +50,8 @@ fn assert_got_no_secret(server: &Mock) {
 
 #[tokio::test]
 async fn pulls_an_unchanged_image_with_one_head_request() {
-    let (dir, registry) = (tempfile::tempdir().unwrap(), Mock::serving(Image::simple()));
+    let dir = tempfile::tempdir().unwrap();
+    let registry = Mock::serving(Image::simple());
     let record = pull_in(dir.path(), &registry.image_name(), &me()).await.unwrap();
     assert_eq!(registry.take_requests()[0].method, "HEAD");
     let other_tag = registry.image_name().replace(":v1", ":v2");
@@ -77,7 +79,8 @@ async fn falls_back_to_get_where_head_does_not_work() {
 #[tokio::test]
 async fn retries_every_request_after_a_transient_failure() {
     for status in [429, 503, 200] {
-        let (image, mut seen) = (Image::simple(), BTreeSet::new());
+        let image = Image::simple();
+        let mut seen = BTreeSet::new();
         let registry = Mock::start(move |request| match (seen.insert(request.target.clone()), status) {
             (false, _) => Response::from_image(&image, request),
             (true, 200) => Response { cut_after: Some(10), ..Response::from_image(&image, request) },
@@ -100,7 +103,8 @@ async fn gives_up_on_lasting_rate_limits() {
 #[tokio::test]
 async fn mirrors_and_redirect_targets_get_no_credentials() {
     let foreign_realm = Mock::start(|_| Response::new(200, r#"{"token": "good"}"#));
-    let (mirror_realm, storage) = (Mock::start(|_| Response::new(401, "")), registry_with_realm(&foreign_realm));
+    let mirror_realm = Mock::start(|_| Response::new(401, ""));
+    let storage = registry_with_realm(&foreign_realm);
     let token_mirror = registry_with_realm(&mirror_realm);
     let basic_mirror = Mock::start(|_| Response::new(401, "").header("www-authenticate", "Basic"));
     let storage_address = storage.address.clone();
@@ -122,7 +126,8 @@ async fn mirrors_and_redirect_targets_get_no_credentials() {
 
 #[tokio::test]
 async fn uses_a_mirror_only_within_its_capabilities() {
-    let (registry, mirror) = (Mock::serving(Image::simple()), Mock::serving(Image::simple()));
+    let registry = Mock::serving(Image::simple());
+    let mirror = Mock::serving(Image::simple());
     let dir = tempfile::tempdir().unwrap();
     let hosts = format!("[host.'http://{}/v2/cache']\ncapabilities = ['pull']\noverride_path = true", mirror.address);
     write(&dir.path().join("certs.d/_default/hosts.toml"), hosts);
@@ -165,7 +170,8 @@ async fn posts_passwords_and_identity_tokens_to_an_oauth2_service() {
 
 #[tokio::test]
 async fn renews_a_token_that_expires_during_the_pull() {
-    let (image, mut generation) = (Image::simple(), 0);
+    let image = Image::simple();
+    let mut generation = 0;
     let registry = Mock::start(move |request| {
         if request.path() == "/token" {
             return Response::new(200, format!(r#"{{"token": "{generation}"}}"#));
@@ -186,9 +192,12 @@ async fn pulls_repeated_layers_with_sha512_digests_concurrently() {
         Sha512::digest(content).iter().fold("sha512:".to_owned(), |text, byte| format!("{text}{byte:02x}"))
     };
     let image = Image::with_digests(&layers, sha512);
-    let (dir, registry) = (tempfile::tempdir().unwrap(), Mock::serving(image.clone()));
-    let (store, credentials) = (open_store(dir.path()), me());
-    let (by_tag, by_digest) = (registry.image_name(), format!("{}/other@{}", registry.address, image.digest()));
+    let dir = tempfile::tempdir().unwrap();
+    let registry = Mock::serving(image.clone());
+    let store = open_store(dir.path());
+    let credentials = me();
+    let by_tag = registry.image_name();
+    let by_digest = format!("{}/other@{}", registry.address, image.digest());
     let (record, _) =
         tokio::try_join!(store.pull(&by_tag, &credentials), store.pull(&by_digest, &credentials)).unwrap();
     store.collect(Default::default).unwrap();
@@ -199,7 +208,8 @@ async fn pulls_repeated_layers_with_sha512_digests_concurrently() {
 
 #[tokio::test]
 async fn downloads_a_foreign_layer_from_its_url() {
-    let (mut image, storage) = (Image::simple(), Mock::serving(Image::simple()));
+    let mut image = Image::simple();
+    let storage = Mock::serving(Image::simple());
     let mut manifest: coracle_json::Value = coracle_json::from_slice(&image.blobs[image.digest()]).unwrap();
     let digest = manifest["layers"][0]["digest"].as_str().unwrap().to_owned();
     manifest["layers"][0]["urls"] = json!([format!("http://{}/{digest}", storage.address)]);

@@ -61,7 +61,8 @@ async fn reach(store: &ImageStore, address: &str) -> Result<(), String> {
 async fn trusts_a_self_signed_registry_only_as_configured() {
     let dir = tempfile::tempdir().unwrap();
     let registry = Registry::start(dir.path(), "certificate: self.pem, key: self.key");
-    let (store, address) = (open_store(dir.path()), registry.address.as_str());
+    let store = open_store(dir.path());
+    let address = registry.address.as_str();
     reach(&store, address).await.expect("loopback needs no configuration");
 
     let configure = |settings: &str| {
@@ -91,7 +92,8 @@ async fn trusts_a_self_signed_registry_only_as_configured() {
 async fn presents_a_client_certificate_from_dockers_layout() {
     let dir = tempfile::tempdir().unwrap();
     let registry = Registry::start(dir.path(), "certificate: server.pem, key: server.key, clientcas: [ca.pem]");
-    let (store, address) = (open_store(dir.path()), registry.address.as_str());
+    let store = open_store(dir.path());
+    let address = registry.address.as_str();
     shell(dir.path(), &format!("mkdir -p certs.d/{address}; cp ca.pem certs.d/{address}/ca.crt"));
     reach(&store, address).await.unwrap_err();
     for (source, name) in [("self", "a"), ("client", "b")] {

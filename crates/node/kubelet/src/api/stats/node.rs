@@ -16,8 +16,10 @@ const TICK_NANOS: u64 = 10_000_000;
 impl Summary<'_> {
     /// `images` is `None` if the runtime did not report it. Source: `stats/v1alpha1` NodeStats.
     pub(super) fn node(&mut self, images: Option<&FsUsage>) -> Value {
-        let (ctx, at) = (self.ctx, time(self.now));
-        let (meminfo, vmstat) = (read("/proc/meminfo"), read("/proc/vmstat"));
+        let ctx = self.ctx;
+        let at = time(self.now);
+        let meminfo = read("/proc/meminfo");
+        let vmstat = read("/proc/vmstat");
         let bytes = |key: &str| field(&meminfo, key) << 10;
         let booted = field(&read("/proc/stat"), "btime").cast_signed() * 1_000_000_000;
         let working_set = working_set(&meminfo);
@@ -71,10 +73,12 @@ impl Summary<'_> {
 
     /// Returns this process, which also holds the built-in runtime. Source: proc_pid_stat(5).
     fn kubelet(&mut self, booted: i64) -> Value {
-        let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
+        let stat = read("/proc/self/stat");
+        let status = read("/proc/self/status");
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
         let number = |position: usize| fields.get(position - 3).and_then(|text| text.parse().ok()).unwrap_or(0_u64);
-        let (started, resident) = (booted + (number(22) * TICK_NANOS).cast_signed(), field(&status, "VmRSS:") << 10);
+        let started = booted + (number(22) * TICK_NANOS).cast_signed();
+        let resident = field(&status, "VmRSS:") << 10;
         let mut value = json!({
             "name": "kubelet",
             "startTime": time(started),

@@ -31,7 +31,8 @@ pub(super) async fn wait(
     driver: &Driver,
     spec: &CSIDriverSpec,
 ) -> Result<Strings> {
-    let (record, name) = (&publication.record, publication.record.unique_name());
+    let record = &publication.record;
+    let name = publication.record.unique_name();
     ctx.csi.change(|_| publication.volume.set_attachable());
     let waiting = async {
         let _ = ctx.csi.reported.subscribe().wait_for(|reported| reported.contains(&name)).await;
@@ -52,7 +53,8 @@ pub(super) async fn wait(
         }
     };
     tokio::time::timeout(WAIT_MAX, waiting).await.unwrap_or_else(|_| {
-        let (driver, attachment) = (&record.driver, attachment_name(ctx, record));
+        let driver = &record.driver;
+        let attachment = attachment_name(ctx, record);
         Err(Error::message(format!(
             "timed out waiting for CSI driver {driver} to attach it, see VolumeAttachment {attachment}"
         )))

@@ -61,7 +61,8 @@ impl Expander {
         let Some(claim) = api.get(claim.name()).await.ok().filter(|fresh| fresh.uid() == claim.uid()) else {
             return false;
         };
-        let (name, node) = (&request.name, &ctx.config.node_name);
+        let name = &request.name;
+        let node = &ctx.config.node_name;
         let (kind, reason, message) = match self.expand(ctx, publication, request, driver, claim.clone()).await {
             Ok(false) => return false,
             // Another pod's task has the same PVC in hand.

@@ -31,7 +31,8 @@ pub(super) async fn create(ctx: &Context) {
 
 /// Keeps the Node's `volumesInUse` equal to the volumes that must stay attached.
 pub(super) async fn report_volumes(ctx: &Context) {
-    let (mut in_use, mut nodes) = (ctx.csi.in_use.subscribe(), ctx.admission.node_informer().subscribe());
+    let mut in_use = ctx.csi.in_use.subscribe();
+    let mut nodes = ctx.admission.node_informer().subscribe();
     loop {
         let node = registered_node(ctx).await;
         let desired = in_use.borrow_and_update().clone();
@@ -73,7 +74,8 @@ async fn try_set_driver(ctx: &Context, name: &str, info: Option<&NodeInfo>) -> R
     if let Some(patch) = node_patch(&node, name, info)? {
         nodes.patch(node.name(), &Patch::Merge(patch), &PatchParams::default()).await?;
     }
-    let (api, mut object) = (Api::<CSINode>::all(&ctx.client), csi_node(ctx, &node).await?);
+    let api = Api::<CSINode>::all(&ctx.client);
+    let mut object = csi_node(ctx, &node).await?;
     let desired = info.map(|info| entry(name, info));
     let current = object.spec.drivers.extract_if(.., |driver| driver.name == name).next();
     if current == desired {

@@ -89,7 +89,8 @@ pub(super) async fn run(ctx: Ctx, publication: Arc<Publication>, progress: Progr
         stats_due: Instant::now(),
     };
     task.serve().await;
-    let (mut retry, mut drivers) = (RETRY.delays(), ctx.csi.drivers.changes());
+    let mut retry = RETRY.delays();
+    let mut drivers = ctx.csi.drivers.changes();
     while let Err(error) = task.unpublish().await {
         task.warn("FailedUnmount", "UnmountVolume.TearDown", &error);
         let _ = tokio::time::timeout(retry.failed(), drivers.changed()).await;
@@ -118,7 +119,8 @@ impl Task {
     /// Runs until the volume is released. A call to the driver is not abandoned, because it could still mount something.
     async fn serve(&mut self) {
         let publication = self.publication.clone();
-        let (mut retry, mut drivers) = (RETRY.delays(), self.ctx.csi.drivers.changes());
+        let mut retry = RETRY.delays();
+        let mut drivers = self.ctx.csi.drivers.changes();
         while !publication.released.is_cancelled() {
             let request = publication.request.lock().unwrap_or_else(PoisonError::into_inner).clone();
             let mut pause = CHECK_INTERVAL;
@@ -142,7 +144,8 @@ impl Task {
 
     /// Does what is due, and returns the time until the next step.
     async fn step(&mut self, request: &Request) -> std::result::Result<Duration, Failure> {
-        let (ctx, publication) = (self.ctx.clone(), self.publication.clone());
+        let ctx = self.ctx.clone();
+        let publication = self.publication.clone();
         let spec = driver::spec(&ctx, &publication.record.driver).await.map_err(|error| (SET_UP, error))?;
         let republishes = spec.as_ref().is_some_and(|spec| spec.requires_republish == Some(true));
         let driver = match ctx.csi.drivers.get(&publication.record.driver) {
@@ -177,7 +180,8 @@ impl Task {
         driver: &Driver,
         spec: &CSIDriverSpec,
     ) -> std::result::Result<(), Failure> {
-        let (ctx, publication) = (self.ctx.clone(), self.publication.clone());
+        let ctx = self.ctx.clone();
+        let publication = self.publication.clone();
         let mut publish_context = Strings::new();
         if request.needs_attachment(spec) {
             let waiting = attachment::wait(&ctx, &publication, driver, spec);
@@ -250,14 +254,16 @@ impl Task {
         if self.progress == Progress::Done && group.is_none() {
             return Ok(());
         }
-        let (target, record) = (self.publication.target(&self.ctx.config.root_dir), self.publication.record.clone());
+        let target = self.publication.target(&self.ctx.config.root_dir);
+        let record = self.publication.record.clone();
         let on_root_mismatch = crate::volumes::changes_group_on_root_mismatch(&request.pod);
         let ctx = self.ctx.clone();
         let pod = request.pod.clone();
         blocking(move || {
             // The runtime would create a missing directory, and the pod would write to the node's disk.
             if !target.exists() || record.block && coracle_host::fs::device_node(&target).is_none() {
-                let (driver, target) = (&record.driver, target.display());
+                let driver = &record.driver;
+                let target = target.display();
                 let hint = "its mounts may lack `mountPropagation: Bidirectional`";
                 return Err(Error::message(format!("CSI driver {driver} published no volume at {target}; {hint}")));
             }
@@ -276,9 +282,11 @@ impl Task {
 
     /// Writes the record, and creates the directory in which the driver creates the target.
     async fn save(&self, complete: bool) -> Result<()> {
-        let (publication, root) = (&self.publication, &self.ctx.config.root_dir);
+        let publication = &self.publication;
+        let root = &self.ctx.config.root_dir;
         let record = Record { complete, attachable: publication.volume.is_attachable(), ..publication.record.clone() };
-        let (dir, target) = (root.join(record.pod_dir(&publication.uid)), publication.target(root));
+        let dir = root.join(record.pod_dir(&publication.uid));
+        let target = publication.target(root);
         blocking(move || record.save(&dir).and_then(|()| target.parent().map_or(Ok(()), record::create_dir))).await
     }
 
@@ -311,8 +319,10 @@ impl Task {
     }
 
     async fn remove_files(&self) -> Result<()> {
-        let (publication, root) = (&self.publication, &self.ctx.config.root_dir);
-        let (target, dir) = (publication.target(root), root.join(publication.record.pod_dir(&publication.uid)));
+        let publication = &self.publication;
+        let root = &self.ctx.config.root_dir;
+        let target = publication.target(root);
+        let dir = root.join(publication.record.pod_dir(&publication.uid));
         remove_target(&self.ctx, &publication.record.driver, &target).await?;
         blocking(move || {
             // The pods of a block volume share this directory.
@@ -339,7 +349,7 @@ fn usage_of(stats: &Stats) -> Option<FsStat> {
         let usage = stats.usage.iter().find(|usage| usage.unit == unit)?;
         Some([usage.total, usage.available, usage.used].map(|number| u64::try_from(number).unwrap_or(0)))
     };
-    let ([capacity, available, used], [inodes, inodes_free, _]) =
-        (of(unit::BYTES)?, of(unit::INODES).unwrap_or_default());
+    let [capacity, available, used] = of(unit::BYTES)?;
+    let [inodes, inodes_free, _] = of(unit::INODES).unwrap_or_default();
     Some(FsStat { capacity, available, used, inodes, inodes_free })
 }

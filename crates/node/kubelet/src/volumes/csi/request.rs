@@ -76,7 +76,8 @@ impl Request {
     }
 
     pub(super) fn record(&self) -> Record {
-        let (driver, handle) = (self.source.driver.clone(), self.source.volume_handle.clone());
+        let driver = self.source.driver.clone();
+        let handle = self.source.volume_handle.clone();
         Record { driver, handle, name: self.name.clone(), block: self.block, ..Record::default() }
     }
 

@@ -59,8 +59,8 @@ impl Volume {
             secrets: secrets(ctx, request.source.node_stage_secret_ref.as_ref()).await?,
             volume_context: request.source.volume_attributes.clone().unwrap_or_default(),
         };
-        let (root, record) =
-            (ctx.config.root_dir.clone(), Record { attachable: self.is_attachable(), ..self.record.clone() });
+        let root = ctx.config.root_dir.clone();
+        let record = Record { attachable: self.is_attachable(), ..self.record.clone() };
         blocking(move || {
             record.save(&root.join(record.node_dir()))?;
             let staging = root.join(record.staging());
@@ -105,7 +105,8 @@ impl Volume {
 
 /// Unstages and forgets a volume that has no publications. Retries until that is done or the volume is used again.
 pub(super) async fn release(ctx: &Context, volume: &Arc<Volume>) {
-    let (mut retry, mut drivers) = (RETRY.delays(), ctx.csi.drivers.changes());
+    let mut retry = RETRY.delays();
+    let mut drivers = ctx.csi.drivers.changes();
     while let Err(error) = try_release(ctx, volume).await {
         let message = format!("UnmountDevice failed for volume {:?} : {error}", volume.record.name);
         ctx.events.warning(&ctx.node_reference(), "FailedUnmountDevice", &message);
