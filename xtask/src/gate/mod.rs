@@ -141,6 +141,7 @@ fn run_tests(root: &Path, candidate: &Candidate, record: &Record, tests: &[&Test
     for variable in ["CORACLE_TEST_SEED", "CORACLE_FAULT_SEED", "GROWTH_SEED"] {
         command.env(variable, record.seed.to_string());
     }
+    command.env("CORACLE_TEST_MODES", "all");
     command.env("HOSTILE_INPUTS", HOSTILE_INPUTS).env("GROWTH_PAIRS", GROWTH_PAIRS);
     command.env("CORACLE_TEST_BINARY", &candidate.binary).env("CORACLE_TEST_PACKAGES", &candidate.packages);
     command.env("CORACLE_TEST_PASSED", record.file_of(&candidate.commit));

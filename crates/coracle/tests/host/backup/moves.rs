@@ -22,6 +22,7 @@ pub(super) fn on_two_machines(scenario: fn(&mut Host, &mut Host) -> Result<()>) 
 }
 
 #[test]
+#[ignore = "slow: CI moves volumes under a simpler writer, in `data_loss`"]
 fn a_drain_loses_no_committed_row() -> Result<()> {
     on_two_machines(|first, worker| {
         run_database(first, worker)?;

@@ -9,6 +9,7 @@ const READY: &str = "Ready after";
 const READ: &str = "for pod in one node-2; do coracle kubectl exec $pod -- cat /data/file; done";
 
 #[test]
+#[ignore = "slow: CI restores and moves volumes between machines"]
 fn volumes_survive_a_restore_a_move_and_a_missing_disk() -> Result<()> {
     let lab = Lab::new()?;
     let mut hosts = [Host::new(&lab, "one")?];

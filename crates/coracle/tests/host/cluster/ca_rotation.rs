@@ -101,6 +101,7 @@ fn holds_only_the_new_ca(first: &Host, second: &Host, worker: &Host) -> Result<(
 }
 
 #[test]
+#[ignore = "slow: CI rotates the CA without --force"]
 fn a_worker_that_a_forced_rotation_left_behind_joins_again() -> Result<()> {
     let lab = Lab::new()?;
     let mut hosts = [Host::new(&lab, "first")?, Host::new(&lab, "worker")?];

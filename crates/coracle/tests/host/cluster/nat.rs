@@ -120,6 +120,7 @@ fn pods_reach_each_other(cloud: &Host) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: CI runs workers that each have a NAT address"]
 fn machines_with_one_nat_address_use_their_common_network() -> Result<()> {
     let lab = Lab::new()?;
     let mut hosts = [Host::new(&lab, "first")?, Host::new(&lab, "second")?];

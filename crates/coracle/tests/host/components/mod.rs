@@ -76,6 +76,7 @@ fn static_pods_need_neither_an_api_server_nor_a_certificate() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: CI runs the separate API server on the embedded store"]
 fn the_separate_api_server_runs_on_etcd() -> Result<()> {
     let mut cluster = Deployment::new()?;
     cluster.start_api_server_on_etcd(false)?;

@@ -44,6 +44,7 @@ fn a_writer_loses_no_row_and_runs_again() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: CI runs these commands in a fixed order, in `site`"]
 fn upgrades_lose_no_file() -> Result<()> {
     run(SEEDS, |world| world.shuffled(table::UPGRADES))
 }

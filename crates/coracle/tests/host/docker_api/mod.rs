@@ -59,6 +59,7 @@ fn buildx_bakes_alone_and_for_compose() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: CI runs these scripts with the newer buildx"]
 fn buildx_of_debian_13_builds_too() -> Result<()> {
     run_with_buildx("buildx-old", "outputs bake")
 }

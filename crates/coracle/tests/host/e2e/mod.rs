@@ -99,7 +99,9 @@ fn pulls_images_through_a_proxy() {
 #[test]
 fn demo_responds() {
     demo_responds_on("10.242.0.0/24", "10.114.0.0/16");
-    demo_responds_on("fd00:242::/64", "fd00:114::/112");
+    if coracle_testkit::runs_all_modes() {
+        demo_responds_on("fd00:242::/64", "fd00:114::/112");
+    }
 }
 
 fn demo_responds_on(pod_cidr: &str, service_cidr: &str) {

@@ -184,7 +184,9 @@ fn pods_are_limited_by_cgroup_v2() {
     exec_joins_nested_cgroups(&cluster);
     user_namespaces_are_announced_where_they_work(&cluster);
     deletion_removes_the_pod_cgroup(&cluster);
-    growth::a_sample_leaves_room_for_another_namespace(&cluster);
+    if coracle_testkit::runs_all_modes() {
+        growth::a_sample_leaves_room_for_another_namespace(&cluster);
+    }
     reset_removes_everything(&cluster);
 }
 

@@ -111,14 +111,16 @@ impl Site {
         self.client.prints(&format!("test $({observed}) -gt $(cat observed)"), "")
     }
 
-    /// Cuts the power of each machine in turn. `boot` starts what it runs beside Coracle.
+    /// Cuts the power of each machine in turn, or in CI of one of each role. `boot` starts what it runs beside Coracle.
     fn kill_each_machine(
         &mut self,
         load: &Load,
         mut meanwhile: impl FnMut(&mut Self, usize) -> Result<()>,
         mut boot: impl FnMut(&Self, usize) -> Result<()>,
     ) -> Result<()> {
-        for index in 0..self.hosts.len() {
+        let control_planes = coracle_testkit::modes_to_run(0..self.control_planes);
+        let workers = coracle_testkit::modes_to_run(self.control_planes..self.hosts.len());
+        for index in control_planes.chain(workers) {
             self.hosts[index].machine.power_off()?;
             self.step(&format!("{} is off", self.hosts[index].machine.name()));
             load.wait_for_writes()?;

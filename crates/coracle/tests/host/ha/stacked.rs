@@ -1,7 +1,7 @@
 //! Three control planes with stacked etcd and a virtual IP.
 
 use anyhow::{Result, ensure};
-use coracle_testkit::etcd_program;
+use coracle_testkit::{etcd_program, modes_to_run};
 
 use crate::ha::host::{self, Host};
 use crate::ha::load::Load;
@@ -122,7 +122,7 @@ fn build(site: &mut Site, init_output: &str) -> Result<Load> {
 /// What an upgrade does.
 fn restart_each_control_plane(site: &mut Site, load: &Load) -> Result<()> {
     site.client.prints(&format!("{CONTAINERS} >containers"), "")?;
-    for index in 0..site.control_planes {
+    for index in modes_to_run(0..site.control_planes) {
         site.hosts[index].stop()?;
         site.hosts[index].sh(&format!("! ip address | grep -F {VIRTUAL_IP}/ && ! pgrep -x etcd"))?;
         load.wait_for_writes()?;

@@ -11,6 +11,8 @@
 //! | `! TEXT` | Leaves out the lines of this section that contain the text, where stock kubectl has a fault |
 //! | `+ ARGUMENTS` | That line, and again with each group of [`SHARED`] |
 //! | `@TYPE ARGUMENTS` | The same for the object `a` of that type, and with each of [`SELECTIONS`] |
+//!
+//! The gate runs all of those repetitions. CI runs one for each section, and the sections take turns in which.
 
 use clap::{Arg, Command};
 
@@ -44,6 +46,8 @@ pub struct Case {
     pub ours: String,
     pub stock: String,
     pub has_own_wording: bool,
+    /// Whether it repeats a line with one of [`SHARED`] or [`SELECTIONS`].
+    pub is_repetition: bool,
 }
 
 pub struct Section {
@@ -102,13 +106,13 @@ impl Section {
                         let stock = if flags(ours).all(both_have) { ours } else { stock };
                         let line =
                             format!("{ours} {rest} <=> {stock} {rest}").replace("KIND", argument).replace("TYPE", kind);
-                        lines.extend((!stock.is_empty()).then_some(line));
+                        lines.extend((!stock.is_empty()).then_some((line, true)));
                     }
                     format!("{kind}/a {rest}")
                 }
                 None if first == "+" => rest.to_owned(),
                 None => {
-                    lines.push(line.clone());
+                    lines.push((line.clone(), false));
                     continue;
                 }
             };
@@ -118,23 +122,30 @@ impl Section {
                         .all(|flag| we_have(flag) && both_have(flag) && (flag != "--output" || we_have("--template")))
                 };
                 let words: Vec<&str> = group.split(' ').filter(applies).collect();
-                lines.extend((!words.is_empty()).then(|| format!("{base} {}", words.join(" "))));
+                lines.extend((!words.is_empty()).then(|| (format!("{base} {}", words.join(" ")), true)));
             }
-            lines.push(base);
+            lines.push((base, false));
         }
-        lines.retain(|line| !self.left_out.iter().any(|text| line.contains(text)));
-        lines.iter().map(|line| self.case(line)).collect()
+        lines.retain(|(line, _)| !self.left_out.iter().any(|text| line.contains(text)));
+        lines.iter().map(|(line, is_repetition)| self.case(line, *is_repetition)).collect()
     }
 
-    fn case(&self, line: &str) -> Case {
+    fn case(&self, line: &str, is_repetition: bool) -> Case {
         let script =
             |text: &str| text.strip_prefix("$ ").map_or_else(|| format!("kubectl {} {text}", self.verb), str::to_owned);
         let text = line.trim_start_matches("~ ");
         let (ours, stock) = text.split_once(" <=> ").unwrap_or((text, text));
         // Each verb of stock kubectl has its own words for an unknown kind.
         let has_own_wording = text != line || text.contains("--filename unknown.yaml");
-        Case { ours: script(ours), stock: script(stock), has_own_wording }
+        Case { ours: script(ours), stock: script(stock), has_own_wording, is_repetition }
     }
+}
+
+/// Returns the cases that repeat no line, and the one repetition whose turn it is.
+pub fn with_one_repetition(cases: Vec<Case>, turn: usize) -> Vec<Case> {
+    let (mut repetitions, mut chosen): (Vec<_>, Vec<_>) = cases.into_iter().partition(|case| case.is_repetition);
+    chosen.extend(turn.checked_rem(repetitions.len()).map(|index| repetitions.swap_remove(index)));
+    chosen
 }
 
 fn flags(line: &str) -> impl Iterator<Item = &str> {

@@ -81,14 +81,19 @@ impl Oracle {
 
         let mut count = 0;
         let mut different = 0;
-        for section in cases::read(file) {
+        for (turn, section) in cases::read(file).into_iter().enumerate() {
             let help = std::cell::LazyCell::new(|| {
                 self.run("stock", &format!("kubectl {} --help", section.verb)).expect("help").concat()
             });
             // Deprecated flags are hidden.
             let has_record = !matches!(section.verb.as_str(), "set env" | "set subject");
             let stock_has = |flag: &str| help.contains(&format!("{flag}=")) || flag == "--record" && has_record;
-            for case in section.cases(&root, &stock_has).iter().filter(|case| only.is_match(&case.ours)) {
+            let mut chosen = section.cases(&root, &stock_has);
+            if only.as_str().is_empty() && !coracle_testkit::runs_all_modes() {
+                chosen = cases::with_one_repetition(chosen, turn);
+            }
+
+            for case in chosen.iter().filter(|case| only.is_match(&case.ours)) {
                 let mut observe = |client, script: &str| {
                     let [code, out, err] = self.run(client, script)?;
                     let out = if script.contains("--output=json") { with_sorted_keys(&out) } else { out };

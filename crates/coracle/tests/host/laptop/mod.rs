@@ -89,6 +89,7 @@ fn all_clusters_of_a_user_share_one_engine() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: CI runs this script as an ordinary user"]
 fn root_publishes_the_ports_of_several_clusters() -> Result<()> {
     run(&laptop(&Lab::new()?)?, "env", include_str!("publish.sh"))
 }

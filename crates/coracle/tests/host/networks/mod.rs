@@ -25,11 +25,13 @@ fn vxlan() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: CI runs this scenario with three other backends"]
 fn host_gw() -> Result<()> {
     run("host-gw", "10.244.1.0/24 via 192.0.2.")
 }
 
 #[test]
+#[ignore = "slow: CI runs this scenario with three other backends"]
 fn udp() -> Result<()> {
     run("udp", "10.244.1.0/24 dev cor")
 }

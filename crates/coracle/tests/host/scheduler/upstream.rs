@@ -123,7 +123,7 @@ fn compare(seed: u64) {
 
 #[test]
 fn decisions_match_kube_scheduler() {
-    (0..3).for_each(compare);
+    coracle_testkit::modes_to_run(0..3).for_each(compare);
 }
 
 #[test]

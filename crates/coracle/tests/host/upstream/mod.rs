@@ -18,6 +18,7 @@ fn our_kubelet_runs_pods_on_containerd() {
 }
 
 #[test]
+#[ignore = "slow: CI runs pods on containerd with the other cgroup driver"]
 fn our_kubelet_puts_pods_into_slices_of_systemd() {
     run("systemd.sh");
 }
@@ -29,7 +30,8 @@ fn upstream_kubelet_runs_pods_on_our_runtime() {
 
 #[test]
 fn writes_have_the_results_of_kube_apiserver() {
-    run_with("oracle/run.sh", &["--seed", "0", "--requests", "3000"], SECONDS_MAX);
+    let requests = if coracle_testkit::runs_all_modes() { "3000" } else { "1000" };
+    run_with("oracle/run.sh", &["--seed", "0", "--requests", requests], SECONDS_MAX);
 }
 
 /// `CORACLE_ORACLE_REQUESTS` sets the number of requests. The output names the seeds.

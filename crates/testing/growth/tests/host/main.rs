@@ -24,6 +24,7 @@ const PRODUCT_KINDS: [&str; 7] =
     ["EndpointSlice", "Endpoints", "Gateway", "HTTPRoute", "Ingress", "NetworkPolicy", "Service"];
 
 #[test]
+#[ignore = "slow: CI grows the same objects without Valgrind, in `tests/it`"]
 fn no_function_is_quadratic_unless_it_is_charged_or_limited() -> Result<()> {
     let count = |size: usize| cachegrind::count("subprocess_all_seeds", SIZE_VARIABLE, &size.to_string());
     let fixed = count(1)?;

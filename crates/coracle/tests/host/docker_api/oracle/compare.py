@@ -100,7 +100,8 @@ def main(name: str, directory: Path) -> None:
         directory.mkdir(exist_ok=True)
         table = directory / table.name
         first = int(os.environ.get("CORACLE_TEST_SEED", "0"))
-        table.write_text(builds.table(os.environ.get("CORACLE_SEEDS", f"{first}..{first + 2}")))
+        count = 2 if os.environ.get("CORACLE_TEST_MODES") == "all" else 1
+        table.write_text(builds.table(os.environ.get("CORACLE_SEEDS", f"{first}..{first + count}")))
     intended = tomllib.loads((HERE / "differences.toml").read_text())["difference"]
     unseen = {difference["text"] for difference in intended if difference["seen_in"] == name}
     check_manual(intended)

@@ -14,7 +14,7 @@ use super::SOON;
 
 /// How long to wait for a kill point before killing anyway.
 const KILL_POINT_WAIT_MAX: Duration = Duration::from_secs(3);
-/// Number of rounds with a random kill point. `CORACLE_TEST_ROUNDS` overrides it.
+/// Number of rounds with a random kill point in the gate. `CORACLE_TEST_ROUNDS` overrides it.
 const RANDOM_ROUNDS: usize = 3;
 /// Size of the incompressible data that slows down a pull.
 const LARGE_BYTES: usize = 24 << 20;
@@ -81,7 +81,8 @@ struct Test {
 pub fn at_any_point(cluster: Cluster) {
     let mut test = Test::begin(cluster);
     test.start_long_lived_pods();
-    let rounds = std::env::var("CORACLE_TEST_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(RANDOM_ROUNDS);
+    let default = if coracle_testkit::runs_all_modes() { RANDOM_ROUNDS } else { 1 };
+    let rounds = std::env::var("CORACLE_TEST_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(default);
     for (round, point) in KILL_POINTS.into_iter().chain(std::iter::repeat_n(KillPoint::Random, rounds)).enumerate() {
         test.round(round, point);
     }
