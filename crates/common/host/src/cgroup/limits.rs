@@ -56,10 +56,12 @@ impl DeviceRule {
 
     /// Returns the rules of every container: null, zero, full, random, urandom, tty, console, ptmx, terminals, and
     /// `mknod` of any device. Source: OCI runtime specification, config-linux "Default Devices".
+    ///
+    /// runc also allows `/dev/net/tun`, which VPN containers rely on. Creating a tunnel still needs `NET_ADMIN`.
     #[must_use]
     pub fn defaults() -> Vec<Self> {
         let mut rules = vec![Self::new('c', None, None, "m"), Self::new('b', None, None, "m")];
-        let nodes = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 1), (5, 2)];
+        let nodes = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 1), (5, 2), (10, 200)];
         rules.extend(nodes.map(|(major, minor)| Self::new('c', Some(major), Some(minor), "rwm")));
         rules.push(Self::new('c', Some(136), None, "rwm"));
         rules
@@ -374,5 +376,6 @@ mod tests {
         let lines = DeviceRule::defaults().iter().map(DeviceRule::line).collect::<Vec<_>>();
         assert_eq!(lines.first().unwrap(), "c *:* m");
         assert_eq!(lines.last().unwrap(), "c 136:* rwm");
+        assert!(lines.iter().any(|line| line == "c 10:200 rwm"));
     }
 }
