@@ -72,6 +72,8 @@ documented! {
         /// With `true`, other machines cannot open connections to the node, and API servers reach it through its
         /// tunnel.
         BEHIND_NAT = "coracle.local/behind-nat";
+        /// With `false`, the node runs no CNI plugins, because it has started without `--cni-chain`.
+        RUNS_CNI_PLUGINS = "coracle.local/runs-cni-plugins";
         /// The CAs that a worker uses, which a rotation of the CA waits for.
         CERTIFICATE_AUTHORITIES = "coracle.local/certificate-authorities";
         /// The TCP addresses on which the node's own components listen. Pods cannot use them as host ports.
