@@ -20,6 +20,9 @@ struct Architecture {
     /// The groups of which each group may use only the types and planners.
     #[serde(default)]
     pure_only: BTreeMap<String, BTreeSet<String>>,
+    /// The order of the top-level modules, lowest first, for some directories below `crates`.
+    #[serde(default)]
+    modules: BTreeMap<String, Vec<String>>,
     crates: BTreeMap<String, Declared>,
 }
 
@@ -50,10 +53,13 @@ struct Found {
 }
 
 /// Fails if the manifests under `root` differ from `architecture.toml` or break one of its rules, or if a crate
-/// returns text as its errors.
+/// breaks the order of its modules or returns text as its errors.
 pub fn check(root: &Path) -> Result<()> {
-    let architecture = toml::from_str(&std::fs::read_to_string(root.join("architecture.toml"))?)?;
+    let architecture: Architecture = toml::from_str(&std::fs::read_to_string(root.join("architecture.toml"))?)?;
     compare(&architecture, &find_crates(root)?)?;
+    for (directory, order) in &architecture.modules {
+        crate::module_order::check(&root.join("crates").join(directory).join("src"), order)?;
+    }
     crate::typed_errors::check(root)
 }
 

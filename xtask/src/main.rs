@@ -8,6 +8,7 @@ mod gate;
 mod gen_schema;
 mod manual;
 mod markdown;
+mod module_order;
 #[cfg(test)]
 mod profiles;
 mod protobuf;

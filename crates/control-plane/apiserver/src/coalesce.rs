@@ -163,7 +163,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::{ConnectionDriver, RequestExecutor};
+    use crate::http::driver::{ConnectionDriver, RequestExecutor};
     use std::sync::atomic::{AtomicUsize, Ordering};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -11,8 +11,8 @@ use coracle_api_meta::{Status, Value};
 use coracle_api_rules::formats::parse_ip_sloppy;
 use ipnet::IpNet;
 
-use crate::bootstrap::first_address;
-use crate::registry::admit::Attempt;
+use super::Attempt;
+use crate::storage::service_ranges::first_address;
 
 /// The position of cluster DNS among the addresses of the Service network, counted from 0.
 const DNS_INDEX: u8 = 9;
@@ -23,12 +23,12 @@ pub(super) fn check(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status>
         return Ok(());
     }
     let ctx = attempt.ctx;
-    let server = &attempt.ctx.server;
-    let Some(what) = taken(&attempt.target.namespace, object, attempt.old, &server.config.service_cidr) else {
+    let chain = &attempt.chain;
+    let Some(what) = taken(&attempt.target.namespace, object, attempt.old, &chain.config.service_cidr) else {
         return Ok(());
     };
     let everywhere = Attributes { version: "v1", ..Attributes::resource(&ctx.user, &ctx.info.verb, "", "services") };
-    if server.authorizer.allows(&*server.store, &everywhere).is_some() {
+    if chain.authorizer.allows(&*chain.store, &everywhere).is_some() {
         return Ok(());
     }
     Err(attempt.forbidden(&format!("{what}, so this needs the right to {} Services in all namespaces", ctx.info.verb)))

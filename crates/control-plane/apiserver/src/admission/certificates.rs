@@ -8,10 +8,9 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Status, Value};
 use coracle_json::json;
 
-use super::{View, is_on};
-use crate::http::Ctx;
-use crate::registry::admit::{Attempt, Operation};
-use crate::registry::resources::Resource;
+use super::{Attempt, Operation, View, is_on};
+use crate::request::RequestCtx;
+use crate::storage::resources::Resource;
 
 const GROUP: &str = "certificates.k8s.io";
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
@@ -34,7 +33,7 @@ pub(super) fn mutate(attempt: &Attempt<'_>, object: &mut Value) -> Result<(), St
 /// Records the requester in a CSR's spec. Runs after admission: approvers rely on this identity, so no client, policy
 /// or webhook may set it.
 /// Source: `csrStrategy.PrepareForCreate`.
-pub(crate) fn set_csr_requester(ctx: &Ctx, resource: &Resource, object: &mut Value) {
+pub(crate) fn set_csr_requester(ctx: &RequestCtx, resource: &Resource, object: &mut Value) {
     if !resource.is(GROUP, "certificatesigningrequests") {
         return;
     }
@@ -144,7 +143,7 @@ fn authorize_signer(attempt: &Attempt<'_>, verb: &str, action: &str) -> Result<(
 pub(super) fn may_use_signer(attempt: &Attempt<'_>, verb: &str, signer: &str) -> bool {
     let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
     let attributes = Attributes::resource(&attempt.ctx.user, verb, GROUP, "signers");
-    [signer, &domain].into_iter().any(|name| View(attempt.ctx).allows(&Attributes { name, ..attributes }))
+    [signer, &domain].into_iter().any(|name| View(attempt.chain).allows(&Attributes { name, ..attributes }))
 }
 
 pub(super) fn decode_request(text: &str) -> Option<String> {

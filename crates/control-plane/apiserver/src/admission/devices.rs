@@ -8,9 +8,8 @@ use coracle_api_access::admission::Lookup;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Gate, Status, Value};
 
-use super::View;
-use crate::http::authz::{self, Verdict};
-use crate::registry::admit::Attempt;
+use super::{Attempt, View};
+use crate::authz::{self, Verdict};
 
 const GROUP: &str = "resource.k8s.io";
 const ADMIN_ACCESS: &str = "resource.kubernetes.io/admin-access";
@@ -43,7 +42,7 @@ fn items(value: &Value) -> &[Value] {
 
 /// Returns an error unless the namespace has the label that permits admin access.
 fn label_error(attempt: &Attempt<'_>, path: &FieldPath) -> Option<FieldError> {
-    let namespace = View(attempt.ctx).find("", "namespaces", "", &attempt.target.namespace);
+    let namespace = View(attempt.chain).find("", "namespaces", "", &attempt.target.namespace);
     let label = namespace.as_ref().and_then(|object| object.labels()?.get(ADMIN_ACCESS)?.as_str().map(str::to_owned));
     let message =
         format!("admin access to devices requires the `{ADMIN_ACCESS}: true` label on the containing namespace");
@@ -70,7 +69,7 @@ async fn validate_allocation(attempt: &Attempt<'_>, new: &Value, old: &Value) ->
         let path = status.child("allocation").child("devices").child("results").index(index).child("adminAccess");
         errors.extend(label_error(attempt, &path));
     }
-    if !attempt.ctx.server.version().has(Gate::DRAResourceClaimGranularStatusAuthorization) {
+    if !attempt.chain.storage.version().has(Gate::DRAResourceClaimGranularStatusAuthorization) {
         return errors;
     }
 
@@ -126,8 +125,8 @@ async fn authorization_error(
     let attributes = Attributes::resource(&attempt.ctx.user, verb, GROUP, "resourceclaims");
     let version = attempt.target.resource.version.as_str();
     let attributes = Attributes { subresource: part, namespace, name, version, ..attributes };
-    let server = &attempt.ctx.server;
-    match server.authorizer.decide(&*server.store, &attributes).await {
+    let chain = &attempt.chain;
+    match chain.authorizer.decide(&*chain.store, &attributes).await {
         Verdict::Allow(_) => None,
         Verdict::Deny { reason, .. } | Verdict::NoOpinion { reason, .. } => {
             Some(authz::forbidden_status(&attributes, &reason).message)

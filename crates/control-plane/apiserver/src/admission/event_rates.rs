@@ -9,9 +9,8 @@ use coracle_api_access::admission::Plugin;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 
-use super::is_on;
-use crate::access::{EventLimit, EventLimitKind};
-use crate::registry::admit::{Attempt, Operation};
+use super::{Attempt, Operation, is_on};
+use crate::config::access::{EventLimit, EventLimitKind};
 
 /// A token bucket, as of its last update.
 struct Bucket {
@@ -89,7 +88,7 @@ pub(super) fn check(attempt: &Attempt<'_>, event: &Value) -> Result<(), Status> 
     }
     let now = Instant::now();
     let mut reached = Vec::new();
-    for limiter in &attempt.ctx.server.event_rates.0 {
+    for limiter in &attempt.chain.event_rates.0 {
         let kind = limiter.limit.kind;
         let key = key(kind, attempt, event);
         if !limiter.take(&key, now) {

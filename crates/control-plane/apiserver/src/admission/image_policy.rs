@@ -8,10 +8,10 @@ use coracle_api_meta::{Map, Status, Value};
 use coracle_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::access::ImagePolicy;
+use super::{Attempt, Operation};
 use crate::cache::Cache;
-use crate::registry::admit::{Attempt, Operation};
-use crate::webhook_client::WebhookClient;
+use crate::config::access::ImagePolicy;
+use crate::outgoing::webhook_client::WebhookClient;
 
 const CACHED_MAX: usize = 1024;
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,7 +68,7 @@ pub(super) async fn check(attempt: &Attempt<'_>, pod: &Value) -> Result<(), Stat
     let writes = matches!(attempt.operation, Operation::Create | Operation::Update);
     let about_pods =
         attempt.target.resource.is("", "pods") && matches!(attempt.subresource, "" | "ephemeralcontainers");
-    let Some(reviews) = &attempt.ctx.server.image_reviews else { return Ok(()) };
+    let Some(reviews) = &attempt.chain.image_reviews else { return Ok(()) };
     if !writes || !about_pods {
         return Ok(());
     }

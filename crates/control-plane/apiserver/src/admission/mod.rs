@@ -3,29 +3,31 @@
 //! Source: `pkg/kubeapiserver/options/plugins.go`.
 
 mod api_service;
+mod attempt;
 mod certificates;
+mod chain;
 pub(crate) mod devices;
 mod event_rates;
 mod image_policy;
 mod manifests;
-mod node_isolation;
+pub(crate) mod node_isolation;
 mod params;
 mod policies;
-pub(crate) mod policy_status;
 pub(crate) mod quota;
 mod rbac;
+mod routes;
 mod trust;
+pub(crate) mod version;
 mod webhooks;
 
 pub(crate) use api_service::has_cluster_ip;
+pub(crate) use attempt::Attempt;
 pub(crate) use certificates::set_csr_requester;
-pub(crate) use event_rates::EventRates;
-pub(crate) use image_policy::ImageReviews;
-pub(crate) use manifests::Manifests;
-pub(crate) use policies::Policies;
+pub(crate) use chain::Chain;
+pub(crate) use coracle_api_access::admission::Operation;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-pub(crate) use webhooks::Webhooks;
 
 use coracle_api_access::Attributes;
 use coracle_api_access::admission::{self as decide, AdmissionOutput, Lookup, Plugin, Request, Settings};
@@ -33,15 +35,11 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gate, Gvk, Gvr, Status, Value};
 use coracle_json::json;
 use coracle_store::{Condition, Entry, Expectation, Key};
-use futures::future::BoxFuture;
 
-use crate::http::Ctx;
-use crate::registry::admit::{Attempt, Operation};
-use crate::registry::entry_cache::EntryCache;
-use crate::registry::objects::within_budget;
-use crate::registry::resources::{Resource, object_key};
-use crate::registry::storage;
-use crate::time;
+use crate::storage::entry_cache::EntryCache;
+use crate::storage::objects::within_budget;
+use crate::storage::resources::{Resource, object_key};
+use crate::{storage, time};
 
 /// How long pod creation waits for the namespace's default ServiceAccount.
 const ACCOUNT_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -52,7 +50,7 @@ fn is_internal(attempt: &Attempt<'_>) -> bool {
 }
 
 /// The plugins' read-only view of the cluster.
-pub(crate) struct View<'a>(pub &'a Ctx);
+pub(crate) struct View<'a>(pub &'a Chain);
 
 /// Resources with few objects that many writes consult. They are cached in decoded form.
 const CACHED_RESOURCES: [&str; 6] =
@@ -69,28 +67,28 @@ fn decoded(resource: &Resource, entry: &Entry) -> Option<Arc<Value>> {
 }
 
 /// Returns the entries in a namespace, or in all namespaces if it is empty.
-fn entries(ctx: &Ctx, resource: &Resource, namespace: &str) -> Vec<Arc<Entry>> {
-    ctx.server.store.local_range(&resource.collection, &object_key(namespace, ""))
+fn entries(chain: &Chain, resource: &Resource, namespace: &str) -> Vec<Arc<Entry>> {
+    chain.store.local_range(&resource.collection, &object_key(namespace, ""))
 }
 
 impl Lookup for View<'_> {
     fn find(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Value>> {
-        let served = self.0.server.resources().any_version(group, resource)?;
-        let entry = self.0.server.store.local_get(&storage::key(&served, &object_key(namespace, name)))?;
+        let served = self.0.storage.resources().any_version(group, resource)?;
+        let entry = self.0.store.local_get(&storage::key(&served, &object_key(namespace, name)))?;
         decoded(&served, &entry)
     }
 
     fn list(&self, group: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>> {
-        let Some(served) = self.0.server.resources().any_version(group, resource) else { return Vec::new() };
+        let Some(served) = self.0.storage.resources().any_version(group, resource) else { return Vec::new() };
         entries(self.0, &served, namespace).iter().filter_map(|entry| decoded(&served, entry)).collect()
     }
 
     fn resource_of(&self, gvk: &Gvk) -> Option<(Gvr, bool)> {
-        self.0.server.resources().find_kind(gvk).map(|resource| (resource.gvr().clone(), resource.namespaced))
+        self.0.storage.resources().find_kind(gvk).map(|resource| (resource.gvr().clone(), resource.namespaced))
     }
 
     fn allows(&self, attributes: &Attributes<'_>) -> bool {
-        self.0.server.authorizer.allows(&*self.0.server.store, attributes).is_some()
+        self.0.authorizer.allows(&*self.0.store, attributes).is_some()
     }
 
     fn random_suffix(&self) -> String {
@@ -98,7 +96,7 @@ impl Lookup for View<'_> {
     }
 
     fn version(&self) -> coracle_api_meta::KubeVersion {
-        self.0.server.version()
+        self.0.storage.version()
     }
 }
 
@@ -150,18 +148,18 @@ fn with_request<T>(attempt: &Attempt<'_>, run: impl FnOnce(&Request<'_>) -> T) -
 }
 
 fn settings<'a>(attempt: &Attempt<'a>) -> &'a Settings {
-    &attempt.ctx.server.config.access.admission.settings
+    &attempt.chain.config.access.admission.settings
 }
 
 /// Runs an asynchronous plugin and records its duration.
-async fn timed<T>(
+pub(crate) async fn timed<T>(
     attempt: &Attempt<'_>,
     plugin: Plugin,
     work: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     let started = Instant::now();
     let result = work.await;
-    let [mutating, validating] = &attempt.ctx.server.metrics.plugins;
+    let [mutating, validating] = &attempt.chain.metrics.plugins;
     let is_mutating = matches!(
         plugin,
         Plugin::NamespaceAutoProvision | Plugin::MutatingAdmissionPolicy | Plugin::MutatingAdmissionWebhook
@@ -186,9 +184,9 @@ async fn run_dynamic<F: Future<Output = Result<(), Status>>>(
     if !is_on(attempt, plugin) {
         return Ok(());
     }
-    let server = &attempt.ctx.server;
-    let has_manifests = server.config.access.admission.manifest_dirs.iter().any(|(own, _)| *own == plugin);
-    let has_any = has_manifests || server.store.local_count(collection) > 0;
+    let chain = &attempt.chain;
+    let has_manifests = chain.config.access.admission.manifest_dirs.iter().any(|(own, _)| *own == plugin);
+    let has_any = has_manifests || chain.store.local_count(collection) > 0;
     let runs = has_any && !is_excluded(attempt, plugin);
     timed(attempt, plugin, async { if runs { Box::pin(work()).await } else { Ok(()) } }).await
 }
@@ -200,7 +198,7 @@ fn is_excluded(attempt: &Attempt<'_>, plugin: Plugin) -> bool {
     let is_policy = matches!(plugin, Plugin::MutatingAdmissionPolicy | Plugin::ValidatingAdmissionPolicy);
     matches!(&*resource.group, "authentication.k8s.io" | "authorization.k8s.io")
         && resource.plural.ends_with("reviews")
-        && (is_policy || attempt.ctx.server.version().has(Gate::ExcludeAdmissionWebhookVirtualResources))
+        && (is_policy || attempt.chain.storage.version().has(Gate::ExcludeAdmissionWebhookVirtualResources))
 }
 
 /// Returns whether a plugin applies to this request.
@@ -221,9 +219,6 @@ struct Reinvocation {
 
 /// Runs the mutating admission chain.
 pub(crate) async fn mutate(attempt: &Attempt<'_>, object: &mut Value) -> Result<(), Status> {
-    if attempt.operation == Operation::Create && is_on(attempt, Plugin::NamespaceAutoProvision) {
-        timed(attempt, Plugin::NamespaceAutoProvision, Box::pin(provision_namespace(attempt))).await?;
-    }
     node_isolation::admit(attempt, object)?;
     api_service::check(attempt, object)?;
     let mut reinvocation = Reinvocation::default();
@@ -259,7 +254,7 @@ async fn mutate_once(attempt: &Attempt<'_>, object: &mut Value, reinvocation: &m
 /// exhausted budget, which a retry must not renew.
 fn mutate_built_in(attempt: &Attempt<'_>, object: &mut Value) -> Result<Result<(), Status>, Status> {
     within_budget(|| {
-        with_request(attempt, |request| decide::mutate(request, object, &View(attempt.ctx), settings(attempt)))
+        with_request(attempt, |request| decide::mutate(request, object, &View(attempt.chain), settings(attempt)))
     })
 }
 
@@ -268,7 +263,7 @@ fn mutate_built_in(attempt: &Attempt<'_>, object: &mut Value) -> Result<Result<(
 /// Source: `getServiceAccount` in `plugin/pkg/admission/serviceaccount`.
 async fn await_service_account(attempt: &Attempt<'_>, pod: &mut Value, rejection: Status) -> Result<(), Status> {
     const DEFAULT: &str = "default";
-    let view = View(attempt.ctx);
+    let view = View(attempt.chain);
     let namespace = attempt.target.namespace.as_str();
     let names = ["serviceAccountName", "serviceAccount"];
     let needs_default = attempt.operation == Operation::Create
@@ -279,7 +274,7 @@ async fn await_service_account(attempt: &Attempt<'_>, pod: &mut Value, rejection
     if !needs_default || !view.find("", "namespaces", "", namespace).is_some_and(is_active) {
         return Err(rejection);
     }
-    let mut changes = attempt.ctx.server.store.changes("serviceaccounts");
+    let mut changes = attempt.chain.store.changes("serviceaccounts");
     let created = async {
         while view.find("", "serviceaccounts", namespace, DEFAULT).is_none() {
             if changes.changed().await.is_err() {
@@ -301,12 +296,16 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     }
     let settings = settings(attempt);
     let mut notes = AdmissionOutput::default();
-    let view = View(attempt.ctx);
+    let view = View(attempt.chain);
     let result = within_budget(|| {
         with_request(attempt, |request| decide::validate(request, object, &view, settings, &mut notes))
     })?;
     notes.warnings.into_iter().for_each(|warning| attempt.ctx.warn(warning));
-    notes.pod_security.iter().for_each(|decision| attempt.ctx.server.metrics.pod_security.record(attempt, *decision));
+    notes.pod_security.iter().for_each(|decision| {
+        with_request(attempt, |request| {
+            attempt.chain.metrics.pod_security.record(request, attempt.chain.storage.version(), *decision)
+        })
+    });
     notes.audit.iter().for_each(|(key, value)| attempt.ctx.annotate(key, value));
     result?;
     event_rates::check(attempt, object)?;
@@ -318,7 +317,7 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     manifests::check_name(attempt, object)?;
     policies::validate_expressions(attempt, object)?;
     params::check(attempt, object)?;
-    crate::routes::admit(attempt, object)?;
+    routes::admit(attempt, object)?;
     devices::check(attempt, object).await?;
     if attempt.operation == Operation::Delete {
         // Mutating webhooks can reject a deletion too.
@@ -347,26 +346,8 @@ pub(crate) fn namespace_precondition(attempt: &Attempt<'_>) -> Result<Option<Exp
     }
     let key = Key::new("namespaces", namespace);
     // Read first, so that a change that the plugin misses fails the precondition.
-    let entry = attempt.ctx.server.store.local_get(&key);
-    with_request(attempt, |request| decide::check_namespace(request, &View(attempt.ctx)))?;
+    let entry = attempt.chain.store.local_get(&key);
+    with_request(attempt, |request| decide::check_namespace(request, &View(attempt.chain)))?;
     let condition = entry.map_or(Condition::Absent, |entry| Condition::Modified(entry.modified));
     Ok(Some(Expectation { key, condition }))
-}
-
-/// NamespaceAutoProvision: creates a namespace along with its first object.
-/// Source: `plugin/pkg/admission/namespace/autoprovision`.
-async fn provision_namespace(attempt: &Attempt<'_>) -> Result<(), Status> {
-    let name = attempt.target.namespace.as_str();
-    let exists = View(attempt.ctx).find("", "namespaces", "", name).is_some();
-    if name.is_empty() || exists || attempt.dry_run || attempt.target.resource.is("", "namespaces") {
-        return Ok(());
-    }
-    let ctx = Ctx::internal(Arc::clone(&attempt.ctx.server));
-    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-    ensure_object(&ctx, namespace).await.map_err(|status| attempt.forbidden(&status.message))
-}
-
-/// Boxed, because creating the object recurses into admission.
-fn ensure_object(ctx: &Ctx, object: Value) -> BoxFuture<'_, Result<(), Status>> {
-    Box::pin(crate::bootstrap::ensure(ctx, object))
 }

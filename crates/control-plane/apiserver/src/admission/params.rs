@@ -6,8 +6,7 @@ use coracle_api_access::admission::Lookup;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, GroupVersion, Gvk, Status, Value};
 
-use super::View;
-use crate::registry::admit::{Attempt, Operation};
+use super::{Attempt, Operation, View};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
@@ -42,7 +41,7 @@ fn resolve_kind(attempt: &Attempt<'_>, kind: &Value) -> [String; 3] {
     let any = || "*".to_owned();
     let Some(version) = GroupVersion::parse(kind.str_at(&["apiVersion"])) else { return [any(), any(), any()] };
     let gvk = Gvk::new(version.group.as_str(), version.version.as_str(), kind.str_at(&["kind"]));
-    let plural = attempt.ctx.server.resources().find_kind(&gvk).map_or_else(any, |resource| resource.plural.clone());
+    let plural = attempt.chain.storage.resources().find_kind(&gvk).map_or_else(any, |resource| resource.plural.clone());
     [gvk.group, gvk.version, plural]
 }
 
@@ -55,7 +54,7 @@ fn is_authorized(
 ) -> bool {
     let attributes = Attributes::resource(&attempt.ctx.user, verb, group, plural);
     let attributes = Attributes { version, namespace, name, ..attributes };
-    attempt.ctx.server.authorizer.allows(&*attempt.ctx.server.store, &attributes).is_some()
+    attempt.chain.authorizer.allows(&*attempt.chain.store, &attributes).is_some()
 }
 
 fn authorize_param_kind(attempt: &Attempt<'_>, kind: &Value) -> Result<(), String> {
@@ -73,7 +72,7 @@ fn authorize_param_kind(attempt: &Attempt<'_>, kind: &Value) -> Result<(), Strin
 fn authorize_param_ref(attempt: &Attempt<'_>, binding: &Value) -> Result<(), String> {
     let name = binding.str_at(&["policyName"]);
     let plural = attempt.target.resource.plural.replace("policybindings", "policies");
-    let policy = View(attempt.ctx).find(GROUP, &plural, "", name);
+    let policy = View(attempt.chain).find(GROUP, &plural, "", name);
     let kind = policy.as_ref().map(|policy| &policy["spec"]["paramKind"]).unwrap_or(&Value::Null);
     let gvr = resolve_kind(attempt, kind);
     let param = |field: &str| binding.str_at(&["paramRef", field]);

@@ -20,13 +20,13 @@ use coracle_store::{Entry, Store};
 use sha2::{Digest, Sha256};
 
 use super::webhooks::{converted, equivalents};
-use super::{Reinvocation, View, entries, options};
+use super::{Attempt, Operation, Reinvocation, View, entries, options};
+use crate::authz::Verdict;
 use crate::cache::Cache;
 use crate::derived::Derived;
-use crate::http::authz::{Verdict, objects as stored, read_selectors};
-use crate::registry::admit::{Attempt, Operation};
-use crate::registry::resources::{Resource, object_key, object_key_of};
-use crate::registry::{conversion, objects, storage};
+use crate::request::attributes::read_selectors;
+use crate::storage::resources::{Resource, object_key, object_key_of};
+use crate::storage::{self, all_objects as stored, conversion, objects};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 const DEVICES: &str = "resource.k8s.io";
@@ -61,7 +61,7 @@ impl PolicyInput {
             kind: kind_of(resource, attempt.subresource),
             resource: resource.gvr().clone(),
             original: None,
-            namespace: within.then(|| View(attempt.ctx).find("", "namespaces", "", namespace)).flatten(),
+            namespace: within.then(|| View(attempt.chain).find("", "namespaces", "", namespace)).flatten(),
             options: options(attempt),
             old: None,
             authorizations: Arc::default(),
@@ -76,7 +76,7 @@ impl PolicyInput {
         }
         let old = match attempt.old {
             Some(old) => {
-                Some(converted(&attempt.ctx.server, &attempt.target.resource, resource, old).await?.into_owned())
+                Some(converted(&attempt.chain.storage, &attempt.target.resource, resource, old).await?.into_owned())
             }
             None => None,
         };
@@ -156,7 +156,7 @@ fn authorize_query(attempt: &Attempt<'_>, query: &AuthorizerQuery) -> Authorizer
         path: (!query.path.is_empty()).then_some(query.path.as_str()),
         selectors: selectors.as_ref(),
     };
-    match attempt.ctx.server.authorizer.decide_blocking(&*attempt.ctx.server.store, &attributes) {
+    match attempt.chain.authorizer.decide_blocking(&*attempt.chain.store, &attributes) {
         Verdict::Allow(reason) => AuthorizerDecision { allowed: true, reason, error: None },
         Verdict::Deny { reason, error } | Verdict::NoOpinion { reason, error } => {
             AuthorizerDecision { allowed: false, reason, error }
@@ -302,13 +302,13 @@ impl Equivalents {
 async fn warm_parameters(attempt: &Attempt<'_>, policy: &Value) -> Result<(), Status> {
     let kind = &policy["spec"]["paramKind"];
     let Some(version) = GroupVersion::parse(kind.str_at(&["apiVersion"])) else { return Ok(()) };
-    let server = &attempt.ctx.server;
+    let chain = &attempt.chain;
     let gvk = Gvk::new(version.group, version.version, kind.str_at(&["kind"]));
     let is_converted =
         |resource: &Arc<Resource>| resource.custom.as_ref().is_some_and(|custom| custom.crd.webhook.is_some());
-    let Some(resource) = server.resources().find_kind(&gvk).filter(is_converted) else { return Ok(()) };
-    let entries = server.store.local_range(&resource.collection, "");
-    conversion::warm(server, &resource, &entries).await
+    let Some(resource) = chain.storage.resources().find_kind(&gvk).filter(is_converted) else { return Ok(()) };
+    let entries = chain.store.local_range(&resource.collection, "");
+    conversion::warm(&chain.storage, &resource, &entries).await
 }
 
 /// Returns whether parameters are available. If not, a policy with `failurePolicy: Ignore` is skipped.
@@ -336,7 +336,7 @@ fn parameters(attempt: &Attempt<'_>, policy: &Value, binding: &Value) -> Result<
     let name = kind.str_at(&["kind"]);
     let version = GroupVersion::parse(api_version);
     let resource =
-        version.and_then(|gv| attempt.ctx.server.resources().find_kind(&Gvk::new(gv.group, gv.version, name)));
+        version.and_then(|gv| attempt.chain.storage.resources().find_kind(&Gvk::new(gv.group, gv.version, name)));
     let missing = || format!("failed to find resource referenced by paramKind: '{api_version}, Kind={name}'");
     let resource = resource.ok_or_else(missing)?;
     let param_namespace = reference.str_at(&["namespace"]);
@@ -357,12 +357,12 @@ fn parameters(attempt: &Attempt<'_>, policy: &Value, binding: &Value) -> Result<
     let read = |entry: &Arc<Entry>| storage::object(&resource, entry).map_err(|error| error.message);
     let found = match reference["name"].as_str().filter(|name| !name.is_empty()) {
         Some(name) => {
-            let entry = attempt.ctx.server.store.local_get(&storage::key(&resource, &object_key(namespace, name)));
+            let entry = attempt.chain.store.local_get(&storage::key(&resource, &object_key(namespace, name)));
             entry.iter().map(read).collect::<Result<Vec<_>, _>>()?
         }
         None => {
             let selector = LabelSelector::from_value(&reference["selector"]).map_err(|error| error.to_string())?;
-            let all = entries(attempt.ctx, &resource, namespace);
+            let all = entries(attempt.chain, &resource, namespace);
             let mut all = all.iter().map(read).collect::<Result<Vec<_>, _>>()?;
             all.retain(|object| selector.matches(object.labels()));
             all
@@ -393,11 +393,11 @@ fn denial_status(attempt: &Attempt<'_>, message: String, reason: &str) -> Status
 
 /// Evaluates the validating policies.
 pub(super) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
-    let store = &*attempt.ctx.server.store;
+    let store = &*attempt.chain.store;
     let input = PolicyInput::of(attempt);
     let is_exempt = matching::is_exempt(&input.request(attempt, Some(object)));
-    let manifests = attempt.ctx.server.manifests.validating_policies.get();
-    let policies = if is_exempt { Arc::default() } else { attempt.ctx.server.policies.validating.get(store) };
+    let manifests = attempt.chain.manifests.validating_policies.get();
+    let policies = if is_exempt { Arc::default() } else { attempt.chain.policies.validating.get(store) };
     let resources = Equivalents::of(attempt);
     let target = &attempt.target.resource;
     let mut annotations: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -417,7 +417,7 @@ pub(super) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
                 authorizations: Arc::clone(&input.authorizations),
                 ..PolicyInput::of_version(attempt, &resource).await?
             };
-            let object = converted(&attempt.ctx.server, target, &resource, object).await?;
+            let object = converted(&attempt.chain.storage, target, &resource, object).await?;
             validate_with_policy(attempt, &input, (bound, bindings.as_slice()), &object, &mut annotations)
         };
         denial = denial.and(found);
@@ -509,7 +509,7 @@ pub(super) fn validate_expressions(attempt: &Attempt<'_>, object: &Value) -> Res
         // Normalize as storage will, so that the hash matches.
         let mut policy = object.clone();
         objects::drop_empty_lists(resource, &mut policy);
-        attempt.ctx.server.policies.prepare(&resource.kind, &policy);
+        attempt.chain.policies.prepare(&resource.kind, &policy);
     }
     Ok(())
 }
@@ -550,15 +550,15 @@ pub(super) async fn mutate(
     object: &mut Value,
     reinvocation: &mut Reinvocation,
 ) -> Result<(), Status> {
-    let store = &*attempt.ctx.server.store;
+    let store = &*attempt.chain.store;
     let writes = matches!(attempt.operation, Operation::Create | Operation::Update);
     if !writes {
         return Ok(());
     }
     let input = PolicyInput::of(attempt);
     let is_exempt = matching::is_exempt(&input.request(attempt, Some(object)));
-    let manifests = attempt.ctx.server.manifests.mutating_policies.get();
-    let all = if is_exempt { Arc::default() } else { attempt.ctx.server.policies.mutating.get(store) };
+    let manifests = attempt.chain.manifests.mutating_policies.get();
+    let all = if is_exempt { Arc::default() } else { attempt.chain.policies.mutating.get(store) };
     let resources = Equivalents::of(attempt);
     let mut policies = Vec::new();
     for bound in manifests.iter().chain(all.iter()) {
@@ -592,7 +592,7 @@ async fn mutate_with_policy(
     object: &mut Value,
     reinvocation: &mut Reinvocation,
 ) -> Result<bool, Status> {
-    let server = &attempt.ctx.server;
+    let chain = &attempt.chain;
     let target = &attempt.target.resource;
     let applies;
     if resource.gvr() == target.gvr() {
@@ -602,12 +602,12 @@ async fn mutate_with_policy(
             authorizations: Arc::clone(&input.authorizations),
             ..PolicyInput::of_version(attempt, resource).await?
         };
-        let mut versioned = converted(server, target, resource, object).await?.into_owned();
+        let mut versioned = converted(&chain.storage, target, resource, object).await?.into_owned();
         let before = versioned.clone();
         applies = mutate_with_bindings(attempt, &input, (bound, bindings), resource, &mut versioned, reinvocation)?;
         if versioned != before {
             objects::default(resource, &mut versioned);
-            *object = converted(server, resource, target, &versioned).await?.into_owned();
+            *object = converted(&chain.storage, resource, target, &versioned).await?.into_owned();
         }
     }
     // The body of a subresource may be of another kind, to which these defaults do not apply.
@@ -661,7 +661,7 @@ fn mutate_with_binding(
     };
     // The body of a subresource may be of another kind.
     let sent = if matches!(attempt.subresource, "" | "status") { None } else { object.gvk() };
-    let built_in = builtin_of(attempt.ctx.server.version());
+    let built_in = builtin_of(attempt.chain.storage.version());
     let types = match sent.filter(|gvk| gvk != resource.gvk()) {
         Some(gvk) => built_in.kind(&gvk).map(|ty| (built_in, ty)),
         None => objects::types(resource),

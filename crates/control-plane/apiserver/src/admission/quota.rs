@@ -10,11 +10,10 @@ use coracle_api_meta::{Status, Value};
 use coracle_store::{Condition, Expectation, Write};
 use tokio::sync::OwnedMutexGuard;
 
-use super::{View, is_on, settings, timed, with_request};
-use crate::registry::admit::Attempt;
-use crate::registry::objects::within_budget;
-use crate::registry::resources::object_key;
-use crate::registry::storage;
+use super::{Attempt, View, is_on, settings, timed, with_request};
+use crate::storage;
+use crate::storage::objects::within_budget;
+use crate::storage::resources::object_key;
 
 /// Number of keys above which unused locks are pruned.
 const PRUNE_THRESHOLD: usize = 64;
@@ -53,7 +52,7 @@ pub(crate) struct Charge {
 
 /// Charges the object to its namespace's quotas. Fails if one would be exceeded.
 pub(crate) async fn charge(attempt: &Attempt<'_>, object: &Value) -> Result<Charge, Status> {
-    let has_none = settings(attempt).limited.is_empty() && attempt.ctx.server.store.local_count("resourcequotas") == 0;
+    let has_none = settings(attempt).limited.is_empty() && attempt.chain.store.local_count("resourcequotas") == 0;
     if has_none || !is_on(attempt, Plugin::ResourceQuota) {
         return Ok(Charge::default());
     }
@@ -64,7 +63,7 @@ async fn charge_quotas(attempt: &Attempt<'_>, object: &Value) -> Result<Charge, 
     if !with_request(attempt, |request| decide::may_consume(request, object)) {
         return Ok(Charge::default());
     }
-    let mutex = attempt.ctx.server.state.quotas.mutex(&attempt.target.namespace);
+    let mutex = attempt.chain.quotas.mutex(&attempt.target.namespace);
     let guard = Arc::clone(&mutex).try_lock_owned().ok();
     let charge = plan_charge(attempt, object)?;
     // Which quotas match does not depend on their usage, so a write that changes none waits for no other.
@@ -80,14 +79,14 @@ async fn charge_quotas(attempt: &Attempt<'_>, object: &Value) -> Result<Charge, 
 
 /// Returns the updates of the quotas as they are stored now.
 fn plan_charge(attempt: &Attempt<'_>, object: &Value) -> Result<Charge, Status> {
-    let server = &attempt.ctx.server;
+    let chain = &attempt.chain;
     let namespace = &attempt.target.namespace;
     let limited = &settings(attempt).limited;
     let mut charge = Charge::default();
-    let Some(resource) = server.resources().find("", "v1", "resourcequotas") else { return Ok(charge) };
-    let entries = server.store.local_range("resourcequotas", &format!("{namespace}/"));
+    let Some(resource) = chain.storage.resources().find("", "v1", "resourcequotas") else { return Ok(charge) };
+    let entries = chain.store.local_range("resourcequotas", &format!("{namespace}/"));
     let quotas = entries.iter().map(|entry| storage::object(&resource, entry)).collect::<Result<Vec<_>, _>>()?;
-    let view = View(attempt.ctx);
+    let view = View(attempt.chain);
     let changed =
         within_budget(|| with_request(attempt, |request| decide::check(request, object, &view, &quotas, limited)))??;
     if attempt.dry_run {
@@ -98,7 +97,7 @@ fn plan_charge(attempt: &Attempt<'_>, object: &Value) -> Result<Charge, Status> 
         let Some(entry) = entries.iter().find(|entry| entry.name() == item) else { continue };
         let key = storage::key(&resource, &item);
         charge.expect.push(Expectation { key, condition: Condition::Modified(entry.modified) });
-        charge.writes.push(storage::put(server, &resource, &item, &quota));
+        charge.writes.push(storage::put(&chain.storage, &resource, &item, &quota));
     }
     Ok(charge)
 }

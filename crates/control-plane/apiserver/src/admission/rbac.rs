@@ -6,7 +6,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, Status, Value};
 use coracle_json::json;
 
-use crate::registry::admit::{Attempt, Operation};
+use super::{Attempt, Operation};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 const AGGREGATION: &str = "must have cluster-admin privileges to use the aggregationRule";
@@ -53,8 +53,8 @@ fn check_binding(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     {
         return Ok(());
     }
-    let server = &attempt.ctx.server;
-    let rbac = server.authorizer.rbac(&*server.store);
+    let chain = &attempt.chain;
+    let rbac = chain.authorizer.rbac(&*chain.store);
     if !matches!(kind, "Role" | "ClusterRole") {
         return Err(Status::internal(format!("unsupported role reference kind: {kind:?}")));
     }
@@ -67,7 +67,7 @@ fn is_authorized(attempt: &Attempt<'_>, verb: &str, group: &str, plural: &str, n
     let namespace = attempt.target.namespace.as_str();
     let attributes = Attributes { namespace, name, ..Attributes::resource(&attempt.ctx.user, verb, group, plural) };
     let attributes = Attributes { version: "*", ..attributes };
-    attempt.ctx.server.authorizer.allows(&*attempt.ctx.server.store, &attributes).is_some()
+    attempt.chain.authorizer.allows(&*attempt.chain.store, &attributes).is_some()
 }
 
 fn has_aggregation_rule(role: &Value) -> bool {
@@ -96,7 +96,7 @@ fn only_changes_gc_fields(new: &Value, old: &Value) -> bool {
 fn confirm_no_escalation(attempt: &Attempt<'_>, rules: &[PolicyRule]) -> Result<(), String> {
     let ctx = attempt.ctx;
     let namespace = attempt.target.namespace.as_str();
-    let rbac = ctx.server.authorizer.rbac(&*ctx.server.store);
+    let rbac = attempt.chain.authorizer.rbac(&*attempt.chain.store);
     let missing = covers(&rbac.rules_for(&ctx.user, namespace), rules);
     if missing.is_empty() {
         return Ok(());

@@ -9,8 +9,7 @@ use coracle_pki::workload;
 use jiff::{SignedDuration, Timestamp};
 
 use super::certificates::may_use_signer;
-use super::is_on;
-use crate::registry::admit::{Attempt, Operation};
+use super::{Attempt, Operation, is_on};
 
 const GROUP: &str = "certificates.k8s.io";
 const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(5);

@@ -16,13 +16,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{API_SERVICES, ApiService, proxy};
-use crate::bootstrap::{options, target_of};
-use crate::http::Ctx;
+use super::{RemoteDocuments, proxy};
 use crate::outgoing::Location;
-use crate::registry::{storage, update};
-use crate::server::Server;
-use crate::time;
+use crate::registry::internal::{options, target_of};
+use crate::registry::{Ctx, Registry, update};
+use crate::storage::api_services::{API_SERVICES, ApiService};
+use crate::{storage, time};
 
 const SERVICES: &str = "services";
 const SLICES: &str = "discovery.k8s.io/endpointslices";
@@ -90,20 +89,20 @@ fn service_problem(
 }
 
 /// Determines whether an aggregated server is available.
-async fn check(server: &Arc<Server>, service: &ApiService) -> Condition {
+async fn check(registry: &Arc<Registry>, service: &ApiService) -> Condition {
     let Some(to) = &service.destination else { return local() };
     if let Location::Service { namespace, name, port } = &to.location {
-        let found = server.store.local_get(&coracle_store::Key::new(SERVICES, format!("{namespace}/{name}")));
+        let found = registry.store.local_get(&coracle_store::Key::new(SERVICES, format!("{namespace}/{name}")));
         let found = found.and_then(|entry| storage::parse(&entry.value).ok());
         if let Some(condition) =
-            service_problem(namespace, name, *port, found.as_ref(), &slices(server, namespace, name))
+            service_problem(namespace, name, *port, found.as_ref(), &slices(registry, namespace, name))
         {
             return condition;
         }
     }
     let mut last = String::new();
     for _ in 0..ATTEMPTS {
-        match probe(server, service).await {
+        match probe(registry, service).await {
             Ok(()) => {
                 return Condition { status: "True", reason: "Passed", message: "all checks passed".to_owned() };
             }
@@ -113,8 +112,8 @@ async fn check(server: &Arc<Server>, service: &ApiService) -> Condition {
     unavailable("FailedDiscoveryCheck", last)
 }
 
-fn slices(server: &Server, namespace: &str, name: &str) -> Vec<Value> {
-    let entries = server.store.local_range(SLICES, &format!("{namespace}/"));
+fn slices(registry: &Registry, namespace: &str, name: &str) -> Vec<Value> {
+    let entries = registry.store.local_range(SLICES, &format!("{namespace}/"));
     let mut slices: Vec<Value> = entries.iter().filter_map(|entry| storage::parse(&entry.value).ok()).collect();
     slices.retain(|slice| {
         slice
@@ -125,13 +124,13 @@ fn slices(server: &Server, namespace: &str, name: &str) -> Vec<Value> {
     slices
 }
 
-async fn probe(server: &Arc<Server>, service: &ApiService) -> Result<(), String> {
+async fn probe(registry: &Arc<Registry>, service: &ApiService) -> Result<(), String> {
     let Some(to) = &service.destination else { return Ok(()) };
     let url = format!("https://{}{}", to.authority(), service.path());
     let mut request = Request::get(&url).body(full_body("")).map_err(|error| error.to_string())?;
     proxy::set_user(request.headers_mut(), &super::aggregator_user())?;
     let failed = |message: &str| format!("failing or missing response from {url}: {message}");
-    match tokio::time::timeout(REQUEST_TIMEOUT, server.outgoing.send(to, request)).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, registry.storage.outgoing.send(to, request)).await {
         Ok(Ok(response)) if response.status().is_success() || response.status().is_redirection() => Ok(()),
         Ok(Ok(response)) => Err(failed(&format!("bad status from {url}: {}", response.status().as_u16()))),
         Ok(Err(message)) => Err(failed(&format!("Get \"{url}\": {message}"))),
@@ -144,15 +143,15 @@ async fn probe(server: &Arc<Server>, service: &ApiService) -> Result<(), String>
 /// Writes the condition to the APIService's status, if it differs.
 pub(super) async fn set(ctx: &Ctx, name: &str, condition: &Condition) -> Result<(), Status> {
     let named = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": {"name": name}});
-    let target = target_of(&ctx.server, &named)?;
-    let current = ctx.server.store.local_get(&storage::key(&target.resource, name));
+    let target = target_of(&ctx.registry, &named)?;
+    let current = ctx.registry.store.local_get(&storage::key(&target.resource, name));
     let Some(current) = current.and_then(|entry| storage::parse(&entry.value).ok()) else { return Ok(()) };
     if with_condition(&current, condition) == current {
         return Ok(());
     }
     if condition.status == "False" {
         let labels = format!("name=\"{name}\",reason=\"{}\"", condition.reason);
-        ctx.server.metrics.unavailable.add(labels);
+        ctx.registry.metrics.unavailable.add(labels);
     }
     let mut change = |current: &Value| Ok(with_condition(current, condition));
     match update::apply(ctx, &target, "status", &options("coracle"), &mut change).await {
@@ -198,18 +197,18 @@ struct CheckState {
 }
 
 /// Checks servers periodically, and whenever their APIService, Service or EndpointSlices change.
-pub(super) async fn run(server: Weak<Server>, stopping: CancellationToken) {
+pub(super) async fn run(registry: Weak<Registry>, documents: Arc<RemoteDocuments>, stopping: CancellationToken) {
     let collections = [API_SERVICES, SERVICES, SLICES];
     let Some(mut changes) =
-        server.upgrade().map(|server| collections.map(|collection| server.store.changes(collection)))
+        registry.upgrade().map(|registry| collections.map(|collection| registry.store.changes(collection)))
     else {
         return;
     };
     let mut states: HashMap<String, CheckState> = HashMap::new();
     let mut running: JoinSet<(String, bool)> = JoinSet::new();
     loop {
-        let Some(strong) = server.upgrade() else { return };
-        let next = start_due(&strong, &mut states, &mut running);
+        let Some(strong) = registry.upgrade() else { return };
+        let next = start_due(&strong, &documents, &mut states, &mut running);
         let any = !states.is_empty();
         drop(strong);
         let [services, cluster, slices] = &mut changes;
@@ -236,18 +235,19 @@ fn record_result(states: &mut HashMap<String, CheckState>, done: Option<(String,
 
 /// Starts the checks that are due and returns when the next one is.
 fn start_due(
-    server: &Arc<Server>,
+    registry: &Arc<Registry>,
+    documents: &Arc<RemoteDocuments>,
     states: &mut HashMap<String, CheckState>,
     running: &mut JoinSet<(String, bool)>,
 ) -> Instant {
     let now = Instant::now();
-    let services = server.aggregation.services(&*server.store);
+    let services = registry.storage.api_services();
     states.retain(|name, _| {
         services.all().iter().any(|api_service| api_service.name == *name && api_service.destination.is_some())
     });
-    server.aggregation.remote.retain(|name| states.contains_key(name));
+    documents.retain(|name| states.contains_key(name));
     for service in services.all().iter().filter(|api_service| api_service.destination.is_some()) {
-        let inputs = dependencies(server, service);
+        let inputs = dependencies(registry, service);
         let fresh =
             || CheckState { due: now, wait: BACKOFF.first, inputs: Vec::new(), checked: Vec::new(), running: false };
         let state = states.entry(service.name.clone()).or_insert_with(fresh);
@@ -262,7 +262,11 @@ fn start_due(
         state.running = true;
         state.checked.clone_from(&state.inputs);
         state.due = now + CHECK_INTERVAL;
-        Task::finite("APIService check", check_and_update(Arc::clone(server), Arc::clone(service))).spawn_in(running);
+        Task::finite(
+            "APIService check",
+            check_and_update(Arc::clone(registry), Arc::clone(documents), Arc::clone(service)),
+        )
+        .spawn_in(running);
     }
     states
         .values()
@@ -272,15 +276,19 @@ fn start_due(
         .unwrap_or(now + CHECK_INTERVAL)
 }
 
-async fn check_and_update(server: Arc<Server>, service: Arc<ApiService>) -> (String, bool) {
-    let condition = check(&server, &service).await;
+async fn check_and_update(
+    registry: Arc<Registry>,
+    documents: Arc<RemoteDocuments>,
+    service: Arc<ApiService>,
+) -> (String, bool) {
+    let condition = check(&registry, &service).await;
     let available = condition.status == "True";
-    let ctx = Ctx::internal(Arc::clone(&server));
+    let ctx = Ctx::internal(Arc::clone(&registry));
     // A server that fails the probe of its own path may still serve aggregated discovery.
     if available || condition.reason == "FailedDiscoveryCheck" {
-        server.aggregation.remote.refresh(&server, &service, available).await;
+        documents.refresh(&registry, &service, available).await;
     } else {
-        server.aggregation.remote.set_stale(&service.name);
+        documents.set_stale(&service.name);
     }
     let updated = set(&ctx, &service.name, &condition).await;
     if let Err(error) = &updated {
@@ -290,14 +298,14 @@ async fn check_and_update(server: Arc<Server>, service: Arc<ApiService>) -> (Str
 }
 
 /// Returns a fingerprint of what a check depends on: the APIService's destination, its Service and its EndpointSlices.
-fn dependencies(server: &Server, service: &ApiService) -> Vec<String> {
+fn dependencies(registry: &Registry, service: &ApiService) -> Vec<String> {
     let mut inputs = vec![format!("{:?}", service.destination)];
     let Some(Location::Service { namespace, name, .. }) = service.destination.as_ref().map(|to| &to.location) else {
         return inputs;
     };
-    let found = server.store.local_get(&coracle_store::Key::new(SERVICES, format!("{namespace}/{name}")));
+    let found = registry.store.local_get(&coracle_store::Key::new(SERVICES, format!("{namespace}/{name}")));
     inputs.push(found.map(|entry| entry.modified.to_string()).unwrap_or_default());
-    inputs.extend(slices(server, namespace, name).iter().map(|slice| slice.resource_version().to_owned()));
+    inputs.extend(slices(registry, namespace, name).iter().map(|slice| slice.resource_version().to_owned()));
     inputs
 }
 

@@ -4,10 +4,10 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::services::ApiService;
 use super::{GROUP, priorities};
-use crate::registry::resources::version_rank;
-use crate::server::Server;
+use crate::config::runtime_config::version_rank;
+use crate::registry::Registry;
+use crate::storage::api_services::ApiService;
 
 /// Where a group version is served.
 #[derive(Debug, Clone)]
@@ -32,10 +32,10 @@ struct Entry {
 }
 
 /// Returns all groups. The core group comes first, then `apiregistration.k8s.io`.
-pub(crate) fn groups(server: &Server) -> Vec<Group> {
-    let services = server.aggregation.services(&*server.store);
+pub(crate) fn groups(registry: &Registry) -> Vec<Group> {
+    let services = registry.storage.api_services();
     let mut entries: Vec<Entry> = Vec::new();
-    for (group, versions) in server.resources().groups() {
+    for (group, versions) in registry.storage.resources().groups() {
         for version in versions {
             let service = services.all().iter().find(|service| service.group == group && service.version == version);
             if service.is_some_and(|service| service.destination.is_some()) {

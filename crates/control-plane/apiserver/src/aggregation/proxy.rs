@@ -1,19 +1,18 @@
 //! Proxies requests to aggregated API servers, passing the user in `X-Remote-*` headers.
 //! Source: `kube-aggregator/pkg/apiserver/handler_proxy.go`, `client-go/transport/round_trippers.go`.
 
-use std::sync::Arc;
-
 use coracle_api_meta::{Status, UserInfo};
 use coracle_client::{Body, BoxError};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Uri, header};
 use http_body_util::BodyExt;
 
-use super::ApiService;
-use crate::http::pipeline::Proxied;
-use crate::http::query::encode;
-use crate::http::{Ctx, Reply, reply};
 use crate::outgoing::Destination;
-use crate::subresources::tunnel;
+use crate::registry::Ctx;
+use crate::registry::subresources::tunnel;
+use crate::request::Reply;
+use crate::request::query::encode;
+use crate::request::reply::{self, Proxied};
+use crate::storage::api_services::ApiService;
 
 const REDIRECTED: &str = "the backend attempted to redirect this request, which is not permitted";
 const EXTRA_PREFIX: &str = "X-Remote-Extra-";
@@ -52,7 +51,7 @@ fn unreachable(message: &str) -> Status {
 }
 
 /// Forwards a request and returns the backend's response.
-pub(crate) async fn proxy(ctx: &Arc<Ctx>, service: &ApiService, request: Request<Body>) -> Result<Reply, Status> {
+pub(crate) async fn proxy(ctx: &Ctx, service: &ApiService, request: Request<Body>) -> Result<Reply, Status> {
     let Some(to) = service.destination.clone().filter(|_| service.available) else {
         return Err(Status::unavailable("service unavailable"));
     };
@@ -60,16 +59,16 @@ pub(crate) async fn proxy(ctx: &Arc<Ctx>, service: &ApiService, request: Request
 }
 
 /// Sends a request to another API server, as the request's user.
-pub(crate) async fn forward(ctx: &Arc<Ctx>, to: Destination, mut request: Request<Body>) -> Result<Reply, Status> {
+pub(crate) async fn forward(ctx: &Ctx, to: Destination, mut request: Request<Body>) -> Result<Reply, Status> {
     set_user(request.headers_mut(), &ctx.user).map_err(|error| unreachable(&error))?;
     tunnel::add_forwarded_for(request.headers_mut(), ctx.peer_address);
     let path = request.uri().path_and_query().map_or("/", http::uri::PathAndQuery::as_str).to_owned();
     if tunnel::wants_upgrade(request.headers()) {
-        let connecting = ctx.server.outgoing.connect(&to);
+        let connecting = ctx.registry.storage.outgoing.connect(&to);
         let stream = connecting.await.map_err(|error| unreachable(&error))?;
-        return tunnel::forward(&ctx.server, stream, &to.authority(), &path, request).await;
+        return tunnel::forward(&ctx.registry, stream, &to.authority(), &path, request).await;
     }
-    let sending = ctx.server.outgoing.send(&to, backend_request(&to, &path, request)?);
+    let sending = ctx.registry.storage.outgoing.send(&to, backend_request(&to, &path, request)?);
     let response = sending.await.map_err(|error| unreachable(&error))?;
     if response.status().is_redirection() && response.headers().contains_key(header::LOCATION) {
         return Ok(reply::text(StatusCode::BAD_GATEWAY, REDIRECTED));

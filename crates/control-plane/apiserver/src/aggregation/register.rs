@@ -10,14 +10,13 @@ use coracle_api_meta::{Status, Value};
 use coracle_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::services::MANAGED;
-use super::{API_SERVICES, ApiService, GROUP, availability, priorities};
-use crate::bootstrap::{ensure, options, target_of};
-use crate::http::Ctx;
-use crate::registry::options::DeleteOptions;
-use crate::registry::resources::CRDS;
-use crate::registry::{computed, delete, update};
-use crate::server::Server;
+use super::{GROUP, availability, priorities};
+use crate::registry::delete_options::DeleteOptions;
+use crate::registry::internal::{ensure, options, target_of};
+use crate::registry::{Ctx, Registry, delete, update};
+use crate::storage::api_services::{API_SERVICES, ApiService, MANAGED};
+use crate::storage::metrics_resources;
+use crate::storage::resources::CRDS;
 
 /// Priorities of `metrics.k8s.io`. It is built in, so it ranks above CRDs.
 const METRICS: (i64, i64) = (15000, 100);
@@ -35,8 +34,8 @@ fn api_service(group: &str, version: &str, (group_priority, version_priority): (
 }
 
 /// Returns the APIServices of the built-in groups.
-pub(crate) fn built_in_services(server: &Server) -> Vec<Value> {
-    let resources = server.resources();
+pub(crate) fn built_in_services(registry: &Registry) -> Vec<Value> {
+    let resources = registry.storage.resources();
     let built_in = resources.all().iter().filter(|resource| resource.custom.is_none());
     let versions: BTreeSet<(&str, &str)> =
         built_in.map(|resource| (resource.group.as_str(), resource.version.as_str())).collect();
@@ -48,25 +47,25 @@ pub(crate) fn built_in_services(server: &Server) -> Vec<Value> {
 
 /// Creates the APIServices of the built-in groups and repairs those that are automanaged.
 pub(crate) async fn register_built_in(ctx: &Ctx) -> Result<(), Status> {
-    let each = built_in_services(&ctx.server).into_iter().map(|desired| ensure_api_service(ctx, desired));
+    let each = built_in_services(&ctx.registry).into_iter().map(|desired| ensure_api_service(ctx, desired));
     futures::future::try_join_all(each).await?;
     register_metrics(ctx, "v1beta1", METRICS).await?;
-    if ctx.server.version().has(coracle_api_meta::Gate::MetricsV1) {
+    if ctx.registry.storage.version().has(coracle_api_meta::Gate::MetricsV1) {
         register_metrics(ctx, "v1", (METRICS.0, METRICS.1 + 1)).await?;
     }
-    reconcile(&ctx.server).await
+    reconcile(&ctx.registry).await
 }
 
 /// Creates the APIService of the built-in `metrics.k8s.io`, or deletes it if that is not served. One that leads to another
 /// server stays as it is.
 async fn register_metrics(ctx: &Ctx, version: &str, priorities: (i64, i64)) -> Result<(), Status> {
-    let mut service = api_service(computed::GROUP, version, priorities, "");
+    let mut service = api_service(metrics_resources::GROUP, version, priorities, "");
     // Not automanaged, so that installing metrics-server can replace it.
     service["metadata"]["labels"] = json!({"k8s-app": "metrics-server"});
-    if ctx.server.config.metrics.is_some() {
+    if ctx.registry.config.metrics.is_some() {
         return ensure(ctx, service).await;
     }
-    let present = ctx.server.aggregation.services(&*ctx.server.store);
+    let present = ctx.registry.storage.api_services();
     match present.all().iter().find(|found| found.name == service.name() && found.destination.is_none()) {
         Some(local) => remove(ctx, local).await,
         None => Ok(()),
@@ -75,7 +74,7 @@ async fn register_metrics(ctx: &Ctx, version: &str, priorities: (i64, i64)) -> R
 
 async fn remove(ctx: &Ctx, service: &ApiService) -> Result<(), Status> {
     let delete_options = DeleteOptions { uid: Some(service.uid.clone()), ..DeleteOptions::default() };
-    let target = target_of(&ctx.server, &api_service(&service.group, &service.version, priorities::CUSTOM, "true"))?;
+    let target = target_of(&ctx.registry, &api_service(&service.group, &service.version, priorities::CUSTOM, "true"))?;
     match delete::delete_object(ctx, &target, &delete_options).await {
         Err(status) if !matches!(status.code, 404 | 409) => Err(status),
         _ => Ok(()),
@@ -85,7 +84,7 @@ async fn remove(ctx: &Ctx, service: &ApiService) -> Result<(), Status> {
 /// Creates an APIService, or restores the spec of an automanaged one.
 async fn ensure_api_service(ctx: &Ctx, desired: Value) -> Result<(), Status> {
     ensure(ctx, desired.clone()).await?;
-    let target = target_of(&ctx.server, &desired)?;
+    let target = target_of(&ctx.registry, &desired)?;
     let mut change = |current: &Value| {
         let mut next = current.clone();
         if current.labels().is_some_and(|labels| labels.contains_key(MANAGED)) {
@@ -97,22 +96,22 @@ async fn ensure_api_service(ctx: &Ctx, desired: Value) -> Result<(), Status> {
 }
 
 /// Returns the group versions that CRDs serve.
-fn crd_group_versions(server: &Server) -> BTreeSet<(String, String)> {
-    let resources = server.resources();
+fn crd_group_versions(registry: &Registry) -> BTreeSet<(String, String)> {
+    let resources = registry.storage.resources();
     let served = resources.all().iter().filter(|resource| resource.custom.is_some());
     let mut desired: BTreeSet<(String, String)> =
         served.map(|resource| (resource.group.clone(), resource.version.clone())).collect();
     desired.retain(|(group, version)| {
-        priorities::of(group, version).is_none() && group != GROUP && group != computed::GROUP
+        priorities::of(group, version).is_none() && group != GROUP && group != metrics_resources::GROUP
     });
     desired
 }
 
 /// Reconciles the APIServices of CRDs and the conditions of local APIServices.
-async fn reconcile(server: &Arc<Server>) -> Result<(), Status> {
-    let ctx = Ctx::internal(Arc::clone(server));
-    let desired = crd_group_versions(server);
-    let present = server.aggregation.services(&*server.store);
+async fn reconcile(registry: &Arc<Registry>) -> Result<(), Status> {
+    let ctx = Ctx::internal(Arc::clone(registry));
+    let desired = crd_group_versions(registry);
+    let present = registry.storage.api_services();
     let group_version = |service: &ApiService| (service.group.clone(), service.version.clone());
     let existing: BTreeSet<(String, String)> = present.all().iter().map(|service| group_version(service)).collect();
     for (group, version) in desired.difference(&existing) {
@@ -123,7 +122,7 @@ async fn reconcile(server: &Arc<Server>) -> Result<(), Status> {
     {
         remove(&ctx, service).await?;
     }
-    let services = server.aggregation.services(&*server.store);
+    let services = registry.storage.api_services();
     for service in services.all().iter().filter(|service| service.destination.is_none() && !service.available) {
         availability::set(&ctx, &service.name, &availability::local()).await?;
     }
@@ -131,18 +130,18 @@ async fn reconcile(server: &Arc<Server>) -> Result<(), Status> {
 }
 
 /// Reconciles whenever CRDs or APIServices change.
-pub(super) async fn run(server: Weak<Server>, stopping: CancellationToken) {
+pub(super) async fn run(registry: Weak<Registry>, stopping: CancellationToken) {
     let Some(mut changes) =
-        server.upgrade().map(|server| [CRDS, API_SERVICES].map(|service| server.store.changes(service)))
+        registry.upgrade().map(|registry| [CRDS, API_SERVICES].map(|service| registry.store.changes(service)))
     else {
         return;
     };
     loop {
-        let Some(server) = server.upgrade() else { return };
-        if let Err(error) = reconcile(&server).await {
+        let Some(registry) = registry.upgrade() else { return };
+        if let Err(error) = reconcile(&registry).await {
             tracing::warn!(%error, "failed to reconcile APIServices");
         }
-        drop(server);
+        drop(registry);
         let [crds, services] = &mut changes;
         let alive = tokio::select! {
             changed = crds.changed() => changed.is_ok(),

@@ -14,8 +14,9 @@ use coracle_json::json;
 use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 
-use super::{ApiService, proxy, swagger};
-use crate::server::Server;
+use super::{proxy, swagger};
+use crate::registry::Registry;
+use crate::storage::api_services::ApiService;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// OpenAPI documents are slow to generate.
@@ -100,10 +101,10 @@ impl Documents {
     }
 
     /// Refetches the documents that changed. An unavailable server is not asked for OpenAPI, which has a long timeout.
-    pub(super) async fn refresh(&self, server: &Arc<Server>, service: &ApiService, is_available: bool) {
+    pub(super) async fn refresh(&self, registry: &Arc<Registry>, service: &ApiService, is_available: bool) {
         let before = self.of(&service.name).map(|item| Document::clone(&item)).unwrap_or_default();
         let mut document = before.clone();
-        document.stale = match discover(server, service, &mut document).await {
+        document.stale = match discover(registry, service, &mut document).await {
             Ok(()) => false,
             Err(error) => {
                 tracing::debug!(name = service.name, error, "failed to fetch aggregated discovery");
@@ -111,10 +112,10 @@ impl Documents {
             }
         };
         // Serving OpenAPI is optional.
-        if is_available && let Err(error) = read_swagger(server, service, &mut document).await {
+        if is_available && let Err(error) = read_swagger(registry, service, &mut document).await {
             tracing::debug!(name = service.name, error, "failed to fetch aggregated OpenAPI v2 document");
         }
-        if is_available && let Ok(url) = v3_url(server, service).await {
+        if is_available && let Ok(url) = v3_url(registry, service).await {
             document.v3_url = url;
         }
         let same = document.resources == before.resources
@@ -128,7 +129,7 @@ impl Documents {
 }
 
 async fn get(
-    server: &Arc<Server>,
+    registry: &Arc<Registry>,
     service: &ApiService,
     path: &str,
     accept: &'static str,
@@ -146,7 +147,7 @@ async fn get(
         request.headers_mut().insert(header::IF_NONE_MATCH, etag);
     }
     let exchange = async {
-        let response = server.outgoing.send(to, request).await?;
+        let response = registry.storage.outgoing.send(to, request).await?;
         let text = |name: header::HeaderName| {
             response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned()
         };
@@ -167,8 +168,8 @@ fn parse(body: &[u8]) -> Result<Value, String> {
     coracle_json::from_slice(body).map_err(|error| error.to_string())
 }
 
-async fn discover(server: &Arc<Server>, service: &ApiService, document: &mut Document) -> Result<(), String> {
-    let response = get(server, service, "/apis", AGGREGATED, &document.discovery_etag, REQUEST_TIMEOUT).await?;
+async fn discover(registry: &Arc<Registry>, service: &ApiService, document: &mut Document) -> Result<(), String> {
+    let response = get(registry, service, "/apis", AGGREGATED, &document.discovery_etag, REQUEST_TIMEOUT).await?;
     match response.status {
         StatusCode::NOT_MODIFIED => return Ok(()),
         StatusCode::SERVICE_UNAVAILABLE => return Err("service unavailable".to_owned()),
@@ -180,7 +181,7 @@ async fn discover(server: &Arc<Server>, service: &ApiService, document: &mut Doc
         }
         _ => {}
     }
-    let response = get(server, service, &service.path(), JSON, "", REQUEST_TIMEOUT).await?;
+    let response = get(registry, service, &service.path(), JSON, "", REQUEST_TIMEOUT).await?;
     if response.status != StatusCode::OK {
         return Err(format!("status {}", response.status));
     }
@@ -256,8 +257,8 @@ fn from_legacy_discovery(list: &Value, service: &ApiService) -> Value {
     found.into()
 }
 
-async fn read_swagger(server: &Arc<Server>, service: &ApiService, document: &mut Document) -> Result<(), String> {
-    let response = get(server, service, "/openapi/v2", JSON, &document.swagger_etag, DOCUMENT_TIME_MAX).await?;
+async fn read_swagger(registry: &Arc<Registry>, service: &ApiService, document: &mut Document) -> Result<(), String> {
+    let response = get(registry, service, "/openapi/v2", JSON, &document.swagger_etag, DOCUMENT_TIME_MAX).await?;
     match response.status {
         StatusCode::NOT_MODIFIED => Ok(()),
         StatusCode::OK => {
@@ -276,8 +277,8 @@ async fn read_swagger(server: &Arc<Server>, service: &ApiService, document: &mut
 }
 
 /// Fetches the URL of the server's OpenAPI v3 document.
-async fn v3_url(server: &Arc<Server>, service: &ApiService) -> Result<String, String> {
-    let response = get(server, service, "/openapi/v3", JSON, "", REQUEST_TIMEOUT).await?;
+async fn v3_url(registry: &Arc<Registry>, service: &ApiService) -> Result<String, String> {
+    let response = get(registry, service, "/openapi/v3", JSON, "", REQUEST_TIMEOUT).await?;
     if response.status != StatusCode::OK {
         return Ok(String::new());
     }

@@ -7,14 +7,13 @@ use std::time::{Duration, Instant};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
-use data_encoding::BASE32_NOPAD;
-use sha2::{Digest, Sha256};
+use sha2::Digest;
 
-use super::{ensure, options, target_of};
-use crate::http::Ctx;
-use crate::registry::options::DeleteOptions;
-use crate::registry::resources::collection;
-use crate::registry::{delete, update};
+use crate::identity::name;
+use crate::registry::delete_options::DeleteOptions;
+use crate::registry::internal::{ensure, options, target_of};
+use crate::registry::{Ctx, delete, update};
+use crate::storage::resources::collection;
 use crate::time;
 
 const NAMESPACE: &str = "kube-system";
@@ -48,12 +47,12 @@ impl Identity {
     /// Renews the Lease if it is due or missing, and deletes the expired Leases of other servers.
     pub(super) async fn renew(&mut self, ctx: &Ctx) -> Result<(), Status> {
         let is_fresh = self.renewed.is_some_and(|at| at.elapsed() < RENEW_INTERVAL);
-        if is_fresh && !super::is_missing(ctx, &self.lease) {
+        if is_fresh && !crate::registry::internal::is_missing(ctx, &self.lease) {
             return Ok(());
         }
         self.lease["spec"]["renewTime"] = time::rfc3339_micro(time::now()).into();
         ensure(ctx, self.lease.clone()).await?;
-        let target = target_of(&ctx.server, &self.lease)?;
+        let target = target_of(&ctx.registry, &self.lease)?;
         let mut change = |current: &Value| {
             let mut next = current.clone();
             next["metadata"]["labels"] = self.lease["metadata"]["labels"].clone();
@@ -66,28 +65,12 @@ impl Identity {
     }
 }
 
-/// Returns the name of this server's Lease.
-pub(crate) fn server_id() -> String {
-    name(&rustix::system::uname().nodename().to_string_lossy())
-}
-
-/// Source: `k8s.io/apiserver/pkg/server/config.go`, `APIServerID`.
-fn name(host: &str) -> String {
-    let mut hash = Sha256::new();
-    for part in [host, "kube-apiserver"] {
-        hash.update(u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes());
-        hash.update(part.as_bytes());
-    }
-    let digest = hash.finalize();
-    format!("apiserver-{}", BASE32_NOPAD.encode(&digest[..16]).to_lowercase())
-}
-
 async fn remove_expired(ctx: &Ctx, seen: &mut Seen) -> Result<(), Status> {
-    let leases = ctx.server.store.local_range(&collection("coordination.k8s.io", "leases"), &format!("{NAMESPACE}/"));
+    let leases = ctx.registry.store.local_range(&collection("coordination.k8s.io", "leases"), &format!("{NAMESPACE}/"));
     let leases = leases.iter().filter_map(|entry| coracle_json::from_slice::<Value>(&entry.value).ok()).collect();
     for lease in expired(leases, seen, Instant::now()) {
         let delete_options = DeleteOptions { uid: Some(lease.uid().to_owned()), ..DeleteOptions::default() };
-        match delete::delete_object(ctx, &target_of(&ctx.server, &lease)?, &delete_options).await {
+        match delete::delete_object(ctx, &target_of(&ctx.registry, &lease)?, &delete_options).await {
             Err(status) if matches!(status.code, 404 | 409) => {}
             other => drop(other?),
         }

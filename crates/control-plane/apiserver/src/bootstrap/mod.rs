@@ -11,10 +11,7 @@ mod reclaim;
 mod service;
 mod service_cidrs;
 mod trust;
-
-pub(crate) use identity::server_id;
-pub(crate) use service::first_address;
-pub(crate) use service_cidrs::usable as usable_ranges;
+mod version;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -26,11 +23,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::aggregation;
 use crate::config::StartError;
-use crate::http::Ctx;
-use crate::registry::options::{FieldValidation, WriteOptions};
-use crate::registry::resources::object_key_of;
-use crate::registry::{Target, create, storage};
-use crate::server::Server;
+use crate::registry::internal::{ensure, is_missing, target_of};
+use crate::registry::{Ctx, Registry};
+use crate::storage::{self, service_ranges};
 
 const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 
@@ -42,16 +37,16 @@ const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Creates the bootstrap objects.
-pub(crate) async fn run(server: &Arc<Server>) -> Result<(), StartError> {
-    let ctx = Ctx::internal(Arc::clone(server));
+pub(crate) async fn run(registry: &Arc<Registry>) -> Result<(), StartError> {
+    let ctx = Ctx::internal(Arc::clone(registry));
     // One of each kind is enough to see that it is served.
     let roles = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"]
         .map(|kind| json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": kind}));
-    let join_objects = node_join::objects(server);
-    let others = static_objects(server).into_iter().chain(flow::objects());
-    check_served(server, roles.iter().chain(&join_objects).chain(&others.collect::<Vec<_>>()))?;
-    let is_new = server.store.local_count("namespaces") == 0;
-    match until_confirmed(server, || create_all(&ctx, &join_objects)).await {
+    let join_objects = node_join::objects(registry);
+    let others = static_objects(registry).into_iter().chain(flow::objects());
+    check_served(registry, roles.iter().chain(&join_objects).chain(&others.collect::<Vec<_>>()))?;
+    let is_new = registry.store.local_count("namespaces") == 0;
+    match until_confirmed(registry, || create_all(&ctx, &join_objects)).await {
         // Only a running server can delete objects.
         Err(status) if !is_new && storage::is_etcd_full(&status) => {
             tracing::warn!(
@@ -65,13 +60,13 @@ pub(crate) async fn run(server: &Arc<Server>) -> Result<(), StartError> {
 }
 
 /// Returns the roles and bindings that are omitted, and the others.
-fn default_roles(server: &Server) -> (Vec<Value>, Vec<Value>) {
-    let is_omitted = |object: &Value| server.config.options.omitted_roles.contains(&object.name());
-    policy::objects(server.version()).into_iter().partition(is_omitted)
+fn default_roles(registry: &Registry) -> (Vec<Value>, Vec<Value>) {
+    let is_omitted = |object: &Value| registry.config.options.omitted_roles.contains(&object.name());
+    policy::objects(registry.storage.version()).into_iter().partition(is_omitted)
 }
 
 async fn ensure_roles(ctx: &Ctx) -> Result<(), Status> {
-    let (omitted, roles) = default_roles(&ctx.server);
+    let (omitted, roles) = default_roles(&ctx.registry);
     // Concurrently, so that the store commits them as one batch.
     futures::future::try_join_all(roles.into_iter().map(|object| policy::ensure(ctx, object))).await?;
     for object in &omitted {
@@ -82,7 +77,7 @@ async fn ensure_roles(ctx: &Ctx) -> Result<(), Status> {
 
 /// Creates the objects of a Kubernetes version to which the cluster has been raised since `served`.
 async fn follow_version(ctx: &Ctx, served: &mut KubeVersion) -> Result<(), Status> {
-    let version = ctx.server.version();
+    let version = ctx.registry.storage.version();
     if version != *served {
         ensure_roles(ctx).await?;
         aggregation::register_built_in(ctx).await?;
@@ -94,7 +89,7 @@ async fn follow_version(ctx: &Ctx, served: &mut KubeVersion) -> Result<(), Statu
 
 async fn create_all(ctx: &Ctx, join_objects: &[Value]) -> Result<(), Status> {
     ensure_namespaces(ctx).await?;
-    crate::version::raise(ctx).await?;
+    version::raise(ctx).await?;
     ensure_roles(ctx).await?;
     futures::future::try_join_all(join_objects.iter().cloned().map(|object| ensure(ctx, object))).await?;
     if let Err(error) = node_join::update_cluster_info(ctx).await {
@@ -109,26 +104,26 @@ async fn create_all(ctx: &Ctx, join_objects: &[Value]) -> Result<(), Status> {
 
 /// Updates the objects that hold the server's address.
 #[coracle_tasks::boxed]
-pub(crate) async fn publish_addresses(server: &Arc<Server>) -> Result<(), StartError> {
-    let ctx = Ctx::internal(Arc::clone(server));
+pub(crate) async fn publish_addresses(registry: &Arc<Registry>) -> Result<(), StartError> {
+    let ctx = Ctx::internal(Arc::clone(registry));
     // First, because it waits for an etcd member that moves to the new address too.
-    let renewed = until_confirmed(server, || peers::renew(server)).await;
+    let renewed = until_confirmed(registry, || peers::renew(registry)).await;
     if let Err(error) = node_join::update_cluster_info(&ctx).await {
         tracing::warn!(error = error.message, "failed to update the cluster-info ConfigMap");
     }
-    let ensured = until_confirmed(server, || service::ensure(&ctx)).await;
+    let ensured = until_confirmed(registry, || service::ensure(&ctx)).await;
     renewed.and(ensured).map_err(|status| StartError::Bootstrap(status.message))
 }
 
 /// Repeats idempotent writes while a shared store is unavailable, or another server writes the same objects.
 async fn until_confirmed<F: Future<Output = Result<(), Status>>>(
-    server: &Server,
+    registry: &Registry,
     write: impl Fn() -> F,
 ) -> Result<(), Status> {
     let started = tokio::time::Instant::now();
     loop {
         let Err(status) = write().await else { return Ok(()) };
-        let is_transient = server.store.is_shared() && matches!(status.code, 409 | 429 | 503 | 504);
+        let is_transient = registry.store.is_shared() && matches!(status.code, 409 | 429 | 503 | 504);
         if !is_transient || started.elapsed() >= RETRY_TIME_MAX {
             return Err(status);
         }
@@ -139,8 +134,8 @@ async fn until_confirmed<F: Future<Output = Result<(), Status>>>(
 
 /// Updates the objects that hold the cluster's CAs.
 #[coracle_tasks::boxed]
-pub(crate) async fn publish_authorities(server: &Arc<Server>) -> Result<(), StartError> {
-    let ctx = Ctx::internal(Arc::clone(server));
+pub(crate) async fn publish_authorities(registry: &Arc<Registry>) -> Result<(), StartError> {
+    let ctx = Ctx::internal(Arc::clone(registry));
     if let Err(error) = node_join::update_cluster_info(&ctx).await.and(node_join::update_foreign_ca(&ctx).await) {
         tracing::warn!(error = error.message, "failed to update the cluster-info ConfigMap");
     }
@@ -148,8 +143,8 @@ pub(crate) async fn publish_authorities(server: &Arc<Server>) -> Result<(), Star
 }
 
 /// Fails before anything is created if `--runtime-config` disables a required resource.
-fn check_served<'a>(server: &Server, mut objects: impl Iterator<Item = &'a Value>) -> Result<(), StartError> {
-    let Some(object) = objects.find(|object| target_of(server, object).is_err()) else { return Ok(()) };
+fn check_served<'a>(registry: &Registry, mut objects: impl Iterator<Item = &'a Value>) -> Result<(), StartError> {
+    let Some(object) = objects.find(|object| target_of(registry, object).is_err()) else { return Ok(()) };
     let kind = object.str_at(&["kind"]);
     let version = object.str_at(&["apiVersion"]);
     Err(StartError::Bootstrap(format!("the cluster needs {kind} of {version}, which --runtime-config turns off")))
@@ -158,14 +153,14 @@ fn check_served<'a>(server: &Server, mut objects: impl Iterator<Item = &'a Value
 /// Recreates deleted objects, reconciles ServiceCIDRs and renews the identity Lease, until the server stops.
 /// Source: `kubernetesservice`, `systemnamespaces`, `defaultservicecidr`, `servicecidrs`, `clusterauthenticationtrust`,
 /// `flowcontrol/ensurer`.
-pub(crate) async fn run_reconciler(server: Weak<Server>, mut version: KubeVersion, stopping: CancellationToken) {
+pub(crate) async fn run_reconciler(registry: Weak<Registry>, mut version: KubeVersion, stopping: CancellationToken) {
     let mut identity = identity::Identity::new();
-    while let Some(server) = server.upgrade() {
-        let mut ranges = server.store.changes(service_cidrs::RANGES);
-        let mut namespaces = server.store.changes(crate::version::COLLECTION);
-        let weak = Arc::downgrade(&server);
-        let ctx = Ctx::internal(server);
-        let seen = ctx.server.version();
+    while let Some(registry) = registry.upgrade() {
+        let mut ranges = registry.store.changes(service_ranges::RANGES);
+        let mut namespaces = registry.store.changes(crate::storage::version::COLLECTION);
+        let weak = Arc::downgrade(&registry);
+        let ctx = Ctx::internal(registry);
+        let seen = ctx.registry.storage.version();
         let results = [
             follow_version(&ctx, &mut version).await,
             repair(&ctx).await,
@@ -180,7 +175,7 @@ pub(crate) async fn run_reconciler(server: Weak<Server>, mut version: KubeVersio
         }
         drop(ctx);
         let raised = async {
-            while weak.upgrade().is_some_and(|server| server.version() == seen) {
+            while weak.upgrade().is_some_and(|registry| registry.storage.version() == seen) {
                 namespaces.changed().await.ok()?;
             }
             Some(())
@@ -197,18 +192,13 @@ pub(crate) async fn run_reconciler(server: Weak<Server>, mut version: KubeVersio
 async fn repair(ctx: &Ctx) -> Result<(), Status> {
     let service =
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "default", "name": "kubernetes"}});
-    let mut desired = NAMESPACES.map(namespace).into_iter().chain([service]).chain(static_objects(&ctx.server));
-    let mut more = flow::objects().into_iter().chain(aggregation::built_in_services(&ctx.server));
+    let mut desired = NAMESPACES.map(namespace).into_iter().chain([service]).chain(static_objects(&ctx.registry));
+    let mut more = flow::objects().into_iter().chain(aggregation::built_in_services(&ctx.registry));
     if !desired.any(|object| is_missing(ctx, &object)) && !more.any(|object| is_missing(ctx, &object)) {
         return Ok(());
     }
     ensure_namespaces(ctx).await?;
     ensure_cluster_objects(ctx).await
-}
-
-fn is_missing(ctx: &Ctx, object: &Value) -> bool {
-    let Ok(target) = target_of(&ctx.server, object) else { return false };
-    ctx.server.store.local_get(&storage::key(&target.resource, &object_key_of(object))).is_none()
 }
 
 fn namespace(name: &str) -> Value {
@@ -218,14 +208,14 @@ fn namespace(name: &str) -> Value {
 async fn ensure_namespaces(ctx: &Ctx) -> Result<(), Status> {
     for name in NAMESPACES {
         let mut namespace = namespace(name);
-        crate::version::record_initial(&mut namespace, ctx.server.config.options.version);
+        crate::storage::version::record_initial(&mut namespace, ctx.registry.config.options.version);
         ensure(ctx, namespace).await?;
     }
     Ok(())
 }
 
 async fn ensure_cluster_objects(ctx: &Ctx) -> Result<(), Status> {
-    let others = static_objects(&ctx.server).into_iter().chain(flow::objects()).map(|object| ensure(ctx, object));
+    let others = static_objects(&ctx.registry).into_iter().chain(flow::objects()).map(|object| ensure(ctx, object));
     futures::future::try_join_all(others).await?;
     trust::reconcile(ctx).await?;
     aggregation::register_built_in(ctx).await?;
@@ -233,12 +223,12 @@ async fn ensure_cluster_objects(ctx: &Ctx) -> Result<(), Status> {
     service::ensure_service(ctx).await?;
     match service::ensure(ctx).await {
         // `peers` retries and logs. With a full etcd, the server must still start so that objects can be deleted.
-        Err(_) if ctx.server.store.is_shared() => Ok(()),
+        Err(_) if ctx.registry.store.is_shared() => Ok(()),
         result => result,
     }
 }
 
-fn static_objects(server: &Server) -> Vec<Value> {
+fn static_objects(registry: &Registry) -> Vec<Value> {
     let class = |name: &str, value: i64, what: &str| {
         json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": name}, "value": value,
             "description": format!("Used for system critical pods that must {what}.")})
@@ -251,35 +241,9 @@ fn static_objects(server: &Server) -> Vec<Value> {
         ),
         class("system-node-critical", 2_000_001_000, "not be moved from their current node"),
         json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "kubernetes"},
-            "spec": {"cidrs": service_cidrs::configured(server)}}),
+            "spec": {"cidrs": service_cidrs::configured(registry)}}),
         // The date since which the use of legacy tokens has been tracked. Source: KEP-2799.
         json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"since": crate::time::now().strftime("%Y-%m-%d").to_string()},
             "metadata": {"name": "kube-apiserver-legacy-service-account-token-tracking", "namespace": "kube-system"}}),
     ]
-}
-
-/// Returns the write options for an internal write by the field manager `manager`.
-pub(crate) fn options(manager: &str) -> WriteOptions {
-    WriteOptions { dry_run: false, validation: FieldValidation::Ignore, field_manager: manager.to_owned(), force: true }
-}
-
-/// Returns the resource, namespace and name of `object`.
-pub(crate) fn target_of(server: &Server, object: &Value) -> Result<Target, Status> {
-    let gvk = object.gvk().ok_or_else(|| Status::internal("a built-in object has no kind"))?;
-    let resource = server.resources().find_kind(&gvk).ok_or_else(Status::no_such_path)?;
-    Ok(Target { resource, namespace: object.namespace().to_owned(), name: object.name().to_owned() })
-}
-
-/// Creates the object unless one with its name exists.
-pub(crate) async fn ensure(ctx: &Ctx, object: Value) -> Result<(), Status> {
-    // Fails if the kind is not served.
-    let target = target_of(&ctx.server, &object)?;
-    if !is_missing(ctx, &object) {
-        return Ok(());
-    }
-    match create::create_object(ctx, &target, object, &options("coracle")).await {
-        Ok(_) => Ok(()),
-        Err(status) if status.is("AlreadyExists") => Ok(()),
-        Err(status) => Err(status),
-    }
 }

@@ -7,10 +7,8 @@ use coracle_api_meta::{Status, Value};
 use coracle_json::json;
 use coracle_pki::key_hashes;
 
-use super::{options, target_of};
-use crate::http::Ctx;
-use crate::registry::update;
-use crate::server::Server;
+use crate::registry::internal::{options, target_of};
+use crate::registry::{Ctx, Registry, update};
 
 const MANAGER: &str = "coracle";
 const RBAC: &str = "rbac.authorization.k8s.io";
@@ -28,11 +26,11 @@ const BINDINGS: [(&str, &str, &str); 3] = [
     ),
 ];
 
-pub(super) fn objects(server: &Server) -> Vec<Value> {
+pub(super) fn objects(registry: &Registry) -> Vec<Value> {
     const INFO: &str = "coracle:cluster-info";
     let api_version = format!("{RBAC}/v1");
     let mut objects = vec![
-        cluster_info(server),
+        cluster_info(registry),
         json!({"apiVersion": api_version, "kind": "Role", "metadata": {"name": INFO, "namespace": "kube-public"},
             "rules": [{"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["cluster-info"], "verbs": ["get"]}]}),
         json!({"apiVersion": api_version, "kind": "RoleBinding", "metadata": {"name": INFO, "namespace": "kube-public"},
@@ -52,15 +50,15 @@ pub(super) fn objects(server: &Server) -> Vec<Value> {
     objects
 }
 
-fn cluster_info(server: &Server) -> Value {
+fn cluster_info(registry: &Registry) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "cluster-info", "namespace": "kube-public"},
-        "data": {"kubeconfig": kubeconfig(server)}})
+        "data": {"kubeconfig": kubeconfig(registry)}})
 }
 
 /// Updates `cluster-info`, because the address or CA may have changed since the last start. A kubeconfig owned by
 /// another field manager is kept: it may point to a load balancer.
 pub(super) async fn update_cluster_info(ctx: &Ctx) -> Result<(), Status> {
-    let desired = cluster_info(&ctx.server);
+    let desired = cluster_info(&ctx.registry);
     let mut change = |current: &Value| {
         let mut next = current.clone();
         let owners = current["metadata"]["managedFields"].as_array().into_iter().flatten();
@@ -70,13 +68,13 @@ pub(super) async fn update_cluster_info(ctx: &Ctx) -> Result<(), Status> {
         }
         Ok(next)
     };
-    update::apply(ctx, &target_of(&ctx.server, &desired)?, "", &options(MANAGER), &mut change).await.map(|_| ())
+    update::apply(ctx, &target_of(&ctx.registry, &desired)?, "", &options(MANAGER), &mut change).await.map(|_| ())
 }
 
 /// Replaces one of the cluster's CAs in a kubeconfig that another manager owns. The owner stays another than [`MANAGER`].
 pub(super) async fn update_foreign_ca(ctx: &Ctx) -> Result<(), Status> {
     let base64 = base64::engine::general_purpose::STANDARD;
-    let authorities = ctx.server.authorities.borrow().clone();
+    let authorities = ctx.registry.authorities.borrow().clone();
     let own = key_hashes(&format!("{}\n{}", authorities.cluster_pem, authorities.retired_pem));
     let replaced = |text: &str| {
         let kubeconfig = coracle_api_meta::yaml::first(text).ok()?.value;
@@ -92,14 +90,14 @@ pub(super) async fn update_foreign_ca(ctx: &Ctx) -> Result<(), Status> {
         }
         Ok(next)
     };
-    let target = target_of(&ctx.server, &cluster_info(&ctx.server))?;
+    let target = target_of(&ctx.registry, &cluster_info(&ctx.registry))?;
     update::apply(ctx, &target, "", &options("coracle-ca-rotation"), &mut change).await.map(|_| ())
 }
 
 /// Returns a kubeconfig without credentials.
-fn kubeconfig(server: &Server) -> String {
-    let authority = base64::engine::general_purpose::STANDARD.encode(&server.authorities.borrow().cluster_pem);
-    let address = server.addresses.external();
+fn kubeconfig(registry: &Registry) -> String {
+    let authority = base64::engine::general_purpose::STANDARD.encode(&registry.authorities.borrow().cluster_pem);
+    let address = registry.addresses.external();
     format!(
         "apiVersion: v1\nclusters:\n- cluster:\n    certificate-authority-data: {authority}\n    server: https://{address}\n  name: \"\"\ncontexts: null\ncurrent-context: \"\"\nkind: Config\nusers: null\n"
     )

@@ -12,9 +12,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::service;
-use crate::http::Ctx;
-use crate::registry::storage;
-use crate::server::Server;
+use crate::registry::{Ctx, Registry};
+use crate::storage;
 
 /// Keyed by advertised address. No resource has this name.
 const PEERS: &str = Etcd::SERVERS;
@@ -27,32 +26,33 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 const WITHDRAW_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Returns the advertised addresses of the live servers, in order.
-pub(crate) fn addresses(server: &Server) -> Vec<SocketAddr> {
-    let entries = if server.store.is_shared() { server.store.local_range(PEERS, "") } else { Vec::new() };
+pub(crate) fn addresses(registry: &Registry) -> Vec<SocketAddr> {
+    let entries = if registry.store.is_shared() { registry.store.local_range(PEERS, "") } else { Vec::new() };
     let mut addresses: Vec<SocketAddr> = entries.iter().filter_map(|entry| entry.name().parse().ok()).collect();
-    addresses.extend((!server.is_shutting_down() || !server.store.is_shared()).then(|| server.addresses.advertised()));
+    addresses
+        .extend((!registry.is_shutting_down() || !registry.store.is_shared()).then(|| registry.addresses.advertised()));
     addresses.sort();
     addresses.dedup();
     addresses
 }
 
 /// Announces this server to the others.
-pub(super) async fn renew(server: &Server) -> Result<(), Status> {
-    renew_for(server, TTL).await
+pub(super) async fn renew(registry: &Registry) -> Result<(), Status> {
+    renew_for(registry, TTL).await
 }
 
-async fn renew_for(server: &Server, ttl: Duration) -> Result<(), Status> {
+async fn renew_for(registry: &Registry, ttl: Duration) -> Result<(), Status> {
     let content = Content::plain(Etcd::SERVER_FEATURES);
-    commit(server, Write::Put { key: own_key(server), content, ttl: Some(ttl) }).await
+    commit(registry, Write::Put { key: own_key(registry), content, ttl: Some(ttl) }).await
 }
 
 /// Renews this server's key and keeps the endpoints current, until the server shuts down.
-pub(crate) async fn run(server: Weak<Server>, shutting_down: CancellationToken) {
+pub(crate) async fn run(registry: Weak<Registry>, shutting_down: CancellationToken) {
     let mut ttl = TTL;
-    while let Some(server) = server.upgrade() {
-        let ctx = Ctx::internal(server);
+    while let Some(registry) = registry.upgrade() {
+        let ctx = Ctx::internal(registry);
         let started = Instant::now();
-        let result = async { renew_for(&ctx.server, ttl).await.and(service::ensure(&ctx).await) };
+        let result = async { renew_for(&ctx.registry, ttl).await.and(service::ensure(&ctx).await) };
         let Some(result) = shutting_down.run_until_cancelled(result).await else { return };
         match result {
             // The key must outlast this renewal and the next, also if the store gets slower still.
@@ -69,24 +69,24 @@ pub(crate) async fn run(server: Weak<Server>, shutting_down: CancellationToken) 
 }
 
 /// Removes a stopping server from the endpoints, unless it is the last. If that fails, its key expires.
-pub(crate) async fn withdraw(server: &Arc<Server>) {
+pub(crate) async fn withdraw(registry: &Arc<Registry>) {
     let withdrawn = async {
-        commit(server, Write::Delete { key: own_key(server) }).await?;
-        service::ensure(&Ctx::internal(Arc::clone(server))).await
+        commit(registry, Write::Delete { key: own_key(registry) }).await?;
+        service::ensure(&Ctx::internal(Arc::clone(registry))).await
     };
     if !matches!(tokio::time::timeout(WITHDRAW_TIME_MAX, withdrawn).await, Ok(Ok(()))) {
         tracing::warn!("failed to remove this server from the endpoints of the kubernetes Service");
     }
 }
 
-fn own_key(server: &Server) -> Key {
-    Key::new(PEERS, server.addresses.advertised().to_string())
+fn own_key(registry: &Registry) -> Key {
+    Key::new(PEERS, registry.addresses.advertised().to_string())
 }
 
-async fn commit(server: &Server, write: Write) -> Result<(), Status> {
-    if !server.store.is_shared() {
+async fn commit(registry: &Registry, write: Write) -> Result<(), Status> {
+    if !registry.store.is_shared() {
         return Ok(());
     }
     let transaction = Transaction { writes: vec![write], ..Transaction::default() };
-    server.store.commit(transaction).await.map(drop).map_err(|error| storage::error_status(&error))
+    registry.store.commit(transaction).await.map(drop).map_err(|error| storage::error_status(&error))
 }

@@ -12,10 +12,10 @@ use coracle_api_meta::{Gate, KubeVersion, Status, Value};
 use coracle_json::json;
 use coracle_store::{Condition, Write};
 
-use crate::bootstrap::{options, target_of};
-use crate::http::Ctx;
-use crate::registry::resources::object_key_of;
-use crate::registry::{Target, create, storage, update};
+use crate::registry::internal::{options, target_of};
+use crate::registry::{Ctx, create, update};
+use crate::storage;
+use crate::storage::resources::{Target, object_key_of};
 
 const TABLE: &str = include_str!("policy.txt");
 const GROUP: &str = "rbac.authorization.k8s.io";
@@ -147,8 +147,8 @@ fn aggregate(objects: &mut [Value]) {
 /// Creates the object, or adds what an existing one is missing.
 /// Source: `component-helpers/auth/rbac/reconciliation`.
 pub(super) async fn ensure(ctx: &Ctx, object: Value) -> Result<(), Status> {
-    let target = target_of(&ctx.server, &object)?;
-    let found = ctx.server.store.local_get(&storage::key(&target.resource, &object_key_of(&object)));
+    let target = target_of(&ctx.registry, &object)?;
+    let found = ctx.registry.store.local_get(&storage::key(&target.resource, &object_key_of(&object)));
     let Some(entry) = found else {
         return create_if_absent(ctx, &target, inherit_discovery_binding(ctx, &target, object)).await;
     };
@@ -160,7 +160,8 @@ pub(super) async fn ensure(ctx: &Ctx, object: Value) -> Result<(), Status> {
         let item = object_key_of(&object);
         let writes = vec![Write::Delete { key: storage::key(&target.resource, &item) }];
         let unchanged = Condition::Modified(entry.modified);
-        storage::commit(ctx, &target.resource, &item, unchanged, writes, Default::default()).await?;
+        storage::commit(&ctx.registry.storage, ctx, &target.resource, &item, unchanged, writes, Default::default())
+            .await?;
         return create_if_absent(ctx, &target, object).await;
     }
     if reconciled(&current, &object) == current {
@@ -172,10 +173,10 @@ pub(super) async fn ensure(ctx: &Ctx, object: Value) -> Result<(), Status> {
 
 /// Deletes the object, unless someone else has created or changed it.
 pub(super) async fn remove(ctx: &Ctx, object: &Value) -> Result<(), Status> {
-    let target = target_of(&ctx.server, object)?;
+    let target = target_of(&ctx.registry, object)?;
     let item = object_key_of(object);
     let key = storage::key(&target.resource, &item);
-    let Some(entry) = ctx.server.store.local_get(&key) else { return Ok(()) };
+    let Some(entry) = ctx.registry.store.local_get(&key) else { return Ok(()) };
     let current = storage::object(&target.resource, &entry)?;
     let mut managers = current["metadata"]["managedFields"].as_array().into_iter().flatten();
     if is_protected(&current) || managers.any(|entry| entry.str_at(&["manager"]) != "coracle") {
@@ -183,7 +184,9 @@ pub(super) async fn remove(ctx: &Ctx, object: &Value) -> Result<(), Status> {
     }
     let unchanged = Condition::Modified(entry.modified);
     let writes = vec![Write::Delete { key }];
-    match storage::commit(ctx, &target.resource, &item, unchanged, writes, Default::default()).await {
+    match storage::commit(&ctx.registry.storage, ctx, &target.resource, &item, unchanged, writes, Default::default())
+        .await
+    {
         // Another API server was faster.
         Err(status) if !matches!(status.code, 404 | 409) => Err(status),
         _ => Ok(()),
@@ -201,7 +204,7 @@ fn inherit_discovery_binding(ctx: &Ctx, target: &Target, object: Value) -> Value
     if target.resource.plural != "clusterrolebindings" || object.name() != "system:public-info-viewer" {
         return object;
     }
-    let entry = ctx.server.store.local_get(&storage::key(&target.resource, "system:discovery"));
+    let entry = ctx.registry.store.local_get(&storage::key(&target.resource, "system:discovery"));
     let discovery = entry.and_then(|entry| storage::object(&target.resource, &entry).ok());
     let Some(discovery) = discovery.filter(is_protected) else { return object };
     let mut metadata = json!({"name": object.name()});

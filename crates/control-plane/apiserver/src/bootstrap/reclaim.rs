@@ -5,13 +5,14 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
 
-use super::service::{NAME, NAMESPACE, ensure_service, first_address};
-use super::{options, target_of};
+use super::service::{NAME, NAMESPACE, ensure_service};
 use crate::admission::has_cluster_ip;
-use crate::http::Ctx;
-use crate::registry::options::DeleteOptions;
-use crate::registry::resources::object_key;
-use crate::registry::{delete, storage, update};
+use crate::registry::delete_options::DeleteOptions;
+use crate::registry::internal::{options, target_of};
+use crate::registry::{Ctx, delete, update};
+use crate::storage;
+use crate::storage::resources::object_key;
+use crate::storage::service_ranges::first_address;
 
 /// Leaves a Service that has the address, and only the API servers as endpoints. Writes nothing in a sound cluster.
 pub(super) async fn run(ctx: &Ctx) -> Result<(), Status> {
@@ -32,7 +33,7 @@ pub(super) async fn run(ctx: &Ctx) -> Result<(), Status> {
     if own.is_some() {
         return Ok(());
     }
-    let address = first_address(&ctx.server.config.service_cidr);
+    let address = first_address(&ctx.registry.config.service_cidr);
     let services = stored(ctx, "", "services", "", &address.to_string());
     let is_other = |service: &Value| (service.namespace(), service.name()) != (NAMESPACE, NAME);
     match services.iter().find(|service| is_other(service) && has_cluster_ip(service, address)) {
@@ -64,8 +65,8 @@ async fn move_away(ctx: &Ctx, holder: &Value) -> Result<(), Status> {
 
 /// Returns the objects whose JSON contains `text`. An empty namespace stands for all.
 fn stored(ctx: &Ctx, group: &str, resource: &str, namespace: &str, text: &str) -> Vec<Value> {
-    let Some(served) = ctx.server.resources().any_version(group, resource) else { return Vec::new() };
-    let mut entries = ctx.server.store.local_range(&served.collection, &object_key(namespace, ""));
+    let Some(served) = ctx.registry.storage.resources().any_version(group, resource) else { return Vec::new() };
+    let mut entries = ctx.registry.store.local_range(&served.collection, &object_key(namespace, ""));
     entries.retain(|entry| std::str::from_utf8(&entry.value).is_ok_and(|json| json.contains(text)));
     entries.iter().filter_map(|entry| storage::object(&served, entry).ok()).collect()
 }
@@ -76,7 +77,7 @@ async fn edit(ctx: &Ctx, object: &Value, edit: impl Fn(&mut Value) + Sync) -> Re
         edit(&mut next);
         Ok::<_, Status>(next)
     };
-    match update::apply(ctx, &target_of(&ctx.server, object)?, "", &options("coracle"), &mut change).await {
+    match update::apply(ctx, &target_of(&ctx.registry, object)?, "", &options("coracle"), &mut change).await {
         Err(status) if status.code != 404 => Err(status),
         _ => Ok(()),
     }
@@ -86,7 +87,7 @@ async fn edit(ctx: &Ctx, object: &Value, edit: impl Fn(&mut Value) + Sync) -> Re
 async fn remove(ctx: &Ctx, object: &Value) -> Result<(), Status> {
     edit(ctx, object, |object| object.remove_meta("finalizers")).await?;
     let options = DeleteOptions { uid: Some(object.uid().to_owned()), ..DeleteOptions::default() };
-    match delete::delete_object(ctx, &target_of(&ctx.server, object)?, &options).await {
+    match delete::delete_object(ctx, &target_of(&ctx.registry, object)?, &options).await {
         Err(status) if status.code != 404 => Err(status),
         _ => Ok(()),
     }

@@ -1,34 +1,27 @@
 //! The `kubernetes` Service and its endpoints, through which pods reach the server.
 //! Source: `pkg/controlplane/controller/kubernetesservice`, `pkg/controlplane/reconcilers`.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
-use ipnet::IpNet;
 
-use super::{ensure as ensure_object, options, peers, target_of};
-use crate::http::Ctx;
-use crate::registry::options::DeleteOptions;
-use crate::registry::resources::object_key;
-use crate::registry::{Target, delete, storage, update};
+use super::peers;
+use crate::registry::delete_options::DeleteOptions;
+use crate::registry::internal::{ensure as ensure_object, options, target_of};
+use crate::registry::{Ctx, delete, update};
+use crate::storage;
+use crate::storage::resources::{Target, object_key};
+use crate::storage::service_ranges::first_address;
 
 /// The name of the Service and of the default ServiceCIDR.
 pub(super) const NAME: &str = "kubernetes";
 pub(super) const NAMESPACE: &str = "default";
 const PORT: u16 = 443;
 
-/// Returns the first address of the range, which is the `kubernetes` Service's cluster IP.
-pub(crate) fn first_address(range: &IpNet) -> IpAddr {
-    match range.network() {
-        IpAddr::V4(network) => IpAddr::from((u32::from(network) + 1).to_be_bytes()),
-        IpAddr::V6(network) => IpAddr::from((u128::from(network) + 1).to_be_bytes()),
-    }
-}
-
 pub(super) async fn ensure_service(ctx: &Ctx) -> Result<(), Status> {
-    let config = &ctx.server.config;
-    let advertised = ctx.server.addresses.advertised();
+    let config = &ctx.registry.config;
+    let advertised = ctx.registry.addresses.advertised();
     let address = first_address(&config.service_cidr).to_string();
     let family = if config.service_cidr.addr().is_ipv4() { "IPv4" } else { "IPv6" };
     let labels = json!({"component": "apiserver", "provider": "kubernetes"});
@@ -47,11 +40,11 @@ pub(super) async fn ensure_service(ctx: &Ctx) -> Result<(), Status> {
 /// Points the Service at the live API servers.
 pub(super) async fn ensure(ctx: &Ctx) -> Result<(), Status> {
     ensure_service(ctx).await?;
-    if !ctx.server.config.options.writes_endpoints {
+    if !ctx.registry.config.options.writes_endpoints {
         return Ok(());
     }
 
-    let servers = peers::addresses(&ctx.server);
+    let servers = peers::addresses(&ctx.registry);
     let reachable = reachable(&servers);
     let Some(advertised) = reachable.first().or(servers.first()) else { return Ok(()) };
     if reachable.is_empty() {
@@ -92,8 +85,9 @@ fn subsets(servers: &[SocketAddr]) -> Vec<Value> {
 
 /// Deletes the stored EndpointSlice if the servers now have another IP family, because `addressType` is immutable.
 async fn remove_other_family(ctx: &Ctx, desired: &Value) -> Result<(), Status> {
-    let target = target_of(&ctx.server, desired)?;
-    let Some(entry) = storage::load(&ctx.server, &target.resource, &object_key(NAMESPACE, NAME)).await? else {
+    let target = target_of(&ctx.registry, desired)?;
+    let Some(entry) = storage::load(&ctx.registry.storage, &target.resource, &object_key(NAMESPACE, NAME)).await?
+    else {
         return Ok(());
     };
     if storage::object(&target.resource, &entry)?["addressType"] != desired["addressType"] {
@@ -114,7 +108,7 @@ fn reachable(servers: &[SocketAddr]) -> Vec<SocketAddr> {
 
 /// Overwrites `fields`, because the server's address or port may have changed since the last start.
 async fn update_fields(ctx: &Ctx, desired: &Value, fields: &[&str]) -> Result<(), Status> {
-    let target = target_of(&ctx.server, desired)?;
+    let target = target_of(&ctx.registry, desired)?;
     update_if_changed(ctx, &target, |object| {
         for field in fields {
             object[*field] = desired[*field].clone();
@@ -125,7 +119,7 @@ async fn update_fields(ctx: &Ctx, desired: &Value, fields: &[&str]) -> Result<()
 
 async fn update_target_port(ctx: &Ctx, port: u16) -> Result<(), Status> {
     let named = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": NAME, "namespace": NAMESPACE}});
-    let target = target_of(&ctx.server, &named)?;
+    let target = target_of(&ctx.registry, &named)?;
     match update_if_changed(ctx, &target, |service| service["spec"]["ports"][0]["targetPort"] = port.into()).await {
         // Its IP family is no longer configured. Only a running server lets an administrator replace it.
         Err(status) if status.code == 422 => {
@@ -143,7 +137,7 @@ async fn update_if_changed(ctx: &Ctx, target: &Target, edit: impl Fn(&mut Value)
         edit(&mut next);
         Ok::<_, Status>(next)
     };
-    if let Some(entry) = storage::load(&ctx.server, &target.resource, &object_key(NAMESPACE, NAME)).await? {
+    if let Some(entry) = storage::load(&ctx.registry.storage, &target.resource, &object_key(NAMESPACE, NAME)).await? {
         let current = storage::object(&target.resource, &entry)?;
         if change(&current)? == current {
             return Ok(());

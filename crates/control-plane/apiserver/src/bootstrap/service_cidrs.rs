@@ -5,72 +5,29 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
 use coracle_store::Store;
-use ipnet::IpNet;
 
 use super::service::NAME;
-use super::{options, target_of};
-use crate::http::Ctx;
-use crate::registry::{Target, update};
-use crate::server::Server;
-use crate::subresources::allocate::is_usable;
+use crate::registry::internal::{options, target_of};
+use crate::registry::subresources::allocate::is_usable;
+use crate::registry::{Ctx, Registry, update};
+use crate::storage::resources::Target;
+use crate::storage::service_ranges::{all, conditions, is_terminating, networks, ready};
 
-pub(super) const RANGES: &str = "networking.k8s.io/servicecidrs";
 const MANAGER: &str = "service-cidr-controller";
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const READY: &str = "Kubernetes Service CIDR is ready";
 const IN_USE: &str =
     "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
-/// Smaller networks have no usable address.
-const HOST_BITS_MIN: u8 = 2;
-/// Larger IPv6 networks are not used.
-const HOST_BITS_MAX: u8 = 64;
-
-fn all(store: &dyn Store) -> Vec<Value> {
-    let entries = store.local_range(RANGES, "");
-    entries.iter().filter_map(|entry| coracle_json::from_slice(&entry.value).ok()).collect()
-}
-
-fn networks(range: &Value) -> Vec<IpNet> {
-    let list = range.at(&["spec", "cidrs"]).and_then(Value::as_array).into_iter().flatten();
-    list.filter_map(|one| one.as_str()?.parse().ok()).collect()
-}
-
-fn is_terminating(range: &Value) -> bool {
-    !range.meta_str("deletionTimestamp").is_empty()
-}
-
-fn conditions(range: &Value) -> &[Value] {
-    range.at(&["status", "conditions"]).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
-}
-
-fn ready(range: &Value) -> Option<&Value> {
-    conditions(range).iter().find(|condition| condition.str_at(&["type"]) == "Ready")
-}
 
 /// Returns the ranges of the default ServiceCIDR.
-pub(super) fn configured(server: &Server) -> Vec<String> {
-    server.state.services.ranges().map(|range| range.to_string()).collect()
-}
-
-/// Returns the ranges to allocate from in one IP family: the configured `primary` range and any ready ServiceCIDRs.
-pub(crate) fn usable(store: &dyn Store, primary: &IpNet) -> Vec<IpNet> {
-    let primary = primary.trunc();
-    let all = all(store);
-    let primary_terminating = all.iter().any(|range| range.name() == NAME && is_terminating(range));
-    let is_ready = |range: &&Value| ready(range).is_some_and(|ready| ready.str_at(&["status"]) == "True");
-    let added = all.iter().filter(is_ready).filter(|range| !is_terminating(range)).flat_map(networks).filter(|range| {
-        let bits = range.max_prefix_len() - range.prefix_len();
-        range.addr().is_ipv4() == primary.addr().is_ipv4()
-            && (HOST_BITS_MIN..=HOST_BITS_MAX).contains(&bits)
-            && *range != primary
-    });
-    Some(primary).filter(|_| !primary_terminating).into_iter().chain(added).collect()
+pub(super) fn configured(registry: &Registry) -> Vec<String> {
+    registry.services.ranges().map(|range| range.to_string()).collect()
 }
 
 /// Sets each range's `Ready` condition, and releases terminating ranges that no Service needs.
 pub(super) async fn reconcile(ctx: &Ctx) -> Result<(), Status> {
-    for range in all(&*ctx.server.store) {
-        let target = target_of(&ctx.server, &range)?;
+    for range in all(&*ctx.registry.store) {
+        let target = target_of(&ctx.registry, &range)?;
         match reconcile_one(ctx, &target, &range).await {
             // Deleted concurrently.
             Err(status) if status.code == 404 => {}
@@ -94,14 +51,14 @@ async fn reconcile_one(ctx: &Ctx, target: &Target, range: &Value) -> Result<(), 
 
 /// Extends the default ServiceCIDR of a cluster that has become dual-stack. Source: `defaultservicecidr`.
 async fn add_secondary_range(ctx: &Ctx, target: &Target, range: &Value) -> Result<(), Status> {
-    let config = &ctx.server.config;
+    let config = &ctx.registry.config;
     let is_primary_only = range.name() == NAME && networks(range) == [config.service_cidr.trunc()];
     if config.secondary_service_cidr.is_none() || !is_primary_only {
         return Ok(());
     }
     let mut change = |current: &Value| {
         let mut next = current.clone();
-        next["spec"]["cidrs"] = json!(configured(&ctx.server));
+        next["spec"]["cidrs"] = json!(configured(&ctx.registry));
         Ok(next)
     };
     update::apply(ctx, target, "", &options(MANAGER), &mut change).await.map(|_| ())
@@ -109,10 +66,10 @@ async fn add_secondary_range(ctx: &Ctx, target: &Target, range: &Value) -> Resul
 
 /// Returns whether a Service has an address that only this range contains.
 fn is_in_use(ctx: &Ctx, range: &Value) -> bool {
-    let store = &*ctx.server.store;
+    let store = &*ctx.registry.store;
     let has = |range: &Value, address| networks(range).iter().any(|network| is_usable(network, address));
     let others: Vec<Value> = all(store).into_iter().filter(|other| other.name() != range.name()).collect();
-    let addresses = ctx.server.state.services.addresses(store);
+    let addresses = ctx.registry.services.addresses(store);
     addresses.into_iter().any(|address| has(range, address) && !others.iter().any(|other| has(other, address)))
 }
 

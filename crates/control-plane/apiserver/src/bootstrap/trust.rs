@@ -5,24 +5,24 @@ use coracle_api_meta::{Status, Value};
 use coracle_json::json;
 use coracle_pki::{split_bundle, unexpired_bundle};
 
-use super::{ensure, options, target_of};
+use crate::config::current::Authorities;
 use crate::config::{Config, FRONT_PROXY_NAME, RequestHeader};
-use crate::http::Ctx;
-use crate::registry::resources::object_key_of;
-use crate::registry::{storage, update};
-use crate::{Authorities, time};
+use crate::registry::internal::{ensure, options, target_of};
+use crate::registry::{Ctx, update};
+use crate::storage::resources::object_key_of;
+use crate::{storage, time};
 
 const CLIENTS: &str = "client-ca-file";
 const PROXIES: &str = "requestheader-client-ca-file";
 
 /// Updates the ConfigMap. Entries added by others are kept, except for expired and retired CAs.
 pub(super) async fn reconcile(ctx: &Ctx) -> Result<(), Status> {
-    let config = &ctx.server.config;
-    let authorities = &ctx.server.authorities.borrow().clone();
+    let config = &ctx.registry.config;
+    let authorities = &ctx.registry.authorities.borrow().clone();
     let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {"name": "extension-apiserver-authentication", "namespace": "kube-system"}});
-    let target = target_of(&ctx.server, &map)?;
-    let Some(entry) = ctx.server.store.local_get(&storage::key(&target.resource, &object_key_of(&map))) else {
+    let target = target_of(&ctx.registry, &map)?;
+    let Some(entry) = ctx.registry.store.local_get(&storage::key(&target.resource, &object_key_of(&map))) else {
         map["data"] = merged_data(config, authorities, &Value::Null);
         return ensure(ctx, map).await;
     };

@@ -1,12 +1,9 @@
 //! Cross-origin resource sharing (CORS). Source: `k8s.io/apiserver/pkg/server/filters/cors.go`.
 
-use coracle_api_meta::regexp;
 use coracle_client::full_body;
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
-use regex::Regex;
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
-use super::Reply;
-use crate::InvalidFlag;
+use crate::request::Reply;
 
 /// Response headers sent along with the allowed origin.
 const CORS_HEADERS: [(header::HeaderName, &str); 4] = [
@@ -18,38 +15,6 @@ const CORS_HEADERS: [(header::HeaderName, &str); 4] = [
     (header::ACCESS_CONTROL_EXPOSE_HEADERS, "Date"),
     (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
 ];
-
-/// Regular expressions for allowed origins. An empty list disables CORS.
-#[derive(Debug, Clone, Default)]
-pub struct AllowedOrigins(Vec<Regex>);
-
-impl AllowedOrigins {
-    /// Compiles the patterns. As upstream, each must be pinned to the start and end of the host.
-    pub fn new(patterns: &[String]) -> Result<Self, InvalidFlag> {
-        let read = |pattern: &String| {
-            let invalid =
-                |message: &str| format!("--cors-allowed-origins has an invalid regular expression: {message}");
-            if pattern.is_empty() {
-                return Err("empty value in --cors-allowed-origins".to_owned());
-            }
-            let starts = ["^", "//"].iter().any(|mark| pattern.contains(mark));
-            let ends = ["$", ":"].iter().any(|mark| pattern.contains(mark));
-            if !starts || !ends {
-                let message = "regular expression does not pin to start/end of host in the origin header";
-                return Err(invalid(message));
-            }
-            regexp::compile(pattern).map_err(|error| invalid(&error.to_string()))
-        };
-        patterns.iter().map(read).collect::<Result<_, _>>().map(Self).map_err(InvalidFlag)
-    }
-
-    /// Returns the request's origin if it is allowed.
-    pub(super) fn origin<B>(&self, request: &Request<B>) -> Option<HeaderValue> {
-        let origin = request.headers().get(header::ORIGIN).filter(|_| !self.0.is_empty())?;
-        let text = origin.to_str().ok()?;
-        self.0.iter().any(|pattern| pattern.is_match(text)).then(|| origin.clone())
-    }
-}
 
 /// Returns the response to a preflight request, or `None` for any other method.
 pub(super) fn preflight(method: &Method) -> Option<Reply> {

@@ -2,7 +2,8 @@
 
 use http::{HeaderValue, StatusCode, header};
 
-use super::{Ctx, Reply, reply};
+use super::Ctx;
+use crate::request::{Reply, reply};
 
 const WARNING: &str = "Warning: This endpoint is not meant to be machine parseable, has no formatting compatibility guarantees and is for debugging purposes only.";
 const PATHS: &str = "/flagz /healthz /livez /metrics /readyz /statusz /version";

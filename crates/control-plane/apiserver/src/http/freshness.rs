@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use coracle_api_meta::Status;
 
-use super::query::Query;
-use super::request_info::RequestInfo;
-use crate::registry::storage;
-use crate::server::Server;
+use super::server::Server;
+use crate::request::query::Query;
+use crate::request::request_info::RequestInfo;
+use crate::storage;
 
 /// How long a request that can be served from memory waits for a slow store.
 const OPTIONAL_WAIT_MAX: Duration = Duration::from_secs(5);

@@ -3,9 +3,10 @@
 use coracle_api_meta::go_quote;
 use http::{HeaderValue, StatusCode};
 
-use super::metrics::histogram::Text;
-use super::{Ctx, Reply, reply};
-use crate::server::Server;
+use super::Ctx;
+use super::server::Server;
+use crate::metrics::histogram::Text;
+use crate::request::{Reply, reply};
 
 /// Check names, each with the endpoints that omit it. Upstream's post-start hooks run before serving here, so their
 /// checks always pass. They are listed for tools that look for them, and only where this server does the same work.
@@ -60,7 +61,7 @@ fn failure(server: &Server, endpoint: &str, check: &str) -> Option<String> {
         "etcd" if endpoint == "livez" => None,
         "etcd" | "etcd-readiness" => server.store.write_error().map(|error| error.to_string()),
         "loops" => coracle_tasks::stuck_loops(),
-        "shutdown" => server.is_shutting_down().then(|| "process is shutting down".to_owned()),
+        "shutdown" => server.registry.is_shutting_down().then(|| "process is shutting down".to_owned()),
         _ => None,
     }
 }

@@ -9,10 +9,12 @@ use coracle_api_access::Attributes;
 use coracle_api_meta::{FieldError, FieldPath, Gate, Status, UserInfo, names};
 use http::HeaderMap;
 
-use super::authz::{Verdict, attributes_of, forbidden_status};
-use super::query::decode;
-use super::{Ctx, metrics::Durations};
-use crate::server::Server;
+use super::Ctx;
+use super::server::Server;
+use crate::authz::{Verdict, forbidden_status};
+use crate::metrics::Durations;
+use crate::request::attributes::attributes_of;
+use crate::request::query::decode;
 
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
@@ -158,7 +160,7 @@ fn format_like_go(user: &UserInfo) -> String {
 async fn try_modes(ctx: &Ctx, requested: &UserInfo, state: &Impersonation) -> Result<(Mode, UserInfo), Status> {
     let cache = || state.last.lock().unwrap_or_else(PoisonError::into_inner);
     let last = cache().get(&ctx.user.username).copied();
-    let has_constraints = ctx.server.version().has(Gate::ConstrainedImpersonation);
+    let has_constraints = ctx.server.storage.version().has(Gate::ConstrainedImpersonation);
     let others = MODES.into_iter().filter(|mode| Some(*mode) != last && (has_constraints || !mode.is_constrained()));
     let mut rejection = None;
     for mode in last.into_iter().chain(others).filter(|mode| mode.applies_to(requested, &ctx.user)) {
@@ -278,7 +280,7 @@ impl Attempt<'_> {
         let started = Instant::now();
         let associated = (self.mode == Mode::AssociatedNode).then(|| with_keys_only(attributes.user));
         let attributes = Attributes { user: associated.as_ref().unwrap_or(attributes.user), ..*attributes };
-        let verdict = server.authorizer.decide(&*server.store, &attributes).await;
+        let verdict = server.registry.authorizer.decide(&*server.store, &attributes).await;
         let decision = if verdict.is_allowed() { "allowed" } else { "denied" };
         server.impersonation.checks.took(self.mode.name(), decision, started.elapsed());
         match verdict {

@@ -2,33 +2,34 @@
 //!
 //! [`pipeline`] runs every request through, in order:
 //!
-//! 1. authenticate: [`authn`], [`impersonate`]
-//! 2. flow control: [`flow`], [`limits`]
-//! 3. authorize: [`authz`]
-//! 4. handle: [`crate::aggregation`], [`crate::registry`] or [`crate::discovery`]
-//! 5. audit: [`audit`], [`metrics`]
+//! 1. authenticate: [`crate::authn`], [`impersonate`]
+//! 2. flow control: [`flow`], [`in_flight`]
+//! 3. authorize: [`crate::authz`]
+//! 4. handle: [`crate::aggregation`], [`crate::registry`] or [`discovery`]
+//! 5. audit: [`audit`], [`request_metrics`]
 
-pub(crate) mod audit;
-pub(crate) mod authn;
-pub(crate) mod authz;
-pub(crate) mod body;
-pub(crate) mod context;
-pub(crate) mod cors;
-pub(crate) mod debug;
-pub(crate) mod flow;
-mod freshness;
-pub(crate) mod gzip_stream;
-pub(crate) mod health;
-pub(crate) mod impersonate;
-pub(crate) mod limits;
-pub(crate) mod metrics;
-pub(crate) mod negotiate;
+mod audit;
+mod client_cas;
+mod connection;
+mod context;
+mod cors;
+mod debug;
+mod discovery;
+pub(crate) mod driver;
+mod flow;
+pub(crate) mod freshness;
+mod health;
+mod impersonate;
+mod in_flight;
+mod metrics_page;
+mod peer_proxy;
 pub(crate) mod pipeline;
-pub(crate) mod reply;
+mod reconfigure;
+mod request_metrics;
+pub(crate) mod server;
+mod tls;
+mod traces;
 mod websocket;
-pub(crate) mod workers;
-
-pub(crate) use coracle_api_access::{query, request_info};
+mod workers;
 
 pub(crate) use context::Ctx;
-pub(crate) use reply::Reply;

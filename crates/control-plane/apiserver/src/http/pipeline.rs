@@ -21,17 +21,19 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use http_body::Frame;
 use http_body_util::BodyExt;
 
-use super::authn::{PeerAddress, TokenNotices};
-use super::flow::Seat;
+use super::flow::{self, Seat};
 use super::freshness::{self, Stale};
-use super::limits::InFlightGuard;
-use super::query::{Query, has_valid_escapes};
-use super::request_info::RequestInfo;
+use super::in_flight::InFlightGuard;
+use super::server::Server;
 use super::websocket::WebSocketUpgrade;
-use super::{Ctx, Reply, authz, cors, flow, impersonate, limits, reply};
-use crate::registry::resources::object_key;
-use crate::server::Server;
-use crate::{aggregation, discovery, peer_proxy, pools, registry, time};
+use super::{Ctx, cors, discovery, impersonate, peer_proxy};
+use crate::authn::{PeerAddress, TokenNotices};
+use crate::request::query::{Query, has_valid_escapes};
+use crate::request::reply::{self, is_buffered};
+use crate::request::request_info::RequestInfo;
+use crate::request::{Reply, RequestCtx, limits, pools};
+use crate::storage::resources::object_key;
+use crate::{aggregation, registry, storage, time};
 
 const PATH_BYTES_MAX: usize = 64 * 1024;
 /// Requests with larger bodies move to a worker thread, so that they do not stall the I/O thread.
@@ -76,7 +78,7 @@ async fn handler_chain(server: Arc<Server>, request: Request<Body>) -> Reply {
             Err(response) => return *response,
         };
         // 3. Authorize.
-        let result = match authz::authorize(&ctx).await {
+        let result = match ctx.registry.authorizer.authorize(&*ctx.server.store, &ctx).await {
             // 4. Handle.
             Ok(()) => dispatch(&ctx, request, permit.timeout).await,
             Err(status) => Err(status),
@@ -161,7 +163,7 @@ async fn build_context(
     {
         parts.extensions.insert(stale);
     }
-    let identified = server.authenticator.authenticate(server, parts).await;
+    let identified = server.registry.authenticator.authenticate(&server.storage, parts).await;
     server.metrics.record_authentication(identified.is_ok());
     let (user, rejection) = match identified {
         Ok(user) => (user, None),
@@ -170,7 +172,7 @@ async fn build_context(
     let headers = parts.headers.clone();
     let method = parts.method.clone();
     let query = (query, parts.uri.clone());
-    let mut ctx = Ctx::new(Arc::clone(server), user, info, method, query, headers, audit_id.to_owned());
+    let mut ctx = RequestCtx::new(user, info, method, query, headers, audit_id.to_owned());
     (ctx.received, ctx.started) = (received, started);
     ctx.peer_address = parts.extensions.get::<PeerAddress>().map(|address| address.0);
     ctx.connection = parts.extensions.remove();
@@ -181,6 +183,8 @@ async fn build_context(
     if let Some(notices) = parts.extensions.get::<TokenNotices>() {
         notices.apply(&ctx);
     }
+
+    let mut ctx = Ctx::new(Arc::clone(server), ctx);
     if let Some(status) = rejection {
         server.audit.authentication_failed(&ctx, parts, &status).await;
         return Err(status);
@@ -188,8 +192,7 @@ async fn build_context(
     match impersonate::apply(&ctx, &parts.headers).await {
         Ok(None) => Ok((Arc::new(ctx), None)),
         Ok(Some(assumed)) => {
-            ctx.impersonator = Some(std::mem::replace(&mut ctx.user, assumed.user.into()));
-            ctx.constraint = assumed.constraint;
+            ctx.impersonate(assumed.user, assumed.constraint);
             Ok((Arc::new(ctx), None))
         }
         Err(status) => Ok((Arc::new(ctx), Some(status))),
@@ -216,7 +219,8 @@ async fn flow_control(ctx: &Ctx) -> Result<Permit, Box<Reply>> {
     let timeout = if long_running {
         ctx.server.config.options.request_timeout
     } else {
-        limits::request_timeout(ctx).map_err(|status| Box::new(error_response(ctx, &status)))?
+        limits::request_timeout(ctx, ctx.server.config.options.request_timeout)
+            .map_err(|status| Box::new(error_response(ctx, &status)))?
     };
     let mut seat = None;
     if let Some(class) = ctx.server.flow_control.classify(ctx) {
@@ -266,7 +270,7 @@ async fn dispatch(ctx: &Arc<Ctx>, request: Request<Body>, timeout: Option<Durati
 
 /// Routes a request to an aggregated server, the registry or a non-resource endpoint.
 async fn route(ctx: &Arc<Ctx>, mut request: Request<Body>) -> Result<Reply, Status> {
-    if let Some(service) = ctx.server.aggregation.route(&*ctx.server.store, &ctx.info.path) {
+    if let Some(service) = ctx.server.storage.api_services().route(&ctx.info.path) {
         return Box::pin(aggregation::proxy(ctx, &service, request)).await;
     }
     if let Some(Stale(status)) = request.extensions_mut().remove() {
@@ -285,7 +289,7 @@ async fn route(ctx: &Arc<Ctx>, mut request: Request<Body>) -> Result<Reply, Stat
     }?;
     match upgrade {
         Some(upgrade) => upgrade.switch(ctx, response),
-        None => pools::charge(ctx, response).await,
+        None => pools::charge(&ctx.registry.pools, ctx, response).await,
     }
 }
 
@@ -311,7 +315,7 @@ fn needs_worker(ctx: &Ctx, request: &Request<Body>) -> bool {
     // In-process requests have no connection.
     ctx.peer_address.is_some()
         && (is_expensive(&ctx.info, http_body::Body::size_hint(request.body()).upper())
-            || ctx.info.is_mutating() && ctx.server.authorizer.may_block())
+            || ctx.info.is_mutating() && ctx.registry.authorizer.may_block())
 }
 
 /// Returns whether a write may compute for long: its body or the stored object is large, or routes are compiled for it.
@@ -324,11 +328,10 @@ fn is_long_write(ctx: &Ctx, request: &Request<Body>) -> bool {
         return true;
     }
 
-    let Some(resource) = ctx.server.resources().any_version(&info.group, &info.resource) else { return false };
+    let Some(resource) = ctx.server.storage.resources().any_version(&info.group, &info.resource) else { return false };
     let is_route =
-        ctx.server.authorizer.routes.get().is_some_and(|rules| rules.collections.contains(&&*resource.collection));
-    let stored =
-        || ctx.server.store.local_get(&registry::storage::key(&resource, &object_key(&info.namespace, &info.name)));
+        ctx.registry.authorizer.routes.get().is_some_and(|rules| rules.collections.contains(&&*resource.collection));
+    let stored = || ctx.server.store.local_get(&storage::key(&resource, &object_key(&info.namespace, &info.name)));
     is_route
         || (!info.name.is_empty() && stored().is_some_and(|entry| entry.value.len() as u64 > INLINE_BODY_BYTES_MAX))
 }
@@ -369,15 +372,6 @@ async fn catch_panic<F: Future<Output = Reply>>(ctx: &Arc<Ctx>, request: Request
         ctx.audit.panicked();
         error_response(ctx, &Status::internal("the request panicked"))
     })
-}
-
-/// Marks a response that another server is still streaming, even if its length is known.
-#[derive(Clone, Copy)]
-pub(crate) struct Proxied;
-
-/// Returns whether the whole response body is already in memory.
-pub(crate) fn is_buffered(response: &Reply) -> bool {
-    http_body::Body::size_hint(response.body()).exact().is_some() && response.extensions().get::<Proxied>().is_none()
 }
 
 /// A streamed response body that is dropped if it is not sent in time.
@@ -441,7 +435,7 @@ fn hold_seat_while_streaming(response: Reply, seat: impl Send + 'static, timeout
 
 /// Records request metrics once the response is sent, and counts a long-running request while it runs.
 fn instrument(ctx: &Arc<Ctx>, response: Reply) -> Reply {
-    let requests = &ctx.server.metrics.requests;
+    let requests = &ctx.server.requests;
     let code = response.status().as_u16();
     if let Some(bytes) = http_body::Body::size_hint(response.body()).exact() {
         requests.observe(ctx, code, bytes);
@@ -478,7 +472,7 @@ impl ResponseMetrics {
 
 impl Drop for ResponseMetrics {
     fn drop(&mut self) {
-        let requests = &self.ctx.server.metrics.requests;
+        let requests = &self.ctx.server.requests;
         if let Some(is_known) = self.long_running {
             requests.record_long_running(&self.ctx.info, is_known, false);
         }

@@ -13,7 +13,8 @@ use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 
-use super::{Ctx, Reply};
+use super::Ctx;
+use crate::request::Reply;
 
 /// Subprotocols for byte streams. Without one, bytes are sent unencoded.
 const BINARY_PROTOCOLS: [&str; 2] = ["binary.k8s.io", "base64.binary.k8s.io"];
@@ -49,7 +50,7 @@ impl WebSocketUpgrade {
         let supported = if self.watch { &[][..] } else { &BINARY_PROTOCOLS[..] };
         let (response, protocol) =
             accept_messages(&self.headers, supported).map_err(|error| Status::bad_request(error.to_string()))?;
-        let stopping = ctx.server.stopping().clone();
+        let stopping = ctx.server.stopping.clone();
         let client = self.client;
         let lines = self.watch;
         let text = protocol == "base64.binary.k8s.io";

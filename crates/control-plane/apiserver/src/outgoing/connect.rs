@@ -18,7 +18,6 @@ use tokio_rustls::client::TlsStream;
 
 use super::{Destination, Dialers, Location, tls};
 use crate::config::{ByteStream, DirectDialer, PodDialer};
-use crate::subresources::resolve_service;
 
 /// A failure to connect.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -76,7 +75,7 @@ pub(super) async fn handshake(
 async fn dial(dialers: &Dialers, location: Location) -> Result<Box<dyn ByteStream>, String> {
     let location = match location {
         Location::Service { namespace, name, port } => {
-            resolve_service(&*dialers.store, &namespace, &name, port).map_err(|status| status.message)?
+            (dialers.services)(&namespace, &name, port).map_err(|status| status.message)?
         }
         other => other,
     };

@@ -14,9 +14,9 @@ use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
 
 use super::{Certificate, Destination, Identity, Location, Outgoing, Trust};
-use crate::access::WebhookCredentials;
-use crate::egress::Network;
-use crate::registry::objects::{DEPTH_MAX, decode_within};
+use crate::config::access::WebhookCredentials;
+use crate::config::egress::Network;
+use crate::request::body::{DEPTH_MAX, decode_within};
 
 /// Limit on the size of a response.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;

@@ -6,16 +6,18 @@
 mod connect;
 mod hook;
 mod tls;
+pub(crate) mod webhook_client;
 
 pub(crate) use connect::dial_error_message;
 pub(crate) use hook::{Hook, parse_response};
-pub(crate) use tls::{ca_bundle_error, handshake_error, system_roots, verifier};
+pub(crate) use tls::{ca_bundle_error, handshake_error, verifier};
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use coracle_api_meta::Status;
 use coracle_client::Body;
 use coracle_store::Store;
 use futures::future::BoxFuture;
@@ -24,8 +26,8 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
+use crate::config::egress::{Egress, Network};
 use crate::config::{ByteStream, PodDialer, ServingCertificate};
-use crate::egress::{Egress, Network};
 use connect::{Connector, DialError};
 
 /// Limit on destinations with pooled connections.
@@ -110,7 +112,8 @@ impl Destination {
 /// What the client needs to open connections.
 #[derive(Clone)]
 pub(crate) struct Dialers {
-    pub store: Arc<dyn Store>,
+    /// Resolves the namespace, name and port of a Service.
+    pub services: Arc<dyn Fn(&str, &str, u16) -> Result<Location, Status> + Send + Sync>,
     pub pods: Arc<dyn PodDialer>,
     pub egress: Egress,
     /// The client certificate of the front proxy.

@@ -1,32 +1,14 @@
 //! TLS client configuration, server certificate verification and handshake error messages.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use coracle_pki::CertificateInfo;
 use coracle_tls::Verifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, ClientConfig};
 
 use super::{Destination, Dialers, Identity, Trust};
-
-/// Where distributions install the system roots.
-const CA_FILES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
-
-/// Returns the system roots, which are read once.
-pub(crate) fn system_roots() -> Vec<CertificateDer<'static>> {
-    static ROOTS: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
-    let read = || {
-        let pem = CA_FILES.iter().find_map(|path| std::fs::read(path).ok()).unwrap_or_default();
-        coracle_tls::certificates(&pem)
-    };
-    ROOTS.get_or_init(read).clone()
-}
+use crate::config::tls::system_roots;
 
 /// Returns a verifier that trusts the CAs in `pem`, or the system roots.
 pub(crate) fn verifier(pem: Option<&[u8]>) -> Arc<dyn ServerCertVerifier> {

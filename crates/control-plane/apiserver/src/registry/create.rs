@@ -6,15 +6,14 @@ use coracle_api_meta::{FieldError, FieldPath, Status, Value};
 use coracle_store::{Condition, Entry};
 use http::StatusCode;
 
-use super::admit::{Attempt, Operation};
-use super::options::WriteOptions;
-use super::resources::{CRDS, object_key_of};
-use super::storage::{Committed, Preconditions};
-use super::{Target, admit, node_hold, objects, storage, transform};
-use crate::admission::{namespace_precondition, quota, set_csr_requester};
-use crate::http::negotiate::content_type;
-use crate::http::{Ctx, Reply};
-use crate::subresources::{allocate, crd};
+use super::subresources::{allocate, crd};
+use super::{Ctx, admit, node_hold, transform};
+use crate::admission::{Attempt, Operation, namespace_precondition, quota, set_csr_requester};
+use crate::request::Reply;
+use crate::request::negotiate::content_type;
+use crate::request::options::WriteOptions;
+use crate::storage::resources::{CRDS, Target, object_key_of};
+use crate::storage::{self, Committed, Preconditions, objects};
 use crate::time;
 
 /// Limit on the names tried for `generateName`. Source: `maxNameGenerationCreateAttempts`.
@@ -29,7 +28,15 @@ pub(crate) async fn create(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
     let options = WriteOptions::read(ctx)?;
     let resource = &target.resource;
     let custom = resource.compiled();
-    let object = objects::decode(ctx, content_type(&ctx.headers), &body, resource.gvk(), custom, options.validation)?;
+    let object = objects::decode(
+        ctx,
+        ctx.registry.storage.version(),
+        content_type(&ctx.headers),
+        &body,
+        resource.gvk(),
+        custom,
+        options.validation,
+    )?;
     let bytes = create_object(ctx, target, object, &options).await?;
     transform::object_response(ctx, &target.resource, StatusCode::CREATED, bytes)
 }
@@ -64,7 +71,7 @@ async fn create_tracked(
     let resource = &target.resource;
     check_namespace(target, &mut object)?;
     if resource.custom.as_ref().is_some_and(|custom| custom.crd.terminating) {
-        return Err(super::crd_terminating(resource, object.name()));
+        return Err(crate::storage::crd_terminating(resource, object.name()));
     }
     wipe_system_fields(&mut object);
     objects::dedup_owners(ctx, &mut object, false);
@@ -72,12 +79,12 @@ async fn create_tracked(
     objects::check_containers(resource, &object)?;
     objects::within_budget(|| objects::default(resource, &mut object))?;
     if track {
-        objects::track_managed_fields(&ctx.server, resource, None, &mut object, "", options).await?;
+        objects::track_managed_fields(&ctx.registry.storage, resource, None, &mut object, "", options).await?;
     }
     let name = object.name().to_owned();
     let base = object.meta_str("generateName").to_owned();
     let attempt = Attempt { generate_name: &base, ..attempt(ctx, target, &name, options) };
-    admit::mutate(&attempt, &mut object).await?;
+    admit::mutate(ctx, &attempt, &mut object).await?;
     // A Job without labels shares those of its template, including ones yet to be generated. They are copied again
     // then.
     if shares_labels && object.at(&["metadata", "labels"]) == object.at(&["spec", "template", "metadata", "labels"]) {
@@ -151,6 +158,7 @@ pub(super) fn fill_system_fields(object: &mut Value) {
 fn attempt<'a>(ctx: &'a Ctx, target: &'a Target, name: &'a str, options: &WriteOptions) -> Attempt<'a> {
     Attempt {
         ctx,
+        chain: &ctx.registry.admission,
         target,
         operation: Operation::Create,
         subresource: "",
@@ -209,7 +217,7 @@ async fn create_once(
         ctx.warn(warning);
     }
     super::unimplemented::warn(ctx, resource, &object, None);
-    store(&attempt, object, allocated, options).await
+    store(ctx, &attempt, object, allocated, options).await
 }
 
 /// Returns the AlreadyExists error, noting whether the name was generated or the existing object is being deleted.
@@ -231,12 +239,13 @@ fn already_exists(attempt: &Attempt<'_>, new: &Value, entry: Option<&Entry>) -> 
 
 /// Commits the object together with its quota usage.
 async fn store(
+    ctx: &Ctx,
     attempt: &Attempt<'_>,
     mut object: Value,
     allocated: allocate::Allocated,
     options: &WriteOptions,
 ) -> Result<Option<Bytes>, Status> {
-    let server = &attempt.ctx.server;
+    let registry = &ctx.registry;
     let resource = &attempt.target.resource;
     if !options.dry_run {
         // A version that is not a number counts as unset. Source: `etcd3.Create`.
@@ -249,33 +258,41 @@ async fn store(
     objects::drop_empty_lists(resource, &mut object);
     let item = object_key_of(&object);
     objects::check_depth(&object)?;
-    let (names, name_effects) = crd::prepare(attempt.ctx, resource, &mut object).await.unzip();
-    let mut name_effects = name_effects.or_else(|| node_hold::on_write(attempt.ctx, resource, &mut object, None));
+    let (names, name_effects) = crd::prepare(ctx, resource, &mut object).await.unzip();
+    let mut name_effects = name_effects.or_else(|| node_hold::on_write(ctx, resource, &mut object, None));
     let has_name_effects = name_effects.is_some();
     let held = names.or_else(|| allocated.held());
     // Encode before taking the quota lock, because a conversion webhook may be slow.
-    let write =
-        if options.dry_run { None } else { Some(storage::put_limited(server, resource, &item, &object, &[]).await?) };
+    let write = if options.dry_run {
+        None
+    } else {
+        Some(storage::put_limited(&registry.storage, resource, &item, &object, &[]).await?)
+    };
     for _ in 0..ATTEMPTS_MAX {
         let mut charge = quota::charge(attempt, &object).await?;
         let Some(write) = &write else {
             drop(charge);
-            if let Some(entry) = storage::load(server, resource, &item).await? {
+            if let Some(entry) = storage::load(&registry.storage, resource, &item).await? {
                 return Err(already_exists(attempt, &object, Some(&entry)));
             }
             return Ok(Some(storage::with_revision(object, None)));
         };
-        let Some(mut effects) = name_effects.take().or_else(|| allocated.side_effects(server)) else { return Ok(None) };
+        let Some(mut effects) = name_effects.take().or_else(|| allocated.side_effects(registry)) else {
+            return Ok(None);
+        };
         let mut writes = vec![write.clone()];
         writes.append(&mut effects.writes);
         writes.append(&mut charge.writes);
         let mut needs = Preconditions { expect: effects.expect, held: held.clone(), is_renewal: false };
         needs.expect.append(&mut charge.expect);
         needs.expect.extend(namespace_precondition(attempt)?);
-        let committed = storage::commit(attempt.ctx, resource, &item, Condition::Absent, writes, needs).await?;
+        let committed =
+            storage::commit(&ctx.registry.storage, ctx, resource, &item, Condition::Absent, writes, needs).await?;
         drop(charge);
         match committed {
-            Committed::Done(Some(entry), _) => return storage::written_bytes(server, resource, &entry).await.map(Some),
+            Committed::Done(Some(entry), _) => {
+                return storage::written_bytes(&registry.storage, resource, &entry).await.map(Some);
+            }
             Committed::Done(None, _) => return Err(Status::internal("the store kept no entry")),
             Committed::Refused(current) => return Err(already_exists(attempt, &object, current.as_deref())),
             Committed::DependencyChanged if has_name_effects => return Ok(None),

@@ -10,13 +10,13 @@ use coracle_store::{Condition, Entry, Write};
 use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
 
-use super::admit::{Attempt, Operation};
-use super::options::{DeleteOptions, Propagation};
-use super::resources::{CRDS, Resource, object_key};
-use super::storage::{Committed, Preconditions};
-use super::{Target, admit, conversion, list, node_hold, objects, storage, transform, update};
-use crate::http::{Ctx, Reply, reply};
-use crate::subresources::{allocate, crd};
+use super::delete_options::{DeleteOptions, Propagation};
+use super::subresources::{allocate, crd};
+use super::{Ctx, admit, list, node_hold, transform, update};
+use crate::admission::{Attempt, Operation};
+use crate::request::{Reply, reply};
+use crate::storage::resources::{CRDS, Resource, Target, object_key};
+use crate::storage::{self, Committed, Preconditions, conversion, objects};
 use crate::time;
 
 const ATTEMPTS_MAX: usize = 64;
@@ -113,7 +113,7 @@ pub(crate) async fn collection(ctx: &Ctx, target: &Target, body: Bytes) -> Resul
 pub(crate) async fn delete_object(ctx: &Ctx, target: &Target, options: &DeleteOptions) -> Result<Deleted, Status> {
     let resource = &target.resource;
     let item = object_key(&target.namespace, &target.name);
-    let mut entry = storage::load(&ctx.server, resource, &item).await?;
+    let mut entry = storage::load(&ctx.registry.storage, resource, &item).await?;
     for _ in 0..ATTEMPTS_MAX {
         let Some(current) = entry else { return Err(Status::not_found(resource.gvr(), &target.name)) };
         match delete_once(ctx, target, options, &current, &item).await? {
@@ -161,6 +161,7 @@ async fn delete_once(
     check_preconditions(target, options, &old)?;
     let attempt = Attempt {
         ctx,
+        chain: &ctx.registry.admission,
         target,
         operation: Operation::Delete,
         subresource: "",
@@ -182,19 +183,29 @@ async fn delete_once(
         if options.dry_run {
             return Ok(AttemptOutcome::Done(Deleted::Marked(storage::with_revision(object, Some(entry.modified)))));
         }
-        let mut writes = vec![storage::put_any(&ctx.server, resource, item, &object).await?];
+        let mut writes = vec![storage::put_any(&ctx.registry.storage, resource, item, &object).await?];
         writes.extend(node_hold::on_delete(ctx, resource, &old));
-        return match storage::commit(ctx, resource, item, condition, writes, Preconditions::default()).await? {
-            Committed::Done(Some(entry), _) => {
-                Ok(AttemptOutcome::Done(Deleted::Marked(storage::written_bytes(&ctx.server, resource, &entry).await?)))
-            }
+        return match storage::commit(
+            &ctx.registry.storage,
+            ctx,
+            resource,
+            item,
+            condition,
+            writes,
+            Preconditions::default(),
+        )
+        .await?
+        {
+            Committed::Done(Some(entry), _) => Ok(AttemptOutcome::Done(Deleted::Marked(
+                storage::written_bytes(&ctx.registry.storage, resource, &entry).await?,
+            ))),
             Committed::Done(None, _) => Err(Status::internal("the store kept no entry")),
             Committed::Refused(next) => {
-                conversion::warm(&ctx.server, resource, next.as_slice()).await?;
+                conversion::warm(&ctx.registry.storage, resource, next.as_slice()).await?;
                 Ok(AttemptOutcome::Retry(next))
             }
             Committed::DependencyChanged => {
-                Ok(AttemptOutcome::Retry(storage::load(&ctx.server, resource, item).await?))
+                Ok(AttemptOutcome::Retry(storage::load(&ctx.registry.storage, resource, item).await?))
             }
         };
     }
@@ -202,15 +213,17 @@ async fn delete_once(
         return Ok(AttemptOutcome::Done(Deleted::Gone(storage::served_bytes(resource, entry)?)));
     }
     let mut writes = vec![Write::Delete { key: storage::key(resource, item) }];
-    writes.extend(allocate::on_delete(&ctx.server, resource, &old));
+    writes.extend(allocate::on_delete(&ctx.registry, resource, &old));
     writes.extend(node_hold::on_delete(ctx, resource, &old));
-    match storage::commit(ctx, resource, item, condition, writes, Preconditions::default()).await? {
+    match storage::commit(&ctx.registry.storage, ctx, resource, item, condition, writes, Preconditions::default())
+        .await?
+    {
         Committed::Done(_, revision) => {
             let bytes = storage::served_bytes_at(resource, entry, revision)?;
             Ok(AttemptOutcome::Done(Deleted::Gone(bytes)))
         }
         Committed::Refused(next) => {
-            conversion::warm(&ctx.server, resource, next.as_slice()).await?;
+            conversion::warm(&ctx.registry.storage, resource, next.as_slice()).await?;
             Ok(AttemptOutcome::Retry(next))
         }
         Committed::DependencyChanged => Err(Status::internal("a deletion expects nothing else")),

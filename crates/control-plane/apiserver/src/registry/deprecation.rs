@@ -1,8 +1,8 @@
 //! Reports requests for deprecated resources: to the client, in the audit log and in a metric.
 //! Source: `APILifecycleDeprecated` and `APILifecycleRemoved` of the kinds.
 
-use super::resources::Resource;
-use crate::http::Ctx;
+use super::Ctx;
+use crate::storage::resources::Resource;
 
 /// Alpha and beta versions are removed this many releases after their deprecation.
 const RELEASES_UNTIL_REMOVAL: u32 = 3;
@@ -14,7 +14,7 @@ pub(super) fn report(ctx: &Ctx, resource: &Resource) {
     if !removal.is_empty() {
         ctx.annotate("k8s.io/removed-release", &removal);
     }
-    ctx.server.metrics.record_deprecated_api(&ctx.info, &removal);
+    ctx.registry.metrics.record_deprecated_api(&ctx.info, &removal);
 }
 
 /// Returns the warning, and the release that removes the resource, which is empty if none does.

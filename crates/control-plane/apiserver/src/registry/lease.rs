@@ -2,7 +2,7 @@
 
 use coracle_api_meta::{Map, Value};
 
-use super::resources::Resource;
+use crate::storage::resources::Resource;
 
 /// Whether an update changes nothing in a Lease but `spec.renewTime`.
 ///

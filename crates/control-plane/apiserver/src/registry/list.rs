@@ -10,11 +10,13 @@ use coracle_store::{Entry, Range, Revision, StoreError};
 use serde::{Deserialize, Serialize};
 
 use super::list_options::ListOptions;
-use super::selection::Selection;
-use super::stream::{Item, Layout};
-use super::{Target, conversion, objects, storage, stream, transform};
-use crate::http::negotiate::{Accept, Encoding, Form, JSON};
-use crate::http::{Ctx, Reply, reply};
+use super::stream::{self, Item, Layout};
+use super::{Ctx, transform};
+use crate::request::negotiate::{Accept, Encoding, Form, JSON};
+use crate::request::{Reply, reply};
+use crate::storage::resources::Target;
+use crate::storage::selection::Selection;
+use crate::storage::{self, conversion, objects};
 
 const EXPIRED_CONTINUE: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
@@ -97,7 +99,7 @@ async fn plan(ctx: &Ctx) -> Result<Plan, Status> {
         return Ok(Plan { at, after: Some(token.start), limit });
     }
     if let Some(requested) = options.revision {
-        storage::wait_for_revision(&ctx.server, requested).await?;
+        storage::wait_for_revision(&ctx.registry.storage, requested).await?;
     }
     // A paginated list without `resourceVersionMatch` means `Exact`. Source: `storage.ValidateListOptions`.
     let exact = options.matching == "Exact" || (options.matching.is_empty() && limit > 0);
@@ -122,12 +124,12 @@ async fn page(ctx: &Ctx, target: &Target, selection: &Selection) -> Result<ListP
     let mut entries = Vec::new();
     // With a selector, read ever larger parts until the page is full and one more match shows that another follows.
     let (revision, remaining) = loop {
-        let mut page = match ctx.server.store.local_page(&range) {
+        let mut page = match ctx.registry.store.local_page(&range) {
             Ok(page) => page,
             Err(StoreError::Compacted { .. }) if plan.after.is_some() => return Err(expired_token(&plan)),
             Err(error) => return Err(storage::error_status(&error)),
         };
-        conversion::warm(&ctx.server, &target.resource, &page.entries).await?;
+        conversion::warm(&ctx.registry.storage, &target.resource, &page.entries).await?;
         if everything {
             entries = page.entries;
             break (page.revision, page.remaining);

@@ -3,8 +3,8 @@
 use coracle_api_meta::{FieldError, FieldPath, Gvk, Status};
 use coracle_store::Revision;
 
-use super::storage;
-use crate::http::query::Query;
+use crate::request::query::Query;
+use crate::storage;
 
 /// The options of a list or watch, other than selectors.
 #[derive(Debug, Clone, Default)]

@@ -1,6 +1,6 @@
 //! The generic registry, which implements the REST verbs for every resource.
 //!
-//! [`resources`] describes what is served, and [`objects`] applies each kind's schema and strategy.
+//! `storage::resources` describes what is served, and `storage::objects` applies each kind's schema and strategy.
 //!
 //! The server decodes a request body against the schema of its kind, which finds unknown and duplicate fields, and
 //! applies patches to the tree. Then come defaulting, mutating admission, resetting the fields that the request may not
@@ -18,82 +18,46 @@
 //! is cached with the entry for lists and watches; a single get calls the webhook again. Schemas stay unparsed until
 //! they are needed.
 
-pub(crate) mod admit;
-pub(crate) mod computed;
-pub(crate) mod conversion;
-pub(crate) mod crd;
+mod admit;
+mod computed;
 pub(crate) mod create;
-pub(crate) mod custom_scale;
-mod custom_table;
 pub(crate) mod delete;
+pub(crate) mod delete_options;
 mod deprecation;
-pub(crate) mod encode;
-pub(crate) mod entry_cache;
-pub(crate) mod guards;
+mod guards;
+pub(crate) mod internal;
 mod lease;
-pub(crate) mod list;
-pub(crate) mod list_options;
-pub(crate) mod node_hold;
-pub(crate) mod objects;
-pub(crate) mod options;
+mod list;
+mod list_options;
+mod node_hold;
+pub(crate) mod node_tunnels;
 pub(crate) mod patch;
-pub(crate) mod read;
-pub(crate) mod resources;
-pub(crate) mod retries;
-pub(crate) mod runtime_config;
-pub(crate) mod selection;
-pub(crate) mod storage;
-pub(crate) mod stream;
-pub(crate) mod transform;
+mod read;
+mod retries;
+mod reviews;
+mod state;
+mod stream;
+pub(crate) mod subresources;
+mod transform;
 mod unimplemented;
 pub(crate) mod update;
-pub(crate) mod versions;
-pub(crate) mod watch;
+mod watch;
+mod watches;
 
-use std::sync::Arc;
+pub(crate) use state::{Ctx, Registry};
 
 use coracle_api_meta::Status;
 use coracle_client::Body;
 use http::{Method, Request};
 
-use crate::admission::quota::KeyedLocks;
-use crate::config::Config;
-use crate::http::{Ctx, Reply, body};
-use crate::{reviews, subresources};
-use resources::Resource;
-
-/// Registry state shared between requests.
-pub(crate) struct State {
-    pub(crate) services: subresources::allocate::Allocator,
-    /// Per-namespace locks, held from the quota check until the write is committed.
-    pub(crate) quotas: KeyedLocks,
-    /// Per-group locks, held while a CRD claims its names.
-    pub(crate) names: KeyedLocks,
-    pub(crate) large: conversion::OversizedCache,
-}
-
-impl State {
-    pub(crate) fn new(config: &Config) -> Self {
-        Self {
-            services: subresources::allocate::Allocator::new(config),
-            quotas: KeyedLocks::default(),
-            names: KeyedLocks::default(),
-            large: conversion::OversizedCache::default(),
-        }
-    }
-}
-
-/// The resource, namespace and name that a request addresses.
-pub(crate) struct Target {
-    pub resource: Arc<Resource>,
-    pub namespace: String,
-    pub name: String,
-}
+use crate::request::{Reply, body};
+use crate::storage::metrics_resources;
+use crate::storage::resources::Target;
 
 /// Resolves the request's resource and checks that the path fits its scope.
 fn target(ctx: &Ctx) -> Result<Target, Status> {
     let info = &ctx.info;
-    let resources = ctx.server.resources();
+    let resources = ctx.registry.storage.resources();
     let resource = resources.find(&info.group, &info.version, &info.resource).ok_or_else(Status::no_such_path)?;
     // Only `proxy` accepts further path segments.
     let too_long = !info.rest.is_empty() && info.subresource != "proxy";
@@ -123,13 +87,8 @@ fn path_has_name(ctx: &Ctx) -> bool {
         || !ctx.info.subresource.is_empty()
 }
 
-/// Returns the error for creating a custom resource whose CRD is terminating.
-fn crd_terminating(resource: &Resource, name: &str) -> Status {
-    Status::forbidden(resource.gvr(), name, "create not allowed while custom resource definition is terminating")
-}
-
 /// Handles a resource request.
-pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Reply, Status> {
+pub(crate) async fn handle(ctx: &Ctx, request: Request<Body>) -> Result<Reply, Status> {
     let target = target(ctx)?;
     let info = &ctx.info;
     // Upstream's router accepts HEAD only for `proxy`. Custom resources bypass that router.
@@ -159,7 +118,7 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
             None => Status::no_such_method(),
         });
     }
-    if target.resource.group == computed::GROUP && !target.resource.stored {
+    if target.resource.group == metrics_resources::GROUP && !target.resource.stored {
         return Box::pin(computed::handle(ctx, &target)).await;
     }
     if !target.resource.stored {

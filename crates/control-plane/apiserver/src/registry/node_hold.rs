@@ -4,25 +4,19 @@ use coracle_api_access::admission::node_isolation::hold::{self, Caller};
 use coracle_api_access::admission::node_isolation::{Policy, RECORDS_NAMESPACE};
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
-use coracle_store::{Condition, Entry, Expectation, Key, Store, Write};
+use coracle_store::{Condition, Expectation, Key, Store, Write};
 
 use super::guards::SideEffects;
-use super::resources::{Resource, object_key};
-use super::{create, encode, storage};
+use super::{Ctx, create};
 use crate::admission::View;
-use crate::http::Ctx;
-
-const RECORDS: &str = "configmaps";
-
-/// Returns whether a stored Node is held.
-pub(crate) fn is_held(store: &dyn Store, node: &Entry) -> bool {
-    store.local_get(&record_key(node.name())).is_some_and(|record| hold::holds(&parsed(&record), &parsed(node)))
-}
+use crate::storage::encode;
+use crate::storage::held_nodes::{RECORDS, parsed, record_key};
+use crate::storage::resources::{Resource, object_key};
 
 /// Returns the writes that record the deletion of a Node.
 pub(super) fn on_delete(ctx: &Ctx, resource: &Resource, node: &Value) -> Vec<Write> {
     let Some(policy) = policy(ctx, resource) else { return Vec::new() };
-    let store = &*ctx.server.store;
+    let store = &*ctx.registry.store;
     let key = record_key(node.name());
     let earlier = store.local_get(&key).as_deref().map(parsed);
     let Some(mut record) = hold::record(caller(ctx), node, earlier.as_ref(), policy) else { return Vec::new() };
@@ -37,11 +31,11 @@ pub(super) fn on_delete(ctx: &Ctx, resource: &Resource, node: &Value) -> Vec<Wri
 pub(super) fn on_write(ctx: &Ctx, resource: &Resource, node: &mut Value, old: Option<&Value>) -> Option<SideEffects> {
     let policy = policy(ctx, resource)?;
     let key = record_key(node.name());
-    let entry = ctx.server.store.local_get(&key);
+    let entry = ctx.registry.store.local_get(&key);
     let mut record = entry.as_deref().map(parsed).filter(|record| hold::holds(record, node));
     let ended = record.take_if(|record| match old {
         Some(old) => hold::ends_with_update(caller(ctx), node, old),
-        None => hold::ends_with_create(caller(ctx), record, policy, &View(ctx)),
+        None => hold::ends_with_create(caller(ctx), record, policy, &View(&ctx.registry.admission)),
     });
     hold::mark(node, record.as_ref());
 
@@ -66,18 +60,9 @@ fn make_room(store: &dyn Store) -> Vec<Write> {
 }
 
 fn policy<'a>(ctx: &'a Ctx, resource: &Resource) -> Option<&'a Policy> {
-    ctx.server.config.options.node_isolation.as_ref().filter(|_| resource.is("", "nodes"))
+    ctx.registry.config.options.node_isolation.as_ref().filter(|_| resource.is("", "nodes"))
 }
 
 fn caller(ctx: &Ctx) -> Caller<'_> {
     Caller { user: &ctx.user, address: ctx.peer_address }
-}
-
-fn record_key(node: &str) -> Key {
-    Key::new(RECORDS, object_key(RECORDS_NAMESPACE, &hold::record_name(node)))
-}
-
-/// The server has encoded the entry itself.
-fn parsed(entry: &Entry) -> Value {
-    storage::parse(&entry.value).unwrap_or(Value::Null)
 }

@@ -8,15 +8,15 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use http::StatusCode;
 
-use super::objects::{self, PatchKind};
-use super::options::{FieldValidation, WriteOptions};
-use super::resources::{Resource, object_key};
 use super::update::{self, Change};
-use super::versions::Conversions;
-use super::{Target, create, storage, transform};
-use crate::http::authz;
-use crate::http::negotiate::content_type;
-use crate::http::{Ctx, Reply};
+use super::{Ctx, create, transform};
+use crate::request::Reply;
+use crate::request::negotiate::content_type;
+use crate::request::options::{FieldValidation, WriteOptions};
+use crate::storage;
+use crate::storage::objects::{self, PatchKind};
+use crate::storage::resources::{Resource, Target, object_key};
+use crate::storage::versions::Conversions;
 
 const ACCEPTED: [&str; 4] = [
     "application/json-patch+json",
@@ -134,7 +134,7 @@ pub(crate) async fn patch(ctx: &Ctx, target: &Target, subresource: &str, body: B
     let may_create = kind == PatchKind::Apply && subresource.is_empty();
     let item = object_key(&target.namespace, &target.name);
     for _ in 0..APPLY_ATTEMPTS_MAX {
-        if may_create && !storage::exists(&ctx.server, resource, &item) {
+        if may_create && !storage::exists(&ctx.registry.storage, resource, &item) {
             match Box::pin(apply_new(ctx, target, &change.patch, &options)).await {
                 Err(status) if status.is("AlreadyExists") => {}
                 other => return other,
@@ -158,7 +158,7 @@ async fn apply_new(ctx: &Ctx, target: &Target, patch: &Value, options: &WriteOpt
         );
         return Err(Status::conflict(target.resource.gvr(), &target.name, &message));
     }
-    authz::authorize_create(ctx).await?;
+    ctx.registry.authorizer.authorize_create(&*ctx.registry.store, ctx).await?;
     let mut object = objects::apply(&target.resource, &Value::Null, patch, "", options, &Conversions::default())?;
     object.remove_meta("resourceVersion");
     update::check_name_and_namespace(target, &mut object)?;

@@ -14,12 +14,13 @@ use http::{HeaderValue, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 
-use super::entry_cache::EntryCache;
-use super::resources::Resource;
-use super::{objects, storage, transform};
-use crate::http::metrics::ListBytes;
-use crate::http::negotiate::{Accept, JSON, PROTOBUF, YAML};
-use crate::http::{Ctx, Reply, reply};
+use super::{Ctx, transform};
+use crate::metrics::ListBytes;
+use crate::request::negotiate::{Accept, JSON, PROTOBUF, YAML};
+use crate::request::{Reply, reply};
+use crate::storage::entry_cache::EntryCache;
+use crate::storage::resources::Resource;
+use crate::storage::{self, objects};
 
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Offset of the data in a chunk's buffer, for the reason given in [`coalesce`](crate::coalesce).
@@ -185,7 +186,7 @@ impl Chunks {
         item: Item,
         entries: Vec<Arc<Entry>>,
     ) -> Self {
-        let list_bytes = Arc::clone(&ctx.server.metrics.lists);
+        let list_bytes = Arc::clone(&ctx.registry.metrics.lists);
         Self {
             layout: Layout::Plain,
             head: type_meta_prefix(&resource),

@@ -6,11 +6,12 @@ use coracle_api_meta::{FieldError, FieldPath, Status, Value, reason};
 use coracle_json::json;
 use http::StatusCode;
 
-use super::objects::{self, TableRows};
-use super::resources::Resource;
-use super::storage::parse;
-use crate::http::negotiate::{Accept, Form};
-use crate::http::{Ctx, Reply, reply};
+use super::Ctx;
+use crate::request::negotiate::{Accept, Form};
+use crate::request::{Reply, reply};
+use crate::storage::objects::{self, TableRows};
+use crate::storage::parse;
+use crate::storage::resources::Resource;
 
 /// The `includeObject` parameter: how much of the object each table row carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,8 +2,8 @@
 
 use coracle_api_meta::Value;
 
-use super::resources::{Resource, collection};
-use crate::http::Ctx;
+use super::Ctx;
+use crate::storage::resources::{Resource, collection};
 
 const INGRESS: &str =
     "this Ingress has no effect until its IngressClass exists: `kubectl get ingressclasses` lists them";
@@ -24,5 +24,5 @@ fn has_ingress_class(ctx: &Ctx, ingress: &Value) -> bool {
     let annotation = &ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"];
     let Some(class) = ingress["spec"]["ingressClassName"].as_str().or(annotation.as_str()) else { return false };
     let key = coracle_store::Key::new(collection("networking.k8s.io", "ingressclasses"), class);
-    ctx.server.store.local_get(&key).is_some()
+    ctx.registry.store.local_get(&key).is_some()
 }

@@ -9,17 +9,15 @@ use coracle_api_meta::{FieldError, FieldPath, Gvk, Status, Value};
 use coracle_store::{Condition, Entry, Write};
 use http::StatusCode;
 
-use super::admit::{Attempt, Operation};
-use super::options::WriteOptions;
-use super::resources::object_key;
-use super::storage::{Committed, Preconditions};
-use super::versions::Conversions;
-use super::{Target, admit, conversion, create, node_hold, objects, storage, transform};
-use crate::admission::quota;
-use crate::http::authz;
-use crate::http::negotiate::content_type;
-use crate::http::{Ctx, Reply};
-use crate::subresources::{allocate, crd, scale};
+use super::subresources::{allocate, crd, scale};
+use super::{Ctx, admit, create, node_hold, transform};
+use crate::admission::{Attempt, Operation, quota};
+use crate::request::Reply;
+use crate::request::negotiate::content_type;
+use crate::request::options::WriteOptions;
+use crate::storage::resources::{Target, object_key};
+use crate::storage::versions::Conversions;
+use crate::storage::{self, Committed, Preconditions, conversion, objects};
 
 /// Limit on retries after a conflict. Each conflict is another writer's success, so the system makes progress. The
 /// request's timeout usually comes first.
@@ -78,8 +76,15 @@ pub(crate) async fn update(ctx: &Ctx, target: &Target, subresource: &str, body: 
     let options = WriteOptions::read(ctx)?;
     let resource = &target.resource;
     let custom = resource.compiled();
-    let mut object =
-        objects::decode(ctx, content_type(&ctx.headers), &body, resource.gvk(), custom, options.validation)?;
+    let mut object = objects::decode(
+        ctx,
+        ctx.registry.storage.version(),
+        content_type(&ctx.headers),
+        &body,
+        resource.gvk(),
+        custom,
+        options.validation,
+    )?;
     check_name_and_namespace(target, &mut object)?;
     objects::check_containers(resource, &object)?;
     objects::within_budget(|| objects::default(resource, &mut object))?;
@@ -87,13 +92,13 @@ pub(crate) async fn update(ctx: &Ctx, target: &Target, subresource: &str, body: 
     let item = object_key(&target.namespace, &target.name);
     if subresource.is_empty()
         && objects::allows_create_on_update(resource)
-        && !storage::exists(&ctx.server, resource, &item)
+        && !storage::exists(&ctx.registry.storage, resource, &item)
     {
         let mut missing = object.clone();
         missing.remove_meta("resourceVersion");
         // An update that carries a UID must not recreate a deleted object.
         check_preconditions(target, &missing, &Value::Null, true)?;
-        authz::authorize_create(ctx).await?;
+        ctx.registry.authorizer.authorize_create(&*ctx.registry.store, ctx).await?;
         match Box::pin(create::create_object(ctx, target, missing, &options)).await {
             Err(status) if status.is("AlreadyExists") => {}
             created => return transform::object_response(ctx, resource, StatusCode::CREATED, created?),
@@ -144,7 +149,7 @@ pub(crate) async fn apply(
 ) -> Result<Bytes, Status> {
     let resource = &target.resource;
     let item = object_key(&target.namespace, &target.name);
-    let mut entry = storage::load(&ctx.server, resource, &item).await?;
+    let mut entry = storage::load(&ctx.registry.storage, resource, &item).await?;
     let mut turn = None;
     for _ in 0..ATTEMPTS_MAX {
         let Some(current) = entry else { return Err(Status::not_found(resource.gvr(), &target.name)) };
@@ -152,8 +157,8 @@ pub(crate) async fn apply(
             AttemptOutcome::Done(bytes) => return Ok(bytes),
             AttemptOutcome::Retry(next) if turn.is_some() => entry = next,
             AttemptOutcome::Retry(_) => {
-                turn = Some(ctx.server.retries.turn(storage::key(resource, &item)).await);
-                entry = storage::load(&ctx.server, resource, &item).await?;
+                turn = Some(ctx.registry.retries.turn(storage::key(resource, &item)).await);
+                entry = storage::load(&ctx.registry.storage, resource, &item).await?;
             }
         }
     }
@@ -179,7 +184,7 @@ async fn apply_once(
     let conversions = change.conversions();
     let mut result = change.make(&old);
     if let Some(conversions) = conversions {
-        while conversions.resolve_pending(&ctx.server, resource).await? {
+        while conversions.resolve_pending(&ctx.registry.storage, resource).await? {
             result = change.make(&old);
         }
     }
@@ -194,13 +199,14 @@ async fn apply_once(
     objects::within_budget(|| objects::default_changed(resource, &mut new, &old))?;
     if !change.tracks_fields() {
         let sent = change.with_empty_lists(&old);
-        objects::track_update(&ctx.server, resource, &old, (&mut new, sent), subresource, options).await?;
+        objects::track_update(&ctx.registry.storage, resource, &old, (&mut new, sent), subresource, options).await?;
     }
     // Admission sees what the client sent: the Scale for `scale`, and nothing for the server's internal changes.
     let is_internal = subresource == objects::INTERNAL;
     let old_scale = (subresource == "scale").then(|| scale::scale_of(resource, &old));
     let attempt = Attempt {
         ctx,
+        chain: &ctx.registry.admission,
         target,
         operation: Operation::Update,
         subresource,
@@ -211,10 +217,10 @@ async fn apply_once(
     };
     if old_scale.is_some() {
         let mut scaled = scale::scale_of(resource, &new);
-        admit::mutate(&attempt, &mut scaled).await?;
+        admit::mutate(ctx, &attempt, &mut scaled).await?;
         scale::put_into(resource, &mut new, &scaled);
     } else if !is_internal {
-        admit::mutate(&attempt, &mut new).await?;
+        admit::mutate(ctx, &attempt, &mut new).await?;
     }
     objects::dedup_owners(ctx, &mut new, true);
     // Do this before any comparison: an empty list equals an absent one.
@@ -224,7 +230,7 @@ async fn apply_once(
     preserve_metadata(&mut new, &old);
     objects::within_budget(|| objects::prepare_for_update(resource, subresource, &mut new, &old))?;
     objects::count_generation(resource, subresource, &mut new, &old);
-    crate::version::guard(&attempt, &mut new, &old)?;
+    crate::admission::version::guard(&attempt, &mut new, &old)?;
     let allocated = allocate::on_update(ctx, target, subresource, &mut new, &old)?;
     let mut errors = objects::within_budget(|| objects::validate_update(ctx, resource, subresource, &new, &old))?;
     if !errors.is_empty() {
@@ -245,7 +251,7 @@ async fn apply_once(
     let name_effects = name_effects.or_else(|| node_hold::on_write(ctx, resource, &mut new, Some(&old)));
     // Rewrite an unchanged object if it is unencrypted, encrypted with an old key or stored in another version.
     let is_stored_current =
-        !ctx.server.store.is_stale(&resource.collection, entry) && conversion::is_stored_current(resource, entry);
+        !ctx.registry.store.is_stale(&resource.collection, entry) && conversion::is_stored_current(resource, entry);
     if objects::is_unchanged(&mut new, &old) && is_stored_current {
         return Ok(AttemptOutcome::Done(storage::served_bytes(resource, entry)?));
     }
@@ -258,33 +264,35 @@ async fn apply_once(
     let mut writes = if deletes {
         vec![Write::Delete { key: storage::key(resource, item) }]
     } else {
-        vec![storage::put_limited(&ctx.server, resource, item, &new, &entry.value).await?]
+        vec![storage::put_limited(&ctx.registry.storage, resource, item, &new, &entry.value).await?]
     };
-    let Some(mut effects) = name_effects.or_else(|| allocated.side_effects(&ctx.server)) else {
-        return Ok(AttemptOutcome::Retry(storage::load(&ctx.server, resource, item).await?));
+    let Some(mut effects) = name_effects.or_else(|| allocated.side_effects(&ctx.registry)) else {
+        return Ok(AttemptOutcome::Retry(storage::load(&ctx.registry.storage, resource, item).await?));
     };
     writes.extend(effects.writes.into_iter().chain(charge.writes));
     effects.expect.extend(charge.expect);
     if deletes {
-        writes.extend(allocate::on_delete(&ctx.server, resource, &new));
+        writes.extend(allocate::on_delete(&ctx.registry, resource, &new));
     }
     let condition = Condition::Modified(entry.modified);
     let is_renewal = !deletes && super::lease::is_renewal(resource, &new, &old);
     // On a conflict, a change that names a resource version fails its precondition in the next attempt.
     let needs = Preconditions { expect: effects.expect, held: names.or_else(|| allocated.held()), is_renewal };
-    match storage::commit(ctx, resource, item, condition, writes, needs).await? {
+    match storage::commit(&ctx.registry.storage, ctx, resource, item, condition, writes, needs).await? {
         Committed::Done(Some(entry), _) => {
             if resource.is("certificates.k8s.io", "certificatesigningrequests") {
-                ctx.server.metrics.csr_durations.record(&new, &old);
+                ctx.registry.metrics.csr_durations.record(&new, &old);
             }
-            Ok(AttemptOutcome::Done(storage::written_bytes(&ctx.server, resource, &entry).await?))
+            Ok(AttemptOutcome::Done(storage::written_bytes(&ctx.registry.storage, resource, &entry).await?))
         }
         Committed::Done(None, revision) => Ok(AttemptOutcome::Done(storage::with_revision(new, Some(revision)))),
         Committed::Refused(next) => {
-            conversion::warm(&ctx.server, resource, next.as_slice()).await?;
+            conversion::warm(&ctx.registry.storage, resource, next.as_slice()).await?;
             Ok(AttemptOutcome::Retry(next))
         }
-        Committed::DependencyChanged => Ok(AttemptOutcome::Retry(storage::load(&ctx.server, resource, item).await?)),
+        Committed::DependencyChanged => {
+            Ok(AttemptOutcome::Retry(storage::load(&ctx.registry.storage, resource, item).await?))
+        }
     }
 }
 
@@ -356,7 +364,7 @@ fn preserve_metadata(new: &mut Value, old: &Value) {
 
 /// Returns whether the object is terminating and has no finalizers or grace period left.
 /// Source: `deletionFinalizersForGarbageCollection`, `ShouldDeleteDuringUpdate`.
-pub(crate) fn should_delete(resource: &super::resources::Resource, object: &Value) -> bool {
+pub(crate) fn should_delete(resource: &crate::storage::resources::Resource, object: &Value) -> bool {
     let meta = object.meta();
     let deleting = !object.meta_str("deletionTimestamp").is_empty();
     let grace = meta.and_then(|meta| meta.get("deletionGracePeriodSeconds")).and_then(Value::as_i64).unwrap_or(0);

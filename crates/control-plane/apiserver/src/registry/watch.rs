@@ -19,16 +19,16 @@ use tokio::time::{Instant, Sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::list_options::ListOptions;
-use super::resources::{CRDS, Resource};
-use super::selection::Selection;
-use super::{Target, conversion, objects, storage, transform};
-use crate::http::flow::WatchGuard;
-use crate::http::gzip_stream::GzipStream;
-use crate::http::negotiate::{Accept, Encoding, Form, JSON};
-use crate::http::{Ctx, Reply, reply};
-use crate::pools::{self, WatchBuffers};
-use crate::server::Server;
-use crate::serving::ServingOptions;
+use super::watches::WatchGuard;
+use super::{Ctx, Registry, transform};
+use crate::config::serving::ServingOptions;
+use crate::request::gzip_stream::GzipStream;
+use crate::request::negotiate::{Accept, Encoding, Form, JSON};
+use crate::request::pools::{self, WatchBuffers};
+use crate::request::{Reply, reply};
+use crate::storage::resources::{CRDS, Resource, Target};
+use crate::storage::selection::Selection;
+use crate::storage::{self, conversion, objects};
 
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long before the deadline the last bookmark is sent, for the client to resume from.
@@ -55,7 +55,7 @@ struct Start {
 }
 
 struct WatchStream {
-    server: Arc<Server>,
+    registry: Arc<Registry>,
     resource: Arc<Resource>,
     user: Arc<UserInfo>,
     buffers: Option<WatchBuffers>,
@@ -139,16 +139,16 @@ async fn start(ctx: &Ctx, target: &Target, selection: &Selection, options: &List
     let requested = options.revision.filter(|requested| requested.0 > 0);
     if options.send_initial != Some(true) {
         // A watch from a future revision waits for it silently and indefinitely.
-        let after = requested.unwrap_or_else(|| ctx.server.store.local_revision());
+        let after = requested.unwrap_or_else(|| ctx.registry.store.local_revision());
         return Ok(Start { initial: Vec::new(), after, mark_end: false });
     }
     if let Some(requested) = requested {
-        storage::wait_for_revision(&ctx.server, requested).await?;
+        storage::wait_for_revision(&ctx.registry.storage, requested).await?;
     }
     let range = selection.range(&target.resource);
-    let page = ctx.server.store.local_page(&range).map_err(|error| storage::error_status(&error))?;
+    let page = ctx.registry.store.local_page(&range).map_err(|error| storage::error_status(&error))?;
     let mut initial = page.entries;
-    conversion::warm(&ctx.server, &target.resource, &initial).await?;
+    conversion::warm(&ctx.registry.storage, &target.resource, &initial).await?;
     initial.retain(|entry| selection.matches(&target.resource, entry));
     Ok(Start { initial, after: page.revision, mark_end: options.bookmarks })
 }
@@ -189,18 +189,19 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
     let namespace = selection.prefix.split_once('/').map_or("", |(namespace, _)| namespace);
     // A watch of one object or of one node's pods is not counted, because few writes wake it.
     let guard = (ctx.info.name.is_empty() && selection.node(&target.resource).is_none())
-        .then(|| ctx.server.flow_control.register_watch(&target.resource.collection, namespace));
-    let mut crds = target.resource.custom.is_some().then(|| ctx.server.store.changes(CRDS));
+        .then(|| ctx.registry.watches.add(&target.resource.collection, namespace));
+    let mut crds = target.resource.custom.is_some().then(|| ctx.registry.store.changes(CRDS));
     // The CRD may have changed since the resource was resolved.
     crds.iter_mut().for_each(CrdChanges::mark_changed);
     let now = Instant::now();
-    let deadline = now + watch_timeout(options.timeout_seconds, &ctx.server.config.options, ctx.peer_address.is_none());
+    let deadline =
+        now + watch_timeout(options.timeout_seconds, &ctx.registry.config.options, ctx.peer_address.is_none());
     let bookmarks = next_bookmark(now, deadline).filter(|_| options.bookmarks);
     let running = WatchStream {
-        server: Arc::clone(&ctx.server),
+        registry: Arc::clone(&ctx.registry),
         resource: Arc::clone(&target.resource),
         user: Arc::clone(&ctx.user),
-        buffers: WatchBuffers::of(ctx),
+        buffers: WatchBuffers::of(&ctx.registry.pools, ctx),
         lease: None,
         selection,
         include,
@@ -210,7 +211,7 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
         initial: start.initial.into_iter(),
         deadline,
         timer: Box::pin(tokio::time::sleep_until(bookmarks.unwrap_or(deadline))),
-        stopping: Box::pin(ctx.server.stopping().clone().cancelled_owned()),
+        stopping: Box::pin(ctx.registry.stopping.clone().cancelled_owned()),
         columns_sent: false,
         done: false,
         watched: guard,
@@ -228,7 +229,7 @@ fn compresses(ctx: &Ctx, options: &ListOptions) -> bool {
         && options.bookmarks
         && reply::accepts_gzip(&ctx.headers)
         && !ctx.headers.contains_key(header::UPGRADE)
-        && ctx.server.version().has(Gate::WatchListCompression)
+        && ctx.registry.storage.version().has(Gate::WatchListCompression)
 }
 
 impl WatchStream {
@@ -261,7 +262,7 @@ impl WatchStream {
 }
 
 fn open(ctx: &Ctx, target: &Target, selection: &Selection, start: Start) -> Result<(Watch, Start), Status> {
-    let watch = ctx.server.store.watch(&target.resource.collection, &selection.prefix, start.after);
+    let watch = ctx.registry.store.watch(&target.resource.collection, &selection.prefix, start.after);
     let watch = watch.map_err(|error| match error {
         StoreError::Compacted { requested, oldest } => too_old(requested, oldest),
         other => storage::error_status(&other),
@@ -364,7 +365,8 @@ impl WatchStream {
     fn crd_state(&mut self) -> CrdState {
         let current = &self.resource;
         let Some(before) = &current.custom else { return CrdState::Unchanged };
-        let Some(resource) = self.server.resources().find(&current.group, &current.version, &current.plural) else {
+        let Some(resource) = self.registry.storage.resources().find(&current.group, &current.version, &current.plural)
+        else {
             return CrdState::Removed;
         };
         if !resource.custom.as_ref().is_some_and(|now| now.crd.serves_like(&before.crd)) {
@@ -376,7 +378,9 @@ impl WatchStream {
 
     /// Returns a buffer for objects of this size, once there is room for it and if the client may still have them.
     async fn buffer(&mut self, bytes: usize) -> Result<Vec<u8>, Status> {
-        if self.resource.is("", "secrets") && self.server.authorizer.is_deleted_node(&*self.server.store, &self.user) {
+        if self.resource.is("", "secrets")
+            && self.registry.authorizer.is_deleted_node(&*self.registry.store, &self.user)
+        {
             return Err(Status::forbidden(self.resource.gvr(), "", "the client's Node has been deleted"));
         }
         if let Some(buffers) = self.buffers.as_ref().filter(|_| bytes > 0) {
@@ -454,7 +458,7 @@ impl WatchStream {
         }
         let entries = events.iter().flat_map(|event| event.prev.iter().chain(&event.entry));
         let entries: Vec<Arc<Entry>> = entries.cloned().collect();
-        conversion::warm(&self.server, &self.resource, &entries).await
+        conversion::warm(&self.registry.storage, &self.resource, &entries).await
     }
 
     fn put(&mut self, out: &mut Vec<u8>, kind: &str, served: Result<Bytes, Status>) {
@@ -492,7 +496,7 @@ impl WatchStream {
                     Err(status) => return self.fail(&status),
                 };
                 // A client cannot resume from a future revision.
-                if bookmark && batch.revision <= self.server.store.local_revision() {
+                if bookmark && batch.revision <= self.registry.store.local_revision() {
                     self.put_bookmark(&mut out, batch.revision, false);
                 }
                 out.into()
@@ -555,7 +559,7 @@ fn put_shared(out: &mut Vec<u8>, event: &Event, kind: &'static str, value: &Byte
 }
 
 fn frame(out: &mut Vec<u8>, encoding: Encoding, kind: &str, object: &Bytes) {
-    if encoding == Encoding::Protobuf && super::objects::protobuf_frame(out, kind, object) {
+    if encoding == Encoding::Protobuf && crate::storage::objects::protobuf_frame(out, kind, object) {
         return;
     }
     out.reserve(object.len() + FRAME_BYTES);

@@ -10,7 +10,7 @@ use coracle_api_rules::strategy_in;
 use coracle_api_schema::{Limits, builtin_of, decode_value};
 
 use super::{GROUP, SUFFIX};
-use crate::access::AccessError;
+use crate::config::access::AccessError;
 
 const DIRECTORY_BYTES_MAX: u64 = 16 << 20;
 

@@ -17,8 +17,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::policies::Bound;
 use super::webhooks::Configurations;
-use crate::access::{AccessError, Admission};
-use crate::registry::admit::{Attempt, Operation};
+use super::{Attempt, Operation};
+use crate::config::access::{AccessError, Admission};
 
 pub(super) const GROUP: &str = "admissionregistration.k8s.io";
 const SUFFIX: &str = ".static.k8s.io";
@@ -87,7 +87,7 @@ pub(super) fn check_name(attempt: &Attempt<'_>, object: &Value) -> Result<(), St
     let resource = &attempt.target.resource;
     let is_reserved =
         attempt.operation == Operation::Create && resource.group == GROUP && object.name().ends_with(SUFFIX);
-    if !is_reserved || !attempt.ctx.server.version().has(Gate::ManifestBasedAdmissionControlConfig) {
+    if !is_reserved || !attempt.chain.storage.version().has(Gate::ManifestBasedAdmissionControlConfig) {
         return Ok(());
     }
 

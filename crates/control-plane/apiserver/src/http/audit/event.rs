@@ -7,9 +7,9 @@ use coracle_api_meta::{UserInfo, Value};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName};
 
-use super::super::Ctx;
-use super::EventData;
-use crate::access::Stage;
+use crate::config::access::Stage;
+use crate::http::Ctx;
+use crate::request::audit::EventData;
 use crate::time;
 
 /// Source: `maxUserAgentLength`.

@@ -5,32 +5,28 @@ mod event;
 mod log;
 mod webhook;
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use coracle_api_access::Attributes;
-use coracle_api_meta::{ObjectExt, Status, UserInfo, Value};
+use coracle_api_meta::{Status, UserInfo, Value};
 use coracle_tasks::Task;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::request::Parts;
 use http_body_util::BodyExt;
 
-use super::metrics::histogram::Text;
-use super::request_info::RequestInfo;
-use super::{Ctx, Reply, authn, authz};
-use crate::access::{AuditPolicy, Level, Stage};
+use super::Ctx;
+use crate::authn;
+use crate::config::access::{AuditPolicy, Level, Stage};
 use crate::config::{AuditConfig, AuditMode};
+use crate::metrics::histogram::Text;
+use crate::request::audit::AuditContext;
+use crate::request::request_info::RequestInfo;
+use crate::request::{Reply, attributes};
 use log::{LogWriter, Receipt};
 use webhook::Webhook;
-
-/// Limit on the annotations of one event.
-const ANNOTATIONS_MAX: usize = 256;
-/// `objectRef` fields that come from the request body when the path lacks them.
-const OBJECT_FIELDS: [&str; 4] = ["namespace", "name", "uid", "resourceVersion"];
 
 pub(crate) struct Audit {
     lines: Option<LogWriter>,
@@ -44,120 +40,6 @@ struct Delivery {
     receipt: Option<Receipt>,
     /// For a blocking webhook.
     event: Option<Value>,
-}
-
-/// The audit level of one request and the data collected for its events.
-#[derive(Default)]
-pub(crate) struct AuditContext {
-    level: Level,
-    omitted: Vec<Stage>,
-    omit_managed_fields: bool,
-    data: Mutex<EventData>,
-}
-
-#[derive(Default)]
-struct EventData {
-    annotations: BTreeMap<String, String>,
-    /// The values of `OBJECT_FIELDS` in the request body.
-    object: Option<[String; 4]>,
-    request: Option<Value>,
-    response: Option<Value>,
-    /// The Status returned by a failed request or a deletion.
-    status: Option<Status>,
-    panicked: bool,
-}
-
-impl AuditContext {
-    fn of(policy: &AuditPolicy, attributes: &Attributes<'_>) -> Self {
-        let decision = policy.evaluate(attributes);
-        let all = [Stage::RequestReceived, Stage::ResponseStarted, Stage::ResponseComplete, Stage::Panic];
-        Self {
-            level: decision.level,
-            omitted: all.into_iter().filter(|stage| decision.omits(*stage)).collect(),
-            omit_managed_fields: decision.omit_managed_fields,
-            data: Mutex::default(),
-        }
-    }
-
-    fn data(&self) -> std::sync::MutexGuard<'_, EventData> {
-        self.data.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn annotate(&self, key: &str, value: &str) {
-        if self.level == Level::None {
-            return;
-        }
-        let annotations = &mut self.data().annotations;
-        if annotations.len() < ANNOTATIONS_MAX {
-            // The first value wins.
-            annotations.entry(key.to_owned()).or_insert_with(|| value.to_owned());
-        }
-    }
-
-    /// Returns whether request bodies are logged, and so whether annotations may contain parts of objects.
-    pub(crate) fn logs_requests(&self) -> bool {
-        self.level >= Level::Request
-    }
-
-    /// Records the decoded request body.
-    pub(crate) fn request(&self, object: &Value) {
-        if self.level == Level::None {
-            return;
-        }
-        let mut data = self.data();
-        data.object.get_or_insert_with(|| OBJECT_FIELDS.map(|field| object.meta_str(field).to_owned()));
-        if self.logs_requests() {
-            data.request.get_or_insert_with(|| self.filter(object.clone()));
-        }
-    }
-
-    /// Records a raw JSON request body, such as a patch.
-    pub(crate) fn request_bytes(&self, body: &[u8]) {
-        if self.logs_requests()
-            && let Ok(value) = coracle_json::from_slice(body)
-        {
-            self.data().request.get_or_insert_with(|| self.filter(value));
-        }
-    }
-
-    pub(crate) fn logs_responses(&self) -> bool {
-        self.level >= Level::RequestResponse
-    }
-
-    /// Records the JSON response body.
-    pub(crate) fn response(&self, body: &[u8]) {
-        if !self.logs_responses() {
-            return;
-        }
-        if let Ok(value) = coracle_json::from_slice(body) {
-            let filtered = self.filter(value);
-            self.data().response.get_or_insert(filtered);
-        }
-    }
-
-    /// Records a Status response.
-    pub(crate) fn status(&self, status: &Status) {
-        self.data().status = Some(status.clone());
-    }
-
-    pub(crate) fn panicked(&self) {
-        self.data().panicked = true;
-    }
-
-    fn filter(&self, mut value: Value) -> Value {
-        if self.omit_managed_fields {
-            let strip = |object: &mut Value| {
-                if let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-                    meta.shift_remove("managedFields");
-                }
-            };
-            strip(&mut value);
-            for item in value.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten() {
-                strip(item);
-            }
-        }
-        value
-    }
 }
 
 impl Audit {
@@ -194,7 +76,7 @@ impl Audit {
         if self.lines.is_none() {
             return AuditContext::default();
         }
-        AuditContext::of(&self.policy.load(), &authz::attributes_of(info, user, None))
+        AuditContext::of(&self.policy.load(), &attributes::attributes_of(info, user, None))
     }
 
     /// Emits an event. Returns `None` unless a backend is blocking.
@@ -294,7 +176,7 @@ async fn capture_response(ctx: &Ctx, response: Reply) -> Reply {
     let json = response.headers().get(http::header::CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
     let compressed = response.headers().contains_key(http::header::CONTENT_ENCODING);
     // Proxied responses may be unbounded, and the aggregated server audits them itself.
-    let is_local = ctx.info.is_resource && ctx.server.aggregation.route(&*ctx.server.store, &ctx.info.path).is_none();
+    let is_local = ctx.info.is_resource && ctx.server.storage.api_services().route(&ctx.info.path).is_none();
     if !json || compressed || !is_local || ctx.audit.data().response.is_some() {
         return response;
     }

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::{AuditMode, AuditWebhook};
-use crate::webhook_client::WebhookClient;
+use crate::outgoing::webhook_client::WebhookClient;
 
 /// Counters for `/metrics`.
 #[derive(Default)]

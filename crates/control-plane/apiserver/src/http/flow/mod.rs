@@ -5,7 +5,6 @@
 mod dump;
 mod reload;
 mod series;
-mod watches;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -17,11 +16,11 @@ use coracle_tasks::Task;
 use http::{HeaderName, HeaderValue, StatusCode, header};
 use tokio::sync::oneshot;
 
-use super::metrics::histogram::Text;
-use super::{Ctx, Reply, reply};
+use super::Ctx;
+use crate::metrics::histogram::Text;
+use crate::request::{Reply, reply};
 
 pub(crate) use reload::{refresh, run_reconciler};
-pub(crate) use watches::WatchGuard;
 
 /// Upper limit on queueing time, whatever the request's timeout.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -34,7 +33,6 @@ pub(crate) struct FlowController {
     config: RwLock<Arc<Config>>,
     state: Mutex<State>,
     started: Instant,
-    watches: watches::Watches,
 }
 
 struct State {
@@ -139,12 +137,7 @@ impl FlowController {
             dispatched: Vec::new(),
             timer_armed: false,
         };
-        Self {
-            config: RwLock::new(Arc::new(config)),
-            state: Mutex::new(state),
-            started: Instant::now(),
-            watches: watches::Watches::default(),
-        }
+        Self { config: RwLock::new(Arc::new(config)), state: Mutex::new(state), started: Instant::now() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -174,18 +167,13 @@ impl FlowController {
         self.config().classify(&request(ctx))
     }
 
-    /// Registers a watch, which raises the estimated cost of writes.
-    pub(crate) fn register_watch(self: &Arc<Self>, collection: &Arc<str>, namespace: &str) -> WatchGuard {
-        self.watches.add(self, collection, namespace)
-    }
-
     fn load(&self, ctx: &Ctx) -> Load {
         let info = &ctx.info;
         let query = &ctx.query;
-        let resources = ctx.server.resources();
+        let resources = ctx.server.storage.resources();
         let Some(resource) = resources.find(&info.group, &info.version, &info.resource) else { return Load::default() };
         if !matches!(info.verb.as_str(), "list" | "watch") {
-            let watches = self.watches.count(&resource.collection, &info.namespace);
+            let watches = ctx.registry.watches.count(&resource.collection, &info.namespace);
             return Load { watches, ..Load::default() };
         }
         let (objects, bytes) = ctx.server.store.local_size(&resource.collection);
@@ -285,7 +273,7 @@ impl FlowController {
     /// Source: `tooManyRequests` of `k8s.io/apiserver/pkg/server/filters/priority-and-fairness.go`.
     fn reject(&self, ctx: &Ctx, class: &Classified, reason: Rejected) -> Box<Reply> {
         tracing::debug!(%reason, level = %class.schema.level, path = %ctx.info.path, "flow control rejected a request");
-        ctx.server.metrics.requests.record_dropped(ctx);
+        ctx.server.requests.record_dropped(ctx);
         let second = self.now().as_secs();
         let after = self.state().drops.entry(Arc::clone(&class.schema.level)).or_default().add(second);
         let mut reply = reply::text(StatusCode::TOO_MANY_REQUESTS, "Too many requests, please try again later.\n");

@@ -6,11 +6,9 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_plan_flow::{Config, dangling_condition};
 
-use crate::bootstrap;
-use crate::http::{Ctx, authz};
-use crate::registry::update;
-use crate::server::Server;
-use crate::time;
+use crate::http::server::Server;
+use crate::registry::{Ctx, internal, update};
+use crate::{storage, time};
 
 const SCHEMAS: &str = "flowcontrol.apiserver.k8s.io/flowschemas";
 const LEVELS: &str = "flowcontrol.apiserver.k8s.io/prioritylevelconfigurations";
@@ -21,7 +19,7 @@ pub(crate) async fn run_reconciler(server: Weak<Server>) {
     let Some(strong) = server.upgrade() else { return };
     let mut schemas = strong.store.changes(SCHEMAS);
     let mut levels = strong.store.changes(LEVELS);
-    let stopping = strong.stopping().clone();
+    let stopping = strong.stopping.clone();
     drop(strong);
     loop {
         schemas.borrow_and_update();
@@ -42,8 +40,8 @@ pub(crate) async fn run_reconciler(server: Weak<Server>) {
 
 /// Loads the configuration from the store and updates the conditions.
 pub(crate) async fn refresh(server: &Arc<Server>) {
-    let schemas = authz::objects(&*server.store, SCHEMAS);
-    let levels = authz::objects(&*server.store, LEVELS);
+    let schemas = storage::all_objects(&*server.store, SCHEMAS);
+    let levels = storage::all_objects(&*server.store, LEVELS);
     server.flow_control.configure(Config::read(&schemas, &levels));
     let now = time::now_text();
     let updates = schemas.iter().map(async |schema| {
@@ -60,8 +58,8 @@ pub(crate) async fn refresh(server: &Arc<Server>) {
 }
 
 async fn set_condition(server: &Arc<Server>, schema: &Value, desired: &Value) -> Result<(), Status> {
-    let ctx = Ctx::internal(Arc::clone(server));
-    let target = bootstrap::target_of(server, schema)?;
+    let ctx = Ctx::internal(Arc::clone(&server.registry));
+    let target = internal::target_of(&server.registry, schema)?;
     let mut change = |current: &Value| {
         let mut next = current.clone();
         let others = next.at(&["status", "conditions"]).and_then(Value::as_array).into_iter().flatten();
@@ -70,7 +68,7 @@ async fn set_condition(server: &Arc<Server>, schema: &Value, desired: &Value) ->
         next["status"]["conditions"] = all.into();
         Ok(next)
     };
-    match update::apply(&ctx, &target, "status", &bootstrap::options(MANAGER), &mut change).await {
+    match update::apply(&ctx, &target, "status", &internal::options(MANAGER), &mut change).await {
         Err(status) if status.is("NotFound") => Ok(()),
         other => other.map(drop),
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_plan_flow::{Flow, LevelReport, Rejected, Schema, Ticket, Work};
 
-use crate::http::metrics::histogram::{Histogram, Text, label};
+use crate::metrics::histogram::{Histogram, Text, label};
 
 /// Buckets of queueing time, in seconds.
 const WAITED: [f64; 13] = [0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0];

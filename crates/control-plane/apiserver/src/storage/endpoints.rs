@@ -1,0 +1,110 @@
+//! Finds the endpoints of a Service in the store.
+
+use std::net::{IpAddr, SocketAddr};
+
+use coracle_api_meta::object::ObjectExt;
+use coracle_api_meta::{Gvr, LabelSelector, Status, Value};
+use coracle_store::Store;
+
+use super::entry_cache::EntryCache;
+use super::resources::object_key;
+use crate::{outgoing, storage};
+
+pub(crate) const SLICES: &str = "discovery.k8s.io/endpointslices";
+
+/// Limit on the addresses examined per request, because users control the size of EndpointSlices.
+pub(crate) const ADDRESSES_MAX: usize = 1000;
+
+/// Decides whether an address of an endpoint may be used.
+type Allowed<'a> = &'a dyn Fn(&Value, &str) -> bool;
+
+/// Resolves a Service port to one of its ready endpoints, or to its `externalName`.
+pub(crate) fn resolve_service(
+    store: &dyn Store,
+    namespace: &str,
+    name: &str,
+    port: u16,
+) -> Result<outgoing::Location, Status> {
+    let found = load(store, "services", namespace, name)?;
+    // Upstream's lister uses the singular in this error.
+    let found = found.ok_or_else(|| Status::not_found(&Gvr::new("", "v1", "service"), name))?;
+    if found.str_at(&["spec", "type"]) == "ExternalName" {
+        return Ok(outgoing::Location::Host {
+            host: found.str_at(&["spec", "externalName"]).to_owned(),
+            port,
+            network: Some(crate::config::egress::Network::Cluster),
+        });
+    }
+    Ok(outgoing::Location::Pod(service(store, namespace, name, &port.to_string(), &|_, _| true)?))
+}
+
+pub(crate) fn load(store: &dyn Store, collection: &str, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
+    let entry = store.local_get(&coracle_store::Key::new(collection, object_key(namespace, name)));
+    entry.map(|entry| storage::parse(&entry.value)).transpose()
+}
+
+/// Picks a random ready and allowed endpoint of a Service port.
+pub(crate) fn service(
+    store: &dyn Store,
+    namespace: &str,
+    service_name: &str,
+    port: &str,
+    allowed: Allowed<'_>,
+) -> Result<SocketAddr, Status> {
+    let gvr = Gvr::new("", "v1", "services");
+    let service = load(store, "services", namespace, service_name)?;
+    let service = service.ok_or_else(|| Status::not_found(&gvr, service_name))?;
+    let ports = service.at(&["spec", "ports"]).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
+    let name = match port.parse::<u64>() {
+        Ok(number) => {
+            let service_port = ports.iter().find(|port| port.get("port").and_then(Value::as_u64) == Some(number));
+            service_port
+                .ok_or_else(|| {
+                    Status::unavailable(format!("no service port {number} found for service {:?}", service_name))
+                })?
+                .str_at(&["name"])
+        }
+        Err(_) => port,
+    };
+    let found = endpoints(store, namespace, service_name, name, allowed)?;
+    if found.is_empty() {
+        return Err(Status::unavailable(format!("no endpoints available for service {:?}", service_name)));
+    }
+    Ok(found[rand::random_range(0..found.len())])
+}
+
+/// Returns the ready endpoints of a named port.
+pub(crate) fn endpoints(
+    store: &dyn Store,
+    namespace: &str,
+    service: &str,
+    port_name: &str,
+    allowed: Allowed<'_>,
+) -> Result<Vec<SocketAddr>, Status> {
+    let mut found: Vec<SocketAddr> = Vec::new();
+    let mut examined: usize = 0;
+    let of_service = LabelSelector::from_pairs([("kubernetes.io/service-name", service)]);
+    for entry in store.local_range(SLICES, &format!("{namespace}/")) {
+        if examined == ADDRESSES_MAX {
+            break;
+        }
+        if !EntryCache::of(&entry).match_labels(&entry, &of_service) {
+            continue;
+        }
+        let slice = storage::parse(&entry.value)?;
+        let list = slice.get("ports").and_then(Value::as_array).into_iter().flatten();
+        let port = list.filter(|port| port.str_at(&["name"]) == port_name).find_map(|port| port.get("port")?.as_u64());
+        let Some(port) = port.and_then(|port| u16::try_from(port).ok()) else { continue };
+        for endpoint in slice.get("endpoints").and_then(Value::as_array).into_iter().flatten() {
+            if endpoint.at(&["conditions", "ready"]) == Some(&Value::Bool(false)) {
+                continue;
+            }
+            let addresses = endpoint.get("addresses").and_then(Value::as_array).into_iter().flatten();
+            let addresses = addresses.filter_map(Value::as_str).take(ADDRESSES_MAX - examined);
+            let addresses = addresses.inspect(|_| examined += 1).filter(|address| allowed(endpoint, address));
+            let addresses = addresses.filter_map(|address| address.parse::<IpAddr>().ok());
+            found.extend(addresses.map(|address| SocketAddr::new(address, port)));
+        }
+    }
+    Ok(found)
+}
