@@ -30,7 +30,6 @@ const BOUNDED: &[(&str, &str)] = &[
     ("coracle_api_merge", "descend"),
     ("coracle_api_merge", "values::compare"),
     ("coracle_api_meta", "is_everything"),
-    ("coracle_order", ""),
     ("coracle_plan_policy", "sort_key"),
 ];
 
