@@ -261,6 +261,10 @@ impl Versioned {
             return;
         }
         let mut existing = Errors::new();
+        meta::check(&old.get(META), self.is_namespaced(old.value()), NameRule::PathSegment, &mut existing);
+        if self.requires_qualified_finalizers() {
+            crate::validate::core::finalizer_names(&old.get(META), &mut existing);
+        }
         (self.validate)(old, &mut existing);
         if !existing.is_empty() {
             let existing: BTreeSet<String> = existing.iter().map(ToString::to_string).collect();
@@ -430,8 +434,8 @@ impl Strategy for Versioned {
         }
         if !only_lifecycle_metadata_changed(object, old.value()) {
             self.check_update(&new, &old, &mut errors);
-            self.drop_existing_errors(&old, &mut errors);
         }
+        self.drop_existing_errors(&old, &mut errors);
         internal::convert_error_values(object, &mut errors);
         errors.into_vec()
     }

@@ -124,6 +124,19 @@ fn an_owner_has_at_most_one_slash_in_its_version() {
 }
 
 #[test]
+fn an_object_whose_stored_metadata_is_now_invalid_can_lose_its_finalizer() {
+    let owners = json!([{"apiVersion": "a/b/v1", "kind": "A", "name": "a", "uid": "a"}]);
+    for metadata in [json!({"ownerReferences": owners}), json!({"labels": {"a/b/c": "d"}})] {
+        let valid = object("ConfigMap", &json!({"metadata": {"resourceVersion": "1"}}));
+        let invalid = changed(&valid, &json!({"metadata": metadata}));
+        let stored = changed(&invalid, &json!({"metadata": {"finalizers": ["example.com/hold"]}}));
+
+        assert_eq!(accepted(|version| rules(&valid, version).validate_update(&invalid, &stored)), "+++");
+        assert_eq!(accepted(|version| rules(&valid, version).validate_update(&invalid, &valid)), "---");
+    }
+}
+
+#[test]
 fn status_updates_keep_what_they_omit() {
     let version = KubeVersion::DEFAULT;
     let set = created(&object("DaemonSet", &json!({})), version);
