@@ -88,7 +88,7 @@ impl LogWriter {
     pub(super) fn send(&self, line: &[u8]) -> Option<Receipt> {
         let (sender, receiver) = (self.mode != AuditMode::Batch).then(oneshot::channel).unzip();
         if !self.queue.push(line, sender) {
-            tracing::warn!("audit log queue is full, dropped an event");
+            coracle_tasks::warn_limited!("audit log queue is full, dropped an event");
         }
         receiver.map(Receipt)
     }
@@ -184,11 +184,15 @@ impl Log {
 
     fn run(mut self, queue: &Queue) {
         let mut lines = Vec::new();
+        let failures = coracle_tasks::Warning::new();
         while let Some(receipts) = queue.take(&mut lines) {
             let result = self.rotate_if_full(lines.len() as u64).and_then(|()| self.file.write_all(&lines));
             self.written += lines.len() as u64;
             if let Err(error) = result {
-                tracing::error!(%error, path = %self.config.path.display(), "failed to write the audit log");
+                // On a full disk every batch fails, and the server's own log may be on that disk.
+                if failures.failed() {
+                    tracing::error!(%error, path = %self.config.path.display(), "failed to write the audit log");
+                }
                 continue;
             }
             for receipt in receipts {
