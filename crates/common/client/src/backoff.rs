@@ -21,16 +21,26 @@ pub fn jitter(delay: Duration, factor: f64) -> Duration {
     delay.mul_f64(1.0 + rand::random::<f64>() * factor)
 }
 
+/// How long a resource may be missing without a warning. The watch of a deleted CRD fails until its owner has run
+/// discovery again.
+const NOT_SERVED_QUIET_PERIOD: Duration = Duration::from_secs(60);
+
 /// The consecutive failures of one loop that lists and watches.
 pub struct WatchFailures {
     delays: Delays,
     warning: Warning,
+    not_served: Warning,
     has_warned: bool,
 }
 
 impl Default for WatchFailures {
     fn default() -> Self {
-        Self { delays: BACKOFF.delays(), warning: Warning::after(QUIET_PERIOD), has_warned: false }
+        Self {
+            delays: BACKOFF.delays(),
+            warning: Warning::after(QUIET_PERIOD),
+            not_served: Warning::after(NOT_SERVED_QUIET_PERIOD),
+            has_warned: false,
+        }
     }
 }
 
@@ -54,6 +64,9 @@ impl WatchFailures {
     }
 
     fn should_warn(&self, error: &Error) -> bool {
+        if error.is_not_found() {
+            return self.not_served.failed();
+        }
         !error.is_expired() && self.warning.failed() && (!matches!(error, Error::Transport(_)) || UNREACHABLE.failed())
     }
 }
@@ -76,13 +89,21 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn lasting_failures_are_logged_at_intervals() {
+        assert_eq!(seconds_of_warnings(Error::Config("failed".into())).await, [2, 32, 62]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_deleted_crd_is_no_reason_for_a_warning_at_first() {
+        assert_eq!(seconds_of_warnings(coracle_api_meta::Status::no_such_path().into()).await, [60]);
+    }
+
+    async fn seconds_of_warnings(error: Error) -> Vec<u32> {
         let failures = WatchFailures::default();
-        let error = Error::Config("failed".into());
         let mut warned = Vec::new();
         for second in 0..70 {
             warned.extend(failures.should_warn(&error).then_some(second));
             tokio::time::advance(Duration::from_secs(1)).await;
         }
-        assert_eq!(warned, [2, 32, 62]);
+        warned
     }
 }
