@@ -1,5 +1,6 @@
 //! Tests of defaulting and validation.
 
+mod field_names;
 mod gates;
 mod kinds;
 mod pods;
