@@ -20,6 +20,7 @@ mod envtest;
 mod etcd;
 mod failures;
 mod flags;
+mod full;
 mod guest;
 mod ha;
 mod images;
