@@ -28,8 +28,9 @@ static LITERAL: LazyLock<Regex> =
 
 static NAME_OR_PATH: LazyLock<Regex> = LazyLock::new(|| regex(r"^[a-z][a-zA-Z0-9_]*(\.[a-zA-Z0-9_]+)*$"));
 
-/// Domains, API versions, and names of types such as `core.v1.Taint`.
-static QUALIFIED_NAME: LazyLock<Regex> = LazyLock::new(|| regex(r"\.(io|com|org)$|(^|\.)v[0-9](beta[0-9])?($|\.)"));
+/// Domains, sysctls, API versions, and names of types such as `core.v1.Taint`.
+static QUALIFIED_NAME: LazyLock<Regex> =
+    LazyLock::new(|| regex(r"\.(io|com|org)$|^(net|kernel)\.|(^|\.)v[0-9](beta[0-9])?($|\.)"));
 
 static LOOKUP: LazyLock<Regex> = LazyLock::new(|| {
     regex(
