@@ -94,7 +94,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_deleted_crd_is_no_reason_for_a_warning_at_first() {
-        assert_eq!(seconds_of_warnings(coracle_api_meta::Status::no_such_path().into()).await, [60]);
+        assert_eq!(seconds_of_warnings(Error::Api(Box::new(coracle_api_meta::Status::no_such_path()))).await, [60]);
     }
 
     async fn seconds_of_warnings(error: Error) -> Vec<u32> {

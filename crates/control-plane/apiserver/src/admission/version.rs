@@ -2,7 +2,6 @@
 
 use coracle_api_access::Attributes;
 use coracle_api_access::admission::Lookup as _;
-use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{KubeVersion, Status, Value};
 use coracle_well_known::names::KUBERNETES_VERSION;
 

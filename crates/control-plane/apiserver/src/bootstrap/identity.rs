@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
-use sha2::Digest;
 
 use crate::identity::name;
 use crate::registry::delete_options::DeleteOptions;

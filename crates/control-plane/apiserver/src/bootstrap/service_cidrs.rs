@@ -4,7 +4,6 @@
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
-use coracle_store::Store;
 
 use super::service::NAME;
 use crate::registry::internal::{options, target_of};

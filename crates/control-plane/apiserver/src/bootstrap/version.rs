@@ -1,6 +1,5 @@
 //! Raises the cluster's Kubernetes version at a start.
 
-use coracle_api_access::admission::Lookup as _;
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
 use coracle_well_known::names::KUBERNETES_VERSION;

@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use coracle_api_meta::Status;
 use coracle_client::Body;
-use coracle_store::Store;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use hyper::body::Incoming;

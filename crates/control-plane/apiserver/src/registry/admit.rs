@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use coracle_api_access::admission::{Lookup as _, Plugin};
-use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
 use futures::future::BoxFuture;

@@ -5,8 +5,6 @@ use std::sync::{Mutex, PoisonError};
 
 use coracle_api_access::Attributes;
 use coracle_api_meta::{ObjectExt, Status, Value};
-use futures::FutureExt;
-use http_body_util::BodyExt;
 
 use crate::config::access::{AuditPolicy, Level, Stage};
 

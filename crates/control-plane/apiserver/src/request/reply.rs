@@ -7,9 +7,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Status, Value};
 use coracle_api_schema::{builtin_for_encoding, proto};
 use coracle_client::{Body, full_body};
-use futures::FutureExt;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use http_body_util::BodyExt;
 
 use super::negotiate::{Accept, Encoding, JSON, PROTOBUF, YAML};
 

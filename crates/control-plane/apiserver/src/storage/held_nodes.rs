@@ -2,7 +2,6 @@
 
 use coracle_api_access::admission::node_isolation::{RECORDS_NAMESPACE, hold};
 use coracle_api_meta::Value;
-use coracle_api_meta::object::ObjectExt;
 use coracle_store::{Entry, Key, Store};
 
 use super::resources::object_key;

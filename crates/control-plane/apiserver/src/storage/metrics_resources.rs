@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, LazyLock};
 
-use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gate, KubeVersion, Value};
 use coracle_json::json;
 

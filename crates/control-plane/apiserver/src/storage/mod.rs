@@ -34,7 +34,6 @@ use coracle_store::{
     Allowance, Condition, Durability, Entry, Expectation, Guard, Key, Outcome, Revision, Store, StoreError,
     Transaction, Write,
 };
-use http_body_util::BodyExt as _;
 
 use crate::io_threads::{self, ExclusiveThread};
 use crate::request::RequestCtx;

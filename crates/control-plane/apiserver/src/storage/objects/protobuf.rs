@@ -1,7 +1,6 @@
 //! Encodes objects, lists and watch events as protobuf.
 
 use bytes::Bytes;
-use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Status, Value};
 use coracle_api_schema::{builtin_for_encoding, proto};
 use coracle_json::json;
