@@ -1,6 +1,6 @@
 //! The registry of pod workers, and the inbox through which each receives updates.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api_types::Object;
@@ -38,6 +38,12 @@ struct InboxState {
     pod: Option<Arc<Pod>>,
     status: Option<Arc<PodStatus>>,
     runtime: Arc<RuntimePod>,
+    /// The pod was removed from its source. Unlike the update, this stays set.
+    is_orphan: bool,
+    /// No container runs, and none starts again.
+    has_stopped: bool,
+    /// The UIDs of the pods that wait for its volumes.
+    waiting: BTreeSet<String>,
 }
 
 /// A probe result: container ID, probe type and success.
@@ -73,7 +79,10 @@ impl Inbox {
     }
 
     pub(crate) fn post(&self, change: impl FnOnce(&mut PendingUpdates)) {
-        change(&mut self.locked().updates);
+        let mut state = self.locked();
+        change(&mut state.updates);
+        state.is_orphan |= state.updates.gone;
+        drop(state);
         self.wake.notify_one();
     }
 
@@ -163,6 +172,31 @@ impl Workers {
     /// Waits until every pod of the initial list has a worker.
     pub(crate) async fn wait_complete(&self) {
         self.complete.cancelled().await;
+    }
+
+    /// Returns the UIDs of the pods that were removed from their source, and are not known to have stopped.
+    pub(crate) fn running_orphans(&self) -> Vec<String> {
+        let is_match = |state: &InboxState| state.is_orphan && !state.has_stopped;
+        self.locked().iter().filter(|(_, inbox)| is_match(&inbox.locked())).map(|(uid, _)| uid.clone()).collect()
+    }
+
+    /// Has the pod `waiter` woken when the pod `uid` has stopped. Returns `false` if it has stopped already.
+    pub(crate) fn wake_after_stop(&self, uid: &str, waiter: &str) -> bool {
+        let Some(inbox) = self.get(uid) else { return false };
+        let mut state = inbox.locked();
+        state.waiting.insert(waiter.to_owned());
+        !state.has_stopped
+    }
+
+    /// Records that a pod has stopped for good, and wakes the pods that wait for that.
+    pub(crate) fn set_stopped(&self, uid: &str) {
+        let Some(inbox) = self.get(uid) else { return };
+        let mut state = inbox.locked();
+        state.has_stopped = true;
+        let waiting = std::mem::take(&mut state.waiting);
+        drop(state);
+
+        waiting.iter().for_each(|waiter| self.wake(waiter));
     }
 
     pub(crate) fn close(&self, uid: &str) {

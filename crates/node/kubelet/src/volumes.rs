@@ -8,6 +8,7 @@ pub(crate) mod device;
 pub(crate) mod empty_dir;
 pub(crate) mod events;
 mod host_path;
+pub(crate) mod in_use;
 pub(crate) mod local;
 pub(crate) mod mount_options;
 mod nfs;
@@ -251,6 +252,8 @@ async fn set_up_one(
     round: &mut payload::Round,
     info: &mut VolumeInfo,
 ) -> Result<PreparedVolume> {
+    in_use::take(ctx, pod, &volume.name, in_use::inline_keys(pod, volume)).await?;
+
     if let Some(source) = &volume.empty_dir {
         let path = ctx.pod_dir(pod.uid()).join(EMPTY_DIRS).join(&volume.name);
         let allocatable = coracle_plan_pods::resources::quantity(Some(&downward_values.allocatable), "memory");

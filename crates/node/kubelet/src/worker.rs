@@ -150,6 +150,7 @@ impl Worker {
         if stop.is_cancelled() {
             return;
         }
+        self.ctx.workers.set_stopped(&uid);
         self.ctx.release_volumes(self.pod.namespace(), &uid);
         coracle_tasks::locked(&self.ctx.contents).release(self.pod.namespace(), &uid, &|_| true);
         self.ctx.admission.release(&uid);

@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api_types::Object as _;
 use coracle_client::Body;
-use coracle_plan_pods::qos::qos_class;
+use coracle_host::cgroup::Cgroups;
+use coracle_plan_pods::qos::{QosClass, qos_class};
 use coracle_tasks::locked;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
@@ -20,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::text;
 use crate::CgroupTree;
 use crate::context::Ctx;
+use crate::volumes::in_use;
 
 /// A request may carry a chunk of a volume.
 const REQUEST_BYTES_MAX: usize = 3 << 20;
@@ -42,7 +44,7 @@ pub struct Pods(pub(super) Ctx);
 /// A pod that uses a PVC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClaimUser {
-    /// `NAMESPACE/NAME`.
+    /// `NAMESPACE/NAME`, or the UID of a pod that the kubelet has found only in the runtime.
     pub name: String,
     /// The pod's UID.
     pub uid: String,
@@ -70,7 +72,19 @@ impl Pods {
             cgroup: CgroupTree::of(&self.0.config).pod_path(qos_class(pod), pod.uid()),
             has_finished: matches!(phase_of(pod), Some("Succeeded" | "Failed")),
         };
-        pods.iter().map(user).collect()
+
+        let mut orphans = in_use::orphans_on(&self.0, &claims.iter().map(|claim| in_use::claim_key(claim)).collect());
+        orphans.retain(|uid| pods.iter().all(|pod| pod.uid() != uid));
+        pods.iter().map(user).chain(orphans.into_iter().filter_map(|uid| self.orphan(uid))).collect()
+    }
+
+    /// An orphan has no spec, so its QoS class is not known.
+    fn orphan(&self, uid: String) -> Option<ClaimUser> {
+        let groups = Cgroups::discover().ok()?;
+        let classes = [QosClass::Guaranteed, QosClass::Burstable, QosClass::BestEffort];
+        let paths = classes.map(|class| CgroupTree::of(&self.0.config).pod_path(class, &uid));
+        let cgroup = paths.into_iter().find(|path| groups.group(path).is_ok_and(|group| group.exists()))?;
+        Some(ClaimUser { name: uid.clone(), uid, cgroup, has_finished: false })
     }
 
     /// Suspends the probes of exactly the pods with these UIDs, so that a frozen container is not restarted.

@@ -221,11 +221,16 @@ impl PodManager {
         // The first worker may ask for a resize, which must fit beside all pods that run.
         all.iter().filter(|pod| runs(pod)).for_each(|pod| self.ctx.admission.adopt(pod));
 
+        // Orphans come first, because a new pod must find them on its volumes.
+        let is_listed = |uid: &str| all.iter().any(|pod| pod.uid() == uid);
+        for (uid, found) in Vec::from_iter(self.found.extract_if(.., |uid, _| !is_listed(uid))) {
+            self.terminate_orphan(uid, found);
+        }
+
         let node = self.fetch_node_for(&all).await;
         for pod in all {
             self.open(pod, node.as_ref());
         }
-        self.terminate_orphans();
         self.post_mirrors(&pods.list());
         self.ctx.workers.set_complete();
     }
@@ -307,7 +312,23 @@ impl PodManager {
     async fn handle_all(&mut self, batch: Vec<Change<Pod>>) {
         let pods: Vec<_> = batch.iter().filter_map(|change| change.new.clone()).collect();
         let node = self.fetch_node_for(&pods).await;
+        // Removals come first, because a new pod must find the orphans on its volumes.
+        batch.iter().for_each(|change| self.handle_removal(change));
         batch.into_iter().for_each(|change| self.handle(change, node.as_ref()));
+    }
+
+    /// Terminates the former pod of a change, if it was deleted or replaced by another of the same name.
+    fn handle_removal(&self, change: &Change<Pod>) {
+        let Some(old) = change.old.as_ref().filter(|old| !is_mirror(old)) else { return };
+        if change.new.as_ref().is_some_and(|new| new.uid() == old.uid()) {
+            return;
+        }
+
+        // The scheduler already considers its resources free, even while it terminates.
+        self.ctx.admission.release(old.uid());
+        if let Some(inbox) = self.ctx.workers.get(old.uid()) {
+            inbox.post(|updates| updates.gone = true);
+        }
     }
 
     fn handle(&mut self, change: Change<Pod>, node: Option<&Node>) {
@@ -320,15 +341,6 @@ impl PodManager {
                 inbox.post(|updates| updates.mirror = Some(mirror));
             }
             return;
-        }
-        let old_uid = change.old.as_ref().map(|pod| pod.uid().to_owned());
-        let new_uid = change.new.as_ref().map(|pod| pod.uid().to_owned());
-        if let Some(uid) = old_uid.filter(|uid| Some(uid) != new_uid.as_ref()) {
-            // The scheduler already considers its resources free, even while it terminates.
-            self.ctx.admission.release(&uid);
-            if let Some(inbox) = self.ctx.workers.get(&uid) {
-                inbox.post(|updates| updates.gone = true);
-            }
         }
         let Some(pod) = change.new.map(mark_api_source) else { return };
         match self.ctx.workers.get(pod.uid()) {

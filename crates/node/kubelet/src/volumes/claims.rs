@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use super::mount_options::MountOptions;
 use super::{
     HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, ProvisionedDir, Usage, VolumeInfo, blocking, by_pv_name, csi,
-    host_path, local, nfs, sharing, unsupported,
+    host_path, in_use, local, nfs, sharing, unsupported,
 };
 use crate::context::Ctx;
 use crate::{Error, Result};
@@ -46,6 +46,8 @@ pub(super) async fn set_up(
     info.group = found.annotation(GROUP).and_then(|group| group.parse().ok());
     let spec = PersistentVolumeSpec { mount_options: mount_options_of(&found), ..follow_move(ctx, found).await? };
     check_mode(&volume.name, spec.volume_mode.as_deref(), is_device).map_err(Error::message)?;
+    let keys = in_use::persistent_keys(&format!("{}/{name}", pod.namespace()), &bound_to, &spec);
+    in_use::take(ctx, pod, &volume.name, keys).await?;
     if spec.csi.is_some() {
         return csi::set_up(ctx, csi::Request::persistent(pod, claim, spec), readonly, info).map(Some);
     }

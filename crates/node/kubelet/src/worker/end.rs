@@ -41,6 +41,7 @@ impl Worker {
         }
 
         self.probe_set.clear();
+        self.ctx.workers.set_stopped(self.pod.uid());
         // Before the terminal phase is reported, which frees the pod's claims for other pods.
         self.release_devices().await;
         self.publish();

@@ -17,18 +17,23 @@ fn mounting(name: &str, volumes: &[Value]) -> Value {
     json!({"containers": [container], "volumes": volumes})
 }
 
+/// Creates the PVC `data`, bound to a `hostPath` PV.
+async fn create_claim(node: &TestNode, mode: &str, path: &std::path::Path) {
+    let claim = json!({"metadata": {"name": "data", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
+        "spec": {"accessModes": [mode], "volumeName": "data", "resources": {"requests": {"storage": "1"}}}});
+    node.call(Method::POST, CLAIMS, &claim).await;
+    let claim = node.client.get_json(&format!("{CLAIMS}/data")).await.expect("the PVC");
+    let volume = json!({"metadata": {"name": "data", "annotations": {"pv.beta.kubernetes.io/gid": "77"}},
+        "spec": {"accessModes": [mode], "capacity": {"storage": "1"}, "hostPath": {"path": path},
+            "claimRef": {"namespace": "default", "name": "data", "uid": claim["metadata"]["uid"]}}});
+    node.call(Method::POST, "/api/v1/persistentvolumes", &volume).await;
+}
+
 #[tokio::test]
 async fn a_host_path_pv_has_one_pod_and_gives_it_its_group() {
     let node = TestNode::start().await;
     let dir = tempfile::tempdir().expect("directory");
-    let claim = json!({"metadata": {"name": "data", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
-        "spec": {"accessModes": ["ReadWriteOncePod"], "volumeName": "data", "resources": {"requests": {"storage": "1"}}}});
-    node.call(Method::POST, CLAIMS, &claim).await;
-    let claim = node.client.get_json(&format!("{CLAIMS}/data")).await.expect("the PVC");
-    let volume = json!({"metadata": {"name": "data", "annotations": {"pv.beta.kubernetes.io/gid": "77"}},
-        "spec": {"accessModes": ["ReadWriteOncePod"], "capacity": {"storage": "1"}, "hostPath": {"path": dir.path()},
-            "claimRef": {"namespace": "default", "name": "data", "uid": claim["metadata"]["uid"]}}});
-    node.call(Method::POST, "/api/v1/persistentvolumes", &volume).await;
+    create_claim(&node, "ReadWriteOncePod", dir.path()).await;
 
     let volumes = [json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}})];
     node.create_pod(mounting("first", &volumes)).await;
@@ -57,4 +62,34 @@ async fn a_running_pod_keeps_an_immutable_config_map() {
     node.call(Method::POST, CONFIG_MAPS, &json!({"metadata": {"name": "later"}, "data": {"key": ""}})).await;
     node.wait_until(POD, "a refresh", |_| read(&first, "/later").is_some()).await;
     assert_eq!(read(&first, "/map").as_deref(), Some("old"));
+}
+
+#[tokio::test]
+async fn no_pod_starts_on_a_volume_of_a_pod_that_has_left_the_api() {
+    let dir = tempfile::tempdir().expect("directory");
+    let claim = [json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}})];
+    let host_path = [json!({"name": "data", "hostPath": {"path": dir.path()}})];
+    for (old, new, is_restarted) in [(&claim, &claim, true), (&claim, &claim, false), (&host_path, &claim, true)] {
+        let mut node = TestNode::start().await;
+        create_claim(&node, "ReadWriteOnce", dir.path()).await;
+        node.create_pod(mounting("old", old)).await;
+        node.wait_running("old").await;
+
+        if is_restarted {
+            node.stop_kubelet().await;
+        }
+        node.runtime.state().failing.extend(["stop_container", "stop_pod_sandbox"]);
+        node.call(Method::DELETE, POD, &json!({"gracePeriodSeconds": 0})).await;
+        node.create_pod(mounting("new", new)).await;
+        node.create_named_pod("unrelated", mounting("unrelated", &[])).await;
+        if is_restarted {
+            node.start_kubelet().await;
+        }
+
+        node.wait_for_event("has left the API").await;
+        node.wait_running("unrelated").await;
+        node.runtime.state().failing.clear();
+        node.wait_running("new").await;
+        assert_eq!(node.runtime.state().history, ["start old", "start unrelated", "stop old", "start new"]);
+    }
 }
