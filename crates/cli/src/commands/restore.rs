@@ -126,6 +126,9 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
         anyhow::Ok(())
     };
     let restored = restore();
+    if report.volumes > 0 {
+        report.notes.extend(backup.summary().moment_warnings(options.namespace.as_deref()));
+    }
     restored.and(conclude(&report))
 }
 

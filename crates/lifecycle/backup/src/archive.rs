@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::envelope::{self, Key};
+use crate::moments::Capture;
 use crate::plain;
 use crate::wire::{self, BUFFER_BYTES, Chunks, invalid};
 
@@ -18,6 +19,8 @@ const ZSTD_LEVEL: i32 = 1;
 pub(crate) const HEADER_BYTES_MAX: usize = 16 << 20;
 const GAPS_MAX: usize = 2000;
 const GAP_CHARS_MAX: usize = 1000;
+const CAPTURES_MAX: usize = 500;
+const CAPTURE_TEXT_BYTES_MAX: usize = 300;
 const NAME_BYTES_MAX: usize = 64 << 10;
 const OBJECT_BYTES_MAX: usize = 64 << 20;
 
@@ -54,6 +57,9 @@ pub(crate) struct Gaps {
     /// Could not be copied, which makes the backup incomplete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed: Vec<String>,
+    /// One for each application with several pods. `None` if that is not known, as up to release 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub captures: Option<Vec<Capture>>,
 }
 
 /// Nodes choose much of this text, and must not make the last header too large to read.
@@ -64,6 +70,18 @@ fn shorten(sentences: &mut Vec<String>) {
         *sentence = wire::printable(sentence).chars().take(GAP_CHARS_MAX).collect();
     }
     sentences.extend((excess > 0).then(|| format!("{excess} more")));
+}
+
+/// Tenants and nodes choose this text. If there are too many captures, those that need no warning are dropped first.
+fn shorten_captures(mut captures: Vec<Capture>) -> Option<Vec<Capture>> {
+    if captures.len() > CAPTURES_MAX {
+        captures.retain(|capture| capture.apart_because.is_some());
+    }
+    for text in captures.iter_mut().flat_map(|capture| capture.apart_because.iter_mut().chain([&mut capture.owner])) {
+        *text = wire::printable(text);
+        text.truncate(text.floor_char_boundary(CAPTURE_TEXT_BYTES_MAX));
+    }
+    (captures.len() <= CAPTURES_MAX).then_some(captures)
 }
 
 pub(crate) enum Writer<'a> {
@@ -116,6 +134,7 @@ impl<'a> Writer<'a> {
     pub fn finish(mut self, mut gaps: Gaps) -> Result<()> {
         shorten(&mut gaps.omitted);
         shorten(&mut gaps.failed);
+        gaps.captures = gaps.captures.and_then(shorten_captures);
         self.add(&Section::End(gaps), &mut |_| Ok(()))?;
         match self {
             Self::File(out) => Ok(out.finish()?.finish()?),

@@ -13,6 +13,7 @@ use jiff::Timestamp;
 
 use crate::archive::{self, Section};
 use crate::location::Spool;
+use crate::moments::Capture;
 use crate::stream::Tee;
 use crate::tree::{self, Scan, Usage};
 use crate::wire::{self, printable};
@@ -115,6 +116,7 @@ pub struct Summary {
     pub(crate) omitted: Vec<String>,
     /// What could not be copied.
     pub(crate) failed: Vec<String>,
+    pub(crate) captures: Option<Vec<Capture>>,
 }
 
 impl Summary {
@@ -170,6 +172,7 @@ impl Summary {
             Section::End(gaps) => {
                 self.omitted = gaps.omitted;
                 self.failed = gaps.failed;
+                self.captures = gaps.captures;
             }
         }
         Ok(())
@@ -233,6 +236,11 @@ impl fmt::Display for Summary {
             writeln!(f, "            and {} of containers ({})", self.container_volumes.len(), human_size(bytes))?;
         }
         write!(f, "  Images:   {}", self.images.iter().map(|(_, tags)| tags.len()).sum::<usize>())?;
+
+        for capture in self.captures.iter().flatten().filter(|capture| capture.apart_because.is_none()) {
+            write!(f, "\n  Paused:   all pods of {} together", printable(&capture.owner))?;
+        }
+        self.moment_warnings(None).iter().try_for_each(|line| write!(f, "\n  Warning:  {line}"))?;
 
         let of_containers = self.container_volumes.iter().map(|((_, name), usage)| (name, usage));
         for (name, usage) in self.volumes.iter().chain(of_containers).filter(|(_, usage)| usage.devices > 0) {
@@ -343,7 +351,7 @@ mod tests {
             out.try_add(&section(name), &mut |body| tree::pack(dir.path(), body))??;
         }
         out.withdraw(&section("torn"))?;
-        out.finish(archive::Gaps { omitted: Vec::new(), failed: vec!["x".repeat(2000)] })?;
+        out.finish(archive::Gaps { failed: vec!["x".repeat(2000)], ..Default::default() })?;
 
         let mut summary = Summary::default();
         let mut scans = Scans::default();

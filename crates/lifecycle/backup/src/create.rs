@@ -2,7 +2,9 @@
 
 mod copy;
 mod overlap;
+mod pause;
 mod plan;
+mod rounds;
 
 use std::fs::{File, Permissions};
 use std::io::IsTerminal as _;
@@ -39,6 +41,8 @@ pub struct Selection {
     pub excluded_volumes: Vec<String>,
     /// How long the users of a volume may stay frozen, in place of the default.
     pub frozen_time_max: Option<Duration>,
+    /// How long all pods of an application may be paused together, in place of the default. Zero turns that off.
+    pub pause_time_max: Option<Duration>,
 }
 
 /// A backup that was written and read back.

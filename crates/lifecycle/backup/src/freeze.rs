@@ -1,48 +1,27 @@
-//! Freezes pods and containers for the last pass over their volumes, and thaws them whatever happens.
-//!
-//! The cgroups are first recorded in a file. Three things thaw what it lists: the guard's drop, at the latest at a deadline;
-//! a helper process, when the node's process dies and so closes a pipe; and the node's next start, if both were killed.
+//! Freezes pods and containers for the last pass over their volumes, and thaws them at the latest at a deadline.
+
+mod ledger;
 
 use std::io;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_host::cgroup::{Cgroup, Cgroups};
+use coracle_host::cgroup::Cgroups;
 use coracle_kubelet::Pods;
 use coracle_volumes::{Freezer, Group, VolumeId};
 
-/// The first argument with which the binary runs [`thaw_main`].
-pub const THAW_COMMAND: &str = "thaw-after-backup";
+use self::ledger::{Ledger, Paths};
+pub use self::ledger::{THAW_COMMAND, thaw_main};
+
 /// A process cannot be frozen while it waits for a disk.
 const FREEZE_TIME_MAX: Duration = Duration::from_secs(30);
 /// A pod that is frozen for longer leaves its Services. Until then a delay harms its clients less than a Service without
 /// endpoints would.
 const READY_TIME_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The helper process: waits until its standard input closes, and thaws what the file `record` lists.
-#[must_use]
-pub fn thaw_main(record: Option<&String>) -> ExitCode {
-    let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-    if record.is_some_and(|record| thaw(Path::new(record)).is_ok()) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-/// Thaws the cgroups that `record` lists, if it exists, and removes it.
-fn thaw(record: &Path) -> Result<()> {
-    let Ok(paths) = std::fs::read_to_string(record) else { return Ok(()) };
-    let groups = Cgroups::discover()?;
-    let mut result = Ok(());
-    for group in paths.lines().filter_map(|path| groups.group(path).ok()).filter(Cgroup::is_frozen) {
-        result = result.and(group.freeze(false));
-    }
-    result?;
-    Ok(coracle_host::fs::remove_all(record)?)
-}
 
 /// Returns the containers outside of pods in a data directory. The binary supplies it, because a cluster knows no engine.
 pub type ListContainers = fn(&Path) -> Result<Vec<Container>>;
@@ -64,20 +43,13 @@ pub struct Container {
 pub(crate) struct Machine {
     data_dir: PathBuf,
     containers: Option<ListContainers>,
-    /// This binary.
-    program: PathBuf,
-    /// The file that lists the frozen cgroups. Its lock admits one freeze at a time.
-    record: Mutex<PathBuf>,
+    ledger: Ledger,
 }
 
 impl Machine {
     /// Also thaws what an earlier process has left frozen.
     pub fn start(data_dir: &Path, containers: Option<ListContainers>, program: PathBuf, run_dir: &Path) -> Self {
-        let record = run_dir.join("frozen-pods");
-        if let Err(error) = thaw(&record) {
-            tracing::error!("failed to thaw the pods of an interrupted backup: {error:#}");
-        }
-        Self { data_dir: data_dir.to_owned(), containers, program, record: Mutex::new(record) }
+        Self { data_dir: data_dir.to_owned(), containers, ledger: Ledger::start(program, run_dir) }
     }
 
     pub fn containers(&self) -> Result<Vec<Container>> {
@@ -119,25 +91,34 @@ impl Freezer for Users {
 
 impl Users {
     fn freeze_for(&self, group: &Group, work: &mut dyn FnMut() -> io::Result<()>) -> Result<Option<String>> {
-        let record = coracle_tasks::locked(&self.machine.record);
-        thaw(&record)?;
-        let before = self.list(group)?;
+        let reservation = self.machine.ledger.reserve(cgroups_of(&self.list(group)?));
+        // An earlier freeze may have failed to thaw them.
+        self.machine.ledger.thaw(&reservation.paths)?;
+
+        // A user that has appeared since the reservation counts as one that started during the work.
+        let mut before = self.list(group)?;
+        before.retain(|user| reservation.paths.contains(&user.cgroup));
         // A container that its user has paused must stay so.
         let running: Vec<&User> = before.iter().filter(|user| user.state == State::Running).collect();
-        let guard = (!running.is_empty()).then(|| Thaw::arm(self, &record, &running)).transpose()?;
+        let guard = (!running.is_empty()).then(|| Thaw::arm(self, &running)).transpose()?;
 
         std::thread::scope(|scope| {
             let (_working, ended) = sync_channel::<()>(0);
+            let running = &running;
             scope.spawn(move || {
-                if ended.recv_timeout(READY_TIME_MAX) == Err(RecvTimeoutError::Timeout) {
-                    self.pods.report_frozen();
+                // In a pause all replicas are frozen, so their Service would be left without endpoints.
+                if !group.is_in_pause && ended.recv_timeout(READY_TIME_MAX) == Err(RecvTimeoutError::Timeout) {
+                    running.iter().for_each(|user| self.pods.report_frozen(&user.id));
                 }
             });
-            freeze(&running)?;
 
             // Without a running user, nothing waits for the work.
             let time_max = group.frozen_time_max.filter(|_| guard.is_some()).unwrap_or(Duration::MAX);
-            let after = hold_within(guard, time_max, || work().map_err(Into::into).and_then(|()| self.list(group)));
+            let began = Instant::now();
+            freeze(running, if group.is_in_pause { time_max.min(FREEZE_TIME_MAX) } else { FREEZE_TIME_MAX })?;
+
+            let time_left = time_max.saturating_sub(began.elapsed());
+            let after = hold_within(guard, time_left, || work().map_err(Into::into).and_then(|()| self.list(group)));
             let after = after.with_context(|| {
                 let users = Vec::from_iter(running.iter().map(|user| user.label.as_str())).join(", ");
                 let advice = "stop it first, or give a backup a longer --freeze-timeout";
@@ -198,14 +179,14 @@ fn find_writer<'a>(before: &'a [User], after: &'a [User]) -> Option<&'a User> {
 }
 
 /// Returns when no process of the users runs.
-fn freeze(users: &[&User]) -> Result<()> {
+fn freeze(users: &[&User], time_max: Duration) -> Result<()> {
     let groups = Cgroups::discover()?;
-    let deadline = Instant::now() + FREEZE_TIME_MAX;
+    let deadline = Instant::now() + time_max;
     for user in users {
         let group = groups.group(&user.cgroup)?;
         // It may end meanwhile. On cgroup v1, repeating the write also reaches processes that were busy.
         while group.exists() && !(group.is_frozen() && group.has_stopped()) {
-            ensure!(Instant::now() < deadline, "{} cannot be frozen within {FREEZE_TIME_MAX:?}", user.label);
+            ensure!(Instant::now() < deadline, "{} cannot be frozen within {time_max:?}", user.label);
             group.freeze(true).or_else(|error| if group.exists() { Err(error) } else { Ok(()) })?;
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -213,37 +194,31 @@ fn freeze(users: &[&User]) -> Result<()> {
     Ok(())
 }
 
+fn cgroups_of<'a>(users: impl IntoIterator<Item = &'a User>) -> Paths {
+    users.into_iter().map(|user| user.cgroup.clone()).collect()
+}
+
 /// Thaws some users when it is dropped, or when this process dies.
 struct Thaw<'a> {
-    pods: &'a Pods,
-    record: &'a Path,
-    helper: Child,
+    node: &'a Users,
+    users: &'a [&'a User],
 }
 
 impl<'a> Thaw<'a> {
-    fn arm(users: &'a Users, record: &'a Path, running: &[&User]) -> Result<Self> {
-        let paths: Vec<&str> = running.iter().map(|user| user.cgroup.as_str()).collect();
-        std::fs::write(record, paths.join("\n")).with_context(|| format!("write {}", record.display()))?;
-
-        let mut command = Command::new(&users.machine.program);
-        // In a process group of its own, so that Ctrl-C does not reach it.
-        command.arg(THAW_COMMAND).arg(record).process_group(0);
-        let helper = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let helper = helper.context("start the process that thaws the pods")?;
-
-        users.pods.set_frozen(running.iter().map(|user| user.id.clone()).collect());
-        Ok(Self { pods: &users.pods, record, helper })
+    fn arm(node: &'a Users, users: &'a [&'a User]) -> Result<Self> {
+        let guard = Self { node, users };
+        node.machine.ledger.record(&cgroups_of(users.iter().copied()))?;
+        users.iter().for_each(|user| node.pods.set_frozen(&user.id));
+        Ok(guard)
     }
 }
 
 impl Drop for Thaw<'_> {
     fn drop(&mut self) {
-        if let Err(error) = thaw(self.record) {
+        if let Err(error) = self.node.machine.ledger.thaw(&cgroups_of(self.users.iter().copied())) {
             tracing::error!("failed to thaw pods after a backup: {error:#}");
         }
-        self.pods.set_frozen(Vec::new());
-        // This closes its standard input. It must be gone before the record is used again.
-        let _ = self.helper.wait();
+        self.users.iter().for_each(|user| self.node.pods.set_thawed(&user.id));
     }
 }
 

@@ -10,6 +10,7 @@
 //!
 //! The functions here block, and need a multi-threaded tokio runtime as their context.
 
+mod application;
 mod archive;
 mod contents;
 mod create;
@@ -19,6 +20,7 @@ mod freeze;
 #[doc(hidden)]
 pub mod internals;
 mod location;
+mod moments;
 mod node;
 mod plain;
 mod report;
@@ -30,6 +32,7 @@ mod volumes;
 
 use coracle_volumes::{tree, wire};
 
+pub use application::{Application, Applications, ordinals};
 pub use contents::{Backup, Summary};
 pub use create::{Created, Selection, create};
 pub use directory::NewDirectory;

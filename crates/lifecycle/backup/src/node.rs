@@ -44,6 +44,9 @@ pub(crate) struct Survey {
     pub images: Vec<Image>,
     /// `None` from release 0.3.0, which has no volume layer.
     pub container_volumes: Option<Result<Vec<ContainerVolume>, String>>,
+    /// Whether it can freeze pods together with other nodes. Release 0.5.0 cannot.
+    #[serde(default)]
+    pub can_pause: bool,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -102,7 +105,7 @@ impl NodeData {
             Request::Survey { dirs } => Ok(out.write_all(&coracle_json::to_vec(&self.survey(dirs)?)?)?),
             Request::Volumes { dirs, claims } => {
                 let group =
-                    Group { volumes: dirs.into_iter().map(VolumeId::Claim).collect(), claims, frozen_time_max: None };
+                    Group { volumes: dirs.into_iter().map(VolumeId::Claim).collect(), claims, ..Group::default() };
                 let mut pack = || group.volumes.iter().try_for_each(|id| tree::pack(&self.volumes.path(id)?, out));
                 match users.while_frozen(&group, &mut pack)? {
                     Some(user) => bail!("{user} started while its volume was copied: run the backup again"),
@@ -131,7 +134,7 @@ impl NodeData {
 
     fn survey(&self, dirs: Vec<String>) -> Result<Survey> {
         let container_volumes = Some(self.container_volumes().map_err(|error| format!("{error:#}")));
-        let mut survey = Survey { container_volumes, ..Survey::default() };
+        let mut survey = Survey { container_volumes, can_pause: true, ..Survey::default() };
         for dir in dirs {
             let id = VolumeId::Claim(dir.clone());
             match self.volumes.exists(&id) {

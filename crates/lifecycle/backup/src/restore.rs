@@ -121,6 +121,6 @@ fn is_managed(pod: &Value) -> bool {
         || metadata["annotations"].get("kubernetes.io/config.mirror").is_some()
 }
 
-fn has_finished(pod: &Value) -> bool {
+pub(crate) fn has_finished(pod: &Value) -> bool {
     matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
 }

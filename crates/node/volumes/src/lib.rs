@@ -29,5 +29,6 @@ pub use needs::{Needs, Unmet};
 pub use removal::{Hidden, remove_volume_dir};
 pub use space::Space;
 pub use transfer::{
-    Download, FROZEN_TIME_MAX, Freezer, Group, Handover, Inventory, Probe, Remote, Server, Transport, Upload,
+    Download, EARLY_PASSES, FROZEN_TIME_MAX, Freezer, Group, Handover, Inventory, Participant, Pause, Probe, Remote,
+    Server, Transport, Upload,
 };

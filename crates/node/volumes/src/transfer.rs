@@ -7,10 +7,12 @@
 mod channel;
 mod handover;
 mod message;
+mod pause;
 mod remote;
 mod send;
 mod server;
 mod session;
+mod spool;
 #[cfg(test)]
 mod tests;
 
@@ -21,7 +23,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use self::handover::Handover;
+pub use self::pause::{Participant, Pause};
 pub use self::remote::{Download, Remote, Upload};
+pub use self::send::EARLY_PASSES;
 pub use self::server::Server;
 use crate::VolumeId;
 
@@ -53,13 +57,16 @@ pub struct Group {
     pub claims: Vec<String>,
     /// How long their users may stay frozen. Release 0.4.0 neither sends nor reads it.
     pub frozen_time_max: Option<Duration>,
+    /// Set on the node, for a freeze that is part of a [`Pause`].
+    #[serde(skip)]
+    pub is_in_pause: bool,
 }
 
 impl Group {
     /// Its users stay frozen for at most [`FROZEN_TIME_MAX`].
     #[must_use]
     pub fn new(volumes: Vec<VolumeId>, claims: Vec<String>) -> Self {
-        Self { volumes, claims, frozen_time_max: Some(FROZEN_TIME_MAX) }
+        Self { volumes, claims, frozen_time_max: Some(FROZEN_TIME_MAX), is_in_pause: false }
     }
 }
 

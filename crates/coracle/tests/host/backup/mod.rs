@@ -6,6 +6,7 @@ mod live;
 mod losses;
 mod moves;
 mod one_machine;
+mod replicas;
 mod restic;
 mod s3;
 mod stops;

@@ -14,8 +14,9 @@ use coracle_volumes::VolumeId;
 use super::Selection;
 use crate::archive::{Gaps, Section};
 use crate::node::{self, ContainerVolume, Image, Survey};
+use crate::restore::has_finished;
 use crate::volumes::{self, LocalVolume};
-use crate::wait;
+use crate::{Application, Applications, wait};
 
 #[derive(Default)]
 pub(super) struct Plan {
@@ -26,14 +27,28 @@ pub(super) struct Plan {
     pub bytes: u64,
     pub gaps: Gaps,
     pub frozen_time_max: Option<Duration>,
+    pub pause_time_max: Option<Duration>,
+    applications: Applications,
 }
 
 /// Volumes of one node that are copied as of the same moment.
 pub(super) struct Batch {
     pub node: String,
-    /// The node is newer than release 0.3.0.
-    pub has_passes: bool,
+    pub protocol: Protocol,
+    /// `None` for the volumes of containers.
+    pub application: Option<Application>,
     pub items: Vec<Item>,
+}
+
+/// How a node sends volumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protocol {
+    /// Release 0.3.0 sends each in one pass, while its users are frozen.
+    OnePass,
+    /// Releases 0.4.0 and 0.5.0 freeze the users for the last of several passes.
+    Passes,
+    /// The node can also freeze them together with those of other batches.
+    Pauses,
 }
 
 pub(super) struct Item {
@@ -63,16 +78,25 @@ fn label(LocalVolume { name, claim, node, .. }: &LocalVolume) -> String {
 impl Plan {
     /// Asks every node what it has.
     pub fn make(client: &Client, selection: &Selection, own_node: &str) -> Result<Self> {
-        let list = |resource: &str| {
-            wait(DynamicApi::all(client, &Gvr::new("", "v1", resource)).list(&ListParams::default())).map_err(|error| {
-                anyhow!("--volumes and --images need a running cluster: list {resource}: {}", error.with_causes())
-            })
+        let list = |group: &str, resource: &str| {
+            wait(DynamicApi::all(client, &Gvr::new(group, "v1", resource)).list(&ListParams::default())).map_err(
+                |error| {
+                    anyhow!("--volumes and --images need a running cluster: list {resource}: {}", error.with_causes())
+                },
+            )
         };
-        let nodes = list("nodes")?;
-        let volumes = list("persistentvolumes")?;
-        let pods = if selection.volumes { list("pods")? } else { Vec::new() };
+        let nodes = list("", "nodes")?;
+        let volumes = list("", "persistentvolumes")?;
+        let local = Vec::from_iter(volumes.iter().filter(|_| selection.volumes).filter_map(LocalVolume::of));
+        let mut objects = Vec::new();
+        for (group, resource) in Applications::RESOURCES.into_iter().filter(|_| !local.is_empty()) {
+            objects.extend(list(group, resource)?);
+        }
+        let applications = Applications::find(&Vec::from_iter(&local), &objects);
+        let pods = Vec::from_iter(objects.into_iter().filter(|object| object.kind() == "Pod" && !has_finished(object)));
 
-        let mut plan = Self { frozen_time_max: selection.frozen_time_max, ..Self::default() };
+        let Selection { frozen_time_max, pause_time_max, .. } = *selection;
+        let mut plan = Self { frozen_time_max, pause_time_max, applications, ..Self::default() };
         let mut images = Vec::new();
         let mut names: BTreeSet<String> = volumes.iter().map(|volume| volume.name().to_owned()).collect();
         let mut has_all_names = true;
@@ -117,9 +141,15 @@ impl Plan {
         self.gaps.failed.extend(missing.iter().map(|volume| format!("{}: its directory is missing", label(volume))));
         self.bytes = self.bytes.saturating_add(survey.volume_bytes);
 
+        let protocol = match survey.container_volumes {
+            None => Protocol::OnePass,
+            Some(_) if survey.can_pause => Protocol::Pauses,
+            Some(_) => Protocol::Passes,
+        };
         for group in volumes::group(&present, pods) {
+            let application = group.first().map(|volume| self.applications.of(volume));
             let items = group.into_iter().map(Item::of).collect();
-            self.batches.push(Batch { node: node.to_owned(), has_passes: survey.container_volumes.is_some(), items });
+            self.batches.push(Batch { node: node.to_owned(), protocol, application, items });
         }
     }
 
@@ -129,7 +159,7 @@ impl Plan {
         listed: Option<&Result<Vec<ContainerVolume>, String>>,
         selection: &Selection,
     ) {
-        let Gaps { omitted, failed } = &mut self.gaps;
+        let Gaps { omitted, failed, .. } = &mut self.gaps;
         let volumes = match listed {
             _ if !selection.volumes => return,
             None => return omitted.push(format!("any volumes of containers on node {node}: it runs an older Coracle")),
@@ -170,7 +200,8 @@ impl Plan {
         }
         self.batches.extend(groups.into_iter().map(|(_, items)| Batch {
             node: node.to_owned(),
-            has_passes: true,
+            protocol: Protocol::Passes,
+            application: None,
             items,
         }));
     }
@@ -263,7 +294,7 @@ mod tests {
         let excluded_nodes = vec!["down".to_owned()];
         let excluded_volumes = vec!["pv-b".to_owned()];
         let selection =
-            Selection { volumes: true, images: true, excluded_nodes, excluded_volumes, frozen_time_max: None };
+            Selection { volumes: true, images: true, excluded_nodes, excluded_volumes, ..Selection::default() };
         let mut omitted = Vec::new();
         let wanted = select(&selection, &nodes, &volumes, &mut omitted)?;
         assert_eq!(
@@ -307,7 +338,7 @@ mod tests {
         let volumes = ["a", "b"].map(|claim| LocalVolume::of(&volume(claim, "old")).expect("local"));
         let mut plan = Plan::default();
         plan.add_claims("old", &volumes, &survey, &[]);
-        assert_eq!(Vec::from_iter(plan.batches.iter().map(|batch| batch.has_passes)), [false]);
+        assert_eq!(Vec::from_iter(plan.batches.iter().map(|batch| batch.protocol)), [Protocol::OnePass]);
         assert_eq!(plan.gaps.failed, ["volume pv-b of PVC shop/b on node old: its directory is missing"]);
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! `POST /backup` and `/upgrade`: passes a request to the route's [`Exporter`], and streams what that writes.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,25 +88,29 @@ impl Pods {
         Some(ClaimUser { name: uid.clone(), uid, cgroup, has_finished: false })
     }
 
-    /// Suspends the probes of exactly the pods with these UIDs, so that a frozen container is not restarted.
-    pub fn set_frozen(&self, uids: Vec<String>) {
-        let before = std::mem::replace(&mut *locked(&self.0.frozen), Frozen { uids, is_reported: false });
-        if before.is_reported {
-            self.sync(&before.uids);
+    /// Suspends the probes of a pod, so that a frozen container is not restarted.
+    pub fn set_frozen(&self, uid: &str) {
+        locked(&self.0.frozen).is_reported.insert(uid.to_owned(), false);
+    }
+
+    /// Makes a frozen pod unready, so that it leaves its Services.
+    pub fn report_frozen(&self, uid: &str) {
+        if let Some(is_reported) = locked(&self.0.frozen).is_reported.get_mut(uid) {
+            *is_reported = true;
+        }
+        self.sync(uid);
+    }
+
+    /// Undoes [`Self::set_frozen`] and [`Self::report_frozen`].
+    pub fn set_thawed(&self, uid: &str) {
+        let was_reported = locked(&self.0.frozen).is_reported.remove(uid);
+        if was_reported == Some(true) {
+            self.sync(uid);
         }
     }
 
-    /// Makes the frozen pods unready until the next [`Self::set_frozen`], so that they leave their Services.
-    pub fn report_frozen(&self) {
-        let mut frozen = locked(&self.0.frozen);
-        frozen.is_reported = true;
-        let uids = frozen.uids.clone();
-        drop(frozen);
-        self.sync(&uids);
-    }
-
-    fn sync(&self, uids: &[String]) {
-        for inbox in uids.iter().filter_map(|uid| self.0.workers.get(uid)) {
+    fn sync(&self, uid: &str) {
+        if let Some(inbox) = self.0.workers.get(uid) {
             inbox.post(|_| {});
         }
     }
@@ -114,16 +119,16 @@ impl Pods {
 /// The pods that a backup has frozen.
 #[derive(Default)]
 pub(crate) struct Frozen {
-    uids: Vec<String>,
-    is_reported: bool,
+    /// Has the UID of each.
+    is_reported: BTreeMap<String, bool>,
 }
 
 pub(crate) fn is_frozen(ctx: &Ctx, pod: &Pod) -> bool {
-    locked(&ctx.frozen).uids.iter().any(|uid| uid == pod.uid())
+    locked(&ctx.frozen).is_reported.contains_key(pod.uid())
 }
 
 pub(crate) fn is_reported_frozen(ctx: &Ctx, pod: &Pod) -> bool {
-    is_frozen(ctx, pod) && locked(&ctx.frozen).is_reported
+    locked(&ctx.frozen).is_reported.get(pod.uid()) == Some(&true)
 }
 
 pub(super) async fn serve(

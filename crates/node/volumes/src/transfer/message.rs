@@ -81,6 +81,8 @@ pub(super) enum Job {
     Inventory,
     /// Writes passes, each after its volume's index, and then [`DONE`] and the microseconds of the freeze.
     Send(Group),
+    /// Writes the same passes, each when it is asked to. See `pause`. Release 0.5.0 does not know it.
+    Participate(Group),
     /// Writes one byte when it is ready. Reads passes and then a `Placement`, and writes a `Received`.
     Receive(VolumeId),
     /// Writes a `Probe`.
@@ -101,9 +103,13 @@ impl Job {
         match self {
             Self::HandOver(group) => &group.volumes,
             Self::Receive(id) => std::slice::from_ref(id),
-            Self::Inventory | Self::Send(_) | Self::Try(..) | Self::Probe(_) | Self::Outline(_) | Self::Remove(_) => {
-                &[]
-            }
+            Self::Inventory
+            | Self::Send(_)
+            | Self::Participate(_)
+            | Self::Try(..)
+            | Self::Probe(_)
+            | Self::Outline(_)
+            | Self::Remove(_) => &[],
         }
     }
 }

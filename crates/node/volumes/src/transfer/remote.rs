@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::channel::Channel;
 use super::message::{self, COMMIT, DONE, HEADER_BYTES_MAX, Job, PASS, SYNC};
-use super::{Group, Handover, Inventory, Probe, Transport};
+use super::{Group, Handover, Inventory, Participant, Probe, Transport};
 use crate::tree::Outline;
 use crate::wire::{self, Chunks, invalid};
 use crate::{Needs, Placement, Received, Sink, Unmet, VolumeId};
@@ -63,6 +63,12 @@ impl Remote {
         Ok(Download { channel: Channel::open(self.0.clone(), Job::Send(group.clone()))?, count: group.volumes.len() })
     }
 
+    /// Begins to read some volumes as of the same moment as others. Fails on a node of release 0.5.0.
+    pub fn participate(&self, group: &Group) -> io::Result<Participant> {
+        let channel = Channel::open(self.0.clone(), Job::Participate(group.clone()))?;
+        Ok(Participant(Download { channel, count: group.volumes.len() }))
+    }
+
     /// Begins a new volume. Fails with `AlreadyExists` if anything has its name.
     pub fn upload(&self, id: &VolumeId) -> io::Result<Upload> {
         let mut channel = Channel::open(self.0.clone(), Job::Receive(id.clone()))?;
@@ -73,7 +79,7 @@ impl Remote {
 
 /// The passes of a [`Group`], as its node sends them.
 pub struct Download {
-    channel: Channel,
+    pub(super) channel: Channel,
     count: usize,
 }
 
@@ -82,7 +88,7 @@ impl Download {
     /// that volume, and `visit` may continue with the others. Returns how long the volumes' users were frozen.
     ///
     /// If this fails, no volume of the group may be used, even one whose last pass has arrived.
-    pub fn read(mut self, visit: &mut dyn FnMut(usize, &mut dyn Read) -> io::Result<()>) -> io::Result<Duration> {
+    pub fn read(&mut self, visit: &mut dyn FnMut(usize, &mut dyn Read) -> io::Result<()>) -> io::Result<Duration> {
         loop {
             let index = match wire::get_u32(&mut self.channel)? {
                 DONE => return wire::get_u64(&mut self.channel).map(Duration::from_micros),

@@ -10,7 +10,7 @@ use coracle_tasks::locked;
 
 use super::message::{self, Action, COMMIT, HEADER_BYTES_MAX, Job, PASS, Request, Response, SYNC, Version};
 use super::session::{JobStream, Session};
-use super::{Freezer, Inventory, Probe, handover, send};
+use super::{Freezer, Inventory, Probe, handover, pause, send};
 use crate::tree::Outline;
 use crate::wire::{self, Chunks, invalid};
 use crate::{Sink as _, Space, VolumeId, Volumes, readers, removal};
@@ -116,6 +116,7 @@ fn run(job: &Job, volumes: &Volumes, freezer: &dyn Freezer, session: &Session, a
     match job {
         Job::Inventory => message::put_json(&mut stream, &inventory(volumes)?)?,
         Job::Send(group) => send::send(volumes, group, freezer, session, &mut stream)?,
+        Job::Participate(group) => pause::serve(volumes, group, freezer, session, &mut stream)?,
         Job::Receive(id) => receive(volumes, id, &mut stream)?,
         Job::Probe(id) => message::put_json(&mut stream, &probe(volumes, id)?)?,
         Job::Outline(id) => message::put_json(&mut stream, &Outline::of(&volumes.path(id)?, &|| session.progress())?)?,

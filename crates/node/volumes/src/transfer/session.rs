@@ -123,8 +123,12 @@ impl Session {
     }
 
     fn poll(&self, is_ready: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
+        self.poll_for(POLL_TIME_MAX, is_ready)
+    }
+
+    fn poll_for(&self, time_max: Duration, is_ready: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
         let must_wait = |state: &mut State| !state.is_closed && !is_ready(state);
-        let waited = self.changed.wait_timeout_while(locked(&self.state), POLL_TIME_MAX, must_wait);
+        let waited = self.changed.wait_timeout_while(locked(&self.state), time_max, must_wait);
         waited.unwrap_or_else(PoisonError::into_inner).0
     }
 
@@ -155,6 +159,13 @@ pub(super) struct JobStream<'a> {
 impl<'a> JobStream<'a> {
     pub fn new(session: &'a Session) -> Self {
         Self { session, input: Cursor::default(), output: Vec::new() }
+    }
+
+    /// Returns whether the client has written something within `time_max`.
+    pub fn has_input_within(&self, time_max: Duration) -> bool {
+        let is_ready = |state: &State| state.input.is_some();
+        self.input.position() < self.input.get_ref().len() as u64
+            || is_ready(&self.session.poll_for(time_max, is_ready))
     }
 }
 

@@ -105,7 +105,7 @@ fn a_volume_whose_pod_keeps_starting_is_not_committed() -> io::Result<()> {
     fs::create_dir_all(volumes.path(&data())?)?;
 
     let mut upload = Box::new(from.upload(&VolumeId::Claim("copy".to_owned()))?);
-    let download = from.download(&Group::new(vec![data()], Vec::new()))?;
+    let mut download = from.download(&Group::new(vec![data()], Vec::new()))?;
     let error = download.read(&mut |_, pass| upload.add(pass)).expect_err("never quiet");
     assert_eq!(error.to_string(), "pod shop/db started while the volume was copied");
 
@@ -199,5 +199,46 @@ fn version_2_is_used_only_if_both_sides_know_it() -> io::Result<()> {
     for version in [Version::One, Version::Two] {
         Remote::new(Arc::new(Link(Server::new(Volumes::in_data_dir(dir.path())), version))).inventory()?;
     }
+    Ok(())
+}
+
+/// Returns a participant whose early pass is in the new volume.
+fn participate(volumes: &Volumes, node: &Remote) -> io::Result<(Participant, Box<crate::Incoming>)> {
+    fs::create_dir_all(volumes.path(&data())?)?;
+    let mut copy = Box::new(volumes.receive(&VolumeId::Claim("copy".to_owned()))?);
+    let mut participant = node.participate(&Group::new(vec![data()], Vec::new()))?;
+    participant.early_passes()?.read(&mut |_, pass| copy.add(pass))?;
+    Ok((participant, copy))
+}
+
+#[test]
+fn a_group_has_the_files_of_the_pause_or_else_is_frozen_again() -> io::Result<()> {
+    for (starts, time_max, failure, log) in [
+        (0, Duration::MAX, None, "x"),
+        (0, Duration::ZERO, Some("the pause took longer than 0ns: see --pause-timeout"), "later x"),
+        (1, Duration::MAX, Some("pod shop/db started or stopped during the pause"), "later x"),
+    ] {
+        let (volumes, node) = Node::start(starts)?;
+        let (mut participant, mut copy) = participate(&volumes, &node)?;
+
+        participant.freeze(Pause { time_max, groups_on_node: 1 })?;
+        assert_eq!(participant.release().err().map(|error| error.to_string()).as_deref(), failure);
+        fs::write(volumes.path(&data())?.join("log"), "later ")?;
+
+        participant.last_passes()?.read(&mut |_, pass| copy.add(pass))?;
+        assert_eq!(fs::read_to_string(copy.commit(&Placement::default())?.path.join("log"))?, log);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_pause_ends_without_its_client() -> io::Result<()> {
+    let (volumes, node) = Node::start(0)?;
+    let (mut participant, _copy) = participate(&volumes, &node)?;
+    participant.freeze(Pause { time_max: Duration::from_millis(200), groups_on_node: 1 })?;
+
+    // The node writes this after it has thawed the pod.
+    let reply: coracle_json::Value = message::get_json(&mut participant.0.channel, HEADER_BYTES_MAX)?;
+    assert_eq!(reply["missed"], "the pause took longer than 200ms: see --pause-timeout");
     Ok(())
 }

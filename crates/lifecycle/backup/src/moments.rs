@@ -1,0 +1,76 @@
+//! Records whether a backup has the volumes of each application as of one moment, and says so if it may not.
+
+use serde::{Deserialize, Serialize};
+
+use crate::Summary;
+use crate::wire::printable;
+
+const ADVICE: &str = "A replica of a database may then be ahead of its primary, and a failover would lose rows. After a \
+    restore of these volumes, delete the PVCs and pods of the replicas, so that they copy the primary again.";
+
+/// How the volumes of an application with several pods were captured.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Capture {
+    pub namespace: String,
+    /// Such as `StatefulSet shop/db`.
+    pub owner: String,
+    /// Why its pods were not paused together, or `None` if they were.
+    pub apart_because: Option<String>,
+}
+
+impl Summary {
+    /// Returns lines that say which volumes, of one namespace or of all, may be of different moments, and what to do then.
+    #[must_use]
+    pub fn moment_warnings(&self, namespace: Option<&str>) -> Vec<String> {
+        warnings(self.captures.as_deref(), self.volumes.len(), namespace)
+    }
+}
+
+fn warnings(captures: Option<&[Capture]>, volume_count: usize, wanted: Option<&str>) -> Vec<String> {
+    let mut lines = Vec::new();
+    if captures.is_none() && volume_count > 1 {
+        lines.push(
+            "The volumes of different pods may be of different moments: the backup records no common pause.".to_owned(),
+        );
+    }
+
+    for Capture { namespace, owner, apart_because } in captures.into_iter().flatten() {
+        if let Some(reason) = apart_because.as_ref().filter(|_| wanted.is_none_or(|name| name == namespace)) {
+            lines.push(printable(&format!("The volumes of {owner} may be of different moments: {reason}.")));
+        }
+    }
+
+    if !lines.is_empty() {
+        lines.push(ADVICE.to_owned());
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::archive::Gaps;
+
+    #[test]
+    fn the_record_of_captures_is_optional_and_decides_the_warning() {
+        let older = r#"{"omitted":[]}"#;
+        let newer = r#"{"omitted":[],"captures":[{"namespace":"a","owner":"StatefulSet a/db","apartBecause":null},{"namespace":"b","owner":"Cluster b/pg","apartBecause":"late"}]}"#;
+        for (text, volume_count, namespace, expected) in [
+            (older, 1, None, None),
+            (older, 2, Some("a"), Some("the backup records no common pause.")),
+            (newer, 4, Some("a"), None),
+            (newer, 4, Some("b"), Some("of Cluster b/pg may be of different moments: late.")),
+            (newer, 4, None, Some("late.")),
+        ] {
+            let gaps: Gaps = coracle_json::from_str(text).expect("valid");
+            assert_eq!(coracle_json::to_string(&gaps).expect("valid"), text);
+
+            let lines = warnings(gaps.captures.as_deref(), volume_count, namespace);
+            match expected {
+                Some(end) => assert!(lines[0].ends_with(end) && lines[1..] == [ADVICE], "{lines:?}"),
+                None => assert!(lines.is_empty(), "{lines:?}"),
+            }
+        }
+    }
+}
