@@ -2,6 +2,7 @@
 
 mod ledger;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,19 +42,27 @@ pub struct Container {
 
 /// What all freezes of a node share.
 pub(crate) struct Machine {
-    data_dir: PathBuf,
+    /// The data directories that may have containers.
+    engines: BTreeSet<PathBuf>,
     containers: Option<ListContainers>,
     ledger: Ledger,
 }
 
 impl Machine {
     /// Also thaws what an earlier process has left frozen.
-    pub fn start(data_dir: &Path, containers: Option<ListContainers>, program: PathBuf, run_dir: &Path) -> Self {
-        Self { data_dir: data_dir.to_owned(), containers, ledger: Ledger::start(program, run_dir) }
+    pub fn start(
+        engines: BTreeSet<PathBuf>,
+        containers: Option<ListContainers>,
+        program: PathBuf,
+        run_dir: &Path,
+    ) -> Self {
+        Self { engines, containers, ledger: Ledger::start(program, run_dir) }
     }
 
     pub fn containers(&self) -> Result<Vec<Container>> {
-        self.containers.map_or(Ok(Vec::new()), |list| list(&self.data_dir))
+        let Some(list) = self.containers else { return Ok(Vec::new()) };
+        let lists = self.engines.iter().filter(|dir| dir.exists()).map(|dir| list(dir));
+        Ok(lists.collect::<Result<Vec<_>>>()?.concat())
     }
 }
 

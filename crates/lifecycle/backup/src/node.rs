@@ -67,6 +67,17 @@ pub(crate) struct ContainerVolume {
     pub bytes: u64,
     /// The names of the containers that mount it.
     pub users: Vec<String>,
+    /// The directory of another volume of that name, which the node cannot send.
+    pub shadowed: Option<PathBuf>,
+}
+
+/// Returns the volumes that a backup takes from the node in `data_dir`. A named cluster also has those of the user's engine.
+pub(crate) fn volumes_of(data_dir: &DataDir) -> Volumes {
+    Volumes::in_data_dir(data_dir.root()).with_engine(&engine_of(data_dir))
+}
+
+fn engine_of(data_dir: &DataDir) -> PathBuf {
+    coracle_location::engine_of(data_dir, coracle_instance::is_root()).root().to_owned()
 }
 
 /// The volumes and images of a node, for its kubelet to serve.
@@ -94,9 +105,10 @@ impl NodeData {
         program: PathBuf,
         run_dir: &Path,
     ) -> Self {
-        let volumes = Volumes::in_data_dir(data_dir.root());
+        let volumes = volumes_of(data_dir);
         volumes.resume_removals();
-        let machine = Arc::new(Machine::start(data_dir.root(), containers, program, run_dir));
+        let engines = [data_dir.root().to_owned(), engine_of(data_dir)].into();
+        let machine = Arc::new(Machine::start(engines, containers, program, run_dir));
         Self { transfers: Server::new(volumes.clone()), volumes, images, machine }
     }
 
@@ -127,7 +139,14 @@ impl NodeData {
             let VolumeId::Container(name) = &id else { continue };
             let users = containers.iter().filter(|it| it.volumes.contains(name)).map(|it| it.name.clone()).collect();
             let record = self.volumes.record(&id).ok().flatten();
-            volumes.push(ContainerVolume { name: name.clone(), record, bytes: self.volumes.size(&id)?, users });
+            let shadowed = self.volumes.shadowed_by(&id);
+            volumes.push(ContainerVolume {
+                name: name.clone(),
+                record,
+                bytes: self.volumes.size(&id)?,
+                users,
+                shadowed,
+            });
         }
         Ok(volumes)
     }

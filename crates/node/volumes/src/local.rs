@@ -13,6 +13,7 @@ use crate::{Hidden, Incoming, incoming, readers, removal, tree};
 /// In the directory of a container's volume: its name, labels and options, and its files.
 pub(crate) const RECORD_FILE: &str = "volume.json";
 pub(crate) const FILES_DIR: &str = "_data";
+const CONTAINERS_DIR: &str = "engine/volumes";
 /// How long a command waits for the readers of a volume that it removes.
 const READERS_TIME_MAX: Duration = Duration::from_secs(60);
 
@@ -40,19 +41,35 @@ impl fmt::Display for VolumeId {
 pub struct Volumes {
     pub(crate) claims_dir: PathBuf,
     containers_dir: PathBuf,
+    /// That of an engine outside of the data directory.
+    shared_dir: Option<PathBuf>,
 }
 
 impl Volumes {
     /// Neither directory has to exist.
     #[must_use]
     pub fn new(claims_dir: PathBuf, containers_dir: PathBuf) -> Self {
-        Self { claims_dir, containers_dir }
+        Self { claims_dir, containers_dir, shared_dir: None }
     }
 
     /// Returns the volumes of a data directory.
     #[must_use]
     pub fn in_data_dir(root: &Path) -> Self {
-        Self::new(root.join("volumes"), root.join("engine/volumes"))
+        Self::new(root.join("volumes"), root.join(CONTAINERS_DIR))
+    }
+
+    /// Adds the volumes of the engine in another data directory, which also gets the new volumes of containers.
+    #[must_use]
+    pub fn with_engine(self, root: &Path) -> Self {
+        let shared_dir = Some(root.join(CONTAINERS_DIR)).filter(|dir| *dir != self.containers_dir);
+        Self { shared_dir, ..self }
+    }
+
+    /// Returns the directory of a volume that is out of reach, because the added engine has a volume of the same name.
+    #[must_use]
+    pub fn shadowed_by(&self, id: &VolumeId) -> Option<PathBuf> {
+        let VolumeId::Container(name) = id else { return None };
+        Some(self.containers_dir.join(name)).filter(|own| own.exists() && self.parent(id) != self.containers_dir)
     }
 
     /// Returns all volumes, sorted. Other files in their directories are not listed.
@@ -64,7 +81,8 @@ impl Volumes {
         }
 
         let claims = names.into_iter().filter(|name| is_claim_dir(name)).map(VolumeId::Claim);
-        let containers = names_in(&self.containers_dir)?.into_iter().map(VolumeId::Container);
+        let containers = self.containers_dirs().map(|dir| names_in(dir)).collect::<io::Result<Vec<_>>>()?;
+        let containers = containers.into_iter().flatten().map(VolumeId::Container);
 
         let mut all: Vec<VolumeId> = claims.chain(containers).filter(|id| self.exists(id)).collect();
         all.sort();
@@ -93,7 +111,7 @@ impl Volumes {
 
     /// Fails if the volumes of containers have a disk of their own that is not mounted. Records the disk if it is.
     pub fn check_containers_disk(&self) -> io::Result<()> {
-        crate::disk::check_containers_disk(&self.containers_dir)
+        self.containers_dirs().try_for_each(|dir| crate::disk::check_containers_disk(dir))
     }
 
     /// Returns the bytes that a volume takes on its disk.
@@ -161,8 +179,15 @@ impl Volumes {
     pub(crate) fn parent(&self, id: &VolumeId) -> PathBuf {
         match id {
             VolumeId::Claim(name) => volume_dirs::parent(&self.claims_dir, name),
-            VolumeId::Container(_) => self.containers_dir.clone(),
+            VolumeId::Container(name) => {
+                let holder = self.containers_dirs().find(|dir| dir.join(name).symlink_metadata().is_ok());
+                holder.or(self.shared_dir.as_ref()).unwrap_or(&self.containers_dir).clone()
+            }
         }
+    }
+
+    fn containers_dirs(&self) -> impl Iterator<Item = &PathBuf> {
+        self.shared_dir.iter().chain([&self.containers_dir])
     }
 
     fn disks(&self) -> Vec<PathBuf> {
@@ -218,6 +243,26 @@ mod tests {
 
         all.iter().chain(&all).try_for_each(|id| volumes.remove(id))?;
         assert!(volumes.list()?.is_empty() && at("volumes/pvc-of_mine").exists() && at("engine/volumes/b").exists());
+        Ok(())
+    }
+
+    #[test]
+    fn an_added_engine_comes_before_that_of_the_data_directory() -> io::Result<()> {
+        let root = tempfile::tempdir()?;
+        let at = |data_dir: &str, name: &str| root.path().join(data_dir).join(CONTAINERS_DIR).join(name);
+        for dir in [at("own", "both"), at("own", "own"), at("user", "both"), at("user", "user")] {
+            std::fs::create_dir_all(&dir)?;
+            std::fs::write(dir.join(RECORD_FILE), "{}")?;
+        }
+
+        let volumes = Volumes::in_data_dir(&root.path().join("own")).with_engine(&root.path().join("user"));
+
+        assert_eq!(volumes.list()?.len(), 3);
+        for (name, data_dir) in [("both", "user"), ("own", "own"), ("user", "user"), ("new", "user")] {
+            let id = VolumeId::Container(name.to_owned());
+            assert_eq!(volumes.dir(&id)?, at(data_dir, name));
+            assert_eq!(volumes.shadowed_by(&id), (name == "both").then(|| at("own", name)));
+        }
         Ok(())
     }
 

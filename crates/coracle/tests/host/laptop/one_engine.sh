@@ -25,6 +25,13 @@ says db coracle ps
 coracle load --context coracle-dev -i ../busybox
 coracle volume create --context coracle-dev earlier
 says 'add --context coracle-dev' coracle volume ls
+
+# A backup has the volumes of both, and a lost one comes back to the engine.
+says 'and 3 of containers' coracle backup saved --volumes
+coracle volume rm during
+coracle restore saved --volumes
+says during coracle volume ls
+
 build stored --context coracle-dev
 runs stored a first
 build one

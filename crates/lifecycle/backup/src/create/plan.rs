@@ -170,9 +170,11 @@ impl Plan {
         // Each group has the containers that use any of its volumes.
         let mut groups = Vec::<(BTreeSet<&String>, Vec<Item>)>::new();
         let mut seen = BTreeSet::new();
-        for ContainerVolume { name, record, bytes, users } in volumes.iter().filter(|volume| seen.insert(&volume.name))
+        for ContainerVolume { name, record, bytes, users, shadowed } in
+            volumes.iter().filter(|volume| seen.insert(&volume.name))
         {
             let label = format!("container volume {name} on node {node}");
+            omitted.extend(shadowed.as_ref().map(|dir| format!("{}, which has the name of {label}", dir.display())));
             if selection.excluded_volumes.contains(name) {
                 omitted.push(label);
                 continue;
@@ -347,7 +349,7 @@ mod tests {
     fn volumes_that_share_a_container_are_copied_together() {
         let volume = |(name, users): (&str, &str)| {
             let users = users.split_whitespace().map(str::to_owned).collect();
-            ContainerVolume { name: name.to_owned(), record: Some("{}".to_owned()), bytes: 0, users }
+            ContainerVolume { name: name.to_owned(), record: Some("{}".to_owned()), bytes: 0, users, shadowed: None }
         };
         let volumes = [("a", "1"), ("b", "2"), ("c", ""), ("d", "1 2"), ("a", ""), ("e", "")].map(volume);
         let selection = Selection { volumes: true, excluded_volumes: vec!["e".to_owned()], ..Selection::default() };

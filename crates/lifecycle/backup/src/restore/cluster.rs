@@ -238,7 +238,7 @@ impl Backup {
             }
 
             let delivery = Delivery::of_container(from, name, node, &new_name);
-            match Volumes::in_data_dir(succession.data_dir_of(node, data_dir).root()).has_files(&delivery.id) {
+            match crate::node::volumes_of(&succession.data_dir_of(node, data_dir)).has_files(&delivery.id) {
                 true => report.note(format!("Volume {new_name} exists, so it keeps its present data")),
                 false => deliveries.push(delivery),
             }
@@ -258,14 +258,17 @@ impl Backup {
         self.deliver(
             deliveries,
             &mut |delivery| {
-                let volumes = Volumes::in_data_dir(succession.data_dir_of(&delivery.node, data_dir).root());
+                let volumes = crate::node::volumes_of(&succession.data_dir_of(&delivery.node, data_dir));
                 let incoming = volumes.receive(&delivery.id)?;
                 let mut path = volumes.path(&delivery.id)?;
                 if matches!(delivery.id, VolumeId::Container(_)) && !volumes.exists(&delivery.id) {
                     // Its record is beside its files.
                     path.pop();
                 }
-                journal.record(&path)?;
+                // A volume in the user's engine stays if the restore fails, because a container may be using it by then.
+                if path.starts_with(data_dir.root()) {
+                    journal.record(&path)?;
+                }
                 Ok(Box::new(incoming))
             },
             &mut |delivery, outcome| {
