@@ -49,10 +49,18 @@ pub fn move_claim(options: &MoveOptions) -> Result<()> {
         }
 
         let planned = Move::of_claim(&client, &namespace, claim)?;
-        let Some(wanted) = &options.to else { return coracle_volume_move::cancel(&planned, deadline, &report) };
-
-        let node = check(&planned, "", Some(wanted), &options.eviction, &mut BTreeSet::new())?;
-        if is_dry_run { Ok(()) } else { planned.run(&node, settings, deadline, &report) }
+        let result = match &options.to {
+            None => coracle_volume_move::cancel(&planned, deadline, &report),
+            Some(wanted) => {
+                let node = check(&planned, "", Some(wanted), &options.eviction, &mut BTreeSet::new())?;
+                if is_dry_run {
+                    return Ok(());
+                }
+                planned.run(&node, settings, deadline, &report)
+            }
+        };
+        warn_of_leftovers(&[planned]);
+        result
     })
 }
 
@@ -63,7 +71,6 @@ pub async fn drain(options: &DrainOptions) -> Result<()> {
     let deadline = deadline(eviction);
     let [nodes, pods] =
         ["nodes", "pods"].map(|resource| DynamicApi::all(&connection.client, &Gvr::new("", "v1", resource)));
-    let volumes = || block_in_place(|| Move::off_node(&connection.client, name));
 
     let settings = settings(eviction)?;
     ensure!(
@@ -73,9 +80,9 @@ pub async fn drain(options: &DrainOptions) -> Result<()> {
     let mut warned = BTreeSet::new();
 
     // All that can be known is checked before anything changes.
-    let node: Value = coracle_json::from_slice(&nodes.get(name).await?)?;
+    nodes.get(name).await?;
     losses(eviction).check(&pods.list(&ListParams::default().fields(&format!("spec.nodeName={name}"))).await?)?;
-    for planned in volumes()? {
+    for planned in block_in_place(|| Move::off_node(&connection.client, name))? {
         if options.move_volumes {
             block_in_place(|| check(&planned, name, to.as_deref(), eviction, &mut warned))?;
         } else {
@@ -90,29 +97,47 @@ pub async fn drain(options: &DrainOptions) -> Result<()> {
         return Ok(());
     }
 
-    let mut move_volumes = || {
+    // The cordon comes first, because a database's operator takes it as the signal to move its primary away.
+    let was_cordoned = set_cordon(&nodes, name, true).await?;
+    let mut moves = Vec::new();
+    let empty_node = async {
         while options.move_volumes
-            && let Some(planned) = volumes()?.pop()
+            && let Some(planned) = block_in_place(|| Move::off_node(&connection.client, name))?.pop()
         {
             let target = block_in_place(|| check(&planned, name, to.as_deref(), eviction, &mut warned))?;
-            block_in_place(|| planned.run(&target, settings, deadline, &report))?;
+            let result = block_in_place(|| planned.run(&target, settings, deadline, &report));
+            moves.push(planned);
+            result?;
         }
-        anyhow::Ok(())
+        evict_all(&connection, options, deadline).await
     };
-    let cordon = |value: &Value| Patch::Merge(json!({"spec": {"unschedulable": value}}));
 
-    // The cordon comes after the moves, so that a drain that fails leaves the node as it was.
-    move_volumes()?;
-    nodes.patch(name, "", &cordon(&json!(true)), &PatchParams::default()).await?;
-    // A volume may have been created just before it.
-    if let Err(error) = move_volumes() {
-        nodes.patch(name, "", &cordon(&node["spec"]["unschedulable"]), &PatchParams::default()).await?;
-        return Err(error);
+    let result = empty_node.await;
+    if result.is_err() && !was_cordoned {
+        match set_cordon(&nodes, name, false).await {
+            Ok(_) => say!("Node {name} is uncordoned again."),
+            Err(error) => eprintln!("coracle: warning: node {name} stays cordoned: {error:#}"),
+        }
     }
+    block_in_place(|| warn_of_leftovers(&moves));
+    result?;
 
-    evict_all(&connection, options, deadline).await?;
     say!("Node {name} is drained. `coracle kubectl uncordon {name}` lets it have pods again.");
     Ok(())
+}
+
+/// Returns whether the node was cordoned before.
+async fn set_cordon(nodes: &DynamicApi, name: &str, is_cordoned: bool) -> Result<bool> {
+    let node: Value = coracle_json::from_slice(&nodes.get(name).await?)?;
+    let patch = Patch::Merge(json!({"spec": {"unschedulable": is_cordoned.then_some(true)}}));
+    nodes.patch(name, "", &patch, &PatchParams::default()).await?;
+    Ok(node["spec"]["unschedulable"] == true)
+}
+
+fn warn_of_leftovers(moves: &[Move]) {
+    for warning in coracle_volume_move::wait_for_removals(moves) {
+        eprintln!("coracle: warning: {warning}");
+    }
 }
 
 async fn evict_all(connection: &Connection, options: &DrainOptions, deadline: Option<Instant>) -> Result<()> {

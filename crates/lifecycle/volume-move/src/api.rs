@@ -41,7 +41,11 @@ pub(crate) fn create(client: &Client, resource: &str, object: &Value) -> Result<
 
 /// Succeeds if the object is gone or was replaced.
 pub(crate) fn delete(client: &Client, resource: &str, object: &Value) -> Result<()> {
-    match wait(of(client, resource, object.namespace()).delete(object.name(), &DeleteParams::uid(object.uid()))) {
+    delete_with(client, resource, object, &DeleteParams::uid(object.uid()))
+}
+
+pub(crate) fn delete_with(client: &Client, resource: &str, object: &Value, params: &DeleteParams) -> Result<()> {
+    match wait(of(client, resource, object.namespace()).delete(object.name(), params)) {
         Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
         _ => Ok(()),
     }

@@ -4,7 +4,8 @@
 //! move survives the command. `plan` has the state machine, and the reasons why a kill at any step leaves one good volume.
 //!
 //! Before that, `target` proves what it can: `workload` finds the pods that would start, `fit` asks the scheduler about
-//! them, `needs` looks for what they would miss, `jobs` for what an eviction would end, and `disks` tries the target's disks.
+//! them, `needs` looks for what they would miss, `jobs` and `owners` for what an eviction would end, and `disks` tries the
+//! target's disks. `layout` decides which volumes go together.
 //!
 //! A clone is a move within one node: from a new, empty directory to one that is filled from another volume.
 //!
@@ -18,9 +19,11 @@ mod cordon;
 mod disks;
 mod fit;
 mod jobs;
+mod layout;
 mod mover;
 mod needs;
 mod outage;
+mod owners;
 mod plan;
 mod pods;
 mod profiles;
@@ -34,4 +37,4 @@ pub use controller::{NAME, run, wait_until_needed};
 pub use plan::Options;
 pub use profiles::publish_profiles;
 pub use recover::recover;
-pub use request::{Move, cancel};
+pub use request::{Move, cancel, wait_for_removals};

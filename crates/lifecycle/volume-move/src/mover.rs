@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::copy::Attempt;
 use crate::cordon::{self, Awaited};
 use crate::disks::Refusal;
+use crate::owners::Evicted;
 use crate::plan::{Action, Phase, Place, Progress, Record, plan};
 use crate::volume::Volume;
 use crate::{api, bare_pods, pods};
@@ -123,19 +124,26 @@ impl Mover {
         if record.phase != Phase::Switched {
             record.health = record.health.max(pods::health(&pods));
         }
+        if record.phase == Phase::Copied {
+            // An earlier attempt, or the move of another volume, may have evicted them already.
+            let evicted = Evicted::among(&at_source(volume, &record, &pods));
+            if !evicted.is_empty() {
+                record.evicted = evicted;
+            }
+        }
 
         let peers = record.with.iter().filter_map(|name| Volume::read(&self.client, name).transpose());
         // One with a damaged record may hold up only a move whose pods still run.
         let is_damaged = |error: &anyhow::Error| !error.is::<coracle_client::Error>() && record.phase != Phase::Copied;
         let peers = peers.filter(|peer| !peer.as_ref().is_err_and(is_damaged)).collect::<Result<Vec<_>>>()?;
-        if record.is_returning && !record.is_canceled && record.phase != Phase::Failed {
+        if record.is_returning && !record.is_canceled && !record.is_done && record.phase != Phase::Failed {
             self.recall(&peers, &record)?;
         }
 
         let awaited = self.readmit(volume, &mut record, &pods);
         let action = plan(&self.observe(volume, &record, &pods, &peers)?);
         // The next copy may take hours, and nothing looks at the pods meanwhile.
-        if matches!(action, Action::Begin | Action::Forget | Action::Nothing) {
+        if matches!(action, Action::Begin | Action::Finish | Action::Forget | Action::Nothing) {
             if (action != Action::Begin && !restored?) || awaited == Awaited::Stop {
                 return Ok(Next::Leave(Some(RETRY_DELAY)));
             }
@@ -166,11 +174,13 @@ impl Mover {
 
     /// Brings back the volumes of the same pods whose moves have ended just before this one turned back.
     fn recall(&self, peers: &[Volume], record: &Record) -> Result<()> {
-        for peer in peers.iter().filter(|peer| peer.record.is_none() && peer.local.node != record.to) {
+        let has_ended = |peer: &Volume| peer.record.as_ref().is_none_or(|it| it.is_done && !it.is_returning);
+        for peer in peers.iter().filter(|peer| has_ended(peer) && peer.local.node != record.to) {
             let back = Record {
                 phase: Phase::Requested,
                 spare: None,
-                original: None,
+                original: peer.record.as_ref().and_then(|it| it.spare.clone()),
+                is_done: false,
                 attempts: 0,
                 with: Vec::new(),
                 ..record.clone()
@@ -200,6 +210,7 @@ impl Mover {
             Action::Undo(reason) => self.undo(volume, record, reason)?,
             Action::GiveUp => self.give_up(volume, record, &self.obstacle.clone())?,
             Action::TurnBack => self.turn_back(volume, record, pods)?,
+            Action::Finish => _ = self.save(volume, &Record { is_done: true, message: String::new(), ..record })?,
             Action::RemoveSpare => self.remove_spare(volume, &record)?,
             Action::Forget => return self.forget(volume),
             Action::KeepSpare => {

@@ -17,6 +17,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::owners::Evicted;
+
 pub(crate) const VERSION: u32 = 1;
 /// Each attempt of a move may stop its pods. A clone is tried for as long as its PVC waits.
 const ATTEMPTS_MAX: u32 = 5;
@@ -78,6 +80,12 @@ pub(crate) struct Record {
     /// What the volume had there. It stays until the volume is back, because the target's disk may be what has failed.
     #[serde(skip_serializing_if = "is_default")]
     pub original: Option<Place>,
+    /// The pods whose successors the move waits for.
+    #[serde(skip_serializing_if = "is_default")]
+    pub evicted: Vec<Evicted>,
+    /// The volume stays where it is. Only the other copy is left to remove, which nothing waits for.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_done: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -168,6 +176,8 @@ pub(crate) enum Action {
     GiveUp,
     /// See [`Record::turn_back`].
     TurnBack,
+    /// Set [`Record::is_done`].
+    Finish,
     RemoveSpare,
     /// Remove the record.
     Forget,
@@ -196,6 +206,7 @@ pub(crate) fn plan(view: &View<'_>) -> Action {
         (Phase::Undoing | Phase::Switched, _) if view.is_lost => {
             Action::Wait("the volume's directory is missing, so its other copy is kept")
         }
+        (Phase::Switched, _) if record.is_done => Action::RemoveSpare,
         (Phase::Switched, _) if has_failed && !record.is_returning => Action::TurnBack,
         // A scheduler with an old view has bound it there, where it cannot start.
         (Phase::Switched, _) if is_starting && view.pods == Pods::AtSource => Action::Evict,
@@ -203,7 +214,8 @@ pub(crate) fn plan(view: &View<'_>) -> Action {
         (Phase::Switched, _) if view.peers != Peers::Arrived => {
             Action::Wait("waiting for the other volumes of its pod")
         }
-        (Phase::Undoing | Phase::Switched, _) => Action::RemoveSpare,
+        (Phase::Switched, _) => Action::Finish,
+        (Phase::Undoing, _) => Action::RemoveSpare,
 
         _ if record.is_canceled => Action::Undo("it was canceled"),
         (Phase::Copied | Phase::Stopping, _) if view.peers == Peers::Failed => Action::GiveUp,

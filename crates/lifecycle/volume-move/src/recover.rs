@@ -1,8 +1,9 @@
 //! Points a PV whose directory is lost at the copy that a move has left, as after a restore of older objects.
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_backup::remote;
-use coracle_client::Client;
+use coracle_api_meta::ObjectExt as _;
+use coracle_backup::{claims_of, remote};
+use coracle_client::{Client, DeleteParams};
 use coracle_json::json;
 use coracle_volumes::wire::printable;
 use coracle_well_known::volume_dirs;
@@ -28,12 +29,34 @@ pub fn recover(client: &Client, namespace: &str, name: &str, node: &str, is_dry_
             continue;
         }
 
+        if !is_dry_run {
+            delete_stranded_pods(client, namespace, &volume)?;
+        }
+
         node.clone_into(&mut volume.local.node);
         volume.object["spec"]["local"]["path"] = json!(path.as_str());
         if is_dry_run || volume.save(client, None)? {
             return Ok(Some(printable(&path)));
         }
     }
+}
+
+/// Deletes the volume's pods that are bound to its deleted Node. Garbage collection would spare them if the Node came back
+/// soon, and they would then stay on a node that the volume has left.
+fn delete_stranded_pods(client: &Client, namespace: &str, volume: &Volume) -> Result<()> {
+    let node = volume.local.node.as_str();
+    if api::get(client, "nodes", "", node)?.is_some() {
+        return Ok(());
+    }
+
+    let mut pods = api::list(client, "pods", namespace)?;
+    pods.retain(|pod| pod["spec"]["nodeName"] == node && claims_of(pod).contains(&volume.local.claim));
+    for pod in pods {
+        // No kubelet is there to confirm the deletion.
+        let at_once = DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::uid(pod.uid()) };
+        api::delete_with(client, "pods", &pod, &at_once).with_context(|| format!("delete pod {}", pod.object_key()))?;
+    }
+    Ok(())
 }
 
 /// A node that is down, or whose disk is not mounted, may still have the files.

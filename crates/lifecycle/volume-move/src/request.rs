@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::ObjectExt as _;
-use coracle_backup::claims_of;
 use coracle_client::Client;
 use coracle_json::Value;
 
 use crate::controller::MOVES_MAX;
-use crate::plan::{Options, Phase, Record};
+use crate::layout::{Layout, Unit};
+use crate::plan::{Options, Phase, Place, Record};
 use crate::volume::Volume;
 use crate::{api, bare_pods, outage, target, workload};
 
@@ -18,34 +18,52 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long requests may fail in a row, as while the API server restarts.
 const OUTAGE_TIME_MAX: Duration = Duration::from_secs(300);
 const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a command that has nothing else to do waits for the removal of originals.
+const REMOVAL_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// Volumes that share pods, and so move together.
+/// Volumes that move together, because they share pods or may come to.
 pub struct Move {
     client: Client,
     volumes: Vec<Volume>,
-    pods: Vec<Value>,
+    unit: Unit,
+    warnings: BTreeSet<String>,
 }
 
 impl Move {
-    /// Returns the volume of a PVC, with the others of its pods.
+    /// Returns the volume of a PVC, with the others of its pods. One without a pod comes with the idle ones of its owner.
     pub fn of_claim(client: &Client, namespace: &str, name: &str) -> Result<Self> {
         let own = Volume::of_claim(client, namespace, name)?;
         let found = Self::all(client, namespace, &|volume| volume.local.name == own.local.name)?.pop();
-        found.with_context(|| format!("the volume of PVC {namespace}/{name} is being deleted, or goes with its pod"))
+        let mut found = found
+            .with_context(|| format!("the volume of PVC {namespace}/{name} is being deleted, or goes with its pod"))?;
+
+        // The user knows better, unless a drain is moving them together already.
+        if found.unit.is_guessed {
+            let is_own =
+                |name: &String| *name == own.local.name || own.moving_record().is_some_and(|it| it.with.contains(name));
+            let staying = Vec::from_iter(found.volumes.extract_if(.., |volume| !is_own(&volume.local.name)));
+            found.warnings.extend((!staying.is_empty()).then(|| {
+                format!(
+                    "{} stays on node {}, so no pod can use it with PVC {}",
+                    label(&staying),
+                    own.local.node,
+                    own.local.claim
+                )
+            }));
+        }
+        Ok(found)
     }
 
-    /// Returns the volumes of which a node has a copy.
+    /// Returns the volumes that are on a node, or are moving from or to it.
     pub fn off_node(client: &Client, node: &str) -> Result<Vec<Self>> {
         let has_spare = |record: &Record| record.spare.as_ref().is_some_and(|spare| spare.node == node);
-        Self::all(client, "", &|volume| volume.local.node == node || volume.record.iter().any(has_spare))
+        Self::all(client, "", &|volume| volume.local.node == node || volume.moving_record().is_some_and(has_spare))
     }
 
     fn all(client: &Client, namespace: &str, is_wanted: &dyn Fn(&Volume) -> bool) -> Result<Vec<Self>> {
-        let (future, pods): (Vec<_>, Vec<_>) =
-            workload::read(client, namespace)?.into_iter().map(|user| (user.pod, user.present)).unzip();
-        let all_pods = [future.as_slice(), &pods].concat();
-        let mut ephemeral = api::list(client, api::CLAIMS, namespace)?;
-        ephemeral.retain(|claim| api::controller_of(claim) == Some("Pod"));
+        let objects = workload::read(client, namespace)?;
+        let is_ephemeral = |it: &&Value| it.kind() == "PersistentVolumeClaim" && api::controller_of(it) == Some("Pod");
+        let ephemeral = Vec::from_iter(objects.iter().filter(is_ephemeral));
 
         let mut volumes = BTreeMap::new();
         for object in api::list(client, api::VOLUMES, "")? {
@@ -53,27 +71,26 @@ impl Move {
             volumes.extend(Volume::of(object)?.filter(lasts).map(|volume| (volume.local.name.clone(), volume)));
         }
 
-        let mut moves = Vec::new();
-        for group in coracle_backup::group(&Vec::from_iter(volumes.values().map(|volume| &volume.local)), &all_pods) {
-            let members: Vec<Volume> = group.iter().map(|local| volumes[&local.name].clone()).collect();
-            if members.iter().any(is_wanted) {
-                let users = pods.iter().filter(|pod| group.iter().any(|local| claims_of(pod).contains(&local.claim)));
-                moves.push(Self { client: client.clone(), volumes: members, pods: users.cloned().collect() });
-            }
-        }
-        Ok(moves)
+        let local = Vec::from_iter(volumes.values().map(|volume| &volume.local));
+        let units = Layout::new(&local, &objects).units(&|local| is_wanted(&volumes[&local.name]));
+        let to_move = |unit: Unit| {
+            let members = unit.volumes.iter().map(|local| volumes[&local.name].clone()).collect();
+            Self { client: client.clone(), volumes: members, unit, warnings: BTreeSet::new() }
+        };
+        Ok(units.into_iter().map(to_move).collect())
     }
 
     /// Names the PVCs, for messages.
     #[must_use]
     pub fn label(&self) -> String {
-        format!("PVC {}", Vec::from_iter(self.volumes.iter().map(|volume| volume.local.claim.as_str())).join(", "))
+        label(&self.volumes)
     }
 
     /// Returns the pods that a move to `node` evicts.
     #[must_use]
     pub fn evicted_for(&self, node: &str) -> Vec<Value> {
-        self.pods
+        self.unit
+            .pods
             .iter()
             .filter(|pod| pod["spec"]["nodeName"].as_str().is_some_and(|own| own != node))
             .cloned()
@@ -82,8 +99,12 @@ impl Move {
 
     /// Returns `wanted`, or else the best other node than `source`, and warnings. Fails if the move cannot succeed there.
     pub fn target(&self, source: &str, wanted: Option<&str>, options: Options) -> Result<(String, BTreeSet<String>)> {
-        ensure!(self.volumes.len() <= MOVES_MAX, "{}: more than {MOVES_MAX} volumes share their pods", self.label());
-        if let Some(Record { to, options: present, .. }) = self.volumes.iter().find_map(Volume::active_record) {
+        ensure!(
+            self.unit.is_idle || self.volumes.len() <= MOVES_MAX,
+            "{}: more than {MOVES_MAX} volumes share their pods",
+            self.label()
+        );
+        if let Some(Record { to, options: present, .. }) = self.volumes.iter().find_map(Volume::moving_record) {
             ensure!(
                 options == *present || options == Options::default(),
                 "{} is moving with other flags: wait, or use `coracle volume move --cancel`",
@@ -98,21 +119,28 @@ impl Move {
             return Ok((to.clone(), BTreeSet::new()));
         }
 
-        match wanted {
-            Some(node) if self.volumes.iter().all(|volume| volume.local.node == node) => {
-                Ok((node.to_owned(), BTreeSet::new()))
-            }
-            _ => target::choose(&self.client, &self.volumes, source, wanted, options)
-                .with_context(|| format!("{} cannot move", self.label())),
+        if let Some(node) = wanted.filter(|node| self.volumes.iter().all(|volume| volume.local.node == *node)) {
+            return Ok((node.to_owned(), BTreeSet::new()));
         }
+
+        let chosen = target::choose(&self.client, &self.volumes, source, wanted, &self.unit.avoided_nodes, options);
+        let (node, mut warnings) = chosen.with_context(|| format!("{} cannot move", self.label()))?;
+        warnings.extend(self.warnings.iter().cloned());
+        // The record of this move replaces the one that names that copy.
+        let forgotten = self.volumes.iter().filter_map(describe_leftover);
+        warnings.extend(forgotten.map(|leftover| format!("{leftover}: delete it yourself after this move")));
+        Ok((node, warnings))
     }
 
-    /// Asks for the move, unless it is under way, and reports its steps until only `node` has the volumes.
+    /// Asks for the move, unless it is under way, and reports its steps until `node` has the volumes and their pods are back.
+    /// See [`wait_for_removals`] for the originals.
     pub fn run(&self, node: &str, options: Options, deadline: Option<Instant>, report: &dyn Fn(&str)) -> Result<()> {
         let names = Vec::from_iter(self.volumes.iter().map(|volume| volume.local.name.clone()));
         self.change_records(&|volume| {
-            let others = names.iter().filter(|name| **name != volume.local.name).cloned().collect();
-            (volume.active_record().is_none() && volume.local.node != node)
+            // Volumes that wait for each other must all have a worker.
+            let peers = if names.len() <= MOVES_MAX { names.as_slice() } else { &[] };
+            let others = peers.iter().filter(|name| **name != volume.local.name).cloned().collect();
+            (volume.moving_record().is_none() && volume.local.node != node)
                 .then(|| Record { options, ..Record::new(node, others) })
         })?;
 
@@ -149,7 +177,7 @@ impl Move {
                 Ok(volumes) => {
                     self.check_nodes(&volumes, &mut checked_at)?;
                     reached_at = Instant::now();
-                    let line = |it: &Volume| Some(format!("PVC {}: {}", it.local.claim, describe(it.active_record()?)));
+                    let line = |it: &Volume| Some(format!("PVC {}: {}", it.local.claim, describe(it.moving_record()?)));
                     (volumes.iter().filter_map(line).collect(), POLL_INTERVAL)
                 }
                 Err(error) if !error.is::<coracle_client::Error>() => return Err(error),
@@ -174,7 +202,7 @@ impl Move {
     /// Fails if a volume that has switched has waited for a whole deadline since `checked_at`, and one of its nodes is down.
     fn check_nodes(&self, volumes: &[Volume], checked_at: &mut Instant) -> Result<()> {
         let switched = volumes.iter().filter(|volume| outage::original_of(volume).is_some());
-        let waiting = switched.filter_map(Volume::active_record).filter(|record| !record.message.is_empty());
+        let waiting = switched.filter_map(Volume::moving_record).filter(|record| !record.message.is_empty());
         match waiting.map(|record| record.step_time_max(true)).min() {
             Some(time_max) if checked_at.elapsed() < time_max => return Ok(()),
             Some(_) => {
@@ -218,10 +246,43 @@ pub fn cancel(planned: &Move, deadline: Option<Instant>, report: &dyn Fn(&str)) 
     Ok(())
 }
 
+/// Waits briefly for the removal of the copies that moves have left. Returns a warning for each one that is still there.
+#[must_use]
+pub fn wait_for_removals(moves: &[Move]) -> Vec<String> {
+    let began = Instant::now();
+    let is_removing = |volume: &Volume| volume.active_record().is_some_and(|it| it.is_done && it.message.is_empty());
+
+    let mut warnings = Vec::new();
+    for (planned, known) in moves.iter().flat_map(|planned| planned.volumes.iter().map(move |known| (planned, known))) {
+        // The outcome of the move does not depend on this, so an error only ends the wait.
+        while let Ok(Some(volume)) = Volume::read(&planned.client, &known.local.name) {
+            if !is_removing(&volume) || began.elapsed() > REMOVAL_TIME_MAX {
+                warnings.extend(
+                    describe_leftover(&volume).map(|it| format!("{it}: the control plane keeps trying to remove it")),
+                );
+                break;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+    warnings
+}
+
+fn describe_leftover(volume: &Volume) -> Option<String> {
+    let Record { spare, message, .. } = volume.active_record().filter(|record| record.is_done)?;
+    let Place { node, dir } = spare.as_ref()?;
+    let reason = if message.is_empty() { String::new() } else { format!(" ({message})") };
+    Some(format!("node {node} still has the outdated copy {dir} of PVC {}{reason}", volume.local.claim))
+}
+
+fn label(volumes: &[Volume]) -> String {
+    format!("PVC {}", Vec::from_iter(volumes.iter().map(|volume| volume.local.claim.as_str())).join(", "))
+}
+
 /// After a failure, the command does not wait for a node that cannot remove its copy.
 fn has_ended(volume: &Volume) -> bool {
     let is_given_up = |it: &Record| it.phase == Phase::Undoing && it.failure.is_some() && !it.is_returning;
-    volume.active_record().is_none_or(|record| is_given_up(record) && !record.message.is_empty())
+    volume.moving_record().is_none_or(|record| is_given_up(record) && !record.message.is_empty())
 }
 
 fn describe(Record { phase, to, message, failure, is_returning, .. }: &Record) -> String {

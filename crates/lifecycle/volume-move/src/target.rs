@@ -15,15 +15,16 @@ use crate::fit::Fit;
 use crate::plan::Options;
 use crate::volume::Volume;
 use crate::workload::{self, User};
-use crate::{api, jobs, needs};
+use crate::{api, jobs, needs, owners};
 
 /// Returns `wanted`, or else the best other node than `source`, if the volumes fit there and their users can run there.
-/// Also returns warnings.
+/// Also returns warnings. The `avoided` nodes are tried last.
 pub(crate) fn choose(
     client: &Client,
     volumes: &[Volume],
     source: &str,
     wanted: Option<&str>,
+    avoided: &BTreeSet<String>,
     options: Options,
 ) -> Result<(String, BTreeSet<String>)> {
     let nodes = api::list(client, "nodes", "")?;
@@ -37,7 +38,7 @@ pub(crate) fn choose(
 
     let (users, fit) = simulate(client, volumes)?;
     let scores = fit.scores()?;
-    candidates.sort_by_key(|node| Reverse(scores.get(node.name()).copied()));
+    candidates.sort_by_key(|node| (avoided.contains(node.name()), Reverse(scores.get(node.name()).copied())));
 
     let outlines = volumes.iter().map(|volume| Ok((volume, measure(client, volume)?))).collect::<Result<Vec<_>>>()?;
     let warnings = &needs::check_host_paths(&users, options)? | &fit.warnings;
@@ -49,6 +50,13 @@ pub(crate) fn choose(
         let source = volumes.iter().map(|it| it.local.node.as_str()).find(|it| *it != node.name()).unwrap_or(source);
         let mut warnings = needs::check_images(client, &users, &nodes, [source, node.name()], options)?;
         warnings.extend(check_storage(client, node, &outlines, options)?);
+        if let Some(volume) = volumes.first().filter(|_| avoided.contains(node.name())) {
+            let claim = &volume.local.claim;
+            warnings.insert(format!(
+                "PVC {claim} has no pod, and node {} has a volume that may be its replica",
+                node.name()
+            ));
+        }
         Ok(warnings)
     };
 
@@ -67,10 +75,14 @@ pub(crate) fn simulate(client: &Client, volumes: &[Volume]) -> Result<(Vec<User>
     let Some((namespace, claim)) = volumes.first().and_then(|volume| volume.local.claim.split_once('/')) else {
         bail!("the volume was deleted")
     };
-    let mut users = workload::read(client, namespace)?;
+    let objects = workload::read(client, namespace)?;
+    let mut users = workload::users_among(&objects);
     users.retain(|user| user.claims().iter().any(|claim| volumes.iter().any(|volume| volume.local.claim == *claim)));
     users.iter_mut().try_for_each(|user| needs::admit(client, user))?;
     jobs::check(client, namespace, &users)?;
+    for user in users.iter().filter(|user| user.node().is_some()) {
+        owners::check_order(&user.present, &objects)?;
+    }
 
     // Even so, the volume should not go to a node that takes no pods.
     if users.is_empty() {

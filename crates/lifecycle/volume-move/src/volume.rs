@@ -92,6 +92,11 @@ impl Volume {
         self.record.as_ref().filter(|record| record.phase != Phase::Failed)
     }
 
+    /// Returns the record while the volume's node may still change.
+    pub fn moving_record(&self) -> Option<&Record> {
+        self.active_record().filter(|record| !record.is_done)
+    }
+
     /// Returns whether the PV is being deleted, or will be. One that was deleted by mistake serves for as long as its PVC exists.
     pub fn is_going(&self) -> bool {
         let phase = self.object.str_at(&["status", "phase"]);

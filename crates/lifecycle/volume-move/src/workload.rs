@@ -4,23 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use coracle_api_meta::ObjectExt as _;
-use coracle_backup::claims_of;
 use coracle_backup::placement::pod_of;
+use coracle_backup::{Applications, claims_of, ordinals};
 use coracle_client::Client;
 use coracle_json::{Value, json};
 
 use crate::api::{self, items};
-
-const RESOURCES: [&str; 8] = [
-    "pods",
-    api::CLAIMS,
-    "deployments.apps",
-    "replicasets.apps",
-    "statefulsets.apps",
-    "jobs.batch",
-    "cronjobs.batch",
-    "replicationcontrollers",
-];
 
 /// One pod that must be able to run where its volumes are.
 #[derive(Debug, Clone)]
@@ -45,13 +34,14 @@ impl User {
     }
 }
 
-/// Returns the users of all PVCs of a namespace, or of all namespaces.
-pub(crate) fn read(client: &Client, namespace: &str) -> Result<Vec<User>> {
+/// Returns the pods, PVCs and workloads of a namespace, or of all namespaces.
+pub(crate) fn read(client: &Client, namespace: &str) -> Result<Vec<Value>> {
     let mut objects = Vec::new();
-    for resource in RESOURCES {
-        objects.extend(api::list(client, resource, namespace)?);
+    // The template of a DaemonSet does not say on which node a pod will run.
+    for (group, name) in Applications::RESOURCES.into_iter().filter(|(_, name)| *name != "daemonsets") {
+        objects.extend(api::list(client, &format!("{name}.{group}"), namespace)?);
     }
-    Ok(users_among(&objects))
+    Ok(objects)
 }
 
 pub(crate) fn users_among(objects: &[Value]) -> Vec<User> {
@@ -95,18 +85,7 @@ fn manifest(pod: &Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod["spec"]})
 }
 
-fn has_ended(workload: &Value) -> bool {
+pub(crate) fn has_ended(workload: &Value) -> bool {
     let is_end = |it: &Value| matches!(it.str_at(&["type"]), "Complete" | "Failed") && it["status"] == "True";
     api::is_deleting(workload) || items(&workload["status"]["conditions"]).any(is_end)
-}
-
-/// A StatefulSet that was scaled down has left its PVCs.
-fn ordinals<'a>(workload: &Value, claims: &'a BTreeSet<String>) -> BTreeSet<&'a str> {
-    let mut found = BTreeSet::from(["0"]);
-    for template in items(&workload["spec"]["volumeClaimTemplates"]) {
-        let prefix = format!("{}/{}-{}-", workload.namespace(), template.name(), workload.name());
-        let suffixes = claims.range(prefix.clone()..).map_while(|claim| claim.strip_prefix(&prefix));
-        found.extend(suffixes.filter(|suffix| suffix.parse::<u32>().is_ok()));
-    }
-    found
 }

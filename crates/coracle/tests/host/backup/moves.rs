@@ -151,7 +151,12 @@ fn a_target_that_dies_after_the_switch_is_named_with_the_way_back(first: &Host, 
     let advice = "delete its Node and run `coracle volume move data -n default --to first`";
     let command = format!("{MOVE} data --to worker --timeout 3m 2>&1 | grep 'has not ended'");
     ensure!(first.sh(&format!("{command} || true"))?.contains(advice));
-    first.sh(&format!("kubectl delete node worker; {MOVE} data --to first")).map(drop)
+
+    // If the Node came back, this pod would stay bound to it.
+    let spec = r#"{"spec": {"nodeName": "worker", "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]}}"#;
+    first.sh(&format!("kubectl run stranded --image {IMAGE} --overrides '{spec}'"))?;
+    first.sh(&format!("kubectl delete node worker; {MOVE} data --to first"))?;
+    first.fails("kubectl get pod stranded", "not found")
 }
 
 /// The record is that of a move whose target has filled up after the command's checks.

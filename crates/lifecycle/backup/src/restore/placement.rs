@@ -9,6 +9,7 @@ use coracle_json::{Value, json};
 use coracle_plan_scheduler::{ApiObject, Config, Simulation};
 
 use super::{elements, has_finished, remove};
+use crate::Applications;
 use crate::volumes::{LocalVolume, claims_of};
 
 /// PVCs are named `NAMESPACE/NAME`.
@@ -17,7 +18,7 @@ pub struct Problem<'a> {
     pub cluster: &'a [Value],
     /// The nodes that can receive a volume.
     pub candidates: &'a BTreeSet<String>,
-    /// The pods and workloads that may use the PVCs.
+    /// The pods and workloads that may use the PVCs, and the PVCs themselves for their owners.
     pub workloads: &'a [Value],
     /// The PVCs whose node is known.
     pub settled: &'a BTreeMap<String, String>,
@@ -39,12 +40,13 @@ pub fn place(problem: &Problem<'_>) -> Result<BTreeMap<String, Choice>> {
     let mut simulation = simulate_settled(problem)?;
     let mut nodes = problem.settled.clone();
     let mut choices = BTreeMap::new();
+    let former = Former::of(problem);
     for claim in problem.unplaced {
         if choices.contains_key(claim) {
             continue;
         }
         let pod = user_of(claim, problem.workloads);
-        let claims = claims_of(&pod);
+        let claims = &claims_of(&pod) | &former.companions(claim, problem);
         let others = bind_other_volumes(&mut simulation, &claims, problem.cluster)?;
         let ApiObject::Pod(pending) = for_scheduler(&pod, None, &others)? else { continue };
 
@@ -54,9 +56,12 @@ pub fn place(problem: &Problem<'_>) -> Result<BTreeMap<String, Choice>> {
         reports
             .retain(|node| problem.candidates.contains(&node.name) && required.is_none_or(|name| *name == node.name));
         let load = |name: &String| nodes.values().filter(|node| *node == name).count();
-        let best = reports
-            .into_iter()
-            .min_by_key(|node| (node.rejections.len(), load(&node.name), Reverse(node.total_score())));
+        let replicas_on = |name: &String| {
+            nodes.iter().filter(|(other, node)| *node == name && former.stay_apart(claim, other)).count()
+        };
+        let best = reports.into_iter().min_by_key(|node| {
+            (node.rejections.len(), replicas_on(&node.name), load(&node.name), Reverse(node.total_score()))
+        });
         let Some(best) = best else { continue };
 
         let obstacle = best.rejections.first().map(|rejection| rejection.messages().join(", "));
@@ -69,6 +74,41 @@ pub fn place(problem: &Problem<'_>) -> Result<BTreeMap<String, Choice>> {
         }
     }
     Ok(choices)
+}
+
+/// Where the volumes were before they lost their node.
+struct Former {
+    /// By PVC.
+    volumes: BTreeMap<String, LocalVolume>,
+    applications: Applications,
+}
+
+impl Former {
+    fn of(problem: &Problem<'_>) -> Self {
+        // The PVs that are restored come last, and so replace the present ones.
+        let local = problem.cluster.iter().filter_map(LocalVolume::of);
+        let volumes = BTreeMap::from_iter(local.map(|volume| (volume.claim.clone(), volume)));
+        Self { applications: Applications::find(&Vec::from_iter(volumes.values()), problem.workloads), volumes }
+    }
+
+    /// Returns the PVCs that stay together with one that has no pod.
+    fn companions(&self, claim: &str, problem: &Problem<'_>) -> BTreeSet<String> {
+        let is_idle = |claim: &str| find_user(claim, problem.workloads).is_none();
+        let Some(own) = self.volumes.get(claim).filter(|_| is_idle(claim)) else { return BTreeSet::new() };
+
+        // An interrupted restore may have placed some of them already.
+        let placed = problem.settled.iter().filter(|(_, node)| problem.candidates.contains(*node));
+        let others = placed.map(|(claim, _)| claim).chain(problem.unplaced).filter_map(|claim| self.volumes.get(claim));
+        let together = others.filter(|other| self.applications.stay_together(own, other) && is_idle(&other.claim));
+        together.map(|other| other.claim.clone()).collect()
+    }
+
+    fn stay_apart(&self, one: &str, other: &str) -> bool {
+        self.volumes
+            .get(one)
+            .zip(self.volumes.get(other))
+            .is_some_and(|(one, other)| self.applications.stay_apart(one, other))
+    }
 }
 
 /// Binds those of a pod's PVCs whose PVs are not of `local-path`, which may tie it to some nodes. Returns them as its volumes.
@@ -113,17 +153,23 @@ fn simulate_settled(problem: &Problem<'_>) -> Result<Simulation> {
     Ok(Simulation::new(&Config::default(), objects, 0))
 }
 
-/// Returns a pod that uses the PVC: one of the backup, one that a workload would create, or one without constraints.
+/// Returns a pod that uses the PVC, which has no constraints if none is known.
 fn user_of(claim: &str, workloads: &[Value]) -> Value {
+    let (namespace, name) = claim.split_once('/').unwrap_or_default();
+    find_user(claim, workloads).unwrap_or_else(|| {
+        json!({"metadata": {"namespace": namespace, "name": name}, "spec": {"containers": [], "volumes": [volume_of(name, name)]}})
+    })
+}
+
+/// Returns a pod of the backup that uses the PVC, or one that a workload would create.
+fn find_user(claim: &str, workloads: &[Value]) -> Option<Value> {
     let (namespace, name) = claim.split_once('/').unwrap_or_default();
     let ordinal = name.rsplit('-').next().unwrap_or_default();
     let of_namespace = || workloads.iter().filter(|workload| workload.namespace() == namespace);
     let uses_claim = |pod: &Value| claims_of(pod).contains(claim);
 
-    let saved = of_namespace().find(|pod| uses_claim(pod)).cloned();
-    saved.or_else(|| of_namespace().filter_map(|workload| pod_of(workload, ordinal)).find(uses_claim)).unwrap_or_else(|| {
-        json!({"metadata": {"namespace": namespace, "name": name}, "spec": {"containers": [], "volumes": [volume_of(name, name)]}})
-    })
+    let saved = of_namespace().find(|pod| uses_claim(pod) && !has_finished(pod)).cloned();
+    saved.or_else(|| of_namespace().filter_map(|workload| pod_of(workload, ordinal)).find(uses_claim))
 }
 
 /// Returns the pod that a workload would create, named with a StatefulSet's `ordinal`. It has no `kind`.
@@ -179,8 +225,10 @@ mod tests {
         let unplaced = Vec::from_iter(unplaced.iter().map(|claim| format!("shop/{claim}")));
         let mut manual = crate::volumes::tests::volume("log-db-7", "c");
         manual["metadata"]["annotations"] = json!({});
+        let former = [("idle-1", "lost"), ("idle-1-wal", "lost"), ("idle-2", "gone"), ("idle-2-wal", "gone")];
+        let former = former.map(|(claim, node)| crate::volumes::tests::volume(claim, node));
         let problem = Problem {
-            cluster: &[node("a"), node("b"), node("c"), manual],
+            cluster: &[[node("a"), node("b"), node("c"), manual], former].concat(),
             candidates: &["a", "b", "c"].map(str::to_owned).into(),
             workloads: &[set],
             settled: &settled.iter().map(|(claim, node)| (format!("shop/{claim}"), (*node).to_owned())).collect(),
@@ -204,5 +252,12 @@ mod tests {
         check(&[], &["data-db-0", "data-db-1", "data-db-2"], "b c none");
         check(&[], &["data-db-7"], "c");
         check(&[], &["unused"], "a");
+    }
+
+    #[test]
+    fn volumes_without_a_pod_stay_together_or_apart_as_they_were() {
+        check(&[], &["idle-1", "idle-2", "idle-1-wal", "idle-2-wal"], "a b a b");
+        check(&[("idle-1", "c")], &["idle-1-wal"], "c");
+        check(&[("idle-1", "a"), ("v", "b"), ("w", "b"), ("x", "c"), ("y", "c"), ("z", "c")], &["idle-2"], "b");
     }
 }

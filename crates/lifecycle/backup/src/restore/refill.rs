@@ -22,8 +22,8 @@ use crate::Backup;
 use crate::node::remote;
 use crate::volumes::{self, LocalVolume};
 
-const WORKLOADS: [&str; 6] =
-    [PODS, "apps/statefulsets", "apps/deployments", "replicationcontrollers", "batch/jobs", "batch/cronjobs"];
+const WORKLOADS: [&str; 7] =
+    [PODS, CLAIMS, "apps/statefulsets", "apps/deployments", "replicationcontrollers", "batch/jobs", "batch/cronjobs"];
 
 /// What the user has asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

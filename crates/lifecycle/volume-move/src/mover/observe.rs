@@ -12,7 +12,7 @@ use super::{Mover, PATIENCE, at_source};
 use crate::plan::{Peers, Phase, Pods, Progress, Record, View};
 use crate::pods::{self, Delay};
 use crate::volume::Volume;
-use crate::{api, outage, target};
+use crate::{api, outage, owners, target};
 
 impl Mover {
     /// Also sets `self.obstacle`. `pods` are the active ones.
@@ -42,7 +42,7 @@ impl Mover {
 
         self.obstacle.clear();
         match record.phase {
-            _ if view.is_lost => {}
+            _ if view.is_lost || record.is_done => {}
             _ if view.peers == Peers::Failed => {
                 let failed = peers.iter().filter(|peer| judge_peer(record, peer) == Peers::Failed);
                 let reason = failed.filter_map(|peer| peer.record.clone()).map(|it| it.failure.unwrap_or(it.message));
@@ -60,7 +60,7 @@ impl Mover {
             Phase::Stopping => self.observe_stop(&mut view, volume, &leaving),
             // What a clone leaves behind is empty.
             Phase::Switched if record.spare.as_ref().is_some_and(|spare| spare.node != volume.local.node) => {
-                self.observe_start(&mut view, pods);
+                self.observe_start(&mut view, volume, pods)?;
             }
             _ => {}
         }
@@ -118,9 +118,10 @@ impl Mover {
         self.obstacle = format!("{user} has not stopped on node {} within {time_max:?}", volume.local.node);
     }
 
-    fn observe_start(&mut self, view: &mut View<'_>, pods: &[Value]) {
+    fn observe_start(&mut self, view: &mut View<'_>, volume: &Volume, pods: &[Value]) -> Result<()> {
         let record = view.record;
-        let delay = pods::delay(pods, record.health);
+        let missing = owners::find_missing(&self.client, &volume.local.claim, &record.evicted, pods.len())?;
+        let delay = pods::delay(pods, record.health).or(missing.map(|reason| Delay { reason, is_stuck: true }));
         let is_expected =
             pods.len() < record.health.running.max(record.had_pods.into()) && self.since.elapsed() < PATIENCE;
         if view.pods == Pods::Settled && (delay.is_some() || is_expected) {
@@ -134,6 +135,7 @@ impl Mover {
                 self.obstacle = reason;
             }
         }
+        Ok(())
     }
 
     /// Returns whether data that is still wanted may exist only in the spare.

@@ -117,6 +117,7 @@ impl World {
                 self.dirs.insert(record.spare.clone().expect("recorded"), true);
                 self.progress = Progress::Verified;
             }
+            Action::Finish => record.is_done = true,
             Action::Evict => self.pod = None,
             Action::Switch => self.volume = record.switch(self.volume.clone()).expect("recorded"),
             Action::Enter(phase) => record.enter(phase),
@@ -233,7 +234,7 @@ fn format_1_is_read_and_written() {
 
 #[test]
 fn format_1_has_optional_fields() {
-    let text = r#"{"version":1,"to":"a","with":[],"phase":"Failed","spare":null,"attempts":0,"hadPods":true,"isCanceled":false,"message":"late","options":{"leavesHostPaths":true,"leavesImages":false,"leavesAttributes":true,"stepSecondsMax":30},"health":{"running":2,"ready":1},"hasStoppedPods":true,"failure":"late","isReturning":true,"original":{"node":"a","dir":"pvc-1_shop_data"}}"#;
+    let text = r#"{"version":1,"to":"a","with":[],"phase":"Failed","spare":null,"attempts":0,"hadPods":true,"isCanceled":false,"message":"late","options":{"leavesHostPaths":true,"leavesImages":false,"leavesAttributes":true,"stepSecondsMax":30},"health":{"running":2,"ready":1},"hasStoppedPods":true,"failure":"late","isReturning":true,"original":{"node":"a","dir":"pvc-1_shop_data"},"evicted":[{"pod":"db-0","apiVersion":"apps/v1","kind":"StatefulSet","owner":"db"}],"isDone":true}"#;
     let record: Record = coracle_json::from_str(text).expect("valid");
     assert_eq!(coracle_json::to_string(&record).expect("valid"), text);
 }
@@ -269,5 +270,18 @@ fn a_volume_that_has_switched_follows_the_others_of_its_pod_even_if_it_is_cancel
         })
     };
     assert!(matches!(action(Peers::Ready), Action::Wait(_)));
-    assert_eq!([Peers::Arrived, Peers::Staying].map(action), [Action::RemoveSpare, Action::TurnBack]);
+    assert_eq!([Peers::Arrived, Peers::Staying].map(action), [Action::Finish, Action::TurnBack]);
+}
+
+#[test]
+fn a_move_that_is_done_does_not_turn_back_while_its_original_cannot_be_removed() {
+    let mut world = World::new();
+    while world.action() != Action::RemoveSpare {
+        world.step();
+        world.start_pod();
+    }
+
+    world.pod = None;
+    world.is_overdue = true;
+    assert_eq!(world.action(), Action::RemoveSpare);
 }
