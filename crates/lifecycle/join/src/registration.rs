@@ -20,6 +20,8 @@ use tokio::time::Instant;
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this long without an assignment, the other nodes' ranges are counted.
 const EXHAUSTION_CHECK_DELAY: Duration = Duration::from_secs(1);
+/// How long a node that may have pods waits for the update of its Node.
+const UPDATE_WAIT_MAX: Duration = Duration::from_secs(3);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
@@ -65,7 +67,8 @@ pub fn check_external_ips(node: &Node, options: &NodeOptions) -> Result<()> {
     }
 }
 
-/// Creates the Node, or updates the addresses of the existing one.
+/// Creates the Node, or updates the addresses of the existing one. A node that has run before does not depend on that
+/// update: if it fails, the result has the addresses that the kubelet will report.
 #[coracle_tasks::boxed]
 pub async fn register(
     client: &Client,
@@ -96,18 +99,28 @@ pub async fn register(
     if let Some(value) = behind_nat {
         node["metadata"]["annotations"][BEHIND_NAT_ANNOTATION] = value.into();
     }
-    match api.create(&Node::from_value(&node)?).await {
-        Err(error) if error.is_already_exists() => {}
-        created => return created.context("register the node"),
-    }
-    let existing = api.get(name).await?;
+
+    // Admission would see a creation even if the Node exists.
+    let Some(existing) = api.get_opt(name).await.context("register the node")? else {
+        return api.create(&Node::from_value(&node)?).await.context("register the node");
+    };
     check_name_is_free(&existing, ips, settings.node_uid.as_deref())?;
     let mut patch = json!({"metadata": {"annotations": {BEHIND_NAT_ANNOTATION: behind_nat}}});
     if !options.cloud.is_external {
         patch["status"] = status;
     }
-    let patch = Patch::Merge(patch);
-    api.patch_status(name, &patch, &PatchParams::default()).await.context("update the node's addresses")
+    let update = async { api.patch_status(name, &Patch::Merge(patch), &PatchParams::default()).await };
+    if !settings.begun || settings.is_joining() {
+        return update.await.context("update the node's addresses");
+    }
+
+    // The pod of the webhook that refuses or delays the update may be on this node. The kubelet reports the addresses too.
+    match tokio::time::timeout(UPDATE_WAIT_MAX, update).await {
+        Ok(Ok(updated)) => return Ok(updated),
+        Ok(Err(error)) => tracing::warn!(%error, "failed to update the node's addresses; the kubelet retries"),
+        Err(_) => tracing::debug!("the update of the node's addresses is left to the kubelet"),
+    }
+    Ok(Node { status: Node::from_value(&node)?.status, ..existing })
 }
 
 /// Returns the node's pod CIDR of the primary IP family, and that of the second if the cluster has one.

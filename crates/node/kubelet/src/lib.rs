@@ -70,6 +70,7 @@ pub use coracle_plan_pods::sysctls::SysctlPattern;
 pub use error::{Error, Result};
 pub use log_dirs::LogDirs;
 pub use node::demands::HostDemands;
+pub use node::readiness::is_refusal;
 pub use node::start::{InProcessConnector, Kubelet, Updater};
 pub use pull_records::is_image_public;
 pub use shutdown::Shutdown;

@@ -5,6 +5,7 @@ mod host_events;
 mod lease;
 mod pod_cidr;
 mod pods;
+pub(crate) mod readiness;
 mod register;
 pub(crate) mod resources;
 pub(crate) mod start;

@@ -8,25 +8,45 @@ use coracle_backoff::Backoff;
 use coracle_client::{Api, Patch, PatchParams};
 use coracle_host::info::Machine;
 use coracle_tasks::{Warning, warn_failing};
+use coracle_well_known::names;
 use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use tokio::sync::watch;
 
+use super::readiness::{Readiness, is_refusal};
 use super::resources::Capacity;
 use super::status;
 use crate::Config;
 use crate::context::Context;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(7));
+/// A webhook that is down can delay the update until its timeout.
+const UPDATE_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Registers the node, retrying until it succeeds.
-pub(super) async fn register(ctx: &Context, port: u16) -> Node {
+/// Registers the node, retrying until it succeeds. Also returns whether the Node has this kubelet's labels and
+/// annotations. If admission has refused those, the status must still be reported: the webhook's pod may run here.
+pub(super) async fn register(ctx: &Context, port: u16, readiness: &watch::Sender<Readiness>) -> (Node, bool) {
     let mut delays = RETRY.delays();
     let warning = Warning::after(super::QUIET_TIME);
     loop {
         match try_register(ctx, port).await {
-            Ok(node) => return node,
-            Err(error) => warn_failing!(warning, %error, "failed to register the node; retrying"),
+            Ok(registered) => return registered,
+            Err(error) => {
+                warn_failing!(warning, %error, "failed to register the node; retrying");
+                Readiness::note_failure(readiness, &error);
+            }
         }
+        tokio::time::sleep(delays.failed()).await;
+    }
+}
+
+/// Repeats the update that [`register`] could not make, until it succeeds.
+pub(super) async fn retry_update(ctx: &Context) {
+    let api = Api::<Node>::all(&ctx.client);
+    let mut delays = RETRY.delays();
+    let warning = Warning::after(super::QUIET_TIME);
+    while let Err(error) = async { update(ctx, api.get(&ctx.config.node_name).await?).await }.await {
+        warn_failing!(warning, %error, "failed to update the labels and annotations of the Node; retrying");
         tokio::time::sleep(delays.failed()).await;
     }
 }
@@ -37,7 +57,7 @@ pub(super) async fn restore_metadata(ctx: &Context) {
     let node = ctx.admission.node();
     let mut wanted = labels(&ctx.config, &ctx.machine);
     wanted.retain(|key, _| ["kubernetes.io/os", "kubernetes.io/arch"].contains(&key.as_str()));
-    let behind_nat = ctx.config.annotations.get_key_value(coracle_well_known::names::BEHIND_NAT);
+    let behind_nat = ctx.config.annotations.get_key_value(names::BEHIND_NAT);
     let lost = BTreeMap::from_iter(behind_nat.filter(|(key, value)| node.annotation(key) != Some(value)));
     if lost.is_empty() && wanted.iter().all(|(key, value)| node.label(key) == Some(value)) {
         return;
@@ -49,22 +69,35 @@ pub(super) async fn restore_metadata(ctx: &Context) {
     }
 }
 
-async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<Node> {
+async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<(Node, bool)> {
     let api = Api::<Node>::all(&ctx.client);
-    let desired = initial(ctx, port).await;
-    match api.create(&desired).await {
-        Err(error) if error.is_already_exists() => {}
-        other => return other,
-    }
-    let existing = api.get(&ctx.config.node_name).await?;
+    // Admission would see a creation even if the Node exists.
+    let Some(existing) = api.get_opt(&ctx.config.node_name).await? else {
+        return Ok((api.create(&initial(ctx, port).await).await?, true));
+    };
+
     warn_about_missing_taints(&ctx.config, &existing);
+    match tokio::time::timeout(UPDATE_WAIT_MAX, update(ctx, existing.clone())).await {
+        Ok(Ok(updated)) => Ok((updated, true)),
+        Ok(Err(error)) if !is_refusal(&error) => Err(error),
+        _ => Ok((existing, false)),
+    }
+}
+
+async fn update(ctx: &Context, existing: Node) -> coracle_client::Result<Node> {
+    let api = Api::<Node>::all(&ctx.client);
     let existing = update_cloud_fields(ctx, existing).await?;
     let missing: BTreeMap<_, _> = labels(&ctx.config, &ctx.machine)
         .into_iter()
         .filter(|(key, value)| existing.label(key) != Some(value.as_str()))
         .collect();
-    let annotations = &ctx.config.annotations;
-    if missing.is_empty() && annotations.iter().all(|(key, value)| existing.annotation(key) == Some(value.as_str())) {
+    let mut annotations =
+        BTreeMap::from_iter(ctx.config.annotations.iter().map(|(key, value)| (key.as_str(), Some(value.as_str()))));
+    // An agent that is no longer behind NAT opens no tunnel.
+    if annotations.contains_key(names::AGENT) {
+        annotations.entry(names::BEHIND_NAT).or_default();
+    }
+    if missing.is_empty() && annotations.iter().all(|(key, value)| existing.annotation(key) == *value) {
         return Ok(existing);
     }
     let patch = Patch::Strategic(coracle_json::json!({"metadata": {"labels": missing, "annotations": annotations}}));

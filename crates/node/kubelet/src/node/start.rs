@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::readiness::Readiness;
 use super::resources::Capacity;
 use super::{host_events, lease, pods, register, status};
 use crate::admission::Admission;
@@ -33,7 +34,7 @@ pub struct Kubelet {
     ctx: Ctx,
     address: Option<SocketAddr>,
     updater: Updater,
-    ready: watch::Receiver<bool>,
+    ready: watch::Receiver<Readiness>,
     tasks: JoinSet<()>,
 }
 
@@ -48,7 +49,7 @@ impl Kubelet {
         let ctx = context(config, &deps, stop.clone()).await?;
         let updater = Updater { ctx: ctx.clone(), tls: listener.as_ref().map(api::Listener::tls) };
         crate::devices::serve_pod_resources(&ctx)?;
-        let (ready_sender, ready) = watch::channel(false);
+        let (ready_sender, ready) = watch::channel(Readiness::NotReady);
         let mut tasks = JoinSet::new();
         if let Some(listener) = listener {
             Task::until("kubelet API", &stop, listener.serve(ctx.clone())).spawn_in(&mut tasks);
@@ -101,7 +102,15 @@ impl Kubelet {
 
     /// Waits until the node has reported Ready. Returns `false` if the kubelet stops first.
     pub async fn wait_ready(&self) -> bool {
-        self.ready.clone().wait_for(|ready| *ready).await.is_ok()
+        self.ready.clone().wait_for(|ready| *ready == Readiness::Ready).await.is_ok()
+    }
+
+    /// Waits until the API server refuses the Node or its status, and returns why. The kubelet keeps retrying, and runs
+    /// its pods meanwhile. Returns `None` if the kubelet stops first.
+    pub async fn wait_refused(&self) -> Option<String> {
+        let mut readiness = self.ready.clone();
+        let refused = readiness.wait_for(|readiness| readiness.refusal().is_some()).await.ok()?;
+        refused.refusal().map(str::to_owned)
     }
 
     /// Serves one HTTP/1.1 connection from the in-process API server, which has already authenticated its client.
@@ -246,10 +255,16 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
 }
 
 /// Registers the node, then reports its status until the kubelet stops.
-async fn node_loop(ctx: Ctx, port: u16, ready: watch::Sender<bool>) {
-    let node = register::register(&ctx, port).await;
+async fn node_loop(ctx: Ctx, port: u16, ready: watch::Sender<Readiness>) {
+    let (node, is_current) = register::register(&ctx, port, &ready).await;
     tracing::debug!(node = node.name(), "node registered");
-    status::report(&ctx, node, port, ready).await;
+
+    let update = async {
+        if !is_current {
+            register::retry_update(&ctx).await;
+        }
+    };
+    tokio::join!(status::report(&ctx, node, port, ready), update);
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use tokio::sync::watch;
 
+use super::readiness::Readiness;
 use super::resources::Capacity;
 use crate::context::Context;
 use crate::reporter::replacing_list;
@@ -87,7 +88,7 @@ async fn runtime_features(
 }
 
 /// Reports the status whenever it changes or another client overwrites its conditions, and periodically otherwise.
-pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::Sender<bool>) {
+pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::Sender<Readiness>) {
     let reference = ctx.node_reference();
     ctx.events.normal(&reference, "Starting", "Starting kubelet.");
     let mut reported = node.status.unwrap_or_default();
@@ -103,7 +104,7 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
         if let Some(stored) = overwritten_status(ctx, &reported).await {
             reported = stored;
         }
-        if *ready.borrow() {
+        if *ready.borrow() == Readiness::Ready {
             adopt_stored_addresses(ctx, &mut reported);
         }
         let latest = current(ctx, port, Some(&reported)).await;
@@ -119,6 +120,7 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
                 }
                 Err(error) => {
                     warn_failing!(warning, %error, "failed to update node status; retrying");
+                    Readiness::note_failure(&ready, &error);
                     tokio::time::sleep(delays.failed()).await;
                     continue;
                 }
@@ -132,7 +134,7 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
         super::register::restore_metadata(ctx).await;
         record_cordon(ctx, &mut is_cordoned);
         let is_ready = condition(&reported, "Ready").is_some_and(|condition| condition.status == "True");
-        ready.send_if_modified(|ready| std::mem::replace(ready, is_ready) != is_ready);
+        ready.send_replace(if is_ready { Readiness::Ready } else { Readiness::NotReady });
         tokio::select! {
             () = tokio::time::sleep(if is_ready { POLL_INTERVAL } else { POLL_INTERVAL_UNREADY }) => {}
             () = ctx.admission.pressure_changed() => {}
