@@ -46,6 +46,7 @@ mod request;
 mod storage;
 mod time;
 
+pub use admission::built_ins::BuiltIns;
 pub use authz::routes::{ReadObjects, RouteRules};
 pub use config::access::{
     AbacPolicies, AccessError, Admission, AdmissionFiles, AdmissionFlags, AuditPolicy, Authentication, Authorization,

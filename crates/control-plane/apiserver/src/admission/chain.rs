@@ -1,9 +1,10 @@
 //! The state of the admission layer.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use coracle_store::Store;
 
+use super::built_ins::BuiltIns;
 use super::event_rates::EventRates;
 use super::image_policy::ImageReviews;
 use super::manifests::Manifests;
@@ -22,6 +23,7 @@ pub(crate) struct Chain {
     pub metrics: Arc<Metrics>,
     pub storage: Arc<Storage>,
     pub authorizer: Arc<Authorizer>,
+    pub built_ins: OnceLock<Arc<dyn BuiltIns>>,
     pub(super) manifests: Manifests,
     pub(super) policies: Policies,
     pub(super) webhooks: Webhooks,
@@ -44,6 +46,7 @@ impl Chain {
 
         Ok(Self {
             authorizer,
+            built_ins: OnceLock::new(),
             manifests,
             policies: Policies::new(),
             webhooks: Webhooks::new(),

@@ -4,6 +4,7 @@
 
 mod api_service;
 mod attempt;
+pub(crate) mod built_ins;
 mod certificates;
 mod chain;
 pub(crate) mod devices;
@@ -188,7 +189,8 @@ async fn run_dynamic<F: Future<Output = Result<(), Status>>>(
     let has_manifests = chain.config.access.admission.manifest_dirs.iter().any(|(own, _)| *own == plugin);
     let has_any = has_manifests || chain.store.local_count(collection) > 0;
     let runs = has_any && !is_excluded(attempt, plugin);
-    timed(attempt, plugin, async { if runs { Box::pin(work()).await } else { Ok(()) } }).await
+    let result = timed(attempt, plugin, async { if runs { Box::pin(work()).await } else { Ok(()) } }).await;
+    result.inspect_err(|status| built_ins::refused(attempt, status))
 }
 
 /// Returns whether the request is a token or access review that the plugin must not see, since it could lock everyone
@@ -318,6 +320,7 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     policies::validate_expressions(attempt, object)?;
     params::check(attempt, object)?;
     routes::admit(attempt, object)?;
+    version::check_joining_control_plane(attempt, object)?;
     devices::check(attempt, object).await?;
     if attempt.operation == Operation::Delete {
         // Mutating webhooks can reject a deletion too.
@@ -334,6 +337,7 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     if is_on(attempt, Plugin::AlwaysDeny) {
         return Err(attempt.forbidden("admission control is denying all modifications"));
     }
+    built_ins::admitted(attempt);
     Ok(())
 }
 

@@ -4,6 +4,7 @@
 
 mod flow;
 mod identity;
+mod ip_addresses;
 mod node_join;
 pub(crate) mod peers;
 mod policy;
@@ -155,6 +156,8 @@ fn check_served<'a>(registry: &Registry, mut objects: impl Iterator<Item = &'a V
 /// `flowcontrol/ensurer`.
 pub(crate) async fn run_reconciler(registry: Weak<Registry>, mut version: KubeVersion, stopping: CancellationToken) {
     let mut identity = identity::Identity::new();
+    let mut checked_addresses = 0;
+    let mut own_roles = None;
     while let Some(registry) = registry.upgrade() {
         let mut ranges = registry.store.changes(service_ranges::RANGES);
         let mut namespaces = registry.store.changes(crate::storage::version::COLLECTION);
@@ -164,6 +167,8 @@ pub(crate) async fn run_reconciler(registry: Weak<Registry>, mut version: KubeVe
         let results = [
             follow_version(&ctx, &mut version).await,
             repair(&ctx).await,
+            repair_own(&ctx, own_roles.get_or_insert_with(|| roles_of_built_in_parts(&ctx.registry))).await,
+            ip_addresses::remove_orphans(&ctx, &mut checked_addresses).await,
             trust::reconcile(&ctx).await,
             service_cidrs::reconcile(&ctx).await,
             identity.renew(&ctx).await,
@@ -199,6 +204,24 @@ async fn repair(ctx: &Ctx) -> Result<(), Status> {
     }
     ensure_namespaces(ctx).await?;
     ensure_cluster_objects(ctx).await
+}
+
+/// Kubernetes' own default roles come back only at a start, as upstream's do.
+fn roles_of_built_in_parts(registry: &Registry) -> Vec<Value> {
+    let (_, mut roles) = default_roles(registry);
+    roles.retain(|object| object.name().contains("coracle:") || object.name() == "system:coredns");
+    roles.shrink_to_fit();
+    roles
+}
+
+/// Recreates the roles of the built-in parts, and the objects that let nodes join.
+async fn repair_own(ctx: &Ctx, roles: &[Value]) -> Result<(), Status> {
+    for object in roles.iter().chain(&node_join::objects(&ctx.registry)) {
+        if is_missing(ctx, object) {
+            ensure(ctx, object.clone()).await?;
+        }
+    }
+    Ok(())
 }
 
 fn namespace(name: &str) -> Value {

@@ -28,6 +28,7 @@ use super::tls::Tls;
 use super::traces::Tracer;
 use super::workers::Workers;
 use super::{connection, pipeline};
+use crate::admission::built_ins::BuiltIns;
 use crate::aggregation::{self, RemoteDocuments};
 use crate::authn::{Caller, PeerAddress};
 use crate::authz::routes::RouteRules;
@@ -138,6 +139,11 @@ impl Server {
     /// Sets the Ingress controller's rules, once and before serving. Without them, nodes read only what their pods use.
     pub fn set_route_rules(&self, rules: RouteRules) {
         self.registry.authorizer.routes.get_or_init(|| rules);
+    }
+
+    /// Connects the reconciler of the built-in objects, once.
+    pub fn set_built_ins(&self, built_ins: Arc<dyn BuiltIns>) {
+        self.registry.admission.built_ins.get_or_init(|| built_ins);
     }
 
     /// Returns the cluster's Kubernetes version. It can rise while the server runs.

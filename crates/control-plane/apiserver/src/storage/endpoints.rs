@@ -14,6 +14,8 @@ pub(crate) const SLICES: &str = "discovery.k8s.io/endpointslices";
 
 /// Limit on the addresses examined per request, because users control the size of EndpointSlices.
 pub(crate) const ADDRESSES_MAX: usize = 1000;
+/// Limit on the pods that are decoded for a Service without current endpoints.
+const PODS_MAX: usize = 32;
 
 /// Decides whether an address of an endpoint may be used.
 type Allowed<'a> = &'a dyn Fn(&Value, &str) -> bool;
@@ -35,7 +37,39 @@ pub(crate) fn resolve_service(
             network: Some(crate::config::egress::Network::Cluster),
         });
     }
-    Ok(outgoing::Location::Pod(service(store, namespace, name, &port.to_string(), &|_, _| true)?))
+
+    // After a reboot the slices have the pods' former addresses. If a webhook covers Leases, no controller is elected
+    // to update them until that webhook has been reached.
+    let is_current = |endpoint: &Value, ip: &str| {
+        endpoint["targetRef"]["kind"] != "Pod" || belongs_to_pod(store, namespace, endpoint, ip)
+    };
+    let listed = |allowed: Allowed<'_>| service(store, namespace, name, &port.to_string(), allowed);
+    let current = listed(&is_current).ok().or_else(|| ready_pod(store, &found, port));
+    current.map_or_else(|| listed(&|_, _| true), Ok).map(outgoing::Location::Pod)
+}
+
+/// Returns whether an endpoint address belongs to the pod in its `targetRef`, so that endpoints cannot redirect clients
+/// elsewhere.
+pub(crate) fn belongs_to_pod(store: &dyn Store, namespace: &str, endpoint: &Value, address: &str) -> bool {
+    let reference = endpoint.get("targetRef").unwrap_or(&Value::Null);
+    let within = reference.str_at(&["namespace"]);
+    if reference.str_at(&["kind"]) != "Pod" || !(within.is_empty() || within == namespace) {
+        return false;
+    }
+    let Ok(Some(pod)) = load(store, "pods", namespace, reference.str_at(&["name"])) else { return false };
+    let pod_ips = pod.at(&["status", "podIPs"]).and_then(Value::as_array).into_iter().flatten();
+    pod_ips.map(|ip| ip.str_at(&["ip"])).chain([pod.str_at(&["status", "podIP"])]).any(|ip| ip == address)
+}
+
+/// Source: Go's `net.IP.IsGlobalUnicast`.
+pub(crate) fn is_global(address: IpAddr) -> bool {
+    // Handle IPv4-mapped IPv6 addresses.
+    let address = address.to_canonical();
+    let link_local = match address {
+        IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    !(address.is_loopback() || address.is_unspecified() || address.is_multicast() || link_local)
 }
 
 pub(crate) fn load(store: &dyn Store, collection: &str, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
@@ -107,4 +141,38 @@ pub(crate) fn endpoints(
         }
     }
     Ok(found)
+}
+
+/// Picks a random ready pod that the Service selects.
+fn ready_pod(store: &dyn Store, service: &Value, port: u16) -> Option<SocketAddr> {
+    let labels = service["spec"]["selector"].as_object().filter(|labels| !labels.is_empty())?;
+    let selector =
+        LabelSelector::from_pairs(labels.iter().filter_map(|(key, value)| Some((key.as_str(), value.as_str()?))));
+    let service_port = items(&service["spec"]["ports"]).find(|it| it["port"].as_u64() == Some(port.into()))?;
+
+    let entries = store.local_range("pods", &object_key(service.namespace(), ""));
+    let selected = entries.iter().filter(|entry| EntryCache::of(entry).match_labels(entry, &selector));
+    let pods = selected.take(PODS_MAX).filter_map(|entry| storage::parse(&entry.value).ok());
+    let found = Vec::from_iter(pods.filter_map(|pod| address_of(&pod, &service_port["targetPort"])));
+    (!found.is_empty()).then(|| found[rand::random_range(0..found.len())])
+}
+
+/// Returns `None` unless the pod would be a ready endpoint.
+fn address_of(pod: &Value, target_port: &Value) -> Option<SocketAddr> {
+    items(&pod["status"]["conditions"])
+        .find(|condition| condition["type"] == "Ready" && condition["status"] == "True")?;
+    if !pod.meta_str("deletionTimestamp").is_empty() {
+        return None;
+    }
+
+    let mut ports = items(&pod["spec"]["containers"]).flat_map(|container| items(&container["ports"]));
+    let port =
+        target_port.as_u64().or_else(|| ports.find(|port| port["name"] == *target_port)?["containerPort"].as_u64())?;
+    // The API would reject the other addresses in a slice.
+    let ip = pod.str_at(&["status", "podIP"]).parse().ok().filter(|ip| is_global(*ip))?;
+    Some(SocketAddr::new(ip, port.try_into().ok()?))
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
 }

@@ -44,6 +44,9 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
         ["apis", group, version] => groups::resources(ctx, group, version),
         ["version"] => Ok(reply::json(&version(ctx.server.storage.version()))),
         ["healthz" | "livez" | "readyz", check @ ..] => Ok(health::handle(ctx, parts[0], check).await),
+        ["coracle", "built-in-objects"] => {
+            Ok(reply::json(&ctx.registry.admission.built_ins.get().ok_or_else(Status::no_such_path)?.report()))
+        }
         ["metrics"] => Ok(reply::bytes(StatusCode::OK, METRICS_TEXT, metrics_page::render(ctx))),
         ["metrics", "slis"] => Ok(reply::bytes(StatusCode::OK, METRICS_TEXT, health::slis(ctx))),
         ["statusz"] if ctx.server.storage.version().has(Gate::ComponentStatusz) => {

@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_client::Body;
-use coracle_store::Store;
 use http::{HeaderValue, Method, Request, StatusCode, header};
 
 use super::rewrite::{self, UrlRewriter};
@@ -16,7 +15,7 @@ use crate::outgoing::{self, Destination, Trust};
 use crate::registry::{Ctx, node_tunnels};
 use crate::request::query::{decode, encode};
 use crate::request::{Reply, reply};
-use crate::storage::endpoints::{load, service};
+use crate::storage::endpoints::{belongs_to_pod, is_global, load, service};
 use crate::storage::resources::Target;
 
 /// The backend's CORS headers, which do not apply to this server and are removed.
@@ -204,17 +203,6 @@ fn redirect(ctx: &Ctx, path: &str) -> Option<Reply> {
     Some(reply)
 }
 
-/// Source: Go's `net.IP.IsGlobalUnicast`.
-fn is_global(address: IpAddr) -> bool {
-    // Handle IPv4-mapped IPv6 addresses.
-    let address = address.to_canonical();
-    let link_local = match address {
-        IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
-        IpAddr::V6(address) => address.is_unicast_link_local(),
-    };
-    !(address.is_loopback() || address.is_unspecified() || address.is_multicast() || link_local)
-}
-
 fn pod(ctx: &Ctx, target: &Target, proxy_name: &ProxyName<'_>) -> Result<SocketAddr, Status> {
     let pod = load(&*ctx.registry.store, "pods", &target.namespace, proxy_name.name)?;
     let pod = pod.ok_or_else(|| Status::not_found(target.resource.gvr(), proxy_name.name))?;
@@ -235,25 +223,12 @@ fn pod(ctx: &Ctx, target: &Target, proxy_name: &ProxyName<'_>) -> Result<SocketA
     Ok(SocketAddr::new(address, port))
 }
 
-/// Returns whether an endpoint address belongs to the pod in its `targetRef`, so that endpoints cannot redirect clients
-/// elsewhere.
-fn belongs_to_pod(store: &dyn Store, namespace: &str, endpoint: &Value, address: &str) -> bool {
-    let reference = endpoint.get("targetRef").unwrap_or(&Value::Null);
-    let within = reference.str_at(&["namespace"]);
-    if reference.str_at(&["kind"]) != "Pod" || !(within.is_empty() || within == namespace) {
-        return false;
-    }
-    let Ok(Some(pod)) = load(store, "pods", namespace, reference.str_at(&["name"])) else { return false };
-    let pod_ips = pod.at(&["status", "podIPs"]).and_then(Value::as_array).into_iter().flatten();
-    pod_ips.map(|ip| ip.str_at(&["ip"])).chain([pod.str_at(&["status", "podIP"])]).any(|ip| ip == address)
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
 
     use coracle_json::json;
-    use coracle_store::{Content, Embedded, Key, Options, Transaction, Write};
+    use coracle_store::{Content, Embedded, Key, Options, Store as _, Transaction, Write};
 
     use super::*;
 
