@@ -89,6 +89,11 @@ pub fn create(
     result
 }
 
+/// Writes a backup of the objects for a dry run, which deletes it again. So the status of backups does not count it.
+pub fn create_unrecorded(data_dir: &DataDir, target: &Location, key: Option<&Key>) -> Result<()> {
+    write_file(data_dir, &Setup::read(data_dir)?, target, key, None).map(drop)
+}
+
 fn write_file(
     data_dir: &DataDir,
     setup: &Setup,

@@ -34,7 +34,7 @@ use coracle_volumes::{tree, wire};
 
 pub use application::{Application, Applications, ordinals};
 pub use contents::{Backup, Summary};
-pub use create::{Created, Selection, create};
+pub use create::{Created, Selection, create, create_unrecorded};
 pub use directory::NewDirectory;
 pub use envelope::Key;
 pub use freeze::{Container, ListContainers, THAW_COMMAND, thaw_main};

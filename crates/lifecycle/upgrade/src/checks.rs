@@ -42,7 +42,7 @@ enum Check {
     Loops,
     Pod { is_ready: bool },
     Service(SocketAddr),
-    Ingress { host: String, path: String },
+    Ingress { host: String, path: String, object: Value },
 }
 
 impl Checks {
@@ -64,7 +64,9 @@ impl Checks {
             for _ in 1..TRIES {
                 self.run(&check).await.err()?;
             }
-            Some(format!("{name}: {:#}", self.run(&check).await.err()?))
+            let error = self.run(&check).await.err()?;
+            let cause = if let Check::Ingress { object, .. } = &check { self.why_closed(object).await } else { None };
+            Some(format!("{name}: {error:#}{}", cause.map(|cause| format!(" ({cause})")).unwrap_or_default()))
         };
         let checks = self.all(with_workloads).await?.into_iter().filter(|(name, _)| passed.contains(name));
         let results = futures::stream::iter(checks).map(fails).buffered(PARALLEL_MAX);
@@ -109,12 +111,19 @@ impl Checks {
                 Check::Loops => coracle_tasks::stuck_loops().map_or(Ok(()), |stuck| Err(anyhow::anyhow!(stuck)))?,
                 Check::Pod { is_ready } => ensure!(*is_ready, "it is not Ready"),
                 Check::Service(address) => drop(TcpStream::connect(address).await?),
-                Check::Ingress { host, path } => self.call_ingress(host, path).await?,
+                Check::Ingress { host, path, .. } => self.call_ingress(host, path).await?,
             }
             anyhow::Ok(())
         };
         let time_max = if matches!(check, Check::Service(_)) { CONNECT_TIME_MAX } else { REQUEST_TIME_MAX };
         tokio::time::timeout(time_max, request).await.ok().context("no response")?
+    }
+
+    /// A release may close a route that the one before it has served.
+    async fn why_closed(&self, ingress: &Value) -> Option<String> {
+        let api = DynamicApi::all(&self.client, &Gvr::new("networking.k8s.io", "v1", "ingressclasses"));
+        let classes = tokio::time::timeout(LIST_TIME_MAX, api.list(&ListParams::default())).await.ok()?.ok()?;
+        closing_problem(ingress, &classes)
     }
 
     async fn call_ingress(&self, host: &str, path: &str) -> Result<()> {
@@ -153,5 +162,33 @@ fn ingress(ingress: &Value) -> Option<Check> {
 
     // Its author must not be able to add anything to the request.
     let is_plain = host.bytes().chain(path.bytes()).all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte));
-    is_plain.then_some(Check::Ingress { host, path })
+    is_plain.then(|| Check::Ingress { host, path, object: ingress.clone() })
+}
+
+fn closing_problem(ingress: &Value, classes: &[Value]) -> Option<String> {
+    let problems = coracle_plan_routes::diagnose(ingress, classes, &|_, _| false).problems;
+    let (_, message) = problems.into_iter().find(|(reason, _)| *reason == "RouteClosed")?;
+    // The message quotes the Ingress's author.
+    Some(crate::protocol::printable(&message))
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_closed_ingress_has_its_cause() {
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+        let rule =
+            json!({"host": "a.test", "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}});
+        let mut ingress = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+            "metadata": {"name": "a", "namespace": "a"}, "spec": {"ingressClassName": "coracle", "rules": [rule]}});
+        assert_eq!(closing_problem(&ingress, &[]), None);
+
+        ingress["metadata"]["annotations"] =
+            json!({"nginx.ingress.kubernetes.io/server-snippet": "access_by_lua_file a;"});
+        assert!(closing_problem(&ingress, &[]).is_some_and(|cause| cause.contains("server-snippet")));
+    }
 }

@@ -12,9 +12,8 @@ const KEPT_MAX: usize = 3;
 
 /// Backs up the objects, settings and keys, and returns the file. Removes the oldest such files.
 pub(super) fn take(data_dir: &DataDir) -> Result<PathBuf> {
-    let dir = data_dir.backups();
-    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
-    let entries = created.and_then(|()| dir.read_dir()).with_context(|| format!("open {}", dir.display()))?;
+    let dir = directory(data_dir)?;
+    let entries = dir.read_dir().with_context(|| format!("open {}", dir.display()))?;
     let number_of = |name: &str| name.strip_prefix(PREFIX)?.strip_suffix(".backup")?.parse::<u32>().ok();
     let mut numbers: Vec<u32> = entries.flatten().filter_map(|entry| number_of(entry.file_name().to_str()?)).collect();
     numbers.sort();
@@ -27,6 +26,24 @@ pub(super) fn take(data_dir: &DataDir) -> Result<PathBuf> {
         coracle_host::fs::remove_all(&path_of(old))?;
     }
     Ok(path)
+}
+
+/// Fails if [`take`] would, as on a disk without room. Keeps no file.
+pub(super) fn rehearse(data_dir: &DataDir) -> Result<()> {
+    let path = directory(data_dir)?.join(format!("{PREFIX}0.backup"));
+    // An interrupted command may have left it.
+    coracle_host::fs::remove_all(&path)?;
+
+    let target = Location::parse(&path, &S3Options::default())?;
+    coracle_backup::create_unrecorded(data_dir, &target, key(data_dir)?.as_ref()).context("the backup would fail")?;
+    Ok(coracle_host::fs::remove_all(&path)?)
+}
+
+fn directory(data_dir: &DataDir) -> Result<PathBuf> {
+    let dir = data_dir.backups();
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+    created.with_context(|| format!("create {}", dir.display()))?;
+    Ok(dir)
 }
 
 /// Returns the key of the automatic backups, so that this one is as well protected.

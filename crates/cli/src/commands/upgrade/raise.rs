@@ -15,7 +15,27 @@ pub(super) async fn run(
     version: KubeVersion,
     dry_run: bool,
 ) -> Result<()> {
-    let _lock = data_dir.node().exists().then(|| cluster.lock()).transpose()?;
+    let lock = data_dir.node().exists().then(|| cluster.lock()).transpose()?;
+    let result = raise(cluster, client, data_dir, version, dry_run).await;
+
+    // A rollback after a failed command must not take back the upgrade before it.
+    if result.is_err()
+        && !dry_run
+        && lock.is_some()
+        && let Err(error) = cluster.record_intent(None)
+    {
+        eprintln!("coracle: warning: --rollback would take back the upgrade before this command: {error:#}");
+    }
+    result
+}
+
+async fn raise(
+    cluster: &Cluster,
+    client: &Client,
+    data_dir: &DataDir,
+    version: KubeVersion,
+    dry_run: bool,
+) -> Result<()> {
     let current = client.kubernetes_version().await.context("ask the API server; Coracle must be running")?;
     ensure!(
         version >= current,
@@ -32,6 +52,7 @@ pub(super) async fn run(
     let trial = PatchParams { write: WriteParams { dry_run: true, ..WriteParams::default() }, force: false };
     namespaces.patch("kube-system", "", &patch, &trial).await.context("nothing was changed")?;
     if dry_run {
+        coracle_tasks::blocking(|| super::backup::rehearse(data_dir))?;
         say!("Dry run: the cluster can go from Kubernetes {current} to {version}. Nothing was changed.");
         return Ok(());
     }

@@ -24,6 +24,10 @@ fn scenario(host: &mut Host) -> Result<()> {
     nothing_is_stopped_without_proof(host)?;
 
     host.sh("cp bin/coracle good; echo >>good; coracle upgrade good")?;
+    host.sh("mount -t tmpfs -o size=4k tmpfs data/backups")?;
+    host.fails("coracle upgrade --kubernetes-version 1.37 --dry-run", "the backup would fail")?;
+    host.sh("! coracle upgrade --kubernetes-version 1.37 && coracle upgrade --rollback | grep -e --ignore-failed")?;
+    host.sh("umount data/backups; rm data/node/upgrade/intent.json")?;
     host.sh("! coracle upgrade missing && coracle upgrade --rollback | grep -e --ignore-failed")?;
     a_lock_that_outlives_the_trial_is_waited_for(host)?;
     a_binary_that_starts_no_container_is_not_installed(host)?;
