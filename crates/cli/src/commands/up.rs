@@ -111,7 +111,7 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
         if let Some(flags) = &options.flags_to_remember {
             coracle_clusters::remember(&data_dir, flags)?;
         }
-        let applier = Box::pin(contents::prepare(&options, &admin, &data_dir, last_start.as_ref())).await;
+        let applier = Box::pin(contents::prepare(&options, &admin, &data_dir)).await;
         announce(&options, &started, &data_dir, &kubeconfigs, docker_host, started_at);
         finish_start(&options, init, &started, &data_dir).await?;
         contents::follow(applier).await;

@@ -4,8 +4,6 @@ use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
-use coracle_bootstrap::RunningFlags;
-use coracle_client::Client;
 use coracle_registry::Listener;
 use coracle_supervisor::Cluster;
 
@@ -33,19 +31,6 @@ impl RegistryFlags {
             Listener::bind(port, owner).with_context(|| format!("--registry-port: listen on 127.0.0.1:{port}"))?;
         self.listener.get_or_init(|| listener);
         Ok(())
-    }
-
-    /// Announces the registry, or withdraws that of the last start or of a restored backup.
-    pub async fn announce(&self, admin: &Client, last_start: Option<&RunningFlags>, is_restored: bool) {
-        let had_one = last_start.is_some_and(|last| last.settings.iter().any(|it| it.key == "registry-port"));
-        let result = match self.registry_port {
-            Some(port) => coracle_registry::announce(admin, port).await,
-            None if had_one || is_restored => coracle_registry::withdraw(admin).await,
-            None => Ok(()),
-        };
-        if let Err(error) = result {
-            tracing::warn!(%error, "failed to update the ConfigMap local-registry-hosting");
-        }
     }
 
     /// Returns only if a registry is wanted and cannot be served.

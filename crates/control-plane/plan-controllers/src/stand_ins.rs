@@ -95,6 +95,13 @@ pub fn pod(component: Component, node: &Node) -> Option<Arc<Pod>> {
         host_port: Some(socket.port().into()),
         ..ContainerPort::default()
     };
+    let queries = [("dns", "UDP"), ("dns-tcp", "TCP")].into_iter().filter(|_| component == DNS);
+    let queries = queries.map(|(name, protocol)| ContainerPort {
+        name: Some(name.to_owned()),
+        protocol: Some(protocol.to_owned()),
+        container_port: ports::DNS.into(),
+        ..ContainerPort::default()
+    });
     let ready = PodCondition { type_: "Ready".to_owned(), status: "True".to_owned(), ..PodCondition::default() };
     Some(Arc::new(Pod {
         metadata: ObjectMeta {
@@ -104,7 +111,10 @@ pub fn pod(component: Component, node: &Node) -> Option<Arc<Pod>> {
         },
         spec: Some(PodSpec {
             node_name: Some(node.name().to_owned()),
-            containers: vec![Container { ports: Some(vec![port]), ..Container::default() }],
+            containers: vec![Container {
+                ports: Some([port].into_iter().chain(queries).collect()),
+                ..Container::default()
+            }],
             ..PodSpec::default()
         }),
         status: Some(PodStatus {

@@ -18,6 +18,7 @@ use crate::Config;
 
 /// The key in the record.
 pub(crate) const KEY: &str = "settings";
+const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// A setting on which all control planes must agree.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,14 +62,22 @@ pub async fn disagreements(admin: &Client) -> Result<Vec<String>> {
     Ok(compare(&records.iter().filter_map(|record| parse(record.data.as_ref()?.get(KEY)?)).collect()))
 }
 
-/// Logs the disagreements that are not yet in `reported`.
-pub(crate) async fn warn(admin: &Client, reported: &mut Vec<String>) {
-    match disagreements(admin).await {
-        Ok(found) => {
-            found.iter().filter(|text| !reported.contains(text)).for_each(|text| tracing::warn!("{text}"));
-            *reported = found;
+/// Logs each disagreement once. Returns only if the cluster cannot have another control plane.
+pub(crate) async fn warn(admin: &Client, config: &Config) {
+    if config.shared_settings.is_none() {
+        return;
+    }
+
+    let mut reported = Vec::new();
+    loop {
+        match disagreements(admin).await {
+            Ok(found) => {
+                found.iter().filter(|text| !reported.contains(*text)).for_each(|text| tracing::warn!("{text}"));
+                reported = found;
+            }
+            Err(error) => warn_limited!("failed to compare the settings of the control planes: {error:#}"),
         }
-        Err(error) => warn_limited!("failed to compare the settings of the control planes: {error:#}"),
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 

@@ -1,28 +1,40 @@
-//! The objects that agents depend on. The control plane creates them, because a node may not.
+//! Reconciles the built-in objects, and runs the controllers that workers need.
+//!
+//! `coracle-plan-addons` decides which objects should exist. Their writes pass admission, whose webhooks may be pods that
+//! are not running yet. So no start depends on a write: a refused one is retried, and appears in the [`report`].
 
 pub mod agreement;
 mod departures;
-mod dns;
-mod monitoring;
-mod rbac;
+mod identity;
+mod inputs;
+mod observe;
+mod reconciler;
+pub mod report;
 mod server_names;
 mod serving_certificates;
 mod workers;
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result};
 use coracle_api_meta::{Gvr, Value};
-
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
-use coracle_bootstrap::{Addon, ClusterSettings, DataDir};
-use coracle_client::{Api, Client, DynamicApi, Informer, ListParams, Patch, PatchParams, WriteParams};
+use coracle_bootstrap::{ClusterSettings, DataDir};
+use coracle_client::{Api, Client, DynamicApi, Informer, ListParams, Patch, PatchParams};
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::{Names, Scope};
+use coracle_plan_addons::FIELD_MANAGER;
+pub use coracle_plan_addons::LOCAL_AGENT_GROUP;
 
-const FIELD_MANAGER: &str = "coracle-addons";
-const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
+pub use self::identity::Identity;
+use self::inputs::Inputs;
+use self::reconciler::Reconciler;
+use self::report::Reporter;
 
-/// The group of an agent that runs in the API server's process.
-pub const LOCAL_AGENT_GROUP: &str = "system:coracle:local-agent";
+/// How long the first start waits for the objects, which scripts expect once the cluster is Ready.
+const FIRST_START_WAIT_MAX: Duration = Duration::from_secs(60);
+/// How long a later start waits for its changes. A webhook may hang until that start has run its pod.
+const START_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The cluster that gets the add-ons.
 #[derive(Debug, Clone)]
@@ -37,75 +49,34 @@ pub struct Config {
     pub node: bool,
     /// The settings to compare, if other control planes may share its store.
     pub shared_settings: Option<Vec<agreement::Shared>>,
+    /// The user of the client.
+    pub identity: Identity,
+    /// The API server's port.
+    pub api_port: u16,
+    /// Whether the built-in Ingress controller is enabled.
+    pub ingress: bool,
+    /// The profiles of `--scheduler-config`, in JSON.
+    pub scheduler_profiles: Option<String>,
+    /// The value of `--registry-port`.
+    pub registry_port: Option<u16>,
 }
 
-/// Creates what the local agent needs, removes the objects of the parts that are turned off, and keeps the endpoints of
-/// cluster DNS current. Returns the informer of the Nodes.
+/// Starts the reconciler and the controllers, and returns the informer of the Nodes. Fails only on invalid settings.
 #[coracle_tasks::boxed]
-pub async fn start(config: &Config, admin: &Client, scope: &Scope) -> Result<Informer<Node>> {
-    let names = &config.names;
-    let dns = config.settings.runs(Addon::Dns).then(|| dns::Endpoints {
-        client: admin.with_user_agent("coracle-dns"),
-        cluster_ip: names.dns,
-        local: config.node.then(|| (config.settings.node_name.clone(), names.gateway)),
-        shared_address: names.cni_cidrs.as_ref().map(|_| names.gateway),
-    });
-    if config.node {
-        let service = async { if let Some(dns) = &dns { dns.ensure_local().await.map(drop) } else { Ok(()) } };
-        tokio::try_join!(service, ensure_storage_class(config, admin), apply_all(admin, rbac::local_agent()))?;
-    }
-    // An admission webhook may reject this until pods are running.
-    if remove_disabled(&config.settings, admin).await.is_err() {
-        let settings = config.settings.clone();
-        let admin = admin.clone();
-        scope.spawn_once("removal of disabled add-ons", async move {
-            while let Err(error) = remove_disabled(&settings, &admin).await {
-                tracing::warn!("failed to remove the objects of a disabled add-on: {error:#}");
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-        });
-    }
-    let nodes = Informer::<Node>::start(Api::all(admin), ListParams::default(), scope.stop.clone());
-    if let Some(dns) = dns {
-        scope.spawn("DNS Service", dns.run(nodes.clone()));
-    }
-    scope.spawn_once("revocation of former rights", rbac::revoke_former_rights(admin.clone()));
-    scope.spawn_once("monitoring Services", monitoring::create_services(admin.clone()));
-    Ok(nodes)
-}
-
-/// Publishes the address of the API server on `port`, and adds what workers need as soon as there may be one.
-#[coracle_tasks::boxed]
-pub async fn start_for_workers(
-    config: Config,
-    admin: Client,
-    nodes: Informer<Node>,
-    port: u16,
-    ca_pem: &str,
-    scope: &Scope,
-) -> Result<()> {
+pub async fn start(config: Config, admin: &Client, reporter: Reporter, scope: &Scope) -> Result<Informer<Node>> {
     let network = ClusterNetwork::of(&config.settings)?;
-    let workers = workers::Workers { admin, config, network, nodes };
-    workers.publish_endpoint(port, ca_pem).await?;
-    scope.spawn("worker add-ons", workers.run(scope.stop.clone()));
-    Ok(())
-}
+    let nodes = Informer::<Node>::start(Api::all(admin), ListParams::default(), scope.stop.clone());
+    let has_workers = tokio::sync::watch::Sender::new(config.settings.init.is_some());
 
-async fn ensure_storage_class(config: &Config, admin: &Client) -> Result<()> {
-    if config.settings.runs(Addon::LocalPath) {
-        coracle_provisioner::ensure_class(admin).await.context("create the StorageClass")?;
-    }
-    Ok(())
-}
+    let client = admin.with_user_agent(FIELD_MANAGER);
+    let inputs = Inputs::new(config.clone(), client.clone(), nodes.clone(), has_workers.subscribe()).await?;
+    let mut reconciler = Reconciler::new(client, inputs, reporter);
+    reconciler.begin(if config.identity == Identity::New { FIRST_START_WAIT_MAX } else { START_WAIT_MAX }).await;
+    scope.spawn("built-in objects", reconciler.run());
 
-async fn remove_disabled(settings: &ClusterSettings, admin: &Client) -> Result<()> {
-    if !settings.runs(Addon::Dns) {
-        coracle_dns::remove_service(admin).await?;
-    }
-    if !settings.runs(Addon::LocalPath) {
-        coracle_provisioner::remove_class(admin).await.context("delete the StorageClass")?;
-    }
-    Ok(())
+    let workers = workers::Workers { admin: admin.clone(), config, network, nodes: nodes.clone() };
+    scope.spawn("worker add-ons", workers.run(has_workers, scope.stop.clone()));
+    Ok(nodes)
 }
 
 /// Applies an object of a built-in kind on the server side.
@@ -113,21 +84,6 @@ pub async fn apply(client: &Client, object: Value) -> Result<()> {
     let (api, name) = locate(client, &object);
     let applied = api.patch(&name, "", &Patch::Apply(object), &PatchParams::apply(FIELD_MANAGER)).await;
     applied.map(drop).with_context(|| format!("apply {} {name}", api.gvr().resource))
-}
-
-async fn apply_all(client: &Client, objects: Vec<Value>) -> Result<()> {
-    for object in objects {
-        apply(client, object).await?;
-    }
-    Ok(())
-}
-
-async fn create_if_missing(client: &Client, object: Value) -> Result<()> {
-    let (api, name) = locate(client, &object);
-    match api.create(object.to_string().into_bytes(), &WriteParams::default()).await {
-        Err(error) if error.is_already_exists() => Ok(()),
-        created => created.map(drop).with_context(|| format!("create {} {name}", api.gvr().resource)),
-    }
 }
 
 /// Returns the collection and the name of an object.

@@ -1,6 +1,7 @@
 //! The state of a cluster as one of its machines sees it. Each part is read separately, because the status matters most
 //! when some cannot be.
 
+mod built_ins;
 mod etcd;
 mod nodes;
 
@@ -30,6 +31,9 @@ const LEASES: [&str; 3] = ["kube-controller-manager", "kube-scheduler", crate::v
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Status {
+    /// Whether things are tried, and not only read.
+    #[serde(skip)]
+    runs_checks: bool,
     /// Whether there are no `problems`.
     pub healthy: bool,
     /// All Nodes.
@@ -120,15 +124,21 @@ pub struct Certificate {
 impl Status {
     /// Fails only if the data directory holds no node or control plane.
     pub async fn read(data_dir: &DataDir) -> Result<Self> {
-        Self::read_without(data_dir, &[]).await
+        Self::collect(data_dir, &[], true).await
     }
 
     /// Like [`Self::read`], but leaves out the `excluded` Nodes. Their members of etcd still count.
-    #[coracle_tasks::boxed]
+    ///
+    /// This is for an upgrade, which may be the remedy for DNS or for mixed versions. So it does not try those.
     pub async fn read_without(data_dir: &DataDir, excluded: &[String]) -> Result<Self> {
+        Self::collect(data_dir, excluded, false).await
+    }
+
+    #[coracle_tasks::boxed]
+    async fn collect(data_dir: &DataDir, excluded: &[String], runs_checks: bool) -> Result<Self> {
         let settings = coracle_bootstrap::load_settings(data_dir)?;
         let is_worker = settings.server.is_some();
-        let mut status = Self::default();
+        let mut status = Self { runs_checks, ..Self::default() };
         if is_worker {
             nodes::ask_local(coracle_bootstrap::control::socket_path(&settings.instance), &mut status).await;
         }
@@ -162,7 +172,7 @@ impl Status {
 
     /// Reads what the API shows, for a user who cannot read the data directory.
     pub async fn read_through_api(config: ClientConfig) -> Self {
-        let mut status = Self::default();
+        let mut status = Self { runs_checks: true, ..Self::default() };
         let api = status.read_api(config, false, &[]).await;
         status.problems.extend(status.find_problems(Timestamp::now()));
         status.problems.extend(api.err().map(|error| format!("{error:#}")));
@@ -221,6 +231,9 @@ impl Status {
         }
         for probe in probes {
             self.api_servers.push(probe.await?);
+        }
+        if self.runs_checks && !is_worker {
+            built_ins::ask(&config, self).await;
         }
         self.mark_lost_control_planes(&silent);
         Ok(())

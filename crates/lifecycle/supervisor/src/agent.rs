@@ -266,9 +266,7 @@ impl Agent {
         let domain = &config.settings.cluster_domain;
         // A CNI plugin is installed through the running cluster, and the node is not Ready before.
         if names.cni_cidrs.is_none() {
-            let is_ready = timeout(READY_TIMEOUT, self.kubelet.wait_ready()).await;
-            let is_ready = is_ready.with_context(|| format!("the node is not ready after {READY_TIMEOUT:?}"))?;
-            ensure!(is_ready, "the kubelet stopped before it was ready");
+            self.wait_for_kubelet(config.settings.begun).await?;
         }
         if !config.settings.runs(Addon::Dns) {
             let servers = coracle_instance::names::comma_separated(&cluster_dns(config, names));
@@ -285,6 +283,20 @@ impl Agent {
         let failure = || format!("the node is not ready after {DNS_TIMEOUT:?}: cluster DNS does not resolve {name}");
         timeout(DNS_TIMEOUT, resolves).await.with_context(failure)?;
         Ok(Step::done("DNS", format!("{domain} at {}", names.dns)))
+    }
+
+    /// A node that `has_run` before does not wait for a write that is refused, because it may run the webhook's pod.
+    async fn wait_for_kubelet(&self, has_run: bool) -> Result<()> {
+        tokio::select! {
+            is_ready = timeout(READY_TIMEOUT, self.kubelet.wait_ready()) => {
+                let is_ready = is_ready.with_context(|| format!("the node is not ready after {READY_TIMEOUT:?}"))?;
+                ensure!(is_ready, "the kubelet stopped before it was ready");
+            }
+            Some(refusal) = self.kubelet.wait_refused(), if has_run => {
+                tracing::warn!("the node runs its pods, but cannot report that it is Ready: {refusal}");
+            }
+        }
+        Ok(())
     }
 }
 

@@ -4,7 +4,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use coracle_api_meta::UserInfo;
 use coracle_bootstrap::{ClusterSettings, Credentials, DataDir, KubeconfigContext};
 use coracle_client::Client;
 use coracle_instance::reservations::Reservations;
@@ -130,6 +129,8 @@ pub struct Components {
     pub acme: Option<coracle_ingress::acme::Config>,
     /// What serves Services of type LoadBalancer.
     pub load_balancer: crate::LoadBalancer,
+    /// The port of the registry that the cluster announces to tools.
+    pub registry_port: Option<u16>,
     /// Which controllers run, and how.
     pub controller_settings: coracle_controllers::Settings,
     /// Where the scheduler and the controller manager serve health checks and metrics.
@@ -243,7 +244,7 @@ impl Cluster {
         let cluster = Self { config, names, credentials, admin, steps, control_plane, agent, local_nodes: None, scope };
         let Config { data_dir, settings, node, .. } = &cluster.config;
         coracle_ha::finish_start(data_dir, settings, *node, &cluster.admin()).await?;
-        refresher.start(cluster.admin(), &cluster.scope);
+        refresher.start(cluster.control_plane.own_client(), &cluster.scope);
         cluster.start_local_nodes(switch).await
     }
 
@@ -256,14 +257,19 @@ impl Cluster {
                 options: self.config.local_nodes.clone(),
                 resolv_conf: self.config.agent.kubelet.resolv_conf.clone(),
             };
-            let (nodes, steps) = LocalNodes::start(&config, switch, self.admin(), port, &self.scope).await?;
+            let (nodes, steps) =
+                LocalNodes::start(&config, switch, self.control_plane.own_client(), port, &self.scope).await?;
             self.local_nodes = Some(nodes);
             self.steps.extend(steps);
         }
         if let Some(simulated) = &self.config.simulated_nodes {
-            let step =
-                crate::control_plane::simulated_nodes::start(simulated, &self.control_plane, self.admin(), &self.scope)
-                    .await?;
+            let step = crate::control_plane::simulated_nodes::start(
+                simulated,
+                &self.control_plane,
+                self.control_plane.own_client(),
+                &self.scope,
+            )
+            .await?;
             self.steps.push(step);
         }
         if let Some(agent) = &self.agent {
@@ -308,10 +314,10 @@ impl Cluster {
         runtime.cgroup_driver().is_none().then(|| runtime.builtin.images().clone())
     }
 
-    /// Returns a client with administrator permissions.
+    /// Returns the administrator's client, for what the user has asked to write.
     #[must_use]
     pub fn admin(&self) -> Client {
-        self.control_plane.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle")
+        self.control_plane.client(coracle_addons::Identity::Administrator.user(), "coracle")
     }
 
     /// Writes the data directory's kubeconfig and merges the context into the user's. Returns the context's name there.

@@ -3,6 +3,7 @@
 mod addons;
 pub(crate) mod addresses;
 pub(crate) mod authorities;
+mod built_ins;
 pub(crate) mod kubelets;
 pub(crate) mod leader;
 pub(crate) mod metrics;
@@ -20,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use coracle_addons::Identity;
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingOptions};
 use coracle_bootstrap::{Addon, Credentials};
@@ -59,6 +61,7 @@ pub(crate) struct ControlPlane {
     pub cas: authorities::SharedCas,
     pub store: Arc<dyn Store>,
     pub virtual_ip: Option<VirtualIp>,
+    identity: Identity,
     /// Informer caches shared by the components of this process.
     pool: Pool,
 }
@@ -132,6 +135,7 @@ impl ControlPlane {
         config.api.watch_files(&server, scope)?;
         let cas = authorities::SharedCas::new(config, credentials)?;
         let mut plane = Self {
+            identity: identity(config, &server).await?,
             server,
             listen: listen_address,
             external: outside,
@@ -163,7 +167,7 @@ impl ControlPlane {
     }
 
     fn start_backups(&self, config: &Config, objects: coracle_storage::objects::Live, scope: &ProcessScope) {
-        let admin = self.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
+        let admin = self.own_client();
         let at_rest = config.api.encryption_provider_config.clone();
         let node_name = config.settings.node_name.clone();
         let run = config.api.backups.clone().run(config.data_dir.clone(), objects, at_rest, admin, node_name);
@@ -173,7 +177,7 @@ impl ControlPlane {
     /// Competes for the virtual IP, remembers the other API servers, and removes dead etcd members.
     fn start_failover(&mut self, config: &Config, addresses: &HostAddresses, scope: &ProcessScope) {
         let Some(init) = &config.settings.init else { return };
-        let admin = self.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
+        let admin = self.own_client();
         if self.store.is_shared() {
             let data_dir = config.data_dir.clone();
             let stop = scope.stop.clone();
@@ -204,7 +208,7 @@ impl ControlPlane {
         if config.parts.scheduler {
             self.start_scheduler(config, scope);
         }
-        addons::start(config, names, &credentials.ca_cert_pem, self, scope).await
+        addons::start(config, names, self, scope).await
     }
 
     fn serve(&self, listener: TcpListener, scope: &ProcessScope) {
@@ -259,7 +263,8 @@ impl ControlPlane {
         let server = self.server.clone();
         let manager = self.client(manager, "kube-controller-manager");
         let election = election(config, &*self.store, "kube-controller-manager");
-        let controllers = leader::run(election, manager.clone(), scope.stop.clone(), move |term| {
+        let is_alone = !self.store.is_shared();
+        let controllers = leader::run_essential(election, is_alone, manager.clone(), scope.stop.clone(), move |term| {
             let server = server.clone();
             let fence = term.clone();
             let account = move |name: &str| {
@@ -276,8 +281,9 @@ impl ControlPlane {
         let scheduler = UserInfo::authenticated("system:kube-scheduler", &[]);
         let client = self.client(scheduler, "kube-scheduler");
         let settings = config.scheduler.clone();
-        let scheduler = leader::run(
+        let scheduler = leader::run_essential(
             election(config, &*self.store, "kube-scheduler"),
+            !self.store.is_shared(),
             client.clone(),
             scope.stop.clone(),
             move |term| coracle_scheduler::start(settings.clone(), client.until(&term), term),
@@ -288,6 +294,11 @@ impl ControlPlane {
     /// Returns an in-process client that is authenticated as `user`.
     pub fn client(&self, user: UserInfo, user_agent: &str) -> Client {
         Client::new(Arc::new(self.server.in_process(user)), user_agent).with_pool(&self.pool)
+    }
+
+    /// Returns the client for Coracle's own writes, which a policy may exempt. It is not for a user's manifests.
+    pub fn own_client(&self) -> Client {
+        self.client(self.identity.user(), "coracle")
     }
 
     /// Returns the clients of an agent in this process.
@@ -302,6 +313,13 @@ impl ControlPlane {
         }
         self.server.shut_down().await;
     }
+}
+
+/// A control plane that no agent can reach has no built-in objects, so it cannot record that it is new.
+async fn identity(config: &Config, server: &Arc<Server>) -> Result<Identity> {
+    let client = Client::new(Arc::new(server.in_process(Identity::Own.user())), "coracle");
+    let identity = Identity::of_cluster(&client).await.context("read the cluster's objects")?;
+    Ok(if identity == Identity::New && !config.has_agents() { Identity::Administrator } else { identity })
 }
 
 /// Returns the default roles of the parts that are turned off. Their replacements bring roles of the same names.

@@ -5,9 +5,10 @@ pub(crate) mod proxy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use coracle_addons::report::Reporter;
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::Addon;
@@ -187,27 +188,22 @@ fn relay(config: &crate::Config) -> Option<control_plane::Relay> {
     Some(control_plane::Relay { node_name: config.settings.node_name.clone(), ip, ports })
 }
 
-/// Runs in the background, because an admission webhook may reject its writes until pods are running.
-pub(crate) fn start_controller(config: &crate::Config, admin: &Client, nodes: &Informer<Node>, scope: &Scope) {
-    const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
-    let enabled = config.parts.ingress;
-    let acme = config.parts.acme.clone();
-    let relay = relay(config);
+pub(crate) fn start_controller(
+    config: &crate::Config,
+    admin: &Client,
+    nodes: &Informer<Node>,
+    reporter: Reporter,
+    scope: &Scope,
+) {
+    if !config.parts.ingress {
+        return;
+    }
+
     let client = admin.with_user_agent("coracle-ingress");
-    let nodes = nodes.clone();
-    scope.spawn("Ingress controller", async move {
-        while let Err(error) =
-            if enabled { control_plane::enable(&client).await } else { control_plane::disable(&client).await }
-        {
-            tracing::warn!(%error, enabled, "failed to configure the Ingress controller");
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-        if enabled {
-            control_plane::run(client, nodes, can_serve, relay, acme).await;
-        } else {
-            std::future::pending().await
-        }
-    });
+    let acme = config.parts.acme.clone();
+    let report = Box::new(move |what: &str, refusal: Option<&str>| reporter.note_write(what, refusal, Instant::now()));
+    scope
+        .spawn("Ingress controller", control_plane::run(client, nodes.clone(), can_serve, relay(config), acme, report));
 }
 
 /// A node that is held since its deletion cannot read the certificates.

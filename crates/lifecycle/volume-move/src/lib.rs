@@ -35,6 +35,5 @@ mod workload;
 
 pub use controller::{NAME, run, wait_until_needed};
 pub use plan::Options;
-pub use profiles::publish_profiles;
 pub use recover::recover;
 pub use request::{Move, cancel, wait_for_removals};

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-/// Why the DNS server or its Service could not be set up.
+/// Why the DNS server could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The cluster domain is not a DNS name.
@@ -20,13 +20,5 @@ pub enum Error {
         address: SocketAddr,
         /// The operating system's error.
         source: std::io::Error,
-    },
-    /// The API server did not accept the DNS Service or its endpoints.
-    #[error("write the Service {name}")]
-    Service {
-        /// The name of the Service.
-        name: String,
-        /// The API server's response, or why none arrived.
-        source: coracle_client::Error,
     },
 }

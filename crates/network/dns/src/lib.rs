@@ -2,7 +2,7 @@
 //!
 //! A [`Feed`] watches Services, EndpointSlices, Namespaces and Pods and streams them to a [`FeedReader`], which fills
 //! the [`Index`] of a [`Server`]. The server answers on [`Sockets`], and keeps the last state when the feed ends.
-//! [`Config`] sets the domain and the upstream servers. [`DnsService`] maintains the `kube-dns` Service.
+//! [`Config`] sets the domain and the upstream servers.
 //!
 //! The records follow the Kubernetes DNS specification 1.1.0: A and AAAA of Services, with a name per endpoint for
 //! headless ones, SRV of named ports, PTR of ClusterIPs and endpoints, CNAME of ExternalName Services, and A of pods by
@@ -33,7 +33,6 @@ mod resolv;
 mod searches;
 mod semaphore;
 mod server;
-mod service;
 mod sockets;
 
 pub use config::{Config, Upstreams};
@@ -42,5 +41,4 @@ pub use feed::{CONFIG_MAP, Feed, FeedReader};
 pub use host::HostAddress;
 pub use index::Index;
 pub use server::Server;
-pub use service::{Backends, DnsService, prune_slices, remove_service};
 pub use sockets::Sockets;

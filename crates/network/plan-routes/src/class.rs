@@ -124,6 +124,18 @@ impl<'a> Classes<'a> {
     }
 }
 
+/// Returns the version in which to use a CRD of the Gateway API, once that is established.
+pub fn served_version(definition: &Value) -> Option<&'static str> {
+    let mut conditions = list(&definition["status"]["conditions"]).iter();
+    conditions.find(|condition| condition["type"] == "Established" && condition["status"] == "True")?;
+
+    // These have the fields of `v1`.
+    ["v1", "v1beta1"].into_iter().find(|name| {
+        let mut versions = list(&definition["spec"]["versions"]).iter();
+        versions.any(|version| version["name"] == *name && version["served"].as_bool() == Some(true))
+    })
+}
+
 /// Returns whether a new class can be the default without taking Ingresses from another controller.
 pub fn may_be_default(classes: &[Value], ingresses: &[Value]) -> bool {
     let is_served = |ingress: &Value| {

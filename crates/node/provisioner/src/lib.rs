@@ -3,13 +3,11 @@
 //!
 //! [`run`] is the control plane's half, and the only one that reads or writes PVCs and PVs. [`node::run`] does the file
 //! system work that it asks for in an annotation of the Node. So a node can affect only the volumes that are on it.
-//! [`ensure_class`] creates the default StorageClass.
 //!
 //! The PVs are of type `local`, so the scheduler keeps pods with their data and the kubelet applies `fsGroup`. The
 //! requested size is enforced if the file system has project quotas. A provisioned PV never causes a deletion outside
 //! the volumes directory, whatever path it names.
 
-mod class;
 mod clone_sources;
 pub mod node;
 mod orphans;
@@ -22,7 +20,6 @@ use coracle_well_known::names;
 mod tests;
 mod volume;
 
-pub use class::{ensure_class, remove_class};
 pub use requests::DIRECTORY_ANNOTATION;
 pub use run::run;
 pub use volume::allows;

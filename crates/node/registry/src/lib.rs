@@ -7,7 +7,6 @@
 
 mod access;
 mod content;
-mod hosting;
 mod protocol;
 mod routes;
 
@@ -25,7 +24,6 @@ use tokio::task::JoinSet;
 
 pub use crate::access::Listener;
 use crate::content::Content;
-pub use crate::hosting::{announce, withdraw};
 use crate::protocol::Refusal;
 
 const CONNECTIONS_MAX: usize = 128;

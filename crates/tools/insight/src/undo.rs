@@ -58,7 +58,7 @@ pub async fn run(
     }
     // Controllers would only make their changes again.
     let is_by_user = |change: &Change| {
-        !["system:serviceaccount:kube-system:", "system:kube-", "system:node:"]
+        !["system:serviceaccount:kube-system:", "system:kube-", "system:node:", "system:coracle"]
             .iter()
             .any(|it| change.user.starts_with(it))
     };

@@ -1,10 +1,10 @@
-//! What a cluster gets once its components run: the manifests of `--apply`, and the announcement of its registry.
+//! What a cluster gets once its components run: the manifests of `--apply`.
 
 use std::time::Duration;
 
 use coracle_api_types::k8s_openapi::api::core::v1::ServiceAccount;
 use coracle_apply::Applier;
-use coracle_bootstrap::{DataDir, RunningFlags};
+use coracle_bootstrap::DataDir;
 use coracle_client::{Api, Client};
 
 use super::Options;
@@ -16,16 +16,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const APPLY_TIME_MAX: Duration = Duration::from_secs(45);
 
 /// Does what a script may rely on when it is told that the cluster is Ready.
-pub(super) async fn prepare(
-    options: &Options,
-    admin: &Client,
-    data_dir: &DataDir,
-    last_start: Option<&RunningFlags>,
-) -> Option<Applier> {
+pub(super) async fn prepare(options: &Options, admin: &Client, data_dir: &DataDir) -> Option<Applier> {
     if (options.is_in_background || options.apply.is_some()) && !options.no_controllers {
         let _ = tokio::time::timeout(ACCOUNT_WAIT_MAX, wait_until_pods_are_admitted(admin)).await;
     }
-    options.registry.announce(admin, last_start, options.backups.from.is_some()).await;
 
     // There is none unless the last start had `--apply`.
     let _ = std::fs::remove_file(data_dir.apply_status());

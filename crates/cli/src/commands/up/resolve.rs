@@ -153,6 +153,7 @@ pub(super) fn cluster_config(
             ingress: !options.disable.has_ingress(),
             acme: options.acme.config(!options.disable.has_ingress())?,
             load_balancer,
+            registry_port: options.registry.port(),
             controller_settings: options.controllers.settings(options.node_monitor_grace_period),
             secure_ports: SecurePorts {
                 scheduler: options.scheduler_secure_port,

@@ -84,7 +84,7 @@ fn compare(host: &mut Host) -> Result<()> {
     let found = [bound(host, OURS)?, administrators(host)?].concat();
     let of_node = beyond_upstreams_node(host)?;
     let is_found = |identity: &str| found.iter().any(|grant| grant.identity == identity);
-    ensure!([NODES, "view", "kubernetes-admin"].into_iter().all(is_found) && !of_node.is_empty(), "rights are missing");
+    ensure!([NODES, "view", "system:coracle"].into_iter().all(is_found) && !of_node.is_empty(), "rights are missing");
     let rows = unlisted(&[found, of_node].concat(), &allowed);
     ensure!(rows.is_empty(), "remove these rights, or list them in SECURITY.md with a reason:\n{rows}");
     Ok(())

@@ -54,7 +54,7 @@ fn scenario([first, worker]: &mut [Host; 2]) -> Result<()> {
         first.start(&format!("{init} {disabled}"), "Ready after").map(drop)
     };
     restart(first, &format!("--disable {PARTS}"))?;
-    ensure!(first.sh(OBJECTS)? == "0", "objects of disabled parts remain");
+    first.prints(OBJECTS, "0")?;
     first.fails("kubectl get --raw /apis/metrics.k8s.io/v1beta1", "NotFound")?;
     for host in [&*first, &*worker] {
         host.prints(ON_HOST, "")?;

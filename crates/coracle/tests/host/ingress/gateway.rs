@@ -84,7 +84,7 @@ pub fn check_own_address(first: &Host, client: &Host, address: &str, port: u16) 
 }
 
 /// A CRD without a schema.
-pub(super) fn definition(kind: &str) -> Value {
+pub fn definition(kind: &str) -> Value {
     let (plural, scope) = match kind {
         "GatewayClass" => ("gatewayclasses".to_owned(), "Cluster"),
         _ => (format!("{}s", kind.to_lowercase()), "Namespaced"),

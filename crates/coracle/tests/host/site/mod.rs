@@ -3,7 +3,7 @@
 mod mixed;
 mod offline;
 mod shop;
-mod upgrade;
+pub mod upgrade;
 mod upgrade_checks;
 
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::cluster::host::{Host, join_arguments};
 pub const BROKEN_SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/site/broken.c");
 
 /// Makes machines that each have their own installed file, `DIR/NAME/coracle`, which is a link to `binary` at first.
-fn machines(lab: &Lab, dir: &Path, binary: &Path) -> Result<[Host; 3]> {
+pub fn machines(lab: &Lab, dir: &Path, binary: &Path) -> Result<[Host; 3]> {
     let machine = |name: &str| {
         let installed = dir.join(name).join("coracle");
         std::fs::create_dir(dir.join(name))?;

@@ -69,7 +69,7 @@ fn three_control_planes_with_stacked_etcd_are_upgraded() -> Result<()> {
 }
 
 /// Returns a smaller copy of this build.
-pub(super) fn stripped(dir: &Path) -> Result<PathBuf> {
+pub fn stripped(dir: &Path) -> Result<PathBuf> {
     let path = dir.join("old");
     ensure!(Command::new("strip").args([coracle_binary(), "-o"]).arg(&path).status()?.success(), "strip has failed");
     Ok(path)

@@ -1,48 +1,52 @@
 //! Starts the add-ons and the controllers that serve the agents.
 
+use std::sync::Arc;
+
 use anyhow::Result;
-use coracle_api_meta::UserInfo;
+use coracle_addons::report::Reporter;
 use coracle_api_types::Object as _;
 use coracle_bootstrap::Addon;
 use coracle_instance::nodes::AGENT_ANNOTATION;
 use coracle_instance::{Names, Scope};
 
+use super::built_ins::BuiltIns;
 use super::{ControlPlane, election, system_account};
 use crate::cluster::Config;
 use crate::{ingress, load_balancer};
 
 /// Does nothing if no agent can reach the control plane.
-pub(super) async fn start(
-    config: &Config,
-    names: &Names,
-    ca_pem: &str,
-    plane: &ControlPlane,
-    scope: &Scope,
-) -> Result<()> {
+pub(super) async fn start(config: &Config, names: &Names, plane: &ControlPlane, scope: &Scope) -> Result<()> {
     if !config.has_agents() {
         return Ok(());
     }
-    let admin = plane.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
+    let admin = plane.own_client();
     let addons = coracle_addons::Config {
         data_dir: config.data_dir.clone(),
         settings: config.settings.clone(),
         names: names.clone(),
         node: config.node,
         shared_settings: plane.store.is_shared().then(|| config.api.shared_settings.clone()),
+        identity: plane.identity,
+        api_port: plane.listen.port(),
+        ingress: config.parts.ingress,
+        scheduler_profiles: config.scheduler.profiles().map(str::to_owned),
+        registry_port: config.parts.registry_port,
     };
-    let nodes = coracle_addons::start(&addons, &admin, scope).await?;
+    let reporter = Reporter::default();
+    plane.server.set_built_ins(Arc::new(BuiltIns(reporter.clone())));
+    let nodes = coracle_addons::start(addons, &admin, reporter.clone(), scope).await?;
+
     start_provisioner(config, plane, scope);
     start_volume_mover(config, plane, &admin, scope);
-    ingress::start_controller(config, &admin, &nodes, scope);
+    ingress::start_controller(config, &admin, &nodes, reporter, scope);
     let election = election(config, &*plane.store, load_balancer::NAME);
     load_balancer::start_controller(config, election, &admin, &nodes, scope);
     // Other kubelets often sign their own certificates, unless `kubeadm join` has configured them.
-    let known = nodes.clone();
     let verify_all = config.settings.init.is_some();
     plane.kubelets.verify_with_cluster_ca(move |name| {
-        verify_all || known.get("", name).is_none_or(|node| node.annotation(AGENT_ANNOTATION).is_some())
+        verify_all || nodes.get("", name).is_none_or(|node| node.annotation(AGENT_ANNOTATION).is_some())
     });
-    coracle_addons::start_for_workers(addons, admin, nodes, plane.listen.port(), ca_pem, scope).await
+    Ok(())
 }
 
 fn start_provisioner(config: &Config, plane: &ControlPlane, scope: &Scope) {
@@ -61,10 +65,8 @@ fn start_volume_mover(config: &Config, plane: &ControlPlane, admin: &coracle_cli
     let election = election(config, &*plane.store, coracle_volume_move::NAME);
     let client = admin.with_user_agent(coracle_volume_move::NAME);
     let stop = scope.stop.clone();
-    let profiles = config.scheduler.profiles().map(str::to_owned);
     let scheduler = config.scheduler.clone();
     scope.run("volume mover", async move {
-        stop.run_until_cancelled(coracle_volume_move::publish_profiles(&client, profiles)).await;
         if stop.run_until_cancelled(coracle_volume_move::wait_until_needed(&client)).await.is_none() {
             return Ok(());
         }

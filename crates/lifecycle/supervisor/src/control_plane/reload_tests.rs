@@ -95,6 +95,7 @@ impl Plane {
                 controllers: false,
                 ingress: false,
                 acme: None,
+                registry_port: None,
                 load_balancer: crate::LoadBalancer::External,
                 controller_settings: Default::default(),
                 secure_ports: crate::SecurePorts::default(),

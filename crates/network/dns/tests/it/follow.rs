@@ -1,9 +1,9 @@
-//! The DNS server follows the API, and its Service is created.
+//! The DNS server follows the API.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use coracle_dns::{Backends, Config, DnsService, Feed, FeedReader, Server, Sockets, Upstreams};
+use coracle_dns::{Config, Feed, FeedReader, Server, Sockets, Upstreams};
 use coracle_fake_api::FakeApi;
 use coracle_json::json;
 use coracle_testkit::wait_for_async;
@@ -146,27 +146,4 @@ async fn the_config_map_sets_stub_domains_upstreams_and_hosts() {
     wait_for_result(server, "db.corp.example.", "192.0.2.3").await;
     api.delete(CONFIG_MAPS, "kube-system", "kube-dns");
     wait_for_result(server, "db.corp.example.", &format!("{:?}", ResponseCode::ServFail)).await;
-}
-
-#[tokio::test]
-async fn ensure_service_creates_and_updates() {
-    let api = FakeApi::default();
-    let client = api.client();
-    let node = "node-1";
-    let dns = DnsService { cluster_ip: Ipv4Addr::new(10, 96, 0, 10).into(), endpoint_port: 53, monitor_port: 9153 };
-    assert_eq!(dns.ensure(&client).await.expect("created"), Backends::BuiltIn);
-    let mut service = api.get(SERVICES, "kube-system", "kube-dns").expect("the Service");
-    assert_eq!(service["spec"]["clusterIP"], "10.96.0.10");
-    dns.ensure(&client).await.expect("no-op");
-    assert_eq!(api.get(SERVICES, "kube-system", "kube-dns").as_ref(), Some(&service), "the Service is not rewritten");
-    for address in ["10.244.0.1", "10.244.7.1"] {
-        dns.ensure_slice(&client, node, address.parse().expect("address")).await.expect("written");
-        let slice = api.get(SLICES, "kube-system", "kube-dns-node-1").expect("the slice");
-        assert_eq!(slice["endpoints"][0]["addresses"], json!([address]));
-    }
-
-    service["spec"] = json!({"selector": {"app": "own"}, "ports": [{"name": "udp-53", "port": 53}]});
-    api.put(SERVICES, service.clone());
-    assert_ne!(dns.ensure(&client).await.expect("left alone"), Backends::BuiltIn);
-    assert_eq!(api.get(SERVICES, "kube-system", "kube-dns").expect("the Service")["spec"], service["spec"]);
 }

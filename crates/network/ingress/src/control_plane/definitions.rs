@@ -4,14 +4,11 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::Gvr;
 use coracle_client::DynamicApi;
-use coracle_json::Value;
+use coracle_plan_routes::class::served_version;
 use coracle_plan_routes::{GATEWAY_GROUP, Kind};
 
 use crate::tree::Tree;
 use crate::watched::{Source, Watched};
-
-/// The versions that have the fields of `v1`, the preferred one first.
-const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
 /// Watches the CRD of GatewayClasses and, only once that exists, the others.
 #[derive(Default)]
@@ -44,15 +41,4 @@ impl Definitions {
         }
         is_synced.then(|| resources.join(","))
     }
-}
-
-fn served_version(definition: &Value) -> Option<&'static str> {
-    let any =
-        |list: &Value, wanted: &dyn Fn(&Value) -> bool| list.as_array().is_some_and(|list| list.iter().any(wanted));
-    let is_established =
-        any(&definition["status"]["conditions"], &|it| it["type"] == "Established" && it["status"] == "True");
-    let is_served = |name: &&str| {
-        any(&definition["spec"]["versions"], &|it| it["name"] == *name && it["served"].as_bool() == Some(true))
-    };
-    VERSIONS.into_iter().find(is_served).filter(|_| is_established)
 }

@@ -1,20 +1,23 @@
 //! Writes the statuses of Ingresses and of the Gateway API's objects.
 
 use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
-use coracle_api_meta::{Gvr, ObjectExt as _};
+use coracle_api_meta::ObjectExt as _;
 use coracle_api_types::k8s_openapi::jiff::Timestamp;
-use coracle_client::{Client, DynamicApi, Patch, PatchParams, Result};
+use coracle_client::{Patch, PatchParams};
 use coracle_json::{Value, json};
 use coracle_plan_routes::class::Classes;
 use coracle_plan_routes::{Item, Kind, Plan};
 
-use super::ignore_outdated;
+use super::writes::Writes;
 use crate::addresses::Addresses;
 use crate::watched::Watched;
 
 /// The ledger must not wait for more. Each write causes a change, and so another round.
 const WRITES_PER_ROUND_MAX: usize = 250;
+/// Ends a round whose writes are slow. The end of each causes another round.
+const ROUND_TIME_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Statuses {
@@ -26,22 +29,26 @@ pub(super) struct Statuses {
 
 impl Statuses {
     /// An object that cannot be written does not hold up the others.
-    pub async fn write(&mut self, watched: &Watched, items: &[Item], plan: &Plan, addresses: &Addresses) -> Result<()> {
+    pub async fn write(
+        &mut self,
+        writes: &mut Writes,
+        watched: &Watched,
+        items: &[Item],
+        plan: &Plan,
+        addresses: &Addresses,
+    ) {
         let now = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-        let mut writes = 0;
-        let mut result = Ok(());
+        let started = Instant::now();
+        let has_room = |count: usize| count < WRITES_PER_ROUND_MAX && started.elapsed() < ROUND_TIME_MAX;
+        let mut count = 0;
         for status in &plan.statuses {
-            let object = &status.item.value;
-            let api = || watched.api(status.item.kind, status.item.value.namespace());
-            if writes < WRITES_PER_ROUND_MAX
+            if has_room(count)
                 && let Some(update) = status.update(&addresses.with_any(&status.ports()), &now)
-                && let Some(api) = api()
             {
-                let written = patch_status(&api, object, update).await;
-                writes += usize::from(written.is_ok());
-                result = result.and(ignore_outdated(written));
+                count += usize::from(patch_status(writes, watched, &status.item, update).await);
             }
         }
+
         let classes = Classes::new(items);
         let mut previous = std::mem::take(&mut self.published);
         let ports = self.relay.as_ref().map(|relay| relay.ports);
@@ -61,36 +68,23 @@ impl Statuses {
                 _ => continue,
             };
             let mut is_written = has_addresses(&item.value, new) && has_ports(&item.value, ports);
-            if !is_written && writes < WRITES_PER_ROUND_MAX {
-                let written = write_addresses(&watched.client, &item.value, new, ports).await;
-                is_written = written.is_ok();
-                writes += usize::from(is_written);
-                result = result.and(ignore_outdated(written));
+            if !is_written && has_room(count) {
+                is_written = patch_status(writes, watched, item, ingress_status(new, ports)).await;
+                count += usize::from(is_written);
             }
             self.published
                 .insert(item.value.uid().to_owned(), if is_written { new.to_vec() } else { old.unwrap_or_default() });
         }
-        result
     }
 }
 
-pub(super) async fn write_addresses(
-    client: &Client,
-    ingress: &Value,
-    addresses: &[String],
-    ports: Option<[u16; 2]>,
-) -> Result<()> {
-    let api = DynamicApi::namespaced(
-        client,
-        &Gvr::new(Kind::Ingress.group(), "v1", Kind::Ingress.plural()),
-        ingress.namespace(),
-    );
+fn ingress_status(addresses: &[String], ports: Option<[u16; 2]>) -> Value {
     let entry = |ip: &String| match ports {
         Some(ports) => json!({"ip": ip.as_str(), "ports": ports.map(|port| json!({"port": port, "protocol": "TCP"}))}),
         None => json!({"ip": ip.as_str()}),
     };
     let entries = Vec::from_iter(addresses.iter().map(entry));
-    patch_status(&api, ingress, json!({"loadBalancer": {"ingress": entries}})).await
+    json!({"loadBalancer": {"ingress": entries}})
 }
 
 fn has_addresses(ingress: &Value, addresses: &[String]) -> bool {
@@ -107,7 +101,13 @@ fn has_ports(ingress: &Value, ports: Option<[u16; 2]>) -> bool {
     })
 }
 
-async fn patch_status(api: &DynamicApi, object: &Value, status: Value) -> Result<()> {
-    let patch = Patch::Merge(json!({"metadata": {"resourceVersion": object.resource_version()}, "status": status}));
-    api.patch(object.name(), "status", &patch, &PatchParams::default()).await.map(drop)
+async fn patch_status(writes: &mut Writes, watched: &Watched, item: &Item, status: Value) -> bool {
+    let object = item.value.clone();
+    let Some(api) = watched.api(item.kind, object.namespace()) else { return false };
+
+    let write = async move {
+        let patch = Patch::Merge(json!({"metadata": {"resourceVersion": object.resource_version()}, "status": status}));
+        api.patch(object.name(), "status", &patch, &PatchParams::default()).await.map(drop)
+    };
+    writes.send(format!("the status of {}", item.title()), Some(item), write).await
 }

@@ -12,7 +12,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 const INGRESSES: &str = "/apis/networking.k8s.io/v1/ingresses";
-const CLASSES: &str = "/apis/networking.k8s.io/v1/ingressclasses";
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns a cluster with one node, and an Ingress in each of the namespaces `a` and `b`.
@@ -60,7 +59,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 async fn with_controller(api: &FakeApi, test: impl Future<Output = ()>) {
     let nodes = Informer::start(Api::all(&api.client()), ListParams::default(), CancellationToken::new());
     tokio::select! {
-        () = control_plane::run(api.client(), nodes, |_| true, None, None) => panic!("the controller has ended"),
+        () = control_plane::run(api.client(), nodes, |_| true, None, None, Box::new(|_, _| {})) => panic!("the controller has ended"),
         () = test => {}
     }
 }
@@ -109,17 +108,20 @@ async fn addresses_follow_the_nodes_and_leave_with_the_class() {
 }
 
 #[tokio::test]
-async fn disabling_can_be_repeated_after_a_failure() {
+async fn changes_are_followed_while_a_write_fails_and_the_ledger_keeps_its_labels() {
     let api = cluster();
-    with_controller(&api, until("a status", || !address(&api, "a").is_empty() && ledger(&api).is_some())).await;
-
+    api.add(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": Ledger::NAME,
+        "namespace": Ledger::NAMESPACE, "labels": {"team": "a"}, "annotations": {"note": "b"}}}));
     api.fail("PATCH /apis/networking.k8s.io/v1/namespaces/a/", 403);
-    control_plane::disable(&api.client()).await.expect_err("the status cannot be written");
-    assert!(api.get(CLASSES, "", class::NAME).is_some());
+    let test = async {
+        until("a failure", || api.failed_requests() > 0 && ledger(&api).is_some_and(|it| it.contains("b.test"))).await;
+        api.delete(INGRESSES, "b", "web");
+        until("the host's release", || ledger(&api).is_some_and(|it| !it.contains("b.test"))).await;
+    };
+    with_controller(&api, test).await;
 
-    api.recover();
-    control_plane::disable(&api.client()).await.expect("the second attempt");
-    assert_eq!((address(&api, "a").as_str(), ledger(&api), api.get(CLASSES, "", class::NAME)), ("", None, None));
+    let ledger = api.get("/api/v1/configmaps", Ledger::NAMESPACE, Ledger::NAME).expect("the ledger");
+    assert!(ledger["metadata"]["labels"]["team"] == "a" && ledger["metadata"]["annotations"]["note"] == "b");
 }
 
 #[tokio::test]
