@@ -16,6 +16,8 @@ fi
 shopt -s inherit_errexit
 # shellcheck source=scripts/bench/figures.sh
 . "$(dirname "$0")/figures.sh"
+# shellcheck source=crates/testing/testkit/src/private-cni.sh
+. "$(dirname "$0")/../../crates/testing/testkit/src/private-cni.sh"
 coracle=$(realpath "$1")
 work=$(mktemp -d)
 cluster=

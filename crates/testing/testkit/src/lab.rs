@@ -1,6 +1,7 @@
 //! Machines made of namespaces, on a switch that has no route to the host.
 //!
-//! Each machine has its own network, mount, UTS, IPC and PID namespaces, and its own `/run`, `/var/lib` and `/var/log`.
+//! Each machine has its own network, mount, UTS, IPC and PID namespaces, and its own `/run`, `/var/lib`, `/var/log` and
+//! CNI directories.
 //! Cgroups are the host's, so a machine must use [`Machine::data_dir`], from which Coracle derives unique names.
 
 use std::ffi::OsStr;
@@ -20,6 +21,7 @@ use crate::try_wait_for;
 
 /// The switch's address and every machine's default gateway.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+const PRIVATE_CNI: &str = include_str!("private-cni.sh");
 const FIRST_HOST: u8 = 11;
 const CGROUP_REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -30,7 +32,7 @@ const CGROUP_REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Without root.
 pub fn enter_private_host() {
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).expect("creating namespaces needs root");
-    let setup = format!("mount --make-rprivate /\n{}", include_str!("private-host.sh"));
+    let setup = format!("mount --make-rprivate /\n{PRIVATE_CNI}{}", include_str!("private-host.sh"));
     run_script(Command::new("bash"), &setup).expect("a private host");
 }
 
@@ -148,6 +150,7 @@ impl Machine {
         let setup = format!(
             "hostname {}; mount -t tmpfs -o mode=755 tmpfs /run
              for dir in lib log; do mkdir -p var/$dir; mount --bind var/$dir /var/$dir; done
+             {PRIVATE_CNI}
              mount --make-rshared /",
             self.name
         );

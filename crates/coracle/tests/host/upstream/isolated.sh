@@ -13,6 +13,8 @@ fi
 
 # The kubelet, containerd and CNI plugins write here regardless of their configuration.
 for dir in /run /var/lib /var/log; do mount -t tmpfs tmpfs $dir; done
+# shellcheck source=crates/testing/testkit/src/private-cni.sh
+. "$(dirname "$0")/../../../../testing/testkit/src/private-cni.sh"
 # The kubelet sets these kernel-wide sysctls, so it gets copies.
 for setting in /proc/sys/{vm/{overcommit_memory,panic_on_oom},kernel/{panic,panic_on_oops,keys/root_max{keys,bytes}}}; do
   cat "$setting" >"/run/${setting##*/}"
