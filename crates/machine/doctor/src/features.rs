@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::{Check, Finding, read, read_number};
 
 /// What a module provides, its name and its option in the kernel configuration.
-const MODULES: [(&str, &str, &str); 13] = [
+const MODULES: [(&str, &str, &str); 14] = [
     ("overlayfs", "overlay", "OVERLAY_FS"),
     ("bridge", "bridge", "BRIDGE"),
     ("veth", "veth", "VETH"),
@@ -20,7 +20,10 @@ const MODULES: [(&str, &str, &str); 13] = [
     ("nftables", "nft_numgen", "NFT_NUMGEN"),
     ("nftables", "nft_reject", "NFT_REJECT"),
     ("nftables", "nft_fib", "NFT_FIB"),
+    ("nftables", COUNTER, "NFT_COUNTER"),
 ];
+/// A module of its own before Linux 5.17, and a part of `nf_tables` since.
+const COUNTER: &str = "nft_counter";
 const CONFIG_BYTES_MAX: u64 = 4 << 20;
 
 /// What the host reveals about its kernel. A container often sees little of it.
@@ -48,8 +51,9 @@ enum State {
 
 pub(crate) fn probe() -> Features {
     let names = MODULES.iter().map(|(_, name, _)| *name);
-    let loaded: Vec<&str> = names.filter(|name| Path::new("/sys/module").join(name).exists()).collect();
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    let is_loaded = |name: &&str| is_merged(name, &release) || Path::new("/sys/module").join(name).exists();
+    let loaded: Vec<&str> = names.filter(is_loaded).collect();
     let config = read_config(&release);
     if loaded.len() == MODULES.len() {
         return Features { loaded, config, ..Features::default() };
@@ -57,6 +61,12 @@ pub(crate) fn probe() -> Features {
     let index = |name: &str| std::fs::read_to_string(Path::new("/lib/modules").join(&release).join(name)).ok();
     let index = index("modules.builtin").zip(index("modules.dep"));
     Features { loaded, index, config, loading_disabled: read_number("/proc/sys/kernel/modules_disabled") == Some(1) }
+}
+
+/// Returns whether the kernel `release` has the module's code in another module.
+fn is_merged(name: &str, release: &str) -> bool {
+    let version = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
+    name == COUNTER && version.ge([5, 17])
 }
 
 fn read_config(release: &str) -> Option<String> {
@@ -80,6 +90,8 @@ impl Features {
             (None, Some(config)) if config.contains(&format!("\nCONFIG_{option}=y")) => State::Present,
             (None, Some(config)) if config.contains(&format!("\nCONFIG_{option}=m")) => State::NotInstalled,
             (None, None) => State::Unknown,
+            // Distributions have taken the merge into older kernels, which then lack the option.
+            (_, config) if name == COUNTER && !config.as_ref().is_some_and(|it| it.contains(option)) => State::Present,
             _ => State::Absent,
         }
     }
@@ -152,6 +164,17 @@ mod tests {
             error   features   no veth (module veth): install the kernel's extra modules, or use a kernel with CONFIG_VETH
             error   features   kernel.modules_disabled is set: list veth in /etc/modules-load.d and reboot
         "#]].assert_eq(&lines([loadable, absent, locked].iter().flat_map(check)));
+    }
+
+    #[test]
+    fn counters_are_a_module_of_older_kernels() {
+        assert_eq!(["5.15.0-91-generic", "5.17.0", "6.1.0"].map(|it| is_merged(COUNTER, it)), [false, true, true]);
+
+        let state = |line: &str| {
+            Features { config: Some(format!("\n{line}\n")), ..Features::default() }.state(COUNTER, "NFT_COUNTER")
+        };
+        let lines = ["CONFIG_NFT_COUNTER=m", "# CONFIG_NFT_COUNTER is not set", ""];
+        assert_eq!(lines.map(state), [State::NotInstalled, State::Absent, State::Present]);
     }
 
     #[test]
