@@ -197,6 +197,9 @@ struct SecurityFlags {
     /// With `host`, the container shares the host's UTS namespace, and so its name.
     #[arg(long, value_name = "MODE", value_parser = ["private", "host"])]
     uts: Option<String>,
+    /// With `host`, the container shares the host's cgroup namespace [default: private, and host with --privileged on cgroup v1].
+    #[arg(long, value_name = "MODE", value_parser = ["private", "host"])]
+    cgroupns: Option<String>,
     /// Sets a sysctl of the container's network or IPC namespace.
     #[arg(long, value_name = "NAME=VALUE", value_parser = values::key_value)]
     sysctl: Vec<(String, String)>,
@@ -310,6 +313,7 @@ impl SecurityFlags {
             &mut security,
             [&self.pid, &self.ipc, &self.uts].map(|mode| mode.as_deref().unwrap_or_default()),
         )?;
+        security.host_cgroups = self.cgroupns.as_ref().map(|mode| mode == "host");
         for option in &self.security_opt {
             parse::security_option(&mut security, option)?;
         }

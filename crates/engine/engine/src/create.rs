@@ -117,6 +117,11 @@ impl Engine {
         validate::config(&config, &info::machine())?;
         mounts::create_host_dirs(&config)?;
         validate::host_paths(&config)?;
+        if config.security.privileged && config.security.host_cgroups.is_none() {
+            // On cgroup v2, a cgroup that it creates in the host's namespace would be outside of its limits.
+            config.security.host_cgroups = Some(!self.cgroups()?.is_v2());
+        }
+
         let id = new_id()?;
         if let NetworkMode::Container(reference) = &mut config.network
             && let Ok(other) = self.container(reference)

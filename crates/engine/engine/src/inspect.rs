@@ -265,7 +265,7 @@ fn security(security: &Security) -> Value {
     json!({
         "MaskedPaths": masked_paths,
         "ReadonlyPaths": readonly_paths,
-        "CgroupnsMode": if security.privileged { "host" } else { "private" },
+        "CgroupnsMode": if security.has_host_cgroups() { "host" } else { "private" },
         "CapAdd": security.cap_add,
         "CapDrop": security.cap_drop,
         "Privileged": security.privileged,

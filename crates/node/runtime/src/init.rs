@@ -119,6 +119,7 @@ fn start_container(
     set_streams(&streams, spec, &spec.process)?;
     drop(streams);
     rootfs::enter(spec, users, shared_pids.as_ref()).map_err(init_failed)?;
+    crate::null::reopen_in_container().map_err(init_failed)?;
     // Only now, because hooks are programs of the host.
     label.map_or(Ok(()), Pending::apply).map_err(init_failed)?;
     let terminal = if spec.process.tty { Some(open_terminal(spec, &spec.process, socket)?) } else { None };
@@ -211,6 +212,8 @@ fn start_command(
     enter(namespaces.pid.as_ref(), Namespace::Pid).map_err(init_failed)?;
     drop(namespaces);
     fork_into_pid_namespace(process, users, None, cgroups, socket)?;
+    // Only now, when the rules of the container's cgroup decide which devices can be opened.
+    crate::null::reopen_in_container().map_err(init_failed)?;
     if process.tty {
         take_terminal(&open_terminal(spec, process, socket)?)?;
     }
@@ -337,20 +340,14 @@ fn owner(spec: &ContainerSpec, process: &ProcessSpec) -> (u32, u32) {
     }
 }
 
-/// Sets the standard streams of a process without a terminal. Unused streams become `/dev/null`.
+/// Sets the standard streams of a process without a terminal. Unused streams stay the shim's: see [`crate::null`].
 fn set_streams(streams: &Streams, spec: &ContainerSpec, process: &ProcessSpec) -> Result<(), Failure> {
-    let null =
-        File::options().read(true).write(true).open("/dev/null").map_err(|error| format!("/dev/null: {error}"))?;
     for (number, stream) in [(0, &streams.stdin), (1, &streams.stdout), (2, &streams.stderr)] {
-        match stream {
-            Some(stream) => {
-                // Lets an unprivileged program reopen /dev/stdout.
-                let (uid, gid) = owner(spec, process);
-                host_fs::chown(stream, uid, gid).ok();
-                process::set_standard_stream(stream, number).map_err(init_failed)?;
-            }
-            None => process::set_standard_stream(&null, number).map_err(init_failed)?,
-        }
+        let Some(stream) = stream else { continue };
+        // Lets an unprivileged program reopen /dev/stdout.
+        let (uid, gid) = owner(spec, process);
+        host_fs::chown(stream, uid, gid).ok();
+        process::set_standard_stream(stream, number).map_err(init_failed)?;
     }
     Ok(())
 }
@@ -358,8 +355,8 @@ fn set_streams(streams: &Streams, spec: &ContainerSpec, process: &ProcessSpec) -
 /// Opens a pseudo-terminal in the container and sends its controlling end to the shim.
 fn open_terminal(spec: &ContainerSpec, process: &ProcessSpec, socket: &OwnedFd) -> Result<OwnedFd, Failure> {
     let pty::Pty { controller, terminal } = pty::open().map_err(init_failed)?;
-    let (uid, gid) = owner(spec, process);
-    host_fs::chown(&terminal, uid, gid).ok();
+    // The group stays `tty`.
+    rustix::fs::fchown(&terminal, Some(rustix::fs::Uid::from_raw(owner(spec, process).0)), None).ok();
     if let Some((width, height)) = process.terminal_size {
         pty::resize(&controller, width, height).map_err(init_failed)?;
     }

@@ -2,8 +2,7 @@
 //!
 //! [`Runtime`] implements [`coracle_cri::RuntimeService`] and [`coracle_cri::ImageService`]. Each pod has one small
 //! process, the shim, which is the parent of its containers and outlives the runtime. After a restart the runtime loads
-//! its records and reconnects to the shims. This costs one process per pod; in return no state is lost when the runtime
-//! exits, and no pause container is needed.
+//! its records and reconnects to the shims. So no state is lost when the runtime exits, and no pause image is needed.
 //!
 //! [`standalone`] runs single containers outside of pods, for the container engine.
 //!
@@ -31,6 +30,7 @@ mod image_users;
 mod image_volumes;
 mod images;
 mod init;
+mod null;
 mod oci;
 mod prepare;
 mod privileges;

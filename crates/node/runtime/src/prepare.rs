@@ -57,7 +57,7 @@ pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
     let invalid = Error::InvalidArgument;
     let tables = Tables::read(&request.layers).map_err(internal)?;
     let user = tables.resolve(context, &request.image.config.user).map_err(invalid)?;
-    let (devices, device_rules) = devices(request.config)?;
+    let (devices, device_rules) = devices(request.config, default_device_rules())?;
     let dir = request.dirs.container(request.id);
     let hostname = match request.sandbox.hostname.as_str() {
         "" => coracle_host::info::machine().hostname,
@@ -342,9 +342,18 @@ fn host_source(path: &str) -> Result<PathBuf> {
     path.canonicalize().context(|| format!("failed to resolve symlink {}", path.display())).map_err(internal)
 }
 
-pub(crate) fn devices(config: &ContainerConfig) -> Result<(Vec<DeviceSpec>, Vec<DeviceRule>)> {
+/// Unlike Docker, containerd does not let a container open the host's console through a node that it has made.
+fn default_device_rules() -> Vec<DeviceRule> {
+    let is_console = |rule: &DeviceRule| rule.major == Some(5) && rule.minor == Some(1);
+    DeviceRule::defaults().into_iter().filter(|rule| !is_console(rule)).collect()
+}
+
+/// Returns the container's device nodes, and `rules` with those that allow them.
+pub(crate) fn devices(
+    config: &ContainerConfig,
+    mut rules: Vec<DeviceRule>,
+) -> Result<(Vec<DeviceSpec>, Vec<DeviceRule>)> {
     let mut specs = Vec::new();
-    let mut rules = DeviceRule::defaults();
     for device in &config.devices {
         let host_path = Path::new(&device.host_path);
         let spec = device_spec(host_path, Path::new(&device.container_path))

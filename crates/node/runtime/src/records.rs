@@ -40,6 +40,16 @@ pub(crate) struct SandboxRecord {
     /// `None` if SELinux does not confine the pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selinux: Option<coracle_selinux::Labels>,
+    /// Whether the shim knows `Call::Discard`. One of 0.5.0 would close the connection.
+    #[serde(default)]
+    pub shim_discards: bool,
+}
+
+impl SandboxRecord {
+    /// Returns the cgroup of the sandbox's own process. A sandbox that 0.5.0 has started has neither.
+    pub fn cgroup(&self) -> String {
+        format!("{}/{}", self.config.linux.cgroup_parent.trim_end_matches('/'), self.id)
+    }
 }
 
 /// The configuration of a container and the values resolved from its image.

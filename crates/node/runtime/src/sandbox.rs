@@ -51,6 +51,7 @@ impl Runtime {
             phase: Phase::Creating,
             netns: (!host_network).then(|| netns::path_of(&netns_name(&self.config.netns_prefix, &id))),
             ips: Vec::new(),
+            shim_discards: true,
         };
         match self.create_sandbox(record.clone()).await {
             Ok(sandbox) => {
@@ -117,14 +118,16 @@ impl Runtime {
         if namespaces.ipc != NamespaceMode::Node {
             let shm = self.dirs.shm(&record.id);
             std::fs::create_dir_all(&shm).context(|| format!("create {}", shm.display())).map_err(internal)?;
-            mount::tmpfs(&shm, SHM_BYTES, 0o1777).map_err(internal)?;
+            let flags = mount::Flags::NOSUID | mount::Flags::NODEV | mount::Flags::NOEXEC;
+            mount::mount("shm", &shm, "tmpfs", flags, &format!("size={SHM_BYTES},mode=1777")).map_err(internal)?;
             if let Some(map) = prepare::users(config) {
                 // Not an idmapped mount, which tmpfs supports only since Linux 6.3.
                 std::os::unix::fs::chown(&shm, Some(map.uid(0)), Some(map.gid(0))).map_err(internal)?;
             }
         }
         let parent = self.cgroups.group(&config.linux.cgroup_parent).map_err(internal)?;
-        parent.create().map_err(internal)?;
+        let own = self.cgroups.group(&record.cgroup()).map_err(internal)?;
+        own.create().map_err(internal)?;
         if let (Some(resources), false) = (&config.linux.resources, config.linux.external_cgroup) {
             parent.set(&prepare::limits(resources)).map_err(internal)?;
         }
@@ -150,6 +153,7 @@ impl Runtime {
             users,
             socket: self.dirs.socket(&record.id),
             cgroup_procs: shims.procs_files(),
+            sandbox_procs: own.procs_files(),
             tracked_group: (!self.cgroups.has_hierarchy()).then(|| self.config.shim_cgroup.clone()),
             containers: self.dirs.containers(),
             standalone: None,
@@ -318,6 +322,9 @@ impl Runtime {
         let runtime = self.clone();
         let record = record.clone();
         blocking(move || {
+            if let Ok(group) = runtime.cgroups.group(&record.cgroup()) {
+                group.remove().map_err(internal)?;
+            }
             if let Some(path) = &record.netns {
                 netns::remove_at(path).map_err(internal)?;
             }

@@ -18,7 +18,8 @@
 //! - Before it announces an exit, the shim kills the rest of the container's cgroup, drains its output into the log,
 //!   and writes the state to the container's directory. That file matters only once the shim is gone, so it is not
 //!   synced and a failure to write it is ignored.
-//! - A shim may be older than the runtime, after an upgrade. Messages may only gain fields that have defaults.
+//! - A shim may be older than the runtime, after an upgrade. Messages may only gain fields that have defaults, and a new
+//!   call goes only to a shim whose sandbox record says that it knows the call.
 //!
 //! # Life of a sandbox
 //!
@@ -50,11 +51,13 @@
 //! writes no state.
 
 mod children;
+mod discard;
 mod events;
 pub(crate) mod fork_server;
 mod io;
 mod log;
 mod requests;
+mod sandbox_process;
 mod termination;
 
 use std::io::{Read, Write};
@@ -73,7 +76,7 @@ use crate::failure::{self, Cause};
 use crate::records::PROC_DIR;
 use crate::spec::{SHIM_FILE, ShimSpec};
 
-pub(crate) use children::{START_ERROR_CODE, Streams};
+pub(crate) use children::{START_ERROR_CODE, Streams, is_hung_up};
 use events::Shim;
 
 /// The name of a shim in the process list.
@@ -164,7 +167,7 @@ fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
     process::set_name(PROCESS_NAME);
     process::change_dir(Path::new("/"))?;
     process::set_umask(0o022);
-    let null = std::fs::File::options().read(true).write(true).open("/dev/null")?;
+    let null = crate::null::open_protected()?;
     for stream in 0..3 {
         process::set_standard_stream(&null, stream)?;
     }
@@ -189,7 +192,10 @@ fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
     if !spec.socket.exists() {
         return Err("the sandbox was abandoned".into());
     }
-    Ok(Shim::new(spec, listener, signals, pod_pid, users)?)
+
+    let mut shim = Shim::new(spec, listener, signals, pod_pid, users)?;
+    shim.ensure_sandbox_process()?;
+    Ok(shim)
 }
 
 /// Enters the pod's namespaces, creating the IPC and UTS namespaces. Returns the pod's user namespace, if it has one.

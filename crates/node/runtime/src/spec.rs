@@ -40,6 +40,9 @@ pub(crate) struct ShimSpec {
     pub socket: PathBuf,
     /// The `cgroup.procs` files of the shims' cgroup.
     pub cgroup_procs: Vec<PathBuf>,
+    /// Those of the sandbox's own cgroup, which is in the pod's.
+    #[serde(default)]
+    pub sandbox_procs: Vec<PathBuf>,
     /// The shims' group, if the host has no cgroups for this user.
     #[serde(default)]
     pub tracked_group: Option<String>,
@@ -114,6 +117,9 @@ pub(crate) struct ContainerSpec {
     /// Set if the host has no cgroups for this user. The processes of this namespace then count as those of `cgroup`.
     #[serde(default)]
     pub cgroup_namespace: Option<PathBuf>,
+    /// Whether it stays in the host's cgroup namespace. With `None`, only a privileged container does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_cgroups: Option<bool>,
     /// The v1 hierarchies to mount in `/sys/fs/cgroup`, as controllers and directory name. Empty on cgroup v2.
     pub hierarchies: Vec<(String, String)>,
     /// `None` discards the output.
@@ -156,9 +162,9 @@ pub(crate) struct HookSpec {
 }
 
 impl ContainerSpec {
-    /// Privileged containers see the host's cgroups. Source: containerd `buildLinuxSpec`.
+    /// Privileged containers of pods see the host's cgroups. Source: containerd `buildLinuxSpec`.
     pub fn has_cgroup_namespace(&self) -> bool {
-        !self.privileged || self.users.is_some()
+        !self.host_cgroups.unwrap_or(self.privileged) || self.users.is_some()
     }
 
     pub fn has_host_ipc(&self) -> bool {
@@ -392,6 +398,8 @@ pub(crate) enum Call {
     Forget {
         container: String,
     },
+    /// The request carries pipes, which the shim reads to their end.
+    Discard,
     /// Kills all containers, responds and exits.
     Shutdown,
 }

@@ -67,6 +67,8 @@ pub struct Container {
     pub hostname: String,
     /// Shares the host's UTS namespace, so that `hostname` is not set.
     pub host_uts: bool,
+    /// Shares the host's cgroup namespace.
+    pub host_cgroups: bool,
     /// Runs the program below a process that forwards signals and reaps orphans.
     pub init: bool,
     /// For its first process and for execs.
@@ -141,12 +143,13 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
     let mut process = prepare::process(config, &ImageConfig::default(), &user, host)?;
     process.terminal_size = container.terminal_size;
     process.ulimits.clone_from(&container.ulimits);
-    let (devices, mut device_rules) = prepare::devices(config)?;
+    let (devices, mut device_rules) = prepare::devices(config, DeviceRule::defaults())?;
     device_rules.extend(container.device_rules.iter().filter(|_| !context.privileged).cloned());
     let group = cgroups.group(&container.cgroup).map_err(internal)?;
     let spec = ContainerSpec {
         devices,
         init: container.init,
+        host_cgroups: Some(container.host_cgroups),
         privileged: context.privileged,
         pid: if context.namespaces.pid == NamespaceMode::Node {
             PidMode::Host
@@ -199,6 +202,7 @@ fn shim_spec(container: &Container) -> ShimSpec {
         users: container.root.users.clone(),
         socket: dir.join(SOCKET_FILE),
         cgroup_procs: Vec::new(),
+        sandbox_procs: Vec::new(),
         tracked_group: None,
         containers: dir.parent().unwrap_or(dir).to_owned(),
         standalone: Some(StandaloneSpec {

@@ -108,6 +108,11 @@ fn running(container: &Container) -> Result<()> {
 
 impl Runtime {
     pub(crate) async fn start_exec(&self, id: &str, request: &ExecRequest) -> Result<ExecStreams> {
+        Ok(self.exec_with_outputs(id, request).await?.0)
+    }
+
+    /// Also returns a second descriptor of each output pipe.
+    async fn exec_with_outputs(&self, id: &str, request: &ExecRequest) -> Result<(ExecStreams, Vec<OwnedFd>)> {
         let container = self.container(id)?;
         running(&container)?;
         if request.command.is_empty() {
@@ -143,22 +148,23 @@ impl Runtime {
         let (exit_sender, exit) = oneshot::channel();
         coracle_tasks::Task::request("exec exit", watch_exec(shim, exec, code, exit_sender)).spawn();
         let terminal = files.into_iter().next();
+        let copy = |file: &OwnedFd| file.try_clone().map_err(internal);
         let Some(terminal) = terminal else {
+            let outputs = stdout.iter().chain(&stderr).map(copy).collect::<Result<_>>()?;
             let stdin = writer(stdin)?;
             let stdout = reader(stdout)?;
             let stderr = reader(stderr)?;
-            return Ok(ExecStreams { stdin, stdout, stderr, resize, exit });
+            return Ok((ExecStreams { stdin, stdout, stderr, resize, exit }, outputs));
         };
-        let copy = |file: &OwnedFd| file.try_clone().map_err(internal);
         let stdin = if request.stdin { Some(copy(&terminal)?) } else { None };
         let stdout = if request.stdout { Some(copy(&terminal)?) } else { None };
         coracle_tasks::Task::request("terminal resizes", resize_terminal(terminal, sizes)).spawn();
-        Ok(ExecStreams { stdin: writer(stdin)?, stdout: reader(stdout)?, stderr: None, resize, exit })
+        Ok((ExecStreams { stdin: writer(stdin)?, stdout: reader(stdout)?, stderr: None, resize, exit }, Vec::new()))
     }
 
     pub(crate) async fn run_exec(&self, id: &str, command: &[String], timeout: Option<Duration>) -> Result<ExecSync> {
         let request = ExecRequest { command: command.to_vec(), tty: false, stdin: false, stdout: true, stderr: true };
-        let streams = self.start_exec(id, &request).await?;
+        let (streams, outputs) = self.exec_with_outputs(id, &request).await?;
         let ExecStreams { stdout, stderr, exit, .. } = streams;
         let run = async {
             let mut out = Vec::new();
@@ -174,7 +180,26 @@ impl Runtime {
                 .map_err(|_| Error::DeadlineExceeded(format!("command {:?} timed out", command.join(" "))))?,
             _ => run.await,
         };
-        result.map(|(exit_code, stdout, stderr)| ExecSync { stdout, stderr, exit_code })
+        let (exit_code, stdout, stderr) = result?;
+
+        if let Err(error) = self.keep_reading(id, outputs).await {
+            coracle_tasks::warn_limited!(container = id, %error, "a command's background process loses its output");
+        }
+        Ok(ExecSync { stdout, stderr, exit_code })
+    }
+
+    /// Gives the shim the pipes that a background process still writes to, as one that a `postStart` hook has started.
+    async fn keep_reading(&self, id: &str, mut outputs: Vec<OwnedFd>) -> Result<()> {
+        outputs.retain(|pipe| !crate::shim::is_hung_up(pipe));
+        if outputs.is_empty() {
+            return Ok(());
+        }
+
+        let container = self.container(id)?;
+        if !self.sandbox(&container.record.sandbox_id)?.record.shim_discards {
+            return Err(Error::Unimplemented("an earlier release has started the pod: recreate it".into()));
+        }
+        into_result(self.shim_of(&container)?.call_with(Call::Discard, &outputs).await?.0)
     }
 
     pub(crate) async fn start_attach(self: &Arc<Self>, id: &str, request: &AttachRequest) -> Result<ExecStreams> {

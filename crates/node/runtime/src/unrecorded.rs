@@ -46,7 +46,8 @@ impl Runtime {
     }
 
     fn is_recorded(&self, id: &str) -> bool {
-        self.state().containers.contains_key(id)
+        let state = self.state();
+        state.containers.contains_key(id) || state.sandboxes.contains_key(id)
     }
 
     /// Polls, because exits are announced only for containers with a record.

@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 
 use bollard_stubs::models::{
-    ContainerCreateBody, DeviceMapping, HealthConfig, HostConfig, PortMap, RestartPolicyNameEnum,
+    ContainerCreateBody, DeviceMapping, HealthConfig, HostConfig, HostConfigCgroupnsModeEnum, PortMap,
+    RestartPolicyNameEnum,
 };
 use coracle_engine::{
     Config, Device, DeviceRequest, Dns, IoLimitKind, IoRate, LogConfig, PortBinding, Protocol, Resources,
@@ -116,6 +117,8 @@ fn security(host: &HostConfig) -> Result<(Security, Option<String>)> {
     };
     let modes = [&host.pid_mode, &host.ipc_mode, &host.uts_mode].map(|mode| mode.as_deref().unwrap_or_default());
     parse::namespaces(&mut security, modes)?;
+    let cgroupns = host.cgroupns_mode.filter(|mode| *mode != HostConfigCgroupnsModeEnum::EMPTY);
+    security.host_cgroups = cgroupns.map(|mode| mode == HostConfigCgroupnsModeEnum::HOST);
 
     let mut profile = None;
     for option in host.security_opt.iter().flatten() {

@@ -1,7 +1,7 @@
 //! The settings that the engine does not have. One that protects something, or that a container cannot work without, is
 //! refused. The others are discarded with a warning.
 
-use bollard_stubs::models::{HostConfig, HostConfigCgroupnsModeEnum, HostConfigIsolationEnum};
+use bollard_stubs::models::{HostConfig, HostConfigIsolationEnum};
 use coracle_engine::Engine;
 
 use crate::error::{Error, Result, reject_settings};
@@ -45,16 +45,9 @@ pub(super) fn check_supported(host: &HostConfig) -> Result<Vec<&'static str>> {
         return Err(Error::invalid("invalid Annotations: the empty string is not permitted as an annotation key"));
     }
 
-    // A privileged container is in the host's cgroup namespace, and any other in its own.
-    let other_cgroupns = if host.privileged == Some(true) {
-        HostConfigCgroupnsModeEnum::PRIVATE
-    } else {
-        HostConfigCgroupnsModeEnum::HOST
-    };
     let discarded = [
         ("MemorySwappiness", host.memory_swappiness.is_some_and(|value| value >= 0)),
         ("OomKillDisable", host.oom_kill_disable == Some(true)),
-        ("CgroupnsMode", host.cgroupns_mode == Some(other_cgroupns)),
         ("BlkioWeightDevice", host.blkio_weight_device.as_ref().is_some_and(|list| !list.is_empty())),
         ("a real-time budget", is_any_set(&[host.cpu_realtime_period, host.cpu_realtime_runtime])),
         ("a CPU limit for Windows", is_any_set(&[host.cpu_count, host.cpu_percent])),

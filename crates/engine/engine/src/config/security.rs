@@ -30,6 +30,9 @@ pub struct Security {
     pub host_ipc: bool,
     /// Shares the host's UTS namespace, and so its name.
     pub host_uts: bool,
+    /// Shares the host's cgroup namespace. `None` asks for the default, and is what 0.5.0 has stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host_cgroups: Option<bool>,
     /// The container whose PID namespace it shares.
     pub pid_container: Option<String>,
     /// Its IPC namespace, unless that is the host's.
@@ -43,6 +46,11 @@ pub struct Security {
 }
 
 impl Security {
+    /// Returns whether a stored container shares the host's cgroup namespace.
+    pub(crate) fn has_host_cgroups(&self) -> bool {
+        self.host_cgroups.unwrap_or(self.privileged)
+    }
+
     /// Returns whether a part of an SELinux label is named.
     pub(crate) fn asks_for_label(&self) -> bool {
         self.labels.iter().any(|value| value != crate::DISABLE_LABEL)

@@ -65,6 +65,7 @@ pub(super) fn container(
         groups: config.groups.clone(),
         hostname: network_owner.config().hostname.clone(),
         host_uts: config.security.host_uts,
+        host_cgroups: config.security.has_host_cgroups(),
         init: config.init,
         ulimits: config.ulimits.clone(),
         network: peers.network.clone(),

@@ -22,8 +22,8 @@ const LINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 
-/// Mounts and populates `/dev` below `root`. `shm` is mounted at `/dev/shm`.
-pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>) -> Result<()> {
+/// Mounts and populates `/dev` below `root`. `shm` is mounted at `/dev/shm`. Returns the container's `/dev/null`.
+pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>) -> Result<OwnedFd> {
     let nosuid = NewAttributes { nosuid: true, ..NewAttributes::default() };
     let noexec = NewAttributes { nosuid: true, noexec: true, ..NewAttributes::default() };
     let (uid, gid, tty) = match &spec.users {
@@ -62,10 +62,12 @@ pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>
             host_fs::mknod(&dev, Path::new(name), true, (major, minor), 0o666)?;
         }
     }
-    for (name, target) in LINKS {
+    let core = Some(("core", "/proc/kcore")).filter(|(_, target)| Path::new(target).exists());
+    for (name, target) in LINKS.into_iter().chain(core) {
         rustix::fs::symlinkat(target, &dev, name).context(|| format!("link /dev/{name}"))?;
     }
-    spec.devices.iter().try_for_each(|device| add(&root, device))
+    spec.devices.iter().try_for_each(|device| add(&root, device))?;
+    host_fs::open_in_root(&dev, Path::new("null"), OFlags::PATH, 0)
 }
 
 fn attach_dir(root: impl AsFd, path: &str, tree: &OwnedFd) -> Result<()> {

@@ -22,7 +22,7 @@ pub(super) fn enter(
 ) -> std::result::Result<(), Failure> {
     // Host paths are cloned first, while the mounts of this namespace are still peers of the host's.
     let host_trees = open_host_trees(spec, users)?;
-    let shm = spec.shm.as_deref().map(|path| mount::clone_tree(path, false)).transpose()?;
+    let shm = spec.shm.as_deref().map(open_shm).transpose()?;
     let proc = match shared_pids {
         None if spec.pid == PidMode::Host => new_or_of_host("proc", "/proc", RESTRICTED),
         None => own_proc(),
@@ -33,7 +33,7 @@ pub(super) fn enter(
     let volumes = open_volumes(spec, users, host_trees)?;
     mount_root(spec, users).map_err(|error| Failure::during("mount the root", error))?;
     let root = host_fs::open_dir(&spec.rootfs)?;
-    mount_system_file_systems(&root, spec, shm, &proc)?;
+    let null = mount_system_file_systems(&root, spec, shm, &proc)?;
     for (volume, tree) in spec.mounts.iter().zip(volumes) {
         attach_volume(&root, volume, &tree).map_err(|error| {
             let source = match &volume.source {
@@ -54,7 +54,7 @@ pub(super) fn enter(
     }
     let mut empty_dir = None;
     for path in &spec.masked_paths {
-        mask(spec, &root, Path::new(path), &mut empty_dir)?;
+        mask(spec, &root, Path::new(path), &null, &mut empty_dir)?;
     }
     drop(root);
     super::hooks::run(spec)?;
@@ -239,12 +239,21 @@ fn proc_of(shared_pids: &SharedPidNamespace) -> Result<OwnedFd> {
     Ok(tree)
 }
 
-fn mount_system_file_systems(root: &OwnedFd, spec: &ContainerSpec, shm: Option<OwnedFd>, proc: &OwnedFd) -> Result<()> {
+/// Returns the container's `/dev/null`, before a volume can cover it.
+fn mount_system_file_systems(
+    root: &OwnedFd,
+    spec: &ContainerSpec,
+    shm: Option<OwnedFd>,
+    proc: &OwnedFd,
+) -> Result<OwnedFd> {
     attach_below(root, "proc", proc)?;
-    dev::set_up(root, spec, shm)?;
+    let null = dev::set_up(root, spec, shm)?;
     let sys = NewAttributes { readonly: !spec.privileged, ..RESTRICTED };
     attach_below(root, "sys", &new_or_of_host("sysfs", "/sys", sys)?)?;
-    if spec.cgroup_namespace.is_some() { Ok(()) } else { cgroups(root, spec) }
+    if spec.cgroup_namespace.is_none() {
+        cgroups(root, spec)?;
+    }
+    Ok(null)
 }
 
 /// Mounts on a top-level directory, rejecting symlinks. A symlink from the image could resolve differently once volumes
@@ -263,7 +272,7 @@ fn attach_dir(root: &OwnedFd, path: &str, tree: &OwnedFd) -> Result<()> {
     mount::attach(tree, host_fs::mkdir_all_in_root(root, Path::new(path), 0o755)?)
 }
 
-/// Mounts `/sys/fs/cgroup`. A container sees its own cgroup, except that a privileged one sees all of cgroup v2.
+/// Mounts `/sys/fs/cgroup`. A container sees its own cgroup, or all of cgroup v2 if it has no cgroup namespace.
 ///
 /// Without a cgroup namespace the host's mounts are cloned: a new mount would reset their options, such as `nsdelegate`.
 fn cgroups(root: &OwnedFd, spec: &ContainerSpec) -> Result<()> {
@@ -274,7 +283,7 @@ fn cgroups(root: &OwnedFd, spec: &ContainerSpec) -> Result<()> {
         let tree =
             mount::clone_tree(dir.ok_or_else(|| Error::new("find the container's cgroup", libc::ENOENT))?, false)?;
         let propagation = Some(mount::Propagation::Private);
-        mount::set_attributes(&tree, Attributes { propagation, ..Attributes::default() })?;
+        mount::set_attributes(&tree, Attributes { readonly: !spec.privileged, recursive: false, propagation })?;
         Ok::<_, Error>(tree)
     };
     if spec.hierarchies.is_empty() {
@@ -301,6 +310,14 @@ fn cgroups(root: &OwnedFd, spec: &ContainerSpec) -> Result<()> {
     }
     let readonly = Attributes { readonly: true, ..Attributes::default() };
     if spec.privileged { Ok(()) } else { mount::set_attributes(&dir, readonly) }
+}
+
+/// The mount is private. Otherwise a volume at `/dev/shm` would also cover that of the host or of the other containers.
+fn open_shm(path: &Path) -> Result<OwnedFd> {
+    let tree = mount::clone_tree(path, false)?;
+    let propagation = Some(mount::Propagation::Private);
+    mount::set_attributes(&tree, Attributes { propagation, ..Attributes::default() })?;
+    Ok(tree)
 }
 
 fn open_host_path(volume: &MountSpec, path: &Path, users: Option<&OwnedFd>) -> std::result::Result<OwnedFd, Failure> {
@@ -392,10 +409,16 @@ fn make_path_readonly(root: &OwnedFd, path: &Path) -> Result<()> {
 }
 
 /// Masks `path` if it exists. All directories share one empty tmpfs, because a host with many CPUs has many to mask.
-fn mask(spec: &ContainerSpec, root: &OwnedFd, path: &Path, empty_dir: &mut Option<OwnedFd>) -> Result<()> {
+fn mask(
+    spec: &ContainerSpec,
+    root: &OwnedFd,
+    path: &Path,
+    null: &OwnedFd,
+    empty_dir: &mut Option<OwnedFd>,
+) -> Result<()> {
     let Some(found) = find(root, path)? else { return Ok(()) };
     if !is_dir(&found) {
-        return mount::attach(mount::clone_tree(Path::new("/dev/null"), false)?, found);
+        return mount::attach(mount::clone_tree_of(null, false)?, found);
     }
     if let Some(empty_dir) = empty_dir {
         return mount::attach(mount::clone_tree_of(empty_dir, false)?, found);

@@ -136,7 +136,7 @@ impl Container {
     }
 }
 
-pub(super) fn is_hung_up(file: &OwnedFd) -> bool {
+pub(crate) fn is_hung_up(file: &OwnedFd) -> bool {
     let mut polled = [rustix::event::PollFd::new(file, rustix::event::PollFlags::OUT)];
     let none = rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 };
     rustix::event::poll(&mut polled, Some(&none)).is_ok()
@@ -168,6 +168,9 @@ impl Shim {
         if self.termination.is_some() {
             return Err(Error::new(format!("start container {id} in a terminating pod"), libc::ECANCELED));
         }
+        // The kernel may have killed it for lack of memory. The container can run without it.
+        self.ensure_sandbox_process().ok();
+
         let spec = self.read_spec(id)?;
         let mut container = Container {
             id: id.to_owned(),

@@ -45,6 +45,8 @@ pub(super) enum Source {
     Attached(String),
     /// An attached client has sent input.
     AttachedInput(String),
+    /// The output of a finished exec.
+    Discarded,
 }
 
 /// The state of the shim.
@@ -63,6 +65,10 @@ pub(crate) struct Shim {
     pub(super) execs: BTreeMap<u64, Exec>,
     /// The pause process of the pod's shared PID namespace.
     pub(super) pod_pid: Option<i32>,
+    /// See [`super::sandbox_process`].
+    pub(super) sandbox_pid: Option<i32>,
+    /// See [`super::discard`].
+    pub(super) discarded: BTreeMap<u64, OwnedFd>,
     pub(super) own_pid_namespace: OwnedFd,
     /// The pod's user namespace, if it has one.
     pub(super) users: Option<OwnedFd>,
@@ -97,6 +103,8 @@ impl Shim {
             containers: BTreeMap::new(),
             execs: BTreeMap::new(),
             pod_pid,
+            sandbox_pid: None,
+            discarded: BTreeMap::new(),
             own_pid_namespace: process::namespace_of(own_pid(), process::Namespace::Pid)?,
             users,
             cgroups: coracle_host::cgroup::Cgroups::discover()?,
@@ -154,6 +162,7 @@ impl Shim {
             Source::Signals => self.reap(),
             Source::Owner => self.begin_shutdown((NO_CONNECTION, 0)),
             Source::Connection => self.requests(token),
+            Source::Discarded => self.discard_ready(token),
             Source::Launch => self.launched(token, None),
             Source::Output(container, stream) => self.output(&container, stream),
             Source::Input(container) => self.input_ready(&container),
@@ -242,6 +251,7 @@ impl Shim {
             self.container_exited(&id, exit);
         }
         self.command_exited(exit);
+        self.sandbox_pid.take_if(|pid| *pid == exit.pid);
         if self.pod_pid == Some(exit.pid) {
             // Nothing can start in the PID namespace any more. The kubelet sees the sandbox stop and creates a new one.
             self.pod_pid = None;

@@ -56,6 +56,9 @@ impl Shim {
                 return self.attach(&container, [stdin, stdout, stderr], requester);
             }
             Call::Connect { port } => return self.connect(port, requester),
+            Call::Discard => {
+                self.discard_from(files).map_or_else(|error| Response::Failed(error.to_string()), |()| Response::Done)
+            }
             Call::Shutdown => return self.begin_shutdown(requester),
             other => self.simple(other),
         };

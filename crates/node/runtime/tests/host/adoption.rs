@@ -81,6 +81,32 @@ async fn killed_pause_process_stops_its_pod() {
     fixture.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sandbox_has_a_process_in_the_pods_cgroup_and_outlives_it() {
+    let mut fixture = Fixture::new().await;
+    let mut config = fixture.pod_config("found");
+    config.linux.resources.get_or_insert_default().memory_limit = 20 << 20;
+    let pod = fixture.pod_of(config).await;
+    fixture.restart().await;
+
+    let cgroups = coracle_host::cgroup::Cgroups::discover().unwrap();
+    let own = cgroups.group(&format!("{}/{}", pod.config.linux.cgroup_parent, pod.id)).unwrap();
+    let [pid] = own.pids()[..] else { panic!("{:?}", own.pids()) };
+    let network = std::fs::read_link(format!("/proc/{pid}/ns/net")).unwrap();
+
+    // The kernel kills it first when the pod runs out of memory.
+    std::fs::write(format!("/proc/{pid}/oom_score_adj"), "1000").unwrap();
+    let hungry = fixture.config("hungry", "readlink /proc/self/ns/net; exec tail /dev/zero");
+    assert_eq!(fixture.run_of(&pod, &hungry).await, (137, network.display().to_string()));
+    fixture.wait_for("its end", || coracle_host::process::start_time(pid).is_none()).await;
+
+    assert_eq!(fixture.run_of(&pod, &fixture.config("next", "true")).await.0, 0);
+    assert_eq!(own.pids().len(), 1);
+    fixture.runtime.stop_pod_sandbox(&pod.id).await.unwrap();
+    assert!(!own.exists());
+    fixture.end().await;
+}
+
 /// Returns the processes with this name in the shims' cgroup.
 fn pids_named(fixture: &Fixture, process_name: &str) -> Vec<i32> {
     let cgroups = coracle_host::cgroup::Cgroups::discover().unwrap();
@@ -137,7 +163,9 @@ async fn kills_containers_without_a_record() {
         assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists(), "process {pid} still exists");
     }
     let cgroups = coracle_host::cgroup::Cgroups::discover().unwrap();
-    assert_eq!(cgroups.group(&pod.config.linux.cgroup_parent).unwrap().children(), [intact.as_str()]);
+    let mut kept = [intact.as_str(), pod.id.as_str()];
+    kept.sort_unstable();
+    assert_eq!(cgroups.group(&pod.config.linux.cgroup_parent).unwrap().children(), kept);
     assert_eq!(std::fs::read_dir(&containers).unwrap().count(), 1);
     assert_eq!(fixture.status(&intact).await.state, ContainerState::Running);
     fixture.end().await;

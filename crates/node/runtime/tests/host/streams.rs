@@ -206,3 +206,18 @@ async fn forwards_ports() {
     assert!(fixture.status(&id).await.pid.is_some());
     fixture.end().await;
 }
+
+/// It writes more than a pipe holds, after the runtime that ran the hook has gone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_background_process_of_a_hook_may_keep_writing() {
+    let mut fixture = Fixture::new().await;
+    let pod = fixture.pod("hook").await;
+    let id = fixture.start(&pod, "main", "exec sleep 1000").await;
+    let hook = "mkfifo /go /done; { cat /go; seq 99999 && seq 99999 >&2; echo $? >/done; } &";
+    fixture.runtime.exec_sync(&id, &strings(&["sh", "-c", hook]), None).await.unwrap();
+
+    fixture.restart().await;
+    let result = fixture.runtime.exec_sync(&id, &strings(&["sh", "-c", ": >/go; cat /done"]), Some(WAIT_MAX)).await;
+    assert_eq!(result.unwrap().stdout, b"0\n");
+    fixture.end().await;
+}
