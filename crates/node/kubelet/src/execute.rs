@@ -193,7 +193,9 @@ impl Worker {
         let ctx = self.ctx.clone();
         let pod = self.pod.clone();
         let prepared = async {
-            let (config, warnings) = self.sandbox_config(attempt).await?;
+            let (mut config, warnings) = self.sandbox_config(attempt).await?;
+            crate::volumes::shared_level::apply(&ctx, &pod, &self.volumes, &mut config)?;
+            self.report_skipped_plugin();
             warnings.iter().for_each(|(reason, message)| ctx.warning(&pod, None, reason, message));
             let handler = self.runtime_handler().await?;
             let created = blocking(move || ctx.config.logs.create_pod_dir(&pod)).await;
@@ -225,6 +227,19 @@ impl Worker {
                 self.report_unready_network().await;
                 self.sandbox_failed(&error.to_string())
             }
+        }
+    }
+
+    /// The installer of a CNI plugin would wait for a configuration, or write one that nothing reads.
+    fn report_skipped_plugin(&self) {
+        let runs_plugins = self.ctx.config.annotations.get(coracle_well_known::names::RUNS_CNI_PLUGINS);
+        let mut volumes = self.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        if runs_plugins.is_some_and(|value| value == "false")
+            && volumes.any(|volume| volume.host_path.as_ref().is_some_and(|source| source.path.contains("cni/net.d")))
+        {
+            let message = "the pod mounts the CNI configurations, but this node runs no plugins without --cni-chain";
+            tracing::warn!(pod = self.pod.name(), "{message}");
+            self.ctx.warning(&self.pod, None, "CNIPluginsSkipped", message);
         }
     }
 

@@ -16,6 +16,7 @@ mod ownership;
 mod payload;
 mod reservation;
 mod selinux;
+pub(crate) mod shared_level;
 mod sharing;
 mod sub_path;
 

@@ -28,6 +28,7 @@ fn selinux_confines_pods_and_containers() {
     let cluster = GuestCluster::up(guest, dir, "");
     let label = a_pod_uses_its_own_files(&cluster);
     a_host_path_opens_no_other_pods_files(&cluster, &label);
+    pods_that_share_a_pvc_keep_their_access(&cluster);
     other_kinds_of_pod_have_their_labels(&cluster);
     a_level_outlives_its_sandbox(&cluster, &label);
     let _ = cluster.kubectl.ok(&["delete", "pod", "owner"]);
@@ -49,7 +50,7 @@ fn the_demo_responds(cluster: &GuestCluster) {
         let log = cluster.ok("cat /run/up.log; kill -0 $(cat /run/up.pid)");
         log.contains("called through DNS and Service").then_some(())
     });
-    let labels = cluster.ok("for pid in $(cat /sys/fs/cgroup/kubepods/*/*/*/cgroup.procs); do grep -o container_t /proc/$pid/attr/current; done");
+    let labels = cluster.ok("for pid in $(cat /sys/fs/cgroup/kubepods/*/*/*/cgroup.procs); do grep -o container_t /proc/$pid/attr/current || true; done");
     assert_eq!(labels, "container_t\ncontainer_t");
 }
 
@@ -153,6 +154,24 @@ fn a_host_path_opens_no_other_pods_files(cluster: &GuestCluster, label: &str) {
     assert_eq!(cluster.in_container("same", read), "private\nsecond\nprivate\nrefused");
     assert_eq!(cluster.ok("/usr/bin/stat -c %C /var/lib/host/file"), "system_u:object_r:var_lib_t:s0");
     let _ = cluster.kubectl.ok(&["delete", "pod", "other", "same", "--wait=false"]);
+}
+
+fn pods_that_share_a_pvc_keep_their_access(cluster: &GuestCluster) {
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
+    let claim =
+        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"}, "spec": spec});
+    cluster.kubectl.apply(&claim.to_string());
+
+    // The PVC of `owner` has that pod's own level, as every PVC had in 0.5.0.
+    for (name, claim) in [("database", "data"), ("backup", "data"), ("visitor", "owner-claim")] {
+        let volume = json!({"name": "claim", "persistentVolumeClaim": {"claimName": claim}});
+        start(cluster, name, json!({"volumes": [volume]}), json!({}));
+        let _ = cluster.in_container(name, "hostname >>/claim/users");
+    }
+    let append = "hostname >>/claim/users; xargs </claim/users";
+    assert_eq!(cluster.in_container("database", append), "database backup database");
+    assert_eq!(cluster.in_container("owner", append), "visitor owner");
+    let _ = cluster.kubectl.ok(&["delete", "pod", "database", "backup", "visitor"]);
 }
 
 fn other_kinds_of_pod_have_their_labels(cluster: &GuestCluster) {

@@ -101,7 +101,7 @@ fn check_cadvisor(kubectl: &Kubectl) {
     ];
     wait_positive(kubectl, path, &container, &details);
     let network = ["container_network_receive_bytes_total", "container_network_transmit_packets_total"];
-    wait_positive(kubectl, path, &[pod, r#"interface="eth0""#], &network);
+    wait_positive(kubectl, path, &[pod, r#"image="pause""#, r#"interface="eth0""#], &network);
     wait_positive(kubectl, path, &[], &["machine_cpu_cores", "machine_memory_bytes"]);
     let text = scrape(kubectl, path);
     let limits = ["container_spec_cpu_quota", "container_spec_cpu_period", "container_spec_memory_limit_bytes"];

@@ -1,7 +1,7 @@
 //! `/metrics/cadvisor`: usage by cgroup. Source: cAdvisor `docs/storage/prometheus.md`.
 //!
-//! As in cAdvisor, there are series for the root cgroup, the QoS cgroups, each pod and each container. Only those of
-//! containers have a non-empty `container` and `image` label, which is how queries avoid counting usage twice.
+//! As in cAdvisor, there are series for the root cgroup, the QoS cgroups, and each pod, sandbox and container. Only those of
+//! sandboxes and containers have an `image`, which is how queries avoid counting usage twice.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -207,8 +207,8 @@ fn read_subjects(ctx: &Context, cgroups: &Cgroups, workloads: &Workloads) -> Vec
     let classes = [QosClass::Guaranteed, QosClass::Burstable, QosClass::BestEffort];
     subjects.extend(classes.into_iter().filter_map(|class| read(&tree.class_path(class), None, None)));
     for pod in &workloads.pods {
-        let subject = read(&pod.cgroup, Some(pod), None);
-        subjects.extend(subject.map(|subject| Subject { interfaces: pod.interfaces.clone(), ..subject }));
+        subjects.extend(read(&pod.cgroup, Some(pod), None));
+        subjects.push(read_sandbox(cgroups, pod));
     }
     for (pod, stats, status) in workloads.containers() {
         let filesystem = node_fs.map(|fs| FsStat { used: stats.writable_layer.used_bytes, ..fs });
@@ -217,10 +217,33 @@ fn read_subjects(ctx: &Context, cgroups: &Cgroups, workloads: &Workloads) -> Vec
     subjects
 }
 
-/// Returns the host's interfaces that are backed by a device. Virtual ones come and go with pods.
+/// A sandbox has the pod's network series, even if its runtime has not made a cgroup of that name.
+fn read_sandbox(cgroups: &Cgroups, pod: &PodSandboxStats) -> Subject {
+    let id = format!("{}/{}", pod.cgroup, pod.id);
+    let cgroup = cgroups.group(&id).ok().filter(|cgroup| cgroup.exists());
+    Subject {
+        labels: labels(&[
+            ("container", ""),
+            ("id", &id),
+            ("image", "pause"),
+            ("name", &pod.id),
+            ("namespace", &pod.metadata.namespace),
+            ("pod", &pod.metadata.name),
+        ]),
+        stats: cgroup.map(|cgroup| cgroup.stats()).unwrap_or_default(),
+        interfaces: pod.interfaces.clone(),
+        ..Subject::default()
+    }
+}
+
+/// Returns the host's interfaces, without those that come and go with containers. Source: cAdvisor `isIgnoredDevice`.
 fn host_interfaces() -> Vec<InterfaceStats> {
+    let is_ignored = |name: &str| {
+        let is_our_veth = name.strip_prefix("cor").is_some_and(|hash| hash.len() == 12);
+        is_our_veth || ["lo", "veth", "docker"].iter().any(|prefix| name.starts_with(prefix))
+    };
     let mut interfaces = InterfaceStats::parse_all(&std::fs::read_to_string("/proc/net/dev").unwrap_or_default());
-    interfaces.retain(|interface| Path::new("/sys/class/net").join(&interface.name).join("device").exists());
+    interfaces.retain(|interface| !is_ignored(&interface.name));
     interfaces
 }
 
