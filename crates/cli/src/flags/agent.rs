@@ -15,9 +15,10 @@ pub struct AgentFlags {
     host_guard: crate::flags::host_guard::HostGuardFlags,
     #[command(flatten)]
     cni: crate::flags::overlay::CniFlags,
-    /// Writes a configuration to --cni-conf-dir, and runs the plugins that are appended to it after the built-in network.
-    #[arg(long)]
-    cni_chain: bool,
+    /// Offers the built-in network to CNI add-ons such as Multus and Istio, and runs their plugins [default: true for a
+    /// node that `init`, `join` or `service install` has created].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    cni_chain: Option<bool>,
     /// Address of the service proxy's health check, as in kube-proxy.
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().healthz)]
     healthz_bind_address: SocketAddr,

@@ -53,6 +53,6 @@ impl CniFlags {
     pub fn options(&self) -> anyhow::Result<CniOptions> {
         let dirs = if self.cni_bin_dir.is_empty() { CniOptions::default().bin_dirs } else { self.cni_bin_dir.clone() };
         let bin_dirs = dirs.iter().map(|dir| crate::flags::values::absolute(dir)).collect::<anyhow::Result<_>>()?;
-        Ok(CniOptions { conf_dir: crate::flags::values::absolute(&self.cni_conf_dir)?, bin_dirs, is_chained: false })
+        Ok(CniOptions { conf_dir: crate::flags::values::absolute(&self.cni_conf_dir)?, bin_dirs, is_chained: None })
     }
 }

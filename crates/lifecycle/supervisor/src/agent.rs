@@ -82,6 +82,8 @@ pub(crate) struct AgentContext<'a> {
     pub runtime: &'a Arc<Runtime>,
     pub clients: &'a Clients,
     pub scope: &'a ProcessScope,
+    /// Whether the plugins of CNI add-ons run for new pods.
+    pub runs_cni_plugins: bool,
 }
 
 /// What is set up on the host before the agent starts.
@@ -182,12 +184,14 @@ fn metrics_sockets(config: &AgentConfig, names: &Names) -> Vec<(stand_ins::Compo
     sockets
 }
 
-fn node_annotations(config: &AgentConfig, names: &Names) -> BTreeMap<String, String> {
+fn node_annotations(context: &AgentContext<'_>) -> BTreeMap<String, String> {
+    let AgentContext { config, names, runs_cni_plugins, .. } = *context;
     let sockets: Vec<String> = host_sockets(config, names).iter().map(SocketAddr::to_string).collect();
     let mut annotations = BTreeMap::from([
         (AGENT_ANNOTATION.to_owned(), env!("CARGO_PKG_VERSION").to_owned()),
         (coracle_scheduler::HOST_SOCKETS_ANNOTATION.to_owned(), sockets.join(",")),
         (coracle_provisioner::DIRECTORY_ANNOTATION.to_owned(), config.data_dir.volumes().display().to_string()),
+        (coracle_well_known::names::RUNS_CNI_PLUGINS.to_owned(), runs_cni_plugins.to_string()),
         (stand_ins::ANNOTATION.to_owned(), stand_ins::annotation(&metrics_sockets(config, names))),
     ]);
     if config.settings.behind_nat {
@@ -240,7 +244,7 @@ impl Agent {
             Some(cache) => cache.pod_network(pod_network, &names.pod_cidrs()),
             None => pod_network,
         };
-        let pod_network = cni_chain::after(pod_network, config, names)?;
+        let (pod_network, runs_cni_plugins) = cni_chain::around(pod_network, config, names, scope)?;
         let options = &config.options.runtime;
         let data_dir = &config.data_dir;
         let shim = config.options.shim.as_path();
@@ -253,7 +257,7 @@ impl Agent {
             cni::serve_plugin(&names.host, pod_network, scope).await?;
             cri::install_plugin(&config.options.cni, shim, data_dir, &names.host)?;
         }
-        let context = AgentContext { config, names, host, runtime: &runtime.builtin, clients, scope };
+        let context = AgentContext { config, names, host, runtime: &runtime.builtin, clients, scope, runs_cni_plugins };
         let upgrade = upgrade::Route::new(&context, &runtime);
         let kubelet = start_kubelet(&context, &runtime, tls, upgrade.clone()).await?;
         start_components(&context, pods_outside.subscribe()).await?;
@@ -346,7 +350,7 @@ async fn start_kubelet(
     tls: ServingTls,
     upgrade: Arc<upgrade::Route>,
 ) -> Result<Kubelet> {
-    let AgentContext { config, names, host, runtime, clients, scope } = *context;
+    let AgentContext { config, names, host, runtime, clients, scope, .. } = *context;
     let root_dir = coracle_instance::reservations::kubelet_dir(&config.data_dir);
     std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
     host.reservations.expose_root(&config.data_dir).await?;
@@ -391,7 +395,7 @@ async fn start_kubelet(
         credential_providers: options.registries.credential_providers.clone(),
         cluster_dns: cluster_dns(config, names),
         cluster_domain: config.settings.cluster_domain.clone(),
-        annotations: node_annotations(config, names),
+        annotations: node_annotations(context),
         ..options.kubelet.clone()
     };
     let client = clients.client(Identity::Kubelet, "kubelet");

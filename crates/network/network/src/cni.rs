@@ -7,6 +7,7 @@ mod attachment;
 pub mod chain;
 mod exec;
 mod list;
+pub mod offer;
 mod orphans;
 pub mod plugin;
 mod runtime;

@@ -17,8 +17,19 @@ const CONTAINERS: &str = r#"for pid in $(pgrep -x 'httpd|postgres'); do
 done"#;
 
 /// Other programs use these too, so they may stay. The inventory lists what they contain.
-const SHARED_DIRECTORIES: [&str; 7] =
-    ["/.kube", "/.local", "/.local/share", "/.local/state", "/run/netns", "/usr/share/licenses", "/usr/share/man/man1"];
+const SHARED_DIRECTORIES: [&str; 11] = [
+    "/etc/cni",
+    "/etc/cni/net.d",
+    "/opt/cni",
+    "/opt/cni/bin",
+    "/.kube",
+    "/.local",
+    "/.local/share",
+    "/.local/state",
+    "/run/netns",
+    "/usr/share/licenses",
+    "/usr/share/man/man1",
+];
 
 /// A machine, and what it is expected to have.
 pub struct Server {

@@ -1,6 +1,7 @@
 //! One scenario on three machines for each `--network` backend, and the tests of IP families and CNI. `ipip` and the
 //! kernel's WireGuard need modules that the test host may lack, so their nodes run in a guest.
 
+mod add_ons;
 mod cni;
 mod dual_stack;
 mod guards;

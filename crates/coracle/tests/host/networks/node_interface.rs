@@ -24,7 +24,7 @@ fn a_node_looks_like_upstreams() -> Result<()> {
 }
 
 fn scenario(a: &mut Host, root: &str) -> Result<()> {
-    let up = format!("up --cni-chain --cni-conf-dir net.d --cni-bin-dir {DEBIAN}/lib/cni");
+    let up = format!("up --cni-chain --cni-conf-dir net.d --cni-bin-dir plugins,{DEBIAN}/lib/cni");
     a.start(&format!("{up} --cgroup-root {root}"), "Ready after")?;
     a.load_image()?;
     a.prints("pgrep -cx kubelet || true", "0")?;

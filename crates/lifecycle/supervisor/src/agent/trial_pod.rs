@@ -25,7 +25,9 @@ const TIME_MAX: Duration = Duration::from_secs(60);
 pub(super) struct TrialPod {
     node_name: String,
     binary: PathBuf,
-    has_cni_plugins: bool,
+    has_cni_network: bool,
+    /// Where add-ons configure their plugins, if those run.
+    cni_conf_dir: Option<PathBuf>,
     client: Client,
     /// `None` for a runtime in another process, which gets images only from registries.
     store: Option<ImageStore>,
@@ -40,7 +42,8 @@ impl TrialPod {
             node_name: context.config.settings.node_name.clone(),
             binary: options.shim.clone(),
             client: context.clients.client(Identity::Agent, NAME),
-            has_cni_plugins: context.names.cni_cidrs.is_some() || options.cni.is_chained,
+            has_cni_network: context.names.cni_cidrs.is_some(),
+            cni_conf_dir: context.runs_cni_plugins.then(|| options.cni.conf_dir.clone()),
             store: options.runtime.remote.is_none().then(|| runtime.builtin.images().clone()),
             images: runtime.services(runtime.builtin.clone()).1,
             runtime: Handle::current(),
@@ -76,7 +79,9 @@ impl TrialPod {
         let policies = Gvr::new("networking.k8s.io", "v1", "networkpolicies");
         let api = DynamicApi::namespaced(&self.client, &policies, NAMESPACE);
         let listed = async { tokio::time::timeout(TIME_MAX, api.list(&ListParams::default())).await };
-        self.has_cni_plugins || !matches!(self.runtime.block_on(listed), Ok(Ok(policies)) if policies.is_empty())
+        self.has_cni_network
+            || self.cni_conf_dir.as_deref().is_some_and(coracle_network::cni::chain::has_add_ons)
+            || !matches!(self.runtime.block_on(listed), Ok(Ok(policies)) if policies.is_empty())
     }
 
     fn manifest(&self, image: &str, files: &[NewFile], env: &[String]) -> Value {

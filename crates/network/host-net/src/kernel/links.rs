@@ -46,6 +46,17 @@ fn skip_duplicate_detection(bridge: &str) {
     }
 }
 
+/// A port of a bridge needs no address, and browsers cancel their requests whenever the host gains one. Without IPv6 the
+/// setting neither exists nor matters.
+fn skip_link_local_address(port: &str) {
+    /// Source: linux/if_link.h `IN6_ADDR_GEN_MODE_NONE`.
+    const NONE: &str = "1";
+
+    if let Err(error) = std::fs::write(format!("/proc/sys/net/ipv6/conf/{port}/addr_gen_mode"), NONE) {
+        tracing::debug!(%error, port, "failed to turn off the link-local address");
+    }
+}
+
 /// A locally administered MAC address, derived from the bridge's first address.
 fn bridge_mac(spec: &BridgeSpec) -> [u8; 6] {
     match spec.addresses.first().map(IpNet::addr) {
@@ -79,6 +90,7 @@ pub(super) async fn add_veth(route: &Route, spec: &VethSpec) -> Result<()> {
     let peer = [Setting::Name(&spec.peer_name), mtu, Setting::Mac(spec.peer_mac), Setting::Namespace(&netns)];
     let added = route.add_link(NewLink::veth(&peer), &[Setting::Name(&spec.name), mtu]).await;
     added.context(|| format!("create veth {} into {}", spec.name, spec.netns.display()))?;
+    skip_link_local_address(&spec.name);
     let result = attach(route, &spec.name, &spec.bridge).await;
     if result.is_err() {
         // Best-effort cleanup; the first error is the one to report.

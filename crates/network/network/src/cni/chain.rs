@@ -1,107 +1,184 @@
-//! CNI plugins that run after the built-in network, as those of service meshes do.
+//! The built-in network together with CNI add-ons. The configuration that sorts first decides how a pod is attached.
 //!
-//! Their installers wait for a configuration, and append their plugin to it. Its first entry stands for the built-in network.
+//! | The configuration | The built-in network | The plugins |
+//! | --- | --- | --- |
+//! | Has only our plugin | Is called in this process | None runs |
+//! | Begins with our plugin, as with a mesh | Is called in this process | The others follow |
+//! | Begins with another, as with Multus | Is called by our plugin, through [`Delegate`] | All run |
 
-use std::io::{self, ErrorKind};
-use std::net::IpAddr;
-use std::path::Path;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use coracle_cri::{NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus, Result};
-use coracle_files::{Durability, Replace};
-use coracle_json::{Value, json};
-use ipnet::IpNet;
+use coracle_tasks::{locked, spawn_blocking};
 
 use super::Plugins;
-use super::list::{NetworkList, type_of};
+use super::list::NetworkList;
+pub use super::list::configurations;
+use super::offer::is_built_in;
 use crate::Error;
-use crate::network::POD_INTERFACE;
 
-const BUILT_IN: &str = "coracle";
-/// Some installers put a copy with a lower number before it.
-const FILE: &str = "10-coracle-chain.conflist";
-/// A symlink in the state directory, which leads to the file if this node has created it.
-const RECORD: &str = "chain";
+/// The node's configuration. Installers put theirs before it by a lower number.
+pub const FILE: &str = "10-coracle-chain.conflist";
 
-/// The built-in network, followed by plugins.
+/// The pod network of a node that runs the plugins of add-ons.
 pub struct Chain {
-    /// Gives a pod its interface.
-    pub built_in: Arc<dyn PodNetwork>,
-    /// Those of the directory in which [`install`] has put the configuration.
+    /// The built-in network.
+    pub delegate: Arc<Delegate>,
+    /// Runs the plugins, and records them for each pod.
     pub plugins: Plugins,
+    /// The directory that has [`FILE`].
+    pub conf_dir: PathBuf,
 }
 
-/// Creates the configuration in `conf_dir`. One that exists keeps the plugins that were added to it.
-pub fn install(conf_dir: &Path, state_dir: &Path) -> io::Result<()> {
-    let file = conf_dir.join(FILE);
-    if file.exists() {
-        return Ok(());
-    }
-
-    uninstall(state_dir)?;
-    [conf_dir, state_dir].into_iter().try_for_each(std::fs::create_dir_all)?;
-    std::os::unix::fs::symlink(&file, state_dir.join(RECORD))?;
-    let config = json!({"cniVersion": "1.0.0", "name": BUILT_IN, "plugins": [{"type": BUILT_IN}]});
-    Replace::new(&file, Durability::Synced).write(config.to_string().as_bytes())
+/// The built-in network as our plugin reaches it. The plugin knows only some of the node's pods, so it may attach the
+/// sandboxes that [`Chain`] is setting up, and [`Chain`] does everything else.
+pub struct Delegate {
+    built_in: Arc<dyn PodNetwork>,
+    /// By ID. The runtime sets a sandbox up or tears it down in the end, and both remove the entry.
+    expected: Mutex<BTreeMap<String, PodNetworkRequest>>,
 }
 
-/// Removes the configuration, if [`install`] has created it.
-pub fn uninstall(state_dir: &Path) -> io::Result<()> {
-    let record = state_dir.join(RECORD);
-    let Ok(file) = record.read_link() else { return Ok(()) };
-    match std::fs::remove_file(file.with_file_name(FILE)) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => std::fs::remove_file(record),
+impl Delegate {
+    /// Wraps the built-in network.
+    pub fn new(built_in: Arc<dyn PodNetwork>) -> Arc<Self> {
+        Arc::new(Self { built_in, expected: Mutex::default() })
     }
 }
 
-/// Returns the list without its first entry. Fails for that of another network, whose plugins would attach the pod again.
-pub(super) fn after_built_in(mut list: NetworkList) -> std::result::Result<NetworkList, Error> {
-    if list.plugins.first().map(type_of) != Some(BUILT_IN) {
-        let name = list.name;
-        return Err(Error::Cni(format!(
-            "the first CNI configuration, {name:?}, does not start with the plugin {BUILT_IN}: remove it, or --cni-chain"
-        )));
-    }
-    list.plugins.remove(0);
-    Ok(list)
+/// Returns whether the configurations in `conf_dir` ask for more than the built-in network. Blocks.
+#[must_use]
+pub fn has_add_ons(conf_dir: &Path) -> bool {
+    !matches!(add_ons(conf_dir), Ok(None))
 }
 
-fn result_of(request: &PodNetworkRequest, status: &PodNetworkStatus) -> Value {
-    let addresses = status.ips.iter().filter_map(|ip| ip.parse::<IpAddr>().ok());
-    let ips = Vec::from_iter(addresses.map(|ip| json!({"address": IpNet::from(ip).to_string(), "interface": 1})));
-    let host = json!({"name": crate::names::veth_name(&request.sandbox_id)});
-    json!({"cniVersion": "1.0.0", "interfaces": [host, {"name": POD_INTERFACE, "sandbox": request.netns_path}], "ips": ips})
+/// Returns the first configuration, unless it has only our plugin.
+fn add_ons(conf_dir: &Path) -> std::result::Result<Option<NetworkList>, Error> {
+    let files = configurations(conf_dir);
+    let own = conf_dir.join(FILE);
+    let modified = |file: &Path| file.metadata().and_then(|metadata| metadata.modified()).ok();
+    if let Some(file) = files.iter().find(|file| **file > own && modified(file) > modified(&own)) {
+        coracle_tasks::warn_limited!(
+            file = %file.display(),
+            "a new CNI configuration has no effect: another pod network needs --network cni"
+        );
+    }
+
+    // One that sorts after ours, such as Podman's, must not take over when ours is deleted.
+    if files.first().is_none_or(|first| *first > own) {
+        return Ok(None);
+    }
+    let list = NetworkList::load(conf_dir)?;
+    Ok((!list.plugins.iter().all(is_built_in)).then_some(list))
+}
+
+impl Chain {
+    async fn attach(&self, request: &PodNetworkRequest, mut list: NetworkList) -> Result<PodNetworkStatus> {
+        if list.plugins.first().is_some_and(is_built_in) {
+            list.plugins.remove(0);
+            let status = self.delegate.built_in.setup(request).await?;
+            let result = super::plugin::result_of(request, &status.ips, &list.version);
+            self.plugins.attach_after(request, Some(list), Some(result)).await?;
+            return Ok(status);
+        }
+
+        let name = list.name.clone();
+        locked(&self.delegate.expected).insert(request.sandbox_id.clone(), request.clone());
+        let attached = self.plugins.attach_after(request, Some(list), None).await;
+        let has_delegated = locked(&self.delegate.expected).remove(&request.sandbox_id).is_none();
+
+        let ips = attached?.iter().map(ToString::to_string).collect();
+        if !has_delegated {
+            coracle_tasks::warn_limited!(
+                network = name,
+                "a CNI configuration has replaced the built-in network, whose routes and NetworkPolicies do not apply \
+                 to new pods: remove it, or use --network cni"
+            );
+        }
+        Ok(PodNetworkStatus { ips })
+    }
 }
 
 #[async_trait]
 impl PodNetwork for Chain {
     async fn ready(&self) -> std::result::Result<(), NotReady> {
-        self.built_in.ready().await
+        self.delegate.ready().await
     }
 
     async fn setup(&self, request: &PodNetworkRequest) -> Result<PodNetworkStatus> {
-        let status = self.built_in.setup(request).await?;
-        if let Err(error) = self.plugins.attach_after(request, Some(result_of(request, &status))).await {
-            self.built_in.teardown(request).await?;
-            return Err(error.into());
+        let conf_dir = self.conf_dir.clone();
+        let list =
+            spawn_blocking(move || add_ons(&conf_dir)).await.map_err(|error| Error::Cni(error.to_string()))??;
+        let Some(list) = list else { return self.delegate.built_in.setup(request).await };
+
+        let attached = self.attach(request, list).await;
+        if attached.is_err() {
+            self.delegate.built_in.teardown(request).await?;
         }
-        Ok(status)
+        attached
     }
 
     async fn teardown(&self, request: &PodNetworkRequest) -> Result<()> {
-        // The plugin may have been uninstalled since. It holds no address, and its changes end with the pod's namespace.
+        locked(&self.delegate.expected).remove(&request.sandbox_id);
+        // The add-on may have been uninstalled since, which must not keep the pod from ending.
         self.plugins.detach_or_retry_later(request).await;
-        self.built_in.teardown(request).await
+        self.delegate.built_in.teardown(request).await
     }
 
     async fn reconcile(&self, live: &[PodNetworkRequest]) -> Result<()> {
         self.plugins.reconcile(live).await?;
-        self.built_in.reconcile(live).await
+        self.delegate.built_in.reconcile(live).await
+    }
+
+    async fn set_pod_cidr(&self, pod_cidr: &str) -> Result<()> {
+        self.delegate.set_pod_cidr(pod_cidr).await
+    }
+}
+
+#[async_trait]
+impl PodNetwork for Delegate {
+    async fn ready(&self) -> std::result::Result<(), NotReady> {
+        self.built_in.ready().await
+    }
+
+    /// Uses the runtime's request, because the plugins in between need not pass on host ports and annotations.
+    async fn setup(&self, request: &PodNetworkRequest) -> Result<PodNetworkStatus> {
+        let id = &request.sandbox_id;
+        let expected = locked(&self.expected).remove(id);
+        let request = expected.ok_or_else(|| Error::Cni(format!("this node is not setting up a sandbox {id}")))?;
+        self.built_in.setup(&request).await
+    }
+
+    async fn teardown(&self, _: &PodNetworkRequest) -> Result<()> {
+        Ok(())
+    }
+
+    async fn reconcile(&self, _: &[PodNetworkRequest]) -> Result<()> {
+        Ok(())
     }
 
     async fn set_pod_cidr(&self, pod_cidr: &str) -> Result<()> {
         self.built_in.set_pod_cidr(pod_cidr).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plugins_run_only_if_they_are_in_our_file_or_before_it() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let after_writing = |file: &str, plugins: &str| {
+            let config = format!(r#"{{"cniVersion": "1.0.0", "name": "a", "plugins": [{plugins}]}}"#);
+            std::fs::write(dir.path().join(file), config).expect("a file");
+            has_add_ons(dir.path())
+        };
+        assert!(!after_writing("87-podman.conflist", r#"{"type": "bridge"}"#));
+        assert!(after_writing(FILE, r#"{"type": "coracle"}, {"type": "mesh"}"#));
+        assert!(!after_writing(FILE, r#"{"type": "coracle"}"#));
+        assert!(after_writing("00-multus.conflist", r#"{"type": "multus"}"#));
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct NetworkList {
 impl NetworkList {
     /// Reads the first file by name, as containerd does.
     pub(super) fn load(dir: &Path) -> Result<NetworkList, Error> {
-        let path = files(dir, &["conf", "conflist", "json"]).into_iter().next().ok_or_else(|| {
+        let path = configurations(dir).into_iter().next().ok_or_else(|| {
             Error::Cni(format!(
                 "no CNI configuration in {}: install a network plugin, or set --cni-conf-dir",
                 dir.display()
@@ -87,7 +87,13 @@ pub(super) fn type_of(plugin: &Value) -> &str {
     plugin["type"].as_str().unwrap_or_default()
 }
 
-fn files(dir: &Path, extensions: &[&str]) -> Vec<PathBuf> {
+/// Returns the network configurations of a directory, in the order of their names.
+#[must_use]
+pub fn configurations(dir: &Path) -> Vec<PathBuf> {
+    files(dir, &["conf", "conflist", "json"])
+}
+
+pub(super) fn files(dir: &Path, extensions: &[&str]) -> Vec<PathBuf> {
     let mut paths: Vec<PathBuf> =
         std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     paths.retain(|path| {
@@ -97,7 +103,7 @@ fn files(dir: &Path, extensions: &[&str]) -> Vec<PathBuf> {
     paths
 }
 
-fn read(path: &Path) -> Result<Value, String> {
+pub(super) fn read(path: &Path) -> Result<Value, String> {
     if std::fs::metadata(path).is_ok_and(|metadata| metadata.len() > FILE_BYTES_MAX) {
         return Err(format!("it is larger than {FILE_BYTES_MAX} bytes"));
     }

@@ -195,22 +195,27 @@ async fn add(
         network.teardown(&sandbox).await?;
         return Err(error.into());
     }
-    let ips: Vec<IpAddr> = sandbox.ips.iter().filter_map(|ip| ip.parse().ok()).collect();
+    Ok(result_of(&sandbox, &sandbox.ips, input["cniVersion"].as_str().unwrap_or("1.1.0")))
+}
+
+/// Returns the result of ADD for a sandbox that the built-in network has given `ips`.
+pub(super) fn result_of(sandbox: &PodNetworkRequest, ips: &[String], version: &str) -> Value {
+    let ips: Vec<IpAddr> = ips.iter().filter_map(|ip| ip.parse().ok()).collect();
     let mac = names::pod_mac(&ips).map(|byte| format!("{byte:02x}")).join(":");
     let address = |ip: &IpAddr| {
         let mut entry = json!({"address": IpNet::from(*ip).to_string(), "interface": 1});
-        if input["cniVersion"].as_str().is_some_and(|version| version.starts_with("0.")) {
+        if version.starts_with("0.") {
             entry["version"] = json!(if ip.is_ipv4() { "4" } else { "6" });
         }
         entry
     };
     let route = |ip: &IpAddr| json!({"dst": if ip.is_ipv4() { "0.0.0.0/0" } else { "::/0" }});
-    Ok(json!({
-        "cniVersion": input["cniVersion"].as_str().unwrap_or("1.1.0"),
+    json!({
+        "cniVersion": version,
         "interfaces": [{"name": names::veth_name(&sandbox.sandbox_id)}, {"name": POD_INTERFACE, "mac": mac, "sandbox": sandbox.netns_path}],
         "ips": ips.iter().map(address).collect::<Vec<_>>(),
         "routes": ips.iter().map(route).collect::<Vec<_>>(),
-    }))
+    })
 }
 
 async fn check(store: &Store, sandbox: &PodNetworkRequest) -> Result<(), Failure> {

@@ -43,8 +43,8 @@ pub struct Config {
     pub conf_dir: PathBuf,
     /// Searched in order for the plugins' programs.
     pub bin_dirs: Vec<PathBuf>,
-    /// Whether the plugins are to [follow the built-in network](super::chain).
-    pub is_chained: bool,
+    /// Whether the plugins [run with the built-in network](super::chain). `None` leaves it to the kind of node.
+    pub is_chained: Option<bool>,
 }
 
 impl Default for Config {
@@ -52,7 +52,7 @@ impl Default for Config {
         Config {
             conf_dir: "/etc/cni/net.d".into(),
             bin_dirs: vec!["/opt/cni/bin".into(), "/usr/lib/cni".into()],
-            is_chained: false,
+            is_chained: None,
         }
     }
 }
@@ -158,28 +158,33 @@ impl Plugins {
         Ok(arguments)
     }
 
-    /// Runs the plugins. With the `previous` result of the built-in network, it runs those that follow it.
+    /// Runs the plugins of `list`, or else of the first configuration. `previous` is the result of the built-in network.
     pub(super) async fn attach_after(
         &self,
         request: &PodNetworkRequest,
+        list: Option<NetworkList>,
         previous: Option<Value>,
     ) -> Result<Vec<IpAddr>, Error> {
         self.orphans.before_attaching(request).await;
-        let attached = self.attach(request, previous).await;
+        let attached = self.attach(request, list, previous).await;
         if attached.is_err() {
             self.detach(&request.sandbox_id).await?;
         }
         attached
     }
 
-    async fn attach(&self, request: &PodNetworkRequest, previous: Option<Value>) -> Result<Vec<IpAddr>, Error> {
+    async fn attach(
+        &self,
+        request: &PodNetworkRequest,
+        list: Option<NetworkList>,
+        previous: Option<Value>,
+    ) -> Result<Vec<IpAddr>, Error> {
         let id = &request.sandbox_id;
         if let Some(result) = self.store.get::<Attachment>(id).and_then(|attachment| attachment.result) {
             return Ok(addresses(&result, self.pod_cidrs.first()));
         }
-        let list = NetworkList::load(&self.config.conf_dir)?;
         let mut attachment = Attachment {
-            list: if previous.is_some() { super::chain::after_built_in(list)? } else { list },
+            list: list.map_or_else(|| NetworkList::load(&self.config.conf_dir), Ok)?,
             bin_dirs: self.config.bin_dirs.clone(),
             sandbox: request.clone(),
             arguments: self.arguments(request)?,
@@ -288,7 +293,7 @@ impl PodNetwork for Plugins {
     }
 
     async fn setup(&self, request: &PodNetworkRequest) -> coracle_cri::Result<PodNetworkStatus> {
-        let attached = self.attach_after(request, None).await;
+        let attached = self.attach_after(request, None, None).await;
         Ok(PodNetworkStatus { ips: attached?.iter().map(IpAddr::to_string).collect() })
     }
 

@@ -44,7 +44,7 @@ impl Fixture {
     fn plugins(&self) -> Plugins {
         let dir = self.dir.path();
         Plugins::new(
-            Config { conf_dir: dir.into(), bin_dirs: vec![dir.into()], is_chained: false },
+            Config { conf_dir: dir.into(), bin_dirs: vec![dir.into()], is_chained: None },
             Vec::new(),
             &dir.join("state"),
         )

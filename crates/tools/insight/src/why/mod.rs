@@ -13,6 +13,7 @@ mod calls;
 mod capabilities;
 mod certificate;
 mod chains;
+mod cni;
 mod container;
 mod environment;
 mod exam;

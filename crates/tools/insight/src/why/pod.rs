@@ -36,6 +36,7 @@ pub fn examine(exam: &mut Exam<'_>) {
     if let Some(cause) = deadlock {
         own = own.map(|fault| fault.explained_by(cause));
     }
+    needs.extend(super::cni::skipped_plugin(exam));
     exam.result.faults.extend(own.into_iter().chain(needs).chain(calls));
     exam.result.notes.extend(units::doubts(&pod["spec"]));
     // With `envFrom`, the variable may have an earlier value.
