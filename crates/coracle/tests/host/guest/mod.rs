@@ -89,7 +89,7 @@ impl GuestCluster {
         self.ok(&format!("find /sys/fs/cgroup/kubepods -type d -name pod{uid}"))
     }
 
-    /// Reads a file of the pod's cgroup or, with the prefix `*/`, of its container's.
+    /// Reads a file of the pod's cgroup.
     fn cgroup_file(&self, pod: &str, file: &str) -> String {
         self.ok(&format!("cat {}/{file}", self.cgroup(pod)))
     }
@@ -182,6 +182,7 @@ fn pods_are_limited_by_cgroup_v2() {
     resizes_in_place(&cluster);
     apparmor_confines_containers_and_exec(&cluster);
     exec_joins_nested_cgroups(&cluster);
+    a_privileged_container_of_the_engine_stays_within_its_limit(&cluster);
     user_namespaces_are_announced_where_they_work(&cluster);
     deletion_removes_the_pod_cgroup(&cluster);
     if coracle_testkit::runs_all_modes() {
@@ -324,7 +325,7 @@ fn apparmor_confines_containers_and_exec(cluster: &GuestCluster) {
 
     // A package's profile gives Coracle a label that it did not have when it loaded the default profile.
     let _ = cluster.ok("echo 'profile packaged flags=(unconfined) {}' | /sbin/apparmor_parser -rK");
-    let first = format!("$(cat {}/*/cgroup.procs | tail -n 1)", cluster.cgroup("default"));
+    let first = format!("$(cat {}/*/cgroup.procs | sort -n | tail -n 1)", cluster.cgroup("default"));
     let signal = "echo changeprofile packaged >/proc/self/attr/current && kill -CONT $0";
     let _ = cluster.ok(&format!("sh -c '{signal}' {first}"));
 
@@ -341,6 +342,13 @@ fn exec_joins_nested_cgroups(cluster: &GuestCluster) {
     wait_for("nested cgroups", TIMEOUT, || cluster.kubectl.ok(&["logs", "nested"]).contains("nested").then_some(()));
     let cgroup = cluster.in_container("nested", "cat /proc/self/cgroup");
     assert!(cgroup.starts_with("0::/kubepods/besteffort/pod") && cgroup.ends_with("/inner"), "{cgroup}");
+}
+
+/// Whatever cgroup it creates is below the root that it sees.
+fn a_privileged_container_of_the_engine_stays_within_its_limit(cluster: &GuestCluster) {
+    let run = format!("coracle run --rm --network none --privileged --memory 64m {IMAGE}");
+    let script = "cd /sys/fs/cgroup; mkdir inner && cat memory.max";
+    assert_eq!(cluster.ok(&format!("{run} sh -c '{script}'")), "67108864");
 }
 
 /// Before Linux 6.3 they work only for pods without a volume on tmpfs.
@@ -360,10 +368,10 @@ fn user_namespaces_are_announced_where_they_work(cluster: &GuestCluster) {
     assert_eq!(cluster.in_container("userns", "stat -c %u /bin/busybox /image/bin/busybox /dev/shm"), "0\n0\n0");
 }
 
-/// A daemonized process still belongs to the pod.
+/// A daemonized process still belongs to the pod, and so does the sandbox's.
 fn deletion_removes_the_pod_cgroup(cluster: &GuestCluster) {
     let group = cluster.cgroup("besteffort");
-    assert_eq!(cluster.ok(&format!("cat {group}/*/cgroup.procs | wc -l")), "3");
+    assert_eq!(cluster.ok(&format!("cat {group}/*/cgroup.procs | wc -l")), "4");
     let _ = cluster.kubectl.ok(&["delete", "pod", "besteffort", "--timeout=120s"]);
     wait_for("the removal of the pod's cgroup", TIMEOUT, || {
         cluster.guest.run(&format!("test ! -e {group}"), TIMEOUT).ok().filter(|outcome| outcome.code == 0)

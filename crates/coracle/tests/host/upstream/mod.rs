@@ -1,5 +1,7 @@
 //! Runs Coracle's components together with upstream's components and with containerd.
 
+pub mod views;
+
 use std::path::Path;
 use std::process::Command;
 
@@ -49,7 +51,8 @@ fn run(script: &str) {
     run_with(script, &[], SECONDS_MAX);
 }
 
-fn run_with(script: &str, arguments: &[&str], seconds_max: u32) {
+/// Returns the directory in which the script has run.
+fn run_with(script: &str, arguments: &[&str], seconds_max: u32) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("create a directory");
     // With this command, the image also serves as the `pause` image.
     let image = ImageSpec { cmd: vec!["sleep".to_owned(), "3600".to_owned()], ..busybox_files().expect("busybox") };
@@ -65,4 +68,5 @@ fn run_with(script: &str, arguments: &[&str], seconds_max: u32) {
         .output()
         .expect("bash");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
+    dir
 }
