@@ -7,7 +7,7 @@ use coracle_store::{Condition, Entry};
 use http::StatusCode;
 
 use super::subresources::{allocate, crd};
-use super::{Ctx, admit, node_hold, transform};
+use super::{Ctx, admit, node_hold, recreate, transform};
 use crate::admission::{Attempt, Operation, namespace_precondition, quota, set_csr_requester};
 use crate::request::Reply;
 use crate::request::negotiate::content_type;
@@ -25,7 +25,7 @@ const GENERATE_NAME_BYTES_MAX: usize = 58;
 const GENERATED_SUFFIX_BYTES: usize = 5;
 
 pub(crate) async fn create(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Reply, Status> {
-    let options = WriteOptions::read(ctx)?;
+    let options = WriteOptions { recreate: recreate::is_requested(ctx, target)?, ..WriteOptions::read(ctx)? };
     let resource = &target.resource;
     let custom = resource.compiled();
     let object = objects::decode(
@@ -48,7 +48,7 @@ pub(crate) async fn create_object(
     object: Value,
     options: &WriteOptions,
 ) -> Result<Bytes, Status> {
-    create_tracked(ctx, target, object, options, true).await
+    create_tracked(ctx, target, object, options, !options.recreate).await
 }
 
 /// Like [`create_object`], for server-side apply, which has already set `managedFields`.
@@ -201,10 +201,15 @@ async fn create_once(
             .into_iter()
             .for_each(|warning| ctx.warn(warning));
     }
+    let sent = options.recreate.then(|| object.clone());
     objects::within_budget(|| objects::prepare_for_create(resource, &mut object))?;
     set_csr_requester(ctx, resource, &mut object);
     let allocated = allocate::on_create(ctx, target, &mut object)?;
-    let mut errors = objects::within_budget(|| objects::validate_create(resource, &object))?;
+    let mut errors = match &sent {
+        Some(sent) => objects::within_budget(|| recreate::keep(ctx, resource, &mut object, sent))?,
+        None => Vec::new(),
+    };
+    errors.extend(objects::within_budget(|| objects::validate_create(resource, &object))?);
     if object.name().is_empty() && errors.is_empty() {
         let path = FieldPath::new("metadata").child("name");
         errors.push(FieldError::required(&path, "name or generateName is required"));

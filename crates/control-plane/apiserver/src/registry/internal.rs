@@ -10,7 +10,13 @@ use crate::storage::resources::{Target, object_key_of};
 
 /// Returns the write options for an internal write by the field manager `manager`.
 pub(crate) fn options(manager: &str) -> WriteOptions {
-    WriteOptions { dry_run: false, validation: FieldValidation::Ignore, field_manager: manager.to_owned(), force: true }
+    WriteOptions {
+        dry_run: false,
+        validation: FieldValidation::Ignore,
+        field_manager: manager.to_owned(),
+        force: true,
+        recreate: false,
+    }
 }
 
 /// Returns the resource, namespace and name of `object`.

@@ -33,6 +33,7 @@ mod node_hold;
 pub(crate) mod node_tunnels;
 pub(crate) mod patch;
 mod read;
+mod recreate;
 mod retries;
 mod reviews;
 mod state;

@@ -10,7 +10,8 @@ use crate::storage::resources::{Target, object_key};
 
 pub(crate) async fn get(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
     if ctx.query.get("history") == "true" && ctx.info.subresource.is_empty() {
-        return crate::storage::history::get(&ctx.registry.storage, ctx, target).await;
+        let claims_after = super::recreate::claims_deleted_after(ctx, target)?;
+        return crate::storage::history::get(&ctx.registry.storage, ctx, target, claims_after).await;
     }
     if ctx.query.flag("export") {
         return Err(Status::bad_request("the export parameter, deprecated since v1.14, is no longer supported"));

@@ -18,6 +18,8 @@ pub(crate) struct WriteOptions {
     pub validation: FieldValidation,
     pub field_manager: String,
     pub force: bool,
+    /// A new object keeps its field managers, its generation and its status.
+    pub recreate: bool,
 }
 
 const FIELD_MANAGER_BYTES_MAX: usize = 128;
@@ -60,7 +62,7 @@ impl WriteOptions {
         };
         check_errors(kind, &errors)?;
         let field_manager = if sent.is_empty() { manager_of(ctx.user_agent()) } else { sent.to_owned() };
-        Ok(Self { dry_run, validation, field_manager, force: ctx.query.flag("force") })
+        Ok(Self { dry_run, validation, field_manager, force: ctx.query.flag("force"), recreate: false })
     }
 }
 

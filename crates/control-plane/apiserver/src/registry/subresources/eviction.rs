@@ -165,7 +165,13 @@ async fn set_disruption_target(
 }
 
 fn write_options(dry_run: bool) -> WriteOptions {
-    WriteOptions { dry_run, validation: FieldValidation::Ignore, field_manager: "coracle".to_owned(), force: false }
+    WriteOptions {
+        dry_run,
+        validation: FieldValidation::Ignore,
+        field_manager: "coracle".to_owned(),
+        force: false,
+        recreate: false,
+    }
 }
 
 /// Returns whether the pod is finished, pending or terminating, so that evicting it disrupts nothing.

@@ -203,13 +203,35 @@ impl Log {
     pub(super) fn read(&self, key: &Key, after_revision: u64, now: Timestamp) -> io::Result<Vec<Value>> {
         // Headers start with the key, which spares parsing those of other objects.
         let prefix = json!({"collection": &*key.collection, "name": &*key.name}).to_string();
-        let prefix = prefix.trim_end_matches('}').as_bytes();
+        self.read_matching(prefix.trim_end_matches('}').as_bytes(), &|header| header.revision > after_revision, now)
+    }
+
+    /// Returns the latest PVCs of a namespace whose deletion was requested after a revision, as they were before that.
+    pub(super) fn deleted_claims(
+        &self,
+        namespace: &str,
+        after_revision: u64,
+        now: Timestamp,
+    ) -> io::Result<Vec<Value>> {
+        let prefix = json!({"collection": "persistentvolumeclaims", "name": format!("{namespace}/")}).to_string();
+        let is_wanted = |header: &Header| header.revision > after_revision && header.verb.starts_with("delete");
+
+        let changes = self.read_matching(prefix.trim_end_matches(['"', '}']).as_bytes(), &is_wanted, now)?;
+        Ok(changes.iter().filter_map(|change| change.get("before").cloned()).collect())
+    }
+
+    fn read_matching(
+        &self,
+        prefix: &[u8],
+        is_wanted: &dyn Fn(&Header) -> bool,
+        now: Timestamp,
+    ) -> io::Result<Vec<Value>> {
         let mut found = VecDeque::new();
         let mut bytes = 0;
         for path in self.segments()? {
             for [header, before, after] in records(&fs::read(path)?).filter(|[header, ..]| header.starts_with(prefix)) {
                 let Ok(header) = coracle_json::from_slice::<Header>(header) else { continue };
-                if header.revision > after_revision && !self.is_expired(header.time, now) {
+                if is_wanted(&header) && !self.is_expired(header.time, now) {
                     bytes += before.len() + after.len();
                     found.push_back((header, [before.to_vec(), after.to_vec()]));
                 }

@@ -154,8 +154,14 @@ impl History {
     }
 }
 
-/// Responds with the changes of one object, which need not exist, oldest first.
-pub(crate) async fn get(storage: &Storage, ctx: &RequestCtx, target: &Target) -> Result<Reply, Status> {
+/// Responds with the changes of one object, which need not exist, oldest first. With `claims_after`, the response
+/// also has the PVCs of its namespace that were deleted after that revision.
+pub(crate) async fn get(
+    storage: &Storage,
+    ctx: &RequestCtx,
+    target: &Target,
+    claims_after: Option<u64>,
+) -> Result<Reply, Status> {
     let history = storage.history.get().ok_or_else(|| Status::bad_request("this server keeps no history"))?;
     let is_in = |group: &str| ctx.user.groups.iter().any(|own| own == group);
     // A node may read what its pods use now, which says nothing about earlier versions.
@@ -168,10 +174,17 @@ pub(crate) async fn get(storage: &Storage, ctx: &RequestCtx, target: &Target) ->
         namespace.and_then(|it| storage.store.local_get(&Key::new(Arc::clone(&it.collection), &*target.namespace)));
     let after = namespace.filter(|_| !is_in("system:masters")).map_or(0, |namespace| namespace.created.0);
     let key = Key::new(Arc::clone(&target.resource.collection), object_key(&target.namespace, &target.name));
-    let read = move |log: &Log| Ok::<_, std::io::Error>((log.read(&key, after, Timestamp::now())?, log.age_max()));
+    let namespace = target.namespace.clone();
+    let read = move |log: &Log| {
+        let now = Timestamp::now();
+        let retention = coracle_api_meta::duration::format(log.age_max());
+        let mut response = json!({"kind": "History", "retention": retention, "changes": log.read(&key, after, now)?});
+        if let Some(revision) = claims_after {
+            response["deletedClaims"] = log.deleted_claims(&namespace, revision.max(after), now)?.into();
+        }
+        Ok::<_, std::io::Error>(response)
+    };
+
     let read = history.with_log(read).await.ok_or_else(|| Status::internal("failed to read the history"))?;
-    let (changes, age_max) = read.map_err(|error| Status::internal(format!("read the history: {error}")))?;
-    Ok(reply::json(
-        &json!({"kind": "History", "retention": coracle_api_meta::duration::format(age_max), "changes": changes}),
-    ))
+    Ok(reply::json(&read.map_err(|error| Status::internal(format!("read the history: {error}")))?))
 }
