@@ -62,6 +62,7 @@ pub(super) fn assign(context: &mut Context<'_>, gateway: &Item, ports: &BTreeSet
         None if ports.is_empty() => None,
         Some(_) if ports.is_empty() => Some(ServiceAction::Delete),
         None => Some(ServiceAction::Create(new_service(&gateway.value, &name, ports))),
+        Some(service) if is_refused(&service) => Some(ServiceAction::Patch(json!({"spec": {"loadBalancerIP": null}}))),
         Some(service) if has_ports(&service, ports) => None,
         Some(_) => Some(ServiceAction::Patch(json!({"spec": {"ports": port_list(ports)}}))),
     };
@@ -97,6 +98,13 @@ fn addresses(service: &Service) -> Vec<IpAddr> {
     entries.filter_map(|entry| entry.ip.as_ref()?.parse().ok()).collect()
 }
 
+/// Returns whether the load balancer cannot give the Service the address that its Gateway had before.
+fn is_refused(service: &Service) -> bool {
+    let mut conditions = service.status.iter().flat_map(|it| it.conditions.iter().flatten());
+    service.spec.as_ref().is_some_and(|spec| spec.load_balancer_ip.is_some())
+        && conditions.any(|it| it.reason == "AddressUnavailable")
+}
+
 fn has_ports(service: &Service, ports: &BTreeSet<u16>) -> bool {
     let own = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     own.map(|port| port.port).eq(ports.iter().map(|port| i32::from(*port)))
@@ -109,8 +117,14 @@ fn port_list(ports: &BTreeSet<u16>) -> Value {
 fn new_service(gateway: &Value, name: &str, ports: &BTreeSet<u16>) -> Value {
     let owner = json!({"apiVersion": format!("{GATEWAY_GROUP}/v1"), "kind": "Gateway", "name": gateway.name(),
         "uid": gateway.uid(), "controller": true});
-    json!({"apiVersion": "v1", "kind": "Service",
+    let mut service = json!({"apiVersion": "v1", "kind": "Service",
         "metadata": {"name": name, "labels": {(PROXY_NAME_LABEL): "coracle-gateway"}, "ownerReferences": [owner]},
         "spec": {"type": "LoadBalancer", "loadBalancerClass": names::LOAD_BALANCER_CLASS,
-            "allocateLoadBalancerNodePorts": false, "ports": port_list(ports)}})
+            "allocateLoadBalancerNodePorts": false, "ports": port_list(ports)}});
+
+    // A Gateway that was restored has its former address in its status.
+    if let Some(address) = gateway["status"]["addresses"][0]["value"].as_str() {
+        service["spec"]["loadBalancerIP"] = json!(address);
+    }
+    service
 }

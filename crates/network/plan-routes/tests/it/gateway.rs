@@ -360,3 +360,24 @@ fn a_class_of_an_older_release_gets_the_present_features() {
     cluster.add("GatewayClass", "coracle", "spec: {controllerName: coracle.local/gateway}")["status"] = old;
     assert!(status(&cluster.compile(), "GatewayClass coracle").to_string().contains("TLSRouteModeTerminate"));
 }
+
+#[test]
+fn a_restored_gateway_asks_for_its_former_address_unless_that_is_taken() {
+    let mut cluster = with_gateway(HTTP);
+    cluster.annotate("GatewayClass", "coracle", "coracle.local/own-address", "true");
+    cluster.add("Gateway", "ns/edge", &format!("spec: {{gatewayClassName: coracle, listeners: [{HTTP}]}}"))["status"] =
+        json!({"addresses": [{"value": "203.0.113.7"}]});
+
+    let restored = cluster.compile();
+    let [ServiceWrite { name, action: ServiceAction::Create(service), .. }] = &restored.plan.service_writes[..] else {
+        panic!("{:?}", restored.plan.service_writes)
+    };
+    assert_eq!(service["spec"]["loadBalancerIP"], "203.0.113.7");
+
+    let refusal = json!({"type": "Ready", "status": "False", "reason": "AddressUnavailable", "message": "",
+        "lastTransitionTime": "2000-01-01T00:00:00Z"});
+    cluster.add("Service", &format!("ns/{name}"), "spec: {loadBalancerIP: 203.0.113.7, ports: [{port: 80}]}")["status"] =
+        json!({"conditions": [refusal]});
+    let release = ServiceAction::Patch(json!({"spec": {"loadBalancerIP": null}}));
+    assert_eq!(cluster.compile().plan.service_writes[0].action, release);
+}
