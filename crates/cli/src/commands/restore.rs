@@ -6,14 +6,13 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use coracle_backup::{Backup, Location, NamespaceOptions, Report, Target};
+use coracle_backup::{Backup, Part, PlanOptions, Report, Target};
 use coracle_bootstrap::{DataDir, EtcdLocation, RequestedSettings};
 use coracle_supervisor::ApiOptions;
 use coracle_tasks::blocking;
 
 use crate::commands::etcd::ImportOptions;
 use crate::flags::backup::{AccessFlags, BackupFlags, OtherNodes};
-use crate::flags::values::absolute;
 
 /// The exit code of a restore that has done all it can, but has left something out or changed it.
 const INCOMPLETE: u8 = 3;
@@ -23,6 +22,7 @@ const VOLUMES_AFTER_REPLACE: &str = "A PVC that was deleted since the backup is 
 
 #[derive(Debug, Args)]
 #[group(id = "restore")]
+#[command(group = clap::ArgGroup::new("claims").args(["namespace", "volumes"]))]
 pub struct Options {
     /// File or directory that `coracle backup` wrote, s3://BUCKET/NAME, - for standard input, or a directory of
     /// automatic backups, of which the newest is taken. It is not changed.
@@ -31,8 +31,9 @@ pub struct Options {
     /// Restores only this namespace, into the running cluster. Objects and PVCs that exist stay as they are.
     #[arg(long, short, value_name = "NAME", conflicts_with_all = ["replace", "etcd_servers"])]
     namespace: Option<String>,
-    /// With --namespace, gives a missing PVC the backup's data even if its volume was retained. That volume stays.
-    #[arg(long, requires = "namespace")]
+    /// With --namespace or --volumes, gives a PVC without data the backup's, even if its volume was retained or the other
+    /// replicas are newer. A retained volume stays.
+    #[arg(long, requires = "claims")]
     prefer_backup: bool,
     /// Sends the volumes that nodes of the running cluster have lost back to them, and those of deleted Nodes to others.
     /// A volume that exists stays as it is.
@@ -41,6 +42,9 @@ pub struct Options {
     /// Loads the backup's images on this machine. A name that exists keeps its image.
     #[arg(long, conflicts_with_all = ["replace", "etcd_servers"])]
     images: bool,
+    /// Prints the plan, and changes nothing. The exit code is the one that the plan predicts.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     import: ImportOptions,
     #[command(flatten)]
@@ -59,34 +63,37 @@ pub async fn run(options: Options) -> Result<ExitCode> {
 
     let mut report = Report::default();
     let replaced = (replace && storage.servers.is_empty()).then_some(&data_dir);
-    let mut source = DataDir::new(&absolute(&options.backup)?);
+    let backup = blocking(|| options.access.open_once(&options.backup))?;
+    if !uses_etcd {
+        let root = data_dir.root().display();
+        ensure!(data_dir.exists(), "there is no cluster in {root}: `coracle up --from` creates one from a backup");
+        ensure!(replace, "this would replace all objects of the cluster in {root}: pass --replace, or --namespace");
+    }
+    if storage.servers.is_empty() {
+        backup.check_origin(&data_dir)?;
+    }
+
+    if options.dry_run {
+        print_plan(&blocking(|| backup.describe_replacement(replaced, encryption.as_deref(), &mut report))?);
+        return conclude(&report, true);
+    }
+    if !uses_etcd {
+        return blocking(|| replace_store(backup, &data_dir, encryption.as_deref()));
+    }
+
     let scratch = tempfile::Builder::new()
         .prefix("coracle-restore-")
         .permissions(std::fs::Permissions::from_mode(0o700))
         .tempdir()?;
-    if source.exists() && !Location::is_dash(&options.backup) && options.access.is_empty() && replaced.is_none() {
-        coracle_bootstrap::load_settings(&source)?;
-    } else {
-        let backup = blocking(|| options.access.open_once(&options.backup))?;
-        if !uses_etcd {
-            return blocking(|| replace_store(backup, &data_dir, encryption.as_deref(), replace));
-        }
-        if storage.servers.is_empty() {
-            backup.check_origin(&data_dir)?;
-        }
-        source = DataDir::new(scratch.path());
-        blocking(|| backup.write_directory(&source, replaced, encryption.as_deref(), &mut report))?;
-    }
+    let source = DataDir::new(scratch.path());
+    blocking(|| backup.write_directory(&source, replaced, encryption.as_deref(), &mut report))?;
     let count = coracle_storage::restore_to_etcd(&source, &data_dir, &storage, encryption, replace).await?;
     say!("Restored {count} keys to etcd. Running API servers reload them, and their clients list again.");
     say!("{VOLUMES_AFTER_REPLACE}");
-    conclude(&report)
+    conclude(&report, false)
 }
 
-fn replace_store(backup: Backup, data_dir: &DataDir, encryption: Option<&Path>, replace: bool) -> Result<ExitCode> {
-    let root = data_dir.root().display();
-    ensure!(data_dir.exists(), "there is no cluster in {root}: `coracle up --from` creates one from a backup");
-    ensure!(replace, "this would replace all objects of the cluster in {root}: pass --replace, or --namespace");
+fn replace_store(backup: Backup, data_dir: &DataDir, encryption: Option<&Path>) -> Result<ExitCode> {
     let _lock = data_dir.lock().context("the cluster must be stopped for the restore; its pods keep running")?;
     let location = backup.location().clone();
     let mut report = Report::default();
@@ -96,7 +103,7 @@ fn replace_store(backup: Backup, data_dir: &DataDir, encryption: Option<&Path>, 
     if let Some(kept) = kept {
         say!("The previous store is kept in {}, which you can delete.", kept.display());
     }
-    conclude(&report)
+    conclude(&report, false)
 }
 
 /// Restores what `--images`, `--volumes` and `--namespace` select.
@@ -104,24 +111,40 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
     let mut backup = options.access.open(&options.backup)?;
     coracle_bootstrap::load_settings(data_dir)?;
     coracle_host::process::set_umask(0o022);
-    let client = || crate::commands::token::admin_client(data_dir);
+    let part = options.namespace.as_deref().map(Part::Namespace).or(options.volumes.then_some(Part::Volumes));
+    let plan = |backup: &mut Backup, part| {
+        let client = crate::commands::token::admin_client(data_dir)?;
+        let plan =
+            backup.plan(&client, PlanOptions { part, prefer_backup: options.prefer_backup, encryption_config })?;
+        anyhow::Ok((client, plan))
+    };
 
     let mut report = Report::default();
     let mut restore = || {
+        if options.dry_run {
+            let mut lines = if options.images { backup.describe_images() } else { Vec::new() };
+            if let Some(part) = part {
+                let (_, mut plan) = plan(&mut backup, part)?;
+                lines.extend(plan.describe());
+                report = plan.report;
+            }
+            print_plan(&lines);
+            return Ok(());
+        }
+
         if options.images {
             backup.restore_images(data_dir, &mut report)?;
         }
-        if options.volumes {
-            backup.restore_volumes(&client()?, encryption_config, &mut report)?;
-            say!("Restored {} volumes.", report.volumes);
-        }
-        if let Some(name) = &options.namespace {
-            let options = NamespaceOptions { name, prefer_backup: options.prefer_backup, encryption_config };
-            backup.restore_namespace(&client()?, options, &mut report)?;
-            let Report { created, volumes, existing, .. } = report;
-            say!(
+        let Some(part) = part else { return Ok(()) };
+        let (client, plan) = plan(&mut backup, part)?;
+        backup.execute(&client, plan, &mut report)?;
+
+        let Report { created, volumes, existing, .. } = report;
+        match part {
+            Part::Volumes => say!("Restored {volumes} volumes."),
+            Part::Namespace(name) => say!(
                 "Namespace {name}: created {created} objects and restored {volumes} volumes; {existing} objects existed."
-            );
+            ),
         }
         anyhow::Ok(())
     };
@@ -129,18 +152,25 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
     if report.volumes > 0 {
         report.notes.extend(backup.summary().moment_warnings(options.namespace.as_deref()));
     }
-    restored.and(conclude(&report))
+    restored.and(conclude(&report, options.dry_run))
 }
 
-fn conclude(report: &Report) -> Result<ExitCode> {
+fn print_plan(lines: &[String]) {
+    lines.iter().for_each(|line| say!("{line}"));
+    say!("Dry run: nothing was changed.");
+}
+
+fn conclude(report: &Report, is_dry_run: bool) -> Result<ExitCode> {
     report.notes.iter().for_each(|note| say!("  {note}"));
     if !report.losses.is_empty() {
-        eprintln!("error: these are not as in the backup:\n  {}", report.losses.join("\n  "));
+        let verb = if is_dry_run { "would not be" } else { "are not" };
+        eprintln!("error: these {verb} as in the backup:\n  {}", report.losses.join("\n  "));
     }
 
+    let verb = if is_dry_run { "would not be" } else { "were not" };
     ensure!(
         report.failures.is_empty(),
-        "these were not restored; remove the cause and run this again:\n  {}",
+        "these {verb} restored; remove the cause and run this again:\n  {}",
         report.failures.join("\n  ")
     );
     Ok(if report.losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(INCOMPLETE) })

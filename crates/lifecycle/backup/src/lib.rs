@@ -10,7 +10,6 @@
 //!
 //! The functions here block, and need a multi-threaded tokio runtime as their context.
 
-mod application;
 mod archive;
 mod contents;
 mod create;
@@ -32,8 +31,8 @@ mod volumes;
 
 use coracle_volumes::{tree, wire};
 
-pub use application::{Application, Applications, ordinals};
 pub use contents::{Backup, Summary};
+pub use coracle_plan_restore::{Application, Applications, Report, ordinals, placement};
 pub use create::{Created, Selection, create, create_unrecorded};
 pub use directory::NewDirectory;
 pub use envelope::Key;
@@ -41,10 +40,9 @@ pub use freeze::{Container, ListContainers, THAW_COMMAND, thaw_main};
 pub use location::{Location, S3Options};
 pub use node::{NodeData, remote};
 pub use report::{LastBackup, Status};
-pub use restore::placement;
-pub use restore::{NamespaceOptions, Report, Target};
+pub use restore::{Part, PlanOptions, Target};
 pub use schedule::Schedule;
-pub use volumes::{LocalVolume, claims_of, group, move_to};
+pub use volumes::{LocalVolume, claim_dirs, claims_of, group, move_to};
 
 /// Runs a future from code that blocks.
 fn wait<F: Future>(future: F) -> F::Output {

@@ -31,6 +31,8 @@ pub(crate) enum Request {
     Volumes { dirs: Vec<String>, claims: Vec<String> },
     /// Responds with an archive of the images.
     Images { tags: Vec<String> },
+    /// Responds with the time of the last write to a PVC's directory, as text. Release 0.5.0 does not know it.
+    LastWrite { dir: String },
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -124,6 +126,7 @@ impl NodeData {
                     None => Ok(()),
                 }
             }
+            Request::LastWrite { dir } => Ok(write!(out, "{}", last_write(&self.volumes, &VolumeId::Claim(dir))?)?),
             Request::Images { tags } => {
                 let image = |tag: &String| anyhow::Ok((self.images.resolve(tag)?, vec![Reference::parse(tag)?]));
                 Ok(self.images.save(&tags.iter().map(image).collect::<Result<Vec<_>>>()?, out)?)
@@ -182,4 +185,26 @@ impl Exporter for NodeData {
             Err(error) => wire::put_failure(out, &format!("{error:#}")),
         }
     }
+}
+
+/// Returns the latest modification time in a volume. A move preserves those times.
+pub(crate) fn last_write(volumes: &Volumes, id: &VolumeId) -> Result<jiff::Timestamp> {
+    let root = volumes.path(id)?;
+    let mut latest = root.symlink_metadata()?.modified()?;
+
+    // One iterator for each level, because a container could make a queue of names arbitrarily long.
+    let mut open = vec![root.read_dir()?];
+    while let Some(dir) = open.last_mut() {
+        let Some(entry) = dir.next().transpose()? else {
+            open.pop();
+            continue;
+        };
+
+        let metadata = entry.metadata()?;
+        latest = latest.max(metadata.modified()?);
+        if metadata.is_dir() {
+            open.push(entry.path().read_dir()?);
+        }
+    }
+    Ok(latest.try_into()?)
 }

@@ -68,8 +68,8 @@ fn is_lost(client: &Client, volume: &Volume) -> Result<bool> {
 
 fn find_copy(client: &Client, volume: &Volume, node: &str) -> Result<String> {
     let inventory = remote(client, node).inventory().with_context(|| format!("node {node}"))?;
-    let mut copies = volume.local.copies_among(&inventory.volumes);
-    copies.retain(|dir| !dir.contains('/'));
+    let dirs = coracle_backup::claim_dirs(&inventory.volumes);
+    let mut copies = Vec::from_iter(dirs.filter(|dir| volume.local.owns(dir) && !dir.contains('/')));
     ensure!(copies.len() <= 1, "node {node} has several copies, so move all but one away: {copies:?}");
 
     let dir =

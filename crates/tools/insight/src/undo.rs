@@ -1,5 +1,7 @@
 //! Reverts a change from the history.
 
+mod deleted;
+
 use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::{DynamicApi, WriteParams};
@@ -8,8 +10,6 @@ use super::history::{Change, changes, content, diff};
 use super::{Connection, Resource};
 use coracle_kubectl::kubectl_error;
 
-/// The labels by which a Job selects the pods of one UID.
-const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
 /// How often an object is read again because it changed before the undo was written.
 const CONFLICTS_MAX: usize = 10;
 
@@ -39,17 +39,7 @@ pub async fn run(
                 if change.verb.starts_with("delete") || revision.is_some() { change.before.as_ref() } else { None };
             let last =
                 last.or(change.after.as_ref()).or(change.before.as_ref()).context("the last version cannot be read")?;
-            let mut object = restorable(last);
-            let note = if object.kind() == "PersistentVolumeClaim" {
-                unbind(connection, &mut object).await?
-            } else {
-                String::new()
-            };
-            api.create(object.to_string().into_bytes(), &params).await.map_err(kubectl_error)?;
-            return Ok(format!(
-                "{}{described} restored{suffix}\n{note}",
-                if dry_run { diff(None, Some(&object)) } else { String::new() }
-            ));
+            return deleted::restore(connection, &resource, last, &changes, dry_run).await;
         }
         found => coracle_json::from_slice(&found.map_err(kubectl_error)?)?,
     };
@@ -113,43 +103,6 @@ fn choose(changes: &[Change], revision: Option<u64>, is_candidate: impl Fn(&Chan
         Some(error) => bail!("revision {} cannot be read: {error}", change.revision),
         None => Ok(change),
     }
-}
-
-/// Lets a PVC bind again, to its old PV if that is still there. Returns what the user has to know.
-async fn unbind(connection: &Connection, claim: &mut Value) -> Result<String> {
-    if let Some(annotations) = claim.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
-        annotations
-            .retain(|key, _| !key.starts_with("pv.kubernetes.io/") && key != "volume.kubernetes.io/selected-node");
-    }
-    let Some(volume) = claim["spec"]["volumeName"].as_str().map(str::to_owned) else { return Ok(String::new()) };
-    match connection.client.get(&format!("/api/v1/persistentvolumes/{volume}")).await {
-        Err(error) if error.is_not_found() => {
-            claim["spec"].as_object_mut().map(|spec| spec.remove("volumeName"));
-            Ok(format!("Its PV {volume} is gone, so it gets a new, empty volume.\n"))
-        }
-        _ => Ok(format!("It binds to the PV {volume} again once that has no `spec.claimRef.uid`.\n")),
-    }
-}
-
-/// Returns a deleted object without what tied it to its first life.
-fn restorable(object: &Value) -> Value {
-    let mut object = content(object);
-    // The garbage collector would delete it again if its owners are gone. One that is there adopts it.
-    ["deletionTimestamp", "deletionGracePeriodSeconds", "ownerReferences"]
-        .iter()
-        .for_each(|field| object.remove_meta(field));
-    if let Some(finalizers) = object.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut) {
-        finalizers.retain(|finalizer| *finalizer != "foregroundDeletion" && *finalizer != "orphan");
-    }
-    if object.kind() == "Job" && object["spec"]["manualSelector"] != true {
-        object["spec"].as_object_mut().map(|spec| spec.remove("selector"));
-        for path in ["/metadata/labels", "/spec/template/metadata/labels"] {
-            if let Some(labels) = object.pointer_mut(path).and_then(Value::as_object_mut) {
-                labels.retain(|key, _| !JOB_UID_LABELS.contains(&key.as_str()));
-            }
-        }
-    }
-    object
 }
 
 /// Returns `current` with the fields that `change` set put back. Later changes to other fields stay.

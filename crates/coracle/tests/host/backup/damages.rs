@@ -132,6 +132,10 @@ fn objects_go_back_in_time(first: &mut Host, later: &mut Host, saved: &Saved) ->
 
     ensure!(output.contains("Node later joined after the backup, and stays"), "{output}");
     first.prints("kubectl get nodes -l disk=ssd -o name", "node/later")?;
+
+    // A Lease does not go back in time.
+    first.prints("kubectl -n shop get lease a -o jsonpath='{.metadata.annotations.edited}'", "again")?;
+    first.sh("kubectl -n shop annotate --overwrite lease a edited=yes")?;
     saved.compare(first)?;
     ensure_count(first, "/running", 2)
 }

@@ -158,6 +158,12 @@ fn addresses_of_a_range(first: &Host, client: &Host) -> Result<()> {
     has_event(first, "more", "RangeExhausted")?;
     first.sh("kubectl delete service same --timeout 180s")?;
     has_addresses(first, "more", "192.0.2.201")?;
+
+    // Without its former address, the Service that comes back first would get the first of the range.
+    first.sh("kubectl delete service front more --timeout 180s; coracle undo service/more")?;
+    has_addresses(first, "more", "192.0.2.201")?;
+    first.sh("coracle undo service/front")?;
+    client.prints(&format!("{CURL} {FIRST_OF_RANGE}:8080"), "hello")?;
     first.sh("kubectl delete service more --timeout 180s").map(drop)
 }
 

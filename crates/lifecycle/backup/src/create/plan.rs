@@ -9,12 +9,12 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_client::{Client, DynamicApi, ListParams};
 use coracle_instance::nodes::AGENT_ANNOTATION;
 use coracle_json::Value;
+use coracle_plan_restore::item::has_finished;
 use coracle_volumes::VolumeId;
 
 use super::Selection;
 use crate::archive::{Gaps, Section};
 use crate::node::{self, ContainerVolume, Image, Survey};
-use crate::restore::has_finished;
 use crate::volumes::{self, LocalVolume};
 use crate::{Application, Applications, wait};
 

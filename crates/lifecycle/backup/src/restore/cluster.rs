@@ -9,8 +9,12 @@ use coracle_files::{Durability, Replace};
 use coracle_format::human_size;
 use coracle_instance::names::LOCAL_NODE_FILE;
 use coracle_json::Value;
+use coracle_plan_recreate::is_deleting;
+use coracle_plan_restore::item::{CLAIMS, NODES, VOLUMES, full_name};
+use coracle_plan_restore::replace::plan_without_present;
+use coracle_plan_restore::{Leftover, Report};
 use coracle_storage::objects::{Keys, Object, write_store};
-use coracle_volumes::{VolumeId, Volumes};
+use coracle_volumes::VolumeId;
 use coracle_well_known::volume_dirs;
 
 use super::journal::{Journal, create_dir};
@@ -18,7 +22,7 @@ use super::relocate::{self, Machine};
 use super::succession::{Fate, Succession};
 use super::survivors::Survivors;
 use super::transfer::{Delivery, Source};
-use super::{CLAIMS, NODES, Report, VOLUMES, full_name, is_deleting, parse_all};
+use super::{items_of, parse_all, replace};
 use crate::volumes::LocalVolume;
 use crate::wire::printable;
 use crate::{Backup, wait};
@@ -54,6 +58,31 @@ struct Arrivals {
     deliveries: Vec<Delivery>,
     /// The node and the path of each PV whose data it then has.
     places: BTreeMap<String, (String, PathBuf)>,
+}
+
+impl Arrivals {
+    /// Changes the objects so that they do not mislead the pods or volumes that have outlived their store, if any have.
+    fn protect_survivors(&mut self, objects: Vec<Object>, succession: &Succession, report: &mut Report) -> Vec<Object> {
+        let unpacked = BTreeSet::from_iter(self.deliveries.iter().filter_map(|delivery| match &delivery.source {
+            Source::Claim(name) => Some(name.as_str()),
+            Source::Container { .. } => None,
+        }));
+        if !succession.keeps_others && unpacked.len() == self.places.len() {
+            return objects;
+        }
+
+        let plan = plan_without_present(&items_of(&objects), &unpacked, jiff::Timestamp::now());
+        report.append(plan.report);
+
+        self.deliveries.retain(|it| !matches!(&it.source, Source::Claim(name) if plan.withheld.contains(name)));
+        for Delivery { label, .. } in self.deliveries.iter().filter(|_| succession.keeps_others) {
+            report.note(format!(
+                "The backup fills {label}. If it has moved to a node that was not asked, that has newer data, which \
+                 `coracle restore BACKUP --volumes` names once the node is Ready"
+            ));
+        }
+        replace::apply(&plan.changes, objects, Vec::new())
+    }
 }
 
 impl Backup {
@@ -97,6 +126,7 @@ impl Backup {
         }
 
         let mut arrivals = self.find_claims(&objects, &nodes, &succession, data_dir, report)?;
+        let objects = arrivals.protect_survivors(objects, &succession, report);
         arrivals.deliveries.extend(self.find_container_volumes(&succession, data_dir, report));
         let machine = Machine { succession: &succession, has_node: target.has_node, volumes: &arrivals.places };
         let objects =
@@ -154,34 +184,33 @@ impl Backup {
     ) -> Result<Arrivals> {
         let volumes = Vec::from_iter(parse_all(objects, VOLUMES)?.iter().filter_map(LocalVolume::of));
         let asked = if volumes.is_empty() { &[] } else { nodes };
-        let survivors = Survivors::ask(&self.summary.setup, asked, succession, report);
-        let copy_on = |node: &str, volume: &LocalVolume| {
-            let present = Volumes::in_data_dir(succession.data_dir_of(node, data_dir).root()).list();
-            volume.copies_among(present.iter().flatten()).pop().map(|dir| volume.describe_copy(node, dir))
-        };
-        let find_copy = |volume: &LocalVolume| {
-            let mut own = std::iter::once(&succession.node_name).chain(succession.local_nodes.keys());
-            let other = survivors.find_copy(volume).map(|(node, dir)| volume.describe_copy(node, dir));
-            own.find_map(|node| copy_on(node, volume)).or(other)
+        let survivors = Survivors::ask(&self.summary.setup, asked, &volumes, succession, report);
+        let taken = self.summary.created;
+        let report_copies = |volume: &LocalVolume, report: &mut Report| {
+            let copies = survivors.leftovers(volume, succession, data_dir);
+            let older = Vec::from_iter(copies.iter().map(|copy| copy.describe(taken)));
+            let newer = Leftover::choose(copies, self.summary.volumes.contains_key(&volume.name).then_some(taken));
+            match &newer {
+                Some(copy) => report.note(format!("PVC {}: {}", volume.claim, copy.advice(volume, taken))),
+                None => {
+                    older.iter().for_each(|copy| report.note(format!("PVC {} also has the copy {copy}", volume.claim)))
+                }
+            }
+            newer.is_some()
         };
 
         let mut arrivals = Arrivals::default();
         for volume in volumes {
             let claim = &volume.claim;
             let Some(node) = succession.heir_of(&volume.node) else {
-                if survivors.has_lost(&volume)
-                    && let Some(copy) = find_copy(&volume)
-                {
-                    report.note(format!("PVC {claim}: {copy}"));
+                if survivors.has_lost(&volume) {
+                    report_copies(&volume, report);
                 }
                 continue;
             };
             let path = volume_dirs::path(&succession.data_dir_of(node, data_dir).volumes(), &volume.dir);
             let is_saved = self.summary.volumes.contains_key(&volume.name);
-            if !path.is_dir()
-                && let Some(copy) = find_copy(&volume)
-            {
-                report.note(format!("PVC {claim}: {copy}"));
+            if !path.is_dir() && report_copies(&volume, report) {
                 // This ends a move that the backup has recorded, which could remove that copy.
                 arrivals.places.insert(volume.name.clone(), (node.to_owned(), path));
                 continue;
@@ -193,12 +222,6 @@ impl Backup {
                 }
                 (true, false) => {}
                 (false, true) => {
-                    if succession.keeps_others {
-                        report.note(format!(
-                            "PVC {claim} gets the backup's data. If it has moved to a node that was not asked, that has \
-                             newer data, which `coracle restore BACKUP --volumes` names once the node is Ready"
-                        ));
-                    }
                     let moved = LocalVolume { node: node.to_owned(), ..volume.clone() };
                     arrivals.deliveries.push(Delivery::of_claim(&volume.name, &moved));
                 }

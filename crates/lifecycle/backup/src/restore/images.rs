@@ -7,9 +7,9 @@ use anyhow::Result;
 use coracle_bootstrap::DataDir;
 use coracle_image::ImageStore;
 
-use super::Report;
 use crate::archive::Section;
-use crate::{Backup, wait};
+use crate::wire::printable;
+use crate::{Backup, Report, wait};
 
 impl Backup {
     /// Loads the images of all nodes on this machine. A name that it has keeps its present image.
@@ -18,6 +18,13 @@ impl Backup {
             report.note(format!("{} holds no images", self.location));
         }
         self.load_images(data_dir, &|_| true, report)
+    }
+
+    /// Returns a line for each image that [`Self::restore_images`] would consider. It does not open the image store.
+    #[must_use]
+    pub fn describe_images(&self) -> Vec<String> {
+        let tags = BTreeSet::from_iter(self.summary.images.iter().flat_map(|(_, tags)| tags));
+        tags.iter().map(|tag| format!("load the image {}, unless that name exists", printable(tag))).collect()
     }
 
     /// Loads the images of the nodes that are wanted. An archive that fails does not stop the others.

@@ -9,15 +9,14 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_bootstrap::ClusterSettings;
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_json::{Value, json};
+use coracle_plan_recreate::{DELETION_FIELDS, elements, is_deleting, remove};
+use coracle_plan_restore::item::{CLAIMS, LEASES, NODES, PODS, VOLUMES, has_finished, is_managed, node_of};
 use coracle_storage::objects::Object;
 
 use super::succession::{Fate, Succession, endpoint_address};
-use super::{
-    CLAIMS, DELETION_FIELDS, NODES, PODS, VOLUMES, elements, has_finished, is_deleting, is_managed, parse, remove,
-};
+use super::{parse, set_value};
 use crate::volumes::{self, HOST_NAME};
 
-const LEASES: &str = "coordination.k8s.io/leases";
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 
 /// Forgets the addresses that do not lead to this machine. An endpoint that is a DNS name can follow the cluster.
@@ -58,18 +57,6 @@ pub(super) fn settings(
     Ok(ClusterSettings { node_name: succession.node_name.clone(), ..settings })
 }
 
-/// Returns the node whose state an object describes.
-pub(super) fn node_of(object: &Object) -> Result<Option<String>> {
-    Ok(match object.collection.as_str() {
-        NODES | "storage.k8s.io/csinodes" => Some(object.name.clone()),
-        LEASES => object.name.strip_prefix("kube-node-lease/").map(str::to_owned),
-        "storage.k8s.io/volumeattachments" | "resource.k8s.io/resourceslices" => {
-            parse(object)?["spec"]["nodeName"].as_str().map(str::to_owned)
-        }
-        _ => None,
-    })
-}
-
 /// The machine that takes over.
 pub(super) struct Machine<'a> {
     pub succession: &'a Succession,
@@ -81,7 +68,8 @@ pub(super) struct Machine<'a> {
 impl Machine<'_> {
     /// Returns an object as the new cluster has it, or `None` if it belongs to a machine that is gone.
     pub fn adapt(&self, mut object: Object) -> Result<Option<Object>> {
-        let fate = node_of(&object)?.map(|node| self.succession.fate(&node));
+        let node = node_of(&object.collection, &object.name, &|| parse(&object).ok());
+        let fate = node.map(|node| self.succession.fate(&node));
         let value = match (object.collection.as_str(), fate) {
             (_, Some(Fate::Stays)) => return Ok(Some(object)),
             (NODES, Some(Fate::Succeeded)) if self.has_node => {
@@ -120,11 +108,7 @@ impl Machine<'_> {
             _ => return Ok(Some(object)),
         };
 
-        // The API server stores these two escaped, and only names come before the resource version.
-        let text = value.to_string().replace('\u{2028}', "\\u2028").replace('\u{2029}', "\\u2029");
-        let field = r#""resourceVersion":""#;
-        object.revision_at = object.revision_at.and(text.find(field)).map(|at| at + field.len());
-        object.value = text.into_bytes();
+        set_value(&mut object, &value);
         Ok(Some(object))
     }
 

@@ -10,10 +10,12 @@ use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_instance::host_address::is_local;
 use coracle_instance::nodes::{AGENT_ANNOTATION, CONTROL_PLANE_LABEL};
 use coracle_json::Value;
+use coracle_plan_restore::Report;
+use coracle_plan_restore::replace::addresses;
 use coracle_tasks::Task;
 use ipnet::IpNet;
 
-use super::{Report, Target, elements};
+use super::Target;
 use crate::wait;
 
 const PROBE_TIME_MAX: Duration = Duration::from_secs(3);
@@ -160,11 +162,6 @@ impl Succession {
             report.note(format!("On nodes that have joined {address}, run the join command with the new address"));
         }
     }
-}
-
-/// Returns the IP addresses of a Node.
-pub(super) fn addresses(node: &Value) -> impl Iterator<Item = IpAddr> {
-    elements(&node["status"]["addresses"]).filter_map(|entry| entry["address"].as_str()?.parse().ok())
 }
 
 /// Returns the address in `HOST` or `HOST:PORT`, unless that is a DNS name.

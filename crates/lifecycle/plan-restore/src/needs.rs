@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use coracle_api_meta::LabelSelector;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
+use coracle_plan_recreate::{elements, is_deleting, remove};
 
-use super::item::Item;
-use super::snapshots::{CONTENTS, SNAPSHOTS};
-use super::{elements, is_deleting, remove};
+use crate::item::{Item, of_collection};
+use crate::snapshots::{CONTENTS, SNAPSHOTS};
 
-pub(super) const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
-pub(super) const BINDINGS: &str = "rbac.authorization.k8s.io/clusterrolebindings";
+pub(crate) const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
+pub(crate) const BINDINGS: &str = "rbac.authorization.k8s.io/clusterrolebindings";
 const ROLES: &str = "rbac.authorization.k8s.io/clusterroles";
 const CSI_DRIVERS: &str = "storage.k8s.io/csidrivers";
 /// The fields that name a cluster-wide object, wherever they are in a `spec`, so also in templates and custom resources.
@@ -38,7 +38,7 @@ type Names = BTreeSet<(&'static str, String)>;
 
 /// Returns those of `global` that the `items` of a namespace need, directly or not, the CRDs first. A ClusterRoleBinding
 /// keeps only its subjects in the namespace, so that no other gets a right back.
-pub(super) fn needed(namespace: &str, items: &[Item], global: &[Item]) -> Vec<Item> {
+pub(crate) fn needed(namespace: &str, items: &[&Item], global: &[Item]) -> Vec<Item> {
     let mut found = Vec::new();
     for mut binding in global.iter().filter(|item| item.collection == BINDINGS).cloned() {
         let subjects = elements(&binding.value["subjects"]).filter(|subject| is_subject_of(namespace, subject));
@@ -49,8 +49,10 @@ pub(super) fn needed(namespace: &str, items: &[Item], global: &[Item]) -> Vec<It
         }
     }
 
-    let mut names = Names::new();
-    items.iter().chain(&found).for_each(|item| add_references(item, global, &mut names));
+    let converter = ["spec", "conversion", "webhook", "clientConfig", "service", "namespace"];
+    let converted = of_collection(global, CRDS).filter(|crd| crd.value.str_at(&converter) == namespace);
+    let mut names = Names::from_iter(converted.map(|crd| (CRDS, crd.value.name().to_owned())));
+    items.iter().copied().chain(&found).for_each(|item| add_references(item, global, &mut names));
     let mut rest = Vec::from_iter(global.iter().filter(|item| !is_deleting(&item.value)));
     loop {
         let is_named = |item: &&Item| names.contains(&(item.collection.as_str(), item.value.name().to_owned()));
@@ -67,7 +69,7 @@ pub(super) fn needed(namespace: &str, items: &[Item], global: &[Item]) -> Vec<It
 }
 
 /// Returns whether an object makes the API server call a Service of the namespace.
-pub(super) fn is_served_by(namespace: &str, item: &Item) -> bool {
+pub(crate) fn is_served_by(namespace: &str, item: &Item) -> bool {
     match item.collection.split_once('/') {
         Some(("apiregistration.k8s.io", _)) => item.value.str_at(&["spec", "service", "namespace"]) == namespace,
         Some(("admissionregistration.k8s.io", _)) => elements(&item.value["webhooks"])
@@ -77,18 +79,18 @@ pub(super) fn is_served_by(namespace: &str, item: &Item) -> bool {
 }
 
 /// Returns the name that the CRD of a collection has, if it has one.
-pub(super) fn crd_name(collection: &str) -> String {
+pub(crate) fn crd_name(collection: &str) -> String {
     let (group, plural) = collection.split_once('/').unwrap_or_default();
     format!("{plural}.{group}")
 }
 
 /// Returns whether a class is the default of its kind.
-pub(super) fn is_default(class: &Value) -> bool {
+pub(crate) fn is_default(class: &Value) -> bool {
     class["globalDefault"] == true
         || DEFAULT_MARKS.iter().any(|mark| class.str_at(&["metadata", "annotations", mark]) == "true")
 }
 
-pub(super) fn clear_default(class: &mut Value) {
+pub(crate) fn clear_default(class: &mut Value) {
     remove(class, "", &["globalDefault"]);
     remove(class, "/metadata/annotations", &DEFAULT_MARKS);
 }
@@ -102,6 +104,13 @@ fn is_subject_of(namespace: &str, subject: &Value) -> bool {
     }
 }
 
+/// An operator fails without the CRDs that it watches, even if they have no objects. A rule for all groups names none.
+fn names_crd(rule: &Value, crd: &Value) -> bool {
+    let (plural, group) = crd.name().split_once('.').unwrap_or_default();
+    let mut resources = elements(&rule["resources"]).filter_map(|resource| resource.as_str()?.split('/').next());
+    elements(&rule["apiGroups"]).any(|it| *it == group) && resources.any(|it| it == plural || it == "*")
+}
+
 fn add_references(item: &Item, global: &[Item], names: &mut Names) {
     let value = &item.value;
     names.insert((CRDS, crd_name(&item.collection)));
@@ -112,7 +121,15 @@ fn add_references(item: &Item, global: &[Item], names: &mut Names) {
     }
 
     // The built-in roles collect the rules of every add-on, which the namespace does not need.
-    if item.collection == ROLES && value["metadata"]["labels"]["kubernetes.io/bootstrapping"].is_null() {
+    let is_built_in = !value["metadata"]["labels"]["kubernetes.io/bootstrapping"].is_null();
+    if !is_built_in && !item.is_custom() {
+        let of_webhooks = elements(&value["webhooks"]).flat_map(|hook| elements(&hook["rules"]));
+        for rule in elements(&value["rules"]).chain(of_webhooks) {
+            let crds = of_collection(global, CRDS).filter(|crd| names_crd(rule, &crd.value));
+            names.extend(crds.map(|crd| (CRDS, crd.value.name().to_owned())));
+        }
+    }
+    if !is_built_in && item.collection == ROLES {
         for selector in elements(&value["aggregationRule"]["clusterRoleSelectors"]).flat_map(LabelSelector::from_value)
         {
             let parts = global.iter().filter(|role| role.collection == ROLES && selector.matches(role.value.labels()));
@@ -163,10 +180,28 @@ mod tests {
             item("configmaps", "notes", json!({"data": {"storageClassName": "slow"}})),
         ];
 
-        let found = needed("shop", &items, &global);
+        let found = needed("shop", &items.each_ref(), &global);
 
         let names = Vec::from_iter(found.iter().map(|item| item.value.name()));
         assert_eq!(names, ["databases.example.com", "all", "fast", "part", "disks", "shared"]);
         assert_eq!(found[5].value["subjects"], json!([account("shop")]));
+    }
+
+    #[test]
+    fn an_operator_needs_the_crds_of_its_roles_and_webhooks() {
+        let rules = |group: &str, resource: &str| json!({"rules": [{"apiGroups": [group], "resources": [resource]}]});
+        let webhook = json!({"webhook": {"clientConfig": {"service": {"namespace": "shop"}}}});
+        let mut global = ["a.one.test", "b.one.test", "c.two.test"].map(|name| item(CRDS, name, json!({}))).to_vec();
+        global.push(item(CRDS, "d.three.test", json!({"spec": {"conversion": webhook}})));
+        let hooks = json!({"webhooks": [rules("two.test", "*"), rules("*", "*")]});
+        let items = [
+            item("rbac.authorization.k8s.io/roles", "role", rules("one.test", "a/status")),
+            item("admissionregistration.k8s.io/validatingwebhookconfigurations", "hooks", hooks),
+        ];
+
+        let found = needed("shop", &items.each_ref(), &global);
+
+        let names = Vec::from_iter(found.iter().map(|item| item.value.name()));
+        assert_eq!(names, ["a.one.test", "c.two.test", "d.three.test"]);
     }
 }

@@ -5,19 +5,19 @@
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
+use coracle_plan_recreate::{is_deleting, remove};
 
-use super::item::Item;
-use super::{full_name, is_deleting, remove};
+use crate::item::{Item, full_name};
 
-pub(super) const SNAPSHOTS: &str = "snapshot.storage.k8s.io/volumesnapshots";
-pub(super) const CONTENTS: &str = "snapshot.storage.k8s.io/volumesnapshotcontents";
-pub(super) const GROUP_SNAPSHOTS: &str = "groupsnapshot.storage.k8s.io/volumegroupsnapshots";
+pub(crate) const SNAPSHOTS: &str = "snapshot.storage.k8s.io/volumesnapshots";
+pub(crate) const CONTENTS: &str = "snapshot.storage.k8s.io/volumesnapshotcontents";
+pub(crate) const GROUP_SNAPSHOTS: &str = "groupsnapshot.storage.k8s.io/volumegroupsnapshots";
 /// The annotations of a VolumeSnapshotContent by which the controllers track a call of the driver.
 const BEING_CREATED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-created";
 const BEING_DELETED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted";
 
 /// How a missing VolumeSnapshot gets its VolumeSnapshotContent.
-pub(super) enum Import {
+pub(crate) enum Import {
     /// This one is created.
     Create(Item),
     /// This one exists, and needs [`unbinding`].
@@ -27,7 +27,7 @@ pub(super) enum Import {
 }
 
 /// `global` are the cluster-wide objects of the backup, and `current` the cluster's VolumeSnapshotContents.
-pub(super) fn decide(snapshot: &Value, global: &[Item], current: &[Value]) -> Import {
+pub(crate) fn decide(snapshot: &Value, global: &[Item], current: &[Value]) -> Import {
     // Any user can name the content of another, so only the content's own reference counts.
     let is_bound = |item: &&Item| item.collection == CONTENTS && owner(&item.value).str_at(&["uid"]) == snapshot.uid();
     let Some(saved) = global.iter().find(is_bound).filter(|saved| handle(&saved.value).is_some()) else {
@@ -58,7 +58,7 @@ pub(super) fn decide(snapshot: &Value, global: &[Item], current: &[Value]) -> Im
 }
 
 /// Returns the merge patch that frees a VolumeSnapshotContent for a new VolumeSnapshot of the old name.
-pub(super) fn unbinding(content: &Value) -> Value {
+pub(crate) fn unbinding(content: &Value) -> Value {
     json!({
         "metadata": {"uid": content.uid(), "annotations": {BEING_DELETED: null}},
         "spec": {"volumeSnapshotRef": {"uid": null, "resourceVersion": null}},
@@ -66,7 +66,7 @@ pub(super) fn unbinding(content: &Value) -> Value {
 }
 
 /// Returns the VolumeSnapshot that imports `content`.
-pub(super) fn importing(saved: &Item, content: &Item) -> Item {
+pub(crate) fn importing(saved: &Item, content: &Item) -> Item {
     let mut snapshot = saved.clone();
     snapshot.value["spec"]["source"] = json!({"volumeSnapshotContentName": content.value.name()});
     remove(&mut snapshot.value, "", &["status"]);

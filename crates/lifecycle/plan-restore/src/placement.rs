@@ -3,14 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, bail};
 use coracle_api_meta::object::ObjectExt as _;
-use coracle_json::{Value, json};
+use coracle_json::{Result, Value, json};
+use coracle_plan_recreate::{elements, remove};
 use coracle_plan_scheduler::{ApiObject, Config, Simulation};
 
-use super::{elements, has_finished, remove};
 use crate::Applications;
-use crate::volumes::{LocalVolume, claims_of};
+use crate::item::has_finished;
+use crate::local_volume::{LocalVolume, claims_of};
 
 /// PVCs are named `NAMESPACE/NAME`.
 pub struct Problem<'a> {
@@ -198,14 +198,14 @@ fn for_scheduler(pod: &Value, node: Option<&str>, volumes: &[Value]) -> Result<A
     remove(&mut pod, "/spec", &["resourceClaims", "schedulingGates", "schedulerName"]);
     pod["spec"]["volumes"] = volumes.to_vec().into();
     pod["spec"]["nodeName"] = json!(node);
-    let Some(pod) = ApiObject::from_value(&pod)? else { bail!("the scheduler does not know pods") };
+    let Some(pod) = ApiObject::from_value(&pod)? else { unreachable!("the scheduler knows pods") };
     Ok(pod)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volumes::HOST_NAME;
+    use crate::local_volume::HOST_NAME;
 
     /// Places PVCs of a StatefulSet that has no pods. They must be apart, and cannot run on the node `a`.
     fn check(settled: &[(&str, &str)], unplaced: &[&str], expected: &str) {
@@ -223,10 +223,10 @@ mod tests {
             },
         }});
         let unplaced = Vec::from_iter(unplaced.iter().map(|claim| format!("shop/{claim}")));
-        let mut manual = crate::volumes::tests::volume("log-db-7", "c");
+        let mut manual = crate::fixtures::volume("log-db-7", "c");
         manual["metadata"]["annotations"] = json!({});
         let former = [("idle-1", "lost"), ("idle-1-wal", "lost"), ("idle-2", "gone"), ("idle-2-wal", "gone")];
-        let former = former.map(|(claim, node)| crate::volumes::tests::volume(claim, node));
+        let former = former.map(|(claim, node)| crate::fixtures::volume(claim, node));
         let problem = Problem {
             cluster: &[[node("a"), node("b"), node("c"), manual], former].concat(),
             candidates: &["a", "b", "c"].map(str::to_owned).into(),

@@ -1,13 +1,20 @@
-//! Decides which objects of a namespace are created again through the API, in what form and in what order.
+//! Selects the objects of a backup that the restore of a namespace creates, and their order.
 
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_api_meta::Gvr;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
+use coracle_plan_recreate::{elements, has_ended, is_custom, is_deleting, service};
 
-use super::item::Item;
-use super::snapshots::{GROUP_SNAPSHOTS, SNAPSHOTS};
-use super::{CLAIMS, DELETION_FIELDS, PODS, elements, has_finished, is_deleting, is_managed, remove};
+use crate::item::{CLAIMS, NAMESPACES, PODS, SERVICES, has_finished, is_managed, owner_uids};
+use crate::operators::{Index, Workload};
+use crate::snapshots::{CONTENTS, GROUP_SNAPSHOTS, SNAPSHOTS};
+use crate::volumes::Contents;
+use crate::{Item, needs};
 
-pub(super) const QUOTAS: &str = "resourcequotas";
+pub(crate) const QUOTAS: &str = "resourcequotas";
 /// Stands for the built-in collections that [`ORDER`] does not name.
 const OTHERS: &str = "*";
 /// What others depend on comes first, and what an owner would otherwise create anew comes before that owner. Limits come
@@ -33,16 +40,95 @@ const ORDER: [&str; 19] = [
     "batch/cronjobs",
     "autoscaling/horizontalpodautoscalers",
 ];
-const JOB_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+
+/// The part of a backup that belongs with one namespace.
+pub struct Selection<'a> {
+    pub(crate) contents: &'a Contents,
+    pub(crate) namespace: &'a Item,
+    /// All cluster-wide objects of the backup.
+    pub(crate) global: Vec<Item>,
+    /// Those that the namespace needs.
+    pub(crate) needed: Vec<Item>,
+    /// Those that make the API server call its Services.
+    pub(crate) served: Vec<Item>,
+    /// Its own objects, in the order of creation.
+    pub(crate) items: Vec<&'a Item>,
+    /// Those that are not restored, and will not come back by themselves either.
+    pub(crate) missed: Vec<&'a Item>,
+    pub(crate) applications: Vec<Workload<'a>>,
+}
+
+impl<'a> Selection<'a> {
+    /// Returns `None` if the backup has no namespace of this name.
+    #[must_use]
+    pub fn new(contents: &'a Contents, name: &str) -> Option<Self> {
+        let index = Index::new(&contents.items);
+        let namespace = index.get(NAMESPACES, name)?;
+        let applications = index.applications().into_values().filter(|it| it.root.value.namespace() == name).collect();
+
+        let own = contents.items.iter().filter(|item| item.value.namespace() == name);
+        let (mut items, mut missed): (Vec<_>, Vec<_>) =
+            own.partition(|item| is_restored(&item.collection, &item.value));
+        missed.retain(|item| is_missed(&item.collection, &item.value));
+
+        // A Service without an address could be given that of a later one. Custom resources can own each other.
+        let order = |item: &&Item| {
+            (rank(&item.collection), !service::has_own_address(&item.value), Reverse(index.ancestors(item).count()))
+        };
+        items.sort_by_cached_key(order);
+
+        let global = Vec::from_iter(contents.items.iter().filter(|item| item.value.namespace().is_empty()).cloned());
+        let served = Vec::from_iter(global.iter().filter(|item| needs::is_served_by(name, item)).cloned());
+        let needed = needs::needed(name, &Vec::from_iter(items.iter().copied().chain(&served)), &global);
+        Some(Self { contents, namespace, global, needed, served, items, missed, applications })
+    }
+
+    /// Returns the objects whose counterparts in the cluster the plan depends on.
+    #[must_use]
+    pub fn lookups(&self) -> Vec<&Item> {
+        let owner_uids = BTreeSet::from_iter(self.restored().flat_map(|item| owner_uids(&item.value)));
+        let owners = self.contents.items.iter().filter(|item| owner_uids.contains(item.value.uid()));
+
+        let all = self.restored().chain(self.missed.iter().copied()).chain(owners);
+        BTreeMap::from_iter(all.map(|item| (item.key(), item))).into_values().collect()
+    }
+
+    /// Returns the collections of which the plan needs all objects, each with its resource.
+    #[must_use]
+    pub fn listings(&self) -> BTreeMap<String, Gvr> {
+        let listing = |item: &Item| match item.collection.as_str() {
+            SNAPSHOTS => Some((CONTENTS.to_owned(), Item::new(CONTENTS, item.value.clone()).gvr())),
+            SERVICES if service::has_own_address(&item.value) => Some((SERVICES.to_owned(), item.gvr())),
+            _ => needs::is_default(&item.value).then(|| (item.collection.clone(), item.gvr())),
+        };
+        self.restored().filter_map(listing).collect()
+    }
+
+    /// Returns the objects in which operators keep state about volumes.
+    #[must_use]
+    pub fn state(&self) -> Vec<&Item> {
+        self.applications.iter().flat_map(|application| application.state()).collect()
+    }
+
+    /// Returns whether the namespace had PVCs.
+    #[must_use]
+    pub fn has_claims(&self) -> bool {
+        self.items.iter().any(|item| item.collection == CLAIMS)
+    }
+
+    pub(crate) fn restored(&self) -> impl Iterator<Item = &Item> {
+        std::iter::once(self.namespace).chain(&self.needed).chain(self.items.iter().copied()).chain(&self.served)
+    }
+}
 
 /// Returns the position of a collection in the order of creation.
-pub(super) fn rank(collection: &str, is_custom: bool) -> usize {
+pub(crate) fn rank(collection: &str) -> usize {
     let position = |name: &str| ORDER.iter().position(|known| *known == name);
-    position(collection).or(position(OTHERS)).filter(|_| !is_custom).unwrap_or(ORDER.len())
+    position(collection).or(position(OTHERS)).filter(|_| !is_custom(collection)).unwrap_or(ORDER.len())
 }
 
 /// Returns whether an object that is not restored will not come back by itself either.
-pub(super) fn is_missed(collection: &str, object: &Value) -> bool {
+fn is_missed(collection: &str, object: &Value) -> bool {
     match collection {
         CLAIMS => true,
         _ if is_deleting(object) => false,
@@ -54,13 +140,13 @@ pub(super) fn is_missed(collection: &str, object: &Value) -> bool {
 }
 
 /// Returns whether an object goes with a pod, as the PVC of an ephemeral volume does.
-pub(super) fn is_for_pod(object: &Value) -> bool {
+pub(crate) fn is_for_pod(object: &Value) -> bool {
     elements(&object["metadata"]["ownerReferences"]).any(|owner| owner["kind"] == "Pod")
 }
 
 /// Returns whether `current` only stands in for the object of the backup: it came with a new namespace, and has no
 /// content of its own.
-pub(super) fn is_placeholder(collection: &str, saved: &Value, current: &Value) -> bool {
+pub(crate) fn is_placeholder(collection: &str, saved: &Value, current: &Value) -> bool {
     let is_bare = match collection {
         "namespaces" => current.labels().is_none_or(|labels| labels.len() <= 1),
         "serviceaccounts" => {
@@ -74,28 +160,15 @@ pub(super) fn is_placeholder(collection: &str, saved: &Value, current: &Value) -
     is_bare && current.annotations().is_none() && current.uid() != saved.uid()
 }
 
-/// Returns what a user has chosen of an object.
-pub(super) fn content(collection: &str, object: &Value) -> Value {
-    let mut content = object.clone();
-    strip(collection, &mut content);
-    remove(&mut content, "/metadata", &["managedFields"]);
-    match collection {
-        "services" => release_addresses(&mut content),
-        CLAIMS => remove(&mut content, "/spec", &["volumeName"]),
-        SNAPSHOTS => remove(&mut content, "/spec", &["source"]),
-        _ => {}
-    }
-    content
-}
-
 /// Returns whether an object is restored. Those that controllers make, and finished work, are not.
-pub(super) fn is_restored(collection: &str, object: &Value) -> bool {
+fn is_restored(collection: &str, object: &Value) -> bool {
     let metadata = &object["metadata"];
     let labels = &object["metadata"]["labels"];
-    let has_ended = |it: &Value| it["status"] == "True" && (it["type"] == "Complete" || it["type"] == "Failed");
     let is_skipped = match collection {
         "pods" => is_managed(object) || has_finished(object),
-        "batch/jobs" => object["status"]["conditions"].as_array().into_iter().flatten().any(has_ended),
+        "batch/jobs" => has_ended(object),
+        // Its name depends on the UID of its Gateway, whose controller creates another with the same address.
+        SERVICES => labels["service.kubernetes.io/service-proxy-name"] == "coracle-gateway",
         // It would take new snapshots. Its members come back on their own.
         GROUP_SNAPSHOTS => true,
         "configmaps" => object.name() == "kube-root-ca.crt",
@@ -110,49 +183,8 @@ pub(super) fn is_restored(collection: &str, object: &Value) -> bool {
     !is_skipped && !is_for_pod(object) && !is_gone
 }
 
-/// Removes what the old cluster has assigned. Owners are set once they all exist.
-pub(super) fn strip(collection: &str, object: &mut Value) {
-    let assigned = ["uid", "resourceVersion", "generation", "creationTimestamp", "ownerReferences"];
-    remove(object, "/metadata", &assigned);
-    remove(object, "/metadata", &DELETION_FIELDS);
-    remove(object, "", &["status"]);
-    // The snapshot controller removes these when an operation ends, and that operation does not come back.
-    if let Some(finalizers) = object.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut) {
-        finalizers
-            .retain(|name| !name.as_str().is_some_and(|name| name.starts_with("snapshot.storage.kubernetes.io/")));
-        if finalizers.is_empty() {
-            remove(object, "/metadata", &["finalizers"]);
-        }
-    }
-
-    match collection {
-        "pods" => remove(object, "/spec", &["nodeName", "ephemeralContainers", "priority"]),
-        "batch/jobs" if object["spec"]["manualSelector"] != true => {
-            remove(object, "/spec", &["selector"]);
-            remove(object, "/metadata/labels", &JOB_LABELS);
-            remove(object, "/spec/template/metadata/labels", &JOB_LABELS);
-        }
-        // The token names the old UID of its account.
-        "secrets" if object["type"] == "kubernetes.io/service-account-token" => {
-            remove(object, "", &["data"]);
-            remove(object, "/metadata/annotations", &["kubernetes.io/service-account.uid"]);
-        }
-        "persistentvolumeclaims" => {
-            let binding = ["pv.kubernetes.io/bind-completed", "pv.kubernetes.io/bound-by-controller"];
-            remove(object, "/metadata/annotations", &binding);
-            remove(object, "/metadata/annotations", &["volume.kubernetes.io/selected-node"]);
-        }
-        // It stays reserved for a PVC of that name.
-        "persistentvolumes" => {
-            remove(object, "/spec/claimRef", &["uid", "resourceVersion"]);
-            remove(object, "/metadata/annotations", &["pv.kubernetes.io/bound-by-controller"]);
-        }
-        _ => {}
-    }
-}
-
 /// Returns whether a PVC was filled from another PVC or a VolumeSnapshot of its namespace that is not among `items`.
-pub(super) fn has_lost_source(claim: &Value, items: &[&Item]) -> bool {
+pub(crate) fn has_lost_source(claim: &Value, items: &[&Item]) -> bool {
     let source = &claim["spec"]["dataSource"];
     let collection = match (source.str_at(&["apiGroup"]), source.kind()) {
         ("", "PersistentVolumeClaim") => CLAIMS,
@@ -160,17 +192,6 @@ pub(super) fn has_lost_source(claim: &Value, items: &[&Item]) -> bool {
         _ => return false,
     };
     !items.iter().any(|item| item.collection == collection && item.value.name() == source.str_at(&["name"]))
-}
-
-/// Removes the addresses and ports of a Service that the server may have chosen.
-fn release_addresses(service: &mut Value) {
-    if service["spec"]["clusterIP"] != "None" {
-        remove(service, "/spec", &["clusterIP", "clusterIPs"]);
-    }
-    remove(service, "/spec", &["healthCheckNodePort"]);
-    for port in service.pointer_mut("/spec/ports").and_then(Value::as_array_mut).into_iter().flatten() {
-        remove(port, "", &["nodePort"]);
-    }
 }
 
 #[cfg(test)]
@@ -210,8 +231,8 @@ mod tests {
             "apps/replicasets",
             "apps/deployments",
         ];
-        assert!(order.map(|collection| rank(collection, false)).is_sorted_by(|one, next| one < next));
-        assert!(rank("example.com/databases", true) > rank(QUOTAS, false));
+        assert!(order.map(rank).is_sorted_by(|one, next| one < next));
+        assert!(rank("example.com/databases") > rank(QUOTAS));
     }
 
     #[test]
@@ -221,22 +242,6 @@ mod tests {
         assert!(is_placeholder("serviceaccounts", &saved, &account("new", Value::Null)));
         assert!(!is_placeholder("serviceaccounts", &saved, &account("new", json!(["b"]))));
         assert!(!is_placeholder("serviceaccounts", &saved, &account("old", Value::Null)));
-    }
-
-    #[test]
-    fn nothing_refers_to_an_old_uid() {
-        let labels = json!({"controller-uid": "old", "app": "kept"});
-        let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}}});
-        let annotations = json!({"kubernetes.io/service-account.uid": "old", "app": "kept"});
-        let token = json!({"type": "kubernetes.io/service-account-token", "metadata": {"annotations": annotations}, "data": "old"});
-        for (collection, mut object) in [
-            ("batch/jobs", json!({"metadata": {"uid": "old", "labels": labels}, "spec": spec, "status": "old"})),
-            ("secrets", token),
-            ("persistentvolumes", json!({"spec": {"claimRef": {"name": "kept", "uid": "old"}}})),
-        ] {
-            strip(collection, &mut object);
-            assert!(!object.to_string().contains("old") && object.to_string().contains("kept"), "{object}");
-        }
     }
 
     #[test]

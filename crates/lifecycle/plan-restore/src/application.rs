@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
 
+use crate::item::has_finished;
+use crate::local_volume::{LocalVolume, claims_of};
 use crate::placement::pod_of;
-use crate::restore::has_finished;
-use crate::volumes::{LocalVolume, claims_of};
 
 const CLAIM: &str = "PersistentVolumeClaim";
 
@@ -151,7 +151,7 @@ mod tests {
     use coracle_json::json;
 
     use super::*;
-    use crate::volumes::tests::volume;
+    use crate::fixtures::volume;
 
     /// `id` and `owner` are `KIND NAME`.
     fn object(id: &str, owner: &str, claim: &str) -> Value {

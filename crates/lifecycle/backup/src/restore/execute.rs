@@ -1,0 +1,174 @@
+//! Runs the steps of a [`Plan`] against a running cluster.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use coracle_api_meta::object::ObjectExt as _;
+use coracle_client::{Client, DeleteParams, ListParams, Patch, PatchParams};
+use coracle_json::{Value, json};
+use coracle_plan_recreate::owners;
+use coracle_plan_restore::{Action, Item, Plan, Report, Step, Transfer};
+
+use super::observe::{api_of, current};
+use super::transfer::Delivery;
+use crate::{Backup, remote, wait};
+
+/// How long a controller or a node may take to act on a change.
+const WAIT_TIME_MAX: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+struct Executor<'a> {
+    backup: &'a Backup,
+    client: &'a Client,
+    plan: Plan,
+}
+
+impl Backup {
+    /// Runs a plan. A step that fails is in the report. Fails only if the backup cannot be read again.
+    pub fn execute(&self, client: &Client, mut plan: Plan, report: &mut Report) -> Result<()> {
+        let steps = std::mem::take(&mut plan.steps);
+        let mut executor = Executor { backup: self, client, plan };
+
+        let is_transfer = |step: &Step| matches!(step.action, Action::Send(_));
+        let mut batches = steps.chunk_by(|one, next| is_transfer(one) && is_transfer(next));
+        let result = batches.try_for_each(|batch| executor.run(batch));
+        report.append(executor.plan.report);
+        result
+    }
+}
+
+impl Executor<'_> {
+    fn run(&mut self, steps: &[Step]) -> Result<()> {
+        let mut transfers = Vec::new();
+        for step in steps {
+            if !self.plan.admits(step) {
+                continue;
+            }
+
+            let outcome = match &step.action {
+                Action::Send(transfer) => {
+                    transfers.push((step, delivery_of(transfer)));
+                    continue;
+                }
+                Action::Create { item, uid, overwrite, copy } => {
+                    let created = self.create(item, uid, overwrite.as_ref());
+                    let unused = copy.as_ref().filter(|_| created.is_err());
+                    created.and(unused.map_or(Ok(()), |copy| self.discard(copy, item)))
+                }
+                Action::SetOwners(item) => self.set_owners(item),
+                Action::Patch { item, patch, .. } => self.patch(item, patch.clone()).map_err(Into::into),
+                Action::Stop(pod) => self.delete(pod, false),
+                Action::Purge(item) => self.delete(item, true),
+                Action::AwaitResource(item) => {
+                    let params = ListParams { limit: 1, ..ListParams::default() };
+                    wait_until(|| Ok(wait(api_of(self.client, item).list_page(&params)).is_ok()))
+                }
+                Action::AwaitQuota(quota) => {
+                    wait_until(|| Ok(current(self.client, quota)?.is_some_and(|it| !it["status"]["hard"].is_null())))
+                }
+            };
+
+            match outcome {
+                Ok(()) => step.note.iter().for_each(|note| self.plan.report.note(note)),
+                Err(error) => self.plan.fail(step, &format!("{error:#}")),
+            }
+        }
+        self.send(transfers)
+    }
+
+    fn create(&mut self, item: &Item, uid: &str, overwrite: Option<&Value>) -> Result<()> {
+        let api = api_of(self.client, item);
+        let mut wanted = item.value.clone();
+        owners::link(&mut wanted, &self.plan.uids);
+
+        let created = match (wait(coracle_recreate::create(&api, &wanted, false)), overwrite) {
+            (Err(error), Some(content)) if error.is_already_exists() => {
+                wait(coracle_recreate::overwrite(&api, &wanted, content.clone()))?
+            }
+            (created, _) => created?,
+        };
+
+        created.losses.iter().for_each(|loss| self.plan.report.lose(format!("{} {loss}", item.label())));
+        self.plan.uids.insert(uid.to_owned(), created.object.uid().to_owned());
+        self.plan.report.created += 1;
+        Ok(())
+    }
+
+    fn set_owners(&self, item: &Item) -> Result<()> {
+        match wait(coracle_recreate::set_owners(&api_of(self.client, item), &item.value, &self.plan.uids)) {
+            // Its controller has already adopted and deleted it.
+            Err(error) if error.is_not_found() => Ok(()),
+            result => Ok(result?),
+        }
+    }
+
+    /// Deletes the PV that was filled for a PVC that could not be created. The provisioner then removes its directory.
+    fn discard(&mut self, copy: &Item, claim: &Item) -> Result<()> {
+        // A request whose response was lost may have succeeded.
+        if current(self.client, claim)?.is_none() {
+            self.patch(copy, json!({"spec": {"persistentVolumeReclaimPolicy": "Delete"}}))?;
+            wait(api_of(self.client, copy).delete(copy.value.name(), &DeleteParams::default()))?;
+            self.plan.report.volumes = self.plan.report.volumes.saturating_sub(1);
+        }
+        Ok(())
+    }
+
+    fn patch(&self, item: &Item, patch: Value) -> coracle_client::Result<()> {
+        let api = api_of(self.client, item);
+        wait(api.patch(item.value.name(), "", &Patch::Merge(patch), &PatchParams::default())).map(drop)
+    }
+
+    /// Deletes the object that has this one's UID, and waits until it is gone.
+    fn delete(&self, item: &Item, is_forced: bool) -> Result<()> {
+        let uid = item.value.uid();
+        let is_gone = || Ok(current(self.client, item)?.is_none_or(|found| found.uid() != uid));
+
+        let params = DeleteParams { grace_period_seconds: is_forced.then_some(0), ..DeleteParams::uid(uid) };
+        let mut deleted = wait(api_of(self.client, item).delete(item.value.name(), &params)).map(drop);
+        if is_forced {
+            deleted = deleted.and_then(|()| self.patch(item, json!({"metadata": {"uid": uid, "finalizers": null}})));
+        }
+
+        match deleted {
+            Err(error) if !is_gone()? => Err(error.into()),
+            _ => wait_until(is_gone),
+        }
+    }
+
+    fn send(&mut self, transfers: Vec<(&Step, Delivery)>) -> Result<()> {
+        let steps = BTreeMap::from_iter(transfers.iter().map(|(step, delivery)| (delivery.source.clone(), *step)));
+        let deliveries = Vec::from_iter(transfers.into_iter().map(|(_, delivery)| delivery));
+
+        self.backup.deliver(
+            &deliveries,
+            &mut |delivery| Ok(Box::new(remote(self.client, &delivery.node).upload(&delivery.id)?)),
+            &mut |delivery, outcome| {
+                match outcome {
+                    Ok(received) => {
+                        self.plan.report.volumes += 1;
+                        delivery.losses(&received).into_iter().for_each(|loss| self.plan.report.lose(loss));
+                    }
+                    Err(error) => self.plan.fail(steps[&delivery.source], &format!("{error:#}")),
+                }
+                Ok(())
+            },
+        )
+    }
+}
+
+fn delivery_of(transfer: &Transfer) -> Delivery {
+    match transfer {
+        Transfer::Claim { from, to } => Delivery::of_claim(from, to),
+        Transfer::Container { node, name } => Delivery::of_container(node, name, node, name),
+    }
+}
+
+fn wait_until(mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+    let start = Instant::now();
+    while !is_done()? {
+        ensure!(start.elapsed() < WAIT_TIME_MAX, "timed out");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}

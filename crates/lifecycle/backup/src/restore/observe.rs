@@ -1,0 +1,195 @@
+//! Reads what the planners need to know about a running cluster. It changes nothing.
+
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use coracle_api_meta::Gvr;
+use coracle_api_meta::object::ObjectExt as _;
+use coracle_client::{Client, DynamicApi, ListParams};
+use coracle_json::Value;
+use coracle_plan_recreate::{elements, last_version};
+use coracle_plan_restore::item::{CLAIMS, NAMESPACES, NODES, PODS, VOLUMES, full_name};
+use coracle_plan_restore::namespace::{self, Present};
+use coracle_plan_restore::volumes::{self, Contents, Options};
+use coracle_plan_restore::{Disk, Item, Plan, Selection, Storage};
+use coracle_volumes::VolumeId;
+use jiff::Timestamp;
+
+use super::items_of;
+use crate::node::{self, Request};
+use crate::{Backup, LocalVolume, wait};
+
+const TIMESTAMP_BYTES_MAX: u64 = 64;
+
+/// What is restored into a running cluster.
+#[derive(Debug, Clone, Copy)]
+pub enum Part<'a> {
+    /// The objects of this namespace that the cluster lacks, with the cluster-wide objects and the volumes that they need.
+    Namespace(&'a str),
+    /// The volumes that nodes have lost.
+    Volumes,
+}
+
+/// What [`Backup::plan`] plans.
+#[derive(Debug, Clone, Copy)]
+pub struct PlanOptions<'a> {
+    /// What is restored.
+    pub part: Part<'a>,
+    /// Whether a PVC without data gets the backup's even if newer data has survived. That data is left alone.
+    pub prefer_backup: bool,
+    /// The file of `--encryption-provider-config`, if the backup's cluster had one.
+    pub encryption_config: Option<&'a Path>,
+}
+
+impl Backup {
+    /// Compares the backup with a running cluster, and returns the steps for [`Self::execute`].
+    pub fn plan(&mut self, client: &Client, options: PlanOptions<'_>) -> Result<Plan> {
+        let PlanOptions { part, prefer_backup, encryption_config } = options;
+        let contents = self.take_contents(part, encryption_config)?;
+        let options = Options { prefer_backup, now: Timestamp::now(), seed: uuid::Uuid::new_v4().as_u64_pair().1 };
+        let location = &self.location;
+
+        match part {
+            Part::Namespace(name) => {
+                let selection = Selection::new(&contents, name);
+                let selection = selection.with_context(|| format!("{location} has no namespace {name}"))?;
+                Ok(namespace::plan(&selection, &read_present(client, &selection, &contents)?, options))
+            }
+            Part::Volumes => {
+                let has_volumes = !contents.volumes.is_empty() || !contents.container_volumes.is_empty();
+                ensure!(has_volumes, "{location} holds no volumes: it takes a backup with --volumes");
+
+                let mut plan = volumes::plan(&contents, &read_storage(client, &contents)?, options);
+                self.summary
+                    .failed
+                    .iter()
+                    .for_each(|what| plan.report.fail(format!("the backup is incomplete: {what}")));
+                Ok(plan)
+            }
+        }
+    }
+
+    fn take_contents(&mut self, part: Part<'_>, encryption_config: Option<&Path>) -> Result<Contents> {
+        let (_, mut objects) = self.take_objects(encryption_config)?;
+        if let Part::Namespace(name) = part {
+            objects.retain(|object| object.name.split_once('/').is_none_or(|(namespace, _)| namespace == name));
+        }
+
+        let summary = &self.summary;
+        Ok(Contents {
+            taken: summary.created,
+            items: items_of(&objects),
+            volumes: summary.volumes.keys().cloned().collect(),
+            container_volumes: summary.container_volumes.keys().cloned().collect(),
+            has_only_objects: summary.volumes.is_empty() && summary.omitted.is_empty() && summary.is_complete(),
+        })
+    }
+}
+
+pub(super) fn api_of(client: &Client, item: &Item) -> DynamicApi {
+    DynamicApi::namespaced(client, &item.gvr(), item.value.namespace())
+}
+
+/// Returns the object of this name in the cluster.
+pub(super) fn current(client: &Client, item: &Item) -> coracle_client::Result<Option<Value>> {
+    match wait(api_of(client, item).get(item.value.name())) {
+        Err(error) if is_absent(&error) => Ok(None),
+        found => Ok(Some(coracle_json::from_slice(&found?)?)),
+    }
+}
+
+/// Returns the volumes of the node `name`, with the age of each leftover copy of `volumes`. `route` leads to that node.
+pub(super) fn read_disk(client: &Client, route: &str, name: &str, volumes: &[LocalVolume]) -> Result<Disk> {
+    let inventory = node::remote(client, route).inventory()?;
+    let mut disk = Disk { claims_dir: inventory.claims_dir, ..Disk::default() };
+    for id in inventory.volumes {
+        match id {
+            VolumeId::Claim(dir) => _ = disk.dirs.insert(dir, None),
+            VolumeId::Container(name) => _ = disk.container_volumes.insert(name),
+        }
+    }
+
+    for copy in Vec::from_iter(volumes.iter().flat_map(|volume| disk.leftovers(name, volume))) {
+        // A copy of unknown age counts as newer than the backup.
+        let response = node::call(client, route, &Request::LastWrite { dir: copy.dir.clone() });
+        let text = response.and_then(|response| std::io::read_to_string(response.take(TIMESTAMP_BYTES_MAX)));
+        disk.dirs.insert(copy.dir, text.ok().and_then(|text| text.parse().ok()));
+    }
+    Ok(disk)
+}
+
+fn read_present(client: &Client, selection: &Selection<'_>, contents: &Contents) -> Result<Present> {
+    let mut present = Present::default();
+    for item in selection.lookups() {
+        let found = match current(client, item) {
+            // The server has refused only this object, for example because its conversion webhook is down.
+            Err(error) if error.status().is_some() => Some(Err(error.to_string())),
+            found => found?.map(Ok),
+        };
+        present.objects.extend(found.map(|found| (item.key(), found)));
+    }
+
+    for (collection, gvr) in selection.listings() {
+        present.lists.insert(collection, list(client, &gvr)?);
+    }
+    for item in selection.state().into_iter().filter(|item| !present.objects.contains_key(&item.key())) {
+        present.deleted.extend(read_deleted(client, item)?.map(|last| (item.key(), last)));
+    }
+    if selection.has_claims() {
+        present.storage = read_storage(client, contents)?;
+    }
+    Ok(present)
+}
+
+/// Returns the last version of an object, if this API server has recorded its deletion.
+fn read_deleted(client: &Client, item: &Item) -> Result<Option<Value>> {
+    let path = format!("{}?history=true", api_of(client, item).path(item.value.name(), ""));
+    let history = match wait(client.get_json(&path)) {
+        // The history is turned off, or the CRD is gone too.
+        Err(error) if error.status().is_some_and(|status| matches!(status.code, 400 | 404)) => return Ok(None),
+        history => history.with_context(|| format!("read the history of {}", item.label()))?,
+    };
+
+    let changes = Vec::from_iter(elements(&history["changes"]));
+    let is_deleted = changes.last().is_some_and(|last| last["after"].is_null());
+    let versions = changes.iter().filter_map(|change| change.get("before"));
+    Ok(last_version(versions).filter(|last| is_deleted && last.api_version() == item.value.api_version()).cloned())
+}
+
+fn read_storage(client: &Client, contents: &Contents) -> Result<Storage> {
+    let list = |plural: &str| list(client, &Gvr::new("", "v1", plural));
+    let nodes = list(NODES)?;
+    let claims = list(CLAIMS)?.into_iter().map(|claim| (full_name(&claim["metadata"]), claim)).collect();
+    // A PV goes after its directory, so in this order a directory without a PV is not one that is being removed.
+    let volumes = list(VOLUMES)?;
+
+    // Where a PV exists, it says which directory is in use.
+    let saved = contents.items.iter().filter(|item| item.collection == VOLUMES).map(|item| &item.value);
+    let by_name = BTreeMap::from_iter(saved.chain(&volumes).map(|volume| (volume.name(), volume)));
+    let local = Vec::from_iter(by_name.into_values().filter_map(LocalVolume::of));
+
+    let disk_of = |node: &Value| {
+        let is_ready =
+            elements(&node["status"]["conditions"]).any(|it| it["type"] == "Ready" && it["status"] == "True");
+        ensure!(is_ready, "it is not Ready: start it, or delete its Node if it is lost");
+        let directory = node.at(&["metadata", "annotations", coracle_provisioner::DIRECTORY_ANNOTATION]);
+        ensure!(directory.is_some(), "it has no local-path volumes");
+        read_disk(client, node.name(), node.name(), &local)
+    };
+    let disks = nodes.iter().map(|node| (node.name().to_owned(), disk_of(node).map_err(|error| format!("{error:#}"))));
+    Ok(Storage { claims, volumes, disks: disks.collect(), nodes, namespaces: list(NAMESPACES)?, pods: list(PODS)? })
+}
+
+/// Lists a resource in all namespaces. One whose CRD is missing has no objects.
+fn list(client: &Client, gvr: &Gvr) -> Result<Vec<Value>> {
+    match wait(DynamicApi::all(client, gvr).list(&ListParams::default())) {
+        Err(error) if is_absent(&error) => Ok(Vec::new()),
+        listed => listed.with_context(|| format!("list {}", gvr.resource)),
+    }
+}
+
+fn is_absent(error: &coracle_client::Error) -> bool {
+    error.status().is_some_and(|status| status.code == 404)
+}

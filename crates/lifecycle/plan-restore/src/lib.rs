@@ -1,0 +1,34 @@
+//! Plans a restore: from the objects of a backup and the present state of the cluster to a list of steps.
+//!
+//! | Command | Planner | Result |
+//! | --- | --- | --- |
+//! | `restore --namespace` | [`namespace::plan`] | A [`Plan`] of requests to the running cluster |
+//! | `restore --volumes` | [`volumes::plan`] | The same |
+//! | `restore --replace`, `--from` | [`replace::plan`], [`replace::plan_without_present`] | A [`replace::Replacement`], which changes the objects before a server sees them |
+//!
+//! Data that has survived is never replaced by that of the backup, and the state that describes such data does not go back
+//! in time either. Whatever is not given back is named in a [`Report`]. `coracle-backup` reads the present state and
+//! executes the plans, and `restore --dry-run` prints them.
+
+mod application;
+mod claims;
+#[cfg(test)]
+mod fixtures;
+pub mod item;
+pub mod local_volume;
+mod locks;
+pub mod namespace;
+mod needs;
+mod operators;
+pub mod placement;
+mod plan;
+pub mod replace;
+mod selection;
+mod snapshots;
+pub mod volumes;
+
+pub use self::application::{Application, Applications, ordinals};
+pub use self::claims::{Disk, Leftover, Storage};
+pub use self::item::Item;
+pub use self::plan::{Action, Gate, Plan, Report, Step, Transfer};
+pub use self::selection::Selection;

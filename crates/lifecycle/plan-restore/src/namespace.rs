@@ -1,0 +1,440 @@
+//! Plans the restore of one namespace into a running cluster. It creates what is missing, and changes nothing that a
+//! user has made. A plan that is made after an attempt has failed finishes that attempt's work.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_api_meta::object::ObjectExt as _;
+use coracle_json::{Value, json};
+use coracle_plan_recreate::{content, elements, is_deleting, owners, prepare, remove, service};
+
+use crate::item::{CLAIMS, Key, LEASES, PODS, SERVICES, owner_uids};
+use crate::local_volume::claims_of;
+use crate::needs::{self, BINDINGS, CRDS};
+use crate::selection::{self, QUOTAS};
+use crate::snapshots::{self, CONTENTS, Import, SNAPSHOTS};
+use crate::volumes::{self, Bindings, Options};
+use crate::{Action, Gate, Item, Plan, Selection, Step, Storage, locks};
+
+const SOURCE_FIELDS: [&str; 2] = ["dataSource", "dataSourceRef"];
+
+/// What the cluster has of a [`Selection`].
+#[derive(Default)]
+pub struct Present {
+    /// Those of [`Selection::lookups`] that exist, or why they could not be read.
+    pub objects: BTreeMap<Key, Result<Value, String>>,
+    /// All objects of each collection of [`Selection::listings`].
+    pub lists: BTreeMap<String, Vec<Value>>,
+    /// The last versions of those of [`Selection::state`] that were deleted since the backup, if the history has them.
+    pub deleted: BTreeMap<Key, Value>,
+    /// It is needed only if [`Selection::has_claims`].
+    pub storage: Storage,
+}
+
+struct Planner<'a> {
+    selection: &'a Selection<'a>,
+    present: &'a Present,
+    options: Options,
+    plan: Plan,
+    /// The UIDs in the backup of the objects that are still to be created.
+    missing: BTreeSet<&'a str>,
+    /// The same of those that an earlier step creates, or that the next attempt may find.
+    expected: BTreeSet<String>,
+    /// The objects that get their owners later, by the UID of an owner that is still to be created.
+    awaiting: BTreeMap<String, Vec<Item>>,
+    /// The names of the CRDs that this restore creates, and whose resources may not be served yet.
+    new_crds: BTreeSet<String>,
+    /// For each missing VolumeSnapshot, by its UID in the backup.
+    imports: BTreeMap<&'a str, Import>,
+    /// The names of the PVCs whose data source does not come back. A new volume would wait for it for ever.
+    without_source: BTreeSet<String>,
+    /// The objects with an operator's state about volumes that are newer than the backup.
+    outdated: BTreeSet<Key>,
+    bindings: Bindings,
+}
+
+/// Plans to create the objects of a namespace that the cluster lacks, with the cluster-wide objects and the volumes that
+/// they need.
+#[must_use]
+pub fn plan(selection: &Selection<'_>, present: &Present, options: Options) -> Plan {
+    let mut planner = Planner {
+        selection,
+        present,
+        options,
+        plan: Plan::default(),
+        missing: BTreeSet::new(),
+        expected: BTreeSet::new(),
+        awaiting: BTreeMap::new(),
+        new_crds: BTreeSet::new(),
+        imports: BTreeMap::new(),
+        without_source: BTreeSet::new(),
+        outdated: BTreeSet::new(),
+        bindings: Bindings::default(),
+    };
+    planner.compare();
+    planner.decide_imports();
+
+    if planner.is_missing(selection.namespace) {
+        planner.create(selection.namespace.clone(), |step| step.closes.push(Gate::All));
+    }
+    selection.needed.iter().for_each(|item| planner.add_global(item, None));
+    planner.add_volumes();
+    planner.protect_newer_volumes();
+
+    selection.restored().for_each(|item| planner.resume(item));
+    selection.items.iter().for_each(|item| planner.add(item));
+    // Without their pods, these would make the API server reject requests.
+    selection.served.iter().for_each(|item| planner.add_global(item, Some(Gate::Webhooks)));
+    planner.plan
+}
+
+impl<'a> Planner<'a> {
+    fn current(&self, item: &Item) -> Option<&'a Value> {
+        self.present.objects.get(&item.key())?.as_ref().ok()
+    }
+
+    fn list(&self, collection: &str) -> &'a [Value] {
+        self.present.lists.get(collection).map_or(&[], Vec::as_slice)
+    }
+
+    fn is_missing(&self, item: &Item) -> bool {
+        self.missing.contains(item.value.uid())
+    }
+
+    /// Finds out which objects are missing, and reports the others.
+    fn compare(&mut self) {
+        for item in self.selection.lookups() {
+            if let Some(current) = self.current(item).filter(|current| !is_deleting(current)) {
+                self.plan.uids.insert(item.value.uid().to_owned(), current.uid().to_owned());
+            }
+        }
+
+        for item in &self.selection.missed {
+            // A new pod gets a PVC of the same name, but without the data.
+            let is_same = |current: &Value| item.collection != CLAIMS || current.uid() == item.value.uid();
+            let label = item.label();
+            match self.present.objects.get(&item.key()) {
+                Some(Ok(current)) if is_same(current) => {}
+                Some(Err(error)) => self.plan.report.fail(format!("{label}: {error}")),
+                _ => self.plan.report.lose(format!("{label} is left out: it had finished, or belonged to a pod")),
+            }
+        }
+
+        for item in self.selection.restored() {
+            match self.present.objects.get(&item.key()) {
+                None => _ = self.missing.insert(item.value.uid()),
+                Some(Ok(current)) if is_deleting(current) => {
+                    self.postpone(item, " is being deleted: wait until it is gone")
+                }
+                Some(Ok(current)) => self.compare_existing(item, current),
+                Some(Err(error)) => self.postpone(item, &format!(": {error}")),
+            }
+        }
+    }
+
+    /// Leaves an object to the next attempt, with all that depends on it.
+    fn postpone(&mut self, item: &Item, reason: &str) {
+        self.plan.report.fail(format!("{}{reason}", item.label()));
+        self.expected.insert(item.value.uid().to_owned());
+        self.plan.close(&gates_of(item), &item.label());
+        if item == self.selection.namespace {
+            self.plan.close(&[Gate::All], &item.label());
+        }
+    }
+
+    fn compare_existing(&mut self, item: &'a Item, current: &Value) {
+        let Item { collection, value } = item;
+        let label = item.label();
+        let differs = content(collection, value) != content(collection, current);
+        if differs && selection::is_placeholder(collection, value, current) {
+            self.missing.insert(value.uid());
+            return;
+        }
+
+        if collection == BINDINGS {
+            let is_bound = |subject: &Value| elements(&current["subjects"]).any(|bound| bound == subject);
+            if current["roleRef"] != value["roleRef"] || !elements(&value["subjects"]).all(is_bound) {
+                let role = value.str_at(&["roleRef", "name"]);
+                self.plan.report.fail(format!("{label} exists, but does not give {role} to {}", value["subjects"]));
+            }
+        } else if differs {
+            self.plan.report.note(format!("{label} differs from the backup, and stays as it is"));
+        }
+        self.plan.report.existing += 1;
+    }
+
+    fn decide_imports(&mut self) {
+        for &item in self.selection.items.iter().filter(|item| item.collection == SNAPSHOTS) {
+            if !self.is_missing(item) {
+                continue;
+            }
+
+            let import = snapshots::decide(&item.value, &self.selection.global, self.list(CONTENTS));
+            if let Import::Lost(reason) = &import {
+                self.plan.report.lose(format!("{} is left out: {reason}", item.label()));
+                self.missing.remove(item.value.uid());
+            }
+            self.imports.insert(item.value.uid(), import);
+        }
+    }
+
+    fn add_global(&mut self, saved: &Item, gate: Option<Gate>) {
+        if !self.is_missing(saved) {
+            return;
+        }
+        let mut item = saved.clone();
+        let label = item.label();
+
+        // Each driver has a default VolumeSnapshotClass of its own.
+        let is_rival = |other: &Value| needs::is_default(other) && other["driver"] == saved.value["driver"];
+        if needs::is_default(&item.value) && self.list(&item.collection).iter().any(is_rival) {
+            needs::clear_default(&mut item.value);
+            self.plan.report.note(format!("{label} is no longer the default, because the cluster has another"));
+        }
+        if item.collection == CRDS {
+            self.new_crds.insert(item.value.name().to_owned());
+        }
+
+        let scope = if item.collection == BINDINGS { ", for this namespace's accounts" } else { "" };
+        self.create(item, |step| {
+            step.note = Some(format!("Created {label}{scope}"));
+            step.waits_for.extend(gate);
+        });
+    }
+
+    fn add_volumes(&mut self) {
+        let is_lost = |item: &Item| matches!(self.imports.get(item.value.uid()), Some(Import::Lost(_)));
+        let items = Vec::from_iter(self.selection.items.iter().copied().filter(|item| !is_lost(item)));
+        let saved_claims = || items.iter().filter(|item| item.collection == CLAIMS);
+
+        let mut claims = Vec::from_iter(saved_claims().map(|item| item.value.clone()));
+        for claim in claims.iter_mut().filter(|claim| selection::has_lost_source(claim, &items)) {
+            remove(claim, "/spec", &SOURCE_FIELDS);
+            self.without_source.insert(claim.name().to_owned());
+        }
+
+        let storage = &self.present.storage;
+        self.bindings = volumes::plan_claims(self.selection.contents, claims, storage, self.options, &mut self.plan);
+        for claim in saved_claims().filter(|claim| self.bindings.left_out.contains(&claim.key().name)) {
+            self.missing.remove(claim.value.uid());
+        }
+    }
+
+    /// An operator's state from the backup may name another primary than the volumes that have survived. Its last version
+    /// is used instead. Without that, the pods on those volumes are stopped first.
+    fn protect_newer_volumes(&mut self) {
+        for application in &self.selection.applications {
+            let state = Vec::from_iter(application.state().filter(|item| self.is_missing(item)));
+            if state.is_empty() || !application.claims.keys().any(|key| self.bindings.survivors.contains(&key.name)) {
+                continue;
+            }
+            self.outdated.extend(state.iter().map(|item| item.key()));
+
+            let is_known = state.iter().all(|item| self.present.deleted.contains_key(&item.key()));
+            let label = application.root.label();
+            self.plan.report.note(if is_known {
+                format!("{label} gets its operator's last state from the history, because its volumes have survived")
+            } else {
+                format!("{label} has volumes that are newer than its operator's state: check which is the primary")
+            });
+
+            // An operator does not adopt the pods that its former custom resource has left.
+            let loses_pods = application.root.is_custom() && self.is_missing(application.root);
+            for pod in self.present.storage.pods.iter().filter(|_| !is_known || loses_pods) {
+                let is_replica = application.pods.iter().any(|saved| saved.value.name() == pod.name());
+                if is_replica
+                    && claims_of(pod).iter().any(|name| application.claims.contains_key(&Key::new(CLAIMS, name)))
+                {
+                    let step = self.plan.push(application.root.value.uid(), Action::Stop(Item::new(PODS, pod.clone())));
+                    step.closes.extend(state.iter().map(|item| Gate::Object(item.value.uid().to_owned())));
+                }
+            }
+        }
+    }
+
+    /// Gives an existing object its owners, if an earlier attempt has created it or the deletion of its owner has left it.
+    fn resume(&mut self, saved: &Item) {
+        let Some(current) = self.current(saved).filter(|current| !is_deleting(current)) else { return };
+        let is_orphan = current.uid() == saved.value.uid()
+            && owner_uids(current).next().is_none()
+            && owner_uids(&saved.value).any(|uid| self.missing.contains(uid));
+
+        if is_orphan || owners::is_awaiting(current) {
+            self.set_owners(saved.clone());
+        }
+    }
+
+    fn add(&mut self, saved: &'a Item) {
+        let uid = saved.value.uid();
+        if self.is_missing(saved) {
+            let item = match saved.collection.as_str() {
+                CLAIMS => self.with_volume(saved),
+                SNAPSHOTS => self.import(saved),
+                SERVICES => self.with_address(saved),
+                _ => self.with_latest_state(saved),
+            };
+            let may_start_pods = selection::rank(&saved.collection) >= selection::rank(PODS);
+            self.create(item, |step| step.waits_for.extend(may_start_pods.then_some(Gate::Workloads)));
+        }
+
+        let is_counted = |quota: &Value| !quota["status"]["hard"].is_null();
+        let needs_count = |quota: &Value| !is_counted(quota) && !quota["spec"]["hard"].is_null();
+        if saved.collection == QUOTAS && is_counted(&saved.value) && self.current(saved).is_none_or(needs_count) {
+            self.plan.push(uid, Action::AwaitQuota(saved.clone())).closes = gates_of(saved);
+        }
+    }
+
+    fn with_volume(&self, saved: &Item) -> Item {
+        let mut claim = saved.clone();
+        match self.bindings.volume_names.get(&saved.key().name) {
+            Some(Some(name)) => claim.value["spec"]["volumeName"] = json!(name),
+            Some(None) => {
+                remove(&mut claim.value, "/spec", &["volumeName"]);
+                if self.without_source.contains(saved.value.name()) {
+                    remove(&mut claim.value, "/spec", &SOURCE_FIELDS);
+                }
+            }
+            None => {}
+        }
+        claim
+    }
+
+    fn with_address(&mut self, saved: &Item) -> Item {
+        let mut item = saved.clone();
+        if let Some(loss) = service::yield_address(&mut item.value, self.list(SERVICES)) {
+            self.plan.report.lose(format!("{} {loss}", item.label()));
+        }
+        item
+    }
+
+    fn with_latest_state(&self, saved: &Item) -> Item {
+        let is_outdated = self.outdated.contains(&saved.key());
+        let mut item = saved.clone();
+        let last = self.present.deleted.get(&saved.key()).filter(|_| is_outdated);
+        if let Some(last) = last {
+            let fields: &[&str] = if saved.is_custom() { &["status"] } else { &["data", "subsets"] };
+            remove(&mut item.value, "", fields);
+            for field in fields.iter().filter(|field| !last[**field].is_null()) {
+                item.value[*field] = last[*field].clone();
+            }
+
+            if saved.is_custom() {
+                // The status has observed a later spec.
+                item.value.set_meta("generation", last["metadata"]["generation"].as_u64().unwrap_or(1) + 1);
+            } else {
+                item.value.set_meta("annotations", last["metadata"]["annotations"].clone());
+            }
+        }
+
+        // Only when the whole namespace is gone with its data is it certain that no later holder acts.
+        let has_survivors = !self.bindings.survivors.is_empty() || self.has_same_namespace();
+        let may_have_moved = (is_outdated && last.is_none()) || (saved.collection == LEASES && has_survivors);
+        if let Some(expiring) = locks::expiring(&item, self.options.now).filter(|_| may_have_moved) {
+            item.value = expiring;
+        }
+        item
+    }
+
+    fn has_same_namespace(&self) -> bool {
+        self.current(self.selection.namespace).is_some_and(|it| it.uid() == self.selection.namespace.value.uid())
+    }
+
+    /// Adds the step for the content of a VolumeSnapshot, and returns the snapshot that imports it.
+    fn import(&mut self, saved: &Item) -> Item {
+        let uid = saved.value.uid();
+        let content = match self.imports.remove(uid) {
+            Some(Import::Create(mut content)) => {
+                let content_uid = content.value.uid().to_owned();
+                content.value = prepare(CONTENTS, &content.value);
+                owners::forget(&mut content.value, &|_| true);
+
+                self.await_resource(uid, &content);
+                self.plan
+                    .push(uid, Action::Create { item: content.clone(), uid: content_uid, overwrite: None, copy: None });
+                content
+            }
+            Some(Import::Rebind(content)) => {
+                let patch = snapshots::unbinding(&content.value);
+                self.plan.push(uid, Action::Patch { item: content.clone(), patch, purpose: "rebind" });
+                content
+            }
+            Some(Import::Lost(_)) | None => unreachable!("a snapshot counts as missing only if it has a content"),
+        };
+
+        self.plan.report.note(format!("{} gets its retained data through {}", saved.label(), content.label()));
+        snapshots::importing(saved, &content)
+    }
+
+    fn await_resource(&mut self, uid: &str, item: &Item) {
+        let name = needs::crd_name(&item.collection);
+        if self.new_crds.remove(&name) {
+            let crd = self.selection.needed.iter().find(|it| it.collection == CRDS && it.value.name() == name);
+            let step = self.plan.push(uid, Action::AwaitResource(item.clone()));
+            step.waits_for.extend(crd.map(|crd| Gate::Object(crd.value.uid().to_owned())));
+        }
+    }
+
+    /// Adds the step that creates an object, and right after it those that hand it its dependents.
+    fn create(&mut self, mut saved: Item, adjust: impl FnOnce(&mut Step)) {
+        let uid = saved.value.uid().to_owned();
+        self.await_resource(&uid, &saved);
+
+        // The garbage collector would delete an object whose owner does not exist.
+        let is_lost = |owner: &str| {
+            !self.plan.uids.contains_key(owner) && !self.missing.contains(owner) && !self.expected.contains(owner)
+        };
+        for owner in owners::forget(&mut saved.value, &is_lost) {
+            self.plan.report.lose(format!("{} has lost its owner, {owner}", saved.label()));
+        }
+
+        let mut overwrite = content(&saved.collection, &saved.value);
+        if let Some(name) = saved.value["spec"].get("volumeName") {
+            // This is rejected if the PVC was bound to an empty volume meanwhile.
+            overwrite["spec"]["volumeName"] = name.clone();
+        }
+        let item = Item::new(&saved.collection, prepare(&saved.collection, &saved.value));
+        let copy = self.bindings.copies.get(&saved.key().name).filter(|_| saved.collection == CLAIMS).cloned();
+        let step = self.plan.push(&uid, Action::Create { item, uid: uid.clone(), overwrite: Some(overwrite), copy });
+        step.closes = gates_of(&saved);
+        adjust(step);
+
+        if owner_uids(&saved.value).any(|owner| self.missing.contains(owner)) {
+            self.set_owners(saved);
+        }
+        self.missing.remove(uid.as_str());
+        let mut dependents = self.awaiting.remove(&uid).unwrap_or_default();
+        self.expected.insert(uid);
+
+        // An operator that sees none of its PVCs takes its data for lost.
+        dependents.sort_by_key(|item| item.collection != CLAIMS);
+        dependents.into_iter().for_each(|item| self.set_owners(item));
+    }
+
+    /// Adds the step that sets the owners of an object, as soon as they all have theirs.
+    fn set_owners(&mut self, item: Item) {
+        let owners = Vec::from_iter(owner_uids(&item.value).map(str::to_owned));
+        if let Some(owner) = owners.iter().find(|owner| self.missing.contains(owner.as_str())) {
+            self.awaiting.entry(owner.clone()).or_default().push(item);
+            return;
+        }
+
+        let uid = item.value.uid().to_owned();
+        self.plan.push(&uid, Action::SetOwners(item)).waits_for.extend(owners.into_iter().map(Gate::Object));
+    }
+}
+
+/// Returns the gates that are closed if an object cannot be created.
+fn gates_of(item: &Item) -> Vec<Gate> {
+    // Its owner would make another in its place, such as a Secret with a new password.
+    let uids = std::iter::once(item.value.uid()).chain(owner_uids(&item.value));
+    let mut gates = Vec::from_iter(uids.map(|uid| Gate::Object(uid.to_owned())));
+
+    // A workload would make an empty PVC or new state in its place, or run without its limits.
+    let guards =
+        [CLAIMS, QUOTAS, "limitranges", "networking.k8s.io/networkpolicies", "secrets", "configmaps", "endpoints"];
+    gates.extend(guards.contains(&item.collection.as_str()).then_some(Gate::Workloads));
+    gates.extend((!item.value.namespace().is_empty()).then_some(Gate::Webhooks));
+    gates
+}

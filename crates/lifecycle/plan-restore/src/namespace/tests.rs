@@ -1,0 +1,186 @@
+//! The plans for an operator's database in a running cluster.
+
+use expect_test::{Expect, expect};
+
+use super::*;
+use crate::Disk;
+use crate::fixtures::{object, operator_database, patroni_database};
+use crate::item::{VOLUMES, of_collection};
+use crate::local_volume::{LocalVolume, move_to};
+use crate::volumes::Contents;
+
+fn backup(items: Vec<Item>) -> Contents {
+    let volumes = of_collection(&items, VOLUMES).map(|item| item.value.name().to_owned()).collect();
+    Contents { items, volumes, ..Contents::default() }
+}
+
+/// Returns a cluster with these objects, whose node `one` has the directories of its PVs.
+fn cluster(items: &[Item]) -> Present {
+    let values = |collection| Vec::from_iter(of_collection(items, collection).map(|item| item.value.clone()));
+    let local = Vec::from_iter(values(VOLUMES).iter().filter_map(LocalVolume::of));
+    let dirs = local.into_iter().filter(|it| it.node == "one").map(|it| (it.dir, None)).collect();
+    let storage = Storage {
+        claims: of_collection(items, CLAIMS).map(|item| (item.key().name, item.value.clone())).collect(),
+        volumes: values(VOLUMES),
+        disks: [("one".to_owned(), Ok(Disk { dirs, ..Disk::default() }))].into(),
+        nodes: vec![object("Node one", "", json!({"status": {"allocatable": {"pods": "9"}}})).value],
+        pods: values(PODS),
+        ..Storage::default()
+    };
+    Present {
+        objects: items.iter().map(|item| (item.key(), Ok(item.value.clone()))).collect(),
+        storage,
+        ..Present::default()
+    }
+}
+
+fn plan_for(contents: &Contents, present: &Present) -> Plan {
+    plan(&Selection::new(contents, "shop").expect("the namespace"), present, Options::default())
+}
+
+fn check(mut plan: Plan, expected: &Expect) {
+    let lines = [plan.describe(), plan.report.notes, plan.report.losses, plan.report.failures];
+    expected.assert_eq(&lines.concat().join("\n"));
+}
+
+/// Runs a plan on a list of objects. The steps whose index `fails` selects have no effect.
+fn run(contents: &Contents, objects: &mut Vec<Item>, fails: &dyn Fn(usize) -> bool) {
+    let mut plan = plan_for(contents, &cluster(objects));
+    for (index, step) in std::mem::take(&mut plan.steps).iter().enumerate() {
+        match &step.action {
+            _ if !plan.admits(step) => {}
+            _ if fails(index) => plan.fail(step, "refused"),
+            Action::Create { item, uid, .. } => {
+                let mut item = item.clone();
+                owners::link(&mut item.value, &plan.uids);
+                item.value.set_meta("uid", format!("new {uid}"));
+                item.value.set_meta("creationTimestamp", "later");
+                plan.uids.insert(uid.clone(), item.value.uid().to_owned());
+                objects.push(item);
+            }
+            Action::SetOwners(item) => {
+                let current = objects.iter_mut().find(|it| it.key() == item.key()).expect("it exists");
+                while let Some(patch) = owners::adoption(&current.value, &item.value, &plan.uids) {
+                    for (field, value) in patch.meta().expect("metadata") {
+                        current.value.set_meta(field, value.clone());
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    objects.sort_by_key(Item::key);
+}
+
+#[test]
+fn an_owner_comes_after_its_dependents_and_gets_them_at_once() {
+    check(
+        plan_for(&backup(operator_database(&["db-1"])), &cluster(&[])),
+        &expect![[r#"
+        create Namespace shop
+        create PersistentVolume pvc-b9b23b2a-1f71-6b9c-2ff0-3b0a188305ca
+        send the volume of PVC shop/db-1 to node one
+        create Secret password
+        create PersistentVolumeClaim db-1
+        create Lease db
+        create Cluster db
+        set the owners of PersistentVolumeClaim db-1
+        set the owners of Secret password
+        set the owners of Lease db"#]],
+    );
+}
+
+#[test]
+fn a_restore_that_is_repeated_ends_as_one_that_never_failed() {
+    for contents in [operator_database(&["db-1", "db-2"]), patroni_database("db-0")].map(backup) {
+        let mut expected = Vec::new();
+        run(&contents, &mut expected, &|_| false);
+
+        for step in 0..plan_for(&contents, &cluster(&[])).steps.len() {
+            for is_killed in [false, true] {
+                let mut objects = Vec::new();
+                run(&contents, &mut objects, &|index| index == step || (is_killed && index > step));
+                run(&contents, &mut objects, &|_| false);
+                assert_eq!(objects, expected, "step {step}, killed: {is_killed}");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_owner_waits_for_a_dependent_that_cannot_be_created() {
+    let mut present = cluster(&[]);
+    present.objects.insert(Key::new(LEASES, "shop/db"), Err("refused".to_owned()));
+    check(
+        plan_for(&backup(operator_database(&["db-1"])), &present),
+        &expect![[r#"
+        create Namespace shop
+        create PersistentVolume pvc-b9b23b2a-1f71-6b9c-2ff0-3b0a188305ca
+        send the volume of PVC shop/db-1 to node one
+        create Secret password
+        create PersistentVolumeClaim db-1
+        Lease db: refused
+        Cluster db: it waits for Lease db"#]],
+    );
+}
+
+#[test]
+fn volumes_that_have_survived_get_their_operators_last_state() {
+    let mut orphans = operator_database(&["db-2", "db-1"]);
+    let deleted = orphans.remove(1);
+    orphans.iter_mut().for_each(|item| item.value.remove_meta("ownerReferences"));
+    let mut present = cluster(&orphans);
+    present.deleted.insert(deleted.key(), deleted.value);
+
+    let plan = plan_for(&backup(operator_database(&["db-1", "db-2"])), &present);
+
+    let names_db_2 =
+        |step: &Step| matches!(&step.action, Action::Create { item, .. } if item.value["status"]["primary"] == "db-2");
+    assert!(plan.steps.iter().any(names_db_2));
+    check(
+        plan,
+        &expect![[r#"
+        stop Pod db-2
+        stop Pod db-1
+        create Cluster db
+        set the owners of PersistentVolumeClaim db-1
+        set the owners of PersistentVolumeClaim db-2
+        set the owners of Secret password
+        set the owners of Lease db
+        Lease db differs from the backup, and stays as it is
+        PVC db-1 exists, so it keeps its present data
+        PVC db-2 exists, so it keeps its present data
+        Cluster db gets its operator's last state from the history, because its volumes have survived"#]],
+    );
+}
+
+#[test]
+fn a_lost_replica_gets_older_data_than_the_others_only_on_request() {
+    let mut items = patroni_database("db-0");
+    for item in items.iter_mut().filter(|item| item.value.name().ends_with("db-0")) {
+        match item.collection.as_str() {
+            VOLUMES => move_to(&mut item.value, "/volumes/pv-db-0_shop_db-0".as_ref(), "deleted"),
+            PODS => item.value["spec"]["nodeName"] = json!("deleted"),
+            _ => {}
+        }
+    }
+    let storage = cluster(&items).storage;
+    let contents = backup(items);
+
+    check(
+        volumes::plan(&contents, &storage, Options::default()),
+        &expect![[r#"
+        PVC shop/db-1 exists, so it keeps its present data
+        PVC shop/db-0 is left out, because the other volumes of StatefulSet db are newer. If they are replicas, delete this PVC and its pod, and the operator copies their data. Otherwise pass --prefer-backup"#]],
+    );
+    check(
+        volumes::plan(&contents, &storage, Options { prefer_backup: true, ..Options::default() }),
+        &expect![[r#"
+        delete Pod shop/db-0, whose node is gone
+        delete PersistentVolume pv-db-0, whose node is gone
+        create PersistentVolume pv-db-0
+        send the volume of PVC shop/db-0 to node one
+        PVC shop/db-0 moves from node deleted to one
+        PVC shop/db-1 exists, so it keeps its present data"#]],
+    );
+}
