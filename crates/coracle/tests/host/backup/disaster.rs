@@ -66,12 +66,7 @@ pub(super) fn run_database(first: &mut Host, worker: &mut Host) -> Result<()> {
         "mkdir app; echo postgres:x:70:70::/:/bin/sh >app/passwd
          printf 'FROM {IMAGE}\\nCOPY passwd /etc/passwd\\n' >app/Dockerfile; coracle build --data-dir data -t database:1 app"
     ))?;
-    let tools = super::tools()?.display().to_string();
-    // PostgreSQL looks for time zones where it was installed.
-    let prefix = first
-        .sh(&format!("{tools}/bin/pg_config --configure | grep -o -- '--with-system-tzdata=[^ ]*/share/zoneinfo'"))?;
-    let prefix = prefix.trim_start_matches("--with-system-tzdata=").trim_end_matches("/share/zoneinfo");
-    let manifest = include_str!("database.yaml").replace("TOOLS", &tools).replace("PREFIX", prefix);
+    let manifest = super::with_tools(first, include_str!("database.yaml"))?;
     std::fs::write(first.machine.dir().join("database.yaml"), manifest)?;
     first.sh("kubectl cordon first; kubectl apply -f database.yaml")?;
     first.prints(&format!("{SQL} 'select 1'"), "1")?;

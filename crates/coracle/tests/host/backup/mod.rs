@@ -16,10 +16,22 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
+use crate::cluster::host::Host;
+
 /// Returns the directory with PostgreSQL and rclone.
 pub fn tools() -> Result<PathBuf> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/backup-tools");
     dir.canonicalize().context("target/backup-tools: run scripts/setup")
+}
+
+/// Fills in `TOOLS` and `PREFIX`, the two directories at which a pod mounts the host's PostgreSQL.
+pub fn with_tools(host: &Host, manifest: &str) -> Result<String> {
+    let tools = tools()?.display().to_string();
+    // PostgreSQL looks for time zones where it was installed.
+    let prefix = host
+        .sh(&format!("{tools}/bin/pg_config --configure | grep -o -- '--with-system-tzdata=[^ ]*/share/zoneinfo'"))?;
+    let prefix = prefix.trim_start_matches("--with-system-tzdata=").trim_end_matches("/share/zoneinfo");
+    Ok(manifest.replace("TOOLS", &tools).replace("PREFIX", prefix))
 }
 
 #[test]

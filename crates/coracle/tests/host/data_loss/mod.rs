@@ -2,6 +2,8 @@
 //! file must be intact unless the [model](world) allows its loss, and so must every row that a [`writer`] has acknowledged.
 //! And whether or not the command has succeeded, every workload that ran must run again.
 //!
+//! [`database`] does the same for restores and drains under a replicated PostgreSQL.
+//!
 //! Whatever the seed, a test runs each command of its group in [`table`], and fails if one has no effect.
 //!
 //! | Variable | Meaning |
@@ -11,6 +13,7 @@
 //! | `CORACLE_COMMANDS=upgrade,reset` | Gives the ignored test only these commands, in this order |
 
 mod commands;
+mod database;
 mod sequence;
 mod table;
 mod world;
