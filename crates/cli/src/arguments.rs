@@ -139,7 +139,7 @@ pub fn prepare_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> 
     };
     let resolved = config::resolve(Some(kind), flags, location);
     let mut resolved = resolved.map_err(|error| format!("{error:#}"))?;
-    resolved.keep_backup_flags();
+    resolved.continue_last_start();
     resolved.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
     if resolved.kind == Kind::JoinControlPlane {
         join_control_plane::COMMAND.clone_into(&mut arguments[1]);

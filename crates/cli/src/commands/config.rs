@@ -51,8 +51,16 @@ fn settings(all: bool, data_dir: Option<PathBuf>, mut line: Vec<String>) -> Resu
     let count = line.len();
     line.retain(|word| word != "--all");
     let all = all || line.len() < count;
+
+    // `cluster start` repeats the flags of a named cluster.
+    let repeated = if is_bare { coracle_clusters::flags_of_next_start(&located)? } else { None };
+    let kind = if repeated.is_some() { Some(Kind::Up) } else { kind };
+    let data_dir = if repeated.is_some() { Some(located.root().to_owned()) } else { data_dir };
+    line.extend(repeated.into_iter().flatten());
+
     line.extend(data_dir.map(|dir| format!("--data-dir={}", dir.display())));
-    let resolved = config::resolve(kind, line, Location::from_environment())?;
+    let mut resolved = config::resolve(kind, line, Location::from_environment())?;
+    resolved.continue_last_start();
     let matches = resolved.kind.command().try_get_matches_from(&resolved.arguments).map_err(|error| {
         let text = error.to_string();
         let message = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
@@ -64,9 +72,12 @@ fn settings(all: bool, data_dir: Option<PathBuf>, mut line: Vec<String>) -> Resu
     if let Some(record) = RunningFlags::load(&data_dir).filter(|_| is_bare) {
         return show::render_running(&record, &data_dir, all);
     }
+
+    resolved.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+    let record = resolved.record();
     if resolved.kind != Kind::Join {
+        resolved.install();
         crate::commands::up::Options::from_arg_matches(&matches)?.validate()?;
     }
-    resolved.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
-    show::render(&resolved.record(), &data_dir, all)
+    show::render(&record, &data_dir, all)
 }

@@ -9,24 +9,27 @@ use coracle_bootstrap::DataDir;
 use coracle_storage::StorageOptions;
 
 use crate::flags::values::absolute;
+use crate::settings::{Declare as _, Lifetime, stores};
 
 #[derive(Debug, Clone, Args)]
 pub struct EtcdFlags {
     /// Client URLs of the etcd members that store the cluster's data. They are remembered, with the TLS files and the
     /// prefix. A cluster that was never given them uses the embedded store in --data-dir.
     #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = server)]
+    #[arg(lifetime = Lifetime::Kept(stores::ETCD_SERVERS))]
     etcd_servers: Vec<String>,
     /// CA bundle that verifies etcd's certificates [default: the system's].
-    #[arg(long, value_name = "FILE", requires = "etcd_servers")]
+    #[arg(long, value_name = "FILE", requires = "etcd_servers", lifetime = Lifetime::Kept(stores::ETCD_CAFILE))]
     etcd_cafile: Option<PathBuf>,
     /// Client certificate for etcd.
     #[arg(long, value_name = "FILE", requires_all = ["etcd_servers", "etcd_keyfile"])]
+    #[arg(lifetime = Lifetime::Kept(stores::ETCD_CERTFILE))]
     etcd_certfile: Option<PathBuf>,
     /// Private key of the client certificate for etcd.
-    #[arg(long, value_name = "FILE", requires = "etcd_certfile")]
+    #[arg(long, value_name = "FILE", requires = "etcd_certfile", lifetime = Lifetime::Kept(stores::ETCD_KEYFILE))]
     etcd_keyfile: Option<PathBuf>,
     /// Prefix of the cluster's keys in etcd [default: /coracle].
-    #[arg(long, value_name = "PREFIX", requires = "etcd_servers")]
+    #[arg(long, value_name = "PREFIX", requires = "etcd_servers", lifetime = Lifetime::Kept(stores::ETCD_PREFIX))]
     etcd_prefix: Option<String>,
 }
 

@@ -18,12 +18,11 @@ use ipnet::IpNet;
 use crate::flags::ip_families::primary;
 use crate::flags::kubernetes_version::Requested;
 use crate::flags::secret::Secret;
+use crate::settings::{Declare as _, Lifetime, Store, stores};
 
 const TOKEN_DESCRIPTION: &str = "Created by coracle init";
 /// A token of an earlier run is shown again if it is valid for at least this long.
 const TOKEN_LIFETIME_MIN: Duration = Duration::from_secs(3600);
-/// The IDs of the arguments that later starts do not get.
-pub const FIRST_START_IDS: [&str; 5] = ["token", "token_ttl", "upload_certs", "certificate_key", "image_repository"];
 
 #[derive(Debug, Args)]
 #[group(id = "init")]
@@ -38,49 +37,53 @@ pub struct Options {
 #[derive(Debug, Args)]
 pub struct InitFlags {
     /// Address or DNS name through which nodes reach the API server [default: the virtual IP, or the advertise address].
-    #[arg(long, value_name = "HOST[:PORT]")]
+    #[arg(long, value_name = "HOST[:PORT]", lifetime = Lifetime::Kept(stores::CONTROL_PLANE_ENDPOINT))]
     control_plane_endpoint: Option<String>,
     /// Address that the API server publishes to pods and nodes [default: this node's address].
-    #[arg(long, value_name = "IP")]
+    #[arg(long, value_name = "IP", lifetime = Lifetime::Kept(stores::APISERVER_ADVERTISE_ADDRESS))]
     apiserver_advertise_address: Option<IpAddr>,
     /// Port of the API server, on all addresses [default: 6443, or the next free port].
     #[arg(long, value_name = "PORT", conflicts_with = "listen", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(lifetime = Lifetime::Kept(Store::Implied("--listen")))]
     apiserver_bind_port: Option<u16>,
     /// Further DNS names and IP addresses for the API server's certificate.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(lifetime = Lifetime::Kept(stores::APISERVER_CERT_EXTRA_SANS))]
     apiserver_cert_extra_sans: Vec<String>,
     /// IP range of the pods of all nodes, or one of each IP family; each node gets a /24 (IPv6: /64) of it [default:
     /// 10.244.0.0/16 or fd00:10:244::/48].
-    #[arg(long, value_name = "CIDR[,CIDR]")]
+    #[arg(long, value_name = "CIDR[,CIDR]", lifetime = Lifetime::Fixed(stores::POD_NETWORK_CIDR))]
     pod_network_cidr: Option<String>,
     /// Bootstrap token for the join command, such as abcdef.0123456789abcdef [default: a random one].
-    #[arg(long, value_name = "TOKEN", value_parser = Secret(BootstrapToken::parse))]
+    #[arg(long, value_name = "TOKEN", value_parser = Secret(BootstrapToken::parse), lifetime = Lifetime::Setup)]
     token: Option<BootstrapToken>,
     /// How long the token is valid; 0 for ever.
     #[arg(long, value_name = "DURATION", value_parser = crate::flags::api::duration, default_value = "24h")]
+    #[arg(lifetime = Lifetime::Setup)]
     token_ttl: Duration,
     /// Runs an etcd member on this machine, and on each control plane that joins. An existing cluster moves into it from
     /// the embedded store, and its pods keep running.
-    #[arg(long, conflicts_with = "etcd_servers")]
+    #[arg(long, conflicts_with = "etcd_servers", lifetime = Lifetime::Kept(stores::STACKED_ETCD))]
     stacked_etcd: bool,
     /// The etcd program for stacked etcd, version 3.5 or newer [default: etcd in $PATH].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", lifetime = Lifetime::Kept(stores::ETCD_BINARY))]
     etcd_binary: Option<PathBuf>,
     /// Stores the cluster's keys in an encrypted Secret for two hours, and prints how control planes join with it.
-    #[arg(long)]
+    #[arg(long, lifetime = Lifetime::Setup)]
     upload_certs: bool,
     /// Key that encrypts the upload: 64 hexadecimal digits [default: a random one].
     #[arg(long, value_name = "KEY", value_parser = Secret(CertificateKey::parse), requires = "upload_certs")]
+    #[arg(lifetime = Lifetime::Setup)]
     certificate_key: Option<CertificateKey>,
     /// Unused address in the control planes' subnet that a healthy one of them holds, and the default of
     /// --control-plane-endpoint; `none` removes it.
-    #[arg(long, value_name = "IP", value_parser = VirtualIp::parse)]
+    #[arg(long, value_name = "IP", value_parser = VirtualIp::parse, lifetime = Lifetime::Kept(stores::VIRTUAL_IP))]
     virtual_ip: Option<VirtualIp>,
     /// Runs in the foreground, as on a host without systemd, instead of installing the service.
-    #[arg(long)]
+    #[arg(long, lifetime = Lifetime::Setup)]
     foreground: bool,
     /// kubeadm's flag, which gets a warning: the control plane needs no images.
-    #[arg(long, value_name = "REGISTRY")]
+    #[arg(long, value_name = "REGISTRY", lifetime = Lifetime::Setup)]
     image_repository: Option<String>,
 }
 
@@ -117,13 +120,12 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     if options.init.foreground || options.up.config.dry_run || !crate::commands::service::should_install() {
         return crate::commands::up::run_with(options.up, Some(&options.init)).await;
     }
-    // Every user can read the unit, so it gets no token.
-    let mut flags = crate::commands::service::flags_of::<Options>(matches, &FIRST_START_IDS)?;
+
+    let mut flags = crate::commands::service::flags_of::<Options>(matches, &[])?;
     if options.init.stacked_etcd && options.init.etcd_binary.is_none() && !options.up.uses_etcd()? {
         // The service has another $PATH.
         flags.push(format!("--etcd-binary={}", ha::find_etcd(None).await?.display()));
     }
-    flags.push("--foreground".to_owned());
     crate::commands::service::install_cluster("init", &options.up, flags)?;
     let data_dir = options.up.data_dir()?;
     options.init.print_join_command(&crate::commands::token::admin_client(&data_dir)?, &data_dir).await?;
@@ -181,7 +183,7 @@ impl InitFlags {
         crate::flags::ip_families::secondary("--pod-network-cidr", self.pod_network_cidr.as_deref())
     }
 
-    /// Merges the flags into the settings of a new or existing cluster. `keep_listen` is whether `--listen` was given.
+    /// Makes a new or existing cluster one that machines can join. `keep_listen` is whether `--listen` was given.
     pub fn apply(&self, settings: &mut ClusterSettings, listen: SocketAddr, keep_listen: bool) -> Result<()> {
         // Workers may have ranges of the default network as soon as `init` has run.
         let is_fixed = settings.cluster_cidr.is_some() || settings.init.is_some();
@@ -210,14 +212,13 @@ impl InitFlags {
         if is_first || settings.route_target.is_some() {
             settings.route_target = self.apiserver_advertise_address.or(settings.route_target);
         }
-        let init = settings.init.get_or_insert_default();
-        init.control_plane_endpoint = self.control_plane_endpoint.clone().or(init.control_plane_endpoint.take());
-        init.advertise_address = self.apiserver_advertise_address.or(init.advertise_address);
-        if !self.apiserver_cert_extra_sans.is_empty() {
-            init.extra_sans.clone_from(&self.apiserver_cert_extra_sans);
-        }
-        init.virtual_ip = self.virtual_ip.map_or(init.virtual_ip, |flag| flag.0);
-        if let Some(ip) = init.virtual_ip {
+        settings.init.get_or_insert_default();
+        Ok(())
+    }
+
+    /// Fails if the API server would not listen on the cluster's virtual IP.
+    pub fn check_listens_on_virtual_ip(settings: &ClusterSettings) -> Result<()> {
+        if let Some(ip) = settings.init.as_ref().and_then(|init| init.virtual_ip) {
             let listen = crate::flags::values::address(&settings.listen)?.ip();
             ensure!(
                 listen.is_unspecified() && (listen.is_ipv6() || ip.is_ipv4()),

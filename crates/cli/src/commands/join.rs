@@ -17,21 +17,12 @@ use coracle_supervisor::{Worker, WorkerConfig};
 use coracle_well_known::ports;
 
 use crate::flags::secret::Secret;
+use crate::settings::{Declare as _, Lifetime, Repeater, stores};
 use crate::signals::Signals;
 
 const FOREGROUND: &str = "--foreground";
 const DISCOVERY_FILE_BYTES_MAX: usize = 1 << 20;
 const SHA256_HEX_DIGITS: usize = 64;
-/// The IDs of the arguments that only the first join needs. The service's unit does not get them.
-const DISCOVERY_IDS: [&str; 7] = [
-    "endpoint",
-    "discovery_file",
-    "tls_bootstrap_token",
-    "token",
-    "discovery_token_ca_cert_hash",
-    "discovery_token_unsafe_skip_ca_verification",
-    "discovery_timeout",
-];
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -46,16 +37,16 @@ pub struct Options {
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// Name of this node [default: the hostname].
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", lifetime = Lifetime::Fixed(stores::NODE_NAME))]
     node_name: Option<String>,
     /// Runs in the foreground, as on a host without systemd, instead of installing the service.
-    #[arg(long)]
+    #[arg(long, lifetime = Lifetime::Setup)]
     foreground: bool,
     /// Joins as a control plane, which also takes the flags of `up`: see `coracle join --control-plane --help`.
-    #[arg(long = "control-plane")]
+    #[arg(long = "control-plane", lifetime = Lifetime::Setup)]
     _control_plane: bool,
     /// With --control-plane: the key from `coracle init --upload-certs` or `coracle token create --control-plane`.
-    #[arg(long = "certificate-key", value_name = "KEY", requires = "_control_plane")]
+    #[arg(long = "certificate-key", value_name = "KEY", requires = "_control_plane", lifetime = Lifetime::Setup)]
     _certificate_key: Option<String>,
     /// Joins even if the control plane cannot connect to this node's kubelet. Logs, exec and metrics then fail.
     #[arg(long)]
@@ -63,6 +54,7 @@ pub struct Options {
     /// Whether the control plane reaches this node through a tunnel that the node opens, and other nodes learn its address
     /// from its packets. The node keeps the value [default: detected when it joins].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(lifetime = Lifetime::Kept(stores::BEHIND_NAT))]
     behind_nat: Option<bool>,
     /// Starts the last pods, with Services and DNS, after a reboot without the API server. This keeps their Secrets on disk,
     /// and a pod that the cluster has replaced meanwhile runs twice.
@@ -82,27 +74,32 @@ pub struct Options {
 #[derive(Debug, Args)]
 pub struct DiscoveryFlags {
     /// Address of the API server. A node that has joined starts again without it.
-    #[arg(value_name = "HOST:PORT", requires = "token", group = "cluster")]
+    #[arg(value_name = "HOST:PORT", requires = "token", group = "cluster", lifetime = Lifetime::Setup)]
     endpoint: Option<String>,
     /// Bootstrap token from `coracle init` or `coracle token create`. It is not stored.
     #[arg(long, value_name = "TOKEN", value_parser = Secret(BootstrapToken::parse), requires = "cluster", alias = "discovery-token")]
+    #[arg(lifetime = Lifetime::Setup)]
     token: Option<BootstrapToken>,
     /// A kubeconfig, or its https:// URL, with the cluster's address and CA, instead of HOST:PORT and a hash. Without a
     /// token, its credentials are used.
     #[arg(long, value_name = "FILE", group = "cluster",
         conflicts_with_all = ["endpoint", "discovery_token_ca_cert_hash", "discovery_token_unsafe_skip_ca_verification"])]
+    #[arg(lifetime = Lifetime::Setup)]
     discovery_file: Option<PathBuf>,
     /// Bootstrap token with which the node requests its certificate [default: --token].
     #[arg(long, value_name = "TOKEN", value_parser = Secret(BootstrapToken::parse), requires = "cluster")]
+    #[arg(lifetime = Lifetime::Setup)]
     tls_bootstrap_token: Option<BootstrapToken>,
     /// Hash of the public key of the cluster's CA. May be repeated.
     #[arg(long, value_name = "sha256:HEX", value_delimiter = ',', value_parser = ca_hash, requires = "endpoint")]
+    #[arg(lifetime = Lifetime::Setup)]
     discovery_token_ca_cert_hash: Vec<String>,
     /// Joins without a hash. Anyone who has the token can then pose as the control plane.
-    #[arg(long, conflicts_with = "discovery_token_ca_cert_hash")]
+    #[arg(long, conflicts_with = "discovery_token_ca_cert_hash", lifetime = Lifetime::Setup)]
     discovery_token_unsafe_skip_ca_verification: bool,
     /// How long to wait for the API server to respond.
     #[arg(long, value_name = "DURATION", value_parser = crate::flags::api::duration, default_value = "20s")]
+    #[arg(lifetime = Lifetime::Setup)]
     discovery_timeout: Duration,
 }
 
@@ -369,9 +366,8 @@ async fn run_worker(
 
 /// Returns the flags with which a machine that has joined starts again.
 pub fn member_flags(matches: &ArgMatches) -> Result<Vec<String>> {
-    let flags = crate::commands::service::flags_of::<Options>(matches, &DISCOVERY_IDS)?;
-    let mut flags = crate::config::for_later_starts(flags);
-    flags.retain(|flag| flag != FOREGROUND);
+    let flags = crate::commands::service::flags_of::<Options>(matches, &[])?;
+    let mut flags = crate::config::for_later_starts(flags, Repeater::Service);
     flags.push(FOREGROUND.to_owned());
     Ok(flags)
 }

@@ -12,6 +12,7 @@ use coracle_ha::{self as ha, CertificateKey, Joining};
 
 use crate::flags::agent_kubelet::name_of;
 use crate::flags::secret::Secret;
+use crate::settings::{Declare as _, Lifetime};
 use crate::signals::Signals;
 
 /// The name of the hidden command.
@@ -26,16 +27,16 @@ pub struct Options {
     #[command(flatten)]
     discovery: crate::commands::join::DiscoveryFlags,
     /// Key of the uploaded certificates, from `coracle init --upload-certs` or `coracle token create --control-plane`.
-    #[arg(long, value_name = "KEY", value_parser = Secret(CertificateKey::parse))]
+    #[arg(long, value_name = "KEY", value_parser = Secret(CertificateKey::parse), lifetime = Lifetime::Setup)]
     certificate_key: Option<CertificateKey>,
     /// Address that this API server and its etcd member publish [default: this node's address].
-    #[arg(long, value_name = "IP")]
+    #[arg(long, value_name = "IP", lifetime = Lifetime::Setup)]
     apiserver_advertise_address: Option<IpAddr>,
     /// The etcd program, for a cluster with stacked etcd [default: etcd in $PATH].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", lifetime = Lifetime::Setup)]
     etcd_binary: Option<PathBuf>,
     /// Runs in the foreground, as on a host without systemd, instead of installing the service.
-    #[arg(long)]
+    #[arg(long, lifetime = Lifetime::Setup)]
     foreground: bool,
     #[command(flatten)]
     up: crate::commands::up::Options,
@@ -44,7 +45,7 @@ pub struct Options {
 pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode> {
     ensure!(coracle_instance::is_root(), "running pods needs root: run this as root");
     ensure!(options.up.backups.from.is_none(), "--from creates a cluster: use it with `coracle init`");
-    let mut flags = crate::commands::service::flags_of::<crate::commands::up::Options>(matches, &[])?;
+    let flags = crate::commands::service::flags_of::<crate::commands::up::Options>(matches, &[])?;
     if let Some(flag) = flags.iter().map(|flag| name_of(flag)).find(|flag| INHERITED.contains(flag)) {
         anyhow::bail!("--{flag} cannot be chosen when joining, because the cluster determines it: omit the flag");
     }
@@ -65,7 +66,6 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     let result = if options.foreground || !crate::commands::service::should_install() {
         crate::commands::up::run_with(options.up, None).await
     } else {
-        flags.push("--foreground".to_owned());
         crate::commands::service::install_cluster("init", &options.up, flags).map(|()| ExitCode::SUCCESS)
     };
     if ha::is_joining(&data_dir) {

@@ -10,6 +10,7 @@ use coracle_local_nodes::{self as local_nodes, NODES_MAX};
 
 use crate::flags::agent::AgentFlags;
 use crate::flags::agent_kubelet::name_of;
+use crate::settings::{Declare as _, Lifetime, Store};
 
 /// The IDs of the agent's flags that apply to the first node only.
 const FIRST_NODE_IDS: [&str; 15] = [
@@ -39,6 +40,7 @@ pub struct LocalNodeFlags {
     /// and process. They come back with every later start; see `coracle node`.
     #[arg(long, value_name = "NUMBER", conflicts_with_all = ["no_node", "no_controllers"],
         value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
+    #[arg(lifetime = Lifetime::Kept(Store::Implied("the added nodes")))]
     nodes: Option<u8>,
     /// The flags that the added nodes get.
     #[arg(skip)]

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_backup::{Backup, Part, PlanOptions, Report, Target};
-use coracle_bootstrap::{DataDir, EtcdLocation, RequestedSettings};
+use coracle_bootstrap::{DataDir, EtcdLocation};
 use coracle_supervisor::ApiOptions;
 use coracle_tasks::blocking;
 
@@ -183,11 +183,18 @@ pub struct Role {
     pub has_node: bool,
 }
 
+/// The flags that a restored cluster must agree with; `None` for an absent one.
+pub struct Requested<'a> {
+    pub node_name: Option<&'a str>,
+    pub pod_cidr: Option<&'a str>,
+    pub service_cidr: Option<&'a str>,
+}
+
 /// Creates the cluster in `data_dir` from the backup of `--from`, if there is one.
 pub async fn create_cluster(
     flags: &BackupFlags,
     data_dir: &DataDir,
-    requested: &RequestedSettings<'_>,
+    requested: &Requested<'_>,
     api: &ApiOptions,
     role: Role,
 ) -> Result<()> {

@@ -78,7 +78,7 @@ pub fn parse(text: &str, path: &Path) -> Result<Content> {
             continue;
         };
         let own = keys::key_of(argument);
-        ensure!(!keys::is_flag_only(own), "{origin}: {key} must not apply to every start: give --{key} as a flag");
+        ensure!(!all.is_flag_only(own), "{origin}: {key} must not apply to every start: give --{key} as a flag");
         ensure!(content.settings.iter().all(|it| it.key != own), "{origin}: {own} is given twice, under two names");
         let values =
             values(argument, value, path.parent().unwrap_or(path)).with_context(|| format!("{origin}: {key}"))?;

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use clap::{Arg, ArgAction, Args as _, Command};
 
 use crate::commands::{init, join, join_control_plane, up};
-use crate::settings::Scope;
+use crate::settings::{Declaration, Declarations, Lifetime};
 
 /// Files that Coracle creates, finds in `$PATH` or downloads.
 const NOT_INPUT: [&str; 5] = ["config", "kubeconfig", "audit-log-path", "etcd-binary", "discovery-file"];
@@ -56,15 +56,22 @@ impl Kind {
 }
 
 /// A set of flags.
-pub struct Keys(Command);
+pub struct Keys {
+    command: Command,
+    declarations: Declarations,
+}
 
 impl Keys {
     pub fn of(kind: Kind) -> Self {
-        Self::new(kind.command())
+        Self::new(|| kind.command())
     }
 
     /// Returns the flags of all commands. Of those with one name, `find` returns the first.
     pub fn all() -> Self {
+        Self::new(Self::merge_commands)
+    }
+
+    fn merge_commands() -> Command {
         let mut all = Kind::Up.command();
         for command in Kind::ALL[1..].iter().map(|kind| kind.command()) {
             for argument in command.get_arguments() {
@@ -73,22 +80,34 @@ impl Keys {
                 }
             }
         }
-        Self(all)
+        all
     }
 
-    pub fn new(command: Command) -> Self {
-        Self(command)
+    /// Returns the flags of the command that `define` builds.
+    pub fn new(define: impl FnOnce() -> Command) -> Self {
+        let (command, declarations) = Declarations::collect(define);
+        Self { command, declarations }
+    }
+
+    /// Returns what the definition of a flag declares, by its long name.
+    pub fn declaration(&self, key: &str) -> &Declaration {
+        self.declarations.get(key)
+    }
+
+    /// Returns whether a flag has no key in the configuration file.
+    pub fn is_flag_only(&self, key: &str) -> bool {
+        matches!(self.declaration(key).lifetime, Lifetime::Run)
     }
 
     /// Returns the flags that have a key.
     pub fn arguments(&self) -> impl Iterator<Item = &Arg> {
-        self.0.get_arguments().filter(|argument| !is_flag_only(key_of(argument)))
+        self.command.get_arguments().filter(|argument| !self.is_flag_only(key_of(argument)))
     }
 
     /// Finds a flag by its name or an alias.
     pub fn find(&self, name: &str) -> Option<&Arg> {
         let is_alias = |argument: &Arg| argument.get_all_aliases().is_some_and(|aliases| aliases.contains(&name));
-        self.0.get_arguments().find(|argument| key_of(argument) == name || is_alias(argument))
+        self.command.get_arguments().find(|argument| key_of(argument) == name || is_alias(argument))
     }
 
     pub fn is_switch(&self, key: &str) -> bool {
@@ -102,7 +121,8 @@ impl Keys {
     /// Returns whether two flags exclude each other.
     pub fn conflict(&self, one: &str, other: &str) -> bool {
         let excludes = |one: &str, other: &str| {
-            self.find(one).is_some_and(|one| self.0.get_arg_conflicts_with(one).iter().any(|it| key_of(it) == other))
+            self.find(one)
+                .is_some_and(|one| self.command.get_arg_conflicts_with(one).iter().any(|it| key_of(it) == other))
         };
         excludes(one, other) || excludes(other, one)
     }
@@ -122,10 +142,6 @@ impl Keys {
 
 pub fn key_of(argument: &Arg) -> &str {
     argument.get_long().unwrap_or(argument.get_id().as_str())
-}
-
-pub fn is_flag_only(key: &str) -> bool {
-    Scope::of(key) == Scope::Run
 }
 
 /// Returns the flag's default. Many depend on the host, and the help describes those in words.

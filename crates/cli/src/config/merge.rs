@@ -71,6 +71,7 @@ pub fn resolve(kind: Option<Kind>, mut flags: Vec<String>, default: Location) ->
         files: files.kubeadm.map(|(path, _)| path).into_iter().chain(own_path).collect(),
         settings,
         kept: Vec::new(),
+        unchanged: Vec::new(),
         file_hash: file::hash(files.own.as_deref()),
         location: files.location,
         describes_join,
@@ -227,7 +228,8 @@ fn describe(setting: &Setting) -> String {
     }
 }
 
-fn arguments(keys: &Keys, setting: &Setting) -> Vec<String> {
+/// Returns the flags that stand for a setting.
+pub(super) fn arguments(keys: &Keys, setting: &Setting) -> Vec<String> {
     let Some(argument) = keys.find(&setting.key) else { return Vec::new() };
     let one = |value: &String| match argument.get_long() {
         Some(name) if keys::is_switch(argument) => (value == "true").then(|| format!("--{name}")),

@@ -4,9 +4,9 @@
 //! The command line wins over a file of kubeadm, and that over Coracle's own file.
 
 mod file;
-mod kept;
 pub mod keys;
 mod kubeadm;
+mod last_start;
 mod merge;
 pub mod schema;
 pub mod show;
@@ -24,7 +24,7 @@ use coracle_http_client::url::hide_userinfo;
 pub use self::keys::Kind;
 pub use self::merge::resolve;
 use crate::flags::agent_kubelet::name_of;
-use crate::settings::{Scope, Settings, protections};
+use crate::settings::{Declare as _, Lifetime, Repeater, Settings, Stored, protections};
 
 const DEFAULT_FILE: &str = "/etc/coracle/config.yaml";
 const VARIABLE: &str = "CORACLE_CONFIG";
@@ -40,9 +40,10 @@ pub struct ConfigFlags {
     /// override it [default: $CORACLE_CONFIG, or /etc/coracle/config.yaml if it exists; ~/.config/coracle/config.yaml for
     /// users other than root].
     #[arg(id = "config", long = "config", value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    #[arg(lifetime = Lifetime::Run)]
     _config: Option<String>,
     /// Checks the settings and the host, prints the settings and changes nothing.
-    #[arg(long)]
+    #[arg(long, lifetime = Lifetime::Run)]
     pub dry_run: bool,
 }
 
@@ -98,6 +99,8 @@ pub struct Resolved {
     settings: Vec<Setting>,
     /// The keys of the settings that come from the last start.
     kept: Vec<String>,
+    /// The keys of the settings that `flags.json` keeps, and that have the same value as in the last start.
+    unchanged: Vec<String>,
     location: Location,
     file_hash: String,
     /// Whether the file of `up` or `init` says how to join another cluster.
@@ -131,12 +134,14 @@ impl Resolved {
         self.settings.iter().any(|setting| setting.key == key && matches!(setting.source, Source::File(_)))
     }
 
-    fn for_later_starts(&self, mut flags: Vec<String>) -> Vec<String> {
-        flags.retain(|flag| name_of(flag) != "config" && !self.is_from_file(name_of(flag)));
-        // `--demo=false` has left no trace in the parsed flags.
+    fn for_later_starts(&self, mut flags: Vec<String>, repeater: Repeater) -> Vec<String> {
         let keys = keys::Keys::of(self.kind);
+        let is_repeated = |key: &str| keys.declaration(key).lifetime.is_repeated_by(repeater);
+        flags.retain(|flag| is_repeated(name_of(flag)) && !self.is_from_file(name_of(flag)));
+
+        // `--demo=false` has left no trace in the parsed flags.
         for setting in self.settings.iter().filter(|it| it.source == Source::CommandLine && it.values == ["false"]) {
-            if keys.is_switch(&setting.key) && Scope::of(&setting.key).is_lasting() {
+            if keys.is_switch(&setting.key) && is_repeated(&setting.key) {
                 flags.push(format!("--{}=false", setting.key));
             }
         }
@@ -149,9 +154,9 @@ impl Resolved {
 }
 
 /// Turns the parsed flags into those of a service or a restart, which reads Coracle's own file again.
-pub fn for_later_starts(flags: Vec<String>) -> Vec<String> {
+pub fn for_later_starts(flags: Vec<String>, repeater: Repeater) -> Vec<String> {
     match CURRENT.get() {
-        Some(current) => current.for_later_starts(flags),
+        Some(current) => current.for_later_starts(flags, repeater),
         None => flags,
     }
 }
@@ -159,6 +164,16 @@ pub fn for_later_starts(flags: Vec<String>) -> Vec<String> {
 /// Returns whether the value of a key comes from a file that is read at each start.
 pub fn is_from_file(key: &str) -> bool {
     CURRENT.get().is_some_and(|current| current.is_from_file(key))
+}
+
+/// Returns whether a setting that `flags.json` keeps is as in the last start, or absent from both.
+pub fn is_unchanged(key: &str) -> bool {
+    CURRENT.get().is_some_and(|current| current.unchanged.iter().any(|it| it == key))
+}
+
+/// Returns the settings of this process, given the flags that stand for its `--kubelet-config`.
+pub fn settings_with(kubelet_flags: &[String], stored: &Stored) -> Settings {
+    Settings::resolve(&CURRENT.get().map(Resolved::record).unwrap_or_default(), kubelet_flags, stored)
 }
 
 /// Returns the files that this process has read.
@@ -239,7 +254,7 @@ pub fn compare_with_last_start(data_dir: &DataDir) -> Option<RunningFlags> {
 fn save(record: &RunningFlags, data_dir: &DataDir) {
     if let Err(error) = record.save(data_dir) {
         tracing::warn!(%error, "failed to record the flags: `config show` and `doctor --security` will miss the file's");
-    } else if record.settings.iter().any(kept::is_kept) {
+    } else if last_start::is_needed_by_next_start(record) {
         for path in [&data_dir.root().join("flags.json"), data_dir.root()] {
             if let Err(error) = std::fs::File::open(path).and_then(|file| file.sync_all()) {
                 tracing::warn!(%error, "failed to sync the flags: a start after a power failure needs the --backup-* flags");
@@ -261,7 +276,7 @@ pub fn finish_dry_run(data_dir: &DataDir) -> Result<std::process::ExitCode> {
     let current = CURRENT.get().context("this command has no settings")?;
     let keys = keys::Keys::of(current.kind);
     let is_input = |key: &str| keys.is_input_file(key) || key == "container-runtime-endpoint";
-    for setting in current.settings.iter().filter(|setting| is_input(&setting.key)) {
+    for setting in current.settings.iter().filter(|setting| is_input(&setting.key) && !is_unchanged(&setting.key)) {
         for path in setting.values.iter().filter(|path| !path.is_empty()) {
             std::fs::metadata(path.trim_start_matches("unix://"))
                 .with_context(|| format!("--{} {path}", setting.key))?;

@@ -9,10 +9,11 @@ use coracle_bootstrap::{DataDir, RunningFlags, Source};
 
 use super::keys::{self, Kind};
 use super::{MASK, file, schema};
-use crate::settings::{Entry, Origin, Scope, Settings};
+use crate::settings::{Entry, Lifetime, Origin, Settings};
 
 /// Longer lines do not move the comments of the others.
 const COMMENT_COLUMN_MAX: usize = 48;
+const KEPT: &str = "kept from the last start";
 
 /// Returns what a running process uses, and says so if its file has changed.
 pub fn render_running(record: &RunningFlags, data_dir: &DataDir, with_defaults: bool) -> Result<String> {
@@ -29,7 +30,7 @@ pub fn render_running(record: &RunningFlags, data_dir: &DataDir, with_defaults: 
 pub fn render(record: &RunningFlags, data_dir: &DataDir, with_defaults: bool) -> Result<String> {
     let settings = Settings::in_effect(record, data_dir)?;
     let keys = settings.keys();
-    let rows: Vec<&Entry> = settings.entries().iter().filter(|entry| entry.scope != Scope::Run).collect();
+    let rows: Vec<&Entry> = settings.entries().iter().filter(|entry| !keys.is_flag_only(&entry.key)).collect();
 
     let file = match &record.file {
         Some(path) if record.file_hash.is_empty() => format!("there is no {}", path.display()),
@@ -43,6 +44,13 @@ pub fn render(record: &RunningFlags, data_dir: &DataDir, with_defaults: bool) ->
         write!(text, "\n{line:<width$}  # {}", describe(row, record).replace(char::is_control, " "))?;
     }
     if with_defaults {
+        for row in &rows {
+            let lifetime = keys.declaration(&row.key).lifetime;
+            if !matches!(lifetime, Lifetime::Start) {
+                write!(text, "\n# --{} is {lifetime}.", row.key)?;
+            }
+        }
+
         text.push_str("\n# Defaults:");
         for argument in keys.arguments().filter(|argument| !argument.is_hide_set()) {
             let key = keys::key_of(argument);
@@ -56,7 +64,8 @@ pub fn render(record: &RunningFlags, data_dir: &DataDir, with_defaults: bool) ->
 
 fn describe(row: &Entry, record: &RunningFlags) -> String {
     match &row.origin {
-        Origin::Given(_) if record.kept.contains(&row.key) => "kept from the last start".to_owned(),
+        Origin::Given(_) if record.kept.contains(&row.key) => KEPT.to_owned(),
+        Origin::LastStart(_) => KEPT.to_owned(),
         Origin::Given(Source::CommandLine) => "command line".to_owned(),
         Origin::Given(Source::Kubeadm(place) | Source::File(place)) | Origin::KubeletFile(place) => place.clone(),
         Origin::Kept(path) => format!("kept in {}", path.display()),

@@ -131,10 +131,11 @@ fn later_starts_read_the_file_again() -> Result<()> {
         let (resolved, dir) = resolved(Kind::Up, "max-pods: 5\ndemo: true", line)?;
         let matches = Kind::Up.command().try_get_matches_from(&resolved.arguments)?;
         let flags = crate::commands::service::flags_of::<crate::commands::up::Options>(&matches, &[])?;
-        anyhow::Ok(resolved.for_later_starts(flags).join(" ").replace(&dir, "DIR"))
+        anyhow::Ok(resolved.for_later_starts(flags, Repeater::Restart).join(" ").replace(&dir, "DIR"))
     };
     assert_eq!(later("--nodes 2 --demo=false")?, "--nodes=2 --demo=false");
     assert_eq!(later("--config DIR/config.yaml --max-pods 6")?, "--max-pods=6 --config=DIR/config.yaml");
+    assert_eq!(later("--from /a --exclude-images --kubernetes-version 1.35 --selinux")?, "--selinux=true");
     assert_eq!(later("--config=")?, "--config=");
     Ok(())
 }

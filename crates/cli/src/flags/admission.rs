@@ -7,29 +7,34 @@ use clap::Args;
 use coracle_apiserver::RuntimeConfig;
 use coracle_supervisor::AdmissionOptions;
 
+use crate::settings::{Change, Declare as _, Scope};
+
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Admission")]
 pub struct AdmissionFlags {
     /// Admission plugins to enable in addition to the defaults; all plugins are listed at the end of this help.
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::LosesAnItem, "fewer admission plugins are enabled"))]
     enable_admission_plugins: Vec<String>,
     /// Admission plugins to disable.
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::GainsAnItem, "more admission plugins are disabled"))]
     disable_admission_plugins: Vec<String>,
     /// Deprecated: enables exactly these plugins.
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', hide = true)]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', hide = true, scope = Scope::Cluster)]
     admission_control: Vec<String>,
     /// Configuration of admission plugins (AdmissionConfiguration).
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "admission plugins have their default configuration"))]
     admission_control_config_file: Option<PathBuf>,
     /// How long pods tolerate a node that is not ready, unless they have their own toleration [default: 300].
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", scope = Scope::Cluster)]
     default_not_ready_toleration_seconds: Option<i64>,
     /// How long pods tolerate an unreachable node, unless they have their own toleration [default: 300].
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", scope = Scope::Cluster)]
     default_unreachable_toleration_seconds: Option<i64>,
     /// API versions to enable or disable, such as api/all=true, api/alpha=true or GROUP/VERSION=false.
-    #[arg(long, value_name = "KEY=BOOL", value_delimiter = ',')]
+    #[arg(long, value_name = "KEY=BOOL", value_delimiter = ',', scope = Scope::Cluster)]
     runtime_config: Vec<String>,
 }
 

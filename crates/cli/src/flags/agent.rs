@@ -7,6 +7,8 @@ use clap::{ArgMatches, Args};
 use coracle_bootstrap::DataDir;
 use coracle_supervisor::{AgentOptions, ProxyAddresses};
 
+use crate::settings::{Change, Declare as _, Value};
+
 #[derive(Debug, Args)]
 pub struct AgentFlags {
     #[command(flatten)]
@@ -31,6 +33,7 @@ pub struct AgentFlags {
     node_external_ip: Option<String>,
     /// Takes no binary from `coracle upgrade`, which names this node and leaves it to you.
     #[arg(long, help_heading = "Node")]
+    #[arg(weakened_by(Change::Becomes(Value::Bool(false)), "`coracle upgrade` can replace this node's binary"))]
     manual_upgrades: bool,
     #[command(flatten)]
     pub kubelet: super::agent_kubelet::AgentKubeletFlags,

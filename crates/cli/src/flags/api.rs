@@ -8,6 +8,8 @@ use clap::Args;
 use coracle_storage::StorageOptions;
 use coracle_supervisor::{ApiOptions, AuditWebhookOptions, OidcOptions, ServiceAccountOptions};
 
+use crate::settings::{Change, Declare as _, Scope, Value};
+
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "API server")]
 pub struct ApiFlags {
@@ -22,31 +24,37 @@ pub struct ApiFlags {
     store_size_limit: Option<u64>,
     /// Configuration of encryption at rest (EncryptionConfiguration), reloaded on change. Without it, Secrets are
     /// encrypted with the cluster's own key.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "only Secrets are encrypted, with a key in the data directory"))]
     encryption_provider_config: Option<PathBuf>,
     /// Whether to reload the encryption configuration on change [default: true].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(scope = Scope::Cluster)]
     encryption_provider_config_automatic_reload: Option<bool>,
     /// Token issuers and restrictions on anonymous requests (AuthenticationConfiguration), reloaded on change.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "its issuers and its limits on anonymous requests do not apply"))]
     authentication_config: Option<PathBuf>,
     /// Kubeconfig of the token authentication webhook (TokenReview).
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "the webhook authenticates no token"))]
     authentication_token_webhook_config_file: Option<PathBuf>,
     /// API version of the TokenReviews sent to the webhook [default: v1beta1].
-    #[arg(long, value_name = "VERSION", value_parser = ["v1", "v1beta1"])]
+    #[arg(long, value_name = "VERSION", value_parser = ["v1", "v1beta1"], scope = Scope::Cluster)]
     authentication_token_webhook_version: Option<String>,
     /// How long to cache responses of the token webhook [default: 2m].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, scope = Scope::Cluster)]
     authentication_token_webhook_cache_ttl: Option<Duration>,
     /// Static token file, with lines of the form `token,user,uid,"group1,group2"`.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "its tokens are rejected"))]
     token_auth_file: Option<PathBuf>,
     /// Whether requests without credentials are accepted as system:anonymous [default: true].
-    #[arg(long, value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Becomes(Value::Bool(true)), "requests without credentials are accepted"))]
     anonymous_auth: Option<bool>,
     /// Token audiences that the API server accepts [default: the service account issuer].
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', scope = Scope::Cluster)]
     api_audiences: Vec<String>,
     #[command(flatten)]
     accounts: AccountFlags,
@@ -54,41 +62,47 @@ pub struct ApiFlags {
     oidc: OidcFlags,
     /// CA bundle that verifies the client certificate of an authenticating proxy [default: the cluster's front proxy
     /// CA].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
     requestheader_client_ca_file: Option<PathBuf>,
     /// Common names allowed in the authenticating proxy's certificate; any if empty.
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "those names do not limit authenticating proxies"))]
     requestheader_allowed_names: Vec<String>,
     /// Headers from which the authenticating proxy's UID of a user is taken. X-Remote-Uid must be one [default: none].
-    #[arg(long, value_name = "HEADERS", value_delimiter = ',')]
+    #[arg(long, value_name = "HEADERS", value_delimiter = ',', scope = Scope::Cluster)]
     requestheader_uid_headers: Vec<String>,
     /// Configuration of the authorizer chain (AuthorizationConfiguration), reloaded on change.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "its authorizers are not asked"))]
     authorization_config: Option<PathBuf>,
     /// Authorizers, as a shorthand for --authorization-config: Node, RBAC, ABAC, Webhook, AlwaysAllow, AlwaysDeny
     /// [default: Node,RBAC].
-    #[arg(long, value_name = "MODES", value_delimiter = ',')]
+    #[arg(long, value_name = "MODES", value_delimiter = ',', scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Gains("AlwaysAllow"), "every user may do anything"))]
     authorization_mode: Vec<String>,
     /// Policies for mode ABAC, one JSON object on each line; read at start.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
     authorization_policy_file: Option<PathBuf>,
     /// Kubeconfig of the authorization webhook for mode Webhook (SubjectAccessReview).
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "the webhook is not asked"))]
     authorization_webhook_config_file: Option<PathBuf>,
     /// API version of the SubjectAccessReviews sent to the webhook [default: v1beta1].
-    #[arg(long, value_name = "VERSION", value_parser = ["v1", "v1beta1"])]
+    #[arg(long, value_name = "VERSION", value_parser = ["v1", "v1beta1"], scope = Scope::Cluster)]
     authorization_webhook_version: Option<String>,
     /// How long to cache authorized responses of the webhook [default: 5m].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, scope = Scope::Cluster)]
     authorization_webhook_cache_authorized_ttl: Option<Duration>,
     /// How long to cache unauthorized responses of the webhook [default: 30s].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, scope = Scope::Cluster)]
     authorization_webhook_cache_unauthorized_ttl: Option<Duration>,
     /// Audit policy: which requests are logged, and at what level (Policy) [default: metadata only, without bodies].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "the audit log has only metadata"))]
     audit_policy_file: Option<PathBuf>,
     /// Path of the audit log; `-` for standard output [default: audit/audit.log in the data directory].
     #[arg(long, value_name = "FILE")]
+    #[arg(weakened_by(Change::Removed, "the audit log stays in the data directory"))]
     audit_log_path: Option<PathBuf>,
     /// Maximum number of days to keep rotated audit logs.
     #[arg(long, value_name = "DAYS")]
@@ -102,9 +116,11 @@ pub struct ApiFlags {
     /// Whether responses wait until their events are in the audit log. With blocking-strict, a request fails if its
     /// RequestReceived event cannot be written [default: batch].
     #[arg(long, value_name = "MODE", value_parser = ["batch", "blocking", "blocking-strict"])]
+    #[arg(weakened_by(Change::Leaves("blocking-strict"), "a request succeeds even if it cannot be logged"))]
     audit_log_mode: Option<String>,
     /// CA bundle that verifies the kubelets of other nodes [default: the cluster's CA; without `init`, only for Coracle's nodes].
     #[arg(long, value_name = "FILE")]
+    #[arg(weakened_by(Change::Removed, "that CA verifies no kubelet"))]
     kubelet_certificate_authority: Option<PathBuf>,
     #[command(flatten)]
     audit_webhook: AuditWebhookFlags,
@@ -114,6 +130,7 @@ pub struct ApiFlags {
 struct AuditWebhookFlags {
     /// Kubeconfig of the audit webhook.
     #[arg(long, value_name = "FILE")]
+    #[arg(weakened_by(Change::Removed, "the webhook gets no audit events"))]
     audit_webhook_config_file: Option<PathBuf>,
     /// Whether audit events are sent in batches, or block the response to the client [default: batch].
     #[arg(long, value_name = "MODE", value_parser = ["batch", "blocking", "blocking-strict"])]
@@ -145,53 +162,56 @@ struct AuditWebhookFlags {
 struct AccountFlags {
     /// Public keys, private keys or certificates that verify service account tokens, in addition to the signing key.
     /// May be repeated.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
     service_account_key_file: Vec<PathBuf>,
     /// Private key that signs service account tokens [default: the cluster's own].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
     service_account_signing_key_file: Option<PathBuf>,
     /// Issuer of service account tokens. If repeated, the first is used for new tokens and all are accepted.
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", scope = Scope::Cluster)]
     service_account_issuer: Vec<String>,
     /// URL of the JSON Web Key Set, if clients should not fetch it from this server.
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", scope = Scope::Cluster)]
     service_account_jwks_uri: Option<String>,
     /// Maximum lifetime of service account tokens.
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "tokens may be valid for longer"))]
     service_account_max_token_expiration: Option<Duration>,
     /// Whether to extend the lifetime of tokens in pods, and record their use after the nominal expiry [default: true].
-    #[arg(long, value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL", scope = Scope::Cluster)]
     service_account_extend_token_expiration: Option<bool>,
 }
 
 #[derive(Debug, Clone, Args)]
 struct OidcFlags {
     /// URL of an OpenID Connect issuer, as a shorthand for --authentication-config.
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "this flag configures no issuer"))]
     oidc_issuer_url: Option<String>,
     /// Audience that OIDC tokens must have.
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", scope = Scope::Cluster)]
     oidc_client_id: Option<String>,
     /// CA bundle that verifies the issuer's certificate [default: the host's].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
     oidc_ca_file: Option<PathBuf>,
     /// Claim to use as the username [default: sub].
-    #[arg(long, value_name = "CLAIM")]
+    #[arg(long, value_name = "CLAIM", scope = Scope::Cluster)]
     oidc_username_claim: Option<String>,
     /// Prefix for usernames; `-` for none.
-    #[arg(long, value_name = "PREFIX")]
+    #[arg(long, value_name = "PREFIX", scope = Scope::Cluster)]
     oidc_username_prefix: Option<String>,
     /// Claim to use as the user's groups.
-    #[arg(long, value_name = "CLAIM")]
+    #[arg(long, value_name = "CLAIM", scope = Scope::Cluster)]
     oidc_groups_claim: Option<String>,
     /// Prefix for group names.
-    #[arg(long, value_name = "PREFIX")]
+    #[arg(long, value_name = "PREFIX", scope = Scope::Cluster)]
     oidc_groups_prefix: Option<String>,
     /// Accepted signing algorithms [default: RS256].
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', scope = Scope::Cluster)]
     oidc_signing_algs: Vec<String>,
     /// Claim that tokens must contain, as `key=value`. May be repeated.
-    #[arg(long, value_name = "CLAIM")]
+    #[arg(long, value_name = "CLAIM", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::LosesAnItem, "tokens need fewer claims"))]
     oidc_required_claim: Vec<String>,
 }
 

@@ -7,11 +7,13 @@ use clap::{Args, ValueEnum};
 use coracle_kubelet::{Config as KubeletSettings, PullVerification, without_version};
 
 use super::api::duration;
+use crate::settings::{Change, Declare as _};
 
 #[derive(Debug, Args)]
 pub struct ContainerFlags {
     /// Whether containers without a seccomp profile get RuntimeDefault [default: false].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(weakened_by(Change::Leaves("true"), "containers get a seccomp profile only if they ask"))]
     seccomp_default: Option<bool>,
     /// Whether CPU limits are enforced [default: true].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -30,6 +32,7 @@ pub struct ContainerFlags {
     max_container_restart_period: Option<Duration>,
     /// Which images on the node a pod must have credentials for [default: NeverVerifyPreloadedImages].
     #[arg(long, value_name = "POLICY")]
+    #[arg(weakened_by(Change::Leaves("AlwaysVerify"), "pods need credentials for fewer images"))]
     image_pull_credentials_verification_policy: Option<Verification>,
     /// Repositories that are open to all pods under NeverVerifyAllowlistedImages, such as images.example/team/*.
     #[arg(long, value_name = "PATTERN,...", value_delimiter = ',', value_parser = repository_pattern)]

@@ -10,6 +10,7 @@ use coracle_controllers::{
 };
 
 use super::api::duration;
+use crate::settings::{Declare as _, Scope};
 
 const WORKER_FLAGS: &[(&str, Controller)] = &[
     ("concurrent-cron-job-syncs", Controller::CronJob),
@@ -39,81 +40,91 @@ const WORKER_FLAGS: &[(&str, Controller)] = &[
 pub struct ControllerFlags {
     /// Controllers to run, by upstream's names or aliases. `*` stands for all, and `-NAME` turns one off.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "*", value_parser = choice)]
+    #[arg(scope = Scope::Cluster)]
     controllers: Vec<ControllerChoice>,
     /// Whether objects are deleted after their owners.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_value = "true", default_missing_value = "true", action = clap::ArgAction::Set)]
+    #[arg(scope = Scope::Cluster)]
     enable_garbage_collector: bool,
     /// How long a new node may take to post its status.
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = positive_duration)]
+    #[arg(scope = Scope::Cluster)]
     node_startup_grace_period: Duration,
     /// Failed nodes of a zone per second whose pods are evicted; 0 for none.
-    #[arg(long, value_name = "RATE", default_value = "0.1", value_parser = not_negative)]
+    #[arg(long, value_name = "RATE", default_value = "0.1", value_parser = not_negative, scope = Scope::Cluster)]
     node_eviction_rate: f64,
     /// The eviction rate in an unhealthy zone that is large.
-    #[arg(long, value_name = "RATE", default_value = "0.01", value_parser = not_negative)]
+    #[arg(long, value_name = "RATE", default_value = "0.01", value_parser = not_negative, scope = Scope::Cluster)]
     secondary_node_eviction_rate: f64,
     /// A zone is unhealthy if this fraction of its nodes is not ready, and at least three.
-    #[arg(long, value_name = "FRACTION", default_value = "0.55", value_parser = not_negative)]
+    #[arg(long, value_name = "FRACTION", default_value = "0.55", value_parser = not_negative, scope = Scope::Cluster)]
     unhealthy_zone_threshold: f64,
     /// In an unhealthy zone with up to this many nodes, evictions stop.
-    #[arg(long, value_name = "COUNT", default_value = "50")]
+    #[arg(long, value_name = "COUNT", default_value = "50", scope = Scope::Cluster)]
     large_cluster_size_threshold: usize,
     /// Finished pods beyond this number are deleted; 0 or less keeps all.
-    #[arg(long, value_name = "COUNT", default_value = "12500", allow_negative_numbers = true)]
+    #[arg(long, value_name = "COUNT", default_value = "12500", allow_negative_numbers = true, scope = Scope::Cluster)]
     terminated_pod_gc_threshold: i32,
     /// Default and longest validity of the certificates for CertificateSigningRequests.
     #[arg(long, value_name = "DURATION", default_value = "8760h", value_parser = positive_duration)]
+    #[arg(scope = Scope::Cluster)]
     cluster_signing_duration: Duration,
     /// Time between two decisions of an HPA.
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = positive_duration)]
+    #[arg(scope = Scope::Cluster)]
     horizontal_pod_autoscaler_sync_period: Duration,
     /// How far usage may be from its target before an HPA scales.
-    #[arg(long, value_name = "FRACTION", default_value = "0.1", value_parser = not_negative)]
+    #[arg(long, value_name = "FRACTION", default_value = "0.1", value_parser = not_negative, scope = Scope::Cluster)]
     horizontal_pod_autoscaler_tolerance: f64,
     /// An HPA does not scale below its highest recommendation of this period.
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration, scope = Scope::Cluster)]
     horizontal_pod_autoscaler_downscale_stabilization: Duration,
     /// For this long after a pod's start, its CPU usage counts only while it is ready.
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration, scope = Scope::Cluster)]
     horizontal_pod_autoscaler_cpu_initialization_period: Duration,
     /// A pod that became unready this soon after its start counts as never ready.
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration, scope = Scope::Cluster)]
     horizontal_pod_autoscaler_initial_readiness_delay: Duration,
     /// Most endpoints that are put into one EndpointSlice.
     #[arg(long, value_name = "COUNT", default_value = "100", value_parser = value_parser!(u16).range(1..=1000))]
+    #[arg(scope = Scope::Cluster)]
     max_endpoints_per_slice: u16,
     /// Most addresses of a subset of Endpoints that are mirrored.
     #[arg(long, value_name = "COUNT", default_value = "1000", value_parser = value_parser!(u16).range(1..=1000))]
+    #[arg(scope = Scope::Cluster)]
     mirroring_max_endpoints_per_subset: u16,
     /// How long changes of pods are gathered before Endpoints are written.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration, scope = Scope::Cluster)]
     endpoint_updates_batch_period: Duration,
     /// How long changes of pods are gathered before EndpointSlices are written.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration, scope = Scope::Cluster)]
     endpointslice_updates_batch_period: Duration,
     /// How long changes of Endpoints are gathered before they are mirrored.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration, scope = Scope::Cluster)]
     mirroring_endpointslice_updates_batch_period: Duration,
     /// Time between two recounts of a quota in which nothing changes; 0 for none.
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration, scope = Scope::Cluster)]
     resource_quota_sync_period: Duration,
     /// Time between two checks of a node in which nothing changes; 0 for none.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration, scope = Scope::Cluster)]
     node_monitor_period: Duration,
     /// Time between two checks of a namespace in which nothing changes; 0 for none.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration, scope = Scope::Cluster)]
     namespace_sync_period: Duration,
     /// Time between two checks of a PV or PVC in which nothing changes; 0 for none.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration, scope = Scope::Cluster)]
     pvclaimbinder_sync_period: Duration,
     /// A token Secret that its ServiceAccount lists is invalidated after this time without use, and deleted after another.
     #[arg(long, value_name = "DURATION", default_value = "8760h", value_parser = positive_duration)]
+    #[arg(scope = Scope::Cluster)]
     legacy_service_account_token_clean_up_period: Duration,
     /// Whether a mounted volume stays attached to a node that has not been ready for six minutes.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_value = "false", default_missing_value = "true", action = clap::ArgAction::Set)]
+    #[arg(scope = Scope::Cluster)]
     disable_force_detach_on_timeout: bool,
     /// Whether PVCs without a volume are handed to their provisioner.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_value = "true", default_missing_value = "true", action = clap::ArgAction::Set)]
+    #[arg(scope = Scope::Cluster)]
     enable_dynamic_provisioning: bool,
     #[command(flatten)]
     workers: Workers,

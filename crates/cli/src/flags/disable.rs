@@ -7,6 +7,8 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 use coracle_bootstrap::{Addon, ClusterSettings};
 
+use crate::settings::{Change, Declare as _, Scope};
+
 const INGRESS: &str = "ingress";
 const LOAD_BALANCER: &str = "load-balancer";
 
@@ -16,6 +18,8 @@ pub struct DisableFlag {
     /// peer-pulls. Their objects and rules are removed. A start without the flag turns them on again.
     #[arg(long, value_name = "ADD-ONS", value_delimiter = ',', hide_possible_values = true,
         value_parser = PossibleValuesParser::new(Addon::ALL.map(Addon::name).into_iter().chain([INGRESS, LOAD_BALANCER])))]
+    #[arg(scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Gains("network-policy"), "Coracle enforces no NetworkPolicy"))]
     disable: Vec<String>,
 }
 

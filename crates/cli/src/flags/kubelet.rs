@@ -10,12 +10,14 @@ use coracle_kubelet::{Config as KubeletSettings, SysctlPattern};
 
 use super::reclaim::ReclaimFlags;
 use crate::commands::dns::{HOST_RESOLV_CONF, resolv_conf};
+use crate::settings::{Declare as _, Lifetime, stores};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Node")]
 pub struct KubeletSettingsFlags {
     /// Domain of the cluster. `up` and `init` keep the value, and workers learn it from them [default: cluster.local].
     #[arg(long, value_name = "DOMAIN", value_parser = cluster_domain, visible_alias = "service-dns-domain")]
+    #[arg(lifetime = Lifetime::Kept(stores::CLUSTER_DOMAIN))]
     pub cluster_domain: Option<String>,
     /// Resolver configuration that pods inherit, and that names the upstream servers of cluster DNS; "" for none.
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath, default_value = HOST_RESOLV_CONF)]

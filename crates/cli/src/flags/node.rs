@@ -11,6 +11,8 @@ use coracle_instance::NodeOptions;
 use coracle_kubelet::{Cloud, Reserved};
 use ipnet::IpNet;
 
+use crate::settings::{Declare as _, Scope};
+
 const TAINT_EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 /// The IDs of the flags, which conflict with `--no-node`.
@@ -48,7 +50,7 @@ pub struct NodeFlags {
     register_with_taints: Vec<String>,
     /// With `external`, a new Node is tainted until a cloud controller manager has initialized it, and its addresses are
     /// left to that. On the control plane it also turns off the built-in load balancer.
-    #[arg(long, value_name = "NAME", value_parser = cloud_provider)]
+    #[arg(long, value_name = "NAME", value_parser = cloud_provider, scope = Scope::Cluster)]
     cloud_provider: Option<String>,
     /// The cloud provider's ID of this machine, for the Node's spec.providerID.
     #[arg(long, value_name = "ID")]

@@ -7,12 +7,14 @@ use clap::Args;
 use coracle_supervisor::OutgoingFiles;
 
 use crate::flags::values::absolute;
+use crate::settings::{Change, Declare as _};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Serving")]
 pub struct OutgoingFlags {
     /// An EgressSelectorConfiguration, with the proxies through which the API server reaches nodes, pods and webhooks.
     #[arg(long, value_name = "FILE")]
+    #[arg(weakened_by(Change::Removed, "the API server connects to nodes and webhooks directly"))]
     egress_selector_config_file: Option<PathBuf>,
     /// A TracingConfiguration, with the OpenTelemetry collector that gets a span for each sampled request.
     #[arg(long, value_name = "FILE")]

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use coracle_bootstrap::NetworkSettings;
 use coracle_network::cni::Config as CniOptions;
 use coracle_network::overlay::Backend;
+
+use crate::settings::{Declare as _, Lifetime, stores};
 
 #[derive(Debug, Args)]
 pub struct OverlayFlags {
@@ -13,10 +14,11 @@ pub struct OverlayFlags {
     /// `bgp` announces routes to nodes and routers; `ipip` adds an IP-in-IP tunnel to that; `mesh` encrypts with
     /// WireGuard; `udp` tunnels in user space; `cni` leaves the pod network to the plugins of --cni-conf-dir. The cluster
     /// keeps the value, and each worker applies it at its next start [default: vxlan].
-    #[arg(long, value_name = "BACKEND", value_parser = backend)]
+    #[arg(long, value_name = "BACKEND", value_parser = backend, lifetime = Lifetime::Kept(stores::NETWORK))]
     network: Option<Backend>,
     /// With `vxlan` or `ipip`, encapsulates only the traffic between nodes of different subnets [default: false].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(lifetime = Lifetime::Kept(stores::NETWORK_CROSS_SUBNET))]
     network_cross_subnet: Option<bool>,
 }
 
@@ -29,14 +31,6 @@ fn backend(name: &str) -> anyhow::Result<Backend> {
         _ => return Ok(name.parse()?),
     };
     anyhow::bail!("{name} is not built in: {like}. To install {name} itself, use --network cni")
-}
-
-impl OverlayFlags {
-    /// Overrides the stored settings with the flags that were given.
-    pub fn apply(&self, settings: &mut NetworkSettings) {
-        settings.backend = self.network.map(|backend| backend.to_string()).or(settings.backend.take());
-        settings.cross_subnet = self.network_cross_subnet.unwrap_or(settings.cross_subnet);
-    }
 }
 
 #[derive(Debug, Args)]

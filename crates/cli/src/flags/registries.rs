@@ -9,6 +9,8 @@ use coracle_image::{DEFAULT_HOSTS_DIRS, Proxies};
 use coracle_instance::Registries;
 use coracle_keyring::{ConfigFiles, ProviderConfig};
 
+use crate::settings::{Declare as _, Lifetime};
+
 /// Registry for image names that do not specify one.
 const DEFAULT_REGISTRY: &str = "docker.io";
 
@@ -17,14 +19,14 @@ const DEFAULT_REGISTRY: &str = "docker.io";
 pub struct Options {
     /// Mirror to try before the registry itself: `docker.io=https://mirror.example`, or `*=URL` for all registries; a
     /// bare URL applies to docker.io. May be repeated.
-    #[arg(long, value_name = "REGISTRY=URL")]
+    #[arg(long, value_name = "REGISTRY=URL", lifetime = Lifetime::UntilNextStart)]
     registry_mirror: Vec<String>,
     /// Registry to access without TLS. May be repeated.
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", lifetime = Lifetime::UntilNextStart)]
     insecure_registry: Vec<String>,
     /// Directory with a subdirectory HOST[:PORT] for each registry, which holds a containerd `hosts.toml` or
     /// certificates such as `ca.crt`. It is read at each pull. May be repeated.
-    #[arg(long, value_name = "DIR", default_values = DEFAULT_HOSTS_DIRS)]
+    #[arg(long, value_name = "DIR", default_values = DEFAULT_HOSTS_DIRS, lifetime = Lifetime::UntilNextStart)]
     registry_config_dir: Vec<PathBuf>,
     /// CredentialProviderConfig of the kubelet's credential provider plugins, or a directory of such files.
     #[arg(long, value_name = "PATH", requires = "image_credential_provider_bin_dir")]

@@ -11,6 +11,8 @@ use coracle_cri::CgroupDriver;
 use coracle_cri_grpc::RemoteConfig;
 use coracle_supervisor::RuntimeOptions;
 
+use crate::settings::{Declare as _, Lifetime, Store};
+
 /// Source: kubelet `runtimeRequestTimeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -49,6 +51,7 @@ pub struct HandlerFlags {
     /// Whether SELinux confines the containers of the built-in runtime and the engine. The choice is stored [default: the
     /// stored one, and true for a new node whose host has a container policy].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(lifetime = Lifetime::Kept(Store::SeLinux))]
     pub selinux: Option<bool>,
 }
 

@@ -8,6 +8,7 @@ use clap::Args;
 use coracle_apiserver::{AllowedOrigins, GOAWAY_CHANCE_MAX, MetricFilter, ServingOptions};
 
 use crate::flags::api::duration;
+use crate::settings::{Change, Declare as _, Scope, Value};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Serving")]
@@ -41,18 +42,19 @@ pub struct ServingFlags {
     cors_allowed_origins: Vec<String>,
     /// Whether to serve /debug/pprof [default: true].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(weakened_by(Change::Becomes(Value::Bool(true)), "the API server serves /debug/pprof"))]
     profiling: Option<bool>,
     /// With `none`, the endpoints of the Service `kubernetes` are left to you. `master-count` is taken for `lease` [default: lease].
     #[arg(long, value_name = "TYPE", value_parser = ["lease", "master-count", "none"])]
     endpoint_reconciler_type: Option<String>,
     /// Metric families that the API server leaves out.
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', scope = Scope::Cluster)]
     disabled_metrics: Vec<String>,
     /// Values that a label of the API server's metrics may have; others become `unexpected`. May be repeated.
     #[arg(long, value_name = "METRIC,LABEL=VALUES")]
     allow_metric_labels: Vec<String>,
     /// How long to retain events [default: 1h].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, scope = Scope::Cluster)]
     event_ttl: Option<Duration>,
     /// How long changes stay in `coracle history`; 0s keeps none and deletes what is there [default: 168h].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
@@ -61,7 +63,7 @@ pub struct ServingFlags {
     #[arg(long, value_name = "MIB")]
     history_max_size: Option<u32>,
     /// Port range for NodePort Services [default: 30000-32767].
-    #[arg(long, value_name = "FIRST-LAST", value_parser = ports)]
+    #[arg(long, value_name = "FIRST-LAST", value_parser = ports, scope = Scope::Cluster)]
     service_node_port_range: Option<RangeInclusive<u16>>,
 }
 

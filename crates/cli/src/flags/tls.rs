@@ -8,6 +8,7 @@ use coracle_apiserver::CipherSuites;
 use coracle_supervisor::{CertificateOptions, NamedFiles};
 
 use crate::flags::values::absolute;
+use crate::settings::{Change, Declare as _, Scope};
 
 /// The key exchange groups that Coracle offers as a client. Source: rustls' `DEFAULT_KX_GROUPS`.
 const CLIENT_GROUPS: [u16; 4] = [23, 24, 29, 4588];
@@ -27,15 +28,19 @@ pub struct TlsFlags {
     tls_sni_cert_key: Vec<NamedFiles>,
     /// Minimum TLS version: VersionTLS12 or VersionTLS13 [default: VersionTLS12].
     #[arg(long, value_name = "VERSION", default_value = "", hide_default_value = true)]
+    #[arg(weakened_by(Change::Leaves("VersionTLS13"), "clients may use TLS 1.2"))]
     tls_min_version: String,
     /// Cipher suites for TLS 1.2 [default: all secure ones].
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(weakened_by(Change::Removed, "clients may use all default cipher suites"))]
     tls_cipher_suites: Vec<String>,
     /// Key exchange groups by their IANA numbers, such as 23 for P-256, 29 for X25519 and 4588 for X25519MLKEM768.
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',')]
+    #[arg(weakened_by(Change::Removed, "clients may use all default key exchange groups"))]
     tls_curve_preferences: Vec<u16>,
     /// CA bundle that verifies client certificates, in addition to the cluster's own CA.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
+    #[arg(weakened_by(Change::Removed, "only the cluster's own CA verifies clients"))]
     client_ca_file: Option<PathBuf>,
 }
 

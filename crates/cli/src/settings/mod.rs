@@ -1,7 +1,8 @@
-//! The settings of `up`, `init` and `join` as one value. Each has its type, its default, its origin and its scope.
+//! The settings of `up`, `init` and `join` as one value. Each has its type, its default, its origin and its lifetime.
 //!
-//! A flag's definition is the only declaration of a setting. [`crate::config`] merges the command line with the files, and
-//! [`Settings`] completes the result. What describes or compares settings reads that value, and other crates get a struct:
+//! A flag's definition is the only [`declaration`] of a setting. [`crate::config`] merges the command line with the files,
+//! [`Stored`] is what earlier starts have left, and [`Settings::resolve`] decides between them. What describes or compares
+//! settings reads the result, and other crates get a struct:
 //!
 //! | Reader | Module |
 //! | --- | --- |
@@ -10,19 +11,28 @@
 //! | The comparison between control planes | [`scope`] |
 //! | The comparison with the last start | [`protections`] |
 
+mod declaration;
 mod layers;
 pub mod protections;
+#[cfg(test)]
+mod reference;
+mod resolve;
 pub mod scope;
 pub mod security;
+pub mod stores;
 #[cfg(test)]
 mod tests;
 mod value;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use coracle_bootstrap::{RunningFlags, Source};
 
+pub use self::declaration::{Declaration, Declarations, Declare, Lifetime, Repeater};
+pub use self::protections::Change;
 pub use self::scope::Scope;
+pub use self::stores::{Carry, Store, Stored};
 pub use self::value::Value;
 use crate::config::keys::{self, Keys, Kind};
 
@@ -33,6 +43,8 @@ pub enum Origin {
     Given(Source),
     /// This file of `--kubelet-config`.
     KubeletFile(String),
+    /// The last start, with what this start makes of its value.
+    LastStart(Carry),
     /// This file, in which the cluster keeps it from an earlier start.
     Kept(PathBuf),
 }
@@ -50,20 +62,18 @@ pub struct Entry {
     pub default: Value,
     /// Who chose it.
     pub origin: Origin,
-    /// What it applies to.
-    pub scope: Scope,
 }
 
 /// All settings of one start.
 pub struct Settings {
-    keys: Keys,
+    keys: Arc<Keys>,
     entries: Vec<Entry>,
 }
 
 impl Settings {
     /// Returns what a process was given, with the defaults for the rest. Reads no file.
     pub fn given(record: &RunningFlags) -> Self {
-        let mut settings = Self { keys: Keys::of(Kind::named(&record.command)), entries: Vec::new() };
+        let mut settings = Self { keys: Arc::new(Keys::of(Kind::named(&record.command))), entries: Vec::new() };
         for setting in &record.settings {
             settings.add(&setting.key, setting.values.clone(), Origin::Given(setting.source.clone()));
         }
@@ -100,7 +110,7 @@ impl Settings {
         if self.entry(key).is_none() {
             let value = Value::parse(argument, &texts);
             let default = Value::default_of(argument);
-            self.entries.push(Entry { key: key.to_owned(), texts, value, default, origin, scope: Scope::of(key) });
+            self.entries.push(Entry { key: key.to_owned(), texts, value, default, origin });
         }
     }
 }

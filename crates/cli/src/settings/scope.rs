@@ -4,53 +4,6 @@ use coracle_addons::agreement::{Shared, SharedValue};
 
 use super::{Entry, Settings, value};
 use crate::config::keys;
-use crate::flags::controllers::ControllerFlags;
-
-const RUN: [&str; 8] = [
-    "config",
-    "dry-run",
-    "accept-data-loss",
-    "from",
-    "exclude-volumes",
-    "exclude-images",
-    "skip-refused-xattrs",
-    "other-nodes",
-];
-const FIRST_START: [&str; 6] = [
-    "foreground",
-    "upload-certs",
-    "control-plane",
-    "discovery-token-unsafe-skip-ca-verification",
-    "image-repository",
-    "kubernetes-version",
-];
-/// The beginnings of the names.
-const CLUSTER: [&str; 24] = [
-    "acme-",
-    "admission-control",
-    "anonymous-auth",
-    "api-audiences",
-    "audit-policy-file",
-    "authentication-",
-    "authorization-",
-    "client-ca-file",
-    "cloud-provider",
-    "default-not-ready-",
-    "default-unreachable-",
-    "disable",
-    "enable-admission-plugins",
-    "encryption-provider-config",
-    "event-ttl",
-    "load-balancer-range",
-    "node-monitor-grace-period",
-    "oidc-",
-    "requestheader-",
-    "runtime-config",
-    "scheduler-config",
-    "service-account-",
-    "service-node-port-range",
-    "token-auth-file",
-];
 
 /// What a setting applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,35 +12,12 @@ pub enum Scope {
     Cluster,
     /// Each machine has its own.
     Node,
-    /// Only `init` and `join` themselves use it, and not the service that they install.
-    FirstStart,
-    /// It describes one run, so the configuration file has no key for it.
-    Run,
-}
-
-impl Scope {
-    /// Returns the scope of a flag by its long name.
-    pub fn of(key: &str) -> Self {
-        match key {
-            _ if RUN.contains(&key) => Self::Run,
-            _ if FIRST_START.contains(&key) => Self::FirstStart,
-            _ if CLUSTER.iter().any(|start| key.starts_with(start)) => Self::Cluster,
-            // Otherwise the cluster would behave differently after each election. Worker counts suit the machine.
-            _ if ControllerFlags::has(key) && !key.ends_with("-syncs") => Self::Cluster,
-            _ => Self::Node,
-        }
-    }
-
-    /// Returns whether the setting matters to later starts.
-    pub fn is_lasting(self) -> bool {
-        matches!(self, Self::Cluster | Self::Node)
-    }
 }
 
 impl Settings {
     /// Returns what this control plane publishes for the others to compare.
     pub fn shared(&self) -> Vec<Shared> {
-        let entries = self.entries.iter().filter(|entry| entry.scope == Scope::Cluster);
+        let entries = self.entries.iter().filter(|entry| self.keys.declaration(&entry.key).scope == Scope::Cluster);
         entries.map(|entry| Shared { name: entry.key.clone(), value: self.shared_value(entry) }).collect()
     }
 

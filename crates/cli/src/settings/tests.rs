@@ -1,7 +1,7 @@
 //! Tests of the typed settings and of their readers.
 
 use coracle_addons::agreement::SharedValue;
-use coracle_bootstrap::DataDir;
+use coracle_bootstrap::{ClusterSettings, DataDir, EtcdLocation};
 use expect_test::expect;
 
 use super::*;
@@ -68,9 +68,8 @@ fn a_dropped_protection_is_named() {
 #[test]
 fn every_protection_can_be_dropped() {
     let defaults = up("");
-    for (key, change, _) in protections::PROTECTIONS {
-        assert!(defaults.keys.find(key).is_some(), "there is no flag --{key}");
-        if let protections::Change::Removed = change {
+    for key in defaults.keys.arguments().map(keys::key_of) {
+        if defaults.keys.declaration(key).protection.as_ref().is_some_and(|it| matches!(it.change, Change::Removed)) {
             assert_eq!(defaults.value(key), Value::Unset, "{key}");
         }
     }
@@ -91,4 +90,80 @@ fn the_benchmark_gets_defaults_flags_and_the_kubelets_file() -> anyhow::Result<(
     let runs = |name: &str| found.admission_plugins.iter().any(|plugin| plugin == name);
     assert!(found.has_node && found.extends_tokens && runs("NodeRestriction") && !runs("ServiceAccount"));
     Ok(())
+}
+
+fn existing_cluster() -> Stored {
+    let cluster = ClusterSettings {
+        node_name: "first".to_owned(),
+        pod_cidr: "10.244.0.0/24".to_owned(),
+        service_cidr: "10.96.0.0/16".to_owned(),
+        cluster_domain: "stored.test".to_owned(),
+        listen: "127.0.0.1:6443".to_owned(),
+        ..ClusterSettings::default()
+    };
+    let etcd = EtcdLocation {
+        servers: vec!["https://etcd.test".to_owned()],
+        prefix: "/p".to_owned(),
+        ca_file: Some("/ca".into()),
+        cert_file: None,
+        key_file: None,
+        encryption_provider_config: None,
+    };
+    let last_start = Some(record(Kind::Up, "--backup-keep=3 --max-pods=5 --insecure-registry=a:1 --from=/b"));
+    Stored { cluster: Some(cluster), etcd: Some(etcd), selinux: Some(true), last_start, ..Stored::default() }
+}
+
+#[test]
+fn each_setting_lasts_as_long_as_it_declares() {
+    let resolve = |line: &str, kubelet: &[String]| {
+        let settings = Settings::resolve(&record(Kind::Up, line), kubelet, &existing_cluster());
+        String::from_iter(settings.entries().iter().map(|it| format!("{}={} {:?}\n", it.key, it.value, it.origin)))
+    };
+    expect![[""]].assert_eq(&resolve("", &[]));
+
+    let line = "--selinux=false --etcd-servers=https://new.test --backup-keep=4 --kubelet-config=/k";
+    expect![[""]].assert_eq(&resolve(line, &["--cluster-domain=kubelet.test".to_owned()]));
+}
+
+#[test]
+fn a_fixed_setting_cannot_change_but_can_gain_a_family() {
+    let check = |line: &str, stored| Settings::resolve(&record(Kind::Up, line), &[], &stored).check_fixed(&stored);
+    for line in ["--node-name=other", "--pod-cidr=10.1.0.0/24", "--service-cluster-ip-range=10.2.0.0/16"] {
+        assert!(matches!(check(line, existing_cluster()), Err(coracle_bootstrap::Error::Changed { .. })), "{line}");
+        assert!(check(line, Stored::default()).is_ok(), "{line}");
+    }
+    assert!(check("--node-name=first --pod-cidr=10.244.0.0/24,fd00::/64", existing_cluster()).is_ok());
+}
+
+#[test]
+fn a_kept_setting_comes_back_as_it_was_given() {
+    let line = "--listen=0.0.0.0:1 --cluster-domain=a.test --network=host-gw --network-cross-subnet \
+        --control-plane-endpoint=b:2 --apiserver-advertise-address=192.0.2.1 --virtual-ip=192.0.2.2 \
+        --apiserver-cert-extra-sans=d,c --apiserver-cert-extra-sans=e";
+    let mut cluster = ClusterSettings::default();
+    let mut start = |line: &str| {
+        let stored = Stored { cluster: Some(cluster.clone()), ..Stored::default() };
+        let settings = Settings::resolve(&record(Kind::Init, line), &[], &stored);
+        settings.update(&mut cluster);
+        settings
+    };
+
+    let first = start(line);
+    let second = start("");
+    for entry in first.entries() {
+        assert_eq!(second.value(&entry.key), entry.value, "{}", entry.key);
+    }
+
+    start("--virtual-ip=none --cluster-domain=b.test.");
+    assert_eq!(start("").value("cluster-domain").to_string(), "b.test");
+    assert_eq!(start("").value("virtual-ip"), Value::Unset);
+}
+
+#[test]
+fn no_unit_gets_a_secret() {
+    for keys in Kind::ALL.map(Keys::of) {
+        for key in keys.arguments().filter(|it| ["TOKEN", "KEY"].contains(&keys::value_name(it))).map(keys::key_of) {
+            assert!(!keys.declaration(key).lifetime.is_repeated_by(Repeater::Service), "{key}");
+        }
+    }
 }

@@ -172,3 +172,28 @@ fn a_failed_backup_directory_leaves_nothing_and_can_be_repeated() -> std::io::Re
     dir.succeeds("backup --verify empty");
     Ok(())
 }
+
+#[test]
+fn a_key_file_that_has_gone_fails_the_automatic_backups_and_not_the_start() -> std::io::Result<()> {
+    let dir = TestDir::new();
+    let plug_in = || std::fs::copy(format!("{FIXTURE}/passphrase"), dir.path("key"));
+    let key = format!("--backup-key-file={}", dir.path("key").display());
+    plug_in()?;
+    drop(dir.start_with(&dir.path("data"), &[&format!("--from={FIXTURE}/encrypted.backup"), &key]));
+    std::fs::remove_file(dir.path("key"))?;
+
+    // A unit or a named cluster repeats the flag. A new value is still checked.
+    dir.succeeds(&format!("up --no-node --data-dir data --dry-run {key}"));
+    dir.fails(&format!("up --no-node --data-dir data --dry-run {key}-typo"), "key-typo");
+    assert!(dir.succeeds("config show --data-dir data").contains("kept from the last start"));
+
+    let _running = dir.start_with(&dir.path("data"), &["--backup-interval=1s"]);
+    let status = || dir.coracle("status --data-dir data").1;
+    wait_for("the failure", TIMEOUT, || status().find("automatic backup failed"));
+    assert_eq!(dir.path("data/backups").read_dir().into_iter().flatten().count(), 0);
+
+    plug_in()?;
+    wait_for("a backup", TIMEOUT, || status().find("data/backups/"));
+    dir.fails("backup --verify data/backups", "it is encrypted");
+    Ok(())
+}

@@ -41,7 +41,7 @@ pub use location::{Location, S3Options};
 pub use node::{NodeData, remote};
 pub use report::{LastBackup, Status};
 pub use restore::{Part, PlanOptions, Target};
-pub use schedule::Schedule;
+pub use schedule::{Destination, Schedule};
 pub use volumes::{LocalVolume, claim_dirs, claims_of, group, move_to};
 
 /// Runs a future from code that blocks.

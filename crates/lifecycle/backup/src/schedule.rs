@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -17,7 +18,7 @@ use crate::contents::Setup;
 use crate::location::Reserve;
 use crate::report::{self, Events, LastBackup, Status};
 use crate::retention::{self, Stored};
-use crate::{Key, Location, Summary, archive};
+use crate::{Key, Location, S3Options, Summary, archive};
 
 /// The longest wait after a start and after a failure.
 const FIRST_DELAY_MAX: Duration = Duration::from_secs(300);
@@ -27,19 +28,58 @@ const FIRST_DELAY_MAX: Duration = Duration::from_secs(300);
 pub struct Schedule {
     /// Zero turns them off.
     pub interval: Duration,
-    /// A directory; `None` for `backups` in the data directory.
-    pub location: Option<Location>,
+    /// Where they go, and what encrypts them.
+    pub destination: Destination,
     /// How many are kept.
     pub count_max: usize,
     /// The limit of their total size.
     pub bytes_max: u64,
-    /// Encrypts them.
-    pub key: Option<Key>,
+}
+
+/// The place and the key of automatic backups. Each is opened until that succeeds once, so a key file or a file of
+/// credentials may be missing at the start, and may be taken away afterwards.
+#[derive(Debug, Clone, Default)]
+pub struct Destination {
+    to: Option<PathBuf>,
+    s3: S3Options,
+    key_file: Option<PathBuf>,
+    location: Arc<OnceLock<Location>>,
+    key: Arc<OnceLock<Key>>,
+}
+
+impl Destination {
+    /// Opens nothing. `to` is a directory or a prefix in S3.
+    #[must_use]
+    pub fn new(to: Option<PathBuf>, s3: S3Options, key_file: Option<PathBuf>) -> Self {
+        Self { to, s3, key_file, ..Self::default() }
+    }
+
+    /// Returns `None` for `backups` in the data directory. Fails if the settings for S3 are incomplete or unreadable.
+    pub fn location(&self) -> Result<Option<&Location>> {
+        self.to.as_ref().map(|to| open_once(&self.location, || Location::parse(to, &self.s3))).transpose()
+    }
+
+    /// Returns `None` if the backups are not to be encrypted. Fails if the key file is unreadable.
+    pub fn key(&self) -> Result<Option<&Key>> {
+        self.key_file.as_ref().map(|file| open_once(&self.key, || Key::read(file))).transpose()
+    }
+}
+
+fn open_once<T>(cell: &OnceLock<T>, open: impl FnOnce() -> Result<T>) -> Result<&T> {
+    match cell.get() {
+        Some(value) => Ok(value),
+        None => open().map(|value| cell.get_or_init(|| value)),
+    }
 }
 
 impl Default for Schedule {
     fn default() -> Self {
-        Self { interval: Duration::from_secs(3600), location: None, count_max: 24, bytes_max: 1 << 30, key: None }
+        Self {
+            interval: Duration::from_secs(3600),
+            destination: Destination::default(),
+            count_max: 24,
+            bytes_max: 1 << 30,
+        }
     }
 }
 
@@ -117,7 +157,12 @@ impl Task {
     /// Writes a backup unless `last` is there and current. Returns the newest, and whether removing old ones worked.
     fn update(&self, snapshot: &Snapshot, last: Option<LastBackup>) -> Result<(LastBackup, Result<()>)> {
         let setup = Setup::read(&self.data_dir)?;
-        let dir = self.schedule.location.clone().unwrap_or_else(|| Location::on_disk(self.data_dir.backups()));
+        let dir = self
+            .schedule
+            .destination
+            .location()?
+            .cloned()
+            .unwrap_or_else(|| Location::on_disk(self.data_dir.backups()));
         dir.create_dir().with_context(|| format!("create {dir}"))?;
         let cluster = hash([b"backups of ", setup.cluster_key()?.trim().as_bytes()]);
         let series = format!("{}-{}", setup.settings.node_name, &cluster[..8]);
@@ -150,7 +195,7 @@ impl Task {
     }
 
     fn write(&self, setup: &Setup, snapshot: &Snapshot, created: Timestamp, target: &Location) -> Result<u64> {
-        let key = self.schedule.key.as_ref();
+        let key = self.schedule.destination.key()?;
         let mut draft = target.create(Reserve::Everywhere)?;
         let mut limited = Limited { out: &mut draft, left: self.schedule.bytes_max };
         let mut out = archive::Writer::new(&mut limited, key, crate::envelope::OBJECTS_ONLY_VERSION)?;
@@ -165,7 +210,7 @@ impl Task {
         let at_rest = self.encryption_config.as_ref().map(read).transpose()?.unwrap_or_default();
         let settings = coracle_json::to_vec(&setup.settings)?;
         let objects = hash_objects(&mut snapshot.versions());
-        let key = self.schedule.key.as_ref().map(Key::passphrase).unwrap_or_default();
+        let key = self.schedule.destination.key()?.map(Key::passphrase).unwrap_or_default();
         let files = setup.files.iter().flat_map(|file| [file.name.as_bytes(), &file.content[..]]);
         Ok(hash([&settings[..], objects.as_bytes(), &at_rest[..], key].into_iter().chain(files)))
     }

@@ -15,6 +15,14 @@ struct Record {
     flags: Vec<String>,
 }
 
+/// Returns the flags that `cluster start` repeats, or `None` if the data directory is not that of a named cluster.
+pub fn flags_of_next_start(data_dir: &DataDir) -> Result<Option<Vec<String>>> {
+    if coracle_bootstrap::named::name_of(data_dir.root()).is_none() {
+        return Ok(None);
+    }
+    load(&path(data_dir))
+}
+
 pub(crate) fn path(data_dir: &DataDir) -> PathBuf {
     data_dir.root().with_file_name("start.json")
 }

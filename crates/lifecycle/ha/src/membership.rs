@@ -101,14 +101,24 @@ pub fn is_joining(data_dir: &DataDir) -> bool {
     coracle_bootstrap::load_settings(data_dir).is_ok_and(|settings| settings.is_joining())
 }
 
-/// Gives the Node of `up` or `init` its role, which a kubelet may not set, and records that a join is complete.
+/// Returns whether this start is to label its Node as a control plane. Call it before the kubelet registers.
+///
+/// Under `up` only a new Node gets the label. An existing one may run pods that avoid control planes.
+pub async fn needs_role(settings: &ClusterSettings, client: &Client) -> bool {
+    match Api::<Node>::all(client).get(&settings.node_name).await {
+        Ok(node) => settings.init.is_some() && !node.metadata.labels.is_some_and(|it| it.contains_key(ROLE_LABEL)),
+        Err(error) => settings.init.is_some() || error.is_not_found(),
+    }
+}
+
+/// Gives the Node its role if it [`needs_role`], which a kubelet may not set, and records that a join is complete.
 pub async fn finish_start(
     data_dir: &DataDir,
     settings: &ClusterSettings,
-    has_node: bool,
+    needs_role: bool,
     admin: &Client,
 ) -> Result<()> {
-    if has_node {
+    if needs_role {
         let patch = Patch::Merge(json!({"metadata": {"labels": {ROLE_LABEL: ""}}}));
         if let Err(error) = Api::<Node>::all(admin).patch(&settings.node_name, &patch, &PatchParams::default()).await {
             tracing::warn!(%error, "failed to label the Node as a control plane");

@@ -217,6 +217,7 @@ impl Cluster {
         ports.serve(&config, &control_plane, &scope);
         let release = control_plane.server.version().release();
         steps.push(Step::done("API server", format!("https://{} (Kubernetes {release})", control_plane.listen)));
+        let needs_role = config.node && coracle_ha::needs_role(&config.settings, &control_plane.own_client()).await;
         let mut agent = None;
         if let Some(host) = host {
             let clients = control_plane.agent_clients(&config.settings.node_name);
@@ -242,8 +243,8 @@ impl Cluster {
             kubelet: agent.as_ref().map(|agent| agent.kubelet.updater()),
         };
         let cluster = Self { config, names, credentials, admin, steps, control_plane, agent, local_nodes: None, scope };
-        let Config { data_dir, settings, node, .. } = &cluster.config;
-        coracle_ha::finish_start(data_dir, settings, *node, &cluster.admin()).await?;
+        let Config { data_dir, settings, .. } = &cluster.config;
+        coracle_ha::finish_start(data_dir, settings, needs_role, &cluster.control_plane.own_client()).await?;
         refresher.start(cluster.control_plane.own_client(), &cluster.scope);
         cluster.start_local_nodes(switch).await
     }

@@ -50,8 +50,8 @@ pub use ownership::Ownership;
 pub use renewal::{expiration_times, renew_admin, renew_leaves, update_kubeconfigs};
 pub use rotation::{CROSS_FILE, Phase, RETIRED_FILE, Rotation, record_retired, retired_cas};
 pub use settings::{
-    ClusterSettings, FORMAT_VERSION, InitSettings, NetworkSettings, RequestedSettings, SecondaryFamily, check_not_lost,
-    is_copy, load_or_create_settings, load_settings, mark_has_data, plan_settings, save_settings,
+    ClusterSettings, FORMAT_VERSION, InitSettings, NetworkSettings, SecondaryFamily, check_not_lost, is_copy,
+    load_or_create_settings, load_settings, mark_has_data, plan_settings, save_settings,
 };
 pub use stacked::StackedMember;
 pub use user::{Owner, User};

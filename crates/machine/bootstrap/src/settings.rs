@@ -141,24 +141,15 @@ impl InitSettings {
     }
 }
 
-/// Returns the stored settings after checking that `requested` agrees with them, or stores and returns `fresh` for a
-/// new cluster.
-pub fn load_or_create_settings(
-    data_dir: &DataDir,
-    requested: &RequestedSettings<'_>,
-    fresh: ClusterSettings,
-) -> Result<ClusterSettings> {
-    let settings = plan_settings(data_dir, requested, fresh)?;
+/// Returns the stored settings, or stores and returns `fresh` for a new cluster.
+pub fn load_or_create_settings(data_dir: &DataDir, fresh: ClusterSettings) -> Result<ClusterSettings> {
+    let settings = plan_settings(data_dir, fresh)?;
     save_settings(data_dir, &settings)?;
     Ok(settings)
 }
 
 /// Like [`load_or_create_settings`], but writes nothing.
-pub fn plan_settings(
-    data_dir: &DataDir,
-    requested: &RequestedSettings<'_>,
-    fresh: ClusterSettings,
-) -> Result<ClusterSettings> {
+pub fn plan_settings(data_dir: &DataDir, fresh: ClusterSettings) -> Result<ClusterSettings> {
     let path = data_dir.settings();
     let mut settings = match read_settings(&path)? {
         None if data_dir.store().exists() => {
@@ -172,7 +163,6 @@ pub fn plan_settings(
                 return Err(Error::Worker(data_dir.root().to_owned()));
             }
             if stored.begun || data_dir.store().exists() {
-                requested.check_against(data_dir.root(), &stored)?;
                 // A copy needs its own instance name.
                 let instance = if is_copy(data_dir, &stored) { fresh.instance } else { stored.instance };
                 ClusterSettings { instance, ..stored }
@@ -182,9 +172,6 @@ pub fn plan_settings(
             }
         }
     };
-    if let Some(listen) = requested.listen {
-        listen.clone_into(&mut settings.listen);
-    }
     data_dir.root().clone_into(&mut settings.root);
     Ok(settings)
 }
@@ -283,36 +270,6 @@ fn is_instance(name: &str) -> bool {
     matches!(name, "" | "coracle") || name.strip_prefix("coracle-").is_some_and(is_hash)
 }
 
-/// Settings given on the command line; `None` for an absent flag.
-#[derive(Debug, Clone, Default)]
-pub struct RequestedSettings<'a> {
-    /// `--node-name`.
-    pub node_name: Option<&'a str>,
-    /// `--pod-cidr`.
-    pub pod_cidr: Option<&'a str>,
-    /// `--service-cidr`.
-    pub service_cidr: Option<&'a str>,
-    /// `--listen`.
-    pub listen: Option<&'a str>,
-}
-
-impl RequestedSettings<'_> {
-    fn check_against(&self, root: &Path, stored: &ClusterSettings) -> Result<()> {
-        for (setting, requested, stored) in [
-            ("node name", self.node_name, &stored.node_name),
-            ("pod CIDR", self.pod_cidr, &stored.pod_cidr),
-            ("service CIDR", self.service_cidr, &stored.service_cidr),
-        ] {
-            if let Some(requested) = requested.filter(|requested| requested != stored) {
-                let stored = stored.clone();
-                let requested = requested.to_owned();
-                return Err(Error::Changed { path: root.to_owned(), setting, stored, requested });
-            }
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -334,10 +291,10 @@ mod tests {
     fn detects_a_lost_store() {
         let temporary = tempfile::tempdir().expect("directory");
         let data_dir = DataDir::new(temporary.path());
-        let settings = load_or_create_settings(&data_dir, &RequestedSettings::default(), fresh()).expect("settings");
+        let settings = load_or_create_settings(&data_dir, fresh()).expect("settings");
         check_not_lost(&data_dir, &settings, false).expect("an interrupted first start");
         mark_has_data(&data_dir).expect("noted");
-        let settings = load_or_create_settings(&data_dir, &RequestedSettings::default(), fresh()).expect("settings");
+        let settings = load_or_create_settings(&data_dir, fresh()).expect("settings");
         check_not_lost(&data_dir, &settings, true).expect("the data is there");
         let error = check_not_lost(&data_dir, &settings, false).expect_err("lost").to_string();
         assert!(error.contains("has lost its data") && error.contains("coracle reset"), "{error}");
@@ -353,18 +310,10 @@ mod tests {
         let data_dir = DataDir::new(temporary.path());
         let _lock = data_dir.lock().expect("lock");
         let other = ClusterSettings { node_name: "n2".to_owned(), ..fresh() };
-        load_or_create_settings(&data_dir, &RequestedSettings::default(), other.clone())
-            .expect("a first start that fails");
-        load_or_create_settings(&data_dir, &RequestedSettings::default(), fresh()).expect("settings");
+        load_or_create_settings(&data_dir, other.clone()).expect("a first start that fails");
+        load_or_create_settings(&data_dir, fresh()).expect("settings");
         mark_has_data(&data_dir).expect("data");
-        let listen = RequestedSettings { listen: Some("127.0.0.1:7443"), ..RequestedSettings::default() };
-        let again = load_or_create_settings(&data_dir, &listen, other.clone()).expect("settings");
-        assert_eq!((again.node_name.as_str(), again.listen.as_str()), ("n1", "127.0.0.1:7443"));
-        let wrong = RequestedSettings { pod_cidr: Some("10.0.0.0/24"), ..RequestedSettings::default() };
-        assert!(matches!(
-            load_or_create_settings(&data_dir, &wrong, other),
-            Err(Error::Changed { setting: "pod CIDR", .. })
-        ));
+        assert_eq!(load_or_create_settings(&data_dir, other).expect("settings").node_name, "n1");
     }
 
     #[test]
@@ -372,15 +321,9 @@ mod tests {
         let temporary = tempfile::tempdir().expect("directory");
         let data_dir = DataDir::new(temporary.path());
         std::fs::write(data_dir.settings(), r#"{"formatVersion": 99, "unknown": true}"#).expect("write");
-        assert!(matches!(
-            load_or_create_settings(&data_dir, &RequestedSettings::default(), fresh()),
-            Err(Error::Newer { found: 99, .. })
-        ));
+        assert!(matches!(load_or_create_settings(&data_dir, fresh()), Err(Error::Newer { found: 99, .. })));
         std::fs::write(data_dir.settings(), "{").expect("write");
-        assert!(matches!(
-            load_or_create_settings(&data_dir, &RequestedSettings::default(), fresh()),
-            Err(Error::Damaged { .. })
-        ));
+        assert!(matches!(load_or_create_settings(&data_dir, fresh()), Err(Error::Damaged { .. })));
     }
 
     #[test]
@@ -427,7 +370,7 @@ mod tests {
         let scratch = tempfile::tempdir().expect("directory");
         let first = DataDir::new(&scratch.path().join("first"));
         std::fs::create_dir(first.root()).expect("directory");
-        load_or_create_settings(&first, &RequestedSettings::default(), fresh()).expect("settings");
+        load_or_create_settings(&first, fresh()).expect("settings");
         let copy = crate::copy_settings(&first, &scratch.path().join("copy")).expect("copied");
         assert!(is_copy(&copy, &load_settings(&copy).expect("settings")));
     }
@@ -442,9 +385,8 @@ mod tests {
         };
         let [one, two, other] = ["coracle-00000001", "coracle-00000002", "coracle-00000003"];
         let named = |name: &str| ClusterSettings { instance: name.to_owned(), begun: true, ..fresh() };
-        let instance = |data_dir: &DataDir, name: &str| {
-            load_or_create_settings(data_dir, &RequestedSettings::default(), named(name)).expect("settings").instance
-        };
+        let instance =
+            |data_dir: &DataDir, name: &str| load_or_create_settings(data_dir, named(name)).expect("settings").instance;
         let first = data_dir("first");
         let copy = data_dir("copy");
         let text = coracle_json::to_string(&named(one)).expect("json");

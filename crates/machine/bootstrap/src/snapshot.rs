@@ -58,7 +58,7 @@ fn entries(data_dir: &DataDir) -> Vec<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ClusterSettings, FORMAT_VERSION, RequestedSettings, load_or_create_settings, mark_has_data};
+    use crate::{ClusterSettings, FORMAT_VERSION, load_or_create_settings, mark_has_data};
 
     fn begin(data_dir: &DataDir) {
         let fresh = ClusterSettings {
@@ -71,7 +71,7 @@ mod tests {
             instance: "coracle".to_owned(),
             ..ClusterSettings::default()
         };
-        load_or_create_settings(data_dir, &RequestedSettings::default(), fresh).expect("settings");
+        load_or_create_settings(data_dir, fresh).expect("settings");
         std::fs::create_dir_all(data_dir.pki("")).expect("directory");
         std::fs::write(data_dir.pki("sa.key"), "made").expect("write");
     }

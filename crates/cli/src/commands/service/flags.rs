@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, ValueHint};
 
 /// Returns each flag given on the command line as `--name` or `--name=value`, with absolute paths. The arguments with the
-/// IDs in `omit` are left out.
+/// IDs in `omit` are left out, and so are positional ones.
 pub fn flags_of<T: Args>(matches: &ArgMatches, omit: &[&str]) -> Result<Vec<String>> {
     let matches =
         std::iter::successors(Some(matches), |matches| Some(matches.subcommand()?.1)).last().unwrap_or(matches);
@@ -19,7 +19,7 @@ pub fn flags_of<T: Args>(matches: &ArgMatches, omit: &[&str]) -> Result<Vec<Stri
         if omit.contains(&id) || matches.value_source(id) != Some(ValueSource::CommandLine) {
             continue;
         }
-        let name = argument.get_long().with_context(|| format!("argument {id} has no long name"))?;
+        let Some(name) = argument.get_long() else { continue };
         if !argument.get_action().takes_values() {
             flags.push(format!("--{name}"));
             continue;

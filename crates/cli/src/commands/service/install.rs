@@ -13,6 +13,7 @@ use coracle_files::{Durability, Replace};
 use super::systemd::{self, systemctl};
 use super::{UNIT, unit};
 use crate::commands::up::Options;
+use crate::settings::Repeater;
 
 const UNIT_FILE: &str = "/etc/systemd/system/coracle.service";
 /// A binary elsewhere may be rebuilt, unmounted or writable by its user, so the service runs a copy.
@@ -66,7 +67,8 @@ pub fn install_cluster(subcommand: &str, options: &Options, flags: Vec<String>) 
     options.preflight(&data_dir)?;
     crate::config::compare_with_last_start(&data_dir);
     let kubeconfigs = options.kubeconfigs.targets()?;
-    let mut flags = crate::config::for_later_starts(flags);
+    let mut flags = crate::config::for_later_starts(flags, Repeater::Service);
+    flags.extend((subcommand == "init").then(|| "--foreground".to_owned()));
     flags.extend(options.kubeconfigs.flags_from_environment()?);
     let verb = activate(subcommand, &flags, &data_dir, options.backups.uses_s3())?;
     say!("{verb} {UNIT}. The cluster in {} is ready and starts at boot.", data_dir.root().display());

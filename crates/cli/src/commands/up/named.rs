@@ -9,7 +9,7 @@ use coracle_clusters::{Cluster, Name, Start};
 
 use super::Options;
 use crate::flags::agent_kubelet::name_of;
-use crate::settings::Scope;
+use crate::settings::Repeater;
 
 #[derive(Debug, Args)]
 #[group(id = "named")]
@@ -81,8 +81,10 @@ impl Command {
         }
 
         let flags = crate::commands::service::flags_of::<Options>(matches, &["config", "from"])?;
-        let (lasting, mut once): (Vec<_>, Vec<_>) =
-            flags.into_iter().partition(|it| Scope::of(name_of(it)).is_lasting());
+        let settings = crate::config::settings();
+        let is_repeated =
+            |flag: &String| settings.keys().declaration(name_of(flag)).lifetime.is_repeated_by(Repeater::Restart);
+        let (lasting, mut once): (Vec<_>, Vec<_>) = flags.into_iter().partition(is_repeated);
         // It may be a URL, which must not be made an absolute path.
         once.extend(self.options.backups.from.iter().map(|backup| {
             // A child in the background has another standard input. In a user namespace it may not open this one.
@@ -92,7 +94,7 @@ impl Command {
             }
         }));
 
-        let mut lasting = crate::config::for_later_starts(lasting);
+        let mut lasting = crate::config::for_later_starts(lasting, Repeater::Restart);
         lasting.extend(self.options.kubeconfigs.flags_from_environment()?);
         coracle_clusters::up(cluster, &Start { lasting, once }, self.detach).await
     }

@@ -9,6 +9,7 @@ use coracle_supervisor::SecurePorts;
 use crate::flags::api_server::ApiServerFlags;
 use crate::flags::controllers::ControllerFlags;
 use crate::flags::ip_families::IpFamily;
+use crate::settings::{Declare as _, Lifetime, Scope, Store, stores};
 
 #[derive(Debug, Args)]
 #[command(after_long_help = crate::flags::upstream::help())]
@@ -21,20 +22,22 @@ pub struct Options {
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
     /// Address of the API server [default: 127.0.0.1:6443, or the next free port].
-    #[arg(long, value_name = "ADDRESS:PORT")]
+    #[arg(long, value_name = "ADDRESS:PORT", lifetime = Lifetime::Kept(stores::LISTEN))]
     pub(super) listen: Option<String>,
     /// Name of this node [default: the hostname].
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", lifetime = Lifetime::Fixed(stores::NODE_NAME))]
     pub(super) node_name: Option<String>,
     /// IP families of pods and Services, the primary one first, such as IPv4,IPv6. A second one can be added to an
     /// existing cluster [default: IPv4, or those of the ranges].
     #[arg(long, value_name = "FAMILY[,FAMILY]", value_delimiter = ',', ignore_case = true)]
+    #[arg(lifetime = Lifetime::Fixed(Store::Implied("the ranges")))]
     pub(super) ip_families: Vec<IpFamily>,
     /// IP range of pods, or one of each IP family [default: 10.244.0.0/24 or fd00:10:244::/64, or the next free one].
-    #[arg(long, value_name = "CIDR[,CIDR]")]
+    #[arg(long, value_name = "CIDR[,CIDR]", lifetime = Lifetime::Fixed(stores::POD_CIDR))]
     pub(super) pod_cidr: Option<String>,
     /// IP range of Services, or one of each IP family [default: 10.96.0.0/16 or fd00:10:96::/112, or the next free one].
     #[arg(long, value_name = "CIDR[,CIDR]", visible_alias = "service-cluster-ip-range")]
+    #[arg(lifetime = Lifetime::Fixed(stores::SERVICE_CIDR))]
     pub(super) service_cidr: Option<String>,
     #[command(flatten)]
     pub(super) overlay: crate::flags::overlay::OverlayFlags,
@@ -47,7 +50,7 @@ pub struct Options {
     #[arg(long)]
     pub(super) no_scheduler: bool,
     /// A KubeSchedulerConfiguration with the scheduler's profiles, plugins and extenders.
-    #[arg(long, value_name = "FILE", conflicts_with = "no_scheduler")]
+    #[arg(long, value_name = "FILE", conflicts_with = "no_scheduler", scope = Scope::Cluster)]
     pub(super) scheduler_config: Option<PathBuf>,
     /// Disables the controllers, for use with an external kube-controller-manager.
     #[arg(long, conflicts_with_all = ControllerFlags::ids())]
@@ -58,10 +61,11 @@ pub struct Options {
     pub(super) acme: crate::flags::acme::AcmeFlags,
     /// Addresses of which each LoadBalancer Service gets one, as CIDRs or FIRST-LAST. Nodes announce them by ARP or NDP,
     /// and with `--network bgp` or `ipip` also by BGP [default: Services get the nodes' addresses].
-    #[arg(long, value_name = "RANGE,...", value_delimiter = ',')]
+    #[arg(long, value_name = "RANGE,...", value_delimiter = ',', scope = Scope::Cluster)]
     pub(super) load_balancer_range: Vec<coracle_load_balancer::Range>,
     /// How long a node may send no heartbeat before it is NotReady and tainted; at least 15s [default: 50s].
     #[arg(long, value_name = "DURATION", value_parser = crate::commands::node::grace_period, conflicts_with = "no_controllers")]
+    #[arg(scope = Scope::Cluster)]
     pub(super) node_monitor_grace_period: Option<Duration>,
     /// HTTPS port of the scheduler's health checks and metrics; 0 for none. If it is in use, a free one is taken.
     #[arg(long, value_name = "PORT", default_value_t = SecurePorts::default().scheduler, conflicts_with = "no_scheduler")]
@@ -90,7 +94,7 @@ pub struct Options {
     pub(super) flags_to_remember: Option<String>,
     /// Starts with the readable part of a store that is damaged, lacks writes or cannot be decrypted. Without this flag
     /// such a store is rejected.
-    #[arg(long)]
+    #[arg(long, lifetime = Lifetime::Run)]
     pub accept_data_loss: bool,
     /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel` or `all`.
     #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
@@ -106,6 +110,7 @@ pub struct Options {
     pub(super) controllers: ControllerFlags,
     /// The Kubernetes version of a new cluster, from 1.34 to 1.37. `coracle upgrade` raises it later [default: 1.36].
     #[arg(long, value_name = "VERSION", value_parser = crate::flags::kubernetes_version::requested)]
+    #[arg(lifetime = Lifetime::Fixed(Store::Objects))]
     pub kubernetes_version: Option<crate::flags::kubernetes_version::Requested>,
     #[command(flatten)]
     pub(super) api: ApiServerFlags,

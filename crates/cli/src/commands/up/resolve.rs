@@ -5,16 +5,18 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::ArgMatches;
-use coracle_bootstrap::{Addon, ClusterSettings, DataDir, FORMAT_VERSION, RequestedSettings};
+use coracle_bootstrap::{Addon, ClusterSettings, DataDir, FORMAT_VERSION};
 use coracle_instance::reservations::Defaults;
 use coracle_supervisor::{ApiOptions, Components, Config, SecurePorts};
 
 use super::Options;
 use crate::commands::components::scheduler_config;
 use crate::commands::init::InitFlags;
+use crate::commands::restore::Requested;
 use crate::commands::rootless;
 use crate::flags::ip_families::{self, IpFamily, primary};
 use crate::flags::values::{absolute, address, check_node_name};
+use crate::settings::Stored;
 
 impl Options {
     /// Returns whether the cluster is to run pods.
@@ -102,12 +104,11 @@ impl Options {
         crate::config::finish_dry_run(&data_dir)
     }
 
-    pub(super) fn requested(&self) -> RequestedSettings<'_> {
-        RequestedSettings {
+    pub(super) fn requested(&self) -> Requested<'_> {
+        Requested {
             node_name: self.node_name.as_deref(),
             pod_cidr: primary(&self.pod_cidr),
             service_cidr: primary(&self.service_cidr),
-            listen: self.listen.as_deref(),
         }
     }
 
@@ -244,15 +245,17 @@ pub(super) async fn resolve_settings(
         instance: coracle_instance::instance_name(data_dir.root()),
         ..ClusterSettings::default()
     };
-    let requested = options.requested();
-    let mut settings = coracle_bootstrap::plan_settings(data_dir, &requested, fresh)?;
+    let mut settings = coracle_bootstrap::plan_settings(data_dir, fresh)?;
+    let stored = Stored::read(data_dir);
+    let resolved = crate::config::settings_with(&options.agent.kubelet.from_file, &stored);
+    resolved.check_fixed(&stored)?;
+
     let needs_port = options.listen.is_none() && is_restored_under_a_name(options, data_dir);
     if needs_port && address(&settings.listen)?.ip() == defaults.listen.ip() {
         settings.listen = defaults.listen.to_string();
     }
-    options.overlay.apply(&mut settings.network);
     options.disable.apply(&mut settings)?;
-    change_domain(options.agent.cluster_domain(), &mut settings)?;
+    check_domain(options.agent.cluster_domain(), &settings)?;
     let families = requested_families(options, init)?;
     let second = match families.is_dual_stack() {
         true => Some(Defaults::cidrs(data_dir, !options.no_node, settings.pod_cidr.contains(':')).await?),
@@ -260,8 +263,13 @@ pub(super) async fn resolve_settings(
     };
     families.apply(&mut settings, second)?;
     if let Some(init) = init {
-        let listen = address(&settings.listen)?;
+        let listen = address(options.listen.as_ref().unwrap_or(&settings.listen))?;
         init.apply(&mut settings, listen, options.listen.is_some())?;
+    }
+    resolved.update(&mut settings);
+
+    if init.is_some() {
+        InitFlags::check_listens_on_virtual_ip(&settings)?;
     }
     options.local_nodes.options().check(data_dir, &settings)?;
     coracle_instance::cluster_network::validate_network(&settings)?;
@@ -269,9 +277,9 @@ pub(super) async fn resolve_settings(
     Ok(settings)
 }
 
-fn change_domain(requested: Option<&str>, settings: &mut ClusterSettings) -> Result<()> {
+fn check_domain(requested: Option<&str>, settings: &ClusterSettings) -> Result<()> {
     let Some(domain) = requested.filter(|domain| *domain != settings.cluster_domain) else { return Ok(()) };
-    let previous = std::mem::replace(&mut settings.cluster_domain, domain.to_owned());
+    let previous = &settings.cluster_domain;
     ensure!(!settings.is_joining(), "--cluster-domain {domain}: the cluster's domain is {previous}");
     tracing::warn!(
         "the cluster's domain changes to {domain}: recreate the running pods, which still search {previous}"

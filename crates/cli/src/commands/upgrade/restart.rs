@@ -6,8 +6,7 @@ use clap::ArgMatches;
 use crate::Command;
 use crate::commands::service::flags_of;
 use crate::commands::{init, join, up};
-use crate::flags::agent_kubelet::name_of;
-use crate::settings::Scope;
+use crate::settings::Repeater;
 
 /// Tells the upgrade how to start this process again, if it may run a node.
 pub fn allow_restart(command: &Command, matches: &ArgMatches) {
@@ -26,14 +25,11 @@ fn restart_arguments(matches: &ArgMatches) -> Vec<String> {
 }
 
 fn lasting_arguments(matches: &ArgMatches) -> Result<Vec<String>> {
-    let lasting = |mut flags: Vec<String>| {
-        flags.retain(|flag| Scope::of(name_of(flag)).is_lasting());
-        crate::config::for_later_starts(flags)
-    };
+    let lasting = |flags| crate::config::for_later_starts(flags, Repeater::Restart);
     let (command, flags) = match matches.subcommand_name() {
         Some("join") => ("join", join::member_flags(matches)?),
         Some("up") => ("up", lasting(flags_of::<up::Command>(matches, &[])?)),
-        Some("init") => ("init --foreground", lasting(flags_of::<init::Options>(matches, &init::FIRST_START_IDS)?)),
+        Some("init") => ("init --foreground", lasting(flags_of::<init::Options>(matches, &[])?)),
         // A control plane that has joined starts as its service does.
         _ => ("init --foreground", lasting(flags_of::<up::Options>(matches, &[])?)),
     };

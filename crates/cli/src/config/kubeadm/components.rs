@@ -161,7 +161,7 @@ impl Reader<'_> {
 }
 
 fn has_flag<T: Args>(name: &str) -> bool {
-    Keys::new(T::augment_args(Command::new("coracle"))).find(name).is_some()
+    Keys::new(|| T::augment_args(Command::new("coracle"))).find(name).is_some()
 }
 
 /// Translates a path in a pod to the host's. Any other value is returned as it is.

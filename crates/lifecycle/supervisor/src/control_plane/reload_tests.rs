@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_api_meta::UserInfo;
-use coracle_bootstrap::{ClusterSettings, Credentials, DataDir, FORMAT_VERSION, RequestedSettings};
+use coracle_bootstrap::{ClusterSettings, Credentials, DataDir, FORMAT_VERSION};
 use coracle_client::{Client, ClientConfig, HttpTransport};
 use coracle_instance::Names;
 use coracle_json::{Value, json};
@@ -80,8 +80,7 @@ impl Plane {
         };
         let data = DataDir::new(&dir.path().join("data"));
         std::fs::create_dir(data.root()).expect("directory");
-        let settings = coracle_bootstrap::load_or_create_settings(&data, &RequestedSettings::default(), settings)
-            .expect("settings");
+        let settings = coracle_bootstrap::load_or_create_settings(&data, settings).expect("settings");
         let any_port: SocketAddr = "127.0.0.1:0".parse().expect("address");
         let config = Config {
             simulated_nodes: None,

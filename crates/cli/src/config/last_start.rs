@@ -1,80 +1,69 @@
-//! The settings of automatic backups, which a start that omits their flags takes from the last one.
-//!
-//! With the defaults it would write unencrypted backups, to another place, or delete those beyond the default count.
+//! Completes a command line with what [`Settings::resolve`] takes from the last start.
 
 use std::path::PathBuf;
 
 use coracle_bootstrap::{DataDir, RunningFlags, Setting, Source};
 
-use super::{Kind, Resolved};
-
-const KEY: &str = "backup-key-file";
-const INTERVAL: &str = "backup-interval";
-const TARGET: &str = "backup-to";
-/// An interval of zero excludes these.
-const STORAGE: [&str; 3] = [TARGET, "backup-keep", "backup-max-size"];
-
-/// Returns whether the next start depends on a setting. One that is removed from a file is meant to end.
-pub(super) fn is_kept(setting: &Setting) -> bool {
-    let key = setting.key.as_str();
-    setting.source == Source::CommandLine && ([KEY, INTERVAL].contains(&key) || STORAGE.contains(&key) || is_s3(key))
-}
+use super::keys::{Keys, key_of};
+use super::{Kind, Resolved, merge};
+use crate::settings::{Carry, Origin, Settings, Store, Stored};
 
 impl Resolved {
-    /// Adds those flags, as if they had been typed. An empty value ends the key or the target.
-    pub fn keep_backup_flags(&mut self) {
+    /// Adds the settings that `flags.json` keeps. They reach the flags' parsers as the keys of a file do.
+    pub fn continue_last_start(&mut self) {
+        let text = |key: &str| self.settings.iter().find(|it| it.key == key)?.values.last();
         let default = || coracle_location::default_data_dir(coracle_instance::is_root());
-        let root = self.text("data-dir").map(PathBuf::from).or_else(|| self.text("name").is_none().then(default));
-        let last = root.filter(|_| self.kind != Kind::Join).and_then(|root| RunningFlags::last(&DataDir::new(&root)));
-        self.keep(last.unwrap_or_default());
+        let root = text("data-dir").map_or_else(default, PathBuf::from);
+
+        // The `up` that a named cluster runs gets its own data directory.
+        let is_named = self.arguments.iter().any(|flag| flag == "--name" || flag.starts_with("--name="));
+        self.continue_from(RunningFlags::last(&DataDir::new(&root)).filter(|_| !is_named));
     }
 
-    fn keep(&mut self, record: RunningFlags) {
-        let mut last = record.settings;
-        // Nobody has removed a key from a file that this start does not read, as when `--config` is omitted.
-        if record.file.as_deref() != self.location.path() {
-            let of_file = last.iter_mut().filter(|it| matches!(it.source, Source::File(_)));
-            of_file.for_each(|it| it.source = Source::CommandLine);
-        }
-
-        let had_s3 = last.iter().any(|it| it.key == TARGET && it.values.concat().starts_with("s3://"));
-        let keeps_s3 = had_s3 && self.text(TARGET).is_none();
-        // A start that says where or how many to keep wants backups again.
-        let wants_backups = STORAGE.iter().any(|key| self.text(key).is_some_and(|value| !value.is_empty()));
-        let has_ended = |it: &Setting| (is_s3(&it.key) && !keeps_s3) || (wants_backups && turns_off(it));
-        last.retain(|it| is_kept(it) && self.text(&it.key).is_none() && !has_ended(it));
-
-        let is_off = self.settings.iter().chain(&last).any(turns_off);
-        for setting in last {
-            // While backups are off these are only recorded, for the start that turns them on again.
-            if !(is_off && (STORAGE.contains(&setting.key.as_str()) || is_s3(&setting.key))) {
-                self.arguments.insert(0, format!("--{}={}", setting.key, setting.values.concat()));
+    fn continue_from(&mut self, last_start: Option<RunningFlags>) {
+        let stored = Stored { last_start, ..Stored::default() };
+        let settings = Settings::resolve(&self.record(), &[], &stored);
+        let keys = settings.keys();
+        for entry in settings.entries() {
+            let Origin::LastStart(carry) = entry.origin else { continue };
+            let setting = Setting { key: entry.key.clone(), values: entry.texts.clone(), source: Source::CommandLine };
+            if carry == Carry::Use {
+                self.arguments.splice(..0, merge::arguments(keys, &setting));
             }
-            self.kept.push(setting.key.clone());
+            self.kept.push(entry.key.clone());
             self.settings.push(setting);
         }
 
-        self.settings.retain(|it| !(is_kept(it) && it.values == [""]));
+        // An empty value ends a setting.
+        self.settings.retain(|it| !(is_kept(keys, it) && it.values == [""]));
         // The next start may be in another directory.
-        let files = self.settings.iter_mut().filter(|it| is_kept(it) && it.key.ends_with("-file"));
+        let files = self.settings.iter_mut().filter(|it| is_kept(keys, it) && keys.is_input_file(&it.key));
         for value in files.flat_map(|it| &mut it.values) {
             if let Ok(path) = std::path::absolute(&*value) {
                 *value = path.display().to_string();
             }
         }
-    }
 
-    fn text(&self, key: &str) -> Option<&str> {
-        self.settings.iter().find(|it| it.key == key)?.values.last().map(String::as_str)
+        let Some(last) = &stored.last_start else { return };
+        let values = |all: &[Setting], key: &str| all.iter().find(|it| it.key == key).map(|it| it.values.clone());
+        let recorded = keys.arguments().map(key_of).filter(|key| is_kept_in_record(keys, key));
+        let unchanged = recorded.filter(|key| values(&self.settings, key) == values(&last.settings, key));
+        self.unchanged = unchanged.map(str::to_owned).collect();
     }
 }
 
-fn is_s3(key: &str) -> bool {
-    key.starts_with("s3-")
+/// Returns whether the next start depends on a record, which must then survive a power failure.
+pub(super) fn is_needed_by_next_start(record: &RunningFlags) -> bool {
+    let keys = Keys::of(Kind::named(&record.command));
+    record.settings.iter().any(|setting| is_kept(&keys, setting))
 }
 
-fn turns_off(setting: &Setting) -> bool {
-    setting.key == INTERVAL && crate::flags::api::duration(&setting.values.concat()).is_ok_and(|it| it.is_zero())
+fn is_kept(keys: &Keys, setting: &Setting) -> bool {
+    setting.source == Source::CommandLine && is_kept_in_record(keys, &setting.key)
+}
+
+fn is_kept_in_record(keys: &Keys, key: &str) -> bool {
+    matches!(keys.declaration(key).lifetime.store(), Some(Store::LastStart(_)))
 }
 
 #[cfg(test)]
@@ -101,7 +90,7 @@ mod tests {
         ] {
             let flags = line.split_whitespace().map(str::to_owned).collect();
             let mut resolved = resolve(Some(Kind::Up), flags, Location::None)?;
-            resolved.keep(last);
+            resolved.continue_from(Some(last));
             Kind::Up.command().try_get_matches_from(&resolved.arguments)?;
 
             last = resolved.record();
@@ -127,7 +116,7 @@ mod tests {
     fn a_kept_setting_is_shown_as_such() -> anyhow::Result<()> {
         let start = |flag: &str| resolve(Some(Kind::Up), vec![flag.to_owned()], Location::None);
         let mut second = start("--backup-keep=9")?;
-        second.keep(start("--backup-to=/mnt")?.record());
+        second.continue_from(Some(start("--backup-to=/mnt")?.record()));
 
         let data_dir = coracle_bootstrap::DataDir::new(std::path::Path::new("/nonexistent"));
         let shown = crate::config::show::render(&second.record(), &data_dir, false)?;
@@ -148,7 +137,7 @@ mod tests {
 
         for (location, expected) in [(Location::None, "--backup-key-file=/file"), (Location::Default(path), "")] {
             let mut resolved = resolve(Some(Kind::Up), Vec::new(), location)?;
-            resolved.keep(last.clone());
+            resolved.continue_from(Some(last.clone()));
             assert_eq!(resolved.arguments.join(" "), expected);
         }
         Ok(())
