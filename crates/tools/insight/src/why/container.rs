@@ -171,7 +171,7 @@ pub fn restarts(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault>
     let ran = exam.view.age(&ended["startedAt"]).zip(ago).map_or(0, |(started, ended)| started - ended);
     let was_killed = ended["reason"] == "OOMKilled" || probes::killer(exam, container, ended).is_some();
     let window = match count {
-        _ if was_lost(ended) => -1,
+        _ if was_lost(ended) || (!was_killed && ended_with_its_node(exam, container, ended)) => -1,
         3.. => (2 * ran).clamp(RECENT_SECONDS, HOUR_SECONDS),
         _ if was_killed => RECENT_SECONDS,
         _ => (2 * ran).clamp(SETTLING_SECONDS, RECENT_SECONDS),
@@ -185,6 +185,22 @@ pub fn restarts(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault>
     let code = &ended["exitCode"];
     exam.note(format!("had {title} end{when} with {reason}, code {code} (restarts: {count})"));
     None
+}
+
+/// Whether a run was stopped with its node, or has failed in the first minute after that and now does better. After a
+/// reboot all pods start at once, and many exit because what they need is not there yet.
+fn ended_with_its_node(exam: &mut Exam<'_>, container: &Container<'_>, ended: &Value) -> bool {
+    let renewal = exam.events().into_iter().rfind(|event| event["reason"] == "SandboxChanged");
+    let times = [
+        renewal.map_or(&Value::Null, last_seen),
+        &ended["startedAt"],
+        &ended["finishedAt"],
+        &container.status["state"]["running"]["startedAt"],
+    ];
+    let [Some(renewed), Some(started), Some(finished), Some(running)] = times.map(|time| exam.view.age(time)) else {
+        return false;
+    };
+    finished >= renewed || (renewed - finished <= SETTLING_SECONDS && running > started - finished + 1)
 }
 
 /// Whether a run has ended with its node or its runtime. The exit code of such a run means nothing.

@@ -1,6 +1,8 @@
 //! Examines nodes, namespaces, objects that are missing or being deleted, and any kind without rules of its own.
 
 use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_api_types::catalogue;
+use coracle_plan_routes::class;
 use coracle_well_known::names;
 
 use super::exam::{Exam, Fault, RECENT_SECONDS, Reach};
@@ -30,6 +32,16 @@ pub fn missing(view: &View<'_>, subject: &Subject) -> Fault {
     let neighbors = || all.iter().filter(|it| it.namespace() == subject.namespace).map(|it| it.name());
     let fault = Fault::new("does not exist");
     match nearest(name, neighbors()) {
+        _ if subject.object == "ingressclass/nginx" && neighbors().any(|it| it == class::NAME) => fault
+            .details([
+                "The built-in controller reads ingress-nginx's annotations, so one IngressClass is enough.".to_owned()
+            ])
+            .remedy(format!(
+                "echo '{{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {{name: nginx}}, \
+                 spec: {{controller: {}}}}}' | kubectl apply -f -",
+                class::CONTROLLER
+            ))
+            .remedy(format!("or use an existing class: {}", listed(neighbors()))),
         Some(other) => fault
             .details([format!("There is one named {other}.")])
             .remedy(format!("write {other} instead of {name}, or create {name}")),
@@ -146,7 +158,7 @@ pub fn any(exam: &mut Exam<'_>) {
     let object = exam.object;
     let status = &exam.object["status"];
     exam.state("has no failed condition and no recent warning");
-    exam.checked("only its conditions and events, since `why` has no rules for this kind");
+    exam.checked("its conditions and events, since `why` has no rules for this kind");
     let warnings = exam.warnings(RECENT_SECONDS);
     let service = object["spec"].get("service").filter(|it| object.kind() == "APIService" && !it.is_null());
     let fault = match failed_condition(&status["conditions"]) {
@@ -174,6 +186,11 @@ pub fn any(exam: &mut Exam<'_>) {
     let cause = service.map(|service| (service, Reach::Traffic));
     exam.result.faults.extend(fault.map(|fault| Fault { cause, ..fault.details(warnings) }));
     let resource = object.gvk().and_then(|gvk| exam.view.discovery.find_kind(&gvk));
+    if resource.is_some_and(|it| catalogue::CATALOGUE.iter().all(|row| it.gvr.group != row.group)) {
+        super::operator::follow(exam);
+        exam.checked("the workloads and pods that it owns");
+    }
+
     let is_custom =
         resource.is_some_and(|it| it.gvr.group.contains('.') && it.subresources.iter().any(|it| it == "status"));
     if is_custom && status.is_null() {

@@ -30,6 +30,7 @@ mod job;
 mod last_words;
 mod listening;
 mod mounts;
+mod operator;
 mod peers;
 mod pending;
 mod pod;

@@ -11,9 +11,10 @@ use super::fields::{
     controller, declared_ports, has_ended, is_deleting, is_ready, items, keys, label_map, listed, name, protocol, texts,
 };
 use super::similar::nearest_labels;
-use super::{listening, policy, workload};
+use super::{listening, operator, policy, workload};
 use crate::counted;
 
+const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 const SLICES: &str = "endpointslices.discovery.k8s.io";
 /// Pods of one controller are alike, so only this many of them are checked for each port.
 const ALIKE_MAX: usize = 2;
@@ -80,7 +81,13 @@ pub fn examine(exam: &mut Exam<'_>) {
     let count = count.collect::<HashSet<_>>().len();
     exam.state(format!("has {}", counted(count, "ready endpoint")));
     let has_selector = keys(&spec["selector"]).next().is_some();
-    if is_for_built_in_metrics(service, all) {
+    if let Some(proxy) =
+        service["metadata"]["labels"][PROXY_NAME_LABEL].as_str().filter(|_| !has_selector && count == 0)
+    {
+        exam.state(format!("is served by {proxy}, which needs no endpoints"));
+        return addresses(exam);
+    }
+    if selects_built_in_component(service, all) && (spec["clusterIP"] == "None" || count > 0) {
         exam.checked("the built-in components are its endpoints");
         let fault = Fault::new("has no endpoints: that component serves no metrics to other machines");
         let remedy = (spec["selector"]["k8s-app"] == "kube-proxy")
@@ -100,14 +107,30 @@ pub fn examine(exam: &mut Exam<'_>) {
         let fault = Fault::new("has no endpoints and no selector");
         return exam.fault(fault.remedy("add `spec.selector`, or create an EndpointSlice for it"));
     }
-    for port in items(&spec["ports"]) {
-        let faults = check_port(exam, port, all, &slices);
-        let own = |fault: Fault| if fault.reach == Reach::Object { fault } else { fault.reach(reach(port)) };
-        exam.result.faults.extend(faults.into_iter().map(own));
-    }
+    check_ports(exam, all, &slices);
     if spec["internalTrafficPolicy"] == "Local" {
         local_traffic(exam, &slices);
     }
+    addresses(exam);
+}
+
+/// Charts declare ports for features that are turned off. So while one port works, a port that no pod serves is a problem
+/// only for the objects that use it.
+fn check_ports(exam: &mut Exam<'_>, all: &[Value], slices: &[&Value]) {
+    let ports = items(&exam.object["spec"]["ports"]);
+    let results: Vec<_> = ports.iter().map(|port| check_port(exam, port, all, slices)).collect();
+    let has_working_port = results.iter().any(|(faults, _)| faults.is_empty());
+    for (port, (faults, is_unserved)) in ports.iter().zip(results) {
+        for mut fault in faults {
+            fault.is_deliberate |= has_working_port && is_unserved;
+            exam.fault(if fault.reach == Reach::Object { fault } else { fault.reach(reach(port)) });
+        }
+    }
+}
+
+fn addresses(exam: &mut Exam<'_>) {
+    let service = exam.object;
+    let spec = &service["spec"];
     let withheld = exam.warnings(RECENT_SECONDS).into_iter().find(|warning| warning.starts_with("AddressWithheld"));
     exam.result.faults.extend(
         withheld.map(|it| Fault::new("has an address that nodes do not serve").details([it]).reach(Reach::Object)),
@@ -126,9 +149,9 @@ pub fn examine(exam: &mut Exam<'_>) {
 }
 
 /// Whether the Service selects a component by kubeadm's label, and the component is no pod.
-fn is_for_built_in_metrics(service: &Value, pods: &[Value]) -> bool {
+fn selects_built_in_component(service: &Value, pods: &[Value]) -> bool {
     let selector = &service["spec"]["selector"];
-    (service.namespace(), service.str_at(&["spec", "clusterIP"])) == ("kube-system", "None")
+    service.namespace() == "kube-system"
         && keys(selector).count() == 1
         && COMPONENTS.iter().any(|(key, value)| selector[*key] == *value)
         && !pods.iter().any(|pod| label_map(selector).matches(pod.labels()))
@@ -205,6 +228,18 @@ fn no_pods(exam: &mut Exam<'_>, labels: &LabelSelector, pods: &[Value]) -> Fault
         exam.link(&view.subject_of(workload), "");
         return fault.because(view.subject_of(workload));
     }
+    // An operator moves labels such as `role: primary` between pods. Another selector would send writes to a replica.
+    if let Some(owner) = operator::owner(view, exam.object) {
+        let fault = fault
+            .details([format!("The operator of {} labels the pods, so leave the selector as it is.", owner.object)]);
+        // Such as the Service for the replicas of a database that has none.
+        let is_unused = view.get(&owner).ok().flatten().is_some_and(is_ready);
+        return Fault { is_deliberate: is_unused, ..fault.because(owner) };
+    }
+    if let Some(key) = role_label(&exam.object["spec"]["selector"], pods) {
+        return fault
+            .remedy(format!("the pods differ in {key}, as during a failover: see why none has taken that role"));
+    }
     if let Some(ended) = pods.iter().find(|pod| labels.matches(pod.labels())) {
         return Fault::new(format!("has no endpoints: pod/{} has ended", ended.name())).because(view.subject_of(ended));
     }
@@ -240,6 +275,14 @@ fn no_pods(exam: &mut Exam<'_>, labels: &LabelSelector, pods: &[Value]) -> Fault
     fault.details([difference]).remedy(remedy).towards(view.subject_of(pod))
 }
 
+/// Returns the label by which a selector asks for the leader among pods that it otherwise matches, as Patroni's does.
+fn role_label<'a>(selector: &'a Value, pods: &[Value]) -> Option<&'a str> {
+    let role = keys(selector).find(|key| ["primary", "master", "leader"].contains(&selector.str_at(&[key])))?;
+    let others = || keys(selector).filter(|key| *key != role);
+    let is_member = |pod: &Value| others().all(|key| pod["metadata"]["labels"][key] == selector[key]);
+    (others().next().is_some() && pods.iter().any(is_member)).then_some(role)
+}
+
 /// Returns the fault of a port whose named target none of the pods has.
 fn unnamed_port(port: &Value, pods: &[&Value]) -> Option<Fault> {
     let target = port["targetPort"].as_str()?;
@@ -260,7 +303,8 @@ fn unnamed_port(port: &Value, pods: &[&Value]) -> Option<Fault> {
     )
 }
 
-fn check_port(exam: &mut Exam<'_>, port: &Value, all: &[Value], slices: &[&Value]) -> Vec<Fault> {
+/// Returns the port's faults, and whether no pod has that port open.
+fn check_port(exam: &mut Exam<'_>, port: &Value, all: &[Value], slices: &[&Value]) -> (Vec<Fault>, bool) {
     let service = exam.object;
     let number = &port["port"];
     let endpoints = endpoints(exam.view, service, port);
@@ -271,7 +315,7 @@ fn check_port(exam: &mut Exam<'_>, port: &Value, all: &[Value], slices: &[&Value
         let remedy = format!("name the port {:?} in its EndpointSlice too, which has {}", name(port), listed(offered));
         let fault =
             Fault::new(format!("has no endpoints for port {number}")).remedies(pods.is_empty().then_some(remedy));
-        return vec![unnamed_port(port, &pods).unwrap_or(fault)];
+        return unnamed_port(port, &pods).map_or((vec![fault], false), |unnamed| (vec![unnamed], true));
     };
     let target = first.address.port();
     if service["spec"]["clusterIP"] == "None" && *number != target {
@@ -300,7 +344,7 @@ fn check_port(exam: &mut Exam<'_>, port: &Value, all: &[Value], slices: &[&Value
         [("default", "kubernetes"), ("kube-system", "kube-dns")].contains(&(service.namespace(), service.name()));
     if listening > 0 {
         // Another targetPort would break the pods that work.
-        let is_stray = |fault: &&mut Fault| fault.summary.contains("nothing listens");
+        let is_stray = |fault: &&mut Fault| finds_no_listener(fault);
         for fault in faults.iter_mut().filter(is_stray).filter(|_| owners.iter().any(|it| it.0 != owners[0].0)) {
             fault.remedies = vec!["other pods do listen: if this one is not meant, narrow the selector".to_owned()];
         }
@@ -312,7 +356,12 @@ fn check_port(exam: &mut Exam<'_>, port: &Value, all: &[Value], slices: &[&Value
         let text = format!("whether {} of service/{} answers, since it is no pod", first.address.ip(), service.name());
         if is_built_in { exam.skipped(text) } else { exam.unknown(text) }
     }
-    faults
+    let is_unserved = listening == 0 && faults.iter().any(finds_no_listener);
+    (faults, is_unserved)
+}
+
+fn finds_no_listener(fault: &Fault) -> bool {
+    fault.summary.contains("nothing listens")
 }
 
 fn local_traffic(exam: &mut Exam<'_>, slices: &[&Value]) {

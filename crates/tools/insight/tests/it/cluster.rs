@@ -49,7 +49,7 @@ impl Cluster {
         let api = FakeApi::default();
         for object in &objects {
             api.add(object.clone());
-            if object.kind() == "Service" {
+            if object.kind() == "Service" && !object["spec"]["selector"].is_null() {
                 api.add(endpoint_slice(object, &objects));
             }
         }
