@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{ArgMatches, Args, Subcommand};
+use coracle_bootstrap::DataDir;
 use coracle_local_nodes::control::{self, NodeRow, Request};
 use coracle_local_nodes::{self as local_nodes, NODES_MAX};
 
@@ -98,10 +99,13 @@ pub enum Command {
     },
     /// Cordons any node of the cluster and evicts its pods, within their PodDisruptionBudgets. It can take their volumes along.
     Drain(super::volume_move::DrainOptions),
-    /// Stops a node as a power cut would: its agent and pods are killed, and its files stay.
+    /// Stops a node. Its pods get their preStop hooks and grace periods, and its files stay.
     Stop {
         /// Name of the node.
         name: String,
+        /// Kills the pods at once, as a power cut would.
+        #[arg(long)]
+        now: bool,
         #[command(flatten)]
         location: coracle_location::ClusterLocation,
     },
@@ -130,7 +134,12 @@ pub async fn run(command: Command) -> Result<ExitCode> {
         Command::Drain(options) => return super::volume_move::drain(&options).await.map(|()| ExitCode::SUCCESS),
         Command::Ls { location } => (location, Request::List, None),
         Command::Add { name, location } => (location, Request::Add { name }, Some("Added")),
-        Command::Stop { name, location } => (location, Request::Stop { name }, Some("Stopped")),
+        Command::Stop { name, now, location } => {
+            if !now {
+                stop_pods(&location.data_dir(coracle_instance::is_root())?, &name).await?;
+            }
+            (location, Request::Stop { name }, Some("Stopped"))
+        }
         Command::Start { name, location } => (location, Request::Start { name }, Some("Started")),
         Command::Rm { name, force, location } => (location, Request::Remove { name, force }, Some("Removed")),
     };
@@ -147,6 +156,24 @@ pub async fn run(command: Command) -> Result<ExitCode> {
         None => print_table(&nodes),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// This process waits for the pods, so that the user sees the progress and can interrupt it.
+async fn stop_pods(data_dir: &DataDir, name: &str) -> Result<()> {
+    let nodes = match control::call(data_dir, &Request::StopAgent { name: name.to_owned() }).await {
+        // Release 0.5.0 sends only this text.
+        Err(error) if error.to_string().contains("unknown variant") => {
+            eprintln!("coracle: warning: the cluster runs an earlier release, which kills the pods at once");
+            return Ok(());
+        }
+        nodes => nodes?,
+    };
+
+    let instance = coracle_bootstrap::load_settings(data_dir)?.instance;
+    for node in nodes {
+        local_nodes::stop_pods(&instance, Some(node.data_dir.as_ref())).await?;
+    }
+    Ok(())
 }
 
 fn print_table(nodes: &[NodeRow]) {

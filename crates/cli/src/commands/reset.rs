@@ -15,6 +15,8 @@ use coracle_reset::{Keep, Plan};
 use self::engine::Engine;
 use self::target::{Target, find_on_host};
 
+const STOP_REMEDY: &str = "failed to stop gracefully (--now skips that)";
+
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
@@ -31,6 +33,10 @@ pub struct Options {
     /// Keeps the containers, their volumes, and the images that commands have stored in the data directory.
     #[arg(long, conflicts_with_all = ["all", "keep_data", "keep_volumes"])]
     keep_engine: bool,
+    /// With --keep-data or --keep-volumes, kills pods and containers without their preStop hooks and grace periods, as a
+    /// reset that deletes their volumes always does.
+    #[arg(long)]
+    now: bool,
     /// Lists the volumes and backups that would be deleted and the files that would stay, and changes nothing.
     #[arg(long)]
     dry_run: bool,
@@ -74,6 +80,9 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         }
     }
 
+    let is_graceful = keep == Keep::Volumes && !options.now && is_root();
+    let _containers = if is_graceful { stop_gracefully(&target, &data_dir).await? } else { Vec::new() };
+
     let guarded = guard_others(&options, &data_dir)?;
     let removed = remove(&target, keep).await;
     let next = options.location.data_dir(is_root()).ok();
@@ -92,6 +101,27 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         println!("The directory was kept because it contains other files.");
     }
     Ok(code)
+}
+
+/// Stops pods and containers. Returns locks that must be held until the containers are removed.
+async fn stop_gracefully(target: &Target, data_dir: &DataDir) -> Result<Vec<std::fs::File>> {
+    // A reset that will be refused must stop nothing.
+    target.plan(Keep::Volumes)?;
+    coracle_reset::stop_pods(data_dir).await.context(STOP_REMEDY)?;
+    if !data_dir.root().join("engine/containers").exists() {
+        return Ok(Vec::new());
+    }
+
+    let terminate = || {
+        let engine = coracle_engine::Engine::open(data_dir.root())?;
+        let (containers, _damaged) = engine.containers()?;
+        let count = containers.iter().filter(|container| container.status.phase.is_active()).count();
+        if count > 0 {
+            eprintln!("Waiting for containers to stop: {count} running");
+        }
+        engine.terminate_all(&containers)
+    };
+    coracle_tasks::blocking(terminate).context(STOP_REMEDY)
 }
 
 /// Marks the clusters that the same command line might select next, and returns those that had no mark. This comes first,
@@ -119,6 +149,9 @@ async fn release(data_dir: &DataDir, options: &Options) -> Result<ExitCode> {
     }
 
     let _lock = data_dir.lock()?;
+    if !options.now {
+        coracle_reset::stop_pods(data_dir).await.context(STOP_REMEDY)?;
+    }
     Ok(report(&description, &coracle_reset::release(data_dir, settings).await?))
 }
 
@@ -174,9 +207,17 @@ async fn remove(target: &Target, keep: Keep) -> Result<ExitCode> {
     let description = target.describe();
     let losses = target.plan(keep)?.as_ref().map(Plan::losses).transpose()?;
 
+    let kubeconfigs = target.kubeconfigs_that_select_it();
     let code = report(&description, &target.remove(keep).await?);
     let deleted = losses.iter().flatten().filter(|(path, _)| !path.exists());
     print_list("Deleted these volumes and backups:", deleted.map(with_size).collect());
+
+    // The next kubectl command may reach a cluster that matters more.
+    for file in kubeconfigs {
+        if let Some((name, _)) = file.current_context() {
+            println!("The current context in {} is now `{}`.", file.path.display(), name.escape_debug());
+        }
+    }
     Ok(code)
 }
 

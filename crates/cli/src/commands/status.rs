@@ -31,9 +31,13 @@ async fn read(location: &ClusterLocation) -> Result<Status> {
     if !is_readable && location.data_dir.is_none() {
         let paths = location.kubeconfig.clone().map_or_else(Kubeconfig::default_paths, |path| vec![path]);
         let dir = paths.first().and_then(|path| path.parent()).unwrap_or(Path::new("."));
-        let config = Kubeconfig::load_all(&paths).and_then(|all| all.client_config(location.context.as_deref(), dir));
-        if let Ok(config) = config {
-            return Ok(Status::read_through_api(config).await);
+        let context = location.context.as_deref();
+        if let Ok(all) = Kubeconfig::load_all(&paths)
+            && let Ok(config) = all.client_config(context, dir)
+        {
+            let local =
+                coracle_bootstrap::data_dir_of(&all, context).map(|root| coracle_bootstrap::DataDir::new(&root));
+            return Ok(Status::read_through_api(config, local.as_ref()).await);
         }
     }
     let data_dir = data_dir?;

@@ -117,7 +117,7 @@ fn follows_the_host_address() {
 
     // As a reboot: the pods are gone as well.
     cluster.kill().expect("kill");
-    run(&cluster, "reset --keep-data");
+    run(&cluster, "reset --keep-data --now");
     move_host_to("192.0.2.40");
     up(&mut cluster, "");
     wait_until_published(&cluster, "192.0.2.40");

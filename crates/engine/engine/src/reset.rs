@@ -1,18 +1,33 @@
 //! Removes an engine from the host.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use coracle_host::{Context as _, fs as host_fs};
 
 use crate::names::{HostNames, canonical};
 use crate::store::{create_private_dir, entry_names};
-use crate::{Engine, Result, network};
+use crate::{Container, Engine, Result, network};
 
 /// The file in an engine's `/run` directory that holds the path of its data directory. It is written before anything else is
 /// added to the host.
 const DATA_DIR_FILE: &str = "data-dir";
 
+/// Shims keep to the stop timeouts by themselves. This ends the wait for a container that has none.
+const TERMINATION_WAIT_MAX: Duration = Duration::from_secs(3600);
+
 impl Engine {
+    /// Gives all containers their stop signals and timeouts before a [`reset`] that keeps their volumes, and blocks until
+    /// they have exited. Hold the result until after the reset: it keeps `--rm` from deleting anonymous volumes.
+    pub fn terminate_all(&self, containers: &[Container]) -> Result<Vec<File>> {
+        let removed = containers.iter().filter(|container| container.config().auto_remove);
+        // A container that has just removed itself has nothing to lock.
+        let locks = removed.filter_map(|container| crate::store::lock_dir(&container.dir).ok()).collect();
+        coracle_runtime::terminate_shims(&[self.names.cgroup("shims")], TERMINATION_WAIT_MAX)?;
+        Ok(locks)
+    }
+
     /// Lets [`reset`] find this engine. Call it before adding anything to the host.
     pub(crate) fn register(&self) -> Result<()> {
         let record = self.names.run_dir().join(DATA_DIR_FILE);

@@ -110,8 +110,8 @@ impl Cluster {
 }
 
 impl Locked<'_> {
-    /// Ends the cluster's process and its pods.
-    pub async fn stop(&self) -> Result<()> {
+    /// Ends the cluster's process and its pods. With `now`, the pods are killed.
+    pub async fn stop(&self, now: bool) -> Result<()> {
         let data_dir = &self.cluster.data_dir;
         self.end_process().await?;
         if !data_dir.exists() || !data_dir.claims().exists() {
@@ -121,7 +121,8 @@ impl Locked<'_> {
         // The marker protects the volumes for a copy of the cluster, and a stop makes none.
         let marker = released_marker(data_dir);
         let was_released = marker.exists();
-        self.reset(&["--keep-data"]).await?;
+        let flags: &[&str] = if now { &["--keep-data", "--now"] } else { &["--keep-data"] };
+        self.reset(flags, Stdio::inherit()).await?;
         if was_released { Ok(()) } else { remove_file(marker) }
     }
 
@@ -136,7 +137,7 @@ impl Locked<'_> {
             Removal::All => &["--yes"],
             Removal::KeepEngine => &["--yes", "--keep-engine"],
         };
-        let report = match self.reset(flags).await {
+        let report = match self.reset(flags, Stdio::piped()).await {
             Err(_) if !has_data => format!("Removed the cluster {name}, which had no data.\n"),
             report => report?,
         };
@@ -175,12 +176,15 @@ impl Locked<'_> {
         bail!("process {pid} of the cluster {} does not end: is its disk hung?", self.cluster.name)
     }
 
-    async fn reset(&self, flags: &[&str]) -> Result<String> {
+    /// `stderr` gets its progress and its error.
+    async fn reset(&self, flags: &[&str], stderr: Stdio) -> Result<String> {
         let mut reset = crate::coracle()?;
         reset.arg("reset").args(flags).arg("--data-dir").arg(self.cluster.data_dir.root()).stdin(Stdio::null());
-        let output = reset.output().await.context("run coracle reset")?;
+        let child = reset.stdout(Stdio::piped()).stderr(stderr).spawn().context("run coracle reset")?;
+        let output = child.wait_with_output().await?;
 
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        ensure!(output.status.success() || !text.is_empty(), "`coracle reset` failed ({})", output.status);
         ensure!(output.status.success(), "{}", text.trim().trim_start_matches("coracle: "));
         Ok(text)
     }

@@ -46,10 +46,14 @@ pub enum Command {
         /// Name of the cluster.
         name: Name,
     },
-    /// Stops a cluster and kills its pods, which frees its memory. Its objects, images and volumes stay.
+    /// Stops a cluster and its pods, which frees its memory. Pods get their preStop hooks and grace periods. Its objects,
+    /// images and volumes stay.
     Stop {
         /// Name of the cluster.
         name: Name,
+        /// Kills the pods at once. What they have not saved is lost.
+        #[arg(long)]
+        now: bool,
     },
     /// Prints the log of a cluster that was started in the background.
     Logs {
@@ -86,9 +90,9 @@ pub async fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Ls { quiet } => list(quiet),
         Command::Start { name } => start(&Cluster::find(name)?).await?,
-        Command::Stop { name } => {
+        Command::Stop { name, now } => {
             let cluster = Cluster::find(name)?;
-            cluster.lock()?.stop().await?;
+            cluster.lock()?.stop(now).await?;
             say(&format!("Stopped the cluster {}.\n", cluster.name));
         }
         Command::Logs { name, follow } => log::print(&Cluster::find(name)?, follow).await?,

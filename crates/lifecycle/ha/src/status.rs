@@ -2,6 +2,7 @@
 //! when some cannot be.
 
 mod built_ins;
+mod checks;
 mod etcd;
 mod nodes;
 
@@ -140,7 +141,11 @@ impl Status {
         let is_worker = settings.server.is_some();
         let mut status = Self { runs_checks, ..Self::default() };
         if is_worker {
-            nodes::ask_local(coracle_bootstrap::control::socket_path(&settings.instance), &mut status).await;
+            let socket = coracle_bootstrap::control::socket_path(&settings.instance);
+            nodes::ask_local(socket.clone(), &mut status).await;
+            if runs_checks {
+                checks::test_local_node(socket, &mut status).await;
+            }
         }
 
         let api = async {
@@ -154,6 +159,7 @@ impl Status {
                 .await
         };
         let (api, etcd) = tokio::join!(api, etcd::read(data_dir));
+        let api = api.map_err(|error| explain_stopped(error, Some(data_dir).filter(|_| !is_worker)));
         let etcd = etcd.map(|members| status.etcd_members = members).context("cannot read etcd's members");
         let certificates = coracle_bootstrap::expiration_times(data_dir)?.into_iter();
         status.certificates = certificates.map(|(name, expires)| Certificate { name, expires }).collect();
@@ -170,10 +176,10 @@ impl Status {
         Ok(status)
     }
 
-    /// Reads what the API shows, for a user who cannot read the data directory.
-    pub async fn read_through_api(config: ClientConfig) -> Self {
+    /// Reads what the API shows, for a user who cannot read the data directory. That is given if it is on this machine.
+    pub async fn read_through_api(config: ClientConfig, data_dir: Option<&DataDir>) -> Self {
         let mut status = Self { runs_checks: true, ..Self::default() };
-        let api = status.read_api(config, false, &[]).await;
+        let api = status.read_api(config, false, &[]).await.map_err(|error| explain_stopped(error, data_dir));
         status.problems.extend(status.find_problems(Timestamp::now()));
         status.problems.extend(api.err().map(|error| format!("{error:#}")));
         status
@@ -236,6 +242,13 @@ impl Status {
             built_ins::ask(&config, self).await;
         }
         self.mark_lost_control_planes(&silent);
+
+        if self.runs_checks {
+            let agents = self.nodes.iter().filter(|node| !is_worker && node.ready && node.coracle_version.is_some());
+            let names = agents.map(|node| node.name.clone()).filter(|name| !silent.contains(name)).collect();
+            checks::test_nodes(&client, names, self).await;
+            checks::test_servers(&config, self).await;
+        }
         Ok(())
     }
 
@@ -262,6 +275,16 @@ impl Status {
             .chain(leases.map(|leader| format!("{} has no leader", leader.lease)))
             .chain(expired.map(|certificate| format!("certificate {} has expired or is damaged", certificate.name)))
             .collect()
+    }
+}
+
+/// Replaces the error of a refused connection with how to start the control plane in `data_dir`.
+fn explain_stopped(error: anyhow::Error, data_dir: Option<&DataDir>) -> anyhow::Error {
+    let causes = || error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
+    let is_refused = causes().any(|cause| cause.kind() == std::io::ErrorKind::ConnectionRefused);
+    match data_dir.filter(|dir| is_refused && dir.lock_holder().is_none()) {
+        Some(dir) => anyhow::Error::msg(coracle_bootstrap::named::how_to_start(dir.root())),
+        None => error,
     }
 }
 

@@ -12,6 +12,7 @@ pub mod host_address;
 pub mod host_resources;
 pub mod iptables_hint;
 pub mod names;
+mod no_network;
 pub mod nodes;
 mod options;
 pub mod pod_cgroups;
@@ -19,14 +20,17 @@ pub mod remote_runtime;
 pub mod reservations;
 mod scope;
 mod step;
+mod stop;
 
 pub use endpoint::Endpoint;
 pub use host_address::{is_global_unicast, is_local};
 pub use host_resources::HostCluster;
 pub use names::{HostNames, Names, default_node_name, instance_name, is_root};
+pub use no_network::NoNetwork;
 pub use options::{NodeOptions, Registries};
 pub use scope::{STOP_TIMEOUT, Scope};
 pub use step::Step;
+pub use stop::stop_pods;
 
 /// The Kubernetes release of a new cluster, and of components that have not asked their cluster.
 pub const KUBERNETES_VERSION: &str = coracle_api_meta::KubeVersion::DEFAULT.release();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -62,9 +63,7 @@ fn path(data_dir: &DataDir) -> PathBuf {
 pub async fn release(data_dir: &DataDir, names: &HostNames) -> Vec<String> {
     let Some(record) = Record::load(data_dir, names) else { return Vec::new() };
     let trees = crate::pod_cgroups::trees(names);
-    let pods_dir = crate::reservations::kubelet_dir(data_dir).join("pods");
-    let is_own = |uid: &str| pods_dir.join(uid).is_dir() || trees.iter().any(|tree| tree.has_pod(uid));
-    let removed = remove_pods(&record.socket, is_own).await;
+    let removed = remove_pods(&record.socket, own_pods(data_dir, names)).await;
     let mut leftovers: Vec<String> = removed.err().map(|error| format!("{error:#}")).into_iter().collect();
     // This ends the pods even if the runtime is down.
     for tree in &trees {
@@ -76,9 +75,27 @@ pub async fn release(data_dir: &DataDir, names: &HostNames) -> Vec<String> {
     leftovers
 }
 
+/// Returns the runtime that the node last used, if that was not the built-in one, and a test for the UIDs of its pods.
+pub(crate) fn connect(data_dir: &DataDir, names: &HostNames) -> Option<(Arc<RemoteRuntime>, impl Fn(&str) -> bool)> {
+    Some((client(&Record::load(data_dir, names)?.socket), own_pods(data_dir, names)))
+}
+
+fn own_pods(data_dir: &DataDir, names: &HostNames) -> impl Fn(&str) -> bool {
+    let trees = crate::pod_cgroups::trees(names);
+    let pods_dir = crate::reservations::kubelet_dir(data_dir).join("pods");
+    move |uid| pods_dir.join(uid).is_dir() || trees.iter().any(|tree| tree.has_pod(uid))
+}
+
+fn client(socket: &Path) -> Arc<RemoteRuntime> {
+    RemoteRuntime::new(RemoteConfig {
+        socket: socket.into(),
+        image_socket: socket.into(),
+        request_timeout: REQUEST_TIMEOUT,
+    })
+}
+
 async fn remove_pods(socket: &Path, is_own: impl Fn(&str) -> bool) -> Result<()> {
-    let config = RemoteConfig { socket: socket.into(), image_socket: socket.into(), request_timeout: REQUEST_TIMEOUT };
-    let runtime = RemoteRuntime::new(config);
+    let runtime = client(socket);
     let context = || format!("the pods in {}", socket.display());
     for sandbox in runtime.list_pod_sandboxes().await.with_context(context)? {
         if is_own(&sandbox.metadata.uid) {

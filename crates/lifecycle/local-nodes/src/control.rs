@@ -37,6 +37,11 @@ pub enum Request {
         /// The node's name.
         name: String,
     },
+    /// Kills a node's agent, and leaves its pods and its link. A cluster of release 0.5.0 refuses it.
+    StopAgent {
+        /// The node's name.
+        name: String,
+    },
     /// Stops a node as a power cut would.
     Stop {
         /// The node's name.

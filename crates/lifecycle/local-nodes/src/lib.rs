@@ -16,7 +16,7 @@ use coracle_bootstrap::{ClusterSettings, DataDir};
 
 pub use self::manager::LocalNodes;
 use self::node_dir::NodeDir;
-pub use self::power::power_off_all;
+pub use self::power::{power_off_all, stop_pods};
 pub use self::process::{COMMAND, enter};
 pub use self::switch::{Switch, gateway};
 

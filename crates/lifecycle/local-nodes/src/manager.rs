@@ -98,6 +98,11 @@ impl LocalNodes {
                 }
                 vec![node]
             }
+            Request::StopAgent { name } => {
+                let node = self.find(&name)?;
+                stop_agent(&node, &mut agents).await;
+                vec![node]
+            }
             Request::Stop { name } => {
                 let node = self.find(&name)?;
                 self.power_off(&node, &mut agents).await?;
@@ -192,10 +197,7 @@ impl LocalNodes {
     async fn power_off(&self, node: &NodeDir, agents: &mut Agents) -> Result<()> {
         // The link goes first, so that peers see no connection close.
         self.switch.disconnect(node).await?;
-        if let Some(task) = agents.remove(&node.name) {
-            task.abort();
-            let _ = task.await;
-        }
+        stop_agent(node, agents).await;
         let leftovers = power::power_off(&node.instance, Some(&node.data_dir), self.switch.netns(node)).await?;
         ensure!(leftovers.is_empty(), "node {} is stopped, except for {}", node.name, leftovers.join("; "));
         Ok(())
@@ -214,6 +216,13 @@ impl LocalNodes {
             _ => {}
         }
         coracle_tasks::spawn_blocking(move || node.remove().map(|()| node)).await?
+    }
+}
+
+async fn stop_agent(node: &NodeDir, agents: &mut Agents) {
+    if let Some(task) = agents.remove(&node.name) {
+        task.abort();
+        let _ = task.await;
     }
 }
 

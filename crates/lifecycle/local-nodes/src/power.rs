@@ -32,6 +32,34 @@ pub async fn power_off_all(instance: &str) -> Result<Vec<String>> {
     Ok(leftovers)
 }
 
+/// Lets the pods of a cluster's local nodes end gracefully, all at once, or `only` those of the node with that data
+/// directory. Nothing may restart the agents of those nodes.
+pub async fn stop_pods(instance: &str, only: Option<&Path>) -> Result<()> {
+    let mut stops = Vec::new();
+    for entry in std::fs::read_dir(switch::netns_dir(instance)).into_iter().flatten().flatten() {
+        let node_instance = entry.file_name().to_string_lossy().into_owned();
+        let Some(root) = coracle_instance::host_resources::recorded_data_dir(&node_instance) else { continue };
+        if only.is_some_and(|only| only != root) || !switch::is_namespace(&entry.path()) {
+            continue;
+        }
+
+        let data_dir = DataDir::new(&root);
+        kill_agent(&data_dir).await?;
+        // HTTP hooks come from the pod's own node.
+        let stop = move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(coracle_instance::stop_pods(&data_dir, &node_instance));
+            anyhow::Ok(())
+        };
+        stops.push(coracle_tasks::spawn_blocking(move || netns::run_in(&entry.path(), stop)?));
+    }
+
+    for stop in stops {
+        stop.await??;
+    }
+    Ok(())
+}
+
 /// Kills a node's agent and pods, and destroys its network namespace. Returns what could not be removed.
 pub(crate) async fn power_off(instance: &str, data_dir: Option<&DataDir>, netns: PathBuf) -> Result<Vec<String>> {
     if let Some(data_dir) = data_dir {

@@ -38,6 +38,15 @@ pub fn check(data_dir: &DataDir, keep: Keep) -> Result<()> {
     Ok(())
 }
 
+/// Gives the pods of a stopped cluster their hooks, stop signals and grace periods, and prints the progress. It comes
+/// before [`reset`] or [`release`] if volumes are kept. The caller must hold the data directory's lock.
+pub async fn stop_pods(data_dir: &DataDir) -> Result<()> {
+    let instance = own_settings(data_dir)?.map_or_else(|| instance_name(data_dir.root()), |own| own.instance);
+    let first = coracle_instance::stop_pods(data_dir, &instance);
+    let ((), others) = tokio::join!(first, coracle_local_nodes::stop_pods(&instance, None));
+    others
+}
+
 /// Kills the pods of a stopped cluster and removes everything that it created, except `keep`. The caller must hold the
 /// data directory's lock, unless the settings are gone. Returns what could not be removed.
 #[coracle_tasks::boxed]

@@ -13,6 +13,7 @@ pub(crate) mod host_guard;
 pub(crate) mod network_policy;
 pub(crate) mod network_socket;
 pub(crate) mod rollback;
+pub(crate) mod self_test;
 mod shared_images;
 pub(crate) mod shutdown;
 mod trial_pod;
@@ -84,6 +85,7 @@ pub(crate) struct AgentContext<'a> {
     pub scope: &'a ProcessScope,
     /// Whether the plugins of CNI add-ons run for new pods.
     pub runs_cni_plugins: bool,
+    pub self_test: &'a Arc<self_test::SelfTest>,
 }
 
 /// What is set up on the host before the agent starts.
@@ -257,7 +259,17 @@ impl Agent {
             cni::serve_plugin(&names.host, pod_network, scope).await?;
             cri::install_plugin(&config.options.cni, shim, data_dir, &names.host)?;
         }
-        let context = AgentContext { config, names, host, runtime: &runtime.builtin, clients, scope, runs_cni_plugins };
+        let self_test = &self_test::SelfTest::new(config, names);
+        let context = AgentContext {
+            config,
+            names,
+            host,
+            runtime: &runtime.builtin,
+            clients,
+            scope,
+            runs_cni_plugins,
+            self_test,
+        };
         let upgrade = upgrade::Route::new(&context, &runtime);
         let kubelet = start_kubelet(&context, &runtime, tls, upgrade.clone()).await?;
         start_components(&context, pods_outside.subscribe()).await?;
@@ -341,7 +353,7 @@ async fn start_components(context: &AgentContext<'_>, has_pods_outside: watch::R
     if config.settings.runs(Addon::Dns) {
         start_dns(context).await?;
     }
-    control::serve(&context.config.settings.instance, context.runtime, context.scope)
+    control::serve(&context.config.settings.instance, context.runtime, Some(context.self_test.clone()), context.scope)
 }
 
 async fn start_kubelet(
@@ -350,7 +362,7 @@ async fn start_kubelet(
     tls: ServingTls,
     upgrade: Arc<upgrade::Route>,
 ) -> Result<Kubelet> {
-    let AgentContext { config, names, host, runtime, clients, scope, .. } = *context;
+    let AgentContext { config, names, host, runtime, clients, scope, self_test, .. } = *context;
     let root_dir = coracle_instance::reservations::kubelet_dir(&config.data_dir);
     std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
     host.reservations.expose_root(&config.data_dir).await?;
@@ -371,6 +383,7 @@ async fn start_kubelet(
     let settings = coracle_kubelet::Config {
         exporter: Some(Arc::new(exporter)),
         upgrader: Some(upgrade),
+        self_test: Some(self_test.clone()),
         // Another runtime has a store of its own.
         shared_images: options.runtime.remote.is_none().then(|| shared_images::new(context)).transpose()?,
         node_name: config.settings.node_name.clone(),

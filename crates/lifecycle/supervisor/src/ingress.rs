@@ -61,6 +61,7 @@ pub(crate) fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
     let kept_directory = Some(config.data_dir.node().join("last-valid-certificates"));
     let agent_config = agent::Config { node_name, unreachable_nodes: host.network.unreachable_nodes(), kept_directory };
     let client = clients.client(Identity::Agent, "coracle-ingress");
+    offer_to_self_test(context, models.clone(), unbound_receiver.clone())?;
     scope.spawn("Ingress routes", agent::run(agent_config, client, model_sender, unbound_receiver));
     let published = &config.options.published;
     if !published.mappings().is_empty() {
@@ -84,6 +85,24 @@ pub(crate) fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
 
 /// Ports, each with the reason why it is not available.
 type Failures = BTreeMap<u16, String>;
+
+/// Lets `coracle status` find the ports that have routes.
+fn offer_to_self_test(
+    context: &AgentContext<'_>,
+    models: watch::Receiver<Option<Arc<Model>>>,
+    unbound: watch::Receiver<Failures>,
+) -> Result<()> {
+    let config = proxy_config(context)?;
+    let ports = move || {
+        let state = |port: &u16| match unbound.borrow().get(port) {
+            Some(reason) => Some((*port, Err(reason.clone()))),
+            None => Some((*port, Ok(config.addresses_of(*port).next()?))),
+        };
+        models.borrow().iter().flat_map(|model| model.listeners.keys()).filter_map(state).collect()
+    };
+    context.self_test.ingress_ports.get_or_init(|| Box::new(ports));
+    Ok(())
+}
 
 /// A port that is not forwarded from localhost is of as little use as one that is not bound.
 async fn join_failures(

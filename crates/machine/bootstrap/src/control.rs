@@ -14,6 +14,8 @@ use crate::{DataDir, Error, Result, load_settings};
 
 /// Maximum size of a request or response.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// How long a node gets for its self-test, which gives each check half of that.
+pub const SELF_TEST_TIME_MAX: Duration = Duration::from_secs(20);
 const HEALTH_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// What a command asks of the node. All other work on images happens in the store itself.
@@ -30,6 +32,8 @@ pub enum Request {
     },
     /// Asks which loops and helper processes hang. A node of release 0.3.0 refuses it.
     Health,
+    /// Tries DNS, the Ingress proxy and the disk. A node of release 0.5.0 refuses it.
+    SelfTest,
 }
 
 /// The node's reply.
@@ -40,8 +44,19 @@ pub enum Response {
     Images([PulledImage; 1]),
     /// What hangs, if anything does.
     Stuck(Option<String>),
+    /// The result of the self-test.
+    Tested(Findings),
     /// The message for the user.
     Failed(String),
+}
+
+/// What a node's self-test has found, one sentence each.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Findings {
+    /// What does not work.
+    pub problems: Vec<String>,
+    /// What does not work, and may not be meant to.
+    pub warnings: Vec<String>,
 }
 
 /// An image that is in the node's store.
@@ -98,7 +113,7 @@ pub fn pull(data_dir: &DataDir, image: &str, credentials: &[Credentials]) -> Res
     match exchange(stream, &request).map_err(|error| failed(error.to_string()))? {
         Response::Images([image]) => Ok(image.id),
         Response::Failed(reason) => Err(Error::Refused(reason)),
-        Response::Stuck(_) => Err(failed("unexpected response".to_owned())),
+        Response::Stuck(_) | Response::Tested(_) => Err(failed("unexpected response".to_owned())),
     }
 }
 
@@ -108,7 +123,17 @@ pub fn stuck(socket: &Path) -> std::io::Result<Option<String>> {
     stream.set_read_timeout(Some(HEALTH_TIME_MAX))?;
     match exchange(stream, &Request::Health)? {
         Response::Stuck(stuck) => Ok(stuck),
-        Response::Images(_) | Response::Failed(_) => Err(std::io::Error::other("the node runs an earlier release")),
+        _ => Err(std::io::Error::other("the node runs an earlier release")),
+    }
+}
+
+/// Has the node behind a control socket test itself. Blocks.
+pub fn self_test(socket: &Path) -> std::io::Result<Findings> {
+    let stream = UnixStream::connect(socket)?;
+    stream.set_read_timeout(Some(SELF_TEST_TIME_MAX))?;
+    match exchange(stream, &Request::SelfTest)? {
+        Response::Tested(findings) => Ok(findings),
+        _ => Err(std::io::Error::other("the node runs an earlier release")),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Adds a cluster's context to a kubeconfig and removes it again.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -59,6 +60,15 @@ pub struct KubeconfigRecord {
     /// See [`KubeconfigTarget::owner`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
+}
+
+impl KubeconfigRecord {
+    /// Returns the name of the file's current context, with its data directory if it is one of Coracle's.
+    #[must_use]
+    pub fn current_context(&self) -> Option<(String, Option<PathBuf>)> {
+        let config = as_owner(self.owner, &self.path, load).ok()??;
+        (!config.current_context.is_empty()).then(|| (config.current_context.clone(), data_dir_of(&config, None)))
+    }
 }
 
 /// Stored form of a record. Earlier releases stored only the path.
@@ -240,6 +250,7 @@ fn rename(config: &mut Kubeconfig, name: &str, new: &str) {
 /// is now empty. Returns whether anything was removed.
 pub fn remove_from_kubeconfig(record: &KubeconfigRecord, name: &str, data_dir: &Path) -> Result<bool> {
     let _lock = crate::context::lock(record.owner, &record.path);
+    let owner = owner_of(&record.path);
     let Some(mut config) = as_owner(record.owner, &record.path, load)? else { return Ok(false) };
     let own = own_names(&config, data_dir);
     if own.is_empty() {
@@ -247,7 +258,9 @@ pub fn remove_from_kubeconfig(record: &KubeconfigRecord, name: &str, data_dir: &
     }
     own.iter().for_each(|own| remove_entries(&mut config, own));
     for other in data_dirs(&config) {
-        if let Err(error) = transfer_record(&DataDir::new(&other), record, &own) {
+        // The other cluster may be a user's, who must still be able to read its files.
+        let transfer = |dir: &Path| transfer_record(&DataDir::new(dir), record, &own);
+        if let Err(error) = as_owner(owner_of(&other), &other, transfer) {
             tracing::warn!(%error, "failed to update another cluster's kubeconfig record");
         }
     }
@@ -263,8 +276,15 @@ pub fn remove_from_kubeconfig(record: &KubeconfigRecord, name: &str, data_dir: &
         as_owner(record.owner, &record.path, |path| std::fs::remove_file(path).map_err(failed("remove", path)))?;
         return Ok(true);
     }
-    as_owner(record.owner, &record.path, |path| save(path, &config))?;
+
+    // A file that root shares with a user stays that user's, unless only root can replace it.
+    let save_as = |owner| as_owner(owner, &record.path, |path| save(path, &config));
+    save_as(record.owner.or(owner)).or_else(|_| save_as(record.owner))?;
     Ok(true)
+}
+
+fn owner_of(path: &Path) -> Option<Owner> {
+    path.metadata().ok().map(|metadata| Owner { uid: metadata.uid(), gid: metadata.gid() })
 }
 
 /// Returns the data directories of the local clusters in a kubeconfig.

@@ -34,3 +34,16 @@ pub fn name_of(data_dir: &Path) -> Option<&str> {
     let dir = data_dir.parent().filter(|_| data_dir.ends_with(DATA))?;
     dir.file_name()?.to_str().filter(|_| dir.parent().is_some_and(|home| home.ends_with(HOME)))
 }
+
+/// Returns the advice for a user whose cluster in `data_dir`, with or without a name, refuses connections.
+#[must_use]
+pub fn how_to_start(data_dir: &Path) -> String {
+    match name_of(data_dir) {
+        Some(name) => format!("the cluster {name} is not running: start it with `coracle cluster start {name}`"),
+        None => format!(
+            "the cluster in {} is not running: start it with `systemctl start coracle` if it is a service, or else with \
+             its `coracle up` or `coracle init` command",
+            data_dir.display()
+        ),
+    }
+}

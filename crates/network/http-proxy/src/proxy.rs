@@ -66,7 +66,7 @@ pub struct PublishedListener {
 
 impl Config {
     /// Returns the addresses at which the listener of a port is bound.
-    pub(crate) fn addresses_of(&self, port: u16) -> impl Iterator<Item = SocketAddr> {
+    pub fn addresses_of(&self, port: u16) -> impl Iterator<Item = SocketAddr> {
         let published = self.published.get(&port);
         let usual = published.is_none_or(|it| !it.is_private).then_some(SocketAddr::new(self.listen, port));
         published.map(|it| it.address).into_iter().chain(usual)

@@ -218,7 +218,10 @@ async fn handle(ctx: &Ctx, request: Request<Incoming>, peer: &Peer) -> Response<
             backup::serve(ctx, ctx.config.upgrader.clone(), request).await
         }
         ["images", ..] if is_read => images::serve(ctx, None, request.uri()).await,
-        ["healthz", rest @ ..] => health::serve(rest, request.uri().query().unwrap_or_default()),
+        ["healthz", rest @ ..] => {
+            let query = request.uri().query().unwrap_or_default();
+            health::serve(ctx.config.self_test.as_deref(), rest, query).await
+        }
         ["pods"] if is_read => pods(ctx),
         ["containerLogs", namespace, pod, container] if is_read => {
             let query = request.uri().query().unwrap_or_default();

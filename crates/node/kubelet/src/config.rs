@@ -54,6 +54,8 @@ pub struct Config {
     pub stand_in: Option<Arc<crate::StandIn>>,
     /// Serves the node's part of `coracle upgrade` in the same way.
     pub upgrader: Option<Arc<dyn crate::Exporter>>,
+    /// Serves the node's part of `coracle status` at `/healthz/self-test`.
+    pub self_test: Option<Arc<dyn crate::SelfTest>>,
     /// Exchanges images with other nodes. Without it, pods use only this node's images and registries.
     pub shared_images: Option<Arc<dyn crate::SharedImages>>,
     /// The parent of all pod cgroups.
@@ -153,6 +155,7 @@ impl Default for Config {
             exporter: None,
             stand_in: None,
             upgrader: None,
+            self_test: None,
             shared_images: None,
             cgroup_root: "coracle".to_owned(),
             cgroup_driver: None,

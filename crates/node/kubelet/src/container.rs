@@ -23,6 +23,7 @@ use crate::context::{Context, blocking};
 use crate::error::IoContext;
 use crate::fieldpath::DownwardApiValues;
 use crate::sandbox::{LABEL_CONTAINER_NAME, LABEL_POD_UID, labels, seccomp_dir};
+use crate::stop_plan::{self, StopPlan};
 use crate::volumes::{PreparedVolume, Volumes, check_sub_path};
 use crate::{Error, Result, env, hosts, security};
 use mounts::{PlannedMount, SubPath};
@@ -83,7 +84,9 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
     let command = expanded(&container.command)?;
     let args = expanded(&container.args)?;
     let variables = environment.iter().map(|(name, value)| name.len() + value.len());
-    let lengths = variables.chain(command.iter().chain(&args).map(String::len));
+    let annotations = annotations(inputs);
+    let lengths =
+        variables.chain(command.iter().chain(&args).chain(annotations.get(stop_plan::ANNOTATION)).map(String::len));
     let bytes = lengths.map(|length| TEXT_COPIES * length + TEXT_BYTES).sum();
     locked(&ctx.contents).set(pod.namespace(), pod.uid(), &Part::Container(container.name.clone()), bytes)?;
 
@@ -107,7 +110,7 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         devices: devices(container, inputs.volumes)?,
         cdi_devices: Vec::new(),
         labels,
-        annotations: annotations(inputs),
+        annotations,
         log_path: format!("{}/{}.log", container.name, inputs.attempt),
         stdin: container.stdin == Some(true),
         stdin_once: container.stdin_once == Some(true),
@@ -135,7 +138,11 @@ fn annotations(inputs: &ContainerInputs<'_>) -> BTreeMap<String, String> {
         (ANNOTATION_MESSAGE_POLICY, policy.to_owned()),
         (ANNOTATION_GRACE, grace.to_string()),
     ];
-    list.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+    let plan = StopPlan::annotation(inputs.pod, container, inputs.downward_values.pod_ips.first());
+    list.into_iter()
+        .chain(plan.map(|plan| (stop_plan::ANNOTATION, plan)))
+        .map(|(key, value)| (key.to_owned(), value))
+        .collect()
 }
 
 fn message_path(container: &Container) -> &str {

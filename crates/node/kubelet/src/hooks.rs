@@ -20,8 +20,23 @@ pub(crate) async fn run(
     pod_ip: &str,
     handler: &LifecycleHandler,
 ) -> Result<(), String> {
-    let name = &container.name;
     let text = coracle_plan_pods::pod_text(pod);
+    if let Some(warning) = execute(&*ctx.runtime, &text, container, container_id, pod_ip, handler).await? {
+        ctx.warning(pod, None, "LifecycleHTTPFallback", &warning);
+    }
+    Ok(())
+}
+
+/// Like [`run`], without a kubelet. `text` names the pod. Returns the warning of [`call`].
+pub(crate) async fn execute(
+    runtime: &dyn coracle_cri::RuntimeService,
+    text: &str,
+    container: &Container,
+    container_id: &str,
+    pod_ip: &str,
+    handler: &LifecycleHandler,
+) -> Result<Option<String>, String> {
+    let name = &container.name;
     if let Some(exec) = &handler.exec {
         let command = exec.command.clone().unwrap_or_default();
         let command_line = command.join(" ");
@@ -30,8 +45,8 @@ pub(crate) async fn run(
                 "Exec lifecycle hook ([{command_line}]) for Container {name:?} in Pod {text:?} failed - error: {error}, message: {output:?}"
             )
         };
-        return match ctx.runtime.exec_sync(container_id, &command, None).await {
-            Ok(result) if result.exit_code == 0 => Ok(()),
+        return match runtime.exec_sync(container_id, &command, None).await {
+            Ok(result) if result.exit_code == 0 => Ok(None),
             Ok(result) => {
                 let mut output = result.stdout;
                 output.extend_from_slice(&result.stderr);
@@ -47,15 +62,12 @@ pub(crate) async fn run(
             format!("HTTP lifecycle hook ({path}) for Container {name:?} in Pod {text:?} failed - error: {error}")
         };
         let target = Target::of(get, container, pod_ip).map_err(failed)?;
-        if let Some(warning) = call(target).await.map_err(failed)? {
-            ctx.warning(pod, None, "LifecycleHTTPFallback", &warning);
-        }
-        return Ok(());
+        return call(target).await.map_err(failed);
     }
     if let Some(sleep) = &handler.sleep {
         tokio::time::sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0))).await;
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Sends the request of an HTTP hook. Any response is a success. Returns a warning if the server has no TLS and the

@@ -158,7 +158,7 @@ async fn stop(
     }
 }
 
-fn stop_timeout(deadline: Instant) -> Duration {
+pub(crate) fn stop_timeout(deadline: Instant) -> Duration {
     let minimum = Duration::from_secs(MINIMUM_GRACE_SECONDS.unsigned_abs());
     deadline.saturating_duration_since(Instant::now()).max(minimum)
 }

@@ -49,6 +49,7 @@ mod security;
 mod shutdown;
 mod source;
 mod stand_in;
+mod stop_plan;
 mod termination;
 mod tokens;
 mod trust_bundles;
@@ -58,6 +59,7 @@ mod worker;
 
 pub use api::BoxIo;
 pub use api::backup::{ClaimUser, Exporter, Pods};
+pub use api::health::SelfTest;
 pub use api::images::SharedImages;
 pub use cgroups::CgroupTree;
 pub use cloud::Cloud;
@@ -75,6 +77,7 @@ pub use node::start::{InProcessConnector, Kubelet, Updater};
 pub use pull_records::is_image_public;
 pub use shutdown::Shutdown;
 pub use stand_in::StandIn;
+pub use stop_plan::stop_pods;
 
 /// What the tests that need root use beside the public items.
 #[doc(hidden)]

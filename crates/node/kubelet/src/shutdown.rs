@@ -131,7 +131,7 @@ async fn terminate_all(ctx: &Context, pods: &[Arc<Pod>], period: Duration) {
 }
 
 /// Nothing names the pods of a driver, but only a privileged container can mount something on the host.
-fn may_serve_volumes(pod: &Pod) -> bool {
+pub(crate) fn may_serve_volumes(pod: &Pod) -> bool {
     let containers =
         pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
     containers

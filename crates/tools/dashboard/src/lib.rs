@@ -49,7 +49,9 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     let mut connection = Connection::open(&options.connection)?;
     connection.client = connection.client.with_user_agent(USER_AGENT);
     // Fails now, rather than in the browser, if the cluster is down or the credentials are wrong.
-    Discovery::load(&connection.client).await?;
+    Discovery::load(&connection.client)
+        .await
+        .map_err(|error| coracle_kubectl::explain_stopped(error, &options.connection))?;
     let port = options.port.unwrap_or(0);
     let listener =
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.with_context(|| format!("listen on 127.0.0.1:{port}"))?;

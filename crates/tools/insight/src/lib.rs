@@ -72,7 +72,8 @@ impl WhyOptions {
         let enters_pods = !self.read_only;
         let verdict = if self.what.is_empty() {
             let Connection { client, namespace, .. } = &Connection::open(&self.connection)?;
-            let inquiry = why::Inquiry { client, discovery: &Discovery::load(client).await?, enters_pods };
+            let discovery = &discover(client, &self.connection).await?;
+            let inquiry = why::Inquiry { client, discovery, enters_pods };
             let survey = inquiry.survey((!self.all_namespaces).then_some(namespace.as_str())).await?;
             let scope = if self.all_namespaces { "Cluster".to_owned() } else { format!("Namespace {namespace}") };
             print(as_json, &survey, &format!("{scope}: {survey}"))?;
@@ -116,7 +117,7 @@ impl ObjectArguments {
     /// Connects to the cluster and looks up the object's kind.
     pub async fn resolve(&self) -> Result<Object> {
         let connection = Connection::open(&self.connection)?;
-        let discovery = Discovery::load(&connection.client).await?;
+        let discovery = discover(&connection.client, &self.connection).await?;
         let selected = select(&discovery, &self.what, false)?;
         let [one] = selected.as_slice() else { bail!("name one object, such as deployment/web") };
         let [name] = one.names.as_slice() else { bail!("name one object, such as {}/web", one.resource.singular) };
@@ -148,6 +149,11 @@ pub async fn run(command: Command) -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// This is the first request of each command, so it is the one that finds a stopped cluster.
+async fn discover(client: &coracle_client::Client, flags: &Flags) -> Result<Discovery> {
+    Discovery::load(client).await.map_err(|error| coracle_kubectl::explain_stopped(error, flags))
 }
 
 /// Prints JSON, or text whose control characters cannot act on the terminal.

@@ -71,7 +71,9 @@ struct Scenario {
 pub(super) async fn run(options: &Options) -> Result<()> {
     let connection = Connection::open(&options.connection)?;
     let documents = if options.files.is_empty() { Vec::new() } else { manifest::read(&options.files, false).await? };
-    let forecast = what_if(&connection, documents, &options.drain).await?;
+    let forecast = what_if(&connection, documents, &options.drain)
+        .await
+        .map_err(|error| coracle_kubectl::explain_stopped(error, &options.connection))?;
     super::print(options.output.is_some(), &forecast, &forecast.to_string())
 }
 

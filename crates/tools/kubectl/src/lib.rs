@@ -86,5 +86,5 @@ pub use line::{command, main};
 pub use pod::selector;
 pub use port_forward::forward_ports;
 pub use stream::{start_command, upgrade};
-pub use verbs::{Arguments, run};
+pub use verbs::{Arguments, explain_stopped, run};
 pub use warnings::with_warnings;

@@ -1,5 +1,6 @@
 //! The list of verbs, and which module runs each.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
@@ -147,11 +148,24 @@ pub async fn run(arguments: Arguments) -> ExitCode {
     code
 }
 
+/// Replaces the error of a refused connection with how to start the cluster, if that is one of this machine.
+pub fn explain_stopped(error: anyhow::Error, flags: &Flags) -> anyhow::Error {
+    let is_stopped = |dir: &PathBuf| coracle_bootstrap::DataDir::new(dir).lock_holder().is_none();
+    match data_dir(flags).filter(|dir| errors::is_refused(&error) && is_stopped(dir)) {
+        Some(dir) => anyhow::Error::msg(coracle_bootstrap::named::how_to_start(&dir)),
+        None => error,
+    }
+}
+
 fn named_cluster(flags: &Flags) -> Option<String> {
+    coracle_bootstrap::named::name_of(&data_dir(flags)?).map(str::to_owned)
+}
+
+fn data_dir(flags: &Flags) -> Option<PathBuf> {
     let of_context = || {
         coracle_bootstrap::data_dir_of(&Kubeconfig::load_all(&flags.kubeconfig_paths()).ok()?, flags.context.as_deref())
     };
-    coracle_bootstrap::named::name_of(&flags.data_dir.clone().or_else(of_context)?).map(str::to_owned)
+    flags.data_dir.clone().or_else(of_context)
 }
 
 async fn try_run(Arguments { connection, overrides, verb }: &Arguments) -> Result<()> {

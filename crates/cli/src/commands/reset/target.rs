@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle_bootstrap::{DataDir, DataDirLock};
+use coracle_bootstrap::{DataDir, DataDirLock, KubeconfigRecord};
 use coracle_instance::{HostCluster, is_root};
 use coracle_reset::{Keep, Plan};
 
@@ -69,6 +69,16 @@ impl Target {
             _ if data_dir.exists() => format!("the cluster in {root}"),
             _ => format!("what is left of the cluster in {root}"),
         }
+    }
+
+    /// Returns the kubeconfigs whose current context leads to this cluster.
+    pub fn kubeconfigs_that_select_it(&self) -> Vec<KubeconfigRecord> {
+        let Self::Dir(data_dir) = self else { return Vec::new() };
+        // The removal reports a record that cannot be read.
+        let files = coracle_bootstrap::recorded_kubeconfigs(data_dir).into_iter().flatten();
+        files
+            .filter(|file| file.current_context().is_some_and(|(_, dir)| dir.as_deref() == Some(data_dir.root())))
+            .collect()
     }
 
     /// Fails if the cluster or one of its components is running.

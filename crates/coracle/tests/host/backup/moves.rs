@@ -104,7 +104,7 @@ fn a_backup_from_before_a_move_costs_no_newer_data() -> Result<()> {
 
         let start_from_backup = |first: &mut Host| {
             first.stop()?;
-            first.sh("coracle reset --data-dir data --keep-volumes --yes")?;
+            first.sh("coracle reset --data-dir data --keep-volumes --now --yes")?;
             let output = first.start("init --foreground --from saved", STARTED)?;
             first
                 .prints("for it in first worker; do kubectl get --raw /api/v1/nodes/$it/proxy/healthz; done", "okok")?;

@@ -41,7 +41,7 @@ fn scenario(host: &mut Host) -> Result<()> {
     host.prints(READ, "one\nnode-2")?;
 
     process.stop("TERM")?;
-    host.sh("coracle reset --yes --keep-data --data-dir old; mv -T old data
+    host.sh("coracle reset --yes --keep-data --now --data-dir old; mv -T old data
              mv data/volumes disk; mkdir data/volumes; mount --bind disk data/volumes")?;
     host.start("up", READY)?;
     host.prints(READ, "one\nnode-2")?;

@@ -100,7 +100,7 @@ pub fn move_clone(world: &mut World, index: usize) -> Result<()> {
         world.interrupt(index, &command, TRANSFER_MILLIS_MAX)?;
         match world.random(3) {
             0 => kill(world, index).and_then(|()| up(world, index))?,
-            1 => drop(world.sh(index, "$C node stop $D second; $C node start $D second")?),
+            1 => drop(world.sh(index, "$C node stop --now $D second; $C node start $D second")?),
             _ => {}
         }
 
@@ -297,7 +297,7 @@ pub fn reset(world: &mut World, index: usize) -> Result<()> {
 }
 
 pub fn reset_keeping_volumes(world: &mut World, index: usize) -> Result<()> {
-    reset_with(world, index, "$D --keep-volumes", |holder| {
+    reset_with(world, index, "$D --keep-volumes --now", |holder| {
         matches!(holder, Holder::EmptyDir(_) | Holder::WritableLayer(_))
     })
 }

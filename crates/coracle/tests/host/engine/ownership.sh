@@ -10,7 +10,7 @@ for _ in 1 2; do prints rows c run --rm --network none -v "$volume:/old:ro" busy
 
 exits 0 "Would delete.*[0-9]k?B  $DATA/engine/volumes/orders.Would keep:.  $DATA/disk" c reset --dry-run --yes
 exits 1 'engine/volumes/orders.*pass --yes' c reset
-exits 0 "were kept in $DATA/engine/volumes" c reset --keep-volumes --yes
+exits 0 "were kept in $DATA/engine/volumes" c reset --keep-volumes --now --yes
 load
 prints rows c run --rm --network none -v orders:/orders busybox cat /orders/table
 

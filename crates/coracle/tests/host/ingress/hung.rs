@@ -25,9 +25,10 @@ fn scenario(host: &mut Host) -> Result<()> {
     host.sh(&format!("kill -STOP {HELPERS}"))?;
     for (command, part) in [
         ("kubectl get --raw /livez", "loops failed"),
-        ("coracle status --data-dir data", "on node first, .*Ingress proxy"),
         ("coracle why ingress/web", "Ingress proxy does not respond"),
         ("coracle why node/first", "hangs: .*DNS server"),
+        // Last, because it waits for both, which are replaced after half a minute.
+        ("coracle status --data-dir data", "on node first, .*Ingress proxy"),
     ] {
         host.prints(&format!("{command} >said 2>&1 || true; grep -q '{part}' said || cat said"), "")?;
     }

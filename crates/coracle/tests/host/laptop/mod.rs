@@ -37,6 +37,21 @@ fn named_clusters_of_root_stay_apart() -> Result<()> {
 }
 
 #[test]
+fn commands_that_keep_volumes_stop_containers_gracefully() -> Result<()> {
+    run(&laptop(&Lab::new()?)?, "env", include_str!("stop.sh"))
+}
+
+#[test]
+fn status_and_why_report_the_true_health() -> Result<()> {
+    run(&laptop(&Lab::new()?)?, "env", include_str!("health.sh"))
+}
+
+#[test]
+fn a_removal_names_the_next_context_and_spares_the_files_of_another_user() -> Result<()> {
+    run(&laptop(&Lab::new()?)?, "env", include_str!("shared_kubeconfig.sh"))
+}
+
+#[test]
 fn a_release_installs_by_its_script_and_its_action() -> Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let node =
@@ -77,7 +92,7 @@ fn an_ordinary_user_pushes_rebuilds_and_reaches_what_runs() -> Result<()> {
         says 'build without sudo' env SUDO_UID=1234 coracle build -t app:1 --data-dir ../data .
         coracle reset --yes --data-dir ../data";
     run(&user, "env", others)?;
-    user.sh("coracle cluster stop dev; coracle cluster rm dev; coracle reset --yes")?;
+    user.sh("coracle cluster stop --now dev; coracle cluster rm dev; coracle reset --yes")?;
     user.has_left_nothing()
 }
 

@@ -53,13 +53,13 @@ eventually kubectl exec app -- wget -qO- host.coracle.internal:10256/healthz
 exits 1 'in use' coracle up --name "$two" --detach --no-node --listen 127.0.0.1:6443
 [[ $(ls $home) == "$one" ]]
 
-coracle cluster stop "$one"
+coracle cluster stop --now "$one"
 eventually exits 1 '' pgrep -r D,R,S 'coracle|httpd'
 # A stale process ID names a bystander, here this shell.
 printf %s $$ >"$home/$one/data/lock"
 says Stopped coracle cluster ls
 exits 1 "coracle cluster start $one" coracle kubectl --context "coracle-$one" get nodes
-coracle cluster stop "$one"
+coracle cluster stop --now "$one"
 
 exits 1 "coracle cluster rm $one" coracle up --name "$one" --node-name other
 
@@ -74,7 +74,7 @@ echo mine >"$home/$two/data/notes"
 coracle cluster rm "$two"
 [[ $(find "$home/$two" -type f) == */data/notes ]]
 
-coracle cluster stop "$one"
+coracle cluster stop --now "$one"
 coracle up --name "$one" --no-node >foreground.log 2>&1 &
 eventually grep 'Ready after' foreground.log
 grep -e --no-node "$home/$one/start.json"

@@ -66,7 +66,7 @@ coracle exec db true
 
 # The reset of a named cluster guards the engine against a repetition, until that is used again.
 coracle up --name dev --detach --no-node
-coracle cluster stop dev
+coracle cluster stop --now dev
 coracle reset --yes
 exits 1 'another was reset' coracle reset --yes
 coracle cluster rm dev

@@ -49,7 +49,7 @@ shows : service shared
 coracle cluster rm "$one"
 eventually kubectl wait service/shared --for 'jsonpath={.status.loadBalancer.ingress[0].ip}' --timeout 0
 
-coracle cluster stop "$two"
+coracle cluster stop --now "$two"
 says 'cluster is at 127.0.0.1:8082' coracle cluster start "$two"
 serves second 127.0.0.1:8082
 

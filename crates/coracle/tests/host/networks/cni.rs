@@ -79,7 +79,7 @@ fn run_plugins(a: &mut Host) -> Result<()> {
     a.sh("mv net.d/* .; kubectl delete pod web")?;
     a.prints(&format!("{addresses}; iptables-save | grep -c 8080 || true"), "1\n0")?;
     a.stop()?;
-    a.sh("coracle reset --data-dir data --keep-data")?;
+    a.sh("coracle reset --data-dir data --keep-data --now")?;
     a.prints(addresses, "0")?;
 
     a.sh("mv *.conflist net.d")?;

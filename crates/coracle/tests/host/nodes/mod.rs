@@ -146,7 +146,7 @@ fn side_by_side(one: &mut Cluster<'_>, two: &mut Cluster<'_>) -> Result<()> {
     workloads::reach_each_other(one, &NODES[..2])?;
     one.stop("TERM")?;
 
-    one.sh("coracle reset --data-dir one --keep-data")?;
+    one.sh("coracle reset --data-dir one --keep-data --now")?;
     one.prints("pgrep -l httpd || true", "")?;
     one.up("")?;
     workloads::reach_each_other(one, &NODES[..2])?;

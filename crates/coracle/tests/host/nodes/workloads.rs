@@ -93,7 +93,7 @@ pub fn fail_over(cluster: &Cluster<'_>) -> Result<()> {
     let ready_on =
         "kubectl get pods -l app=moving --no-headers -o wide | awk '$2 == \"1/1\" && $3 == \"Running\" { print $7 }'";
     cluster.prints(ready_on, "node-3")?;
-    cluster.sh("kubectl label node node-2 role=moving; coracle node stop node-3")?;
+    cluster.sh("kubectl label node node-2 role=moving; coracle node stop --now node-3")?;
     cluster.prints("coracle node ls | awk 'NR > 1 { print $1, $2 }'", "node-2 Running\nnode-3 Stopped")?;
     cluster.has_nodes("first=True node-2=True node-3=Unknown")?;
     let taints = r#"kubectl get node node-3 -o jsonpath='{.spec.taints[?(@.effect=="NoExecute")].key}'"#;

@@ -58,7 +58,7 @@ pub fn kubelet_and_driver_disappear(cluster: &mut Cluster<'_>) -> Result<()> {
 pub fn node_dies(cluster: &Cluster<'_>) -> Result<()> {
     cluster.apply(&[pod("old", "node-2", "shared")])?;
     wait_running(cluster, "old")?;
-    cluster.sh("coracle node stop node-2; kubectl delete pod old --force --grace-period=0")?;
+    cluster.sh("coracle node stop --now node-2; kubectl delete pod old --force --grace-period=0")?;
     cluster.apply(&[pod("new", "first", "shared")])?;
     wait_event(cluster, "Multi-Attach error for volume .shared.")?;
     cluster.prints("kubectl get volumeattachments -o jsonpath='{.items[*].spec.nodeName}'", "node-2")?;

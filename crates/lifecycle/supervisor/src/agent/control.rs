@@ -13,8 +13,15 @@ use coracle_tasks::Task;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
+use super::self_test::SelfTest;
+
 /// Serves requests until the cluster stops.
-pub(crate) fn serve(instance: &str, runtime: &Arc<Runtime>, scope: &Scope) -> Result<()> {
+pub(crate) fn serve(
+    instance: &str,
+    runtime: &Arc<Runtime>,
+    self_test: Option<Arc<SelfTest>>,
+    scope: &Scope,
+) -> Result<()> {
     let path = socket_path(instance);
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
@@ -29,7 +36,8 @@ pub(crate) fn serve(instance: &str, runtime: &Arc<Runtime>, scope: &Scope) -> Re
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    Task::request("control request", respond(runtime.clone(), stream)).spawn_tracked(&tasks);
+                    Task::request("control request", respond(runtime.clone(), self_test.clone(), stream))
+                        .spawn_tracked(&tasks);
                 }
                 Err(error) => {
                     tracing::warn!(%error, "control socket");
@@ -42,7 +50,7 @@ pub(crate) fn serve(instance: &str, runtime: &Arc<Runtime>, scope: &Scope) -> Re
     Ok(())
 }
 
-async fn respond(runtime: Arc<Runtime>, stream: UnixStream) {
+async fn respond(runtime: Arc<Runtime>, self_test: Option<Arc<SelfTest>>, stream: UnixStream) {
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
     let limit = u64::try_from(MESSAGE_BYTES_MAX).unwrap_or(u64::MAX);
@@ -51,6 +59,10 @@ async fn respond(runtime: Arc<Runtime>, stream: UnixStream) {
     }
     let response = match coracle_json::from_str(&line) {
         Ok(Request::Health) => Response::Stuck(coracle_tasks::stuck_loops()),
+        Ok(Request::SelfTest) => match self_test {
+            Some(test) => Response::Tested(test.run().await),
+            None => Response::Failed("a separate component has no self-test".to_owned()),
+        },
         Ok(Request::PullImage { image, credentials }) => match pull_and_pin(&runtime, &image, credentials).await {
             Ok(image) => Response::Images([image]),
             Err(error) => Response::Failed(format!("{error:#}")),

@@ -9,15 +9,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use async_trait::async_trait;
 use coracle_bootstrap::DataDir;
-use coracle_cri::{
-    CgroupDriver, ImageService, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus, RuntimeService,
-};
+use coracle_cri::{CgroupDriver, ImageService, PodNetwork, RuntimeService};
 use coracle_cri_grpc::{RemoteConfig, RemoteRuntime};
 use coracle_image::ImageStore;
 use coracle_instance::remote_runtime::Record;
-use coracle_instance::{HostNames, Scope};
+use coracle_instance::{HostNames, NoNetwork, Scope};
 use coracle_runtime::Runtime;
 
 pub(crate) use self::cni::{install_plugin, remove_plugin};
@@ -165,30 +162,4 @@ async fn connect(config: &RemoteConfig, requested: Option<CgroupDriver>) -> Resu
         "the cgroup driver is systemd, but this host does not run systemd"
     );
     Ok((runtime, driver))
-}
-
-/// The network of a runtime that starts no pods.
-struct NoNetwork;
-
-#[async_trait]
-impl PodNetwork for NoNetwork {
-    async fn ready(&self) -> std::result::Result<(), NotReady> {
-        Err(NotReady("pods run on another runtime".to_owned()))
-    }
-
-    async fn setup(&self, _: &PodNetworkRequest) -> coracle_cri::Result<PodNetworkStatus> {
-        Err(coracle_cri::Error::FailedPrecondition("pods run on another runtime".to_owned()))
-    }
-
-    async fn teardown(&self, _: &PodNetworkRequest) -> coracle_cri::Result<()> {
-        Ok(())
-    }
-
-    async fn reconcile(&self, _: &[PodNetworkRequest]) -> coracle_cri::Result<()> {
-        Ok(())
-    }
-
-    async fn set_pod_cidr(&self, _: &str) -> coracle_cri::Result<()> {
-        Ok(())
-    }
 }

@@ -98,7 +98,7 @@ pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result
     let deps = Deps { client: client.clone(), runtime: service, images };
     let kubelet = Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")?;
     scope.shutdown.get_or_init(|| kubelet.shutdown());
-    crate::agent::control::serve(&instance, &runtime.builtin, scope)?;
+    crate::agent::control::serve(&instance, &runtime.builtin, None, scope)?;
     scope.spawn("memory release", crate::memory::release_when_idle());
 
     // Static pods run meanwhile. One of them may be the API server that signs the certificate.

@@ -69,7 +69,7 @@ pub(super) async fn start(config: RuntimeServerConfig, scope: &Scope) -> Result<
     if let Some(remote) = remote {
         scope.spawn("pod network restarts", remote.follow_restarts());
     }
-    crate::agent::control::serve(&instance, &runtime.builtin, scope)?;
+    crate::agent::control::serve(&instance, &runtime.builtin, None, scope)?;
     let socket = config.socket.unwrap_or_else(|| crate::agent::cri::socket_path(&names));
     runtime.serve(&socket, scope)?;
     scope.spawn("memory release", crate::memory::release_when_idle());

@@ -5,6 +5,14 @@ use http::{Response, StatusCode};
 
 use super::text;
 
+/// Tries the parts of the node that are not the kubelet's. They are no check of `/healthz`, because a restart of the kubelet
+/// would not repair them.
+#[async_trait::async_trait]
+pub trait SelfTest: std::fmt::Debug + Send + Sync {
+    /// Returns the body of the response.
+    async fn findings(&self) -> String;
+}
+
 /// The name of each check, and why it fails if it does.
 pub(crate) type Checks = [(&'static str, Option<String>); 2];
 
@@ -14,7 +22,11 @@ pub(crate) fn checks() -> Checks {
 }
 
 /// `path` is what follows `/healthz`.
-pub(super) fn serve(path: &[&str], query: &str) -> Response<Body> {
+pub(super) async fn serve(self_test: Option<&dyn SelfTest>, path: &[&str], query: &str) -> Response<Body> {
+    if let (Some(test), ["self-test"]) = (self_test, path) {
+        return text(StatusCode::OK, test.findings().await);
+    }
+
     let (status, body) = respond(&checks(), path, query);
     text(status, body)
 }

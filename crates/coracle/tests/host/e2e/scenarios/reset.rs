@@ -23,7 +23,7 @@ pub fn keep_data_frees_host_for_a_copy(world: &mut World, mut copy: Cluster) {
     succeeds(&["backup", &copy.data_dir().to_string_lossy()]);
     let rejected = copy.up().expect_err("the pods of the original run").to_string();
     assert!(rejected.contains("`coracle reset --keep-data --data-dir DIR`"), "{rejected}");
-    succeeds(&["reset", "--keep-data"]);
+    succeeds(&["reset", "--keep-data", "--now"]);
     assert_eq!(output("pgrep", &["-f", "echo tick"]), "");
     copy.up().expect("the copy starts");
     let kubectl = copy.kubectl("default");
@@ -49,7 +49,7 @@ spec:
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("use volumes in"), "{rejected:?}");
     assert!(volume.exists(), "the data of the original stays");
     copy.interrupt().expect("stopped");
-    let released = copy.coracle(&["reset", "--keep-data"]).expect("run");
+    let released = copy.coracle(&["reset", "--keep-data", "--now"]).expect("run");
     assert!(released.status.success(), "{released:?}");
     let rejected = world.cluster.coracle(&["reset", "--yes"]).expect("run");
     assert!(

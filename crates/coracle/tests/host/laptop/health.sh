@@ -1,0 +1,57 @@
+# shellcheck shell=bash
+# `status` and `why` find nothing in a healthy cluster, and find what its objects do not show.
+name=health-$RANDOM$RANDOM
+data=/var/lib/coracle-clusters/$name/data
+coracle up --name "$name" --detach --node-name first
+coracle load -i ../busybox
+
+kubectl apply -f - <<END
+{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: databases.shop.test}, spec: {group: shop.test,
+  names: {kind: Database, plural: databases}, scope: Namespaced, versions: [{name: v1, served: true, storage: true,
+    schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}
+END
+echo '{apiVersion: shop.test/v1, kind: Database, metadata: {name: main}, status: {conditions: [{type: Ready, status: "True"}]}}' >main.yaml
+eventually kubectl apply -f main.yaml
+owned_by() {
+  echo "ownerReferences: [{apiVersion: shop.test/v1, kind: Database, name: $1, uid: $(kubectl get database "$1" -o 'jsonpath={.metadata.uid}')}]"
+}
+kubectl apply -f - <<END
+{apiVersion: shop.test/v1, kind: Database, metadata: {name: shard, $(owned_by main)}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: web, labels: {app: web, mode: rw}, $(owned_by main)},
+  spec: {containers: [{name: web, image: 'busybox:1', command: [httpd, -f]}]}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web},
+  ports: [{name: http, port: 80}, {name: unused, port: 81}, {name: unnamed, port: 82, targetPort: metrics}]}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: reads, $(owned_by main)}, spec: {selector: {app: web, mode: ro}, ports: [{port: 80}]}}
+END
+kubectl create ingress web --rule 'web.test/*=web:80'
+eventually coracle why -A --exit-code
+kubectl create ingress secure --rule 'secure.test/*=web:80,tls'
+eventually coracle status
+exits 1 '' grep WARNINGS <(coracle status)
+says 'leave the selector as it is' coracle why service/reads
+
+kubectl create ingress unused --rule 'unused.test/*=web:81'
+exits 1 'nothing listens' coracle why --exit-code
+kubectl apply -f - <<END
+{apiVersion: v1, kind: Pod, metadata: {name: shard, $(owned_by shard)}, spec: {containers: [{name: db, image: absent, imagePullPolicy: Never}]}}
+END
+exits 1 'because pod/shard' coracle why database/main --exit-code
+
+# All processes run and all objects look right, but packets are rejected and the disk of the volumes is full.
+nft 'add table inet test; add chain inet test input { type filter hook input priority -10; }
+  add rule inet test input udp dport 53 drop; add rule inet test input tcp dport 80 reject with tcp reset'
+mkdir -p "$data/volumes"
+mount -t tmpfs -o nr_blocks=1 tmpfs "$data/volumes"
+echo full >"$data/volumes/filler"
+exits 1 '' sh -c 'coracle status >status.txt'
+for problem in 'cluster DNS at' 'the Ingress proxy does not answer: port 80' "the disk takes no write: $data/volumes"; do
+  says "on node first, $problem" cat status.txt
+done
+
+nft delete table inet test
+umount "$data/volumes"
+says healthy coracle status
+coracle cluster rm "$name"
