@@ -3,6 +3,7 @@
 //! Objects are written by server-side apply, and never deleted. An object that the cluster cannot take yet is retried, and
 //! an invalid one waits for its file to change. Neither holds up the others.
 
+mod duplicates;
 mod files;
 mod hooks;
 mod plan;
@@ -20,6 +21,7 @@ use coracle_client::{Client, Patch, PatchParams};
 use coracle_kubectl::Discovery;
 use coracle_tasks::{blocking, warn_limited};
 
+use crate::duplicates::Definitions;
 use crate::files::Stamps;
 use crate::plan::Problem;
 pub use crate::status::Status;
@@ -49,6 +51,7 @@ pub struct Applier {
     read: Stamps,
     unreadable: BTreeMap<PathBuf, String>,
     pending: Vec<Pending>,
+    definitions: Definitions,
     /// Whether any object so far could make a pod provide what another waits for.
     has_operator: bool,
     reported: Option<Status>,
@@ -71,6 +74,7 @@ impl Applier {
             read: Stamps::new(),
             unreadable: BTreeMap::new(),
             pending: Vec::new(),
+            definitions: Definitions::default(),
             has_operator: false,
             reported: None,
         }
@@ -118,6 +122,7 @@ impl Applier {
         self.read.retain(|file, _| stays(file));
         self.unreadable.retain(|file, _| stays(file));
         self.pending.retain(|pending| stays(&pending.file));
+        self.definitions.retain(stays);
 
         for (file, stamp) in &changed {
             self.read.insert(file.clone(), *stamp);
@@ -139,6 +144,16 @@ impl Applier {
                 object.name()
             );
             return;
+        }
+
+        if let Some(other) = self.definitions.add(file, &object) {
+            tracing::warn!(
+                "{}: {} {} is also defined in {}; the file that changed last wins, so remove one definition",
+                file.display(),
+                object.kind(),
+                object.name(),
+                other.display()
+            );
         }
 
         self.has_operator |= plan::may_start_operator(object.kind());
