@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Args as _, Command, FromArgMatches as _};
 
 use crate::verbs::Arguments;
-use crate::{completion, plugins};
+use crate::{completion, examples, plugins};
 
 /// Returns the definitions of all verbs and flags.
 #[must_use]
@@ -41,6 +41,12 @@ pub fn main(words: &[String]) -> ExitCode {
     };
     runtime.shutdown_background();
     code
+}
+
+/// Parses the words after kubectl's name. A request for help is an error too.
+pub fn parse(words: &[String]) -> Result<Arguments, clap::Error> {
+    let command = command();
+    Line::split(&command, words).parse(command)
 }
 
 /// The words of a command line, by what they belong to.
@@ -111,8 +117,12 @@ impl Line {
         };
         let matches = with_go_flags(command, &self.path).try_get_matches_from(words()).map_err(|error| {
             // Help is easier to read without the optional values.
-            let plain =
-                || self::command().try_get_matches_from(words()).err().filter(|plain| plain.kind() == error.kind());
+            let plain = || {
+                examples::add(self::command(), &self.path)
+                    .try_get_matches_from(words())
+                    .err()
+                    .filter(|plain| plain.kind() == error.kind())
+            };
             let is_help =
                 matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand);
             is_help.then(plain).flatten().unwrap_or(error)
