@@ -160,8 +160,10 @@ pub fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode
         eprintln!("coracle: the flags include the settings of {}", file.display());
     }
     // Grouping is left until help is wanted, so that other commands do not pay for it.
-    match help::group_by_task(short_help::apply(Arguments::command(), arguments)).try_get_matches_from(arguments) {
-        Err(grouped) => grouped.exit(),
+    let words = arguments.get(1..).unwrap_or_default();
+    let mut root = help::group_by_task(short_help::apply(Arguments::command(), arguments), words);
+    match root.try_get_matches_from_mut(arguments) {
+        Err(grouped) => crate::wrong_command::explain(grouped, &root, words).exit(),
         Ok(_) => error.exit(),
     }
 }

@@ -71,12 +71,25 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Other", &["envtest", "bench", "version", "completion", "man-pages"]),
 ];
 
+/// The commands that `-h` shows, which fit on one screen.
+const COMMON: &[&str] = &[
+    "up", "cluster", "kubectl", "status", "upgrade", "reset", "why", "build", "images", "init", "join", "backup",
+    "restore", "run", "compose", "ps",
+];
+
 const FOOTER: &str = "`coracle help COMMAND` describes a command and its flags.";
 
-/// Replaces the one list of subcommands in the help of `root` by one for each task.
-pub fn group_by_task(root: Command) -> Command {
+/// Replaces the one list of subcommands in the help of `root` by one for each task. `words` follow the program's name:
+/// with `-h` or without any, the lists have only the common commands.
+pub fn group_by_task(root: Command, words: &[String]) -> Command {
+    let is_short = words.first().is_none_or(|word| word == "-h");
     let mut lists = StyledStr::new();
     for (task, names) in GROUPS {
+        let names: Vec<&str> = names.iter().copied().filter(|name| !is_short || COMMON.contains(name)).collect();
+        if names.is_empty() {
+            continue;
+        }
+
         let commands =
             names.iter().filter_map(|name| Some(Command::new(*name).about(summary(root.find_subcommand(name)?))));
         // Clap has one heading for all subcommands, so each task is rendered as a command of its own.
@@ -92,8 +105,9 @@ pub fn group_by_task(root: Command) -> Command {
     }
     let style = *root.get_styles().get_header();
     let _ = write!(lists, "{style}Options:{style:#}");
+    let more = if is_short { "These are the common commands. `coracle --help` shows all of them.\n" } else { "" };
     root.after_help(lists).help_template(format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}{{after-help}}\n{{options}}\n\n{FOOTER}"
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}{{after-help}}\n{{options}}\n\n{more}{FOOTER}"
     ))
 }
 
@@ -123,13 +137,18 @@ mod tests {
     #[test]
     fn only_the_top_level_is_grouped() {
         let help = |line: &str| {
-            let matches = group_by_task(crate::Arguments::command()).try_get_matches_from(line.split(' '));
+            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            let matches = group_by_task(crate::Arguments::command(), &words[1..]).try_get_matches_from(&words);
             matches.expect_err("help").to_string()
         };
         for line in ["coracle", "coracle -h", "coracle --help", "coracle help"] {
             let text = help(line);
             assert!(text.contains("<COMMAND>\n\nRun a cluster:\n  up "), "{text}");
             assert!(text.contains("\n\nOptions:\n  -h, --help") && !text.contains("Commands:"), "{text}");
+
+            let shows_all = line.ends_with("help");
+            assert_eq!(text.contains("\n  envtest "), shows_all, "{text}");
+            assert!(shows_all || text.lines().count() < 45, "{text}");
         }
         let text = help("coracle token --help");
         assert!(text.contains("Commands:\n  create") && !text.contains("Run a cluster"), "{text}");

@@ -19,10 +19,13 @@ mod first_process;
 mod flags;
 mod help;
 #[cfg(test)]
+mod manual;
+#[cfg(test)]
 mod reference;
 mod settings;
 mod short_help;
 mod signals;
+mod wrong_command;
 
 use std::process::ExitCode;
 
