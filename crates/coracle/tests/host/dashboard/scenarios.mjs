@@ -36,6 +36,15 @@ async function showsNodesAndPods() {
   await sees("section[aria-label=Memory]", /\d [KMG]iB used/);
   assert.doesNotMatch(page.url(), /token/);
   await screenshot("overview");
+  const cutOff = await page.evaluate(() => {
+    const workloads = document.querySelector(".uneven .scroll");
+    const suffix = document.createTextNode("-controller-manager-with-a-long-name");
+    workloads.querySelector("td").append(suffix);
+    const pixels = workloads.scrollWidth - workloads.clientWidth;
+    suffix.remove();
+    return pixels;
+  });
+  assert.equal(cutOff, 0, "a long name must leave the Ready column visible");
   const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
   const light = await background();
   await page.emulateMedia({ colorScheme: "dark" });
