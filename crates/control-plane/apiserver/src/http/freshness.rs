@@ -25,7 +25,9 @@ pub(super) struct Stale(pub(super) Status);
 /// Waits for the store, unless the request is about this server alone.
 pub(super) async fn catch_up(server: &Server, info: &RequestInfo, query: &Query) -> Result<(), Stale> {
     let root = info.path.trim_start_matches('/').split('/').next().unwrap_or_default();
-    if matches!(root, "healthz" | "livez" | "readyz" | "metrics" | "version" | "coracle") {
+    if matches!(root, "healthz" | "livez" | "readyz" | "metrics" | "version")
+        || info.path == "/coracle/built-in-objects"
+    {
         return Ok(());
     }
     if !needs_current_data(info, query) {
