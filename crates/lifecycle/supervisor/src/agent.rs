@@ -16,6 +16,7 @@ pub(crate) mod rollback;
 pub(crate) mod self_test;
 mod shared_images;
 pub(crate) mod shutdown;
+mod static_pods;
 mod trial_pod;
 pub(crate) mod upgrade;
 
@@ -398,7 +399,7 @@ async fn start_kubelet(
         root_dir,
         stand_in: (!is_added).then(|| Arc::new(coracle_kubelet::StandIn::new(host.reservations.kubelet_root.clone()))),
         logs: host.reservations.logs.clone(),
-        static_pod_dir: options.kubelet.static_pod_dir.clone().or_else(|| Some(config.data_dir.manifests())),
+        static_pod_dir: Some(static_pods::directory(config)),
         listener: Some(host.reservations.kubelet_listener.clone()),
         host_sockets: host_sockets(config, names),
         tls: Some(tls),
