@@ -2,7 +2,7 @@
 
 use coracle_api_access::Attributes;
 use coracle_api_access::admission::Lookup as _;
-use coracle_api_meta::{KubeVersion, Status, Value};
+use coracle_api_meta::{KubeVersion, ObjectExt as _, Status, Value};
 use coracle_well_known::names::{AGENT, KUBERNETES_VERSION};
 
 use super::{Attempt, Operation, View};
