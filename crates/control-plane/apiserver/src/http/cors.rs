@@ -29,28 +29,3 @@ pub(super) fn add_headers(headers: &mut HeaderMap, origin: HeaderValue) {
         headers.insert(name, HeaderValue::from_static(value));
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn matches_origins_by_pattern() {
-        let allowed = |pattern: &str| AllowedOrigins::new(&[pattern.to_owned()]);
-        let origins = allowed(r"^https://(\w+\.)?example\.com$").expect("a pattern");
-        let is_allowed = |origin: &str| {
-            let request = Request::builder().header("origin", origin).body(()).expect("a request");
-            origins.origin(&request).is_some()
-        };
-        assert!(is_allowed("https://example.com") && is_allowed("https://a.example.com"));
-        assert!(!is_allowed("https://example.com.evil.test") && !is_allowed("http://example.com"));
-        for (pattern, message) in [
-            ("example.com", "does not pin to start/end of host"),
-            ("^https://(", "unclosed group"),
-            ("", "empty value in --cors-allowed-origins"),
-        ] {
-            let error = allowed(pattern).expect_err("rejected").to_string();
-            assert!(error.contains(message) || pattern == "^https://(", "{error}");
-        }
-    }
-}

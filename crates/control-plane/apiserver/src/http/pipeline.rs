@@ -518,7 +518,7 @@ mod tests {
     fn proxied_responses_are_not_buffered() {
         let mut response = reply::text(http::StatusCode::OK, "a long file");
         assert!(is_buffered(&response));
-        let _ = response.extensions_mut().insert(Proxied);
+        let _ = response.extensions_mut().insert(reply::Proxied);
         assert!(!is_buffered(&response));
     }
 

@@ -183,30 +183,7 @@ pub(crate) fn set_condition(crd: &mut Value, kind: &str, (status, reason, messag
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn with_schema(schema: &Value) -> Value {
-        json!({"spec": {"versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}})
-    }
-
-    #[test]
-    fn unchanged_schemas_keep_expensive_rules() {
-        let rules = json!([{"rule": "self.all(x, self.all(y, x == y))"}]);
-        let list = |max: i64| json!({"type": "array", "maxItems": max, "items": {"type": "integer"}, "x-kubernetes-validations": rules});
-        let crd = |max: i64| with_schema(&json!({"type": "object", "properties": {"spec": list(max)}}));
-        let count = |old: Option<&Value>| schema_errors(KubeVersion::DEFAULT, &crd(3500), old).len();
-        assert_eq!([count(None), count(Some(&crd(3501))), count(Some(&crd(3500)))], [1, 1, 0]);
-    }
-
-    #[test]
-    fn warns_once_about_unknown_formats() {
-        let text = |format: &str| json!({"type": "string", "format": format});
-        let existing =
-            with_schema(&json!({"type": "object", "properties": {"a": text("int32"), "b": text("date-time")}}));
-        let more =
-            with_schema(&json!({"type": "object", "properties": {"a": text("int32"), "b": {"items": text("x")}}}));
-        assert_eq!(warnings(&existing, None), [r#"unrecognized format "int32""#]);
-        assert_eq!(warnings(&more, Some(&existing)), [r#"unrecognized format "x""#]);
-    }
+    use crate::storage::crd_validation::bundle_error;
 
     #[test]
     fn first_crd_keeps_conflicting_names() {

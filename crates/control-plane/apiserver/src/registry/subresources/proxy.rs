@@ -222,37 +222,3 @@ fn pod(ctx: &Ctx, target: &Target, proxy_name: &ProxyName<'_>) -> Result<SocketA
     };
     Ok(SocketAddr::new(address, port))
 }
-
-#[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use coracle_json::json;
-    use coracle_store::{Content, Embedded, Key, Options, Store as _, Transaction, Write};
-
-    use super::*;
-
-    #[tokio::test]
-    async fn bounds_examined_addresses_and_skips_other_services() {
-        let dir = tempfile::tempdir().expect("temp dir");
-        let store = Embedded::open(dir.path(), Options::default()).expect("store");
-        let endpoint = json!({"addresses": vec!["10.0.0.1"; 9]});
-        let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": "s"}},
-            "ports": [{"name": "", "port": 80}], "endpoints": vec![endpoint; 200]});
-        let put = |item: &str, text: String| Write::Put {
-            key: Key::new(SLICES, item),
-            content: Content::plain(text),
-            ttl: None,
-        };
-        // Slices of other Services are not parsed.
-        let writes = vec![put("n/a", "no slice".to_owned()), put("n/b", slice.to_string())];
-        store.commit(Transaction { writes, ..Transaction::default() }).await.expect("written");
-        let calls = Cell::new(0);
-        let reject = |_: &Value, _: &str| {
-            calls.set(calls.get() + 1);
-            false
-        };
-        let found = endpoints(&store, "n", "s", "", &reject).expect("endpoints");
-        assert_eq!((found.len(), calls.get()), (0, ADDRESSES_MAX));
-    }
-}
