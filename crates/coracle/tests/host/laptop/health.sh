@@ -39,6 +39,9 @@ kubectl apply -f - <<END
 {apiVersion: v1, kind: Pod, metadata: {name: shard, $(owned_by shard)}, spec: {containers: [{name: db, image: absent, imagePullPolicy: Never}]}}
 END
 exits 1 'because pod/shard' coracle why database/main --exit-code
+echo '{apiVersion: shop.test/v1, kind: Database, metadata: {name: synced}, status: {inventory: {entries: [{id: default_shard__Pod}]}}}' |
+  kubectl apply -f -
+exits 1 'because pod/shard' coracle why database/synced --exit-code
 
 # All processes run and all objects look right, but packets are rejected and the disk of the volumes is full.
 nft 'add table inet test; add chain inet test input { type filter hook input priority -10; }
@@ -54,4 +57,12 @@ done
 nft delete table inet test
 umount "$data/volumes"
 says healthy coracle status
+
+# A restart of the node is no crash, even if admission has refused the Events that say so.
+coracle cluster stop --now "$name"
+coracle cluster start "$name"
+kubectl wait pod/web --for 'jsonpath={.status.containerStatuses[0].restartCount}=1' --timeout 2m
+kubectl wait pod/web --for condition=Ready --timeout 2m
+kubectl delete events --all --ignore-not-found
+exits 1 '' grep crashing <(coracle why pod/web)
 coracle cluster rm "$name"

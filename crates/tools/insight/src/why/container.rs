@@ -6,7 +6,9 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault, RECENT_SECONDS, event_line, last_seen};
 use super::facts::{Answer, Known, View, Want};
-use super::fields::{arguments, command_line, controller, items, message, name, remedy_for, span, texts, time};
+use super::fields::{
+    arguments, command_line, condition, controller, items, message, name, remedy_for, span, texts, time,
+};
 use super::{environment, image, mounts, probes};
 
 /// For how long a single exit counts, as when a container started before its database.
@@ -190,17 +192,29 @@ pub fn restarts(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault>
 /// Whether a run was stopped with its node, or has failed in the first minute after that and now does better. After a
 /// reboot all pods start at once, and many exit because what they need is not there yet.
 fn ended_with_its_node(exam: &mut Exam<'_>, container: &Container<'_>, ended: &Value) -> bool {
-    let renewal = exam.events().into_iter().rfind(|event| event["reason"] == "SandboxChanged");
-    let times = [
-        renewal.map_or(&Value::Null, last_seen),
-        &ended["startedAt"],
-        &ended["finishedAt"],
-        &container.status["state"]["running"]["startedAt"],
-    ];
-    let [Some(renewed), Some(started), Some(finished), Some(running)] = times.map(|time| exam.view.age(time)) else {
+    let Some(renewed) = age_of_new_sandbox(exam, ended) else { return false };
+    let times = [&ended["startedAt"], &ended["finishedAt"], &container.status["state"]["running"]["startedAt"]];
+    let [Some(started), Some(finished), Some(running)] = times.map(|time| exam.view.age(time)) else {
         return false;
     };
     finished >= renewed || (renewed - finished <= SETTLING_SECONDS && running > started - finished + 1)
+}
+
+/// Returns the seconds since the pod's sandbox was replaced. A webhook that is down after a reboot refuses the Event, so
+/// the pod's condition counts too.
+fn age_of_new_sandbox(exam: &mut Exam<'_>, ended: &Value) -> Option<i64> {
+    let view = exam.view;
+    let event = exam.events().into_iter().rfind(|event| event["reason"] == "SandboxChanged");
+    let by_event = event.and_then(|event| view.age(last_seen(event)));
+
+    // The first sandbox is older than every run, and about as old as the pod.
+    let pod_age = view.age(&exam.object["status"]["startTime"]);
+    let is_replacement =
+        |age: &i64| view.age(&ended["startedAt"]) > Some(*age + 1) || pod_age > Some(*age + RECENT_SECONDS);
+    let ready = condition(exam.object, "PodReadyToStartContainers", "True");
+    let by_condition = ready.and_then(|ready| view.age(&ready["lastTransitionTime"])).filter(is_replacement);
+
+    by_event.into_iter().chain(by_condition).min()
 }
 
 /// Whether a run has ended with its node or its runtime. The exit code of such a run means nothing.

@@ -159,7 +159,7 @@ pub fn any(exam: &mut Exam<'_>) {
     let status = &exam.object["status"];
     exam.state("has no failed condition and no recent warning");
     exam.checked("its conditions and events, since `why` has no rules for this kind");
-    let warnings = exam.warnings(RECENT_SECONDS);
+    let mut warnings = exam.warnings(RECENT_SECONDS);
     let service = object["spec"].get("service").filter(|it| object.kind() == "APIService" && !it.is_null());
     let fault = match failed_condition(&status["conditions"]) {
         Some(fault) => Some(fault),
@@ -183,6 +183,8 @@ pub fn any(exam: &mut Exam<'_>) {
         None => (!warnings.is_empty() && !is_ready(object)).then(|| Fault::new("has warnings")),
     };
     let service = service.map(|it| exam.view.subject("services", it.str_at(&["namespace"]), it.str_at(&["name"])));
+    // Controllers often repeat a condition's message as an Event.
+    warnings.retain(|warning| fault.as_ref().is_none_or(|fault| !fault.details.contains(warning)));
     let cause = service.map(|service| (service, Reach::Traffic));
     exam.result.faults.extend(fault.map(|fault| Fault { cause, ..fault.details(warnings) }));
     let resource = object.gvk().and_then(|gvk| exam.view.discovery.find_kind(&gvk));

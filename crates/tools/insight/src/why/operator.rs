@@ -12,6 +12,8 @@ use super::{Subject, workload};
 const OWNED: [&str; 5] = ["deployments.apps", "statefulsets.apps", "daemonsets.apps", "pods", "jobs.batch"];
 /// How many custom resources may stand between the examined one and a workload, as a Knative Revision does.
 const DEPTH_MAX: usize = 3;
+/// Each entry can cost a request.
+const INVENTORY_ENTRIES_MAX: usize = 1000;
 
 /// Returns the custom resource that owns an object.
 pub fn owner(view: &View<'_>, object: &Value) -> Option<Subject> {
@@ -23,6 +25,7 @@ pub fn follow(exam: &mut Exam<'_>) {
     let view = exam.view;
     let mut own_fault = exam.result.faults.pop();
     let mut owned = owned_by(view, exam.object);
+    owned.extend(in_inventory(view, exam.object));
     // Operators keep the Jobs and pods of past work, and replace pods.
     owned.retain(|it| own_fault.is_some() || !(it.kind() == "Job" || has_ended(it) || is_deleting(it)));
     workload::worst_first(&mut owned);
@@ -47,6 +50,18 @@ fn owned_by<'a>(view: &View<'a>, resource: &Value) -> Vec<&'a Value> {
         })
     };
     OWNED.iter().flat_map(|kind| view.peek(kind, resource.namespace())).filter(is_owned).collect()
+}
+
+/// Flux sets no owner references. It lists what it has applied, each as `NAMESPACE_NAME_GROUP_KIND`.
+fn in_inventory<'a>(view: &View<'a>, resource: &Value) -> Vec<&'a Value> {
+    let find = |entry: &Value| {
+        let parts: Vec<&str> = entry.str_at(&["id"]).split('_').collect();
+        let [namespace, name, group, kind] = parts[..] else { return None };
+        let resource = format!("{}s.{group}", kind.to_lowercase());
+        let resource = OWNED.into_iter().find(|owned| *owned == resource.trim_end_matches('.'))?;
+        view.peek(resource, namespace).iter().find(|object| object.name() == name)
+    };
+    items(&resource["status"]["inventory"]["entries"]).iter().take(INVENTORY_ENTRIES_MAX).filter_map(find).collect()
 }
 
 fn descends_from<'a>(view: &View<'a>, object: &'a Value, uid: &str) -> bool {
