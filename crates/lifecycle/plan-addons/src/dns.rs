@@ -77,7 +77,10 @@ pub(crate) fn services(cluster: &Cluster, view: &mut View<'_>) -> Read<()> {
     view.plan.serves_dns = is_manual || holder.is_some_and(|holder| served.contains(&holder));
     if let Some(holder) = holder.filter(|_| !view.plan.serves_dns) {
         let holder = SERVICE.key_of(holder);
-        let warning = format!("the built-in DNS gets no queries, because {holder} leads elsewhere: use --disable dns");
+        let warning = format!(
+            "the built-in DNS gets no queries, because {holder} leads elsewhere: \
+             delete that Service, or use --disable dns if it is your DNS server"
+        );
         view.plan.warnings.push(warning);
     }
 
@@ -147,13 +150,20 @@ fn keep_slices(view: &mut View<'_>, dns: &Dns, services: &[&Value], slices: &[Va
         }
     }
 
+    let mut foreign = None;
     for slice in unwanted.into_values() {
         // The controller's slice is from another cluster's backup, or from a time when the Service had a selector.
         let is_abandoned = is_manual && is_controllers_slice(slice, NAME);
         if is_abandoned || label(slice, SLICE_MANAGER_LABEL) == MANAGED_BY {
             view.delete(&SLICE.key_of(slice), slice);
+        } else if is_manual && label(slice, SERVICE_LABEL) == NAME && !items(&slice["endpoints"]).is_empty() {
+            foreign.get_or_insert(SLICE.key_of(slice));
         }
     }
+
+    // A user may have added servers on purpose, so the slice stays.
+    let warn = |slice| format!("{slice} sends some DNS queries to other servers: delete it if lookups fail");
+    view.plan.warnings.extend(foreign.map(warn));
 }
 
 /// Source: kubeadm's `CoreDNSService`, without the selector.

@@ -176,6 +176,17 @@ fn what_others_have_added_causes_no_write() {
 }
 
 #[test]
+fn a_users_slice_of_kube_dns_stays_and_is_named() {
+    let (mut api, mut process) = started();
+    let mut slice = controllers_slice("kube-dns");
+    slice["metadata"]["labels"]["endpointslice.kubernetes.io/managed-by"] = "user".into();
+    api.patch(&SLICE.named(SYSTEM, "mine"), "user", &slice);
+
+    assert_eq!(process.reconcile(&mut api), NOTHING);
+    assert!(process.plan.warnings.concat().contains("kube-system/mine sends some DNS queries"));
+}
+
+#[test]
 fn a_repair_has_only_the_difference() {
     let (mut api, process) = started();
     let damage = json!({"metadata": {"labels": {"team": "a"}}, "data": {"clusterDomain": "wrong", "more": "text"}});
@@ -324,7 +335,8 @@ fn configuration_of_coredns_gets_a_warning_until_another_service_has_the_address
     api.patch(&IP_ADDRESS.named("", "10.96.0.10"), "server", &record);
     process.reconcile(&mut api);
 
-    let warning = "the built-in DNS gets no queries, because Service dns/own leads elsewhere: use --disable dns";
+    let warning = "the built-in DNS gets no queries, because Service dns/own leads elsewhere: \
+        delete that Service, or use --disable dns if it is your DNS server";
     assert_eq!(process.plan.warnings, [warning]);
     assert!(!api.objects.keys().any(|key| key.name.starts_with("kube-dns")));
 }
