@@ -183,7 +183,8 @@ fn a_key_file_that_has_gone_fails_the_automatic_backups_and_not_the_start() -> s
     std::fs::remove_file(dir.path("key"))?;
 
     // A unit or a named cluster repeats the flag. A new value is still checked.
-    dir.succeeds(&format!("up --no-node --data-dir data --dry-run {key}"));
+    let output = dir.succeeds(&format!("up --no-node --data-dir data --dry-run {key}"));
+    assert!(output.contains("automatic backups will fail"), "{output}");
     dir.fails(&format!("up --no-node --data-dir data --dry-run {key}-typo"), "key-typo");
     assert!(dir.succeeds("config show --data-dir data").contains("kept from the last start"));
 

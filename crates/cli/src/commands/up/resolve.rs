@@ -101,6 +101,14 @@ impl Options {
             let listen = address(&settings.listen)?;
             cluster_config(self, init, &data_dir, settings, listen)?.check_restart().await?;
         }
+
+        // A start logs this warning, but a dry run has no log.
+        let backups = self.backups.schedule()?;
+        if !backups.interval.is_zero()
+            && let Err(error) = backups.destination.location().and(backups.destination.key())
+        {
+            eprintln!("coracle: warning: automatic backups will fail: {error:#}");
+        }
         crate::config::finish_dry_run(&data_dir)
     }
 

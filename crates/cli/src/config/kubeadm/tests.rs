@@ -16,7 +16,13 @@ fn outcome(kind: Kind, text: &str, line: &str) -> String {
     let text = match resolve(Some(kind), flags, Location::None) {
         Ok(mut it) => {
             it.kind.command().try_get_matches_from(&it.arguments).expect("valid flags");
-            assert_eq!(it.for_later_starts(it.arguments.clone()).len(), it.arguments.len(), "the service gets all");
+            let keys = crate::config::keys::Keys::of(it.kind);
+            let service = crate::settings::Repeater::Service;
+            let mut lasting = it.arguments.clone();
+            lasting.retain(|flag| {
+                keys.declaration(crate::flags::agent_kubelet::name_of(flag)).lifetime.is_repeated_by(service)
+            });
+            assert_eq!(it.for_later_starts(it.arguments.clone(), service), lasting, "the service gets all that last");
             it.arguments.pop();
             [vec![it.kind.name().to_owned()], it.arguments, it.warnings].concat().join("\n")
         }
