@@ -8,6 +8,9 @@ use clap::{Command, CommandFactory as _};
 /// The generated reference has usage lines, and the page on older releases has their commands.
 const UNCHECKED: [&str; 2] = ["commands.md", "older-releases.md"];
 
+/// Internal processes, which the manual names as `ps` shows them.
+const PROCESSES: [&str; 2] = ["rootless-keeper", "host-shutdown"];
+
 /// A line of a code block, or a code span in the text.
 struct Code {
     text: String,
@@ -53,7 +56,9 @@ fn errors(command: &mut Command, page: &str) -> Vec<String> {
                 [program, verb, rest @ ..] if program == "coracle" && verb == "kubectl" => {
                     coracle_kubectl::parse(rest).err()
                 }
-                [program, _, ..] if program == "coracle" => parse(command, words.clone()),
+                [program, verb, ..] if program == "coracle" && !PROCESSES.contains(&verb.as_str()) => {
+                    parse(command, words.clone())
+                }
                 _ => None,
             };
             if let Some(error) = error.filter(|error| !is_expected(error, code.may_be_partial)) {
@@ -67,6 +72,10 @@ fn errors(command: &mut Command, page: &str) -> Vec<String> {
 fn parse(command: &mut Command, mut words: Vec<String>) -> Option<clap::Error> {
     if words[1] == "join" && words.iter().any(|word| word == "--control-plane") {
         crate::commands::join_control_plane::COMMAND.clone_into(&mut words[1]);
+    }
+    // The error for a token hides its value, so a placeholder would not be recognized.
+    if let Some(token) = words.iter_mut().skip_while(|word| *word != "--token").nth(1) {
+        "abcdef.0123456789abcdef".clone_into(token);
     }
     // A translation also fails if it needs a configuration file, which an example only names.
     if let Some(Ok(translated)) = crate::components::translate(&words[1], &words[2..]) {

@@ -43,11 +43,11 @@ fn a_dropped_protection_is_named() {
     let weaker = up("--enable-admission-plugins A --backup-interval 0s");
     expect![[r#"
         the last start had --encryption-provider-config=/e, and this one does not: only Secrets are encrypted, with a key in the data directory
-        the last start had --backup-key-file=/k, and this one does not: automatic backups are not encrypted
-        the last start had --backup-to=s3://b/p, and this one does not: no automatic backup leaves the data directory
-        unlike the last start, this one has --backup-interval=0s: there are no automatic backups
         the last start had --anonymous-auth=false, and this one does not: requests without credentials are accepted
-        the last start had --enable-admission-plugins=A,B, and this one has --enable-admission-plugins=A: fewer admission plugins are enabled"#]].assert_eq(&protections::dropped(&up(line), &weaker).join("\n"));
+        the last start had --enable-admission-plugins=A,B, and this one has --enable-admission-plugins=A: fewer admission plugins are enabled
+        unlike the last start, this one has --backup-interval=0s: there are no automatic backups
+        the last start had --backup-to=s3://b/p, and this one does not: no automatic backup leaves the data directory
+        the last start had --backup-key-file=/k, and this one does not: automatic backups are not encrypted"#]].assert_eq(&protections::dropped(&up(line), &weaker).join("\n"));
 
     for flag in [
         "--profiling=false",
@@ -119,10 +119,34 @@ fn each_setting_lasts_as_long_as_it_declares() {
         let settings = Settings::resolve(&record(Kind::Up, line), kubelet, &existing_cluster());
         String::from_iter(settings.entries().iter().map(|it| format!("{}={} {:?}\n", it.key, it.value, it.origin)))
     };
-    expect![[""]].assert_eq(&resolve("", &[]));
+    expect![[r#"
+        listen=127.0.0.1:6443 Kept("cluster.json")
+        node-name=first Kept("cluster.json")
+        pod-cidr=10.244.0.0/24 Kept("cluster.json")
+        service-cidr=10.96.0.0/16 Kept("cluster.json")
+        cluster-domain=stored.test Kept("cluster.json")
+        selinux=true Kept("node/selinux")
+        etcd-servers=https://etcd.test Kept("store/etcd.json")
+        etcd-cafile=/ca Kept("store/etcd.json")
+        etcd-prefix=/p Kept("store/etcd.json")
+        backup-keep=3 LastStart(Use)
+    "#]]
+    .assert_eq(&resolve("", &[]));
 
     let line = "--selinux=false --etcd-servers=https://new.test --backup-keep=4 --kubelet-config=/k";
-    expect![[""]].assert_eq(&resolve(line, &["--cluster-domain=kubelet.test".to_owned()]));
+    expect![[r#"
+        selinux=false Given(CommandLine)
+        etcd-servers=https://new.test Given(CommandLine)
+        backup-keep=4 Given(CommandLine)
+        kubelet-config=/k Given(CommandLine)
+        cluster-domain=kubelet.test KubeletFile("/k")
+        listen=127.0.0.1:6443 Kept("cluster.json")
+        node-name=first Kept("cluster.json")
+        pod-cidr=10.244.0.0/24 Kept("cluster.json")
+        service-cidr=10.96.0.0/16 Kept("cluster.json")
+        etcd-prefix=/p Kept("store/etcd.json")
+    "#]]
+    .assert_eq(&resolve(line, &["--cluster-domain=kubelet.test".to_owned()]));
 }
 
 #[test]

@@ -22,6 +22,7 @@ fn outcome(kind: Kind, text: &str, line: &str) -> String {
             lasting.retain(|flag| {
                 keys.declaration(crate::flags::agent_kubelet::name_of(flag)).lifetime.is_repeated_by(service)
             });
+            lasting.push("--config=".to_owned());
             assert_eq!(it.for_later_starts(it.arguments.clone(), service), lasting, "the service gets all that last");
             it.arguments.pop();
             [vec![it.kind.name().to_owned()], it.arguments, it.warnings].concat().join("\n")
