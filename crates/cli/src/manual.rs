@@ -72,10 +72,13 @@ fn errors(command: &mut Command, page: &str) -> Vec<String> {
 fn parse(command: &mut Command, mut words: Vec<String>) -> Option<clap::Error> {
     if words[1] == "join" && words.iter().any(|word| word == "--control-plane") {
         crate::commands::join_control_plane::COMMAND.clone_into(&mut words[1]);
+        words.retain(|word| word != "--control-plane");
     }
-    // The error for a token hides its value, so a placeholder would not be recognized.
-    if let Some(token) = words.iter_mut().skip_while(|word| *word != "--token").nth(1) {
-        "abcdef.0123456789abcdef".clone_into(token);
+    // The error for a secret hides its value, so a placeholder would not be recognized.
+    for (flag, valid) in [("--token", "abcdef.0123456789abcdef".to_owned()), ("--certificate-key", "0".repeat(64))] {
+        if let Some(value) = words.iter_mut().skip_while(|word| *word != flag).nth(1) {
+            *value = valid;
+        }
     }
     // A translation also fails if it needs a configuration file, which an example only names.
     if let Some(Ok(translated)) = crate::components::translate(&words[1], &words[2..]) {

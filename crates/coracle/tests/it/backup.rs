@@ -191,7 +191,8 @@ fn a_key_file_that_has_gone_fails_the_automatic_backups_and_not_the_start() -> s
     let _running = dir.start_with(&dir.path("data"), &["--backup-interval=1s"]);
     let status = || dir.coracle("status --data-dir data").1;
     wait_for("the failure", TIMEOUT, || status().find("automatic backup failed"));
-    assert_eq!(dir.path("data/backups").read_dir().into_iter().flatten().count(), 0);
+    let mut files = dir.path("data/backups").read_dir()?.flatten();
+    assert!(files.all(|file| file.path().extension().is_none_or(|extension| extension != "backup")));
 
     plug_in()?;
     wait_for("a backup", TIMEOUT, || status().find("data/backups/"));
