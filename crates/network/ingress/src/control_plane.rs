@@ -231,8 +231,8 @@ impl Controller {
         }
 
         // A patch keeps the metadata that others have written.
-        let mut new =
-            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": Ledger::NAME}, "data": data});
+        let metadata = json!({"name": Ledger::NAME, "namespace": Ledger::NAMESPACE});
+        let mut new = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
         for (name, value) in annotations {
             new["metadata"]["annotations"][name] = value.into();
         }
