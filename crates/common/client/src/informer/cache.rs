@@ -134,6 +134,7 @@ impl Sink for Filler {
         self.listed.replace(ByKey(object));
     }
 
+    #[expect(clippy::mutable_key_type, reason = "the order depends only on the namespace and the name")]
     fn end_list(&mut self, undecodable: &Undecodable) {
         let cache = &self.cache;
         let listed = std::mem::take(&mut self.listed);
