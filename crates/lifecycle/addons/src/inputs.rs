@@ -57,6 +57,7 @@ impl Inputs {
 
         let config = &self.config;
         Cluster {
+            is_api_only: !config.has_agents,
             has_local_agent: config.node,
             has_own_user: config.identity != Identity::Administrator,
             runs_local_path: config.settings.runs(Addon::LocalPath),

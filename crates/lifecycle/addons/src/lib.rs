@@ -47,6 +47,8 @@ pub struct Config {
     pub names: Names,
     /// Whether an agent runs in this process.
     pub node: bool,
+    /// Whether any agent can reach the control plane.
+    pub has_agents: bool,
     /// The settings to compare, if other control planes may share its store.
     pub shared_settings: Option<Vec<agreement::Shared>>,
     /// The user of the client.
@@ -73,6 +75,9 @@ pub async fn start(config: Config, admin: &Client, reporter: Reporter, scope: &S
     let mut reconciler = Reconciler::new(client, inputs, reporter);
     reconciler.begin(if config.identity == Identity::New { FIRST_START_WAIT_MAX } else { START_WAIT_MAX }).await;
     scope.spawn("built-in objects", reconciler.run());
+    if !config.has_agents {
+        return Ok(nodes);
+    }
 
     let workers = workers::Workers { admin: admin.clone(), config, network, nodes: nodes.clone() };
     scope.spawn("worker add-ons", workers.run(has_workers, scope.stop.clone()));

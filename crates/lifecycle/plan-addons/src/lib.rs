@@ -42,6 +42,8 @@ pub const FIELD_MANAGER: &str = "coracle-addons";
 /// What the built-in objects are derived from.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Cluster {
+    /// Whether no agent can reach the control plane. Then only the announcement of the registry is planned.
+    pub is_api_only: bool,
     /// Whether an agent runs in the control plane's process.
     pub has_local_agent: bool,
     /// Whether Coracle writes as [`OWN_USER`].
@@ -154,7 +156,9 @@ pub enum Action {
 /// Returns the writes that the cluster needs. An unchanged cluster needs none.
 #[must_use]
 pub fn plan(cluster: &Cluster, snapshot: &Snapshot, memory: &Memory) -> Plan {
-    let parts: [fn(&Cluster, &mut View<'_>) -> view::Read<()>; 15] = [
+    type Part = fn(&Cluster, &mut View<'_>) -> view::Read<()>;
+
+    let all: &[Part] = &[
         config_maps::identity,
         rbac::roles,
         rbac::former_roles,
@@ -171,6 +175,7 @@ pub fn plan(cluster: &Cluster, snapshot: &Snapshot, memory: &Memory) -> Plan {
         config_maps::server_record,
         config_maps::settings,
     ];
+    let parts: &[Part] = if cluster.is_api_only { &[config_maps::registry as Part] } else { all };
 
     let mut view = View::new(snapshot, memory);
     for part in parts {

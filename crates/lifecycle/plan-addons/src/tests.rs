@@ -112,6 +112,7 @@ fn cluster(domain: &str) -> Cluster {
         server_record: map("record"),
     };
     Cluster {
+        is_api_only: false,
         has_local_agent: true,
         has_own_user: true,
         runs_local_path: true,

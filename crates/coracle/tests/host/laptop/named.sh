@@ -78,6 +78,6 @@ coracle cluster stop --now "$one"
 coracle up --name "$one" --no-node >foreground.log 2>&1 &
 eventually grep 'Ready after' foreground.log
 grep -e --no-node "$home/$one/start.json"
-exits 1 'not found' kubectl get configmap -n kube-public local-registry-hosting
+eventually exits 1 'not found' kubectl get configmap -n kube-public local-registry-hosting
 says pvc- coracle cluster rm "$one"
 [[ ! -e $home/$one && -z $(coracle cluster ls -q) ]]

@@ -14,9 +14,11 @@ use super::{ControlPlane, election, system_account};
 use crate::cluster::Config;
 use crate::{ingress, load_balancer};
 
-/// Does nothing if no agent can reach the control plane.
+/// If no agent can reach the control plane, this only keeps the announcement of the registry true.
 pub(super) async fn start(config: &Config, names: &Names, plane: &ControlPlane, scope: &Scope) -> Result<()> {
-    if !config.has_agents() {
+    let announcement = coracle_store::Key::new("configmaps", "kube-public/local-registry-hosting");
+    let concerns_registry = config.parts.registry_port.is_some() || plane.store.local_get(&announcement).is_some();
+    if !config.has_agents() && !concerns_registry {
         return Ok(());
     }
     let admin = plane.own_client();
@@ -25,6 +27,7 @@ pub(super) async fn start(config: &Config, names: &Names, plane: &ControlPlane, 
         settings: config.settings.clone(),
         names: names.clone(),
         node: config.node,
+        has_agents: config.has_agents(),
         shared_settings: plane.store.is_shared().then(|| config.api.shared_settings.clone()),
         identity: plane.identity,
         api_port: plane.listen.port(),
@@ -35,6 +38,9 @@ pub(super) async fn start(config: &Config, names: &Names, plane: &ControlPlane, 
     let reporter = Reporter::default();
     plane.server.set_built_ins(Arc::new(BuiltIns(reporter.clone())));
     let nodes = coracle_addons::start(addons, &admin, reporter.clone(), scope).await?;
+    if !config.has_agents() {
+        return Ok(());
+    }
 
     start_provisioner(config, plane, scope);
     start_volume_mover(config, plane, &admin, scope);
