@@ -22,7 +22,7 @@ fn a_panic_in_any_component_ends_the_process() {
         "network policy",
         "service rules",
         "DNS supervisor",
-        "DNS Service",
+        "built-in objects",
         "Ingress proxy",
         "Ingress controller",
         "load balancer",
