@@ -36,10 +36,11 @@ async function showsNodesAndPods() {
   await sees("section[aria-label=Memory]", /\d [KMG]iB used/);
   assert.doesNotMatch(page.url(), /token/);
   await screenshot("overview");
-  const cutOff = await page.evaluate(() => {
-    const workloads = document.querySelector(".uneven .scroll");
+  const cutOff = await page.locator(".uneven .scroll").first().evaluate((workloads) => {
+    const name = workloads.querySelector("td");
+    if (!name) throw new Error("the table of workloads is empty");
     const suffix = document.createTextNode("-controller-manager-with-a-long-name");
-    workloads.querySelector("td").append(suffix);
+    name.append(suffix);
     const pixels = workloads.scrollWidth - workloads.clientWidth;
     suffix.remove();
     return pixels;
