@@ -24,8 +24,12 @@ impl Export {
         for (collection, members) in memory.capture() {
             entries.extend(members.into_iter().map(|entry| (Arc::clone(&collection), entry)));
         }
+        Self::sorted(memory.read().revision, entries)
+    }
+
+    pub(crate) fn sorted(revision: Revision, mut entries: Vec<(Arc<str>, Arc<Entry>)>) -> Self {
         entries.sort_by_key(|(_, entry)| entry.modified);
-        Self { revision: memory.read().revision, entries }
+        Self { revision, entries }
     }
 
     /// Assembles an export from the entries that [`Self::entries`] returned at `revision`.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, anyhow};
 use coracle_bootstrap::{DataDir, EtcdLocation};
 use coracle_encryption::{ClusterKey, Encryption};
-use coracle_store::{Embedded, Encryptor, Entry, EtcdOptions, Export, Key, Options, Revision, Store};
+use coracle_store::{Embedded, Encryptor, Entry, Etcd, EtcdOptions, Export, Key, Options, Revision, Store};
 
 /// One stored object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Live {
 /// The objects of a cluster at one revision.
 pub struct Snapshot {
     export: Export,
-    /// `None` if the values were never decrypted.
+    /// The keys that encrypt the values again. `None` leaves the values as they are.
     keys: Option<Keys>,
 }
 
@@ -131,13 +131,38 @@ impl Snapshot {
 
 /// Creates an embedded store in `dir` from decrypted objects of a [`Snapshot`] at `revision`. Blocks.
 pub async fn write_store(dir: &Path, keys: &Keys, revision: u64, objects: Vec<Object>) -> Result<()> {
+    let options = Options { seal: Some(keys.0.clone()), ..Options::default() };
+    Ok(Embedded::import(dir, options, export_of(revision, objects)).await?)
+}
+
+/// Takes the last objects of a store, if they can be read, and returns the objects that replace them. All are decrypted.
+pub type Merge<'a> = Box<dyn FnOnce(Option<Vec<Object>>) -> Vec<Object> + Send + 'a>;
+
+/// Replaces the objects in the etcd of a cluster, at revisions above `revision`. `merge` sees every acknowledged write.
+pub async fn replace_in_etcd(
+    data_dir: &DataDir,
+    encryption_config: Option<&Path>,
+    revision: u64,
+    merge: Merge<'_>,
+) -> Result<()> {
+    let mut location = EtcdLocation::load(data_dir)?.context("the cluster does not use etcd")?;
+    location.encryption_provider_config = encryption_config.map(Path::to_owned).or(location.encryption_provider_config);
+    let options = crate::offline_options(data_dir, &location)?;
+
+    let merge = |last: Option<Export>| {
+        let last = last.and_then(|export| Snapshot { export, keys: None }.objects().collect::<Result<_>>().ok());
+        export_of(revision, merge(last))
+    };
+    let replace = async { Etcd::replace(options, Box::new(merge)).await.context("write to etcd") };
+    crate::with_local_member(data_dir, replace).await
+}
+
+fn export_of(revision: u64, objects: Vec<Object>) -> Export {
     let entry = |object: Object| {
         let mut entry = Entry::default();
         (entry.value, entry.modified) = (object.value.into(), Revision(object.revision));
         entry.revision_at = object.revision_at;
         (Key::new(object.collection, object.name), entry)
     };
-    let export = Export::new(Revision(revision), objects.into_iter().map(entry).collect());
-    let options = Options { seal: Some(keys.0.clone()), ..Options::default() };
-    Ok(Embedded::import(dir, options, export).await?)
+    Export::new(Revision(revision), objects.into_iter().map(entry).collect())
 }

@@ -16,11 +16,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::endpoint::Endpoint;
 use super::handle::{Handle, Read};
-use super::layout::{self, Header};
+use super::layout::{self, Header, Layout};
 use super::session::{self, BULK_TIMEOUT, CALL_TIMEOUT, Member, Session};
 use super::{fatal, health};
 use crate::memory::Change;
-use crate::{Revision, StoreError};
+use crate::{Entry, Key, Revision, StoreError};
 
 const PAGE_KEYS_MAX: i64 = 1000;
 /// How often an idle session checks its member.
@@ -46,6 +46,39 @@ pub(super) async fn run(handle: &Handle, queue: mpsc::Receiver<Read>, opened: Op
         () = compact(handle) => {}
         () = handle.closed() => {}
     }
+}
+
+/// The data of a prefix at one revision.
+pub(super) struct Loaded {
+    pub entries: Vec<(Key, Arc<Entry>)>,
+    last_put: Option<KeyValue>,
+}
+
+/// Reads the data at a revision of etcd.
+pub(super) async fn read_all(
+    member: &Member,
+    layout: &Layout,
+    header: Header,
+    revision: i64,
+) -> Result<Loaded, StoreError> {
+    let mut entries = Vec::new();
+    let mut last_put = None::<KeyValue>;
+    let mut next = Some(layout.start.clone());
+    while let Some(key) = next {
+        let request = RangeRequest { key, range_end: layout.end.clone(), limit: PAGE_KEYS_MAX, revision };
+        let page = member.call(BULK_TIMEOUT, member.client().range(request)).await?;
+        let page = page.ok_or_else(|| member.failure("it was compacted while the data was loading"))?;
+        next = page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], b"\0"].concat().into());
+        for stored in page.kvs {
+            let Some(key) = layout.parse_key(&stored.key) else { continue };
+            let entry = layout.decode(&key, &stored, header)?;
+            entries.push((key, entry));
+            if last_put.as_ref().is_none_or(|last| last.mod_revision < stored.mod_revision) {
+                last_put = Some(stored);
+            }
+        }
+    }
+    Ok(Loaded { entries, last_put })
 }
 
 async fn run_sessions(mut mirror: Mirror<'_>, mut reader: Reader<'_>) {
@@ -199,24 +232,7 @@ impl Mirror<'_> {
 
     /// Replaces the mirror with the data at `revision`.
     async fn load(&mut self, member: &Member, header: Header, revision: i64) -> Result<(), StoreError> {
-        let layout = &self.handle.layout;
-        let mut entries = Vec::new();
-        let mut last_put = None::<KeyValue>;
-        let mut next = Some(layout.start.clone());
-        while let Some(key) = next {
-            let request = RangeRequest { key, range_end: layout.end.clone(), limit: PAGE_KEYS_MAX, revision };
-            let page = member.call(BULK_TIMEOUT, member.client().range(request)).await?;
-            let page = page.ok_or_else(|| member.failure("it was compacted while the data was loading"))?;
-            next = page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], b"\0"].concat().into());
-            for stored in page.kvs {
-                let Some(key) = layout.parse_key(&stored.key) else { continue };
-                let entry = layout.decode(&key, &stored, header)?;
-                entries.push((key, entry));
-                if last_put.as_ref().is_none_or(|last| last.mod_revision < stored.mod_revision) {
-                    last_put = Some(stored);
-                }
-            }
-        }
+        let Loaded { entries, last_put } = read_all(member, &self.handle.layout, header, revision).await?;
         self.handle.memory.reset(header.revision(revision), entries);
         coracle_tasks::locked(&self.handle.quota).recount(&self.handle.memory);
         self.handle.applied.send_replace(header.revision(revision));

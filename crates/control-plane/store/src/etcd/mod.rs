@@ -181,7 +181,13 @@ impl Etcd {
     /// is set, which discards its data. An interrupted import leaves a prefix that cannot be opened, and can be repeated.
     #[coracle_tasks::boxed]
     pub async fn import(options: EtcdOptions, export: Export, replace: bool) -> Result<(), StoreError> {
-        import::run(&options, &export, replace).await
+        import::run(&options, import::Source::Export(export), replace).await
+    }
+
+    /// Like [`Self::import`] with `replace`, for data that depends on the discarded data. `merge` is called when servers
+    /// can no longer write. It gets the last entries, or `None` if the prefix has no store that can be read.
+    pub async fn replace(options: EtcdOptions, merge: import::Merge<'_>) -> Result<(), StoreError> {
+        import::run(&options, import::Source::Merge(merge), true).await
     }
 
     /// Moves all revisions far above the present ones, after etcd may have lost writes that clients saw. They then list

@@ -368,6 +368,16 @@ async fn moves_data_between_engines() {
     store.revision().await.expect("the open store reloads");
     check(&store, later);
 
+    let last = put(&store, "leases", "primary", "x", Synced).await;
+    let keep_all = |present: Option<coracle_store::Export>| {
+        assert_eq!(server.ctl(&["get", "/coracle/data/header"]).expect("get").trim(), "", "no server can write");
+        present.expect("the last entries")
+    };
+    Etcd::replace(options(&server), Box::new(keep_all)).await.expect("replace");
+    let merged = open(&server).await;
+    check(&merged, last);
+    assert_eq!(merged.local_range("leases", "").len(), 1);
+
     server.ctl(&["del", "/coracle/data/header"]).expect("delete");
     assert!(open_error(options(&server)).await.contains("is incomplete"));
 }
