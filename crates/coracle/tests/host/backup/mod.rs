@@ -47,3 +47,26 @@ fn format_1_restores_with_its_volume_and_image() {
     assert_eq!(dir.kubectl(&["-n", "shop", "get", "secret", "password", "-o", "jsonpath={.data.value}"]), "c2VzYW1l");
     assert!(std::fs::read_to_string(dir.path("data/node/images/index.json")).expect("read").contains("note:1"));
 }
+
+#[test]
+fn formats_2_and_3_restore_with_their_volumes() {
+    for (fixture, notes) in [
+        ("backup-2/whole.backup", Some("noted\n")),
+        ("backup-2/incomplete.backup", None),
+        ("backup-3/whole.backup", Some("noted\n")),
+        ("backup-3/whole.stream", Some("noted\n")),
+    ] {
+        let dir = crate::no_node::TestDir::new();
+        let from = format!("--from={}/tests/{fixture}", env!("CARGO_MANIFEST_DIR"));
+        let _running = dir.start_with(&dir.path("data"), &[&from]);
+
+        let volume = PathBuf::from(dir.kubectl(&["get", "pv", "-o", "jsonpath={.items[*].spec.local.path}"]));
+        assert_eq!(std::fs::read_to_string(volume.join("second")).expect("read"), "kept\n", "{fixture}");
+        let restored = std::fs::read_to_string(dir.path("data/engine/volumes/notes/_data/file"));
+        assert_eq!(restored.ok().as_deref(), notes, "{fixture}");
+        assert_eq!(
+            dir.kubectl(&["-n", "shop", "get", "secret", "password", "-o", "jsonpath={.data.value}"]),
+            "c2VzYW1l"
+        );
+    }
+}
