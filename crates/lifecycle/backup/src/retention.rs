@@ -8,6 +8,9 @@ use jiff::Timestamp;
 use crate::Location;
 use crate::wire::printable;
 
+/// How many files an error suggests.
+const NAMES_MAX: usize = 10;
+
 /// A file named `SERIES.NUMBER.TIME.backup`. A series is of one control plane, which touches no other.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stored {
@@ -51,10 +54,16 @@ pub(crate) fn expired(series: &[Stored], count_max: usize, bytes_max: u64) -> &[
 
 /// Returns the newest automatic backup in a directory. Fails if several control planes write there.
 pub(crate) fn newest_in(dir: &Location) -> Result<Location> {
-    let all = by_series(dir.list("").with_context(|| format!("list {dir}"))?);
+    let files = dir.list("").with_context(|| format!("list {dir}"))?;
+    let mut named = Vec::from_iter(files.iter().map(|(name, _)| name.clone()).filter(|name| name.ends_with(".backup")));
+    named.sort();
+    let named = named[named.len().saturating_sub(NAMES_MAX)..].join(", ");
+
+    let all = by_series(files);
     let newest: Vec<&str> = all.values().filter_map(|series| Some(series.last()?.name.as_str())).collect();
     match newest.as_slice() {
-        [] => bail!("{dir} is neither a backup nor has it automatic backups"),
+        [] if named.is_empty() => bail!("{dir} is not a backup, and has no automatic backups"),
+        [] => bail!("{dir} has no automatic backups: name one of its files, such as {}", printable(&named)),
         [name] => Ok(dir.join(name)),
         names => bail!("{dir} has backups of several control planes: choose one of {}", printable(&names.join(", "))),
     }
@@ -71,6 +80,19 @@ mod tests {
             ["status.json", "a.b-1.mine.backup", "a.b-1.000009.copyZ.backup", "c.000001.20200101T000000Z.backup"];
         let files = files.iter().map(file).chain(others.map(|name| (name.to_owned(), 1)));
         by_series(files.collect()).remove("a.b-1").unwrap_or_default()
+    }
+
+    #[test]
+    fn a_directory_without_automatic_backups_names_its_other_backups() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        for name in ["coracle-upgrade-1.backup", "status.json"] {
+            std::fs::write(dir.path().join(name), "")?;
+        }
+
+        let error = newest_in(&Location::on_disk(dir.path().to_owned())).expect_err("none is automatic");
+
+        assert!(error.to_string().ends_with("such as coracle-upgrade-1.backup"), "{error}");
+        Ok(())
     }
 
     #[test]
