@@ -104,6 +104,8 @@ documented! {
         VOLUME_MOVE = "coracle.local/volume-move";
         /// On a PV that is being filled as a clone: the PVC that it will be bound to.
         VOLUME_CLONE_FOR = "coracle.local/volume-clone-for";
+        /// On a PVC: the time of the backup whose data `restore --volumes` is about to send to its volume.
+        AWAITS_RESTORE = "coracle.local/awaits-restore";
         /// On the built-in IngressClass, while another class is the default in its place.
         YIELDED_DEFAULT = "coracle.local/yielded-default";
         /// On the ConfigMap that records who holds each host name: the version of its format.

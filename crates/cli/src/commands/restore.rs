@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_backup::{Backup, Part, PlanOptions, Report, Target};
 use coracle_bootstrap::{DataDir, EtcdLocation};
+use coracle_insight::counted;
 use coracle_supervisor::ApiOptions;
 use coracle_tasks::blocking;
 
@@ -62,7 +63,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     }
 
     let mut report = Report::default();
-    let replaced = (replace && storage.servers.is_empty()).then_some(&data_dir);
+    let has_store = replace && storage.servers.is_empty();
     let backup = blocking(|| options.access.open_once(&options.backup))?;
     if !uses_etcd {
         let root = data_dir.root().display();
@@ -74,20 +75,26 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     }
 
     if options.dry_run {
-        print_plan(&blocking(|| backup.describe_replacement(replaced, encryption.as_deref(), &mut report))?);
+        print_plan(&blocking(|| {
+            backup.describe_replacement(&data_dir, has_store, encryption.as_deref(), &mut report)
+        })?);
         return conclude(&report, true);
     }
     if !uses_etcd {
         return blocking(|| replace_store(backup, &data_dir, encryption.as_deref()));
     }
 
-    let scratch = tempfile::Builder::new()
-        .prefix("coracle-restore-")
-        .permissions(std::fs::Permissions::from_mode(0o700))
-        .tempdir()?;
-    let source = DataDir::new(scratch.path());
-    blocking(|| backup.write_directory(&source, replaced, encryption.as_deref(), &mut report))?;
-    let count = coracle_storage::restore_to_etcd(&source, &data_dir, &storage, encryption, replace).await?;
+    let count = if has_store {
+        blocking(|| backup.replace_etcd(&data_dir, encryption.as_deref(), &mut report))?
+    } else {
+        let scratch = tempfile::Builder::new()
+            .prefix("coracle-restore-")
+            .permissions(std::fs::Permissions::from_mode(0o700))
+            .tempdir()?;
+        let source = DataDir::new(scratch.path());
+        blocking(|| backup.write_directory(&source, &data_dir, encryption.as_deref(), &mut report))?;
+        coracle_storage::restore_to_etcd(&source, &data_dir, &storage, encryption, replace).await?
+    };
     say!("Restored {count} keys to etcd. Running API servers reload them, and their clients list again.");
     say!("{VOLUMES_AFTER_REPLACE}");
     conclude(&report, false)
@@ -139,12 +146,14 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
         let (client, plan) = plan(&mut backup, part)?;
         backup.execute(&client, plan, &mut report)?;
 
-        let Report { created, volumes, existing, .. } = report;
+        let created = counted(report.created, "object");
+        let volumes = counted(report.volumes, "volume");
+        let existing = counted(report.existing, "object");
         match part {
-            Part::Volumes => say!("Restored {volumes} volumes."),
-            Part::Namespace(name) => say!(
-                "Namespace {name}: created {created} objects and restored {volumes} volumes; {existing} objects existed."
-            ),
+            Part::Volumes => say!("Restored {volumes}."),
+            Part::Namespace(name) => {
+                say!("Namespace {name}: created {created} and restored {volumes}; {existing} existed.")
+            }
         }
         anyhow::Ok(())
     };

@@ -58,7 +58,10 @@ fn a_dry_run_changes_nothing_and_a_second_attempt_finishes_the_first(dir: &TestD
     kubectl(dir, "create quota none --hard=count/tasks.example.com=0");
     wait_for("the quota", TIMEOUT, || read(dir, "get quota none -o json")["status"].get("hard").cloned());
     let (is_success, output) = dir.coracle(RESTORE);
-    assert!(!is_success && output.contains("create Task once: ") && output.contains("created 1 objects"), "{output}");
+    assert!(
+        !is_success && output.contains("create Task once: ") && output.contains("created 1 object and"),
+        "{output}"
+    );
 
     kubectl(dir, "delete quota none");
     dir.succeeds(RESTORE);

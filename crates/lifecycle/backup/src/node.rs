@@ -3,6 +3,7 @@
 //! That route takes the transfers of the volume layer, and each [`Request`].
 
 mod client;
+pub(crate) mod postgres;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -33,6 +34,8 @@ pub(crate) enum Request {
     Images { tags: Vec<String> },
     /// Responds with the time of the last write to a PVC's directory, as text. Release 0.5.0 does not know it.
     LastWrite { dir: String },
+    /// Responds with the [`postgres::Instance`] in a PVC's directory, in JSON. Release 0.5.0 does not know it.
+    Postgres { dir: String },
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -127,6 +130,10 @@ impl NodeData {
                 }
             }
             Request::LastWrite { dir } => Ok(write!(out, "{}", last_write(&self.volumes, &VolumeId::Claim(dir))?)?),
+            Request::Postgres { dir } => {
+                let instance = postgres::Instance::read(&self.volumes.path(&VolumeId::Claim(dir))?)?;
+                Ok(out.write_all(&coracle_json::to_vec(&instance)?)?)
+            }
             Request::Images { tags } => {
                 let image = |tag: &String| anyhow::Ok((self.images.resolve(tag)?, vec![Reference::parse(tag)?]));
                 Ok(self.images.save(&tags.iter().map(image).collect::<Result<Vec<_>>>()?, out)?)

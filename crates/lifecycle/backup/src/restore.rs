@@ -10,6 +10,7 @@ mod journal;
 mod observe;
 mod relocate;
 mod replace;
+mod roles;
 mod succession;
 mod survivors;
 mod transfer;

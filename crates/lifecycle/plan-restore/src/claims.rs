@@ -192,6 +192,12 @@ impl Storage {
         Leftover::choose(self.leftovers(volume), saved.has_data.then_some(saved.taken))
     }
 
+    /// Returns whether a PVC of the cluster has a volume that is not known to be lost.
+    pub(crate) fn may_have_data(&self, claim: &Value) -> bool {
+        let volume = self.volume(claim.str_at(&["spec", "volumeName"]));
+        volume.is_some_and(|volume| !self.has_lost_directory(volume) && !self.has_lost_node(volume))
+    }
+
     fn has_lost_directory(&self, volume: &Value) -> bool {
         LocalVolume::of(volume).is_some_and(|volume| self.disk(&volume.node).is_ok() && !self.has_directory(&volume))
     }

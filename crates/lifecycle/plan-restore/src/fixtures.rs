@@ -7,7 +7,8 @@ use coracle_json::{Value, json};
 use coracle_well_known::names::LOCAL_PATH_PROVISIONER;
 
 use crate::Item;
-use crate::item::VOLUMES;
+use crate::cloudnative_pg::{CLUSTERS, with_primary, with_role};
+use crate::item::{CLAIMS, VOLUMES};
 use crate::local_volume::move_to;
 
 /// Returns a PersistentVolume that is bound to `shop/CLAIM`.
@@ -32,6 +33,7 @@ pub fn object(id: &str, owner: &str, mut value: Value) -> Item {
     let group = match kind {
         "Cluster" => "example.com/",
         "StatefulSet" => "apps/",
+        "EndpointSlice" => "discovery.k8s.io/",
         "Lease" => "coordination.k8s.io/",
         _ => "",
     };
@@ -43,8 +45,8 @@ pub fn object(id: &str, owner: &str, mut value: Value) -> Item {
     if !["Namespace", "Node"].contains(&kind) {
         value.set_meta("namespace", "shop");
     }
-    if !owner.is_empty() {
-        value.set_meta("ownerReferences", json!([{"uid": owner, "controller": true}]));
+    if let Some((kind, name)) = owner.split_once(' ') {
+        value.set_meta("ownerReferences", json!([{"kind": kind, "name": name, "uid": owner, "controller": true}]));
     }
     Item::new(&format!("{group}{}s", kind.to_lowercase()), value)
 }
@@ -66,7 +68,7 @@ pub fn replica(name: &str, owner: &str) -> [Item; 3] {
     ]
 }
 
-/// Returns a database as CloudNativePG runs it. The first replica is the primary.
+/// Returns a database with a custom resource. The first replica is the primary.
 pub fn operator_database(replicas: &[&str]) -> Vec<Item> {
     let lock = json!({"holderIdentity": replicas[0], "renewTime": "then"});
     let mut items = vec![
@@ -76,6 +78,19 @@ pub fn operator_database(replicas: &[&str]) -> Vec<Item> {
         object("Lease db", "Cluster db", json!({"spec": lock})),
     ];
     items.extend(replicas.iter().flat_map(|name| replica(name, "Cluster db")));
+    items
+}
+
+/// Returns a database as CloudNativePG runs it, with the instances `db-1` to `db-3`.
+pub fn cloudnative_database(primary: &str) -> Vec<Item> {
+    let mut items = operator_database(&["db-1", "db-2", "db-3"]);
+    items[1] = Item::new(CLUSTERS, with_primary(items[1].value.clone(), primary));
+    for claim in items.iter_mut().filter(|item| item.collection == CLAIMS) {
+        let labels =
+            json!({"cnpg.io/cluster": "db", "cnpg.io/pvcRole": "PG_DATA", "cnpg.io/instanceName": claim.value.name()});
+        claim.value.set_meta("labels", labels);
+        claim.value = with_role(claim, primary);
+    }
     items
 }
 

@@ -12,6 +12,7 @@
 
 mod application;
 mod claims;
+pub mod cloudnative_pg;
 #[cfg(test)]
 mod fixtures;
 pub mod item;

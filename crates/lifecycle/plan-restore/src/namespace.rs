@@ -16,7 +16,7 @@ use crate::needs::{self, BINDINGS, CRDS};
 use crate::selection::{self, QUOTAS};
 use crate::snapshots::{self, CONTENTS, Import, SNAPSHOTS};
 use crate::volumes::{self, Bindings, Options};
-use crate::{Action, Gate, Item, Plan, Selection, Step, Storage, locks};
+use crate::{Action, Gate, Item, Plan, Selection, Step, Storage, cloudnative_pg, locks};
 
 const SOURCE_FIELDS: [&str; 2] = ["dataSource", "dataSourceRef"];
 
@@ -309,7 +309,7 @@ impl<'a> Planner<'a> {
         item
     }
 
-    fn with_latest_state(&self, saved: &Item) -> Item {
+    fn with_latest_state(&mut self, saved: &Item) -> Item {
         let is_outdated = self.outdated.contains(&saved.key());
         let mut item = saved.clone();
         let last = self.present.deleted.get(&saved.key()).filter(|_| is_outdated);
@@ -326,6 +326,11 @@ impl<'a> Planner<'a> {
             } else {
                 item.value.set_meta("annotations", last["metadata"]["annotations"].clone());
             }
+        }
+
+        let mut clusters = self.selection.applications.iter().flat_map(cloudnative_pg::clusters);
+        if is_outdated && last.is_none() && clusters.any(|cluster| cluster.key() == saved.key()) {
+            item.value = cloudnative_pg::fence(&item, &mut self.plan.report);
         }
 
         // Only when the whole namespace is gone with its data is it certain that no later holder acts.
@@ -407,8 +412,8 @@ impl<'a> Planner<'a> {
         let mut dependents = self.awaiting.remove(&uid).unwrap_or_default();
         self.expected.insert(uid);
 
-        // An operator that sees none of its PVCs takes its data for lost.
-        dependents.sort_by_key(|item| item.collection != CLAIMS);
+        // An operator that sees none of its PVCs takes its data for lost, and one that sees only a replica promotes it.
+        dependents.sort_by_key(|item| (item.collection != CLAIMS, !cloudnative_pg::is_of_primary(item)));
         dependents.into_iter().for_each(|item| self.set_owners(item));
     }
 

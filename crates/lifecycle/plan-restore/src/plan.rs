@@ -73,6 +73,13 @@ pub enum Action {
         /// Completes "PURPOSE KIND NAME".
         purpose: &'static str,
     },
+    /// Applies a merge patch to the status of a database, if the database exists.
+    SetPrimary {
+        /// Its custom resource.
+        item: Item,
+        /// The changes.
+        patch: Value,
+    },
     /// Deletes a pod, and waits until it has stopped.
     Stop(Item),
     /// Deletes an object of a node that is gone, without its grace period and finalizers.
@@ -172,6 +179,7 @@ impl Action {
             Self::Create { item, .. }
             | Self::SetOwners(item)
             | Self::Patch { item, .. }
+            | Self::SetPrimary { item, .. }
             | Self::Stop(item)
             | Self::Purge(item)
             | Self::AwaitResource(item)
@@ -200,6 +208,7 @@ impl fmt::Display for Action {
             Self::Create { .. } => write!(f, "create {subject}"),
             Self::SetOwners(_) => write!(f, "set the owners of {subject}"),
             Self::Patch { purpose, .. } => write!(f, "{purpose} {subject}"),
+            Self::SetPrimary { .. } => write!(f, "give {subject} the primary that it has in the backup"),
             Self::Stop(_) => write!(f, "stop {subject}"),
             Self::Purge(item) => write!(f, "delete {}, whose node is gone", item.full_label()),
             Self::AwaitResource(_) => write!(f, "wait for the CRD of {subject}"),

@@ -13,6 +13,7 @@ use coracle_json::Value;
 use jiff::Timestamp;
 
 pub use self::machines::addresses;
+use crate::cloudnative_pg::Roles;
 use crate::item::Key;
 use crate::operators::Index;
 use crate::plan::printable;
@@ -57,10 +58,10 @@ pub fn plan(saved: &[Item], present: &[Item], now: Timestamp) -> Replacement {
 
 /// Plans a restore under pods or volumes that have outlived their store. `unpacked` names the PVs that have no data but the backup's.
 #[must_use]
-pub fn plan_without_present(saved: &[Item], unpacked: &BTreeSet<&str>, now: Timestamp) -> Replacement {
+pub fn plan_without_present(saved: &[Item], unpacked: &BTreeSet<&str>, roles: &Roles, now: Timestamp) -> Replacement {
     let mut plan = Replacement::default();
     programs::expire_locks(saved, now, &mut plan);
-    programs::restart(&Index::new(saved), unpacked, &mut plan);
+    programs::restart(&Index::new(saved), unpacked, roles, &mut plan);
     plan
 }
 

@@ -3,6 +3,8 @@
 //! A PV is created before its data is sent. Its pods cannot start until the directory appears, which it does whole, and
 //! a restore that is repeated finds the PV and sends what is still missing.
 
+mod replicas;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::fnv;
@@ -81,6 +83,8 @@ struct Planner<'a> {
     transfers: Vec<(String, Transfer)>,
     /// The UID of the operator's workload or custom resource, by that of each of its PVCs.
     roots: BTreeMap<&'a str, &'a str>,
+    /// The PVCs that are marked as waiting for their data, each with its UID in the backup.
+    marked: Vec<(String, Item)>,
     bindings: Bindings,
     plan: &'a mut Plan,
 }
@@ -149,6 +153,7 @@ impl<'a> Planner<'a> {
             choices: BTreeMap::new(),
             transfers: Vec::new(),
             roots: BTreeMap::new(),
+            marked: Vec::new(),
             bindings,
             plan,
         }
@@ -167,6 +172,9 @@ impl<'a> Planner<'a> {
         if !self.options.prefer_backup {
             self.leave_out_outdated_replicas(&applications, &mut origins);
         }
+        if self.purpose == Purpose::LostVolumes {
+            applications.iter().for_each(|application| self.prepare_replicas(application, &origins));
+        }
         self.choose_nodes(&origins);
 
         for (saved, origin) in &origins {
@@ -180,9 +188,17 @@ impl<'a> Planner<'a> {
 
     fn finish(self) -> Bindings {
         for (uid, transfer) in self.transfers {
-            // Its PVC is created anyway, and keeps the PV for the next attempt. An operator would fail over without it.
             let root = self.roots.get(uid.as_str()).map(|root| Gate::Object((*root).to_owned()));
-            self.plan.push(&uid, Action::Send(transfer)).closes = Vec::from_iter(root);
+            let step = self.plan.push(&uid, Action::Send(transfer));
+            match self.purpose {
+                // Its PVC is created anyway, and keeps the PV for the next attempt. An operator would fail over without it.
+                Purpose::Namespace => step.closes = Vec::from_iter(root),
+                Purpose::LostVolumes => step.waits_for.extend(root),
+            }
+        }
+
+        for (uid, claim) in self.marked {
+            self.plan.push(&uid, replicas::mark(claim, None));
         }
         self.bindings
     }
@@ -192,33 +208,6 @@ impl<'a> Planner<'a> {
             Purpose::Namespace => format!("PVC {}", saved.claim.name()),
             Purpose::LostVolumes => format!("PVC {}", saved.key()),
         }
-    }
-
-    fn leave_out_outdated_replicas(&mut self, applications: &[Workload<'_>], origins: &mut Vec<(&Saved, Origin<'_>)>) {
-        let mut outdated = BTreeMap::new();
-        for application in applications {
-            let claims = application.outdated_claims(&self.bindings.survivors);
-            outdated.extend(claims.into_iter().map(|claim| (claim, application.root.label())));
-        }
-
-        origins.retain(|(saved, origin)| {
-            let Some(owner) = outdated.get(&saved.key()).filter(|_| self.storage.needs_data(saved, origin)) else {
-                return true;
-            };
-            let remedy = if self.storage.claims.contains_key(&saved.key()) {
-                "delete this PVC and its pod, and the operator copies their data"
-            } else {
-                "the operator copies their data"
-            };
-
-            self.plan.report.lose(format!(
-                "{} is left out, because the other volumes of {owner} are newer. If they are replicas, {remedy}. \
-                 Otherwise pass --prefer-backup",
-                self.label(saved)
-            ));
-            self.bindings.left_out.insert(saved.key());
-            false
-        });
     }
 
     fn add_claim(&mut self, saved: &Saved, origin: &Origin<'_>) -> Result<(), String> {
@@ -268,6 +257,7 @@ impl<'a> Planner<'a> {
         if let Some(local) = &missing
             && let Some(copy) = self.storage.find_copy(saved, local)
         {
+            self.marked.retain(|(uid, _)| uid != saved.claim.uid());
             return self.plan.report.fail(format!("{label}: {}", copy.advice(local, saved.taken)));
         }
 
@@ -275,7 +265,7 @@ impl<'a> Planner<'a> {
         let note = match missing {
             Some(local) if saved.has_data => {
                 let is_reachable = self.storage.disk(&local.node).is_ok();
-                if is_reachable && matches!(origin, Origin::Keep(_)) {
+                if is_reachable && matches!(origin, Origin::Keep(_)) && !self.stops_pod_of(saved) {
                     let remedy = "delete its pods that are running, which still have the lost one mounted";
                     self.plan.report.note(format!("{label} has lost its directory: afterwards, {remedy}"));
                 }
@@ -297,7 +287,10 @@ impl<'a> Planner<'a> {
     fn send(&mut self, uid: &str, transfer: Transfer) {
         match self.storage.disk(transfer.node()) {
             Ok(_) => self.transfers.push((uid.to_owned(), transfer)),
-            Err(reason) => self.plan.report.fail(format!("{}: {reason}", Action::Send(transfer))),
+            Err(reason) => {
+                self.marked.retain(|(marked, _)| marked != uid);
+                self.plan.report.fail(format!("{}: {reason}", Action::Send(transfer)));
+            }
         }
     }
 

@@ -173,7 +173,8 @@ fn printable(text: &str) -> String {
 }
 
 /// Returns a count with its noun: `1 node`, `3 nodes`.
-fn counted(count: usize, noun: &str) -> String {
+#[must_use]
+pub fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 

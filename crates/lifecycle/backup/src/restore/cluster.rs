@@ -22,7 +22,8 @@ use super::relocate::{self, Machine};
 use super::succession::{Fate, Succession};
 use super::survivors::Survivors;
 use super::transfer::{Delivery, Source};
-use super::{items_of, parse_all, replace};
+use super::{items_of, parse_all, replace, roles};
+use crate::contents::Setup;
 use crate::volumes::LocalVolume;
 use crate::wire::printable;
 use crate::{Backup, wait};
@@ -58,11 +59,20 @@ struct Arrivals {
     deliveries: Vec<Delivery>,
     /// The node and the path of each PV whose data it then has.
     places: BTreeMap<String, (String, PathBuf)>,
+    /// The names of the PVs whose present data was lost with their machine.
+    lost: BTreeSet<String>,
 }
 
 impl Arrivals {
     /// Changes the objects so that they do not mislead the pods or volumes that have outlived their store, if any have.
-    fn protect_survivors(&mut self, objects: Vec<Object>, succession: &Succession, report: &mut Report) -> Vec<Object> {
+    fn protect_survivors(
+        &mut self,
+        objects: Vec<Object>,
+        setup: &Setup,
+        data_dir: &DataDir,
+        succession: &Succession,
+        report: &mut Report,
+    ) -> Vec<Object> {
         let unpacked = BTreeSet::from_iter(self.deliveries.iter().filter_map(|delivery| match &delivery.source {
             Source::Claim(name) => Some(name.as_str()),
             Source::Container { .. } => None,
@@ -71,7 +81,11 @@ impl Arrivals {
             return objects;
         }
 
-        let plan = plan_without_present(&items_of(&objects), &unpacked, jiff::Timestamp::now());
+        let saved = items_of(&objects);
+        let roles = roles::read(setup, &saved, data_dir, &self.lost, report);
+        let mut plan = plan_without_present(&saved, &unpacked, &roles, jiff::Timestamp::now());
+        // The cluster must start, because the user repairs these losses through its API.
+        plan.report.notes.append(&mut plan.report.losses);
         report.append(plan.report);
 
         self.deliveries.retain(|it| !matches!(&it.source, Source::Claim(name) if plan.withheld.contains(name)));
@@ -126,7 +140,7 @@ impl Backup {
         }
 
         let mut arrivals = self.find_claims(&objects, &nodes, &succession, data_dir, report)?;
-        let objects = arrivals.protect_survivors(objects, &succession, report);
+        let objects = arrivals.protect_survivors(objects, &self.summary.setup, data_dir, &succession, report);
         arrivals.deliveries.extend(self.find_container_volumes(&succession, data_dir, report));
         let machine = Machine { succession: &succession, has_node: target.has_node, volumes: &arrivals.places };
         let objects =
@@ -216,6 +230,7 @@ impl Backup {
                 continue;
             }
 
+            arrivals.lost.extend((!path.is_dir()).then(|| volume.name.clone()));
             match (path.is_dir(), is_saved) {
                 (true, true) => {
                     report.note(format!("PVC {claim} keeps the data that has survived in {}", path.display()))

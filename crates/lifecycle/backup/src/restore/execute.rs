@@ -58,6 +58,7 @@ impl Executor<'_> {
                 }
                 Action::SetOwners(item) => self.set_owners(item),
                 Action::Patch { item, patch, .. } => self.patch(item, patch.clone()).map_err(Into::into),
+                Action::SetPrimary { item, patch } => self.patch_status(item, patch.clone()),
                 Action::Stop(pod) => self.delete(pod, false),
                 Action::Purge(item) => self.delete(item, true),
                 Action::AwaitResource(item) => {
@@ -117,6 +118,14 @@ impl Executor<'_> {
     fn patch(&self, item: &Item, patch: Value) -> coracle_client::Result<()> {
         let api = api_of(self.client, item);
         wait(api.patch(item.value.name(), "", &Patch::Merge(patch), &PatchParams::default())).map(drop)
+    }
+
+    fn patch_status(&self, item: &Item, patch: Value) -> Result<()> {
+        let api = api_of(self.client, item);
+        match wait(api.patch(item.value.name(), "status", &Patch::Merge(patch), &PatchParams::default())) {
+            Err(error) if !error.is_not_found() => Err(error.into()),
+            _ => Ok(()),
+        }
     }
 
     /// Deletes the object that has this one's UID, and waits until it is gone.

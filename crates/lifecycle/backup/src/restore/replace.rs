@@ -8,13 +8,21 @@ use coracle_bootstrap::DataDir;
 use coracle_host::fs::{remove_all, sync_dir};
 use coracle_plan_restore::item::Key;
 use coracle_plan_restore::replace::{self, Change, Replacement};
-use coracle_storage::objects::{Keys, Object, Snapshot, write_store};
+use coracle_storage::objects::{Keys, Object, Snapshot, replace_in_etcd, write_store};
 use jiff::Timestamp;
 
 use super::journal::create_dir;
-use super::{items_of, set_value};
+use super::{items_of, roles, set_value};
 use crate::contents::Setup;
 use crate::{Backup, Report, wait};
+
+/// The cluster whose objects are replaced.
+#[derive(Clone, Copy)]
+struct Place<'a> {
+    data_dir: &'a DataDir,
+    /// Whether the objects go to the store that the cluster has used so far.
+    has_store: bool,
+}
 
 impl Backup {
     /// Fails unless the backup is of the cluster in `data_dir`.
@@ -27,16 +35,16 @@ impl Backup {
         Ok(())
     }
 
-    /// Writes the settings, keys and objects to an empty directory, as `coracle backup DIR` would have. If they are to
-    /// replace those of the cluster in `replaced`, what does not go back in time is among them.
+    /// Writes the settings, keys and objects to an empty directory, as `coracle backup DIR` would have. They are for an
+    /// etcd that does not hold the present objects of the cluster in `data_dir`.
     pub fn write_directory(
         mut self,
         dir: &DataDir,
-        replaced: Option<&DataDir>,
+        data_dir: &DataDir,
         encryption_config: Option<&Path>,
         report: &mut Report,
     ) -> Result<()> {
-        let (keys, objects) = self.merge(replaced, encryption_config, report)?;
+        let (keys, objects) = self.merge(Place { data_dir, has_store: false }, encryption_config, report)?;
         self.write_dir(dir.root(), &keys, objects)?;
         Ok(coracle_bootstrap::save_settings(dir, &self.unstarted_settings())?)
     }
@@ -50,7 +58,7 @@ impl Backup {
         report: &mut Report,
     ) -> Result<Option<PathBuf>> {
         self.check_origin(data_dir)?;
-        let (keys, objects) = self.merge(Some(data_dir), encryption_config, report)?;
+        let (keys, objects) = self.merge(Place { data_dir, has_store: true }, encryption_config, report)?;
 
         // It is written where the old one is kept, and then both change places.
         let mut places = (1..).map(|number| data_dir.backups().join(format!("replaced-store-{number}")));
@@ -70,15 +78,44 @@ impl Backup {
         Ok(had_store.then_some(kept))
     }
 
-    /// Returns a line for each object that a restore in place of the cluster in `replaced` would change or keep.
+    /// Replaces the objects in the etcd of the backup's own cluster, which may be running. Returns their number.
+    pub fn replace_etcd(
+        mut self,
+        data_dir: &DataDir,
+        encryption_config: Option<&Path>,
+        report: &mut Report,
+    ) -> Result<usize> {
+        self.check_origin(data_dir)?;
+        let (keys, saved) = self.take_objects(encryption_config)?;
+        let earlier = self.plan_replacement(&saved, Place { data_dir, has_store: true }, &keys, report);
+
+        // A database can fail over until etcd takes no more writes, so the earlier plan is only a fallback.
+        let mut count = 0;
+        let merge = |last: Option<Vec<Object>>| {
+            let plan_from =
+                |last: Vec<Object>| (replace::plan(&items_of(&saved), &items_of(&last), Timestamp::now()), last);
+            let (plan, present) = last.map_or(earlier, plan_from);
+            report.append(plan.report);
+
+            let objects = apply(&plan.changes, saved, present);
+            count = objects.len();
+            objects
+        };
+        wait(replace_in_etcd(data_dir, encryption_config, self.summary.revision, Box::new(merge)))?;
+        Ok(count)
+    }
+
+    /// Returns a line for each object that a restore in place of the cluster in `data_dir` would change or keep. Without
+    /// `has_store`, the objects would go to another store than the cluster's present store.
     pub fn describe_replacement(
         mut self,
-        replaced: Option<&DataDir>,
+        data_dir: &DataDir,
+        has_store: bool,
         encryption_config: Option<&Path>,
         report: &mut Report,
     ) -> Result<Vec<String>> {
         let (keys, saved) = self.take_objects(encryption_config)?;
-        let (plan, present) = self.plan_replacement(&saved, replaced, &keys, report);
+        let (plan, present) = self.plan_replacement(&saved, Place { data_dir, has_store }, &keys, report);
 
         let lines = plan.describe(&items_of(&saved), &items_of(&present));
         report.append(plan.report);
@@ -88,12 +125,12 @@ impl Backup {
     /// Returns the objects of the new store.
     fn merge(
         &mut self,
-        replaced: Option<&DataDir>,
+        place: Place<'_>,
         encryption_config: Option<&Path>,
         report: &mut Report,
     ) -> Result<(Keys, Vec<Object>)> {
         let (keys, saved) = self.take_objects(encryption_config)?;
-        let (plan, present) = self.plan_replacement(&saved, replaced, &keys, report);
+        let (plan, present) = self.plan_replacement(&saved, place, &keys, report);
 
         report.append(plan.report);
         Ok((keys, apply(&plan.changes, saved, present)))
@@ -103,12 +140,12 @@ impl Backup {
     fn plan_replacement(
         &mut self,
         saved: &[Object],
-        replaced: Option<&DataDir>,
+        place: Place<'_>,
         keys: &Keys,
         report: &mut Report,
     ) -> (Replacement, Vec<Object>) {
         let saved = items_of(saved);
-        match replaced.map(|data_dir| read_store(data_dir, keys)) {
+        match place.has_store.then(|| read_store(place.data_dir, keys)) {
             Some(Ok((revision, present))) => {
                 self.summary.revision = self.summary.revision.max(revision);
                 return (replace::plan(&saved, &items_of(&present), Timestamp::now()), present);
@@ -119,7 +156,9 @@ impl Backup {
             )),
             None => {}
         }
-        (replace::plan_without_present(&saved, &BTreeSet::new(), Timestamp::now()), Vec::new())
+
+        let roles = roles::read(&self.summary.setup, &saved, place.data_dir, &BTreeSet::new(), report);
+        (replace::plan_without_present(&saved, &BTreeSet::new(), &roles, Timestamp::now()), Vec::new())
     }
 }
 

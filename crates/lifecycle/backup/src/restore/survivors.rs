@@ -74,6 +74,11 @@ impl Survivors {
 
 fn list(setup: &Setup, node: &Value, volumes: &[LocalVolume], runtime: &Handle) -> Result<Disk> {
     let _context = runtime.enter();
+    read_disk(&connect(setup, node)?, node::DIRECT, node.name(), volumes)
+}
+
+/// Returns a client whose server is the kubelet of a node.
+pub(super) fn connect(setup: &Setup, node: &Value) -> Result<Client> {
     let socket = kubelet_socket(node).context("it has no address")?;
     ensure!(wait(any_accepts(vec![socket])), "{socket} accepts no connection");
 
@@ -84,5 +89,5 @@ fn list(setup: &Setup, node: &Value, volumes: &[LocalVolume], runtime: &Handle) 
         client_key_pem: Some(setup.pki("apiserver-kubelet-client.key")?.to_vec()),
         ..ClientConfig::default()
     };
-    read_disk(&Client::connect(config, "coracle")?, node::DIRECT, node.name(), volumes)
+    Ok(Client::connect(config, "coracle")?)
 }

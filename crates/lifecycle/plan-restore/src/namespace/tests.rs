@@ -4,7 +4,7 @@ use expect_test::{Expect, expect};
 
 use super::*;
 use crate::Disk;
-use crate::fixtures::{object, operator_database, patroni_database};
+use crate::fixtures::{cloudnative_database, object, operator_database, patroni_database, replica};
 use crate::item::{VOLUMES, of_collection};
 use crate::local_volume::{LocalVolume, move_to};
 use crate::volumes::Contents;
@@ -183,4 +183,94 @@ fn a_lost_replica_gets_older_data_than_the_others_only_on_request() {
         PVC shop/db-0 moves from node deleted to one
         PVC shop/db-1 exists, so it keeps its present data"#]],
     );
+}
+
+/// Returns the storage of a cluster that has the directories of these PVCs only.
+fn storage_with(items: &[Item], claims: &[&str]) -> Storage {
+    let mut storage = cluster(items).storage;
+    for disk in storage.disks.values_mut().flatten() {
+        disk.dirs.retain(|dir, _| claims.iter().any(|claim| dir.ends_with(claim)));
+    }
+    storage
+}
+
+#[test]
+fn a_database_that_has_lost_all_volumes_gets_the_primary_of_the_backup() {
+    let storage = storage_with(&cloudnative_database("db-1"), &[]);
+
+    let mut plan = volumes::plan(&backup(cloudnative_database("db-2")), &storage, Options::default());
+
+    let names_db_2 = |step: &Step| matches!(&step.action, Action::SetPrimary { patch, .. } if patch["status"]["targetPrimary"] == "db-2");
+    assert!(plan.steps.iter().any(names_db_2));
+    assert!(plan.report.notes.is_empty(), "no pod is left for the user to delete");
+    expect![[r#"
+        mark PersistentVolumeClaim db-1
+        mark PersistentVolumeClaim db-2
+        mark PersistentVolumeClaim db-3
+        give Cluster db the primary that it has in the backup
+        stop Pod db-1
+        stop Pod db-2
+        stop Pod db-3
+        give Cluster db the primary that it has in the backup
+        send the volume of PVC shop/db-1 to node one
+        send the volume of PVC shop/db-2 to node one
+        send the volume of PVC shop/db-3 to node one
+        unmark PersistentVolumeClaim db-1
+        unmark PersistentVolumeClaim db-2
+        unmark PersistentVolumeClaim db-3"#]]
+    .assert_eq(&plan.describe().join("\n"));
+}
+
+#[test]
+fn a_repeated_restore_of_volumes_sends_the_replicas_that_have_not_arrived() {
+    let contents = backup(cloudnative_database("db-1"));
+    let mut items = contents.items.clone();
+    for claim in items.iter_mut().filter(|item| item.collection == CLAIMS) {
+        claim.value.set_meta("annotations", json!({"coracle.local/awaits-restore": "1970-01-01T00:00:00Z"}));
+    }
+    let storage = storage_with(&items, &["db-1", "db-2"]);
+
+    check(
+        volumes::plan(&contents, &storage, Options::default()),
+        &expect![[r#"
+        send the volume of PVC shop/db-3 to node one
+        unmark PersistentVolumeClaim db-3
+        unmark PersistentVolumeClaim db-1
+        unmark PersistentVolumeClaim db-2
+        PVC shop/db-1 exists, so it keeps its present data
+        PVC shop/db-2 exists, so it keeps its present data
+        PVC shop/db-3 has lost its directory: afterwards, delete its pods that are running, which still have the lost one mounted"#]],
+    );
+
+    let another = Contents { taken: jiff::Timestamp::MAX, ..contents };
+    assert!(volumes::plan(&another, &storage, Options::default()).steps.is_empty());
+}
+
+#[test]
+fn a_replica_that_is_newer_than_the_backup_counts_as_a_survivor() {
+    let contents = backup(cloudnative_database("db-1"));
+    let items = [&contents.items[..], &replica("db-4", "Cluster db")].concat();
+
+    let plan = volumes::plan(&contents, &storage_with(&items, &["db-4"]), Options::default());
+
+    assert_eq!((plan.steps.len(), plan.report.losses.len()), (0, 3));
+}
+
+#[test]
+fn an_operator_sees_the_volume_of_its_primary_first() {
+    let lines = plan_for(&backup(cloudnative_database("db-2")), &cluster(&[])).describe();
+
+    let first = lines.iter().find(|line| line.starts_with("set the owners")).expect("a dependent");
+    assert_eq!(first, "set the owners of PersistentVolumeClaim db-2");
+}
+
+#[test]
+fn a_deleted_database_is_fenced_if_its_volumes_have_survived_and_its_history_has_not() {
+    let mut orphans = cloudnative_database("db-2");
+    orphans.remove(1);
+
+    let plan = plan_for(&backup(cloudnative_database("db-1")), &cluster(&orphans));
+
+    let is_fenced = |item: &Item| !item.value["metadata"]["annotations"][cloudnative_pg::FENCED].is_null();
+    assert!(plan.steps.iter().any(|step| matches!(&step.action, Action::Create { item, .. } if is_fenced(item))));
 }

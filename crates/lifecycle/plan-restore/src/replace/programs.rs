@@ -8,7 +8,8 @@ use coracle_plan_recreate::{is_deleting, remove};
 use jiff::Timestamp;
 
 use super::{Change, Replacement};
-use crate::item::{CLAIMS, LEASES, NAMESPACES, PODS, SERVICES, VOLUMES, of_collection};
+use crate::cloudnative_pg::{self, Roles};
+use crate::item::{CLAIMS, LEASES, NAMESPACES, PODS, SERVICES, VOLUMES, of_collection, owner_uids};
 use crate::needs::{CRDS, crd_name};
 use crate::operators::{Index, Workload};
 use crate::{Item, locks};
@@ -73,9 +74,10 @@ pub(super) fn keep_state(saved: &Index<'_>, present: &Index<'_>, plan: &mut Repl
             }
         }
 
-        drop_pods(then, plan);
-        if !is_known {
-            report_older_state(then, plan);
+        if is_known {
+            drop_pods(then, plan);
+        } else {
+            restart_with_older_state(then, &Roles::new(), plan);
         }
     }
 }
@@ -96,10 +98,9 @@ pub(super) fn expire_locks(saved: &[Item], now: Timestamp, plan: &mut Replacemen
 
 /// Stops the pods whose operator's state goes back while their volumes do not. A node stops a pod that the API does not
 /// know, and starts no other on its volumes until then.
-pub(super) fn restart(saved: &Index<'_>, unpacked: &BTreeSet<&str>, plan: &mut Replacement) {
+pub(super) fn restart(saved: &Index<'_>, unpacked: &BTreeSet<&str>, roles: &Roles, plan: &mut Replacement) {
     for application in saved.applications().values().filter(|it| !it.volumes().is_subset(unpacked)) {
-        drop_pods(application, plan);
-        report_older_state(application, plan);
+        restart_with_older_state(application, roles, plan);
         withhold_outdated_replicas(application, unpacked, plan);
     }
 }
@@ -126,15 +127,44 @@ fn drop_pods(application: &Workload<'_>, plan: &mut Replacement) {
     }
 }
 
-fn report_older_state(application: &Workload<'_>, plan: &mut Replacement) {
-    let reason = "its operator's state is older than its volumes";
-    let label = application.root.full_label();
-    plan.report.note(format!("{label} gets new pods, because {reason}: check which is the primary"));
+fn restart_with_older_state(application: &Workload<'_>, roles: &Roles, plan: &mut Replacement) {
+    drop_pods(application, plan);
+
+    let clusters = cloudnative_pg::clusters(application);
+    if clusters.is_empty() {
+        let reason = "its operator's state is older than its volumes";
+        let label = application.root.full_label();
+        plan.report.note(format!("{label} gets new pods, because {reason}: check which is the primary"));
+    }
+
+    for cluster in clusters {
+        let Some(primary) = cloudnative_pg::find_primary(application, cluster, roles) else {
+            let fenced = cloudnative_pg::fence(cluster, &mut plan.report);
+            plan.set(cluster, Change::Edit(fenced));
+
+            // The user needs the pods to compare the instances, and the operator would not create all of them.
+            for pod in application.pods.iter().filter(|pod| owner_uids(&pod.value).any(|it| it == cluster.value.uid()))
+            {
+                plan.changes.remove(&pod.key());
+            }
+            continue;
+        };
+
+        plan.set(cluster, Change::Edit(cloudnative_pg::with_primary(cluster.value.clone(), primary)));
+        for claim in cloudnative_pg::claims(application, cluster) {
+            plan.set(claim, Change::Edit(cloudnative_pg::with_role(claim, primary)));
+        }
+        let label = cluster.full_label();
+        plan.report
+            .note(format!("{label} gets new pods. Its primary is {primary}, whose volume has the latest writes"));
+    }
 }
 
 /// The operator has replaced these, and would take them for replicas again.
 fn drop_former_replicas(then: &Workload<'_>, saved: &Index<'_>, present: &Index<'_>, plan: &mut Replacement) {
-    for part in then.parts.iter().filter(|part| [PODS, "batch/jobs"].contains(&part.collection.as_str())) {
+    // A former EndpointSlice would send clients to the former primary.
+    let replaced = [PODS, "batch/jobs", "discovery.k8s.io/endpointslices"];
+    for part in then.parts.iter().filter(|part| replaced.contains(&part.collection.as_str())) {
         plan.set(part, Change::Drop);
     }
 

@@ -6,8 +6,10 @@ use coracle_json::json;
 use expect_test::{Expect, expect};
 
 use super::*;
-use crate::fixtures::{object, operator_database, patroni_database, replica, volume};
-use crate::item::{LEASES, PODS, VOLUMES};
+use crate::cloudnative_pg::Role::{Lost, Primary, Replica};
+use crate::cloudnative_pg::{CLUSTERS, FENCED, data_volumes};
+use crate::fixtures::{cloudnative_database, object, operator_database, patroni_database, replica, volume};
+use crate::item::{CLAIMS, LEASES, PODS, VOLUMES};
 use crate::local_volume::move_to;
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
@@ -157,7 +159,7 @@ fn state_that_cannot_be_kept_stops_only_the_pods_that_depend_on_it() {
     plain[0].value.remove_meta("annotations");
     saved.extend(plain.into_iter().chain([object("StatefulSet plain", "", json!({}))]));
 
-    let plan = plan_without_present(&saved, &["pv-db-0"].into(), NOW);
+    let plan = plan_without_present(&saved, &["pv-db-0"].into(), &Roles::new(), NOW);
 
     assert_eq!(Vec::from_iter(&plan.withheld), ["pv-db-0"]);
     assert_eq!(Vec::from_iter(plan.changes.keys().map(|key| &key.name)), ["shop/db-leader", "shop/db-0", "shop/db-1"]);
@@ -165,4 +167,48 @@ fn state_that_cannot_be_kept_stops_only_the_pods_that_depend_on_it() {
     expect![[r#"
         StatefulSet shop/db gets new pods, because its operator's state is older than its volumes: check which is the primary
         PVC shop/db-0 is left out, because the other volumes of StatefulSet shop/db are newer. If they are replicas, delete this PVC and its pod. Otherwise run `coracle restore BACKUP --volumes --prefer-backup`"#]].assert_eq(&plan.report.notes.join("\n"));
+}
+
+#[test]
+fn without_a_store_the_volumes_name_the_primary_or_the_database_is_fenced() {
+    let saved = cloudnative_database("db-1");
+    for (roles, primary) in [
+        (&[Replica(1), Primary(2), Replica(2)][..], Some("db-2")),
+        (&[Primary(1), Primary(2), Replica(1)], Some("db-2")),
+        (&[Lost, Replica(2), Primary(2)], Some("db-3")),
+        (&[Lost, Replica(2), Lost], Some("db-2")),
+        (&[Replica(2), Lost, Replica(2)], None),
+        (&[Primary(1), Lost, Replica(2)], None),
+        (&[Primary(1), Primary(1), Replica(1)], None),
+        (&[Primary(1), Replica(1)], None),
+    ] {
+        let roles = data_volumes(&saved).into_iter().map(|volume| volume.name).zip(roles.iter().copied()).collect();
+
+        let plan = plan_without_present(&saved, &BTreeSet::new(), &roles, NOW);
+
+        let cluster = edited(&plan, CLUSTERS, "shop/db");
+        assert_eq!(cluster["metadata"]["annotations"][FENCED].is_null(), primary.is_some(), "{roles:?}");
+        assert_eq!(plan.report.losses.is_empty(), primary.is_some());
+        assert_eq!(plan.changes.contains_key(&Key::new(PODS, "shop/db-1")), primary.is_some());
+        if let Some(primary) = primary {
+            assert_eq!(cluster["status"]["targetPrimary"], primary);
+            assert_eq!(edited(&plan, CLAIMS, &format!("shop/{primary}"))["metadata"]["labels"]["role"], "primary");
+        }
+    }
+}
+
+#[test]
+fn the_service_of_a_database_does_not_lead_to_its_former_primary() {
+    let database = |slice: &str| {
+        let service = [object("Service rw", "Cluster db", json!({})), object(slice, "Service rw", json!({}))];
+        [&operator_database(&["db-1"])[..], &service].concat()
+    };
+    check(
+        &database("EndpointSlice former"),
+        &database("EndpointSlice present"),
+        &expect![[r#"
+        leave out EndpointSlice shop/former
+        keep EndpointSlice shop/present
+        Cluster shop/db keeps its pods and its operator's state, because its volumes do not go back"#]],
+    );
 }
