@@ -94,6 +94,30 @@ impl Body {
             Source::Stream(stream) => stream.recording = Some(Box::new(recording)),
         }
     }
+
+    fn poll_source(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        let Self { source, progress } = self;
+        let stream = match source {
+            Source::Whole(bytes) if bytes.is_empty() => return Poll::Ready(None),
+            Source::Whole(bytes) => return Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
+            Source::Spilled(spilled) if spilled.bytes_left() == 0 => return Poll::Ready(None),
+            Source::Spilled(spilled) => {
+                progress.record();
+                return spilled.poll_read(context).map(|read| Some(read.map(Frame::data).map_err(Error::File)));
+            }
+            Source::Stream(stream) => stream,
+        };
+        let Poll::Ready(frame) = Pin::new(&mut stream.inner).poll_frame(context) else {
+            let expired = stream.expired.get_or_insert_with(|| {
+                let progress = progress.clone();
+                Box::pin(async move { progress.expired().await })
+            });
+            ready!(expired.as_mut().poll(context));
+            stream.expired = None;
+            return Poll::Ready(Some(Err(Error::Stalled)));
+        };
+        Poll::Ready(frame.transpose().map_err(Error::Read).and_then(|frame| stream.accept(frame, progress)).transpose())
+    }
 }
 
 impl Stream {
@@ -135,27 +159,12 @@ impl http_body::Body for Body {
     type Error = Error;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
-        let Self { source, progress } = self.get_mut();
-        let stream = match source {
-            Source::Whole(bytes) if bytes.is_empty() => return Poll::Ready(None),
-            Source::Whole(bytes) => return Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
-            Source::Spilled(spilled) if spilled.bytes_left() == 0 => return Poll::Ready(None),
-            Source::Spilled(spilled) => {
-                progress.record();
-                return spilled.poll_read(context).map(|read| Some(read.map(Frame::data).map_err(Error::File)));
-            }
-            Source::Stream(stream) => stream,
-        };
-        let Poll::Ready(frame) = Pin::new(&mut stream.inner).poll_frame(context) else {
-            let expired = stream.expired.get_or_insert_with(|| {
-                let progress = progress.clone();
-                Box::pin(async move { progress.expired().await })
-            });
-            ready!(expired.as_mut().poll(context));
-            stream.expired = None;
-            return Poll::Ready(Some(Err(Error::Stalled)));
-        };
-        Poll::Ready(frame.transpose().map_err(Error::Read).and_then(|frame| stream.accept(frame, progress)).transpose())
+        let this = self.get_mut();
+        let frame = ready!(this.poll_source(context));
+        if let Some(Err(error)) = &frame {
+            this.progress.body_failure.get_or_init(|| error.status());
+        }
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {

@@ -18,6 +18,7 @@ use hyper::body::Incoming;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
+use crate::head_filter::{HeadFilter, Next};
 use crate::server::{Connection, Stream};
 
 /// How long a client that has half-closed waits for the next part of its response. One that has gone looks the same, and
@@ -114,6 +115,7 @@ impl Drop for Turn {
 pub(crate) struct ClientStream {
     inner: Box<dyn Stream>,
     connection: Arc<Connection>,
+    filter: HeadFilter,
     /// The number of the request after which `part` was last reset.
     after: Option<u64>,
     part: Part,
@@ -139,6 +141,7 @@ impl ClientStream {
         Self {
             inner,
             connection,
+            filter: HeadFilter::default(),
             after: None,
             part: Part::None,
             target_bytes: 0,
@@ -160,15 +163,22 @@ impl AsyncRead for ClientStream {
         let this = self.get_mut();
         let start = buffer.filled().len();
         if this.encoded.is_empty() {
-            ready!(Pin::new(&mut this.inner).poll_read(context, buffer))?;
+            let start_request = || {
+                let started = this.connection.turns.started.load(Relaxed);
+                if this.after == Some(started) || this.connection.turns.read.load(Relaxed) != started {
+                    return None;
+                }
+
+                this.after = Some(started);
+                this.part = Part::Method;
+                this.target_bytes = 0;
+                Some(Next::RequestLine)
+            };
+            ready!(this.filter.poll_read(&mut this.inner, context, buffer, start_request))?;
             if buffer.filled().len() == start {
                 return this.poll_end(context).map(Ok);
             }
-            let started = this.connection.turns.started.load(Relaxed);
-            if this.after != Some(started) && this.connection.turns.read.load(Relaxed) == started {
-                (this.after, this.part) = (Some(started), Part::Method);
-                this.target_bytes = 0;
-            }
+
             let Some(encoded) =
                 encode(&mut this.part, &mut this.target_bytes, &this.connection.turns, &buffer.filled()[start..])
             else {

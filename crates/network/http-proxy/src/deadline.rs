@@ -48,6 +48,8 @@ pub(crate) struct Progress {
     pub slot: OnceLock<Slot>,
     /// Counts it against its namespace's share.
     pub in_flight: OnceLock<InFlight>,
+    /// The status for the client, once a body has failed. hyper's HTTP/2 client does not pass on a body's error.
+    pub body_failure: OnceLock<http::StatusCode>,
 }
 
 #[derive(Default)]

@@ -1,6 +1,5 @@
 //! Sends a request to an endpoint of a backend, and tries others if that is safe.
 
-use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use http::{Response, StatusCode, Version};
 use http_body::Body as _;
 
 use crate::balance::{Balancer, Preference};
-use crate::body::{self, Body};
+use crate::body::Body;
 use crate::deadline::{self, Progress};
 use crate::headers;
 use crate::pool::{BoxError, Pool, Target};
@@ -117,7 +116,7 @@ impl Destination<'_> {
             body = match failure.unsent {
                 Some(body) => body,
                 None if is_repeatable => Body::empty(progress),
-                None => return Err(status_of(&failure.error)),
+                None => return Err(progress.body_failure.get().copied().unwrap_or(StatusCode::BAD_GATEWAY)),
             };
             failed.push(endpoint);
             if failed.len() == ATTEMPTS_MAX {
@@ -134,9 +133,4 @@ impl Destination<'_> {
 
 fn is_timeout(error: &BoxError) -> bool {
     error.downcast_ref::<std::io::Error>().is_some_and(|error| error.kind() == std::io::ErrorKind::TimedOut)
-}
-
-fn status_of(error: &BoxError) -> StatusCode {
-    let mut causes = std::iter::successors(Some(&**error as &(dyn Error + 'static)), |&error| error.source());
-    causes.find_map(|cause| cause.downcast_ref()).map_or(StatusCode::BAD_GATEWAY, body::Error::status)
 }

@@ -7,6 +7,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+mod backend_stream;
 mod backend_tls;
 mod balance;
 mod basic_auth;
@@ -21,6 +22,7 @@ mod external_name;
 pub mod feed;
 mod forward;
 mod handler;
+mod head_filter;
 mod headers;
 mod limits;
 mod metrics;

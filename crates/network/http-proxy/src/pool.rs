@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -15,10 +16,11 @@ use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::{TcpSocket, TcpStream};
 
+use crate::backend_stream::BackendStream;
 use crate::backend_tls::Connector;
 use crate::body::Body;
 use crate::deadline::Progress;
-use crate::server::{HEAD_BYTES_MAX, HEADERS_MAX, Stream};
+use crate::server::{CANCELLED_STREAMS_MAX, HEAD_BYTES_MAX, HEADERS_MAX, Stream};
 
 /// Below the keep-alive timeouts of common servers, so that few requests meet a connection that is being closed.
 const HTTP1_IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -26,6 +28,8 @@ const HTTP2_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const KEPT_PER_ENDPOINT_MAX: usize = 256;
 /// For TLS and the settings of HTTP/2 each, if the timeout for connecting is shorter.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the frames of a cancelled stream are ignored.
+const CANCELLED_STREAM_TIME: Duration = Duration::from_secs(10);
 const SETTINGS_POLL_DELAY_MAX: Duration = Duration::from_millis(50);
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -51,8 +55,15 @@ pub(crate) struct Failure {
 /// Each connection is stored with the time of its last use.
 #[derive(Default)]
 pub(crate) struct Pool {
-    http1: Mutex<HashMap<Key, Vec<(Instant, http1::SendRequest<Body>)>>>,
+    http1: Mutex<HashMap<Key, Vec<(Instant, Sequential)>>>,
     http2: Mutex<HashMap<Key, Vec<(Instant, Multiplexed)>>>,
+}
+
+/// An HTTP/1 connection.
+struct Sequential {
+    sender: http1::SendRequest<Body>,
+    /// Shared with its [`BackendStream`].
+    expects_head: Arc<AtomicBool>,
 }
 
 #[derive(Clone)]
@@ -99,19 +110,21 @@ impl Pool {
         if head.version == http::Version::HTTP_2 {
             return Box::pin(self.send_http2(target, head, body, progress)).await;
         }
-        let mut sender = match self.idle_http1(target.key()) {
-            Some(sender) => sender,
+        let mut connection = match self.idle_http1(target.key()) {
+            Some(connection) => connection,
             None => match Box::pin(self.connect_http1(target)).await {
-                Ok(sender) => sender,
+                Ok(connection) => connection,
                 Err(failure) => return Err(failure.before(body)),
             },
         };
-        let result = sender.try_send_request(Request::from_parts(head.clone(), body)).await;
+
+        connection.expects_head.store(true, Ordering::Relaxed);
+        let result = connection.sender.try_send_request(Request::from_parts(head.clone(), body)).await;
         // A small response has arrived whole, and no task needs to wait for its end.
-        if sender.is_ready() {
-            self.keep(target.key(), sender);
+        if connection.sender.is_ready() {
+            self.keep(target.key(), connection);
         } else {
-            Task::request("Ingress backend", self.clone().release(target.key(), sender)).spawn();
+            Task::request("Ingress backend", self.clone().release(target.key(), connection)).spawn();
         }
 
         let response = result.map_err(|error| {
@@ -154,33 +167,36 @@ impl Pool {
         socket.connect(address).await
     }
 
-    fn idle_http1(&self, key: Key) -> Option<http1::SendRequest<Body>> {
+    fn idle_http1(&self, key: Key) -> Option<Sequential> {
         let mut pool = locked(&self.http1);
         let idle = pool.get_mut(&key)?;
         let mut newest_first = std::iter::from_fn(|| idle.pop());
-        Some(newest_first.find(|(used, sender)| used.elapsed() < HTTP1_IDLE_TIMEOUT && sender.is_ready())?.1)
+        Some(newest_first.find(|(used, it)| used.elapsed() < HTTP1_IDLE_TIMEOUT && it.sender.is_ready())?.1)
     }
 
-    async fn connect_http1(&self, target: &Target) -> Result<http1::SendRequest<Body>, Box<Failure>> {
-        let stream = TokioIo::new(self.connect(target).await?);
-        let handshake = http1::Builder::new().writev(false).max_headers(HEADERS_MAX).handshake(stream);
-        let (sender, connection) = handshake.await.map_err(Failure::new)?;
+    async fn connect_http1(&self, target: &Target) -> Result<Sequential, Box<Failure>> {
+        let expects_head = Arc::new(AtomicBool::new(false));
+        let stream = TokioIo::new(BackendStream::new(self.connect(target).await?, expects_head.clone()));
+
+        let mut builder = http1::Builder::new();
+        builder.writev(false).max_headers(HEADERS_MAX).preserve_header_case(true).title_case_headers(true);
+        let (sender, connection) = builder.handshake(stream).await.map_err(Failure::new)?;
         Task::request("Ingress backend", connection.with_upgrades()).spawn();
-        Ok(sender)
+        Ok(Sequential { sender, expects_head })
     }
 
     /// Returns a connection to the pool once its response has been read.
-    async fn release(self: Arc<Self>, key: Key, mut sender: http1::SendRequest<Body>) {
-        if sender.ready().await.is_ok() {
-            self.keep(key, sender);
+    async fn release(self: Arc<Self>, key: Key, mut connection: Sequential) {
+        if connection.sender.ready().await.is_ok() {
+            self.keep(key, connection);
         }
     }
 
-    fn keep(&self, key: Key, sender: http1::SendRequest<Body>) {
+    fn keep(&self, key: Key, connection: Sequential) {
         let mut pool = locked(&self.http1);
         let idle = pool.entry(key).or_default();
         if idle.len() < KEPT_PER_ENDPOINT_MAX {
-            idle.push((Instant::now(), sender));
+            idle.push((Instant::now(), connection));
         }
     }
 
@@ -220,6 +236,8 @@ impl Pool {
     async fn connect_http2(&self, target: &Target) -> Result<Multiplexed, Box<Failure>> {
         let stream = TokioIo::new(self.connect(target).await?);
         let mut builder = http2::Builder::new(TokioExecutor::new());
+        // A late frame of a cancelled stream that is forgotten counts as an error, and errors close the connection.
+        builder.max_concurrent_reset_streams(CANCELLED_STREAMS_MAX).reset_stream_duration(CANCELLED_STREAM_TIME);
         let handshake = builder.initial_max_send_streams(0).max_header_list_size(HEAD_BYTES_MAX).handshake(stream);
         let (sender, driver) = handshake.await.map_err(Failure::new)?;
         let driver = Arc::new(Mutex::new(Some(driver)));

@@ -30,6 +30,8 @@ use crate::{handler, proxy_protocol, relay};
 pub(crate) const HEAD_BYTES_MAX: u32 = 64 << 10;
 pub(crate) const HEADERS_MAX: usize = 1000;
 const STREAMS_MAX: u32 = 128;
+/// The streams of a connection that may be cancelled in one burst. A further one can close the connection.
+pub(crate) const CANCELLED_STREAMS_MAX: usize = 1024;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a draining connection waits for a request, whose response tells the client that it closes. A close without
 /// that notice can cross a request.
@@ -173,9 +175,11 @@ async fn serve_http(stream: Box<dyn Stream>, connection: Arc<Connection>, stop: 
         let (head, body) = request.into_parts();
         handler::handle(head, body, own.clone(), progress)
     });
-    let mut builder = auto::Builder::new(TokioExecutor::new());
+    let mut builder = auto::Builder::new(TokioExecutor::new()).preserve_header_case(true).title_case_headers(true);
     builder.http1().max_buf_size(HEAD_BYTES_MAX as usize).max_headers(HEADERS_MAX).writev(false);
     builder.http2().max_header_list_size(HEAD_BYTES_MAX).max_concurrent_streams(STREAMS_MAX);
+    builder.http2().max_pending_accept_reset_streams(CANCELLED_STREAMS_MAX);
+
     let mut serving = std::pin::pin!(builder.serve_connection_with_upgrades(stream, service));
     let drained = async {
         stop.cancelled().await;

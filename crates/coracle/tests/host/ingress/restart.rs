@@ -158,7 +158,7 @@ impl Load {
             socket.get_mut().write_all(b"\x89\0")?;
             socket.read_exact(&mut [0; 2]).context("the WebSocket was cut")?;
             get(&mut connect()?)?;
-            if get(&mut kept)?.contains("connection: close") {
+            if get(&mut kept)?.contains("Connection: close") {
                 kept = connect()?;
             }
             self.rounds.fetch_add(1, Ordering::Relaxed);

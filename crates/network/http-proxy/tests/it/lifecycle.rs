@@ -36,7 +36,7 @@ async fn a_successor_takes_over_while_connections_drain() -> Result {
     check(&read_until(&mut socket, "\r\n\r\n").await?, 101, &[]);
     let mut is_told_to_close = async || {
         kept.write_all(b"GET /status/204 HTTP/1.1\r\nHost: a.test\r\n\r\n").await?;
-        Result::Ok(read_until(&mut kept, "\r\n\r\n").await?.contains("connection: close"))
+        Result::Ok(read_until(&mut kept, "\r\n\r\n").await?.contains("Connection: close"))
     };
     assert!(!is_told_to_close().await?);
 

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod buffer;
+mod cancellation;
 mod fixture;
 mod lifecycle;
 mod messages;

@@ -69,12 +69,15 @@ async fn rejects_bad_requests() -> Result {
         ("POST /", "Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n", 501),
         ("POST /", "Content-Length: 5\r\n\r\n12345", 413),
         ("POST /", "Transfer-Encoding: chunked\r\n\r\n5\r\n12345\r\n0\r\n\r\n", 413),
+        ("POST /", "Content-Type: application/grpc\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n12345\r\n0\r\n\r\n", 413),
+        ("POST /", "Content-Length : 1\r\n\r\na", 400),
+        ("POST /", "Transfer-Encoding: \x0bchunked\r\n\r\n0\r\n\r\n", 400),
         ("POST /", "Content-Length: 4\r\n\r\n1234", 200),
     ] {
         check(&fixture.send(line, "a.test", rest).await?, status, &[]);
     }
     check(&fixture.send("GET /", "b.test", "\r\n").await?, 404, &[]);
-    assert!(fixture.proxy.metrics().contains("coracle_ingress_requests_total{code=\"413\"} 2\n"));
+    assert!(fixture.proxy.metrics().contains("coracle_ingress_requests_total{code=\"413\"} 3\n"));
     Ok(())
 }
 
@@ -91,11 +94,11 @@ async fn a_client_that_sends_its_whole_body_first_gets_an_early_response() -> Re
         let head = format!("PUT / HTTP/1.1\r\nHost: {host}\r\n{offer}Content-Length: {}\r\n\r\n", body.len());
         stream.write_all(head.as_bytes()).await?;
         stream.write_all(&body).await?;
-        check(&exchange_on(&mut stream, b"").await?, status, &["connection: close"]);
+        check(&exchange_on(&mut stream, b"").await?, status, &["Connection: close"]);
     }
     let mut stream = TcpStream::connect(fixture.http).await?;
     stream.write_all(b"PUT / HTTP/1.1\r\nHost: a.test\r\nContent-Length: 1\r\n\r\nx").await?;
-    check(&read_until(&mut stream, "\r\n\r\n").await?, 200, &["!connection: close"]);
+    check(&read_until(&mut stream, "\r\n\r\n").await?, 200, &["!Connection: close"]);
     Ok(())
 }
 
@@ -139,6 +142,35 @@ async fn serves_unusual_requests() -> Result {
 }
 
 #[tokio::test]
+async fn keeps_the_case_of_names_and_repairs_unusual_headers() -> Result {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let mut fixture = Fixture::new().await?;
+    fixture.endpoints("web", &[listener.local_addr()?]);
+    let rest = "SOAPAction: a\r\nlower: b\x01c\r\nd[0]: 1\r\nContent-Length: 9\r\n\r\ne[0]: \x01\n.";
+    let expected = "SOAPAction: a\r\nlower: b c\r\nContent-Length: 9\r\n";
+
+    let (sender, mut requests) = tokio::sync::mpsc::channel(1);
+    tokio::spawn(async move {
+        while let Ok((mut server, _)) = listener.accept().await {
+            while let Ok(request) = read_until(&mut server, "e[0]: \x01\n.").await {
+                sender.send(request).await?;
+                server.write_all(format!("HTTP/1.1 200 OK\r\n{rest}").as_bytes()).await?;
+            }
+        }
+        Result::Ok(())
+    });
+
+    let mut client = TcpStream::connect(fixture.http).await?;
+    for _ in 0..3 {
+        client.write_all(format!("POST / HTTP/1.1\r\nHost: a.test\r\n{rest}").as_bytes()).await?;
+        check(&read_until(&mut client, "e[0]: \x01\n.").await?, 200, &[expected]);
+        let request = requests.recv().await.ok_or("no request")?;
+        assert!(request.contains(expected) && request.contains("X-Forwarded-For: "), "{request}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn answers_a_client_that_half_closes() -> Result {
     let fixture = Fixture::new().await?;
     for request in
@@ -157,6 +189,8 @@ async fn passes_on_no_broken_response_as_whole() -> Result {
     let mut fixture = Fixture::new().await?;
     let coded = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n";
     fixture.endpoints("web", &[start_raw_backend(coded.into()).await?]);
+    check(&fixture.get("/", "").await?, 502, &[]);
+    fixture.endpoints("web", &[start_raw_backend(b"HTTP/1.1 200 OK\r\nContent-Length : 1\r\n\r\nab".into()).await?]);
     check(&fixture.get("/", "").await?, 502, &[]);
 
     let listener = TcpListener::bind("127.0.0.1:0").await?;

@@ -41,8 +41,8 @@ async fn redirects_rewrites_and_changes_headers() -> Result {
         ..Route::default()
     };
     fixture.route("a.test", route);
-    check(&fixture.get("/old?a", "").await?, 308, &["location: https://a.test/old?a\r\n", "x-out: 1"]);
-    let parts = ["GET /new?a ", r#""host": "inner.test""#, r#""x-set": "route", "x-set": "backend""#, "x-out: 1"];
+    check(&fixture.get("/old?a", "").await?, 308, &["Location: https://a.test/old?a\r\n", "X-Out: 1"]);
+    let parts = ["GET /new?a ", r#""host": "inner.test""#, r#""x-set": "route", "x-set": "backend""#, "X-Out: 1"];
     let response = fixture.get("/x?a", "X-Drop: mine\r\nX-Set: mine\r\n").await?;
     check(&response, 200, &[&parts[..], &["!mine", "!x-backend", "!x-bad", "!\"content-length"]].concat());
     fixture.route("a.test", Route { closed: Some(503), ..to("web") });
@@ -77,19 +77,19 @@ async fn asks_for_a_password_except_in_a_preflight() -> Result {
     let auth = BasicAuth { realm: "shop".into(), users: pair("a", "{PLAIN}b:c") };
     fixture.route("a.test", Route { cors: Some(cors.into()), basic_auth: Some(auth.into()), ..to("web") });
     let origin = "Origin: https://x.b.test\r\n";
-    let allowed = "allow-origin: https://x.b.test\r\n";
+    let allowed = "Allow-Origin: https://x.b.test\r\n";
     let asks = "Access-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: x-a\r\n\r\n";
-    let parts = [allowed, "methods: PUT", "headers: x-a", "credentials: true", "vary: Origin"];
+    let parts = [allowed, "Methods: PUT", "Headers: x-a", "Credentials: true", "Vary: Origin"];
     check(&fixture.send("OPTIONS /", "a.test", &format!("{origin}{asks}")).await?, 204, &parts);
     let foreign = format!("Origin: https://c.test\r\n{asks}");
-    check(&fixture.send("OPTIONS /", "a.test", &foreign).await?, 204, &["!access-control"]);
+    check(&fixture.send("OPTIONS /", "a.test", &foreign).await?, 204, &["!Access-Control"]);
     for _ in 0..2 {
         let response = fixture.get("/", &format!("{origin}Authorization: basic YTpiOmM=\r\n")).await?;
         check(&response, 200, &[allowed, "!authorization"]);
     }
     for wrong in ["Basic YTpi", "Basic YjpiOmM=", "Basic !", "Bearer YTpiOmM=", ""] {
         let response = fixture.get("/", &format!("{origin}Authorization: {wrong}\r\n")).await?;
-        check(&response, 401, &[allowed, "www-authenticate: Basic realm=\"shop\""]);
+        check(&response, 401, &[allowed, "Www-Authenticate: Basic realm=\"shop\""]);
     }
     Ok(())
 }
@@ -119,7 +119,7 @@ async fn asks_an_authentication_service() -> Result {
     }
     fixture
         .route("a.test", route(&ExternalAuth { sign_in: Some("/in?rd=$escaped_request_uri".into()), ..auth.clone() }));
-    check(&fixture.get("/status/401", "").await?, 302, &["location: /in?rd=%2Fstatus%2F401\r\n", "from=auth"]);
+    check(&fixture.get("/status/401", "").await?, 302, &["Location: /in?rd=%2Fstatus%2F401\r\n", "from=auth"]);
 
     let hanging = route(&ExternalAuth { target: "/hang".into(), ..auth });
     fixture.route("a.test", Route { timeouts: Timeouts { idle_ms: Some(200), ..Timeouts::default() }, ..hanging });
@@ -200,11 +200,11 @@ async fn chooses_backends_by_weight_canary_and_affinity() -> Result {
     fixture.route("a.test", route);
     for (wish, is_canary) in [("always", true), ("never", false)] {
         let first = fixture.get("/", &format!("X-New: {wish}\r\nCookie: route=stale\r\n")).await?;
-        let value = header(&first, "set-cookie: route=").trim_end_matches("; Path=/");
+        let value = header(&first, "Set-Cookie: route=").trim_end_matches("; Path=/");
         let name = header(&first, "x-backend: ");
         let cookie = format!("Cookie: route={value}\r\n");
         assert_eq!((name == "web", answering(&fixture, &cookie).await?.as_str()), (is_canary, name));
-        check(&fixture.get("/", &cookie).await?, 200, &["!set-cookie: route"]);
+        check(&fixture.get("/", &cookie).await?, 200, &["!Set-Cookie: route"]);
     }
     let empty = Canary { backend: backend("none"), weight: 1, weight_total: 1, ..Canary::default() };
     fixture.route("a.test", Route { canary: Some(empty.into()), ..to("web") });

@@ -50,7 +50,7 @@ class Backend(http.server.BaseHTTPRequestHandler):
         return body
 
     def received(self) -> list[str]:
-        seen = [f"{name.lower()}: {value}" for name, value in self.headers.items() if name.lower() not in IGNORED]
+        seen = [f"{name}: {value}" for name, value in self.headers.items() if name.lower() not in IGNORED]
         seen += [f"{self.server.server_port} {self.requestline}", hashlib.sha256(self.read_body()).hexdigest()]
         if isinstance(self.request, ssl.SSLSocket):
             client = (self.request.getpeercert() or {}).get("subject")
@@ -62,6 +62,7 @@ class Backend(http.server.BaseHTTPRequestHandler):
         seen = self.received()
         body = "\n".join(f"backend {line}" for line in seen).encode()
         headers = {"X-Powered-By": "PHP", "X-Frame-Options": "own", "X-User": "ann", "Content-Length": len(body)}
+        headers |= {"X-Order-ID": "7", "lower": "a"}
         status = 500 if self.path.endswith("/fail") else 200
 
         if self.path.partition("?")[0] == "/auth":

@@ -13,6 +13,7 @@ plain.test:
   - headers: {X_Under: a, X.Dot: b, X-Kept: c, Proxy: d, X-Request-ID: mine, X-Real-IP: 10.0.0.1, X-Scheme: https}
   - headers: {X-Forwarded-For: 10.0.0.1, X-Forwarded-Host: other.test, X-Forwarded-Proto: https}
   - headers: {X-Original-Forwarded-For: 10.0.0.1, X-Original-Forwarded-Host: other.test}
+  - headers: {SOAPAction: a, lower: b, "c[0]": d}
   - {bytes: 5, chunked: true}
   - {bytes: 300000, chunked: true}
   - {bytes: 1048576}

@@ -33,8 +33,16 @@ CERTIFICATES = {entry["secretName"] for it in INGRESSES for entry in it.entries(
 NGINX, CORACLE = 8000, 0
 BURST_MAX = 200
 CLIENT = '/DC=test/C=DE/O=Acme, "Inc."/OU=a+UID=b/CN=#Zoë /emailAddress=zoe@example.test'
-# The headers that only Coracle sends. from-ingress-nginx.md lists them under "What stays different".
-ADDED = re.compile(r"vary: Origin|auth x-(forwarded-(host|port|proto|scheme|uri|method)|original-uri|scheme): .*")
+# The intended differences, which ingress-annotations.md lists. Each must occur.
+# The headers that only Coracle sends:
+ADDED = {"Vary: Origin", "auth X-Original-Uri", "auth X-Scheme"}
+ADDED |= {f"auth X-Forwarded-{word}" for word in ("Host", "Port", "Proto", "Scheme", "Uri", "Method")}
+# The names that the proxy itself adds, where nginx does not spell them with one capital in each word:
+RESPELLED = {"X-Real-IP", "X-Request-ID", "X-Original-URI", "X-Original-URL", "WWW-Authenticate"}
+RESPELLED |= {f"ssl-client-{word}" for word in ("verify", "subject-dn", "issuer-dn")}
+# The names of the response that arrives over HTTP/2:
+RESPELLED |= {"lower", "x-frame-options", "x-order-id", "x-powered-by", "x-user"}
+UNUSED = ADDED | RESPELLED
 
 
 def run(command: str, *more: str, text: str = "") -> str:
@@ -133,7 +141,7 @@ def send(host: str, request: dict, proxy: int) -> list[str]:
     # Each proxy has its own pages for errors and redirects.
     is_page = response.status >= 300 and "backend" not in text
     ignored = IGNORED | {"content-length"} | ({"content-type"} if is_page else set())
-    seen += [f"{name.lower()}: {value}" for name, value in response.getheaders() if name.lower() not in ignored]
+    seen += [f"{name}: {value}" for name, value in response.getheaders() if name.lower() not in ignored]
     return [*seen, f"status {response.status}", *([] if is_page else text.splitlines())]
 
 
@@ -165,6 +173,20 @@ def wait_for(line: str, host: str, request: dict, proxy: int) -> None:
             seen = send(host, request, proxy)
 
 
+def is_added(line: str) -> bool:
+    entries = ADDED & {line, line.partition(": ")[0]}
+    UNUSED.difference_update(entries)
+    return bool(entries)
+
+
+def respelled(line: str) -> str:
+    name = line.partition(": ")[0].rpartition(" ")[2]
+    if name not in RESPELLED:
+        return line
+    UNUSED.discard(name)
+    return line.replace(name, name.title(), 1)
+
+
 def difference(host: str, request: dict) -> str | None:
     try:
         theirs = observe(host, request, NGINX)
@@ -176,7 +198,9 @@ def difference(host: str, request: dict) -> str | None:
     status = next(int(line.split()[1]) for line in theirs if line.startswith("status "))
     if status != request.get("status", min(status, 500)):
         return f"{host} {request}: nginx has the status {status}"
-    ours = [line for line in ours if line in theirs or not ADDED.fullmatch(line)]
+
+    theirs = sorted(line if line in ours else respelled(line) for line in theirs)
+    ours = [line for line in ours if line in theirs or not is_added(line)]
     if theirs == ours:
         return None
     return f"{host} {request}\n  nginx:   {set(theirs) - set(ours)}\n  Coracle: {set(ours) - set(theirs)}"
@@ -204,6 +228,7 @@ def main() -> None:
             wait_for(line, host, request, CORACLE)
         found = [text for host, request in requests if (text := difference(host, request))]
 
+    found += [f"no longer a difference: {entry}" for entry in sorted(UNUSED)]
     if found:
         sys.exit("\n".join(found))
     print(f"{len(requests)} requests for {len(CASES)} hosts had the same results")

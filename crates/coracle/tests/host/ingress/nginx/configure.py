@@ -138,7 +138,7 @@ def cors(ingress: Ingress) -> Iterator[str]:
     values = {name: ingress.get(f"cors-{name}", default) for name, default in CORS_DEFAULTS.items()}
     values["allow-origin"] = "$origin"
     values["allow-credentials"] = "true" if ingress.is_on("cors-allow-credentials", "true") else ""
-    headers = " ".join(f"more_set_headers 'Access-Control-{name}: {it}';" for name, it in values.items() if it)
+    headers = " ".join(f"more_set_headers 'Access-Control-{name.title()}: {it}';" for name, it in values.items() if it)
     yield "if ($request_method = OPTIONS) { set $cors ${cors}options; }"
     yield f"if ($cors = true) {{ {headers} }}"
     yield f"if ($cors = trueoptions) {{ {headers} return 204; }}"
