@@ -70,7 +70,7 @@ pub(crate) fn read<'a>(
         ssl_redirect: annotations.required_flag("ssl-redirect").unwrap_or(defaults.ssl_redirect),
         drops_slash: defaults.is_nginx && annotations.flag("preserve-trailing-slash") != Some(true),
         force_ssl_redirect: annotations.required_flag("force-ssl-redirect") == Some(true),
-        https_only: annotations.required_flag("kubernetes.io/ingress.allow-http") == Some(false),
+        https_only: is_https_only(annotations, defaults.is_nginx),
         passthrough: annotations.required_flag("ssl-passthrough") == Some(true),
         www_redirect: annotations.flag("from-to-www-redirect") == Some(true),
         aliases: aliases(annotations),
@@ -111,6 +111,20 @@ pub(crate) fn read<'a>(
         annotations.accept(name, usual);
     }
     options
+}
+
+/// Reads the annotation of Google's controller, which ingress-nginx ignores.
+fn is_https_only(annotations: &mut Annotations<'_>, is_nginx: bool) -> bool {
+    const ALLOW_HTTP: &str = "kubernetes.io/ingress.allow-http";
+    if !is_nginx {
+        return annotations.required_flag(ALLOW_HTTP) == Some(false);
+    }
+
+    if annotations.flag(ALLOW_HTTP) == Some(false) {
+        annotations
+            .warn(ALLOW_HTTP, "has no effect, as in ingress-nginx; ssl-redirect and force-ssl-redirect keep HTTP out");
+    }
+    false
 }
 
 pub(crate) fn aliases<'a>(annotations: &mut Annotations<'a>) -> Vec<&'a str> {

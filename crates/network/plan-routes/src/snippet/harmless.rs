@@ -1,34 +1,11 @@
-//! The directives that may be left out, because none decides which requests reach a backend, or as what.
+//! Decides by `directives.txt` whether a directive may be left out.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
 
 use super::syntax::{self, Directive};
 
-/// Starts of names: compression, caching, buffers, connections, logs, and changes of responses.
-const STARTS: [&str; 22] = [
-    "gzip",
-    "brotli",
-    "expires",
-    "etag",
-    "proxy_cache",
-    "proxy_no_cache",
-    "keepalive_",
-    "tcp_",
-    "proxy_http_version",
-    "proxy_next_upstream",
-    "chunked_transfer_encoding",
-    "log_",
-    "opentelemetry",
-    "server_tokens",
-    "charset",
-    "sub_filter",
-    "error_page",
-    "proxy_cookie_",
-    "add_header",
-    "more_set_headers",
-    "more_clear_headers",
-    "proxy_hide_header",
-];
-/// Ends of names. Each location of ingress-nginx has its own `client_max_body_size`, which a snippet cannot change.
-const ENDS: [&str; 6] = ["_timeout", "_size", "_buffers", "_buffering", "_log", "_redirect"];
+static CLASSES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| classified().collect());
 
 /// Returns whether a snippet is in nginx's syntax, and has only harmless directives.
 pub(crate) fn is_harmless(text: &str) -> bool {
@@ -36,11 +13,33 @@ pub(crate) fn is_harmless(text: &str) -> bool {
 }
 
 impl Directive {
+    /// An unknown directive may guard something, so it is not harmless.
     pub fn is_harmless(&self) -> bool {
-        match self.name.as_str() {
-            "if" | "location" => !self.block.is_empty() && self.block.iter().all(Directive::is_harmless),
-            "auth_basic" | "auth_request" | "modsecurity" => self.arguments == ["off"],
-            name => STARTS.iter().any(|start| name.starts_with(start)) || ENDS.iter().any(|end| name.ends_with(end)),
+        match CLASSES.get(self.name.as_str()).copied() {
+            Some("harmless") => true,
+            Some("block") => !self.block.is_empty() && self.block.iter().all(Directive::is_harmless),
+            Some(argument @ ("on" | "off")) => self.arguments == [argument],
+            _ => false,
+        }
+    }
+}
+
+/// Yields each directive with its class.
+fn classified() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let lines = include_str!("directives.txt").lines().filter(|line| !line.starts_with('#'));
+    let lines = lines.filter_map(|line| line.split_once(": "));
+    lines.flat_map(|(class, names)| names.split(' ').map(move |name| (name, class)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_directive_has_one_valid_class() {
+        assert_eq!(classified().count(), CLASSES.len());
+        for (name, class) in classified() {
+            assert!(["harmless", "block", "on", "off", "guard"].contains(&class), "{name}");
         }
     }
 }

@@ -38,6 +38,38 @@ fn what_nginx_protects_is_protected_in_its_class_and_reported_in_ours() {
 }
 
 #[test]
+fn allow_http_has_no_effect_and_is_reported() {
+    for (redirects, expected) in [("true", "308 https://a.test/x"), ("false", "ns/web")] {
+        let mut cluster = cluster();
+        let annotations = [NGINX, ("kubernetes.io/ingress.allow-http", "false"), ("force-ssl-redirect", redirects)];
+        cluster.ingress("ns/web", &["a.test/"], &annotations);
+
+        let compiled = cluster.compile();
+        compiled.check(&[("a.test/x", expected)]);
+        assert_eq!(compiled.reasons("Ingress ns/web"), ["InvalidAnnotation"]);
+    }
+}
+
+#[test]
+fn an_unsupported_directive_closes_its_route_only_if_it_can_guard() {
+    let harmless = "proxy_pass_header Server; proxy_ignore_headers Expires; proxy_intercept_errors off; \
+        proxy_socket_keepalive on; proxy_ssl_server_name on; proxy_ssl_verify off; proxy_pass_request_body on; \
+        sendfile on; limit_rate 1m; add_trailer A b; resolver 192.0.2.1; auth_request_set $a $upstream_http_a;";
+    let guards = "proxy_ssl_verify on; proxy_pass_request_body off; ssl_verify_client optional; limit_req zone=a; \
+        proxy_method GET; gzip_unknown on; unknown_size 1;";
+    for (directives, expected, reason) in [(harmless, "ns/web", "InvalidAnnotation"), (guards, "503", "RouteClosed")] {
+        for directive in directives.split_inclusive(';') {
+            let mut cluster = cluster();
+            cluster.ingress("ns/web", &["a.test/"], &[NGINX, ("configuration-snippet", directive)]);
+
+            let compiled = cluster.compile();
+            assert_eq!(compiled.reasons("Ingress ns/web"), [reason], "{directive}");
+            compiled.check(&[("a.test/", expected)]);
+        }
+    }
+}
+
+#[test]
 fn no_spelling_of_a_path_passes_a_guard() {
     for class in ["nginx", "coracle"] {
         let mut cluster = cluster();
