@@ -54,10 +54,23 @@ impl SearchPath {
         let cluster = [first.get(1..)?.to_vec(), first.get(2..)?.to_vec()];
         let others =
             node_domains.iter().chain(&self.extra_domains).map(|domain| domain.split('.').map(str::as_bytes).collect());
-        let domains = cluster.into_iter().chain(others).chain([Vec::new()]);
+        // A name in the cluster must not wait for an upstream server.
+        let is_outside = !origin.zone_of(&complete(prefix, &[])?);
+        let domains = cluster.into_iter().chain(others.filter(|_| is_outside)).chain([Vec::new()]);
         // The resolver also skips candidates that are too long.
         Some(domains.filter_map(|domain| complete(prefix, &domain)).collect())
     }
+}
+
+/// Returns whether `name` is the full name of a Service or a pod with a search domain of the node appended. Clients
+/// whose search path is unknown, such as pods on the host network, try these names first.
+pub(crate) fn is_extended_cluster_name(name: &Name, origin: &Name, node_domains: &[String]) -> bool {
+    node_domains.iter().any(|domain| {
+        let mut labels = name.iter().rev();
+        let mut ending = domain.rsplit_terminator('.').map(str::as_bytes).chain(origin.iter().rev());
+        ending.all(|expected| labels.next().is_some_and(|label| label.eq_ignore_ascii_case(expected)))
+            && labels.next().is_some_and(|label| [b"svc", b"pod"].iter().any(|kind| label.eq_ignore_ascii_case(*kind)))
+    })
 }
 
 fn complete(prefix: &[&[u8]], domain: &[&[u8]]) -> Option<Name> {
@@ -77,6 +90,20 @@ mod tests {
         let origin = Name::from_ascii("cluster.local.").unwrap();
         let names = searches.remaining_candidates(&name, &origin, &["corp.test.".to_owned()])?;
         Some(names.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn recognizes_a_cluster_name_before_a_search_domain() {
+        let origin = Name::from_ascii("cluster.local.").unwrap();
+        for (name, expected) in [
+            ("web.default.svc.cluster.local.corp.test.", true),
+            ("web.default.svc.cluster.local.other.test.", false),
+            ("web.cluster.local.corp.test.", false),
+            ("corp.test.", false),
+        ] {
+            let parsed = Name::from_ascii(name).unwrap();
+            assert_eq!(is_extended_cluster_name(&parsed, &origin, &["corp.test.".to_owned()]), expected, "{name}");
+        }
     }
 
     #[test]

@@ -24,6 +24,7 @@ use crate::message::{self, Code, Parsed, Request, Sections, Transport};
 use crate::metrics::Metrics;
 use crate::overrides::{Entries, Overrides};
 use crate::resolv::UpstreamConfig;
+use crate::searches::is_extended_cluster_name;
 use crate::semaphore::FairSemaphore;
 use crate::{Config, Error};
 
@@ -131,7 +132,11 @@ impl Server {
 
     fn lookup(&self, request: &Request, name: &Name) -> Lookup {
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
-        self.zone.lookup(&index, name, request.query.query_type)
+        let is_extended = || is_extended_cluster_name(name, self.zone.origin(), &self.forwarder.conf().searches);
+        match self.zone.lookup(&index, name, request.query.query_type) {
+            Lookup::External if is_extended() => Lookup::NxDomain,
+            lookup => lookup,
+        }
     }
 
     fn step(&self, request: &Request, client: IpAddr) -> Step {

@@ -77,7 +77,8 @@ impl Fixture {
 
     async fn with(upstreams: Upstreams, upstream_queries: Arc<AtomicUsize>) -> Fixture {
         let (udp, tcp, address) = pair().await;
-        let config = Config { listen: vec![address], upstreams, ..Config::default() };
+        // The server skips its own addresses, so a file without a `nameserver` leaves it no upstream server.
+        let config = Config { listen: vec![address, (Ipv4Addr::LOCALHOST, 53).into()], upstreams, ..Config::default() };
         let server = Server::new(&config).expect("a server");
         tokio::spawn(server.clone().serve_udp(udp));
         tokio::spawn(server.clone().serve_tcp(tcp));
@@ -639,6 +640,22 @@ async fn autopath_resolves_outside_names_in_one_query() {
     }
     fixture.server.update(|index| index.set_pod(Some(&client_pod), None));
     assert_eq!(fixture.resolve(completed, RecordType::A).await.metadata.response_code, ResponseCode::NXDomain);
+}
+
+#[tokio::test]
+async fn the_full_name_of_a_service_needs_no_upstream_server() {
+    let conf = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&conf, "search corp.test\n").expect("written");
+    let fixture = Fixture::with(Upstreams::ResolvConf(conf.path().into()), Arc::default()).await;
+    fill(&fixture.server);
+    fixture.server.update(|index| index.set_pod(None, Some(&pod(&["own.test"]))));
+
+    for (name, code) in [
+        ("web.default.svc.cluster.local.default.svc.cluster.local.", ResponseCode::NoError),
+        ("web.default.svc.cluster.local.Corp.test.", ResponseCode::NXDomain),
+    ] {
+        assert_eq!(fixture.resolve(name, RecordType::A).await.metadata.response_code, code, "{name}");
+    }
 }
 
 #[tokio::test]
