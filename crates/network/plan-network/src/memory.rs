@@ -13,8 +13,11 @@ const ELEMENT_BYTES: usize = 1 << 10;
 const IPTABLES_BYTES: usize = 8 << 10;
 /// An endpoint of one virtual server, with its counters for each processor.
 const REAL_SERVER_BYTES: usize = 2 << 10;
-/// An endpoint's chain and its set, with a few hundred clients.
-const AFFINITY_BYTES: usize = 32 << 10;
+/// An endpoint with session affinity: its rules, its chain and its set. Clients are traffic, and are not counted.
+const AFFINITY_BYTES: usize = 12 << 10;
+/// The kernel's time to add sets grows with the square of their number, so a large node allows no more than these.
+const AFFINITY_SETS_MAX: usize = 16_384;
+const NAMESPACE_BYTES_MAX: usize = 512 << 20;
 /// IPVS has a virtual server for a node port on each address of the host.
 const HOST_ADDRESSES: usize = 4;
 /// Larger Services leave a quarter of the limit to the others.
@@ -22,7 +25,7 @@ const SMALL_SERVICE_BYTES_MAX: usize = 256 << 10;
 
 /// Returns the limit for the rules of one namespace and IP family on a node with this much memory.
 pub fn namespace_bytes_max(memory_bytes: u64) -> usize {
-    (memory_bytes / 16).min(512 << 20) as usize
+    (memory_bytes / 16).min(NAMESPACE_BYTES_MAX as u64) as usize
 }
 
 pub(crate) fn port_bytes(
@@ -31,19 +34,25 @@ pub(crate) fn port_bytes(
     service: &ServiceView,
     port: &PortView,
     endpoints: usize,
+    room: Room,
 ) -> usize {
     let external = service.external_ips.len() + service.load_balancer_ips.len();
     let frontends = 1 + external + port.node_port.map_or(0, |_| HOST_ADDRESSES);
-    let elements = frontends + service.source_ranges.len() + endpoints;
-    let rules = match mode {
-        Mode::Nftables => elements * ELEMENT_BYTES,
-        Mode::Iptables => elements * IPTABLES_BYTES,
-        Mode::Ipvs => elements * ELEMENT_BYTES + frontends * (1 + endpoints) * REAL_SERVER_BYTES,
-    };
+    let element_bytes = if mode == Mode::Iptables { IPTABLES_BYTES } else { ELEMENT_BYTES };
+    let servers = if mode == Mode::Ipvs { frontends * (1 + endpoints) * REAL_SERVER_BYTES } else { 0 };
 
     // IPVS remembers clients itself, but some traffic to external addresses bypasses it.
     let has_sets = service.affinity_seconds.is_some() && (!uses_ipvs || frontends > 1);
-    PORT_BYTES + rules + if has_sets { endpoints * AFFINITY_BYTES } else { 0 }
+    let endpoint_bytes = if has_sets { room.affinity_bytes } else { element_bytes };
+    PORT_BYTES + servers + (frontends + service.source_ranges.len()) * element_bytes + endpoints * endpoint_bytes
+}
+
+/// What one Service may take.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Room {
+    pub(crate) bytes: usize,
+    /// What an endpoint with session affinity counts as.
+    affinity_bytes: usize,
 }
 
 /// What the Services of each namespace take.
@@ -87,12 +96,14 @@ impl Accounts {
     }
 
     /// Returns what a Service that is not counted yet may take.
-    pub(crate) fn room_for(&self, name: &ServiceName) -> usize {
+    pub(crate) fn room_for(&self, name: &ServiceName) -> Room {
+        let affinity_bytes = AFFINITY_BYTES.max(self.bytes_max.min(NAMESPACE_BYTES_MAX) / AFFINITY_SETS_MAX);
+
         // The users of `default` must not cut the cluster off from its API.
         if name.namespace == "default" && name.name == "kubernetes" {
-            return usize::MAX;
+            return Room { bytes: usize::MAX, affinity_bytes };
         }
-        self.room_beside(self.used.get(&name.namespace).copied().unwrap_or(0))
+        Room { bytes: self.room_beside(self.used.get(&name.namespace).copied().unwrap_or(0)), affinity_bytes }
     }
 
     /// Returns the waiting Services of a namespace whose next port fits now.

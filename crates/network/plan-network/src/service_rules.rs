@@ -14,7 +14,7 @@ use crate::base::{
     SERVICE_IPS, SERVICE_NODEPORTS,
 };
 use crate::endpoints::PortEndpoints;
-use crate::memory::{Usage, port_bytes};
+use crate::memory::{Room, Usage, port_bytes};
 use crate::name::{chain_name, port_name};
 use crate::planner::HealthCheck;
 use crate::ports::ServicePort;
@@ -65,7 +65,7 @@ impl ServiceRules {
         service: &ServiceView,
         slices: &[&EndpointSlice],
         combinations_left: usize,
-        bytes_left: usize,
+        room: Room,
     ) -> ServiceRules {
         let mut service_rules = ServiceRules::default();
         let mut local_ready = 0;
@@ -85,9 +85,9 @@ impl ServiceRules {
             // A firewall sees a packet before IPVS translates it, so it could not guard a port of the host.
             let is_on_host = |endpoint: &SocketAddr| guard.interfaces.contains(&endpoint.ip());
             let uses_ipvs = settings.mode == Mode::Ipvs && !selected.usable.iter().any(is_on_host);
-            let own_bytes = port_bytes(settings.mode, uses_ipvs, service, port, selected.usable.len());
+            let own_bytes = port_bytes(settings.mode, uses_ipvs, service, port, selected.usable.len(), room);
             let bytes = service_rules.memory.bytes + own_bytes;
-            if bytes > bytes_left {
+            if bytes > room.bytes {
                 service_rules.memory.wanted_bytes = bytes;
                 service_rules.skipped_ports = service.ports.len() - index;
                 break;

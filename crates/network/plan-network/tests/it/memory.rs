@@ -1,13 +1,13 @@
 //! The limit on the memory of a namespace's rules.
 
 use coracle_json::{Value, json};
-use coracle_plan_network::{Mode, Planner, ServiceName, Settings};
+use coracle_plan_network::{Mode, Planner, ServiceName, Settings, namespace_bytes_max};
 
 use crate::{planner, ports, service, slice_of};
 
 fn limited(mode: Mode) -> Planner {
     let mut planner = Planner::new(Settings { mode, ..planner().settings().clone() });
-    planner.set_namespace_bytes_max(8 << 20);
+    planner.set_namespace_bytes_max(3300 << 10);
     planner
 }
 
@@ -28,14 +28,27 @@ fn session_affinity_is_limited_for_a_namespace_in_every_mode() {
     for mode in Mode::ALL {
         let mut planner = limited(mode);
         assert!(is_served(&mut planner, &first, sticky(), 150));
-        assert!(!is_served(&mut planner, &second, sticky(), 50));
+        assert!(!is_served(&mut planner, &second, sticky(), 70));
         assert!(is_served(&mut planner, &small, sticky(), 5));
         assert!(is_served(&mut planner, &ServiceName::new("bank", "a"), sticky(), 150));
         assert_eq!(planner.with_room("shop"), []);
 
         planner.set(&first, None, &[]);
         assert_eq!(planner.with_room("shop"), std::slice::from_ref(&second));
-        assert!(is_served(&mut planner, &second, sticky(), 50));
+        assert!(is_served(&mut planner, &second, sticky(), 70));
+    }
+}
+
+#[test]
+fn a_small_node_serves_hundreds_of_services_with_affinity_and_a_large_one_limits_their_sets() {
+    for (memory_bytes, endpoints, expected) in [(2 << 30, 20, 300), (64 << 30, 250, 49)] {
+        let mut planner = planner();
+        planner.set_namespace_bytes_max(namespace_bytes_max(memory_bytes));
+
+        let names = (0..300).map(|number| ServiceName::new("shop", format!("s{number}")));
+        let served =
+            names.take_while(|name| is_served(&mut planner, name, json!({"sessionAffinity": "ClientIP"}), endpoints));
+        assert_eq!(served.count(), expected);
     }
 }
 
