@@ -8,11 +8,13 @@
 //! | `$ SCRIPT` | That script |
 //! | `OURS <=> STOCK` | Two lines that do the same, because stock kubectl lacks a flag |
 //! | `~ LINE` | The wording of the error differs |
-//! | `! TEXT` | Leaves out the lines of this section that contain the text, where stock kubectl has a fault |
 //! | `+ ARGUMENTS` | That line, and again with each group of [`SHARED`] |
 //! | `@TYPE ARGUMENTS` | The same for the object `a` of that type, and with each of [`SELECTIONS`] |
+//! | `! ENTRY` | Stock kubectl has a fault in the repetition with this entry of either list |
+//! | `!! ENTRY` | That repetition must not run |
 //!
 //! The gate runs all of those repetitions. CI runs one for each section, and the sections take turns in which.
+//! The gate also fails if a line with `~` or `!` shows no difference.
 
 use clap::{Arg, Command};
 
@@ -28,6 +30,9 @@ const SHARED: [&str; 5] = [
     "--template={{.kind}} --allow-missing-template-keys=false",
 ];
 
+/// Most verbs of stock kubectl have their own words for an unknown kind.
+const WITH_UNKNOWN_KIND: &str = "--filename TYPE/all/a.json --filename unknown.yaml --filename TYPE/all/b.json";
+
 /// Ways to select, each with the names that stock kubectl gets if it lacks a flag. `KIND` is the type as an argument.
 const SELECTIONS: [(&str, &str); 10] = [
     ("TYPE/a TYPE/missing TYPE/b", ""),
@@ -37,7 +42,7 @@ const SELECTIONS: [(&str, &str); 10] = [
     ("KIND --all", "TYPE/a TYPE/b"),
     ("KIND --all-namespaces --selector tier=front", "TYPE/a"),
     ("--filename TYPE/all/a.json,TYPE/all/b.json --selector tier=back", "TYPE/b"),
-    ("--filename TYPE/all/a.json --filename unknown.yaml --filename TYPE/all/b.json", ""),
+    (WITH_UNKNOWN_KIND, ""),
     ("--filename TYPE --recursive", "TYPE/a TYPE/b"),
     ("--kustomize TYPE/all", "TYPE/a TYPE/b"),
 ];
@@ -45,14 +50,23 @@ const SELECTIONS: [(&str, &str); 10] = [
 pub struct Case {
     pub ours: String,
     pub stock: String,
-    pub has_own_wording: bool,
+    pub exemption: Option<Exemption>,
     /// Whether it repeats a line with one of [`SHARED`] or [`SELECTIONS`].
     pub is_repetition: bool,
 }
 
+/// What may differ in a case, with the line that says so.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Exemption {
+    Wording(String),
+    Fault(String),
+}
+
+#[derive(Default)]
 pub struct Section {
     pub verb: String,
     lines: Vec<String>,
+    faults: Vec<String>,
     left_out: Vec<String>,
 }
 
@@ -61,14 +75,15 @@ pub fn read(file: &str) -> Vec<Section> {
     let mut sections: Vec<Section> = Vec::new();
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if let Some(verb) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-            sections.push(Section { verb: verb.to_owned(), lines: Vec::new(), left_out: Vec::new() });
+            sections.push(Section { verb: verb.to_owned(), ..Section::default() });
             continue;
         }
 
         let section = sections.last_mut().expect("a section");
-        match line.strip_prefix("! ") {
-            Some(text) => section.left_out.push(text.to_owned()),
-            None => section.lines.push(line.to_owned()),
+        match line.split_once(' ') {
+            Some(("!", entry)) => section.faults.push(entry.to_owned()),
+            Some(("!!", entry)) => section.left_out.push(entry.to_owned()),
+            _ => section.lines.push(line.to_owned()),
         }
     }
     sections
@@ -78,6 +93,12 @@ pub fn definitions() -> Command {
     let mut command = coracle_kubectl::command();
     command.build();
     command
+}
+
+impl Case {
+    pub fn is_compared(&self) -> bool {
+        !matches!(self.exemption, Some(Exemption::Fault(_)))
+    }
 }
 
 impl Section {
@@ -106,13 +127,13 @@ impl Section {
                         let stock = if flags(ours).all(both_have) { ours } else { stock };
                         let line =
                             format!("{ours} {rest} <=> {stock} {rest}").replace("KIND", argument).replace("TYPE", kind);
-                        lines.extend((!stock.is_empty()).then_some((line, true)));
+                        lines.extend((!stock.is_empty()).then_some((line, Some(*ours))));
                     }
                     format!("{kind}/a {rest}")
                 }
                 None if first == "+" => rest.to_owned(),
                 None => {
-                    lines.push((line.clone(), false));
+                    lines.push((line.clone(), None));
                     continue;
                 }
             };
@@ -122,28 +143,44 @@ impl Section {
                         .all(|flag| we_have(flag) && both_have(flag) && (flag != "--output" || we_have("--template")))
                 };
                 let words: Vec<&str> = group.split(' ').filter(applies).collect();
-                lines.extend((!words.is_empty()).then(|| (format!("{base} {}", words.join(" ")), true)));
+                lines.extend((!words.is_empty()).then(|| (format!("{base} {}", words.join(" ")), Some(group))));
             }
-            lines.push((base, false));
+            lines.push((base, None));
         }
-        lines.retain(|(line, _)| !self.left_out.iter().any(|text| line.contains(text)));
-        lines.iter().map(|(line, is_repetition)| self.case(line, *is_repetition)).collect()
+
+        for entry in self.faults.iter().chain(&self.left_out) {
+            assert!(
+                lines.iter().any(|(_, of)| *of == Some(entry.as_str())),
+                "{} is not repeated with {entry}",
+                self.verb
+            );
+        }
+        lines.retain(|(_, of)| !self.left_out.iter().any(|entry| *of == Some(entry.as_str())));
+        lines.iter().map(|(line, entry)| self.case(line, *entry)).collect()
     }
 
-    fn case(&self, line: &str, is_repetition: bool) -> Case {
+    /// `entry` is what the line is repeated with.
+    fn case(&self, line: &str, entry: Option<&str>) -> Case {
         let script =
             |text: &str| text.strip_prefix("$ ").map_or_else(|| format!("kubectl {} {text}", self.verb), str::to_owned);
         let text = line.trim_start_matches("~ ");
         let (ours, stock) = text.split_once(" <=> ").unwrap_or((text, text));
-        // Each verb of stock kubectl has its own words for an unknown kind.
-        let has_own_wording = text != line || text.contains("--filename unknown.yaml");
-        Case { ours: script(ours), stock: script(stock), has_own_wording, is_repetition }
+
+        let exemption = match entry {
+            Some(entry) if self.faults.iter().any(|fault| fault == entry) => Some(Exemption::Fault(script(ours))),
+            Some(WITH_UNKNOWN_KIND) if self.verb != "autoscale" => {
+                Some(Exemption::Wording(WITH_UNKNOWN_KIND.to_owned()))
+            }
+            _ => (text != line).then(|| Exemption::Wording(script(ours))),
+        };
+        Case { ours: script(ours), stock: script(stock), exemption, is_repetition: entry.is_some() }
     }
 }
 
 /// Returns the cases that repeat no line, and the one repetition whose turn it is.
 pub fn with_one_repetition(cases: Vec<Case>, turn: usize) -> Vec<Case> {
-    let (mut repetitions, mut chosen): (Vec<_>, Vec<_>) = cases.into_iter().partition(|case| case.is_repetition);
+    let (mut repetitions, mut chosen): (Vec<_>, Vec<_>) =
+        cases.into_iter().filter(Case::is_compared).partition(|case| case.is_repetition);
     chosen.extend(turn.checked_rem(repetitions.len()).map(|index| repetitions.swap_remove(index)));
     chosen
 }
@@ -170,8 +207,12 @@ fn every_verb_and_flag_is_compared() {
         let subcommands = verb.get_subcommands().filter(|it| it.get_name() != "help");
         verbs.extend(subcommands.map(|it| (format!("{path} {it}").trim().to_owned(), it)));
 
-        let cases: Vec<Case> =
-            sections.iter().filter(|it| it.verb == path).flat_map(|it| it.cases(&root, &|_| true)).collect();
+        let cases: Vec<Case> = sections
+            .iter()
+            .filter(|it| it.verb == path)
+            .flat_map(|it| it.cases(&root, &|_| true))
+            .filter(Case::is_compared)
+            .collect();
         if verb.is_subcommand_required_set() && !path.is_empty() {
             continue;
         }

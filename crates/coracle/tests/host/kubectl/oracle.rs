@@ -1,6 +1,7 @@
 //! Runs each case with both clients under the name `kubectl`, and compares the exit code, the output and the objects.
 //! `CORACLE_TEST_ONLY` is a regular expression for the lines to run.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -81,6 +82,7 @@ impl Oracle {
 
         let mut count = 0;
         let mut different = 0;
+        let mut needed = BTreeMap::new();
         for (turn, section) in cases::read(file).into_iter().enumerate() {
             let help = std::cell::LazyCell::new(|| {
                 self.run("stock", &format!("kubectl {} --help", section.verb)).expect("help").concat()
@@ -97,17 +99,23 @@ impl Oracle {
                 let mut observe = |client, script: &str| {
                     let [code, out, err] = self.run(client, script)?;
                     let out = if script.contains("--output=json") { with_sorted_keys(&out) } else { out };
-                    let err = if case.has_own_wording { format!("empty: {}", err.is_empty()) } else { err };
-                    let text = format!("{code}\n{out}\n- errors:\n{err}\n- objects:\n{}", reset()?);
-                    let text: String = text.split_inclusive('\n').map(with_sorted_manifest).collect();
-                    anyhow::Ok(
-                        varying.iter().fold(text, |text, (pattern, new)| pattern.replace_all(&text, *new).into_owned()),
-                    )
+                    let objects = reset()?;
+                    anyhow::Ok([format!("empty: {}", err.is_empty()), err].map(|err| {
+                        let text = format!("{code}\n{out}\n- errors:\n{err}\n- objects:\n{objects}");
+                        let text: String = text.split_inclusive('\n').map(with_sorted_manifest).collect();
+                        varying.iter().fold(text, |text, (pattern, new)| pattern.replace_all(&text, *new).into_owned())
+                    }))
                 };
-                let stock = observe("stock", &case.stock)?;
-                let ours = observe("ours", &case.ours)?;
+                let [stock_without_wording, stock] = observe("stock", &case.stock)?;
+                let [ours_without_wording, ours] = observe("ours", &case.ours)?;
                 count += 1;
-                if !is_equal(&stock, &ours) {
+
+                let mut differs = !is_equal(&stock, &ours);
+                if let Some(exemption) = &case.exemption {
+                    *needed.entry(exemption.clone()).or_insert(false) |= differs;
+                    differs = case.is_compared() && !is_equal(&stock_without_wording, &ours_without_wording);
+                }
+                if differs {
                     let diff = similar::TextDiff::from_lines(&stock, &ours);
                     println!("== {}\n{}", case.ours, diff.unified_diff().context_radius(1));
                     different += 1;
@@ -116,6 +124,13 @@ impl Oracle {
         }
         println!("{count} lines of {file} were compared");
         ensure!(different == 0, "{different} lines differ: in the output, - is stock kubectl and + is ours");
+
+        needed.retain(|_, is_needed| !*is_needed);
+        ensure!(
+            needed.is_empty() || !coracle_testkit::runs_all_modes(),
+            "no longer a difference: {:#?}",
+            needed.keys()
+        );
         Ok(())
     }
 }

@@ -17,6 +17,8 @@ const SMALL: usize = 3;
 const LARGE: usize = 24;
 /// Beyond the cost of one item, linear work grows 11.5 times, and quadratic work at least 70 times.
 const RATIO_MAX: u64 = 30;
+/// A function in `names::BOUNDED` must exceed this. The gap keeps one near `RATIO_MAX` from failing both checks in turns.
+const BOUNDED_RATIO_MIN: u64 = 18;
 /// Less than the smallest loop over all pairs of a large list takes.
 const NOISE_INSTRUCTIONS: u64 = 2000;
 /// The plans of these are products of their lists, which `tests/it` judges. So their lists grow one at a time.
@@ -37,17 +39,23 @@ fn no_function_is_quadratic_unless_it_is_charged_or_limited() -> Result<()> {
         let fixed = fixed.get(&symbol).copied().unwrap_or(0);
         let small = small.get(&symbol).map_or(0, |small| small.saturating_sub(fixed));
         let large = large.saturating_sub(fixed);
-        if large > RATIO_MAX * small + NOISE_INSTRUCTIONS {
+        if large > BOUNDED_RATIO_MIN * small + NOISE_INSTRUCTIONS / 2 {
             found.push((format!("{:#}", rustc_demangle::demangle(&symbol)), [small, large]));
         }
     }
+    let growing = Vec::from_iter(found.iter().filter_map(|(symbol, _)| names::own_function(symbol)));
+    let outdated = Vec::from_iter(names::BOUNDED.iter().filter(|entry| growing.iter().all(|name| name != *entry)));
+
+    found.retain(|(_, [small, large])| *large > RATIO_MAX * small + NOISE_INSTRUCTIONS);
     ensure!(
         found.iter().any(|(name, _)| name.contains("quadratic_control")),
         "the loop of `quadratic_control` was not found"
     );
 
-    found.retain(|(name, _)| names::must_be_linear(name));
+    found
+        .retain(|(symbol, _)| names::own_function(symbol).is_some_and(|name| !names::BOUNDED.contains(&name.as_str())));
     ensure!(found.is_empty(), "make these linear, or bound them and list them in `names::BOUNDED`: {found:#?}");
+    ensure!(outdated.is_empty(), "remove these from `names::BOUNDED`: {outdated:#?}");
     Ok(())
 }
 

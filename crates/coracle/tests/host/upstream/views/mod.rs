@@ -28,7 +28,7 @@ pub fn compare(theirs: &str, ours: &str) {
         if !["all", "some", version].contains(&hosts) {
             continue;
         }
-        let pattern = Regex::new(pattern).expect("a pattern");
+        let pattern = Regex::new(&format!("^(?:{pattern})$")).expect("a pattern");
         if left.extract_if(.., |line| pattern.is_match(line)).count() == 0 && hosts != "some" {
             outdated.push(entry);
         }
