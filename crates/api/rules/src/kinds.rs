@@ -289,6 +289,7 @@ pub(crate) static KINDS: &[KindStrategy] = &[
         status: Status::Subresource,
         generation: Generation::OnChange("spec"),
         validate: validate::workloads::stateful_set,
+        revalidate: Revalidate::Never,
         validate_update: validate::workloads::stateful_set_update,
         validate_status: validate::workloads::stateful_set_status,
         warnings: validate::pod::warnings::stateful_set,
@@ -451,6 +452,7 @@ pub(crate) static KINDS: &[KindStrategy] = &[
         default: other::endpoint_slice,
         generation: Generation::AllAndLabels,
         validate: validate::endpoints::slice,
+        revalidate: Revalidate::Never,
         validate_update: validate::endpoints::slice_update,
         warnings: validate::warnings::endpoint_slice,
         ..BASE
@@ -522,7 +524,8 @@ pub(crate) static KINDS: &[KindStrategy] = &[
         status_meta: StatusMeta::ReadOnly,
         unconditional_update: false,
         validate: validate::storage::volume_attachment,
-        validate_update: validate::storage::spec_immutable,
+        revalidate: Revalidate::Never,
+        validate_update: validate::storage::volume_attachment_update,
         validate_status: validate::storage::volume_attachment_status,
         ..STORAGE
     },

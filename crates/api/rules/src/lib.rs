@@ -52,3 +52,4 @@ pub use fields::supported_field;
 pub use meta::{NameRule, validate_embedded, validate_object_meta, validate_object_meta_update};
 pub use strategy::{Strategy, strategy, strategy_in};
 pub use validate::pod::warnings::new_pod as warnings_of_new_pod;
+pub use validate::service::validate_cluster_ips;

@@ -157,9 +157,8 @@ fn completion_mode(spec: &Cursor<'_>, errors: &mut Errors) {
     let failed = spec.get("maxFailedIndexes");
     let backoff = spec.get("backoffLimitPerIndex");
     if mode.str() != "Indexed" {
-        for field in
-            [&backoff, &failed].into_iter().filter(|field| field.exists() && matches!(mode.str(), "" | "NonIndexed"))
-        {
+        let is_non_indexed = !mode.exists() || mode.str() == "NonIndexed";
+        for field in [&backoff, &failed].into_iter().filter(|field| field.exists() && is_non_indexed) {
             field.invalid(errors, "requires indexed completion mode");
         }
         return;
@@ -637,7 +636,9 @@ fn indexes(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     if let Some(index) = both.and_then(|completions| overlap(completed.str(), failed.str(), completions)) {
         failed.invalid(errors, format!("failedIndexes and completedIndexes overlap at index: {index}"));
     }
-    if status_changed(new, old, &["ready", "active"]) && status.int_field("ready") > status.int_field("active") {
+    if status_changed(new, old, &["ready", "active"])
+        && status.get("ready").opt_int() > Some(status.int_field("active"))
+    {
         status.get("ready").invalid(errors, "cannot set more ready pods than active");
     }
 }

@@ -185,5 +185,11 @@ fn slice_ports(ports: &Cursor<'_>, errors: &mut Errors) {
 }
 
 pub fn slice_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
-    new.get("addressType").immutable(errors, &old.get("addressType"));
+    let kind = new.get("addressType");
+    kind.required_one_of(errors, FAMILIES);
+    slice_ports(&new.get("ports"), errors);
+    if !new.get("endpoints").is_same(&old.get("endpoints")) {
+        slice_endpoints(&new.get("endpoints"), kind.str(), errors);
+    }
+    kind.immutable(errors, &old.get("addressType"));
 }

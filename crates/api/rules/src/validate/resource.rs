@@ -561,11 +561,11 @@ fn device(device: &Cursor<'_>, old: Option<&Cursor<'_>>, per_device: bool, error
         device.invalid_as(errors, count, detail);
     }
     for (key, attribute) in attributes.sorted_entries() {
-        qualified_name(&attributes, key, errors);
+        qualified_name(&attribute, key, errors);
         self::attribute(&attribute, errors);
     }
     for (key, amount) in capacity.sorted_entries() {
-        qualified_name(&capacity, key, errors);
+        qualified_name(&amount, key, errors);
         let policy = amount.get("requestPolicy");
         if policy.exists() && !device.bool_field("allowMultipleAllocations") {
             policy.forbidden(errors, "allowMultipleAllocations must be true");

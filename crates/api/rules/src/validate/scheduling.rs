@@ -59,7 +59,8 @@ pub fn runtime_class(class: &Cursor<'_>, errors: &mut Errors) {
     let at = class.get("scheduling");
     crate::meta::labels(&at.get("nodeSelector"), errors);
     let tolerations = at.get("tolerations");
-    scheduling::tolerations(&tolerations, errors);
+    // Upstream repeats the name in the path.
+    scheduling::tolerations(&tolerations.get("tolerations").with_value(tolerations.value()), errors);
     let mut seen = BTreeSet::new();
     for toleration in tolerations.items() {
         if !seen.insert(["key", "operator", "value", "effect"].map(|field| toleration.str_field(field))) {

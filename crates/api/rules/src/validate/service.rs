@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_api_meta::{FieldError, FieldPath, Value, names};
+use coracle_api_meta::{FieldError, FieldPath, KubeVersion, Value, names};
 use coracle_json::json;
 
 use super::endpoints::routable_ip;
@@ -156,6 +156,22 @@ fn affinity(spec: &Cursor<'_>, errors: &mut Errors) {
 
 fn is_ipv6(ip: &str) -> bool {
     parse_ip_sloppy(ip).is_some_and(|ip| ip.to_canonical().is_ipv6())
+}
+
+/// Validates the cluster IPs and IP families of a Service, before any are allocated. It tolerates the errors of `old`.
+/// Source: `ValidateServiceClusterIPsRelatedFields`.
+#[must_use]
+pub fn validate_cluster_ips(version: KubeVersion, service: &Value, old: Option<&Value>) -> Vec<FieldError> {
+    let errors_of = |service: &Value| {
+        let mut errors = Errors::new();
+        cluster_ips(&Cursor::root(service).in_version(version), &mut errors);
+        errors
+    };
+
+    let existing = old.map(errors_of).unwrap_or_default();
+    let mut errors = errors_of(service);
+    errors.retain(|error| !existing.contains(error));
+    errors.into_vec()
 }
 
 fn cluster_ips(service: &Cursor<'_>, errors: &mut Errors) {

@@ -106,9 +106,31 @@ pub fn storage_class_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Err
 }
 
 pub fn volume_attachment(attachment: &Cursor<'_>, errors: &mut Errors) {
+    driver_name(&attachment.get_path("spec.attacher"), errors);
+    attachment_fields(attachment, errors);
+
+    let name = attachment.get_path("spec.source.persistentVolumeName");
+    if name.exists() {
+        let path = FieldPath::new("spec.source.persistentVolumeName");
+        for message in names::is_dns1123_subdomain(name.str()) {
+            errors.push(FieldError::invalid(&path, name.str(), message));
+        }
+    }
+}
+
+/// The formats of the attacher and of the PV's name are checked only on create. Source: `ValidateVolumeAttachmentV1`.
+pub fn volume_attachment_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let attacher = new.get_path("spec.attacher");
+    if attacher.is_empty() {
+        attacher.required(errors, "");
+    }
+    attachment_fields(new, errors);
+    spec_immutable(new, old, errors);
+}
+
+fn attachment_fields(attachment: &Cursor<'_>, errors: &mut Errors) {
     const EXACTLY_ONE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     let spec = attachment.get("spec");
-    driver_name(&spec.get("attacher"), errors);
     let source = spec.get("source");
     let inline = source.get("inlineVolumeSpec");
     let name = source.get("persistentVolumeName");
@@ -133,12 +155,6 @@ pub fn volume_attachment(attachment: &Cursor<'_>, errors: &mut Errors) {
         }
         if failure.int_field("errorCode") < 0 {
             failure.get("errorCode").invalid(errors, "must be between 0 and 2147483647, inclusive");
-        }
-    }
-    if name.exists() {
-        let path = FieldPath::new("spec.source.persistentVolumeName");
-        for message in names::is_dns1123_subdomain(name.str()) {
-            errors.push(FieldError::invalid(&path, name.str(), message));
         }
     }
 }

@@ -626,14 +626,11 @@ pub fn claim_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
         let internal_form = |spec: &Value| to_internal("core.v1.PersistentVolumeClaimSpec", spec);
         spec.forbidden(errors, format!("{message}\n{}", diff(&internal_form(&old_copy), &internal_form(&new_copy))));
     }
-    let size = |at: Cursor<'_>| quantity(at.value());
+    let size = |at: Cursor<'_>| quantity(at.value()).unwrap_or(coracle_api_meta::Quantity::ZERO);
     let requested = size(spec.get_path("resources.requests.storage"));
-    let old_size = size(old_spec.get_path("resources.requests.storage"));
-    if let Some((requested, _)) = requested.zip(old_size).filter(|(requested, old_size)| requested < old_size) {
-        let capacity = size(old.get_path("status.capacity.storage"));
-        if capacity.is_none_or(|capacity| requested <= capacity) && capacity.is_some() {
-            spec.get_path("resources.requests.storage").forbidden(errors, "field can not be less than status.capacity");
-        }
+    let shrinks = requested < size(old_spec.get_path("resources.requests.storage"));
+    if shrinks && requested <= size(old.get_path("status.capacity.storage")) {
+        spec.get_path("resources.requests.storage").forbidden(errors, "field can not be less than status.capacity");
     }
     root_immutable(&spec, &old_spec, "volumeMode", errors);
     let class = spec.get("volumeAttributesClassName");

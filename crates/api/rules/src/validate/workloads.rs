@@ -316,6 +316,9 @@ const STATEFUL_UPDATABLE: [&str; 7] = [
 
 pub fn stateful_set_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let spec = new.get("spec");
+    stateful_fields(&spec, false, errors);
+    stateful_template(&spec, errors);
+
     let mut munged = spec.value().clone();
     for field in STATEFUL_UPDATABLE {
         crate::edit::copy_field(&mut munged, old.get("spec").value(), field);

@@ -101,8 +101,8 @@ pub(super) fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Stat
             return authorize_signer(attempt, "sign", "sign requests with");
         }
     }
-    if attempt.operation == Operation::Create {
-        check_request(attempt, object)?;
+    if let Some(error) = request_error(attempt, object) {
+        return Err(Status::invalid(attempt.target.resource.gvk(), attempt.name, &[error]));
     }
     let is_client_csr =
         attempt.operation == Operation::Create && object.str_at(&["spec", "signerName"]) == CLIENT_SIGNER;
@@ -120,14 +120,14 @@ pub(super) fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Stat
 }
 
 /// Verifies the request's signature: signers assume that the requester holds the private key.
-fn check_request(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
+pub(super) fn request_error(attempt: &Attempt<'_>, object: &Value) -> Option<FieldError> {
+    if attempt.operation != Operation::Create || !attempt.is(GROUP, "certificatesigningrequests") {
+        return None;
+    }
+
     let text = object.str_at(&["spec", "request"]);
-    let pem = decode_request(text).unwrap_or_default();
-    coracle_pki::check_request(&pem).map_err(|error| {
-        let path = FieldPath::new("spec").child("request");
-        let error = FieldError::invalid(&path, text, error.to_string());
-        Status::invalid(attempt.target.resource.gvk(), attempt.name, &[error])
-    })
+    let error = coracle_pki::check_request(&decode_request(text).unwrap_or_default()).err()?;
+    Some(FieldError::invalid(&FieldPath::new("spec").child("request"), text, error.to_string()))
 }
 
 /// Requires `verb` on the signer of the stored request.

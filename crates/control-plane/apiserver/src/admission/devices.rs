@@ -21,7 +21,7 @@ pub(super) async fn check(attempt: &Attempt<'_>, object: &Value) -> Result<(), S
 }
 
 /// Returns an error for each field that the user may not set.
-pub(crate) async fn errors(attempt: &Attempt<'_>, object: &Value) -> Vec<FieldError> {
+pub(super) async fn errors(attempt: &Attempt<'_>, object: &Value) -> Vec<FieldError> {
     let resource = &attempt.target.resource;
     if resource.group != GROUP || object.is_null() {
         return Vec::new();

@@ -7,7 +7,7 @@ mod attempt;
 pub(crate) mod built_ins;
 mod certificates;
 mod chain;
-pub(crate) mod devices;
+mod devices;
 mod event_rates;
 mod image_policy;
 mod manifests;
@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 use coracle_api_access::Attributes;
 use coracle_api_access::admission::{self as decide, AdmissionOutput, Lookup, Plugin, Request, Settings};
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Gate, Gvk, Gvr, Status, Value};
+use coracle_api_meta::{FieldError, Gate, Gvk, Gvr, Status, Value};
 use coracle_json::json;
 use coracle_store::{Condition, Entry, Expectation, Key};
 
@@ -339,6 +339,19 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     }
     built_ins::admitted(attempt);
     Ok(())
+}
+
+/// Returns the response for an object that has failed validation. It adds the errors that [`validate`] would find, and
+/// that upstream finds during validation.
+pub(crate) async fn invalid(attempt: &Attempt<'_>, object: &Value, mut errors: Vec<FieldError>) -> Status {
+    if let Some(error) = certificates::request_error(attempt, object)
+        && errors.iter().all(|other| other.path != error.path)
+    {
+        errors.insert(0, error);
+    }
+    errors.extend(policies::new_expression_errors(attempt, object).into_iter().flatten());
+    errors.extend(devices::errors(attempt, object).await);
+    Status::invalid(&storage::objects::error_kind(&attempt.target.resource), attempt.name, &errors)
 }
 
 /// Rechecks the namespace of a new object and returns a precondition that it stays unchanged. It may have begun

@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_api_access::Attributes;
 use coracle_api_access::admission::Lookup;
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Cause, GroupVersion, Gvk, Gvr, LabelSelector, Status, Value};
+use coracle_api_meta::{Cause, FieldError, GroupVersion, Gvk, Gvr, LabelSelector, Status, Value};
 use coracle_api_policy::{
     Action, AuthorizerDecision, AuthorizerQuery, Decision, MutatingPolicy, Outcome, Request, ValidatingPolicy,
     denial_message as denial_of, device_errors, expression_errors, matching, warning_message,
@@ -490,17 +490,7 @@ fn evaluate_policy(
 /// Checks that the CEL expressions in a policy, webhook configuration or device selector compile.
 pub(super) fn validate_expressions(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let resource = &attempt.target.resource;
-    if !matches!(&*resource.group, GROUP | DEVICES) || !attempt.subresource.is_empty() || object.is_null() {
-        return Ok(());
-    }
-    let errors_of = |object: &Value| match &*resource.group {
-        GROUP => expression_errors(resource.kubernetes, &resource.kind, object),
-        _ => device_errors(resource.kubernetes, object),
-    };
-    let old_errors: Vec<_> = attempt.old.map(errors_of).unwrap_or_default();
-    let mut errors = errors_of(object);
-    // Errors that the stored object already has are tolerated.
-    errors.retain(|error| !old_errors.contains(error));
+    let Some(errors) = new_expression_errors(attempt, object) else { return Ok(()) };
     if !errors.is_empty() {
         return Err(Status::invalid(resource.gvk(), attempt.name, &errors));
     }
@@ -512,6 +502,23 @@ pub(super) fn validate_expressions(attempt: &Attempt<'_>, object: &Value) -> Res
         attempt.chain.policies.prepare(&resource.kind, &policy);
     }
     Ok(())
+}
+
+/// Returns `None` if the request writes no object that has CEL expressions.
+pub(super) fn new_expression_errors(attempt: &Attempt<'_>, object: &Value) -> Option<Vec<FieldError>> {
+    let resource = &attempt.target.resource;
+    if !matches!(&*resource.group, GROUP | DEVICES) || !attempt.subresource.is_empty() || object.is_null() {
+        return None;
+    }
+    let errors_of = |object: &Value| match &*resource.group {
+        GROUP => expression_errors(resource.kubernetes, &resource.kind, object),
+        _ => device_errors(resource.kubernetes, object),
+    };
+    let old_errors: Vec<_> = attempt.old.map(errors_of).unwrap_or_default();
+    let mut errors = errors_of(object);
+    // Errors that the stored object already has are tolerated.
+    errors.retain(|error| !old_errors.contains(error));
+    Some(errors)
 }
 
 /// Applies a binding's `Warn` and `Audit` actions, and returns the decision to deny with, if any.

@@ -122,7 +122,7 @@ fn with_standard_headers(mut response: Reply, server: &Server, audit_id: &str) -
 /// Returns the response for a failed request and records the status for auditing.
 fn error_response(ctx: &Ctx, status: &Status) -> Reply {
     ctx.audit.status(status);
-    reply::failure(&ctx.headers, status)
+    reply::failure(&ctx.headers, ctx.is_pretty(), status)
 }
 
 fn audit_id(headers: &HeaderMap) -> String {

@@ -215,7 +215,7 @@ async fn create_once(
         errors.push(FieldError::required(&path, "name or generateName is required"));
     }
     if !errors.is_empty() {
-        return Err(Status::invalid(&objects::error_kind(resource), &name, &errors));
+        return Err(Box::pin(crate::admission::invalid(&attempt, &object, errors)).await);
     }
     admit::validate(&attempt, &object).await?;
     for warning in objects::within_budget(|| objects::warnings(resource, "", &object, None))? {

@@ -232,11 +232,9 @@ async fn apply_once(
     objects::count_generation(resource, subresource, &mut new, &old);
     crate::admission::version::guard(&attempt, &mut new, &old)?;
     let allocated = allocate::on_update(ctx, target, subresource, &mut new, &old)?;
-    let mut errors = objects::within_budget(|| objects::validate_update(ctx, resource, subresource, &new, &old))?;
+    let errors = objects::within_budget(|| objects::validate_update(ctx, resource, subresource, &new, &old))?;
     if !errors.is_empty() {
-        // Upstream finds these during validation, and reports them together.
-        errors.extend(Box::pin(crate::admission::devices::errors(&attempt, &new)).await);
-        return Err(Status::invalid(&objects::error_kind(resource), &target.name, &errors));
+        return Err(Box::pin(crate::admission::invalid(&attempt, &new, errors)).await);
     }
     if old_scale.is_some() {
         admit::validate(&attempt, &scale::scale_of(resource, &new)).await?;

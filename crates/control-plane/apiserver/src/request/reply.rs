@@ -34,6 +34,14 @@ pub(crate) fn json(value: &Value) -> Reply {
     bytes(StatusCode::OK, JSON, value.to_string())
 }
 
+/// Like [`json`], for a client that may want the document indented.
+pub(crate) fn json_for(is_pretty: bool, value: &Value) -> Result<Reply, Status> {
+    if !is_pretty {
+        return Ok(json(value));
+    }
+    Ok(bytes(StatusCode::OK, JSON, indent(value.to_string().as_bytes())?))
+}
+
 pub(crate) fn status(status: &Status) -> Reply {
     let code = StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut reply = bytes(code, JSON, status.to_vec());
@@ -45,13 +53,13 @@ pub(crate) fn status(status: &Status) -> Reply {
 }
 
 /// Returns an error response in the negotiated encoding, falling back to JSON.
-pub(crate) fn failure(headers: &HeaderMap, status: &Status) -> Reply {
+pub(crate) fn failure(headers: &HeaderMap, is_pretty: bool, status: &Status) -> Reply {
     let plain = self::status(status);
-    let Ok(accept) = Accept::read(headers, false, true) else { return plain };
-    if accept.encoding == Encoding::Json {
+    let Ok(accept) = Accept::read(headers, is_pretty, true) else { return plain };
+    if accept.encoding == Encoding::Json && !is_pretty {
         return plain;
     }
-    let accept = Accept { pretty: false, ..accept };
+
     match encoded(plain.status(), &accept, status.to_vec().into()) {
         Ok(mut reply) => {
             let retry = plain.headers().get(header::RETRY_AFTER).cloned();
@@ -72,12 +80,7 @@ pub(crate) fn page_not_found() -> Reply {
 /// Returns a response with `json_bytes` in the negotiated encoding.
 pub(crate) fn encoded(code: StatusCode, accept: &Accept, json_bytes: Bytes) -> Result<Reply, Status> {
     match accept.encoding {
-        Encoding::Json if accept.pretty => {
-            let value = Value::read(&json_bytes).map_err(Status::internal)?;
-            let mut text = coracle_json::to_vec_pretty(&value).map_err(Status::internal)?;
-            text.push(b'\n');
-            Ok(bytes(code, JSON, text))
-        }
+        Encoding::Json if accept.pretty => Ok(bytes(code, JSON, indent(&json_bytes)?)),
         Encoding::Json => Ok(bytes(code, JSON, json_bytes)),
         Encoding::Yaml => {
             let value = Value::read(&json_bytes).map_err(Status::internal)?;
@@ -85,6 +88,14 @@ pub(crate) fn encoded(code: StatusCode, accept: &Accept, json_bytes: Bytes) -> R
         }
         Encoding::Protobuf => protobuf_reply(code, &json_bytes),
     }
+}
+
+/// Reformats JSON as Go indents it.
+pub(crate) fn indent(json_bytes: &[u8]) -> Result<Bytes, Status> {
+    let value = Value::read(json_bytes).map_err(Status::internal)?;
+    let mut text = coracle_json::to_vec_pretty(&value).map_err(Status::internal)?;
+    text.push(b'\n');
+    Ok(text.into())
 }
 
 /// Serializes to YAML with sorted keys, as upstream does.

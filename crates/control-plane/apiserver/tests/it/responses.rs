@@ -65,6 +65,24 @@ impl Admin {
 }
 
 #[tokio::test]
+async fn curl_gets_indented_discovery_and_errors() {
+    let cluster = Cluster::start().await;
+    let admin = Admin::of(&cluster);
+    let aggregated = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+    let paths = ["/", "/version", "/api", "/api/v1", "/apis", "/apis/apps", "/api/v1/nodes/missing"];
+
+    for (path, accept) in paths.map(|path| (path, "*/*")).into_iter().chain([("/apis", aggregated)]) {
+        for (agent, query, expected) in
+            [("curl/8", "", true), ("curl/8", "pretty=false", false), ("go", "", false), ("go", "pretty=1", true)]
+        {
+            let request = Request::get(format!("{path}?{query}")).header("user-agent", agent).header("accept", accept);
+            let response = admin.send(request, Bytes::new()).await;
+            assert_eq!(response.text.starts_with("{\n  \""), expected, "{path} {agent} {query}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn errors_use_the_accepted_encoding() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);

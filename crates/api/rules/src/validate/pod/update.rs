@@ -338,7 +338,8 @@ fn addresses(ips: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
 
 fn forbid_request(errors: &mut Errors, message: &str) {
     errors.clear();
-    errors.push(FieldError::forbidden(&FieldPath::new(""), message));
+    // Upstream prints a path with an empty name like this.
+    errors.push(FieldError::forbidden(&FieldPath::new("[]"), message));
 }
 
 pub fn ephemeral_containers(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
@@ -452,6 +453,11 @@ fn same_order(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) -> bool {
 fn container_resizes(new: &Cursor<'_>, old: &Cursor<'_>, munged: &mut Value, errors: &mut Errors) {
     for list in ["initContainers", "containers"] {
         for (new_item, old_item) in new.get(list).items().iter().zip(&old.get(list).items()) {
+            let is_plain_init = list == "initContainers" && !is_sidecar(old_item);
+            if is_plain_init && !new.has_gate(Gate::InPlacePodVerticalScalingInitContainers) {
+                continue;
+            }
+
             let new_item = new_item.get("resources");
             let old_item = old_item.get("resources");
             for kind in ["requests", "limits"].into_iter().filter(|kind| removed(&new_item, &old_item, kind)) {

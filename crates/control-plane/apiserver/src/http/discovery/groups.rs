@@ -14,7 +14,7 @@ use super::documents;
 use crate::aggregation::{self, Group, Source};
 use crate::http::Ctx;
 use crate::http::peer_proxy::{self, Extra};
-use crate::request::negotiate::{Accept, Encoding, accept_text, media_types};
+use crate::request::negotiate::{Encoding, accept_text, media_types};
 use crate::request::{Reply, reply};
 use crate::storage::api_services::Services;
 use crate::storage::resources::{Resource, Resources, Subresource};
@@ -26,11 +26,11 @@ pub(super) fn is_known(ctx: &Ctx, group: &str) -> bool {
 
 /// Responds with a document in the negotiated encoding. Tables are not offered.
 fn respond(ctx: &Ctx, document: &Value) -> Result<Reply, Status> {
-    let accept = Accept::read_without_table(&ctx.headers, false)?;
+    let accept = ctx.accept_without_table()?;
     if accept.encoding == Encoding::Yaml {
         return reply::encoded(StatusCode::OK, &accept, document.to_string().into());
     }
-    Ok(reply::json(document))
+    reply::json_for(accept.pretty, document)
 }
 
 fn aggregated_version(ctx: &Ctx) -> Option<&'static str> {
@@ -105,7 +105,7 @@ fn list(ctx: &Ctx, resources: &Resources, version: &str, core: bool, extras: &[E
     list.to_string()
 }
 
-fn aggregated(ctx: &Ctx, version: &'static str, core: bool, extras: &[Extra]) -> Reply {
+fn aggregated(ctx: &Ctx, version: &'static str, core: bool, extras: &[Extra]) -> Result<Reply, Status> {
     let server = &ctx.server;
     let resources = server.storage.resources();
     let services = server.storage.api_services();
@@ -121,13 +121,14 @@ fn aggregated(ctx: &Ctx, version: &'static str, core: bool, extras: &[Extra]) ->
     let mut reply = if documents::matches_etag(ctx, &list.tag) {
         documents::not_modified(&list.tag)
     } else {
-        let mut reply = reply::bytes(StatusCode::OK, content_type, list.body.clone());
+        let body = if ctx.is_pretty() { reply::indent(&list.body)? } else { list.body.clone() };
+        let mut reply = reply::bytes(StatusCode::OK, content_type, body);
         documents::set_etag(&mut reply, &list.tag);
         reply
     };
     reply.headers_mut().insert(http::header::VARY, http::HeaderValue::from_static("Accept"));
     reply.headers_mut().insert(http::header::CACHE_CONTROL, http::HeaderValue::from_static("public"));
-    reply
+    Ok(reply)
 }
 
 fn version_discovery(ctx: &Ctx, resources: &Resources, group: &str, version: &str, source: &Source) -> Value {
@@ -188,7 +189,7 @@ fn discovery_entry(resource: &Resource) -> Value {
 
 pub(super) fn core(ctx: &Ctx) -> Result<Reply, Status> {
     if let Some(version) = aggregated_version(ctx) {
-        return Ok(aggregated(ctx, version, true, &[]));
+        return aggregated(ctx, version, true, &[]);
     }
     let address = ctx.registry.addresses.advertised().to_string();
     let document = json!({
@@ -203,7 +204,7 @@ pub(super) async fn all(ctx: &Ctx) -> Result<Reply, Status> {
         let is_local =
             media_types(accept_text(&ctx.headers)).iter().any(|media| media.parameter("profile") == "nopeer");
         let extras = if is_local { Arc::default() } else { peer_proxy::extras(&ctx.server).await };
-        return Ok(aggregated(ctx, version, false, &extras));
+        return aggregated(ctx, version, false, &extras);
     }
     let groups: Vec<Value> =
         aggregation::groups(&ctx.registry).iter().filter(|group| !group.name.is_empty()).map(api_group).collect();

@@ -31,7 +31,7 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
         return Err(Status::no_such_method());
     }
     match parts.as_slice() {
-        [] | [""] => Ok(reply::json(&json!({"paths": groups::paths(ctx)}))),
+        [] | [""] => reply::json_for(ctx.is_pretty(), &json!({"paths": groups::paths(ctx)})),
         // These match by exact path. Source: `PathRecorderMux`.
         ["healthz" | "livez" | "readyz" | "metrics" | "statusz" | "flagz", ..] if ctx.info.path.ends_with('/') => {
             Ok(reply::page_not_found())
@@ -42,7 +42,7 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
         ["api", version] => groups::resources(ctx, "", version),
         ["apis", group] => groups::group(ctx, group),
         ["apis", group, version] => groups::resources(ctx, group, version),
-        ["version"] => Ok(reply::json(&version(ctx.server.storage.version()))),
+        ["version"] => reply::json_for(ctx.is_pretty(), &version(ctx.server.storage.version())),
         ["healthz" | "livez" | "readyz", check @ ..] => Ok(health::handle(ctx, parts[0], check).await),
         ["coracle", "built-in-objects"] => {
             Ok(reply::json(&ctx.registry.admission.built_ins.get().ok_or_else(Status::no_such_path)?.report()))

@@ -177,12 +177,6 @@ pub(crate) fn on_create(ctx: &Ctx, target: &Target, service: &mut Value) -> Resu
     if !is_service(target) {
         return Ok(Allocated::default());
     }
-    let all = service.at(&["spec", "clusterIPs"]).filter(|all| all.as_array().is_some_and(|all| !all.is_empty()));
-    if let Some(all) = all.filter(|_| service.str_at(&["spec", "clusterIP"]).is_empty()) {
-        let path = FieldPath::new("spec").child("clusterIPs");
-        let error = FieldError::invalid(&path, all.clone(), "must be empty when `clusterIP` is not specified");
-        return Err(Status::invalid(target.resource.gvk(), service.name(), &[error]));
-    }
     choose(ctx, target, service, None)
 }
 
@@ -233,6 +227,11 @@ fn choose(ctx: &Ctx, target: &Target, service: &mut Value, old: Option<&Value>) 
     let name = service.name().to_owned();
     let key = crate::storage::resources::object_key_of(service);
     let invalid = |errors: &[FieldError]| Status::invalid(target.resource.gvk(), &name, errors);
+    let errors = coracle_api_rules::validate_cluster_ips(target.resource.kubernetes, service, old);
+    if !errors.is_empty() {
+        return Err(invalid(&errors));
+    }
+
     // Hold the lock throughout, or concurrent requests could choose the same value.
     let mut held = allocator.held.lock().unwrap_or_else(PoisonError::into_inner);
     let previous = old.map(Taken::by).unwrap_or_default();
@@ -242,7 +241,11 @@ fn choose(ctx: &Ctx, target: &Target, service: &mut Value, old: Option<&Value>) 
     let ranges = allocator.ranges().flat_map(|range| usable_ranges(store, &range)).collect();
     let mut allocation = Allocation { allocator, ranges, is_taken: &is_taken, previous, chosen: Taken::default() };
     choose_families(allocator, service, old).map_err(|errors| invalid(&errors))?;
-    allocation.address(service).map_err(|error| error.status(&invalid))?;
+    // Validation rejects a changed cluster IP, whether or not the new one is free.
+    let old_primary = old.map_or("", |old| old.str_at(&["spec", "clusterIP"]));
+    if old_primary.is_empty() || old_primary == service.str_at(&["spec", "clusterIP"]) {
+        allocation.address(service).map_err(|error| error.status(&invalid))?;
+    }
     allocation.node_ports(service, old.is_none()).map_err(|error| error.status(&invalid))?;
     allocation.health_port(service, old).map_err(|error| error.status(&invalid))?;
     let Allocation { chosen, previous, ranges, .. } = allocation;

@@ -148,7 +148,8 @@ impl Change for ScaleChange<'_> {
         if let Some(path) = missing.filter(|_| scaled["spec"]["replicas"] == UNSET) {
             return Err(Status::bad_request(format!("the spec replicas field {path:?} cannot be empty")));
         }
-        let errors = scale::validate(&scaled);
+        // A custom resource's replicas are validated under their own path, with the rest of the object.
+        let errors = if self.target.resource.custom.is_some() { Vec::new() } else { scale::validate(&scaled) };
         if !errors.is_empty() {
             return Err(Status::invalid(&scale_kind(), &self.target.name, &errors));
         }

@@ -110,7 +110,17 @@ pub(crate) fn apply(
         }
         object = merged()?;
     }
-    schema::normalise(&object, built_in(resource), ty).map_err(|error| Status::failure(500, "", error.to_string()))
+    schema::normalise(&object, built_in(resource), ty).map_err(|error| undecodable(applied, &error.to_string()))
+}
+
+/// Upstream responds with 500 if it cannot decode an applied object. But it wraps an integer that is too large around,
+/// and its validation then responds with 422. The decoder has only Go's wording to tell the two apart.
+fn undecodable(applied: &Value, message: &str) -> Status {
+    let number = message.strip_prefix("json: cannot unmarshal number ").and_then(|rest| rest.split(' ').next());
+    if number.is_some_and(|number| number.parse::<i64>().is_ok()) {
+        return invalid_patch(&go_json(applied), message);
+    }
+    Status::failure(500, "", message)
 }
 
 /// Gives a custom resource's metadata the form that decoding it as `ObjectMeta` would.

@@ -27,10 +27,12 @@ class Answer:
     def accepted(self) -> bool:
         return self.code < 300
 
-    def conflicts(self) -> list[str]:
-        """Returns the fields that an apply could not take, each with its manager."""
-        causes = self.body.get("details", {}).get("causes", []) if self.code == 409 else []
-        return sorted({f"{cause.get('field')} {cause['message']}" for cause in causes})
+    def fields(self) -> list[str]:
+        """Returns the fields that a refusal names. A field that an apply could not take comes with its manager."""
+        causes = self.body.get("details", {}).get("causes", [])
+        if self.code == 409:
+            return sorted({f"{cause.get('field')} {cause['message']}" for cause in causes})
+        return sorted({cause["field"] for cause in causes if "field" in cause})
 
 
 class Server:

@@ -1,4 +1,5 @@
 """Judges Coracle by kube-apiserver: both get the same generated writes, and must accept, store and own the same.
+If both refuse a write, the status code and the fields of the causes must be the same.
 
 Both servers listen on 127.0.0.1, have the Service range 10.96.0.0/16, run no controllers, and are thrown away
 afterwards. A seed picks a manifest and a sequence of writes, so `--seed N --requests 1` repeats one sequence.
@@ -19,11 +20,11 @@ from pathlib import Path
 import yaml
 from client import Server, send_to_all
 from discovery import compare_discovery
-from known import reason_for
+from known import read_exemptions
 from mutate import Mutator
 from schema import Schema
 from sequence import Difference, Sequence
-from values import Object, clone
+from values import Json, Object, clone
 
 HERE = Path(__file__).resolve().parent
 FIXTURES = [HERE / "manifests.yaml", HERE.parents[4] / "api/rules/tests/it/data/good.json"]
@@ -65,24 +66,48 @@ class Report:
 
     def __init__(self, shown_max: int) -> None:
         self.shown_max = shown_max
+        self.exemptions = read_exemptions()
         self.known: Counter[str] = Counter()
         self.unknown = 0
 
     def add(self, difference: Difference, sequence: Sequence | None = None, seed: int | None = None) -> None:
-        line = f"{difference.aspect} {difference.where} | {json.dumps(difference.reference)}"
-        line += f" | {json.dumps(difference.ours)}"
+        parts = {
+            "request": "discovery",
+            "difference": f"{difference.aspect} {difference.where}" if difference.where else difference.aspect,
+            "upstream": as_text(difference.reference),
+            "ours": as_text(difference.ours),
+            "change": "",
+        }
         requests = sequence.requests if sequence else []
         if sequence:
             subresource = requests[-1].path.partition("?")[0].removeprefix(sequence.collection)
             verb = requests[-1].verb + subresource.removeprefix(f"/{sequence.name}")
-            line = f"{sequence.kind} {verb} {line} <- {requests[-1].change}"
+            parts |= {"request": f"{sequence.kind} {verb}", "change": requests[-1].change}
 
-        if reason := reason_for(line):
-            self.known[reason] += 1
+        if exemption := next((it for it in self.exemptions if it.matches(parts)), None):
+            self.known[exemption.reason] += 1
             return
         self.unknown += 1
         if self.unknown <= self.shown_max:
-            print(json.dumps({"difference": line, "seed": seed, "requests": list(map(asdict, requests))}), flush=True)
+            print(json.dumps({**parts, "seed": seed, "requests": list(map(asdict, requests))}), flush=True)
+
+    def unmatched(self) -> list[str]:
+        return [exemption.reason for exemption in self.exemptions if not self.known[exemption.reason]]
+
+
+def as_text(value: Json) -> str:
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+def replay_examples(servers: list[Server], schema: Schema, report: Report) -> None:
+    examples = [exemption.example for exemption in report.exemptions]
+    examples += yaml.safe_load((HERE / "regressions.yaml").read_text())
+    for version_and_kind, steps in (item for example in examples for item in example.items()):
+        version, kind = version_and_kind.split()
+        manifest = {"apiVersion": version, "kind": kind, "metadata": steps[0][1].get("metadata", {})}
+        sequence = Sequence(servers, Mutator(schema, random.Random(0)), manifest)
+        for difference in sequence.replay(steps):
+            report.add(difference, sequence)
 
 
 def main() -> int:
@@ -94,6 +119,7 @@ def main() -> int:
     parser.add_argument("--kinds", help="only these kinds, with commas between them")
     parser.add_argument("--seconds", type=float, default=math.inf, help="start no sequence after this time")
     parser.add_argument("--show", type=int, default=SHOWN_MAX, help="print at most this many differences")
+    parser.add_argument("--allow-subset", action="store_true", help="a 422 may name only some of the other's fields")
     options = parser.parse_args()
 
     servers = [Server(port, options.token) for port in options.ports]
@@ -107,12 +133,15 @@ def main() -> int:
     report = Report(options.show)
     for difference in compare_discovery(*servers):
         report.add(difference)
+    replay_examples(servers, schema, report)
+    unmatched = report.unmatched()
 
     end = time.monotonic() + options.seconds
     sent: Counter[str] = Counter()
     for seed in itertools.count(options.seed):
         dice = random.Random(seed)
-        sequence = Sequence(servers, Mutator(schema, dice), dice.choice(by_kind[dice.choices(kinds, weights)[0]]))
+        manifest = dice.choice(by_kind[dice.choices(kinds, weights)[0]])
+        sequence = Sequence(servers, Mutator(schema, dice), manifest, options.allow_subset)
         for difference in sequence.run():
             report.add(difference, sequence, seed)
         sent.update(key for request in sequence.requests for key in ("requests", request.verb, str(request.code)))
@@ -120,9 +149,9 @@ def main() -> int:
             break
 
     summary = {"seeds": [options.seed, seed], "sent": sent, "known": report.known, "unknown": report.unknown}
-    print(json.dumps(summary))
+    print(json.dumps(summary | {"exemptions that match nothing": unmatched}))
     # Servers that reject everything alike, as with a wrong token, must not pass.
-    return 1 if report.unknown or not sent["201"] else 0
+    return 1 if report.unknown or unmatched or not sent["201"] else 0
 
 
 if __name__ == "__main__":

@@ -78,7 +78,9 @@ class Mutator:
         how = self.dice.choice(["add", "add", "repeat", "vary", "remove", "reverse"]) if items else "add"
         member = self.schema.member(schema)
         if how == "add":
-            items.insert(self.dice.randint(0, len(items)), self.value(member, 0))
+            position = self.dice.randint(0, len(items))
+            items.insert(position, self.value(member, 0))
+            how += f" {json.dumps(items[position])}"
         elif how == "remove":
             items.pop(self.dice.randrange(len(items)))
         elif how == "reverse":

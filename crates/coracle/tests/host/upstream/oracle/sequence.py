@@ -12,6 +12,8 @@ from patches import patch
 from values import ABSENT, Json, Object, clone, unequal
 
 STEPS = 12
+# After a difference of these aspects, both servers still hold the same object.
+REFUSAL_ASPECTS = ("code", "we omit", "we name")
 # Stored objects of these kinds would make a server call out, or change its later answers.
 # Coracle's API server also writes the status of a policy by itself.
 DRY_RUN_ONLY = re.compile("Webhook|APIService|CustomResourceDef|ServiceCIDR|FlowSchema|PriorityLevel|AdmissionPolicy$")
@@ -46,13 +48,20 @@ def comparable(stored: Object) -> tuple[Object, Object]:
     result["metadata"].pop("resourceVersion", None)
     identity = ("manager", "operation", "apiVersion", "subresource")
     entries = result["metadata"].pop("managedFields", [])
-    return result, {" ".join(entry.get(key, "") for key in identity): entry.get("fieldsV1") for entry in entries}
+    managers = {" ".join(entry.get(key, "") for key in identity): entry.get("fieldsV1") for entry in entries}
+    return result, dict.fromkeys(leaves(managers), "owned")
+
+
+def leaves(tree: Object) -> Iterator[str]:
+    for key, below in tree.items():
+        yield from (f"{key}.{path}" for path in leaves(below)) if below else [key]
 
 
 class Sequence:
     """The life of one object on both servers."""
 
-    def __init__(self, servers: list[Server], mutator: Mutator, manifest: Object) -> None:
+    def __init__(self, servers: list[Server], mutator: Mutator, manifest: Object, allows_subset: bool = False) -> None:
+        self.allows_subset = allows_subset
         self.servers = servers
         self.mutator = mutator
         self.dice = mutator.dice
@@ -147,8 +156,18 @@ class Sequence:
                 continue
             yield from (Difference(aspect, *place) for place in unequal(left, right))
 
-    def step(self) -> list[Difference]:
-        request = self.next_request() if self.stored else self.first_request()
+    def compare_refusals(self, reference: Answer, ours: Answer) -> Iterator[tuple[str, str]]:
+        """Yields the aspect and the place of each difference in the status code or in the fields."""
+        expected = set(self.translate({"": reference.fields()})[""])
+        named = set(ours.fields())
+        is_subset = reference.code == 422 and expected & named and (expected < named or named < expected)
+        if reference.code != ours.code:
+            yield "code", f"{reference.code}/{ours.code}"
+        elif not (self.allows_subset and is_subset):
+            yield from (("we omit", field) for field in sorted(expected - named))
+            yield from (("we name", field) for field in sorted(named - expected))
+
+    def step(self, request: Request) -> list[Difference]:
         reference, ours = answers = self.exchange(request)
         request.code = reference.code
         self.requests.append(request)
@@ -158,9 +177,7 @@ class Sequence:
         if reference.accepted != ours.accepted:
             return [Difference("we accept" if ours.accepted else "we reject", codes, *messages)]
         if not reference.accepted:
-            conflicts = [reference.conflicts(), ours.conflicts()]
-            is_same = self.translate({"": conflicts[0]}) == {"": conflicts[1]}
-            return [] if is_same else [Difference("conflicts", codes, *messages)]
+            return [Difference(*place, *messages) for place in self.compare_refusals(reference, ours)]
 
         if "/scale?" in request.path:
             answers = send_to_all(self.servers, "get", self.path)
@@ -176,11 +193,24 @@ class Sequence:
     def run(self) -> Iterator[Difference]:
         """Ends early once the servers hold different objects, since all that follows would differ too."""
         for _ in range(STEPS):
-            differences = self.step()
+            differences = self.step(self.next_request() if self.stored else self.first_request())
             yield from differences
-            if any(difference.aspect != "conflicts" for difference in differences):
+            if any(difference.aspect not in REFUSAL_ASPECTS for difference in differences):
                 break
+        self.delete()
 
+    def replay(self, steps: list[list[Json]]) -> Iterator[Difference]:
+        """Sends the steps of an example in known.yaml."""
+        for words, body, *change in steps:
+            action, manager = words.split()
+            verb, _, part = action.partition("/")
+            path = self.collection if verb == "create" else f"{self.path}/{part}".rstrip("/")
+            path += f"?fieldManager={manager}" + ("&dryRun=All" if self.is_dry else "")
+            sent = body if verb in ("merge", "strategic") else self.as_manifest(self.manifest | body)
+            yield from self.step(Request(verb, path, sent, "".join(change)))
+        self.delete()
+
+    def delete(self) -> None:
         for server in [] if self.is_dry else self.servers:
             if server.send("delete", f"{self.path}?gracePeriodSeconds=0").body.get("metadata", {}).get("finalizers"):
                 server.send("merge", self.path, {"metadata": {"finalizers": None}})
