@@ -10,9 +10,11 @@ use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_schema::Limits;
 use coracle_client::full_body;
-use http::{Request, StatusCode, Uri, header};
+use coracle_http_client::url::{self, Origin};
+use http::{HeaderValue, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 
+use super::call::{Call, clean_path};
 use super::{Certificate, Destination, Identity, Location, Outgoing, Trust};
 use crate::config::access::WebhookCredentials;
 use crate::config::egress::Network;
@@ -48,7 +50,7 @@ impl Hook {
             let port = service.get("port").and_then(Value::as_u64).and_then(|port| u16::try_from(port).ok());
             let port = port.unwrap_or(HTTPS_PORT);
             let server_name = format!("{name}.{namespace}.svc");
-            let path = format!("/{}", service.str_at(&["path"]).trim_start_matches('/'));
+            let path = clean_path(service.str_at(&["path"]));
             let url = format!("https://{server_name}:{port}{path}");
             let location = Location::Service { namespace: namespace.to_owned(), name: name.to_owned(), port };
             let to = Destination { location, server_name, trust, identity: Identity::Anonymous };
@@ -58,18 +60,15 @@ impl Hook {
         if url.is_empty() {
             return Err("webhook configuration must have either service or URL".to_owned());
         }
-        let uri: Uri = url.parse().map_err(|error| format!("Unparsable URL: {error}"))?;
+        let uri = url::parse(url).map_err(|error| format!("Unparsable URL: {error}"))?;
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let location = Location::Host {
             host: host.clone(),
             port: uri.port_u16().unwrap_or(HTTPS_PORT),
             network: Some(Network::ControlPlane),
         };
-        let mut url = url.split(['?', '#']).next().unwrap_or(url).to_owned();
-        // In HTTP/2 the request's path would otherwise begin with the query, which servers reject.
-        if uri.path() == "/" && !url.ends_with('/') {
-            url.push('/');
-        }
+        let authority = uri.authority().map_or("", |authority| authority.as_str());
+        let url = format!("https://{authority}{}", clean_path(uri.path()));
         let to = Destination { location, server_name: host, trust, identity: Identity::Anonymous };
         Ok(Self { to, url, token: None })
     }
@@ -87,6 +86,23 @@ impl Hook {
         }
         self.token = user.bearer_token();
         self
+    }
+
+    /// Returns how to reach the target of a redirect: with the webhook's CA bundle and network, and anonymously.
+    fn redirected_to(&self, origin: Origin) -> Destination {
+        let mut to = Destination { identity: Identity::Anonymous, ..self.to.clone() };
+        if origin.has_authority(&to.authority()) {
+            return to;
+        }
+
+        let network = if let Location::Host { network, .. } = to.location {
+            to.server_name.clone_from(&origin.host);
+            network
+        } else {
+            // As in client-go, the certificate must still be valid for the Service's name.
+            Some(Network::Cluster)
+        };
+        Destination { location: Location::Host { host: origin.host, port: origin.port, network }, ..to }
     }
 }
 
@@ -112,17 +128,21 @@ impl Outgoing {
     }
 
     async fn exchange(&self, hook: &Hook, url: &str, review: &Value) -> Result<(StatusCode, Bytes), String> {
-        let mut request = Request::post(url);
-        if let Some(token) = &hook.token {
-            request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
-        }
-        let request = request
-            .header(header::CONTENT_TYPE, "application/json")
-            .header(header::ACCEPT, "application/json, */*")
-            .header(header::USER_AGENT, "kube-apiserver-admission")
-            .body(full_body(review.to_string()))
-            .map_err(|error| error.to_string())?;
-        let response = self.send(&hook.to, request).await?;
+        let mut call = Call::new(url, review.to_string().into())?;
+        let response = loop {
+            let mut request = call.request("kube-apiserver-admission")?.map(full_body);
+            let other = call.other_origin().map(|origin| hook.redirected_to(origin));
+            if let (Some(token), None) = (&hook.token, &other) {
+                let bearer = HeaderValue::try_from(format!("Bearer {token}")).map_err(|error| error.to_string())?;
+                request.headers_mut().insert(header::AUTHORIZATION, bearer);
+            }
+
+            let response = self.send(other.as_ref().unwrap_or(&hook.to), request).await?;
+            if !call.follow(&response)? {
+                break response;
+            }
+        };
+
         let status = response.status();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))
@@ -172,5 +192,13 @@ mod tests {
             error_message(StatusCode::BAD_REQUEST, b"no"),
             "the server rejected our request for an unknown reason"
         );
+    }
+
+    #[test]
+    fn the_paths_of_urls_and_services_are_cleaned() {
+        let url = |config: Value| Hook::read(&config).expect("a webhook").url;
+        assert_eq!(url(coracle_json::json!({"url": "https://[::1]:1//b/"})), "https://[::1]:1/b");
+        let service = coracle_json::json!({"service": {"namespace": "ns", "name": "a", "path": "/b/"}});
+        assert_eq!(url(service), "https://a.ns.svc:443/b");
     }
 }

@@ -3,6 +3,7 @@
 //! Connections are pooled and use HTTP/2 where possible. Errors copy the wording of Go's client, because users see them
 //! in Status messages.
 
+mod call;
 mod connect;
 mod hook;
 mod tls;

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api_meta::Value;
-use coracle_client::{ClientConfig, HttpTransport, Transport};
+use coracle_client::{Body, ClientConfig, HttpTransport, Transport};
+use coracle_http_client::url::Origin;
 use coracle_tasks::{blocking, spawn_request_thread};
 use futures::FutureExt;
-use http::{Request, StatusCode, Uri, header};
+use http::{Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Limited};
 
+use super::call::{Call, clean_path};
 use super::parse_response;
 use crate::outgoing;
 
@@ -24,7 +26,7 @@ const ERROR_BODY_BYTES_MAX: usize = 1024;
 pub(crate) struct WebhookClient {
     config: ClientConfig,
     transport: HttpTransport,
-    path: String,
+    url: String,
     user_agent: &'static str,
     initial_backoff: Duration,
 }
@@ -39,12 +41,16 @@ struct Failure {
 impl WebhookClient {
     pub(crate) fn new(config: &ClientConfig, user_agent: &'static str) -> Result<Self, String> {
         let uri: Uri = config.server.parse().map_err(|error| format!("server {:?}: {error}", config.server))?;
-        let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+        let scheme = uri.scheme_str().unwrap_or("https");
+        let authority = uri.authority().map_or("", |authority| authority.as_str());
+        let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let url = format!("{scheme}://{authority}{}{query}", clean_path(uri.path()));
+
         let mut transport = HttpTransport::new(config.clone()).map_err(|error| error.to_string())?;
         if !config.insecure_skip_tls_verify {
             transport = transport.with_verifier(outgoing::verifier(config.ca_pem.as_deref()));
         }
-        Ok(Self { config: config.clone(), transport, path, user_agent, initial_backoff: INITIAL_BACKOFF })
+        Ok(Self { config: config.clone(), transport, url, user_agent, initial_backoff: INITIAL_BACKOFF })
     }
 
     /// Sets the delay before the first retry.
@@ -116,24 +122,47 @@ impl WebhookClient {
         parse_response(&response).map_err(|message| Failure { message, is_transient: false })
     }
 
+    /// Returns a client for the target of a redirect: with this client's CA and network, and without its credentials.
+    fn redirected_to(&self, origin: &Origin) -> Result<Self, String> {
+        let config = ClientConfig {
+            server: format!("{}://{origin}", if origin.tls { "https" } else { "http" }),
+            ca_pem: self.config.ca_pem.clone(),
+            tls_server_name: self.config.tls_server_name.clone(),
+            insecure_skip_tls_verify: self.config.insecure_skip_tls_verify,
+            dialer: self.config.dialer.clone(),
+            ..ClientConfig::default()
+        };
+        Self::new(&config, self.user_agent)
+    }
+
+    /// Returns the first response that is not a redirect.
+    async fn exchange(&self, body: &Bytes) -> Result<Response<Body>, Failure> {
+        let permanent = |message: String| Failure { message: self.error_message(&message), is_transient: false };
+        let mut call = Call::new(&self.url, body.clone()).map_err(permanent)?;
+        loop {
+            let mut request = call.request(self.user_agent).map_err(permanent)?;
+            // The transport adds the server.
+            *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
+            let other = call.other_origin().map(|origin| self.redirected_to(&origin)).transpose().map_err(permanent)?;
+
+            let response = other.as_ref().unwrap_or(self).transport.send(request).await.map_err(|error| {
+                let mut message = error.to_string();
+                let mut source = std::error::Error::source(&error);
+                while let Some(inner) = source {
+                    message = format!("{message}: {inner}");
+                    source = inner.source();
+                }
+                Failure { message: self.error_message(&message), is_transient: true }
+            })?;
+            if !call.follow(&response).map_err(permanent)? {
+                return Ok(response);
+            }
+        }
+    }
+
     async fn post(&self, body: &Bytes) -> Result<Bytes, Failure> {
         let failed = |message: String, is_transient| Failure { message, is_transient };
-        let request = Request::post(self.path.as_str())
-            .header(header::CONTENT_TYPE, "application/json")
-            .header(header::ACCEPT, "application/json, */*")
-            .header(header::USER_AGENT, self.user_agent)
-            .body(body.clone())
-            .map_err(|error| failed(error.to_string(), false))?;
-        let response = self.transport.send(request).await;
-        let response = response.map_err(|error| {
-            let mut message = error.to_string();
-            let mut source = std::error::Error::source(&error);
-            while let Some(inner) = source {
-                message = format!("{message}: {inner}");
-                source = inner.source();
-            }
-            failed(self.error_message(&message), true)
-        })?;
+        let response = self.exchange(body).await?;
         let status = response.status();
         // Boxed, because the compiler otherwise fails to infer the lifetimes of the body's error type.
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().boxed().await;
@@ -149,7 +178,42 @@ impl WebhookClient {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
     use super::*;
+
+    /// Responds to one request whose body is `null`. Returns the server's URL, and a task that returns the request.
+    async fn respond_once(head: String) -> (String, tokio::task::JoinHandle<String>) {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
+        let url = format!("http://{}", listener.local_addr().expect("address"));
+        let serve = async move {
+            let (mut stream, _) = listener.accept().await.expect("accepted");
+            let mut request = String::new();
+            while !request.ends_with("null") {
+                request.push(stream.read_u8().await.expect("read").into());
+            }
+
+            let response = format!("HTTP/1.1 {head}\r\nContent-Length: 2\r\n\r\n{{}}");
+            stream.write_all(response.as_bytes()).await.expect("written");
+            request
+        };
+        (url, tokio::spawn(serve))
+    }
+
+    #[tokio::test]
+    async fn cleans_the_path_and_follows_a_redirect_without_credentials() {
+        let (target, second) = respond_once("200 OK".to_owned()).await;
+        let (url, first) = respond_once(format!("307 Moved\r\nLocation: {target}/new/")).await;
+        let config =
+            ClientConfig { server: format!("{url}//old/"), token: Some("secret".into()), ..ClientConfig::default() };
+        let client = WebhookClient::new(&config, "test").expect("client");
+        client.post_with_retries(&Value::Null, Duration::from_secs(60)).await.expect("a response");
+
+        let first = first.await.expect("a request");
+        assert!(first.starts_with("POST /old ") && first.contains("Bearer secret"), "{first}");
+        let second = second.await.expect("a request");
+        assert!(second.starts_with("POST /new/ ") && !second.contains("secret"), "{second}");
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn blocking_call_does_not_stall_the_runtime() {
