@@ -1,6 +1,7 @@
 //! Namespace controllers: the default ServiceAccount, the root CA ConfigMap and deletion.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -8,9 +9,10 @@ use coracle_api_meta::{Gvr, ObjectExt, ObjectKey, Value};
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, Client, DeleteParams, DynamicApi, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
-use coracle_plan_controllers::namespace::{self, Content, Remaining};
+use coracle_plan_controllers::namespace::{self, Content, GracePeriods, Remaining};
 use coracle_plan_controllers::{root_ca, serviceaccount};
 use coracle_plan_core::Plan;
+use coracle_tasks::locked;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 
 use crate::discovery::{self, Resource};
@@ -84,7 +86,7 @@ fn start_deletion(context: &Context) {
     });
     let executor = context.executor("namespace-controller");
     context.spawn(
-        Deletion { client: executor.client().clone(), executor, informers },
+        Deletion { client: executor.client().clone(), executor, informers, grace_periods: Mutex::default() },
         &queue,
         context.workers(Controller::Namespace),
     );
@@ -95,6 +97,7 @@ struct Deletion {
     executor: PlanExecutor,
     informers: Informers,
     client: Client,
+    grace_periods: Mutex<GracePeriods>,
 }
 
 #[async_trait]
@@ -107,9 +110,12 @@ impl Reconcile for Deletion {
 
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let cached = self.informers.namespaces.get_key(&request.key);
-        if !cached.is_some_and(|namespace| namespace::is_terminating(&namespace)) {
-            return Ok(None);
+        let terminating = cached.filter(|namespace| namespace::is_terminating(namespace));
+        let wait = locked(&self.grace_periods).left(&request.key.name, terminating.as_deref(), request.steady);
+        if terminating.is_none() || wait.is_some() {
+            return Ok(wait);
         }
+
         let Some(mut latest) = self.latest(&request.key).await? else { return Ok(None) };
         if let Some(plan) = namespace::mark(&latest) {
             self.executor.execute(&plan).await?;

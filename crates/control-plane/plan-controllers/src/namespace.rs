@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_api_meta::Gvr;
 use coracle_api_types::Object;
-use coracle_plan_core::time::{seconds, since};
+use coracle_plan_core::time::{left, seconds, since};
 use coracle_plan_core::{Action, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition};
@@ -17,6 +17,27 @@ pub const FINALIZER: &str = "kubernetes";
 const RETRY_SOON: Duration = Duration::from_secs(1);
 const RETRY_LATER: Duration = Duration::from_secs(8);
 const SOON: Duration = Duration::from_secs(30);
+/// Source: `namespaceDeletionGracePeriod`.
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// Delays the deletion of each namespace's content. `kubectl delete -f` relies on the delay: it deletes a manifest's
+/// Namespace first, and fails if the objects that follow are gone.
+#[derive(Debug, Default)]
+pub struct GracePeriods {
+    /// The UID of each terminating namespace, and when it was first seen. `deletionTimestamp` is from another clock.
+    first_seen: BTreeMap<String, (String, Timestamp)>,
+}
+
+impl GracePeriods {
+    /// Returns how much longer the content must stay. Forgets `name` if no such namespace is terminating.
+    pub fn left(&mut self, name: &str, terminating: Option<&Namespace>, steady: Timestamp) -> Option<Duration> {
+        let known = self.first_seen.remove(name);
+        let uid = terminating?.uid();
+        let seen = known.filter(|(known, _)| known == uid).map_or(steady, |(_, seen)| seen);
+        self.first_seen.insert(name.to_owned(), (uid.to_owned(), seen));
+        left(seen, GRACE_PERIOD, steady)
+    }
+}
 
 /// The remaining objects of one resource.
 #[derive(Debug, Clone)]

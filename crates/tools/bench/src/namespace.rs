@@ -10,7 +10,7 @@ use coracle_json::{Value, json};
 /// The run fails if a terminating namespace is not deleted within this time.
 const DELETION_WAIT_MAX: Duration = Duration::from_secs(60);
 /// If no controller processes a terminating namespace within this time, assume a bare API server without controllers.
-const CONTROLLERS_WAIT_MAX: Duration = Duration::from_secs(10);
+const CONTROLLERS_WAIT_MAX: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Label of namespaces that a run may delete, including those left by an interrupted run.
 const MANAGED_BY_LABEL: (&str, &str) = ("app.kubernetes.io/managed-by", "coracle-bench");

@@ -36,7 +36,9 @@ fn server(collections: [(&str, Value, Value); 3]) -> Script {
 async fn empty(server: &Script, groups: Value) -> (Content, Vec<String>) {
     let client = server.respond("GET /apis", json!({"groups": groups})).client();
     let executor = PlanExecutor::new(&client, "test", Arc::default());
-    let content = Deletion { executor, informers: informers(&[]).await, client }.empty("ns").await;
+    let content = Deletion { executor, informers: informers(&[]).await, client, grace_periods: Mutex::default() }
+        .empty("ns")
+        .await;
     (content, server.calls().iter().filter_map(|call| call.strip_prefix("DELETE ")).map(str::to_owned).collect())
 }
 
@@ -69,4 +71,27 @@ async fn a_group_that_fails_discovery_is_reported_and_does_not_stop_the_others()
     let (content, deleted) = empty(&server, json!([{"preferredVersion": {"groupVersion": "example.com/v1"}}])).await;
     assert_eq!(deleted, [SECRETS]);
     assert!(content.discovery_error.is_some_and(|error| error.contains("1 failing: example.com/v1")));
+}
+
+#[tokio::test]
+async fn each_deleted_namespace_keeps_its_content_for_five_seconds() {
+    let server = Script::default();
+    let client = server.fail("GET /api/v1/namespaces/ns", 404, "NotFound").client();
+    let executor = PlanExecutor::new(&client, "test", Arc::default());
+    let mut deletion = Deletion { executor, informers: informers(&[]).await, client, grace_periods: Mutex::default() };
+
+    for (uid, second, wait, calls) in
+        [("a", 0, Some(5), 0), ("a", 4, Some(1), 0), ("a", 5, None, 1), ("b", 6, Some(5), 1)]
+    {
+        let namespace = json!({
+            "metadata": {"name": "ns", "uid": uid, "deletionTimestamp": "2020-01-01T00:00:00Z"},
+            "spec": {"finalizers": ["kubernetes"]},
+        });
+        deletion.informers = informers(&[("/api/v1/namespaces", namespace)]).await;
+
+        let steady = jiff::Timestamp::from_second(second).expect("a time");
+        let request = Request { key: ObjectKey::new("", "ns"), now: jiff::Timestamp::MAX, steady, failure: None };
+        assert_eq!(deletion.reconcile(request).await.expect("reconciled"), wait.map(Duration::from_secs));
+        assert_eq!(server.calls().len(), calls, "after {second} s");
+    }
 }
