@@ -1,5 +1,6 @@
 //! The server for exec and attach.
 
+mod output;
 mod relay;
 mod spdy_side;
 mod websocket_side;
@@ -16,6 +17,7 @@ use tokio::sync::mpsc;
 
 use crate::upgrade::{choose, is_upgrade, switching_protocols};
 use crate::{Error, Result, UpgradeKind};
+pub use output::copy_output;
 pub(crate) use relay::relay;
 
 /// Maximum number of queued terminal resizes.
@@ -92,7 +94,7 @@ pub struct RemoteStreams {
     pub outcome: Outcome,
 }
 
-/// Reports the command's result, after all output.
+/// Reports the command's result, after all output. Dropping it reports a failure.
 pub struct Outcome {
     pub(crate) version: Version,
     pub(crate) sink: mpsc::Sender<Finish>,
@@ -101,6 +103,21 @@ pub struct Outcome {
 
 /// The final message of a session.
 pub(crate) struct Finish(pub(crate) Vec<u8>);
+
+impl Finish {
+    fn new(version: Version, status: &Value) -> Self {
+        Self(match version {
+            Version::V4 | Version::V5 => status.to_string().into_bytes(),
+            _ if status.get("status").and_then(Value::as_str) == Some("Success") => Vec::new(),
+            _ => status.get("message").and_then(Value::as_str).unwrap_or_default().as_bytes().to_vec(),
+        })
+    }
+
+    /// Ends a session whose [`Outcome`] was dropped. client-go takes the lack of a status for success.
+    fn abandoned(version: Version) -> Self {
+        Self::new(version, &failure("the stream ended before the command did"))
+    }
+}
 
 impl Outcome {
     /// Reports the command's exit code.
@@ -115,12 +132,7 @@ impl Outcome {
     }
 
     async fn send(self, status: &Value) {
-        let bytes = match self.version {
-            Version::V4 | Version::V5 => status.to_string().into_bytes(),
-            _ if status.get("status").and_then(Value::as_str) == Some("Success") => Vec::new(),
-            _ => status.get("message").and_then(Value::as_str).unwrap_or_default().as_bytes().to_vec(),
-        };
-        if self.sink.send(Finish(bytes)).await.is_ok() {
+        if self.sink.send(Finish::new(self.version, status)).await.is_ok() {
             // Keep the connection open until the status is sent.
             let _ = self.done.await;
         }

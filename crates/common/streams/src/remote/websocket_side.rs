@@ -62,7 +62,7 @@ pub(super) fn serve(io: impl Io, protocol: Protocol, options: RemoteOptions) -> 
     } else {
         ERROR
     };
-    let writer = Outbound { writer: Writer::new(write, Role::Server), base64: protocol.base64 };
+    let writer = Outbound { writer: Writer::new(write, Role::Server), protocol, gone: gone.clone() };
     Task::request("stream", writer.run(first, client_reads, queue, finish, done_sender)).spawn();
     let pipe = |enabled: bool, channel: u8| enabled.then(|| output_pipe(channel, output.clone()));
     RemoteStreams {
@@ -158,7 +158,8 @@ impl Inbound {
 
 struct Outbound<W> {
     writer: Writer<W>,
-    base64: bool,
+    protocol: Protocol,
+    gone: CancellationToken,
 }
 
 impl<W: tokio::io::AsyncWrite + Unpin> Outbound<W> {
@@ -182,7 +183,11 @@ impl<W: tokio::io::AsyncWrite + Unpin> Outbound<W> {
             tokio::select! {
                 Some(output) = queue.recv() => is_open = self.output(output).await.is_ok(),
                 finish = finish.recv() => {
-                    let Some(Finish(status)) = finish else { break };
+                    // Before v5, a client ends its input by closing the connection, which is no failure.
+                    if finish.is_none() && self.gone.is_cancelled() {
+                        break;
+                    }
+                    let Finish(status) = finish.unwrap_or_else(|| Finish::abandoned(self.protocol.version));
                     // The writers have been dropped; flush what remains in their pipes.
                     let rest = async {
                         while let Some(output) = queue.recv().await {
@@ -191,8 +196,8 @@ impl<W: tokio::io::AsyncWrite + Unpin> Outbound<W> {
                             }
                         }
                     };
-                    let _ = tokio::time::timeout(super::STREAMS_WAIT_MAX, rest).await;
-                    if !status.is_empty() {
+                    let is_flushed = tokio::time::timeout(READER_WAIT_MAX, rest).await.is_ok();
+                    if is_flushed && !status.is_empty() {
                         let _ = self.send(ERROR, &status).await;
                     }
                     break;
@@ -211,10 +216,32 @@ impl<W: tokio::io::AsyncWrite + Unpin> Outbound<W> {
     }
 
     async fn send(&mut self, channel: u8, bytes: &[u8]) -> crate::Result<()> {
-        if !self.base64 {
+        if !self.protocol.base64 {
             return self.writer.binary(&[&[channel], bytes]).await;
         }
         let text = base64::engine::general_purpose::STANDARD.encode(bytes);
         self.writer.text(&[&[b'0' + channel], text.as_bytes()]).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+    use crate::{RemoteClient, RemoteClientOptions};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_client_gets_the_output_and_the_status_of_an_early_end() {
+        let (client, server) = tokio::io::duplex(1024);
+        let options = RemoteOptions { stdout: true, ..RemoteOptions::default() };
+        let mut streams = serve(server, Protocol::of("v5.channel.k8s.io"), options);
+        streams.stdout.take().expect("stdout").write_all(&vec![7; 200_000]).await.expect("written");
+        drop(streams);
+
+        tokio::time::sleep(Duration::from_secs(600)).await;
+        let mut client = RemoteClient::start(client, RemoteClientOptions::default());
+        assert_eq!(client.stdout.read_to_end(&mut Vec::new()).await.expect("read"), 200_000);
+        assert_eq!(client.status.await.expect("a status")["reason"], "InternalError");
     }
 }

@@ -12,7 +12,7 @@ use coracle_cri::{
     AttachRequest, BoxRead, BoxWrite, Error, ExecRequest, ExecStreams, Result, RuntimeService, TerminalSize,
 };
 use coracle_streams::port_forward;
-use coracle_streams::remote::{self, RemoteOptions, RemoteStreams, RemoteUpgrade};
+use coracle_streams::remote::{self, RemoteOptions, RemoteStreams, RemoteUpgrade, copy_output};
 use coracle_tasks::{Task, locked};
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -21,6 +21,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::ACCEPT_RETRY_DELAY;
@@ -32,8 +33,6 @@ const URLS_MAX: usize = 1000;
 /// Maximum number of connections that are not upgraded yet.
 const CONNECTIONS_MAX: usize = 1000;
 const HEADER_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How long to wait for remaining output after a command exits.
-const OUTPUT_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// What a URL stands for.
 pub(super) enum Session {
@@ -209,18 +208,17 @@ async fn relay(client: &mut RemoteStreams, command: ExecStreams, detach_on_stdin
         }
         std::future::pending().await
     };
-    let to_stdout = client.stdout.take();
-    let to_stderr = client.stderr.take();
-    let mut output = AbortOnDropHandle::new(
-        Task::request("CRI stream", futures::future::join(copy(stdout, to_stdout), copy(stderr, to_stderr))).spawn(),
-    );
+    let exited = CancellationToken::new();
+    let stdout = copy_output(stdout, client.stdout.take(), exited.clone());
+    let stderr = copy_output(stderr, client.stderr.take(), exited.clone());
+    let output = AbortOnDropHandle::new(Task::request("CRI stream", futures::future::join(stdout, stderr)).spawn());
     let code = tokio::select! {
         code = exit => code.map_err(|_| Error::Unavailable("the runtime has stopped".to_owned()))??,
         () = input => return Ok(0),
         never = sizes => never,
     };
-    // A background process of the command may hold its output open forever.
-    tokio::time::timeout(OUTPUT_WAIT_MAX, &mut output).await.ok();
+    exited.cancel();
+    output.await.ok();
     Ok(code)
 }
 

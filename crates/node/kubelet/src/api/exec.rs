@@ -3,28 +3,20 @@
 use std::sync::Arc;
 
 use coracle_client::{Body, full_body};
-use coracle_cri::{
-    AttachRequest, BoxRead, BoxWrite, ContainerState, ContainerStatus, ExecRequest, ExecStreams, TerminalSize,
-};
-use coracle_streams::remote::{self, RemoteOptions, RemoteStreams};
+use coracle_cri::{AttachRequest, BoxWrite, ContainerState, ContainerStatus, ExecRequest, ExecStreams, TerminalSize};
+use coracle_streams::remote::{self, RemoteOptions, RemoteStreams, copy_output};
 use coracle_streams::{Error, port_forward};
+use coracle_tasks::Task;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::Container;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{query_all, query_flag, text};
 use crate::context::Ctx;
 use crate::kill::container_of;
-
-const CHUNK_BYTES: usize = 32 << 10;
-/// How long to wait for remaining output after a command exits.
-const OUTPUT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(10);
-/// How much output is discarded after the client disconnects. The command may still be processing its input.
-const DISCARDED_BYTES_MAX: usize = 1 << 20;
-
-/// Attaching to a container that started longer ago than this is expected to show only new output.
-const RECENT_START_MAX: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// The empty body of a `101 Switching Protocols` response.
 #[derive(Default)]
@@ -73,7 +65,7 @@ pub(super) async fn remote_command(
     let Some((running, spec)) = running_container(ctx, namespace, pod, uid, container) else {
         return text(StatusCode::NOT_FOUND, format!("container not found ({container:?})\n"));
     };
-    let detach_on_stdin_eof = detach_on_stdin_eof(&spec, options);
+    let detach_on_stdin_eof = verb == Verb::Attach && detach_on_stdin_eof(&spec, options);
     let command = query_all(&query, "command");
     if verb == Verb::Exec && command.is_empty() {
         return text(StatusCode::BAD_REQUEST, "you must specify a command");
@@ -84,17 +76,17 @@ pub(super) async fn remote_command(
     };
 
     // Before the response: a client that reads the log after it must find there all that the stream lacks.
-    let id = running.id.clone();
+    let id = running.id;
     let attachment = match verb {
         Verb::Exec => None,
         Verb::Attach => {
-            let AttachOptions { stdin, stdout, stderr } = options.into();
-            Some(ctx.runtime.attach(&id, &AttachRequest { tty: options.tty, stdin, stdout, stderr }).await)
+            let RemoteOptions { stdin, stdout, stderr, tty } = options;
+            Some(ctx.runtime.attach(&id, &AttachRequest { tty, stdin, stdout, stderr: stderr && !tty }).await)
         }
     };
 
     let ctx = ctx.clone();
-    coracle_tasks::Task::request("remote command", async move {
+    Task::request("remote command", async move {
         let streams = match upgrade.streams().await {
             Ok(streams) => streams,
             Err(error) => {
@@ -104,12 +96,12 @@ pub(super) async fn remote_command(
         };
         let session = match attachment {
             Some(attachment) => attachment,
-            None => ctx.runtime.exec(&id, &exec_request(command, options)).await,
+            None => ctx.runtime.exec(&id, &exec_request(command, &streams, options.tty)).await,
         };
         match session {
             Ok(command) => {
-                let attached = (verb == Verb::Attach).then(|| Attached::to(&running, detach_on_stdin_eof));
-                join(streams, command, attached, options.tty).await
+                // If the kubelet stops first, the dropped streams report a failure.
+                ctx.stop.run_until_cancelled(join(streams, command, verb, options.tty, detach_on_stdin_eof)).await;
             }
             Err(error) => {
                 let outcome = streams.outcome;
@@ -122,25 +114,14 @@ pub(super) async fn remote_command(
     upgrade_response(response)
 }
 
-struct AttachOptions {
-    stdin: bool,
-    stdout: bool,
-    stderr: bool,
-}
-
-impl From<RemoteOptions> for AttachOptions {
-    fn from(options: RemoteOptions) -> Self {
-        Self { stdin: options.stdin, stdout: options.stdout, stderr: options.stderr && !options.tty }
-    }
-}
-
-fn exec_request(command: Vec<String>, options: RemoteOptions) -> ExecRequest {
+/// The streams that the client has opened count, and they may differ from the URL's.
+fn exec_request(command: Vec<String>, client: &RemoteStreams, tty: bool) -> ExecRequest {
     ExecRequest {
         command,
-        tty: options.tty,
-        stdin: options.stdin,
-        stdout: options.stdout,
-        stderr: options.stderr && !options.tty,
+        tty,
+        stdin: client.stdin.is_some(),
+        stdout: client.stdout.is_some(),
+        stderr: client.stderr.is_some() && !tty,
     }
 }
 
@@ -163,47 +144,26 @@ fn detach_on_stdin_eof(container: &Container, options: RemoteOptions) -> bool {
     options.stdin && container.stdin == Some(true) && !ends_input
 }
 
-/// The target of an attach session.
-struct Attached {
-    log_path: String,
-    /// The container started so recently that it may have written its output before the client could attach.
-    started_recently: bool,
-    detach_on_stdin_eof: bool,
-}
-
-impl Attached {
-    fn to(container: &ContainerStatus, detach_on_stdin_eof: bool) -> Self {
-        let age = jiff::Timestamp::now().as_nanosecond() - i128::from(container.started_at);
-        let started_recently = u128::try_from(age).is_ok_and(|age| age < RECENT_START_MAX.as_nanos());
-        Self { log_path: container.log_path.clone(), started_recently, detach_on_stdin_eof }
-    }
-
-    /// Returns whether the container wrote output and exited before any of it was relayed. Clients fall back to the log
-    /// when they get that error.
-    async fn missed_all_output(&self, output_bytes: u64) -> bool {
-        let wrote = || async { tokio::fs::metadata(&self.log_path).await.is_ok_and(|log| log.len() > 0) };
-        output_bytes == 0 && self.started_recently && wrote().await
-    }
-}
-
 /// Relays the streams until the command has exited and its output is delivered, or the client disconnects.
-async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Attached>, tty: bool) {
+async fn join(client: RemoteStreams, command: ExecStreams, verb: Verb, tty: bool, detach_on_stdin_eof: bool) {
     let RemoteStreams { stdin, stdout, stderr, resize, gone, outcome } = client;
     let ExecStreams { stdin: command_stdin, stdout: command_stdout, stderr: command_stderr, resize: sizes, mut exit } =
         command;
     let has_piped_stdin = stdin.is_some() && !tty;
-    let mut input = coracle_tasks::Task::request("remote command input", copy_stdin(stdin, command_stdin)).spawn();
-    let resizing = coracle_tasks::Task::request("terminal resizes", forward_resizes(resize, sizes)).spawn();
-    let mut output = coracle_tasks::Task::request("remote command output", async move {
-        let (out, err) = tokio::join!(drain(command_stdout, stdout), drain(command_stderr, stderr));
-        out + err
-    })
-    .spawn();
-    let detach_on_stdin_eof = attached.as_ref().is_some_and(|attached| attached.detach_on_stdin_eof);
+
+    let exited = CancellationToken::new();
+    let outputs = futures::future::join(
+        copy_output(command_stdout, stdout, exited.clone()),
+        copy_output(command_stderr, stderr, exited.clone()),
+    );
+    let output = AbortOnDropHandle::new(Task::request("remote command output", outputs).spawn());
+    let mut input =
+        AbortOnDropHandle::new(Task::request("remote command input", copy_stdin(stdin, command_stdin)).spawn());
+    let _resizing = AbortOnDropHandle::new(Task::request("terminal resizes", forward_resizes(resize, sizes)).spawn());
+
     let code = tokio::select! {
         code = &mut exit => code,
         _ = &mut input, if detach_on_stdin_eof => {
-            resizing.abort();
             output.abort();
             let _ = output.await;
             return outcome.exited(0).await;
@@ -217,36 +177,27 @@ async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Atta
                     _ = &mut exit => true,
                 };
                 drop(outcome);
-                if !has_ended && attached.is_none() {
+                if !has_ended && verb == Verb::Exec {
                     let _ = exit.await;
                 }
             }
             // Dropping the command's streams terminates it.
-            output.abort();
-            input.abort();
-            resizing.abort();
             return;
         }
     };
-    let output_bytes = match tokio::time::timeout(OUTPUT_WAIT_MAX, &mut output).await {
-        Ok(copied) => copied.unwrap_or_default(),
-        Err(_) => {
-            output.abort();
-            u64::MAX
-        }
-    };
-    input.abort();
-    resizing.abort();
-    let verb = if attached.is_some() { Verb::Attach } else { Verb::Exec };
-    match (code, attached) {
-        (Ok(Ok(_)), Some(attached)) if attached.missed_all_output(output_bytes).await => {
-            outcome.failed(&verb.failure("it ended before its output could be attached")).await;
-        }
+
+    exited.cancel();
+    drop(input);
+    if gone.run_until_cancelled(output).await.is_none() {
+        return;
+    }
+
+    match code {
         // The exit code is reported in the pod's status.
-        (Ok(Ok(_)), Some(_)) => outcome.exited(0).await,
-        (Ok(Ok(code)), None) => outcome.exited(code).await,
-        (Ok(Err(error)), _) => outcome.failed(&verb.failure(error)).await,
-        (Err(_), _) => outcome.failed(&verb.failure("the runtime has stopped")).await,
+        Ok(Ok(_)) if verb == Verb::Attach => outcome.exited(0).await,
+        Ok(Ok(code)) => outcome.exited(code).await,
+        Ok(Err(error)) => outcome.failed(&verb.failure(error)).await,
+        Err(_) => outcome.failed(&verb.failure("the runtime has stopped")).await,
     }
 }
 
@@ -254,35 +205,6 @@ async fn copy_stdin(from: Option<coracle_streams::remote::BoxRead>, to: Option<B
     let (Some(mut from), Some(mut to)) = (from, to) else { return };
     let _ = tokio::io::copy(&mut from, &mut to).await;
     let _ = to.shutdown().await;
-}
-
-/// Copies output and returns the number of bytes read. Closes the stream once too much has been discarded.
-async fn drain(from: Option<BoxRead>, to: Option<coracle_streams::remote::BoxWrite>) -> u64 {
-    let Some(mut from) = from else { return 0 };
-    let mut to = to;
-    let mut total = 0;
-    let mut discarded = 0;
-    let mut buffer = vec![0; CHUNK_BYTES];
-    while let Ok(count) = from.read(&mut buffer).await {
-        let Some(bytes) = buffer.get(..count).filter(|bytes| !bytes.is_empty()) else { break };
-        total += bytes.len() as u64;
-        // Keep reading output that has no destination, so that the command does not block.
-        if let Some(sink) = &mut to
-            && sink.write_all(bytes).await.is_err()
-        {
-            to = None;
-        }
-        if to.is_none() {
-            discarded += bytes.len();
-            if discarded > DISCARDED_BYTES_MAX {
-                break;
-            }
-        }
-    }
-    if let Some(mut sink) = to {
-        let _ = sink.shutdown().await;
-    }
-    total
 }
 
 async fn forward_resizes(
@@ -327,7 +249,7 @@ pub(super) fn forward_ports(
             }
         })
     });
-    coracle_tasks::Task::request("port forward", async move {
+    Task::request("port forward", async move {
         if let Err(error) = upgrade.serve(dial).await {
             tracing::debug!(%error, "port forwarding failed");
         }
@@ -339,14 +261,6 @@ pub(super) fn forward_ports(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn stops_draining_output_after_the_client_disconnects() {
-        let written = 4 * DISCARDED_BYTES_MAX as u64;
-        let (sink, _) = tokio::io::duplex(1);
-        let read = drain(Some(Box::pin(tokio::io::repeat(b'y').take(written))), Some(Box::pin(sink))).await;
-        assert!(read > DISCARDED_BYTES_MAX as u64 && read < written, "{read}");
-    }
 
     #[test]
     fn failure_messages_name_the_operation() {

@@ -56,7 +56,7 @@ pub(crate) struct Shim {
     listener: OwnedFd,
     signals: nix::sys::signalfd::SignalFd,
     /// A pidfd of the process that owns a standalone shim.
-    owner: Option<OwnedFd>,
+    pub owner: Option<OwnedFd>,
     sources: BTreeMap<u64, Source>,
     next_token: u64,
     pub(super) connections: BTreeMap<u64, OwnedFd>,

@@ -47,11 +47,18 @@ pub(super) struct Lines {
     stream: &'static str,
     /// The incomplete last line.
     rest: Vec<u8>,
+    has_had_client: bool,
 }
 
 impl Lines {
     pub fn new(stream: &'static str) -> Self {
-        Self { stream, rest: Vec::new() }
+        Self { stream, rest: Vec::new(), has_had_client: false }
+    }
+
+    /// Returns the incomplete last line, such as a prompt, to the first client that attaches. The log does not have
+    /// that line yet, so a client that reads the log and then the stream would miss it.
+    pub fn take_unseen(&mut self) -> &[u8] {
+        if std::mem::replace(&mut self.has_had_client, true) { &[] } else { &self.rest }
     }
 
     /// Appends `bytes` and writes the records that are complete.

@@ -202,6 +202,14 @@ impl Shim {
         if container.attached.len() >= ATTACHED_MAX {
             return Err(coracle_host::Error::new(format!("attach to {id}"), libc::EUSERS));
         }
+        // Docker's clients attach before the start, and a later attach shows only new output.
+        for (output, sink) in container.outputs.iter_mut().zip(&mut attached.outputs).filter(|_| self.owner.is_none()) {
+            if let (Some(output), Some(sink)) = (output, sink)
+                && let unseen @ [_, ..] = output.lines.take_unseen()
+            {
+                sink.push(unseen);
+            }
+        }
         container.attached.push(attached);
         Ok(client_ends)
     }
