@@ -1,5 +1,6 @@
 //! `config`: reads and edits kubeconfig files.
 
+mod paths;
 mod property;
 mod user;
 
@@ -12,6 +13,7 @@ use coracle_api_meta::Value;
 use coracle_client::{Kubeconfig, Named};
 use coracle_json::json;
 
+use self::paths::{restore_stored_paths, stored_path};
 use super::connection::{Flags, kubeconfig};
 use super::output::{Format, PrintFlags, padded};
 
@@ -276,17 +278,22 @@ fn contexts_table(config: &Kubeconfig, no_headers: bool) -> String {
     padded(&rows[usize::from(no_headers)..])
 }
 
-/// Changes the first file that `owns` accepts, or else the first that exists, and returns its path.
+/// Loads the first file that `owns` accepts, or else the first that exists.
+fn file_to_edit(paths: &[PathBuf], owns: impl Fn(&mut Kubeconfig) -> bool) -> Result<(PathBuf, Kubeconfig)> {
+    let existing = paths.iter().filter(|path| path.exists());
+    let mut files = existing.map(|path| Ok((path.clone(), Kubeconfig::load(path)?))).collect::<Result<Vec<_>>>()?;
+    let index = files.iter_mut().position(|(_, config)| owns(config)).unwrap_or_default();
+    let new = || paths.last().map(|path| (path.clone(), Kubeconfig::default()));
+    files.into_iter().nth(index).or_else(new).context("there is no kubeconfig path")
+}
+
+/// Changes the file that [`file_to_edit`] chooses, and returns its path.
 fn edit(
     paths: &[PathBuf],
     owns: impl Fn(&mut Kubeconfig) -> bool,
     change: impl FnOnce(&mut Kubeconfig),
 ) -> Result<PathBuf> {
-    let existing = paths.iter().filter(|path| path.exists());
-    let mut files = existing.map(|path| Ok((path.clone(), Kubeconfig::load(path)?))).collect::<Result<Vec<_>>>()?;
-    let index = files.iter_mut().position(|(_, config)| owns(config)).unwrap_or_default();
-    let new = || paths.last().map(|path| (path.clone(), Kubeconfig::default()));
-    let (path, mut config) = files.into_iter().nth(index).or_else(new).context("there is no kubeconfig path")?;
+    let (path, mut config) = file_to_edit(paths, owns)?;
     (config.api_version, config.kind) = ("v1".to_owned(), "Config".to_owned());
     change(&mut config);
     // A symbolic link stays one.
@@ -297,11 +304,23 @@ fn edit(
 
 /// Like [`set_fields`], but a file replaces its embedded form, or the reverse.
 fn set(paths: &[PathBuf], kind: &str, name: &str, mut fields: Value, embed: bool) -> Result<()> {
+    let (kubeconfig, _) = file_to_edit(paths, |config| entries(config, kind).iter().any(|entry| entry.name == name))?;
     for (path_field, data_field) in FILE_FIELDS {
         let Some(path) = fields[path_field].as_str().map(std::path::absolute).transpose()? else { continue };
-        (fields[path_field], fields[data_field]) =
-            if embed { (json!(""), json!(embedded(&path)?)) } else { (json!(path), json!("")) };
+        (fields[path_field], fields[data_field]) = if embed {
+            (json!(""), json!(embedded(&path)?))
+        } else {
+            (json!(stored_path(&path, &kubeconfig)?), json!(""))
+        };
     }
+
+    if let Some(command) = fields["exec"]["command"].as_str().filter(|command| command.starts_with('/')) {
+        let command = stored_path(command.as_ref(), &kubeconfig)?;
+        // A command without a slash would be looked up on the PATH.
+        let dir = if command.components().count() == 1 { "./" } else { "" };
+        fields["exec"]["command"] = format!("{dir}{}", command.display()).into();
+    }
+
     if fields["insecure-skip-tls-verify"] == true {
         (fields[FILE_FIELDS[0].0], fields[FILE_FIELDS[0].1]) = (json!(""), json!(""));
     }
@@ -354,6 +373,9 @@ fn delete(paths: &[PathBuf], mut merged: Kubeconfig, kind: &str, name: &str) -> 
 impl View {
     fn render(&self, mut config: Kubeconfig, flags: &Flags) -> Result<String> {
         ensure!(self.merge || flags.kubeconfig.is_some(), "if merge==false a precise file must be specified");
+        if !self.flatten {
+            restore_stored_paths(&mut config, &flags.kubeconfig_paths())?;
+        }
 
         (config.api_version, config.kind) = ("v1".to_owned(), "Config".to_owned());
         if self.minify {

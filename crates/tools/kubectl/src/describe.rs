@@ -1,6 +1,7 @@
 //! `kubectl describe`: common kinds use kubectl's format, other kinds are printed field by field. Events come last.
 
 mod core;
+mod csr;
 mod generic;
 mod network;
 mod other;
@@ -192,6 +193,7 @@ async fn describe(reader: &Reader<'_>, resource: &Resource, object: &Value, mut 
             with_events = false;
             other::limit_range(&mut text, object);
         }
+        ("certificates.k8s.io", "CertificateSigningRequest") => csr::describe(&mut text, object),
         ("", "Endpoints") => other::endpoints(&mut text, object),
         ("scheduling.k8s.io", "PriorityClass") => other::priority_class(&mut text, object),
         ("storage.k8s.io", "StorageClass") => other::storage_class(&mut text, object),
@@ -272,7 +274,10 @@ pub fn event_age(event: &Value, now: Timestamp) -> String {
 /// Formats the time elapsed since `time` in kubectl's short form.
 pub fn age(time: &str, now: Timestamp) -> String {
     let Ok(time) = time.parse::<Timestamp>() else { return "<unknown>".to_owned() };
-    let seconds = now.duration_since(time).as_secs();
+    short_duration(now.duration_since(time).as_secs())
+}
+
+fn short_duration(seconds: i64) -> String {
     match seconds {
         ..0 => "0s".to_owned(),
         0..120 => format!("{seconds}s"),

@@ -63,18 +63,33 @@ impl StreamFlags {
     }
 
     /// Connects our standard streams until the command ends.
-    pub async fn relay(self, RemoteClient { stdin, stdout, stderr, resize, status }: RemoteClient) -> Result<()> {
+    pub async fn relay(self, remote: RemoteClient) -> Result<()> {
+        outcome(self.relay_to_end(remote).await?.status)
+    }
+
+    /// Like [`Self::relay`], but leaves the status to the caller.
+    pub async fn relay_to_end(
+        self,
+        RemoteClient { stdin, stdout, stderr, resize, status }: RemoteClient,
+    ) -> Result<End> {
         let terminal = self.tty.then(RawTerminal::enter).transpose()?;
         let output = async { tokio::try_join!(copy(stdout, std::io::stdout()), copy(stderr, std::io::stderr())) };
-        tokio::select! {
-            copied = output => copied.map(drop)?,
+        let copied = tokio::select! {
+            copied = output => copied?,
             Err(error) = send_input(stdin) => return Err(error),
             Err(error) = send_sizes(&resize), if self.tty => return Err(error),
             error = interrupted(), if self.tty => return Err(error),
-        }
+        };
         drop(terminal);
-        outcome(status.await.ok())
+        Ok(End { status: status.await.ok(), had_output: copied != (0, 0) })
     }
+}
+
+/// How a stream has ended.
+pub struct End {
+    /// `None` if the connection was lost.
+    pub status: Option<Value>,
+    pub had_output: bool,
 }
 
 /// Starts a command without a terminal, and returns its streams. They must be read at the same time.
@@ -130,13 +145,15 @@ pub async fn interrupted() -> anyhow::Error {
     futures::future::select_all(kinds.map(wait)).await.0.map_or_else(|error| error, Into::into)
 }
 
-async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl Write) -> Result<()> {
+async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl Write) -> Result<usize> {
+    let mut total = 0;
     let mut buffer = vec![0; CHUNK_BYTES];
     while let count @ 1.. = from.read(&mut buffer).await? {
         to.write_all(&buffer[..count])?;
         to.flush()?;
+        total += count;
     }
-    Ok(())
+    Ok(total)
 }
 
 /// Passes on standard input and its end, as long as the command takes it.

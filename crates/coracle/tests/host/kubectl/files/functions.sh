@@ -42,6 +42,17 @@ interactive() {
   kubectl run "$1" --image $IMAGE --restart Never -i --attach=false -- sh -c "$2" && kubectl wait "pod/$1" --for condition=Ready --timeout 2m
 }
 
+# usage: new_csr NAME [FLAG OF OPENSSL]...
+new_csr() {
+  openssl req -new -newkey ed25519 -nodes -keyout tmp/key -out tmp/csr "${@:2}" 2>/dev/null
+  kubectl create -f - <<END
+apiVersion: certificates.k8s.io/v1
+kind: CertificateSigningRequest
+metadata: {name: $1}
+spec: {request: $(base64 -w0 tmp/csr), signerName: example.com/a, usages: [client auth], expirationSeconds: 86400}
+END
+}
+
 start_pods() {
   eventually kubectl get serviceaccount default
   kubectl create -f pods.yaml && kubectl rollout status statefulset/web && kubectl wait pod/ended --for jsonpath=status.phase=Succeeded --timeout 2m &&
