@@ -24,7 +24,7 @@ fn run(text: &str) -> Result<()> {
     coracle_testkit::enter_private_host();
     let dir = tempfile::tempdir()?;
     let mut script = std::process::Command::new("bash");
-    script.args(["-euxc", text, coracle_binary(), UPSTREAM]).current_dir(&dir);
+    script.args(["-euxc", text, coracle_binary(), UPSTREAM, env!("CARGO_MANIFEST_DIR")]).current_dir(&dir);
     let output = script.output()?;
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())

@@ -1,4 +1,4 @@
-# $0 is the binary. The flags are those of controller-runtime.
+# $0 is the binary. $2 is the directory of this crate.
 trap 'jobs -p | xargs -r kill; wait' EXIT
 answers() { curl -sf --cacert apiserver.crt --retry 120 --retry-delay 1 --retry-all-errors "$1"; }
 for name in apiserver signer admin; do
@@ -21,12 +21,8 @@ serve() {
 assets=$(XDG_CACHE_HOME="$PWD/a cache" "$0" envtest)
 "$assets/etcd" --help
 "$assets/kube-apiserver" --help
-"$assets/etcd" --listen-client-urls=http://127.0.0.1:7000 --listen-peer-urls=http://127.0.0.1:7002 --data-dir=data &
-answers http://127.0.0.1:7000/health
-serve "$assets/kube-apiserver" --etcd-servers=http://127.0.0.1:7000
-"$assets/kubectl" --kubeconfig=kubeconfig create configmap kept
-kill $!
-wait $!
+KUBEBUILDER_ASSETS=$assets XDG_CACHE_HOME=$PWD "$2/../../target/clients/envtest" -data-dir "$PWD/data" \
+  -manifests "$2/tests/clients/go/kubernetes/envtest/manifests.yaml"
 
 for name in kube-apiserver kube-controller-manager kube-scheduler kubelet kube-proxy; do
   ln -s "$0" $name
@@ -34,6 +30,8 @@ for name in kube-apiserver kube-controller-manager kube-scheduler kubelet kube-p
 done
 serve ./kube-apiserver --data-dir=data/coracle
 "$assets/kubectl" --kubeconfig=kubeconfig get configmap kept
+kill $!
+wait $!
 
 mkdir theirs
 echo real >theirs/kubectl

@@ -1,7 +1,8 @@
-//! End-to-end tests of what the kubelet does for pods: logs, probes, restarts, resizing, volumes and metrics.
+//! End-to-end tests of what the kubelet does for pods: logs, probes, restarts, resizing, streams, volumes and metrics.
 //!
 //! The scenarios share one cluster and run in parallel, each in its own namespace.
 
+mod clients;
 mod lifecycle;
 mod metrics;
 mod pressure;
@@ -18,6 +19,9 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 type Scenario = fn(&Kubectl);
 
 const SCENARIOS: &[(&str, Scenario)] = &[
+    ("client-go", clients::client_go),
+    ("fabric8", clients::fabric8),
+    ("run", clients::run_prints_once_and_returns_the_exit_code),
     ("previous-logs", lifecycle::previous_logs_follow_last_state),
     ("restart-all", lifecycle::restart_all_sets_last_state),
     ("resize", lifecycle::pod_level_resize_updates_the_cgroup),
