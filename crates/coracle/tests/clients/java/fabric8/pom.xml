@@ -9,5 +9,11 @@
       <artifactId>kubernetes-client</artifactId>
       <version>8.0.0</version>
     </dependency>
+    <!-- For uploads. -->
+    <dependency>
+      <groupId>org.apache.commons</groupId>
+      <artifactId>commons-compress</artifactId>
+      <version>1.28.0</version>
+    </dependency>
   </dependencies>
 </project>
