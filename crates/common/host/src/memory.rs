@@ -67,6 +67,17 @@ pub fn drop_executable_pages() -> Result<usize> {
     Ok(bytes)
 }
 
+/// Returns the mapping from which mimalloc allocates. `None` without `/proc`, and for the C library's `[heap]`, which also
+/// holds thread-local storage.
+pub(crate) fn heap() -> Option<Range<usize>> {
+    let maps = std::fs::read_to_string("/proc/self/maps").ok()?;
+    let on_heap = maps.as_ptr().addr();
+    let on_stack = std::ptr::from_ref(&maps).addr();
+
+    let (range, _, name) = maps.lines().filter_map(mapping).find(|(range, ..)| range.contains(&on_heap))?;
+    (name != "[heap]" && !range.contains(&on_stack)).then_some(range)
+}
+
 /// Returns the read-only mappings of `program` that have no private pages.
 fn clean_ranges(smaps: &str, program: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();

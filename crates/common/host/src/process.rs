@@ -455,13 +455,20 @@ pub fn set_name(name: &str) {
 pub fn pause_and_reap() -> ! {
     // Set last, because changing credentials clears it. It cannot fail for SIGKILL.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).ok();
-    // SAFETY: this function does not return, so no descriptor is used again; SIG_IGN is a valid disposition for
-    // SIGCHLD, and pause(2) touches no memory.
+    let heap = crate::memory::heap();
+
+    // SAFETY: this function does not return, so no descriptor and no allocation is used again. The forked process has no
+    // other thread, and the heap is not its stack. SIG_IGN is a valid disposition for SIGCHLD, and ppoll(2) without
+    // descriptors or a timeout touches no memory.
     unsafe {
         libc::syscall(libc::SYS_close_range, 0, u32::MAX, 0);
         libc::signal(libc::SIGCHLD, libc::SIG_IGN);
+        // Otherwise this process keeps the old content of each page that its parent changes.
+        if let Some(heap) = heap {
+            libc::syscall(libc::SYS_madvise, heap.start, heap.len(), libc::MADV_DONTNEED);
+        }
         loop {
-            libc::pause();
+            libc::syscall(libc::SYS_ppoll, 0_usize, 0_usize, 0_usize, 0_usize, 0_usize);
         }
     }
 }
