@@ -58,7 +58,11 @@ pub(super) fn enter(
     }
     drop(root);
     super::hooks::run(spec)?;
-    process::pivot_root(&spec.rootfs).map_err(Failure::from)
+    process::pivot_root(&spec.rootfs)?;
+
+    // Since Linux 6.8, /proc/mounts is in the order of creation, so the volumes would precede the mounts that they cover.
+    // Programs take the last entry that matches a path. A copy of the namespace has each mount after its parent.
+    process::unshare(&[process::Namespace::Mount]).map_err(Failure::from)
 }
 
 /// Moves this process into a new mount namespace whose root has only the layers and host paths of a stopped container.

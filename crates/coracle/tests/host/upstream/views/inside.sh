@@ -19,6 +19,7 @@ sed -n 's/^Max/rlimit/p' /proc/self/limits
 awk '{ sub(/,relatime/, "", $6); for (i = 7; $i != "-"; i++) { sub(/:.*/, "", $i); $6 = $6 "," $i }
   match($NF, /size=[0-9]+k/); line[$5] = $(i + 1) " " $6 " " substr($NF, RSTART, RLENGTH) }
   END { for (path in line) print "mount", path, line[path] }' /proc/self/mountinfo
+awk '$1 in child { print "order", child[$1], "precedes its parent", $5 } { child[$2] = $5 }' /proc/self/mountinfo
 cut -d' ' -f5 /proc/self/mountinfo | xargs stat -c 'mode %n %a %u:%g' 2>/dev/null
 stat -c 'device %N %A %u:%g %t:%T' /dev/* | tr -d "'"
 [ ! -e /tun ] || if (: <>/tun) 2>/dev/null; then echo 'device tun opens'; else echo 'device tun is refused'; fi
