@@ -13,7 +13,7 @@ up() {
 }
 up_on_containerd() {
   up --container-runtime-endpoint unix:///run/containerd/containerd.sock --runtime-request-timeout 15s \
-    --cni-conf-dir cni --cni-bin-dir plugins
+    --cni-conf-dir cni --cni-bin-dir plugins,read-only
 }
 stop() { kill "$1" && { wait "$1" || true; }; }
 reset_node() {
@@ -32,8 +32,11 @@ call() {
 }
 
 step 'pods run'
-mkdir cni plugins
+mkdir cni plugins read-only
 ln -s "$PROGRAMS/debian/usr/lib/cni/loopback" plugins
+# As /usr/lib/cni is on an immutable system.
+touch read-only/loopback
+mount --bind -o ro read-only read-only
 start_containerd "$PWD/plugins"
 up_on_containerd
 soon prints 'containerd://*' value node/ours .status.nodeInfo.containerRuntimeVersion

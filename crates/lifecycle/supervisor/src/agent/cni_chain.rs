@@ -38,7 +38,7 @@ pub(super) fn around(
 
     let marker = state_dir.join(DEFAULT_MARKER);
     let is_new = !config.data_dir.node().join("runtime").exists();
-    if is_new && owns_machine(config, names) {
+    if is_new && cni.is_chained != Some(false) && owns_machine(config, names) {
         std::fs::create_dir_all(&state_dir).with_context(|| format!("create {}", state_dir.display()))?;
         coracle_host::fs::replace(&marker, &[], true)?;
     }

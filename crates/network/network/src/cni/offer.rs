@@ -21,6 +21,8 @@ const CONFIG_RECORD: &str = "chain";
 const PLUGIN_RECORD: &str = "plugin";
 /// Added to the name of a configuration, so that neither runtimes nor installers read it.
 const SET_ASIDE: &str = "before-coracle";
+/// How many earlier files of one name are kept, with a number after [`SET_ASIDE`].
+const OLDER_COPIES_MAX: u32 = 10_000;
 const SCRIPT_START: &str = "#!/bin/sh\n# Written by Coracle at each start.\n";
 const SCRIPT_BYTES_MAX: u64 = 32 << 10;
 
@@ -126,11 +128,11 @@ fn set_aside_before(own: &Path, found: Found) -> io::Result<()> {
 
         let mut aside = file.clone().into_os_string();
         aside.push(format!(".{SET_ASIDE}"));
+        // An add-on has written the file again since an earlier cluster set it aside, as Multus does in each cluster.
         if Path::new(&aside).exists() {
-            return Err(io::Error::new(
-                ErrorKind::AlreadyExists,
-                format!("remove {} or {}", file.display(), aside.display()),
-            ));
+            let mut names = (1..=OLDER_COPIES_MAX).map(|number| format!("{}.{number}", aside.display()));
+            let too_many = || io::Error::new(ErrorKind::AlreadyExists, format!("remove {}.*", aside.display()));
+            fs::rename(&aside, names.find(|name| !Path::new(name).exists()).ok_or_else(too_many)?)?;
         }
         fs::rename(&file, &aside)?;
         tracing::warn!("renamed an earlier CNI configuration to {}, so that it does not take over", aside.display());
@@ -178,6 +180,22 @@ mod tests {
         install()?;
         uninstall(&state)?;
         assert_eq!([fs::read_to_string(multus)?, fs::read_to_string(&own)?], ["new", OLD]);
+        Ok(())
+    }
+
+    #[test]
+    fn each_new_cluster_sets_aside_what_the_add_on_of_the_last_has_left() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let [multus, own, state] = ["00.conf", "10.conflist", "state"].map(|it| dir.path().join(it));
+        for cluster in ["a", "b", "c", "d"] {
+            install_config(&own, &state.join("socket"), &state, Found::LeftBehind)?;
+            assert!(!multus.exists());
+            fs::write(&multus, cluster)?;
+            uninstall(&state)?;
+        }
+
+        let read = |end: &str| fs::read_to_string(dir.path().join(format!("00.conf.before-coracle{end}")));
+        assert_eq!([read(".1")?, read(".2")?, read("")?], ["a", "b", "c"]);
         Ok(())
     }
 

@@ -223,8 +223,15 @@ impl Plugins {
         }
     }
 
+    async fn detach_unless_postponed(&self, id: &str) -> Result<(), Error> {
+        if locked(&self.postponed).remove(id) {
+            return Err(Error::Cni("the CNI plugins cannot detach pods yet; this is retried".to_owned()));
+        }
+        self.detach(id).await
+    }
+
     pub(super) async fn detach_or_retry_later(&self, sandbox: &PodNetworkRequest) {
-        if let Err(error) = self.detach(&sandbox.sandbox_id).await {
+        if let Err(error) = self.detach_unless_postponed(&sandbox.sandbox_id).await {
             self.orphans.add(sandbox, &error);
         }
     }
@@ -298,10 +305,7 @@ impl PodNetwork for Plugins {
     }
 
     async fn teardown(&self, request: &PodNetworkRequest) -> coracle_cri::Result<()> {
-        if locked(&self.postponed).remove(&request.sandbox_id) {
-            return Err(Error::Cni("the CNI plugins cannot detach pods yet; this is retried".to_owned()).into());
-        }
-        Ok(self.detach(&request.sandbox_id).await?)
+        Ok(self.detach_unless_postponed(&request.sandbox_id).await?)
     }
 
     /// Failures are only logged: the plugin may need a pod that can start only after this.
@@ -333,6 +337,36 @@ impl PodNetwork for Plugins {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn after_a_reboot_the_start_waits_for_only_one_failing_del() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let calls = dir.path().join("calls");
+        let config = Config { conf_dir: dir.path().join("none"), ..Config::default() };
+        let plugins = Plugins::new(config, Vec::new(), &dir.path().join("state"));
+
+        // The shell reads its input as a script, and fails after it has run `$(…)`.
+        let plugin = json!({"type": "sh", "script": format!("$(echo DEL >>{})", calls.display())});
+        let list = NetworkList { name: "a".into(), version: "1.0.0".into(), plugins: vec![plugin], disable_gc: false };
+        let sandboxes = ["a", "b"].map(|id| PodNetworkRequest { sandbox_id: id.into(), ..Default::default() });
+        for sandbox in &sandboxes {
+            let attachment = Attachment {
+                list: list.clone(),
+                bin_dirs: vec!["/bin".into()],
+                sandbox: sandbox.clone(),
+                arguments: json!({}),
+                result: Some(json!({})),
+            };
+            plugins.store.put(&sandbox.sandbox_id, &attachment).expect("a record");
+        }
+
+        plugins.reconcile(&sandboxes).await.expect("a start");
+        for sandbox in &sandboxes {
+            plugins.detach_or_retry_later(sandbox).await;
+        }
+        assert_eq!(std::fs::read_to_string(calls).expect("a call"), "DEL\n");
+        assert_eq!(plugins.store.all::<Attachment>().len(), 2);
+    }
 
     #[test]
     fn takes_one_address_per_family_of_the_pods_interface() {
