@@ -53,6 +53,8 @@ pub(crate) struct ContainerInputs<'a> {
     pub(crate) image_id: String,
     pub(crate) image: Image,
     pub(crate) volumes: &'a Volumes,
+    /// The sandbox's SELinux level, if this process has chosen it.
+    pub(crate) sandbox_level: Option<&'a str>,
     /// The image IDs of image volumes, by volume name.
     pub(crate) image_volumes: &'a BTreeMap<String, String>,
     pub(crate) downward_values: &'a DownwardApiValues,
@@ -90,7 +92,8 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
     let bytes = lengths.map(|length| TEXT_COPIES * length + TEXT_BYTES).sum();
     locked(&ctx.contents).set(pod.namespace(), pod.uid(), &Part::Container(container.name.clone()), bytes)?;
 
-    let mounts = prepare_files(ctx, inputs, &environment).await?;
+    let mut mounts = prepare_files(ctx, inputs, &environment).await?;
+    crate::volumes::shared_level::keep_access(ctx, inputs, &mut mounts).await?;
     let mut resources = resources::container_resources(pod, container, &ctx.node);
     crate::cgroups::warn_of_unenforced_limits(ctx, pod, container, &resources);
     // The built-in runtime does this itself.
@@ -249,7 +252,8 @@ fn volume_mount(
         PreparedVolume::Files { path } => (path, true, true),
     };
     cri_mount.readonly |= readonly;
-    cri_mount.selinux_relabel = inputs.volumes.relabelled.contains(&mount.name);
+    // A read-only PVC belongs to the pod that writes it.
+    cri_mount.selinux_relabel = inputs.volumes.with_labels.contains(&mount.name) && (holds_files || !readonly);
     cri_mount.host_path = path.to_string_lossy().into_owned();
     let is_whole = sub_path.is_empty() || (holds_files && sub_path.split('/').all(|part| matches!(part, "" | ".")));
     let sub_path = (!is_whole).then(|| {

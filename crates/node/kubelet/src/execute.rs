@@ -194,7 +194,10 @@ impl Worker {
         let pod = self.pod.clone();
         let prepared = async {
             let (mut config, warnings) = self.sandbox_config(attempt).await?;
-            crate::volumes::shared_level::apply(&ctx, &pod, &self.volumes, &mut config)?;
+            self.sandbox_level = crate::volumes::shared_level::of_sandbox(&ctx, &pod, &self.volumes)?;
+            if let Some(level) = &self.sandbox_level {
+                config.linux.security_context.selinux.get_or_insert_default().level.clone_from(level);
+            }
             self.report_skipped_plugin();
             warnings.iter().for_each(|(reason, message)| ctx.warning(&pod, None, reason, message));
             let handler = self.runtime_handler().await?;
@@ -367,6 +370,7 @@ impl Worker {
             image_id: resolved.id,
             image: resolved.image,
             volumes: &self.volumes,
+            sandbox_level: self.sandbox_level.as_deref(),
             image_volumes,
             downward_values: &downward_values,
         };

@@ -77,8 +77,8 @@ pub(crate) struct Volumes {
     pub(crate) refresh: Option<Instant>,
     /// The groups that the PVs give to their users.
     pub(crate) groups: BTreeSet<u32>,
-    /// The names of those that get the SELinux label of the containers.
-    pub(crate) relabelled: BTreeSet<String>,
+    /// The names of the volumes whose SELinux labels may be changed.
+    pub(crate) with_labels: BTreeSet<String>,
 }
 
 impl Volumes {
@@ -95,7 +95,7 @@ impl Volumes {
     pub(crate) fn renew_partly(&mut self, renewed: Self, retry: Instant) {
         self.by_name.extend(renewed.by_name);
         self.groups.extend(renewed.groups);
-        self.relabelled.extend(renewed.relabelled);
+        self.with_labels.extend(renewed.with_labels);
         self.refresh = Some(retry);
     }
 }
@@ -187,7 +187,7 @@ pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiVa
         }
         volumes.groups.extend(info.group);
         if result.as_ref().is_ok_and(|prepared| selinux::is_relabelled(info.plugin, prepared)) {
-            volumes.relabelled.insert(volume.name.clone());
+            volumes.with_labels.insert(volume.name.clone());
         }
         infos.push(info);
         match result {

@@ -57,6 +57,8 @@ pub(crate) struct Worker {
     /// The runtime could not be reached, so `runtime` may be outdated or incomplete.
     runtime_is_down: bool,
     pub(crate) known_sandboxes: Vec<String>,
+    /// The sandbox's SELinux level, if this worker has chosen it.
+    pub(crate) sandbox_level: Option<String>,
     pub(crate) known_containers: Vec<String>,
     pub(crate) volumes: Volumes,
     /// All that the worker remembers of each container.
@@ -97,6 +99,7 @@ impl Worker {
             runtime: RuntimePod::default(),
             runtime_is_down: false,
             known_sandboxes: Vec::new(),
+            sandbox_level: None,
             known_containers: Vec::new(),
             volumes: Volumes::default(),
             pull_failures: PullFailures::default(),

@@ -171,7 +171,21 @@ fn pods_that_share_a_pvc_keep_their_access(cluster: &GuestCluster) {
     let append = "hostname >>/claim/users; xargs </claim/users";
     assert_eq!(cluster.in_container("database", append), "database backup database");
     assert_eq!(cluster.in_container("owner", append), "visitor owner");
-    let _ = cluster.kubectl.ok(&["delete", "pod", "database", "backup", "visitor"]);
+
+    // The database has not named its level, so it keeps its access beside pods that name one.
+    let options = |level: &str| json!({"seLinuxOptions": {"level": level}});
+    let volumes = |read_only: bool| json!([{"name": "claim", "persistentVolumeClaim": {"claimName": "data", "readOnly": read_only}}]);
+    start(cluster, "reader", json!({"volumes": volumes(true)}), json!({"securityContext": options("s0:c7,c9")}));
+    assert_eq!(cluster.in_container("reader", "xargs </claim/users"), "database backup database");
+    start(cluster, "named", json!({"volumes": volumes(false), "securityContext": options("s0:c1,c3")}), json!({}));
+    let _ = cluster.in_container("named", "hostname >/claim/users");
+    assert_eq!(cluster.in_container("database", &format!("touch /claim/new && {append}")), "named database");
+    let _ = cluster.kubectl.ok(&["delete", "pod", "database", "backup", "visitor", "reader", "named"]);
+
+    start(cluster, "alone", json!({"volumes": volumes(false), "securityContext": options("s0:c1,c3")}), json!({}));
+    let label = cluster.ok("/usr/bin/stat -c %C $(find /var/lib/coracle/volumes -name new)");
+    assert_eq!(label, "system_u:object_r:container_file_t:s0:c1,c3");
+    let _ = cluster.kubectl.ok(&["delete", "pod", "alone", "--wait=false"]);
 }
 
 fn other_kinds_of_pod_have_their_labels(cluster: &GuestCluster) {

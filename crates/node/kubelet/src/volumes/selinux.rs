@@ -7,14 +7,12 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use super::{EMPTY_DIR_PLUGIN, PreparedVolume, csi, local};
 use crate::security::selinux_options;
 
-/// Returns whether the runtime is to relabel a volume of `plugin`. A `hostPath` belongs to the host, and a read-only PVC to
-/// the pod that writes it. The runtime skips file systems without labels.
+/// Returns whether a volume of `plugin` may be relabelled. A `hostPath` belongs to the host. The runtime skips file systems
+/// without labels.
 pub(super) fn is_relabelled(plugin: &str, prepared: &PreparedVolume) -> bool {
     match prepared {
         PreparedVolume::Files { .. } => true,
-        PreparedVolume::Directory { readonly: false, .. } => {
-            [EMPTY_DIR_PLUGIN, local::PLUGIN, csi::PLUGIN].contains(&plugin)
-        }
+        PreparedVolume::Directory { .. } => [EMPTY_DIR_PLUGIN, local::PLUGIN, csi::PLUGIN].contains(&plugin),
         _ => false,
     }
 }
@@ -54,12 +52,12 @@ mod tests {
 
     #[test]
     fn only_what_belongs_to_the_pod_is_relabelled() {
-        let dir = |readonly| PreparedVolume::Directory { path: "/a".into(), readonly };
+        let dir = PreparedVolume::Directory { path: "/a".into(), readonly: false };
         for plugin in [EMPTY_DIR_PLUGIN, local::PLUGIN, csi::PLUGIN] {
-            assert!(is_relabelled(plugin, &dir(false)) && !is_relabelled(plugin, &dir(true)), "{plugin}");
+            assert!(is_relabelled(plugin, &dir), "{plugin}");
         }
         for plugin in [crate::volumes::HOST_PATH_PLUGIN, crate::volumes::nfs::PLUGIN, "N/A"] {
-            assert!(!is_relabelled(plugin, &dir(false)), "{plugin}");
+            assert!(!is_relabelled(plugin, &dir), "{plugin}");
         }
         assert!(is_relabelled("kubernetes.io/secret", &PreparedVolume::Files { path: "/a".into() }));
     }
