@@ -1,4 +1,4 @@
-//! The registry's content: images of the store, and uploads that wait for their manifest.
+//! The registry's content: images of the store, artifacts, and uploads that wait for their manifest.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,6 +16,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use http::StatusCode;
 use tokio_util::io::ReaderStream;
 
+use crate::artifacts::{Artifacts, subject_of};
 use crate::protocol::{Refusal, Result};
 
 pub(crate) const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
@@ -33,6 +34,7 @@ pub(crate) enum Key {
 
 pub(crate) struct Content {
     pub images: ImageStore,
+    pub artifacts: Artifacts,
     /// What the names of the registry's images start with.
     prefix: String,
     staged: Mutex<BTreeMap<Key, (Temporary, Instant)>>,
@@ -40,7 +42,12 @@ pub(crate) struct Content {
 
 impl Content {
     pub fn new(images: ImageStore, port: u16) -> Self {
-        Self { images, prefix: format!("localhost:{port}/"), staged: Mutex::default() }
+        Self {
+            artifacts: Artifacts(images.clone()),
+            images,
+            prefix: format!("localhost:{port}/"),
+            staged: Mutex::default(),
+        }
     }
 
     /// Returns the name in the store for a tag or a digest of a repository.
@@ -62,9 +69,10 @@ impl Content {
         locked(&self.staged).remove(key).map(|(file, _)| file)
     }
 
-    /// Removes what interrupted pushes have left. Blocks.
+    /// Removes what interrupted pushes have left, and the artifacts of removed images. Blocks.
     pub fn sweep(&self) {
         locked(&self.staged).retain(|_, (_, used)| used.elapsed() < STAGED_TIME_MAX);
+        self.artifacts.sweep(&self.images.list());
     }
 
     /// Returns the images that have a name of this registry. Blocks.
@@ -80,7 +88,8 @@ impl Content {
             *used = Instant::now();
             return File::open(file.path()).ok();
         }
-        self.own_images().iter().find_map(|image| self.images.open_blob_of(image, digest).ok())
+        let of_image = self.own_images().iter().find_map(|image| self.images.open_blob_of(image, digest).ok());
+        of_image.or_else(|| self.artifacts.blob(digest))
     }
 
     /// Parses a manifest, an index or a configuration. Blocks.
@@ -90,8 +99,12 @@ impl Content {
         coracle_json::from_slice(&bytes).map_err(|error| Refusal::invalid("MANIFEST_INVALID", error))
     }
 
-    /// Makes the staged manifest or index `digest` the image `name`.
+    /// Makes the staged manifest or index `digest` the image or the artifact `name`.
     pub async fn import(&self, name: &Reference, digest: &Digest) -> Result<()> {
+        if blocking(|| self.import_artifact(name, digest))? {
+            return Ok(());
+        }
+
         let Some(manifest) = blocking(|| self.native_manifest(digest))? else {
             // Other platforms and attestations are pushed by digest, ahead of their index.
             let message = format!("this registry holds only images for linux/{}", Platform::native().architecture);
@@ -105,7 +118,34 @@ impl Content {
         let is_stored =
             |key: &Key| matches!(key, Key::Blob(digest) if self.images.open_blob_of(&image, digest).is_ok());
         blocking(|| locked(&self.staged).retain(|key, _| !is_stored(key)));
-        Ok(())
+        blocking(|| self.artifacts.remove(name).map(drop))
+    }
+
+    /// Returns `false` for an image or an index of images.
+    fn import_artifact(&self, name: &Reference, digest: &Digest) -> Result<bool> {
+        let manifest = self.document(digest)?;
+        let is_artifact = match manifest["config"]["digest"].as_str() {
+            // An artifact's configuration need not be JSON. A missing one is reported below.
+            Some(config) => !self.document(&Digest::parse(config)?).is_ok_and(|config| has_architecture(&config)),
+            None => {
+                let has_platform = |entry: &Value| has_architecture(&entry["platform"]);
+                let lists_referrers = manifest["manifests"].as_array().is_some_and(|all| !all.iter().any(has_platform));
+                lists_referrers && subject_of(name, &manifest).is_some()
+            }
+        };
+        if !is_artifact {
+            return Ok(false);
+        }
+        if self.images.find(&name.to_string()).is_some() {
+            return Err(Refusal::invalid(
+                "MANIFEST_INVALID",
+                format!("{name} is an image: remove it with `coracle rmi`"),
+            ));
+        }
+
+        self.artifacts.put(name, digest, &manifest, &|blob| self.blob(blob).ok_or_else(|| missing(blob).into()))?;
+        self.take(&Key::Blob(digest.clone()));
+        Ok(true)
     }
 
     /// Returns the manifest itself, or one of an index, if it is of an image for this machine.
@@ -136,6 +176,10 @@ impl BlobSource for Content {
 
 pub(crate) fn chunks(file: File) -> ReaderStream<tokio::fs::File> {
     ReaderStream::with_capacity(file.into(), CHUNK_BYTES)
+}
+
+fn has_architecture(platform: &Value) -> bool {
+    platform["architecture"].as_str().is_some_and(|name| !name.is_empty())
 }
 
 fn missing(digest: &Digest) -> Error {

@@ -6,6 +6,7 @@
 //! Source: OCI distribution specification 1.1, "Pull" and "Push".
 
 mod access;
+mod artifacts;
 mod content;
 mod protocol;
 mod routes;

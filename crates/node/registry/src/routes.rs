@@ -44,6 +44,9 @@ pub(crate) async fn handle(content: &Content, request: Request<Incoming>) -> Res
             content.import(&name, &digest).await?;
             created(repository, "manifests", &digest)
         }
+        ("DELETE", Target::Manifest(_)) if blocking(|| content.artifacts.remove(&name))? => {
+            empty(response(StatusCode::ACCEPTED))
+        }
         ("POST", Target::Upload("")) => {
             let id = uuid::Uuid::new_v4().to_string();
             content.stage(Key::Upload(id.clone()), content.images.temporary("push"))?;
@@ -112,7 +115,8 @@ fn finish(content: &Content, file: Temporary, expected: Option<&Digest>) -> Resu
 
 fn send_manifest(content: &Content, name: &Reference) -> Result<Response<Body>> {
     let unknown = || Refusal::unknown("MANIFEST_UNKNOWN");
-    let digest = name.digest.clone().or_else(|| Some(content.images.find(&name.to_string())?.manifest));
+    let of_image = || Some(content.images.repaired(content.images.find(&name.to_string())?).manifest);
+    let digest = name.digest.clone().or_else(of_image).or_else(|| content.artifacts.find(name));
     let digest = digest.ok_or_else(unknown)?;
     let document = content.document(&digest).map_err(|_| unknown())?;
 
@@ -123,8 +127,9 @@ fn send_manifest(content: &Content, name: &Reference) -> Result<Response<Body>> 
 
 fn send_tags(content: &Content, name: &Reference) -> Result<Response<Body>> {
     let prefix = format!("{}:", name.name());
-    let images = content.own_images();
-    let mut tags: Vec<&str> = images.iter().flat_map(|it| &it.tags).filter_map(|it| it.strip_prefix(&prefix)).collect();
+    let mut names = content.artifacts.names();
+    names.extend(content.own_images().into_iter().flat_map(|image| image.tags));
+    let mut tags: Vec<&str> = names.iter().filter_map(|it| it.strip_prefix(&prefix)).collect();
     tags.sort();
 
     let body = full_body(json!({"name": &name.repository, "tags": tags}).to_string());
