@@ -1,13 +1,13 @@
 //! `logs`.
 
 use std::io::{self, BufWriter, Write as _};
+use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use coracle_engine::{LOG_FOLLOW_INTERVAL, LogRecords, LogSelection};
+use coracle_engine::{LogRecords, LogSelection};
 use coracle_location::ClusterLocation;
-use coracle_tasks::spawn_thread;
 use jiff::{SignedDuration, Timestamp, civil, tz::TimeZone};
 
 #[derive(Debug, Args)]
@@ -53,15 +53,12 @@ impl Logs {
     pub(crate) fn run(&self) -> Result<ExitCode> {
         let engine = crate::open(&self.location)?;
         let container = engine.container(&self.container)?;
-        let waiter = if self.follow { engine.waiter(&container)? } else { None };
+        let mut waiter = if self.follow { engine.waiter(&container)? } else { None };
         let tail = Some(self.tail).filter(|tail| *tail != usize::MAX);
         let selection = LogSelection { tail, follows: self.follow, since: self.since, until: self.until };
         let mut log = LogRecords::open(&container.log_path(), selection)?;
-        let exit = waiter.map(|waiter| spawn_thread("wait", || waiter.wait())).transpose()?;
         let mut stdout = BufWriter::new(io::stdout().lock());
         loop {
-            // Checked first, so that the last pass reads everything.
-            let is_last = exit.as_ref().is_none_or(std::thread::JoinHandle::is_finished) || log.is_over();
             while let Some(record) = log.next_record()? {
                 if record.is_stderr {
                     // The flush keeps the order of both streams on a terminal.
@@ -72,10 +69,11 @@ impl Logs {
                 }
             }
             stdout.flush()?;
-            if is_last {
-                return Ok(ExitCode::SUCCESS);
+
+            let Some(exit) = &waiter else { return Ok(ExitCode::SUCCESS) };
+            if !log.wait(exit, stdout.get_ref().as_fd())? {
+                waiter = None;
             }
-            std::thread::sleep(LOG_FOLLOW_INTERVAL);
         }
     }
 }

@@ -78,7 +78,7 @@ pub use health::{Health, HealthResult, HealthStatus};
 pub use ipnet::IpNet;
 pub use layers::MOUNT_POINTS;
 pub use log::LogReader;
-pub use log_records::{LOG_FOLLOW_INTERVAL, LogRecord, LogRecords, LogSelection};
+pub use log_records::{LogRecord, LogRecords, LogSelection};
 use names::HostNames;
 pub use network::{DEFAULT_NETWORK, Endpoint, Network, NetworkConfig, NetworkDriver, Subnet};
 pub use reset::{data_dirs_on_host, reset};

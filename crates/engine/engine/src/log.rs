@@ -2,6 +2,7 @@
 //!
 //! The start of a long log is replaced by a hole. Offsets stay valid, so neither the shim nor a reader has to reopen the file.
 
+mod growth;
 mod options;
 
 use std::fs::File;
@@ -14,6 +15,7 @@ use coracle_host::Context as _;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 
+pub(crate) use self::growth::Growth;
 use self::options::bytes_max;
 pub(crate) use self::options::{validate, warning};
 use crate::{Container, Result};
@@ -43,29 +45,43 @@ pub(crate) fn limit(container: &Container) -> Result<()> {
 pub struct LogReader {
     file: File,
     offset: u64,
+    has_begun: bool,
+    /// Set when records were dropped after reading had begun. The line that ends next is incomplete.
+    pub(crate) has_skipped: bool,
 }
 
 impl LogReader {
     /// Opens a log at its first remaining record.
     pub fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self { file: File::open(path)?, offset: 0 })
+        Ok(Self { file: File::open(path)?, offset: 0, has_begun: false, has_skipped: false })
+    }
+
+    /// Returns where the data at or after the offset begins, or `None` at the end of the file.
+    fn data_start(&self) -> io::Result<Option<u64>> {
+        match seek(&self.file, SeekFrom::Data(self.offset)) {
+            Err(Errno::NXIO) => Ok(None),
+            other => Ok(Some(other?)),
+        }
     }
 }
 
 impl Read for LogReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let start = match seek(&self.file, SeekFrom::Data(self.offset)) {
-            Err(Errno::NXIO) => return Ok(0),
-            other => other?,
-        };
-        if start > self.offset {
+        let has_begun = std::mem::replace(&mut self.has_begun, true);
+        loop {
+            // The hole may grow at any time, so only a later look tells whether these bytes are data.
+            let count = self.file.read_at(buffer, self.offset)?;
+            let Some(start) = self.data_start()? else { return Ok(0) };
+            if start == self.offset {
+                self.offset += count as u64;
+                return Ok(count);
+            }
+
             // The hole ends within a record. Reading resumes at its newline, which also ends the record before the hole.
             let mut rest = BufReader::new(&self.file);
             rest.skip_until(b'\n')?;
-            self.offset = rest.stream_position()? - u64::from(self.offset > 0);
+            self.offset = rest.stream_position()? - u64::from(has_begun);
+            self.has_skipped |= has_begun;
         }
-        let count = self.file.read_at(buffer, self.offset)?;
-        self.offset += count as u64;
-        Ok(count)
     }
 }

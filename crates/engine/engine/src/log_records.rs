@@ -2,16 +2,21 @@
 //! newline.
 
 use std::io::{BufRead as _, BufReader, ErrorKind};
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::path::Path;
 use std::time::Duration;
 
 use coracle_host::Context as _;
 use jiff::Timestamp;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::{Error, LogReader, Result};
+use crate::log::Growth;
+use crate::{Error, LogReader, Result, Waiter};
 
-/// How often a log that is followed should be read again.
-pub const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a followed log is read if the user's limits of inotify are reached.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Takes the place of the records that a slow reader has missed.
+const GAP_NOTICE: &str = "coracle: lines are missing here: the log exceeded its max-size before they were read\n";
 
 /// Which records of a log to read.
 #[derive(Debug, Clone, Copy, Default)]
@@ -69,6 +74,7 @@ pub struct LogRecords {
     /// The part of the next line that has been written.
     line: Vec<u8>,
     lines_left: usize,
+    growth: Option<Growth>,
 }
 
 impl LogRecords {
@@ -83,6 +89,7 @@ impl LogRecords {
                 let count = log.split(b'\n').try_fold(0_usize, |count, line| line.map(|_| count + 1))?;
                 log = BufReader::new(LogReader::open(path)?);
                 (tail..count).try_for_each(|_| log.skip_until(b'\n').map(drop))?;
+                log.get_mut().has_skipped = false;
             }
             std::io::Result::Ok(log)
         };
@@ -91,7 +98,8 @@ impl LogRecords {
             other => Some(other.context(|| "open the container's log".to_owned())?),
         };
         let lines_left = selection.tail.filter(|_| !selection.follows).unwrap_or(usize::MAX);
-        Ok(Self { log, selection, line: Vec::new(), lines_left })
+        let growth = if selection.follows { Growth::watch(path).ok() } else { None };
+        Ok(Self { log, selection, line: Vec::new(), lines_left, growth })
     }
 
     /// Returns `None` at the end of what has been written so far.
@@ -107,6 +115,12 @@ impl LogRecords {
             if !self.line.ends_with(b"\n") {
                 return Ok(None);
             }
+            if std::mem::take(&mut log.get_mut().has_skipped) {
+                self.line.clear();
+                let time = format!("{:.9}", Timestamp::now());
+                return Ok(Some(LogRecord { time, is_stderr: true, text: GAP_NOTICE.into() }));
+            }
+
             let record = LogRecord::parse(&self.line).filter(is_selected);
             self.line.clear();
             self.lines_left -= 1;
@@ -117,10 +131,19 @@ impl LogRecords {
         Ok(None)
     }
 
-    /// Returns whether records that are written from now on are too late to be selected.
-    #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.selection.until.is_some_and(|until| until < Timestamp::now())
+    /// Waits until the log may have grown. Returns `false` if the next pass is the last one, because the container has
+    /// exited, the selected time is over, or the reader of `output` has gone.
+    pub fn wait(&self, exit: &Waiter, output: BorrowedFd<'_>) -> Result<bool> {
+        let until = self.selection.until.map(|until| until.duration_since(Timestamp::now()));
+        let Ok(time_left) = until.map(Duration::try_from).transpose() else { return Ok(false) };
+        let timeout = time_left.into_iter().chain(self.growth.is_none().then_some(POLL_INTERVAL)).min();
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+
+        let mut polled = vec![PollFd::new(exit, PollFlags::IN), PollFd::from_borrowed_fd(output, PollFlags::empty())];
+        polled.extend(self.growth.iter().map(|growth| PollFd::from_borrowed_fd(growth.as_fd(), PollFlags::IN)));
+        rustix::io::retry_on_intr(|| poll(&mut polled, timeout.as_ref())).context(|| "wait for the log".to_owned())?;
+        self.growth.iter().for_each(Growth::reset);
+        Ok(polled[..2].iter().all(|source| source.revents().is_empty()))
     }
 }
 
@@ -145,6 +168,33 @@ mod tests {
         assert_eq!(read(LogSelection::default()), "a\nbc\n");
         assert_eq!(read(LogSelection { tail: Some(1), ..LogSelection::default() }), "c\n");
         assert_eq!(read(LogSelection { since: second, until: second, ..LogSelection::default() }), "b");
+    }
+
+    #[test]
+    fn a_follower_is_woken_by_a_write_and_told_of_dropped_records() {
+        use rustix::fs::{FallocateFlags, fallocate};
+
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let follow = || LogRecords::open(file.path(), LogSelection { follows: true, ..LogSelection::default() });
+        let mut slow = follow().expect("a log");
+        drop(follow());
+        let is_woken = |records: &LogRecords, tv_sec| {
+            let growth = PollFd::new(records.growth.as_ref().expect("a watch"), PollFlags::IN);
+            poll(&mut [growth], Some(&Timespec { tv_sec, tv_nsec: 0 })) == Ok(1)
+        };
+        assert!(!is_woken(&slow, 0));
+        std::fs::write(&file, "1970-01-01T00:00:01Z stdout F whole\n".repeat(4000)).expect("a write");
+        assert!(is_woken(&slow, 60));
+
+        slow.next_record().expect("a record");
+        fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, 64 << 10).expect("a hole");
+        for (mut log, expected) in
+            [(slow, format!("whole\n{GAP_NOTICE}whole\n")), (follow().expect("a log"), "whole\n".into())]
+        {
+            let mut lines: Vec<_> = std::iter::from_fn(|| Some(log.next_record().expect("a record")?.text)).collect();
+            lines.dedup();
+            assert_eq!(String::from_utf8_lossy(&lines.concat()), expected);
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::io::{BufWriter, Write};
 use std::os::fd::AsFd as _;
 
-use coracle_engine::{LOG_FOLLOW_INTERVAL, LogRecords, LogSelection};
+use coracle_engine::{LogRecords, LogSelection};
 
 use crate::Service;
 use crate::error::{Error, Result};
@@ -56,17 +56,14 @@ pub(crate) fn logs(service: &Service, request: &mut Request, name: &str) -> Resu
     let tail = query.text("tail").parse().ok();
     let selection =
         LogSelection { tail, follows: query.flag("follow"), since: query.time("since")?, until: query.time("until")? };
-    let waiter = if query.flag("follow") { service.engine.waiter(&container)? } else { None };
+    let mut waiter = if query.flag("follow") { service.engine.waiter(&container)? } else { None };
     let mut log = LogRecords::open(&container.log_path(), selection)?;
     request.output.begin(request.stream_type(format.is_multiplexed));
-    let mut is_last = waiter.is_none();
     loop {
-        // Decided first, so that the last pass reads everything.
-        is_last |= log.is_over();
         format.copy(&mut log, &mut request.output)?;
-        if is_last {
-            return Ok(Response::default());
+        let Some(exit) = &waiter else { return Ok(Response::default()) };
+        if !log.wait(exit, request.client.as_fd())? {
+            waiter = None;
         }
-        is_last = request.client.wait(waiter.as_ref().map(|waiter| waiter.as_fd()), Some(LOG_FOLLOW_INTERVAL))?;
     }
 }
