@@ -78,13 +78,25 @@ impl Backend for EngineBackend<'_> {
     fn image(&self, name: &str, platform: &Platform) -> BackendResult<ImageRecord> {
         let Builder { images, settings, .. } = self.builder;
         let suits = |image: &ImageRecord| {
-            (platform.is_native() && !image.foreign)
+            (images.suits(image, platform) && !image.foreign)
                 || images.image_config(&image.id).is_ok_and(|config| platform.accepts(&config))
         };
-        if let Some(image) = images.find(name).filter(|image| (!settings.pull || image.is_id(name)) && suits(image)) {
-            return Ok(image);
+        let may_be_any = self.options.platform.is_none() && platform.is_native();
+        let image = match images.find(name).filter(|image| !settings.pull || image.is_id(name)) {
+            Some(local) if suits(&local) || local.is_id(name) => local,
+            // The user may have built it for an emulator, or only to copy files from it.
+            Some(local) if may_be_any && !local.foreign => self.pull(name, platform).unwrap_or(local),
+            Some(_) => {
+                let explain = |error| format!("the local image {name} is not for {platform}: {error}");
+                self.pull(name, platform).map_err(explain)?
+            }
+            None => self.pull(name, platform)?,
+        };
+
+        if let Some(reason) = platform.mismatch(name, &images.image_config(&image.id)?) {
+            self.builder.sink.event(Event::Warning(&reason));
         }
-        self.pull(name, platform)
+        Ok(image)
     }
 
     fn download(&self, url: &str, checksum: Option<&Digest>, file: File) -> BackendResult<()> {

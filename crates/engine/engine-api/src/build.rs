@@ -99,6 +99,7 @@ fn options(query: &Query) -> Result<Options> {
     Ok(Options {
         tags: tags.collect::<std::result::Result<_, _>>()?,
         target: query.optional("target").map(str::to_owned),
+        platform: query.optional("platform").map(coracle_image::Platform::parse).transpose()?,
         build_args: query.map("buildargs")?,
         labels: query.map("labels")?,
         cache_from: decode(&query.json("cachefrom")?)?,

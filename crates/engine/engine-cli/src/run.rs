@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use clap::{ArgAction, Args, ValueEnum};
 use coracle_engine::{Config, Container, Engine, Started, Streams, Waiter};
-use coracle_image::{ImageRecord, ImageStore};
+use coracle_image::{ImageRecord, ImageStore, Platform};
 use coracle_location::ClusterLocation;
 
 use crate::flags::{ContainerFlags, values};
@@ -135,7 +135,12 @@ fn create_container(options: Create, adjust: impl FnOnce(&mut Config) -> Result<
     adjust(&mut config)?;
     let engine = open(&options.location)?;
     let images = engine.images()?;
-    let image = find_image(&options.location, &images, &config.image, options.pull, options.quiet)?;
+    let platform = options.platform.is_some().then(Platform::native);
+    let image = find_image(&options.location, &images, &config.image, platform.as_ref(), options.pull, options.quiet)?;
+    if let Some(reason) = Platform::native().mismatch(&config.image, &images.image_config(&image.id)?) {
+        anyhow::ensure!(platform.is_none(), "{reason}");
+        eprintln!("coracle: warning: {reason}");
+    }
     engine.check_startable(&config)?;
     let id_file =
         options.cidfile.as_ref().map(|path| File::create_new(path).with_context(|| format!("create {path:?}")));
@@ -158,18 +163,20 @@ fn find_image(
     location: &ClusterLocation,
     images: &ImageStore,
     name: &str,
+    platform: Option<&Platform>,
     pull: Pull,
     is_quiet: bool,
 ) -> Result<ImageRecord> {
     match (images.resolve(name), pull) {
         (_, Pull::Always) => {}
+        (Ok(local), Pull::Missing) if platform.is_some_and(|platform| !images.suits(&local, platform)) => {}
         (Err(coracle_image::Error::NotFound(_)), Pull::Missing) if is_quiet => {}
         (Err(coracle_image::Error::NotFound(_)), Pull::Missing) => {
             eprintln!("Unable to find image '{}' locally", coracle_image::Reference::parse(name)?.familiar());
         }
         (found, _) => return Ok(found?),
     }
-    tokio::runtime::Runtime::new()?.block_on(crate::images::pull(location, name, is_quiet))
+    tokio::runtime::Runtime::new()?.block_on(crate::images::pull(location, name, platform, is_quiet))
 }
 
 pub(crate) fn start(options: &Start) -> Result<ExitCode> {

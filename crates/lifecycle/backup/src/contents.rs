@@ -116,6 +116,8 @@ pub struct Summary {
     pub(crate) omitted: Vec<String>,
     /// What could not be copied.
     pub(crate) failed: Vec<String>,
+    /// The images that were copied with a placeholder or a damaged layer.
+    pub(crate) bad_images: Vec<String>,
     pub(crate) captures: Option<Vec<Capture>>,
 }
 
@@ -140,7 +142,7 @@ impl Summary {
     fn add(
         &mut self,
         section: Section,
-        body: &mut dyn Read,
+        body: &mut (dyn Read + Send),
         scans: &mut Scans,
         visit: &mut dyn FnMut(Object),
     ) -> Result<()> {
@@ -168,7 +170,12 @@ impl Summary {
             })?,
             Section::Volume { name } => add_pass(&mut scans.volumes, name, body)?,
             Section::ContainerVolume { node, name, .. } => add_pass(&mut scans.container_volumes, (node, name), body)?,
-            Section::Images { node, tags } => self.images.extend(wire::skip(body)?.then_some((node, tags))),
+            Section::Images { node, tags } => {
+                if let Some(bad) = crate::image_check::check(&node, body)? {
+                    self.bad_images.extend(bad);
+                    self.images.push((node, tags));
+                }
+            }
             Section::End(gaps) => {
                 self.omitted = gaps.omitted;
                 self.failed = gaps.failed;
@@ -181,7 +188,12 @@ impl Summary {
     /// Returns whether everything that was asked for could be copied.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.failed.is_empty()
+        self.failures().next().is_none()
+    }
+
+    /// Describes each part that was asked for and is missing or unusable.
+    pub(crate) fn failures(&self) -> impl Iterator<Item = &str> {
+        self.failed.iter().chain(&self.bad_images).map(String::as_str)
     }
 
     /// Returns `false` for the sections of what was withdrawn.
@@ -247,7 +259,7 @@ impl fmt::Display for Summary {
             write!(f, "\n  Left out: {} device files in volume {}", usage.devices, printable(name))?;
         }
         self.omitted.iter().try_for_each(|what| write!(f, "\n  Left out: {}", printable(what)))?;
-        self.failed.iter().try_for_each(|what| write!(f, "\n  Failed:   {}", printable(what)))
+        self.failures().try_for_each(|what| write!(f, "\n  Failed:   {}", printable(what)))
     }
 }
 

@@ -77,7 +77,10 @@ pub fn create(
 
     let problem = match &result {
         Ok(created) if created.summary.is_complete() => None,
-        Ok(created) => Some(("BackupIncomplete", format!("{target} lacks {}", created.summary.failed.join("; ")))),
+        Ok(created) => Some((
+            "BackupIncomplete",
+            format!("{target} lacks {}", Vec::from_iter(created.summary.failures()).join("; ")),
+        )),
         Err(error) => Some(("BackupFailed", format!("{error:#}"))),
     };
     let status = Status::update(data_dir, |status| status.manual.record(problem.is_none()));

@@ -16,6 +16,7 @@ mod create;
 mod directory;
 mod envelope;
 mod freeze;
+mod image_check;
 #[doc(hidden)]
 pub mod internals;
 mod location;

@@ -172,6 +172,7 @@ impl NodeData {
             }
         }
         for image in self.images.list().into_iter().filter(|image| image.pinned && !image.tags.is_empty()) {
+            let image = self.images.repaired(image);
             let id = image.id.to_string();
             let can_save = self.images.can_save(&image);
             survey.images.push(Image { id, tags: image.tags.into_iter().collect(), bytes: image.size, can_save });

@@ -104,7 +104,7 @@ impl Server {
         // Running or tagging an image pins it too, even one that a pod's secret has pulled.
         let own = || self.images.find(name).filter(|image| image.pinned && is_public(name, image.id.as_str()));
         let of_engine = || self.engine.as_ref()?.find(name);
-        let image = blocking(|| of_engine().or_else(|| Some((self.images.clone(), own()?))));
+        let image = blocking(|| of_engine().or_else(|| Some((self.images.clone(), self.images.repaired(own()?)))));
         let (Some(image), Caller::Node(node)) = (image.clone(), caller) else { return image.ok_or_else(not_found) };
         let is_name =
             |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-.".contains(&it));

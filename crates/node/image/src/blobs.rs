@@ -4,7 +4,6 @@
 use std::fs::File;
 
 use bytes::Bytes;
-use coracle_host::Context;
 use coracle_http_client::STALL_TIMEOUT;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -91,8 +90,7 @@ impl ImageStore {
             }
             self.archive_size(digest)?;
         }
-        let path = self.blob_path(digest);
-        Ok(File::open(&path).context(|| format!("open {}", path.display()))?)
+        self.open_blob(digest)
     }
 
     /// Gives names to the image `id` and returns it, if the store has it complete.

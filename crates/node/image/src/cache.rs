@@ -15,7 +15,7 @@ use crate::draft::Layer;
 use crate::gc::{is_older_than, list};
 use crate::locks::{Key, Locks};
 use crate::store::to_json;
-use crate::{Digest, ImageStore, Result};
+use crate::{Digest, ImageRecord, ImageStore, Result};
 
 /// Steps that no build has used for this long are forgotten.
 const UNUSED_MAX: Duration = Duration::from_secs(14 * 24 * 60 * 60);
@@ -222,6 +222,12 @@ impl ImageStore {
             content.extend(entry.into_layers());
         }
         Ok(content)
+    }
+
+    /// Returns the images that builds have pulled. As for a build, an unreadable cache is an empty one.
+    pub(crate) fn cached_bases(&self) -> Vec<ImageRecord> {
+        let entries = list(&self.dir().join(STEPS_DIR)).into_iter().flatten();
+        entries.filter_map(|entry| Some(read_entry(&entry.path())?.base?.image)).collect()
     }
 
     fn cache_dir(&self, name: &str) -> Result<PathBuf> {

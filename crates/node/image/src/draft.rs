@@ -79,6 +79,7 @@ impl ImageStore {
             let config = ImageConfig { architecture, os: "linux".to_owned(), ..ImageConfig::default() };
             return Ok(Draft::new(self, config, Vec::new(), self.try_claim([])?));
         };
+        let parent = &self.repaired(parent.clone());
         let claim = self.claim_image(parent)?;
         let mut config = self.image_config(&parent.id)?;
         let manifest = self.manifest(parent)?;

@@ -44,6 +44,7 @@ mod origins;
 mod owner;
 mod payload;
 mod pipeline;
+mod placeholders;
 mod platform;
 mod progress;
 mod pull;
@@ -61,6 +62,7 @@ mod token;
 mod tree;
 mod tree_copy;
 mod unpack;
+mod verify;
 mod writer;
 
 pub use add::extract_archive;
@@ -87,6 +89,7 @@ pub use sharing::{LayerExchange, LayerState, SharedImage, SharedPull};
 pub use store::{ImageStore, Temporary};
 pub use tree::{Tree, TreeNode};
 pub use tree_copy::TreeCopy;
+pub use verify::{BadImage, find_bad_images};
 pub use writer::LayerWriter;
 
 /// What the tests that need root use beside the public items.

@@ -16,21 +16,31 @@ use crate::digest::Hasher;
 use crate::import::manifest_of;
 use crate::manifest::{Descriptor, Document, INDEX_DEPTH_MAX, Index, LAYERS_MAX, Manifest};
 use crate::naming::Naming;
-use crate::store::DOCUMENT_BYTES_MAX;
-use crate::{Digest, Error, ImageConfig, ImageRecord, ImageStore, Reference, Result, go_json, layer};
+use crate::store::{DOCUMENT_BYTES_MAX, LayerChain};
+use crate::{BadImage, Digest, Error, ImageConfig, ImageRecord, ImageStore, Reference, Result, go_json, layer};
 
-const ARCHIVE_ENTRIES_MAX: usize = 100_000;
+pub(crate) const ARCHIVE_ENTRIES_MAX: usize = 100_000;
 const UNKNOWN_FORMAT: &str = "neither an OCI layout nor an archive of `docker save`";
 
 /// An entry of the `manifest.json` that `docker save` writes.
 #[derive(Deserialize)]
-struct SavedImage {
-    config: String,
+pub(crate) struct SavedImage {
+    pub config: String,
     #[serde(default, rename = "RepoTags")]
     repo_tags: Vec<String>,
     #[serde(default)]
-    layers: Vec<String>,
+    pub layers: Vec<String>,
 }
+
+impl SavedImage {
+    /// Returns how messages name the image.
+    pub fn name(&self) -> String {
+        if self.repo_tags.is_empty() { self.config.clone() } else { self.repo_tags.join(", ") }
+    }
+}
+
+/// The result for each image of an archive, in its order.
+type Outcomes = Vec<std::result::Result<ImageRecord, BadImage>>;
 
 impl ImageStore {
     /// Loads all images of a directory or a plain, gzip or zstd archive. Blocks.
@@ -43,25 +53,31 @@ impl ImageStore {
         let action = format!("load {}", source.display());
         let _guard = self.pause_collection()?;
         if source.is_dir() {
-            return self.load_dir(source, &naming).map_err(|error| error.during(&action));
+            return self.load_dir(source, &naming).and_then(all_loaded).map_err(|error| error.during(&action));
         }
         let archive = File::open(source).context(|| format!("open {}", source.display()))?;
-        self.load_archive(archive, &naming).map_err(|error| error.during(&action))
+        self.load_archive(archive, &naming).and_then(all_loaded).map_err(|error| error.during(&action))
     }
 
     /// Like [`Self::load`], for an archive that has no file name.
     pub fn load_stream(&self, archive: impl Read + Send, name: Option<&str>) -> Result<Vec<ImageRecord>> {
         let _guard = self.pause_collection()?;
-        self.load_archive(archive, &Naming::new(Path::new(""), name)?)
+        self.load_archive(archive, &Naming::new(Path::new(""), name)?).and_then(all_loaded)
     }
 
-    fn load_archive(&self, archive: impl Read + Send, naming: &Naming) -> Result<Vec<ImageRecord>> {
+    /// Like [`Self::load_stream`], with a result for each image. Fails only if the archive as a whole is unusable.
+    pub fn load_each(&self, archive: &mut (dyn Read + Send)) -> Result<Outcomes> {
+        let _guard = self.pause_collection()?;
+        self.load_archive(archive, &Naming::new(Path::new(""), None)?)
+    }
+
+    fn load_archive(&self, archive: impl Read + Send, naming: &Naming) -> Result<Outcomes> {
         let dir = self.temporary("load");
         extract(decompress(archive)?, dir.path())?;
         self.load_dir(dir.path(), naming)
     }
 
-    fn load_dir(&self, dir: &Path, naming: &Naming) -> Result<Vec<ImageRecord>> {
+    fn load_dir(&self, dir: &Path, naming: &Naming) -> Result<Outcomes> {
         // Docker and containerd write both files, and only this one has the full names in all their versions.
         if dir.join("manifest.json").is_file() {
             return self.load_saved(dir, naming);
@@ -73,7 +89,7 @@ impl ImageStore {
         }
     }
 
-    fn load_layout(&self, dir: &Path, naming: &Naming) -> Result<Vec<ImageRecord>> {
+    fn load_layout(&self, dir: &Path, naming: &Naming) -> Result<Outcomes> {
         let index: Index = parse_index(&read_document(dir, "index.json")?)?;
         index.select(|_| true)?;
         // Entries that differ only in their platform are variants of one image.
@@ -88,7 +104,10 @@ impl ImageStore {
         }
         let names: Vec<_> = entries.iter().map(|entry| naming.for_annotations(&entry.annotations)).collect();
         naming.check_distinct(names.iter().flatten())?;
-        entries.into_iter().zip(names).map(|(entry, name)| self.load_layout_image(dir, entry, name)).collect()
+        Ok(load_in_any_order(entries.len(), &|index| {
+            let loaded = self.load_layout_image(dir, entries[index], names[index].clone());
+            loaded.map_err(|error| BadImage { name: entries[index].digest.to_string(), error })
+        }))
     }
 
     fn load_layout_image(&self, dir: &Path, entry: &Descriptor, name: Option<Reference>) -> Result<ImageRecord> {
@@ -97,9 +116,15 @@ impl ImageStore {
         let diff_ids = ImageConfig::parse(&config)?.rootfs.diff_ids;
         let layers = manifest.filesystem_layers(diff_ids.len())?;
         let chain = self.layer_chain(&Digest::of(&config), diff_ids)?;
-        for (index, layer) in layers.into_iter().enumerate() {
-            self.put_layer(open_blob(dir, layer)?, &chain, index)?;
+        let mut archives = Vec::new();
+        for (index, layer) in layers.iter().enumerate() {
+            archives.push(self.load_layer(&|| open_blob(dir, layer), Some(&layer.digest), &chain, index)?);
         }
+        if !archives.iter().map(|it| &it.digest).eq(layers.iter().map(|it| &it.digest)) {
+            let record = self.register(&manifest.with_layers(&archives)?, &config, &chain, name.as_slice(), false)?;
+            return Ok(retain_tags(record, name.as_slice()));
+        }
+
         for layer in manifest.layers.iter().filter(|layer| !self.has_blob(&layer.digest)) {
             // Only file system layers must be present.
             if let Ok(content) = open_blob(dir, layer) {
@@ -111,11 +136,14 @@ impl ImageStore {
         Ok(retain_tags(self.register(&bytes, &config, &chain, &names, false)?, &names))
     }
 
-    fn load_saved(&self, dir: &Path, naming: &Naming) -> Result<Vec<ImageRecord>> {
+    fn load_saved(&self, dir: &Path, naming: &Naming) -> Result<Outcomes> {
         let images: Vec<SavedImage> = parse_index(&read_document(dir, "manifest.json")?)?;
         let names = images.iter().map(|image| naming.for_tags(&image.repo_tags)).collect::<Result<Vec<_>>>()?;
         naming.check_distinct(names.iter().flatten())?;
-        images.iter().zip(names).map(|(image, names)| self.load_saved_image(dir, image, &names)).collect()
+        Ok(load_in_any_order(images.len(), &|index| {
+            let loaded = self.load_saved_image(dir, &images[index], &names[index]);
+            loaded.map_err(|error| BadImage { name: images[index].name(), error })
+        }))
     }
 
     fn load_saved_image(&self, dir: &Path, image: &SavedImage, names: &[Reference]) -> Result<ImageRecord> {
@@ -127,9 +155,14 @@ impl ImageStore {
         let chain = self.layer_chain(&Digest::of(&config), diff_ids)?;
         let mut layers = Vec::new();
         for (index, path) in image.layers.iter().enumerate() {
-            self.put_layer(open_inside(dir, path)?, &chain, index)?;
-            let (digest, size) = self.copy_blob(open_inside(dir, path)?, Hasher::default())?;
-            layers.push(Descriptor::new(layer_media_type(open_inside(dir, path)?)?, digest, size));
+            let open = || -> Result<Box<dyn Read + Send>> {
+                if path.is_empty() {
+                    let diff_id = &chain.diff_ids[index];
+                    return Err(Error::Corrupt(format!("layer {diff_id} is neither in the archive nor in the store")));
+                }
+                Ok(Box::new(open_inside(dir, path)?))
+            };
+            layers.push(self.load_layer(&open, None, &chain, index)?);
         }
         let mut all_names = names.to_vec();
         let manifest = match original_manifest(dir, &Digest::of(&config), &layers) {
@@ -146,6 +179,52 @@ impl ImageStore {
         };
         Ok(retain_tags(self.register(&manifest, &config, &chain, &all_names, false)?, names))
     }
+
+    /// Unpacks a layer and stores its archive, for which the source may state a `digest`. As in Docker, the source need not
+    /// have a layer that the store has.
+    fn load_layer(
+        &self,
+        open: &dyn Fn() -> Result<Box<dyn Read + Send>>,
+        digest: Option<&Digest>,
+        chain: &LayerChain,
+        index: usize,
+    ) -> Result<Descriptor> {
+        let id = &chain.ids[index];
+        let diff_id = &chain.diff_ids[index];
+        let store_archive = || {
+            let (digest, size) = match digest.filter(|digest| self.has_layer(id) && self.has_blob(digest)) {
+                Some(digest) => (digest.clone(), self.archive_size(digest)?),
+                None => self.copy_blob(open()?, digest.map_or_else(Hasher::default, Digest::hasher))?,
+            };
+            Result::Ok(Descriptor::new(layer_media_type(self.open_blob(&digest)?)?, digest, size))
+        };
+
+        if !self.has_layer(id) {
+            // The archive that is verified must be the one that the image gets.
+            let archive = store_archive()?;
+            self.unpack_layer(self.open_blob(&archive.digest)?, chain, index, &|| Ok(()))?;
+            return Ok(archive);
+        }
+        let own = store_archive().and_then(|it| self.check_archive(&it.digest, id, diff_id).map(|()| it));
+        own.or_else(|error| self.stored_archives(id, diff_id).next().ok_or(error))
+    }
+}
+
+/// Loads `count` images. An image with placeholders gets a second attempt if a later image may be its base.
+fn load_in_any_order(count: usize, load: &dyn Fn(usize) -> std::result::Result<ImageRecord, BadImage>) -> Outcomes {
+    let mut outcomes: Outcomes = (0..count).map(load).collect();
+    let last_loaded = outcomes.iter().rposition(|outcome| outcome.is_ok()).unwrap_or(0);
+    for (index, outcome) in outcomes.iter_mut().enumerate().take(last_loaded).filter(|(_, outcome)| outcome.is_err()) {
+        *outcome = load(index);
+    }
+    outcomes
+}
+
+fn all_loaded(outcomes: Outcomes) -> Result<Vec<ImageRecord>> {
+    let has_several = outcomes.len() > 1;
+    let explain =
+        |bad: BadImage| if has_several { bad.error.during(&format!("image {}", bad.name)) } else { bad.error };
+    outcomes.into_iter().map(|outcome| outcome.map_err(explain)).collect()
 }
 
 /// Returns the manifest of an image in a `docker save` archive that is an OCI layout too, so that it keeps its digest.
@@ -214,7 +293,7 @@ fn read_document(dir: &Path, path: &str) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-fn parse_index<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+pub(crate) fn parse_index<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     go_json::decode(bytes).map_err(|error| Error::Corrupt(format!("unreadable index: {error}")))
 }
 

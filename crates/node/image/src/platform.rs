@@ -56,6 +56,20 @@ impl Platform {
         Self::linux(&image.architecture, &image.variant).rank_for(self).is_some()
     }
 
+    /// Says why an image is for another platform, if it is. Unlike [`Self::accepts`], this allows an image that states no
+    /// architecture, and for this machine any image that runs on it.
+    #[must_use]
+    pub fn mismatch(&self, name: &str, image: &ImageConfig) -> Option<String> {
+        let mut own = Self::linux(&image.architecture, &image.variant);
+        if !image.os.is_empty() {
+            own.os = image.os.to_ascii_lowercase();
+        }
+
+        let runs_here = own.is_native() || own.rank(&self.architecture).is_some();
+        let suits = own.architecture.is_empty() || self.accepts(image) || (self.is_native() && runs_here);
+        (!suits || own.os != self.os).then(|| format!("image {name} is for {own}, not for {self}"))
+    }
+
     fn linux(architecture: &str, variant: &str) -> Self {
         let name = Self { os: String::new(), architecture: architecture.into(), variant: variant.into() }.normalized();
         let (architecture, variant) = name.split_once('/').unwrap_or((&name, ""));

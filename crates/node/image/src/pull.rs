@@ -47,14 +47,16 @@ impl ImageStore {
 
     /// Like [`Self::pull`], with options.
     pub async fn pull_with(&self, name: &str, credentials: &Credentials, options: &PullOptions) -> Result<Pulled> {
-        self.pull_for(&Platform::native(), name, credentials, options).await
+        self.pull_for(None, name, credentials, options).await
     }
 
     /// Like [`Self::pull_with`], for any platform. An image for another machine is [`ImageRecord::foreign`].
+    ///
+    /// Without a platform, an index gives this machine's image, and a single manifest may be for any machine.
     #[coracle_tasks::boxed]
     pub async fn pull_for(
         &self,
-        platform: &Platform,
+        platform: Option<&Platform>,
         name: &str,
         credentials: &Credentials,
         options: &PullOptions,
@@ -90,7 +92,7 @@ impl ImageStore {
 
     async fn pull_reference(
         &self,
-        platform: &Platform,
+        requested: Option<&Platform>,
         reference: &Reference,
         credentials: &Credentials,
         options: &PullOptions,
@@ -98,10 +100,13 @@ impl ImageStore {
         let repository = self.repository(reference, credentials).await?;
         let unresolved = |error: Error| error.during(&format!("failed to resolve reference \"{reference}\""));
         let resolved = repository.resolve().await.map_err(unresolved)?;
+        let platform = &requested.cloned().unwrap_or_else(Platform::native);
+        let required = requested.cloned();
         let store = self.clone();
         let names = names_of(reference, &resolved.digest);
         let keep = options.keep;
         let reuse = move || match store.find(&names[0].to_string()).filter(|image| !image.foreign) {
+            Some(image) if required.is_some_and(|platform| !store.suits(&image, &platform)) => Ok(None),
             Some(image) => store.add_names_if_present(image.id.as_str(), &names, keep),
             None => Ok(None),
         };
@@ -119,8 +124,10 @@ impl ImageStore {
         let (digest, root) = root_document(&repository, reference, resolved).await.map_err(unresolved)?;
         let content = Content::download(&repository, root, platform).await?;
         let foreign = !platform.is_native();
-        if foreign && !platform.accepts(&ImageConfig::parse(&content.config)?) {
-            return Err(Error::NotFound(format!("no match for platform in manifest: {platform}: not found")));
+        if let Some(reason) = platform.mismatch(&reference.familiar(), &ImageConfig::parse(&content.config)?)
+            && requested.is_some()
+        {
+            return Err(Error::NotFound(format!("no match for platform in manifest: {platform}: {reason}")));
         }
 
         // Pods may know this machine's image by the digest of the index.

@@ -88,6 +88,9 @@ impl Running<'_> {
             self.report(index, LayerState::Skipped);
         }
         if has_layer && (has_blob || !needs_blob) {
+            if has_blob {
+                self.check_archive(index, layer).await?;
+            }
             options.progress.report(&layer.digest, Transfer::Exists);
             // A layer may hold copies of files from those below it.
             self.wait_until_finished(index).await;
@@ -108,9 +111,21 @@ impl Running<'_> {
             self.unpack(index, layer, path.clone()).await.inspect_err(remove_damaged)?;
         } else {
             self.fetch(index, layer, has_layer).await?;
+            if has_layer {
+                self.check_archive(index, layer).await?;
+            }
         }
         options.progress.report(&layer.digest, Transfer::Done);
         of_layer.iter().chain(&of_blob).try_for_each(Origins::confirm)
+    }
+
+    /// Verifies the stored archive of a layer that needs no unpacking, which would verify it.
+    async fn check_archive(&self, index: usize, layer: &Descriptor) -> Result<()> {
+        let store = self.pull.store.clone();
+        let chain = self.pull.chain.clone();
+        let blob = layer.digest.clone();
+        let checked = blocking(move || store.check_archive(&blob, &chain.ids[index], &chain.diff_ids[index])).await;
+        checked.map_err(|error| error.during(&format!("failed to verify layer {}", layer.digest)))
     }
 
     /// Returns the repository of a pull whose manifest a tenant may have written. Administrators keep what they pull.

@@ -51,6 +51,8 @@ impl ImageStore {
     ) -> Result<Pushed> {
         let image = self.find(&reference.to_string());
         let image = image.ok_or_else(|| Error::NotFound("no local image has this tag".into()))?;
+        let store = self.clone();
+        let image = blocking(move || store.without_placeholders(&image)).await?;
         let _claim = self.claim_image(&image)?;
         let bytes = self.read_blob(&image.manifest, DOCUMENT_BYTES_MAX)?;
         let manifest = parse_manifest(&bytes)?;

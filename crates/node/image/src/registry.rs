@@ -14,6 +14,7 @@ use crate::store::DOCUMENT_BYTES_MAX;
 use crate::{Config, Credentials, Digest, Error, Reference, Result};
 
 const ERROR_BODY_BYTES_MAX: u64 = 1 << 20;
+const EXPLANATION_CHARS_MAX: usize = 500;
 const DIGEST_HEADER: &str = "docker-content-digest";
 
 pub(crate) struct Repository<'a> {
@@ -177,7 +178,7 @@ impl Session<'_> {
     /// Turns an unsuccessful response into an error that includes the server's explanation.
     pub async fn status_error(&self, method: &Method, path: &str, response: Response<Incoming>) -> Error {
         let (head, body) = response.into_parts();
-        let message = read_body(body, ERROR_BODY_BYTES_MAX).await.ok().and_then(|body| server_message(&body));
+        let message = explanation(body).await;
         match head.status {
             StatusCode::NOT_FOUND => Error::NotFound(format!("{}: not found", self.reference)),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Error::Denied(format!(
@@ -222,10 +223,23 @@ fn accept_manifests() -> Result<HeaderMap> {
     Ok(HeaderMap::from_iter([(ACCEPT, header_value(&media_types)?)]))
 }
 
-/// Source: OCI distribution specification, error codes.
+/// Returns the reason that a registry or its token service gives for a refusal, as one short line.
+pub(crate) async fn explanation(body: Incoming) -> Option<String> {
+    let message = server_message(&read_body(body, ERROR_BODY_BYTES_MAX).await.ok()?)?;
+    Some(message.replace(char::is_control, " ").chars().take(EXPLANATION_CHARS_MAX).collect())
+}
+
+/// Source: OCI distribution specification, error codes; RFC 6749 section 5.2. Docker Hub sends `details`.
 fn server_message(body: &[u8]) -> Option<String> {
-    let value: coracle_json::Value = coracle_json::from_slice(body).ok()?;
-    let first = value.get("errors")?.get(0)?;
+    let Ok(value) = coracle_json::from_slice::<coracle_json::Value>(body) else {
+        let text = std::str::from_utf8(body).ok()?.trim();
+        return (!text.is_empty() && !text.starts_with('<')).then(|| text.to_owned());
+    };
+    let Some(first) = value.get("errors").and_then(|errors| errors.get(0)) else {
+        let fields = ["details", "error_description", "message", "error"];
+        return fields.iter().find_map(|name| value.get(*name)?.as_str()).map(str::to_owned);
+    };
+
     let field = |name: &str| first.get(name).and_then(|field| field.as_str()).unwrap_or_default().to_owned();
     Some(format!("{}: {}", field("code").to_lowercase(), field("message")))
 }

@@ -1,7 +1,6 @@
 //! Writes images as `docker save` does: one archive that is both an OCI layout and Docker's older format.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{BufWriter, Read, Write};
 
 use coracle_host::Context;
@@ -13,12 +12,6 @@ use crate::store::to_json;
 use crate::{ImageRecord, ImageStore, Reference, Result};
 
 impl ImageStore {
-    /// Returns whether the store has the archives of an image's layers, which [`Self::save`] needs.
-    #[must_use]
-    pub fn can_save(&self, image: &ImageRecord) -> bool {
-        self.manifest(image).is_ok_and(|manifest| self.has_archives(&manifest))
-    }
-
     /// Writes the images, each with the given tags. Nothing is written if a layer's archive is missing. Blocks.
     pub fn save(&self, images: &[(ImageRecord, Vec<Reference>)], output: impl Write) -> Result<()> {
         let _guard = self.pause_collection()?;
@@ -27,10 +20,11 @@ impl ImageStore {
         let mut saved = Vec::new();
         let mut times = BTreeMap::new();
         for (image, tags) in images {
-            let manifest = self.manifest(image)?;
+            let image = self.without_placeholders(image)?;
+            let manifest = self.manifest(&image)?;
             let config = self.image_config(&image.id)?;
             let created = config.created.parse::<jiff::Timestamp>().map_or(0, |time| time.as_second());
-            times.insert(&image.id, u64::try_from(created).unwrap_or(0));
+            times.insert(image.id.clone(), u64::try_from(created).unwrap_or(0));
             let layers = manifest.filesystem_layers(config.rootfs.diff_ids.len())?;
             for digest in layers.iter().map(|layer| &layer.digest).chain([&image.id, &image.manifest]) {
                 blobs.insert(digest.clone(), self.archive_size(digest)?);
@@ -52,8 +46,7 @@ impl ImageStore {
         }
         let mut archive = tar::Builder::new(BufWriter::with_capacity(BUFFER_BYTES, output));
         for (digest, size) in &blobs {
-            let path = self.blob_path(digest);
-            let file = File::open(&path).context(|| format!("open {}", path.display()))?;
+            let file = self.open_blob(digest)?;
             append(&mut archive, &blob_path(digest), *size, times.get(digest).copied().unwrap_or(0), file)?;
         }
         let index = json!({"schemaVersion": 2, "mediaType": crate::manifest::OCI_INDEX, "manifests": descriptors});

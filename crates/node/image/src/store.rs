@@ -18,7 +18,9 @@ use crate::index::{add_names, not_found};
 use crate::index_file::CachedIndex;
 use crate::locks::{Key, Locks};
 use crate::manifest::Manifest;
-use crate::{Claim, Config, Digest, Error, ImageConfig, ImageRecord, LayerExchange, Reference, Result, go_json};
+use crate::{
+    Claim, Config, Digest, Error, ImageConfig, ImageRecord, LayerExchange, Platform, Reference, Result, go_json,
+};
 
 /// Maximum size of a manifest, index or configuration.
 pub(crate) const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
@@ -132,6 +134,12 @@ impl ImageStore {
         ImageConfig::parse(&self.read_blob(id, DOCUMENT_BYTES_MAX)?)
     }
 
+    /// Returns whether an image is readable and has no [`Platform::mismatch`].
+    #[must_use]
+    pub fn suits(&self, image: &ImageRecord, platform: &Platform) -> bool {
+        self.image_config(&image.id).is_ok_and(|config| platform.mismatch("", &config).is_none())
+    }
+
     /// Returns the directories of `layers`, in the same order.
     #[must_use]
     pub fn layer_dirs(&self, layers: &[Digest]) -> Vec<PathBuf> {
@@ -149,11 +157,6 @@ impl ImageStore {
 
     pub(crate) fn manifest(&self, image: &ImageRecord) -> Result<Manifest> {
         parse_manifest(&self.read_blob(&image.manifest, DOCUMENT_BYTES_MAX)?)
-    }
-
-    /// Whether the archives of all layers are kept, which a push or a save needs.
-    pub(crate) fn has_archives(&self, manifest: &Manifest) -> bool {
-        manifest.layers.iter().all(|layer| self.has_blob(&layer.digest))
     }
 
     pub(crate) fn has_blob(&self, digest: &Digest) -> bool {
@@ -214,7 +217,7 @@ impl ImageStore {
     }
 
     /// Stores a document, or repairs it, while the index is locked; returns its digest.
-    fn put_blob(&self, content: &[u8]) -> Result<Digest> {
+    pub(crate) fn put_blob(&self, content: &[u8]) -> Result<Digest> {
         let digest = Digest::of(content);
         let path = self.blob_path(&digest);
         if !std::fs::read(&path).is_ok_and(|stored| stored == content) {
@@ -293,17 +296,15 @@ impl ImageStore {
         names: &[Reference],
         pin: bool,
     ) -> Result<ImageRecord> {
-        let document = parse_manifest(manifest)?;
         let lock = self.lock_index()?;
         let new = self.put_documents(&lock, manifest, config, chain)?;
         let id = new.id.clone();
 
         // One configuration may come with several manifests. Prefer one that can be pushed, then one known by digest.
-        let is_complete = |record: &ImageRecord| self.manifest(record).is_ok_and(|it| self.has_archives(&it));
         let has_digest = names.iter().any(|name| name.digest.is_some());
         self.update_locked_index(&lock, |index| {
             let record = index.images.entry(id.clone()).or_insert_with(|| new.clone());
-            if self.has_archives(&document) && (has_digest || !is_complete(record)) {
+            if self.can_save(&new) && (has_digest || !self.can_save(record)) {
                 (record.manifest, record.size) = (new.manifest, new.size);
             }
             record.layers = new.layers;

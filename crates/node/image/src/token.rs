@@ -12,6 +12,7 @@ use hyper::body::Incoming;
 use crate::challenge::Challenge;
 use crate::http::{Client, read_body};
 use crate::payload::Payload;
+use crate::registry::explanation;
 use crate::retry::{self, Backoff};
 use crate::session::{Access, header_value};
 use crate::{Credentials, Error, Result};
@@ -67,8 +68,9 @@ impl<'a> TokenRequest<'a> {
         let status = response.status();
         let realm = url::redacted(&self.realm);
         if !status.is_success() {
-            let text =
+            let mut text =
                 format!("failed to authorize: failed to fetch oauth token: unexpected status from {realm}: {status}");
+            text.extend(explanation(response.into_body()).await.map(|reason| format!(": {reason}")));
             let denied = status.is_client_error() && !retry::is_transient(status, true);
             return Err(if denied { Error::Denied(text) } else { Error::Registry(text) });
         }

@@ -9,8 +9,9 @@ use std::time::Duration;
 use coracle_host::{Context, fs as host_fs};
 
 use crate::layer::{self, Lower};
+use crate::placeholders::expect_layer;
 use crate::store::{LayerChain, create_layer_dir};
-use crate::{Error, ImageStore, Result};
+use crate::{ImageStore, Result};
 
 const WRITEBACK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -40,9 +41,7 @@ impl ImageStore {
         let handle = File::open(dir).context(|| format!("open {}", dir.display()))?;
         let lower = Lower { dirs: &lower, wait: wait_for_lower };
         let unpacked = with_writeback(dir, || layer::unpack_beside(archive, dir, lower, expected.hasher()))?;
-        if unpacked.diff_id != *expected {
-            return Err(Error::Corrupt(format!("layer is {}, not {expected} as its image says", unpacked.diff_id)));
-        }
+        expect_layer(&unpacked.diff_id, expected)?;
         if !unpacked.skipped_xattrs.is_empty() {
             tracing::warn!(layer = %expected, names = ?unpacked.skipped_xattrs, "skipped unsupported extended attributes");
         }

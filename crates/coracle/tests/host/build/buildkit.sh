@@ -128,6 +128,17 @@ build "FROM $REGISTRY/app:all" --platform linux/s390x
 equal "$(files) $(coracle images -q $REGISTRY/app:all)" 'p '
 fails_with 'no match for platform in manifest: linux/ppc64le' build "FROM $REGISTRY/app:all" --platform linux/ppc64le
 
+# An image that exists only for another platform never passes for this machine's.
+here=linux/$(dpkg --print-architecture)
+coracle tag foreign $REGISTRY/local
+fails_with "the local image $REGISTRY/local is not for $here" build "FROM $REGISTRY/local" --platform "$here"
+fails_with "the base image $REGISTRY/app:foreign is for linux/s390x" build "FROM $REGISTRY/app:foreign AS a"$'\nFROM a' --platform "$here"
+contains "$(coracle build - <<<"FROM $REGISTRY/local" 2>&1)" "is for linux/s390x, not for $here"
+coracle pull $REGISTRY/app:foreign
+fails_with 'is for linux/s390x' coracle pull --platform "$here" $REGISTRY/app:foreign
+fails_with 'is for linux/s390x' coracle create --platform "$here" $REGISTRY/app:foreign true
+fails_with 'is for linux/s390x' coracle create --platform "$here" --pull never foreign true
+
 # A tag means the platform that was pulled last, but a build takes its own.
 native=$(dpkg --print-architecture)
 for architecture in s390x "$native" s390x; do

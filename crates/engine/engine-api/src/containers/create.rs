@@ -33,6 +33,9 @@ pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Resul
     let image = store.resolve(&config.image)?;
     let image_config = store.image_config(&image.id)?;
     images::platform::check_image(&request.query, &config.image, &image_config)?;
+    if request.query.optional("platform").is_none() {
+        warnings.extend(coracle_image::Platform::native().mismatch(&config.image, &image_config));
+    }
     config.client_settings = echo::settings(&json, &image_config);
     // Unlike `[""]`, an empty entrypoint keeps the image's command.
     if config.entrypoint.as_ref().is_some_and(Vec::is_empty) && config.command.is_empty() {

@@ -29,6 +29,7 @@ pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Resul
 
 fn pull(service: &Service, request: &Request, name: &str) -> Result<()> {
     let platform = super::platform::of_linux(&request.query)?;
+    let platform = request.query.optional("platform").map(|_| &platform);
     let reference = with_tag(name, &request.query)?;
     let images = open(service)?;
     let output = &request.output;
@@ -37,7 +38,7 @@ fn pull(service: &Service, request: &Request, name: &str) -> Result<()> {
     let full_name = reference.to_string();
     let options = PullOptions { keep: true, progress };
     let pulled =
-        match while_connected(&request.client, images.store.pull_for(&platform, &full_name, &credentials, &options))? {
+        match while_connected(&request.client, images.store.pull_for(platform, &full_name, &credentials, &options))? {
             // After a network failure, the next attempt continues with the layers of this one.
             Err(error @ coracle_image::Error::Registry(_)) => Err(error.into()),
             // A registry does not tell a missing repository from a private one. Clients look for these words.

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use coracle_bootstrap::{Error, control};
-use coracle_image::{ImageRecord, Platform};
+use coracle_image::ImageRecord;
 use coracle_location::ClusterLocation;
 
 use super::ImageCommand;
@@ -134,10 +134,7 @@ async fn pull(location: &ClusterLocation, login: &Login, image: &str) -> Result<
     let credentials = login.credentials(image).await?;
     match control::pull(&location.engine_dir(true)?, image, &credentials) {
         Err(Error::NoCluster(_) | Error::NotRunning(_)) => {
-            Ok(pull_or_collect(&Store::open(location)?, image, &Platform::native(), &credentials, Output::Quiet)
-                .await?
-                .id
-                .to_string())
+            Ok(pull_or_collect(&Store::open(location)?, image, None, &credentials, Output::Quiet).await?.id.to_string())
         }
         result => Ok(result?),
     }

@@ -99,22 +99,33 @@ pub(super) fn read_password() -> Result<String> {
 }
 
 /// Pulls an image with the caller's credentials, and shows the progress on standard error unless `is_quiet`.
-pub async fn pull(location: &ClusterLocation, name: &str, is_quiet: bool) -> Result<ImageRecord> {
+pub async fn pull(
+    location: &ClusterLocation,
+    name: &str,
+    platform: Option<&Platform>,
+    is_quiet: bool,
+) -> Result<ImageRecord> {
     let credentials = Login::default().credentials(name).await?;
     let output = if is_quiet { Output::Quiet } else { Output::Stderr };
-    pull_as(&Store::open(location)?.images, name, &Platform::native(), &credentials, output).await
+    pull_as(&Store::open(location)?.images, name, platform, &credentials, output).await
 }
 
 pub(super) async fn pull_command(options: PullOptions) -> Result<()> {
-    let platform = Platform::parse(options.platform.as_deref().unwrap_or("linux")).context("--platform")?;
+    let platform = options.platform.as_deref().map(Platform::parse).transpose().context("--platform")?;
     let reference = Reference::parse(&options.image)?;
     let output = output(options.quiet);
     if !has_tag(&options.image) {
         output.line("Using default tag: latest");
     }
     let store = options.registries.open()?;
-    pull_or_collect(&store, &options.image, &platform, &options.login.credentials(&options.image).await?, output)
-        .await?;
+    pull_or_collect(
+        &store,
+        &options.image,
+        platform.as_ref(),
+        &options.login.credentials(&options.image).await?,
+        output,
+    )
+    .await?;
     output!("{reference}\n");
     Ok(())
 }
@@ -123,7 +134,7 @@ pub(super) async fn pull_command(options: PullOptions) -> Result<()> {
 pub(super) async fn pull_or_collect(
     store: &Store,
     name: &str,
-    platform: &Platform,
+    platform: Option<&Platform>,
     credentials: &[Credentials],
     output: Output,
 ) -> Result<ImageRecord> {
@@ -137,7 +148,7 @@ pub(super) async fn pull_or_collect(
 async fn pull_as(
     store: &ImageStore,
     name: &str,
-    platform: &Platform,
+    platform: Option<&Platform>,
     credentials: &[Credentials],
     output: Output,
 ) -> Result<ImageRecord> {

@@ -107,7 +107,7 @@ impl Backup {
     }
 
     /// Makes this machine the control plane of the backup's cluster. Returns what the user must know. Fails if a volume
-    /// or an image cannot be restored, and then there is still no cluster.
+    /// or an undamaged image cannot be restored, and then there is still no cluster.
     pub fn restore_cluster(mut self, target: Target<'_>) -> Result<Vec<String>> {
         let summary = &mut self.summary;
         let excluded = target.excluded_volumes;
@@ -163,6 +163,7 @@ impl Backup {
             self.load_images(data_dir, &|node| succession.fate(node) != Fate::Stays, report)?;
             let remedy = "to continue without images, pass --exclude-images";
             ensure!(report.failures.is_empty(), "{}: {remedy}", report.failures.join("; "));
+            report.notes.append(&mut report.losses);
         }
 
         moves.iter().try_for_each(|path| journal.move_into_place(path))?;

@@ -5,7 +5,7 @@ use std::io::Read;
 
 use anyhow::Result;
 use coracle_bootstrap::DataDir;
-use coracle_image::ImageStore;
+use coracle_image::{BadImage, Error, ImageStore};
 
 use crate::archive::Section;
 use crate::wire::printable;
@@ -27,7 +27,7 @@ impl Backup {
         tags.iter().map(|tag| format!("load the image {}, unless that name exists", printable(tag))).collect()
     }
 
-    /// Loads the images of the nodes that are wanted. An archive that fails does not stop the others.
+    /// Loads the images of the nodes that are wanted. An image that fails does not stop the others.
     pub(super) fn load_images(
         &self,
         data_dir: &DataDir,
@@ -48,7 +48,8 @@ impl Backup {
             let Section::Images { node, mut tags } = section else { return Ok(()) };
             tags.retain(|tag| !present.contains_key(tag));
             if is_wanted(&node) && !tags.is_empty() {
-                match load(&store, archive, &present) {
+                match load(&store, archive, &present, report) {
+                    Ok(loaded) if loaded.is_empty() => {}
                     Ok(loaded) => {
                         report.note(format!("images from node {node}: {}", Vec::from_iter(loaded).join(", ")))
                     }
@@ -65,15 +66,29 @@ fn load(
     store: &ImageStore,
     archive: &mut (dyn Read + Send),
     present: &BTreeMap<String, String>,
+    report: &mut Report,
 ) -> Result<BTreeSet<String>> {
-    let loaded = store.load_stream(archive, None);
+    let loaded = store.load_each(archive);
     for (tag, id) in present {
         if store.find(tag).is_some_and(|image| image.id.as_str() != id) {
             store.tag(id, tag)?;
         }
     }
 
-    let images = loaded?;
+    let mut images = Vec::new();
+    for outcome in loaded? {
+        match outcome {
+            Ok(image) => images.push(image),
+            // Another attempt would fail too, so the restore goes on without this image.
+            Err(BadImage { name, error: Error::Corrupt(reason) }) => {
+                report
+                    .losses
+                    .push(printable(&format!("image {name} is left out, so build or load it again: {reason}")));
+            }
+            Err(BadImage { name, error }) => report.fail(format!("load {}: {error}", printable(&name))),
+        }
+    }
+
     images.iter().try_for_each(|image| store.pin(image.id.as_str()))?;
     Ok(images.into_iter().flat_map(|image| image.tags).filter(|tag| !present.contains_key(tag)).collect())
 }

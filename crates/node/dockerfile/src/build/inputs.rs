@@ -11,6 +11,7 @@ use coracle_tasks::locked;
 
 use super::files::Files;
 use super::{Builder, Event, NamedContext, set_default_path};
+use crate::error::invalid;
 use crate::pattern::clean;
 use crate::plan::{Scope, Step};
 use crate::{Error, Result};
@@ -36,6 +37,9 @@ impl Builder<'_> {
         let stages = self.stages.iter().map(|_| OnceLock::new()).collect();
         let survey = Survey { builder: self, stages, sources: Mutex::default() };
         self.in_parallel(target, &|index| survey.stage(index).map(drop))?;
+        if self.options.platform.is_some() {
+            self.check_base_platform(target)?;
+        }
 
         let sources = std::mem::take(&mut *locked(&survey.sources));
         for (id, sources) in sources {
@@ -60,6 +64,27 @@ impl Builder<'_> {
     /// Returns the files of a context, which are none if no step reads it.
     pub(super) fn context(&self, id: &ContextId) -> Result<Files> {
         self.contexts.get(id).cloned().map_or_else(|| Files::context(None, None), Ok)
+    }
+
+    /// Fails if a stage descends from an image of the wrong platform, because the result would get a false label.
+    fn check_base_platform(&self, index: usize) -> Result<()> {
+        let stage = &self.dockerfile.stages[index];
+        let name = match stage.name.as_ref().filter(|name| self.named_context(name).is_some()) {
+            Some(replaced) => replaced.clone(),
+            None => self.base_name(index)?,
+        };
+        if let Some(parent) = self.dockerfile.find_stage(&name, index) {
+            return self.check_base_platform(parent);
+        }
+        if name == "scratch" || !matches!(self.named_context(&name), None | Some(NamedContext::Image(_))) {
+            return Ok(());
+        }
+
+        let platform = self.platform_of(&stage.from)?;
+        match platform.mismatch(&name, &self.image(&name, &platform)?.config) {
+            Some(reason) => Err(invalid!("the base {reason}").at(&self.dockerfile.name, stage.from.line)),
+            None => Ok(()),
+        }
     }
 
     fn read_context(&self, id: &ContextId, paths: Vec<String>) -> Result<Files> {

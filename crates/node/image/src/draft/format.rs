@@ -54,6 +54,16 @@ impl MediaTypes {
     }
 }
 
+impl Manifest {
+    /// Encodes this manifest with other archives for its layers.
+    pub(crate) fn with_layers(&self, layers: &[Descriptor]) -> Result<Vec<u8>> {
+        let types = if self.media_type == DOCKER_MANIFEST { MediaTypes::Docker } else { MediaTypes::Oci };
+        let describe = |it: &Descriptor| Descriptor::new(types.of_layer(&it.media_type), it.digest.clone(), it.size);
+        let layers = layers.iter().map(describe).collect();
+        to_json(&Self { media_type: self.content_type().to_owned(), layers, ..self.clone() })
+    }
+}
+
 impl Draft {
     /// Rewrites the layers above the parent's, so that none of their files is newer than `time`. Blocks.
     pub fn clamp_file_times(mut self, time: jiff::Timestamp) -> Result<Self> {

@@ -6,6 +6,7 @@ mod layers;
 mod load;
 mod mock;
 mod origins;
+mod placeholders;
 mod protocol;
 mod tls;
 

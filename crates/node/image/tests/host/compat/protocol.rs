@@ -217,3 +217,22 @@ async fn downloads_a_foreign_layer_from_its_url() {
     pull(&Mock::serving(image.with_root(MANIFEST_TYPE, &manifest)), &me()).await.unwrap();
     assert_got_no_secret(&storage);
 }
+
+#[tokio::test]
+async fn reports_why_a_token_service_refuses() {
+    let dir = tempfile::tempdir().unwrap();
+    for body in [
+        r#"{"errors":[{"code":"DENIED","message":"token expired"}]}"#,
+        r#"{"details":"token expired"}"#,
+        r#"{"error":"invalid_grant","error_description":"token expired"}"#,
+        "token\nexpired\n",
+    ] {
+        let registry = Mock::start(move |request| match request.path() {
+            "/token" => Response::new(403, body),
+            _ => Response::new(401, "")
+                .header("www-authenticate", format!("Bearer realm=\"http://{}/token\"", request.server)),
+        });
+        let error = open_store(dir.path()).pull(&registry.image_name(), &Credentials::default()).await.unwrap_err();
+        assert!(error.to_string().ends_with(": token expired"), "{error}");
+    }
+}
