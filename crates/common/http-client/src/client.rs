@@ -6,15 +6,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_http::{BoxError, Stream};
+use futures::FutureExt as _;
 use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use http::{HeaderMap, Method, Request, Response, Uri};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
+use hyper_util::client::legacy::connect::capture_connection;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
+use crate::pool::Pool;
 use crate::proxy::{self, Proxy};
 use crate::url::{self, Origin};
 use crate::{Error, Proxies, Result, Stage, TlsOptions, dial};
@@ -24,9 +27,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends requests with one set of TLS options and proxies. It reads certificates when it first needs them.
+#[derive(Clone)]
 pub struct Client {
     tls: TlsOptions,
-    proxies: Proxies,
+    pub(crate) proxies: Proxies,
+    pool: Option<Box<Pool>>,
     dial_timeout: Duration,
     uses_host_network: bool,
     verified: OnceCell<Arc<ClientConfig>>,
@@ -40,6 +45,7 @@ impl Client {
         Self {
             tls,
             proxies,
+            pool: None,
             dial_timeout: DIAL_TIMEOUT,
             uses_host_network: false,
             verified: OnceCell::new(),
@@ -63,6 +69,12 @@ impl Client {
     #[must_use]
     pub fn with_tls_config(self, config: ClientConfig) -> Self {
         Self { verified: OnceCell::from(Arc::new(config)), ..self }
+    }
+
+    /// Reuses connections until the client is dropped. Call it last: the pool connects with the settings so far.
+    #[must_use]
+    pub fn with_pool(self) -> Self {
+        Self { pool: Some(Box::new(Pool::new(self.clone()))), ..self }
     }
 
     /// Sends one request and returns the response of any status. Fails after a minute in which neither the body was read
@@ -90,22 +102,9 @@ impl Client {
     ) -> Result<Response<Incoming>> {
         let origin = Origin::of(uri);
         let proxy = self.proxies.select(&origin)?;
-        let stream = self.connect(&origin, proxy.as_ref()).await?;
-        let broken = |error: hyper::Error| {
-            let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
-            Error::new(Stage::Protocol, format!("{error}{cause}"))
-        };
-        let (mut sender, connection) = coracle_http::connect(stream).await.map_err(broken)?;
-        // The task ends when the response is dropped.
-        coracle_tasks::Task::request("HTTP connection", async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "HTTP connection failed");
-            }
-        })
-        .spawn();
         let mut target = uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str).to_owned();
         // A proxy gets the absolute URL, unless it only tunnels a TLS connection.
-        if let Some(proxy) = proxy.filter(|_| !origin.tls) {
+        if let Some(proxy) = proxy.as_ref().filter(|_| !origin.tls) {
             target = uri.to_string();
             if let Some(value) = &proxy.authorization {
                 headers.insert(PROXY_AUTHORIZATION, HeaderValue::from_str(value).map_err(Error::fatal)?);
@@ -128,11 +127,25 @@ impl Client {
         let request = Request::builder().method(method).uri(target).body(body);
         let mut request = request.map_err(Error::fatal)?;
         *request.headers_mut() = headers;
-        let mut response = std::pin::pin!(sender.send_request(request));
+
+        let mut connection = None;
+        let mut response = match &self.pool {
+            Some(pool) => {
+                *request.uri_mut() = uri.clone();
+                connection = Some(capture_connection(&mut request));
+                pool.send(request).boxed()
+            }
+            None => {
+                let mut sender = self.open_single(&origin, proxy.as_ref()).await?;
+                async move { sender.send_request(request).await.map_err(|error| Error::of_protocol(&error)) }.boxed()
+            }
+        };
         loop {
             let sent_before = sent.load(Ordering::Relaxed);
             match timeout(RESPONSE_TIMEOUT, &mut response).await {
-                Ok(response) => return response.map_err(broken),
+                Ok(response) => return response,
+                // Connecting has deadlines of its own.
+                Err(_) if connection.as_ref().is_some_and(|it| it.connection_metadata().is_none()) => {}
                 // An upload may take any time while it makes progress.
                 Err(_) if sent.load(Ordering::Relaxed) > sent_before => {}
                 Err(_) => return Err(Error::new(Stage::Timeout, "net/http: timeout awaiting response headers")),
@@ -140,7 +153,21 @@ impl Client {
         }
     }
 
-    async fn connect(&self, origin: &Origin, proxy: Option<&Proxy>) -> Result<Box<dyn Stream>> {
+    /// Opens a connection for one request.
+    async fn open_single(&self, origin: &Origin, proxy: Option<&Proxy>) -> Result<coracle_http::Sender> {
+        let stream = self.connect(origin, proxy).await?;
+        let (sender, connection) = coracle_http::connect(stream).await.map_err(|error| Error::of_protocol(&error))?;
+        // The task ends when the response is dropped.
+        coracle_tasks::Task::request("HTTP connection", async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(%error, "HTTP connection failed");
+            }
+        })
+        .spawn();
+        Ok(sender)
+    }
+
+    pub(crate) async fn connect(&self, origin: &Origin, proxy: Option<&Proxy>) -> Result<Box<dyn Stream>> {
         let Some(proxy) = proxy else { return self.connect_directly(origin).await };
         let stream = self.connect_directly(&proxy.origin).await;
         let mut stream = stream.map_err(|error| error.prefixed("proxyconnect tcp"))?;

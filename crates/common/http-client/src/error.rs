@@ -4,7 +4,7 @@
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// A request that got no complete response.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
     /// Where it failed.
@@ -48,6 +48,11 @@ impl Error {
 
     pub(crate) fn prefixed(self, prefix: &str) -> Self {
         Self { message: format!("{prefix}: {}", self.message), ..self }
+    }
+
+    pub(crate) fn of_protocol(error: &dyn std::error::Error) -> Self {
+        let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+        Self::new(Stage::Protocol, format!("{error}{cause}"))
     }
 
     pub(crate) fn of_handshake(error: &std::io::Error) -> Self {

@@ -1,7 +1,8 @@
 //! Outgoing HTTP/1.1 to servers outside the cluster's API: registries, object stores, probes and URLs that users name.
 //!
 //! A [`Client`] resolves names without libc, goes through the [`Proxies`], speaks TLS, and gives each step a deadline. It
-//! opens one connection for each request. [`Client::get`] and [`fetch`] also follow redirects.
+//! opens one connection for each request, unless it has a pool.
+//! [`Client::get`] and [`fetch`] also follow redirects.
 //!
 //! Errors use the wording of Go's HTTP client, which users know from upstream, and never hold a URL's password or query.
 
@@ -10,6 +11,7 @@ mod dial;
 mod error;
 mod get;
 mod host_network;
+mod pool;
 mod proxy;
 mod tls;
 pub mod url;

@@ -29,10 +29,11 @@ impl Client {
         let mut tls = endpoint.tls.clone();
         tls.ca_files.extend(config.ca_file.clone());
         let client = coracle_http_client::Client::new(tls, config.proxies.clone()).with_host_network();
-        Self(match endpoint.dial_timeout {
+        let client = match endpoint.dial_timeout {
             Some(limit) => client.with_dial_timeout(limit),
             None => client,
-        })
+        };
+        Self(client.with_pool())
     }
 
     #[coracle_tasks::boxed]

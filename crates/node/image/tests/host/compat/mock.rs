@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::compat::image::Image;
@@ -72,7 +73,7 @@ impl Mock {
             for stream in listener.incoming().flatten() {
                 let Some(request) = read_request(&stream) else { continue };
                 requests.lock().unwrap().push(request.clone());
-                write_response(stream, &request, &respond(&request));
+                write_response(&stream, &request, &respond(&request).header("connection", "close"));
             }
         });
         mock
@@ -80,6 +81,27 @@ impl Mock {
 
     pub fn serving(image: Image) -> Self {
         Self::start(move |request| Response::from_image(&image, request))
+    }
+
+    /// Like [`Self::serving`], but keeps connections open. Also returns how many connections have had a request.
+    pub fn keeping_alive(image: Image) -> (Self, Arc<AtomicUsize>) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mock = Self { address: listener.local_addr().unwrap().to_string(), requests: Arc::default() };
+        let used = Arc::new(AtomicUsize::new(0));
+        let counter = used.clone();
+        let serve = move |stream: TcpStream| {
+            for (index, request) in std::iter::from_fn(|| read_request(&stream)).enumerate() {
+                counter.fetch_add(usize::from(index == 0), Ordering::Relaxed);
+                write_response(&stream, &request, &Response::from_image(&image, &request));
+            }
+        };
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let serve = serve.clone();
+                std::thread::spawn(move || serve(stream));
+            }
+        });
+        (mock, used)
     }
 
     /// Returns the requests since the last call.
@@ -110,11 +132,10 @@ fn read_request(stream: &TcpStream) -> Option<Request> {
     Some(request)
 }
 
-fn write_response(mut stream: TcpStream, request: &Request, response: &Response) {
+fn write_response(mut stream: &TcpStream, request: &Request, response: &Response) {
     let Response { status, headers, body, cut_after } = response;
     let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-    let head =
-        format!("HTTP/1.1 {status} Mock\r\ncontent-length: {}\r\nconnection: close\r\n{headers}\r\n", body.len());
+    let head = format!("HTTP/1.1 {status} Mock\r\ncontent-length: {}\r\n{headers}\r\n", body.len());
     let length = if request.method == "HEAD" { 0 } else { cut_after.unwrap_or(body.len()) };
     stream.write_all(&[head.as_bytes(), &body[..length]].concat()).ok();
 }

@@ -236,3 +236,14 @@ async fn reports_why_a_token_service_refuses() {
         assert!(error.to_string().ends_with(": token expired"), "{error}");
     }
 }
+
+#[tokio::test]
+async fn a_pull_reuses_its_connections() {
+    let dir = tempfile::tempdir().unwrap();
+    let layers: Vec<_> = (0..12).map(|index| Tar::default().file(index.to_string(), "").end()).collect();
+    let (registry, connections) = Mock::keeping_alive(Image::new(&layers));
+    open_store(dir.path()).pull(&registry.image_name(), &Credentials::default()).await.unwrap();
+
+    // Three downloads run at a time, and each may begin just before a connection returns to the pool.
+    assert!(connections.load(std::sync::atomic::Ordering::Relaxed) <= 6, "{connections:?}");
+}
