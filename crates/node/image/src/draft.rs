@@ -29,10 +29,10 @@ const KEY_VERSION: u32 = 2;
 pub(crate) struct Layer {
     /// The name of its directory.
     pub id: Digest,
-    diff_id: Digest,
+    pub diff_id: Digest,
     pub blob: Digest,
-    size: u64,
-    media_type: String,
+    pub size: u64,
+    pub media_type: String,
 }
 
 /// An image under construction. Its layers are protected from garbage collection while it exists.

@@ -1,5 +1,7 @@
 //! Pushes an image, and checks credentials. Source: OCI distribution specification 1.1, "Push".
 
+mod compress;
+
 use std::time::{Duration, SystemTime};
 
 use coracle_http_client::url;
@@ -13,7 +15,7 @@ use crate::manifest::Descriptor;
 use crate::payload::Payload;
 use crate::retry::{self, Backoff};
 use crate::session::{Access, Session, header_value};
-use crate::store::{DOCUMENT_BYTES_MAX, parse_manifest};
+use crate::store::parse_manifest;
 use crate::{Config, Credentials, Digest, Error, ImageStore, Progress, Reference, Result, Transfer, blocking};
 
 const CONCURRENT_UPLOADS_MAX: usize = 3;
@@ -52,9 +54,12 @@ impl ImageStore {
         let image = self.find(&reference.to_string());
         let image = image.ok_or_else(|| Error::NotFound("no local image has this tag".into()))?;
         let store = self.clone();
-        let image = blocking(move || store.without_placeholders(&image)).await?;
-        let _claim = self.claim_image(&image)?;
-        let bytes = self.read_blob(&image.manifest, DOCUMENT_BYTES_MAX)?;
+        let prepare = move || {
+            let image = store.without_placeholders(&image)?;
+            let claim = store.claim_image(&image)?;
+            Ok((store.compressed_manifest(&image, &claim)?, image, claim))
+        };
+        let (bytes, image, _claim) = blocking(prepare).await?;
         let manifest = parse_manifest(&bytes)?;
         let mut session =
             Session::new(self.config().server(reference).await?, self.config(), reference, credentials, true);
@@ -72,7 +77,7 @@ impl ImageStore {
         }
         futures::stream::iter(uploads).buffer_unordered(CONCURRENT_UPLOADS_MAX).try_collect::<()>().await?;
 
-        let pushed = Pushed { digest: image.manifest, size: bytes.len() as u64 };
+        let pushed = Pushed { digest: Digest::of(&bytes), size: bytes.len() as u64 };
         let path = format!("manifests/{}", reference.target());
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, header_value(manifest.content_type())?)]);
         let body = Payload::Bytes(bytes.into());

@@ -39,8 +39,7 @@ pub(crate) struct Written {
 
 impl LayerWriter {
     pub(crate) fn new(file: File) -> Self {
-        let compressed = GzEncoder::new(Hashing::new(file, Hasher::default()), Compression::new(GZIP_LEVEL));
-        let plain = BufWriter::with_capacity(BUFFER_BYTES, Hashing::new(compressed, Hasher::default()));
+        let plain = BufWriter::with_capacity(BUFFER_BYTES, Hashing::new(gzip_into(file), Hasher::default()));
         Self { archive: tar::Builder::new(plain), links: BTreeMap::new(), is_empty: true }
     }
 
@@ -103,6 +102,11 @@ impl LayerWriter {
             Written { diff_id: plain.hasher.finish(), blob: compressed.hasher.finish(), size: compressed.bytes };
         Ok((!self.is_empty).then_some(written))
     }
+}
+
+/// Returns a writer that compresses a layer into `file`, and hashes the result.
+pub(crate) fn gzip_into(file: File) -> GzEncoder<Hashing<File>> {
+    GzEncoder::new(Hashing::new(file, Hasher::default()), Compression::new(GZIP_LEVEL))
 }
 
 /// Adds an entry with `size` bytes of content to a PAX archive.

@@ -355,13 +355,7 @@ fn deliver(options: &Options, store: &Store, outcome: Outcome, exports: &[Export
         tags.extend(Some(name.clone()).filter(|name| !tags.contains(name)));
     }
     let image = images.clone().next().map(|_| outcome.finish(&tags)).transpose()?;
-    if let Some(path) = &options.metadata_file {
-        let names: Vec<_> = tags.iter().map(ToString::to_string).collect();
-        let metadata = image.as_ref().map_or(json!({}), |image| {
-            json!({"containerimage.config.digest": image.id, "containerimage.digest": image.manifest, "image.name": names.join(",")})
-        });
-        std::fs::write(path, metadata.to_string()).with_context(|| format!("write {}", path.display()))?;
-    }
+    write_metadata(options, image.as_ref(), &tags)?;
     let Some(image) = image else { return Ok(()) };
     let output = if exports.iter().any(Export::uses_stdout) { Output::Stderr } else { Output::Stdout };
     report(options, store, &image, &tags, output)?;
@@ -375,10 +369,23 @@ fn deliver(options: &Options, store: &Store, outcome: Outcome, exports: &[Export
                 options.progress_output().line(&format!("The push refers to repository [{}]", name.name()));
                 push_tag(&store.images, name, &credentials, options.progress_output()).await
             };
-            cancel.block_on(&Handle::current(), push)??;
+            // A push that compresses layers has a manifest of its own.
+            let manifest = cancel.block_on(&Handle::current(), push)??;
+            if manifest != image.manifest {
+                write_metadata(options, Some(&ImageRecord { manifest, ..image.clone() }), &tags)?;
+            }
         }
     }
     Ok(())
+}
+
+fn write_metadata(options: &Options, image: Option<&ImageRecord>, tags: &[Reference]) -> Result<()> {
+    let Some(path) = &options.metadata_file else { return Ok(()) };
+    let names: Vec<_> = tags.iter().map(ToString::to_string).collect();
+    let metadata = image.map_or(json!({}), |image| {
+        json!({"containerimage.config.digest": image.id, "containerimage.digest": image.manifest, "image.name": names.join(",")})
+    });
+    std::fs::write(path, metadata.to_string()).with_context(|| format!("write {}", path.display()))
 }
 
 fn report(options: &Options, store: &Store, image: &ImageRecord, tags: &[Reference], output: Output) -> Result<()> {

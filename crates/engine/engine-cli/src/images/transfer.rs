@@ -5,7 +5,7 @@ use std::io::Read as _;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_builder::try_each;
-use coracle_image::{Error, ImageRecord, ImageStore, Platform, Reference};
+use coracle_image::{Digest, Error, ImageRecord, ImageStore, Platform, Reference};
 use coracle_keyring::Credentials;
 use coracle_location::ClusterLocation;
 use tokio::signal::unix::{SignalKind, signal};
@@ -192,14 +192,14 @@ pub(super) async fn push_tag(
     tag: &Reference,
     credentials: &[Credentials],
     output: Output,
-) -> Result<()> {
+) -> Result<Digest> {
     let name = tag.to_string();
     let progress = output.progress(PUSH);
     let result = try_each(credentials, |credentials| store.push(&name, credentials, &progress)).await;
     drop(progress);
     let pushed = result?;
     output.line(&format!("{}: digest: {} size: {}", tag.target(), pushed.digest, pushed.size));
-    Ok(())
+    Ok(pushed.digest)
 }
 
 pub(super) fn tag(options: &TagOptions) -> Result<()> {

@@ -407,6 +407,26 @@ async fn digests_survive_pull_push_save_and_load() {
 }
 
 #[tokio::test]
+async fn a_push_compresses_plain_layers() {
+    use coracle_image::{NewContent, NewFile};
+
+    let dir = tempfile::tempdir().unwrap();
+    let registry = Registry::start(dir.path(), None);
+    let name = format!("{}/plain:v1", registry.address);
+    let anonymous = Credentials::default();
+    let first = store(dir.path(), "first");
+    let file = NewFile { path: "zeros".into(), mode: 0o644, content: NewContent::Bytes(vec![0; 1 << 20]) };
+    let image = first.import_single_layer(&name, &[file], Default::default()).unwrap();
+
+    let pushed = first.push(&name, &anonymous, &Progress::default()).await.unwrap();
+    assert_eq!(first.push(&name, &anonymous, &Progress::default()).await.unwrap(), pushed);
+
+    let pulled = store(dir.path(), "second").pull(&name, &anonymous).await.unwrap();
+    assert_eq!([pulled.id, pulled.manifest], [image.id, pushed.digest]);
+    assert!(pulled.size < image.size / 10, "{}", pulled.size);
+}
+
+#[tokio::test]
 async fn an_image_without_archives_must_be_pulled_again_before_a_push() {
     let dir = tempfile::tempdir().unwrap();
     let source = format!("oci:{}:latest", layout(dir.path()).display());
