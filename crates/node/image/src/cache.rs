@@ -21,7 +21,7 @@ use crate::{Digest, ImageRecord, ImageStore, Result};
 const UNUSED_MAX: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 const STEPS_DIR: &str = "cache/steps";
 const MOUNTS_DIR: &str = "cache/mounts";
-/// Marks the copies of clients' contexts among the cache mounts. They only save a transfer, so they expire sooner.
+/// Marks the copies of contexts among the cache mounts. They only save a transfer, so they expire sooner.
 const CONTEXT_PREFIX: &str = "context-";
 const CONTEXT_UNUSED_MAX: Duration = Duration::from_secs(2 * 24 * 60 * 60);
 const CONTEXTS_MAX: usize = 256;
@@ -61,7 +61,7 @@ pub enum CacheKind {
     Step,
     /// The directory of a cache mount.
     Mount,
-    /// The copy of a client's context.
+    /// The copy of a context.
     Context,
 }
 
@@ -117,6 +117,12 @@ impl ImageStore {
 
         self.expire_contexts()?;
         Ok(Some(CacheMount { path: self.cache_dir(MOUNTS_DIR)?.join(name), _lock: lock }))
+    }
+
+    /// Returns the directories that hold the temporary and the cached copies of contexts, without symlinks.
+    pub fn context_dirs(&self) -> Result<[PathBuf; 2]> {
+        let dir = self.dir().canonicalize().context(|| format!("open {}", self.dir().display()))?;
+        Ok([dir.join("tmp"), dir.join(MOUNTS_DIR)])
     }
 
     fn expire_contexts(&self) -> Result<()> {

@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use coracle_host::{Context, fs as host_fs};
 use rustix::fs::{Dir, FileType, Mode, OFlags, Stat};
@@ -17,6 +18,10 @@ use crate::{Entry, Error, Kind, Result};
 
 /// The label of the host's security policy, which means nothing on another machine.
 const SELINUX_XATTR: &[u8] = b"security.selinux";
+
+/// Longer than a step of the file times, where they have fractions of a second and where they have none.
+const FINE_TIME_STEP: Duration = Duration::from_millis(20);
+const COARSE_TIME_STEP: Duration = Duration::from_secs(3);
 
 /// The merged view of layer directories, the lowest first. Paths are relative to its root.
 #[derive(Debug, Clone)]
@@ -122,6 +127,18 @@ impl TreeNode {
     #[must_use]
     pub fn shared_inode(&self) -> Option<(u64, u64)> {
         (self.kind() == Some(Kind::File) && self.stat.st_nlink > 1).then_some((self.stat.st_dev, self.stat.st_ino))
+    }
+
+    /// Returns a text that any later change to this file changes. Returns `None` while the last change is so recent that
+    /// the next one could get the same time.
+    #[must_use]
+    pub fn version(&self) -> Option<String> {
+        let Stat { st_dev, st_ino, st_size, st_mtime, st_mtime_nsec, st_ctime, st_ctime_nsec, .. } = self.stat;
+        let changed = Duration::new(st_ctime.try_into().ok()?, st_ctime_nsec.try_into().ok()?);
+        let age = UNIX_EPOCH.checked_add(changed)?.elapsed().ok()?;
+        let step = if st_ctime_nsec == 0 { COARSE_TIME_STEP } else { FINE_TIME_STEP };
+        (age > step)
+            .then(|| format!("{st_dev}:{st_ino}:{st_size}:{st_mtime}.{st_mtime_nsec}:{st_ctime}.{st_ctime_nsec}"))
     }
 
     /// Opens a regular file.

@@ -1,21 +1,34 @@
-//! Copies chosen files of a directory that may be changing.
+//! Copies chosen files of a directory that may be changing, and keeps what an earlier copy has unchanged.
+//!
+//! An index lists the version of each file's source. It is absent while the copy changes, and counts only until the
+//! machine restarts. So nothing needs a sync, and a copy that was interrupted is discarded.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsStr;
 use std::io::{self, Read as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use coracle_host::{Context as _, fs as host_fs};
 use rustix::fs::FileType;
 
-use crate::inode::Node;
+use crate::gc::list;
+use crate::inode::{Node, file_type};
 use crate::{Entry, Error, Kind, Metadata, Result, TreeNode};
+
+/// Its last line is the boot ID, which a truncated index lacks.
+const INDEX_FILE: &str = "sources-1";
 
 /// A directory that receives files with all their attributes but the owner. No symlink in it is followed.
 pub struct TreeCopy {
+    dir: PathBuf,
     root: OwnedFd,
+    /// The lines of the earlier copy's index.
+    known: HashSet<String>,
+    index: String,
+    added: HashSet<PathBuf>,
     /// The first path of each file that has several.
     links: BTreeMap<(u64, u64), PathBuf>,
     /// Their attributes are set last, because new entries change the time and inherit ACLs.
@@ -23,34 +36,75 @@ pub struct TreeCopy {
 }
 
 impl TreeCopy {
-    /// Writes to the empty directory `dir`.
-    pub fn new(dir: &Path) -> Result<Self> {
-        Ok(Self { root: host_fs::open_dir(dir)?, links: BTreeMap::new(), dirs: Vec::new() })
+    /// Writes to the private directory `dir`, which may be missing or hold an earlier copy.
+    pub fn open(dir: &Path) -> Result<Self> {
+        let index = std::fs::read_to_string(dir.join(INDEX_FILE)).ok();
+        let lines = index.as_deref().and_then(|index| index.strip_suffix(&coracle_host::info::boot_id()));
+        let known: HashSet<_> = lines.into_iter().flat_map(str::lines).map(str::to_owned).collect();
+        if known.is_empty() {
+            host_fs::remove_all(dir)?;
+            std::fs::DirBuilder::new().mode(0o700).create(dir).context(|| format!("create {}", dir.display()))?;
+        }
+        host_fs::remove_all(&dir.join(INDEX_FILE))?;
+
+        let root = host_fs::open_dir(dir)?;
+        Ok(Self {
+            dir: dir.to_owned(),
+            root,
+            known,
+            index: String::new(),
+            added: HashSet::new(),
+            links: BTreeMap::new(),
+            dirs: Vec::new(),
+        })
     }
 
-    /// Copies a file, or a directory without its entries. Does nothing if `path` exists or the source has vanished.
+    /// Copies a file, or a directory without its entries. Does nothing if `path` was added or the source has vanished.
     pub fn add(&mut self, path: &Path, source: &TreeNode) -> Result<()> {
-        let parent = self.parent_of(path)?;
-        let node = node_at(&parent, path);
-        if node.stat()?.is_some() {
+        if self.added.contains(path) {
             return Ok(());
         }
 
-        match source.entry(path).and_then(|entry| self.create(node, path, entry, source)) {
-            Err(Error::Host(error)) if error.is_not_found() => Ok(()),
-            result => result,
+        let parent = self.parent_of(path)?;
+        let node = node_at(&parent, path);
+        // Taken before the content is read, so that a write during the copy shows next time.
+        let line = source.version().filter(|_| !source.is_dir()).map(|version| format!("{version} {path:?}"));
+        let is_link = source.shared_inode().is_some_and(|inode| self.links.contains_key(&inode));
+        // The disk decides too, because a prune may have been killed halfway.
+        if !is_link && line.as_ref().is_some_and(|line| self.known.contains(line)) && node.stat()?.is_some() {
+            self.links.extend(source.shared_inode().map(|inode| (inode, path.to_owned())));
+        } else {
+            match source.entry(path).and_then(|entry| self.create(node, path, entry, source)) {
+                Err(Error::Host(error)) if error.is_not_found() => return Ok(()),
+                result => result?,
+            }
         }
-    }
 
-    /// Gives the directories their attributes.
-    pub fn finish(self) -> Result<()> {
-        for (path, metadata) in self.dirs.iter().rev() {
-            node_at(&self.parent_of(path)?, path).apply(metadata, &mut BTreeSet::new())?;
-        }
+        self.index.extend(line.map(|line| line + "\n"));
+        self.added.insert(path.to_owned());
         Ok(())
     }
 
+    /// Removes the files that only the earlier copy had, gives the directories their attributes, and writes the index.
+    pub fn finish(self) -> Result<()> {
+        for (path, metadata) in self.dirs.iter().rev() {
+            let entries = if self.known.is_empty() { Vec::new() } else { list(&self.dir.join(path))? };
+            for entry in entries.iter().filter(|entry| !self.added.contains(&path.join(entry.file_name()))) {
+                host_fs::remove_all(&entry.path())?;
+            }
+            node_at(&self.parent_of(path)?, path).apply(metadata, &mut BTreeSet::new())?;
+        }
+
+        let path = self.dir.join(INDEX_FILE);
+        let written = std::fs::write(&path, self.index + &coracle_host::info::boot_id());
+        Ok(written.context(|| format!("write {}", path.display()))?)
+    }
+
     fn create(&mut self, node: Node<'_>, path: &Path, entry: Entry, source: &TreeNode) -> Result<()> {
+        let kept_dir = node.stat()?.filter(|stat| source.is_dir() && file_type(stat) == FileType::Directory);
+        if kept_dir.is_none() {
+            node.remove()?;
+        }
         if let Some(first) = source.shared_inode().and_then(|inode| self.links.get(&inode)) {
             return Ok(node.create_hard_link(node_at(&self.parent_of(first)?, first))?);
         }
@@ -60,7 +114,10 @@ impl TreeCopy {
         let device = rustix::fs::makedev(entry.device.0, entry.device.1);
         match entry.kind {
             Kind::Directory => {
-                node.create_dir()?;
+                match kept_dir {
+                    Some(stat) => remove_xattrs(&self.dir.join(path), &node.metadata(&stat)?)?,
+                    None => node.create_dir()?,
+                }
                 self.dirs.push((path.to_owned(), metadata));
                 return Ok(());
             }
@@ -82,6 +139,14 @@ impl TreeCopy {
     fn parent_of(&self, path: &Path) -> Result<OwnedFd> {
         Ok(host_fs::open_without_links(&self.root, &Path::new(".").join(path.parent().unwrap_or(path)))?)
     }
+}
+
+/// Makes a kept directory like a new one, which has only the label that the host gives it.
+fn remove_xattrs(dir: &Path, present: &Metadata) -> Result<()> {
+    for (name, _) in present.xattrs.iter().filter(|(name, _)| !name.starts_with(b"security.")) {
+        rustix::fs::lremovexattr(dir, name.as_slice()).context(|| "remove an attribute".into())?;
+    }
+    Ok(())
 }
 
 fn node_at<'a>(parent: &'a OwnedFd, path: &'a Path) -> Node<'a> {

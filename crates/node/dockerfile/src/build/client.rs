@@ -16,6 +16,7 @@ pub trait Client: Send + Sync {
     fn ignore_file(&self, context: &str) -> BackendResult<Vec<u8>>;
     /// Returns a directory that has `paths` of a context and what their symlinks lead to, or all of it if there are no
     /// paths. `excludes` are the lines of a `.dockerignore`. The directory does not change while this client exists.
+    /// The builder keeps the digests of its files beside it.
     fn files(&self, context: &str, paths: Vec<String>, excludes: Vec<String>) -> BackendResult<PathBuf>;
     /// Returns the content of a secret, if the client has it.
     fn secret(&self, id: &str) -> BackendResult<Option<Vec<u8>>>;

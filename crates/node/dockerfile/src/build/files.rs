@@ -1,5 +1,6 @@
 //! The files that `COPY` and bind mounts read: the build context, a stage or an image.
 
+mod digests;
 mod snapshot;
 
 use std::ffi::OsString;
@@ -7,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_host::Context;
-use coracle_image::{Digest, Draft, Kind, Metadata, Temporary, Tree, TreeNode};
+use coracle_image::{Digest, Draft, Kind, Metadata, Tree, TreeNode};
 
+use self::digests::Digests;
 use super::cache_key;
 use crate::Result;
 use crate::error::invalid;
@@ -24,6 +26,8 @@ pub(super) struct Files {
     ignore: Arc<Ignore>,
     /// Further rules, each for the paths below a directory.
     filters: Vec<(PathBuf, Arc<Ignore>)>,
+    /// Comes before `origin`, so that it is saved while the copy is still locked.
+    digests: Option<Arc<Digests>>,
     origin: Origin,
 }
 
@@ -33,7 +37,8 @@ enum Origin {
     /// The copy of a context in the directory `original`.
     Snapshot {
         original: PathBuf,
-        _dir: Arc<Temporary>,
+        /// Locks the copy, or removes a temporary one.
+        _owner: Arc<dyn Send + Sync>,
     },
     Image {
         name: String,
@@ -60,18 +65,18 @@ impl Files {
                 break;
             }
         }
-        Ok(Self { tree, ignore: Arc::new(ignore), filters: Vec::new(), origin: Origin::Context })
+        Ok(Self { tree, ignore: Arc::new(ignore), filters: Vec::new(), digests: None, origin: Origin::Context })
     }
 
     pub fn image(name: &str, draft: &Draft) -> Self {
         let origin = Origin::Image { name: name.to_owned() };
-        Self { tree: draft.tree(), ignore: Arc::default(), filters: Vec::new(), origin }
+        Self { tree: draft.tree(), ignore: Arc::default(), filters: Vec::new(), digests: None, origin }
     }
 
     /// Returns all files of a directory, with their owners.
     pub fn extracted(dir: &Path) -> Self {
         let origin = Origin::Image { name: "the archive".to_owned() };
-        Self { tree: Tree(vec![dir.to_owned()]), ignore: Arc::default(), filters: Vec::new(), origin }
+        Self { tree: Tree(vec![dir.to_owned()]), ignore: Arc::default(), filters: Vec::new(), digests: None, origin }
     }
 
     /// Returns the files of a Git checkout, to which no `.dockerignore` applies.
@@ -81,7 +86,7 @@ impl Files {
 
     /// Returns the copy of a client's context, which only this build writes to.
     pub fn received(dir: &Path, ignore: Ignore) -> Self {
-        Self { ignore: Arc::new(ignore), ..Self::checkout(dir) }
+        Self { ignore: Arc::new(ignore), digests: Some(Arc::new(Digests::beside(dir))), ..Self::checkout(dir) }
     }
 
     /// Hides what `rules` exclude below the directory `dir`.
@@ -206,7 +211,7 @@ impl Files {
         Ok(has_exception)
     }
 
-    /// Reads all files of a match. The result changes when names, contents or permissions do, but not with times.
+    /// Hashes all files of a match. The result changes when names, contents or permissions do, but not with times.
     pub fn fingerprint(&self, Match { name, path }: &Match) -> Result<Digest> {
         Ok(cache_key(&(name, self.fingerprint_node(path, &self.node(path)?)?)))
     }
@@ -215,7 +220,8 @@ impl Files {
         let entry = node.entry(path)?;
         let mut content = Vec::new();
         if entry.kind == Kind::File {
-            content.push(Digest::of_stream(node.open()?).context(|| format!("read {}", path.display()))?);
+            let read = || Ok(Digest::of_stream(node.open()?).context(|| format!("read {}", path.display()))?);
+            content.push(self.digests.as_ref().map_or_else(read, |digests| digests.of(node, &read))?);
         }
         self.for_each_child(path, node, |name, child| {
             content.push(self.fingerprint_node(&path.join(name), child)?);

@@ -95,7 +95,7 @@ impl Builder<'_> {
             (ContextId::Main, None) => Files::context(self.options.context.as_deref(), ignore_file)?,
             (ContextId::Dir(dir), _) => Files::context(Some(dir), None)?,
         };
-        local.snapshot(self.store, &paths, &|| self.check_canceled())
+        local.snapshot(self.store, &paths, self.options.no_cache, &|| self.check_canceled())
     }
 
     /// An image that is missing is no error, as in the first build of a pipeline.

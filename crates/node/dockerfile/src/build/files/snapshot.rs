@@ -1,4 +1,6 @@
 //! Copies what a build reads of a local directory, so that all its steps see one version.
+//!
+//! The copy stays in the build cache, and the next build updates only the files that have changed.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -6,10 +8,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coracle_host::Context as _;
+use coracle_host::fs as host_fs;
 use coracle_image::{ImageStore, Kind, Tree, TreeCopy, TreeNode};
 
-use super::{Files, Origin};
+use super::{Digests, Files, Origin};
 use crate::Result;
 use crate::pattern::has_wildcard;
 
@@ -21,47 +23,61 @@ struct Snapshot<'a> {
     copy: TreeCopy,
     /// What `add_route` has visited.
     passed: BTreeSet<PathBuf>,
-    /// The store's temporary files, if they are in the context. The copy is among them.
-    skipped: Option<&'a Path>,
+    /// The store's directories for copies, if they are in the context.
+    skipped: Vec<&'a Path>,
     check_canceled: &'a dyn Fn() -> Result<()>,
 }
 
 impl Files {
     /// Returns a copy of `paths` and of what their symlinks lead to, or of everything if there are no paths.
+    /// With `no_cache`, nothing of an earlier copy is kept.
     pub fn snapshot(
         self,
         store: &ImageStore,
         paths: &[String],
+        no_cache: bool,
         check_canceled: &dyn Fn() -> Result<()>,
     ) -> Result<Self> {
-        let dir = store.temporary("context");
-        dir.create_dir()?;
-        let temporary = dir.path().join("..").canonicalize().context(|| format!("open {}", dir.path().display()))?;
+        let [temporary, cached] = store.context_dirs()?;
         // An archive or a repository that was unpacked for this build does not change.
         let Some(original) = self.tree.0.first().filter(|root| !root.starts_with(&temporary)).cloned() else {
             return Ok(self);
         };
 
-        let skipped = temporary.strip_prefix(&original).ok();
-        let mut snapshot = Snapshot {
-            files: &self,
-            copy: TreeCopy::new(dir.path())?,
-            passed: BTreeSet::new(),
-            skipped,
-            check_canceled,
-        };
-        snapshot.add(Path::new(""), &self.node(Path::new(""))?)?;
-        for source in paths.iter().map(String::as_str).chain(paths.is_empty().then_some("")) {
-            snapshot.add_source(source)?;
+        let (dir, owner): (_, Arc<dyn Send + Sync>) =
+            match store.context_cache(&format!("local {original:?} {paths:?}"))? {
+                Some(cache) => (cache.path().to_owned(), Arc::new(cache)),
+                // Another build is reading the cached copy.
+                None => {
+                    let own = store.temporary("context");
+                    (own.path().to_owned(), Arc::new(own))
+                }
+            };
+        if no_cache {
+            host_fs::remove_all(&dir)?;
         }
-        snapshot.copy.finish()?;
 
-        let tree = Tree(vec![dir.path().join(ROOT)]);
-        Ok(Self { tree, origin: Origin::Snapshot { original, _dir: Arc::new(dir) }, ..self })
+        let skipped = [&temporary, &cached].into_iter().filter_map(|dir| dir.strip_prefix(&original).ok()).collect();
+        let snapshot =
+            Snapshot { files: &self, copy: TreeCopy::open(&dir)?, passed: BTreeSet::new(), skipped, check_canceled };
+        // Half a copy is useless, and may have filled the disk. The first error is the one to report.
+        snapshot.take(paths).inspect_err(|_| drop(host_fs::remove_all(&dir)))?;
+
+        let root = dir.join(ROOT);
+        let digests = Some(Arc::new(Digests::beside(&root)));
+        Ok(Self { tree: Tree(vec![root]), digests, origin: Origin::Snapshot { original, _owner: owner }, ..self })
     }
 }
 
 impl Snapshot<'_> {
+    fn take(mut self, paths: &[String]) -> Result<()> {
+        self.add(Path::new(""), &self.files.node(Path::new(""))?)?;
+        for source in paths.iter().map(String::as_str).chain(paths.is_empty().then_some("")) {
+            self.add_source(source)?;
+        }
+        Ok(self.copy.finish()?)
+    }
+
     fn add_source(&mut self, source: &str) -> Result<()> {
         let mut paths = vec![PathBuf::from(source)];
         if has_wildcard(source) {
@@ -100,7 +116,7 @@ impl Snapshot<'_> {
 
     fn add_tree(&mut self, path: &Path, node: &TreeNode) -> Result<()> {
         self.add(path, node)?;
-        if self.skipped == Some(path) {
+        if self.skipped.contains(&path) {
             return Ok(());
         }
         self.files.for_each_child(path, node, |name, child| self.add_tree(&path.join(name), child))
@@ -120,6 +136,57 @@ mod tests {
 
     use super::*;
 
+    fn await_version(files: &Files, path: &str) -> String {
+        let began = std::time::Instant::now();
+        loop {
+            if let Some(version) = files.node(Path::new(path)).unwrap().version() {
+                return version;
+            }
+            assert!(began.elapsed().as_secs() < 60, "{path} has no version");
+            std::thread::yield_now();
+        }
+    }
+
+    #[test]
+    fn a_later_build_copies_and_reads_only_what_has_changed() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path| dir.path().join("context").join(path);
+        fs::create_dir_all(at("dir")).unwrap();
+        for name in ["same", "removed", "file", "dir/inner", "edited"] {
+            fs::write(at(name), "old").unwrap();
+        }
+        let store =
+            ImageStore::open(coracle_image::Config { dir: dir.path().join("store"), ..Default::default() }).unwrap();
+        let context = Files::context(Some(&at("")), None).unwrap();
+        let snapshot = |no_cache| context.clone().snapshot(&store, &[], no_cache, &|| Ok(())).unwrap();
+        let fingerprint = |files: &Files| files.fingerprint(&files.find(".").unwrap()[0]).unwrap();
+        await_version(&context, "edited");
+        let first = snapshot(false);
+        let copied = await_version(&first, "same");
+        let before = fingerprint(&first);
+
+        // The edit keeps the size and the modification time.
+        let modified = at("edited").metadata().unwrap().modified().unwrap();
+        fs::write(at("edited"), "new").unwrap();
+        fs::File::open(at("edited")).unwrap().set_modified(modified).unwrap();
+        fs::remove_file(at("removed")).unwrap();
+        for (from, to) in [("file", "aside"), ("dir", "file"), ("aside", "dir")] {
+            fs::rename(at(from), at(to)).unwrap();
+        }
+        await_version(&context, "edited");
+        assert_eq!(fingerprint(&snapshot(false)), fingerprint(&context), "a concurrent build");
+        assert_eq!(fingerprint(&first), before);
+        drop(first);
+
+        let second = snapshot(false);
+        assert_eq!(await_version(&second, "same"), copied);
+        let same = second.node(Path::new("same")).unwrap();
+        second.digests.as_ref().unwrap().of(&same, &|| panic!("read again")).unwrap();
+        assert_eq!(fingerprint(&second), fingerprint(&context));
+        drop(second);
+        assert_ne!(await_version(&snapshot(true), "same"), copied);
+    }
+
     #[test]
     fn keeps_one_version_of_the_sources_and_of_what_their_links_lead_to() {
         let dir = tempfile::tempdir().unwrap();
@@ -133,13 +200,14 @@ mod tests {
 
         for paths in [vec!["app".to_owned(), "app/l*".to_owned()], Vec::new()] {
             fs::write(at("real/code"), "release").unwrap();
-            let files = Files::context(Some(dir.path()), None).unwrap().snapshot(&store, &paths, &|| Ok(())).unwrap();
+            let files =
+                Files::context(Some(dir.path()), None).unwrap().snapshot(&store, &paths, false, &|| Ok(())).unwrap();
             fs::write(at("real/code"), "experiment").unwrap();
 
             let found = files.find("app/[l]ink").unwrap().remove(0);
             assert_eq!(std::io::read_to_string(files.node(&found.path).unwrap().open().unwrap()).unwrap(), "release");
             assert_eq!(files.find("unused").is_ok(), paths.is_empty());
-            assert!(files.find("store/tmp/*").unwrap().is_empty());
+            assert!(files.find("store/cache/mounts/*").unwrap().is_empty());
         }
     }
 }
