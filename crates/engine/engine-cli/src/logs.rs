@@ -51,6 +51,9 @@ fn time(text: &str) -> Result<Timestamp> {
 
 impl Logs {
     pub(crate) fn run(&self) -> Result<ExitCode> {
+        let is_ordered = self.since.zip(self.until).is_none_or(|(since, until)| since <= until);
+        anyhow::ensure!(is_ordered, "--since is later than --until");
+
         let engine = crate::open(&self.location)?;
         let container = engine.container(&self.container)?;
         let mut waiter = if self.follow { engine.waiter(&container)? } else { None };

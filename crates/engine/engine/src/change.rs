@@ -28,7 +28,15 @@ impl Engine {
 
     /// Connects a container to a further network.
     pub fn connect(&self, container: &Container, mut endpoint: Endpoint) -> Result<()> {
-        self.resolve_endpoint(&mut endpoint)?;
+        match self.resolve_endpoint(&mut endpoint) {
+            // As at its creation, a container needs its networks only when it starts.
+            Err(Error::NoSuchNetwork(_)) if !container.status.phase.is_active() => {
+                crate::names::validate("network", &endpoint.network)?;
+                return self.change(container, Change::Connect(endpoint));
+            }
+            resolved => resolved?,
+        }
+
         let is_new = self.network(&endpoint.network)?.config.needs_current_monitor() || !endpoint.link_local.is_empty();
         if is_new && container.status.phase.is_active() && !container.status.knows_network_options {
             return Err(container.conflict("cannot join that network in this run: stop it and start it first"));
@@ -57,7 +65,7 @@ impl Engine {
             }
             let (_lock, mut current) = self.lock_container(container.id())?;
             if !current.status.phase.is_active() {
-                let config = change.apply(current.config())?;
+                let config = change.apply(current.config(), false)?;
                 return self.save_change(&mut current, config, &change);
             }
         }
@@ -91,8 +99,8 @@ impl Engine {
 }
 
 impl Change {
-    /// Returns the changed configuration, if it is valid.
-    pub fn apply(&self, config: &Config) -> Result<Config> {
+    /// Returns the changed configuration, if it is valid for a container that `is_running` or not.
+    pub fn apply(&self, config: &Config, is_running: bool) -> Result<Config> {
         let (mut config, name) = (config.clone(), &config.name);
         let is_on = |config: &Config, network: &str| config.networks.iter().any(|own| own.network == network);
         match self {
@@ -114,9 +122,11 @@ impl Change {
                 let mode = &config.network;
                 return Err(Error::Invalid(format!("{name} has --network {mode}, so its networks cannot be changed")));
             }
-            Self::Connect(Endpoint { network, .. }) if is_on(&config, network) => {
+            Self::Connect(Endpoint { network, .. }) if is_running && is_on(&config, network) => {
                 return Err(Error::Forbidden(format!("endpoint with name {name} already exists in network {network}")));
             }
+            // Docker accepts this until the start, and keeps the endpoint that the container has.
+            Self::Connect(Endpoint { network, .. }) if is_on(&config, network) => {}
             Self::Connect(endpoint) => {
                 config.networks.push(endpoint.clone());
                 create::validate_networks(&config)?;
@@ -161,7 +171,7 @@ mod tests {
     fn an_update_keeps_the_other_limits_and_is_validated() {
         let resources = Resources { memory: 64 << 20, memory_swap: 128 << 20, ..Resources::default() };
         let config = Config { resources, auto_remove: true, ..Config::default() };
-        let update = |resources, restart| Change::Update(resources, restart).apply(&config);
+        let update = |resources, restart| Change::Update(resources, restart).apply(&config, true);
         let changed = update(Resources { pids: 9, ..Resources::default() }, None).expect("an update").resources;
         assert_eq!((changed.memory, changed.pids), (64 << 20, 9));
         assert!(update(Resources { memory: 256 << 20, ..Resources::default() }, None).is_err());

@@ -57,6 +57,8 @@ impl Engine {
         if container.status.phase == Phase::Paused {
             container.require_running()?;
         }
+
+        let _transition = self.lock_transition(container.id())?;
         let (socket, monitor_end) = unix::pair()?;
         let (streams, container_ends) = Streams::pipes(attach)?;
         let request = coracle_json::to_vec(&StartRequest { attach, terminal_size })?;
@@ -165,6 +167,8 @@ impl Engine {
 
     /// Freezes or thaws all processes of a container.
     pub fn set_paused(&self, container: &Container, paused: bool) -> Result<()> {
+        let _transition = self.lock_transition(container.id())?;
+        let container = &self.load(container.id())?;
         match (container.status.phase == Phase::Paused, paused) {
             (true, true) => return Err(container.conflict("is already paused")),
             (false, false) => return Err(container.conflict("is not paused")),
@@ -174,6 +178,15 @@ impl Engine {
         self.cgroups()?.group(&self.names.cgroup(container.id()))?.freeze(paused)?;
         self.record_for(container, if paused { "pause" } else { "unpause" }, &[]);
         Ok(())
+    }
+
+    /// Sets the size of the terminal of a container, which may be paused.
+    pub fn resize(&self, container: &Container, size: (u16, u16)) -> Result<()> {
+        if !container.status.phase.has_processes() {
+            return container.require_running();
+        }
+        let mut shim = Shim::connect(&container.dir).map_err(|_| container.conflict("is not running"))?;
+        Ok(shim.resize(size)?)
     }
 
     /// Connects to the shim of a running container, to attach or exec.

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::log::Growth;
-use crate::{Error, LogReader, Result, Waiter};
+use crate::{LogReader, Result, Waiter};
 
 /// How often a followed log is read if the user's limits of inotify are reached.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -80,9 +80,6 @@ pub struct LogRecords {
 impl LogRecords {
     /// Opens the log at `path`, which may be missing.
     pub fn open(path: &Path, selection: LogSelection) -> Result<Self> {
-        if selection.since.zip(selection.until).is_some_and(|(since, until)| since > until) {
-            return Err(Error::Invalid("--since is later than --until".to_owned()));
-        }
         let open = || {
             let mut log = BufReader::new(LogReader::open(path)?);
             if let Some(tail) = selection.tail {

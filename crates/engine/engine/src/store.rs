@@ -2,6 +2,7 @@
 //!
 //! A container exists while its `config.json` does. Its directory is locked while it starts, finishes or is removed. The
 //! engine's directory is locked while names and volumes change, and may be locked second but never first.
+//! The command that starts or pauses a container locks its `config.json`, and lookups by name wait for that lock.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -49,10 +50,7 @@ impl Engine {
 
     /// Locks a container and loads it.
     pub(crate) fn lock_container(&self, id: &str) -> Result<(File, Container)> {
-        let lock = lock_dir(&self.container_dir(id)).map_err(|error| match error {
-            Error::Host(error) if error.is_not_found() => Error::NoSuchContainer(id.to_owned()),
-            other => other,
-        })?;
+        let lock = lock_part(&self.container_dir(id), id)?;
         let mut container = self.read(id)?;
         if is_abandoned(&container) {
             self.recover(&mut container)?;
@@ -60,9 +58,17 @@ impl Engine {
         Ok((lock, container))
     }
 
-    /// Finds a container by its ID, its name, or a unique prefix of its ID.
+    /// Holds up [`Self::container`] in all processes. The directory's lock would begin only when the monitor runs.
+    pub(crate) fn lock_transition(&self, id: &str) -> Result<File> {
+        lock_part(&self.container_dir(id).join(CONFIG_FILE), id)
+    }
+
+    /// Finds a container by its ID, its name, or a unique prefix of its ID. Waits for a start that is in progress, as
+    /// Docker does, so that clients which share a container agree on its state.
     pub fn container(&self, reference: &str) -> Result<Container> {
-        self.load(&self.resolve(reference)?).map_err(|error| match error {
+        let id = self.resolve(reference)?;
+        let turn = self.lock_transition(&id).map(drop);
+        turn.and_then(|()| self.load(&id)).map_err(|error| match error {
             Error::NoSuchContainer(_) => Error::NoSuchContainer(reference.to_owned()),
             other => other,
         })
@@ -262,6 +268,14 @@ fn is_abandoned(container: &Container) -> bool {
         Err(error) => ![libc::ENOENT, libc::ECONNREFUSED].contains(&error.errno()),
     };
     (container.status.phase.is_active() || is_overdue) && !has_monitor()
+}
+
+/// Locks the directory or a file of the container `id`.
+fn lock_part(path: &Path, id: &str) -> Result<File> {
+    lock_dir(path).map_err(|error| match error {
+        Error::Host(error) if error.is_not_found() => Error::NoSuchContainer(id.to_owned()),
+        other => other,
+    })
 }
 
 pub(crate) fn lock_dir(dir: &Path) -> Result<File> {

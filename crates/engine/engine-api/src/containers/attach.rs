@@ -33,13 +33,13 @@ pub(crate) fn start(service: &Service, request: &mut Request, name: &str) -> Res
 }
 
 pub(crate) fn resize(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
-    let mut shim = service.engine.shim(&service.container(name)?)?;
-    shim.resize(request.query.terminal_size()?).map_err(coracle_engine::Error::from)?;
+    service.engine.resize(&service.container(name)?, request.query.terminal_size()?)?;
     Ok(Response::empty(200))
 }
 
 pub(crate) fn attach(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
     let container = service.container(name)?;
+    let keys = DetachKeys::parse(request.query.optional("detachKeys").unwrap_or(DetachKeys::DEFAULT))?;
     if matches!(container.status.phase, Phase::Paused | Phase::Restarting) {
         container.require_running()?;
     }
@@ -49,7 +49,6 @@ pub(crate) fn attach(service: &Service, request: &mut Request, name: &str) -> Re
     let outputs = [query.flag("stdout"), query.flag("stderr")];
     // A terminal has no separate stream for errors.
     let selected = [stdin, outputs[0], outputs[1] && !config.tty];
-    let keys = DetachKeys::parse(query.optional("detachKeys").unwrap_or(DetachKeys::DEFAULT))?;
     let keys = if config.tty && stdin { keys } else { DetachKeys::default() };
     let watch = query.flag("stream").then(|| service.watches.add(&service.engine, container.id(), Some(selected)));
     let watch = watch.transpose()?;

@@ -197,9 +197,18 @@ fn resources(resources: &Resources, machine: &Machine) -> Result<()> {
         (is_outside(cpu_period, 1000..=1_000_000), "--cpu-period must be from 1000 to 1000000 microseconds"),
         (cpu_quota < -1 || (1..1000).contains(&cpu_quota), "--cpu-quota must be at least 1000 microseconds"),
         (is_outside(resources.cpu_shares, 2..=262_144), "--cpu-shares must be from 2 to 262144"),
+        (!is_cpuset(&resources.cpuset_cpus), "--cpuset-cpus must be a list such as 0-2,4"),
+        (!is_cpuset(&resources.cpuset_mems), "--cpuset-mems must be a list such as 0-2,4"),
         (is_outside(resources.io_weight.into(), 10..=1000), "--blkio-weight must be from 10 to 1000"),
         (!(-1000..=1000).contains(&resources.oom_score_adj), "--oom-score-adj must be from -1000 to 1000"),
     ])
+}
+
+fn is_cpuset(text: &str) -> bool {
+    text.split_terminator(',').map(str::trim).all(|range| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        matches!((first.parse::<u16>(), last.parse::<u16>()), (Ok(first), Ok(last)) if first <= last)
+    })
 }
 
 /// Checks that the files and disks of the host exist.

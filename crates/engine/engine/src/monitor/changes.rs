@@ -11,7 +11,7 @@ impl Monitor {
     pub(super) fn change(&mut self, change: &Change) -> Result<()> {
         let Self { engine, container, run, .. } = self;
         let mut changed = container.clone();
-        changed.record.config = change.apply(container.config())?;
+        changed.record.config = change.apply(container.config(), run.is_some())?;
         let config = changed.record.config.clone();
         let Some(run) = run else { return engine.save_change(container, config, change) };
         // A name must be free before DNS has it. The other changes are saved only if the kernel takes them.

@@ -11,11 +11,13 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import builds
 import tomllib
 
 HERE = Path(__file__).resolve().parent
+IS_GATE = os.environ.get("CORACLE_TEST_MODES") == "all"
 ENGINES = ["dockerd", "coracle"]
 # What differs between any two runs, or between two engines on one host.
 VARIABLES = [
@@ -31,6 +33,14 @@ VARIABLES = [
 ]
 # Docker or Compose makes these lists from maps, in any order.
 UNORDERED = re.compile(r"\.(Mounts|Ports(\..*)?|Env|Binds|Links|RepoTags|IPAM\.Config)$|depends_on")
+
+
+class Exemption(NamedTuple):
+    """Patterns for a row and for one line that may differ in it."""
+
+    seen_in: str
+    row: str
+    line: str
 
 
 def record(table: Path, directory: Path) -> None:
@@ -79,8 +89,17 @@ def lines(file: Path) -> Iterator[str]:
             yield mask(line)
 
 
-def explains(difference: dict, row: str, line: str) -> bool:
-    return any(part in row and re.search(pattern, line) for part, pattern in difference["allows"])
+def matches(pattern: str, text: str) -> bool:
+    return bool(re.fullmatch(".*".join(map(re.escape, pattern.split("*"))), text))
+
+
+def exemptions_of(intended: list[dict]) -> Iterator[Exemption]:
+    for allowed in (allowed for difference in intended for allowed in difference["allows"]):
+        if not (HERE / f"{allowed['seen_in']}.txt").exists():
+            sys.exit(f"differences.toml names the unknown table {allowed['seen_in']}")
+        if Path(allowed.get("if_exists", "/")).exists():
+            for row in allowed["rows"]:
+                yield from (Exemption(allowed["seen_in"], row, line) for line in allowed["lines"])
 
 
 def check_manual(intended: list[dict]) -> None:
@@ -100,10 +119,11 @@ def main(name: str, directory: Path) -> None:
         directory.mkdir(exist_ok=True)
         table = directory / table.name
         first = int(os.environ.get("CORACLE_TEST_SEED", "0"))
-        count = 2 if os.environ.get("CORACLE_TEST_MODES") == "all" else 1
+        count = 2 if IS_GATE else 1
         table.write_text(builds.table(os.environ.get("CORACLE_SEEDS", f"{first}..{first + count}")))
     intended = tomllib.loads((HERE / "differences.toml").read_text())["difference"]
-    unseen = {difference["text"] for difference in intended if difference["seen_in"] == name}
+    exemptions = list(exemptions_of(intended))
+    unseen = {exemption for exemption in exemptions if IS_GATE and exemption.seen_in == name}
     check_manual(intended)
     record(table, directory)
 
@@ -115,14 +135,14 @@ def main(name: str, directory: Path) -> None:
         changes = list(difflib.unified_diff(*(list(lines(file)) for file in files), n=0))[2:]
         unexplained = []
         for line in (line for line in changes if not line.startswith("@@")):
-            reasons = {difference["text"] for difference in intended if explains(difference, row, line)}
+            reasons = {it for it in exemptions if matches(it.row, row) and matches(it.line, line)}
             unseen -= reasons
             unexplained += [] if reasons else [f"  {line}"]
         if unexplained:
             errors = [file.with_suffix(".errors").read_text()[:300] for file in files]
             report += [f"{table.name}:{number}: {row}", *unexplained, f"  stderr of each: {errors}"]
 
-    report += [f"no longer a difference: {text}" for text in unseen]
+    report += [f"no longer a difference: {it.line} in the row {it.row}" for it in sorted(unseen)]
     if report:
         sys.exit("\n".join([*report, "Lines with - are dockerd's, and lines with + Coracle's."]))
 

@@ -16,7 +16,7 @@ dnsmasq --conf-file=/dev/null --no-resolv --no-hosts --pid-file= --bind-interfac
     --host-record=outside.test,192.0.2.77 --local=/#/
 
 if [[ $engine == dockerd ]]; then
-    "$HERE/../../../../../../scripts/dockerd" "$directory/data" /run/api.sock 2> >(grep -v level=info >&2) &
+    "$HERE/../../../../../../scripts/dockerd" "$directory/data" /run/api.sock 2> >(grep -Ev 'level=info|Handler for' >&2) &
 else
     "$CORACLE" system service --data-dir "$directory/data" /run/api.sock &
 fi
