@@ -25,8 +25,10 @@ fn scenario(host: &mut Host) -> Result<()> {
         host.prints(&format!("coracle kubectl exec {node} -- sh -c 'hostname >/data/file'"), "")?;
     }
     host.sh("coracle backup --data-dir data --volumes --images all")?;
+    back_up_a_bad_image(host)?;
     host.stop()?;
     host.sh("coracle reset --yes --data-dir data")?;
+    restore_without_the_bad_image(host)?;
 
     host.sh("mkdir -p small/node; mount -t tmpfs -o size=256k tmpfs small/node")?;
     host.fails("coracle up --from all --data-dir small", "pass --exclude-images")?;
@@ -76,4 +78,29 @@ spec:
   containers: [{{name: main, image: {IMAGE}, volumeMounts: [{{name: data, mountPath: /data}}]}}]"
     );
     host.prints(&format!("echo '{manifest}' | coracle kubectl apply -f - >/dev/null"), "")
+}
+
+/// Writes the backup `bad`, in which one image has an empty file for its layer.
+fn back_up_a_bad_image(host: &Host) -> Result<()> {
+    host.sh(r#"mkdir hollow; seq 9 >hollow/file; tar -cf hollow/layer -C hollow file
+        layer=$(sha256sum <hollow/layer | cut -c-64)
+        printf '{"rootfs":{"diff_ids":["sha256:%s"]}}' $layer >hollow/config
+        echo '[{"Config":"config","RepoTags":["hollow:1"],"Layers":["layer"]}]' >hollow/manifest.json
+        coracle load --data-dir data -i hollow
+        : >data/node/images/blobs/sha256/$layer"#)?;
+    host.fails("coracle backup --data-dir data --volumes --images bad >&2", "image hollow:1 of node one")?;
+    host.fails("coracle backup --verify bad >&2", "is a placeholder or damaged")?;
+    Ok(())
+}
+
+fn restore_without_the_bad_image(host: &Host) -> Result<()> {
+    let mut command = host.machine.command(coracle_binary());
+    let mut process =
+        host.machine.spawn("partial", command.args("up --from bad --data-dir partial --resolv-conf=".split(' ')))?;
+    process.wait_for_log(READY, TIMEOUT)?;
+    ensure!(process.log().contains("image hollow:1 is left out"), "{}", process.log());
+
+    host.sh(&format!("coracle image inspect --data-dir partial {IMAGE}"))?;
+    process.stop("TERM")?;
+    host.sh("coracle reset --yes --data-dir partial").map(drop)
 }

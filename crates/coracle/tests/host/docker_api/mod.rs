@@ -90,6 +90,21 @@ fn serves_testcontainers() -> Result<()> {
 }
 
 #[test]
+fn serves_parallel_tests_in_go_and_java() -> Result<()> {
+    run(include_str!("testcontainers.sh"))
+}
+
+#[test]
+fn saves_the_image_that_buildpacks_loads() -> Result<()> {
+    run("serve\n\"$TOOLS/clients/images\" engine\n")
+}
+
+#[test]
+fn the_registry_keeps_what_ko_pushes() -> Result<()> {
+    run(include_str!("registry.sh"))
+}
+
+#[test]
 fn survives_bad_requests_and_vanishing_clients() -> Result<()> {
     run(include_str!("faults.sh"))
 }
@@ -117,6 +132,11 @@ fn compare_with_dockerd(table: &str) -> Result<()> {
 #[test]
 fn runs_containers_as_dockerd_does() -> Result<()> {
     compare_with_dockerd("containers")
+}
+
+#[test]
+fn responds_in_each_state_as_dockerd_does() -> Result<()> {
+    compare_with_dockerd("states")
 }
 
 #[test]
