@@ -1,6 +1,6 @@
 # Testcontainers' reaper, Ryuk, has no package. This stand-in acknowledges what the clients register, and removes nothing.
 serve
-export TESTCONTAINERS_RYUK_CONTAINER_PRIVILEGED=false TESTCONTAINERS_CHECKS_DISABLE=true HOME=$PWD
+export TESTCONTAINERS_RYUK_CONTAINER_PRIVILEGED=false TESTCONTAINERS_CHECKS_DISABLE=true TESTCONTAINERS_SESSION_ID=1 HOME=$PWD
 TESTCONTAINERS_RYUK_CONTAINER_IMAGE=$("$TOOLS/clients/testcontainers-go" reaper)
 export TESTCONTAINERS_RYUK_CONTAINER_IMAGE
 c build -q -t "$TESTCONTAINERS_RYUK_CONTAINER_IMAGE" - << 'DOCKERFILE'
@@ -19,4 +19,5 @@ docker ps -q | xargs "$DOCKER" rm -f
 
 JAVA_TOOL_OPTIONS=-Duser.home=$PWD "$TOOLS/clients/testcontainers-java"
 exits 0 '^(testcontainers-ryuk-[0-9a-f-]+)?$' names
-prints '' docker network ls -q -f type=custom
+# The Go library leaves this network to the reaper.
+exits 0 '^(reaper_default)?$' docker network ls --format '{{.Name}}' -f type=custom

@@ -14,6 +14,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/moby/moby/client"
 	tc "github.com/testcontainers/testcontainers-go"
 	tcexec "github.com/testcontainers/testcontainers-go/exec"
 	"github.com/testcontainers/testcontainers-go/network"
@@ -30,19 +31,40 @@ func main() {
 	case os.Args[1] == "reaper":
 		fmt.Println(tc.ReaperDefaultImage)
 	default:
+		read(os.Stdin)
 		test(context.Background(), os.Args[1])
 	}
 }
 
-// runAll starts the processes. They belong to one session because they have the same parent.
+// runAll starts the processes. All but the first wait for the end of their input.
 func runAll() {
+	gate, opener, err := os.Pipe()
+	check(err)
 	var group sync.WaitGroup
 	for index := range processes {
 		command := exec.Command(os.Args[0], fmt.Sprint("package-", index))
 		command.Stderr = os.Stderr
+		if index > 0 {
+			command.Stdin = gate
+		}
 		group.Go(func() { check(command.Run()) })
 	}
+
+	awaitStartOfReaper()
+	check(opener.Close())
 	group.Wait()
+}
+
+// awaitStartOfReaper returns in the middle of the first start. With any engine, the library fails if it finds a reaper
+// whose start has not been requested yet.
+func awaitStartOfReaper() {
+	options := client.EventsListOptions{Since: "1", Filters: make(client.Filters).Add("event", "connect")}
+	events := must(client.New(client.FromEnv)).Events(context.Background(), options)
+	select {
+	case <-events.Messages:
+	case err := <-events.Err:
+		log.Panic(err)
+	}
 }
 
 func test(ctx context.Context, name string) {
@@ -65,9 +87,11 @@ func test(ctx context.Context, name string) {
 // serve starts a web server whose page is text.
 func serve(ctx context.Context, text string, option tc.ContainerCustomizer) tc.Container {
 	page := tc.ContainerFile{Reader: strings.NewReader(text), ContainerFilePath: "/www/index.html", FileMode: 0o644}
+	// Another process may start a shared container before its page is copied.
+	hasPage := wait.ForHTTP("/").WithResponseMatcher(func(body io.Reader) bool { return read(body) == text })
 	return must(tc.Run(ctx, "busybox", option, tc.WithFiles(page), tc.WithExposedPorts("80/tcp"),
 		tc.WithCmd("sh", "-c", "mkdir -p /www; httpd -h /www && echo listening && sleep 600"),
-		tc.WithWaitStrategyAndDeadline(5*time.Minute, wait.ForLog("listening"), wait.ForHTTP("/"))))
+		tc.WithWaitStrategyAndDeadline(5*time.Minute, wait.ForLog("listening"), hasPage)))
 }
 
 func fetch(ctx context.Context, server tc.Container) string {
