@@ -136,8 +136,8 @@ fails_with "the base image $REGISTRY/app:foreign is for linux/s390x" build "FROM
 contains "$(coracle build - <<<"FROM $REGISTRY/local" 2>&1)" "is for linux/s390x, not for $here"
 coracle pull $REGISTRY/app:foreign
 fails_with 'is for linux/s390x' coracle pull --platform "$here" $REGISTRY/app:foreign
-fails_with 'is for linux/s390x' coracle create --platform "$here" $REGISTRY/app:foreign true
-fails_with 'is for linux/s390x' coracle create --platform "$here" --pull never foreign true
+contains "$(coracle create --platform "$here" $REGISTRY/app:foreign true 2>&1 || echo "code $?")" "not for $here"$'\ncode 125'
+contains "$(coracle create --platform "$here" --pull never foreign true 2>&1 || echo "code $?")" "not for $here"$'\ncode 125'
 
 # A tag means the platform that was pulled last, but a build takes its own.
 native=$(dpkg --print-architecture)
