@@ -12,6 +12,7 @@ install_packages() {
     [ -d /run/systemd/system ] || continue
     case $package in
       docker-registry | firewalld | keepalived | lxcfs | nginx) systemctl mask "$package.service" ;;
+      openssh-server) systemctl mask ssh.service ;;
       bird2) systemctl mask bird.service ;;
     esac
   done

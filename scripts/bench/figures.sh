@@ -24,6 +24,37 @@ took() {
   milliseconds_since "$begin"
 }
 
+# Prints the milliseconds of CPU that the whole machine has used. That includes daemons, their children and the kernel.
+machine_cpu() {
+  local user nice system irq softirq
+  read -r _ user nice system _ _ irq softirq _ </proc/stat
+  echo $((10 * (user + nice + system + irq + softirq)))
+}
+
+# Begins a measurement.
+start_clock() { clock_cpu=$(machine_cpu) clock_wall=$EPOCHREALTIME; }
+
+# Ends a measurement, and sets $wall and $cpu to its milliseconds.
+stop_clock() {
+  local now=$EPOCHREALTIME
+  cpu=$(($(machine_cpu) - clock_cpu))
+  wall=$(awk "BEGIN { print 1000 * ($now - $clock_wall) }")
+}
+
+# Prints a sample with the $wall and $cpu of its measurement, which show whether a peer has worked or waited.
+# A peer's times and rates need this form. usage: clocked_figure NAME VALUE UNIT [PEER]
+clocked_figure() {
+  if [ -n "${4:-}" ]; then figure "$1" "$2" "$3" "$4"$'\t'"$wall"$'\t'"$cpu"; else figure "$@"; fi
+}
+
+# Prints the time of a command as a sample, and its output only if it fails. usage: timed_figure NAME PEER COMMAND...
+timed_figure() {
+  start_clock
+  "${@:3}" >output 2>&1 || { cat output >&2 && return 1; }
+  stop_clock
+  clocked_figure "$1" "$wall" ms "$2"
+}
+
 # Prints the user and system time of processes, in hundredths of a second. usage: cpu_ticks PID...
 cpu_ticks() {
   for pid; do sed 's/.*) //' "/proc/$pid/stat"; done | awk '{ sum += $12 + $13 } END { print sum }'

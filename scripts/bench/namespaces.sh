@@ -65,13 +65,13 @@ build_image() {
   "$coracle" build --data-dir data -t "$1" context >/dev/null 2>&1
 }
 
-# Writes the contexts `base`, for the image localhost/base, and `app`, which builds on that.
+# Writes the contexts `base`, for the image localhost/base, and `app`, which adds $FILES files to that image.
 write_build_contexts() {
   mkdir -p base/root/bin app/src
   cp /bin/busybox base/root/bin/
   for applet in sh true cat mkdir; do ln -s busybox "base/root/bin/$applet"; done
   printf 'FROM scratch\nCOPY root /\n' >base/Dockerfile
-  for index in $(seq 200); do seq "$index" 2000 >"app/src/$index.txt"; done
+  for index in $(seq "${FILES:-200}"); do seq "$index" 2000 >"app/src/$index.txt"; done
   cat >app/Dockerfile <<'DOCKERFILE'
 FROM localhost/base
 WORKDIR /app

@@ -118,14 +118,16 @@ unlink_by_hand() {
   for name in node1 node2 pod1 pod2; do ip netns delete $name; done
 }
 
-# Prints the Mbit/s of one TCP stream. usage: stream CLIENT-NAMESPACE SERVER-NAMESPACE SERVER-ADDRESS
+# Measures one TCP stream. usage: stream CLIENT-NAMESPACE SERVER-NAMESPACE SERVER-ADDRESS BACKEND [PEER]
 stream() {
   soon inside "$1" busybox ping -c 1 -W 1 "$3"
   inside "$2" iperf3 --server --one-off >/dev/null &
   soon inside "$2" sh -c 'ss -ltn | grep -q :5201'
+  start_clock
   # Left to the scheduler, the two ends share a core in some rounds and not in others.
-  inside "$1" iperf3 --client "$3" --affinity "0,$(($(nproc) - 1))" --time "${ROUND_SECONDS:-1}" --format m |
-    awk '/receiver/ { print $7 }'
+  inside "$1" iperf3 --client "$3" --affinity "0,$(($(nproc) - 1))" --time "${ROUND_SECONDS:-1}" --format m >iperf.log
+  stop_clock
+  clocked_figure "Pod to pod, \`$4\`" "$(awk '/receiver/ { print $7 }' iperf.log)" Mbit/s "${5:-}"
   wait $!
 }
 
@@ -135,8 +137,8 @@ compare_throughput() {
   if [ "$1" = mesh ]; then peer=wireguard-go; fi
   if [ "$1" != udp ]; then link_by_hand "$1"; fi
   for ((round = 0; round < rounds; round++)); do
-    figure "Pod to pod, \`$1\`" "$(stream "$client" "$server" "$server_ip")" Mbit/s
-    if [ -e /run/netns/pod1 ]; then figure "Pod to pod, \`$1\`" "$(stream pod1 pod2 10.1.2.2)" Mbit/s "$peer"; fi
+    stream "$client" "$server" "$server_ip" "$1"
+    if [ -e /run/netns/pod1 ]; then stream pod1 pod2 10.1.2.2 "$1" "$peer"; fi
   done
   if [ -e /run/netns/pod1 ]; then unlink_by_hand; fi
 }
@@ -145,11 +147,12 @@ compare_throughput() {
 # usage: measure_attempts [PEER]
 measure_attempts() {
   for ((round = 0; round < rounds; round++)); do
+    start_clock
     # shellcheck disable=SC2016
     inside "$client" bash -c 'start=${EPOCHREALTIME/./}; for ((i = 0; i < $1; i++)); do : </dev/tcp/$0/10000; done 2>/dev/null
-      echo $((${EPOCHREALTIME/./} - start))' "$server_ip" $connections
-  done | while read -r total; do
-    figure "A connection attempt with $policies policies" "$(awk "BEGIN { print $total / $connections }")" µs "$@"
+      echo $((${EPOCHREALTIME/./} - start))' "$server_ip" $connections >microseconds
+    stop_clock
+    clocked_figure "A connection attempt with $policies policies" "$(awk "BEGIN { print $(<microseconds) / $connections }")" µs "$@"
   done
 }
 

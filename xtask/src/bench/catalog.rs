@@ -25,9 +25,19 @@ pub struct Benchmark {
     pub arguments: Vec<String>,
     /// How often the script runs. A script may also print several samples of a figure in one run.
     pub runs: u32,
+    /// One more run, which shows the peer's fixed costs. `None` if there is no peer, or no input to make smaller.
+    pub almost_empty: Option<Input>,
     /// By the figure's name.
     #[serde(default)]
     pub targets: BTreeMap<String, Target>,
+}
+
+/// What a script is given.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Input {
+    pub arguments: Vec<String>,
+    pub environment: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -39,6 +49,8 @@ pub struct Target {
     pub max: Option<f64>,
     /// Puts the ratio into the plot, with this label.
     pub plot: Option<String>,
+    /// What the peer waits for, also on its users' machines.
+    pub waits_for: Option<String>,
 }
 
 impl Catalog {

@@ -6,9 +6,12 @@ use std::fmt::Write as _;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::catalog::Target;
+use super::peer::{self, Clock};
 
 /// Fewer samples have no median worth the name.
 const SAMPLES_MIN: usize = 3;
+/// In place of the ratio of two figures whose ranges overlap.
+pub const NO_DIFFERENCE: &str = "no difference";
 
 #[derive(Debug, Default)]
 struct Figure<'a> {
@@ -17,17 +20,24 @@ struct Figure<'a> {
     ours: Vec<f64>,
     peer: &'a str,
     theirs: Vec<f64>,
+    their_clocks: Vec<Clock>,
+    /// The peer's median on an almost empty input.
+    almost_empty: Option<f64>,
 }
 
 /// Returns a Markdown table with a row for each figure, in the order of their first samples.
-pub fn table(samples: &str, targets: &BTreeMap<String, Target>) -> Result<String> {
-    let figures = parse(samples)?;
+pub fn table(samples: &str, almost_empty: Option<&str>, targets: &BTreeMap<String, Target>) -> Result<String> {
+    let mut figures = parse(samples)?;
+    if let Some(almost_empty) = almost_empty {
+        add_almost_empty(&mut figures, &parse(almost_empty)?)?;
+    }
+
     ensure!(!figures.is_empty(), "the script printed no figure");
     if let Some(name) = targets.keys().find(|name| figures.iter().all(|figure| figure.name != *name)) {
         bail!("the script printed no figure \"{name}\", which has a target");
     }
     let mut table =
-        "| What | Coracle | Peer | Ratio | Target | Samples |\n| --- | --- | --- | --- | --- | --- |\n".to_owned();
+        "| What | Coracle | Peer | Ratio | Target | Samples | Check of the peer |\n| --- | --- | --- | --- | --- | --- | --- |\n".to_owned();
     for figure in &figures {
         let row = figure.row(targets.get(figure.name).unwrap_or(&Target::default()));
         writeln!(table, "| {} |", row.with_context(|| format!("figure \"{}\"", figure.name))?.join(" | "))?;
@@ -45,16 +55,34 @@ pub fn without_targets(table: &str) -> String {
     table.lines().map(row).collect()
 }
 
+/// Pairs the figures of two runs by their order, because a name may contain the size of the input.
+fn add_almost_empty(figures: &mut [Figure<'_>], small: &[Figure<'_>]) -> Result<()> {
+    let mut small = small.iter().filter(|figure| !figure.theirs.is_empty());
+    for figure in figures.iter_mut().filter(|figure| !figure.theirs.is_empty()) {
+        let same = small.next().filter(|it| it.unit == figure.unit && it.peer == figure.peer);
+        let same = same.with_context(|| format!("the run on an almost empty input lacks \"{}\"", figure.name))?;
+        figure.almost_empty = Some(Summary::of(&same.theirs).median);
+    }
+    Ok(())
+}
+
 fn parse(samples: &str) -> Result<Vec<Figure<'_>>> {
     let mut figures: Vec<Figure> = Vec::new();
     for line in samples.lines().filter(|line| line.contains('\t')) {
-        let (name, value, unit, peer) = match line.split('\t').collect::<Vec<_>>()[..] {
-            [name, value, unit] => (name, value, unit, None),
-            [name, value, unit, peer] => (name, value, unit, Some(peer)),
+        let finite = |text: &str| {
+            text.parse().ok().filter(|it: &f64| it.is_finite()).with_context(|| format!("no number: {line}"))
+        };
+        let (name, value, unit, peer, clock) = match line.split('\t').collect::<Vec<_>>()[..] {
+            [name, value, unit] => (name, value, unit, None, None),
+            [name, _, unit, _] if peer::needs_clock(name, unit) => bail!("a peer's CPU time is missing: {line}"),
+            [name, value, unit, peer] => (name, value, unit, Some(peer), None),
+            [name, value, unit, peer, wall, cpu] => {
+                (name, value, unit, Some(peer), Some(Clock { wall: finite(wall)?, cpu: finite(cpu)? }))
+            }
             _ => bail!("not a figure: {line}"),
         };
-        let value =
-            value.parse().ok().filter(|it: &f64| it.is_finite()).with_context(|| format!("no number: {line}"))?;
+        let value = finite(value)?;
+
         let index = figures.iter().position(|figure| figure.name == name).unwrap_or_else(|| {
             figures.push(Figure { name, unit, peer: peer.unwrap_or_default(), ..Figure::default() });
             figures.len() - 1
@@ -67,6 +95,7 @@ fn parse(samples: &str) -> Result<Vec<Figure<'_>>> {
                 ensure!(["", peer].contains(&figure.peer), "\"{name}\" has the peers {} and {peer}", figure.peer);
                 figure.peer = peer;
                 figure.theirs.push(value);
+                figure.their_clocks.extend(clock);
             }
         }
     }
@@ -74,24 +103,32 @@ fn parse(samples: &str) -> Result<Vec<Figure<'_>>> {
 }
 
 impl Figure<'_> {
-    fn row(&self, target: &Target) -> Result<[String; 6]> {
-        let (median, ours) = summary(&self.ours, self.unit)?;
-        let theirs = (!self.theirs.is_empty()).then(|| summary(&self.theirs, self.unit)).transpose()?;
-        let more_is_better = self.unit.ends_with("/s");
-        let ratio = theirs.as_ref().map(|(peer, _)| if more_is_better { median / peer } else { peer / median });
-        let target = match (target.ratio, target.max) {
+    fn row(&self, target: &Target) -> Result<[String; 7]> {
+        let ours = Summary::of_enough(&self.ours)?;
+        let theirs = (!self.theirs.is_empty()).then(|| Summary::of_enough(&self.theirs)).transpose()?;
+        let is_same = theirs.is_some_and(|theirs| ours.low <= theirs.high && theirs.low <= ours.high);
+        let ratio = theirs.map(|theirs| match is_same {
+            true => 1.0,
+            false if self.unit.ends_with("/s") => ours.median / theirs.median,
+            false => theirs.median / ours.median,
+        });
+
+        let aim = match (target.ratio, target.max) {
             (Some(aim), _) => mark(number(aim), ratio.context("a target ratio needs a peer")? >= aim),
-            (None, Some(max)) => mark(format!("{} {}", number(max), self.unit), median <= max),
+            (None, Some(max)) => mark(format!("{} {}", number(max), self.unit), ours.median <= max),
             (None, None) => String::new(),
         };
-        let peer = theirs.map(|(_, text)| format!("{}: {text}", self.peer)).unwrap_or_default();
+
+        let mut checks = Vec::from_iter(peer::describe(&self.their_clocks, target.waits_for.as_deref()));
+        checks.extend(self.almost_empty.map(|value| format!("almost empty: {} {}", number(value), self.unit)));
         Ok([
             self.name.to_owned(),
-            ours,
-            peer,
-            ratio.map(number).unwrap_or_default(),
-            target,
+            ours.text(self.unit),
+            theirs.map(|theirs| format!("{}: {}", self.peer, theirs.text(self.unit))).unwrap_or_default(),
+            if is_same { NO_DIFFERENCE.to_owned() } else { ratio.map(number).unwrap_or_default() },
+            aim,
             self.ours.len().to_string(),
+            checks.join("; "),
         ])
     }
 }
@@ -100,16 +137,32 @@ fn mark(target: String, is_met: bool) -> String {
     if is_met { target } else { target + ", **missed**" }
 }
 
-/// Returns the median, and a text with it and the range.
-fn summary(samples: &[f64], unit: &str) -> Result<(f64, String)> {
-    let count = samples.len();
-    ensure!(count >= SAMPLES_MIN, "it has {count} samples, and needs {SAMPLES_MIN}");
-    let mut sorted = samples.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    let median = f64::midpoint(sorted[(count - 1) / 2], sorted[count / 2]);
-    let (low, high) = (number(sorted[0]), number(sorted[count - 1]));
-    let range = if low == high { String::new() } else { format!(" ({low} to {high})") };
-    Ok((median, format!("{} {unit}{range}", number(median))))
+#[derive(Debug, Clone, Copy)]
+struct Summary {
+    low: f64,
+    median: f64,
+    high: f64,
+}
+
+impl Summary {
+    /// There must be a sample.
+    fn of(samples: &[f64]) -> Self {
+        let mut sorted = samples.to_vec();
+        sorted.sort_by(f64::total_cmp);
+        let last = sorted.len() - 1;
+        Self { low: sorted[0], median: f64::midpoint(sorted[last / 2], sorted[last.div_ceil(2)]), high: sorted[last] }
+    }
+
+    fn of_enough(samples: &[f64]) -> Result<Self> {
+        ensure!(samples.len() >= SAMPLES_MIN, "it has {} samples, and needs {SAMPLES_MIN}", samples.len());
+        Ok(Self::of(samples))
+    }
+
+    fn text(self, unit: &str) -> String {
+        let (low, high) = (number(self.low), number(self.high));
+        let range = if low == high { String::new() } else { format!(" ({low} to {high})") };
+        format!("{} {unit}{range}", number(self.median))
+    }
 }
 
 /// Formats a number with three significant digits, or all of its whole part.
@@ -137,18 +190,34 @@ mod tests {
         let samples =
             "progress\nCPU\t3\tms\nCPU\t9\tms\tpeer\nCPU\t1\tms\nCPU\t8\tms\tpeer\nCPU\t2\tms\nCPU\t30\tms\tpeer\n"
                 .to_owned()
-                + &"Rate\t1500\trequests/s\nRate\t2000\trequests/s\tnginx\n".repeat(3)
+                + &"Rate\t1500\trequests/s\nRate\t2000\trequests/s\tnginx\t10\t20\n".repeat(3)
                 + "Size\t50\tMB\nSize\t40\tMB\nSize\t44\tMB\nSize\t48\tMB\n";
-        let table = table(&samples, &targets("CPU.ratio = 4\nRate.ratio = 0.9\nSize.max = 45")).expect("a table");
+        let table = table(&samples, None, &targets("CPU.ratio = 4\nRate.ratio = 0.9\nSize.max = 45")).expect("a table");
         assert_eq!(
             table.lines().skip(2).collect::<Vec<_>>(),
             [
-                "| CPU | 2 ms (1 to 3) | peer: 9 ms (8 to 30) | 4.5 | 4 | 3 |",
-                "| Rate | 1,500 requests/s | nginx: 2,000 requests/s | 0.75 | 0.9, **missed** | 3 |",
-                "| Size | 46 MB (40 to 50) | | | 45 MB, **missed** | 4 |",
+                "| CPU | 2 ms (1 to 3) | peer: 9 ms (8 to 30) | 4.5 | 4 | 3 | |",
+                "| Rate | 1,500 requests/s | nginx: 2,000 requests/s | 0.75 | 0.9, **missed** | 3 | 20 ms of CPU in 10 ms |",
+                "| Size | 46 MB (40 to 50) | | | 45 MB, **missed** | 4 | |",
             ]
         );
-        assert!(without_targets(&table).ends_with("| 0.75 | 3 |\n| Size | 46 MB (40 to 50) | | | 4 |\n"));
+        assert!(without_targets(&table).ends_with("\n| Size | 46 MB (40 to 50) | | | 4 | |\n"));
+    }
+
+    #[test]
+    fn overlapping_ranges_are_no_difference_and_meet_no_higher_target() {
+        let samples = "CPU\t1\tms\nCPU\t9\tms\tpeer\n".repeat(2) + "CPU\t5\tms\nCPU\t4\tms\tpeer\n";
+        let table = table(&samples, None, &targets("CPU.ratio = 2")).expect("a table");
+        assert!(table.ends_with("| peer: 9 ms (4 to 9) | no difference | 2, **missed** | 3 | |\n"), "{table}");
+    }
+
+    #[test]
+    fn a_row_has_the_peers_figure_for_an_almost_empty_input() {
+        let samples = "Size\t1\tMB\n100 pods\t1\ts\n100 pods\t9\ts\tpeer\t9\t8\n".repeat(3);
+        let with = |almost_empty| table(&samples, Some(almost_empty), &targets(""));
+        let table = with("1 pods\t7\ts\tpeer\t7\t1\n").expect("a table");
+        assert!(table.ends_with("| 8 ms of CPU in 9 ms; almost empty: 7 s |\n"), "{table}");
+        assert!(with("").expect_err("no figure").to_string().ends_with("lacks \"100 pods\""));
     }
 
     #[test]
@@ -156,15 +225,16 @@ mod tests {
         let three = "a\t1\ts\n".repeat(3);
         for (samples, aims, expected) in [
             ("a\t1\ts\n".to_owned(), "", "it has 1 samples"),
-            (three.clone() + "a\t1\ts\tpeer\n", "", "it has 1 samples"),
+            (three.clone() + "a\t1\ts\tpeer\t1\t1\n", "", "it has 1 samples"),
+            (three.clone() + "a\t1\ts\tpeer\n", "", "CPU time is missing"),
             (three.clone() + "a\t1\tms\n", "", "in s and in ms"),
             (three.clone() + "a\tnan\ts\n", "", "no number"),
-            (three.clone() + "a\t1\ts\tx\na\t1\ts\ty\n", "", "the peers x and y"),
+            (three.clone() + "a\t1\ts\tx\t1\t1\na\t1\ts\ty\t1\t1\n", "", "the peers x and y"),
             (three.clone(), "b.max = 1", "no figure \"b\""),
             (three, "a.ratio = 1", "needs a peer"),
             (String::new(), "", "no figure"),
         ] {
-            let error = format!("{:#}", table(&samples, &targets(aims)).expect_err(expected));
+            let error = format!("{:#}", table(&samples, None, &targets(aims)).expect_err(expected));
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -3,6 +3,7 @@
 mod catalog;
 mod figures;
 mod page;
+mod peer;
 mod plot;
 mod quiet;
 
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use catalog::{Benchmark, Catalog};
+use catalog::{Benchmark, Catalog, Input};
 
 const PAGE: &str = "docs/reference/benchmarks.md";
 const PLOT: &str = "docs/reference/benchmarks.svg";
@@ -43,6 +44,10 @@ pub fn run(options: &Options) -> Result<()> {
         eprintln!("== {}", benchmark.name);
         let published = measure(benchmark, &root, &binary, publishes).and_then(|table| {
             println!("{table}");
+            ensure!(
+                !table.contains(peer::UNEXPLAINED),
+                "a peer mostly waits: remove the cause, or name it in `waits_for`"
+            );
             commit.as_deref().map_or(Ok(()), |commit| publish(&root, &catalog, benchmark, commit, &table))
         });
         if let Err(error) = published {
@@ -56,18 +61,22 @@ pub fn run(options: &Options) -> Result<()> {
 
 /// Returns the table of a benchmark's runs.
 fn measure(benchmark: &Benchmark, root: &Path, binary: &Path, needs_quiet: bool) -> Result<String> {
-    let mut samples = String::new();
-    for _ in 0..benchmark.runs {
+    let run = |input: &Input| {
         let others = needs_quiet.then(quiet::wait).transpose()?;
         let dir = tempfile::tempdir()?;
         let mut script = Command::new(root.join("scripts/bench").join(&benchmark.script));
-        script.arg(binary).args(&benchmark.arguments).current_dir(dir.path()).stdin(Stdio::null());
+        script.arg(binary).args(&input.arguments).envs(&input.environment).current_dir(dir.path()).stdin(Stdio::null());
+
         let output = script.stderr(Stdio::inherit()).output().with_context(|| format!("run {}", benchmark.script))?;
         ensure!(output.status.success(), "{} failed: {}", benchmark.script, output.status);
         others.map_or(Ok(()), |others| others.ensure_stayed_idle())?;
-        samples += &String::from_utf8_lossy(&output.stdout);
-    }
-    figures::table(&samples, &benchmark.targets)
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    };
+
+    let almost_empty = benchmark.almost_empty.as_ref().map(run).transpose()?;
+    let full = Input { arguments: benchmark.arguments.clone(), ..Input::default() };
+    let samples = (0..benchmark.runs).map(|_| run(&full)).collect::<Result<String>>()?;
+    figures::table(&samples, almost_empty.as_deref(), &benchmark.targets)
 }
 
 fn publish(root: &Path, catalog: &Catalog, benchmark: &Benchmark, commit: &str, table: &str) -> Result<()> {

@@ -4,6 +4,8 @@ use std::ops::Range;
 
 use anyhow::{Context as _, Result};
 
+use super::figures::NO_DIFFERENCE;
+
 const END: &str = "<!-- end -->";
 
 fn block(page: &str, name: &str) -> Option<Range<usize>> {
@@ -21,7 +23,10 @@ pub fn replace(page: &str, name: &str, content: &str) -> Result<String> {
 /// Returns the ratio in a figure's row.
 pub fn ratio(page: &str, name: &str, figure: &str) -> Option<f64> {
     let cells = page[block(page, name)?].lines().find_map(|row| row.strip_prefix(&format!("| {figure} |")))?;
-    cells.split('|').nth(2)?.trim().replace(',', "").parse().ok()
+    match cells.split('|').nth(2)?.trim() {
+        NO_DIFFERENCE => Some(1.0),
+        ratio => ratio.replace(',', "").parse().ok(),
+    }
 }
 
 #[cfg(test)]
@@ -38,6 +43,7 @@ mod tests {
         let row = "| CPU | 1 ms | peer: 2 s | 2,000 | | 3 |\n";
         assert_eq!(replace(&page("old\n"), "a", row).expect("a block"), page(row));
         assert_eq!(ratio(&page(row), "a", "CPU"), Some(2000.0));
+        assert_eq!(ratio(&page(&row.replace("2,000", NO_DIFFERENCE)), "a", "CPU"), Some(1.0));
         assert_eq!(ratio(&page(row), "ab", "CPU"), None);
         assert!(replace(&page(""), "b", row).is_err());
     }
