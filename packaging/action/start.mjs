@@ -1,8 +1,8 @@
 // Installs Coracle, and starts the cluster.
 
-import { mkdtempSync } from "node:fs";
+import { chmodSync, cpSync, mkdtempSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 
 import { append, asRoot, fail, input, lines, run } from "./runner.mjs";
@@ -22,7 +22,11 @@ const variables = {
   PATH: `${dir}:${process.env.PATH}`,
 };
 if (!run(["sh", script], variables)) fail("failed to install Coracle");
-append("GITHUB_PATH", dir);
+
+const command = join(dir, "bin", "coracle");
+cpSync(new URL("coracle.sh", import.meta.url), command);
+chmodSync(command, 0o755);
+append("GITHUB_PATH", dirname(command));
 
 const binary = join(dir, "coracle");
 const version = input("kubernetes-version");

@@ -52,14 +52,28 @@ install_from $url/good cut.sh
 install_from $url/good
 [ "$(tools/coracle --version)" = "$(coracle --version)" ]
 
+# The runner's user may use sudo, but may not be able to read the checkout.
+mount -t tmpfs -o mode=755 tmpfs /etc/sudoers.d
+printf 'Defaults !fqdn, !pam_acct_mgmt, !pam_session\nada ALL=(ALL) NOPASSWD:ALL\n' >/etc/sudoers.d/ada
+cp -r "$PACKAGING" packaging
+touch node
+mount --bind "$NODE" node
+
+as_runner() { ../as-ada env -C "$PWD" "$@"; }
 # usage: step FILE [VARIABLE=VALUE]...
 step() {
-  env RUNNER_TEMP="$PWD" GITHUB_PATH=path GITHUB_STATE=state INPUT_NAME=ci INPUT_RELEASE-URL=$url/good "${@:2}" \
-    "$NODE" "$PACKAGING/action/$1"
+  as_runner RUNNER_TEMP="$PWD" GITHUB_PATH=path GITHUB_STATE=state INPUT_NAME=ci INPUT_RELEASE-URL=$url/good "${@:2}" \
+    ./node "packaging/action/$1"
 }
+later_step() { as_runner PATH="$(cat path):/usr/bin:/bin" "$@"; }
+
 step start.mjs INPUT_KUBERNETES-VERSION=1.35 INPUT_ARGS=$'--disable\ningress'
-"$(cat path)/coracle" kubectl version | grep 'Server Version: v1.35'
-coracle kubectl create service clusterip lonely --tcp 80
+later_step coracle kubectl version | grep 'Server Version: v1.35'
+later_step coracle load -i ../busybox
+later_step TEXT=built coracle build --build-arg TEXT -t app:1 - <<<$'FROM busybox:1\nARG TEXT\nRUN echo $TEXT >/text'
+later_step coracle kubectl run app --image app:1 --image-pull-policy Never --restart Never -- grep built /text
+later_step coracle kubectl wait pod/app --for 'jsonpath={.status.phase}=Succeeded' --timeout 3m
+later_step coracle kubectl create service clusterip lonely --tcp 80
 # A second job on the runner leaves the cluster to the first.
 exits 1 'has a cluster ci already' step start.mjs GITHUB_STATE=other-state
 [ ! -e other-state ]
