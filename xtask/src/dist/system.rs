@@ -23,14 +23,24 @@ profile usr.bin.coracle /usr/bin/coracle flags=(unconfined) {
 }
 ";
 
-/// Loads the profile, which AppArmor before 4.0 cannot parse and does not need.
+/// Remembers the profile of the old package, by which [`AFTER_INSTALL`] knows whether the installed copy was edited.
+const BEFORE_INSTALL: &str = "if cmp -s /usr/share/coracle/apparmor /etc/apparmor.d/usr.bin.coracle; then
+  cp /usr/share/coracle/apparmor /usr/share/coracle/apparmor.previous
+fi
+";
+/// Installs or updates the profile, which AppArmor before 4.0 cannot parse and does not need.
 /// After an upgrade, restarts a service that runs the package's binary. Pods keep running.
 const AFTER_INSTALL: &str = r#"if [ -e /etc/apparmor.d/abi/4.0 ] && [ ! -e /etc/apparmor.d/coracle ]; then
-  [ -e /etc/apparmor.d/usr.bin.coracle ] || cp /usr/share/coracle/apparmor /etc/apparmor.d/usr.bin.coracle
+  if [ ! -e /etc/apparmor.d/usr.bin.coracle ] || cmp -s /usr/share/coracle/apparmor.previous /etc/apparmor.d/usr.bin.coracle; then
+    cp /usr/share/coracle/apparmor /etc/apparmor.d/usr.bin.coracle
+  elif ! cmp -s /usr/share/coracle/apparmor /etc/apparmor.d/usr.bin.coracle; then
+    echo "/etc/apparmor.d/usr.bin.coracle was edited and is kept: compare it with /usr/share/coracle/apparmor" >&2
+  fi
   if grep -qs Y /sys/module/apparmor/parameters/enabled; then
     apparmor_parser -r /etc/apparmor.d/usr.bin.coracle || echo "the AppArmor profile is not loaded: see coracle doctor" >&2
   fi
 fi
+rm -f /usr/share/coracle/apparmor.previous
 if [ -d /run/systemd/system ] && grep -qs '^ExecStart=/usr/bin/coracle ' /etc/systemd/system/coracle.service; then
   systemctl try-restart coracle.service || echo "coracle.service failed to restart: see journalctl -u coracle" >&2
 fi
@@ -75,7 +85,11 @@ Description: {SUMMARY}
         DESCRIPTION.join("\n ")
     );
     install(root, "DEBIAN/control", control.as_bytes(), 0o644)?;
-    for (name, action, script) in [("postinst", "configure", AFTER_INSTALL), ("prerm", "remove", BEFORE_REMOVAL)] {
+    for (name, action, script) in [
+        ("preinst", "upgrade", BEFORE_INSTALL),
+        ("postinst", "configure", AFTER_INSTALL),
+        ("prerm", "remove", BEFORE_REMOVAL),
+    ] {
         let script = format!("#!/bin/sh\nset -e\n[ \"$1\" = {action} ] || exit 0\n{script}");
         install(root, &format!("DEBIAN/{name}"), script.as_bytes(), 0o755)?;
     }
@@ -156,6 +170,8 @@ cp -a "$FILES/." "$RPM_BUILD_ROOT"
 /usr/share/zsh/site-functions/*
 %doc /usr/share/man/man1/*
 
+%pre
+{BEFORE_INSTALL}
 %posttrans
 {AFTER_INSTALL}
 %preun
@@ -182,4 +198,37 @@ fn write_files(release: &Release, layout: &Layout, root: &Path) -> Result<()> {
     let dirs = ["bash-completion/completions", layout.zsh, "fish/vendor_completions.d"];
     let mut scripts = COMPLETIONS.iter().zip(dirs).zip(&release.completions);
     scripts.try_for_each(|(((_, file), dir), script)| share(dir, file, script.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs the scripts of an upgrade below a temporary root, and returns the installed profile.
+    fn upgrade(installed: &str) -> String {
+        let root = tempfile::tempdir().expect("a directory");
+        let write = |path: &str, text: &str| install(root.path(), path, text.as_bytes(), 0o644).expect("write");
+        let run = |script: &str| {
+            output(Command::new("sh").current_dir(&root).args(["-ec", &script.replace(" /", " ./")]))
+                .expect("a success");
+        };
+
+        write("etc/apparmor.d/abi/4.0", "");
+        write("etc/apparmor.d/usr.bin.coracle", installed);
+        write("usr/share/coracle/apparmor", "old");
+        run(BEFORE_INSTALL);
+        write("usr/share/coracle/apparmor", "new");
+        // The upgrade is interrupted here, and repeated.
+        run(BEFORE_INSTALL);
+        run(AFTER_INSTALL);
+
+        assert!(!root.path().join("usr/share/coracle/apparmor.previous").exists());
+        fs::read_to_string(root.path().join("etc/apparmor.d/usr.bin.coracle")).expect("a profile")
+    }
+
+    #[test]
+    fn an_upgrade_updates_the_profile_unless_it_was_edited() {
+        assert_eq!(upgrade("old"), "new");
+        assert_eq!(upgrade("edited"), "edited");
+    }
 }

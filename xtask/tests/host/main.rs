@@ -74,7 +74,7 @@ fn packages_the_binary_licenses_man_pages_and_completions() {
          644 usr/share/doc/coracle/rust-library-licenses.html\n644 usr/share/doc/coracle/third-party-licenses.txt\n\
          644 usr/share/fish/vendor_completions.d/coracle.fish\n644 usr/share/man/man1/coracle.1.gz\n\
          644 usr/share/zsh/vendor-completions/_coracle\n\
-         755 DEBIAN/postinst\n755 DEBIAN/prerm\n755 usr/bin/coracle\ncompletes zsh\n.TH coracle 1\n"
+         755 DEBIAN/postinst\n755 DEBIAN/preinst\n755 DEBIAN/prerm\n755 usr/bin/coracle\ncompletes zsh\n.TH coracle 1\n"
     );
     assert_eq!(
         shell("sh -n deb/DEBIAN/postinst; sh -n deb/DEBIAN/prerm; dpkg-deb -f out/*.deb Version"),
@@ -95,7 +95,7 @@ fn the_rpm_has_the_same_binary_and_scripts(dir: &Path) {
         assert!(files.contains(file), "{file} is not in {files}");
     }
 
-    for (tag, script) in [("POSTTRANS", "postinst"), ("PREUN", "prerm")] {
+    for (tag, script) in [("PREIN", "preinst"), ("POSTTRANS", "postinst"), ("PREUN", "prerm")] {
         let body = shell(dir, &format!("tail -n +4 deb/DEBIAN/{script}"));
         assert!(query(&format!("--queryformat '%{{{tag}}}'")).ends_with(body.trim_end()), "{tag}");
     }
