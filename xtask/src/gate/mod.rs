@@ -56,7 +56,9 @@ pub fn run(options: &Options) -> Result<()> {
     let tests = plan::tests(&coracle_json::from_str(&list)?);
     ensure!(!tests.is_empty(), "cargo-nextest lists no tests");
 
+    let failed = record.failed()?;
     let mut chosen = plan::left(&tests, &record.passed()?);
+    chosen.retain(|test| !plan::needs_fix(test, &failed, &candidate.commit));
     chosen.retain(|test| options.filters.is_empty() || options.filters.iter().any(|part| test.name.contains(part)));
     println!("Running {} tests on commit {}, with CORACLE_TEST_SEED={}.", chosen.len(), candidate.commit, record.seed);
     for is_slow in [false, true] {
@@ -64,18 +66,32 @@ pub fn run(options: &Options) -> Result<()> {
         run_tests(&root, &candidate, &record, &tier)?;
     }
 
+    report(&tests, &record, &candidate.commit)?;
+    println!("The gate has passed. The packages are in {}.", candidate.packages.display());
+    record.finish()
+}
+
+/// Prints the results so far. Fails unless all tests have passed.
+fn report(tests: &[Test], record: &Record, commit: &str) -> Result<()> {
     let passed = record.passed()?;
+    let failed = record.failed()?;
     passed.iter().for_each(|(commit, tests)| println!("{} tests have passed on commit {commit}.", tests.len()));
-    let left = plan::left(&tests, &passed);
-    left.iter().for_each(|test| println!("Not passed: {}", test.line()));
+    for (commit, line) in plan::passed_when_repeated(&passed, &failed) {
+        println!("Passed only when repeated, on commit {commit}: {line}");
+    }
+
+    let left = plan::left(tests, &passed);
+    for test in &left {
+        let state = if plan::needs_fix(test, &failed, commit) { "Failed twice, and needs a fix" } else { "Not passed" };
+        println!("{state}: {}", test.line());
+    }
     ensure!(
         left.is_empty(),
-        "{} of {} tests have not passed; the same command runs only those",
+        "{} of {} tests have not passed; the same command repeats a failed test once",
         left.len(),
         tests.len()
     );
-    println!("The gate has passed. The packages are in {}.", candidate.packages.display());
-    record.finish()
+    Ok(())
 }
 
 impl Candidate {
@@ -145,6 +161,7 @@ fn run_tests(root: &Path, candidate: &Candidate, record: &Record, tests: &[&Test
     command.env("HOSTILE_INPUTS", HOSTILE_INPUTS).env("GROWTH_PAIRS", GROWTH_PAIRS);
     command.env("CORACLE_TEST_BINARY", &candidate.binary).env("CORACLE_TEST_PACKAGES", &candidate.packages);
     command.env("CORACLE_TEST_PASSED", record.file_of(&candidate.commit));
+    command.env("CORACLE_TEST_FAILED", record.failures_of(&candidate.commit));
     command.env("CORACLE_TEST_TIMES", root.join("target/gate/run/times.tsv"));
     command.status().map(drop).context("run cargo-nextest")
 }

@@ -1,6 +1,6 @@
 //! Decides which tests belong to the gate, which of them are left, and whether a run continues an earlier one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
 use coracle_json::Value;
@@ -20,8 +20,11 @@ const LEFT_OUT: [&str; 5] = [
     "all_pairs_",
 ];
 
-/// The tests that have passed, as `BINARY TEST`, by the commit of the packages that they ran on.
-pub(super) type Passed = BTreeMap<String, BTreeSet<String>>;
+/// A test that has failed may be repeated once on the same build.
+const FAILURES_MAX: usize = 2;
+
+/// A line `BINARY TEST` for each pass or each failure, by the commit of the packages that the test ran on.
+pub(super) type Results = BTreeMap<String, Vec<String>>;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Test {
@@ -51,7 +54,7 @@ pub(super) struct Resume {
 
 impl Resume {
     /// Returns whether the unfinished run, in which `passed` have passed, goes on with `commit`.
-    pub fn continues(self, passed: &Passed, commit: &str) -> Result<bool> {
+    pub fn continues(self, passed: &Results, commit: &str) -> Result<bool> {
         if !self.restart && !self.after_fix && !passed.contains_key(commit) && !passed.is_empty() {
             bail!("a run of another commit is unfinished: continue it with --after-fix, or pass --restart");
         }
@@ -75,8 +78,20 @@ pub(super) fn tests(list: &Value) -> Vec<Test> {
 }
 
 /// Returns those of `tests` that have not passed yet.
-pub(super) fn left<'a>(tests: &'a [Test], passed: &Passed) -> Vec<&'a Test> {
+pub(super) fn left<'a>(tests: &'a [Test], passed: &Results) -> Vec<&'a Test> {
     tests.iter().filter(|test| !passed.values().any(|lines| lines.contains(&test.line()))).collect()
+}
+
+/// Returns whether `test` has used up its one repetition on `commit`.
+pub(super) fn needs_fix(test: &Test, failed: &Results, commit: &str) -> bool {
+    failed.get(commit).into_iter().flatten().filter(|line| **line == test.line()).count() >= FAILURES_MAX
+}
+
+/// Returns the commit and the line of each test that has both failed and passed on one build.
+pub(super) fn passed_when_repeated<'a>(passed: &'a Results, failed: &Results) -> Vec<(&'a str, &'a str)> {
+    let passes =
+        passed.iter().flat_map(|(commit, lines)| lines.iter().map(move |line| (commit.as_str(), line.as_str())));
+    passes.filter(|(commit, line)| failed.get(*commit).into_iter().flatten().any(|it| it == line)).collect()
 }
 
 #[cfg(test)]
@@ -97,17 +112,29 @@ mod tests {
             "coracle-hostile::it": suite("coracle-hostile", "it", json!({"g": &quick})),
         }});
         let tests = tests(&list);
-        let names = |passed: &Passed| Vec::from_iter(left(&tests, passed).into_iter().map(|test| test.name.as_str()));
-        assert_eq!(names(&Passed::new()), ["pods::a", "pods::b", "f", "g"]);
+        let names = |passed: &Results| Vec::from_iter(left(&tests, passed).into_iter().map(|test| test.name.as_str()));
+        assert_eq!(names(&Results::new()), ["pods::a", "pods::b", "f", "g"]);
 
-        let on = |commit: &str, line: &str| (commit.to_owned(), BTreeSet::from([line.to_owned()]));
-        let passed = Passed::from([on("old", "coracle::host pods::b"), on("new", "coracle-hostile::it g")]);
+        let on = |commit: &str, line: &str| (commit.to_owned(), vec![line.to_owned()]);
+        let passed = Results::from([on("old", "coracle::host pods::b"), on("new", "coracle-hostile::it g")]);
         assert_eq!(names(&passed), ["pods::a", "f"]);
     }
 
     #[test]
+    fn a_failed_test_is_repeated_once_for_each_build_and_listed() {
+        let test = Test { binary: "host".to_owned(), name: "a".to_owned(), is_slow: false };
+        let on = |commit: &str, times| Results::from([(commit.to_owned(), vec![test.line(); times])]);
+        assert!(!needs_fix(&test, &on("old", 1), "old"));
+        assert!(needs_fix(&test, &on("old", 2), "old"));
+        assert!(!needs_fix(&test, &on("old", 2), "new"));
+
+        assert_eq!(passed_when_repeated(&on("old", 1), &on("old", 1)), [("old", "host a")]);
+        assert_eq!(passed_when_repeated(&on("new", 1), &on("old", 2)), []);
+    }
+
+    #[test]
     fn results_of_another_commit_are_neither_kept_nor_dropped_unasked() {
-        let passed = Passed::from([("old".to_owned(), BTreeSet::new())]);
+        let passed = Results::from([("old".to_owned(), Vec::new())]);
         let continues = |after_fix, restart, commit| Resume { after_fix, restart }.continues(&passed, commit).ok();
         assert_eq!(continues(false, false, "old"), Some(true));
         assert_eq!(continues(false, false, "new"), None);

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
-use super::plan::{Passed, Resume};
+use super::plan::{Results, Resume};
 
-/// A directory with the file `seed` while the run is unfinished, and in `passed` a file of tests for each commit.
+/// A directory with the file `seed` while the run is unfinished, and in `passed` and `failed` a file of tests for each commit.
 pub(super) struct Record {
     dir: PathBuf,
     pub seed: u32,
@@ -25,6 +25,7 @@ impl Record {
             _ => record.begin()?,
         }
 
+        fs::create_dir_all(record.dir.join("failed"))?;
         fs::File::options().create(true).append(true).open(record.file_of(commit))?;
         Ok(record)
     }
@@ -42,12 +43,25 @@ impl Record {
         self.dir.join("passed").join(commit)
     }
 
-    pub fn passed(&self) -> Result<Passed> {
+    /// Returns the file to which the tests of `commit` are appended each time they fail.
+    pub fn failures_of(&self, commit: &str) -> PathBuf {
+        self.dir.join("failed").join(commit)
+    }
+
+    pub fn passed(&self) -> Result<Results> {
+        self.read("passed")
+    }
+
+    pub fn failed(&self) -> Result<Results> {
+        self.read("failed")
+    }
+
+    fn read(&self, outcome: &str) -> Result<Results> {
         let read = |entry: fs::DirEntry| {
             let lines = fs::read_to_string(entry.path())?.lines().map(str::to_owned).collect();
             Ok((entry.file_name().to_string_lossy().into_owned(), lines))
         };
-        let entries = fs::read_dir(self.dir.join("passed")).context("read the record of the gate")?;
+        let entries = fs::read_dir(self.dir.join(outcome)).context("read the record of the gate")?;
         entries.map(|entry| read(entry?)).collect()
     }
 
