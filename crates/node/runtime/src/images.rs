@@ -70,13 +70,11 @@ impl ImageService for Runtime {
             identity_token: auth.identity_token.clone(),
             registry_token: auth.registry_token.clone(),
         });
-        let result = self.images.pull(name, &credentials.unwrap_or_default()).await;
-        let is_local = |record: ImageRecord| record.pinned && record.digests.is_empty();
-        match result {
+        // An image that is loaded during the pull says nothing about the pod's policy.
+        let was_local = self.images.find(name).is_some_and(|record| record.pinned && record.digests.is_empty());
+        match self.images.pull(name, &credentials.unwrap_or_default()).await {
             Ok(record) => Ok(record.id.to_string()),
-            Err(error) if self.images.find(name).is_some_and(is_local) => {
-                Err(image_error(error.during(LOCAL_IMAGE_HINT)))
-            }
+            Err(error) if was_local => Err(image_error(error.during(LOCAL_IMAGE_HINT))),
             Err(error) => Err(image_error(error)),
         }
     }

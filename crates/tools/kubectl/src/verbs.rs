@@ -140,25 +140,21 @@ enum Verb {
 pub async fn run(arguments: Arguments) -> ExitCode {
     let Err(error) = try_run(&arguments).await else { return ExitCode::SUCCESS };
     let code = errors::report(&error);
-    if errors::is_refused(&error)
-        && let Some(name) = named_cluster(&arguments.connection)
-    {
-        eprintln!("If the cluster {name} is stopped, start it with: coracle cluster start {name}");
+    if let Some(advice) = how_to_start(&error, &arguments.connection) {
+        eprintln!("tip: {advice}");
     }
     code
 }
 
 /// Replaces the error of a refused connection with how to start the cluster, if that is one of this machine.
 pub fn explain_stopped(error: anyhow::Error, flags: &Flags) -> anyhow::Error {
-    let is_stopped = |dir: &PathBuf| coracle_bootstrap::DataDir::new(dir).lock_holder().is_none();
-    match data_dir(flags).filter(|dir| errors::is_refused(&error) && is_stopped(dir)) {
-        Some(dir) => anyhow::Error::msg(coracle_bootstrap::named::how_to_start(&dir)),
-        None => error,
-    }
+    how_to_start(&error, flags).map_or(error, anyhow::Error::msg)
 }
 
-fn named_cluster(flags: &Flags) -> Option<String> {
-    coracle_bootstrap::named::name_of(&data_dir(flags)?).map(str::to_owned)
+fn how_to_start(error: &anyhow::Error, flags: &Flags) -> Option<String> {
+    let dir = errors::is_refused(error).then(|| data_dir(flags))??;
+    let is_stopped = coracle_bootstrap::DataDir::new(&dir).lock_holder().is_none();
+    is_stopped.then(|| coracle_bootstrap::named::how_to_start(&dir))
 }
 
 fn data_dir(flags: &Flags) -> Option<PathBuf> {

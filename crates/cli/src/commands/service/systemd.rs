@@ -26,7 +26,7 @@ pub fn should_install() -> bool {
 pub fn check_available() -> Result<()> {
     ensure!(
         is_booted(),
-        "this host does not run systemd: have its service manager run `coracle up`, and stop only the main process"
+        "this host does not run systemd: have its service manager run `coracle up`, `init` or `join`, and stop only the main process"
     );
     ensure!(coracle_instance::is_root(), "managing the service needs root: run this with sudo");
     Ok(())

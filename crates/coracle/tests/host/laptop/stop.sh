@@ -44,7 +44,7 @@ says unlabeled kubectl label node first $role-
 says 'for pods to stop: default/db' coracle cluster stop "$name"
 has_saved first 'hook db sidecar driver'
 has_saved second 'hook web'
-for command in why 'why pod/db' status dashboard; do
+for command in why 'why pod/db' status dashboard 'kubectl get nodes'; do
   # shellcheck disable=SC2086
   exits 1 "coracle cluster start $name" coracle $command
 done
