@@ -20,21 +20,39 @@ impl BodyReader {
     pub fn new(body: Body, stall_time_max: Duration) -> Self {
         Self { body, chunk: Bytes::new(), runtime: Handle::current(), stall_time_max }
     }
-}
 
-impl Read for BodyReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+    /// Like `take` with `read_to_end`, but copies each byte once, and neither clears nor grows a buffer.
+    pub fn read_up_to(mut self, bytes_max: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(bytes_max);
+        while bytes.len() < bytes_max {
+            let part = self.next_part(bytes_max - bytes.len())?;
+            if part.is_empty() {
+                break;
+            }
+            bytes.extend_from_slice(&part);
+        }
+        Ok(bytes)
+    }
+
+    /// Returns no bytes at the end.
+    fn next_part(&mut self, bytes_max: usize) -> io::Result<Bytes> {
         while self.chunk.is_empty() {
             let body = &mut self.body;
             let limit = self.stall_time_max;
             match self.runtime.block_on(async move { tokio::time::timeout(limit, body.frame()).await }) {
                 Ok(Some(Ok(frame))) => self.chunk = frame.into_data().unwrap_or_default(),
                 Ok(Some(Err(error))) => return Err(io::Error::other(format!("the connection broke: {error}"))),
-                Ok(None) => return Ok(0),
+                Ok(None) => break,
                 Err(_) => return Err(io::Error::other(format!("nothing has arrived for {} s", limit.as_secs()))),
             }
         }
-        let part = self.chunk.split_to(buffer.len().min(self.chunk.len()));
+        Ok(self.chunk.split_to(bytes_max.min(self.chunk.len())))
+    }
+}
+
+impl Read for BodyReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let part = self.next_part(buffer.len())?;
         buffer[..part.len()].copy_from_slice(&part);
         Ok(part.len())
     }

@@ -136,8 +136,13 @@ impl Attempt {
     }
 
     fn is_same(&self) -> Result<bool> {
-        let copy = remote(&self.client, &self.target.node).outline(&VolumeId::Claim(self.target.dir.clone()))?;
+        // The pods are down, so both nodes walk their files at once.
+        let target = remote(&self.client, &self.target.node);
+        let id = VolumeId::Claim(self.target.dir.clone());
+        let copy = coracle_tasks::spawn_request_thread("outline", move || target.outline(&id))?;
         let source = disks::measure(&self.client, &self.source)?;
+        let copy = copy.join().ok().context("reading the copy has panicked")??;
+
         let may_round = self.options.leaves_attributes && source.rounded_digest.is_some();
         Ok(source.digest == copy.digest || (may_round && source.rounded_digest == copy.rounded_digest))
     }

@@ -257,8 +257,13 @@ impl Mover {
             return Ok(Next::Leave(Some(RETRY_DELAY)));
         }
 
-        std::thread::sleep(if self.obstacle.is_empty() { POLL_INTERVAL } else { RETRY_DELAY });
+        std::thread::sleep(if self.obstacle.is_empty() { self.poll_interval() } else { RETRY_DELAY });
         Ok(Next::Step)
+    }
+
+    /// A pod that takes long to stop or start is looked at less often.
+    fn poll_interval(&self) -> Duration {
+        (self.since.elapsed() / 20).clamp(STOP_POLL_INTERVAL, POLL_INTERVAL)
     }
 
     fn undo(&mut self, volume: &Volume, mut record: Record, reason: &str) -> Result<()> {
@@ -347,8 +352,7 @@ impl Mover {
                 return Err(Refusal(reason).into());
             }
         }
-        // A pod that takes long to stop is looked at less often.
-        std::thread::sleep((self.since.elapsed() / 20).clamp(STOP_POLL_INTERVAL, POLL_INTERVAL));
+        std::thread::sleep(self.poll_interval());
         Ok(())
     }
 

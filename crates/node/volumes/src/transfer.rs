@@ -35,7 +35,7 @@ pub const FROZEN_TIME_MAX: Duration = Duration::from_secs(600);
 /// Carries requests to the [`Server`] of one node. It may lose or cut a message, but must change none, which TLS ensures.
 pub trait Transport: Send + Sync {
     /// Returns the response, of which it reads at most `bytes_max`. It must time out, and may be called on any thread.
-    fn call(&self, request: &[u8], bytes_max: u64) -> io::Result<Vec<u8>>;
+    fn call(&self, request: Vec<u8>, bytes_max: u64) -> io::Result<Vec<u8>>;
 }
 
 /// Keeps the pods and containers that use some volumes from running.

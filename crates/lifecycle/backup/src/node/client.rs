@@ -63,11 +63,8 @@ struct NodeProxy {
 }
 
 impl Transport for NodeProxy {
-    fn call(&self, request: &[u8], bytes_max: u64) -> io::Result<Vec<u8>> {
+    fn call(&self, request: Vec<u8>, bytes_max: u64) -> io::Result<Vec<u8>> {
         let _context = self.runtime.enter();
-        let body = post(&self.client, &self.node, request.to_vec(), RESPONSE_TIME_MAX)?;
-
-        let mut response = Vec::new();
-        body.take(bytes_max).read_to_end(&mut response).map(|_| response)
+        post(&self.client, &self.node, request, RESPONSE_TIME_MAX)?.read_up_to(bytes_max as usize)
     }
 }

@@ -56,7 +56,7 @@ impl Peer {
     fn call_once(&self, action: &Action, chunk: &[u8]) -> io::Result<Reply> {
         let request = Request { session: self.session.clone(), action: action.clone(), reads_version_2: true };
         let request = message::encode(self.version, &request, chunk)?;
-        let mut received = self.transport.call(&request, MESSAGE_BYTES_MAX as u64)?;
+        let mut received = self.transport.call(request, MESSAGE_BYTES_MAX as u64)?;
         // That is how release 0.3.0 responds to a request that it does not know.
         if received.starts_with(&wire::FAILURE.to_le_bytes()) {
             return Err(io::Error::new(ErrorKind::Unsupported, "it runs an older Coracle: upgrade it"));

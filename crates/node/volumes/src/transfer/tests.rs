@@ -31,7 +31,7 @@ impl Node {
 }
 
 impl Transport for Node {
-    fn call(&self, request: &[u8], _: u64) -> io::Result<Vec<u8>> {
+    fn call(&self, request: Vec<u8>, _: u64) -> io::Result<Vec<u8>> {
         let pod = Box::new(Pod { log: self.volumes.path(&data())?.join("log"), starts: self.starts });
         let damaged = |mut message: Vec<u8>| {
             let middle = message.len() / 2;
@@ -42,10 +42,10 @@ impl Transport for Node {
             message
         };
         match self.calls.fetch_add(1, Ordering::Relaxed) % 6 {
-            0 => self.server.respond(request, pod).and(Err(ErrorKind::ConnectionReset.into())),
-            2 => self.server.respond(request, pod).map(damaged),
-            4 => self.server.respond(&damaged(request.to_vec()), pod),
-            _ => self.server.respond(request, pod),
+            0 => self.server.respond(&request, pod).and(Err(ErrorKind::ConnectionReset.into())),
+            2 => self.server.respond(&request, pod).map(damaged),
+            4 => self.server.respond(&damaged(request), pod),
+            _ => self.server.respond(&request, pod),
         }
     }
 }
@@ -183,8 +183,8 @@ fn a_download_keeps_its_volume_from_being_removed() -> io::Result<()> {
 fn version_2_is_used_only_if_both_sides_know_it() -> io::Result<()> {
     struct Link(Server, Version);
     impl Transport for Link {
-        fn call(&self, request: &[u8], _: u64) -> io::Result<Vec<u8>> {
-            let (version, mut chunk) = message::verified(request).expect("whole");
+        fn call(&self, request: Vec<u8>, _: u64) -> io::Result<Vec<u8>> {
+            let (version, mut chunk) = message::verified(&request).expect("whole");
             let mut header: Request = message::get_json(&mut chunk, HEADER_BYTES_MAX)?;
             assert_eq!(version, if matches!(header.action, Action::Open(_)) { Version::One } else { self.1 });
 

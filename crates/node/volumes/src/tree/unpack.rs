@@ -83,7 +83,10 @@ impl Visitor for Unpacker<'_> {
             Kind::Copied { size, number } => {
                 let copy = self.copies.join(number.to_string());
                 let file = File::options().write(true).open(&copy)?;
-                file.set_len(*size)?;
+                // Even a truncation to the same size goes through the journal.
+                if file.metadata()?.len() != *size {
+                    file.set_len(*size)?;
+                }
                 std::fs::rename(&copy, &path)?;
                 self.open.push((file, path, entry));
                 return Ok(());
@@ -94,7 +97,7 @@ impl Visitor for Unpacker<'_> {
             Kind::Fifo => rustix::fs::mknodat(CWD, &path, FileType::Fifo, Mode::RUSR, 0)?,
             Kind::Whiteout => rustix::fs::mknodat(CWD, &path, FileType::CharacterDevice, Mode::RUSR, 0)?,
         }
-        self.finish(&path, &entry)
+        self.finish(None, &path, &entry)
     }
 
     fn extent(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
@@ -116,7 +119,7 @@ impl Visitor for Unpacker<'_> {
         if self.open.len() == 1 {
             std::fs::remove_dir_all(&self.copies)?;
         }
-        self.open.pop().map_or(Ok(()), |(_, path, entry)| self.finish(&path, &entry))
+        self.open.pop().map_or(Ok(()), |(file, path, entry)| self.finish(Some(&file), &path, &entry))
     }
 }
 
@@ -132,13 +135,17 @@ fn link(spare: &Path, path: &Path) -> io::Result<()> {
 }
 
 impl Unpacker<'_> {
-    /// The owner comes first, because changing it clears the set-ID bits and the capabilities.
-    fn finish(&mut self, path: &Path, entry: &Entry) -> io::Result<()> {
+    /// The owner comes first, because changing it clears the set-ID bits and the capabilities. With an open `file`, the
+    /// kernel need not resolve `path` for each step.
+    fn finish(&mut self, file: Option<&File>, path: &Path, entry: &Entry) -> io::Result<()> {
         if entry.shared > 0 {
             std::fs::hard_link(path, self.links.join(entry.shared.to_string()))?;
         }
         coracle_host::rootless::require_ids(&[entry.uid], &[entry.gid])?;
-        std::os::unix::fs::lchown(path, Some(entry.uid), Some(entry.gid))?;
+        match file {
+            Some(file) => std::os::unix::fs::fchown(file, Some(entry.uid), Some(entry.gid))?,
+            None => std::os::unix::fs::lchown(path, Some(entry.uid), Some(entry.gid))?,
+        }
         for (name, value) in &entry.xattrs {
             match xattr::set(path, OsStr::from_bytes(name), value) {
                 Err(error) if error.kind() == ErrorKind::QuotaExceeded => return Err(error),
@@ -146,11 +153,18 @@ impl Unpacker<'_> {
                 _ => {}
             }
         }
-        if !matches!(entry.kind, Kind::Symlink(_)) {
-            std::fs::set_permissions(path, Permissions::from_mode(entry.mode))?;
-        }
+
+        let permissions = Permissions::from_mode(entry.mode);
         let time = Timespec { tv_sec: entry.modified.0, tv_nsec: entry.modified.1.into() };
         let times = Timestamps { last_access: time, last_modification: time };
+        if let Some(file) = file {
+            file.set_permissions(permissions)?;
+            return Ok(rustix::fs::futimens(file, &times)?);
+        }
+
+        if !matches!(entry.kind, Kind::Symlink(_)) {
+            std::fs::set_permissions(path, permissions)?;
+        }
         Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
     }
 }
