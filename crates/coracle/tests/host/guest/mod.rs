@@ -11,6 +11,7 @@ mod rootless;
 pub mod selinux;
 mod settings;
 mod storage;
+mod views;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Runs the same pods and containers on Coracle and on upstream's kubelet, containerd and dockerd, and writes what they see
-# to the files `ours` and `theirs`. Run it with isolated.sh, in a directory with the OCI layout `image`.
+# to the files `ours` and `theirs`. Run it with isolated.sh or in a guest, in a directory with the OCI layout `image`.
 set -eu
 here=$(dirname "$0")
 image=images.test/busybox:1.0
@@ -12,7 +12,7 @@ soon() {
   end=$(($(date +%s) + ${WAIT_SECONDS:-180}))
   until "$@" >last.log 2>&1; do
     [ "$(date +%s)" -lt $end ] || { echo "gave up waiting for: $*" && return 1; }
-    sleep 1
+    sleep "${POLL_SECONDS:-1}"
   done
 }
 # usage: note SUBJECT <LINES
@@ -133,3 +133,5 @@ run restricted --read-only --user 5:6 --group-add 7 --cap-drop ALL --security-op
   --pids-limit 50 --ulimit nofile=100:200 --sysctl kernel.shm_rmid_forced=1
 run unconfined --tty --cap-add NET_ADMIN --security-opt seccomp=unconfined --security-opt systempaths=unconfined
 run host --pid host --ipc host --uts host --cgroupns host
+# dockerd asks for all capabilities, which only a guest is sure to have.
+[ -z "${IN_GUEST:-}" ] || run privileged --privileged
