@@ -117,7 +117,7 @@ fn a_volume_whose_pod_keeps_starting_is_not_committed() -> io::Result<()> {
 fn a_node_of_an_older_release_is_recognized() {
     struct Older;
     impl Transport for Older {
-        fn call(&self, _: &[u8], _: u64) -> io::Result<Vec<u8>> {
+        fn call(&self, _: Vec<u8>, _: u64) -> io::Result<Vec<u8>> {
             let mut response = Vec::new();
             wire::put_failure(&mut response, "the request is of a newer Coracle").map(|()| response)
         }
