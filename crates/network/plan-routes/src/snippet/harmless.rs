@@ -16,12 +16,17 @@ impl Directive {
     /// An unknown directive may guard something, so it is not harmless.
     pub fn is_harmless(&self) -> bool {
         match CLASSES.get(self.name.as_str()).copied() {
-            Some("harmless") => true,
+            // Without its semicolon, a directive takes the next one as arguments. nginx would reject that.
+            Some("harmless") => !self.arguments.iter().any(|word| may_guard(word)),
             Some("block") => !self.block.is_empty() && self.block.iter().all(Directive::is_harmless),
             Some(argument @ ("on" | "off")) => self.arguments == [argument],
             _ => false,
         }
     }
+}
+
+fn may_guard(name: &str) -> bool {
+    CLASSES.get(name).is_some_and(|class| *class != "harmless")
 }
 
 /// Yields each directive with its class.
@@ -34,6 +39,13 @@ fn classified() -> impl Iterator<Item = (&'static str, &'static str)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_missing_semicolon_hides_no_guard() {
+        assert!(is_harmless("expires 1d;"));
+        assert!(!is_harmless("expires 1d\ndeny all;"));
+        assert!(!is_harmless("expires 1d\nauth_basic closed;"));
+    }
 
     #[test]
     fn each_directive_has_one_valid_class() {
