@@ -11,5 +11,7 @@ sed 's/[a-z]\+/+&/g' /sys/fs/cgroup/cgroup.controllers >/sys/fs/cgroup/cgroup.su
 mount --make-rshared /
 modprobe tun
 modprobe overlay
+# As in containerd's service unit.
+ulimit -u unlimited
 cd /root
 exec sh /views/record.sh
