@@ -104,6 +104,6 @@ mod tests {
             page::replace(&page, &benchmark.name, "").expect("a block");
         }
         let error = catalog.choose(&["idel".to_owned()]).expect_err("unknown").to_string();
-        assert!(error.starts_with("unknown benchmark idel: choose from idle, "), "{error}");
+        assert!(error.starts_with("unknown benchmark idel: choose from site, "), "{error}");
     }
 }
