@@ -104,7 +104,7 @@ impl EngineImages {
             }
         };
         let image = source.find(name).map(|it| source.repaired(it));
-        let image = image.filter(|it| it.pinned && !it.foreign && source.can_save(it))?;
+        let image = image.filter(|it| it.pinned && !it.foreign && source.has_archives(it))?;
         // The pull may have needed the user's credentials, and was not made in this cluster's context.
         if self.precedence == Precedence::Cluster && is_from_registry(name, &image) {
             return None;

@@ -118,8 +118,9 @@ impl Server {
     }
 
     fn offer(store: &ImageStore, image: &ImageRecord) -> Result<Body, Refusal> {
-        // An image of release 0.1.0 has no archives. The caller goes on to the registry.
-        if !blocking(|| store.can_save(image)) {
+        // An image of release 0.1.0 has no archives. The caller goes on to the registry. A damaged image is offered, so
+        // that the caller reports the damage and does not pull another image of that name.
+        if !blocking(|| store.has_archives(image)) {
             return Err(not_found());
         }
         let offer = blocking(|| Offer::of(store, image)).map_err(internal)?;

@@ -60,6 +60,12 @@ impl ImageStore {
         self.archives_of(image).is_ok_and(|all| all.iter().all(|(archive, diff_id)| self.is_usable(archive, diff_id)))
     }
 
+    /// Returns whether the store has every archive that an image lists, even if one is damaged or a placeholder. Blocks.
+    #[must_use]
+    pub fn has_archives(&self, image: &ImageRecord) -> bool {
+        self.archives_of(image).is_ok_and(|all| all.iter().all(|(archive, _)| self.has_blob(&archive.digest)))
+    }
+
     /// Returns the archives that stored images have for the layer whose directory is `id`.
     pub(crate) fn stored_archives(&self, id: &Digest, diff_id: &Digest) -> impl Iterator<Item = Descriptor> {
         // Most layers belong to an image of the index, which saves reading the build cache.
@@ -129,6 +135,7 @@ pub(crate) fn expect_layer(actual: &Digest, expected: &Digest) -> Result<()> {
 fn unrepairable(image: &ImageRecord, diff_id: &Digest) -> Error {
     let name = image.tags.first().map_or(image.id.as_str(), String::as_str);
     Error::Corrupt(format!(
-        "image {name} has a placeholder instead of layer {diff_id}: get its base image with `coracle pull` or `coracle load`"
+        "image {name} has a placeholder or a damaged archive for layer {diff_id}: get its base image with \
+         `coracle pull` or `coracle load`"
     ))
 }

@@ -44,7 +44,7 @@ fn scenario([first, worker]: &mut [Host; 2]) -> Result<()> {
     // The receiver checks what it gets.
     build(first, "damaged:1", "four")?;
     first.sh("cd data/node/images/blobs/sha256; for blob in $(ls -t | head -n 3); do
-        if gzip -t <$blob 2>/dev/null; then printf X | dd of=$blob bs=1 seek=20 conv=notrunc; fi; done")?;
+        if gzip -t <$blob 2>/dev/null; then printf damaged | dd of=$blob bs=1 seek=20 conv=notrunc; fi; done")?;
     create(first, ("damaged", "worker", "damaged:1"))?;
     first.prints(
         &format!("{} | grep -o 'does not match its digest'", waiting("damaged", "message")),

@@ -129,7 +129,7 @@ async fn a_placeholder_that_release_0_5_stored_is_named_until_it_can_be_repaired
 
         let store = open_store(dir.path());
         let image = store.find(APP).unwrap();
-        assert!(!store.can_save(&image));
+        assert!(store.has_archives(&image) && !store.can_save(&image));
         let of_save = store.save(&[(image, Vec::new())], std::io::sink()).unwrap_err();
         let of_push = store.push(APP, &Credentials::default(), &Progress::default()).await.unwrap_err();
         for error in [of_save, of_push] {
