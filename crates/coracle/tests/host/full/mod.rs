@@ -2,6 +2,7 @@
 
 pub mod fixture;
 mod objects;
+mod previous;
 
 use anyhow::Result;
 use coracle_testkit::Lab;

@@ -4,7 +4,7 @@
 mod apparmor;
 mod database;
 mod machine;
-mod packages;
+pub mod packages;
 mod selinux;
 mod server;
 mod ssh;

@@ -1,7 +1,7 @@
 //! The machine with SELinux enforcing, Btrfs and swap.
 //!
-//! The previous release had no RPM and did not label containers. So the machine starts from a plain binary, takes
-//! `coracle upgrade` and turns the labels on. After it has gone back, it moves to the RPM.
+//! It starts from the previous release's plain binary and takes `coracle upgrade`. After it has gone back, it moves to
+//! the RPM.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +42,7 @@ fn a_binary_goes_up_and_back_and_becomes_an_rpm() -> Result<()> {
         ("install the previous release", install),
         ("deploy", Server::deploy),
         ("upgrade", upgrade),
-        ("turn the labels on", turn_the_labels_on),
+        ("check that the labels stay on", check_the_labels),
         ("the tutorial without root", Server::follow_the_tutorial_without_root),
         ("reboot", Server::reboot),
         ("check the machine", check_the_machine),
@@ -84,13 +84,10 @@ fn upgrade(server: &mut Server) -> Result<()> {
     server.check_runs("/srv/coracle")
 }
 
-fn turn_the_labels_on(server: &mut Server) -> Result<()> {
+fn check_the_labels(server: &mut Server) -> Result<()> {
     let report = server.machine.admin("sudo coracle doctor")?;
-    ensure!(report.contains("SELinux does not confine containers, since this node has run some"), "{report}");
-
-    let report = server.machine.admin("sudo coracle service install --selinux; sudo coracle doctor")?;
     ensure!(report.contains("SELinux confines containers"), "{report}");
-    server.check_same_containers()
+    check_the_containers(server)
 }
 
 /// Each pod has a level of its own, and none may swap.
@@ -106,8 +103,7 @@ fn check_the_containers(server: &mut Server) -> Result<()> {
 
 /// The previous release adopts the pods that have labels, and its own pod can use a volume that has one.
 fn go_back(server: &mut Server) -> Result<()> {
-    // It lacks the flag.
-    server.machine.admin("sudo coracle service install; sudo coracle upgrade --rollback --timeout 15m")?;
+    server.machine.admin("sudo coracle upgrade --rollback --timeout 15m")?;
     server.check_runs("/srv/previous")?;
 
     server.machine.admin("coracle kubectl delete pod db-0")?;
@@ -119,13 +115,12 @@ fn move_to_the_rpm(server: &mut Server) -> Result<()> {
     server.machine.admin(&script)?;
     server.check_runs("/srv/coracle")?;
 
-    // The setting has outlasted the previous release.
     server.machine.admin("coracle kubectl delete pod db-0")?;
     server.check_new_containers()?;
     check_the_containers(server)
 }
 
-/// There is no earlier RPM, so the package replaces itself, which runs the scripts of an upgrade.
+/// The package replaces itself, which runs the scripts of an upgrade.
 fn upgrade_the_rpm(server: &mut Server) -> Result<()> {
     let pid = "systemctl show -P MainPID coracle";
     let before = server.machine.admin(pid)?;

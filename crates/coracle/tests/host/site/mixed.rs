@@ -1,22 +1,21 @@
 //! The latest release beside this one: up machine by machine, and back, with no object edited.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use coracle_testkit::{Lab, coracle_binary};
 
 use super::shop::{self, Traffic};
 use super::{machines, restart, start_cluster};
 use crate::cluster::host::{Host, with_logs};
+use crate::machines::packages::previous_binary;
 
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
 fn no_request_fails_on_the_way_up_from_the_latest_release_and_back() -> Result<()> {
-    let built = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/0.4.0/coracle");
-    let release = PathBuf::from(std::env::var_os("CORACLE_LATEST_RELEASE").unwrap_or_else(|| built.into()));
     let dir = tempfile::tempdir()?;
     let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
-    std::fs::copy(&release, &old).with_context(|| format!("copy {}: run scripts/test-slow", release.display()))?;
+    std::fs::copy(previous_binary()?, &old)?;
     std::fs::copy(coracle_binary(), &new)?;
 
     let lab = Lab::new()?;

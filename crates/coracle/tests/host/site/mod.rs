@@ -28,7 +28,7 @@ pub fn machines(lab: &Lab, dir: &Path, binary: &Path) -> Result<[Host; 3]> {
 }
 
 /// The first host becomes the control plane.
-fn start_cluster(hosts: &mut [Host], worker_flags: &str) -> Result<()> {
+pub fn start_cluster(hosts: &mut [Host], worker_flags: &str) -> Result<()> {
     let join = join_arguments(&hosts[0].start("init --foreground", "--discovery-token-ca-cert-hash")?)?;
     for worker in &mut hosts[1..] {
         worker.start(&format!("{join} --foreground {worker_flags}"), "Ready after")?;
