@@ -49,7 +49,8 @@ impl ImageStore {
         checksum: Option<&Digest>,
         mut file: File,
     ) -> Result<()> {
-        let (mut body, name) = Client::new(self.config(), &Endpoint::default()).0.get(location, authorization).await?;
+        let (mut body, name) =
+            Client::new(self.config(), &Endpoint::default()).pooled.get(location, authorization).await?;
         let mut hasher = checksum.map(Digest::hasher).unwrap_or_default();
         while let Some(chunk) = next_chunk(&mut body).await? {
             hasher.update(&chunk);

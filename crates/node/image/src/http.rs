@@ -11,7 +11,11 @@ use crate::payload::Payload;
 use crate::{Config, Error, Result};
 
 /// Sends the requests of one endpoint, including those to its token service and blob storage.
-pub(crate) struct Client(pub coracle_http_client::Client);
+pub(crate) struct Client {
+    pub pooled: coracle_http_client::Client,
+    /// For uploads, which cannot be repeated if the registry closes a connection just as it is reused.
+    unpooled: coracle_http_client::Client,
+}
 
 impl From<coracle_http_client::Error> for Error {
     fn from(error: coracle_http_client::Error) -> Self {
@@ -33,7 +37,7 @@ impl Client {
             Some(limit) => client.with_dial_timeout(limit),
             None => client,
         };
-        Self(client.with_pool())
+        Self { pooled: client.clone().with_pool(), unpooled: client }
     }
 
     #[coracle_tasks::boxed]
@@ -44,11 +48,13 @@ impl Client {
         mut headers: HeaderMap,
         body: Payload,
     ) -> SendResult<Response<Incoming>> {
+        let mut client = &self.pooled;
         if let Payload::Blob { size, .. } = &body {
+            client = &self.unpooled;
             headers.insert(CONTENT_LENGTH, (*size).into());
         }
         let body = body.open().await.map_err(|error| coracle_http_client::Error::new(Stage::Fatal, error))?;
-        self.0.send(method, uri, headers, body).await
+        client.send(method, uri, headers, body).await
     }
 }
 

@@ -5,6 +5,7 @@
 use std::io::{self, BufReader};
 
 use coracle_host::Context as _;
+use nix::libc::{EDQUOT, ENOSPC};
 
 use crate::cache::CacheEntry;
 use crate::compression::BUFFER_BYTES;
@@ -12,7 +13,7 @@ use crate::draft::Layer;
 use crate::manifest::{Descriptor, OCI_LAYER_GZIP};
 use crate::store::{DOCUMENT_BYTES_MAX, parse_manifest};
 use crate::writer::gzip_into;
-use crate::{Claim, Digest, ImageRecord, ImageStore, Result};
+use crate::{Claim, Digest, Error, ImageRecord, ImageStore, Result};
 
 impl ImageStore {
     /// Returns the manifest to push, and adds its new blobs to `claim`. Blocks.
@@ -28,7 +29,13 @@ impl ImageStore {
         let mut layers = manifest.layers.clone();
         for ((layer, diff_id), id) in layers.iter_mut().zip(&diff_ids).zip(&image.layers) {
             if layer.digest == *diff_id && self.has_blob(diff_id) {
-                let compressed = self.compress(id, diff_id, claim)?;
+                let compressed = match self.compress(id, diff_id, claim) {
+                    Err(Error::Host(error)) if matches!(error.errno(), ENOSPC | EDQUOT) => {
+                        tracing::warn!(%error, "pushing a layer uncompressed");
+                        continue;
+                    }
+                    result => result?,
+                };
                 *layer = Descriptor::new(OCI_LAYER_GZIP, compressed.blob, compressed.size);
             }
         }

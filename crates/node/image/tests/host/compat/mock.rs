@@ -104,6 +104,23 @@ impl Mock {
         (mock, used)
     }
 
+    /// Responds to the first request of each connection, and closes the connection when the second one arrives.
+    pub fn closing_on_reuse(respond: fn(&Request) -> Response) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mock = Self { address: listener.local_addr().unwrap().to_string(), requests: Arc::default() };
+        let serve = move |stream: TcpStream| {
+            let request = read_request(&stream)?;
+            write_response(&stream, &request, &respond(&request));
+            read_request(&stream)
+        };
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                std::thread::spawn(move || serve(stream));
+            }
+        });
+        mock
+    }
+
     /// Returns the requests since the last call.
     pub fn take_requests(&self) -> Vec<Request> {
         std::mem::take(&mut self.requests.lock().unwrap())
@@ -128,7 +145,9 @@ fn read_request(stream: &TcpStream) -> Option<Request> {
         server: stream.local_addr().ok()?.to_string(),
     };
     let length = request.header("content-length").map_or(0, |length| length.parse().unwrap());
-    reader.take(length).read_to_string(&mut request.body).ok()?;
+    let mut body = Vec::new();
+    reader.take(length).read_to_end(&mut body).ok()?;
+    request.body = String::from_utf8_lossy(&body).into_owned();
     Some(request)
 }
 

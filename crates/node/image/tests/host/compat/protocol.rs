@@ -247,3 +247,19 @@ async fn a_pull_reuses_its_connections() {
     // Three downloads run at a time, and each may begin just before a connection returns to the pool.
     assert!(connections.load(std::sync::atomic::Ordering::Relaxed) <= 6, "{connections:?}");
 }
+
+#[tokio::test]
+async fn a_push_survives_a_registry_that_closes_each_reused_connection() {
+    let registry = Mock::closing_on_reuse(|request| match request.method.as_str() {
+        "HEAD" => Response::new(404, ""),
+        "POST" => Response::new(202, "").header("location", "/upload"),
+        _ => Response::new(201, ""),
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_store(dir.path());
+    let name = registry.image_name();
+    store.import_single_layer(&name, &[], Default::default()).unwrap();
+
+    let pushed = store.push(&name, &Credentials::default(), &coracle_image::Progress::default()).await;
+    assert!(pushed.is_ok(), "{pushed:?}");
+}
