@@ -85,7 +85,7 @@ start_containerd() {
   wait_for 60 inside test -S /run/containerd/containerd.sock
 }
 
-# usage: start_upstream_node KUBECONFIG-OF-THE-KUBELET KUBECONFIG-OF-THE-PROXY
+# Needs containerd. usage: start_upstream_node KUBECONFIG-OF-THE-KUBELET KUBECONFIG-OF-THE-PROXY
 start_upstream_node() {
   local setting
   mkdir "${cgroup_dirs[@]}"
@@ -94,7 +94,6 @@ start_upstream_node() {
     inside sh -c "cat $setting >/run/${setting##*/}; mount --bind /run/${setting##*/} $setting"
   done
 
-  start_containerd
   inside kubelet --config theirs/kubelet.yaml --kubeconfig "$1" --node-ip 198.51.100.3 >kubelet.log 2>&1 &
   inside kube-proxy --kubeconfig "$2" --proxy-mode nftables --conntrack-max-per-core 0 --oom-score-adj 0 \
     --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0 >kube-proxy.log 2>&1 &
