@@ -6,6 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use coracle_files::disk::Usage;
 use coracle_files::{Durability, Replace};
 use coracle_host::{Context, fs as host_fs};
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,7 @@ use crate::draft::Layer;
 use crate::gc::{is_older_than, list};
 use crate::locks::{Key, Locks};
 use crate::store::to_json;
-use crate::{Digest, ImageRecord, ImageStore, Result};
+use crate::{Digest, ImageRecord, ImageStore, Result, TreeCopy};
 
 /// Steps that no build has used for this long are forgotten.
 const UNUSED_MAX: Duration = Duration::from_secs(14 * 24 * 60 * 60);
@@ -25,6 +26,8 @@ const MOUNTS_DIR: &str = "cache/mounts";
 const CONTEXT_PREFIX: &str = "context-";
 const CONTEXT_UNUSED_MAX: Duration = Duration::from_secs(2 * 24 * 60 * 60);
 const CONTEXTS_MAX: usize = 256;
+/// The disk must have this many free bytes for each byte in the copies of local contexts.
+const FREE_BYTES_PER_CONTEXT_BYTE: u64 = 4;
 
 /// The result of a build step.
 #[derive(Clone, Serialize, Deserialize)]
@@ -128,13 +131,21 @@ impl ImageStore {
     fn expire_contexts(&self) -> Result<()> {
         let mut contexts = list(&self.dir().join(MOUNTS_DIR))?;
         contexts.retain(|entry| entry.file_name().to_string_lossy().starts_with(CONTEXT_PREFIX));
+        if contexts.is_empty() {
+            return Ok(());
+        }
         contexts.sort_by_cached_key(|entry| entry.metadata().and_then(|it| it.modified()).ok());
 
+        let usage = Usage::of(self.dir()).context(|| format!("measure {}", self.dir().display()))?;
+        let mut room_bytes = usage.available / FREE_BYTES_PER_CONTEXT_BYTE;
         let locks = Locks::new(self.dir())?;
         for (newer, entry) in contexts.iter().rev().enumerate() {
-            let is_due = newer >= CONTEXTS_MAX || is_older_than(entry, CONTEXT_UNUSED_MAX);
+            let bytes = TreeCopy::size(&entry.path()).unwrap_or(0);
+            let is_due = bytes > room_bytes || newer >= CONTEXTS_MAX || is_older_than(entry, CONTEXT_UNUSED_MAX);
             if is_due && locks.try_lock(Key::CacheMount(&entry.file_name().to_string_lossy()))? {
                 host_fs::remove_all(&entry.path())?;
+            } else {
+                room_bytes = room_bytes.saturating_sub(bytes);
             }
         }
         Ok(())
@@ -221,6 +232,7 @@ impl ImageStore {
     /// Returns the layers and blobs that the cache keeps.
     pub(crate) fn cached_content(&self) -> Result<Vec<Digest>> {
         self.expire_cache()?;
+        self.expire_contexts()?;
         let mut content = Vec::new();
         for entry in list(&self.dir().join(STEPS_DIR))?.iter().filter_map(|entry| read_entry(&entry.path())) {
             content.extend(entry.layer.as_ref().map(|layer| layer.blob.clone()));

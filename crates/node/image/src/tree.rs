@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coracle_host::{Context, fs as host_fs};
 use rustix::fs::{Dir, FileType, Mode, OFlags, Stat};
@@ -133,9 +133,19 @@ impl TreeNode {
     /// the next one could get the same time.
     #[must_use]
     pub fn version(&self) -> Option<String> {
+        self.version_before(SystemTime::now())
+    }
+
+    /// Returns the ID of its file system.
+    pub(crate) fn file_system(&self) -> u64 {
+        self.stat.st_dev
+    }
+
+    /// Like [`Self::version`], but only if the last change was surely before `time`.
+    pub(crate) fn version_before(&self, time: SystemTime) -> Option<String> {
         let Stat { st_dev, st_ino, st_size, st_mtime, st_mtime_nsec, st_ctime, st_ctime_nsec, .. } = self.stat;
         let changed = Duration::new(st_ctime.try_into().ok()?, st_ctime_nsec.try_into().ok()?);
-        let age = UNIX_EPOCH.checked_add(changed)?.elapsed().ok()?;
+        let age = time.duration_since(UNIX_EPOCH.checked_add(changed)?).ok()?;
         let step = if st_ctime_nsec == 0 { COARSE_TIME_STEP } else { FINE_TIME_STEP };
         (age > step)
             .then(|| format!("{st_dev}:{st_ino}:{st_size}:{st_mtime}.{st_mtime_nsec}:{st_ctime}.{st_ctime_nsec}"))

@@ -1,16 +1,19 @@
 //! Copies chosen files of a directory that may be changing, and keeps what an earlier copy has unchanged.
 //!
 //! An index lists the version of each file's source. It is absent while the copy changes, and counts only until the
-//! machine restarts. So nothing needs a sync, and a copy that was interrupted is discarded.
+//! machine restarts. So the copy needs no sync, and a copy that was interrupted is discarded.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
+use coracle_files::disk::has_reliable_ctime;
 use coracle_host::{Context as _, fs as host_fs};
 use rustix::fs::FileType;
 
@@ -20,6 +23,9 @@ use crate::{Entry, Error, Kind, Metadata, Result, TreeNode};
 
 /// Its last line is the boot ID, which a truncated index lacks.
 const INDEX_FILE: &str = "sources-1";
+/// Holds the bytes that the copy takes, so that the cache can limit them without a walk.
+const SIZE_FILE: &str = "size-1";
+const BLOCK_BYTES: u64 = 4096;
 
 /// A directory that receives files with all their attributes but the owner. No symlink in it is followed.
 pub struct TreeCopy {
@@ -28,6 +34,9 @@ pub struct TreeCopy {
     /// The lines of the earlier copy's index.
     known: HashSet<String>,
     index: String,
+    bytes: u64,
+    /// When the sync of each source's file system began, or `None` if its times can miss a change.
+    synced_at: BTreeMap<u64, Option<SystemTime>>,
     added: HashSet<PathBuf>,
     /// The first path of each file that has several.
     links: BTreeMap<(u64, u64), PathBuf>,
@@ -36,6 +45,17 @@ pub struct TreeCopy {
 }
 
 impl TreeCopy {
+    /// Returns whether a later copy of the directory `source` can tell which files have changed.
+    #[must_use]
+    pub fn is_worth_keeping(source: &Path) -> bool {
+        File::open(source).and_then(|dir| has_reliable_ctime(&dir)).unwrap_or(false)
+    }
+
+    /// Returns the bytes that the finished copy in `dir` takes.
+    pub(crate) fn size(dir: &Path) -> Option<u64> {
+        std::fs::read_to_string(dir.join(SIZE_FILE)).ok()?.parse().ok()
+    }
+
     /// Writes to the private directory `dir`, which may be missing or hold an earlier copy.
     pub fn open(dir: &Path) -> Result<Self> {
         let index = std::fs::read_to_string(dir.join(INDEX_FILE)).ok();
@@ -53,6 +73,8 @@ impl TreeCopy {
             root,
             known,
             index: String::new(),
+            bytes: 0,
+            synced_at: BTreeMap::new(),
             added: HashSet::new(),
             links: BTreeMap::new(),
             dirs: Vec::new(),
@@ -68,18 +90,22 @@ impl TreeCopy {
         let parent = self.parent_of(path)?;
         let node = node_at(&parent, path);
         // Taken before the content is read, so that a write during the copy shows next time.
-        let line = source.version().filter(|_| !source.is_dir()).map(|version| format!("{version} {path:?}"));
+        let mut line = source.version().filter(|_| !source.is_dir()).map(|version| format!("{version} {path:?}"));
         let is_link = source.shared_inode().is_some_and(|inode| self.links.contains_key(&inode));
         // The disk decides too, because a prune may have been killed halfway.
         if !is_link && line.as_ref().is_some_and(|line| self.known.contains(line)) && node.stat()?.is_some() {
             self.links.extend(source.shared_inode().map(|inode| (inode, path.to_owned())));
         } else {
+            line = line.filter(|_| self.shows_next_write(source));
             match source.entry(path).and_then(|entry| self.create(node, path, entry, source)) {
                 Err(Error::Host(error)) if error.is_not_found() => return Ok(()),
                 result => result?,
             }
         }
 
+        if !is_link {
+            self.bytes = self.bytes.saturating_add(source.size().next_multiple_of(BLOCK_BYTES));
+        }
         self.index.extend(line.map(|line| line + "\n"));
         self.added.insert(path.to_owned());
         Ok(())
@@ -95,9 +121,28 @@ impl TreeCopy {
             node_at(&self.parent_of(path)?, path).apply(metadata, &mut BTreeSet::new())?;
         }
 
-        let path = self.dir.join(INDEX_FILE);
-        let written = std::fs::write(&path, self.index + &coracle_host::info::boot_id());
-        Ok(written.context(|| format!("write {}", path.display()))?)
+        let index = self.index + &coracle_host::info::boot_id();
+        for (name, content) in [(SIZE_FILE, self.bytes.to_string()), (INDEX_FILE, index)] {
+            let path = self.dir.join(name);
+            std::fs::write(&path, content).context(|| format!("write {}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the next write to `source` changes its version. A write through a memory mapping does so only if
+    /// its page has been written to the disk since the write before, so this syncs each file system once.
+    fn shows_next_write(&mut self, source: &TreeNode) -> bool {
+        if source.kind() != Some(Kind::File) {
+            return true;
+        }
+
+        let sync = || {
+            let began = SystemTime::now();
+            let file = source.open().ok()?;
+            (has_reliable_ctime(&file).ok()? && rustix::fs::syncfs(&file).is_ok()).then_some(began)
+        };
+        let synced_at = *self.synced_at.entry(source.file_system()).or_insert_with(sync);
+        synced_at.and_then(|time| source.version_before(time)).is_some()
     }
 
     fn create(&mut self, node: Node<'_>, path: &Path, entry: Entry, source: &TreeNode) -> Result<()> {

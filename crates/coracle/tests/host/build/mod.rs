@@ -49,6 +49,11 @@ fn a_file_that_is_saved_during_a_build_does_not_enter_it() {
 }
 
 #[test]
+fn kept_copies_are_neither_stale_nor_fill_the_disk() {
+    run(include_str!("kept_copies.sh"));
+}
+
+#[test]
 fn repeats_later_steps_and_lets_an_archive_replace_a_directory() {
     run(include_str!("steps.sh"));
 }

@@ -44,15 +44,15 @@ impl Files {
             return Ok(self);
         };
 
-        let (dir, owner): (_, Arc<dyn Send + Sync>) =
-            match store.context_cache(&format!("local {original:?} {paths:?}"))? {
-                Some(cache) => (cache.path().to_owned(), Arc::new(cache)),
-                // Another build is reading the cached copy.
-                None => {
-                    let own = store.temporary("context");
-                    (own.path().to_owned(), Arc::new(own))
-                }
-            };
+        let cache = store.context_cache(&format!("local {original:?} {paths:?}"))?;
+        let (dir, owner): (_, Arc<dyn Send + Sync>) = match cache.filter(|_| TreeCopy::is_worth_keeping(&original)) {
+            Some(cache) => (cache.path().to_owned(), Arc::new(cache)),
+            // Another build is reading the cached copy, or no later build could use it.
+            None => {
+                let own = store.temporary("context");
+                (own.path().to_owned(), Arc::new(own))
+            }
+        };
         if no_cache {
             host_fs::remove_all(&dir)?;
         }
@@ -179,9 +179,11 @@ mod tests {
         drop(first);
 
         let second = snapshot(false);
-        assert_eq!(await_version(&second, "same"), copied);
+        let is_kept = TreeCopy::is_worth_keeping(dir.path());
+        assert_eq!(await_version(&second, "same") == copied, is_kept);
         let same = second.node(Path::new("same")).unwrap();
-        second.digests.as_ref().unwrap().of(&same, &|| panic!("read again")).unwrap();
+        let digest = second.digests.as_ref().unwrap().of(&same, &|| Err(crate::error::invalid!("read again")));
+        assert_eq!(digest.is_ok(), is_kept);
         assert_eq!(fingerprint(&second), fingerprint(&context));
         drop(second);
         assert_ne!(await_version(&snapshot(true), "same"), copied);
