@@ -12,6 +12,7 @@ mod module_order;
 #[cfg(test)]
 mod profiles;
 mod protobuf;
+mod suites;
 #[cfg(test)]
 mod test_layout;
 mod typed_errors;
@@ -32,6 +33,10 @@ enum Task {
     CheckProtobuf,
     /// Prints the bytes of machine code that each crate emits in a release build. Needs binutils.
     CodeSize,
+    /// Runs the conformance tests of Kubernetes' `e2e.test` on three nodes. Needs root and kubectl.
+    Conformance(suites::Options),
+    /// Runs the validation tests of cri-tools' `critest` on `coracle runtime`. Needs root.
+    Critest(suites::Options),
     /// Builds a tarball, a Debian package, an RPM and a container image of the static binary.
     Dist(dist::Options),
     /// Builds the packages, and runs the host and slow tests on their binary. Continues an unfinished run. Needs root.
@@ -50,6 +55,8 @@ enum Task {
     },
     /// Builds the manual as a site with search, in target/manual/site. Needs mdbook.
     Manual,
+    /// Writes the result of a full run of `conformance` or `critest` into the manual.
+    PublishResult(suites::publish::Options),
 }
 
 fn main() -> anyhow::Result<()> {
@@ -58,10 +65,13 @@ fn main() -> anyhow::Result<()> {
         Task::CheckArchitecture => architecture::check(Path::new(".")),
         Task::CheckProtobuf => protobuf::check(Path::new(".")),
         Task::CodeSize => code_size::run(),
+        Task::Conformance(options) => suites::run(suites::Suite::Conformance, &options),
+        Task::Critest(options) => suites::run(suites::Suite::Critest, &options),
         Task::Dist(options) => dist::run(&options),
         Task::Gate(options) => gate::run(&options),
         Task::GenSchema { inputs, against, out } => gen_schema::run(&inputs, against.as_deref(), &out),
         Task::Manual => manual::build(&dist::workspace()),
+        Task::PublishResult(options) => suites::publish::run(&options),
     }
 }
 

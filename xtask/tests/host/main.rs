@@ -1,5 +1,7 @@
 //! The packages of `cargo xtask dist`. These tests need cc, readelf, dpkg-deb, rpm, tar and gzip.
 
+mod suites;
+
 use std::path::Path;
 use std::process::{Command, Output};
 

@@ -1,0 +1,233 @@
+//! Runs one of upstream's compiled Ginkgo suites on a Coracle binary, and repeats each failed test once.
+
+mod junit;
+mod outcome;
+mod process;
+pub mod publish;
+mod server;
+
+use std::fs;
+use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::SystemTime;
+
+use anyhow::{Context as _, Result, ensure};
+use serde::{Deserialize, Serialize};
+
+use self::junit::Report;
+use self::outcome::Outcome;
+use self::process::{Interrupt, Process};
+use self::server::Server;
+use crate::dist::{self, commit_of, output};
+
+/// Source of this name and the next: `instructions.md` of cncf/k8s-conformance.
+const LOG_FILE: &str = "e2e.log";
+const JUNIT_FILE: &str = "junit_01.xml";
+const RECORD_FILE: &str = "run.json";
+/// Holds the log and the JUnit file of the repeated tests.
+const REPEATED_DIR: &str = "repeated";
+/// More failures than this have a common cause, and each would wait for its timeout again.
+const REPEATED_TESTS_MAX: usize = 25;
+/// Ginkgo's default of one hour is too short for a serial run.
+const SUITE_TIMEOUT: &str = "24h";
+
+/// The arguments of `conformance` and `critest`.
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Upstream's compiled suite: `e2e.test` or `critest`.
+    #[arg(value_parser = existing_file)]
+    program: PathBuf,
+    /// The binary under test. It must name its commit, as the binary of the packages does.
+    #[arg(long, value_name = "BINARY", value_parser = existing_file)]
+    coracle: PathBuf,
+    /// Mirror of all registries. Added nodes cannot reach this host's loopback address.
+    #[arg(long, value_name = "URL")]
+    registry_mirror: Option<String>,
+    /// Runs this many tests at a time. More than one needs `ginkgo` on the PATH.
+    #[arg(long, value_name = "COUNT", default_value = "1")]
+    parallel: NonZeroU16,
+    /// Runs the tests whose names match, in place of the full suite. The result cannot be published.
+    #[arg(long, value_name = "REGEX")]
+    focus: Option<String>,
+    /// New directory for the logs and the JUnit file [default: target/suites/SUITE-TIME].
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+}
+
+/// One of upstream's suites.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Suite {
+    Conformance,
+    Critest,
+}
+
+/// What the JUnit file does not say about a run. Only a full run that has ended has a record.
+#[derive(Serialize, Deserialize)]
+struct Record {
+    suite: Suite,
+    version: String,
+    commit: String,
+    parallel: NonZeroU16,
+}
+
+/// Starts Coracle, runs the suite, and removes what it started. Fails if a test has not passed.
+pub fn run(suite: Suite, options: &Options) -> Result<()> {
+    check_host(suite, options)?;
+    let version = output(Command::new(&options.coracle).arg("--version"))?;
+    let version = version.trim().strip_prefix("coracle ").context("--coracle is not Coracle's binary")?.to_owned();
+    let record = Record { suite, version, commit: commit_of(&options.coracle)?, parallel: options.parallel };
+    let out = create_out(suite, options)?;
+
+    let interrupt = Interrupt::catch()?;
+    let mut server = Server::start(suite, options, &out.join("coracle.log"))?;
+    let result = server.wait_until_ready(&interrupt).and_then(|()| {
+        let outcome = Run { suite, options, server: &server, interrupt: &interrupt }.with_repetition(&out)?;
+        print!("{outcome}");
+        if options.focus.is_none() {
+            fs::write(out.join(RECORD_FILE), coracle_json::to_string(&record)?)?;
+        }
+        outcome.check_passed()
+    });
+
+    match (result.with_context(|| format!("the run has failed; its logs are in {}", out.display())), server.remove()) {
+        (Err(error), Err(removal)) => Err(error.context(format!("{removal:#}"))),
+        (result, removal) => result.and(removal),
+    }
+}
+
+impl Suite {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Conformance => "conformance",
+            Self::Critest => "critest",
+        }
+    }
+
+    /// Returns the name under which the suite reports.
+    fn title(self) -> &'static str {
+        match self {
+            Self::Conformance => "Kubernetes e2e suite",
+            Self::Critest => "CRI validation",
+        }
+    }
+
+    /// Returns the regular expression that selects a full run. critest leaves out its benchmarks by itself.
+    fn focus(self) -> &'static str {
+        match self {
+            Self::Conformance => r"\[Conformance\]",
+            Self::Critest => ".",
+        }
+    }
+
+    /// Returns whether a full run includes a test.
+    fn includes(self, test: &str) -> bool {
+        match self {
+            Self::Conformance => test.contains("[Conformance]"),
+            Self::Critest => !test.contains("benchmark"),
+        }
+    }
+}
+
+struct Run<'a> {
+    suite: Suite,
+    options: &'a Options,
+    server: &'a Server,
+    interrupt: &'a Interrupt,
+}
+
+impl Run<'_> {
+    fn with_repetition(&self, out: &Path) -> Result<Outcome> {
+        let focus = self.options.focus.as_deref();
+        let first = self.once(out, focus.unwrap_or(self.suite.focus()), self.options.parallel)?;
+        let mut outcome = match focus {
+            Some(_) => Outcome::of_any_run(self.suite, &first)?,
+            None => Outcome::of_full_run(self.suite, &first)?,
+        };
+
+        // Ginkgo's own `--flake-attempts` would leave no trace in the JUnit file.
+        if (1..=REPEATED_TESTS_MAX).contains(&outcome.failed.len()) {
+            println!("Failed tests to repeat: {}.", outcome.failed.len());
+            let dir = out.join(REPEATED_DIR);
+            fs::create_dir(&dir)?;
+            outcome.add_repetition(&self.once(&dir, &outcome.focus_on_failed(), NonZeroU16::MIN)?);
+        }
+        Ok(outcome)
+    }
+
+    fn once(&self, dir: &Path, focus: &str, parallel: NonZeroU16) -> Result<Report> {
+        let mut command = self.ginkgo(focus, parallel)?;
+        self.server.set_environment(&mut command);
+        match self.suite {
+            // Source: `test/conformance/image/go-runner` of Kubernetes.
+            Suite::Conformance => {
+                command.args(["--provider=skeleton", "--disable-log-dump"]);
+                command.arg(format!("--kubeconfig={}", self.server.kubeconfig().display()));
+                command.arg(format!("--report-dir={}", dir.display()));
+            }
+            // critest accepts `--report-dir`, but writes nothing there.
+            Suite::Critest => {
+                let endpoint = self.server.cri_endpoint();
+                command.args([format!("--runtime-endpoint={endpoint}"), format!("--image-endpoint={endpoint}")]);
+                command.arg(format!("--ginkgo.junit-report={}", dir.join(JUNIT_FILE).display()));
+            }
+        }
+
+        let log = dir.join(LOG_FILE);
+        println!("Running the tests. Their output goes to {}.", log.display());
+        let mut process = Process::start(&mut command, &log)?;
+        let status = self.interrupt.poll(|| process.status())?;
+
+        let report = Report::read(&dir.join(JUNIT_FILE))?;
+        ensure!(status.success() || report.has_failure(), "no test has failed, but the suite ended with {status}");
+        Ok(report)
+    }
+
+    /// Returns the suite's command with Ginkgo's flags, to which the suite's own flags can be appended.
+    fn ginkgo(&self, focus: &str, parallel: NonZeroU16) -> Result<Command> {
+        let flags = [&format!("focus={focus}"), &format!("timeout={SUITE_TIMEOUT}"), "no-color", "v"];
+        if parallel.get() == 1 {
+            let mut command = Command::new(&self.options.program);
+            command.args(flags.map(|flag| format!("--ginkgo.{flag}")));
+            return Ok(command);
+        }
+
+        // Ginkgo recognizes a compiled suite by its extension. It runs the serial tests last, in one process.
+        let link = self.server.dir().join("suite.test");
+        std::os::unix::fs::symlink(&self.options.program, &link)?;
+        let mut command = Command::new("ginkgo");
+        command.arg(format!("--procs={parallel}")).args(flags.map(|flag| format!("--{flag}"))).arg(link).arg("--");
+        Ok(command)
+    }
+}
+
+fn check_host(suite: Suite, options: &Options) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "{} needs root", suite.name());
+    if suite == Suite::Conformance {
+        output(Command::new("kubectl").args(["version", "--client"])).context("the suite needs kubectl on the PATH")?;
+    }
+    if options.parallel.get() > 1 {
+        output(Command::new("ginkgo").arg("version")).context("--parallel needs ginkgo on the PATH")?;
+    }
+    Ok(())
+}
+
+/// Refuses a directory that exists, so that the files of two runs never mix.
+fn create_out(suite: Suite, options: &Options) -> Result<PathBuf> {
+    let default = format!("target/suites/{}-{}", suite.name(), SystemTime::UNIX_EPOCH.elapsed()?.as_secs());
+    let out = options.out.clone().unwrap_or_else(|| dist::workspace().join(default));
+    ensure!(!out.exists(), "{} exists already", out.display());
+
+    fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
+    Ok(out.canonicalize()?)
+}
+
+fn existing_file(path: &str) -> Result<PathBuf> {
+    ensure!(fs::metadata(path)?.is_file(), "not a file");
+    Ok(std::path::absolute(path)?)
+}
+
+fn read(path: &Path) -> Result<String> {
+    fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
+}
