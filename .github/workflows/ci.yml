@@ -8,6 +8,7 @@ on:
   # New advisories appear without a commit, and the gate tries new seeds.
   schedule:
     - cron: '17 4 * * 1'
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -27,7 +28,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
+      - uses: ./.github/actions/prepare-build
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - name: Allow user namespaces, which Ubuntu restricts
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
@@ -37,23 +39,26 @@ jobs:
   root:
     name: All tests and lints
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
-    # scripts/test installs its tools on Debian only. The tests make namespaces and cgroups and load kernel modules, and their
-    # data directories cannot be on the container's overlay.
+    timeout-minutes: 180
+    # scripts/setup installs the tools, Go and Java included, on Debian only. The tests make namespaces and cgroups and load kernel
+    # modules, and their data directories cannot be on the container's overlay.
     container:
       image: rust:1.95.0-bookworm
       options: --privileged --init --cgroupns=host --volume /lib/modules:/lib/modules:ro --volume /tmp --volume /var/tmp
+      volumes: ['/usr/local/lib/android:/unused/android', '/usr/share/dotnet:/unused/dotnet', '/usr/local/.ghcup:/unused/ghcup']
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
+      - run: git config --global --add safe.directory "$PWD"
+      - uses: ./.github/actions/prepare-build
       - run: rustup component add clippy rustfmt
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - name: Allow user namespaces, which the Ubuntu host restricts
         run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
       - run: .ci/run
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: manual
           path: target/manual/site
@@ -64,8 +69,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v4
-      - uses: EmbarkStudios/cargo-deny-action@v2
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
+      - uses: EmbarkStudios/cargo-deny-action@91bf2b620e09e18d6eb78b92e7861937469acedb # v2.0.17
         with:
           rust-version: ${{ env.RUSTUP_TOOLCHAIN }}
           command: check advisories
@@ -80,9 +85,14 @@ jobs:
             emulator: qemu-aarch64
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    container: rust:1.95.0-bookworm
+    container:
+      image: rust:1.95.0-bookworm
+      volumes: ['/usr/local/lib/android:/unused/android', '/usr/share/dotnet:/unused/dotnet', '/usr/local/.ghcup:/unused/ghcup']
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
+      - uses: ./.github/actions/prepare-build
+        with:
+          cache: packages-${{ matrix.arch }}
       - run: apt-get update -q && apt-get install -y -q --no-install-recommends rpm
       - name: Install the tools for arm64
         if: matrix.arch == 'arm64'
@@ -99,7 +109,7 @@ jobs:
       - name: Compare the tag with the version
         if: github.ref_type == 'tag'
         run: test "$(${{ matrix.emulator }} /usr/bin/coracle --version)" = "coracle ${GITHUB_REF_NAME#v}"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: packages-${{ matrix.arch }}
           path: packages
@@ -114,26 +124,30 @@ jobs:
     container:
       image: rust:1.95.0-bookworm
       options: --privileged --init --cgroupns=host --volume /lib/modules:/lib/modules:ro --volume /tmp --volume /var/tmp
+      volumes: ['/usr/local/lib/android:/unused/android', '/usr/share/dotnet:/unused/dotnet', '/usr/local/.ghcup:/unused/ghcup']
     steps:
       # The earlier releases are built from their commits.
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
         with:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$PWD"
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/prepare-build
+        with:
+          cache: root
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - name: Allow user namespaces, which the Ubuntu host restricts
         run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
         with:
           pattern: packages-*
           merge-multiple: true
           path: target/release-files
       - run: cd target/release-files && sha256sum coracle* install.sh >SHA256SUMS
       - name: Cache the earlier releases and the guests
-        uses: actions/cache@v4
+        uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
         with:
           key: gate-tools-${{ hashFiles('scripts/setup', 'scripts/build-old-releases', 'scripts/install-cargo-about') }}
           path: |
@@ -142,7 +156,7 @@ jobs:
             target/guest-*
             target/cargo-about
       - name: Continue an earlier attempt of this run
-        uses: actions/cache/restore@v4
+        uses: actions/cache/restore@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
         with:
           key: gate-run-${{ github.run_id }}-${{ github.run_attempt }}
           restore-keys: gate-run-${{ github.run_id }}-
@@ -151,10 +165,91 @@ jobs:
       - run: cargo xtask gate --packages target/release-files
         timeout-minutes: 340
       - if: failure()
-        uses: actions/cache/save@v4
+        uses: actions/cache/save@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
         with:
           key: gate-run-${{ github.run_id }}-${{ github.run_attempt }}
           path: target/gate/run
+
+  suites:
+    name: Upstream's ${{ matrix.suite }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    needs: packages
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - suite: conformance
+            program: e2e.test
+          - suite: critest
+            program: critest
+    env:
+      KUBERNETES_VERSION: v1.36.2
+      CRI_TOOLS_VERSION: v1.36.0
+    steps:
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
+      - uses: ./.github/actions/prepare-build
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo build --locked --package xtask
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
+        with:
+          name: packages-amd64
+          path: packages
+      - run: sudo apt-get install -y -q ./packages/*.deb
+      - name: Download e2e.test and kubectl
+        if: matrix.suite == 'conformance'
+        run: |
+          mkdir upstream
+          for part in test client; do
+            curl -fsSL --retry 3 -o archive.tar.gz "https://dl.k8s.io/$KUBERNETES_VERSION/kubernetes-$part-linux-amd64.tar.gz"
+            tar -xzf archive.tar.gz -C upstream --strip-components=3 "kubernetes/$part/bin"
+          done
+      - name: Download critest
+        if: matrix.suite == 'critest'
+        run: |
+          mkdir upstream
+          release=https://github.com/kubernetes-sigs/cri-tools/releases/download/$CRI_TOOLS_VERSION
+          curl -fsSL --retry 3 -o archive.tar.gz "$release/critest-$CRI_TOOLS_VERSION-linux-amd64.tar.gz"
+          tar -xzf archive.tar.gz -C upstream
+      # It ends before the job must, so that the next step can keep the logs.
+      - name: Run the suite
+        timeout-minutes: 270
+        # Naming the shell turns on pipefail.
+        shell: bash
+        run: |
+          sudo env "PATH=$PWD/upstream:$PATH" target/x86_64-unknown-linux-gnu/debug/xtask ${{ matrix.suite }} \
+            upstream/${{ matrix.program }} --coracle /usr/bin/coracle --out results | tee -a "$GITHUB_STEP_SUMMARY"
+      - if: always()
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
+        with:
+          name: results-${{ matrix.suite }}
+          path: results
+
+  registries:
+    name: Pull ${{ matrix.image }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    needs: packages
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    strategy:
+      fail-fast: false
+      matrix:
+        image:
+          - docker.io/library/busybox:1.37.0
+          - gcr.io/distroless/static-debian12:latest
+          - ghcr.io/containerd/busybox:1.36
+          - mcr.microsoft.com/azurelinux/base/core:3.0
+          - public.ecr.aws/docker/library/busybox:1.37.0
+          - quay.io/prometheus/busybox:latest
+          - registry.k8s.io/pause:3.10
+    steps:
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
+        with:
+          name: packages-amd64
+          path: packages
+      - run: sudo apt-get install -y -q ./packages/*.deb
+      - run: sudo coracle pull ${{ matrix.image }}
 
   fuzz:
     name: Fuzzing
@@ -163,8 +258,8 @@ jobs:
     timeout-minutes: 150
     container: rust:1.95.0-bookworm
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/cache@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
+      - uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
         with:
           key: fuzz-corpus-${{ github.run_id }}
           restore-keys: fuzz-corpus-
@@ -172,7 +267,7 @@ jobs:
       - run: cargo install --locked cargo-fuzz
       - run: scripts/fuzz 120
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: failing-inputs
           path: fuzz/artifacts
@@ -188,8 +283,8 @@ jobs:
       id-token: write
       attestations: write
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
         with:
           pattern: packages-*
           merge-multiple: true
@@ -199,7 +294,7 @@ jobs:
           url=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME
           sed "s|@RELEASE_URL@|$url|" packaging/install.sh >release/install.sh
       - run: cd release && sha256sum coracle* install.sh >SHA256SUMS
-      - uses: actions/attest-build-provenance@v2
+      - uses: actions/attest-build-provenance@e8998f949152b193b063cb0ec769d69d929409be # v2.4.0
         with:
           subject-checksums: release/SHA256SUMS
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Coracle ${GITHUB_REF_NAME#v}" --notes "" release/*
