@@ -194,8 +194,8 @@ fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
     }
 
     let mut shim = Shim::new(spec, listener, signals, pod_pid, users)?;
-    shim.ensure_sandbox_process()?;
-    Ok(shim)
+    let failure = std::io::read_to_string(shim.ensure_sandbox_process()?)?;
+    if failure.is_empty() { Ok(shim) } else { Err(failure.into()) }
 }
 
 /// Enters the pod's namespaces, creating the IPC and UTS namespaces. Returns the pod's user namespace, if it has one.

@@ -101,7 +101,7 @@ async fn a_sandbox_has_a_process_in_the_pods_cgroup_and_outlives_it() {
     fixture.wait_for("its end", || coracle_host::process::start_time(pid).is_none()).await;
 
     assert_eq!(fixture.run_of(&pod, &fixture.config("next", "true")).await.0, 0);
-    assert_eq!(own.pids().len(), 1);
+    fixture.wait_for("a new process", || own.pids().len() == 1).await;
     fixture.runtime.stop_pod_sandbox(&pod.id).await.unwrap();
     assert!(!own.exists());
     fixture.end().await;
