@@ -73,6 +73,13 @@ later_step coracle load -i ../busybox
 later_step TEXT=built coracle build --build-arg TEXT -t app:1 - <<<$'FROM busybox:1\nARG TEXT\nRUN echo $TEXT >/text'
 later_step coracle kubectl run app --image app:1 --image-pull-policy Never --restart Never -- grep built /text
 later_step coracle kubectl wait pod/app --for 'jsonpath={.status.phase}=Succeeded' --timeout 3m
+later_step coracle run --rm --pull never --network none app:1 grep built /text
+later_step coracle save -o app.tar app:1
+later_step coracle import app.tar imported:1
+later_step coracle image inspect imported:1
+later_step tar -tf app.tar index.json
+# A private cluster uses the user's store, and so must its command.
+later_step coracle cluster run --no-node -- sh -c 'command -v coracle' | grep -Fx "$(sed 's/^binary=//' state)"
 later_step coracle kubectl create service clusterip lonely --tcp 80
 # A second job on the runner leaves the cluster to the first.
 exits 1 'has a cluster ci already' step start.mjs GITHUB_STATE=other-state
