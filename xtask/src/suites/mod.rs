@@ -7,6 +7,7 @@ pub mod publish;
 mod server;
 
 use std::fs;
+use std::io::{self, Write as _};
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -84,10 +85,10 @@ pub fn run(suite: Suite, options: &Options) -> Result<()> {
     let mut server = Server::start(suite, options, &out.join("coracle.log"))?;
     let result = server.wait_until_ready(&interrupt).and_then(|()| {
         let outcome = Run { suite, options, server: &server, interrupt: &interrupt }.with_repetition(&out)?;
-        print!("{outcome}");
         if options.focus.is_none() {
             fs::write(out.join(RECORD_FILE), coracle_json::to_string(&record)?)?;
         }
+        say(outcome.to_string().trim_end())?;
         outcome.check_passed()
     });
 
@@ -148,7 +149,7 @@ impl Run<'_> {
 
         // Ginkgo's own `--flake-attempts` would leave no trace in the JUnit file.
         if (1..=REPEATED_TESTS_MAX).contains(&outcome.failed.len()) {
-            println!("Failed tests to repeat: {}.", outcome.failed.len());
+            say(&format!("Failed tests to repeat: {}.", outcome.failed.len()))?;
             let dir = out.join(REPEATED_DIR);
             fs::create_dir(&dir)?;
             outcome.add_repetition(&self.once(&dir, &outcome.focus_on_failed(), NonZeroU16::MIN)?);
@@ -175,11 +176,11 @@ impl Run<'_> {
         }
 
         let log = dir.join(LOG_FILE);
-        println!("Running the tests. Their output goes to {}.", log.display());
+        say(&format!("Running the tests. Their output goes to {}.", log.display()))?;
         let mut process = Process::start(&mut command, &log)?;
         let status = self.interrupt.poll(|| process.status())?;
 
-        let report = Report::read(&dir.join(JUNIT_FILE))?;
+        let report = Report::read(&dir.join(JUNIT_FILE)).with_context(|| format!("the suite ended with {status}"))?;
         ensure!(status.success() || report.has_failure(), "no test has failed, but the suite ended with {status}");
         Ok(report)
     }
@@ -221,6 +222,11 @@ fn create_out(suite: Suite, options: &Options) -> Result<PathBuf> {
 
     fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
     Ok(out.canonicalize()?)
+}
+
+/// Prints a line. `println!` would panic at a closed pipe or a full disk, and skip the removal of the cluster.
+fn say(line: &str) -> Result<()> {
+    writeln!(io::stdout(), "{line}").context("write to standard output")
 }
 
 fn existing_file(path: &str) -> Result<PathBuf> {

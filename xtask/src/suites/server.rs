@@ -54,7 +54,7 @@ impl Server {
         let start = Instant::now();
         interrupt.poll(|| {
             if let Some(process) = &mut self.process {
-                ensure!(process.status()?.is_none(), "Coracle has exited");
+                ensure!(process.status()?.is_none(), "Coracle has exited: see coracle.log");
             }
             ensure!(start.elapsed() < START_TIMEOUT, "Coracle is not ready after {START_TIMEOUT:?}");
             Ok(self.is_ready()?.then_some(()))

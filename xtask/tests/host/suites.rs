@@ -51,6 +51,10 @@ fn a_suite_cleans_up_and_a_partial_run_is_not_published() {
         check(dir, "publish-result out --suite=script --images=none", false, refusal);
         shell(dir, "rm -r out was-reset *.pid");
     }
+
+    let run = format!("'{}' conformance flaky --coracle=coracle --out=out", env!("CARGO_BIN_EXE_xtask"));
+    shell(dir, &format!("! PATH=$PWD:$PATH {run} >/dev/full 2>error && grep 'standard output' error"));
+    assert!(!Path::new(&shell(dir, "cat was-reset")).exists());
 }
 
 fn check(dir: &Path, arguments: &str, succeeds: bool, expected: &str) {
