@@ -162,7 +162,7 @@ fn run_tests(root: &Path, candidate: &Candidate, record: &Record, tests: &[&Test
     command.env("CORACLE_TEST_BINARY", &candidate.binary).env("CORACLE_TEST_PACKAGES", &candidate.packages);
     command.env("CORACLE_TEST_PASSED", record.file_of(&candidate.commit));
     command.env("CORACLE_TEST_FAILED", record.failures_of(&candidate.commit));
-    command.env("CORACLE_TEST_TIMES", root.join("target/gate/run/times.tsv"));
+    command.env("CORACLE_TEST_TIMES", record.times());
     command.status().map(drop).context("run cargo-nextest")
 }
 

@@ -47,7 +47,7 @@ pub(super) struct Resume {
     /// Continues the run of an earlier commit: what has passed there is not repeated.
     #[arg(long)]
     pub after_fix: bool,
-    /// Forgets an unfinished run, and draws new seeds.
+    /// Forgets what has passed, and draws new seeds. A build's failures still count.
     #[arg(long)]
     pub restart: bool,
 }

@@ -30,11 +30,14 @@ impl Record {
         Ok(record)
     }
 
+    /// Keeps the failures, because a new run must not give a test more attempts on the same build.
     fn begin(&self) -> Result<()> {
-        if self.dir.exists() {
-            fs::remove_dir_all(&self.dir)?;
+        let passed = self.dir.join("passed");
+        if passed.exists() {
+            fs::remove_dir_all(&passed)?;
         }
-        fs::create_dir_all(self.dir.join("passed"))?;
+        fs::create_dir_all(passed)?;
+        fs::write(self.times(), "")?;
         Ok(fs::write(self.dir.join("seed"), self.seed.to_string())?)
     }
 
@@ -46,6 +49,11 @@ impl Record {
     /// Returns the file to which the tests of `commit` are appended each time they fail.
     pub fn failures_of(&self, commit: &str) -> PathBuf {
         self.dir.join("failed").join(commit)
+    }
+
+    /// Returns the file to which each test's times are appended.
+    pub fn times(&self) -> PathBuf {
+        self.dir.join("times.tsv")
     }
 
     pub fn passed(&self) -> Result<Results> {
@@ -86,5 +94,14 @@ mod tests {
         assert_eq!((second.seed, second.passed().expect("results")["a1"].len()), (first.seed, 1));
         second.finish().expect("finished");
         assert!(open().passed().expect("results")["a1"].is_empty());
+    }
+
+    #[test]
+    fn a_restart_keeps_the_failures_of_a_build() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let restart = Resume { restart: true, ..Resume::default() };
+        let open = || Record::open(dir.path().join("run"), restart, "a1").expect("a record");
+        fs::write(open().failures_of("a1"), "b t\n").expect("write");
+        assert_eq!(open().failed().expect("results")["a1"], ["b t"]);
     }
 }
