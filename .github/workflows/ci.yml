@@ -196,7 +196,7 @@ jobs:
         with:
           name: packages-amd64
           path: packages
-      - run: sudo apt-get install -y -q ./packages/*.deb
+      - run: sudo apt-get install -y -q --no-install-recommends ./packages/*.deb
       - name: Download e2e.test and kubectl
         if: matrix.suite == 'conformance'
         run: |
@@ -248,7 +248,7 @@ jobs:
         with:
           name: packages-amd64
           path: packages
-      - run: sudo apt-get install -y -q ./packages/*.deb
+      - run: sudo apt-get install -y -q --no-install-recommends ./packages/*.deb
       - run: sudo coracle pull ${{ matrix.image }}
 
   fuzz:
@@ -264,7 +264,7 @@ jobs:
           key: fuzz-corpus-${{ github.run_id }}
           restore-keys: fuzz-corpus-
           path: fuzz/corpus
-      - run: cargo install --locked cargo-fuzz
+      - run: cargo install --locked cargo-fuzz@0.13.2
       - run: scripts/fuzz 120
       - if: failure()
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
