@@ -1,5 +1,6 @@
 //! The packages of `cargo xtask dist`. These tests need cc, readelf, dpkg-deb, rpm, tar and gzip.
 
+mod runner;
 mod suites;
 
 use std::path::Path;
