@@ -39,7 +39,7 @@ fn stale(store: &Embedded, collection: &str, name: &str) -> bool {
     store.is_stale(collection, &store.local_get(&Key::new(collection, name)).expect("an entry"))
 }
 
-/// Returns the contents of all the store's files.
+/// Returns the contents of all the store's files. After a change of keys, close the store first: it is replacing them.
 fn disk(dir: &Path) -> Vec<u8> {
     let files = std::fs::read_dir(dir).expect("directory");
     files.flat_map(|file| std::fs::read(file.expect("file").path()).expect("readable")).collect()
@@ -96,9 +96,10 @@ async fn keys_rotate_under_an_open_store() {
     encryption.reload(&config_with("'*.*'", &format!("{{{NEW}}}, {{{OLD}}}"))).expect("reloaded");
     assert!(stale(&store, "secrets", "a/b") && stale(&store, "apps/deployments", "a/b"));
     put(&store, "secrets", "a/b").await;
-    assert!(!stale(&store, "secrets", "a/b") && contains_text(&disk(dir.path()), "k8s:enc:secretbox:v1:new:"));
+    assert!(!stale(&store, "secrets", "a/b"));
     assert!(encryption.reload("kind: Nothing").is_err());
     store.close().await;
+    assert!(contains_text(&disk(dir.path()), "k8s:enc:secretbox:v1:new:"));
     let store = open(dir.path(), Some(&encryption)).expect("store");
     assert!(value(&store, "apps/deployments", "a/b").contains(SECRET));
     assert!(!stale(&store, "secrets", "a/b"));
@@ -133,7 +134,9 @@ async fn old_key_can_be_removed_immediately() {
     wait_for_async("everything to be rewritten", std::time::Duration::from_secs(120), async || {
         put(&store, "configmaps", "a/b").await;
         let mut files = std::fs::read_dir(dir.path()).expect("directory").flatten();
-        files.any(|file| file.file_name().to_string_lossy().starts_with("snapshot"))
+        // A snapshot has an extension until it is complete, and closing the store would cancel it.
+        files
+            .any(|file| file.file_name().to_string_lossy().starts_with("snapshot") && file.path().extension().is_none())
     })
     .await;
     store.close().await;

@@ -181,12 +181,12 @@ async fn reloads_encryption_config_and_ignores_an_invalid_one() {
         plane.metrics().await.lines().any(|line| line.starts_with(reloads) && line.ends_with(&end))
     };
     wait_until("the new key", async || has_reloaded("success").await).await;
-    assert!(!on_disk(plane.dir.path(), "k8s:enc:secretbox:v1:new:"), "nothing was written yet");
     // A no-op update re-encrypts the object and so gets a new resource version.
     let updated = admin.call(http::Method::PUT, &path, "application/json", created.to_string().into_bytes()).await;
     let updated: Value = coracle_json::from_slice(&updated.expect("written")).expect("JSON");
     assert_ne!(updated["metadata"]["resourceVersion"], created["metadata"]["resourceVersion"]);
-    assert!(on_disk(plane.dir.path(), "k8s:enc:secretbox:v1:new:"));
+    // The store is replacing its files in the background, so one listing can miss the file that has the Secret.
+    wait_until("the new key on disk", async || on_disk(plane.dir.path(), "k8s:enc:secretbox:v1:new:")).await;
     let unchanged = admin.call(http::Method::PUT, &path, "application/json", updated.to_string().into_bytes()).await;
     let unchanged: Value = coracle_json::from_slice(&unchanged.expect("written")).expect("JSON");
     assert_eq!(
