@@ -80,6 +80,7 @@ fn node_seeds(target: &str) -> Vec<Vec<u8>> {
         "backup" => crate::backups::seeds(),
         "routes" => crate::routes::SEEDS.map(Vec::from).into(),
         "docker" => crate::docker::SEEDS.map(Vec::from).into(),
+        "values" => crate::values::SEEDS.map(Vec::from).into(),
         _ => frames(),
     }
 }

@@ -11,6 +11,7 @@ pub mod docker;
 pub mod images;
 pub mod network;
 pub mod routes;
+pub mod values;
 
 use coracle_api_access::{query, request_info};
 use coracle_api_cel as cel;
@@ -23,7 +24,7 @@ use coracle_streams::{spdy, ws};
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Each target with its name.
-pub const TARGETS: [Target; 20] = [
+pub const TARGETS: [Target; 21] = [
     ("json", json),
     ("yaml", yaml),
     ("protobuf", protobuf),
@@ -44,6 +45,7 @@ pub const TARGETS: [Target; 20] = [
     ("backup", backups::backup),
     ("routes", routes::routes),
     ("docker", docker::body),
+    ("values", values::values),
 ];
 
 /// Separates the parts of a multi-part input.
