@@ -368,7 +368,7 @@ impl<'v> Cursor<'v> {
     #[must_use]
     pub fn is_same(&self, old: &Self) -> bool {
         match self.node().segment {
-            Segment::Field(name) => crate::equality::field_eq(name, self.value, old.value),
+            Segment::Field(name) => crate::equality::field_eq(name, self.value, old.value, &|_| false),
             _ => crate::equality::semantic_eq(self.value, old.value),
         }
     }

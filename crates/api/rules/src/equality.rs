@@ -1,11 +1,11 @@
 //! Semantic equality, like upstream's `Semantic.DeepEqual`: a missing field, `null` and an empty string, list or map
 //! are equal. Quantities are compared by value only on request.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use coracle_api_meta::{Quantity, Value};
-use coracle_api_schema::{Type, builtin, drop_empty_lists, normalise};
+use coracle_api_schema::{Field, Type, builtin, drop_empty_lists, normalise};
 
 /// Returns true for Go zero values, which `omitempty` drops from JSON.
 #[must_use]
@@ -27,8 +27,9 @@ pub fn semantic_eq(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(a), Value::Object(b)) if a.is_same_text(b) => true,
         (Value::Object(a), Value::Object(b)) => {
-            a.iter().all(|(key, value)| field_eq(key, value, b.get(key).unwrap_or(&Value::Null)))
-                && b.iter().all(|(key, value)| a.contains_key(key) || is_unset(key, value))
+            let has_sibling = |name: &str| a.contains_key(name);
+            a.iter().all(|(key, value)| field_eq(key, value, b.get(key).unwrap_or(&Value::Null), &has_sibling))
+                && b.iter().all(|(key, value)| a.contains_key(key) || field_eq(key, &Value::Null, value, &has_sibling))
         }
         (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| semantic_eq(a, b)),
         (Value::Null, other) | (other, Value::Null) => is_empty(other),
@@ -48,22 +49,37 @@ pub(crate) fn typed_eq(name: &str, a: &Value, b: &Value) -> bool {
     a == b || (semantic_eq(a, b) && stored_form(a) == stored_form(b))
 }
 
-/// Like [`semantic_eq`], for the values of the field `name`.
-pub(crate) fn field_eq(name: &str, a: &Value, b: &Value) -> bool {
+/// Like [`semantic_eq`], for the values of the field `name`. `has_sibling` tells which other fields their struct has.
+pub(crate) fn field_eq(name: &str, a: &Value, b: &Value, has_sibling: &dyn Fn(&str) -> bool) -> bool {
     match (a, b) {
-        (Value::Null, other) | (other, Value::Null) => is_unset(name, other),
+        (Value::Null, other) | (other, Value::Null) => {
+            is_empty(other) && (other.is_null() || other.is_array() || is_plain_field(name, has_sibling))
+        }
         _ => semantic_eq(a, b),
     }
 }
 
-/// Returns true if a field with this value is the same as none. Values carry no types, so the name decides: `""` and
-/// `{}` count as unset if any built-in type has such a field that is no pointer.
-fn is_unset(name: &str, value: &Value) -> bool {
-    static PLAIN_FIELDS: LazyLock<HashSet<&str>> = LazyLock::new(|| {
-        let structs = builtin().types.iter().filter_map(|ty| if let Type::Struct(ty) = ty { Some(ty) } else { None });
-        structs.flat_map(|ty| &ty.fields).filter(|field| !field.pointer).map(|field| field.name.as_str()).collect()
+/// Returns true if a field is neither a pointer nor a map's entry, so that `""` and `{}` are the same as no value.
+///
+/// Values carry no types, so the built-in struct that has the field and most of its siblings decides. In a tie, the
+/// field counts as plain.
+fn is_plain_field(name: &str, has_sibling: &dyn Fn(&str) -> bool) -> bool {
+    /// For each name, the fields of the structs that have it, and whether it is plain there.
+    type Owners = HashMap<&'static str, Vec<(&'static [Field], bool)>>;
+    static OWNERS: LazyLock<Owners> = LazyLock::new(|| {
+        let mut owners = Owners::new();
+        for ty in &builtin().types {
+            let Type::Struct(ty) = ty else { continue };
+            for field in &ty.fields {
+                owners.entry(field.name.as_str()).or_default().push((&ty.fields[..], !field.pointer));
+            }
+        }
+        owners
     });
-    is_empty(value) && (value.is_null() || value.is_array() || PLAIN_FIELDS.contains(name))
+
+    let count_siblings = |fields: &[Field]| fields.iter().filter(|field| has_sibling(field.name.as_str())).count();
+    let owners = OWNERS.get(name).into_iter().flatten();
+    owners.map(|(fields, is_plain)| (count_siblings(fields), *is_plain)).max().is_some_and(|(_, is_plain)| is_plain)
 }
 
 fn is_empty(value: &Value) -> bool {

@@ -186,6 +186,24 @@ fn an_empty_pointer_or_entry_is_a_change() {
     assert_eq!(update("DaemonSet", &collisions(json!(0)), "status", &collisions(Value::Null)), "---");
 }
 
+/// Each of these names is a pointer in one struct, and a plain field in another.
+#[test]
+fn the_other_fields_tell_whether_an_empty_one_is_a_pointer() {
+    for (without, name, empty, is_same) in [
+        (json!({"addresses": ["192.0.2.7"]}), "hostname", json!(""), false),
+        (json!({"ip": "192.0.2.7"}), "hostname", json!(""), true),
+        (json!({"addresses": ["192.0.2.7"]}), "nodeName", json!(""), false),
+        (json!({"containers": [], "ofANewerVersion": 1}), "nodeName", json!(""), true),
+        (json!({"deviceClassName": "a"}), "capacity", json!({}), false),
+        (json!({"phase": "Bound"}), "capacity", json!({}), true),
+    ] {
+        let mut with = without.clone();
+        with[name] = empty;
+        assert_eq!(coracle_api_rules::semantic_eq(&with, &without), is_same, "{with}");
+        assert_eq!(coracle_api_rules::semantic_eq(&without, &with), is_same, "{with}");
+    }
+}
+
 #[test]
 fn an_image_volume_of_a_template_needs_its_reference_from_1_37() {
     let volumes = json!({"volumes": [{"name": "a", "image": {}}]});

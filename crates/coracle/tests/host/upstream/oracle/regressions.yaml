@@ -20,6 +20,8 @@
   - [create a, {addressType: IPv4, endpoints: [{addresses: [192.0.2.7]}]}]
   - [merge a, {addressType: IPv6}]
   - [merge a, {endpoints: [{addresses: [a]}]}]
+  - [merge a, {endpoints: [{addresses: [192.0.2.7], hostname: ""}]}]
+  - [merge a, {endpoints: [{addresses: [192.0.2.7], nodeName: ""}]}]
 - storage.k8s.io/v1 VolumeAttachment:
   - [create a, {spec: {attacher: a, nodeName: a, source: {persistentVolumeName: a}}}]
   - [merge a, {spec: {attacher: a/b, source: {persistentVolumeName: a/b}}}]
