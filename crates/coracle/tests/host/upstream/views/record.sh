@@ -59,6 +59,9 @@ cat >containerd.toml <<END
 version = 2
 root = "$PWD/containerd"
 disabled_plugins = ["io.containerd.internal.v1.opt"]
+# An exec fails if the shim does not report the task's state in time, and the default of 2 s is short for a busy guest.
+[timeouts]
+"io.containerd.timeout.task.state" = "2m"
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "$image"
 restrict_oom_score_adj = $(if (echo -998 >/proc/self/oom_score_adj) 2>/dev/null; then echo false; else echo true; fi)
@@ -96,7 +99,8 @@ for side in ours theirs; do
   for name in plain/mounts plain/privileged plain/terminal restricted/main host/main; do
     soon has_ended "${name%/*}" "${name#*/}"
     note "pod $name" <output
-    kubectl -n $side exec "${name%/*}" -c "${name#*/}" -- sh /view/inside.sh process | note "exec $name"
+    kubectl -n $side exec "${name%/*}" -c "${name#*/}" -- sh /view/inside.sh process >output
+    note "exec $name" <output
   done
 
   for pod in plain restricted host; do
