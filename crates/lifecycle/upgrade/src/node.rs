@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle_bootstrap::DataDir;
 use coracle_host::fs::{remove_all, same_file_system};
 use coracle_host::info::statfs;
+use coracle_host::lsm::is_selinux_enabled;
 use coracle_json::Value;
 use coracle_well_known::thresholds::IMAGE_FS_AVAILABLE;
 use tokio::runtime::Handle;
@@ -150,7 +151,9 @@ impl Upgrader {
     fn begin_trial(&self, attempt: Attempt, running: &Binary, run_pod: RunPod<'_>) -> Result<()> {
         let mut passed = self.runtime.block_on(self.checks.passing(attempt.checks_workloads))?;
         // The nodes before this one may have taken long, and its files may have changed meanwhile.
-        passed.extend(self.preflight(&attempt, run_pod)?.then(|| NEW_POD.to_owned()));
+        if self.preflight(&attempt, run_pod)? && can_run_trial_pod(&attempt.binary.version, is_selinux_enabled()) {
+            passed.insert(NEW_POD.to_owned());
+        }
         self.dir.stage(&attempt)?;
 
         tracing::warn!("restarting to try {}, while the pods keep running", attempt.binary);
@@ -206,5 +209,21 @@ impl Upgrader {
             install_room_bytes: install_dir.and_then(|dir| statfs(dir).ok()).map(|disk| disk.available),
             failure: record.failure.clone(),
         })
+    }
+}
+
+/// SELinux refuses the trial pod of release 0.5.0, which must not prevent a rollback to that release.
+fn can_run_trial_pod(release: &str, has_selinux: bool) -> bool {
+    !has_selinux || release != "0.5.0"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_0_5_0_under_selinux_need_not_start_a_pod() {
+        assert!(!can_run_trial_pod("0.5.0", true));
+        assert!(can_run_trial_pod("0.5.0", false) && can_run_trial_pod("0.6.0", true));
     }
 }

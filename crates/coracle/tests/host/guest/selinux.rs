@@ -17,15 +17,7 @@ const OWN_LABEL: &str = "tr -d '\\0' </proc/self/attr/current";
 #[test]
 #[ignore = "slow: boots a guest"]
 fn selinux_confines_pods_and_containers() {
-    let dir = tempfile::tempdir().expect("create a directory");
-    let files = [cluster_files(dir.path()), policy_files(dir.path())].concat();
-    let options =
-        Options { files, ports: vec![PORT], kernel_arguments: "security=selinux".into(), ..Options::default() };
-    let guest = Guest::start(&options).expect("a guest");
-    let state = guest.ok(&format!("cat /sys/fs/selinux/enforce; echo; {OWN_LABEL}"), TIMEOUT).expect("SELinux");
-    assert_eq!(state, "1\nsystem_u:system_r:initrc_t:s0", "{}", guest.console());
-
-    let cluster = GuestCluster::up(guest, dir, "");
+    let cluster = enforcing_cluster();
     let label = a_pod_uses_its_own_files(&cluster);
     a_host_path_opens_no_other_pods_files(&cluster, &label);
     pods_that_share_a_pvc_keep_their_access(&cluster);
@@ -36,6 +28,32 @@ fn selinux_confines_pods_and_containers() {
 
     let _ = cluster.ok(include_str!("selinux_engine.sh"));
     the_demo_responds(&cluster);
+}
+
+#[test]
+#[ignore = "slow: boots a guest"]
+fn an_upgrade_starts_its_trial_pod() {
+    let cluster = enforcing_cluster();
+    let plan = cluster.ok("cp /bin/coracle /root/new; echo >>/root/new; coracle upgrade /root/new --dry-run");
+    assert!(plan.contains("upgrade to"), "{plan}");
+    assert_eq!(cluster.ok("find /var/lib/coracle/node/images/tmp -name 'coracle-upgrade-*'"), "");
+}
+
+fn enforcing_cluster() -> GuestCluster {
+    let dir = tempfile::tempdir().expect("create a directory");
+    let files = [cluster_files(dir.path()), policy_files(dir.path())].concat();
+    let options = Options {
+        files,
+        ports: vec![PORT],
+        disk_mib: 3072,
+        kernel_arguments: "security=selinux".into(),
+        ..Options::default()
+    };
+    let guest = Guest::start(&options).expect("a guest");
+    let state = guest.ok(&format!("cat /sys/fs/selinux/enforce; echo; {OWN_LABEL}"), TIMEOUT).expect("SELinux");
+    assert_eq!(state, "1\nsystem_u:system_r:initrc_t:s0", "{}", guest.console());
+
+    GuestCluster::up(guest, dir, "")
 }
 
 /// Returns the guide's policy module for Debian.

@@ -8,9 +8,10 @@ use anyhow::{Context as _, Result};
 use coracle_api_meta::Gvr;
 use coracle_client::{Client, DynamicApi, ListParams};
 use coracle_cri::ImageService;
-use coracle_image::{ImageStore, NewContent, NewFile, ProcessConfig};
+use coracle_image::{ImageStore, NewContent, NewFile, ProcessConfig, Temporary};
 use coracle_json::{Value, json};
 use coracle_kubelet::Pods;
+use coracle_selinux::policy;
 use tokio::runtime::Handle;
 
 use super::AgentContext;
@@ -29,8 +30,9 @@ pub(super) struct TrialPod {
     /// Where add-ons configure their plugins, if those run.
     cni_conf_dir: Option<PathBuf>,
     client: Client,
-    /// `None` for a runtime in another process, which gets images only from registries.
-    store: Option<ImageStore>,
+    /// A runtime in another process gets images only from registries.
+    has_remote_runtime: bool,
+    store: ImageStore,
     images: Arc<dyn ImageService>,
     runtime: Handle,
 }
@@ -44,7 +46,8 @@ impl TrialPod {
             client: context.clients.client(Identity::Agent, NAME),
             has_cni_network: context.names.cni_cidrs.is_some(),
             cni_conf_dir: context.runs_cni_plugins.then(|| options.cni.conf_dir.clone()),
-            store: options.runtime.remote.is_none().then(|| runtime.builtin.images().clone()),
+            has_remote_runtime: options.runtime.remote.is_some(),
+            store: runtime.builtin.images().clone(),
             images: runtime.services(runtime.builtin.clone()).1,
             runtime: Handle::current(),
         }
@@ -53,10 +56,14 @@ impl TrialPod {
     /// Runs the pod to its end, and removes it. Blocks.
     pub fn run(&self, pods: &Pods) -> Result<()> {
         let _context = self.runtime.enter();
-        let (files, env) = coracle_demo::image::contents(&self.binary)?;
+        let (mut files, env) = coracle_demo::image::contents(&self.binary)?;
+        let _copies = self.copy_for_selinux(&mut files)?;
         let run = |image: &str| self.runtime.block_on(pods.run_once(self.manifest(image, &files, &env), TIME_MAX));
-        let Some(store) = &self.store else { return Ok(run(&self.present_image(files.len() == 1)?)?) };
+        if self.has_remote_runtime {
+            return Ok(run(&self.present_image(files.len() == 1)?)?);
+        }
 
+        let store = &self.store;
         let content = NewFile { path: NAME.to_owned(), mode: 0o755, content: NewContent::Folder };
         let image = store.import_single_layer(IMAGE, &[content], ProcessConfig::default()).context("make its image")?;
         let result = run(IMAGE);
@@ -64,6 +71,23 @@ impl TrialPod {
             tracing::warn!(%error, "failed to remove the image {IMAGE}");
         }
         Ok(result?)
+    }
+
+    /// SELinux lets no container run the host's programs, so this replaces them with copies that have a container's label.
+    fn copy_for_selinux(&self, files: &mut [NewFile]) -> Result<Vec<Temporary>> {
+        let labels = coracle_selinux::is_enabled().then(policy::contexts).flatten();
+        let Some(labels) = labels.filter(|labels| policy::check(labels).is_ok()) else { return Ok(Vec::new()) };
+
+        let mut copies = Vec::new();
+        for file in files {
+            let NewContent::CopyOf(source) = &mut file.content else { continue };
+            let copy = self.store.temporary(NAME);
+            std::fs::copy(&*source, copy.path()).with_context(|| format!("copy {}", source.display()))?;
+            coracle_selinux::files::set_label(copy.path(), &labels.shared_file())?;
+            *source = std::path::absolute(copy.path())?;
+            copies.push(copy);
+        }
+        Ok(copies)
     }
 
     /// Prefers the runtime's sandbox image. A binary that is not static could load code from a tenant's image.
