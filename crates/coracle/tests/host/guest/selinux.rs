@@ -53,6 +53,9 @@ fn enforcing_cluster() -> GuestCluster {
     let state = guest.ok(&format!("cat /sys/fs/selinux/enforce; echo; {OWN_LABEL}"), TIMEOUT).expect("SELinux");
     assert_eq!(state, "1\nsystem_u:system_r:initrc_t:s0", "{}", guest.console());
 
+    // `upgrade` leaves a binary in /bin to the package manager.
+    let script = "mkdir -p /usr/local/bin; mv /bin/coracle /usr/local/bin; ln -s /usr/local/bin/coracle /bin";
+    guest.ok(script, TIMEOUT).expect("move the binary");
     GuestCluster::up(guest, dir, "")
 }
 
