@@ -31,6 +31,8 @@ use std::process::ExitCode;
 
 use crate::arguments::{Arguments, Command, HELP_WIDTH_MAX, parse, prepare_flags, report_usage_error};
 use crate::commands::{components, detached, node, service};
+#[doc(hidden)]
+pub use crate::config::internals;
 
 /// Does what the process's name and arguments ask for, and returns its exit code. Call it before any thread is started.
 /// `commit` is the one that the binary was built from.

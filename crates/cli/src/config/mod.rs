@@ -4,6 +4,7 @@
 //! The command line wins over a file of kubeadm, and that over Coracle's own file.
 
 mod file;
+pub mod internals;
 pub mod keys;
 mod kubeadm;
 mod last_start;

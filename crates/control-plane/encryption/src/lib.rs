@@ -42,6 +42,12 @@ pub struct Unhealthy(String);
 /// The prefix of every encrypted value.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
+/// Parses a configuration without connecting to its plugins, for fuzzing.
+#[doc(hidden)]
+pub fn is_valid_configuration(text: &str) -> bool {
+    config::parse(text).is_ok()
+}
+
 /// Encrypts and decrypts the values of one store.
 pub struct Encryption {
     rules: ArcSwap<Rules>,

@@ -92,11 +92,21 @@ pub use tree_copy::TreeCopy;
 pub use verify::{BadImage, find_bad_images};
 pub use writer::LayerWriter;
 
-/// What the tests that need root use beside the public items.
+/// What the fuzzer and the tests that need root use beside the public items.
 #[doc(hidden)]
 pub mod internals {
     pub use crate::digest::Hasher;
     pub use crate::layer::{Unpacked, unpack};
+    use crate::manifest::{Document, ImageConfig};
+
+    /// Returns whether `bytes` are an index for this machine, a manifest or the configuration of an image.
+    pub fn is_valid_document(bytes: &[u8]) -> bool {
+        match Document::parse(bytes) {
+            Ok(Document::Index(index)) => index.select(|_| true).is_ok(),
+            Ok(Document::Manifest(manifest)) => manifest.filesystem_layers(manifest.layers.len()).is_ok(),
+            Err(_) => ImageConfig::parse(bytes).is_ok(),
+        }
+    }
 }
 
 /// Runs blocking work outside the async executor.

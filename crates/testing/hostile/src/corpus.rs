@@ -81,6 +81,9 @@ fn node_seeds(target: &str) -> Vec<Vec<u8>> {
         "routes" => crate::routes::SEEDS.map(Vec::from).into(),
         "docker" => crate::docker::SEEDS.map(Vec::from).into(),
         "values" => crate::values::SEEDS.map(Vec::from).into(),
+        "config" => crate::files::CONFIG_SEEDS.split("\n\n").map(Vec::from).collect(),
+        "component_files" => crate::files::COMPONENT_SEEDS.split("\n\n").map(Vec::from).collect(),
+        "client_files" => crate::files::CLIENT_SEEDS.split("\n\n").map(Vec::from).collect(),
         _ => frames(),
     }
 }

@@ -8,6 +8,7 @@
 pub mod backups;
 pub mod corpus;
 pub mod docker;
+pub mod files;
 pub mod images;
 pub mod network;
 pub mod routes;
@@ -24,7 +25,7 @@ use coracle_streams::{spdy, ws};
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Each target with its name.
-pub const TARGETS: [Target; 21] = [
+pub const TARGETS: [Target; 24] = [
     ("json", json),
     ("yaml", yaml),
     ("protobuf", protobuf),
@@ -46,6 +47,9 @@ pub const TARGETS: [Target; 21] = [
     ("routes", routes::routes),
     ("docker", docker::body),
     ("values", values::values),
+    ("config", |data| _ = files::config(data)),
+    ("component_files", |data| _ = files::components(data)),
+    ("client_files", |data| _ = files::clients(data)),
 ];
 
 /// Separates the parts of a multi-part input.

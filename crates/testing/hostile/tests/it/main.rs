@@ -5,8 +5,8 @@
 use std::panic::catch_unwind;
 use std::time::{Duration, Instant};
 
-use coracle_hostile::TARGETS;
 use coracle_hostile::corpus::{Rng, mutated, seeds};
+use coracle_hostile::{TARGETS, files};
 
 /// Number of inputs per target. Set `HOSTILE_INPUTS` to run more, and `HOSTILE_TARGET` to run one target.
 const INPUTS: u64 = 200;
@@ -75,6 +75,17 @@ fn seeds_of_backups_routes_and_docker_bodies_are_accepted() {
         let body = coracle_api_meta::yaml::all(&String::from_utf8_lossy(seed)).expect("YAML").remove(0);
         assert!(coracle_engine_api::internals::accepts(&body)[kind], "{body}");
     }
+}
+
+#[test]
+fn seeds_of_files_are_accepted() {
+    let rejected = |target, accepts: fn(&[u8]) -> bool| {
+        seeds(target).into_iter().filter(move |seed| !accepts(seed)).map(String::from_utf8)
+    };
+    let all = rejected("config", files::config)
+        .chain(rejected("component_files", files::components))
+        .chain(rejected("client_files", files::clients));
+    assert_eq!(Vec::from_iter(all), []);
 }
 
 /// Each of these would take gigabytes, or hours.
