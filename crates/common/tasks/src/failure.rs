@@ -38,8 +38,9 @@ pub(crate) fn request_panicked(name: &str, panic: Box<dyn Any + Send>) -> ! {
 
 fn fail(name: &str, what: &str) {
     if IS_SUPERVISING.load(Ordering::SeqCst) {
-        // Not through the log, which a filter can silence.
-        let _ = writeln!(std::io::stderr(), "coracle: exiting, because task \"{name}\" {what}");
+        // Not through the log, which a filter can silence. One write, so that another thread's panic cannot split it.
+        let line = format!("coracle: exiting, because task \"{name}\" {what}\n");
+        let _ = std::io::stderr().write_all(line.as_bytes());
         std::process::exit(FAILURE_EXIT_CODE);
     }
 }
