@@ -40,6 +40,10 @@ documented! {
         /// On a pod: with `true`, `/proc/meminfo` and similar files show the limits of each container.
         LXCFS = "coracle.local/lxcfs";
     }
+    "Labels that you set" {
+        /// On a workload, a pod or a PVC: the name of its application, for backups and restores.
+        APPLICATION = "coracle.local/application";
+    }
     "Controllers, classes and images" {
         /// The `controller` of the IngressClasses that Coracle serves.
         INGRESS_CONTROLLER = "coracle.local/ingress";
@@ -72,6 +76,8 @@ documented! {
         /// With `true`, other machines cannot open connections to the node, and API servers reach it through its
         /// tunnel.
         BEHIND_NAT = "coracle.local/behind-nat";
+        /// The time of the latest restore and the pods that it left on the node. Other pods stop gracefully.
+        RESTORED_PODS = "coracle.local/restored-pods";
         /// With `false`, the node runs no CNI plugins, because it has started without `--cni-chain`.
         RUNS_CNI_PLUGINS = "coracle.local/runs-cni-plugins";
         /// The CAs that a worker uses, which a rotation of the CA waits for.

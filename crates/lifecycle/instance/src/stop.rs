@@ -10,6 +10,7 @@ use coracle_host::cgroup::Cgroups;
 use coracle_runtime::Runtime;
 
 use crate::configs::{open_images, runtime_config};
+use crate::reservations::kubelet_dir;
 use crate::{HostNames, NoNetwork, remote_runtime};
 
 /// Shims keep to the grace periods by themselves. This ends the wait for one that hangs.
@@ -21,7 +22,7 @@ const SHIMS_WAIT_MAX: Duration = Duration::from_secs(3600);
 pub async fn stop_pods(data_dir: &DataDir, instance: &str) {
     let names = HostNames::of(instance);
     if let Some((runtime, is_own)) = remote_runtime::connect(data_dir, &names)
-        && let Err(error) = coracle_kubelet::stop_pods(&*runtime, &is_own, &report).await
+        && let Err(error) = coracle_kubelet::stop_pods(&*runtime, &kubelet_dir(data_dir), &is_own, &report).await
     {
         report(&format!("Failed to stop the pods of the container runtime gracefully: {error}"));
     }
@@ -46,7 +47,7 @@ async fn stop_in_built_in_runtime(data_dir: &DataDir, names: &HostNames) -> Resu
 
     let images = open_images(data_dir, Default::default()).await.context("open the images")?;
     let runtime = Runtime::start(config, images, Arc::new(NoNetwork)).await?;
-    Ok(coracle_kubelet::stop_pods(&*runtime, &|_| true, &report).await?)
+    Ok(coracle_kubelet::stop_pods(&*runtime, &kubelet_dir(data_dir), &|_| true, &report).await?)
 }
 
 /// A terminal that has hung up must not interrupt the stop.

@@ -10,6 +10,7 @@
 
 mod admission;
 mod api;
+mod backup_hooks;
 mod cgroups;
 mod cleanup;
 mod clock;
@@ -61,6 +62,7 @@ pub use api::BoxIo;
 pub use api::backup::{ClaimUser, Exporter, Pods};
 pub use api::health::SelfTest;
 pub use api::images::SharedImages;
+pub use backup_hooks::{BackupHold, BackupHook};
 pub use cgroups::CgroupTree;
 pub use cloud::Cloud;
 pub use config::{Config, Deps, Reserved, ServingTls};

@@ -8,6 +8,7 @@ mod pods;
 pub(crate) mod readiness;
 mod register;
 pub(crate) mod resources;
+mod restored;
 pub(crate) mod start;
 mod static_pods;
 mod status;

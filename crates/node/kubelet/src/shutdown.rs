@@ -130,11 +130,12 @@ async fn terminate_all(ctx: &Context, pods: &[Arc<Pod>], period: Duration) {
     }
 }
 
-/// Nothing names the pods of a driver, but only a privileged container can mount something on the host.
+/// Nothing names the pods of a driver, but only a privileged container that keeps running can mount something on the host.
 pub(crate) fn may_serve_volumes(pod: &Pod) -> bool {
-    let containers =
-        pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
-    containers
+    let Some(spec) = &pod.spec else { return false };
+    let sidecars = spec.init_containers.iter().flatten().filter(|container| coracle_plan_pods::is_sidecar(container));
+    sidecars
+        .chain(&spec.containers)
         .filter_map(|container| container.security_context.as_ref())
         .any(|context| context.privileged == Some(true))
 }

@@ -59,6 +59,8 @@ pub(crate) struct PendingUpdates {
     pub(crate) listed: Option<Box<PodStatus>>,
     /// The pod was removed from its source.
     pub(crate) gone: bool,
+    /// With `gone`: a restore has removed it, so it keeps its grace period.
+    pub(crate) dropped: bool,
     /// IDs of sandboxes and containers whose status to fetch.
     pub(crate) sandboxes: Vec<String>,
     pub(crate) containers: Vec<String>,
@@ -84,6 +86,14 @@ impl Inbox {
         state.is_orphan |= state.updates.gone;
         drop(state);
         self.wake.notify_one();
+    }
+
+    /// Reports that the pod has left the API, by a restore if `is_dropped`.
+    pub(crate) fn post_removal(&self, is_dropped: bool) {
+        self.post(|updates| {
+            updates.gone = true;
+            updates.dropped = is_dropped;
+        });
     }
 
     pub(crate) fn take(&self) -> PendingUpdates {
@@ -178,6 +188,16 @@ impl Workers {
     pub(crate) fn running_orphans(&self) -> Vec<String> {
         let is_match = |state: &InboxState| state.is_orphan && !state.has_stopped;
         self.locked().iter().filter(|(_, inbox)| is_match(&inbox.locked())).map(|(uid, _)| uid.clone()).collect()
+    }
+
+    /// Ends the grace period of the orphans whose volumes the pod `waiter` needs.
+    pub(crate) fn force_orphans_before(&self, waiter: &str) {
+        for inbox in self.locked().values() {
+            let is_in_the_way = inbox.locked().waiting.contains(waiter);
+            if is_in_the_way {
+                inbox.post_removal(false);
+            }
+        }
     }
 
     /// Has the pod `waiter` woken when the pod `uid` has stopped. Returns `false` if it has stopped already.

@@ -4,16 +4,18 @@
 //! has none, and gets only its stop signal and its grace period.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_cri::{ContainerState, ContainerStatus, PodSandboxStatus, RuntimeService};
 use coracle_plan_pods::stop_order;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use k8s_openapi::api::core::v1::{Container, ContainerPort, LifecycleHandler, Pod};
+use k8s_openapi::api::core::v1::{Container, ContainerPort, Lifecycle, LifecycleHandler, Pod, PodSpec};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use crate::container::ANNOTATION_GRACE;
 use crate::{hooks, kill};
@@ -23,6 +25,10 @@ pub(crate) const ANNOTATION: &str = "io.coracle.container.stopPlan";
 const GRACE_SECONDS_DEFAULT: i64 = 30;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const NAMES_SHOWN_MAX: usize = 3;
+/// How long the pods that stop last wait for the others, which is enough for the default grace period.
+const ORDER_WAIT_MAX: Duration = Duration::from_secs(35);
+/// The same for a pod with a CSI volume, whose unwritten data may have to pass through one of them.
+const CSI_ORDER_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// What the stop of one container needs from its pod's spec.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -40,6 +46,10 @@ pub(crate) struct StopPlan {
 }
 
 impl StopPlan {
+    fn of(status: &ContainerStatus) -> Self {
+        status.annotations.get(ANNOTATION).and_then(|text| coracle_json::from_str(text).ok()).unwrap_or_default()
+    }
+
     /// Returns the value of the annotation, or `None` for the many containers that need none.
     pub(crate) fn annotation(pod: &Pod, container: &Container, pod_ip: Option<&String>) -> Option<String> {
         let init = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
@@ -58,32 +68,89 @@ impl StopPlan {
     }
 }
 
+/// What the running containers of a pod say about their stop, for a pod that the API no longer has.
+#[derive(Debug, Default)]
+pub(crate) struct StopSpec {
+    plans: Vec<(String, StopPlan)>,
+    grace_seconds: Option<i64>,
+}
+
+impl StopSpec {
+    pub(crate) fn add(&mut self, status: &ContainerStatus) {
+        self.plans.push((status.metadata.name.clone(), StopPlan::of(status)));
+        self.grace_seconds = self.grace_seconds.max(grace_seconds_of(status));
+    }
+
+    /// Returns a spec with the hooks, the order and the grace period of the original.
+    pub(crate) fn to_pod_spec(&self) -> PodSpec {
+        let mut plans = Vec::from_iter(&self.plans);
+        plans.sort_by_key(|(_, plan)| std::cmp::Reverse(plan.rank));
+
+        let mut spec = PodSpec { termination_grace_period_seconds: self.grace_seconds, ..PodSpec::default() };
+        for (name, plan) in plans {
+            let mut pre_stop = plan.pre_stop.clone();
+            if let Some(request) = pre_stop.as_mut().and_then(|hook| hook.http_get.as_mut()) {
+                request.host = request.host.take().or_else(|| plan.pod_ip.clone());
+            }
+
+            let lifecycle = Some(Lifecycle { pre_stop, ..Lifecycle::default() });
+            let container =
+                Container { name: name.clone(), ports: plan.ports.clone(), lifecycle, ..Container::default() };
+            if plan.rank == 0 {
+                spec.containers.push(container);
+            } else {
+                let sidecar = Container { restart_policy: Some("Always".to_owned()), ..container };
+                spec.init_containers.get_or_insert_default().push(sidecar);
+            }
+        }
+        spec
+    }
+}
+
+/// Returns the empty file which says that [`stop_pods`] has interrupted a container.
+pub(crate) fn interruption_file(pod_dir: &Path, container_id: &str) -> PathBuf {
+    pod_dir.join(format!("interrupted-{container_id}"))
+}
+
 /// Gives the running containers of a runtime their preStop hooks, stop signals and grace periods. `is_own` selects pods
 /// by UID, and `report` gets lines of progress and failures. The sandboxes stay. Fails only if nothing can be listed.
 #[coracle_tasks::boxed(?Send)]
 pub async fn stop_pods(
     runtime: &dyn RuntimeService,
+    kubelet_root: &Path,
     is_own: &dyn Fn(&str) -> bool,
     report: &dyn Fn(&str),
 ) -> coracle_cri::Result<()> {
     let mut running = BTreeMap::<String, Vec<_>>::new();
     for status in runtime.list_containers().await?.into_iter().filter(|it| it.state == ContainerState::Running) {
-        let plan = status.annotations.get(ANNOTATION).and_then(|text| coracle_json::from_str::<StopPlan>(text).ok());
-        running.entry(status.sandbox_id.clone()).or_default().push((status, plan.unwrap_or_default()));
+        let plan = StopPlan::of(&status);
+        running.entry(status.sandbox_id.clone()).or_default().push((status, plan));
     }
 
     let sandboxes = runtime.list_pod_sandboxes().await?.into_iter().filter(|it| is_own(&it.metadata.uid));
-    let pods = sandboxes.filter_map(|sandbox| Some(RunningPod { containers: running.remove(&sandbox.id)?, sandbox }));
+    let pods = sandboxes.filter_map(|sandbox| {
+        let dir = kubelet_root.join("pods").join(&sandbox.metadata.uid);
+        Some(RunningPod { containers: running.remove(&sandbox.id)?, dir, sandbox, stopped: CancellationToken::new() })
+    });
     let (last, first): (Vec<_>, Vec<_>) = pods.partition(|pod| pod.containers.iter().any(|(_, plan)| plan.is_last));
-    for group in [first, last] {
-        stop_group(runtime, &group, report).await;
-    }
+
+    let stop_last = async {
+        join_all(first.iter().map(|pod| timeout(pod.order_wait_max(), pod.stopped.cancelled()))).await;
+        stop_group(runtime, &last, report).await;
+    };
+    tokio::join!(stop_group(runtime, &first, report), stop_last);
     Ok(())
 }
 
 struct RunningPod {
     sandbox: PodSandboxStatus,
+    dir: PathBuf,
     containers: Vec<(ContainerStatus, StopPlan)>,
+    stopped: CancellationToken,
+}
+
+fn grace_seconds_of(status: &ContainerStatus) -> Option<i64> {
+    status.annotations.get(ANNOTATION_GRACE)?.parse().ok()
 }
 
 async fn stop_group(runtime: &dyn RuntimeService, pods: &[RunningPod], report: &dyn Fn(&str)) {
@@ -94,6 +161,7 @@ async fn stop_group(runtime: &dyn RuntimeService, pods: &[RunningPod], report: &
         waiting.insert(index, (pod.name(), deadline));
         stops.push(async move {
             pod.stop(runtime, deadline, report).await;
+            pod.stopped.cancel();
             index
         });
     }
@@ -124,8 +192,13 @@ impl RunningPod {
     }
 
     fn grace_seconds(&self) -> i64 {
-        let periods = self.containers.iter().filter_map(|(it, _)| it.annotations.get(ANNOTATION_GRACE)?.parse().ok());
+        let periods = self.containers.iter().filter_map(|(it, _)| grace_seconds_of(it));
         periods.max().unwrap_or(GRACE_SECONDS_DEFAULT)
+    }
+
+    fn order_wait_max(&self) -> Duration {
+        let has_csi_volume = self.dir.join("volumes/kubernetes.io~csi").exists();
+        if has_csi_volume { CSI_ORDER_WAIT_MAX } else { ORDER_WAIT_MAX }
     }
 
     /// As for a deleted pod, all hooks begin at once, and a sidecar's signal waits for the containers before it.
@@ -134,6 +207,10 @@ impl RunningPod {
         let running = &watch::Sender::new(ranks.collect::<BTreeMap<_, _>>());
         let stops = self.containers.iter().map(|(status, plan)| async move {
             let name = &status.metadata.name;
+            if let Err(error) = std::fs::write(interruption_file(&self.dir, &status.id), "") {
+                report(&format!("Container {name} in pod {} may count as completed: {error}", self.name()));
+            }
+
             // Dropping it kills its process, so a hook that overruns lasts as long as its container.
             let mut hook = std::pin::pin!(self.run_hook(runtime, status, plan));
             if timeout_at(deadline, &mut hook).await == Ok(false) {

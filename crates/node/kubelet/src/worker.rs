@@ -206,6 +206,7 @@ impl Worker {
             mirror,
             listed,
             gone,
+            dropped,
             sandboxes,
             containers,
             verdicts,
@@ -243,7 +244,11 @@ impl Worker {
             reporter.seen(&mirror);
         }
         if gone {
-            self.termination.record_gone();
+            if dropped {
+                self.termination.record_dropped();
+            } else {
+                self.termination.record_gone();
+            }
             if let Some(reporter) = &self.reporter {
                 reporter.forget();
             }

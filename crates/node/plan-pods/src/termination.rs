@@ -53,6 +53,8 @@ pub struct Termination {
     stage: Stage,
     cause: Option<Ended>,
     is_gone: bool,
+    /// It is gone because of a restore, and not because a user has forced its deletion.
+    is_dropped: bool,
     is_disk_freed: bool,
 }
 
@@ -100,6 +102,13 @@ impl Termination {
     /// Records that the pod is no longer in the API, or that its manifest was removed.
     pub fn record_gone(&mut self) {
         self.is_gone = true;
+        self.is_dropped = false;
+    }
+
+    /// Records that a restore has removed the pod from the API. It keeps its grace period, until [`Self::record_gone`].
+    pub fn record_dropped(&mut self) {
+        self.is_gone = true;
+        self.is_dropped = true;
     }
 
     /// Records an attempt to stop the pod: whether the runtime stopped every sandbox, and what it has reported since.
@@ -147,17 +156,10 @@ impl Termination {
         self.cause.as_ref()
     }
 
-    /// Returns the grace period in seconds of a stop that begins now.
+    /// Returns the grace period in seconds of a stop that begins now. A stop that has begun has at most that left.
     #[must_use]
     pub fn grace_seconds(&self, pod: &Pod) -> i64 {
         if self.is_forced(pod) { MINIMUM_GRACE_SECONDS } else { grace_of(pod, self.cause_grace_seconds()) }
-    }
-
-    /// Returns how many seconds are left at most for a stop that has begun. As upstream, a forced deletion does not cut
-    /// off the containers' clean-up.
-    #[must_use]
-    pub fn remaining_seconds_max(&self, pod: &Pod) -> Option<i64> {
-        if self.is_forced(pod) { self.cause_grace_seconds() } else { Some(self.grace_seconds(pod)) }
     }
 
     /// Returns how long after its beginning a stop is overdue, if the kubelet ends the pod on its own.
@@ -173,7 +175,8 @@ impl Termination {
 
     /// A pod that leaves the API before its containers have stopped was force-deleted.
     fn is_forced(&self, pod: &Pod) -> bool {
-        (self.is_gone || pod.metadata.deletion_grace_period_seconds == Some(0)) && !crate::admission::is_static(pod)
+        let is_deleted = self.is_gone && !self.is_dropped;
+        (is_deleted || pod.metadata.deletion_grace_period_seconds == Some(0)) && !crate::admission::is_static(pod)
     }
 
     /// Returns what the API may learn of a computed status. A terminal phase waits until the pod has ended. If that takes
@@ -249,18 +252,18 @@ mod tests {
     }
 
     #[test]
-    fn a_forced_deletion_leaves_time_to_clean_up() {
+    fn a_forced_deletion_ends_the_grace_period_and_a_restore_does_not() {
         let mut pod = Pod::default();
         let mut termination = Termination::default();
-        pod.metadata.deletion_grace_period_seconds = Some(5);
-        assert_eq!(termination.remaining_seconds_max(&pod), Some(5));
-
         pod.metadata.deletion_grace_period_seconds = Some(0);
-        assert_eq!((termination.grace_seconds(&pod), termination.remaining_seconds_max(&pod)), (2, None));
+        assert_eq!(termination.grace_seconds(&pod), 2);
+
+        pod.metadata.deletion_grace_period_seconds = Some(9000);
+        termination.record_dropped();
+        assert_eq!(termination.grace_seconds(&pod), 9000);
 
         termination.record_gone();
-        termination.request(&Ended { grace_seconds: Some(1), ..Ended::default() });
-        assert_eq!(termination.remaining_seconds_max(&pod), Some(1), "an eviction still shortens it");
+        assert_eq!(termination.grace_seconds(&pod), 2);
     }
 
     #[test]

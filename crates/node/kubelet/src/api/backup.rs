@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::text;
 use crate::CgroupTree;
+use crate::backup_hooks::{self, BackupHold, Holds};
 use crate::context::Ctx;
 use crate::volumes::in_use;
 
@@ -40,7 +41,7 @@ pub trait Exporter: std::fmt::Debug + Send + Sync {
 
 /// The kubelet's pods, as an [`Exporter`] needs them.
 #[derive(Clone)]
-pub struct Pods(pub(super) Ctx);
+pub struct Pods(pub(super) Ctx, Handle);
 
 /// A pod that uses a PVC.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,6 +110,26 @@ impl Pods {
         }
     }
 
+    /// Runs a pod's pre hook, and blocks until it has ended. Its post hook follows whatever happens.
+    pub fn hold(&self, hold: BackupHold) -> crate::Result<()> {
+        self.wait(backup_hooks::hold(&self.0, hold))
+    }
+
+    /// Keeps all holds of a backup for 20 more seconds.
+    pub fn renew(&self, holder: &str) {
+        backup_hooks::renew(&self.0, holder);
+    }
+
+    /// Runs a pod's post hook, and blocks until it has ended. Fails if the hook fails, or has run already.
+    pub fn release(&self, holder: &str, uid: &str) -> crate::Result<()> {
+        self.wait(backup_hooks::release(&self.0, holder, uid))
+    }
+
+    fn wait(&self, work: impl Future<Output = crate::Result<()>>) -> crate::Result<()> {
+        let outcome = self.1.block_on(self.0.stop.run_until_cancelled(work));
+        outcome.unwrap_or_else(|| Err(crate::Error::message("the kubelet is stopping")))
+    }
+
     fn sync(&self, uid: &str) {
         if let Some(inbox) = self.0.workers.get(uid) {
             inbox.post(|_| {});
@@ -116,15 +137,22 @@ impl Pods {
     }
 }
 
-/// The pods that a backup has frozen.
+/// The pods that a backup has frozen, or whose hooks it is running.
 #[derive(Default)]
 pub(crate) struct Frozen {
     /// Has the UID of each.
     is_reported: BTreeMap<String, bool>,
+    pub holds: Holds,
+}
+
+impl Frozen {
+    pub fn contains(&self, uid: &str) -> bool {
+        self.is_reported.contains_key(uid)
+    }
 }
 
 pub(crate) fn is_frozen(ctx: &Ctx, pod: &Pod) -> bool {
-    locked(&ctx.frozen).is_reported.contains_key(pod.uid())
+    locked(&ctx.frozen).contains(pod.uid())
 }
 
 pub(crate) fn is_reported_frozen(ctx: &Ctx, pod: &Pod) -> bool {
@@ -145,7 +173,7 @@ pub(super) async fn serve(
         Err(error) => return text(StatusCode::BAD_REQUEST, error.to_string()),
     };
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
-    let pods = Pods(ctx.clone());
+    let pods = Pods(ctx.clone(), Handle::current());
     let client = Client { sender: Some(sender), runtime: Handle::current(), stop: ctx.stop.clone() };
     let export = move || {
         let mut out = BufWriter::with_capacity(CHUNK_BYTES, client);

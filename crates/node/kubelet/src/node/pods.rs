@@ -7,10 +7,13 @@ use std::time::Duration;
 
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, Informer, ListParams};
-use coracle_cri::RuntimeEvent;
+use coracle_cri::{ContainerState, RuntimeEvent};
+use coracle_plan_pods::MINIMUM_GRACE_SECONDS;
 use coracle_plan_pods::admission::{is_static, matches_labels};
+use coracle_plan_pods::termination::grace_of;
 use coracle_tasks::{Task, Watchdog, warn_limited};
 use futures::FutureExt;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Node, Pod};
 use tokio::task::JoinSet;
 
@@ -19,8 +22,10 @@ use crate::execute::event_target;
 use crate::reporter::Reporter;
 use crate::sandbox::{LABEL_CONTAINER_NAME, LABEL_POD_UID};
 use crate::source::Inbox;
+use crate::stop_plan::StopSpec;
 use crate::worker::Worker;
 
+use super::restored::Restored;
 use super::static_pods::{self, Manifest, Mirrors, is_mirror};
 
 /// The name of the loop, as a task and in health checks.
@@ -29,7 +34,7 @@ pub(super) const NAME: &str = "kubelet sync loop";
 const EVENT_TIME_MAX: Duration = Duration::from_secs(300);
 /// The delay before a worker that panicked is replaced.
 const REPLACE_WAIT: Duration = Duration::from_secs(10);
-/// How long admission waits for the current labels of the Node.
+/// How long the loop waits for the current version of the Node.
 const NODE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The sandboxes and containers that the runtime has for one pod.
@@ -40,6 +45,11 @@ struct RuntimeIds {
     sandboxes: Vec<String>,
     containers: Vec<String>,
     container_names: Vec<String>,
+    stop_spec: StopSpec,
+    /// When its first sandbox was created.
+    created: Option<Timestamp>,
+    /// A restore has removed the pod from the API.
+    is_dropped: bool,
     is_static: bool,
     /// Identifies the manifest from which a static pod was started.
     manifest_digest: Option<String>,
@@ -223,7 +233,12 @@ impl PodManager {
 
         // Orphans come first, because a new pod must find them on its volumes.
         let is_listed = |uid: &str| all.iter().any(|pod| pod.uid() == uid);
-        for (uid, found) in Vec::from_iter(self.found.extract_if(.., |uid, _| !is_listed(uid))) {
+        let orphans = Vec::from_iter(self.found.extract_if(.., |uid, _| !is_listed(uid)));
+        let restored = if orphans.is_empty() { None } else { self.fetch_restored().await };
+        for (uid, mut found) in orphans {
+            // Only this machine's clock tells an orphan's age. If it is off, a pod of about the restore's time is misjudged.
+            let is_dropped = restored.as_ref().zip(found.created).is_some_and(|(it, at)| it.has_dropped(&uid, at));
+            found.is_dropped = is_dropped && !found.is_static;
             self.terminate_orphan(uid, found);
         }
 
@@ -255,12 +270,15 @@ impl PodManager {
     fn terminate_orphan(&mut self, uid: String, found: RuntimeIds) {
         let containers = found.container_names.iter();
         let containers = containers.map(|name| Container { name: name.clone(), ..Container::default() });
-        let pod = Worker::orphan(&found.namespace, &found.name, &uid, containers.collect());
+        let mut pod = Worker::orphan(&found.namespace, &found.name, &uid, containers.collect());
+        if found.is_dropped {
+            Arc::make_mut(&mut pod).spec = Some(found.stop_spec.to_pod_spec());
+        }
         tracing::info!(pod = found.name, namespace = found.namespace, uid, "terminating orphaned pod");
         let Some(inbox) = self.ctx.workers.open(&uid) else { return };
 
+        inbox.post_removal(found.is_dropped);
         post_runtime_ids(&inbox, found);
-        inbox.post(|updates| updates.gone = true);
         self.spawn(uid, Worker::new(self.ctx.clone(), inbox, pod, None));
     }
 
@@ -299,12 +317,23 @@ impl PodManager {
         let cached = self.ctx.admission.node();
         let is_new = |pod: &Pod| !is_mirror(pod) && self.ctx.workers.get(pod.uid()).is_none();
         pods.iter().find(|pod| is_new(pod) && !matches_labels(pod, &cached))?;
+        self.fetch_node().await
+    }
 
+    /// The cached Node may still be that from before the restore.
+    async fn fetch_restored(&self) -> Option<Restored> {
+        match self.fetch_node().await {
+            Some(node) => Restored::of(&node),
+            None => Restored::of(&self.ctx.admission.node()),
+        }
+    }
+
+    async fn fetch_node(&self) -> Option<Node> {
         let api = Api::<Node>::all(&self.ctx.client);
-        match tokio::time::timeout(NODE_WAIT_MAX, api.get(cached.name())).await {
+        match tokio::time::timeout(NODE_WAIT_MAX, api.get(&self.ctx.config.node_name)).await {
             Ok(Ok(node)) => return Some(node),
-            Ok(Err(error)) => warn_limited!(%error, "failed to read the Node; admitting pods by its cached labels"),
-            Err(_) => warn_limited!("timed out reading the Node; admitting pods by its cached labels"),
+            Ok(Err(error)) => warn_limited!(%error, "failed to read the Node; using its cached version"),
+            Err(_) => warn_limited!("timed out reading the Node; using its cached version"),
         }
         None
     }
@@ -313,21 +342,29 @@ impl PodManager {
         let pods: Vec<_> = batch.iter().filter_map(|change| change.new.clone()).collect();
         let node = self.fetch_node_for(&pods).await;
         // Removals come first, because a new pod must find the orphans on its volumes.
-        batch.iter().for_each(|change| self.handle_removal(change));
+        let removed = Vec::from_iter(batch.iter().filter_map(removed_pod));
+        let needs_grace = |pod: &Pod| {
+            grace_of(pod, None) > MINIMUM_GRACE_SECONDS
+                && self.ctx.workers.get(pod.uid()).is_some_and(|inbox| inbox.snapshot().runtime.has_running())
+        };
+        let restored = if removed.iter().copied().any(needs_grace) { self.fetch_restored().await } else { None };
+        removed.into_iter().for_each(|pod| self.handle_removal(pod, restored.as_ref()));
+
         batch.into_iter().for_each(|change| self.handle(change, node.as_ref()));
     }
 
-    /// Terminates the former pod of a change, if it was deleted or replaced by another of the same name.
-    fn handle_removal(&self, change: &Change<Pod>) {
-        let Some(old) = change.old.as_ref().filter(|old| !is_mirror(old)) else { return };
-        if change.new.as_ref().is_some_and(|new| new.uid() == old.uid()) {
-            return;
-        }
-
+    /// Terminates a pod that has left the API.
+    fn handle_removal(&self, pod: &Pod, restored: Option<&Restored>) {
         // The scheduler already considers its resources free, even while it terminates.
-        self.ctx.admission.release(old.uid());
-        if let Some(inbox) = self.ctx.workers.get(old.uid()) {
-            inbox.post(|updates| updates.gone = true);
+        self.ctx.admission.release(pod.uid());
+        let Some(inbox) = self.ctx.workers.get(pod.uid()) else { return };
+
+        let created = pod.metadata.creation_timestamp.as_ref();
+        let is_dropped = restored.zip(created).is_some_and(|(it, at)| it.has_dropped(pod.uid(), at.0));
+        inbox.post_removal(is_dropped);
+        if !is_dropped {
+            // A user cannot name the pod that a restore has removed, but only the pod that waits for it.
+            self.ctx.workers.force_orphans_before(pod.uid());
         }
     }
 
@@ -424,6 +461,12 @@ impl PodManager {
     }
 }
 
+/// Returns the former pod of a change, if it was deleted or replaced by another of the same name.
+fn removed_pod(change: &Change<Pod>) -> Option<&Pod> {
+    let old = change.old.as_deref().filter(|old| !is_mirror(old))?;
+    change.new.as_ref().is_none_or(|new| new.uid() != old.uid()).then_some(old)
+}
+
 /// Runs a worker to completion. If it panics, waits for `pause` and returns the pod's UID.
 async fn catch_panic(uid: String, work: impl Future<Output = ()>, pause: impl Future<Output = ()>) -> Option<String> {
     if AssertUnwindSafe(work).catch_unwind().await.is_ok() {
@@ -474,11 +517,15 @@ async fn try_list_runtime_pods(ctx: &Ctx) -> coracle_cri::Result<BTreeMap<String
         found.name = sandbox.metadata.name;
         found.is_static = sandbox.annotations.get(static_pods::SOURCE).is_some_and(|source| source != "api");
         found.manifest_digest = sandbox.annotations.get(static_pods::HASH).filter(|_| found.is_static).cloned();
+        found.created = found.created.into_iter().chain(Timestamp::from_nanosecond(sandbox.created_at.into())).min();
         found.sandboxes.push(sandbox.id);
     }
     for container in ctx.runtime.list_containers().await? {
         let Some(uid) = container.labels.get(LABEL_POD_UID) else { continue };
         let found = all.entry(uid.clone()).or_default();
+        if container.state == ContainerState::Running {
+            found.stop_spec.add(&container);
+        }
         found.containers.push(container.id);
         found.container_names.extend(container.labels.get(LABEL_CONTAINER_NAME).cloned());
     }

@@ -71,6 +71,8 @@ impl Kubelet {
         for task in loops {
             task.spawn_in(&mut tasks);
         }
+        let hooks = stop.clone().run_until_cancelled_owned(crate::backup_hooks::resume(ctx.clone()));
+        Task::finite("backup hooks", async move { hooks.await.unwrap_or_default() }).spawn_in(&mut tasks);
         if !ctx.config.is_standalone {
             Task::until("node status", &stop, node_loop(ctx.clone(), port, ready_sender)).spawn_in(&mut tasks);
             Task::until("node lease", &stop, lease::run(ctx.clone())).spawn_in(&mut tasks);

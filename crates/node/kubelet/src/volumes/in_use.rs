@@ -86,7 +86,8 @@ fn check_orphans(ctx: &Context, uid: &str, keys: &Keys) -> Result<()> {
     for orphan in orphans_on(ctx, keys) {
         if orphan != uid && ctx.workers.wake_after_stop(&orphan, uid) {
             return Err(Error::message(format!(
-                "volume is already in use by another pod, with the UID {orphan}, which has left the API and is being stopped"
+                "volume is already in use by another pod, with the UID {orphan}, which has left the API and is being stopped: \
+                 to end its grace period, delete this pod with --force"
             )));
         }
     }

@@ -125,12 +125,11 @@ impl Worker {
 
     /// Returns the end of the grace period, which can only move closer.
     fn update_kill_time(&mut self) -> tokio::time::Instant {
-        let first = kill::deadline_in(self.termination.grace_seconds(&self.pod));
-        let times = self.stop_times.get_or_insert(StopTimes { began: Instant::now(), kill_at: first });
+        let latest = kill::deadline_in(self.termination.grace_seconds(&self.pod));
+        let times = self.stop_times.get_or_insert(StopTimes { began: Instant::now(), kill_at: latest });
 
-        let shortened = self.termination.remaining_seconds_max(&self.pod).map(kill::deadline_in);
-        let at_shutdown = self.suspension.as_ref().map(|suspension| suspension.kill_at);
-        times.kill_at = shortened.into_iter().chain(at_shutdown).fold(times.kill_at, Ord::min);
+        let at_shutdown = self.suspension.as_ref().map_or(latest, |suspension| suspension.kill_at);
+        times.kill_at = times.kill_at.min(latest).min(at_shutdown);
         times.kill_at
     }
 

@@ -2,12 +2,16 @@
 
 use std::time::Instant;
 
+use coracle_api_types::Object as _;
 use coracle_cri::{ContainerState, ContainerStatus, Error};
-use coracle_plan_pods::RuntimePod;
+use coracle_plan_pods::{RuntimePod, should_restart};
 
 use super::{Worker, is_down};
 use crate::context::blocking;
-use crate::termination;
+use crate::{kill, stop_plan, termination};
+
+/// The exit code of a process that SIGTERM has ended.
+const TERMINATED: i32 = 143;
 
 impl Worker {
     /// Refreshes the statuses of the pod's sandboxes and containers from the runtime.
@@ -84,6 +88,23 @@ impl Worker {
         }
 
         status.message = termination::message(&status).await;
+        if status.exit_code == 0 && self.is_unfinished(&status).await {
+            status.exit_code = TERMINATED;
+            status.reason = "Interrupted".to_owned();
+            status.message = "The container exited with 0 when its node was stopped".to_owned();
+        }
         Ok(status)
+    }
+
+    /// Returns whether a container would count as completed, although a stop of the node has interrupted it.
+    async fn is_unfinished(&self, status: &ContainerStatus) -> bool {
+        let Some(spec) = &self.pod.spec else { return false };
+        let container = kill::container_of(&self.pod, &status.metadata.name);
+        if should_restart(&container, spec.restart_policy.as_deref(), 0) {
+            return false;
+        }
+
+        let file = stop_plan::interruption_file(&self.ctx.pod_dir(self.pod.uid()), &status.id);
+        blocking(move || file.exists()).await
     }
 }
