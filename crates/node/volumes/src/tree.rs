@@ -8,6 +8,7 @@
 
 mod blocks;
 mod early;
+mod leases;
 mod outline;
 mod pack;
 mod scan;

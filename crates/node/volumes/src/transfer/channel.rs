@@ -28,6 +28,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 struct Peer {
     transport: Arc<dyn Transport>,
     session: String,
+    deadline: Option<Instant>,
     version: Version,
 }
 
@@ -53,6 +54,13 @@ impl Background {
 }
 
 impl Peer {
+    fn check_deadline(&self) -> io::Result<()> {
+        if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return Err(io::Error::new(ErrorKind::TimedOut, "the time for the transfer is over"));
+        }
+        Ok(())
+    }
+
     fn call_once(&self, action: &Action, chunk: &[u8]) -> io::Result<Reply> {
         let request = Request { session: self.session.clone(), action: action.clone(), reads_version_2: true };
         let request = message::encode(self.version, &request, chunk)?;
@@ -98,6 +106,7 @@ impl Peer {
     fn complete(&self, action: &Action, chunk: &[u8]) -> io::Result<Reply> {
         let mut last_progress = (0, Instant::now());
         loop {
+            self.check_deadline()?;
             let reply = self.call(action, chunk)?;
             let Response::Busy(progress) = reply.response.clone().into_result()? else { return Ok(reply) };
 
@@ -128,7 +137,8 @@ pub(super) struct Channel {
 
 impl Channel {
     pub fn open(transport: Arc<dyn Transport>, job: Job) -> io::Result<Self> {
-        let mut peer = Peer { transport, session: uuid::Uuid::new_v4().to_string(), version: Version::One };
+        let mut peer =
+            Peer { transport, session: uuid::Uuid::new_v4().to_string(), deadline: None, version: Version::One };
         peer.version = peer.complete(&Action::Open(job), &[])?.version;
 
         let (alive, dropped) = sync_channel(0);
@@ -154,6 +164,10 @@ impl Channel {
         })
     }
 
+    pub fn set_deadline(&mut self, deadline: Option<Instant>) {
+        self.peer.deadline = deadline;
+    }
+
     fn finish_writing(&mut self) -> io::Result<()> {
         let Some((attempt, chunk)) = self.writing.take() else { return self.check() };
         if attempt.finish().is_none() {
@@ -176,6 +190,7 @@ impl Channel {
 impl Read for Channel {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.input.position() == self.input.get_ref().len() as u64 {
+            self.peer.check_deadline()?;
             let ahead = self.reading.take().and_then(Background::finish);
             self.input = ahead.map_or_else(|| self.request(&Action::Read(self.next_read), &[]), Ok)?.chunk;
 

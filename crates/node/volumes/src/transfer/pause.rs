@@ -4,8 +4,8 @@
 //! confirmed that, the client releases them all. A group that is still frozen when its release arrives was therefore frozen
 //! at the same moment as all others, which needs no common clock.
 //!
-//! Meanwhile each node writes the last pass to its own disk. It thaws a group when that pass is whole and the release has
-//! arrived, or at a deadline. So no pod waits for the network's speed, for another pod's changes, or for a dead client.
+//! A node confirms only when it has written the last pass to its own disk. So all pods continue together, and no replica
+//! runs while its leader is still frozen. No pod waits for the network's speed, and a deadline ends the wait for a dead client.
 
 use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
@@ -19,9 +19,6 @@ use super::spool::Spool;
 use super::{Download, Freezer, Group};
 use crate::Volumes;
 use crate::wire::{self, invalid, printable};
-
-/// How long a finished pass waits for its release, even if the pause may take longer.
-const RELEASE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The terms on which a group is frozen together with others.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -55,13 +52,19 @@ enum Reply {
 pub struct Participant(pub(super) Download);
 
 impl Participant {
+    /// See [`Download::until`].
+    #[must_use]
+    pub fn until(self, deadline: Option<Instant>) -> Self {
+        Self(self.0.until(deadline))
+    }
+
     /// Asks for what has changed in each volume, which the caller must then read. The volumes may be in use.
     pub fn early_passes(&mut self) -> io::Result<&mut Download> {
         self.send(&Command::EarlyPasses)?;
         Ok(&mut self.0)
     }
 
-    /// Returns once the group's users are frozen. If it succeeds, [`Self::release`] must follow.
+    /// Returns once the group's users are frozen. If it succeeds, [`Self::release`] must follow. Both can be repeated.
     pub fn freeze(&mut self, pause: Pause) -> io::Result<()> {
         self.call(&Command::Freeze(pause))
     }
@@ -109,9 +112,11 @@ pub(super) fn serve(
                 put_end(stream, Duration::ZERO)?;
             }
             Command::Freeze(pause) => {
+                // The passes of an earlier pause would take the room of the new ones.
+                drop(captured.take());
                 let began = Instant::now();
                 let result = capture(&mut sender, pause, stream);
-                frozen += began.elapsed();
+                frozen = frozen.max(began.elapsed());
 
                 put_json(
                     stream,
@@ -128,7 +133,7 @@ pub(super) fn serve(
 
     match captured {
         Some(spool) => spool.send(stream)?,
-        None => frozen += sender.send_last(stream)?,
+        None => frozen = frozen.max(sender.send_last(stream)?),
     }
     put_end(stream, frozen)
 }
@@ -148,14 +153,14 @@ fn capture(sender: &mut Sender<'_>, pause: Pause, stream: &mut JobStream<'_>) ->
     let progress = || time_left().and_then(|_| session.progress());
 
     let started = freezer.while_frozen(&group, &mut || {
-        put_json(stream, &Reply::Frozen)?;
-        stream.flush()?;
-
         for (index, source) in sources.iter_mut() {
             spool.write_all(&index.to_le_bytes())?;
             wire::put_chunks(&mut spool, |pass| source.last_pass(pass, &progress))?;
         }
-        wait_for_release(stream, time_left()?.min(RELEASE_TIME_MAX))
+
+        put_json(stream, &Reply::Frozen)?;
+        stream.flush()?;
+        wait_for_release(stream, time_left()?)
     });
 
     match started {

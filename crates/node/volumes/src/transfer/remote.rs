@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write as _};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::channel::Channel;
 use super::message::{self, COMMIT, DONE, HEADER_BYTES_MAX, Job, PASS, SYNC};
@@ -84,6 +84,13 @@ pub struct Download {
 }
 
 impl Download {
+    /// Makes the transfer fail with `TimedOut` at a deadline, even while the node makes progress.
+    #[must_use]
+    pub fn until(mut self, deadline: Option<Instant>) -> Self {
+        self.channel.set_deadline(deadline);
+        self
+    }
+
     /// Calls `visit` with each pass and the index of its volume in the group. Reading a pass fails if the node cannot read
     /// that volume, and `visit` may continue with the others. Returns how long the volumes' users were frozen.
     ///

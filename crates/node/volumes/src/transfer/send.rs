@@ -59,6 +59,11 @@ impl<'a> Sender<'a> {
             }
         }
 
+        if let Some(time_max) = group.frozen_time_max {
+            let share = time_max / sources.len().max(1) as u32;
+            sources.iter_mut().for_each(|(_, source)| source.limit_lease_wait(share));
+        }
+
         let scratch_dir = group.volumes.first().map_or_else(|| volumes.claims_dir.clone(), |id| volumes.parent(id));
         Ok(Self { sources, scratch_dir, group, freezer, session })
     }

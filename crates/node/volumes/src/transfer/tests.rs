@@ -221,8 +221,8 @@ fn a_group_has_the_files_of_the_pause_or_else_is_frozen_again() -> io::Result<()
         let (volumes, node) = Node::start(starts)?;
         let (mut participant, mut copy) = participate(&volumes, &node)?;
 
-        participant.freeze(Pause { time_max, groups_on_node: 1 })?;
-        assert_eq!(participant.release().err().map(|error| error.to_string()).as_deref(), failure);
+        let paused = participant.freeze(Pause { time_max, groups_on_node: 1 }).and_then(|()| participant.release());
+        assert_eq!(paused.err().map(|error| error.to_string()).as_deref(), failure);
         fs::write(volumes.path(&data())?.join("log"), "later ")?;
 
         participant.last_passes()?.read(&mut |_, pass| copy.add(pass))?;
@@ -235,10 +235,33 @@ fn a_group_has_the_files_of_the_pause_or_else_is_frozen_again() -> io::Result<()
 fn a_pause_ends_without_its_client() -> io::Result<()> {
     let (volumes, node) = Node::start(0)?;
     let (mut participant, _copy) = participate(&volumes, &node)?;
-    participant.freeze(Pause { time_max: Duration::from_millis(200), groups_on_node: 1 })?;
+    let reason = match participant.freeze(Pause { time_max: Duration::from_millis(200), groups_on_node: 1 }) {
+        // The node writes this after it has thawed the pod.
+        Ok(()) => message::get_json::<coracle_json::Value>(&mut participant.0.channel, HEADER_BYTES_MAX)?.to_string(),
+        // On a busy machine, the pass alone takes that long.
+        Err(error) => error.to_string(),
+    };
+    assert!(reason.contains("the pause took longer than 200ms"), "{reason}");
+    Ok(())
+}
 
-    // The node writes this after it has thawed the pod.
-    let reply: coracle_json::Value = message::get_json(&mut participant.0.channel, HEADER_BYTES_MAX)?;
-    assert_eq!(reply["missed"], "the pause took longer than 200ms: see --pause-timeout");
+#[test]
+fn a_node_confirms_a_freeze_only_when_it_has_the_last_pass() -> io::Result<()> {
+    let (volumes, node) = Node::start(0)?;
+    let (mut participant, _copy) = participate(&volumes, &node)?;
+    fs::create_dir_all(volumes.path(&data())?.join("d/".repeat(410)))?;
+
+    let error = participant.freeze(Pause { time_max: Duration::MAX, groups_on_node: 1 }).expect_err("too deep");
+    assert!(error.to_string().contains("its directories"), "{error}");
+    Ok(())
+}
+
+#[test]
+fn a_download_ends_at_its_deadline() -> io::Result<()> {
+    let (volumes, node) = Node::start(0)?;
+    fs::create_dir_all(volumes.path(&data())?)?;
+
+    let mut download = node.download(&Group::new(vec![data()], Vec::new()))?.until(Some(std::time::Instant::now()));
+    assert_eq!(download.read(&mut |_, _| Ok(())).expect_err("late").kind(), ErrorKind::TimedOut);
     Ok(())
 }

@@ -7,9 +7,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use super::blocks::{Blocks, Sent};
-use super::pack::for_each_child;
-use super::{COPIES_MAX, Progress, path_of};
-use crate::wire;
+use super::pack::{Depth, for_each_child};
+use super::{COPIES_MAX, Progress, leases, path_of};
 
 /// A file that changed this recently may change again without getting another time.
 const TIME_STEP_SECONDS_MAX: i64 = 1;
@@ -37,6 +36,12 @@ fn stamp_of(metadata: &Metadata) -> Stamp {
     (metadata.ctime(), metadata.ctime_nsec(), metadata.len())
 }
 
+impl FileCopy {
+    pub fn is_current(&self, metadata: &Metadata) -> bool {
+        self.stamp == Some(stamp_of(metadata))
+    }
+}
+
 impl Copies {
     pub fn new(scratch_dir: &Path) -> io::Result<Self> {
         Ok(Self { blocks: Blocks::new(scratch_dir)?, files: HashMap::new(), count: 0 })
@@ -54,7 +59,7 @@ impl Copies {
         let is_reliable = coracle_files::disk::has_reliable_ctime(&dir)? && rustix::fs::syncfs(&dir).is_ok();
         let settled_before = if is_reliable { now - TIME_STEP_SECONDS_MAX } else { i64::MIN };
 
-        EarlyPass { copies: self, settled_before, out, progress }.add_dir(root, 1)
+        EarlyPass { copies: self, settled_before, out, progress }.add_dir(root, Depth::ROOT)
     }
 
     /// Writes the extents in which a file differs from its copy. Returns what has then been sent, if that is known.
@@ -66,10 +71,7 @@ impl Copies {
         out: &mut dyn Write,
         progress: Progress<'_>,
     ) -> io::Result<Option<Sent>> {
-        if copy.stamp == Some(stamp_of(metadata)) {
-            return wire::put_bytes(out, &[]).map(|()| Some(copy.sent.clone()));
-        }
-        self.blocks.put_changes(&File::open(path_of(file))?, metadata.len(), copy.sent.clone(), out, progress)
+        self.blocks.put_changes(file, metadata.len(), copy.sent.clone(), out, progress)
     }
 }
 
@@ -82,11 +84,11 @@ struct EarlyPass<'a> {
 }
 
 impl EarlyPass<'_> {
-    fn add_dir(&mut self, dir: &File, depth: usize) -> io::Result<()> {
-        for_each_child(dir, depth, &mut |child, _| {
+    fn add_dir(&mut self, dir: &File, depth: Depth) -> io::Result<()> {
+        for_each_child(dir, depth, &mut |child, _, below| {
             (self.progress)()?;
             match child.metadata()? {
-                found if found.is_dir() => self.add_dir(child, depth + 1),
+                found if found.is_dir() => self.add_dir(child, below),
                 found if found.is_file() && found.len() > 0 => self.add_file(child, &found),
                 _ => Ok(()),
             }
@@ -97,9 +99,10 @@ impl EarlyPass<'_> {
     fn add_file(&mut self, file: &File, metadata: &Metadata) -> io::Result<()> {
         let copies = &mut *self.copies;
         let copy = copies.find(metadata).unwrap_or(FileCopy { number: copies.count + 1, sent: 0..0, stamp: None });
-        if copy.stamp == Some(stamp_of(metadata)) || copy.number > COPIES_MAX || copies.blocks.is_full() {
+        if copy.is_current(metadata) || copy.number > COPIES_MAX || copies.blocks.is_full() {
             return Ok(());
         }
+        let Some(file) = &leases::try_open(file)? else { return Ok(()) };
 
         copies.count = copies.count.max(copy.number);
         self.out.write_all(&copy.number.to_le_bytes())?;

@@ -8,7 +8,7 @@ use std::path::Path;
 use aws_lc_rs::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use super::pack::{for_each_child, kind_of, xattrs_of};
+use super::pack::{Depth, for_each_child, kind_of, xattrs_of};
 use super::{END, Entry, Kind, Progress, path_of, quoted};
 use crate::Needs;
 use crate::readers::Reader;
@@ -33,7 +33,7 @@ impl Outline {
         crate::dirs::check_no_mounts(root)?;
         let reader = Reader::open(root)?;
         let mut sums = Sums { exact: Context::new(&SHA256), rounded: Context::new(&SHA256), needs: Needs::default() };
-        let bytes = add(&reader.root, Vec::new(), 1, &mut sums, progress)?;
+        let bytes = add(&reader.root, Vec::new(), Depth::ROOT, &mut sums, progress)?;
         reader.check()?;
 
         let [digest, rounded] = [sums.exact, sums.rounded].map(|sum| sum.finish().as_ref().to_vec());
@@ -48,7 +48,7 @@ struct Sums {
 }
 
 /// Returns the bytes on the disk.
-fn add(file: &File, name: Vec<u8>, depth: usize, sums: &mut Sums, progress: Progress<'_>) -> io::Result<u64> {
+fn add(file: &File, name: Vec<u8>, depth: Depth, sums: &mut Sums, progress: Progress<'_>) -> io::Result<u64> {
     progress()?;
     let metadata = file.metadata()?;
     let Some(kind) = kind_of(file, &metadata)? else { return Ok(0) };
@@ -70,8 +70,8 @@ fn add(file: &File, name: Vec<u8>, depth: usize, sums: &mut Sums, progress: Prog
     if !metadata.is_dir() {
         return Ok(bytes / metadata.nlink().max(1));
     }
-    for_each_child(file, depth, &mut |child, name| {
-        add(child, name, depth + 1, sums, progress).map(|more| bytes += more)
+    for_each_child(file, depth, &mut |child, name, below| {
+        add(child, name, below, sums, progress).map(|more| bytes += more)
     })?;
     sums.exact.update(&[END]);
     sums.rounded.update(&[END]);

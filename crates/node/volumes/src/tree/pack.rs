@@ -10,23 +10,26 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
+use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
 use super::blocks::next_data;
 use super::early::Copies;
-use super::{DEPTH_MAX, EARLY_PASS, END, Entry, Kind, Progress, path_of, put_extent, too_deep};
+use super::{DEPTH_MAX, EARLY_PASS, END, Entry, Kind, Progress, leases, path_of, put_extent, too_deep};
 use crate::readers::Reader;
 use crate::wire::{self, BUFFER_BYTES, invalid};
 
-/// Limit of the names in a directory, and of the files with several names. Both are held in memory.
+/// Limit of the files with several names, which are held in memory.
 const NAMES_MAX: usize = 10_000_000;
+/// Limit of the memory for the names in a directory and in all directories above it.
+const LISTED_BYTES_MAX: usize = 512 << 20;
 const FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Writes the directory `root`. Sockets and the mounts in it are left out.
 pub fn pack(root: &Path, out: &mut dyn Write) -> io::Result<()> {
-    Source { reader: Reader::open(root)?, copies: None }.last_pass(out, &|| Ok(()))
+    Source { reader: Reader::open(root)?, copies: None, lease_wait: leases::WAIT_MAX }.last_pass(out, &|| Ok(()))
 }
 
 /// A volume that is read in several passes.
@@ -34,12 +37,19 @@ pub(crate) struct Source {
     reader: Reader,
     /// `None` if nothing can be recorded, as on a disk that has become read-only. Then the last pass has everything.
     copies: Option<Copies>,
+    /// How much longer it may wait for leases on its files.
+    lease_wait: Duration,
 }
 
 impl Source {
     /// Digests are kept in a file without a name in `scratch_dir`.
     pub fn open(root: &Path, scratch_dir: &Path) -> io::Result<Self> {
-        Ok(Self { reader: Reader::open(root)?, copies: Copies::new(scratch_dir).ok() })
+        Ok(Self { reader: Reader::open(root)?, copies: Copies::new(scratch_dir).ok(), lease_wait: leases::WAIT_MAX })
+    }
+
+    /// Shortens the time for which the last passes wait for leases on files.
+    pub fn limit_lease_wait(&mut self, time_max: Duration) {
+        self.lease_wait = self.lease_wait.min(time_max);
     }
 
     /// Writes the contents that the passes before have not. The volume may be in use.
@@ -55,8 +65,16 @@ impl Source {
     pub fn last_pass(&mut self, out: &mut dyn Write, progress: Progress<'_>) -> io::Result<()> {
         let copies = self.copies.as_mut();
         let buffer = vec![0; BUFFER_BYTES];
-        let mut packer = Packer { out, progress, copies, taken: HashSet::new(), shared: HashMap::new(), buffer };
-        packer.add(&self.reader.root, Vec::new(), 1)?;
+        let mut packer = Packer {
+            out,
+            progress,
+            copies,
+            taken: HashSet::new(),
+            shared: HashMap::new(),
+            buffer,
+            lease_wait: &mut self.lease_wait,
+        };
+        packer.add(&self.reader.root, Vec::new(), Depth::ROOT)?;
         self.reader.check()
     }
 }
@@ -70,10 +88,11 @@ struct Packer<'a> {
     /// The numbers of the files with several names, by device and inode.
     shared: HashMap<(u64, u64), u64>,
     buffer: Vec<u8>,
+    lease_wait: &'a mut Duration,
 }
 
 impl Packer<'_> {
-    fn add(&mut self, file: &File, name: Vec<u8>, depth: usize) -> io::Result<()> {
+    fn add(&mut self, file: &File, name: Vec<u8>, depth: Depth) -> io::Result<()> {
         (self.progress)()?;
         let metadata = file.metadata()?;
         let Some(mut kind) = kind_of(file, &metadata)? else { return Ok(()) };
@@ -106,21 +125,26 @@ impl Packer<'_> {
         entry.put(self.out)?;
 
         if let (Some(copy), Some(copies)) = (&copy, &mut self.copies) {
-            return copies.put_changes(copy, file, &metadata, self.out, self.progress).map(drop);
+            if copy.is_current(&metadata) {
+                return wire::put_bytes(self.out, &[]);
+            }
+            let file = leases::open(file, self.lease_wait, self.progress)?;
+            return copies.put_changes(copy, &file, &metadata, self.out, self.progress).map(drop);
         }
         match entry.kind {
             Kind::Directory => self.add_children(file, depth),
-            Kind::File(size) => self.add_extents(&File::open(path_of(file))?, size),
+            Kind::File(size) => self.add_extents(file, size),
             _ => Ok(()),
         }
     }
 
-    fn add_children(&mut self, dir: &File, depth: usize) -> io::Result<()> {
-        for_each_child(dir, depth, &mut |child, name| self.add(child, name, depth + 1))?;
+    fn add_children(&mut self, dir: &File, depth: Depth) -> io::Result<()> {
+        for_each_child(dir, depth, &mut |child, name, below| self.add(child, name, below))?;
         self.out.write_all(&[END])
     }
 
     fn add_extents(&mut self, file: &File, size: u64) -> io::Result<()> {
+        let file = &leases::open(file, self.lease_wait, self.progress)?;
         let mut offset = 0;
         let mut hole = 0;
         while offset < size {
@@ -142,26 +166,44 @@ impl Packer<'_> {
     }
 }
 
+/// What the directories above an entry take.
+#[derive(Clone, Copy)]
+pub(super) struct Depth {
+    level: usize,
+    listed_bytes: usize,
+}
+
+impl Depth {
+    pub const ROOT: Self = Self { level: 1, listed_bytes: 0 };
+}
+
 /// Opens the entries of a directory at `depth`, in the order of their names.
 pub(super) fn for_each_child(
     dir: &File,
-    depth: usize,
-    visit: &mut dyn FnMut(&File, Vec<u8>) -> io::Result<()>,
+    depth: Depth,
+    visit: &mut dyn FnMut(&File, Vec<u8>, Depth) -> io::Result<()>,
 ) -> io::Result<()> {
-    if depth > DEPTH_MAX {
+    if depth.level > DEPTH_MAX {
         return Err(too_deep());
     }
-    let names = std::fs::read_dir(path_of(dir))?.take(NAMES_MAX + 1).map(|entry| Ok(entry?.file_name()));
-    let mut names = names.collect::<io::Result<Vec<OsString>>>()?;
-    if names.len() > NAMES_MAX {
-        return Err(invalid(format!("a directory has more than {NAMES_MAX} entries")));
+
+    let mut below = Depth { level: depth.level + 1, ..depth };
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(path_of(dir))? {
+        let name = entry?.file_name();
+        below.listed_bytes += size_of::<OsString>() + name.len();
+        if below.listed_bytes > LISTED_BYTES_MAX {
+            return Err(invalid(format!("the names in a directory take more than {} MiB", LISTED_BYTES_MAX >> 20)));
+        }
+        names.push(name);
     }
+
     names.sort();
     names.dedup();
     for name in names {
         match rustix::fs::openat2(dir, &name, FLAGS, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_XDEV) {
             Err(Errno::NOENT | Errno::XDEV) => {}
-            child => visit(&child?.into(), name.into_vec())?,
+            child => visit(&child?.into(), name.into_vec(), below)?,
         }
     }
     Ok(())
