@@ -40,10 +40,17 @@ pub struct Options {
     /// How long the users of a volume may stay frozen. After it they run again, and that volume fails [default: 10m].
     #[arg(long, value_name = "DURATION", value_parser = crate::flags::api::duration, requires = "volumes")]
     freeze_timeout: Option<Duration>,
-    /// How long all pods of one controller may be frozen together, so that their volumes are of one moment. After it, or
-    /// with 0s, they are frozen one at a time [default: 5s].
+    /// How long the pods of a namespace may be frozen together, so that their volumes are of one moment. After it, each
+    /// application is tried, and then each pod. With 0s, pods are frozen one at a time [default: 5s].
     #[arg(long, value_name = "DURATION", value_parser = crate::flags::api::duration, requires = "volumes")]
     pause_timeout: Option<Duration>,
+    /// How long the volumes and hooks of one namespace may take. After it, its remaining volumes fail [default: 6h].
+    #[arg(long, value_name = "DURATION", value_parser = crate::flags::api::duration, requires = "volumes")]
+    namespace_timeout: Option<Duration>,
+    /// Runs the commands in the pods' annotations pre.hook.backup.velero.io/command and post.hook.backup.velero.io/command,
+    /// before and after their volumes are captured.
+    #[arg(long, requires = "volumes")]
+    hooks: bool,
     /// Writes nothing, but checks that the backup TARGET is whole and shows what it holds.
     #[arg(long, conflicts_with_all = ["file", "of_nodes", "data_dir", "kubeconfig", "context"])]
     verify: bool,
@@ -95,9 +102,20 @@ fn write_file(options: Options, data_dir: &DataDir) -> Result<ExitCode> {
     let frozen_time_max = options.freeze_timeout;
     ensure!(frozen_time_max != Some(Duration::ZERO), "--freeze-timeout must be more than 0s");
     let pause_time_max = options.pause_timeout;
+    let namespace_time_max = options.namespace_timeout;
+    ensure!(namespace_time_max != Some(Duration::ZERO), "--namespace-timeout must be more than 0s");
 
     let Options { volumes, images, exclude_nodes: excluded_nodes, exclude_volumes: excluded_volumes, .. } = options;
-    let selection = Selection { volumes, images, excluded_nodes, excluded_volumes, frozen_time_max, pause_time_max };
+    let selection = Selection {
+        volumes,
+        images,
+        excluded_nodes,
+        excluded_volumes,
+        frozen_time_max,
+        pause_time_max,
+        namespace_time_max,
+        hooks: options.hooks,
+    };
     let client = (volumes || images).then(|| crate::commands::token::admin_client(data_dir)).transpose()?;
     let nodes = client.as_ref().map(|client| (client, &selection));
     let Created { summary, bytes, longest_freeze } = coracle_backup::create(data_dir, &target, key.as_ref(), nodes)?;

@@ -19,7 +19,7 @@ use crate::flags::backup::{AccessFlags, BackupFlags, OtherNodes};
 const INCOMPLETE: u8 = 3;
 
 const VOLUMES_AFTER_REPLACE: &str = "A PVC that was deleted since the backup is back without its data, which `coracle \
-    restore --volumes` adds. One that was created since is gone, but its data stays in `volumes` of its node's data directory.";
+    restore --volumes` adds. The data of one that was created since stays on its node.";
 
 #[derive(Debug, Args)]
 #[group(id = "restore")]
@@ -32,10 +32,10 @@ pub struct Options {
     /// Restores only this namespace, into the running cluster. Objects and PVCs that exist stay as they are.
     #[arg(long, short, value_name = "NAME", conflicts_with_all = ["replace", "etcd_servers"])]
     namespace: Option<String>,
-    /// With --namespace or --volumes, gives a PVC without data the backup's, even if its volume was retained or the other
-    /// replicas are newer. A retained volume stays.
-    #[arg(long, requires = "claims")]
-    prefer_backup: bool,
+    /// With --namespace or --volumes, gives a PVC without data the backup's, even if its volume was retained or its
+    /// application has newer data. With =NAMESPACE/NAME,..., only these PVCs. A retained volume stays.
+    #[arg(long, value_name = "PVCS", num_args = 0..=1, require_equals = true, value_delimiter = ',', requires = "claims")]
+    prefer_backup: Option<Vec<String>>,
     /// Sends the volumes that nodes of the running cluster have lost back to them, and those of deleted Nodes to others.
     /// A volume that exists stays as it is.
     #[arg(long, conflicts_with_all = ["namespace", "replace", "etcd_servers"])]
@@ -121,8 +121,8 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
     let part = options.namespace.as_deref().map(Part::Namespace).or(options.volumes.then_some(Part::Volumes));
     let plan = |backup: &mut Backup, part| {
         let client = crate::commands::token::admin_client(data_dir)?;
-        let plan =
-            backup.plan(&client, PlanOptions { part, prefer_backup: options.prefer_backup, encryption_config })?;
+        let plan = backup
+            .plan(&client, PlanOptions { part, prefer_backup: options.prefer_backup.as_deref(), encryption_config })?;
         anyhow::Ok((client, plan))
     };
 
@@ -161,6 +161,9 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
     if report.volumes > 0 {
         report.notes.extend(backup.summary().moment_warnings(options.namespace.as_deref()));
     }
+    // The planner does not know how the user has named the backup.
+    let command = format!("`coracle restore {} ", options.backup.display());
+    report.losses.iter_mut().for_each(|loss| *loss = loss.replace("`coracle restore BACKUP ", &command));
     restored.and(conclude(&report, options.dry_run))
 }
 

@@ -118,7 +118,7 @@ pub struct BackupFlags {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..), help_heading = HEADING)]
     #[arg(lifetime = kept::STORAGE)]
     backup_keep: Option<u16>,
-    /// Space for all automatic backups, in MiB [default: 1024].
+    /// Space for all automatic backups, in MiB. Without it, they get 1024 MiB, or what the three newest need.
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..), help_heading = HEADING)]
     #[arg(lifetime = kept::STORAGE)]
     backup_max_size: Option<u32>,
@@ -169,7 +169,7 @@ impl BackupFlags {
             interval,
             destination,
             count_max: self.backup_keep.map_or(default.count_max, usize::from),
-            bytes_max: self.backup_max_size.map_or(default.bytes_max, |size| u64::from(size) << 20),
+            bytes_max: self.backup_max_size.map(|size| u64::from(size) << 20),
         })
     }
 

@@ -1,6 +1,9 @@
 //! `coracle backup FILE`: asks the nodes what they have, and then copies all of it into one file or stream.
 
 mod copy;
+mod deleted;
+mod holds;
+mod hooks;
 mod overlap;
 mod pause;
 mod plan;
@@ -41,8 +44,12 @@ pub struct Selection {
     pub excluded_volumes: Vec<String>,
     /// How long the users of a volume may stay frozen, in place of the default.
     pub frozen_time_max: Option<Duration>,
-    /// How long all pods of an application may be paused together, in place of the default. Zero turns that off.
+    /// How long the pods of a namespace may be paused together, in place of the default. Zero turns that off.
     pub pause_time_max: Option<Duration>,
+    /// How long the volumes and hooks of one namespace may take, in place of the default.
+    pub namespace_time_max: Option<Duration>,
+    /// Whether the hooks in the annotations of pods run.
+    pub hooks: bool,
 }
 
 /// A backup that was written and read back.
@@ -170,7 +177,7 @@ impl<'a> Contents<'a> {
     fn find(data_dir: &DataDir, setup: &'a Setup, nodes: Option<(&'a Client, &Selection)>) -> Result<Self> {
         let snapshot = wait(Snapshot::read(data_dir)).context("read the store")?;
         let plan = match nodes {
-            Some((client, selection)) => Plan::make(client, selection, &setup.settings.node_name)?,
+            Some((client, selection)) => Plan::make(client, selection, &snapshot, &setup.settings.node_name)?,
             None => Plan::default(),
         };
         Ok(Self { setup, snapshot, client: nodes.map(|(client, _)| client), plan })

@@ -5,18 +5,25 @@ use serde::{Deserialize, Serialize};
 use crate::Summary;
 use crate::wire::printable;
 
+const NAMESPACE: &str = "namespace ";
 const ADVICE: &str = "A replica of a database may then be ahead of its primary, and a failover would lose rows. After a \
     restore of these volumes, delete the PVCs and pods of the replicas, so that they copy the primary again.";
 
-/// How the volumes of an application with several pods were captured.
+/// How the volumes of a namespace with several applications, or of an application with several pods, were captured.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Capture {
     pub namespace: String,
-    /// Such as `StatefulSet shop/db`.
+    /// Such as `StatefulSet shop/db` or `namespace shop`.
     pub owner: String,
     /// Why its pods were not paused together, or `None` if they were.
     pub apart_because: Option<String>,
+}
+
+impl Capture {
+    pub fn of_namespace(namespace: &str, apart_because: Option<String>) -> Self {
+        Self { namespace: namespace.to_owned(), owner: format!("{NAMESPACE}{namespace}"), apart_because }
+    }
 }
 
 impl Summary {
@@ -35,16 +42,22 @@ fn warnings(captures: Option<&[Capture]>, volume_count: usize, wanted: Option<&s
         );
     }
 
+    let mut of_namespaces = Vec::new();
     for Capture { namespace, owner, apart_because } in captures.into_iter().flatten() {
         if let Some(reason) = apart_because.as_ref().filter(|_| wanted.is_none_or(|name| name == namespace)) {
-            lines.push(printable(&format!("The volumes of {owner} may be of different moments: {reason}.")));
+            if owner.starts_with(NAMESPACE) {
+                of_namespaces
+                    .push(printable(&format!("The applications of {owner} were captured one at a time: {reason}.")));
+            } else {
+                lines.push(printable(&format!("The volumes of {owner} may be of different moments: {reason}.")));
+            }
         }
     }
 
     if !lines.is_empty() {
         lines.push(ADVICE.to_owned());
     }
-    lines
+    [of_namespaces, lines].concat()
 }
 
 #[cfg(test)]

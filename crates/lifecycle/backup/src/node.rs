@@ -5,21 +5,26 @@
 mod client;
 pub(crate) mod postgres;
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use coracle_bootstrap::DataDir;
 use coracle_image::{ImageStore, Reference};
-use coracle_kubelet::{Exporter, Pods};
+use coracle_kubelet::{BackupHold, Exporter, Pods};
 use coracle_volumes::{Freezer as _, Group, Server, VolumeId, Volumes};
 use serde::{Deserialize, Serialize};
 
 pub use self::client::remote;
-pub(crate) use self::client::{DIRECT, call, survey};
+pub(crate) use self::client::{DIRECT, call, call_slow, survey};
 use crate::freeze::{ListContainers, Machine, Users};
 use crate::{tree, wire};
+
+/// The size is only an estimate, and the many files of one namespace must not make the whole node seem unresponsive.
+const MEASURE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The body of a request. The response is in chunks, which end with the message if the node fails.
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,6 +41,12 @@ pub(crate) enum Request {
     LastWrite { dir: String },
     /// Responds with the [`postgres::Instance`] in a PVC's directory, in JSON. Release 0.5.0 does not know it.
     Postgres { dir: String },
+    /// Runs a pod's pre hook. Release 0.6.0 knows neither this request nor the next two.
+    Hold(BackupHold),
+    /// Keeps the post hooks of a backup from running yet.
+    Renew { holder: String },
+    /// Runs a pod's post hook.
+    Release { holder: String, uid: String },
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -44,7 +55,7 @@ pub(crate) struct Survey {
     /// The size of the volumes together.
     pub volume_bytes: u64,
     /// The directories that the node does not have.
-    pub missing: Vec<String>,
+    pub missing: BTreeSet<String>,
     /// Those that were built or loaded.
     pub images: Vec<Image>,
     /// `None` from release 0.3.0, which has no volume layer.
@@ -134,6 +145,12 @@ impl NodeData {
                 let instance = postgres::Instance::read(&self.volumes.path(&VolumeId::Claim(dir))?)?;
                 Ok(out.write_all(&coracle_json::to_vec(&instance)?)?)
             }
+            Request::Hold(hold) => Ok(users.pods.hold(hold)?),
+            Request::Renew { holder } => {
+                users.pods.renew(&holder);
+                Ok(())
+            }
+            Request::Release { holder, uid } => Ok(users.pods.release(&holder, &uid)?),
             Request::Images { tags } => {
                 let image = |tag: &String| anyhow::Ok((self.images.resolve(tag)?, vec![Reference::parse(tag)?]));
                 Ok(self.images.save(&tags.iter().map(image).collect::<Result<Vec<_>>>()?, out)?)
@@ -164,11 +181,13 @@ impl NodeData {
     fn survey(&self, dirs: Vec<String>) -> Result<Survey> {
         let container_volumes = Some(self.container_volumes().map_err(|error| format!("{error:#}")));
         let mut survey = Survey { container_volumes, can_pause: true, ..Survey::default() };
+        let began = Instant::now();
         for dir in dirs {
             let id = VolumeId::Claim(dir.clone());
             match self.volumes.exists(&id) {
+                true if began.elapsed() > MEASURE_TIME_MAX => {}
                 true => survey.volume_bytes += self.volumes.size(&id)?,
-                false => survey.missing.push(dir),
+                false => _ = survey.missing.insert(dir),
             }
         }
         for image in self.images.list().into_iter().filter(|image| image.pinned && !image.tags.is_empty()) {

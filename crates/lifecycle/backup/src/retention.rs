@@ -10,6 +10,9 @@ use crate::wire::printable;
 
 /// How many files an error suggests.
 const NAMES_MAX: usize = 10;
+/// Without a limit of the user's, this many stay whatever their size, which one namespace can choose.
+const KEPT_MIN: usize = 3;
+const BYTES_MAX_DEFAULT: u64 = 1 << 30;
 
 /// A file named `SERIES.NUMBER.TIME.backup`. A series is of one control plane, which touches no other.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,13 +45,14 @@ pub(crate) fn by_series(files: Vec<(String, u64)>) -> BTreeMap<String, Vec<Store
 }
 
 /// Returns the oldest backups of a series, as many as exceed the limits. The newest always stays.
-pub(crate) fn expired(series: &[Stored], count_max: usize, bytes_max: u64) -> &[Stored] {
+pub(crate) fn expired(series: &[Stored], count_max: usize, bytes_max: Option<u64>) -> &[Stored] {
+    let kept_min = if bytes_max.is_some() { 1 } else { KEPT_MIN.min(count_max) };
     let mut bytes = 0_u64;
     let fits = |stored: &&Stored| {
         bytes = bytes.saturating_add(stored.bytes);
-        bytes <= bytes_max
+        bytes <= bytes_max.unwrap_or(BYTES_MAX_DEFAULT)
     };
-    let kept = series.iter().rev().take(count_max).take_while(fits).count().max(1);
+    let kept = series.iter().rev().take(count_max).take_while(fits).count().max(kept_min);
     &series[..series.len().saturating_sub(kept)]
 }
 
@@ -106,9 +110,16 @@ mod tests {
         for (count_max, bytes_max, expected) in
             [(3, 60, &[][..]), (2, 60, &[8]), (3, 59, &[8]), (3, 49, &[8, 9]), (3, 1, &[8, 9])]
         {
-            let numbers: Vec<u64> = expired(&all, count_max, bytes_max).iter().map(|stored| stored.number).collect();
+            let numbers: Vec<u64> =
+                expired(&all, count_max, Some(bytes_max)).iter().map(|stored| stored.number).collect();
             assert_eq!(numbers, expected, "{count_max} {bytes_max}");
         }
-        assert!(expired(&[], 1, 1).is_empty());
+        assert!(expired(&[], 1, None).is_empty());
+    }
+
+    #[test]
+    fn by_default_large_backups_do_not_displace_all_others() {
+        let all = series(&[1, 2, 3, 4].map(|number| (number, "2026-01-01T00:00:00Z", 2 << 30)));
+        assert_eq!([24, 2].map(|count_max| expired(&all, count_max, None).len()), [1, 2]);
     }
 }

@@ -32,8 +32,8 @@ pub struct Schedule {
     pub destination: Destination,
     /// How many are kept.
     pub count_max: usize,
-    /// The limit of their total size.
-    pub bytes_max: u64,
+    /// The limit of their total size, if the user has set one.
+    pub bytes_max: Option<u64>,
 }
 
 /// The place and the key of automatic backups. Each is opened until that succeeds once, so a key file or a file of
@@ -78,7 +78,7 @@ impl Default for Schedule {
             interval: Duration::from_secs(3600),
             destination: Destination::default(),
             count_max: 24,
-            bytes_max: 1 << 30,
+            bytes_max: None,
         }
     }
 }
@@ -197,7 +197,7 @@ impl Task {
     fn write(&self, setup: &Setup, snapshot: &Snapshot, created: Timestamp, target: &Location) -> Result<u64> {
         let key = self.schedule.destination.key()?;
         let mut draft = target.create(Reserve::Everywhere)?;
-        let mut limited = Limited { out: &mut draft, left: self.schedule.bytes_max };
+        let mut limited = Limited { out: &mut draft, left: self.schedule.bytes_max.unwrap_or(u64::MAX) };
         let mut out = archive::Writer::new(&mut limited, key, crate::envelope::OBJECTS_ONLY_VERSION)?;
         setup.write(snapshot, created, &mut out)?;
         out.finish(archive::Gaps::default())?;

@@ -1,5 +1,7 @@
 //! Decides which PersistentVolumes of `local-path` are copied together.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_json::Value;
 pub(crate) use coracle_plan_restore::local_volume::{HOST_NAME, forget_move};
 pub use coracle_plan_restore::local_volume::{LocalVolume, claims_of, move_to};
@@ -15,14 +17,26 @@ pub fn claim_dirs(volumes: &[VolumeId]) -> impl Iterator<Item = &str> {
 
 /// Groups the volumes of one node so that those of a pod, such as a database's data and log, are of the same moment.
 pub fn group<'a>(volumes: &[&'a LocalVolume], pods: &[Value]) -> Vec<Vec<&'a LocalVolume>> {
-    let mut groups: Vec<Vec<&LocalVolume>> = volumes.iter().map(|volume| vec![*volume]).collect();
+    let mut groups: Vec<Vec<usize>> = (0..volumes.len()).map(|index| vec![index]).collect();
+    let mut group_of = Vec::from_iter(0..volumes.len());
+    let mut by_claim = BTreeMap::<_, Vec<usize>>::new();
+    volumes.iter().enumerate().for_each(|(index, volume)| by_claim.entry(&volume.claim).or_default().push(index));
+
     for claims in pods.iter().map(claims_of).filter(|claims| claims.len() > 1) {
-        let is_used = |group: &Vec<&LocalVolume>| group.iter().any(|volume| claims.contains(&volume.claim));
-        let (used, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(is_used);
-        groups = others;
-        groups.extend((!used.is_empty()).then(|| used.concat()));
+        let used = claims.iter().filter_map(|claim| by_claim.get(claim)).flatten();
+        let used = BTreeSet::from_iter(used.map(|index| group_of[*index]));
+
+        // Moving the smaller groups into the largest keeps the work nearly linear.
+        let Some(&largest) = used.iter().rev().max_by_key(|group| groups[**group].len()) else { continue };
+        for other in used.into_iter().filter(|group| *group != largest) {
+            let moved = std::mem::take(&mut groups[other]);
+            moved.iter().for_each(|index| group_of[*index] = largest);
+            groups[largest].extend(moved);
+        }
     }
-    groups
+
+    groups.retain(|group| !group.is_empty());
+    groups.iter().map(|group| group.iter().map(|index| volumes[*index]).collect()).collect()
 }
 
 #[cfg(test)]
@@ -61,6 +75,6 @@ pub(crate) mod tests {
         ];
         let names = |group: &Vec<&LocalVolume>| group.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(" ");
         let groups = group(&volumes.iter().collect::<Vec<_>>(), &pods);
-        assert_eq!(groups.iter().map(names).collect::<Vec<_>>(), ["pv-b", "pv-e", "pv-p-d pv-a pv-c"]);
+        assert_eq!(groups.iter().map(names).collect::<Vec<_>>(), ["pv-a pv-c pv-p-d", "pv-b", "pv-e"]);
     }
 }

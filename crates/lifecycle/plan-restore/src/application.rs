@@ -1,26 +1,30 @@
 //! Decides which volumes belong to one application, for backups, restores and moves.
 //!
-//! An application is what owner references and shared PVCs connect: a StatefulSet with its pods, or a custom resource with
-//! the workloads, pods and PVCs that its operator has created. A backup captures its volumes at one moment. Where no pod
-//! says how they must be placed, they stay together if they shared a node, and apart if they did not.
+//! An application is what owner references, shared PVCs, a Helm release or the label `app.kubernetes.io/instance` connect.
+//! Coracle's own label takes the place of all but the PVCs, for an object and for what that owns.
+//!
+//! The placement of volumes looks only at owners and PVCs, because the other parts of a release are no replicas. Where no
+//! pod says how volumes must be placed, they stay together if they shared a node, and apart if they did not.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
+use coracle_plan_recreate::{elements, owners};
+use coracle_well_known::names::APPLICATION;
 
-use crate::item::has_finished;
+use crate::item::{full_name, has_finished};
 use crate::local_volume::{LocalVolume, claims_of};
-use crate::placement::pod_of;
 
 const CLAIM: &str = "PersistentVolumeClaim";
+const NAME_BYTES_MAX: usize = 253;
 
 /// Identifies an application.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Application {
     /// The namespace of its PVCs.
     pub namespace: String,
-    /// Its topmost owner, such as `StatefulSet shop/db`. `None` stands for all PVCs of the namespace that have neither an
+    /// Its topmost owner, such as `StatefulSet shop/db` or `release shop/blog`. `None` stands for all PVCs of the namespace that have neither an
     /// owner nor a user, because nothing tells which of those belong together.
     pub owner: Option<String>,
 }
@@ -49,21 +53,48 @@ impl Applications {
         ("", "replicationcontrollers"),
     ];
 
-    /// Finds the applications of `volumes`. A custom resource is known only from the references to it in `objects`.
+    /// Groups `volumes` by owners and shared PVCs alone, for their placement.
     #[must_use]
     pub fn find(volumes: &[&LocalVolume], objects: &[Value]) -> Self {
         let known = BTreeSet::from_iter(volumes.iter().map(|volume| volume.claim.clone()));
         let mut graph = Graph::default();
         for object in objects.iter().filter(|object| !has_finished(object)) {
-            let id = |kind: &str, name: &str| (kind.to_owned(), format!("{}/{name}", object.namespace()));
-            let own = id(object.kind(), object.name());
-            if let Some(owner) = owner_of(object) {
-                graph.link(&id(owner.kind(), owner.str_at(&["name"])), &own);
+            graph.link_owners(object, &|_| true);
+            graph.link_claims(object, &known);
+        }
+        Self { owners: graph.topmost_owners() }
+    }
+
+    /// Finds the applications among pods, PVCs, PVs, workloads and custom resources. An object may be given in two versions.
+    #[must_use]
+    pub fn connect(objects: &[&Value]) -> Self {
+        // A share on NFS that many applications mount connects nothing.
+        let is_shared = |claim: &Value| {
+            elements(&claim["spec"]["accessModes"]).any(|mode| *mode == "ReadWriteMany" || *mode == "ReadOnlyMany")
+        };
+        let exclusive = objects.iter().filter(|it| it.kind() == CLAIM && !is_shared(it));
+        let local = objects.iter().filter_map(|it| Some(LocalVolume::of(it)?.claim));
+        let known = BTreeSet::from_iter(exclusive.map(|claim| full_name(&claim["metadata"])).chain(local));
+
+        let is_over = |object: &Value| object.kind() == "Pod" && has_finished(object);
+        let objects = Vec::from_iter(objects.iter().copied().filter(|it| !it.namespace().is_empty() && !is_over(it)));
+        let labelled =
+            BTreeSet::from_iter(objects.iter().copied().filter(|it| label(it, APPLICATION).is_some()).map(id_of));
+        let chosen = with_dependents(&labelled, &objects, &known);
+
+        let mut graph = Graph::default();
+        for object in objects {
+            let own = id_of(object);
+            graph.link_claims(object, &known);
+            if let Some(name) = label(object, APPLICATION) {
+                graph.link(&id_beside(object, "application", name), &own);
             }
 
-            // Other volumes, such as a share on NFS that many applications mount, connect nothing.
-            for claim in claims_used_by(object, &known).intersection(&known) {
-                graph.link(&own, &(CLAIM.to_owned(), claim.clone()));
+            if chosen.contains(&own) {
+                graph.link_owners(object, &|owner| chosen.contains(owner) && !labelled.contains(&own));
+            } else {
+                graph.link_owners(object, &|_| true);
+                releases_of(object).for_each(|name| graph.link(&id_beside(object, "release", name), &own));
             }
         }
         Self { owners: graph.topmost_owners() }
@@ -73,8 +104,18 @@ impl Applications {
     #[must_use]
     pub fn of(&self, volume: &LocalVolume) -> Application {
         let (namespace, _) = volume.claim.split_once('/').unwrap_or_default();
-        let owner = self.owners.get(&(CLAIM.to_owned(), volume.claim.clone()));
-        Application { namespace: namespace.to_owned(), owner: owner.cloned() }
+        Application { namespace: namespace.to_owned(), owner: self.of_claim(&volume.claim).map(str::to_owned) }
+    }
+
+    /// Returns the application of a pod or a workload.
+    #[must_use]
+    pub fn of_object(&self, object: &Value) -> Application {
+        Application { namespace: object.namespace().to_owned(), owner: self.owners.get(&id_of(object)).cloned() }
+    }
+
+    /// Returns the topmost owner of the PVC `NAMESPACE/NAME`.
+    pub(crate) fn of_claim(&self, claim: &str) -> Option<&str> {
+        self.owners.get(&(CLAIM.to_owned(), claim.to_owned())).map(String::as_str)
     }
 
     /// Returns whether two volumes without a pod may be the data and the log of one future pod.
@@ -93,6 +134,7 @@ impl Applications {
 #[derive(Default)]
 struct Graph {
     neighbors: BTreeMap<Id, Vec<Id>>,
+    dependents: BTreeMap<Id, Vec<Id>>,
     owned: BTreeSet<Id>,
 }
 
@@ -100,7 +142,19 @@ impl Graph {
     fn link(&mut self, owner: &Id, owned: &Id) {
         self.neighbors.entry(owner.clone()).or_default().push(owned.clone());
         self.neighbors.entry(owned.clone()).or_default().push(owner.clone());
+        self.dependents.entry(owner.clone()).or_default().push(owned.clone());
         self.owned.insert(owned.clone());
+    }
+
+    fn link_owners(&mut self, object: &Value, counts: &dyn Fn(&Id) -> bool) {
+        let owners = owners::references(object).map(|owner| id_beside(object, owner.kind(), owner.str_at(&["name"])));
+        owners.filter(counts).for_each(|owner| self.link(&owner, &id_of(object)));
+    }
+
+    fn link_claims(&mut self, object: &Value, known: &BTreeSet<String>) {
+        for claim in claims_used_by(object, known) {
+            self.link(&id_of(object), &(CLAIM.to_owned(), claim));
+        }
     }
 
     /// Names each connected set after one of its objects: of those without an owner, the one that owns most.
@@ -122,26 +176,81 @@ impl Graph {
     }
 }
 
-/// Some operators do not mark their reference as the controller's.
-fn owner_of(object: &Value) -> Option<&Value> {
-    let owners = object["metadata"]["ownerReferences"].as_array()?;
-    owners.iter().find(|owner| owner["controller"] == true).or(owners.first())
+fn id_of(object: &Value) -> Id {
+    id_beside(object, object.kind(), object.name())
 }
 
-/// Returns the PVCs of a pod or a workload, with those among `known` that a StatefulSet has left by scaling down.
-fn claims_used_by(object: &Value, known: &BTreeSet<String>) -> BTreeSet<String> {
-    let pods = ordinals(object, known).into_iter().filter_map(|ordinal| pod_of(object, ordinal));
-    pods.flat_map(|pod| claims_of(&pod)).chain(claims_of(object)).collect()
+/// An owner reference can hold text of any length, and each object of an application gets a copy of its name.
+fn id_beside(object: &Value, kind: &str, name: &str) -> Id {
+    let [kind, name] = [kind, name].map(|text| &text[..text.floor_char_boundary(NAME_BYTES_MAX)]);
+    (kind.to_owned(), format!("{}/{name}", object.namespace()))
+}
+
+/// Returns a label of an object, or of the pods that it creates.
+fn label<'a>(object: &'a Value, name: &str) -> Option<&'a str> {
+    let values = [object, template_of(object)].map(|it| it.str_at(&["metadata", "labels", name]));
+    values.into_iter().find(|value| !value.is_empty())
+}
+
+/// Charts put the release's name into the label `app.kubernetes.io/instance`, and older charts into `release`.
+fn releases_of(object: &Value) -> impl Iterator<Item = &str> {
+    let annotated = object["metadata"]["annotations"]["meta.helm.sh/release-name"].as_str();
+    let older = if label(object, "heritage") == Some("Helm") { label(object, "release") } else { None };
+    [annotated, label(object, "app.kubernetes.io/instance"), older].into_iter().flatten()
+}
+
+/// Returns `starts` with all that they own or mount, directly or not.
+fn with_dependents(starts: &BTreeSet<Id>, objects: &[&Value], known: &BTreeSet<String>) -> BTreeSet<Id> {
+    let mut found = BTreeSet::new();
+    if starts.is_empty() {
+        return found;
+    }
+
+    let mut graph = Graph::default();
+    for object in objects {
+        graph.link_owners(object, &|_| true);
+        graph.link_claims(object, known);
+    }
+
+    let mut unvisited = Vec::from_iter(starts);
+    while let Some(id) = unvisited.pop() {
+        if found.insert(id.clone()) {
+            unvisited.extend(graph.dependents.get(id).into_iter().flatten());
+        }
+    }
+    found
+}
+
+/// Returns the template of a workload's pods, or null.
+pub(crate) fn template_of(workload: &Value) -> &Value {
+    workload["spec"].get("template").unwrap_or(&workload["spec"]["jobTemplate"]["spec"]["template"])
+}
+
+/// Returns those of the `known` PVCs that a pod or a workload uses, or that a StatefulSet has left by scaling down.
+pub(crate) fn claims_used_by(object: &Value, known: &BTreeSet<String>) -> BTreeSet<String> {
+    let volumes = elements(&template_of(object)["spec"]["volumes"]);
+    let named = volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
+
+    let mut claims = claims_of(object);
+    claims.extend(named.map(|name| format!("{}/{name}", object.namespace())));
+    claims.retain(|claim| known.contains(claim));
+    claims.extend(numbered_claims(object, known).into_iter().map(|(claim, _)| claim.clone()));
+    claims
 }
 
 /// Returns `0`, and the ordinals of a StatefulSet for which `claims` has a PVC, as `NAMESPACE/NAME`.
 #[must_use]
 pub fn ordinals<'a>(workload: &Value, claims: &'a BTreeSet<String>) -> BTreeSet<&'a str> {
-    let mut found = BTreeSet::from(["0"]);
-    for template in workload["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten() {
-        let prefix = format!("{}/{}-{}-", workload.namespace(), template.name(), workload.name());
-        let suffixes = claims.range(prefix.clone()..).map_while(|claim| claim.strip_prefix(&prefix));
-        found.extend(suffixes.filter(|suffix| suffix.parse::<u32>().is_ok()));
+    numbered_claims(workload, claims).into_iter().map(|(_, ordinal)| ordinal).chain(["0"]).collect()
+}
+
+/// Returns the PVCs that come from the templates of a StatefulSet, each with its ordinal.
+fn numbered_claims<'a>(workload: &Value, claims: &'a BTreeSet<String>) -> Vec<(&'a String, &'a str)> {
+    let mut found = Vec::new();
+    for template in BTreeSet::from_iter(elements(&workload["spec"]["volumeClaimTemplates"]).map(Value::name)) {
+        let prefix = format!("{}/{template}-{}-", workload.namespace(), workload.name());
+        let similar = claims.range(prefix.clone()..).map_while(|claim| Some((claim, claim.strip_prefix(&prefix)?)));
+        found.extend(similar.filter(|(_, suffix)| suffix.parse::<u32>().is_ok()));
     }
     found
 }
@@ -188,6 +297,37 @@ mod tests {
 
         for (volume, (claim, owner)) in volumes.iter().zip(expected) {
             assert_eq!(applications.of(volume).owner.as_deref(), owner, "{claim}");
+        }
+    }
+
+    #[test]
+    fn a_release_connects_workloads_unless_the_user_labels_them() {
+        let helm = json!({"annotations": {"meta.helm.sh/release-name": "blog"}});
+        let instance = json!({"labels": {"app.kubernetes.io/instance": "blog"}});
+        let apart = json!({"labels": {"app.kubernetes.io/instance": "blog", APPLICATION: "cache"}});
+        let workloads = [
+            ("helm", &helm, &Value::Null, "release shop/blog"),
+            ("labelled", &Value::Null, &instance, "release shop/blog"),
+            ("apart", &apart, &instance, "application shop/cache"),
+            ("joined", &json!({"labels": {APPLICATION: "cache"}}), &Value::Null, "application shop/cache"),
+            ("alone", &Value::Null, &Value::Null, "Job shop/alone"),
+        ];
+
+        let mut objects = Vec::new();
+        for (name, own, of_parts, _) in workloads {
+            let job = format!("Job {name}");
+            let pod = object(&format!("Pod {name}"), &job, name);
+            let claim = object(&format!("{CLAIM} {name}"), "", "");
+            for (mut object, metadata) in [(object(&job, "", ""), own), (pod, of_parts), (claim, of_parts)] {
+                object.set_meta("labels", metadata["labels"].clone());
+                object.set_meta("annotations", metadata["annotations"].clone());
+                objects.push(object);
+            }
+        }
+
+        let applications = Applications::connect(&Vec::from_iter(&objects));
+        for (name, .., expected) in workloads {
+            assert_eq!(applications.of_claim(&format!("shop/{name}")), Some(expected));
         }
     }
 }

@@ -113,6 +113,8 @@ pub struct Storage {
     pub namespaces: Vec<Value>,
     /// The pods of all namespaces.
     pub pods: Vec<Value>,
+    /// The workloads of all namespaces, with the custom resources that may own them.
+    pub workloads: Vec<Value>,
 }
 
 /// Where the data of a PVC comes from.
@@ -136,7 +138,49 @@ pub(crate) enum Origin<'a> {
     Empty,
 }
 
-impl Storage {
+/// A [`Storage`] with indexes, so that no decision about one PVC looks at all the others.
+pub(crate) struct Indexed<'s> {
+    storage: &'s Storage,
+    volumes_by_name: BTreeMap<&'s str, &'s Value>,
+    volumes_by_claim: BTreeMap<String, Vec<&'s Value>>,
+    pods_by_claim: BTreeMap<String, Vec<&'s Value>>,
+}
+
+impl std::ops::Deref for Indexed<'_> {
+    type Target = Storage;
+
+    fn deref(&self) -> &Storage {
+        self.storage
+    }
+}
+
+impl<'s> Indexed<'s> {
+    pub(crate) fn new(storage: &'s Storage) -> Self {
+        let mut volumes_by_claim = BTreeMap::<_, Vec<_>>::new();
+        for volume in &storage.volumes {
+            volumes_by_claim.entry(full_name(&volume["spec"]["claimRef"])).or_default().push(volume);
+        }
+
+        let mut pods_by_claim = BTreeMap::<_, Vec<_>>::new();
+        for pod in &storage.pods {
+            claims_of(pod).into_iter().for_each(|claim| pods_by_claim.entry(claim).or_default().push(pod));
+        }
+
+        let volumes_by_name = storage.volumes.iter().map(|volume| (volume.name(), volume)).collect();
+        Self { storage, volumes_by_name, volumes_by_claim, pods_by_claim }
+    }
+
+    /// Returns the pods that use the PVC `NAMESPACE/NAME`.
+    pub(crate) fn pods_of(&self, claim: &str) -> &[&'s Value] {
+        self.pods_by_claim.get(claim).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the PVs that are or were reserved for a PVC.
+    fn volumes_of(&self, saved: &Saved) -> impl Iterator<Item = &Value> + use<'_, 's> {
+        let reserved = self.volumes_by_claim.get(&saved.key()).into_iter().flatten().map(|volume| &**volume);
+        reserved.chain(self.volume(saved.volume.name()))
+    }
+
     /// With `prefer_backup`, a missing PVC gets the backup's data even if newer data has survived.
     pub(crate) fn decide(&self, saved: &Saved, prefer_backup: bool) -> Origin<'_> {
         match self.claims.get(&full_name(&saved.claim["metadata"])) {
@@ -144,7 +188,7 @@ impl Storage {
             Some(claim) => self.decide_existing(saved, claim),
             None if prefer_backup && saved.has_data => {
                 let is_left = |volume: &&Value| self.is_unused_copy(saved, volume) && !self.has_lost_node(volume);
-                self.volumes.iter().find(is_left).map_or(Origin::Unpack, Origin::Rebind)
+                self.volumes_of(saved).find(is_left).map_or(Origin::Unpack, Origin::Rebind)
             }
             None => self.decide_missing(saved),
         }
@@ -162,7 +206,7 @@ impl Storage {
     /// Returns whether a PVC has no data unless it gets the backup's.
     pub(crate) fn needs_data(&self, saved: &Saved, origin: &Origin<'_>) -> bool {
         match origin {
-            Origin::Keep(volume) | Origin::Rebind(volume) => saved.has_data && self.has_lost_directory(volume),
+            Origin::Keep(volume) | Origin::Rebind(volume) => saved.has_data && self.has_lost_data(saved, volume),
             Origin::Move { .. } | Origin::Unpack => true,
             Origin::Nothing | Origin::Superseded | Origin::Adopt | Origin::Empty => false,
         }
@@ -172,9 +216,12 @@ impl Storage {
     pub(crate) fn has_newer_data(&self, saved: &Saved, origin: &Origin<'_>) -> bool {
         match origin {
             Origin::Keep(volume) | Origin::Rebind(volume) => {
-                !self.has_lost_directory(volume) && !self.is_unused_copy(saved, volume)
+                !self.has_lost_data(saved, volume) && !self.is_unused_copy(saved, volume)
             }
-            Origin::Nothing | Origin::Superseded | Origin::Adopt => true,
+            Origin::Nothing | Origin::Superseded => {
+                self.claims.get(&saved.key()).is_some_and(|it| self.may_have_data(it))
+            }
+            Origin::Adopt => true,
             Origin::Move { .. } | Origin::Unpack | Origin::Empty => false,
         }
     }
@@ -198,6 +245,10 @@ impl Storage {
         volume.is_some_and(|volume| !self.has_lost_directory(volume) && !self.has_lost_node(volume))
     }
 
+    fn has_lost_data(&self, saved: &Saved, volume: &Value) -> bool {
+        self.has_lost_directory(volume) && LocalVolume::of(volume).and_then(|it| self.find_copy(saved, &it)).is_none()
+    }
+
     fn has_lost_directory(&self, volume: &Value) -> bool {
         LocalVolume::of(volume).is_some_and(|volume| self.disk(&volume.node).is_ok() && !self.has_directory(&volume))
     }
@@ -210,7 +261,7 @@ impl Storage {
 
         let key = saved.key();
         match self.claims.contains_key(&key) {
-            true => !self.pods.iter().any(|pod| claims_of(pod).contains(&key)),
+            true => self.pods_of(&key).is_empty(),
             false => is_reserved_for(volume, &saved.claim) && volume["spec"]["claimRef"]["uid"].is_null(),
         }
     }
@@ -231,7 +282,7 @@ impl Storage {
     }
 
     fn decide_missing(&self, saved: &Saved) -> Origin<'_> {
-        let survivors = self.volumes.iter().filter(|volume| has_survived(volume, saved));
+        let survivors = self.volumes_of(saved).filter(|volume| has_survived(volume, saved));
         let usable = survivors.filter(|volume| !saved.has_data || !self.has_lost_node(volume));
         if let Some(volume) = usable.max_by_key(|volume| volume.meta_str("creationTimestamp")) {
             return Origin::Rebind(volume);
@@ -250,7 +301,7 @@ impl Storage {
     }
 
     fn volume(&self, name: &str) -> Option<&Value> {
-        self.volumes.iter().find(|volume| volume.name() == name)
+        self.volumes_by_name.get(name).copied()
     }
 
     fn has_lost_node(&self, volume: &Value) -> bool {
@@ -312,7 +363,10 @@ mod tests {
         storage.claims.extend(has("pvc").then(|| ("shop/a".to_owned(), saved.claim.clone())));
         storage.claims.extend(has("new-pvc").then(|| ("shop/a".to_owned(), claim("new", "pvc-new"))));
 
-        format!("{:?}", storage.decide(&saved, has("prefer"))).chars().take_while(char::is_ascii_alphabetic).collect()
+        format!("{:?}", Indexed::new(&storage).decide(&saved, has("prefer")))
+            .chars()
+            .take_while(char::is_ascii_alphabetic)
+            .collect()
     }
 
     #[test]

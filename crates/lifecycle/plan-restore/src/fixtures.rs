@@ -7,9 +7,9 @@ use coracle_json::{Value, json};
 use coracle_well_known::names::LOCAL_PATH_PROVISIONER;
 
 use crate::Item;
-use crate::cloudnative_pg::{CLUSTERS, with_primary, with_role};
 use crate::item::{CLAIMS, VOLUMES};
 use crate::local_volume::move_to;
+use crate::products::cloudnative_pg::{CLUSTERS, with_primary, with_role};
 
 /// Returns a PersistentVolume that is bound to `shop/CLAIM`.
 pub fn volume(claim: &str, node: &str) -> Value {
@@ -32,7 +32,7 @@ pub fn object(id: &str, owner: &str, mut value: Value) -> Item {
     let (kind, name) = id.split_once(' ').expect("a kind and a name");
     let group = match kind {
         "Cluster" => "example.com/",
-        "StatefulSet" => "apps/",
+        "StatefulSet" | "Deployment" | "ReplicaSet" => "apps/",
         "EndpointSlice" => "discovery.k8s.io/",
         "Lease" => "coordination.k8s.io/",
         _ => "",

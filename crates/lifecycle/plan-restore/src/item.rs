@@ -18,6 +18,9 @@ pub const VOLUMES: &str = "persistentvolumes";
 /// The collection of Leases.
 pub const LEASES: &str = "coordination.k8s.io/leases";
 pub(crate) const SERVICES: &str = "services";
+pub(crate) const JOBS: &str = "batch/jobs";
+pub(crate) const REPLICA_SETS: &str = "apps/replicasets";
+pub(crate) const STATEFUL_SETS: &str = "apps/statefulsets";
 
 /// Names an object as the store does.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,6 +82,12 @@ impl Item {
     /// Like [`Self::label`], with the namespace.
     pub(crate) fn full_label(&self) -> String {
         format!("{} {}", self.value.kind(), self.key().name)
+    }
+
+    /// Returns whether it can connect the parts of an application.
+    pub(crate) fn is_connector(&self) -> bool {
+        let resource = self.collection.split_once('/').unwrap_or(("", &self.collection));
+        crate::Applications::RESOURCES.contains(&resource) || self.collection == VOLUMES || self.is_custom()
     }
 
     pub(crate) fn is_custom(&self) -> bool {

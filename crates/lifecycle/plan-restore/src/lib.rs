@@ -6,13 +6,11 @@
 //! | `restore --volumes` | [`volumes::plan`] | The same |
 //! | `restore --replace`, `--from` | [`replace::plan`], [`replace::plan_without_present`] | A [`replace::Replacement`], which changes the objects before a server sees them |
 //!
-//! Data that has survived is never replaced by that of the backup, and the state that describes such data does not go back
-//! in time either. Whatever is not given back is named in a [`Report`]. `coracle-backup` reads the present state and
-//! executes the plans, and `restore --dry-run` prints them.
+//! Each plan obeys the four `rules`, whatever the application is. [`products`] refines a plan for the few applications
+//! that Coracle knows. `coracle-backup` reads the present state and executes the plans, and `restore --dry-run` prints them.
 
 mod application;
 mod claims;
-pub mod cloudnative_pg;
 #[cfg(test)]
 mod fixtures;
 pub mod item;
@@ -23,9 +21,13 @@ mod needs;
 mod operators;
 pub mod placement;
 mod plan;
+pub mod products;
 pub mod replace;
+mod rules;
 mod selection;
 mod snapshots;
+#[cfg(test)]
+mod tests;
 pub mod volumes;
 
 pub use self::application::{Application, Applications, ordinals};

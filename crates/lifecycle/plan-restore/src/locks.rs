@@ -4,8 +4,8 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
 use jiff::Timestamp;
 
-use crate::Item;
 use crate::item::LEASES;
+use crate::{Item, products};
 
 /// The collections in whose annotations programs keep locks and other state.
 pub(crate) const RECORDS: [&str; 2] = ["configmaps", "endpoints"];
@@ -32,8 +32,8 @@ pub(crate) fn expiring(item: &Item, now: Timestamp) -> Option<Value> {
     let mut object = item.value.clone();
     match (item.collection.as_str(), field) {
         (LEASES, _) => object["spec"] = record,
-        (_, "leader") => object["metadata"]["annotations"] = record,
-        _ => object["metadata"]["annotations"][LEADER_RECORD] = json!(record.to_string()),
+        (_, "holderIdentity") => object["metadata"]["annotations"][LEADER_RECORD] = json!(record.to_string()),
+        _ => object["metadata"]["annotations"] = record,
     }
     Some(object)
 }
@@ -48,8 +48,10 @@ fn record_of(item: &Item) -> Option<(Value, &'static str)> {
     match annotations[LEADER_RECORD].as_str() {
         _ if !RECORDS.contains(&item.collection.as_str()) => None,
         Some(text) => Some((coracle_json::from_str(text).ok()?, "holderIdentity")),
-        // Source: `patroni/dcs/kubernetes.py`.
-        None => annotations.get("leader").map(|_| (annotations.clone(), "leader")),
+        None => {
+            let field = products::ALL.iter().find_map(|product| product.holder_annotation(&item.value))?;
+            Some((annotations.clone(), field))
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Plans the restore of one namespace into a running cluster. It creates what is missing, and changes nothing that a
 //! user has made. A plan that is made after an attempt has failed finishes that attempt's work.
 
+mod check;
 #[cfg(test)]
 mod tests;
 
@@ -10,13 +11,15 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
 use coracle_plan_recreate::{content, elements, is_deleting, owners, prepare, remove, service};
 
-use crate::item::{CLAIMS, Key, LEASES, PODS, SERVICES, owner_uids};
+use crate::claims::Indexed;
+use crate::item::{CLAIMS, Key, LEASES, PODS, SERVICES, full_name, owner_uids};
 use crate::local_volume::claims_of;
 use crate::needs::{self, BINDINGS, CRDS};
+use crate::products::{self, Roles};
 use crate::selection::{self, QUOTAS};
 use crate::snapshots::{self, CONTENTS, Import, SNAPSHOTS};
 use crate::volumes::{self, Bindings, Options};
-use crate::{Action, Gate, Item, Plan, Selection, Step, Storage, cloudnative_pg, locks};
+use crate::{Action, Gate, Item, Plan, Selection, Step, Storage, locks};
 
 const SOURCE_FIELDS: [&str; 2] = ["dataSource", "dataSourceRef"];
 
@@ -29,14 +32,15 @@ pub struct Present {
     pub lists: BTreeMap<String, Vec<Value>>,
     /// The last versions of those of [`Selection::state`] that were deleted since the backup, if the history has them.
     pub deleted: BTreeMap<Key, Value>,
-    /// It is needed only if [`Selection::has_claims`].
+    /// It is needed only if [`Selection::needs_storage`].
     pub storage: Storage,
 }
 
 struct Planner<'a> {
     selection: &'a Selection<'a>,
     present: &'a Present,
-    options: Options,
+    storage: Indexed<'a>,
+    options: Options<'a>,
     plan: Plan,
     /// The UIDs in the backup of the objects that are still to be created.
     missing: BTreeSet<&'a str>,
@@ -52,16 +56,20 @@ struct Planner<'a> {
     without_source: BTreeSet<String>,
     /// The objects with an operator's state about volumes that are newer than the backup.
     outdated: BTreeSet<Key>,
+    /// The content that a product gives to some of those.
+    repaired: BTreeMap<Key, Value>,
     bindings: Bindings,
 }
 
 /// Plans to create the objects of a namespace that the cluster lacks, with the cluster-wide objects and the volumes that
 /// they need.
 #[must_use]
-pub fn plan(selection: &Selection<'_>, present: &Present, options: Options) -> Plan {
+pub fn plan(selection: &Selection<'_>, present: &Present, options: Options<'_>) -> Plan {
     let mut planner = Planner {
         selection,
         present,
+        storage: Indexed::new(&present.storage),
+        repaired: BTreeMap::new(),
         options,
         plan: Plan::default(),
         missing: BTreeSet::new(),
@@ -87,6 +95,9 @@ pub fn plan(selection: &Selection<'_>, present: &Present, options: Options) -> P
     selection.items.iter().for_each(|item| planner.add(item));
     // Without their pods, these would make the API server reject requests.
     selection.served.iter().for_each(|item| planner.add_global(item, Some(Gate::Webhooks)));
+
+    planner.retain_volumes();
+    planner.name_skipped();
     planner.plan
 }
 
@@ -210,12 +221,13 @@ impl<'a> Planner<'a> {
         let saved_claims = || items.iter().filter(|item| item.collection == CLAIMS);
 
         let mut claims = Vec::from_iter(saved_claims().map(|item| item.value.clone()));
-        for claim in claims.iter_mut().filter(|claim| selection::has_lost_source(claim, &items)) {
+        let keys = items.iter().map(|item| item.key()).collect();
+        for claim in claims.iter_mut().filter(|claim| selection::has_lost_source(claim, &keys)) {
             remove(claim, "/spec", &SOURCE_FIELDS);
             self.without_source.insert(claim.name().to_owned());
         }
 
-        let storage = &self.present.storage;
+        let storage = &self.storage;
         self.bindings = volumes::plan_claims(self.selection.contents, claims, storage, self.options, &mut self.plan);
         for claim in saved_claims().filter(|claim| self.bindings.left_out.contains(&claim.key().name)) {
             self.missing.remove(claim.value.uid());
@@ -225,6 +237,7 @@ impl<'a> Planner<'a> {
     /// An operator's state from the backup may name another primary than the volumes that have survived. Its last version
     /// is used instead. Without that, the pods on those volumes are stopped first.
     fn protect_newer_volumes(&mut self) {
+        let pods = BTreeMap::from_iter(self.present.storage.pods.iter().map(|pod| (full_name(&pod["metadata"]), pod)));
         for application in &self.selection.applications {
             let state = Vec::from_iter(application.state().filter(|item| self.is_missing(item)));
             if state.is_empty() || !application.claims.keys().any(|key| self.bindings.survivors.contains(&key.name)) {
@@ -240,13 +253,21 @@ impl<'a> Planner<'a> {
                 format!("{label} has volumes that are newer than its operator's state: check which is the primary")
             });
 
+            for repair in products::ALL.iter().flat_map(|product| product.repair(application, &Roles::new())) {
+                if self.is_missing(repair.database) && !self.present.deleted.contains_key(&repair.database.key()) {
+                    self.repaired.extend(repair.edits.into_iter().map(|(item, value)| (item.key(), value)));
+                    self.plan.report.lose(repair.message);
+                }
+            }
+
             // An operator does not adopt the pods that its former custom resource has left.
             let loses_pods = application.root.is_custom() && self.is_missing(application.root);
-            for pod in self.present.storage.pods.iter().filter(|_| !is_known || loses_pods) {
-                let is_replica = application.pods.iter().any(|saved| saved.value.name() == pod.name());
-                if is_replica
-                    && claims_of(pod).iter().any(|name| application.claims.contains_key(&Key::new(CLAIMS, name)))
-                {
+            if is_known && !loses_pods {
+                continue;
+            }
+            for saved in &application.pods {
+                let Some(&pod) = pods.get(&saved.key().name) else { continue };
+                if claims_of(pod).iter().any(|name| application.claims.contains_key(&Key::new(CLAIMS, name))) {
                     let step = self.plan.push(application.root.value.uid(), Action::Stop(Item::new(PODS, pod.clone())));
                     step.closes.extend(state.iter().map(|item| Gate::Object(item.value.uid().to_owned())));
                 }
@@ -328,9 +349,8 @@ impl<'a> Planner<'a> {
             }
         }
 
-        let mut clusters = self.selection.applications.iter().flat_map(cloudnative_pg::clusters);
-        if is_outdated && last.is_none() && clusters.any(|cluster| cluster.key() == saved.key()) {
-            item.value = cloudnative_pg::fence(&item, &mut self.plan.report);
+        if let Some(repaired) = self.repaired.remove(&saved.key()) {
+            item.value = repaired;
         }
 
         // Only when the whole namespace is gone with its data is it certain that no later holder acts.
@@ -413,7 +433,7 @@ impl<'a> Planner<'a> {
         self.expected.insert(uid);
 
         // An operator that sees none of its PVCs takes its data for lost, and one that sees only a replica promotes it.
-        dependents.sort_by_key(|item| (item.collection != CLAIMS, !cloudnative_pg::is_of_primary(item)));
+        dependents.sort_by_key(|item| (item.collection != CLAIMS, !products::ALL.iter().any(|it| it.is_primary(item))));
         dependents.into_iter().for_each(|item| self.set_owners(item));
     }
 

@@ -8,9 +8,10 @@ use coracle_json::{Result, Value, json};
 use coracle_plan_recreate::{elements, remove};
 use coracle_plan_scheduler::{ApiObject, Config, Simulation};
 
-use crate::Applications;
-use crate::item::has_finished;
+use crate::application::claims_used_by;
+use crate::item::{full_name, has_finished};
 use crate::local_volume::{LocalVolume, claims_of};
+use crate::{Application, Applications};
 
 /// PVCs are named `NAMESPACE/NAME`.
 pub struct Problem<'a> {
@@ -37,28 +38,29 @@ pub struct Choice {
 
 /// Returns a choice for each unplaced PVC, unless there is no candidate.
 pub fn place(problem: &Problem<'_>) -> Result<BTreeMap<String, Choice>> {
-    let mut simulation = simulate_settled(problem)?;
-    let mut nodes = problem.settled.clone();
-    let mut choices = BTreeMap::new();
     let former = Former::of(problem);
+    let mut simulation = simulate_settled(problem, &former)?;
+    let mut placed = Placed::default();
+    problem.settled.iter().for_each(|(claim, node)| placed.add(claim, node, &former));
+
+    let mut choices = BTreeMap::new();
     for claim in problem.unplaced {
         if choices.contains_key(claim) {
             continue;
         }
-        let pod = user_of(claim, problem.workloads);
-        let claims = &claims_of(&pod) | &former.companions(claim, problem);
-        let others = bind_other_volumes(&mut simulation, &claims, problem.cluster)?;
+        let pod = former.user_of(claim);
+        let mut claims = claims_of(&pod);
+        claims.extend(former.companions(claim).cloned());
+        let others = bind_other_volumes(&mut simulation, &claims, &former)?;
         let ApiObject::Pod(pending) = for_scheduler(&pod, None, &others)? else { continue };
 
         // All volumes of a pod must be on one node.
-        let required = claims.iter().find_map(|claim| nodes.get(claim));
+        let required = claims.iter().find_map(|claim| placed.nodes.get(claim));
         let mut reports = simulation.explain(&pending).nodes;
         reports
             .retain(|node| problem.candidates.contains(&node.name) && required.is_none_or(|name| *name == node.name));
-        let load = |name: &String| nodes.values().filter(|node| *node == name).count();
-        let replicas_on = |name: &String| {
-            nodes.iter().filter(|(other, node)| *node == name && former.stay_apart(claim, other)).count()
-        };
+        let load = |name: &String| placed.loads.get(name).copied().unwrap_or(0);
+        let replicas_on = |name: &str| former.places.get(claim).map_or(0, |place| placed.replicas_on(name, place));
         let best = reports.into_iter().min_by_key(|node| {
             (node.rejections.len(), replicas_on(&node.name), load(&node.name), Reverse(node.total_score()))
         });
@@ -68,58 +70,114 @@ pub fn place(problem: &Problem<'_>) -> Result<BTreeMap<String, Choice>> {
         if obstacle.is_none() {
             simulation.set(&for_scheduler(&pod, Some(&best.name), &[])?);
         }
-        for claim in claims.into_iter().filter(|claim| problem.unplaced.contains(claim)) {
-            nodes.insert(claim.clone(), best.name.clone());
+        for claim in claims.into_iter().filter(|claim| former.unplaced.contains(claim)) {
+            placed.add(&claim, &best.name, &former);
             choices.insert(claim, Choice { node: best.name.clone(), obstacle: obstacle.clone() });
         }
     }
     Ok(choices)
 }
 
-/// Where the volumes were before they lost their node.
-struct Former {
-    /// By PVC.
-    volumes: BTreeMap<String, LocalVolume>,
-    applications: Applications,
+/// A volume's application, and the node that it was on.
+type Place = (Application, String);
+
+/// What is known of each PVC from before it lost its node.
+#[derive(Default)]
+struct Former<'a> {
+    unplaced: BTreeSet<&'a String>,
+    places: BTreeMap<String, Place>,
+    /// A pod that uses it, or else a workload.
+    users: BTreeMap<String, &'a Value>,
+    /// The PVCs that have neither.
+    idle: BTreeMap<Place, Vec<&'a String>>,
+    /// Its PV, if that is not of `local-path`.
+    other_volumes: BTreeMap<String, &'a Value>,
 }
 
-impl Former {
-    fn of(problem: &Problem<'_>) -> Self {
+impl<'a> Former<'a> {
+    fn of(problem: &Problem<'a>) -> Self {
+        let mut former = Self { unplaced: problem.unplaced.iter().collect(), ..Self::default() };
         // The PVs that are restored come last, and so replace the present ones.
-        let local = problem.cluster.iter().filter_map(LocalVolume::of);
-        let volumes = BTreeMap::from_iter(local.map(|volume| (volume.claim.clone(), volume)));
-        Self { applications: Applications::find(&Vec::from_iter(volumes.values()), problem.workloads), volumes }
-    }
+        let mut local = Vec::new();
+        for volume in problem.cluster.iter().filter(|it| it.kind() == "PersistentVolume") {
+            match LocalVolume::of(volume) {
+                Some(volume) => local.push(volume),
+                None => _ = former.other_volumes.insert(full_name(&volume["spec"]["claimRef"]), volume),
+            }
+        }
+        let applications = Applications::find(&Vec::from_iter(&local), problem.workloads);
+        former.places.extend(local.iter().map(|it| (it.claim.clone(), (applications.of(it), it.node.clone()))));
 
-    /// Returns the PVCs that stay together with one that has no pod.
-    fn companions(&self, claim: &str, problem: &Problem<'_>) -> BTreeSet<String> {
-        let is_idle = |claim: &str| find_user(claim, problem.workloads).is_none();
-        let Some(own) = self.volumes.get(claim).filter(|_| is_idle(claim)) else { return BTreeSet::new() };
+        let known = problem.settled.keys().chain(problem.unplaced).cloned().collect();
+        let mut users = Vec::from_iter(problem.workloads.iter().filter(|it| !has_finished(it)));
+        users.sort_by_key(|user| user.kind() != "Pod");
+        for user in users {
+            claims_used_by(user, &known).into_iter().for_each(|claim| _ = former.users.entry(claim).or_insert(user));
+        }
 
         // An interrupted restore may have placed some of them already.
         let placed = problem.settled.iter().filter(|(_, node)| problem.candidates.contains(*node));
-        let others = placed.map(|(claim, _)| claim).chain(problem.unplaced).filter_map(|claim| self.volumes.get(claim));
-        let together = others.filter(|other| self.applications.stay_together(own, other) && is_idle(&other.claim));
-        together.map(|other| other.claim.clone()).collect()
+        for claim in placed.map(|(claim, _)| claim).chain(problem.unplaced) {
+            if let (Some(place), None) = (former.places.get(claim), former.users.get(claim)) {
+                former.idle.entry(place.clone()).or_default().push(claim);
+            }
+        }
+        former
     }
 
-    fn stay_apart(&self, one: &str, other: &str) -> bool {
-        self.volumes
-            .get(one)
-            .zip(self.volumes.get(other))
-            .is_some_and(|(one, other)| self.applications.stay_apart(one, other))
+    /// Returns the PVCs that stay together with one that has no pod.
+    fn companions(&self, claim: &str) -> impl Iterator<Item = &'a String> {
+        let place = if self.users.contains_key(claim) { None } else { self.places.get(claim) };
+        place.and_then(|place| self.idle.get(place)).into_iter().flatten().copied()
+    }
+
+    /// Returns a pod that uses the PVC, which has no constraints if none is known.
+    fn user_of(&self, claim: &str) -> Value {
+        let (namespace, name) = claim.split_once('/').unwrap_or_default();
+        let Some(&user) = self.users.get(claim) else {
+            let spec = json!({"containers": [], "volumes": [volume_of(name, name)]});
+            return json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec});
+        };
+        pod_of(user, name.rsplit('-').next().unwrap_or_default()).unwrap_or_else(|| user.clone())
+    }
+}
+
+/// The volumes whose node is known.
+#[derive(Default)]
+struct Placed {
+    /// By PVC.
+    nodes: BTreeMap<String, String>,
+    /// How many each node has.
+    loads: BTreeMap<String, usize>,
+    /// For an application and a node, how many have come from each former node.
+    origins: BTreeMap<Place, BTreeMap<String, usize>>,
+}
+
+impl Placed {
+    fn add(&mut self, claim: &str, node: &str, former: &Former<'_>) {
+        self.nodes.insert(claim.to_owned(), node.to_owned());
+        *self.loads.entry(node.to_owned()).or_default() += 1;
+        if let Some((application, origin)) = former.places.get(claim).cloned() {
+            *self.origins.entry((application, node.to_owned())).or_default().entry(origin).or_default() += 1;
+        }
+    }
+
+    /// Counts the volumes on a node that may be replicas of one from this place.
+    fn replicas_on(&self, node: &str, (application, origin): &Place) -> usize {
+        let origins = self.origins.get(&(application.clone(), node.to_owned())).into_iter().flatten();
+        origins.filter(|(other, _)| *other != origin).map(|(_, count)| count).sum()
     }
 }
 
 /// Binds those of a pod's PVCs whose PVs are not of `local-path`, which may tie it to some nodes. Returns them as its volumes.
-fn bind_other_volumes(simulation: &mut Simulation, claims: &BTreeSet<String>, cluster: &[Value]) -> Result<Vec<Value>> {
+fn bind_other_volumes(
+    simulation: &mut Simulation,
+    claims: &BTreeSet<String>,
+    former: &Former<'_>,
+) -> Result<Vec<Value>> {
     let mut volumes = Vec::new();
-    for volume in cluster.iter().filter(|it| it.kind() == "PersistentVolume") {
+    for volume in claims.iter().filter_map(|claim| former.other_volumes.get(claim)) {
         let [namespace, name] = ["namespace", "name"].map(|field| volume.str_at(&["spec", "claimRef", field]));
-        if !claims.contains(&format!("{namespace}/{name}")) || LocalVolume::of(volume).is_some() {
-            continue;
-        }
-
         let metadata =
             json!({"namespace": namespace, "name": name, "annotations": {"pv.kubernetes.io/bind-completed": "yes"}});
         let spec = json!({"volumeName": volume.name()});
@@ -131,8 +189,8 @@ fn bind_other_volumes(simulation: &mut Simulation, claims: &BTreeSet<String>, cl
 }
 
 /// Returns the cluster as it will be once the pods of the settled PVCs run.
-fn simulate_settled(problem: &Problem<'_>) -> Result<Simulation> {
-    let is_unplaced = |pod: &Value| claims_of(pod).iter().any(|claim| problem.unplaced.contains(claim));
+fn simulate_settled(problem: &Problem<'_>, former: &Former<'_>) -> Result<Simulation> {
+    let is_unplaced = |pod: &Value| claims_of(pod).iter().any(|claim| former.unplaced.contains(claim));
     let mut objects = Vec::new();
     let mut in_use = BTreeSet::new();
     for object in problem.cluster {
@@ -144,32 +202,17 @@ fn simulate_settled(problem: &Problem<'_>) -> Result<Simulation> {
         }
     }
 
-    for (claim, node) in problem.settled.iter().filter(|(claim, _)| !in_use.contains(*claim)) {
-        let pod = user_of(claim, problem.workloads);
+    for (claim, node) in problem.settled {
+        if in_use.contains(claim) {
+            continue;
+        }
+        let pod = former.user_of(claim);
+        in_use.extend(claims_of(&pod));
         if !is_unplaced(&pod) {
             objects.push(for_scheduler(&pod, Some(node), &[])?);
         }
     }
     Ok(Simulation::new(&Config::default(), objects, 0))
-}
-
-/// Returns a pod that uses the PVC, which has no constraints if none is known.
-fn user_of(claim: &str, workloads: &[Value]) -> Value {
-    let (namespace, name) = claim.split_once('/').unwrap_or_default();
-    find_user(claim, workloads).unwrap_or_else(|| {
-        json!({"metadata": {"namespace": namespace, "name": name}, "spec": {"containers": [], "volumes": [volume_of(name, name)]}})
-    })
-}
-
-/// Returns a pod of the backup that uses the PVC, or one that a workload would create.
-fn find_user(claim: &str, workloads: &[Value]) -> Option<Value> {
-    let (namespace, name) = claim.split_once('/').unwrap_or_default();
-    let ordinal = name.rsplit('-').next().unwrap_or_default();
-    let of_namespace = || workloads.iter().filter(|workload| workload.namespace() == namespace);
-    let uses_claim = |pod: &Value| claims_of(pod).contains(claim);
-
-    let saved = of_namespace().find(|pod| uses_claim(pod) && !has_finished(pod)).cloned();
-    saved.or_else(|| of_namespace().filter_map(|workload| pod_of(workload, ordinal)).find(uses_claim))
 }
 
 /// Returns the pod that a workload would create, named with a StatefulSet's `ordinal`. It has no `kind`.
@@ -180,7 +223,8 @@ pub fn pod_of(workload: &Value, ordinal: &str) -> Option<Value> {
     let templates = elements(&workload["spec"]["volumeClaimTemplates"]);
     let own = templates.map(|template| volume_of(template.name(), &format!("{}-{name}", template.name())));
     let own = Vec::from_iter(own);
-    let others = elements(&pod["spec"]["volumes"]).filter(|volume| own.iter().all(|it| it["name"] != volume["name"]));
+    let names = BTreeSet::from_iter(own.iter().map(|volume| volume.str_at(&["name"])));
+    let others = elements(&pod["spec"]["volumes"]).filter(|volume| !names.contains(volume.str_at(&["name"])));
     pod["spec"]["volumes"] = Vec::from_iter(others.chain(&own).cloned()).into();
     pod["metadata"]["namespace"] = json!(workload.namespace());
     pod["metadata"]["name"] = json!(name);

@@ -40,7 +40,7 @@ pub struct Step {
 pub enum Gate {
     /// Every later step.
     All,
-    /// The object that had this UID in the backup.
+    /// The object that had this UID in the backup, or the application of this name.
     Object(String),
     /// Whatever may start pods.
     Workloads,

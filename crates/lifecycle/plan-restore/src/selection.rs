@@ -8,11 +8,11 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
 use coracle_plan_recreate::{elements, has_ended, is_custom, is_deleting, service};
 
-use crate::item::{CLAIMS, NAMESPACES, PODS, SERVICES, has_finished, is_managed, owner_uids};
+use crate::item::{CLAIMS, Key, NAMESPACES, PODS, SERVICES, has_finished, is_managed, owner_uids};
 use crate::operators::{Index, Workload};
 use crate::snapshots::{CONTENTS, GROUP_SNAPSHOTS, SNAPSHOTS};
 use crate::volumes::Contents;
-use crate::{Item, needs};
+use crate::{Item, needs, rules};
 
 pub(crate) const QUOTAS: &str = "resourcequotas";
 /// Stands for the built-in collections that [`ORDER`] does not name.
@@ -64,7 +64,7 @@ impl<'a> Selection<'a> {
     pub fn new(contents: &'a Contents, name: &str) -> Option<Self> {
         let index = Index::new(&contents.items);
         let namespace = index.get(NAMESPACES, name)?;
-        let applications = index.applications().into_values().filter(|it| it.root.value.namespace() == name).collect();
+        let applications = index.operated().into_values().filter(|it| it.root.value.namespace() == name).collect();
 
         let own = contents.items.iter().filter(|item| item.value.namespace() == name);
         let (mut items, mut missed): (Vec<_>, Vec<_>) =
@@ -110,10 +110,10 @@ impl<'a> Selection<'a> {
         self.applications.iter().flat_map(|application| application.state()).collect()
     }
 
-    /// Returns whether the namespace had PVCs.
+    /// Returns whether the namespace had PVCs, or objects that may lead to the deletion of newer PVCs.
     #[must_use]
-    pub fn has_claims(&self) -> bool {
-        self.items.iter().any(|item| item.collection == CLAIMS)
+    pub fn needs_storage(&self) -> bool {
+        self.items.iter().any(|item| item.collection == CLAIMS || rules::may_delete_claims(item))
     }
 
     pub(crate) fn restored(&self) -> impl Iterator<Item = &Item> {
@@ -184,14 +184,14 @@ fn is_restored(collection: &str, object: &Value) -> bool {
 }
 
 /// Returns whether a PVC was filled from another PVC or a VolumeSnapshot of its namespace that is not among `items`.
-pub(crate) fn has_lost_source(claim: &Value, items: &[&Item]) -> bool {
+pub(crate) fn has_lost_source(claim: &Value, items: &BTreeSet<Key>) -> bool {
     let source = &claim["spec"]["dataSource"];
     let collection = match (source.str_at(&["apiGroup"]), source.kind()) {
         ("", "PersistentVolumeClaim") => CLAIMS,
         ("snapshot.storage.k8s.io", "VolumeSnapshot") => SNAPSHOTS,
         _ => return false,
     };
-    !items.iter().any(|item| item.collection == collection && item.value.name() == source.str_at(&["name"]))
+    !items.contains(&Key::new(collection, &format!("{}/{}", claim.namespace(), source.str_at(&["name"]))))
 }
 
 #[cfg(test)]

@@ -15,11 +15,12 @@ use coracle_well_known::names::VOLUME_MOVE;
 use coracle_well_known::volume_dirs;
 use jiff::Timestamp;
 
-use crate::claims::{Origin, Saved, Storage};
-use crate::item::{CLAIMS, PODS, VOLUMES, full_name, has_finished, of_collection};
-use crate::local_volume::{self, LocalVolume, claims_of};
+use crate::claims::{Indexed, Origin, Saved, Storage};
+use crate::item::{CLAIMS, PODS, VOLUMES, has_finished, of_collection};
+use crate::local_volume::{self, LocalVolume};
 use crate::operators::{Index, Workload};
 use crate::placement::{Choice, Problem, place};
+use crate::rules::Survivors;
 use crate::selection::is_for_pod;
 use crate::{Action, Gate, Item, Plan, Transfer};
 
@@ -43,13 +44,19 @@ pub struct Contents {
 
 /// What the user has asked for, with the time and the randomness that a plan needs.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Options {
-    /// Whether a PVC without data gets the backup's even if newer data has survived.
-    pub prefer_backup: bool,
+pub struct Options<'a> {
+    /// The PVCs, as `NAMESPACE/NAME`, that get the backup's data even if newer data has survived. An empty list means all.
+    pub prefer_backup: Option<&'a [String]>,
     /// The present time.
     pub now: Timestamp,
     /// Makes the names of new PVs unique.
     pub seed: u64,
+}
+
+impl Options<'_> {
+    fn prefers_backup(&self, saved: &Saved) -> bool {
+        self.prefer_backup.is_some_and(|claims| claims.is_empty() || claims.contains(&saved.key()))
+    }
 }
 
 /// What the PVCs need to know, by their `NAMESPACE/NAME`.
@@ -75,23 +82,31 @@ enum Purpose {
 
 struct Planner<'a> {
     contents: &'a Contents,
-    storage: &'a Storage,
-    options: Options,
+    storage: &'a Indexed<'a>,
+    options: Options<'a>,
     purpose: Purpose,
     choices: BTreeMap<String, Choice>,
     /// Each with the UID of its PVC.
     transfers: Vec<(String, Transfer)>,
-    /// The UID of the operator's workload or custom resource, by that of each of its PVCs.
-    roots: BTreeMap<&'a str, &'a str>,
+    /// The topmost owner of each PVC or of its pods, by the UID of the PVC.
+    roots: BTreeMap<&'a str, &'a Item>,
+    survivors: Survivors,
+    /// The PVCs that get no data until the user has chosen.
+    withheld: BTreeSet<String>,
+    /// The PVCs whose pods an earlier step stops.
+    stopped: BTreeSet<String>,
+    /// The UIDs of the pods that an earlier step deletes.
+    purged: BTreeSet<&'a str>,
     /// The PVCs that are marked as waiting for their data, each with its UID in the backup.
-    marked: Vec<(String, Item)>,
+    marked: BTreeMap<String, Item>,
     bindings: Bindings,
     plan: &'a mut Plan,
 }
 
 /// Plans to send each volume that its node has lost back there, or to another node if its own was deleted.
 #[must_use]
-pub fn plan(contents: &Contents, storage: &Storage, options: Options) -> Plan {
+pub fn plan(contents: &Contents, storage: &Storage, options: Options<'_>) -> Plan {
+    let storage = &Indexed::new(storage);
     let mut plan = Plan::default();
     let mut saved = with_volumes(contents, of_collection(&contents.items, CLAIMS).map(|it| it.value.clone()).collect());
     for deleted in saved.extract_if(.., |saved| !storage.claims.contains_key(&saved.key())) {
@@ -114,8 +129,8 @@ pub fn plan(contents: &Contents, storage: &Storage, options: Options) -> Plan {
 pub(crate) fn plan_claims(
     contents: &Contents,
     claims: Vec<Value>,
-    storage: &Storage,
-    options: Options,
+    storage: &Indexed<'_>,
+    options: Options<'_>,
     plan: &mut Plan,
 ) -> Bindings {
     let mut planner = Planner::new(contents, storage, options, Purpose::Namespace, plan);
@@ -139,8 +154,8 @@ fn with_volumes(contents: &Contents, claims: Vec<Value>) -> Vec<Saved> {
 impl<'a> Planner<'a> {
     fn new(
         contents: &'a Contents,
-        storage: &'a Storage,
-        options: Options,
+        storage: &'a Indexed<'a>,
+        options: Options<'a>,
         purpose: Purpose,
         plan: &'a mut Plan,
     ) -> Self {
@@ -153,7 +168,11 @@ impl<'a> Planner<'a> {
             choices: BTreeMap::new(),
             transfers: Vec::new(),
             roots: BTreeMap::new(),
-            marked: Vec::new(),
+            survivors: Survivors::default(),
+            withheld: BTreeSet::new(),
+            stopped: BTreeSet::new(),
+            purged: BTreeSet::new(),
+            marked: BTreeMap::new(),
             bindings,
             plan,
         }
@@ -161,19 +180,18 @@ impl<'a> Planner<'a> {
 
     fn add_claims(&mut self, saved: &[Saved]) {
         let storage = self.storage;
-        let mut origins = Vec::from_iter(saved.iter().map(|it| (it, storage.decide(it, self.options.prefer_backup))));
-        let survivors = origins.iter().filter(|(saved, origin)| storage.has_newer_data(saved, origin));
-        self.bindings.survivors = survivors.map(|(saved, _)| saved.key()).collect();
+        let mut origins =
+            Vec::from_iter(saved.iter().map(|it| (it, storage.decide(it, self.options.prefers_backup(it)))));
+        let workloads = Vec::from_iter(Index::new(&self.contents.items).workloads().into_values());
+        for Workload { root, claims, .. } in &workloads {
+            self.roots.extend(claims.values().map(|claim| (claim.value.uid(), *root)));
+        }
 
-        let applications = Vec::from_iter(Index::new(&self.contents.items).applications().into_values());
-        for Workload { root, claims, .. } in &applications {
-            self.roots.extend(claims.values().map(|claim| (claim.value.uid(), root.value.uid())));
-        }
-        if !self.options.prefer_backup {
-            self.leave_out_outdated_replicas(&applications, &mut origins);
-        }
+        self.find_survivors(&origins);
+        origins.retain(|(saved, origin)| self.check_survivors(saved, origin));
         if self.purpose == Purpose::LostVolumes {
-            applications.iter().for_each(|application| self.prepare_replicas(application, &origins));
+            self.mark_claims(&origins);
+            self.rewind_state(&workloads, &origins);
         }
         self.choose_nodes(&origins);
 
@@ -188,12 +206,16 @@ impl<'a> Planner<'a> {
 
     fn finish(self) -> Bindings {
         for (uid, transfer) in self.transfers {
-            let root = self.roots.get(uid.as_str()).map(|root| Gate::Object((*root).to_owned()));
+            let root = self.roots.get(uid.as_str()).map(|root| Gate::Object(root.value.uid().to_owned()));
+            let application = match &transfer {
+                Transfer::Claim { to, .. } => self.survivors.applications.of_claim(&to.claim),
+                Transfer::Container { .. } => None,
+            };
             let step = self.plan.push(&uid, Action::Send(transfer));
             match self.purpose {
                 // Its PVC is created anyway, and keeps the PV for the next attempt. An operator would fail over without it.
                 Purpose::Namespace => step.closes = Vec::from_iter(root),
-                Purpose::LostVolumes => step.waits_for.extend(root),
+                Purpose::LostVolumes => step.waits_for.extend(application.map(|name| Gate::Object(name.to_owned()))),
             }
         }
 
@@ -247,7 +269,9 @@ impl<'a> Planner<'a> {
         };
 
         self.bindings.volume_names.insert(saved.key(), Some(volume.name().to_owned()));
-        self.add_data(saved, origin, volume);
+        if !self.withheld.contains(&saved.key()) {
+            self.add_data(saved, origin, volume);
+        }
         Ok(())
     }
 
@@ -257,7 +281,7 @@ impl<'a> Planner<'a> {
         if let Some(local) = &missing
             && let Some(copy) = self.storage.find_copy(saved, local)
         {
-            self.marked.retain(|(uid, _)| uid != saved.claim.uid());
+            self.marked.remove(saved.claim.uid());
             return self.plan.report.fail(format!("{label}: {}", copy.advice(local, saved.taken)));
         }
 
@@ -265,7 +289,7 @@ impl<'a> Planner<'a> {
         let note = match missing {
             Some(local) if saved.has_data => {
                 let is_reachable = self.storage.disk(&local.node).is_ok();
-                if is_reachable && matches!(origin, Origin::Keep(_)) && !self.stops_pod_of(saved) {
+                if is_reachable && matches!(origin, Origin::Keep(_)) && !self.stopped.contains(&saved.key()) {
                     let remedy = "delete its pods that are running, which still have the lost one mounted";
                     self.plan.report.note(format!("{label} has lost its directory: afterwards, {remedy}"));
                 }
@@ -288,7 +312,7 @@ impl<'a> Planner<'a> {
         match self.storage.disk(transfer.node()) {
             Ok(_) => self.transfers.push((uid.to_owned(), transfer)),
             Err(reason) => {
-                self.marked.retain(|(marked, _)| marked != uid);
+                self.marked.remove(uid);
                 self.plan.report.fail(format!("{}: {reason}", Action::Send(transfer)));
             }
         }
@@ -338,9 +362,9 @@ impl<'a> Planner<'a> {
         let volume = self.relocated(saved, old.unwrap_or(&saved.volume), claim.str_at(&["spec", "volumeName"]))?;
 
         // If their Node returned before they are garbage collected, they would stay on it without the volume.
-        for pod in &self.storage.pods {
+        for &pod in self.storage.pods_of(&saved.key()) {
             let is_stranded = pod["spec"]["nodeName"].as_str().is_some_and(|it| !self.storage.disks.contains_key(it));
-            if is_stranded && !has_finished(pod) && claims_of(pod).contains(&full_name(&claim["metadata"])) {
+            if is_stranded && !has_finished(pod) && self.purged.insert(pod.uid()) {
                 self.plan.push(saved.claim.uid(), Action::Purge(Item::new(PODS, pod.clone())));
             }
         }
@@ -425,7 +449,7 @@ impl<'a> Planner<'a> {
         }
 
         if !unplaced.is_empty() {
-            let Storage { nodes, namespaces, pods, volumes, disks, .. } = self.storage;
+            let Storage { nodes, namespaces, pods, volumes, disks, .. } = &**self.storage;
             let present = [nodes, namespaces, pods, volumes].into_iter().flatten();
             let workloads = self.contents.items.iter().filter(|item| WORKLOADS.contains(&item.collection.as_str()));
             let placed = place(&Problem {

@@ -1,4 +1,4 @@
-//! Pauses the pods of an application together. The volume layer has the protocol.
+//! Pauses pods together. The volume layer has the protocol.
 
 use std::sync::Barrier;
 use std::time::Duration;

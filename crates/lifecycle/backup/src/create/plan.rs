@@ -8,11 +8,13 @@ use coracle_api_meta::Gvr;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_client::{Client, DynamicApi, ListParams};
 use coracle_instance::nodes::AGENT_ANNOTATION;
-use coracle_json::Value;
-use coracle_plan_restore::item::has_finished;
+use coracle_json::{Value, json};
+use coracle_plan_restore::item::{full_name, has_finished};
+use coracle_storage::objects::Snapshot;
 use coracle_volumes::VolumeId;
 
 use super::Selection;
+use super::hooks::Hooks;
 use crate::archive::{Gaps, Section};
 use crate::node::{self, ContainerVolume, Image, Survey};
 use crate::volumes::{self, LocalVolume};
@@ -21,6 +23,9 @@ use crate::{Application, Applications, wait};
 #[derive(Default)]
 pub(super) struct Plan {
     pub batches: Vec<Batch>,
+    /// The volumes whose nodes lack their directories.
+    pub missing: Vec<Item>,
+    pub hooked_pods: Vec<HookedPod>,
     /// The tags, by the node that they are taken from.
     pub images: Vec<(String, Vec<String>)>,
     /// An estimate.
@@ -28,7 +33,10 @@ pub(super) struct Plan {
     pub gaps: Gaps,
     pub frozen_time_max: Option<Duration>,
     pub pause_time_max: Option<Duration>,
+    pub namespace_time_max: Option<Duration>,
     applications: Applications,
+    /// The names of the PVs that have lost their PVC.
+    released: BTreeSet<String>,
 }
 
 /// Volumes of one node that are copied as of the same moment.
@@ -38,6 +46,17 @@ pub(super) struct Batch {
     /// `None` for the volumes of containers.
     pub application: Option<Application>,
     pub items: Vec<Item>,
+}
+
+/// A running pod with backup hooks.
+pub(super) struct HookedPod {
+    /// `NAMESPACE/NAME`.
+    pub name: String,
+    pub uid: String,
+    pub node: String,
+    pub claims: BTreeSet<String>,
+    pub application: Application,
+    pub hooks: Hooks,
 }
 
 /// How a node sends volumes.
@@ -77,7 +96,7 @@ fn label(LocalVolume { name, claim, node, .. }: &LocalVolume) -> String {
 
 impl Plan {
     /// Asks every node what it has.
-    pub fn make(client: &Client, selection: &Selection, own_node: &str) -> Result<Self> {
+    pub fn make(client: &Client, selection: &Selection, snapshot: &Snapshot, own_node: &str) -> Result<Self> {
         let list = |group: &str, resource: &str| {
             wait(DynamicApi::all(client, &Gvr::new(group, "v1", resource)).list(&ListParams::default())).map_err(
                 |error| {
@@ -87,16 +106,21 @@ impl Plan {
         };
         let nodes = list("", "nodes")?;
         let volumes = list("", "persistentvolumes")?;
-        let local = Vec::from_iter(volumes.iter().filter(|_| selection.volumes).filter_map(LocalVolume::of));
         let mut objects = Vec::new();
-        for (group, resource) in Applications::RESOURCES.into_iter().filter(|_| !local.is_empty()) {
-            objects.extend(list(group, resource)?);
+        if selection.volumes {
+            objects.extend(custom_resources(snapshot));
+            for (group, resource) in Applications::RESOURCES {
+                objects.extend(list(group, resource)?);
+            }
         }
-        let applications = Applications::find(&Vec::from_iter(&local), &objects);
+        let applications = Applications::connect(&Vec::from_iter(objects.iter().chain(&volumes)));
         let pods = Vec::from_iter(objects.into_iter().filter(|object| object.kind() == "Pod" && !has_finished(object)));
 
-        let Selection { frozen_time_max, pause_time_max, .. } = *selection;
-        let mut plan = Self { frozen_time_max, pause_time_max, applications, ..Self::default() };
+        let Selection { frozen_time_max, pause_time_max, namespace_time_max, .. } = *selection;
+        let mut plan = Self { frozen_time_max, pause_time_max, namespace_time_max, applications, ..Self::default() };
+        let released = volumes.iter().filter(|volume| volume["status"]["phase"] == "Released");
+        plan.released = released.map(|volume| volume.name().to_owned()).collect();
+        plan.add_hooks(&pods, selection);
         let mut images = Vec::new();
         let mut names: BTreeSet<String> = volumes.iter().map(|volume| volume.name().to_owned()).collect();
         let mut has_all_names = true;
@@ -126,6 +150,31 @@ impl Plan {
         Ok(Self { images, bytes: plan.bytes.saturating_add(bytes), ..plan })
     }
 
+    fn add_hooks(&mut self, pods: &[Value], selection: &Selection) {
+        for pod in pods.iter().filter(|pod| pod["status"]["phase"] == "Running" && Hooks::are_in(pod)) {
+            let name = full_name(&pod["metadata"]);
+            let node = pod.str_at(&["spec", "nodeName"]).to_owned();
+            let label = format!("the hooks of pod {name}");
+            match Hooks::of(pod) {
+                _ if !selection.hooks => self.gaps.omitted.push(format!("{label}: pass --hooks to run them")),
+                _ if selection.excluded_nodes.contains(&node) => self.gaps.omitted.push(label),
+                Err(error) => self.gaps.failed.push(format!("{label}: {error:#}")),
+                Ok(hooks) => {
+                    let application = self.applications.of_object(pod);
+                    let claims = volumes::claims_of(pod);
+                    self.hooked_pods.push(HookedPod {
+                        name,
+                        uid: pod.uid().to_owned(),
+                        node,
+                        claims,
+                        application,
+                        hooks,
+                    });
+                }
+            }
+        }
+    }
+
     fn add_unreachable(&mut self, node: &str, volumes: &[LocalVolume], selection: &Selection, error: &str) {
         let lost = volumes.iter().map(label).chain(selection.images.then(|| format!("the images of node {node}")));
         self.gaps.failed.extend(lost.map(|what| format!("{what}: {error}: repair it, or pass --exclude-nodes {node}")));
@@ -138,7 +187,7 @@ impl Plan {
     fn add_claims(&mut self, node: &str, volumes: &[LocalVolume], survey: &Survey, pods: &[Value]) {
         let (missing, present): (Vec<_>, Vec<_>) =
             volumes.iter().partition(|volume| survey.missing.contains(&volume.dir));
-        self.gaps.failed.extend(missing.iter().map(|volume| format!("{}: its directory is missing", label(volume))));
+        self.missing.extend(missing.into_iter().map(Item::of));
         self.bytes = self.bytes.saturating_add(survey.volume_bytes);
 
         let protocol = match survey.container_volumes {
@@ -146,7 +195,15 @@ impl Plan {
             Some(_) if survey.can_pause => Protocol::Pauses,
             Some(_) => Protocol::Passes,
         };
-        for group in volumes::group(&present, pods) {
+
+        // A newer PVC may have the same name, and two batches of one pause cannot both freeze its pod.
+        let (released, bound): (Vec<_>, Vec<_>) = present.into_iter().partition(|it| self.released.contains(&it.name));
+        for volume in released {
+            let application = Some(Application { owner: None, ..self.applications.of(volume) });
+            self.batches.push(Batch { node: node.to_owned(), protocol, application, items: vec![Item::of(volume)] });
+        }
+
+        for group in volumes::group(&bound, pods) {
             let application = group.first().map(|volume| self.applications.of(volume));
             let items = group.into_iter().map(Item::of).collect();
             self.batches.push(Batch { node: node.to_owned(), protocol, application, items });
@@ -207,6 +264,16 @@ impl Plan {
             items,
         }));
     }
+}
+
+/// Returns the kind and the metadata of each custom resource that is not encrypted at rest.
+fn custom_resources(snapshot: &Snapshot) -> impl Iterator<Item = Value> {
+    let custom = snapshot.versions().filter(|(collection, ..)| coracle_plan_recreate::is_custom(collection));
+    custom.filter_map(|(.., text)| {
+        let mut object: Value = coracle_json::from_slice(text).ok()?;
+        object.remove_meta("managedFields");
+        Some(json!({"kind": object.kind(), "metadata": object["metadata"]}))
+    })
 }
 
 /// Returns whether a volume has lost its PVC, and either awaits its deletion or has lost its Node too.
@@ -283,8 +350,6 @@ fn assign_images(nodes: Vec<(String, Vec<Image>)>, omitted: &mut Vec<String>) ->
 
 #[cfg(test)]
 mod tests {
-    use coracle_json::json;
-
     use super::*;
     use crate::volumes::tests::volume;
 
@@ -341,7 +406,10 @@ mod tests {
         let mut plan = Plan::default();
         plan.add_claims("old", &volumes, &survey, &[]);
         assert_eq!(Vec::from_iter(plan.batches.iter().map(|batch| batch.protocol)), [Protocol::OnePass]);
-        assert_eq!(plan.gaps.failed, ["volume pv-b of PVC shop/b on node old: its directory is missing"]);
+        assert_eq!(
+            Vec::from_iter(plan.missing.iter().map(|item| &item.label)),
+            ["volume pv-b of PVC shop/b on node old"]
+        );
         Ok(())
     }
 

@@ -29,15 +29,25 @@ pub fn remote(client: &Client, node: &str) -> Remote {
     Remote::new(Arc::new(NodeProxy { client: client.clone(), node: node.to_owned(), runtime: Handle::current() }))
 }
 
-/// Sends a request that release 0.3.0 knows too, and returns the response.
+/// Sends a request, and returns the response.
 pub(crate) fn call(client: &Client, node: &str, request: &Request) -> io::Result<impl Read + use<>> {
-    let stall_time_max = if matches!(request, Request::Survey { .. }) { SURVEY_TIME_MAX } else { STALL_TIME_MAX };
+    call_slow(client, node, request, Duration::ZERO)
+}
+
+/// Like [`call`], for a request on which the node may work silently for `work_time`.
+pub(crate) fn call_slow(
+    client: &Client,
+    node: &str,
+    request: &Request,
+    work_time: Duration,
+) -> io::Result<impl Read + use<>> {
+    let stall_time_max = STALL_TIME_MAX.saturating_add(work_time);
     let response = post(client, node, coracle_json::to_vec(request).map_err(io::Error::other)?, stall_time_max)?;
     Ok(BufReader::with_capacity(BUFFER_BYTES, Chunks::new(response)))
 }
 
 pub(crate) fn survey(client: &Client, node: &str, dirs: Vec<String>) -> anyhow::Result<Survey> {
-    let response = call(client, node, &Request::Survey { dirs })?;
+    let response = call_slow(client, node, &Request::Survey { dirs }, SURVEY_TIME_MAX)?;
     Ok(coracle_json::from_str(&io::read_to_string(response.take(SURVEY_BYTES_MAX))?)?)
 }
 

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use coracle_host::fs::{open_dir, open_without_links};
-use coracle_plan_restore::cloudnative_pg::Role;
+use coracle_plan_restore::products::Role;
+use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 /// The offset of `checkPointCopy.ThisTimeLineID` in `pg_control`.
@@ -37,7 +38,10 @@ impl Instance {
         // Opening a FIFO or a device for reading could block.
         let handle = File::from(open_without_links(&root, Path::new("pgdata/global/pg_control"))?);
         ensure!(handle.metadata()?.is_file(), "pg_control is not a regular file");
-        let control = File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))?;
+        // So could a lease on the file.
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let control =
+            File::from(rustix::fs::open(format!("/proc/self/fd/{}", handle.as_raw_fd()), flags, Mode::empty())?);
         let number_at = |offset| {
             let mut bytes = [0; 4];
             control.read_exact_at(&mut bytes, offset).map(|()| u32::from_ne_bytes(bytes))

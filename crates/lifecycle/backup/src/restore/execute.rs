@@ -16,19 +16,23 @@ use crate::{Backup, remote, wait};
 
 /// How long a controller or a node may take to act on a change.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(120);
+/// After this time, no further pod of a namespace is stopped, so that the other namespaces get their turn.
+const NAMESPACE_STOP_TIME_MAX: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 struct Executor<'a> {
     backup: &'a Backup,
     client: &'a Client,
     plan: Plan,
+    /// How long the pods of each namespace have taken to stop.
+    stop_times: BTreeMap<String, Duration>,
 }
 
 impl Backup {
     /// Runs a plan. A step that fails is in the report. Fails only if the backup cannot be read again.
     pub fn execute(&self, client: &Client, mut plan: Plan, report: &mut Report) -> Result<()> {
         let steps = std::mem::take(&mut plan.steps);
-        let mut executor = Executor { backup: self, client, plan };
+        let mut executor = Executor { backup: self, client, plan, stop_times: BTreeMap::new() };
 
         let is_transfer = |step: &Step| matches!(step.action, Action::Send(_));
         let mut batches = steps.chunk_by(|one, next| is_transfer(one) && is_transfer(next));
@@ -59,7 +63,7 @@ impl Executor<'_> {
                 Action::SetOwners(item) => self.set_owners(item),
                 Action::Patch { item, patch, .. } => self.patch(item, patch.clone()).map_err(Into::into),
                 Action::SetPrimary { item, patch } => self.patch_status(item, patch.clone()),
-                Action::Stop(pod) => self.delete(pod, false),
+                Action::Stop(pod) => self.stop(pod),
                 Action::Purge(item) => self.delete(item, true),
                 Action::AwaitResource(item) => {
                     let params = ListParams { limit: 1, ..ListParams::default() };
@@ -126,6 +130,17 @@ impl Executor<'_> {
             Err(error) if !error.is_not_found() => Err(error.into()),
             _ => Ok(()),
         }
+    }
+
+    fn stop(&mut self, pod: &Item) -> Result<()> {
+        let namespace = pod.value.namespace();
+        let spent = self.stop_times.get(namespace).copied().unwrap_or_default();
+        ensure!(spent < NAMESPACE_STOP_TIME_MAX, "the other pods of its namespace have taken too long to stop");
+
+        let began = Instant::now();
+        let stopped = self.delete(pod, false);
+        self.stop_times.insert(namespace.to_owned(), spent + began.elapsed());
+        stopped
     }
 
     /// Deletes the object that has this one's UID, and waits until it is gone.

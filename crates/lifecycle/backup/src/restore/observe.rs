@@ -1,6 +1,6 @@
 //! Reads what the planners need to know about a running cluster. It changes nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
 use std::path::Path;
 
@@ -19,7 +19,7 @@ use jiff::Timestamp;
 
 use super::items_of;
 use crate::node::{self, Request};
-use crate::{Backup, LocalVolume, wait};
+use crate::{Applications, Backup, LocalVolume, wait};
 
 const TIMESTAMP_BYTES_MAX: u64 = 64;
 
@@ -37,8 +37,8 @@ pub enum Part<'a> {
 pub struct PlanOptions<'a> {
     /// What is restored.
     pub part: Part<'a>,
-    /// Whether a PVC without data gets the backup's even if newer data has survived. That data is left alone.
-    pub prefer_backup: bool,
+    /// The PVCs, as `NAMESPACE/NAME`, that get the backup's data even if newer data has survived. An empty list means all.
+    pub prefer_backup: Option<&'a [String]>,
     /// The file of `--encryption-provider-config`, if the backup's cluster had one.
     pub encryption_config: Option<&'a Path>,
 }
@@ -50,6 +50,10 @@ impl Backup {
         let contents = self.take_contents(part, encryption_config)?;
         let options = Options { prefer_backup, now: Timestamp::now(), seed: uuid::Uuid::new_v4().as_u64_pair().1 };
         let location = &self.location;
+        for name in prefer_backup.into_iter().flatten() {
+            let is_known = contents.items.iter().any(|item| item.collection == CLAIMS && item.key().name == *name);
+            ensure!(is_known, "--prefer-backup: this restore has no PVC {name}: name one as NAMESPACE/NAME");
+        }
 
         match part {
             Part::Namespace(name) => {
@@ -137,7 +141,7 @@ fn read_present(client: &Client, selection: &Selection<'_>, contents: &Contents)
     for item in selection.state().into_iter().filter(|item| !present.objects.contains_key(&item.key())) {
         present.deleted.extend(read_deleted(client, item)?.map(|last| (item.key(), last)));
     }
-    if selection.has_claims() {
+    if selection.needs_storage() {
         present.storage = read_storage(client, contents)?;
     }
     Ok(present)
@@ -179,7 +183,34 @@ fn read_storage(client: &Client, contents: &Contents) -> Result<Storage> {
         read_disk(client, node.name(), node.name(), &local)
     };
     let disks = nodes.iter().map(|node| (node.name().to_owned(), disk_of(node).map_err(|error| format!("{error:#}"))));
-    Ok(Storage { claims, volumes, disks: disks.collect(), nodes, namespaces: list(NAMESPACES)?, pods: list(PODS)? })
+    Ok(Storage {
+        claims,
+        volumes,
+        disks: disks.collect(),
+        nodes,
+        namespaces: list(NAMESPACES)?,
+        pods: list(PODS)?,
+        workloads: read_workloads(client, contents)?,
+    })
+}
+
+/// Lists the built-in workloads, and the kinds of custom resources that own something in the backup.
+fn read_workloads(client: &Client, contents: &Contents) -> Result<Vec<Value>> {
+    let mut workloads = Vec::new();
+    for (group, plural) in Applications::RESOURCES.into_iter().filter(|(_, it)| ![PODS, CLAIMS].contains(it)) {
+        workloads.extend(list(client, &Gvr::new(group, "v1", plural))?);
+    }
+
+    let references = contents.items.iter().flat_map(|item| coracle_plan_recreate::owners::references(&item.value));
+    let kinds = BTreeSet::from_iter(references.map(Value::kind));
+    let owners = contents.items.iter().filter(|item| kinds.contains(item.value.kind()));
+    for (collection, item) in BTreeMap::from_iter(owners.map(|item| (&item.collection, item))) {
+        if coracle_plan_recreate::is_custom(collection) {
+            // Its conversion webhook may wait for this restore. The backup's version then has to do.
+            workloads.extend(list(client, &item.gvr()).into_iter().flatten());
+        }
+    }
+    Ok(workloads)
 }
 
 /// Lists a resource in all namespaces. One whose CRD is missing has no objects.

@@ -165,14 +165,16 @@ impl Backup {
 /// Returns the backup's objects with the changes of a plan.
 pub(super) fn apply(changes: &BTreeMap<Key, Change>, mut saved: Vec<Object>, present: Vec<Object>) -> Vec<Object> {
     let change_of = |object: &Object| changes.get(&Key::new(&object.collection, &object.name));
-    saved.retain(|object| !matches!(change_of(object), Some(Change::Keep | Change::Drop)));
+    saved.retain(|object| !matches!(change_of(object), Some(Change::Keep | Change::Amend(_) | Change::Drop)));
+    saved.extend(
+        present.into_iter().filter(|object| matches!(change_of(object), Some(Change::Keep | Change::Amend(_)))),
+    );
+
     for object in &mut saved {
-        if let Some(Change::Edit(value)) = change_of(object) {
+        if let Some(Change::Edit(value) | Change::Amend(value)) = change_of(object) {
             set_value(object, value);
         }
     }
-
-    saved.extend(present.into_iter().filter(|object| matches!(change_of(object), Some(Change::Keep))));
     saved
 }
 

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, anyhow};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_bootstrap::DataDir;
 use coracle_client::Client;
-use coracle_plan_restore::cloudnative_pg::{Role, Roles, data_volumes};
 use coracle_plan_restore::item::NODES;
+use coracle_plan_restore::products::{Role, Roles, data_volumes};
 use coracle_plan_restore::{Item, Report};
 use coracle_well_known::volume_dirs;
 

@@ -1,6 +1,6 @@
-//! Streams the volumes of a backup to their nodes, in one pass over the file.
+//! Streams the volumes of a backup to their nodes, usually in one pass over the file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufReader, Read};
 
 use anyhow::{Result, anyhow, ensure};
@@ -12,6 +12,9 @@ use crate::archive::Section;
 use crate::tree::Usage;
 use crate::volumes::LocalVolume;
 use crate::wire::BUFFER_BYTES;
+
+/// The passes of the volumes of one pod alternate in the file, and a node allows 64 transfers at once.
+const OPEN_PER_NODE_MAX: usize = 32;
 
 /// A volume in the backup.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,10 +118,22 @@ impl Backup {
 
     /// Calls `done` once for each delivery. One that fails does not stop the others, unless `done` returns an error.
     pub(super) fn deliver(&self, deliveries: &[Delivery], open: &mut Open<'_>, done: &mut Done<'_>) -> Result<()> {
-        if deliveries.is_empty() {
-            return Ok(());
+        let mut left = Vec::from_iter(deliveries);
+        while !left.is_empty() {
+            left = self.deliver_some(left, open, done)?;
         }
+        Ok(())
+    }
 
+    /// Reads the file once. Returns the deliveries whose nodes were busy with too many others.
+    fn deliver_some<'a>(
+        &self,
+        deliveries: Vec<&'a Delivery>,
+        open: &mut Open<'_>,
+        done: &mut Done<'_>,
+    ) -> Result<Vec<&'a Delivery>> {
+        let mut postponed = Vec::new();
+        let mut begun = BTreeMap::<&str, BTreeSet<&Source>>::new();
         let mut pending = BTreeMap::new();
         let mut bytes = 0_u64;
         for delivery in deliveries {
@@ -136,6 +151,13 @@ impl Backup {
             };
             let Some(volume) = pending.get_mut(&source) else { return Ok(()) };
             let delivery = volume.delivery;
+            let on_node = begun.entry(&delivery.node).or_default();
+            if on_node.len() == OPEN_PER_NODE_MAX && !on_node.contains(&source) {
+                pending.remove(&source);
+                postponed.push(delivery);
+                return Ok(());
+            }
+            on_node.insert(&delivery.source);
             bar.set_message(delivery.label.clone());
 
             let is_own = matches!(&source, Source::Container { node, .. } if *node == self.settings().node_name);
@@ -145,11 +167,13 @@ impl Backup {
                 return Ok(());
             };
             pending.remove(&source);
+            on_node.remove(&source);
             done(delivery, outcome)
         })?;
         pending
             .into_values()
-            .try_for_each(|volume| done(volume.delivery, Err(anyhow!("the backup lacks a part of it"))))
+            .try_for_each(|volume| done(volume.delivery, Err(anyhow!("the backup lacks a part of it"))))?;
+        Ok(postponed)
     }
 }
 

@@ -77,16 +77,17 @@ fn an_owner_comes_after_its_dependents_and_gets_them_at_once() {
     check(
         plan_for(&backup(operator_database(&["db-1"])), &cluster(&[])),
         &expect![[r#"
-        create Namespace shop
-        create PersistentVolume pvc-b9b23b2a-1f71-6b9c-2ff0-3b0a188305ca
-        send the volume of PVC shop/db-1 to node one
-        create Secret password
-        create PersistentVolumeClaim db-1
-        create Lease db
-        create Cluster db
-        set the owners of PersistentVolumeClaim db-1
-        set the owners of Secret password
-        set the owners of Lease db"#]],
+            create Namespace shop
+            create PersistentVolume pvc-b9b23b2a-1f71-6b9c-2ff0-3b0a188305ca
+            send the volume of PVC shop/db-1 to node one
+            create Secret password
+            create PersistentVolumeClaim db-1
+            create Lease db
+            create Cluster db
+            set the owners of PersistentVolumeClaim db-1
+            set the owners of Secret password
+            set the owners of Lease db
+            Not restored, because controllers manage them: Pod shop/db-1"#]],
     );
 }
 
@@ -114,13 +115,14 @@ fn an_owner_waits_for_a_dependent_that_cannot_be_created() {
     check(
         plan_for(&backup(operator_database(&["db-1"])), &present),
         &expect![[r#"
-        create Namespace shop
-        create PersistentVolume pvc-b9b23b2a-1f71-6b9c-2ff0-3b0a188305ca
-        send the volume of PVC shop/db-1 to node one
-        create Secret password
-        create PersistentVolumeClaim db-1
-        Lease db: refused
-        Cluster db: it waits for Lease db"#]],
+            create Namespace shop
+            create PersistentVolume pvc-b9b23b2a-1f71-6b9c-2ff0-3b0a188305ca
+            send the volume of PVC shop/db-1 to node one
+            create Secret password
+            create PersistentVolumeClaim db-1
+            Not restored, because controllers manage them: Pod shop/db-1
+            Lease db: refused
+            Cluster db: it waits for Lease db"#]],
     );
 }
 
@@ -140,17 +142,17 @@ fn volumes_that_have_survived_get_their_operators_last_state() {
     check(
         plan,
         &expect![[r#"
-        stop Pod db-2
-        stop Pod db-1
-        create Cluster db
-        set the owners of PersistentVolumeClaim db-1
-        set the owners of PersistentVolumeClaim db-2
-        set the owners of Secret password
-        set the owners of Lease db
-        Lease db differs from the backup, and stays as it is
-        PVC db-1 exists, so it keeps its present data
-        PVC db-2 exists, so it keeps its present data
-        Cluster db gets its operator's last state from the history, because its volumes have survived"#]],
+            stop Pod db-1
+            stop Pod db-2
+            create Cluster db
+            set the owners of PersistentVolumeClaim db-1
+            set the owners of PersistentVolumeClaim db-2
+            set the owners of Secret password
+            set the owners of Lease db
+            Lease db differs from the backup, and stays as it is
+            PVC db-1 exists, so it keeps its present data
+            PVC db-2 exists, so it keeps its present data
+            Cluster db gets its operator's last state from the history, because its volumes have survived"#]],
     );
 }
 
@@ -170,11 +172,11 @@ fn a_lost_replica_gets_older_data_than_the_others_only_on_request() {
     check(
         volumes::plan(&contents, &storage, Options::default()),
         &expect![[r#"
-        PVC shop/db-1 exists, so it keeps its present data
-        PVC shop/db-0 is left out, because the other volumes of StatefulSet db are newer. If they are replicas, delete this PVC and its pod, and the operator copies their data. Otherwise pass --prefer-backup"#]],
+            PVC shop/db-1 exists, so it keeps its present data
+            PVC shop/db-0 is left out, because PVC shop/db-1 of StatefulSet shop/db may have newer data. If that is a replica, make sure that it is the primary, and then delete this PVC and its pod: `kubectl -n shop delete --ignore-not-found pvc/db-0 pod/db-0`. Or start on the backup's data, which a replica may copy: `coracle restore BACKUP --volumes --prefer-backup=shop/db-0`"#]],
     );
     check(
-        volumes::plan(&contents, &storage, Options { prefer_backup: true, ..Options::default() }),
+        volumes::plan(&contents, &storage, Options { prefer_backup: Some(&[]), ..Options::default() }),
         &expect![[r#"
         delete Pod shop/db-0, whose node is gone
         delete PersistentVolume pv-db-0, whose node is gone
@@ -233,13 +235,13 @@ fn a_repeated_restore_of_volumes_sends_the_replicas_that_have_not_arrived() {
     check(
         volumes::plan(&contents, &storage, Options::default()),
         &expect![[r#"
-        send the volume of PVC shop/db-3 to node one
-        unmark PersistentVolumeClaim db-3
-        unmark PersistentVolumeClaim db-1
-        unmark PersistentVolumeClaim db-2
-        PVC shop/db-1 exists, so it keeps its present data
-        PVC shop/db-2 exists, so it keeps its present data
-        PVC shop/db-3 has lost its directory: afterwards, delete its pods that are running, which still have the lost one mounted"#]],
+            send the volume of PVC shop/db-3 to node one
+            unmark PersistentVolumeClaim db-1
+            unmark PersistentVolumeClaim db-2
+            unmark PersistentVolumeClaim db-3
+            PVC shop/db-1 exists, so it keeps its present data
+            PVC shop/db-2 exists, so it keeps its present data
+            PVC shop/db-3 has lost its directory: afterwards, delete its pods that are running, which still have the lost one mounted"#]],
     );
 
     let another = Contents { taken: jiff::Timestamp::MAX, ..contents };
@@ -271,6 +273,22 @@ fn a_deleted_database_is_fenced_if_its_volumes_have_survived_and_its_history_has
 
     let plan = plan_for(&backup(cloudnative_database("db-1")), &cluster(&orphans));
 
-    let is_fenced = |item: &Item| !item.value["metadata"]["annotations"][cloudnative_pg::FENCED].is_null();
+    let is_fenced = |item: &Item| !item.value["metadata"]["annotations"][products::cloudnative_pg::FENCED].is_null();
     assert!(plan.steps.iter().any(|step| matches!(&step.action, Action::Create { item, .. } if is_fenced(item))));
+}
+
+#[test]
+fn no_workload_starts_on_an_empty_volume_beside_a_survivor() {
+    let items = patroni_database("db-0");
+    let left = items.iter().filter(|it| it.value.kind() != "StatefulSet" && !it.value.name().ends_with("db-0"));
+    let present = cluster(&Vec::from_iter(left.cloned()));
+    let contents = Contents { items, has_only_objects: true, ..Contents::default() };
+    let selection = Selection::new(&contents, "shop").expect("the namespace");
+    let steps = |claim: &str| {
+        plan(&selection, &present, Options { prefer_backup: Some(&[claim.to_owned()]), ..Options::default() })
+            .describe()
+    };
+
+    assert_eq!(steps("shop/other"), [""; 0]);
+    assert_eq!(steps("shop/db-0"), ["create PersistentVolumeClaim db-0", "create StatefulSet db"]);
 }

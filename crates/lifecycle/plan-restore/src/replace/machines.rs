@@ -1,6 +1,6 @@
 //! Keeps the Nodes and PVs that say where machines and data are now.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use coracle_api_meta::object::ObjectExt as _;
@@ -42,7 +42,7 @@ pub(super) fn keep_nodes(saved: &[Item], present: &[Item], plan: &mut Replacemen
     }
 }
 
-/// Keeps the PVs whose data has moved or is moving, and names the volumes that only one side has. Returns the
+/// Keeps the PVs whose data has moved or is moving, and names the volumes that were deleted. Returns the
 /// backup's volumes that have left their node.
 pub(super) fn keep_volumes(saved: &[Item], present: &[Item], plan: &mut Replacement) -> Vec<LocalVolume> {
     let mut current = BTreeMap::new();
@@ -64,19 +64,16 @@ pub(super) fn keep_volumes(saved: &[Item], present: &[Item], plan: &mut Replacem
         left.extend((volume.node != old.node).then_some(old));
     }
 
-    for (LocalVolume { claim, dir, node, .. }, _) in current.into_values() {
-        let place = format!("volumes/{dir} on {node}");
-        plan.report.note(format!("PVC {claim} is newer than the backup, and is gone: its data stays in {place}"));
-    }
     left
 }
 
 /// A pod on a node that its volume has left would never start, and would keep its controller from making another.
 pub(super) fn drop_stranded_pods(saved: &[Item], left: &[LocalVolume], plan: &mut Replacement) {
+    let left = BTreeSet::from_iter(left.iter().map(|volume| (volume.node.as_str(), volume.claim.as_str())));
     for pod in of_collection(saved, PODS).filter(|pod| !has_finished(&pod.value)) {
         let claims = claims_of(&pod.value);
         let node = pod.value.str_at(&["spec", "nodeName"]);
-        if plan.has_decided(pod) || !left.iter().any(|volume| volume.node == node && claims.contains(&volume.claim)) {
+        if plan.has_decided(pod) || !claims.iter().any(|claim| left.contains(&(node, claim.as_str()))) {
             continue;
         }
 

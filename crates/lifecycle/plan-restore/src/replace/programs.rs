@@ -8,10 +8,10 @@ use coracle_plan_recreate::{is_deleting, remove};
 use jiff::Timestamp;
 
 use super::{Change, Replacement};
-use crate::cloudnative_pg::{self, Roles};
 use crate::item::{CLAIMS, LEASES, NAMESPACES, PODS, SERVICES, VOLUMES, of_collection, owner_uids};
 use crate::needs::{CRDS, crd_name};
 use crate::operators::{Index, Workload};
+use crate::products::{self, Roles};
 use crate::{Item, locks};
 
 /// Keeps all present Leases and other locks. A lock that was deleted comes back, but not for its former holder.
@@ -35,6 +35,8 @@ pub(super) fn keep_locks(saved: &Index<'_>, present: &Index<'_>, now: Timestamp,
 /// Keeps the state of each application whose volumes stay.
 pub(super) fn keep_state(saved: &Index<'_>, present: &Index<'_>, plan: &mut Replacement) {
     let mut before = saved.workloads();
+    // These were created again on other volumes, so their present state says nothing about the former ones.
+    let mut unrelated = BTreeSet::new();
     for (key, now) in present.workloads() {
         let Some(root) = saved.by_key.get(&key).filter(|_| !is_deleting(&now.root.value)) else { continue };
         let then = before.get(&key);
@@ -47,14 +49,19 @@ pub(super) fn keep_state(saved: &Index<'_>, present: &Index<'_>, plan: &mut Repl
         // An operator may have replaced each of its volumes since.
         let is_same = shares_volume || root.value.uid() == now.root.value.uid();
         let has_state = root.is_custom() || !records.is_empty();
-        if !is_same || !has_state {
+        if !is_same {
+            unrelated.insert(key);
+            continue;
+        }
+        if !has_state {
             continue;
         }
 
         then.into_iter().for_each(|then| drop_former_replicas(then, saved, present, plan));
         keep_parts(&now, saved, plan);
         keep_status(root, now.root, present, plan);
-        keep_claims(&now, saved, present, plan);
+        // The primary may be on a volume that is newer than the backup.
+        now.claims.values().for_each(|claim| keep_claim(claim, saved, present, plan));
         records.into_iter().for_each(|record| plan.set(record, Change::Keep));
         let label = root.full_label();
         plan.report
@@ -68,6 +75,7 @@ pub(super) fn keep_state(saved: &Index<'_>, present: &Index<'_>, plan: &mut Repl
         let mut is_known = true;
         for old in then.state() {
             match present.by_key.get(&old.key()) {
+                _ if unrelated.contains(&then.root.key()) => is_known = false,
                 Some(now) if old.is_custom() => keep_status(old, now, present, plan),
                 Some(now) => plan.set(now, Change::Keep),
                 None => is_known = false,
@@ -99,25 +107,8 @@ pub(super) fn expire_locks(saved: &[Item], now: Timestamp, plan: &mut Replacemen
 /// Stops the pods whose operator's state goes back while their volumes do not. A node stops a pod that the API does not
 /// know, and starts no other on its volumes until then.
 pub(super) fn restart(saved: &Index<'_>, unpacked: &BTreeSet<&str>, roles: &Roles, plan: &mut Replacement) {
-    for application in saved.applications().values().filter(|it| !it.volumes().is_subset(unpacked)) {
+    for application in saved.operated().values().filter(|it| !it.volumes().is_subset(unpacked)) {
         restart_with_older_state(application, roles, plan);
-        withhold_outdated_replicas(application, unpacked, plan);
-    }
-}
-
-fn withhold_outdated_replicas(application: &Workload<'_>, unpacked: &BTreeSet<&str>, plan: &mut Replacement) {
-    let volumes =
-        application.claims.iter().map(|(key, claim)| (&key.name, claim.value.str_at(&["spec", "volumeName"])));
-    let (lost, survivors): (Vec<_>, Vec<_>) = volumes.partition(|(_, volume)| unpacked.contains(volume));
-    let outdated = application.outdated_claims(&survivors.into_iter().map(|(claim, _)| claim.clone()).collect());
-
-    for (claim, volume) in lost.into_iter().filter(|(claim, _)| outdated.contains(*claim)) {
-        plan.withheld.insert(volume.to_owned());
-        plan.report.note(format!(
-            "PVC {claim} is left out, because the other volumes of {} are newer. If they are replicas, delete this PVC \
-             and its pod. Otherwise run `coracle restore BACKUP --volumes --prefer-backup`",
-            application.root.full_label()
-        ));
     }
 }
 
@@ -128,35 +119,21 @@ fn drop_pods(application: &Workload<'_>, plan: &mut Replacement) {
 }
 
 fn restart_with_older_state(application: &Workload<'_>, roles: &Roles, plan: &mut Replacement) {
-    drop_pods(application, plan);
-
-    let clusters = cloudnative_pg::clusters(application);
-    if clusters.is_empty() {
+    let repairs = Vec::from_iter(products::ALL.iter().flat_map(|product| product.repair(application, roles)));
+    if repairs.is_empty() {
         let reason = "its operator's state is older than its volumes";
         let label = application.root.full_label();
         plan.report.note(format!("{label} gets new pods, because {reason}: check which is the primary"));
     }
 
-    for cluster in clusters {
-        let Some(primary) = cloudnative_pg::find_primary(application, cluster, roles) else {
-            let fenced = cloudnative_pg::fence(cluster, &mut plan.report);
-            plan.set(cluster, Change::Edit(fenced));
+    let fenced = BTreeSet::from_iter(repairs.iter().filter(|it| it.is_fenced).map(|it| it.database.value.uid()));
+    for pod in application.pods.iter().filter(|pod| !owner_uids(&pod.value).any(|uid| fenced.contains(uid))) {
+        plan.set(pod, Change::Drop);
+    }
 
-            // The user needs the pods to compare the instances, and the operator would not create all of them.
-            for pod in application.pods.iter().filter(|pod| owner_uids(&pod.value).any(|it| it == cluster.value.uid()))
-            {
-                plan.changes.remove(&pod.key());
-            }
-            continue;
-        };
-
-        plan.set(cluster, Change::Edit(cloudnative_pg::with_primary(cluster.value.clone(), primary)));
-        for claim in cloudnative_pg::claims(application, cluster) {
-            plan.set(claim, Change::Edit(cloudnative_pg::with_role(claim, primary)));
-        }
-        let label = cluster.full_label();
-        plan.report
-            .note(format!("{label} gets new pods. Its primary is {primary}, whose volume has the latest writes"));
+    for repair in repairs {
+        repair.edits.into_iter().for_each(|(item, value)| plan.set(item, Change::Edit(value)));
+        if repair.is_fenced { plan.report.lose(repair.message) } else { plan.report.note(repair.message) }
     }
 }
 
@@ -169,7 +146,7 @@ fn drop_former_replicas(then: &Workload<'_>, saved: &Index<'_>, present: &Index<
     }
 
     for claim in then.parts.iter().filter(|part| part.collection == CLAIMS) {
-        let volume = volume_of(claim, saved);
+        let volume = saved.volume_of(claim);
         let is_retained = volume.is_some_and(|volume| present.by_key.contains_key(&volume.key()));
         volume.into_iter().for_each(|volume| plan.set(volume, if is_retained { Change::Keep } else { Change::Drop }));
 
@@ -193,7 +170,7 @@ fn keep_parts(now: &Workload<'_>, saved: &Index<'_>, plan: &mut Replacement) {
         };
         let can_stay = match part.collection.as_str() {
             SERVICES => saved.by_key.get(&part.key()).is_some_and(has_allocations),
-            collection => !part.is_custom() || saved.get(CRDS, &crd_name(collection)).is_some(),
+            _ => is_served(part, saved),
         };
         if can_stay {
             plan.set(part, Change::Keep);
@@ -201,20 +178,18 @@ fn keep_parts(now: &Workload<'_>, saved: &Index<'_>, plan: &mut Replacement) {
     }
 }
 
-/// The primary may be on a volume that is newer than the backup.
-fn keep_claims(now: &Workload<'_>, saved: &Index<'_>, present: &Index<'_>, plan: &mut Replacement) {
-    for claim in now.claims.values() {
-        // The backup's PV of a PVC that was replaced would be reclaimed, although it may be in use again.
-        let former = saved.by_key.get(&claim.key()).and_then(|old| volume_of(old, saved));
-        for volume in former.into_iter().chain(volume_of(claim, present)) {
-            plan.set(volume, if present.by_key.contains_key(&volume.key()) { Change::Keep } else { Change::Drop });
-        }
-        plan.set(claim, Change::Keep);
+/// Keeps a present PVC with its PV.
+pub(super) fn keep_claim(claim: &Item, saved: &Index<'_>, present: &Index<'_>, plan: &mut Replacement) {
+    // The backup's PV of a PVC that was replaced would be reclaimed, although it may be in use again.
+    let former = saved.by_key.get(&claim.key()).and_then(|old| saved.volume_of(old));
+    for volume in former.into_iter().chain(present.volume_of(claim)) {
+        plan.set(volume, if present.by_key.contains_key(&volume.key()) { Change::Keep } else { Change::Drop });
     }
+    plan.set(claim, Change::Keep);
 }
 
 /// The spec of the root goes back, as if its user had applied the older manifest.
-fn keep_status(old: &Item, now: &Item, present: &Index<'_>, plan: &mut Replacement) {
+pub(super) fn keep_status(old: &Item, now: &Item, present: &Index<'_>, plan: &mut Replacement) {
     if old.value.api_version() != now.value.api_version() {
         // Only the operator's webhook could convert between the two.
         plan.set(now, Change::Keep);
@@ -234,8 +209,7 @@ fn keep_status(old: &Item, now: &Item, present: &Index<'_>, plan: &mut Replaceme
     plan.set(old, if old == now { Change::Keep } else { Change::Edit(object) });
 }
 
-/// Any user can name the PV of another in a PVC, so only the PV's own reference counts.
-fn volume_of<'a>(claim: &Item, index: &Index<'a>) -> Option<&'a Item> {
-    let volume = index.get(VOLUMES, claim.value.str_at(&["spec", "volumeName"]))?;
-    (volume.value.str_at(&["spec", "claimRef", "uid"]) == claim.value.uid()).then_some(volume)
+/// Returns whether the backup's cluster has the resource of a present object.
+pub(super) fn is_served(item: &Item, saved: &Index<'_>) -> bool {
+    !item.is_custom() || saved.get(CRDS, &crd_name(&item.collection)).is_some()
 }

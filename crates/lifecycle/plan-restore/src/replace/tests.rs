@@ -6,11 +6,12 @@ use coracle_json::json;
 use expect_test::{Expect, expect};
 
 use super::*;
-use crate::cloudnative_pg::Role::{Lost, Primary, Replica};
-use crate::cloudnative_pg::{CLUSTERS, FENCED, data_volumes};
 use crate::fixtures::{cloudnative_database, object, operator_database, patroni_database, replica, volume};
 use crate::item::{CLAIMS, LEASES, PODS, VOLUMES};
 use crate::local_volume::move_to;
+use crate::products::Role::{Lost, Primary, Replica};
+use crate::products::cloudnative_pg::{CLUSTERS, FENCED};
+use crate::products::data_volumes;
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
@@ -40,13 +41,14 @@ fn nodes_that_joined_later_stay() {
         &saved.map(node),
         &present.map(node),
         &expect![[r#"
-        create Node deleted
-        keep Node later
-        keep Node rejoined
-        leave out Node retired
-        Node rejoined joined after the backup, and stays
-        Node later joined after the backup, and stays
-        Node retired stays deleted: later has its pod CIDR or address"#]],
+            create Node deleted
+            keep Node later
+            keep Node rejoined
+            leave out Node retired
+            Node rejoined joined after the backup, and stays
+            Node later joined after the backup, and stays
+            Node retired stays deleted: later has its pod CIDR or address
+            Not restored, because machines and volumes do not go back: Node rejoined, Node retired"#]],
     );
 }
 
@@ -61,18 +63,19 @@ fn a_pv_stays_with_its_data_and_strands_no_pod() {
         &saved,
         &present.map(|volume| Item::new(VOLUMES, volume)),
         &expect![[r#"
-        keep PersistentVolume pv-away
-        keep PersistentVolume pv-back
-        keep PersistentVolume pv-bare
-        delete PersistentVolume pv-created
-        create PersistentVolume pv-deleted
-        leave out Pod shop/away
-        create Pod shop/back
-        create Pod shop/bare
-        create Pod shop/deleted
-        PVC shop/deleted was deleted after the backup, and is back without its data
-        PVC shop/created is newer than the backup, and is gone: its data stays in volumes/pv-created_shop_created on two
-        Pod shop/bare must be created again: its volume has left node one"#]],
+            keep PersistentVolume pv-away
+            keep PersistentVolume pv-back
+            keep PersistentVolume pv-bare
+            keep PersistentVolume pv-created
+            create PersistentVolume pv-deleted
+            leave out Pod shop/away
+            create Pod shop/back
+            create Pod shop/bare
+            create Pod shop/deleted
+            PVC shop/deleted was deleted after the backup, and is back without its data
+            Pod shop/bare must be created again: its volume has left node one
+            Not restored, because machines and volumes do not go back: PersistentVolume pv-away, PersistentVolume pv-back, PersistentVolume pv-bare
+            Not restored, because machines and volumes do not go back: Pod shop/away"#]],
     );
 }
 
@@ -89,10 +92,11 @@ fn no_lease_returns_to_its_former_holder() {
         &saved,
         &present,
         &expect![[r#"
-        create Lease shop/deleted
-        keep Lease shop/moved
-        keep Lease shop/new
-        keep Lease shop/released"#]],
+            create Lease shop/deleted
+            keep Lease shop/moved
+            keep Lease shop/new
+            keep Lease shop/released
+            Not restored, because a lock must not return to a former holder: Lease shop/deleted, Lease shop/moved, Lease shop/released"#]],
     );
     assert_eq!(edited(&plan, LEASES, "shop/deleted")["spec"]["holderIdentity"], "coracle-restore");
 }
@@ -107,16 +111,19 @@ fn an_operator_keeps_its_status_and_its_replicas_but_not_its_spec() {
         &operator_database(&["db-1", "db-2"]),
         &present,
         &expect![[r#"
-        keep Lease shop/db
-        revert, except for its status, Cluster shop/db
-        leave out PersistentVolumeClaim shop/db-1
-        keep PersistentVolumeClaim shop/db-3
-        leave out PersistentVolume pv-db-1
-        keep PersistentVolume pv-db-3
-        leave out Pod shop/db-1
-        keep Pod shop/db-3
-        PVC shop/db-1 stays deleted: Cluster shop/db has continued without it
-        Cluster shop/db keeps its pods and its operator's state, because its volumes do not go back"#]],
+            keep Lease shop/db
+            revert, except for its status, Cluster shop/db
+            leave out PersistentVolumeClaim shop/db-1
+            keep PersistentVolumeClaim shop/db-3
+            leave out PersistentVolume pv-db-1
+            keep PersistentVolume pv-db-3
+            leave out Pod shop/db-1
+            keep Pod shop/db-3
+            PVC shop/db-1 stays deleted: Cluster shop/db has continued without it
+            Cluster shop/db keeps its pods and its operator's state, because its volumes do not go back
+            Not restored, because an operator's state must agree with its volumes: PersistentVolume pv-db-1
+            Not restored, because a lock must not return to a former holder: Lease shop/db
+            Not restored, because an operator's state must agree with its volumes: PersistentVolumeClaim shop/db-1, Pod shop/db-1"#]],
     );
 
     let cluster = edited(&plan, "example.com/clusters", "shop/db");
@@ -133,10 +140,12 @@ fn patroni_keeps_its_records_even_while_it_is_scaled_down() {
         &patroni_database("db-0"),
         &present,
         &expect![[r#"
-        keep ConfigMap shop/db-config
-        keep ConfigMap shop/db-leader
-        revert ConfigMap shop/settings
-        StatefulSet shop/db keeps its pods and its operator's state, because its volumes do not go back"#]],
+            keep ConfigMap shop/db-config
+            keep ConfigMap shop/db-leader
+            revert ConfigMap shop/settings
+            StatefulSet shop/db keeps its pods and its operator's state, because its volumes do not go back
+            Not restored, because a lock must not return to a former holder: ConfigMap shop/db-leader
+            Not restored, because an operator's state must agree with its volumes: ConfigMap shop/db-config"#]],
     );
 
     present.retain(|item| item.collection != PODS);
@@ -144,11 +153,13 @@ fn patroni_keeps_its_records_even_while_it_is_scaled_down() {
         &patroni_database("db-0"),
         &present,
         &expect![[r#"
-        keep ConfigMap shop/db-config
-        keep ConfigMap shop/db-leader
-        revert ConfigMap shop/settings
-        leave out Pod shop/db-0
-        leave out Pod shop/db-1"#]],
+            keep ConfigMap shop/db-config
+            keep ConfigMap shop/db-leader
+            revert ConfigMap shop/settings
+            leave out Pod shop/db-0
+            leave out Pod shop/db-1
+            Not restored, because a lock must not return to a former holder: ConfigMap shop/db-leader
+            Not restored, because an operator's state must agree with its volumes: ConfigMap shop/db-config, Pod shop/db-0, Pod shop/db-1"#]],
     );
 }
 
@@ -166,7 +177,9 @@ fn state_that_cannot_be_kept_stops_only_the_pods_that_depend_on_it() {
     assert_eq!(edited(&plan, "configmaps", "shop/db-leader")["metadata"]["annotations"]["leader"], "coracle-restore");
     expect![[r#"
         StatefulSet shop/db gets new pods, because its operator's state is older than its volumes: check which is the primary
-        PVC shop/db-0 is left out, because the other volumes of StatefulSet shop/db are newer. If they are replicas, delete this PVC and its pod. Otherwise run `coracle restore BACKUP --volumes --prefer-backup`"#]].assert_eq(&plan.report.notes.join("\n"));
+        PVC shop/db-0 is left out, because PVC shop/db-1 of StatefulSet shop/db may have newer data. If that is a replica, make sure that it is the primary, and then delete this PVC and its pod: `kubectl -n shop delete --ignore-not-found pvc/db-0 pod/db-0`. Or start on the backup's data, which a replica may copy: `coracle restore BACKUP --volumes --prefer-backup=shop/db-0`
+        Not restored, because a lock must not return to a former holder: ConfigMap shop/db-leader
+        Not restored, because an operator's state must agree with its volumes: Pod shop/db-0, Pod shop/db-1"#]].assert_eq(&plan.report.notes.join("\n"));
 }
 
 #[test]
@@ -207,8 +220,9 @@ fn the_service_of_a_database_does_not_lead_to_its_former_primary() {
         &database("EndpointSlice former"),
         &database("EndpointSlice present"),
         &expect![[r#"
-        leave out EndpointSlice shop/former
-        keep EndpointSlice shop/present
-        Cluster shop/db keeps its pods and its operator's state, because its volumes do not go back"#]],
+            leave out EndpointSlice shop/former
+            keep EndpointSlice shop/present
+            Cluster shop/db keeps its pods and its operator's state, because its volumes do not go back
+            Not restored, because an operator's state must agree with its volumes: EndpointSlice shop/former"#]],
     );
 }

@@ -1,6 +1,6 @@
-//! Keeps the replicas of an operator's application consistent with each other when volumes get the backup's data.
+//! Keeps the volumes of an application consistent with each other when some get the backup's data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
@@ -8,109 +8,136 @@ use coracle_plan_recreate::owners;
 use coracle_well_known::names::AWAITS_RESTORE;
 use jiff::Timestamp;
 
-use super::Planner;
+use super::{Planner, Purpose};
 use crate::claims::{Origin, Saved};
-use crate::item::{CLAIMS, Key, PODS};
+use crate::item::{CLAIMS, PODS};
 use crate::local_volume::claims_of;
 use crate::operators::Workload;
-use crate::{Action, Item, cloudnative_pg};
+use crate::rules::Survivors;
+use crate::selection::is_for_pod;
+use crate::{Action, Gate, Item, products};
 
 impl Planner<'_> {
-    /// Removes the lost replicas from `origins` if another replica has newer data.
-    pub(super) fn leave_out_outdated_replicas(
-        &mut self,
-        applications: &[Workload<'_>],
-        origins: &mut Vec<(&Saved, Origin<'_>)>,
-    ) {
-        let mut outdated = BTreeMap::new();
-        for application in applications {
-            let claims = if self.has_later_replica(application) {
-                application.claims.keys().map(|key| key.name.clone()).collect()
+    pub(super) fn find_survivors(&mut self, origins: &[(&Saved, Origin<'_>)]) {
+        let storage = self.storage;
+        // The backup does not know those that are newer.
+        let existing = storage.claims.iter().filter(|(_, claim)| storage.may_have_data(claim) && !is_for_pod(claim));
+        let mut surviving = BTreeSet::from_iter(existing.map(|(name, _)| name.clone()));
+        for (saved, origin) in origins {
+            if storage.has_newer_data(saved, origin) && !is_for_pod(&saved.claim) {
+                surviving.insert(saved.key());
+                self.bindings.survivors.insert(saved.key());
             } else {
-                application.outdated_claims(&self.bindings.survivors)
-            };
-            outdated.extend(claims.into_iter().map(|claim| (claim, application.root.label())));
+                surviving.remove(&saved.key());
+            }
         }
 
-        origins.retain(|(saved, origin)| {
-            let is_newly_lost = self.storage.needs_data(saved, origin) && !self.is_marked(saved);
-            let Some(owner) = outdated.get(&saved.key()).filter(|_| is_newly_lost) else {
-                return true;
-            };
-            let remedy = if self.storage.claims.contains_key(&saved.key()) {
-                "delete this PVC and its pod, and the operator copies their data"
-            } else {
-                "the operator copies their data"
-            };
-
-            self.plan.report.lose(format!(
-                "{} is left out, because the other volumes of {owner} are newer. If they are replicas, {remedy}. \
-                 Otherwise pass --prefer-backup",
-                self.label(saved)
-            ));
-            self.bindings.left_out.insert(saved.key());
-            false
-        });
+        let then = self.contents.items.iter().filter(|item| item.is_connector()).map(|item| &item.value);
+        let now = storage.claims.values().chain(&storage.volumes).chain(&storage.pods).chain(&storage.workloads);
+        self.survivors = Survivors::new(&Vec::from_iter(then.chain(now)), &surviving);
     }
 
-    /// Adds the steps that must succeed before any volume of an application is sent.
-    pub(super) fn prepare_replicas(&mut self, application: &Workload<'_>, origins: &[(&Saved, Origin<'_>)]) {
-        let root = application.root.value.uid();
-        let own = origins.iter().filter(|(saved, _)| application.claims.contains_key(&Key::new(CLAIMS, &saved.key())));
-        let (lost, others): (Vec<_>, Vec<_>) = own.partition(|(saved, origin)| self.storage.needs_data(saved, origin));
+    /// Rule 3: withholds the backup's data from a PVC beside a survivor. Returns whether the PVC needs any step.
+    pub(super) fn check_survivors(&mut self, saved: &Saved, origin: &Origin<'_>) -> bool {
+        if matches!(origin, Origin::Empty) {
+            return self.options.prefers_backup(saved) || self.check_empty_volume(saved);
+        }
+        if !self.storage.needs_data(saved, origin) || self.options.prefers_backup(saved) || self.is_marked(saved) {
+            return true;
+        }
+        let flags = match self.purpose {
+            Purpose::Namespace if !matches!(origin, Origin::Move { .. }) => {
+                format!("--namespace {}", saved.claim.namespace())
+            }
+            _ => "--volumes".to_owned(),
+        };
+        let Some(objection) = self.survivors.objection(&saved.key(), &flags) else { return true };
+        self.plan.report.lose(objection);
 
-        // Without the marks, the next attempt would take a volume that has arrived for a survivor with newer data.
-        let marks = lost.iter().map(|(saved, _)| (saved, lost.len() > 1));
-        for (saved, needs_mark) in marks.chain(others.iter().map(|(saved, _)| (saved, false))) {
+        let root = self.roots.get(saved.claim.uid());
+        let has_operator = root.is_some_and(|root| root.is_custom() && self.plan.uids.contains_key(root.value.uid()));
+        if has_operator || self.storage.claims.contains_key(&saved.key()) {
+            self.bindings.left_out.insert(saved.key());
+            return false;
+        }
+
+        // A PVC without a directory makes its pods wait. Without the PVC, they would start on an empty volume.
+        self.withheld.insert(saved.key());
+        true
+    }
+
+    /// A replica would copy an empty volume like an older one. Returns whether the PVC may be created.
+    fn check_empty_volume(&mut self, saved: &Saved) -> bool {
+        let claim = saved.key();
+        let Some((application, survivor)) = self.survivors.beside(&claim) else { return true };
+        let namespace = saved.claim.namespace();
+        self.plan.report.lose(format!(
+            "PVC {claim} is left out, because the backup lacks its data and PVC {survivor} of {application} has survived. \
+             Restore a backup that has its data. Or start on a new volume, which a replica may copy: \
+             `coracle restore BACKUP --namespace {namespace} --prefer-backup={claim}`"
+        ));
+
+        // Its workload would create the PVC.
+        if let Some(root) = self.roots.get(saved.claim.uid()).filter(|it| !self.plan.uids.contains_key(it.value.uid()))
+        {
+            self.plan.close(&[Gate::Object(root.value.uid().to_owned())], &format!("PVC {claim}"));
+        }
+        self.bindings.left_out.insert(claim);
+        false
+    }
+
+    /// Without the marks, the next attempt would take a volume that has arrived for a survivor with newer data.
+    pub(super) fn mark_claims(&mut self, origins: &[(&Saved, Origin<'_>)]) {
+        let mut lost = BTreeMap::<_, usize>::new();
+        for (saved, _) in origins.iter().filter(|(saved, origin)| self.storage.needs_data(saved, origin)) {
+            *lost.entry(self.survivors.applications.of_claim(&saved.key())).or_default() += 1;
+        }
+
+        for (saved, origin) in origins {
             let Some(claim) = self.storage.claims.get(&saved.key()) else { continue };
+            let Some(application) = self.survivors.applications.of_claim(&saved.key()) else { continue };
             let claim = Item::new(CLAIMS, claim.clone());
+            let needs_mark = self.storage.needs_data(saved, origin) && lost[&Some(application)] > 1;
             if needs_mark {
-                self.plan.push(root, mark(claim.clone(), Some(saved.taken)));
+                self.plan.push(application, mark(claim.clone(), Some(saved.taken)));
             }
             if needs_mark || self.is_marked(saved) {
-                self.marked.push((saved.claim.uid().to_owned(), claim));
+                self.marked.insert(saved.claim.uid().to_owned(), claim);
             }
         }
-
-        for cluster in cloudnative_pg::clusters(application).into_iter().filter(|_| !lost.is_empty()) {
-            let mut claims = self.storage.claims.values().filter(|claim| is_owned_by(claim, cluster));
-            if !claims.any(|claim| self.storage.may_have_data(claim)) {
-                self.revert_primary(root, cluster);
-            }
-        }
-    }
-
-    /// Returns whether an earlier step stops a pod that uses this PVC.
-    pub(super) fn stops_pod_of(&self, saved: &Saved) -> bool {
-        let uses_claim = |pod: &Item| claims_of(&pod.value).contains(&saved.key());
-        self.plan.steps.iter().any(|step| matches!(&step.action, Action::Stop(pod) if uses_claim(pod)))
     }
 
     /// When all volumes go back, the present primary gets a replica's data, which may be behind the other volumes.
-    fn revert_primary(&mut self, root: &str, cluster: &Item) {
-        let primary = cluster.value.str_at(&["status", "currentPrimary"]);
-        let patch = cloudnative_pg::with_primary(json!({}), primary);
-        let set_primary = || Action::SetPrimary { item: cluster.clone(), patch: patch.clone() };
+    pub(super) fn rewind_state(&mut self, workloads: &[Workload<'_>], origins: &[(&Saved, Origin<'_>)]) {
+        let storage = self.storage;
+        let lost = origins.iter().filter(|(saved, origin)| storage.needs_data(saved, origin));
+        let lost = BTreeSet::from_iter(lost.map(|(saved, _)| saved.key()));
+        let surviving = by_owner(storage.claims.values().filter(|claim| storage.may_have_data(claim)));
+        let pods =
+            by_owner(storage.pods.iter().filter(|it| storage.disks.contains_key(it.str_at(&["spec", "nodeName"]))));
 
-        // The operator starts the primary's new pod first, and the other pods only when that pod runs.
-        self.plan.push(root, set_primary());
-        for pod in self.storage.pods.iter().filter(|pod| is_owned_by(pod, cluster)) {
-            if self.storage.disks.contains_key(pod.str_at(&["spec", "nodeName"])) {
-                self.plan.push(root, Action::Stop(Item::new(PODS, pod.clone())));
+        for workload in workloads {
+            let claim = workload.claims.keys().find(|key| lost.contains(&key.name));
+            let Some(application) = claim.and_then(|key| self.survivors.applications.of_claim(&key.name)) else {
+                continue;
+            };
+            for (item, patch) in products::ALL.iter().flat_map(|product| product.rewind(workload)) {
+                let owner = [item.value.namespace(), item.value.kind(), item.value.name()];
+                if surviving.contains_key(&owner) {
+                    continue;
+                }
+
+                // The operator starts the primary's new pod first, and the other pods only when that pod runs.
+                self.plan.push(application, Action::SetPrimary { item: item.clone(), patch: patch.clone() });
+                for &pod in pods.get(&owner).into_iter().flatten().filter(|pod| self.purged.insert(pod.uid())) {
+                    self.plan.push(application, Action::Stop(Item::new(PODS, pod.clone())));
+                    self.stopped.extend(claims_of(pod));
+                }
+
+                // The operator may have failed over while the pods stopped.
+                self.plan.push(application, Action::SetPrimary { item: item.clone(), patch });
             }
         }
-
-        // The operator may have failed over while the pods stopped.
-        self.plan.push(root, set_primary());
-    }
-
-    /// Returns whether the operator has added a replica since the backup, and that replica has survived.
-    fn has_later_replica(&self, application: &Workload<'_>) -> bool {
-        self.storage.claims.iter().any(|(name, claim)| {
-            is_owned_by(claim, application.root)
-                && !application.claims.contains_key(&Key::new(CLAIMS, name))
-                && self.storage.may_have_data(claim)
-        })
     }
 
     /// Returns whether an earlier attempt was about to fill a PVC from the same backup.
@@ -127,8 +154,13 @@ pub(super) fn mark(claim: Item, taken: Option<Timestamp>) -> Action {
     Action::Patch { item: claim, patch, purpose: if taken.is_some() { "mark" } else { "unmark" } }
 }
 
-/// Compares names, because an earlier restore may have given the owner a new UID.
-fn is_owned_by(object: &Value, owner: &Item) -> bool {
-    let is_owner = |it: &Value| it.kind() == owner.value.kind() && it.str_at(&["name"]) == owner.value.name();
-    object.namespace() == owner.value.namespace() && owners::references(object).any(is_owner)
+/// Groups objects by the namespace, kind and name of each owner. An earlier restore may have given the owner a new UID.
+fn by_owner<'a>(objects: impl Iterator<Item = &'a Value>) -> BTreeMap<[&'a str; 3], Vec<&'a Value>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for object in objects {
+        for owner in owners::references(object) {
+            groups.entry([object.namespace(), owner.kind(), owner.str_at(&["name"])]).or_default().push(object);
+        }
+    }
+    groups
 }

@@ -1,0 +1,45 @@
+//! Finds out whether a volume could not be copied only because its user has deleted it during the backup.
+
+use std::collections::BTreeMap;
+
+use coracle_api_meta::Gvr;
+use coracle_client::{Client, DynamicApi};
+use coracle_json::Value;
+
+use super::plan::Item;
+use crate::archive::{Gaps, Section};
+use crate::{node, wait};
+
+/// Lists each volume as failed for its reason, or as left out if it is known to be deleted.
+pub(super) fn record(client: &Client, failures: Vec<(&Item, String)>, gaps: &mut Gaps) {
+    let volumes = DynamicApi::all(client, &Gvr::new("", "v1", "persistentvolumes"));
+    let mut listings = BTreeMap::new();
+
+    for (Item { section, label, .. }, reason) in failures {
+        let is_deleted = match section {
+            Section::Volume { name } => match wait(volumes.get(name)) {
+                Ok(text) => coracle_json::from_slice::<Value>(&text).is_ok_and(|volume| is_being_reclaimed(&volume)),
+                Err(error) => error.is_not_found(),
+            },
+            Section::ContainerVolume { node, name, .. } => {
+                let list = || node::survey(client, node, Vec::new()).ok()?.container_volumes?.ok();
+                listings
+                    .entry(node)
+                    .or_insert_with(list)
+                    .as_ref()
+                    .is_some_and(|all| all.iter().all(|it| it.name != *name))
+            }
+            _ => false,
+        };
+
+        if is_deleted {
+            gaps.omitted.push(format!("{label}: it was deleted during the backup"));
+        } else {
+            gaps.failed.push(format!("{label}: {reason}"));
+        }
+    }
+}
+
+fn is_being_reclaimed(volume: &Value) -> bool {
+    volume["status"]["phase"] == "Released" && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
+}

@@ -1,0 +1,100 @@
+//! The rules that hold for every application.
+//!
+//! | Rule | In a running cluster | For all objects |
+//! | --- | --- | --- |
+//! | 1. No data is deleted because of a restore | `namespace::check` | `replace::check` |
+//! | 2. Each object is restored, equal or named | `namespace::check` | `replace::check` |
+//! | 3. No pod starts on older data beside a survivor | `volumes::replicas` | `replace::check` |
+//! | 4. A pod is left to its controller, or stopped gracefully | The API's own deletion | `replace::pods`, `replace::check` |
+//!
+//! The checks look at what a plan would do, whichever part has decided that. They correct the plan and never refuse it,
+//! so that one namespace cannot keep the others from being restored. This file has what they share.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_api_meta::object::ObjectExt as _;
+use coracle_json::Value;
+use coracle_plan_recreate::elements;
+
+use crate::application::template_of;
+use crate::item::{full_name, has_finished};
+use crate::local_volume::claims_of;
+use crate::{Applications, Item, Report};
+
+pub(crate) const RECLAIM_POLICY: &str = "persistentVolumeReclaimPolicy";
+
+/// Returns whether the controller of an object may delete PVCs when the object's spec goes back. An operator needs no
+/// owner reference for that, so it may be any PVC of the namespace.
+pub(crate) fn may_delete_claims(item: &Item) -> bool {
+    let policy = &item.value["spec"]["persistentVolumeClaimRetentionPolicy"];
+    let mut volumes = elements(&template_of(&item.value)["spec"]["volumes"]);
+    item.is_custom() || policy["whenScaled"] == "Delete" || volumes.any(|volume| !volume["ephemeral"].is_null())
+}
+
+/// Returns whether a PV loses its data with its PVC.
+pub(crate) fn is_reclaimed(volume: &Value) -> bool {
+    matches!(volume["spec"][RECLAIM_POLICY].as_str(), Some("Delete" | "Recycle"))
+}
+
+pub(crate) fn describe_retained(volume: &Value, reason: &str) -> String {
+    let claim = full_name(&volume["spec"]["claimRef"]);
+    format!("PersistentVolume {} of PVC {claim} gets the reclaim policy Retain, because {reason}", volume.name())
+}
+
+/// Names objects that are not as in the backup, in one line for each namespace and reason.
+pub(crate) fn name_all<'a>(items: impl IntoIterator<Item = (&'a Item, &'a str)>, report: &mut Report) {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (item, reason) in items {
+        groups.entry((item.value.namespace(), reason)).or_default().push(item.full_label());
+    }
+
+    for ((_, reason), labels) in groups {
+        report.note(format!("Not restored, because {reason}: {}", labels.join(", ")));
+    }
+}
+
+/// The applications that have data from after the backup. PVCs are named `NAMESPACE/NAME`.
+#[derive(Default)]
+pub(crate) struct Survivors {
+    pub applications: Applications,
+    /// One such PVC for each application.
+    newer: BTreeMap<String, String>,
+    /// The names of the pods of each PVC.
+    pods: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl Survivors {
+    /// `objects` are those of [`Applications::connect`].
+    pub fn new(objects: &[&Value], surviving: &BTreeSet<String>) -> Self {
+        let applications = Applications::connect(objects);
+        let newer =
+            surviving.iter().filter_map(|claim| Some((applications.of_claim(claim)?.to_owned(), claim.clone())));
+
+        let mut pods = BTreeMap::<_, BTreeSet<_>>::new();
+        for pod in objects.iter().filter(|it| it.kind() == "Pod" && !has_finished(it)) {
+            for claim in claims_of(pod) {
+                pods.entry(claim).or_default().insert(pod.name().to_owned());
+            }
+        }
+        Self { newer: newer.collect(), applications, pods }
+    }
+
+    /// Returns the application of a PVC and one of its survivors, if it has any.
+    pub fn beside(&self, claim: &str) -> Option<(&String, &String)> {
+        self.newer.get_key_value(self.applications.of_claim(claim)?)
+    }
+
+    /// Returns the user's two choices, if a PVC must not get older data. `flags` select the restore that fills it.
+    pub fn objection(&self, claim: &str, flags: &str) -> Option<String> {
+        let (application, survivor) = self.beside(claim)?;
+        let (namespace, name) = claim.split_once('/')?;
+        let pods = String::from_iter(self.pods.get(claim).into_iter().flatten().flat_map(|pod| [" pod/", pod]));
+        Some(format!(
+            "PVC {claim} is left out, because PVC {survivor} of {application} may have newer data. \
+             If that is a replica, make sure that it is the primary, and then delete this PVC and its pod: \
+             `kubectl -n {namespace} delete --ignore-not-found pvc/{name}{pods}`. \
+             Or start on the backup's data, which a replica may copy: \
+             `coracle restore BACKUP {flags} --prefer-backup={claim}`"
+        ))
+    }
+}
