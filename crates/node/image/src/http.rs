@@ -1,5 +1,7 @@
 //! The HTTP client of one registry endpoint.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use coracle_http_client::{Result as SendResult, Stage, TlsFault};
 use http::header::CONTENT_LENGTH;
@@ -9,6 +11,10 @@ use hyper::body::Incoming;
 use crate::hosts::Endpoint;
 use crate::payload::Payload;
 use crate::{Config, Error, Result};
+
+/// Beyond these limits, a new connection costs less than reading a body that is not needed.
+const DISCARDED_BYTES_MAX: u64 = 64 << 10;
+const DISCARD_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Sends the requests of one endpoint, including those to its token service and blob storage.
 pub(crate) struct Client {
@@ -61,6 +67,12 @@ impl Client {
 /// Returns the next chunk of a body, or `None` at its end.
 pub(crate) async fn next_chunk(body: &mut Incoming) -> Result<Option<Bytes>> {
     Ok(coracle_http_client::next_chunk(body).await?)
+}
+
+/// Reads a response to its end, so that its connection can be used again.
+pub(crate) async fn discard(response: Response<Incoming>) {
+    // A failure costs only the connection.
+    tokio::time::timeout(DISCARD_TIME_MAX, read_body(response.into_body(), DISCARDED_BYTES_MAX)).await.ok();
 }
 
 /// Reads a whole body of at most `bytes_max` bytes.

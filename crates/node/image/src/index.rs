@@ -171,7 +171,11 @@ impl ImageStore {
         match (matches.next(), matches.next()) {
             (Some(record), None) => Ok(record.clone()),
             (Some(_), Some(_)) => Err(Error::InvalidReference(format!("several image IDs begin with {image}"))),
-            (None, _) => Err(Error::NotFound(format!("No such image: {image}"))),
+            (None, _) => {
+                // Clients answer a missing image with a pull, which an invalid name cannot have.
+                Reference::parse(image)?;
+                Err(Error::NotFound(format!("No such image: {image}")))
+            }
         }
     }
 

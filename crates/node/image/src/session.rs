@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 
 use crate::challenge::Challenge;
 use crate::hosts::{Endpoint, is_registry_itself};
-use crate::http::Client;
+use crate::http::{Client, discard};
 use crate::payload::Payload;
 use crate::retry::{self, Backoff};
 use crate::token::TokenRequest;
@@ -148,6 +148,7 @@ impl<'a> Session<'a> {
             } else {
                 return Ok(response);
             }
+            discard(response).await;
         }
     }
 
@@ -258,7 +259,7 @@ impl<'a> Session<'a> {
                 "refusing to send credentials to the token service at {realm} without TLS (see --insecure-registry)"
             )));
         }
-        request.fetch().await
+        request.fetch(self.is_last).await
     }
 
     async fn credentials_for(&self, origin: &Origin) -> Credentials {

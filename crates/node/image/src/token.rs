@@ -10,7 +10,7 @@ use http::{HeaderMap, Method, Response, Uri};
 use hyper::body::Incoming;
 
 use crate::challenge::Challenge;
-use crate::http::{Client, read_body};
+use crate::http::{Client, discard, read_body};
 use crate::payload::Payload;
 use crate::registry::explanation;
 use crate::retry::{self, Backoff};
@@ -54,13 +54,14 @@ impl<'a> TokenRequest<'a> {
     }
 
     /// Returns a token. Services support `GET`, OAuth2's `POST` or both, so one that is refused is followed by the other.
-    pub async fn fetch(&self) -> Result<String> {
+    /// With `is_last`, no other endpoint can be tried, so a service that does not respond is worth a retry.
+    pub async fn fetch(&self, is_last: bool) -> Result<String> {
         let has_password = !self.credentials.password.is_empty();
         let mut method = if self.credentials.identity_token.is_empty() { Method::GET } else { Method::POST };
-        let mut response = self.send(&method).await?;
+        let mut response = self.send(&method, is_last).await?;
         if has_password && matches!(response.status().as_u16(), 300..=401 | 404 | 405) {
             method = if method == Method::GET { Method::POST } else { Method::GET };
-            let second = self.send(&method).await?;
+            let second = self.send(&method, is_last).await?;
             if second.status().is_success() {
                 response = second;
             }
@@ -83,15 +84,20 @@ impl<'a> TokenRequest<'a> {
     }
 
     /// Sends the request, following redirects and retrying transient failures.
-    async fn send(&self, method: &Method) -> Result<Response<Incoming>> {
+    async fn send(&self, method: &Method, is_last: bool) -> Result<Response<Incoming>> {
         let (mut uri, headers, body) = if method == Method::GET { self.get_request()? } else { self.post_request() };
         let mut redirects = 0;
         let mut backoff = Backoff::default();
         let is_realm = |uri: &Uri| Origin::of(uri) == Origin::of(&self.realm);
+        let may_retry = |stage| match stage {
+            Stage::Protocol => true,
+            Stage::Dial | Stage::Timeout => is_last,
+            Stage::Fatal => false,
+        };
         loop {
             let headers = if is_realm(&uri) { headers.clone() } else { HeaderMap::new() };
             let response = match self.client.send(method, &uri, headers, Payload::Bytes(body.clone())).await {
-                Err(error) if error.stage == Stage::Protocol && backoff.wait(None).await => continue,
+                Err(error) if may_retry(error.stage) && backoff.wait(None).await => continue,
                 result => result?,
             };
             let retry_after = retry::retry_after(response.headers(), SystemTime::now());
@@ -103,6 +109,7 @@ impl<'a> TokenRequest<'a> {
                 Some(target) if redirects < REDIRECTS_MAX && (body.is_empty() || is_realm(&target)) => uri = target,
                 _ => return Ok(response),
             }
+            discard(response).await;
             redirects += 1;
         }
     }

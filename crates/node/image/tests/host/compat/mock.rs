@@ -65,8 +65,11 @@ pub struct Mock {
 }
 
 impl Mock {
-    pub fn start(mut respond: impl FnMut(&Request) -> Response + Send + 'static) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    pub fn start(respond: impl FnMut(&Request) -> Response + Send + 'static) -> Self {
+        Self::on(TcpListener::bind("127.0.0.1:0").unwrap(), respond)
+    }
+
+    pub fn on(listener: TcpListener, mut respond: impl FnMut(&Request) -> Response + Send + 'static) -> Self {
         let mock = Self { address: listener.local_addr().unwrap().to_string(), requests: Arc::default() };
         let requests = mock.requests.clone();
         std::thread::spawn(move || {
@@ -83,7 +86,8 @@ impl Mock {
         Self::start(move |request| Response::from_image(&image, request))
     }
 
-    /// Like [`Self::serving`], but keeps connections open. Also returns how many connections have had a request.
+    /// Like [`Self::serving`], but redirects each request once, and keeps connections open.
+    /// Also returns how many connections have had a request.
     pub fn keeping_alive(image: Image) -> (Self, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mock = Self { address: listener.local_addr().unwrap().to_string(), requests: Arc::default() };
@@ -92,7 +96,13 @@ impl Mock {
         let serve = move |stream: TcpStream| {
             for (index, request) in std::iter::from_fn(|| read_request(&stream)).enumerate() {
                 counter.fetch_add(usize::from(index == 0), Ordering::Relaxed);
-                write_response(&stream, &request, &Response::from_image(&image, &request));
+                let response = if request.target.ends_with("?moved") {
+                    Response::from_image(&image, &request)
+                } else {
+                    // More than the client reads with the head.
+                    Response::new(307, [b' '; 60_000]).header("location", format!("{}?moved", request.path()))
+                };
+                write_response(&stream, &request, &response);
             }
         };
         std::thread::spawn(move || {

@@ -63,6 +63,28 @@ async fn pulls_an_unchanged_image_with_one_head_request() {
 }
 
 #[tokio::test]
+async fn retries_a_token_service_that_is_unreachable_at_first() {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let realm = socket.local_addr().unwrap().to_string();
+    let image = Image::simple();
+    let registry = Mock::start(move |request| match request.header("authorization") {
+        Some("Bearer good") => Response::from_image(&image, request),
+        _ => challenge(&realm),
+    });
+
+    // This timer shares a thread with those of the retries, so it fires before they are used up, however slow the machine is.
+    let start_late = async {
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        let listener = socket.listen(8).unwrap().into_std().unwrap();
+        listener.set_nonblocking(false).unwrap();
+        Mock::on(listener, |_| Response::new(200, r#"{"token":"good"}"#))
+    };
+    let credentials = me();
+    tokio::join!(pull(&registry, &credentials), start_late).0.unwrap();
+}
+
+#[tokio::test]
 async fn falls_back_to_get_where_head_does_not_work() {
     let wrong_digest = || Response::new(200, "").header("docker-content-digest", Digest::of(b""));
     let responses: [fn() -> Response; 3] = [|| Response::new(405, ""), || Response::new(200, ""), wrong_digest];
@@ -244,8 +266,8 @@ async fn a_pull_reuses_its_connections() {
     let (registry, connections) = Mock::keeping_alive(Image::new(&layers));
     open_store(dir.path()).pull(&registry.image_name(), &Credentials::default()).await.unwrap();
 
-    // Three downloads run at a time, and each may begin just before a connection returns to the pool.
-    assert!(connections.load(std::sync::atomic::Ordering::Relaxed) <= 6, "{connections:?}");
+    // Fewer than the layers. Each request may begin just before a connection returns to the pool.
+    assert!(connections.load(std::sync::atomic::Ordering::Relaxed) < 12, "{connections:?}");
 }
 
 #[tokio::test]
