@@ -1,7 +1,9 @@
 //! Keeps what is pushed and is no image, such as an SBOM, a signature or a chart.
 //!
 //! Each name has a directory with a record and the blobs. An artifact that describes an image is removed after that image.
+//! The index of a multi-platform image is kept in the same way, with the other platforms, so that its digest stays valid.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,15 +27,29 @@ const ORPHAN_AGE_MAX: Duration = Duration::from_secs(3600);
 /// The artifacts in an image store's directory. All methods block.
 pub(crate) struct Artifacts(pub ImageStore);
 
+/// What a name stands for.
+#[derive(Clone)]
+pub(crate) struct Artifact {
+    pub name: Reference,
+    pub manifest: Digest,
+    /// The manifest that it describes.
+    pub subject: Option<Digest>,
+    /// Whether it is the index that the image `subject` was pushed in.
+    pub is_image_index: bool,
+}
+
 impl Artifacts {
-    /// Stores or replaces an artifact. `open` returns the manifest `digest` and each blob that `manifest` lists.
+    /// Stores or replaces an artifact. `open` returns each of `blobs`, which include the manifest.
     pub fn put(
         &self,
-        name: &Reference,
-        digest: &Digest,
-        manifest: &Value,
+        artifact: &Artifact,
+        blobs: &BTreeSet<Digest>,
         open: &dyn Fn(&Digest) -> Result<File>,
     ) -> Result<()> {
+        let Artifact { name, manifest, subject, is_image_index } = artifact;
+        if let Some(former) = self.find(name).filter(|former| former.manifest != *manifest) {
+            self.keep_by_digest(former)?;
+        }
         let path = self.path_of(name);
         if !path.exists() && self.dirs().count() >= ARTIFACTS_MAX {
             let message =
@@ -43,15 +59,17 @@ impl Artifacts {
 
         let new = self.0.temporary("artifact");
         new.create_dir()?;
-        let listed = ["layers", "manifests"].into_iter().filter_map(|field| manifest[field].as_array()).flatten();
-        let listed = listed.chain(manifest.get("config")).map(|it| it["digest"].as_str().unwrap_or_default());
-        for blob in listed.chain([digest.as_str()]) {
-            let blob = Digest::parse(blob)?;
-            let mut file = File::create(new.path().join(blob.hex()))?;
-            io::copy(&mut open(&blob)?, &mut file)?;
-            file.sync_all()?;
+        for blob in blobs {
+            // Blobs never change, so artifacts can share them.
+            let copy = new.path().join(blob.hex());
+            if !self.dirs().any(|dir| fs::hard_link(dir.join(blob.hex()), &copy).is_ok()) {
+                let mut file = File::create(copy)?;
+                io::copy(&mut open(blob)?, &mut file)?;
+                file.sync_all()?;
+            }
         }
-        let record = json!({"name": name.to_string(), "manifest": digest, "subject": subject_of(name, manifest)});
+        let record =
+            json!({"name": name.to_string(), "manifest": manifest, "subject": subject, "imageIndex": is_image_index});
         host_fs::replace(&new.path().join(RECORD_FILE), record.to_string().as_bytes(), true)
             .map_err(Refusal::internal)?;
 
@@ -64,30 +82,36 @@ impl Artifacts {
             .map_err(Refusal::internal)
     }
 
-    /// Returns the digest of the manifest that has this name.
-    pub fn find(&self, name: &Reference) -> Option<Digest> {
-        Digest::parse(read_record(&self.path_of(name))?["manifest"].as_str()?).ok()
+    /// Names an artifact by its digest too, because clients that have pinned it must find it after its tag has moved.
+    pub fn keep_by_digest(&self, artifact: Artifact) -> Result<()> {
+        let dir = self.path_of(&artifact.name);
+        let files = fs::read_dir(&dir)?.flatten();
+        let blobs = files.filter_map(|file| Digest::parse(&format!("sha256:{}", file.file_name().display())).ok());
+        let name = Reference { tag: None, digest: Some(artifact.manifest.clone()), ..artifact.name };
+        self.put(&Artifact { name, ..artifact }, &blobs.collect(), &|blob| Ok(File::open(dir.join(blob.hex()))?))
+    }
+
+    pub fn find(&self, name: &Reference) -> Option<Artifact> {
+        read_record(&self.path_of(name))
     }
 
     pub fn blob(&self, digest: &Digest) -> Option<File> {
         self.dirs().find_map(|dir| File::open(dir.join(digest.hex())).ok())
     }
 
-    pub fn names(&self) -> Vec<String> {
-        self.dirs().filter_map(|dir| Some(read_record(&dir)?["name"].as_str()?.to_owned())).collect()
+    pub fn list(&self) -> Vec<Artifact> {
+        self.dirs().filter_map(|dir| read_record(&dir)).collect()
     }
 
     /// Removes a tag, or all names that a digest has in its repository. Returns whether there was any.
     pub fn remove(&self, name: &Reference) -> Result<bool> {
-        let mut names = vec![name.clone()];
-        if name.digest.is_some() {
-            let all = self.names().into_iter().filter_map(|other| Reference::parse(&other).ok());
-            names = all.filter(|other| other.name() == name.name() && self.find(other) == name.digest).collect();
-        }
-
-        names.retain(|name| self.path_of(name).exists());
-        names.iter().try_for_each(|name| self.discard(&self.path_of(name)))?;
-        Ok(!names.is_empty())
+        let is_meant = |it: &Artifact| match &name.digest {
+            Some(digest) => it.manifest == *digest && it.name.name() == name.name(),
+            None => it.name == *name,
+        };
+        let meant: Vec<_> = self.list().into_iter().filter(is_meant).collect();
+        meant.iter().try_for_each(|artifact| self.discard(&self.path_of(&artifact.name)))?;
+        Ok(!meant.is_empty())
     }
 
     /// Removes the artifacts whose subject is neither one of `images` nor another artifact.
@@ -100,7 +124,7 @@ impl Artifacts {
         };
         for dir in self.dirs() {
             let age = dir.metadata().and_then(|it| it.modified()).ok().and_then(|time| time.elapsed().ok());
-            let subject = read_record(&dir).and_then(|record| Digest::parse(record["subject"].as_str()?).ok());
+            let subject = read_record(&dir).and_then(|artifact| artifact.subject);
             if age > Some(ORPHAN_AGE_MAX) && subject.is_some_and(|subject| !exists(&subject)) {
                 // The next sweep tries again.
                 self.discard(&dir).ok();
@@ -130,8 +154,15 @@ pub(crate) fn subject_of(name: &Reference, manifest: &Value) -> Option<Digest> {
     Digest::parse(&manifest["subject"]["digest"].as_str().map(str::to_owned).or_else(in_tag)?).ok()
 }
 
-fn read_record(dir: &Path) -> Option<Value> {
-    coracle_json::from_slice(&fs::read(dir.join(RECORD_FILE)).ok()?).ok()
+fn read_record(dir: &Path) -> Option<Artifact> {
+    let record: Value = coracle_json::from_slice(&fs::read(dir.join(RECORD_FILE)).ok()?).ok()?;
+    let digest = |field: &str| Digest::parse(record[field].as_str()?).ok();
+    Some(Artifact {
+        name: Reference::parse(record["name"].as_str()?).ok()?,
+        manifest: digest("manifest")?,
+        subject: digest("subject"),
+        is_image_index: record["imageIndex"].as_bool() == Some(true),
+    })
 }
 
 #[cfg(test)]
@@ -155,9 +186,9 @@ mod tests {
         File::open(&stored).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         let image = json!({"id": subject, "manifest": subject, "size": 1, "layers": [], "tags": [], "digests": []});
         artifacts.sweep(&[coracle_json::from_value(image).unwrap()]);
-        assert!(artifacts.blob(&artifacts.find(&name).unwrap()).is_some());
+        assert!(artifacts.blob(&artifacts.find(&name).unwrap().manifest).is_some());
 
         artifacts.sweep(&[]);
-        assert_eq!(artifacts.find(&name), None);
+        assert!(artifacts.find(&name).is_none());
     }
 }

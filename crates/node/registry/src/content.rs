@@ -1,6 +1,6 @@
 //! The registry's content: images of the store, artifacts, and uploads that wait for their manifest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::sync::Mutex;
@@ -16,10 +16,11 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use http::StatusCode;
 use tokio_util::io::ReaderStream;
 
-use crate::artifacts::{Artifacts, subject_of};
+use crate::artifacts::{Artifact, Artifacts, subject_of};
 use crate::protocol::{Refusal, Result};
 
 pub(crate) const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
+pub(crate) const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 const STAGED_MAX: usize = 2048;
 const STAGED_TIME_MAX: Duration = Duration::from_secs(3600);
 const CHUNK_BYTES: usize = 128 << 10;
@@ -36,7 +37,7 @@ pub(crate) struct Content {
     pub images: ImageStore,
     pub artifacts: Artifacts,
     /// What the names of the registry's images start with.
-    prefix: String,
+    pub prefix: String,
     staged: Mutex<BTreeMap<Key, (Temporary, Instant)>>,
 }
 
@@ -118,7 +119,55 @@ impl Content {
         let is_stored =
             |key: &Key| matches!(key, Key::Blob(digest) if self.images.open_blob_of(&image, digest).is_ok());
         blocking(|| locked(&self.staged).retain(|key, _| !is_stored(key)));
-        blocking(|| self.artifacts.remove(name).map(drop))
+        if manifest != *digest {
+            return blocking(|| self.import_index(name, digest, &image));
+        }
+
+        let Some(former) = blocking(|| self.artifacts.find(name)) else { return Ok(()) };
+        blocking(|| self.artifacts.keep_by_digest(former).and_then(|()| self.artifacts.remove(name)).map(drop))
+    }
+
+    /// Returns the digest of the manifest that a tag or a digest stands for. Blocks.
+    pub fn resolve(&self, name: &Reference) -> Option<Digest> {
+        let image = self.images.find(&name.to_string());
+        if let Some(digest) = &name.digest {
+            // A client that finds a manifest does not push it, so it would be missing from this repository's referrers.
+            let mut stored = self.artifacts.list();
+            stored.retain(|artifact| artifact.manifest == *digest);
+            let is_here = stored.iter().any(|artifact| !artifact.is_image_index && artifact.name.name() == name.name());
+            return (image.is_some() || stored.is_empty() || is_here).then(|| digest.clone());
+        }
+
+        // `coracle tag` and `coracle rmi` do not know of indexes.
+        match (image.map(|image| self.images.repaired(image).manifest), self.artifacts.find(name)) {
+            (Some(own), Some(index)) if index.is_image_index && index.subject.as_ref() == Some(&own) => {
+                Some(index.manifest)
+            }
+            (None, Some(artifact)) if !artifact.is_image_index => Some(artifact.manifest),
+            (own, _) => own,
+        }
+    }
+
+    /// Keeps the index `digest`, and all that was pushed for it and is no part of `image`.
+    fn import_index(&self, name: &Reference, digest: &Digest, image: &ImageRecord) -> Result<()> {
+        let mut blobs = BTreeSet::from([digest.clone()]);
+        for manifest in listed_blobs(&self.document(digest)?)? {
+            // A client may copy only some platforms of an index.
+            if let Ok(document) = self.document(&manifest) {
+                blobs.extend(listed_blobs(&document)?);
+                blobs.insert(manifest);
+            }
+        }
+        blobs.retain(|blob| self.images.open_blob_of(image, blob).is_err() && self.blob(blob).is_some());
+
+        let subject = Some(image.manifest.clone());
+        self.store(&Artifact { name: name.clone(), manifest: digest.clone(), subject, is_image_index: true }, &blobs)
+    }
+
+    fn store(&self, artifact: &Artifact, blobs: &BTreeSet<Digest>) -> Result<()> {
+        self.artifacts.put(artifact, blobs, &|blob| self.blob(blob).ok_or_else(|| missing(blob).into()))?;
+        self.take(&Key::Blob(artifact.manifest.clone()));
+        Ok(())
     }
 
     /// Returns `false` for an image or an index of images.
@@ -143,8 +192,10 @@ impl Content {
             ));
         }
 
-        self.artifacts.put(name, digest, &manifest, &|blob| self.blob(blob).ok_or_else(|| missing(blob).into()))?;
-        self.take(&Key::Blob(digest.clone()));
+        let mut blobs = listed_blobs(&manifest)?;
+        blobs.insert(digest.clone());
+        let subject = subject_of(name, &manifest);
+        self.store(&Artifact { name: name.clone(), manifest: digest.clone(), subject, is_image_index: false }, &blobs)?;
         Ok(true)
     }
 
@@ -176,6 +227,21 @@ impl BlobSource for Content {
 
 pub(crate) fn chunks(file: File) -> ReaderStream<tokio::fs::File> {
     ReaderStream::with_capacity(file.into(), CHUNK_BYTES)
+}
+
+/// Returns the media type of a manifest or an index, which need not state it.
+pub(crate) fn media_type(document: &Value) -> &str {
+    let implied =
+        if document["manifests"].is_null() { "application/vnd.oci.image.manifest.v1+json" } else { INDEX_TYPE };
+    document["mediaType"].as_str().unwrap_or(implied)
+}
+
+fn listed_blobs(document: &Value) -> Result<BTreeSet<Digest>> {
+    let listed = ["layers", "manifests"].into_iter().filter_map(|field| document[field].as_array()).flatten();
+    listed
+        .chain(document.get("config"))
+        .map(|it| Ok(Digest::parse(it["digest"].as_str().unwrap_or_default())?))
+        .collect()
 }
 
 fn has_architecture(platform: &Value) -> bool {

@@ -3,11 +3,12 @@
 //! A pushed image lands in the store as `localhost:PORT/NAME`, where pods find it as they find a built one. No other image
 //! is served. Docker sends no credentials that a user has not stored, so clients are told apart by the user of their socket.
 //!
-//! Source: OCI distribution specification 1.1, "Pull" and "Push".
+//! Source: OCI distribution specification 1.1, "Pull", "Push" and "Content Discovery".
 
 mod access;
 mod artifacts;
 mod content;
+mod lists;
 mod protocol;
 mod routes;
 

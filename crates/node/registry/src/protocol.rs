@@ -15,6 +15,8 @@ pub(crate) enum Target<'a> {
     /// By tag or by digest.
     Manifest(&'a str),
     Tags,
+    /// The manifests whose `subject` has this digest.
+    Referrers(&'a str),
 }
 
 /// Returns the repository and the target. The path is read from its end, because a repository may be called `a/blobs`.
@@ -23,6 +25,7 @@ pub(crate) fn parse(path: &str) -> Option<(&str, Target<'_>)> {
     Some(match rest.rsplit_once('/')? {
         (name, "blobs") => (name, Target::Blob(last)),
         (name, "manifests") => (name, Target::Manifest(last)),
+        (name, "referrers") => (name, Target::Referrers(last)),
         (name, "tags") if last == "list" => (name, Target::Tags),
         (name, "uploads") => (name.strip_suffix("/blobs")?, Target::Upload(last)),
         _ => return None,

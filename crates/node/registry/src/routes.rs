@@ -1,14 +1,15 @@
 //! Answers the requests of pulls and pushes.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Duration;
 
 use coracle_client::{Body, BoxError, full_body};
 use coracle_image::{Digest, Reference, Temporary};
-use coracle_json::json;
+use coracle_json::{Value, json};
 use coracle_tasks::blocking;
 use futures::StreamExt as _;
-use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, LOCATION, RANGE};
+use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, LINK, LOCATION, RANGE};
 use http::request::Parts;
 use http::response::Builder;
 use http::{Request, Response, StatusCode};
@@ -16,7 +17,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame, Incoming};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::content::{Content, DOCUMENT_BYTES_MAX, Key, chunks};
+use crate::content::{Content, DOCUMENT_BYTES_MAX, INDEX_TYPE, Key, chunks, media_type};
 use crate::protocol::{Refusal, Result, Target, parse};
 
 const BLOB_BYTES_MAX: u64 = 32 << 30;
@@ -28,6 +29,9 @@ pub(crate) async fn handle(content: &Content, request: Request<Incoming>) -> Res
     if head.uri.path().trim_end_matches('/') == "/v2" {
         return empty(response(StatusCode::OK));
     }
+    if head.method == "GET" && head.uri.path() == "/v2/_catalog" {
+        return send_page(&head, json!({}), "repositories", blocking(|| content.repositories()));
+    }
     let (repository, target) = parse(head.uri.path()).ok_or_else(|| Refusal::unknown("NAME_UNKNOWN"))?;
     let name = content.reference(repository, if let Target::Manifest(target) = target { target } else { "latest" })?;
 
@@ -36,15 +40,25 @@ pub(crate) async fn handle(content: &Content, request: Request<Incoming>) -> Res
             blocking(|| send(content, &parse_digest(digest)?, "application/octet-stream"))
         }
         ("GET" | "HEAD", Target::Manifest(_)) => blocking(|| send_manifest(content, &name)),
-        ("GET", Target::Tags) => blocking(|| send_tags(content, &name)),
+        ("GET", Target::Tags) => {
+            send_page(&head, json!({"name": repository}), "tags", blocking(|| content.tags(repository)))
+        }
+        ("GET", Target::Referrers(digest)) => blocking(|| send_referrers(content, &head, repository, digest)),
         ("PUT", Target::Manifest(_)) => {
             let file = content.images.temporary("push");
             append(&file, body, DOCUMENT_BYTES_MAX).await?;
             let digest = blocking(|| finish(content, file, name.digest.as_ref()))?;
+            let document = blocking(|| content.document(&digest))?;
             content.import(&name, &digest).await?;
-            created(repository, "manifests", &digest)
+
+            // Without this header, clients keep their own list of referrers under a tag.
+            let mut response = created(repository, "manifests", &digest)?;
+            if let Some(subject) = document["subject"]["digest"].as_str().and_then(|text| text.parse().ok()) {
+                response.headers_mut().insert("oci-subject", subject);
+            }
+            Ok(response)
         }
-        ("DELETE", Target::Manifest(_)) if blocking(|| content.artifacts.remove(&name))? => {
+        ("DELETE", Target::Manifest(_)) if blocking(|| remove_artifact(content, &name))? => {
             empty(response(StatusCode::ACCEPTED))
         }
         ("POST", Target::Upload("")) => {
@@ -70,8 +84,7 @@ async fn upload(content: &Content, repository: &str, id: &str, head: &Parts, bod
         _ if start.is_some_and(|start: u64| start != size) => StatusCode::RANGE_NOT_SATISFIABLE,
         _ => {
             size = append(&file, body, BLOB_BYTES_MAX).await?;
-            let mut query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
-            let digest = query.find(|(name, _)| name == "digest").map(|(_, value)| value);
+            let digest = parameter(head, "digest");
             if digest.is_some() || head.method == "PUT" {
                 let expected = parse_digest(&digest.unwrap_or_default())?;
                 return created(repository, "blobs", &blocking(|| finish(content, file, Some(&expected)))?);
@@ -115,25 +128,49 @@ fn finish(content: &Content, file: Temporary, expected: Option<&Digest>) -> Resu
 
 fn send_manifest(content: &Content, name: &Reference) -> Result<Response<Body>> {
     let unknown = || Refusal::unknown("MANIFEST_UNKNOWN");
-    let of_image = || Some(content.images.repaired(content.images.find(&name.to_string())?).manifest);
-    let digest = name.digest.clone().or_else(of_image).or_else(|| content.artifacts.find(name));
-    let digest = digest.ok_or_else(unknown)?;
+    let digest = content.resolve(name).ok_or_else(unknown)?;
     let document = content.document(&digest).map_err(|_| unknown())?;
-
-    let kind = if document["manifests"].is_null() { "manifest" } else { "index" };
-    let implied = format!("application/vnd.oci.image.{kind}.v1+json");
-    send(content, &digest, document["mediaType"].as_str().unwrap_or(&implied))
+    send(content, &digest, media_type(&document))
 }
 
-fn send_tags(content: &Content, name: &Reference) -> Result<Response<Body>> {
-    let prefix = format!("{}:", name.name());
-    let mut names = content.artifacts.names();
-    names.extend(content.own_images().into_iter().flat_map(|image| image.tags));
-    let mut tags: Vec<&str> = names.iter().filter_map(|it| it.strip_prefix(&prefix)).collect();
-    tags.sort();
+/// Returns `false` unless `name` is an artifact. An image's index goes only with the image.
+fn remove_artifact(content: &Content, name: &Reference) -> Result<bool> {
+    Ok(content.images.find(&name.to_string()).is_none() && content.artifacts.remove(name)?)
+}
 
-    let body = full_body(json!({"name": &name.repository, "tags": tags}).to_string());
-    response(StatusCode::OK).header(CONTENT_TYPE, "application/json").body(body).map_err(Refusal::internal)
+/// Sends `body`, with the part of `names` that the parameters `last` and `n` select in `field`.
+fn send_page(head: &Parts, mut body: Value, field: &str, names: BTreeSet<String>) -> Result<Response<Body>> {
+    let count = parameter(head, "n").map_or(Ok(usize::MAX), |text| text.parse());
+    let count = count.map_err(|error| Refusal::invalid("PAGINATION_NUMBER_INVALID", error))?;
+    let last = parameter(head, "last").unwrap_or_default();
+    let mut names = names.into_iter().filter(|name| *name > last);
+    let page: Vec<_> = names.by_ref().take(count).collect();
+
+    let mut response = response(StatusCode::OK).header(CONTENT_TYPE, "application/json");
+    if let (Some(last), Some(_)) = (page.last(), names.next()) {
+        response = response.header(LINK, format!("<{}?n={count}&last={last}>; rel=\"next\"", head.uri.path()));
+    }
+    body[field] = json!(page);
+    response.body(full_body(body.to_string())).map_err(Refusal::internal)
+}
+
+fn send_referrers(content: &Content, head: &Parts, repository: &str, digest: &str) -> Result<Response<Body>> {
+    let mut referrers = content.referrers(repository, &parse_digest(digest)?);
+    let mut response = response(StatusCode::OK).header(CONTENT_TYPE, INDEX_TYPE);
+    if let Some(wanted) = parameter(head, "artifactType").filter(|name| !name.is_empty()) {
+        // Not every client escapes the `+` of a media type.
+        let wanted = wanted.replace(' ', "+");
+        referrers.retain(|referrer| referrer["artifactType"] == wanted.as_str());
+        response = response.header("oci-filters-applied", "artifactType");
+    }
+
+    let index = json!({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": referrers});
+    response.body(full_body(index.to_string())).map_err(Refusal::internal)
+}
+
+fn parameter(head: &Parts, name: &str) -> Option<String> {
+    let mut query = form_urlencoded::parse(head.uri.query()?.as_bytes());
+    query.find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
 }
 
 fn send(content: &Content, digest: &Digest, media_type: &str) -> Result<Response<Body>> {

@@ -4,6 +4,7 @@
 package main
 
 import (
+	"context"
 	"io"
 	"log"
 	"os"
@@ -35,7 +36,7 @@ func main() {
 
 // useEngine adds a layer to an image of the engine. For the base's layers, imgutil sends only placeholders.
 func useEngine() {
-	must(daemon.Write(must(name.NewTag("stack:1")), newImage()))
+	must(daemon.Write(must(name.NewTag("stack:1")), newImage(runtime.GOARCH)))
 
 	layer := must(random.Layer(1024, types.DockerLayer))
 	check(os.WriteFile("layer.tar", must(io.ReadAll(must(layer.Uncompressed()))), 0o644))
@@ -55,7 +56,7 @@ func useEngine() {
 
 // useRegistry pushes an image, an SBOM under a tag as ko does, and an SBOM that names its subject.
 func useRegistry(repository name.Repository) {
-	image := newImage()
+	image := newImage(runtime.GOARCH)
 	digest := must(image.Digest())
 	check(remote.Write(repository.Tag("1"), image))
 	check(validate.Image(must(remote.Image(repository.Tag("1")))))
@@ -78,14 +79,36 @@ func useRegistry(repository name.Repository) {
 	check(remote.Delete(repository.Digest(must(sbom.Digest()).String())))
 	tags = must(remote.List(repository))
 	require(!slices.Contains(tags, tag.TagStr()), "the tags after a deletion", tags)
+	require(len(tags) == 1, "the tags, which need no list of referrers", tags)
+
+	check(remote.Write(repository.Tag("chart"), sbom))
+	check(remote.Write(repository.Tag("chart"), referrer))
+	must(remote.Get(repository.Digest(must(sbom.Digest()).String())))
+
+	pushIndex(repository.Registry.Repo("both").Tag("1"))
+	names := must(remote.Catalog(context.Background(), repository.Registry, remote.WithPageSize(1)))
+	require(slices.Equal(names, []string{"both", "ko"}), "the repositories", names)
 }
 
-// newImage returns an image of two layers for this machine.
-func newImage() v1.Image {
+// pushIndex pushes an image of two platforms. A signature is for the digest that the push has reported.
+func pushIndex(tag name.Tag) {
+	var index v1.ImageIndex = empty.Index
+	for _, architecture := range []string{runtime.GOARCH, "s390x"} {
+		descriptor := v1.Descriptor{Platform: &v1.Platform{OS: "linux", Architecture: architecture}}
+		index = mutate.AppendManifests(index, mutate.IndexAddendum{Add: newImage(architecture), Descriptor: descriptor})
+	}
+	check(remote.WriteIndex(tag, index))
+	digest := must(remote.Head(tag)).Digest
+	require(digest == must(index.Digest()), "the digest of an index", digest)
+	check(validate.Index(must(remote.Index(tag.Digest(digest.String())))))
+}
+
+// newImage returns an image of two layers.
+func newImage(architecture string) v1.Image {
 	image := must(random.Image(1024, 2))
 	config := must(image.ConfigFile())
 	config.OS = "linux"
-	config.Architecture = runtime.GOARCH
+	config.Architecture = architecture
 	return must(mutate.ConfigFile(image, config))
 }
 
