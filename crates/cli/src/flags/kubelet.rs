@@ -59,6 +59,10 @@ pub struct PodFlags {
     /// Number of log files per container [default: 5].
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(2..))]
     container_log_max_files: Option<u16>,
+    /// Prefix of the container IDs in pod statuses, for monitoring agents that know only some runtimes [default: the
+    /// runtime's name].
+    #[arg(long, value_name = "NAME", value_parser = container_id_prefix)]
+    container_id_prefix: Option<String>,
     /// Number of images that are pulled at a time [default: 5].
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     max_parallel_image_pulls: Option<u16>,
@@ -109,6 +113,7 @@ impl PodFlags {
         settings.container_log_bytes_max = self.container_log_max_size.unwrap_or(settings.container_log_bytes_max);
         settings.container_log_files_max =
             self.container_log_max_files.map_or(settings.container_log_files_max, usize::from);
+        settings.container_id_prefix.clone_from(&self.container_id_prefix);
         let serial = self.serialize_image_pulls.unwrap_or(false).then_some(1);
         ensure!(
             serial.is_none() || self.max_parallel_image_pulls.is_none_or(|count| count == 1),
@@ -118,6 +123,15 @@ impl PodFlags {
             self.max_parallel_image_pulls.or(serial).map_or(settings.image_pulls_parallel_max, usize::from);
         Ok(())
     }
+}
+
+fn container_id_prefix(text: &str) -> Result<String> {
+    let name = text.strip_suffix("://").unwrap_or(text);
+    ensure!(
+        coracle_api_meta::names::is_dns1123_label(name).is_empty(),
+        "use a name such as containerd, cri-o or docker"
+    );
+    Ok(name.to_owned())
 }
 
 /// Validates `--cluster-domain` and removes a final dot.

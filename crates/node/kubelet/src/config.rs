@@ -115,6 +115,8 @@ pub struct Config {
     pub container_log_bytes_max: u64,
     /// How many log files a container keeps, including the current one. Less than 2 counts as 2.
     pub container_log_files_max: usize,
+    /// Replaces the runtime's name in the container IDs of pod statuses.
+    pub container_id_prefix: Option<String>,
     /// When unused images are removed.
     pub image_gc: ImageGcPolicy,
     /// How many dead containers are kept.
@@ -185,6 +187,7 @@ impl Default for Config {
             credential_providers: Vec::new(),
             container_log_bytes_max: 10 << 20,
             container_log_files_max: 5,
+            container_id_prefix: None,
             image_gc: ImageGcPolicy::default(),
             container_gc: ContainerGcPolicy::default(),
             eviction: EvictionPolicy::default(),

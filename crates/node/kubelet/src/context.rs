@@ -37,6 +37,7 @@ pub(crate) struct Context {
     pub(crate) version: coracle_client::ClusterVersion,
     pub(crate) contents: Arc<std::sync::Mutex<Contents>>,
     pub(crate) csi: crate::volumes::csi::Csi,
+    /// `NAME://VERSION`.
     pub(crate) runtime_version: String,
     /// Node properties that never change. [`Context::node_info`] adds the addresses.
     pub(crate) node: NodeInfo,

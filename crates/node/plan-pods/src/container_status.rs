@@ -134,10 +134,15 @@ fn inherited_last_state(status: &ContainerStatus, old: Option<&ContainerStatus>)
     let old = old?;
     let end = |state: &Option<ContainerState>| state.as_ref().and_then(|state| state.terminated.clone());
     let terminated = match end(&old.state) {
-        Some(terminated) if old.container_id != status.container_id => Some(terminated),
+        Some(terminated) if bare_id(old) != bare_id(status) => Some(terminated),
         _ => end(&old.last_state),
     };
     terminated.map(|terminated| ContainerState { terminated: Some(terminated), ..ContainerState::default() })
+}
+
+/// The prefix of an ID can change when the kubelet restarts.
+fn bare_id(status: &ContainerStatus) -> Option<&str> {
+    status.container_id.as_deref()?.rsplit("//").next()
 }
 
 fn set_waiting(status: &mut ContainerStatus, reason: &str, message: &str) {

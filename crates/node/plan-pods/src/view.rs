@@ -43,7 +43,7 @@ pub struct RuntimePod {
 pub struct NodeInfo {
     /// The node's IP addresses, primary first.
     pub ips: Vec<String>,
-    /// The runtime's name, which prefixes container IDs.
+    /// What the runtime is called in the prefix of container IDs.
     pub runtime_name: String,
     /// Bytes.
     pub memory_capacity: i64,

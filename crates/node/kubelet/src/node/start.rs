@@ -198,7 +198,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
     let machine = coracle_host::info::machine();
     let node_info = NodeInfo {
         ips: Vec::new(),
-        runtime_name: version.runtime_name,
+        runtime_name: config.container_id_prefix.clone().unwrap_or_else(|| version.runtime_name.clone()),
         memory_capacity: i64::try_from(machine.memory).unwrap_or(i64::MAX),
         cgroups: crate::cgroups::policy(&config, machine.swap),
         restart_delay_max: Some(config.restart_delay_max),
@@ -230,7 +230,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         csi: crate::volumes::csi::Csi::default(),
         runtime: Arc::new(InstrumentedRuntime::new(deps.runtime.clone(), metrics.clone())),
         metrics,
-        runtime_version: version.runtime_version,
+        runtime_version: format!("{}://{}", version.runtime_name, version.runtime_version),
         node: node_info,
         node_ips: watch::Sender::new(config.node_ips.clone()),
         admission: Admission::new(

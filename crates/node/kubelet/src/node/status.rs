@@ -361,7 +361,7 @@ fn node_info(ctx: &Context) -> NodeSystemInfo {
     NodeSystemInfo {
         architecture: machine.architecture.clone(),
         boot_id: machine.boot_id.clone(),
-        container_runtime_version: format!("{}://{}", ctx.node.runtime_name, ctx.runtime_version),
+        container_runtime_version: ctx.runtime_version.clone(),
         kernel_version: machine.kernel_version.clone(),
         kube_proxy_version: String::new(),
         kubelet_version: ctx.version.get().release().to_owned(),
