@@ -88,14 +88,12 @@ pub fn main(commit: &str) -> ExitCode {
         Ok(parsed) => parsed,
         Err(error) => return report_usage_error(&arguments, &error),
     };
-    // Exit quietly when the output is piped into a program such as `head`.
-    match arguments.command {
-        // Those of them that have connections or must clean up catch the signal themselves.
-        Command::Images(_) => coracle_host::process::restore_sigpipe(),
-        Command::Insight(_) | Command::History(_) | Command::Bench(_) | Command::About(_) => {
-            coracle_host::sigpipe::exit_when_output_is_closed();
-        }
-        _ => {}
+    // SIGPIPE is ignored, so a closed connection is an error. These commands exit quietly when their output is closed.
+    if matches!(
+        arguments.command,
+        Command::Images(_) | Command::Insight(_) | Command::History(_) | Command::Bench(_) | Command::About(_)
+    ) {
+        coracle_host::sigpipe::exit_when_output_is_closed();
     }
     // These take kubectl's arguments and give its messages, which have no program name.
     let speaks_as_kubectl = matches!(arguments.command, Command::Insight(_));

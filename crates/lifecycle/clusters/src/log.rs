@@ -64,7 +64,7 @@ pub(crate) fn full_disk_note(data_dir: &DataDir) -> Option<String> {
 pub(crate) async fn print(cluster: &Cluster, follow: bool) -> Result<()> {
     let [previous, current] = files(&cluster.data_dir);
     ensure!(current.exists(), "the cluster {} has only run in the foreground, and printed its log there", cluster.name);
-    coracle_host::process::restore_sigpipe();
+    coracle_host::sigpipe::exit_when_output_is_closed();
     if previous.exists() {
         std::io::copy(&mut File::open(previous)?, &mut std::io::stdout())?;
     }

@@ -142,7 +142,7 @@ enum NetworkFlag {
 pub(super) async fn run(options: Options) -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    // A closed connection or pipe must cause an error, not end this process.
+    // A build must clean up even when its output is closed.
     let _handler = signal(SignalKind::pipe())?;
     let cancel = Cancel::new()?;
     let guard = cancel.on_drop();

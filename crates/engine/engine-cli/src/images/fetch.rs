@@ -5,7 +5,6 @@ use clap::Args;
 use coracle_client::{Client, Kubeconfig};
 use coracle_image::{PullOptions, Reference};
 use coracle_location::ClusterLocation;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::progress::{Output, PULL};
 use super::store::Store;
@@ -34,9 +33,7 @@ pub(super) async fn run(options: FetchOptions) -> Result<()> {
     );
     coracle_bootstrap::control::check_has_node(&data_dir)?;
     let admin = Client::connect(Kubeconfig::load(&path)?.client_config(None, data_dir.root())?, "coracle")?;
-    // A closed connection must cause an error, not end this process.
     let store = Store { images: super::open_store(&data_dir)?, data_dir };
-    let _handler = signal(SignalKind::pipe())?;
     let pull = PullOptions { keep: true, progress: Output::Stderr.progress(PULL) };
     let wanted = (&name, options.id.as_deref());
     let image = coracle_image_peers::copy_from_node(&store.images, admin, &options.node, wanted, pull).await;

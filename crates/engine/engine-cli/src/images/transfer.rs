@@ -175,7 +175,7 @@ pub(super) async fn push(options: PushOptions) -> Result<()> {
         output.line("Using default tag: latest");
     }
     let credentials = options.login.credentials(&options.image).await?;
-    // A registry that closes the connection must cause an error, not end this process.
+    // A push goes on when its output is closed.
     let _handler = signal(SignalKind::pipe())?;
     output.line(&format!("The push refers to repository [{}]", reference.name()));
     for (_, tag) in tags {
