@@ -108,6 +108,7 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     let docker_host = docker_socket.as_ref().map(|socket| socket.docker_host());
     let admin = started.admin();
     let work = async {
+        options.docker.configure_engine(&data_dir)?;
         if let Some(flags) = &options.flags_to_remember {
             coracle_clusters::remember(&data_dir, flags)?;
         }

@@ -6,6 +6,8 @@ use anyhow::Result;
 use clap::Args;
 use coracle_engine_api::{DEFAULT_SOCKET, Socket};
 
+use crate::settings::{Declare as _, Lifetime, Store};
+
 #[derive(Debug, Args)]
 pub struct DockerSocketFlags {
     /// Also serves the Docker API on this socket, as `coracle system service` does. Its process runs only while it is used.
@@ -14,9 +16,20 @@ pub struct DockerSocketFlags {
     /// Group whose members may use that socket, which makes them root [default: only root may].
     #[arg(long, value_name = "NAME|ID", requires = "docker_socket")]
     docker_socket_group: Option<String>,
+    /// Default for the --cgroup-parent of containers outside of pods. It is kept, and "" removes it.
+    #[arg(long, value_name = "CGROUP", value_parser = cgroup_parent, conflicts_with = "no_node")]
+    #[arg(lifetime = Lifetime::Kept(Store::Implied("engine/cgroup-parent")))]
+    docker_cgroup_parent: Option<String>,
 }
 
 impl DockerSocketFlags {
+    /// Stores the engine's defaults that are given.
+    pub fn configure_engine(&self, data_dir: &coracle_bootstrap::DataDir) -> Result<()> {
+        let Some(parent) = &self.docker_cgroup_parent else { return Ok(()) };
+        let engine = coracle_engine::Engine::open(coracle_location::engine_of(data_dir, true).root())?;
+        Ok(engine.set_default_cgroup_parent(parent)?)
+    }
+
     /// Creates the socket, if one is wanted.
     pub fn bind(&self) -> Result<Option<Socket>> {
         let Some(path) = &self.docker_socket else { return Ok(None) };
@@ -34,4 +47,9 @@ pub async fn serve(socket: Option<Socket>, data_dir: &coracle_bootstrap::DataDir
         Some(socket) => coracle_engine_api::serve_on_demand(socket, engine.root()).await,
         None => std::future::pending().await,
     }
+}
+
+fn cgroup_parent(text: &str) -> Result<String> {
+    coracle_engine::validate_cgroup_parent(text)?;
+    Ok(text.to_owned())
 }

@@ -34,7 +34,11 @@ pub(crate) fn list(service: &Service, request: &mut Request, _: &str) -> Result<
 }
 
 pub(crate) fn inspect(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
-    Ok(Response::json(200, &describe(&service.engine, &service.container(name)?, request.query.flag("size"))?))
+    let container = service.container(name)?;
+    let mut details = describe(&service.engine, &container, request.query.flag("size"))?;
+    let execs = service.execs.unfinished(&container);
+    details["ExecIDs"] = json!((!execs.is_empty()).then_some(execs));
+    Ok(Response::json(200, &details))
 }
 
 pub(crate) fn top(service: &Service, request: &mut Request, name: &str) -> Result<Response> {

@@ -43,6 +43,8 @@ struct State {
 struct Exec {
     id: String,
     container_id: String,
+    /// Identifies the run of the container in which it was created.
+    run_started_at: i64,
     config: ExecConfig,
     keys: DetachKeys,
     state: Mutex<State>,
@@ -54,6 +56,19 @@ pub(crate) struct Execs(Mutex<BTreeMap<String, Arc<Exec>>>);
 impl Execs {
     pub fn is_any_running(&self) -> bool {
         locked(&self.0).values().any(|exec| exec.idle_since().is_none())
+    }
+
+    /// Returns the IDs of the execs of a container's current run that have not exited.
+    pub fn unfinished(&self, container: &Container) -> Vec<String> {
+        let status = &container.status;
+        let is_of_run = |exec: &&Arc<Exec>| {
+            exec.container_id == container.id()
+                && status.phase.has_processes()
+                && exec.run_started_at == status.started_at
+        };
+        let mut execs: Vec<_> = locked(&self.0).values().filter(is_of_run).cloned().collect();
+        execs.retain(|exec| !matches!(locked(&exec.state).phase, Phase::Exited(_)));
+        execs.iter().map(|exec| exec.id.clone()).collect()
     }
 
     fn add(&self, exec: Exec) -> Result<()> {
@@ -91,7 +106,8 @@ pub(crate) fn create(service: &Service, request: &mut Request, name: &str) -> Re
     let terminal_size = size_of_terminal(config.console_size.as_deref());
     let state = Mutex::new(State { phase: Phase::Created, changed_at: Instant::now(), terminal_size });
     let id = coracle_engine::new_id().map_err(coracle_engine::Error::from)?;
-    let exec = Exec { id: id.clone(), container_id: container.id().to_owned(), config, keys, state };
+    let run_started_at = container.status.started_at;
+    let exec = Exec { id: id.clone(), container_id: container.id().to_owned(), run_started_at, config, keys, state };
     exec.record(service, &container, "exec_create");
     service.execs.add(exec)?;
     Ok(Response::json(201, &json!({"Id": id})))

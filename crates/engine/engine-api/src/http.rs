@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 pub(crate) use self::client::{Client, Hijacked};
 pub(crate) use self::decode::decode;
 use self::output::Body;
-pub(crate) use self::output::Output;
+pub(crate) use self::output::{Batch, Output};
 pub(crate) use self::query::Query;
 pub(crate) use self::request::Request;
 use self::target::{Escaping, Part};
@@ -63,7 +63,10 @@ impl Response {
     }
 
     fn into_hyper(self, chunks: Option<output::Chunks>) -> hyper::Response<Body> {
-        let mut response = hyper::Response::new(chunks.map_or_else(|| Body::Whole(self.body.into()), Body::Chunks));
+        let mut response = hyper::Response::new(match chunks {
+            Some(chunks) => Body::Chunks(chunks, Batch::default()),
+            None => Body::Whole(self.body.into()),
+        });
         *response.status_mut() = self.status.try_into().unwrap_or(hyper::StatusCode::INTERNAL_SERVER_ERROR);
         let common = [
             ("api-version", Version::NEWEST.to_string()),

@@ -48,7 +48,10 @@ pub(crate) fn history(service: &Service, _: &mut Request, name: &str) -> Result<
 
 pub(crate) fn tag(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
     let tag = new_name(&request.query)?.ok_or_else(|| Error::invalid("the parameter repo is required"))?;
-    let image = open(service)?.tag(name, &tag.to_string())?;
+    let images = open(service)?;
+    // Only here does Docker report an invalid name as a missing image.
+    images.store.resolve(name).map_err(Error::not_found)?;
+    let image = images.tag(name, &tag.to_string())?;
     record(service, "tag", image.id.as_str(), &tag.familiar());
     Ok(Response::empty(201))
 }
@@ -104,12 +107,14 @@ pub(crate) fn summaries(
     for image in &all {
         // An image whose configuration is damaged must still be listed, so that it can be removed.
         let config = images.store.image_config(&image.id).unwrap_or_default();
-        let mut tags = familiar_names(&image.tags);
-        tags.retain(|tag| ImageFilter::select(filters, image, &config, tag));
-        if tags.is_empty() && !(image.tags.is_empty() && ImageFilter::select(filters, image, &config, "")) {
+        let is_selected = |name: &str| ImageFilter::select(filters, image, &config, name);
+        let [mut tags, mut digests] = [&image.tags, &image.digests].map(familiar_names);
+        tags.retain(|name| is_selected(name));
+        digests.retain(|name| is_selected(name));
+        if tags.is_empty() && digests.is_empty() && !(image.tags.is_empty() && is_selected("")) {
             continue;
         }
-        if tags.is_empty() && version < Version(1, 43) {
+        if tags.is_empty() && digests.is_empty() && version < Version(1, 43) {
             tags.push("<none>:<none>".to_owned());
         }
         let sizes = images.store.layer_sizes(image);
@@ -119,7 +124,7 @@ pub(crate) fn summaries(
         let size = sizes.iter().sum::<u64>();
         let shared_size = if has_shared_size { shared.sum() } else { -1 };
         summaries.push(json!({
-            "Id": image.id, "ParentId": "", "RepoTags": tags, "RepoDigests": familiar_names(&image.digests),
+            "Id": image.id, "ParentId": "", "RepoTags": tags, "RepoDigests": digests,
             "Created": created_time(&config.created).as_second(), "Labels": config.config.labels,
             "Size": size, "VirtualSize": size, "SharedSize": shared_size,
             "Containers": users.iter().filter(|(id, _)| id == image.id.as_str()).count(),

@@ -19,8 +19,13 @@ pub(crate) fn write_output(to: &mut dyn Write, is_multiplexed: bool, is_stderr: 
     if !is_multiplexed {
         return to.write_all(bytes);
     }
-    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?.to_be_bytes();
-    to.write_all(&[&[1 + u8::from(is_stderr), 0, 0, 0], &length, bytes].concat())
+    to.write_all(&[&frame_header(is_stderr, bytes.len())?, bytes].concat())
+}
+
+/// Returns what precedes `length` bytes of output in a multiplexed stream.
+pub(crate) fn frame_header(is_stderr: bool, length: usize) -> io::Result<[u8; 8]> {
+    let [a, b, c, d] = u32::try_from(length).map_err(io::Error::other)?.to_be_bytes();
+    Ok([1 + u8::from(is_stderr), 0, 0, 0, a, b, c, d])
 }
 
 /// Why a relay has ended.

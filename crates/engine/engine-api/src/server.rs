@@ -64,6 +64,7 @@ pub(crate) fn serve_engine(
     idle_time: Option<Duration>,
     stop: Option<OwnedFd>,
 ) -> Result<(), ServeError> {
+    engine.describe_layers();
     let (execs, sessions, watches) = Default::default();
     let service = Arc::new(Service { engine, data_dir: data_dir.to_owned(), execs, sessions, watches });
     let mut builder = tokio::runtime::Builder::new_multi_thread();

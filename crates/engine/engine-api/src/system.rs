@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_host::fs::disk_usage;
 use coracle_host::info;
-use coracle_json::json;
+use coracle_json::{Value, json};
 
 use crate::error::Result;
 use crate::http::{JSON, Request, Response};
@@ -57,7 +57,7 @@ pub(crate) fn info(service: &Service, _: &mut Request, _: &str) -> Result<Respon
         "ExperimentalBuild": false,
         "LiveRestoreEnabled": true,
         "IndexServerAddress": "https://index.docker.io/v1/",
-        "RegistryConfig": {"IndexConfigs": {}, "InsecureRegistryCIDRs": ["127.0.0.0/8"], "Mirrors": []},
+        "RegistryConfig": registry_config(&images::config(service)?),
         "Labels": [],
     });
     set_fields(&mut info, &for_clients);
@@ -76,7 +76,7 @@ pub(crate) fn events(service: &Service, request: &mut Request, _: &str) -> Resul
     let until: Option<i64> = nanos("until")?;
     let filters = request.query.filters()?;
     coracle_engine::Event::check_filters(&filters)?;
-    let mut events = service.engine.events(since)?;
+    let mut events = service.engine.events(since.or(until.map(|_| 0)))?;
     request.output.begin(JSON);
     loop {
         // Measured first, so that the last pass reads everything.
@@ -126,4 +126,41 @@ pub(crate) fn disk_usage_report(service: &Service, request: &mut Request, _: &st
         usage["Volumes"] = json!(volumes);
     }
     Ok(Response::json(200, &usage))
+}
+
+/// Describes the registries that pulls treat specially. `Mirrors` are those of Docker Hub.
+fn registry_config(config: &coracle_image::Config) -> Value {
+    const HUB: &str = "docker.io";
+    let mirrors = |name: &str| Vec::from_iter(config.mirrors.get(name).into_iter().flatten().map(|url| shown_url(url)));
+
+    let mut indexes = json!({});
+    for name in config.insecure_registries.iter().chain(config.mirrors.keys()).map(String::as_str).chain([HUB]) {
+        let is_secure = !config.insecure_registries.iter().any(|insecure| insecure == name);
+        indexes[name] = json!({"Name": name, "Mirrors": mirrors(name), "Secure": is_secure, "Official": name == HUB});
+    }
+    json!({"IndexConfigs": indexes, "InsecureRegistryCIDRs": ["127.0.0.0/8"], "Mirrors": mirrors(HUB)})
+}
+
+/// Returns a mirror's URL without its credentials, and with the final slash that Docker adds.
+fn shown_url(url: &str) -> String {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("https", url));
+    let rest = rest.rsplit_once('@').map_or(rest, |(_, rest)| rest);
+    format!("{scheme}://{}/", rest.trim_end_matches('/'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_insecure_registries_and_mirrors_without_passwords() {
+        let shown = registry_config(&coracle_image::Config {
+            insecure_registries: vec!["a.test:5000".into()],
+            mirrors: [("docker.io".into(), vec!["http://me:secret@b.test".into()])].into(),
+            ..Default::default()
+        });
+        assert_eq!(shown["Mirrors"], json!(["http://b.test/"]));
+        assert_eq!(shown["IndexConfigs"]["a.test:5000"]["Secure"], json!(false));
+        assert_eq!(shown["IndexConfigs"]["docker.io"]["Secure"], json!(true));
+    }
 }

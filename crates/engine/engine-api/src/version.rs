@@ -5,7 +5,15 @@ use std::fmt;
 use crate::error::{Error, Result};
 
 /// The release of Docker that has [`Version::NEWEST`]. Clients compare the server's version with Docker's releases.
-pub(crate) const SERVER_VERSION: &str = concat!("27.5.0+coracle-", env!("CARGO_PKG_VERSION"));
+/// cAdvisor rejects a text with a second number of the form `X.Y.Z`.
+pub(crate) const SERVER_VERSION: &str = concat!(
+    "27.5.0+coracle-",
+    env!("CARGO_PKG_VERSION_MAJOR"),
+    "-",
+    env!("CARGO_PKG_VERSION_MINOR"),
+    "-",
+    env!("CARGO_PKG_VERSION_PATCH")
+);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Version(pub u32, pub u32);

@@ -62,12 +62,15 @@ pub(crate) struct ContainerFlags {
     /// Runs the command below an init process, which forwards signals and reaps orphans.
     #[arg(long)]
     init: bool,
-    /// json-file and local keep the output for `logs`, and none does not.
+    /// json-file, local, journald, syslog, fluentd or none [default: json-file].
     #[arg(long, value_name = "DRIVER")]
     log_driver: Option<String>,
-    /// max-size=SIZE or max-file=NUMBER. Their product is how much of the log's end is kept [default: 64m].
+    /// An option of the log driver, such as max-size=10m, max-file=3 or syslog-address=udp://HOST.
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
     log_opt: Vec<(String, String)>,
+    /// Cgroup or systemd slice in which the container's cgroup is created.
+    #[arg(long, value_name = "CGROUP")]
+    cgroup_parent: Option<String>,
     /// Prints help.
     #[arg(long, action = ArgAction::Help)]
     help: Option<bool>,
@@ -262,6 +265,7 @@ impl ContainerFlags {
             init: self.init,
             ulimits: self.ulimit,
             log: LogConfig { driver: self.log_driver.unwrap_or_default(), options: self.log_opt.into_iter().collect() },
+            cgroup_parent: self.cgroup_parent.unwrap_or_default(),
             lxcfs: self.lxcfs,
             ..Config::default()
         })

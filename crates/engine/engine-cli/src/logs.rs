@@ -1,12 +1,12 @@
 //! `logs`.
 
-use std::io::{self, BufWriter, Write as _};
+use std::io::{self, BufWriter, Write};
 use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use coracle_engine::{LogRecords, LogSelection};
+use coracle_engine::{LogRecord, LogRecords, LogSelection};
 use coracle_location::ClusterLocation;
 use jiff::{SignedDuration, Timestamp, civil, tz::TimeZone};
 
@@ -59,16 +59,16 @@ impl Logs {
         let mut waiter = if self.follow { engine.waiter(&container)? } else { None };
         let tail = Some(self.tail).filter(|tail| *tail != usize::MAX);
         let selection = LogSelection { tail, follows: self.follow, since: self.since, until: self.until };
-        let mut log = LogRecords::open(&container.log_path(), selection)?;
+        let mut log = LogRecords::open(&container, selection)?;
         let mut stdout = BufWriter::new(io::stdout().lock());
         loop {
             while let Some(record) = log.next_record()? {
                 if record.is_stderr {
                     // The flush keeps the order of both streams on a terminal.
                     stdout.flush()?;
-                    io::stderr().write_all(&record.into_line(self.timestamps))?;
+                    self.print(record, &mut io::stderr())?;
                 } else {
-                    stdout.write_all(&record.into_line(self.timestamps))?;
+                    self.print(record, &mut stdout)?;
                 }
             }
             stdout.flush()?;
@@ -77,6 +77,14 @@ impl Logs {
             if !log.wait(exit, stdout.get_ref().as_fd())? {
                 waiter = None;
             }
+        }
+    }
+
+    fn print(&self, record: &LogRecord, to: &mut dyn Write) -> io::Result<()> {
+        if self.timestamps {
+            to.write_all(&[record.time.as_bytes(), b" ", &record.text].concat())
+        } else {
+            to.write_all(&record.text)
         }
     }
 }

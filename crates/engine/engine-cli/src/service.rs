@@ -16,6 +16,9 @@ pub struct Service {
     /// Group whose members may use the socket, which makes them root [default: only root may].
     #[arg(long, value_name = "NAME|ID")]
     group: Option<String>,
+    /// Default for the --cgroup-parent of containers. It is kept in the data directory, and "" removes it.
+    #[arg(long, value_name = "CGROUP")]
+    cgroup_parent: Option<String>,
     /// Exits after this long without a connection; 0 for never [default: 30 with a socket from systemd, otherwise 0].
     #[arg(long, short, value_name = "SECONDS")]
     time: Option<u32>,
@@ -28,7 +31,7 @@ impl Service {
     pub(crate) fn run(&self) -> Result<ExitCode> {
         let activated = Socket::activated()?;
         let data_dir = self.location.engine_dir(true)?;
-        coracle_engine::Engine::open(data_dir.root())?;
+        let engine = coracle_engine::Engine::open(data_dir.root())?;
         let idle_time = match self.time {
             Some(seconds) => (seconds > 0).then(|| Duration::from_secs(seconds.into())),
             None => activated.as_ref().map(|_| IDLE_TIME_DEFAULT),
@@ -45,6 +48,9 @@ impl Service {
                 Socket::bind(&path, self.group.as_deref())?
             }
         };
+        if let Some(parent) = &self.cgroup_parent {
+            engine.set_default_cgroup_parent(parent)?;
+        }
         eprintln!("Serving the Docker API. Use it with: export DOCKER_HOST={}", socket.docker_host());
         coracle_engine_api::serve(socket, data_dir.root(), idle_time)?;
         Ok(ExitCode::SUCCESS)

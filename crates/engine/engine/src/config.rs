@@ -132,6 +132,9 @@ pub struct Config {
     pub shm_size: Option<u64>,
     /// The limits of its cgroup.
     pub resources: Resources,
+    /// The cgroup or the systemd slice that its cgroup is created in; empty for the engine's default.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cgroup_parent: String,
     /// Its privileges and isolation.
     pub security: Security,
     /// Fields that are zero are taken from the image's check.
@@ -229,9 +232,9 @@ impl RestartPolicy {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogConfig {
-    /// `none` keeps nothing. All of Docker's other drivers mean the engine's log.
+    /// The name of one of Docker's log drivers; empty for `json-file`.
     pub driver: String,
-    /// The driver's. The product of `max-size` and `max-file` is how much of the log's end is kept.
+    /// The driver's options, with Docker's names.
     pub options: BTreeMap<String, String>,
 }
 

@@ -41,6 +41,8 @@ pub struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) selinux: Option<coracle_selinux::Labels>,
     pub(crate) step: Option<StepDirs>,
+    /// Whether its log driver takes effect. A container of release 0.6.0 or earlier must go on starting without a receiver.
+    pub(crate) sends_log: bool,
     /// 0 for a record from before there were several networks.
     pub(crate) format: u32,
 }
@@ -259,12 +261,6 @@ impl Container {
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.record.config
-    }
-
-    /// Returns the file that holds the container's output, in the CRI's format.
-    #[must_use]
-    pub fn log_path(&self) -> PathBuf {
-        self.dir.join("container.log")
     }
 
     /// Returns the directory of the writable layer.

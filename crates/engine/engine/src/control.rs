@@ -162,7 +162,7 @@ impl Engine {
     /// Returns the path of a container's cgroup, which exists only while it runs.
     #[must_use]
     pub fn cgroup_of(&self, container: &Container) -> String {
-        self.names.cgroup(container.id())
+        self.cgroup_path(container.id())
     }
 
     /// Freezes or thaws all processes of a container.
@@ -175,7 +175,7 @@ impl Engine {
             (false, true) => container.require_running()?,
             (true, false) => {}
         }
-        self.cgroups()?.group(&self.names.cgroup(container.id()))?.freeze(paused)?;
+        self.cgroups()?.group(&self.cgroup_path(container.id()))?.freeze(paused)?;
         self.record_for(container, if paused { "pause" } else { "unpause" }, &[]);
         Ok(())
     }

@@ -7,7 +7,9 @@ mod archive;
 mod pack;
 mod stat;
 
+use std::fs::File;
 use std::io::{self, Read as _, Write as _};
+use std::path::Path;
 
 use coracle_host::Context as _;
 use coracle_host::process::{self, Cloned};
@@ -16,7 +18,7 @@ use coracle_runtime::standalone::{MountSource, enter_running};
 use self::archive::Unpack;
 use self::pack::pack;
 pub use self::stat::PathStat;
-use crate::{Container, Engine, Error, Phase, Result};
+use crate::{Container, Engine, Error, Mount, Phase, Result};
 
 /// The host path that stands for a tar stream on stdin or stdout.
 const STREAM: &str = "-";
@@ -32,6 +34,13 @@ pub struct CopyOptions {
     pub follow_link: bool,
 }
 
+/// What a copy does with the container's files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
+
 impl Engine {
     /// Copies `source` in a container to `destination` on the host, by the rules of `cp -a`. The process must have one thread.
     pub fn copy_out(&self, container: &Container, source: &str, destination: &str, options: CopyOptions) -> Result<()> {
@@ -43,7 +52,7 @@ impl Engine {
             STREAM => io::copy(&mut &reader, &mut io::stdout().lock()).and_then(|_| io::stdout().flush()),
             path => unpack.run(reader, path),
         };
-        self.run_both(container, inside, outside)
+        self.run_both(container, Access::Read, inside, outside)
     }
 
     /// The reverse of [`Self::copy_out`].
@@ -58,13 +67,14 @@ impl Engine {
             STREAM => io::copy(&mut io::stdin().lock(), &mut &writer).map(drop),
             path => pack(path, options.follow_link, writer),
         };
-        self.run_both(container, inside, outside)
+        self.run_both(container, Access::Write, inside, outside)
     }
 
     /// Runs `inside` in a child process in the container's root, and `outside` here meanwhile. Each owns its end of a pipe.
     fn run_both(
         &self,
         container: &Container,
+        access: Access,
         inside: impl FnOnce() -> io::Result<()>,
         outside: impl FnOnce() -> io::Result<()>,
     ) -> Result<()> {
@@ -79,6 +89,9 @@ impl Engine {
         // That socket exists only while a container runs.
         root.mounts
             .retain(|mount| !matches!(&mount.source, MountSource::Path(path) if *path == self.api_socket_path()));
+        if access == Access::Read && !container.status.phase.is_active() {
+            root.mounts.extend(etc_mounts(&container).iter().map(|mount| self.runtime_mount(mount, 0)));
+        }
         let (mut errors, mut error_writer) = io::pipe().context(|| "create a pipe".to_owned())?;
         let Cloned::Parent(pid) = process::clone_process(&[])? else {
             drop(outside);
@@ -106,6 +119,21 @@ impl Engine {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns the mounts of `/etc/hosts` and its like. As in Docker, the files are empty before the first start.
+fn etc_mounts(container: &Container) -> Vec<Mount> {
+    let mut mounts = Vec::new();
+    for name in crate::monitor::etc::FILES {
+        let source = container.dir.join(name);
+        let target = Path::new("/etc").join(name);
+        let is_covered = container.config().mounts.iter().any(|mount| target.starts_with(&mount.target));
+        // A full disk must not keep the user from the other files.
+        if !is_covered && File::options().create(true).append(true).open(&source).is_ok() {
+            mounts.push(Mount::new(crate::MountSource::Bind(source), target, false));
+        }
+    }
+    mounts
 }
 
 fn is_consequence(error: &io::Error) -> bool {

@@ -1,6 +1,7 @@
 //! Creates containers.
 
 mod merge;
+mod tmpfs;
 mod validate;
 
 use std::collections::BTreeSet;
@@ -28,13 +29,15 @@ impl Engine {
         config.working_dir = clean(Path::new(&config.working_dir)).to_string_lossy().into_owned();
         for mount in &mut config.mounts {
             mount.target = clean(&mount.target);
-            mount.options.is_api_socket = matches!(&mount.source, MountSource::Bind(path) if self.is_api_socket(path));
         }
+        self.mark_dockers_paths(&mut config.mounts);
+        tmpfs::inherit_modes(&mut config.mounts, &coracle_image::Tree(images.layer_dirs(&image.layers)));
         self.inherit_mounts(&mut config)?;
 
         let config = merge::with_image(config, &images.image_config(&image.id)?.config);
         let mut record = self.new_record(config)?;
         record.image_id = image.id.to_string();
+        record.sends_log = true;
         let _lock = self.lock()?;
         record.config.name = self.choose_name(&record)?;
         record.selinux = self.choose_labels(&record)?;
@@ -195,7 +198,7 @@ impl Engine {
 }
 
 /// Removes `.`, `..` and surplus slashes from an absolute path. Source: Go's `path.Clean`.
-fn clean(path: &Path) -> PathBuf {
+pub(crate) fn clean(path: &Path) -> PathBuf {
     let mut cleaned = PathBuf::new();
     for part in path.components() {
         if part == Component::ParentDir {

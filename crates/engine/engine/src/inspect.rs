@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coracle_host::info;
 use coracle_json::{Value, json};
+use coracle_runtime::standalone::default_apparmor_profile;
 
 use self::network::port_map;
 use crate::{
@@ -32,7 +33,8 @@ impl Engine {
             "ResolvConfPath": container.dir.join("resolv.conf"),
             "HostnamePath": container.dir.join("hostname"),
             "HostsPath": container.dir.join("hosts"),
-            "LogPath": container.log_path(),
+            "LogPath": if container.has_log() { container.log_path() } else { Default::default() },
+            "AppArmorProfile": self.apparmor_profile(&config.security),
             "Name": format!("/{}", config.name),
             "RestartCount": container.status.restart_count,
             "Driver": "overlay2",
@@ -52,6 +54,15 @@ impl Engine {
             value = merge([value, json!({"SizeRw": own, "SizeRootFs": total})]);
         }
         Ok(value)
+    }
+
+    fn apparmor_profile(&self, security: &Security) -> String {
+        match (default_apparmor_profile(&self.names.instance), &security.apparmor) {
+            (None, _) => String::new(),
+            (Some(_), Some(own)) => own.clone(),
+            (Some(_), None) if security.privileged => "unconfined".to_owned(),
+            (Some(default), None) => default,
+        }
     }
 
     /// Describes a volume.
@@ -77,7 +88,10 @@ impl Engine {
         let running = count(Phase::Running) + count(Phase::Restarting);
         let paused = count(Phase::Paused);
         let is_confining = coracle_selinux::setting::labels_for(&self.data_dir).is_ok_and(|labels| labels.is_some());
-        let mut security_options = vec!["name=seccomp,profile=builtin", "name=cgroupns"];
+        let mut security_options =
+            Vec::from_iter(default_apparmor_profile(&self.names.instance).map(|_| "name=apparmor"));
+        security_options.extend(["name=seccomp,profile=builtin", "name=cgroupns"]);
+        security_options.extend(coracle_rootless::is_inside().then_some("name=rootless"));
         security_options.extend(is_confining.then_some("name=selinux"));
         let counts = json!({
             "ID": format!("{}-{:08x}", machine.machine_id, self.names.hash),
@@ -88,7 +102,7 @@ impl Engine {
             "Images": self.images()?.list().len(),
             "Driver": "overlay2",
             "LoggingDriver": "json-file",
-            "Plugins": {"Volume": ["local"], "Network": ["bridge", "host", "macvlan", "null"], "Log": ["json-file", "local"]},
+            "Plugins": {"Volume": ["local"], "Network": ["bridge", "host", "macvlan", "null"], "Log": crate::log::DRIVERS},
             "DockerRootDir": self.data_dir,
             "SecurityOptions": security_options,
             "Swarm": {"LocalNodeState": "inactive"},
@@ -227,6 +241,7 @@ fn host_config(config: &Config) -> Value {
     let ulimits: Vec<_> = ulimits.collect();
     let log_driver = if config.log.driver.is_empty() { "json-file" } else { &config.log.driver };
     json!({
+        "CgroupParent": config.cgroup_parent,
         "Init": config.init,
         "Ulimits": ulimits,
         "LogConfig": {"Type": log_driver, "Config": config.log.options},

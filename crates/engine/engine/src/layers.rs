@@ -167,7 +167,7 @@ impl Engine {
             let mapped = _mapped.insert(with_container_ids(&upper, first_host_id)?);
             upper = format!("/proc/self/fd/{}/.", mapped.as_raw_fd()).into();
         }
-        let group = self.cgroups()?.group(&self.names.cgroup(container.id()))?;
+        let group = self.cgroups()?.group(&self.cgroup_path(container.id()))?;
         let pauses = pause && container.status.phase == Phase::Running;
         // The container may exit at any moment, and its cgroup goes with it.
         let freeze = |is_frozen| {

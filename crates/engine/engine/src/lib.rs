@@ -21,6 +21,7 @@
 //! loads the container.
 
 mod api_socket;
+mod cgroup_parent;
 mod change;
 mod config;
 mod container;
@@ -28,6 +29,7 @@ mod control;
 mod copy;
 mod create;
 mod detach_keys;
+mod docker_paths;
 mod error;
 mod events;
 mod filter;
@@ -40,7 +42,6 @@ mod layers;
 mod legacy_links;
 mod limits;
 mod log;
-mod log_records;
 mod monitor;
 mod mounts;
 mod names;
@@ -59,6 +60,7 @@ mod warnings;
 use std::path::{Path, PathBuf};
 
 pub use api_socket::{API_SERVICE_COMMAND, DEFAULT_SOCKET, is_dockers_socket};
+pub use cgroup_parent::validate_cgroup_parent;
 pub use config::{
     Config, Device, Dns, HostAddress, IoRate, IpcMode, LogConfig, Mount, MountOptions, MountSource, NetworkMode,
     PortBinding, Propagation, Protocol, Relabel, Resources, RestartPolicy, Seccomp, Security,
@@ -77,8 +79,7 @@ pub use gpus::DeviceRequest;
 pub use health::{Health, HealthResult, HealthStatus};
 pub use ipnet::IpNet;
 pub use layers::MOUNT_POINTS;
-pub use log::LogReader;
-pub use log_records::{LogRecord, LogRecords, LogSelection};
+pub use log::{LogRecord, LogRecords, LogSelection};
 use names::HostNames;
 pub use network::{DEFAULT_NETWORK, Endpoint, Network, NetworkConfig, NetworkDriver, Subnet};
 pub use reset::{data_dirs_on_host, reset};

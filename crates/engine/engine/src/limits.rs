@@ -20,13 +20,6 @@ impl Engine {
         group.remove()?;
         Ok(is_accepted)
     }
-
-    /// Returns whether a container below the cgroup `parent` could be under a limit. A new cgroup has none.
-    pub fn may_have_limits(&self, parent: &str) -> Result<bool> {
-        let Some(top) = parent.split('/').find(|part| !part.is_empty()) else { return Ok(false) };
-        // systemd creates the cgroup of a slice only when it is used.
-        Ok(top.contains('.') || self.cgroups()?.top_level_names().iter().any(|name| name == top))
-    }
 }
 
 /// Returns `resources` without the limits of skipped controllers, and the controllers that have lost any.

@@ -1,87 +1,62 @@
-//! Limits the size of a container's log, and reads what is left of it.
+//! A container's log.
 //!
-//! The start of a long log is replaced by a hole. Offsets stay valid, so neither the shim nor a reader has to reopen the file.
+//! The shim stores each line once: in Docker's rotated files for the driver `json-file`, and otherwise in one [`sparse`] file
+//! in the CRI's format. For a [`driver`] that sends lines elsewhere, the shim also passes them to the monitor.
 
+mod driver;
+mod files;
 mod growth;
 mod options;
+mod record;
+mod records;
+mod sparse;
 
-use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read, Seek as _};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
-use std::path::Path;
-use std::time::Duration;
+use std::path::PathBuf;
 
-use coracle_host::Context as _;
-use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
-use rustix::io::Errno;
+use coracle_runtime::standalone::{JsonLog, JsonLogFiles};
 
-pub(crate) use self::growth::Growth;
-use self::options::bytes_max;
-pub(crate) use self::options::{validate, warning};
+pub(crate) use self::driver::Forwarder;
+pub(crate) use self::options::{DRIVERS, validate, warning};
+pub use self::record::LogRecord;
+pub use self::records::{LogRecords, LogSelection};
+pub(crate) use self::sparse::{TRIM_INTERVAL, limit};
 use crate::{Container, Result};
 
-pub(crate) const TRIM_INTERVAL: Duration = Duration::from_secs(1);
-/// A log may exceed its limit by this part of it, so that it is not trimmed after every line.
-const SLACK_DIVISOR: u64 = 32;
-
-/// Frees the disk space of all but about the allowed end of a container's log, if it has one.
-pub(crate) fn limit(container: &Container) -> Result<()> {
-    let path = container.log_path();
-    let bytes_max = bytes_max(&container.config().log)?;
-    let Ok(metadata) = path.metadata() else { return Ok(()) };
-    // A hole of whole blocks leaves no zeros to read.
-    let block = metadata.blksize().max(1);
-    let excess = metadata.len().saturating_sub(bytes_max) / block * block;
-    if excess > 0 && metadata.blocks() * 512 > bytes_max + bytes_max / SLACK_DIVISOR + block {
-        let operation = || format!("free the start of {}", path.display());
-        let file = File::options().write(true).open(&path).context(operation)?;
-        fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, excess).context(operation)?;
-    }
-    Ok(())
-}
-
-/// Reads a log, and skips the records that were dropped.
-#[derive(Debug)]
-pub struct LogReader {
-    file: File,
-    offset: u64,
-    has_begun: bool,
-    /// Set when records were dropped after reading had begun. The line that ends next is incomplete.
-    pub(crate) has_skipped: bool,
-}
-
-impl LogReader {
-    /// Opens a log at its first remaining record.
-    pub fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self { file: File::open(path)?, offset: 0, has_begun: false, has_skipped: false })
+impl Container {
+    /// Returns the file that gets the container's output.
+    #[must_use]
+    pub fn log_path(&self) -> PathBuf {
+        if self.has_json_log() { self.json_log_files().0 } else { self.sparse_log_path() }
     }
 
-    /// Returns where the data at or after the offset begins, or `None` at the end of the file.
-    fn data_start(&self) -> io::Result<Option<u64>> {
-        match seek(&self.file, SeekFrom::Data(self.offset)) {
-            Err(Errno::NXIO) => Ok(None),
-            other => Ok(Some(other?)),
+    /// Returns whether its output is kept for `logs`.
+    #[must_use]
+    pub fn has_log(&self) -> bool {
+        let log = &self.config().log;
+        let is_only_sent = self.record.sends_log
+            && DRIVERS.contains(&log.driver.as_str())
+            && log.flag("cache-disabled").is_ok_and(|disabled| disabled);
+        self.record.step.is_none() && log.driver != "none" && !is_only_sent
+    }
+
+    /// Returns the settings of its log, if that has Docker's format.
+    pub(crate) fn json_log(&self) -> Result<Option<JsonLog>> {
+        if !self.has_json_log() {
+            return Ok(None);
         }
+        Ok(Some(JsonLog { attributes: self.record.log_details()?, ..self.config().log.rotation()? }))
     }
-}
 
-impl Read for LogReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let has_begun = std::mem::replace(&mut self.has_begun, true);
-        loop {
-            // The hole may grow at any time, so only a later look tells whether these bytes are data.
-            let count = self.file.read_at(buffer, self.offset)?;
-            let Some(start) = self.data_start()? else { return Ok(0) };
-            if start == self.offset {
-                self.offset += count as u64;
-                return Ok(count);
-            }
+    /// A log that release 0.6.0 or earlier has begun is continued, so that it stays readable after a rollback.
+    fn has_json_log(&self) -> bool {
+        self.config().log.is_json_file() && !self.sparse_log_path().exists()
+    }
 
-            // The hole ends within a record. Reading resumes at its newline, which also ends the record before the hole.
-            let mut rest = BufReader::new(&self.file);
-            rest.skip_until(b'\n')?;
-            self.offset = rest.stream_position()? - u64::from(has_begun);
-            self.has_skipped |= has_begun;
-        }
+    fn json_log_files(&self) -> JsonLogFiles {
+        JsonLogFiles(self.dir.join(format!("{}-json.log", self.id())))
+    }
+
+    fn sparse_log_path(&self) -> PathBuf {
+        self.dir.join("container.log")
     }
 }

@@ -7,7 +7,7 @@ mod backoff;
 mod changes;
 mod checks;
 pub(crate) mod devices;
-mod etc;
+pub(crate) mod etc;
 mod peers;
 pub(crate) mod protocol;
 mod run;

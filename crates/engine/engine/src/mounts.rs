@@ -54,6 +54,9 @@ impl Engine {
 
     fn runtime_source(&self, mount: &Mount, first_host_id: u32) -> standalone::MountSource {
         use standalone::MountSource as Source;
+        if let Some(part) = &mount.options.in_containers_dir {
+            return Source::Path(self.container_dir("").join(part));
+        }
         match &mount.source {
             MountSource::Bind(_) if mount.options.is_api_socket => Source::Path(self.api_socket_path()),
             MountSource::Bind(path) if mount.options.no_submounts => Source::SingleMount(path.clone()),
@@ -80,7 +83,7 @@ impl Engine {
 
 /// Creates the missing paths of the host that `--volume` names.
 pub(crate) fn create_host_dirs(config: &Config) -> Result<()> {
-    for mount in config.mounts.iter().filter(|mount| mount.options.creates_source && !mount.options.is_api_socket) {
+    for mount in config.mounts.iter().filter(|mount| mount.options.creates_source && !mount.options.is_redirected()) {
         if let MountSource::Bind(path) = &mount.source
             && path.symlink_metadata().is_err()
         {

@@ -48,6 +48,7 @@ pub async fn reset(data_dir: &Path) -> Vec<String> {
         return Vec::new();
     }
     let mut leftovers = coracle_runtime::remove_leftovers(&names.instance, &names.instance, &[names.run_dir()]);
+    leftovers.extend(crate::cgroup_parent::reset(&names).err().map(|error| error.to_string()));
     leftovers.extend(network::reset(&names).await.unwrap_or_else(|error| vec![format!("container network: {error}")]));
     if leftovers.is_empty() {
         leftovers.extend(host_fs::remove_all(&names.run_dir()).err().map(|error| error.to_string()));

@@ -64,7 +64,7 @@ impl Engine {
         let Some(labels) = &container.record.selinux else { return Ok(()) };
         for mount in &container.config().mounts {
             let (path, is_own) = match &mount.source {
-                MountSource::Bind(path) if !mount.options.is_api_socket => (path.clone(), false),
+                MountSource::Bind(path) if !mount.options.is_redirected() => (path.clone(), false),
                 // A volume with options may be a directory of the host.
                 MountSource::Volume { name, .. } => {
                     (self.volume_source(name), self.volume(name)?.file_system().is_none_or(|it| it.is_tmpfs()))

@@ -144,7 +144,7 @@ impl Engine {
         if is_abandoned(&container) {
             container = self.lock_container(id)?.1;
         }
-        if container.status.phase == Phase::Running && self.cgroups()?.group(&self.names.cgroup(id))?.is_frozen() {
+        if container.status.phase == Phase::Running && self.cgroups()?.group(&self.cgroup_path(id))?.is_frozen() {
             container.status.phase = Phase::Paused;
         }
         Ok(container)
@@ -185,7 +185,7 @@ impl Engine {
 
     /// Does what the monitor of a locked container would have done at its exit.
     fn recover(&self, container: &mut Container) -> Result<()> {
-        self.cgroups()?.group(&self.names.cgroup(container.id()))?.remove()?;
+        self.remove_cgroup(container.id())?;
         network::release_abandoned(&self.names)?;
         SharedMount::release_abandoned(self, container)?;
         if container.config().auto_remove {
@@ -244,7 +244,7 @@ impl Engine {
 
     pub(crate) fn delete_files(&self, id: &str) -> Result<()> {
         // It exists only if a monitor was killed while it started the container.
-        self.cgroups()?.group(&self.names.cgroup(id))?.remove()?;
+        self.remove_cgroup(id)?;
         SharedMount::of_shm(self, id).remove()?;
         self.images()?.remove_lease(id)?;
         host_fs::remove_all(&self.spare_status_path(id))?;

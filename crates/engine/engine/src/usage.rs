@@ -45,7 +45,7 @@ impl Engine {
         if !container.status.phase.has_processes() {
             container.require_running()?;
         }
-        Ok(self.cgroups()?.group(&self.names.cgroup(container.id()))?.pids())
+        Ok(self.cgroups()?.group(&self.cgroup_path(container.id()))?.pids())
     }
 
     /// Reads the container's counters from the kernel. Returns `None` if it has no processes.
@@ -53,7 +53,7 @@ impl Engine {
         if !container.status.phase.has_processes() {
             return Ok(None);
         }
-        let cgroup = self.cgroups()?.group(&self.names.cgroup(container.id()))?.stats();
+        let cgroup = self.cgroups()?.group(&self.cgroup_path(container.id()))?.stats();
         let table = std::fs::read_to_string(format!("/proc/{}/net/dev", container.status.pid)).ok();
         let table = table.filter(|_| container.config().network != NetworkMode::Host);
         let mut interfaces = table.as_deref().map(InterfaceStats::parse_all).unwrap_or_default();

@@ -36,6 +36,12 @@ pub(crate) fn profile_for(context: &ContainerSecurityContext, instance: &str) ->
     }
 }
 
+/// Returns the name of an instance's default profile, or `None` if AppArmor confines no container on this host.
+#[must_use]
+pub fn default_apparmor_profile(instance: &str) -> Option<String> {
+    (lsm::is_apparmor_enabled() && parser().is_some()).then(|| default_profile_name(instance))
+}
+
 /// Replaces a default profile that another release has loaded, which also applies to the running containers. Blocks.
 pub(crate) fn refresh_default_profile(instance: &str) -> Result<()> {
     match parser().filter(|_| lsm::is_apparmor_enabled()) {

@@ -30,6 +30,7 @@ mod image_users;
 mod image_volumes;
 mod images;
 mod init;
+mod json_log;
 mod null;
 mod oci;
 mod prepare;

@@ -124,6 +124,8 @@ pub(crate) struct ContainerSpec {
     pub hierarchies: Vec<(String, String)>,
     /// `None` discards the output.
     pub log_path: Option<PathBuf>,
+    #[serde(default)]
+    pub log_format: LogFormat,
     pub stdin: bool,
     pub stdin_once: bool,
     #[serde(default)]
@@ -140,6 +142,17 @@ pub(crate) struct ContainerSpec {
     /// The SELinux label of the root and of each file system that is created for the container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mount_label: Option<String>,
+}
+
+/// How a container's output is stored.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) enum LogFormat {
+    /// The CRI's format. Like containerd, it takes CRLF for the end of a line.
+    #[default]
+    Pod,
+    /// The CRI's format, with every byte kept.
+    Verbatim,
+    Json(crate::json_log::JsonLog),
 }
 
 /// What an OCI runtime needs in addition.
@@ -348,7 +361,8 @@ pub(crate) enum Call {
     List,
     Start {
         container: String,
-        /// The streams of a client that is attached from the start. The request carries a pipe for each.
+        /// The streams of a client that is attached from the start. The request carries a pipe for each, and
+        /// then one for the log driver, if a standalone container has one.
         #[serde(default)]
         attach: [bool; 3],
     },

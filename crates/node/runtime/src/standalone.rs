@@ -18,14 +18,16 @@ use coracle_image::ImageConfig;
 
 pub use self::client::{Exec, Exit, Shim, Streams};
 pub use self::root::{Mount, MountSource, Root, enter_running};
+pub use crate::apparmor::default_apparmor_profile;
 pub use crate::cdi::device_names as cdi_device_names;
 pub use crate::failure::{Cause, Failure};
+pub use crate::json_log::{JsonLog, JsonLogFiles};
 use crate::prepare::{self, Prepared, ProcessHost};
 use crate::records::{SOCKET_FILE, save};
 use crate::runtime::{internal, read_only};
 use crate::sandbox::{SHIM_ENVIRONMENT, network_sysctls};
 pub use crate::signals::number as signal_number;
-use crate::spec::{ContainerSpec, PidMode, SHIM_FILE, SPEC_FILE, ShimSpec, StandaloneSpec, StopSpec};
+use crate::spec::{ContainerSpec, LogFormat, PidMode, SHIM_FILE, SPEC_FILE, ShimSpec, StandaloneSpec, StopSpec};
 pub use crate::ulimits::Ulimit;
 
 /// The network namespace of a container.
@@ -59,6 +61,8 @@ pub struct Container {
     pub root: Root,
     /// The process, its streams, devices and security context. Mounts, resources and the image are not read from it.
     pub config: ContainerConfig,
+    /// Set if its log has Docker's format instead of the CRI's.
+    pub json_log: Option<JsonLog>,
     /// `user[:group]`, as names or numbers.
     pub user: String,
     /// Supplementary groups, as names or numbers.
@@ -166,6 +170,7 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
         cgroup_namespace: group.create_namespace().map_err(internal)?,
         hierarchies: cgroups.hierarchies(),
         log_path: (!config.log_path.is_empty()).then(|| config.log_path.clone().into()),
+        log_format: container.json_log.clone().map_or(LogFormat::Verbatim, LogFormat::Json),
         stdin: config.stdin,
         stdin_once: config.stdin_once,
         stop: StopSpec { signal: container.stop.0, grace_seconds: container.stop.1 },

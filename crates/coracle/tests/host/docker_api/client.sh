@@ -7,7 +7,7 @@ exits 3 '^out$' docker run --rm -a stdout busybox sh -c 'echo out; echo err >&2;
 exits 127 'not found' docker run --rm busybox missing
 prints 1000000 docker run --rm -i busybox wc -c < <(head -c 1000000 /dev/zero)
 prints $'/dev/pts/0\r' docker run --rm -t busybox tty
-exits 125 'not supported' docker run --rm --cgroup-parent other.slice busybox true
+exits 125 'systemctl start other.slice' docker run --rm --cgroup-parent other.slice busybox true
 
 # The commands and the API see the same container.
 docker network create --subnet 10.99.0.0/24 back

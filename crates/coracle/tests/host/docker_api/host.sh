@@ -34,8 +34,8 @@ c rm first
 c volume rm first
 
 # What has no effect is named, and what would protect is refused.
-exits 0 'CgroupParent.*published ports.*log options' docker create --cgroup-parent /docker/buildx --network host -p 80 --log-opt mode=non-blocking busybox
-exits 1 'may have limits' docker create --cgroup-parent "$(basename /run/coracle-engine-*)" busybox
+exits 0 'published ports.*log options' docker create --cgroup-parent /docker/buildx --network host -p 80 --log-opt mode=non-blocking busybox
+exits 1 'invalid cgroup parent' docker create --cgroup-parent /a/../b busybox
 
 # The command takes proxies from the client's configuration, as Docker's does.
 mkdir -p "$DOCKER_CONFIG"

@@ -13,7 +13,8 @@ up() {
     eventually 'Ready after' cat up.log
 }
 kubectl() { "$CORACLE" kubectl --kubeconfig "$DATA/admin.kubeconfig" "$@"; }
-up
+parent=coracle-test-$SRANDOM
+up --container-id-prefix cri-o --docker-cgroup-parent "/$parent/docker"
 kubectl apply -f - <<END
 apiVersion: v1
 kind: Pod
@@ -27,6 +28,8 @@ spec:
     ports: [{containerPort: 80, hostPort: 8081}]
 END
 eventually Running kubectl get pod pod
+exits 0 '^cri-o://[0-9a-f]{64}$' kubectl get pod pod -o 'jsonpath={.status.containerStatuses[0].containerID}'
+exits 0 '^coracle://' kubectl get nodes -o 'jsonpath={.items[0].status.nodeInfo.containerRuntimeVersion}'
 pod_ip=$(kubectl get pod pod -o 'jsonpath={.status.podIP}')
 eventually '^pod$' c run --rm busybox wget -qO- "http://$pod_ip"
 prints page kubectl exec pod -- wget -qO- "http://$HOST:8080"
@@ -46,6 +49,7 @@ c stop -t 0 web
 c rmi -f busybox
 c start web
 pid=$(field web .State.Pid)
+exits 0 ":/$parent/docker/$(field web .Id)" cat "/proc/$pid/cgroup"
 kill -TERM $cluster
 wait $cluster
 up --proxy-mode iptables
@@ -64,7 +68,7 @@ cgroups=$(cgroups)
 c reset --yes
 eventually 'No such file' ls "/proc/$pid"
 [[ ! -e $DATA ]]
-for cgroup in $cgroups; do [[ ! -e $cgroup ]] || fail "$cgroup was kept"; done
+for cgroup in $cgroups /sys/fs/cgroup/{,*/}"$parent"; do [[ ! -e $cgroup ]] || fail "$cgroup was kept"; done
 # iptables keeps its own tables.
 exits 1 '' sh -c 'nft list tables | grep -vE " (nat|filter)$"'
 exits 1 '' sh -c 'nft list ruleset | grep -iE "coracle|kube|ceng"'

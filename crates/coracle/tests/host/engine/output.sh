@@ -4,7 +4,7 @@ exits 1 'write /dev/stdout: broken pipe' first_line
 c rm -f pipe
 
 # 80 MB, of which the last 64 to 66 MiB are kept.
-c run -d --name long busybox sh -c 'yes $(printf %09999d 0) | head -n 8000; echo last'
+c run -d --name long --log-driver local busybox sh -c 'yes $(printf %09999d 0) | head -n 8000; echo last'
 prints 0 c wait long
 (($(du -m "$(field long .LogPath)" | cut -f 1) <= 68)) || fail 'the log was not trimmed'
 c logs long | uniq -c | cut -c -12 > counts

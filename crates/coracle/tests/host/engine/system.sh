@@ -30,7 +30,7 @@ for users in host auto; do prints 5:6 c run --rm --userns $users --tmpfs /own:ui
 # A log keeps its end.
 c run --name short --log-opt max-size=32k --log-opt max-file=2 busybox seq 20000 > /dev/null
 lines=$(c logs short | wc -l)
-((lines > 1000 && lines < 2000)) || fail "the log has $lines lines"
+((lines > 400 && lines < 900)) || fail "the log has $lines lines"
 prints 20000 c logs --tail 1 short
 exits 125 'log driver "loki" is not supported' c run --log-driver loki busybox true
 

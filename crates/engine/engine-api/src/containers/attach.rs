@@ -3,6 +3,8 @@
 //! Clients attach before they start a container, so that they miss no output. Such a request waits, and the request that
 //! starts the container hands it the streams.
 
+use std::io::Write as _;
+
 use coracle_engine::{Container, DetachKeys, LogRecords, LogSelection, Phase, Streams};
 
 use super::{logs, settings};
@@ -53,14 +55,14 @@ pub(crate) fn attach(service: &Service, request: &mut Request, name: &str) -> Re
     let watch = query.flag("stream").then(|| service.watches.add(&service.engine, container.id(), Some(selected)));
     let watch = watch.transpose()?;
     let earlier = LogSelection { until: Some(jiff::Timestamp::now()), ..LogSelection::default() };
-    let log = query.flag("logs").then(|| LogRecords::open(&container.log_path(), earlier)).transpose()?;
+    let log = query.flag("logs").then(|| LogRecords::open(&container, earlier)).transpose()?;
     let running = watch.as_ref().map(|_| attach_if_running(service, container.id(), selected)).transpose()?.flatten();
 
     service.engine.record_for(&container, "attach", &[]);
     let mut connection = request.hijack(!config.tty)?;
     if let Some(mut log) = log {
         logs::Format { is_multiplexed: !config.tty, outputs, has_times: false, details: None }
-            .copy(&mut log, &mut connection)?;
+            .copy(&mut log, &mut |batch| Ok(connection.write_all(&batch.bytes)?))?;
     }
     let streams = match (running, watch) {
         (None, Some(watch)) => await_start(service, &container, &watch, selected, &connection.client)?,

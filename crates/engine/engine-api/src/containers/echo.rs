@@ -38,6 +38,10 @@ pub(super) fn settings(body: &Value, image: &ImageConfig) -> Value {
             echoed[part][*name] = sent[*name].clone();
         }
     }
+    // The other value is discarded.
+    if body["HostConfig"]["OomKillDisable"].as_bool() == Some(false) {
+        echoed["HostConfig"]["OomKillDisable"] = json!(false);
+    }
     echoed
 }
 

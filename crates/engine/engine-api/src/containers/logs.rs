@@ -1,14 +1,13 @@
 //! Sends a container's log.
 
-use std::io::{BufWriter, Write};
 use std::os::fd::AsFd as _;
 
-use coracle_engine::{LogRecords, LogSelection};
+use coracle_engine::{LogRecord, LogRecords, LogSelection};
 
 use crate::Service;
 use crate::error::{Error, Result};
-use crate::http::{Request, Response};
-use crate::relay::write_output;
+use crate::http::{Batch, Request, Response};
+use crate::relay::frame_header;
 
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -22,18 +21,47 @@ pub(super) struct Format {
 }
 
 impl Format {
-    /// Sends the records that have been written so far.
-    pub fn copy(&self, log: &mut LogRecords, to: &mut dyn Write) -> Result<()> {
-        let mut to = BufWriter::with_capacity(BUFFER_BYTES, to);
-        while let Some(mut record) = log.next_record()? {
-            if let Some(details) = &self.details {
-                record.text = [details.as_bytes(), b" ", &record.text].concat();
+    /// Sends the records that have been written so far. Each is a chunk, because some clients read only one frame of a chunk.
+    pub fn copy(&self, log: &mut LogRecords, send: &mut dyn FnMut(Batch) -> Result<()>) -> Result<()> {
+        loop {
+            let mut bytes = Vec::new();
+            let mut lengths = Vec::new();
+            while bytes.len() < BUFFER_BYTES
+                && let Some(record) = log.next_record()?
+            {
+                if self.outputs[usize::from(record.is_stderr)] {
+                    let start = bytes.len();
+                    self.encode(record, &mut bytes)?;
+                    lengths.push(bytes.len() - start);
+                }
             }
-            if self.outputs[usize::from(record.is_stderr)] {
-                write_output(&mut to, self.is_multiplexed, record.is_stderr, &record.into_line(self.has_times))?;
+
+            let is_last = bytes.len() < BUFFER_BYTES;
+            if !bytes.is_empty() {
+                send(Batch { bytes: bytes.into(), lengths: lengths.into_iter() })?;
+            }
+            if is_last {
+                return Ok(());
             }
         }
-        Ok(to.flush()?)
+    }
+
+    fn encode(&self, record: &LogRecord, to: &mut Vec<u8>) -> Result<()> {
+        if self.is_multiplexed {
+            let time = if self.has_times { record.time.len() + 1 } else { 0 };
+            let details = self.details.as_ref().map_or(0, |details| details.len() + 1);
+            to.extend_from_slice(&frame_header(record.is_stderr, time + details + record.text.len())?);
+        }
+        if self.has_times {
+            to.extend_from_slice(record.time.as_bytes());
+            to.push(b' ');
+        }
+        if let Some(details) = &self.details {
+            to.extend_from_slice(details.as_bytes());
+            to.push(b' ');
+        }
+        to.extend_from_slice(&record.text);
+        Ok(())
     }
 }
 
@@ -44,10 +72,10 @@ pub(crate) fn logs(service: &Service, request: &mut Request, name: &str) -> Resu
     if outputs == [false; 2] {
         return Err(Error::invalid("Bad parameters: you must choose at least one stream"));
     }
-    if container.config().log.driver == "none" {
+    if !container.has_log() {
         return Err(Error::new(501, "configured logging driver does not support reading"));
     }
-    let details = query.flag("details").then(|| container.log_details()).transpose()?;
+    let details = query.flag("details").then(|| container.record.log_details()).transpose()?;
     let details = details
         .map(|pairs| form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish().replace('&', ","));
     let format =
@@ -57,10 +85,10 @@ pub(crate) fn logs(service: &Service, request: &mut Request, name: &str) -> Resu
     let selection =
         LogSelection { tail, follows: query.flag("follow"), since: query.time("since")?, until: query.time("until")? };
     let mut waiter = if query.flag("follow") { service.engine.waiter(&container)? } else { None };
-    let mut log = LogRecords::open(&container.log_path(), selection)?;
+    let mut log = LogRecords::open(&container, selection)?;
     request.output.begin(request.stream_type(format.is_multiplexed));
     loop {
-        format.copy(&mut log, &mut request.output)?;
+        format.copy(&mut log, &mut |batch| request.output.send_batch(batch))?;
         let Some(exit) = &waiter else { return Ok(Response::default()) };
         if !log.wait(exit, request.client.as_fd())? {
             waiter = None;

@@ -81,6 +81,7 @@ fn host_config(host: HostConfig) -> Result<Config> {
     Ok(Config {
         restart,
         resources,
+        cgroup_parent: host.cgroup_parent.unwrap_or_default(),
         auto_remove: host.auto_remove == Some(true),
         init: host.init == Some(true),
         groups: host.group_add.unwrap_or_default(),

@@ -70,6 +70,12 @@ fn sample(container: &Container, counters: Option<&Counters>, cpus: usize) -> Va
         "networks": networks(counters),
     });
     set_fields(&mut sample, &measured);
+    if let limit @ 1.. = container.config().resources.pids {
+        sample["pids_stats"]["limit"] = json!(limit);
+    }
+    if let Some(bytes) = counters.cgroup.memory.max_usage {
+        sample["memory_stats"]["max_usage"] = json!(bytes);
+    }
     sample
 }
 

@@ -6,17 +6,9 @@ use coracle_engine::Engine;
 
 use crate::error::{Error, Result, reject_settings};
 
-/// The parent that buildx gives its builders unless the user chooses one.
-const BUILDX_CGROUP: &str = "/docker/buildx";
-
 /// Returns the warnings, and removes what this host cannot apply.
 pub(super) fn discard(engine: &Engine, host: &mut HostConfig) -> Result<Vec<String>> {
     let mut discarded = check_supported(host)?;
-    if let Some(parent) = host.cgroup_parent.as_deref().filter(|parent| !parent.is_empty()) {
-        let may_have_limits = parent != BUILDX_CGROUP && engine.may_have_limits(parent)?;
-        reject_settings(&[("a CgroupParent that may have limits", may_have_limits)])?;
-        discarded.push("CgroupParent");
-    }
     if host.blkio_weight.is_some_and(|weight| weight > 0) && !engine.has_io_weights()? {
         host.blkio_weight = None;
         discarded.push("BlkioWeight on this host");

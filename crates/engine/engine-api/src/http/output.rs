@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use coracle_json::{Value, json};
@@ -18,12 +18,26 @@ use crate::error::{Error, Result};
 const QUEUED_CHUNKS_MAX: usize = 16;
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 
-pub(super) type Chunks = mpsc::Receiver<Result<Bytes>>;
+pub(super) type Chunks = mpsc::Receiver<Result<Batch>>;
+
+/// HTTP chunks that pass from a handler's thread to the connection together.
+#[derive(Default)]
+pub(crate) struct Batch {
+    pub bytes: Bytes,
+    /// Of each chunk. What remains after them is one more.
+    pub lengths: std::vec::IntoIter<usize>,
+}
+
+impl Batch {
+    fn single(chunk: impl Into<Bytes>) -> Self {
+        Self { bytes: chunk.into(), ..Self::default() }
+    }
+}
 
 pub(super) enum Body {
     Whole(Bytes),
     /// An error breaks the connection, so that the client does not take a part for the whole.
-    Chunks(Chunks),
+    Chunks(Chunks, Batch),
 }
 
 impl hyper::body::Body for Body {
@@ -33,14 +47,21 @@ impl hyper::body::Body for Body {
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>>>> {
         match self.get_mut() {
             Self::Whole(bytes) => Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(std::mem::take(bytes))))),
-            Self::Chunks(chunks) => chunks.poll_recv(context).map(|chunk| Some(chunk?.map(Frame::data))),
+            Self::Chunks(batches, batch) => {
+                while batch.bytes.is_empty() {
+                    let Some(next) = ready!(batches.poll_recv(context)) else { return Poll::Ready(None) };
+                    *batch = next?;
+                }
+                let length = batch.lengths.next().unwrap_or(batch.bytes.len());
+                Poll::Ready(Some(Ok(Frame::data(batch.bytes.split_to(length)))))
+            }
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Self::Chunks(_) => SizeHint::default(),
+            Self::Chunks(..) => SizeHint::default(),
         }
     }
 }
@@ -50,7 +71,7 @@ struct State {
     /// Set until the headers are sent.
     head: Option<oneshot::Sender<hyper::Response<Body>>>,
     /// Set while the response streams.
-    chunks: Option<mpsc::Sender<Result<Bytes>>>,
+    chunks: Option<mpsc::Sender<Result<Batch>>>,
     /// Whether the stream consists of progress messages, which can carry an error.
     has_messages: bool,
 }
@@ -82,23 +103,28 @@ impl Output {
         }
     }
 
+    /// Streams chunks, after [`Self::begin`].
+    pub fn send_batch(&self, batch: Batch) -> Result<()> {
+        self.send(Ok(batch))
+    }
+
     /// Streams one JSON document on a line.
     pub fn json(&self, value: &Value) -> Result<()> {
         self.begin(JSON);
-        self.send(Ok(format!("{value}\n").into()))
+        self.send(Ok(Batch::single(format!("{value}\n"))))
     }
 
     /// Streams a progress message, such as that of a pull.
     pub fn message(&self, value: &Value) -> Result<()> {
         self.begin_messages();
-        self.send(Ok(format!("{value}\r\n").into()))
+        self.send(Ok(Batch::single(format!("{value}\r\n"))))
     }
 
     /// Like [`Self::message`] for async code. Drops the message if the client is behind.
     pub fn try_message(&self, value: &Value) {
         self.begin_messages();
         if let Some(chunks) = &locked(&self.0).chunks {
-            chunks.try_send(Ok(format!("{value}\r\n").into())).ok();
+            chunks.try_send(Ok(Batch::single(format!("{value}\r\n")))).ok();
         }
     }
 
@@ -125,7 +151,7 @@ impl Output {
         locked(&self.0).chunks = None;
     }
 
-    fn send(&self, chunk: Result<Bytes>) -> Result<()> {
+    fn send(&self, chunk: Result<Batch>) -> Result<()> {
         let chunks = locked(&self.0).chunks.clone();
         chunks.and_then(|chunks| chunks.blocking_send(chunk).ok()).ok_or_else(Error::disconnected)
     }
@@ -135,7 +161,7 @@ impl Output {
 impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let chunk = &bytes[..bytes.len().min(CHUNK_BYTES_MAX)];
-        self.send(Ok(Bytes::copy_from_slice(chunk)))?;
+        self.send(Ok(Batch::single(chunk.to_vec())))?;
         Ok(chunk.len())
     }
 

@@ -75,6 +75,14 @@ pub(crate) fn push(service: &Service, request: &mut Request, name: &str) -> Resu
     let reference = with_tag(name, &request.query)?;
     let images = open(service)?;
     let output = &request.output;
+    if reference.digest.is_some() {
+        // Docker rejects a digest in the parameter at once, and one in the name in the stream.
+        if request.query.optional("tag").is_none() {
+            output.begin_messages();
+        }
+        return Err(Error::invalid("cannot push a digest reference"));
+    }
+
     let is_all = !has_tag(name) && request.query.optional("tag").is_none();
     let mut tags = images.tags_of(name)?;
     tags.retain(|(_, tag)| is_all || *tag == reference);

@@ -145,7 +145,9 @@ pub(super) fn select(store: &ImageStore, options: &ListOptions) -> Result<Vec<Ro
         let mut full_names = image.tags.iter();
         for columns in names(&image) {
             let name = full_names.next().cloned().unwrap_or_default();
-            if ImageFilter::select(&filters, &image, &config, &columns[..2].join(":")) {
+            let [repository, tag, digest] = &columns;
+            let shown = [format!("{repository}:{tag}"), format!("{repository}@{digest}")];
+            if shown.iter().any(|name| ImageFilter::select(&filters, &image, &config, name)) {
                 rows.push(Row { image: image.clone(), name, columns, created: created_time(&config.created) });
             }
         }

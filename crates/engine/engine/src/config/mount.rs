@@ -33,6 +33,10 @@ pub struct MountOptions {
     pub writable_submounts: bool,
     /// The path of the host stands for this engine's Docker API. It is set at creation.
     pub is_api_socket: bool,
+    /// The path of the host is `/run`, in which the container also finds that API. It is set at creation.
+    pub adds_api_socket: bool,
+    /// The path of the host stands for this part of the engine's directory of containers. It is set at creation.
+    pub in_containers_dir: Option<PathBuf>,
     /// The part of a volume that is mounted.
     pub sub_path: Option<PathBuf>,
     /// Further options of a tmpfs, as mount(8) takes them.
@@ -40,6 +44,13 @@ pub struct MountOptions {
     /// The SELinux label that the files get at each start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub relabel: Option<Relabel>,
+}
+
+impl MountOptions {
+    /// Returns whether something of the engine is mounted in place of the path of the host.
+    pub(crate) fn is_redirected(&self) -> bool {
+        self.is_api_socket || self.in_containers_dir.is_some()
+    }
 }
 
 /// Which containers SELinux lets use the files of a [`Mount`].

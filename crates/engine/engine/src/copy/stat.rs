@@ -31,7 +31,7 @@ impl Engine {
         let path = PathBuf::from(super::absolute(path));
         let mut found = None;
         let inside = move || writer.write_all(&coracle_json::to_vec(&stat(&path)?)?);
-        self.run_both(container, inside, || {
+        self.run_both(container, super::Access::Read, inside, || {
             found = coracle_json::from_str(&io::read_to_string(reader)?)?;
             Ok(())
         })?;

@@ -74,6 +74,7 @@ pub(super) fn config(config: &Config, machine: &Machine) -> Result<()> {
     config.device_rules.iter().try_for_each(|rule| parse::device_rule(rule).map(drop))?;
     config.device_requests.iter().try_for_each(crate::DeviceRequest::validate)?;
     log::validate(&config.log)?;
+    crate::validate_cgroup_parent(&config.cgroup_parent)?;
     changeable(config, machine)
 }
 
@@ -213,7 +214,7 @@ fn is_cpuset(text: &str) -> bool {
 
 /// Checks that the files and disks of the host exist.
 pub(super) fn host_paths(config: &Config) -> Result<()> {
-    for mount in config.mounts.iter().filter(|mount| !mount.options.is_api_socket) {
+    for mount in config.mounts.iter().filter(|mount| !mount.options.is_redirected()) {
         if let MountSource::Bind(path) = &mount.source {
             reject(&[(!path.exists(), &format!("the bind source {path:?} does not exist"))])?;
         }

@@ -51,7 +51,7 @@ impl ImageFilter {
         others.iter().all(matches) && (patterns.is_empty() || patterns.iter().any(matches))
     }
 
-    /// Returns whether an image passes under `name`, which is `repository:tag` as Docker prints it.
+    /// Returns whether an image passes under `name`, which is `repository:tag` or `repository@digest` as Docker prints it.
     #[must_use]
     pub fn matches(&self, image: &ImageRecord, config: &ImageConfig, name: &str) -> bool {
         match self {
@@ -61,7 +61,8 @@ impl ImageFilter {
                 labels.any(|(key, value)| key == label || format!("{key}={value}") == *label) == *is_required
             }
             Self::Reference(pattern) => {
-                let repository = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
+                let repository =
+                    name.split_once('@').or_else(|| name.rsplit_once(':')).map_or(name, |(repository, _)| repository);
                 [name, repository].iter().any(|name| matches_wildcards(pattern, name))
             }
             Self::Before(time) => created_time(&config.created) < *time,

@@ -21,7 +21,7 @@ struct Shared {
     followers: Vec<(i32, Arc<OwnedFd>)>,
 }
 
-/// Becomes readable when a file is written to.
+/// Becomes readable when a file of a directory is written to.
 #[derive(Debug)]
 pub(crate) struct Growth {
     watch: i32,
@@ -29,7 +29,7 @@ pub(crate) struct Growth {
 }
 
 impl Growth {
-    /// Watches a file. Fails if the user has no inotify instance or watch left.
+    /// Watches a directory. Fails if the user has no inotify instance or watch left.
     pub fn watch(path: &Path) -> io::Result<Self> {
         let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
         let mut shared = locked(&SHARED);
@@ -65,7 +65,7 @@ impl Drop for Growth {
         let Some(shared) = &mut *shared else { return };
         shared.followers.retain(|(_, wake)| !Arc::ptr_eq(wake, &self.wake));
         if shared.followers.iter().all(|(watch, _)| *watch != self.watch) {
-            // This causes an event, at which the thread can end. The watch of a deleted file is gone already.
+            // This causes an event, at which the thread can end. The watch of a deleted directory is gone already.
             inotify::remove_watch(&shared.inotify, self.watch).ok();
         }
     }

@@ -1,102 +1,216 @@
-//! The log drivers and options of Docker, and what they mean for the engine's one log.
+//! Reads and validates the options that Docker's log drivers share.
 
 use std::collections::BTreeMap;
 
 use coracle_format::{Template, parse_size};
 use coracle_json::json;
+use coracle_runtime::standalone::JsonLog;
 use regex::Regex;
 
+use super::driver::Driver;
 use crate::names::short_id;
-use crate::{Container, Error, LogConfig, Result, parse};
+use crate::{Error, LogConfig, Record, Result, parse};
 
-/// How much of a log's end is kept by default.
-const BYTES_DEFAULT: u64 = 64 << 20;
-const FILE_DRIVERS: [&str; 3] = ["", "json-file", "local"];
+/// The drivers that do what they do in Docker.
+pub(crate) const DRIVERS: [&str; 5] = ["fluentd", "journald", "json-file", "local", "syslog"];
 /// Docker keeps a local copy of what these send, and that copy is all that the engine has.
-const REMOTE_DRIVERS: [&str; 7] = ["awslogs", "fluentd", "gcplogs", "gelf", "journald", "splunk", "syslog"];
-const IDLE_OPTIONS: [&str; 3] = ["compress", "max-buffer-size", "mode"];
+const IDLE_DRIVERS: [&str; 4] = ["awslogs", "gcplogs", "gelf", "splunk"];
+/// The default of `max-size`.
+const BYTES_DEFAULT: u64 = 64 << 20;
+/// The rotation of `json-file` without any option. It is that of Docker's driver `local`.
+const JSON_FILE_BYTES_DEFAULT: u64 = 20 << 20;
+const JSON_FILES_DEFAULT: u64 = 5;
 
-impl Container {
+impl Record {
     /// Returns the tag, labels and variables that its log options select, which `docker logs --details` prints.
     pub fn log_details(&self) -> Result<BTreeMap<String, String>> {
-        let config = self.config();
-        let options = &config.log.options;
+        let mut details = self.log_attributes();
+        if self.config.log.text("tag").is_some() {
+            details.insert("tag".to_owned(), self.log_tag()?);
+        }
+        Ok(details)
+    }
+
+    /// Returns the labels and variables that its log options select.
+    pub(super) fn log_attributes(&self) -> BTreeMap<String, String> {
+        let config = &self.config;
         let labels = config.labels.iter().map(|(name, value)| ("labels", name.as_str(), value.as_str()));
         let variables = config.environment.iter().filter_map(|entry| entry.split_once('='));
 
-        let mut details = BTreeMap::new();
+        let mut attributes = BTreeMap::new();
         for (kind, name, value) in labels.chain(variables.map(|(name, value)| ("env", name, value))) {
-            let is_listed = options.get(kind).is_some_and(|list| list.split(',').any(|listed| listed == name));
-            let pattern = options.get(&format!("{kind}-regex")).and_then(|pattern| Regex::new(pattern).ok());
+            let is_listed = config.log.text(kind).is_some_and(|list| list.split(',').any(|listed| listed == name));
+            let pattern = config.log.text(&format!("{kind}-regex")).and_then(|pattern| Regex::new(pattern).ok());
             if is_listed || pattern.is_some_and(|pattern| pattern.is_match(name)) {
-                details.insert(name.to_owned(), value.to_owned());
+                attributes.insert(name.to_owned(), value.to_owned());
             }
         }
+        attributes
+    }
 
-        if let Some(tag) = options.get("tag") {
-            let image_id = &self.record.image_id;
-            let fields = json!({
-                "ID": short_id(self.id()), "FullID": self.id(), "Name": config.name, "DaemonName": "docker",
-                "ImageID": short_id(image_id), "ImageFullID": image_id, "ImageName": config.image,
-            });
-            let tag = Template::parse(tag).and_then(|template| template.render(&fields));
-            details.insert("tag".to_owned(), tag.map_err(|error| Error::Invalid(format!("invalid log tag: {error}")))?);
-        }
-        Ok(details)
+    /// Renders the option `tag`. Source: Docker's `logger.Info`.
+    pub(super) fn log_tag(&self) -> Result<String> {
+        let config = &self.config;
+        let fields = json!({
+            "ID": short_id(&self.id), "FullID": self.id, "Name": config.name, "DaemonName": "docker",
+            "ImageID": short_id(&self.image_id), "ImageFullID": self.image_id,
+            "ImageName": config.image, "Command": config.arguments().join(" "), "Hostname": super::driver::hostname(),
+            "ContainerID": self.id, "ContainerName": format!("/{}", config.name), "ContainerLabels": config.labels,
+            "ContainerImageID": self.image_id, "ContainerImageName": config.image, "ContainerEnv": config.environment,
+        });
+        let template = Template::parse(config.log.text("tag").unwrap_or("{{.ID}}"));
+        let tag = template.and_then(|template| template.render(&fields));
+        tag.map_err(|error| Error::Invalid(format!("invalid log tag: {error}")))
+    }
+}
+
+impl LogConfig {
+    pub(crate) fn is_json_file(&self) -> bool {
+        matches!(self.driver.as_str(), "" | "json-file")
+    }
+
+    /// Returns an option, unless it is empty.
+    pub(super) fn text(&self, key: &str) -> Option<&str> {
+        self.options.get(key).map(String::as_str).filter(|value| !value.is_empty())
+    }
+
+    /// Parses an option. Fails if `parse` returns `None`.
+    pub(super) fn parsed<T>(&self, key: &str, parse: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
+        self.text(key).map(|value| parse(value).ok_or_else(|| invalid(key, value))).transpose()
+    }
+
+    pub(super) fn flag(&self, key: &str) -> Result<bool> {
+        Ok(self.parsed(key, |value| parse::boolean(value).ok())? == Some(true))
+    }
+
+    /// Returns how much of a sparse log's end is kept.
+    pub(super) fn bytes_max(&self) -> Result<u64> {
+        let size = self.file_bytes("cache-max-size")?.or(self.file_bytes("max-size")?);
+        let files = self.file_count("cache-max-file")?.or(self.file_count("max-file")?);
+        Ok(size.unwrap_or(BYTES_DEFAULT).saturating_mul(files.unwrap_or(1)))
+    }
+
+    pub(super) fn rotation(&self) -> Result<JsonLog> {
+        let size = self.parsed("max-size", |text| if text == "-1" { Some(u64::MAX) } else { decimal_size(text) })?;
+        let (file_bytes_max, files_max) = match (size, self.file_count("max-file")?) {
+            (None, None) => (JSON_FILE_BYTES_DEFAULT, JSON_FILES_DEFAULT),
+            (size, files) => (size.unwrap_or(BYTES_DEFAULT), files.unwrap_or(1)),
+        };
+        let compress = self.flag("compress")? && files_max > 1;
+        Ok(JsonLog { file_bytes_max, files_max, compress, attributes: BTreeMap::new() })
+    }
+
+    fn file_bytes(&self, key: &str) -> Result<Option<u64>> {
+        self.parsed(
+            key,
+            |text| if text == "-1" { Some(u64::MAX) } else { parse_size(text).ok().filter(|size| *size > 0) },
+        )
+    }
+
+    fn file_count(&self, key: &str) -> Result<Option<u64>> {
+        self.parsed(key, |text| text.parse().ok().filter(|count| *count > 0))
     }
 }
 
 pub(crate) fn validate(config: &LogConfig) -> Result<()> {
-    let driver = config.driver.as_str();
-    let is_file = FILE_DRIVERS.contains(&driver);
-    if !is_file && driver != "none" && !REMOTE_DRIVERS.contains(&driver) {
-        return Err(Error::Invalid(format!(
-            "the log driver {driver:?} is not supported: use json-file, local or none"
-        )));
+    let name = config.driver.as_str();
+    config.bytes_max()?;
+    if name == "none" || IDLE_DRIVERS.contains(&name) {
+        return Ok(());
+    }
+    if !name.is_empty() && !DRIVERS.contains(&name) {
+        let names = DRIVERS.join(", ");
+        return Err(Error::Invalid(format!("the log driver {name:?} is not supported: use {names} or none")));
     }
 
-    for (key, value) in config.options.iter().filter(|_| is_file) {
+    let driver = Driver::parse(config)?;
+    for (key, value) in &config.options {
         let is_valid = match key.as_str() {
             "max-size" | "max-file" | "labels" | "env" | "tag" => true,
             "labels-regex" | "env-regex" => Regex::new(value).is_ok(),
             "compress" => parse::boolean(value).is_ok(),
             "max-buffer-size" => parse_size(value).is_ok(),
             "mode" => ["", "blocking", "non-blocking"].contains(&value.as_str()),
-            _ => false,
+            "cache-disabled" | "cache-compress" => driver.is_some() && parse::boolean(value).is_ok(),
+            "cache-max-size" | "cache-max-file" => driver.is_some(),
+            key => driver.as_ref().is_some_and(|driver| driver.protocol.options().contains(&key)),
         };
         if !is_valid {
             return Err(invalid(key, value));
         }
     }
-    bytes_max(config).map(drop)
+    Ok(())
 }
 
 /// Names what has no effect.
 pub(crate) fn warning(config: &LogConfig) -> Option<String> {
-    if REMOTE_DRIVERS.contains(&config.driver.as_str()) {
-        return Some(format!("nothing is sent to {}: the output is kept only in the container's log", config.driver));
-    }
-
-    let idle: Vec<_> = IDLE_OPTIONS.into_iter().filter(|key| config.options.contains_key(*key)).collect();
+    let idle: &[&str] = match config.driver.as_str() {
+        name if IDLE_DRIVERS.contains(&name) => {
+            return Some(format!("nothing is sent to {name}: the output is kept only in the container's log"));
+        }
+        "" | "json-file" if config.rotation().is_ok_and(|it| it.files_max > 1) => &["max-buffer-size", "mode"],
+        "" | "json-file" | "local" | "none" => &["compress", "max-buffer-size", "mode"],
+        _ if config.text("mode") == Some("non-blocking") => &["cache-compress", "compress"],
+        _ => &["cache-compress", "compress", "max-buffer-size"],
+    };
+    let idle: Vec<_> = idle.iter().copied().filter(|key| config.options.contains_key(*key)).collect();
     (!idle.is_empty()).then(|| format!("these log options have no effect: {}", idle.join(", ")))
 }
 
-/// Returns how much of the log's end is kept.
-pub(super) fn bytes_max(config: &LogConfig) -> Result<u64> {
-    let mut size = BYTES_DEFAULT;
-    let mut files = 1;
-    for (key, value) in &config.options {
-        match (key.as_str(), parse_size(value), value.parse()) {
-            ("max-size", ..) if value == "-1" => size = u64::MAX,
-            ("max-size", Ok(bytes @ 1..), _) => size = bytes,
-            ("max-file", _, Ok(count @ 1_u64..)) => files = count,
-            ("max-size" | "max-file", ..) => return Err(invalid(key, value)),
-            _ => {}
-        }
-    }
-    Ok(size.saturating_mul(files))
+/// Parses a size in which `k` is 1,000, as `json-file` does.
+fn decimal_size(text: &str) -> Option<u64> {
+    let number = text.trim_end_matches(char::is_alphabetic);
+    let power = parse_size(&format!("1{}", &text[number.len()..])).ok()?.ilog(1024);
+    let bytes = number.trim_end().parse::<f64>().ok()? * 1000_f64.powi(power.cast_signed());
+    Some((bytes as u64).max(1))
 }
 
 fn invalid(key: &str, value: &str) -> Error {
     Error::Invalid(format!("invalid log option {key}={value}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Parses `DRIVER KEY=VALUE...`.
+    fn config(text: &str) -> LogConfig {
+        let mut words = text.split(' ');
+        let driver = words.next().unwrap_or_default().to_owned();
+        let options = words.filter_map(|word| word.split_once('=')).map(|(key, value)| (key.into(), value.into()));
+        LogConfig { driver, options: options.collect() }
+    }
+
+    #[test]
+    fn a_json_log_has_a_limit_unless_the_user_lifts_it() {
+        for (text, expected) in [
+            ("json-file", (20 << 20, 5)),
+            ("json-file max-size=1.5m", (1_500_000, 1)),
+            ("json-file max-file=3", (64 << 20, 3)),
+            ("json-file max-size=-1", (u64::MAX, 1)),
+        ] {
+            let log = config(text).rotation().unwrap();
+            assert_eq!((log.file_bytes_max, log.files_max), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn each_driver_takes_only_its_own_options() {
+        for text in ["syslog syslog-address=udp://[::1] syslog-facility=23", "fluentd fluentd-address=:1", "gelf a=b"] {
+            assert!(validate(&config(text)).is_ok(), "{text}");
+        }
+        for text in [
+            "json-file max-size=0",
+            "json-file cache-disabled=true",
+            "journald syslog-format=rfc5424",
+            "syslog syslog-address=host:514",
+            "syslog syslog-address=tcp://host:65536",
+            "syslog syslog-facility=24",
+            "syslog syslog-address=tcp://host syslog-tls-ca-cert=/ca",
+            "fluentd fluentd-address=udp://host",
+            "fluentd fluentd-retry-wait=-1s",
+        ] {
+            assert!(validate(&config(text)).is_err(), "{text}");
+        }
+    }
 }

@@ -8,7 +8,7 @@ use coracle_selinux::files;
 use crate::network::{DNS_ADDRESS, SYSTEMD_RESOLV_CONF};
 use crate::{Container, Dns, Engine, HostAddress, NetworkMode, Result};
 
-pub(super) const FILES: [&str; 3] = ["hostname", "hosts", "resolv.conf"];
+pub(crate) const FILES: [&str; 3] = ["hostname", "hosts", "resolv.conf"];
 const LOCALHOST: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
     ff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 

@@ -9,6 +9,7 @@ use coracle_runtime::standalone::ShimProgram;
 use super::checks::Checks;
 use super::peers::{Peers, netns_of};
 use super::{etc, spec};
+use crate::log::Forwarder;
 use crate::mounts::Hold;
 use crate::network::{LinkRemoval, Links};
 use crate::{Container, Engine, Error, Health, NetworkMode, Phase, Resources, Result, Shim, Status, Streams};
@@ -24,6 +25,7 @@ pub(super) struct Run {
     /// What the cgroup was last given, or `None` if that has failed.
     resources: Option<Resources>,
     pub links: Option<Links>,
+    forwarder: Option<Forwarder>,
     _mounts: Vec<Hold>,
     _api_socket: Option<PipeWriter>,
 }
@@ -41,11 +43,14 @@ impl Run {
         let mut mounts = engine.provide_sources(container)?;
         mounts.extend(peers.shm.take());
         engine.label_mounts(container)?;
-        let uses_api = container.config().mounts.iter().any(|mount| mount.options.is_api_socket);
+        let uses_api =
+            container.config().mounts.iter().any(|mount| mount.options.is_api_socket || mount.options.adds_api_socket);
         let api_socket = uses_api.then(|| engine.hold_api_socket()).transpose()?;
 
         let cgroups = engine.cgroups()?;
-        let cgroup = engine.names.cgroup(container.id());
+        // Agents look at a container as soon as its cgroup appears.
+        engine.describe_layer(container.id());
+        let cgroup = engine.place_cgroup(container)?;
         let resources = &container.config().resources;
         let spec = spec::container(engine, container, &peers, terminal_size)?;
         let group = cgroups.group(&cgroup)?;
@@ -59,6 +64,7 @@ impl Run {
             cgroup,
             resources: Some(resources.clone()),
             links: None,
+            forwarder: None,
             _mounts: mounts,
             _api_socket: api_socket,
         };
@@ -86,8 +92,10 @@ impl Run {
             links.connect(engine, container, &config.networks)?;
         }
         self.publish_network(engine, container, peer)?;
+        let (forwarder, log_pipe) = Forwarder::start(engine, container)?.unzip();
+        self.forwarder = forwarder;
         let started_at = info::now_nanos();
-        let pid = self.shim.start(streams)?;
+        let pid = self.shim.start(streams, log_pipe)?;
         self.checks = Checks::new(container);
         let Status { finished_at, restart_count, address, attachments, ports, implied_ports, health, .. } =
             std::mem::take(&mut container.status);
@@ -161,8 +169,11 @@ impl Run {
             self.links.map_or_else(|| Ok(LinkRemoval::default()), |links| links.disconnect_all(engine, &self.id));
         // A shim that has died needs no shutdown.
         self.shim.shut_down().ok();
-        engine.cgroups()?.group(&self.cgroup)?.remove()?;
-        detached
+        let removed = engine.remove_cgroup(&self.id);
+        if let Some(forwarder) = self.forwarder {
+            forwarder.finish();
+        }
+        removed.and(detached)
     }
 }
 

@@ -24,6 +24,7 @@ pub(super) fn container(
             standalone::share_mount(&path, &engine.names.run_dir())?;
         }
     }
+    engine.add_api_socket(container, &mut root.mounts)?;
     let read_only = config.security.read_only;
     // A VPN container changes its `resolv.conf` for all that share its network.
     let network_owner = peers.network_owner.as_ref().unwrap_or(container);
@@ -61,6 +62,7 @@ pub(super) fn container(
     Ok(standalone::Container {
         root,
         config: process(engine, container)?,
+        json_log: container.json_log()?,
         user: config.user.clone(),
         groups: config.groups.clone(),
         hostname: network_owner.config().hostname.clone(),
@@ -72,7 +74,7 @@ pub(super) fn container(
         sharing: standalone::Sharing { no_shm, ..peers.sharing.clone() },
         device_rules: config.device_rules.iter().map(|rule| parse::device_rule(rule)).collect::<Result<_>>()?,
         sysctls: config.sysctls.clone().into_iter().chain(domain).collect(),
-        cgroup: engine.names.cgroup(container.id()),
+        cgroup: engine.cgroup_path(container.id()),
         terminal_size,
         stop: (config.stop_signal_number(), config.stop_seconds(None).unwrap_or(u64::MAX)),
         instance: engine.names.instance.clone(),
@@ -84,8 +86,7 @@ fn process(engine: &Engine, container: &Container) -> Result<cri::ContainerConfi
     let config = container.config();
     let of_links = engine.link_variables(config)?;
     let variables = of_links.iter().chain(&config.environment).filter_map(|entry| entry.split_once('='));
-    let has_log = container.record.step.is_none() && config.log.driver != "none";
-    let log_path = has_log.then(|| container.log_path().to_string_lossy().into_owned());
+    let log_path = container.has_log().then(|| container.log_path().to_string_lossy().into_owned());
     let resources =
         cri::LinuxContainerResources { oom_score_adj: config.resources.oom_score_adj, ..Default::default() };
     Ok(cri::ContainerConfig {

@@ -31,7 +31,10 @@ pub(super) struct Output {
 }
 
 /// A client that is attached to a container.
+#[derive(Default)]
 pub(super) struct Attached {
+    /// Whether its first output gets the log's records of both streams.
+    pub is_log_driver: bool,
     pub outputs: [Option<Sink>; 2],
     pub input: Option<OwnedFd>,
     pub input_token: Option<u64>,
@@ -92,10 +95,20 @@ impl Container {
         if let Some(Some(output)) = self.outputs.get_mut(stream) {
             output.lines.push(bytes, now, &mut self.log);
         }
-        for attached in &mut self.attached {
+        self.feed_log_driver();
+        for attached in self.attached.iter_mut().filter(|attached| !attached.is_log_driver) {
             if let Some(Some(sink)) = attached.outputs.get_mut(stream) {
                 sink.push(bytes);
             }
+        }
+    }
+
+    /// Passes the log's new records on.
+    pub fn feed_log_driver(&mut self) {
+        let Some(records) = self.log.for_driver.as_mut().map(std::mem::take) else { return };
+        let driver = self.attached.iter_mut().find(|attached| attached.is_log_driver);
+        if let Some(Attached { outputs: [Some(sink), _], .. }) = driver {
+            sink.push(&records);
         }
     }
 
@@ -118,6 +131,7 @@ impl Container {
     pub fn remove_closed_clients(&mut self, shim: &mut Shim) {
         let ended = [self.outputs[0].is_none(), self.outputs[1].is_none()];
         for attached in &mut self.attached {
+            let ended = if attached.is_log_driver { [ended == [true; 2]; 2] } else { ended };
             for (output, ended) in attached.outputs.iter_mut().zip(ended) {
                 if output.as_ref().is_some_and(|sink| sink.closed || (ended && sink.is_empty()))
                     && let Some(sink) = output.take()
@@ -161,7 +175,13 @@ impl Shim {
     }
 
     /// Forks the first process of a container. The response is sent once it has executed its program.
-    pub(super) fn start(&mut self, id: &str, client: Streams, requester: (u64, u64)) -> Result<()> {
+    pub(super) fn start(
+        &mut self,
+        id: &str,
+        client: Streams,
+        log_driver: Option<OwnedFd>,
+        requester: (u64, u64),
+    ) -> Result<()> {
         if self.containers.contains_key(id) {
             return Err(Error::new(format!("start container {id} again"), libc::EALREADY));
         }
@@ -177,7 +197,7 @@ impl Shim {
             cgroup: spec.cgroup.clone(),
             state: RunState { boot_id: self.boot_id.clone(), ..RunState::default() },
             stop: spec.stop,
-            log: Log::open(spec.log_path.clone())?,
+            log: Log::open(spec.log_path.clone(), spec.log_format.clone())?,
             outputs: [None, None],
             input: None,
             stdin_once: spec.stdin_once,
@@ -187,6 +207,10 @@ impl Shim {
         };
         let streams = self.streams(&spec, &mut container)?;
         container.attached.extend(self.first_client(id, client)?);
+        if let Some(driver) = self.first_client(id, Streams { stdin: None, stdout: log_driver, stderr: None })? {
+            container.attached.push(Attached { is_log_driver: true, ..driver });
+            container.log.for_driver = Some(Vec::new());
+        }
         let (socket, child_socket) = unix::pair()?;
         let pid = self.fork_container(&spec, streams, child_socket)?;
         container.state.pid = pid;
@@ -237,7 +261,7 @@ impl Shim {
 
     /// Registers the outputs of a client that is attached from the start. Its input waits for [`Self::accept_input`].
     fn first_client(&mut self, id: &str, client: Streams) -> Result<Option<Attached>> {
-        let mut attached = Attached { outputs: [None, None], input: client.stdin, input_token: None };
+        let mut attached = Attached { input: client.stdin, ..Attached::default() };
         for (output, file) in attached.outputs.iter_mut().zip([client.stdout, client.stderr]) {
             let Some(file) = file else { continue };
             set_nonblocking(&file)?;
@@ -543,7 +567,7 @@ mod tests {
             cgroup: String::new(),
             state: RunState { pid: 7, ..RunState::default() },
             stop: StopSpec::default(),
-            log: Log::open(None).unwrap(),
+            log: Log::default(),
             outputs: [None, None],
             input: None,
             stdin_once: false,

@@ -279,6 +279,7 @@ impl Shim {
         let Some(container) = self.containers.get_mut(id) else { return };
         let Some(mut output) = container.outputs.get_mut(stream).and_then(Option::take) else { return };
         output.lines.finish(info::now_nanos(), &mut container.log);
+        container.feed_log_driver();
         self.deregister(&output.file, output.token);
         self.update_output_interest(id);
     }

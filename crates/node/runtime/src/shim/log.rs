@@ -1,45 +1,120 @@
-//! Container logs: `<time> <stream> <F|P> <text>`. Source: KEP-1977 and kubelet `pkg/kubelet/kuberuntime/logs`.
+//! Splits a container's output into records, and writes them to its log.
+
+mod record;
 
 use std::fs::File;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
 
-use coracle_api_meta::calendar::civil;
 use coracle_host::{Context, Result};
+
+use self::record::{Record, Times};
+use crate::json_log::{JsonLogFiles, append_to};
+use crate::spec::LogFormat;
 
 /// Maximum text length of a record. Longer lines are split into partial records.
 const LINE_BYTES_MAX: usize = 16 << 10;
+/// Short lines with long attributes make the records of one read many times its size.
+const UNWRITTEN_BYTES_MAX: usize = 64 << 10;
 
 /// The log file of a container. Records that cannot be written, as on a full disk, are dropped.
+#[derive(Default)]
 pub(super) struct Log {
     path: Option<PathBuf>,
+    format: LogFormat,
+    /// The encoded attributes of a JSON log.
+    attributes: Vec<u8>,
     file: Option<File>,
+    file_bytes: u64,
+    times: Times,
+    unwritten: Vec<u8>,
+    /// If a log driver is attached, the records that it has yet to get, in the CRI's format.
+    pub for_driver: Option<Vec<u8>>,
 }
 
 impl Log {
-    pub fn open(path: Option<PathBuf>) -> Result<Self> {
-        let file = path.as_deref().map(append_to).transpose()?;
-        Ok(Self { path, file })
+    pub fn open(path: Option<PathBuf>, format: LogFormat) -> Result<Self> {
+        let mut attributes = Vec::new();
+        if let (LogFormat::Json(settings), Some(path)) = (&format, &path) {
+            JsonLogFiles(path.clone()).create_counter().context(|| format!("open log {}", path.display()))?;
+            if !settings.attributes.is_empty() {
+                attributes = coracle_json::json!(settings.attributes).to_string().into_bytes();
+            }
+        }
+
+        let mut log = Self { path, format, attributes, ..Self::default() };
+        log.reopen()?;
+        Ok(log)
     }
 
     /// Reopens the file after it was rotated.
     pub fn reopen(&mut self) -> Result<()> {
-        self.file = self.path.as_deref().map(append_to).transpose()?;
+        let Some(path) = &self.path else { return Ok(()) };
+        self.file = Some(append_to(path).context(|| format!("open log {}", path.display()))?);
+        self.find_end();
         Ok(())
     }
 
-    fn write(&mut self, records: &[u8]) {
-        if let (Some(file), false) = (&mut self.file, records.is_empty()) {
-            file.write_all(records).ok();
+    fn add(&mut self, mut record: Record<'_>, now: i64) {
+        self.rotate_if_full();
+        if let (LogFormat::Pod, true, [text @ .., b'\r']) = (&self.format, record.ends_line, record.text) {
+            record.text = text;
+        }
+
+        let time = self.times.advance(now);
+        if let Some(records) = &mut self.for_driver {
+            record.write_cri(time, records);
+        }
+        match self.format {
+            _ if self.file.is_none() => {}
+            LogFormat::Json(_) => record.write_json(time, &self.attributes, &mut self.unwritten),
+            LogFormat::Pod | LogFormat::Verbatim => record.write_cri(time, &mut self.unwritten),
+        }
+        if self.unwritten.len() >= UNWRITTEN_BYTES_MAX {
+            self.flush();
         }
     }
-}
 
-fn append_to(path: &Path) -> Result<File> {
-    use std::os::unix::fs::OpenOptionsExt;
-    let mut options = File::options();
-    options.append(true).create(true).mode(0o640);
-    options.open(path).context(|| format!("open log {}", path.display()))
+    fn rotate_if_full(&mut self) {
+        let bytes = self.file_bytes + self.unwritten.len() as u64;
+        if !matches!(&self.format, LogFormat::Json(settings) if bytes >= settings.file_bytes_max) {
+            return;
+        }
+
+        // Administrators truncate these files.
+        self.flush();
+        self.find_end();
+        if let (LogFormat::Json(settings), Some(path)) = (&self.format, &self.path)
+            && self.file_bytes >= settings.file_bytes_max
+        {
+            // After a failure, the old file takes as much again before the next attempt.
+            if let Ok(file) = JsonLogFiles(path.clone()).rotate(settings) {
+                self.file = Some(file);
+                self.unwritten.clear();
+            }
+            self.file_bytes = 0;
+        }
+    }
+
+    fn flush(&mut self) {
+        let records = std::mem::take(&mut self.unwritten);
+        let Some(file) = &mut self.file else { return };
+        match file.write_all(&records) {
+            Ok(()) => self.file_bytes += records.len() as u64,
+            Err(_) => self.find_end(),
+        }
+    }
+
+    /// Measures the file. If its last record was cut short, the next record begins on a new line.
+    fn find_end(&mut self) {
+        let Some(file) = &self.file else { return };
+        self.file_bytes = file.metadata().map_or(self.file_bytes, |metadata| metadata.len());
+
+        let mut last = [0];
+        let is_cut = file.read_exact_at(&mut last, self.file_bytes.saturating_sub(1)).is_ok() && last != *b"\n";
+        self.unwritten = if is_cut { vec![b'\n'] } else { Vec::new() };
+    }
 }
 
 /// Splits one stream into log records.
@@ -63,81 +138,89 @@ impl Lines {
 
     /// Appends `bytes` and writes the records that are complete.
     pub fn push(&mut self, bytes: &[u8], now: i64, log: &mut Log) {
-        let mut records = Vec::new();
-        for part in bytes.split_inclusive(|byte| *byte == b'\n') {
-            let (text, ended) = match part.strip_suffix(b"\n") {
-                Some(text) => (text, true),
-                None => (part, false),
+        self.rest.extend_from_slice(bytes);
+        let mut rest = self.rest.as_slice();
+        loop {
+            let (length, ends_line) = match memchr::memchr(b'\n', rest) {
+                Some(length @ ..=LINE_BYTES_MAX) => (length, true),
+                _ if rest.len() > LINE_BYTES_MAX => (part_length(rest), false),
+                _ => break,
             };
-            self.rest.extend_from_slice(text);
-            while self.rest.len() > LINE_BYTES_MAX {
-                let tail = self.rest.split_off(LINE_BYTES_MAX);
-                let head = std::mem::replace(&mut self.rest, tail);
-                self.record(&mut records, &head, 'P', now);
-            }
-            if ended {
-                let line = std::mem::take(&mut self.rest);
-                self.record(&mut records, &line, 'F', now);
-            }
+            log.add(Record { stream: self.stream, text: &rest[..length], ends_line }, now);
+            rest = &rest[length + usize::from(ends_line)..];
         }
-        log.write(&records);
+
+        if rest.len() < self.rest.len() {
+            self.rest = rest.to_vec();
+            log.flush();
+        }
     }
 
     /// Writes the incomplete last line, if any.
     pub fn finish(&mut self, now: i64, log: &mut Log) {
         let rest = std::mem::take(&mut self.rest);
         if !rest.is_empty() {
-            let mut records = Vec::new();
-            self.record(&mut records, &rest, 'P', now);
-            log.write(&records);
+            log.add(Record { stream: self.stream, text: &rest, ends_line: false }, now);
+            log.flush();
         }
-    }
-
-    fn record(&self, to: &mut Vec<u8>, text: &[u8], tag: char, now: i64) {
-        to.extend_from_slice(timestamp(now).as_bytes());
-        to.extend_from_slice(format!(" {} {tag} ", self.stream).as_bytes());
-        to.extend_from_slice(text);
-        to.push(b'\n');
     }
 }
 
-/// Formats a time as RFC 3339 with nanoseconds, in UTC.
-fn timestamp(nanos: i64) -> String {
-    let seconds = nanos.div_euclid(1_000_000_000);
-    let fraction = nanos.rem_euclid(1_000_000_000);
-    let days = seconds.div_euclid(86_400);
-    let second = seconds.rem_euclid(86_400);
-    let (year, month, day) = civil(days);
-    let hour = second / 3600;
-    let minute = second / 60 % 60;
-    let second = second % 60;
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{fraction:09}Z")
+/// Returns where to split a line that is too long. JSON cannot hold half of a character.
+fn part_length(line: &[u8]) -> usize {
+    let starts_character = |index: &usize| line.get(*index).is_some_and(|byte| byte & 0xc0 != 0x80);
+    (LINE_BYTES_MAX - 3..=LINE_BYTES_MAX).rev().find(starts_character).unwrap_or(LINE_BYTES_MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::json_log::JsonLog;
 
-    #[test]
-    fn formats_timestamps() {
-        let check = |nanos, expected| assert_eq!(timestamp(nanos), expected);
-        check(0, "1970-01-01T00:00:00.000000000Z");
-        check(1_709_164_800_000_000_001, "2024-02-29T00:00:00.000000001Z");
-        check(1_767_225_599_999_999_999, "2025-12-31T23:59:59.999999999Z");
+    /// Returns the files after `writes`, without the common parts of times and long lines.
+    fn logged(format: LogFormat, before: &str, writes: &[&[u8]]) -> Vec<String> {
+        let dir = tempfile::tempdir().unwrap();
+        let files = JsonLogFiles(dir.path().join("0.log"));
+        std::fs::write(&files.0, before).unwrap();
+        let mut log = Log::open(Some(files.0.clone()), format).unwrap();
+        let mut lines = Lines::new("stdout");
+        writes.iter().for_each(|bytes| lines.push(bytes, 0, &mut log));
+        lines.finish(0, &mut log);
+
+        let read = |generation| std::io::read_to_string(files.open(generation).unwrap().unwrap()).unwrap();
+        let long = "x".repeat(LINE_BYTES_MAX - 1);
+        let texts = files.generations().unwrap().map(read);
+        texts.map(|text| text.replace("1970-01-01T00:00:00.00000000", "").replace(&long, "...")).collect()
     }
 
     #[test]
     fn splits_long_lines_and_joins_partial_ones() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("0.log");
-        let mut log = Log::open(Some(path.clone())).unwrap();
-        let mut lines = Lines::new("stdout");
-        lines.push(b"one\ntw", 0, &mut log);
-        lines.push(b"o\n\n", 0, &mut log);
-        lines.push(&[b'x'; LINE_BYTES_MAX + 1], 0, &mut log);
-        lines.finish(0, &mut log);
-        let text = std::fs::read_to_string(path).unwrap();
-        let actual = text.replace("1970-01-01T00:00:00.000000000Z ", "").replace(&"x".repeat(LINE_BYTES_MAX), "xxx");
-        assert_eq!(actual, "stdout F one\nstdout F two\nstdout F \nstdout P xxx\nstdout P x\n");
+        let actual = logged(LogFormat::Pod, "", &[b"one\ntw", b"o\n\n", &[b'x'; LINE_BYTES_MAX + 1]]);
+        assert_eq!(actual, ["0Z stdout F one\n1Z stdout F two\n2Z stdout F \n3Z stdout P ...x\n4Z stdout P x\n"]);
+
+        let actual = logged(LogFormat::Pod, "", &[&[b'x'; LINE_BYTES_MAX - 1], "é\n".as_bytes()]);
+        assert_eq!(actual, ["0Z stdout P ...\n1Z stdout F é\n"]);
+    }
+
+    #[test]
+    fn only_pods_lose_the_cr_of_crlf() {
+        assert_eq!(logged(LogFormat::Pod, "", &[b"a\rb\r", b"\n"]), ["0Z stdout F a\rb\n"]);
+        assert_eq!(logged(LogFormat::Verbatim, "", &[b"a\r\n"]), ["0Z stdout F a\r\n"]);
+    }
+
+    #[test]
+    fn a_cut_record_does_not_damage_the_next() {
+        assert_eq!(logged(LogFormat::Pod, "cut", &[b"a\n"]), ["cut\n0Z stdout F a\n"]);
+    }
+
+    #[test]
+    fn rotates_between_records_and_keeps_the_newest_files() {
+        let line = |n: u32| format!("{{\"log\":\"{n}\\n\",\"stream\":\"stdout\",\"time\":\"{n}Z\"}}\n");
+        let all = [[2, 3].map(line).concat(), [4, 5].map(line).concat(), line(6)];
+        for (files_max, compress) in [(1, false), (3, false), (3, true)] {
+            let settings = JsonLog { file_bytes_max: 100, files_max, compress, attributes: [].into() };
+            let actual = logged(LogFormat::Json(settings), "", &[b"0\n1\n2\n3\n4\n5\n6\n"]);
+            assert_eq!(actual, all[3 - files_max as usize..]);
+        }
     }
 }

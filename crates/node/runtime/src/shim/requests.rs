@@ -33,19 +33,23 @@ impl Shim {
             return self.close_connection(connection);
         };
         let requester = (connection, id);
+        let mut files = files.into_iter();
         let response = match call {
             Call::List => Response::States(self.states()),
-            Call::Start { container, attach } => match self.start(&container, take_streams(files, attach), requester) {
-                Ok(()) => return,
-                Err(error) => return self.refuse(requester, error.into()),
-            },
+            Call::Start { container, attach } => {
+                let streams = take_streams(&mut files, attach);
+                match self.start(&container, streams, files.next(), requester) {
+                    Ok(()) => return,
+                    Err(error) => return self.refuse(requester, error.into()),
+                }
+            }
             Call::Exec { container, exec, arguments, tty, stdin, stdout, stderr, overrides } => {
                 if !self.is_running(&container) {
                     Response::NotRunning(container)
                 } else if self.execs.len() >= EXECS_MAX {
                     Response::Failed(format!("more than {EXECS_MAX} concurrent execs in the pod"))
                 } else {
-                    let streams = take_streams(files, [stdin, stdout, stderr]);
+                    let streams = take_streams(&mut files, [stdin, stdout, stderr]);
                     match self.exec(&container, exec, (arguments, tty, overrides), streams, requester) {
                         Ok(()) => return,
                         Err(error) => return self.refuse(requester, error.into()),
@@ -56,9 +60,9 @@ impl Shim {
                 return self.attach(&container, [stdin, stdout, stderr], requester);
             }
             Call::Connect { port } => return self.connect(port, requester),
-            Call::Discard => {
-                self.discard_from(files).map_or_else(|error| Response::Failed(error.to_string()), |()| Response::Done)
-            }
+            Call::Discard => self
+                .discard_from(files.collect())
+                .map_or_else(|error| Response::Failed(error.to_string()), |()| Response::Done),
             Call::Shutdown => return self.begin_shutdown(requester),
             other => self.simple(other),
         };
@@ -178,7 +182,7 @@ impl Shim {
     /// Creates the pipes for a new attached client and returns the client's ends.
     fn add_attached(&mut self, id: &str, [stdin, stdout, stderr]: [bool; 3]) -> Result<Vec<OwnedFd>> {
         let mut client_ends = Vec::new();
-        let mut attached = Attached { outputs: [None, None], input: None, input_token: None };
+        let mut attached = Attached::default();
         if stdin {
             let (read, write) = pipe(End::Read)?;
             let token = self.token(Source::AttachedInput(id.to_owned()));
@@ -215,8 +219,7 @@ impl Shim {
     }
 }
 
-fn take_streams(files: Vec<OwnedFd>, selected: [bool; 3]) -> Streams {
-    let mut files = files.into_iter();
+fn take_streams(files: &mut impl Iterator<Item = OwnedFd>, selected: [bool; 3]) -> Streams {
     let [stdin, stdout, stderr] = selected.map(|selected| if selected { files.next() } else { None });
     Streams { stdin, stdout, stderr }
 }

@@ -124,9 +124,13 @@ impl Shim {
     }
 
     /// Starts the container with a client attached to `streams`, and returns the PID of its first process.
-    pub fn start(&mut self, streams: &Streams) -> std::result::Result<i32, Failure> {
+    ///
+    /// The pipe `log_driver` gets each record of the log in the CRI's format. While it is full, the container's output blocks.
+    pub fn start(&mut self, streams: &Streams, log_driver: Option<OwnedFd>) -> std::result::Result<i32, Failure> {
         let call = Call::Start { container: self.container.clone(), attach: streams.selected() };
-        match self.launch(call, streams)?.response {
+        let mut descriptors = streams.descriptors();
+        descriptors.extend(log_driver.as_ref().map(AsFd::as_fd));
+        match self.launch(call, &descriptors)?.response {
             Response::Started(state) => Ok(state.pid),
             _ => Err(internal("unexpected response from the shim").into()),
         }
@@ -171,7 +175,7 @@ impl Shim {
         let exec = u64::from(std::process::id()) << 40 ^ coracle_host::info::now_nanos().cast_unsigned();
         let container = self.container.clone();
         let call = Call::Exec { container, exec, arguments, tty, stdin, stdout, stderr, overrides };
-        let mut reply = self.launch(call, streams)?;
+        let mut reply = self.launch(call, &streams.descriptors())?;
         into_result(reply.response)?;
         Ok(reply.descriptors.pop())
     }
@@ -209,8 +213,8 @@ impl Shim {
     }
 
     /// Makes a call that starts a process.
-    fn launch(&mut self, call: Call, streams: &Streams) -> std::result::Result<Reply, Failure> {
-        match self.request(call, &streams.descriptors())? {
+    fn launch(&mut self, call: Call, descriptors: &[BorrowedFd<'_>]) -> std::result::Result<Reply, Failure> {
+        match self.request(call, descriptors)? {
             Reply { response: Response::Failed(message), cause, .. } => Err(Failure::of_shim(message, cause)),
             reply => Ok(reply),
         }

@@ -156,7 +156,7 @@ async fn containers_have_terminals() {
     assert!(text.contains("got word\r\n"), "{text:?}");
     assert_eq!(fixture.wait_exited(&id).await.exit_code, 0);
     let log = std::fs::read_to_string(fixture.status(&id).await.log_path).unwrap();
-    assert!(log.contains(" stdout F got word\r\n"), "{log:?}");
+    assert!(log.contains(" stdout F got word\n"), "{log:?}");
     fixture.end().await;
 }
 
