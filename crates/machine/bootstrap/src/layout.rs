@@ -31,7 +31,21 @@ const LAYOUT: [(&str, &[&str]); 13] = [
         "backups",
         &["status.json", "*.#.#T#Z.backup", ".coracle-*.partial", "replaced-store-#", "coracle-upgrade-#.backup"],
     ),
-    ("engine", &["containers", "events", "log", "names", "networks", "seccomp", "volumes-disk"]),
+    (
+        "engine",
+        &[
+            "cgroup-parent",
+            "containers",
+            "events",
+            "image",
+            "log",
+            "names",
+            "networks",
+            "overlay2",
+            "seccomp",
+            "volumes-disk",
+        ],
+    ),
     ("engine/volumes", &[".incoming-*", ".removed-*"]),
     (
         "etcd",
