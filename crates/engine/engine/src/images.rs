@@ -38,7 +38,7 @@ pub enum Removed {
 pub struct Removal {
     /// Whether the image was given by one of its names, rather than by its ID.
     pub is_name: bool,
-    /// That name, if the image has another tag and so stays.
+    /// That name, if the image has another name and so stays.
     pub only_name: Option<Reference>,
     /// The containers and pods that would lose their image.
     pub users: Vec<String>,
@@ -118,7 +118,9 @@ impl LocalImages {
     pub fn removal(&self, image: &ImageRecord, name: &str) -> Result<Removal> {
         let is_name = !image.is_id(name) && self.store.find(name).is_some();
         let reference = Reference::parse(name).ok().filter(|_| is_name);
-        let only_name = reference.filter(|it| image.tags.iter().any(|tag| *tag != it.to_string()));
+        let only_name = reference.filter(|it| {
+            image.tags.iter().any(|tag| *tag != it.to_string()) || (it.digest.is_some() && image.digests.len() > 1)
+        });
         let users = self.users()?.into_iter().filter(|(id, _)| only_name.is_none() && id == image.id.as_str());
         Ok(Removal { is_name, users: users.map(|(_, user)| user).collect(), only_name })
     }
