@@ -153,3 +153,8 @@ fn builds_the_images_that_dockerd_does() -> Result<()> {
 fn runs_the_keys_of_compose_as_dockerd_does() -> Result<()> {
     compare_with_dockerd("compose")
 }
+
+#[test]
+fn serves_collectors_and_agents_as_dockerd_does() -> Result<()> {
+    compare_with_dockerd("agents")
+}
