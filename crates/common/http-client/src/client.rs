@@ -169,6 +169,22 @@ impl Client {
 
     pub(crate) async fn connect(&self, origin: &Origin, proxy: Option<&Proxy>) -> Result<Box<dyn Stream>> {
         let Some(proxy) = proxy else { return self.connect_directly(origin).await };
+        let stream = self.connect_through(proxy, origin).await?;
+        if origin.tls { self.handshake(&origin.host, stream).await } else { Ok(stream) }
+    }
+
+    /// Connects to an HTTPS server, through its proxy if it has one, for a caller that makes the TLS handshake itself.
+    #[coracle_tasks::boxed]
+    pub async fn dial_https(&self, host: &str, port: u16) -> Result<Box<dyn Stream>> {
+        let origin = Origin { tls: true, host: host.to_ascii_lowercase(), port };
+        match self.proxies.select(&origin)? {
+            Some(proxy) => self.connect_through(&proxy, &origin).await,
+            None => self.connect_directly(&Origin { tls: false, ..origin }).await,
+        }
+    }
+
+    /// Connects to the proxy, and opens a tunnel if the server speaks TLS.
+    async fn connect_through(&self, proxy: &Proxy, origin: &Origin) -> Result<Box<dyn Stream>> {
         let stream = self.connect_directly(&proxy.origin).await;
         let mut stream = stream.map_err(|error| error.prefixed("proxyconnect tcp"))?;
         if !origin.tls {
@@ -183,7 +199,7 @@ impl Client {
             Ok(result) => result?,
             Err(_) => return Err(Error::new(Stage::Dial, "proxyconnect tcp: i/o timeout")),
         }
-        self.handshake(&origin.host, stream).await
+        Ok(stream)
     }
 
     /// Connects without a proxy, for a caller that writes the request itself.

@@ -34,11 +34,19 @@ pub(super) struct Identity {
 impl Identity {
     pub(super) fn new() -> Self {
         let uname = rustix::system::uname();
-        let host = uname.nodename().to_string_lossy();
-        let name = name(&host);
+        Self::of_host(&uname.nodename().to_string_lossy())
+    }
+
+    fn of_host(host: &str) -> Self {
+        let name = name(host);
+        let mut labels = json!({COMPONENT: "kube-apiserver"});
+        // The kernel allows any host name.
+        if coracle_api_meta::names::is_label_value(host).is_empty() {
+            labels["kubernetes.io/hostname"] = host.into();
+        }
+
         let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
-            "metadata": {"name": name, "namespace": NAMESPACE,
-                "labels": {COMPONENT: "kube-apiserver", "kubernetes.io/hostname": host}},
+            "metadata": {"name": name, "namespace": NAMESPACE, "labels": labels},
             "spec": {"holderIdentity": format!("{name}_{}", time::uid()), "leaseDurationSeconds": DURATION_SECONDS}});
         Self { lease, renewed: None, seen: Seen::new() }
     }
@@ -119,5 +127,11 @@ mod tests {
     #[test]
     fn the_name_is_that_of_kube_apiserver_on_the_same_host() {
         assert_eq!(name("vm"), "apiserver-wlv32tlttr4jl3gtroqexyxapa");
+    }
+
+    #[test]
+    fn a_host_name_is_a_label_only_if_it_is_valid_as_one() {
+        let label = |host| Identity::of_host(host).lease["metadata"]["labels"].get("kubernetes.io/hostname").cloned();
+        assert_eq!([label("first"), label("主机")], [Some("first".into()), None]);
     }
 }

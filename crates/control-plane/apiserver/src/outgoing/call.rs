@@ -1,12 +1,16 @@
-//! Decides which requests a call to a webhook makes: its path, and the redirects that it follows.
+//! Decides which requests a call to a webhook makes: its path, the redirects that it follows, and its retries.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_http_client::url::{self, Origin};
-use http::{Method, Request, Response, Uri, header};
+use http::{Method, Request, Response, StatusCode, Uri, header};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
 /// Source: Go's `http.defaultCheckRedirect`.
 const REDIRECTS_MAX: usize = 10;
+/// Source: `maxRetries` of client-go's `rest.NewRequest`.
+const RETRIES_MAX: usize = 10;
 
 /// What Go escapes in a path. Source: `url.shouldEscape`.
 const ESCAPED: &AsciiSet = &{
@@ -33,6 +37,15 @@ pub(super) fn clean_path(path: &str) -> String {
         }
     }
     format!("/{}", segments.join("/"))
+}
+
+/// Returns how long to wait before the call is repeated, if the response asks for that. Source: client-go's `checkWait`.
+pub(super) fn retry_delay<B>(response: &Response<B>, retries: usize) -> Option<Duration> {
+    let is_busy = response.status() == StatusCode::TOO_MANY_REQUESTS || response.status().is_server_error();
+    if !is_busy || retries >= RETRIES_MAX {
+        return None;
+    }
+    response.headers().get(header::RETRY_AFTER)?.to_str().ok()?.parse().ok().map(Duration::from_secs)
 }
 
 /// A POST to a webhook, as the redirects so far have changed it.
@@ -138,6 +151,20 @@ mod tests {
             [("", "/"), ("//a//b/", "/a/b"), ("/../a/./b/../c", "/a/c"), ("/%61%2f%2Fb%3f:(%ff", "/a/b%3F:%28%FF")]
         {
             assert_eq!(clean_path(path), expected);
+        }
+    }
+
+    #[test]
+    fn retries_a_busy_webhook_that_names_a_delay() {
+        for (status, after, retries, seconds) in [
+            (429, "1", 0, Some(1)),
+            (503, "0", 9, Some(0)),
+            (503, "0", 10, None),
+            (403, "1", 0, None),
+            (500, "", 0, None),
+        ] {
+            let response = Response::builder().status(status).header(header::RETRY_AFTER, after).body(());
+            assert_eq!(retry_delay(&response.expect("a response"), retries), seconds.map(Duration::from_secs));
         }
     }
 }

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use coracle_client::Dial as _;
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::client::legacy::connect::{Connected, Connection};
@@ -17,7 +18,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::{Destination, Dialers, Location, tls};
-use crate::config::{ByteStream, DirectDialer, PodDialer};
+use crate::config::ByteStream;
+use crate::config::egress::HostDialer;
 
 /// A failure to connect.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -58,7 +60,7 @@ pub(super) async fn open(
     to: Arc<Destination>,
     config: Arc<ClientConfig>,
 ) -> Result<TlsConnection, DialError> {
-    let stream = dial(&dialers, to.location.clone()).await.map_err(DialError)?;
+    let stream = dial(&dialers, &to).await.map_err(DialError)?;
     handshake(stream, &to, config).await
 }
 
@@ -72,8 +74,8 @@ pub(super) async fn handshake(
     stream.map(TlsConnection).map_err(|error| DialError(tls::handshake_error(&error, &to.server_name)))
 }
 
-async fn dial(dialers: &Dialers, location: Location) -> Result<Box<dyn ByteStream>, String> {
-    let location = match location {
+async fn dial(dialers: &Dialers, to: &Destination) -> Result<Box<dyn ByteStream>, String> {
+    let location = match to.location.clone() {
         Location::Service { namespace, name, port } => {
             (dialers.services)(&namespace, &name, port).map_err(|status| status.message)?
         }
@@ -90,20 +92,11 @@ async fn dial(dialers: &Dialers, location: Location) -> Result<Box<dyn ByteStrea
         },
         Location::Service { .. } => return Err("a service leads to a service".to_owned()),
     };
-    let literal: Option<std::net::IpAddr> = host.parse().ok();
-    let found = match literal {
-        Some(address) => vec![address],
-        None => coracle_resolve::lookup(&host).await.map_err(|error| format!("dial tcp: {error}"))?,
-    };
-    let mut last = format!("dial tcp: lookup {host}: no such host");
-    for address in found {
-        let address = SocketAddr::new(address, port);
-        match DirectDialer.dial(address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last = dial_error_message(address, &error),
-        }
-    }
-    Err(last)
+
+    // Services and other API servers are dialed under another name than their own. They are never behind `HTTPS_PROXY`.
+    let direct = HostDialer::default();
+    let dialer = if host == to.server_name { &dialers.egress.environment } else { &direct };
+    dialer.dial(&host, port).await.map_err(|error| error.to_string())
 }
 
 /// Formats a dial error as Go does. Source: `net.OpError`.

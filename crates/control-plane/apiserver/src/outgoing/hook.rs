@@ -14,7 +14,7 @@ use coracle_http_client::url::{self, Origin};
 use http::{HeaderValue, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 
-use super::call::{Call, clean_path};
+use super::call::{Call, clean_path, retry_delay};
 use super::{Certificate, Destination, Identity, Location, Outgoing, Trust};
 use crate::config::access::WebhookCredentials;
 use crate::config::egress::Network;
@@ -128,7 +128,9 @@ impl Outgoing {
     }
 
     async fn exchange(&self, hook: &Hook, url: &str, review: &Value) -> Result<(StatusCode, Bytes), String> {
-        let mut call = Call::new(url, review.to_string().into())?;
+        let review = Bytes::from(review.to_string());
+        let mut call = Call::new(url, review.clone())?;
+        let mut retries = 0;
         let response = loop {
             let mut request = call.request("kube-apiserver-admission")?.map(full_body);
             let other = call.other_origin().map(|origin| hook.redirected_to(origin));
@@ -138,7 +140,12 @@ impl Outgoing {
             }
 
             let response = self.send(other.as_ref().unwrap_or(&hook.to), request).await?;
-            if !call.follow(&response)? {
+            if let Some(delay) = retry_delay(&response, retries) {
+                drop(response);
+                tokio::time::sleep(delay).await;
+                retries += 1;
+                call = Call::new(url, review.clone())?;
+            } else if !call.follow(&response)? {
                 break response;
             }
         };

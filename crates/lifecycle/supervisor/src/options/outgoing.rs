@@ -28,6 +28,7 @@ impl OutgoingFiles {
             let egress = Egress::parse(&files::read(flag, path)?, &|path| std::fs::read(path));
             options.egress = egress.with_context(|| format!("{flag} {}", path.display()))?;
         }
+        options.egress.use_environment(coracle_image::Proxies::from_environment(|name| std::env::var(name).ok()));
         if let Some(path) = &self.tracing_config_file {
             let flag = "--tracing-config-file";
             let tracing = Tracing::parse(&files::read(flag, path)?);

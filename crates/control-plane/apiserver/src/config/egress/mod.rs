@@ -1,16 +1,19 @@
 //! Sends the server's outgoing connections through proxies. Source: `k8s.io/apiserver/pkg/server/egressselector`.
 
 mod config;
+mod environment;
 mod konnectivity;
 mod proxy;
 
 use std::sync::Arc;
 
 use coracle_client::{ClientConfig, Dial};
+use coracle_http_client::Proxies;
 
 use super::Config;
 use super::access::{Authorization, Mode};
 
+pub(crate) use self::environment::HostDialer;
 pub(crate) use self::proxy::{Proxy, dial_unix};
 
 /// The kinds of destinations that can have a proxy.
@@ -27,9 +30,16 @@ pub(crate) enum Network {
 pub struct Egress {
     cluster: Option<Arc<Proxy>>,
     control_plane: Option<Arc<Proxy>>,
+    /// For the URLs of a network that has no proxy of its own.
+    pub(crate) environment: HostDialer,
 }
 
 impl Egress {
+    /// Sends the requests to token issuers and to the URLs of webhooks through the proxy of `HTTPS_PROXY`.
+    pub fn use_environment(&mut self, proxies: Proxies) {
+        self.environment = HostDialer(proxies);
+    }
+
     pub(crate) fn proxy(&self, network: Network) -> Option<&Arc<Proxy>> {
         match network {
             Network::Cluster => self.cluster.as_ref(),
@@ -61,6 +71,11 @@ impl Egress {
     }
 
     fn route(&self, webhook: &mut ClientConfig) {
-        webhook.dialer = self.control_plane.clone().map(|proxy| proxy as Arc<dyn Dial>);
+        let uses_environment = !self.environment.0.https.is_empty() && !webhook.server.starts_with("http://");
+        if let Some(proxy) = &self.control_plane {
+            webhook.dialer = Some(proxy.clone() as Arc<dyn Dial>);
+        } else if uses_environment && webhook.dialer.is_none() {
+            webhook.dialer = Some(Arc::new(self.environment.clone()));
+        }
     }
 }
