@@ -143,6 +143,7 @@ fn annotations(inputs: &ContainerInputs<'_>) -> BTreeMap<String, String> {
     ];
     let plan = StopPlan::annotation(inputs.pod, container, inputs.downward_values.pod_ips.first());
     list.into_iter()
+        .chain(coracle_plan_pods::memory_request_annotation(container))
         .chain(plan.map(|plan| (stop_plan::ANNOTATION, plan)))
         .map(|(key, value)| (key.to_owned(), value))
         .collect()

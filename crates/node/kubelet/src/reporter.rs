@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use coracle_api_types::Object;
 use coracle_backoff::Backoff;
-use coracle_client::{Api, Client, DeleteParams, Patch, PatchParams};
+use coracle_client::{Api, Client, DeleteParams, EventRecorder, Patch, PatchParams};
 use coracle_json::{Map, Value};
 use coracle_tasks::{Warning, warn_failing};
-use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodStatus};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+/// The codes with which validation and admission refuse the content of a write.
+const REFUSALS: [u16; 4] = [400, 403, 413, 422];
 
 /// The state to write to the API server.
 #[derive(Debug, Clone, Default)]
@@ -40,13 +42,15 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    pub(crate) fn start(client: &Client, pod: &Pod) -> Self {
+    pub(crate) fn start(client: &Client, events: &EventRecorder, pod: &Pod) -> Self {
         let (desired, receiver) = watch::channel(Desired::default());
         let sender = Sender {
             api: Api::namespaced(client, pod.namespace()),
             namespace: pod.namespace().to_owned(),
             name: pod.name().to_owned(),
             uid: Some(pod.uid().to_owned()),
+            events: events.clone(),
+            reference: coracle_plan_pods::pod_reference(pod, None),
             version: 0,
             server_status: coracle_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default(),
         };
@@ -54,13 +58,15 @@ impl Reporter {
     }
 
     /// Creates a reporter for a static pod. Its mirror pod has a different UID and may be recreated.
-    pub(crate) fn for_mirror(client: &Client, pod: &Pod) -> Self {
+    pub(crate) fn for_mirror(client: &Client, events: &EventRecorder, pod: &Pod) -> Self {
         let (desired, receiver) = watch::channel(Desired::default());
         let sender = Sender {
             api: Api::namespaced(client, pod.namespace()),
             namespace: pod.namespace().to_owned(),
             name: pod.name().to_owned(),
             uid: None,
+            events: events.clone(),
+            reference: coracle_plan_pods::pod_reference(pod, None),
             version: 0,
             server_status: Value::Null,
         };
@@ -103,6 +109,8 @@ struct Sender {
     namespace: String,
     name: String,
     uid: Option<String>,
+    events: EventRecorder,
+    reference: ObjectReference,
     /// The status in the API server, as of resource version `version`.
     server_status: Value,
     version: u64,
@@ -171,8 +179,14 @@ impl Sender {
                             self.server_status["conditions"] = coracle_json::to_value(conditions).unwrap_or_default();
                         }
                     }
-                    // An invalid status stays invalid, and must not keep the pod in Terminating.
-                    Err(coracle_client::Error::Api(error)) if desired.delete && error.code == 422 => {
+                    Err(coracle_client::Error::Api(error)) if REFUSALS.contains(&error.code) => {
+                        let message = format!("The API server refuses the pod's status: {}", error.message);
+                        self.events.warning(&self.reference, "FailedStatusUpdate", &message);
+                        if !desired.delete {
+                            return Err(coracle_client::Error::Api(error));
+                        }
+
+                        // A refused status must not keep the pod in Terminating.
                         let namespace = &self.namespace;
                         let pod = &self.name;
                         tracing::warn!(namespace, pod, error = error.message, "failed to write the final pod status");
@@ -284,6 +298,24 @@ mod tests {
     /// Passes on each patch, and responds with a pod that was marked as not ready just before.
     struct MarkedMeanwhile(tokio::sync::mpsc::UnboundedSender<Value>);
 
+    /// Passes on each request, and refuses patches.
+    struct Refusing(tokio::sync::mpsc::UnboundedSender<String>);
+
+    #[async_trait::async_trait]
+    impl Transport for Refusing {
+        async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
+            self.0.send(format!("{} {}", request.method(), String::from_utf8_lossy(request.body()))).ok();
+            let code: u16 = if request.method() == "PATCH" { 403 } else { 404 };
+            let status = json!({"kind": "Status", "status": "Failure", "code": code, "message": "not that address"});
+            Ok(Response::builder().status(code).body(full_body(status.to_string())).expect("a response"))
+        }
+    }
+
+    fn start(transport: impl Transport + 'static, pod: &Pod) -> Reporter {
+        let client = Client::new(Arc::new(transport), "test");
+        Reporter::start(&client, &EventRecorder::new(&client, "kubelet", "node"), pod)
+    }
+
     fn pod(version: &str, ready: &str) -> Value {
         let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]});
         json!({"metadata": {"name": "pod", "namespace": "default", "resourceVersion": version}, "status": status})
@@ -301,7 +333,7 @@ mod tests {
     async fn reverts_a_condition_that_changed_during_a_patch() {
         let (sender, mut patches) = tokio::sync::mpsc::unbounded_channel();
         let typed = |version, ready| coracle_json::from_value::<Pod>(pod(version, ready)).expect("a pod");
-        let reporter = Reporter::start(&Client::new(Arc::new(MarkedMeanwhile(sender)), "test"), &typed("1", "True"));
+        let reporter = start(MarkedMeanwhile(sender), &typed("1", "True"));
         let status = typed("1", "True").status.expect("a status");
         reporter.report(&PodStatus { message: Some("new".to_owned()), ..status });
         assert_eq!(patches.recv().await.expect("a patch")["status"], json!({"message": "new"}));
@@ -345,10 +377,25 @@ mod tests {
     async fn a_pod_that_is_gone_is_not_patched() {
         let (sender, mut patches) = tokio::sync::mpsc::unbounded_channel();
         let pod = coracle_json::from_value::<Pod>(pod("1", "True")).expect("a pod");
-        let reporter = Reporter::start(&Client::new(Arc::new(MarkedMeanwhile(sender)), "test"), &pod);
+        let reporter = start(MarkedMeanwhile(sender), &pod);
         reporter.forget();
         reporter.report(&PodStatus::default());
         reporter.finish(&CancellationToken::new()).await;
         assert!(patches.try_recv().is_err());
+    }
+
+    #[tokio::test]
+    async fn a_refused_status_becomes_an_event_and_does_not_hold_up_the_deletion() {
+        let (sender, mut requests) = tokio::sync::mpsc::unbounded_channel();
+        let reporter = start(Refusing(sender), &coracle_json::from_value(pod("1", "True")).expect("a pod"));
+        let mut wait_for = async |text: &str| {
+            let found = async { while !requests.recv().await.expect("a request").contains(text) {} };
+            tokio::time::timeout(Duration::from_secs(60), found).await.expect(text);
+        };
+
+        reporter.report(&PodStatus::default());
+        wait_for("refuses the pod's status: not that address").await;
+        reporter.delete();
+        wait_for("DELETE").await;
     }
 }

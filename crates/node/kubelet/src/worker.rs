@@ -269,7 +269,7 @@ impl Worker {
 
     /// Starts to report a static pod. Until now its containers seemed not to have passed the probes that they had.
     fn start_reporting(&mut self, reported: &PodStatus) {
-        self.reporter = Some(Reporter::for_mirror(&self.ctx.client, &self.pod));
+        self.reporter = Some(Reporter::for_mirror(&self.ctx.client, &self.ctx.events, &self.pod));
         self.records.add_reported_verdicts(reported);
         if self.termination.has_ended() {
             // No sync publishes it again.

@@ -332,15 +332,32 @@ fn desired_resources(view: &View<'_>, container: &Container) -> LinuxContainerRe
     resources::container_resources(view.pod, container, view.node)
 }
 
+/// Returns the annotation that records a container's memory request, if a new request must restart the container. No
+/// cgroup value shows that request.
+#[must_use]
+pub fn memory_request_annotation(container: &Container) -> Option<(&'static str, String)> {
+    let requests = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    let bytes = || resources::quantity(requests, "memory").map_or(0, |request| request.value());
+    restarts_to_resize(container, "memory").then(|| ("io.coracle.container.memoryRequest", bytes().to_string()))
+}
+
+fn restarts_to_resize(container: &Container, resource: &str) -> bool {
+    let mut policies = container.resize_policy.iter().flatten();
+    policies.any(|policy| policy.resource_name == resource && policy.restart_policy == "RestartContainer")
+}
+
 fn needs_restart_to_resize(view: &View<'_>, container: &Container, status: &ContainerStatus) -> bool {
+    if let Some((key, request)) = memory_request_annotation(container)
+        && status.annotations.get(key).is_some_and(|at_start| *at_start != request)
+    {
+        return true;
+    }
+
     let desired = desired_resources(view, container);
     if !resources::differs(&status.resources, &desired) {
         return false;
     }
-    let policies = container.resize_policy.as_deref().unwrap_or_default();
-    let restarts = |name: &str| {
-        policies.iter().any(|policy| policy.resource_name == name && policy.restart_policy == "RestartContainer")
-    };
+    let restarts = |resource| restarts_to_resize(container, resource);
     let memory_differs = !resources::is_same_memory(status.resources.memory_limit.max(0), desired.memory_limit.max(0));
     let cpu_differs = status.resources.cpu_quota.max(0) != desired.cpu_quota.max(0)
         || status.resources.cpu_shares != desired.cpu_shares;

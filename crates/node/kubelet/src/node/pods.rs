@@ -202,7 +202,7 @@ impl PodManager {
 
     fn start_static_worker(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>) {
         let has_listed = self.ctx.workers.is_complete() && !self.ctx.config.is_standalone;
-        let reporter = has_listed.then(|| Reporter::for_mirror(&self.ctx.client, &pod));
+        let reporter = has_listed.then(|| Reporter::for_mirror(&self.ctx.client, &self.ctx.events, &pod));
         self.start_worker(inbox, pod, reporter, None);
     }
 
@@ -388,7 +388,7 @@ impl PodManager {
 
     fn open(&mut self, pod: Arc<Pod>, node: Option<&Node>) {
         let Some(inbox) = self.ctx.workers.open(pod.uid()) else { return };
-        let reporter = Reporter::start(&self.ctx.client, &pod);
+        let reporter = Reporter::start(&self.ctx.client, &self.ctx.events, &pod);
         self.start_worker(&inbox, pod, Some(reporter), node);
     }
 

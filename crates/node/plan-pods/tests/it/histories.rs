@@ -114,3 +114,19 @@ fn a_sidecar_restarts_for_a_resize_as_a_container_does() {
     assert_eq!(kill.iter().map(|kill| kill.name.as_str()).collect::<Vec<_>>(), ["sidecar", "app"]);
     assert_eq!(update, []);
 }
+
+#[test]
+fn a_new_memory_request_restarts_a_container_whose_policy_asks_for_it() {
+    for (policy, request, kills) in
+        [("RestartContainer", "2Ki", 1), ("RestartContainer", "1Ki", 0), ("NotRequired", "2Ki", 0)]
+    {
+        let container = json!({"name": "app", "resources": {"requests": {"memory": request}},
+            "resizePolicy": [{"resourceName": "memory", "restartPolicy": policy}]});
+        let mut pod = Simulation::new(&json!({"containers": [container]}).to_string());
+        pod.sync();
+
+        let annotations = &mut pod.runtime.containers[0].annotations;
+        annotations.insert("io.coracle.container.memoryRequest".to_owned(), "1024".to_owned());
+        assert_eq!(plan(&pod.view()).kill.len(), kills, "{policy} {request}");
+    }
+}
