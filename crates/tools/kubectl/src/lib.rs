@@ -48,6 +48,7 @@ mod expose;
 mod fields;
 mod get;
 mod info;
+mod kustomize;
 mod label;
 mod line;
 mod listing;

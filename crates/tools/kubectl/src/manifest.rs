@@ -2,7 +2,6 @@
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -38,7 +37,7 @@ pub(crate) struct Files {
     /// Reads directories recursively.
     #[arg(long, short = 'R')]
     pub recursive: bool,
-    /// Takes the manifests from the program `kustomize`, for this directory.
+    /// Takes the manifests of this directory or URL from `kustomize`, or else from a stock kubectl.
     #[arg(long, short, value_name = "DIR")]
     pub kustomize: Option<String>,
 }
@@ -62,7 +61,7 @@ impl Files {
     pub async fn read(&self) -> Result<Vec<Result<Document>>> {
         if let Some(dir) = &self.kustomize {
             ensure!(self.filename.is_empty() && !self.recursive, "error: the -k flag can't be used with -f or -R");
-            return Ok(parse_each(&kustomize(std::slice::from_ref(dir))?, dir));
+            return Ok(parse_each(&crate::kustomize::build(std::slice::from_ref(dir))?, dir));
         }
 
         let sources =
@@ -86,15 +85,6 @@ pub async fn read(sources: &[PathBuf], recursive: bool) -> Result<Vec<Document>>
     let documents = Files { filename: sources.to_vec(), recursive, kustomize: None }.read().await?;
     ensure!(!documents.is_empty(), "error: no objects passed");
     documents.into_iter().collect()
-}
-
-/// Returns the output of `kustomize build`.
-pub(crate) fn kustomize(arguments: &[String]) -> Result<String> {
-    let started = Command::new("kustomize").arg("build").args(arguments).stdout(Stdio::piped()).spawn();
-    let mut child = started.context("error: this needs the program `kustomize` on the PATH")?;
-    let text = read_text(child.stdout.take().context("kustomize has no output")?)?;
-    ensure!(child.wait()?.success(), "error: kustomize build failed");
-    Ok(text)
 }
 
 /// Reads a file of text, or standard input for `-`.
@@ -127,7 +117,7 @@ async fn fetch(source: &Path) -> Result<(String, String)> {
     let proxies = Proxies::from_environment(|name| std::env::var(name).ok());
     let fetched = coracle_http_client::fetch(&name, proxies, MANIFEST_BYTES_MAX as usize).await;
     let (bytes, origin) = fetched.map_err(|error| anyhow!("error: unable to read URL: {error}"))?;
-    Ok((coracle_api_meta::text::decode(bytes)?, origin))
+    Ok((decode(bytes)?, origin))
 }
 
 /// Expands a value of `-f`, which may be a list or a pattern.
@@ -150,10 +140,22 @@ fn sources(value: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
     Ok(parts.iter().map(|part| sources(part, recursive)).collect::<Result<Vec<_>>>()?.concat())
 }
 
-fn read_text(source: impl Read) -> Result<String> {
+pub(crate) fn read_text(source: impl Read) -> Result<String> {
     let mut bytes = Vec::new();
     source.take(MANIFEST_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= MANIFEST_BYTES_MAX, "the manifest is larger than {} MiB", MANIFEST_BYTES_MAX >> 20);
+    decode(bytes)
+}
+
+/// Comments may be in any encoding, such as GBK. Stock kubectl also takes such bytes in values, and stores U+FFFD for them.
+fn decode(bytes: Vec<u8>) -> Result<String> {
+    if let std::borrow::Cow::Owned(replaced) = String::from_utf8_lossy(&bytes) {
+        let is_intact = |document: &Document| !document.object.to_string().contains(char::REPLACEMENT_CHARACTER);
+        let documents = parse_each(&replaced, "");
+        if !documents.is_empty() && documents.iter().all(|document| document.as_ref().is_ok_and(is_intact)) {
+            return Ok(replaced);
+        }
+    }
     Ok(coracle_api_meta::text::decode(bytes)?)
 }
 

@@ -11,8 +11,8 @@ use crate::connection::{Flags, Overrides};
 use crate::session::Session;
 use crate::{
     apply, attach, auth, autoscale, certificate, completion, config, copy, create, debug, delete, describe, diff,
-    drain, dump, edit, errors, events, exec, explain, expose, get, info, label, logs, manifest, patch, plugins,
-    port_forward, proxy, replace, rollout, scale, set, taint, top, wait,
+    drain, dump, edit, errors, events, exec, explain, expose, get, info, label, logs, patch, plugins, port_forward,
+    proxy, replace, rollout, scale, set, taint, top, wait,
 };
 
 /// Controls a Kubernetes cluster.
@@ -117,7 +117,7 @@ enum Verb {
     ApiResources(info::ResourcesOptions),
     /// Prints the versions of client and server.
     Version(info::VersionOptions),
-    /// Runs `kustomize build`, which must be on the PATH.
+    /// Runs `kustomize build`, or else the `kustomize` of a stock kubectl on the PATH.
     Kustomize {
         /// The directory, and flags of that program.
         #[arg(allow_hyphen_values = true)]
@@ -221,7 +221,7 @@ async fn dispatch(session: &Session, flags: &Flags, verb: &Verb) -> Result<()> {
         Verb::ApiVersions => info::api_versions(session).await?,
         Verb::ApiResources(options) => info::api_resources(session, options).await?,
         Verb::Version(options) => info::version(session, options).await?,
-        Verb::Kustomize { arguments } => print!("{}", manifest::kustomize(arguments)?),
+        Verb::Kustomize { arguments } => print!("{}", crate::kustomize::build(arguments)?),
         Verb::Plugin(command) => plugins::run(command)?,
         Verb::Completion { shell } => println!("{}", shell.script()),
         Verb::Options => crate::command().help_template("{options}").print_help()?,

@@ -133,7 +133,9 @@ impl Data {
         }
         for path in &self.from_env_file {
             let text = coracle_api_meta::text::decode(read(path)?)?;
-            for line in text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            // Unlike `str::lines`, Go's scanner also drops the CR of a last line that has no LF.
+            let lines = text.split('\n').map(|line| line.strip_suffix('\r').unwrap_or(line));
+            for line in lines.map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')) {
                 // A key alone takes its value from the environment.
                 let (key, value) =
                     line.split_once('=').map_or((line, None), |(key, value)| (key, Some(value.to_owned())));
