@@ -123,6 +123,9 @@ pub fn prepare_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> 
         arguments.splice(2.., translated.arguments);
         return Ok(arguments);
     }
+    if arguments.get(1).is_some_and(|command| command == "reset") {
+        config::strip_from_reset(&mut arguments).iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+    }
     let (kind, first_flag) = match arguments.as_slice() {
         [_, command, ..] if command == "up" => (Kind::Up, 2),
         [_, command, ..] if command == "init" => (Kind::Init, 2),

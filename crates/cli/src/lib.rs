@@ -63,6 +63,7 @@ pub fn main(commit: &str) -> ExitCode {
         return code;
     }
     coracle_http_client::set_host_dialer(coracle_rootless::dial_from_host);
+    coracle_image::mirrors::set_config_reader(config::registries::read);
     if let Some(code) = coracle_engine_cli::main(&arguments) {
         return code;
     }

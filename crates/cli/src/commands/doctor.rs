@@ -1,5 +1,6 @@
 //! `coracle doctor`, and the preflight checks of `up`.
 
+mod neighbors;
 mod security;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -73,6 +74,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     }
     if !options.no_node && coracle_instance::is_root() {
         findings.extend(check_firewall().await);
+        findings.extend(neighbors::check(&data_dir).await);
     }
     for finding in &findings {
         say!("{finding}");
@@ -102,6 +104,11 @@ pub fn preflight(data_dir: &Path, ignored: &[Ignored]) -> Result<()> {
         eprintln!("{}", Finding { severity, ..problem });
     }
     failed.dedup();
+    if failed.contains(&Check::Privileges.name()) {
+        bail!(
+            "this process cannot run pods: fix the errors above, or run the control plane alone with `coracle up --no-node`"
+        );
+    }
     if !failed.is_empty() {
         bail!(
             "this host cannot run pods: fix the errors above, or pass --ignore-preflight-errors={}",

@@ -82,6 +82,12 @@ pub struct InitFlags {
     /// Runs in the foreground, as on a host without systemd, instead of installing the service.
     #[arg(long, lifetime = Lifetime::Setup)]
     foreground: bool,
+    /// Leaves the token out of the printed join commands.
+    #[arg(long, lifetime = Lifetime::Setup)]
+    skip_token_print: bool,
+    /// Leaves the key of --upload-certs out of the printed join command.
+    #[arg(long, lifetime = Lifetime::Setup)]
+    skip_certificate_key_print: bool,
     /// kubeadm's flag, which gets a warning: the control plane needs no images.
     #[arg(long, value_name = "REGISTRY", lifetime = Lifetime::Setup)]
     image_repository: Option<String>,
@@ -100,10 +106,12 @@ impl VirtualIp {
 pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode> {
     options.up.read_kubelet_config(matches)?;
     options.init.validate()?;
-    ensure!(
-        !options.init.upload_certs || options.init.stacked_etcd || options.up.uses_etcd()?,
-        "--upload-certs is for further control planes, which need etcd: add --stacked-etcd or --etcd-servers"
-    );
+    if options.init.upload_certs && !options.init.stacked_etcd && !options.up.uses_etcd()? {
+        eprintln!(
+            "coracle: warning: --upload-certs has no effect: further control planes need etcd: add --stacked-etcd or --etcd-servers, now or later"
+        );
+        options.init.upload_certs = false;
+    }
     if let Some(VirtualIp(Some(ip))) = options.init.virtual_ip {
         ha::check_virtual_ip(ip).await?;
         ha::check_virtual_ip_is_unused(ip, &options.up.data_dir()?).await?;
@@ -230,6 +238,11 @@ impl InitFlags {
 
     /// Creates a token unless an earlier run has, and prints how to join with it.
     pub async fn print_join_command(&self, admin: &Client, data_dir: &DataDir) -> Result<()> {
+        let backend = coracle_bootstrap::load_settings(data_dir)?.network.backend;
+        if backend.as_deref() != Some(coracle_network::overlay::Backend::Cni.name()) {
+            say!("\nThe cluster already has a pod network: do not apply flannel or Calico. They need --network cni.");
+        }
+
         let soon = jiff::Timestamp::now() + TOKEN_LIFETIME_MIN;
         let is_reusable = |stored: &tokens::TokenInfo| match &self.token {
             Some(token) => stored.token == *token,
@@ -246,13 +259,29 @@ impl InitFlags {
         if self.upload_certs {
             let command =
                 crate::commands::token::control_plane_command(admin, data_dir, &token, self.certificate_key.clone());
-            say!("\nTo add a control plane within two hours, run on it as root:\n\n  {}", command.await?);
+            say!(
+                "\nTo add a control plane within two hours, run on it as root:\n\n  {}",
+                self.withhold(&command.await?)
+            );
         }
         say!(
             "\nTo add a machine to the cluster, run on it as root:\n\n  {}\n",
-            tokens::join_command(admin, &token).await?
+            self.withhold(&tokens::join_command(admin, &token).await?)
         );
         Ok(())
+    }
+
+    /// Replaces the secrets in a join command that are not to be printed.
+    fn withhold(&self, command: &str) -> String {
+        let mut words: Vec<&str> = command.split(' ').collect();
+        for (flag, is_withheld) in
+            [("--token", self.skip_token_print), ("--certificate-key", self.skip_certificate_key_print)]
+        {
+            if is_withheld && let Some(value) = words.iter_mut().skip_while(|word| **word != flag).nth(1) {
+                *value = "<value withheld>";
+            }
+        }
+        words.join(" ")
     }
 }
 
@@ -299,5 +328,11 @@ mod tests {
     fn warns_about_an_advertise_address_of_another_host() {
         assert!(flags("init --apiserver-advertise-address 203.0.113.77").advertise_warning().is_some());
         assert_eq!(flags("init --apiserver-advertise-address 127.0.0.1").advertise_warning(), None);
+    }
+
+    #[test]
+    fn withholds_the_secrets_that_it_is_asked_to() {
+        let printed = flags("init --skip-token-print").withhold("join --token a --certificate-key b");
+        assert_eq!(printed, "join --token <value withheld> --certificate-key b");
     }
 }

@@ -41,7 +41,7 @@ pub struct Options {
     #[arg(long)]
     dry_run: bool,
     /// Skips the confirmation prompt.
-    #[arg(long, short)]
+    #[arg(long, short, visible_alias = "force", visible_short_alias = 'f')]
     yes: bool,
 }
 

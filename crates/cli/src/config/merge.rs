@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 use coracle_bootstrap::{Setting, Source};
 
 use super::file::{self, Content};
@@ -42,7 +42,8 @@ pub fn resolve(kind: Option<Kind>, mut flags: Vec<String>, default: Location) ->
     let kind = choose_kind(kind, &mut flags, &own.settings, documents.as_ref())?;
     let keys = Keys::of(kind);
 
-    let mut warnings = components::strip_agent_kubelet_flags(&mut flags).map_err(|error| anyhow!(error))?;
+    let mut warnings = kubeadm::command_line::translate(kind, &mut flags);
+    warnings.extend(components::strip_agent_kubelet_flags(&mut flags).map_err(|error| anyhow!(error))?);
     if kind != Kind::Join {
         flags = crate::flags::upstream::strip_with_controllers(&flags).map_err(|error| anyhow!(error))?;
     }
@@ -80,17 +81,10 @@ pub fn resolve(kind: Option<Kind>, mut flags: Vec<String>, default: Location) ->
 
 impl Files {
     fn read(flag: Option<&str>, default: Location) -> Result<Self> {
-        let read = |location: &Location| match location {
-            Location::Default(path) => file::read(path),
-            Location::Chosen(path) => file::read(path)?
-                .map(Some)
-                .with_context(|| format!("there is no configuration file {}", path.display())),
-            Location::None => Ok(None),
-        };
         let location = flag.map_or_else(|| default.clone(), |path| Location::chosen(Path::new(path)));
-        match (flag, read(&location)?) {
+        match (flag, location.read()?) {
             (Some(path), Some(text)) if kubeadm::is_its_file(&text) && !file::is_of_other_tool(&text) => {
-                Ok(Self { own: read(&default)?, location: default, kubeadm: Some((path.into(), text)) })
+                Ok(Self { own: default.read()?, location: default, kubeadm: Some((path.into(), text)) })
             }
             (_, own) => Ok(Self { location, own, kubeadm: None }),
         }

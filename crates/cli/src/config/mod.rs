@@ -9,6 +9,7 @@ pub mod keys;
 mod kubeadm;
 mod last_start;
 mod merge;
+pub mod registries;
 pub mod schema;
 pub mod show;
 #[cfg(test)]
@@ -23,6 +24,7 @@ use coracle_bootstrap::{DataDir, RunningFlags, Setting, Source};
 use coracle_http_client::url::hide_userinfo;
 
 pub use self::keys::Kind;
+pub use self::kubeadm::command_line::strip_from_reset;
 pub use self::merge::resolve;
 use crate::flags::agent_kubelet::name_of;
 use crate::settings::{Declare as _, Lifetime, Repeater, Settings, Stored, protections};
@@ -64,7 +66,7 @@ impl Location {
     pub fn from_environment() -> Self {
         match std::env::var_os(VARIABLE) {
             Some(path) => Self::chosen(Path::new(&path)),
-            None if coracle_instance::is_root() => Self::Default(DEFAULT_FILE.into()),
+            None if coracle_instance::is_root() && !coracle_rootless::is_inside() => Self::Default(DEFAULT_FILE.into()),
             None => std::env::var_os("HOME")
                 .map_or(Self::None, |home| Self::Default(Path::new(&home).join(".config/coracle/config.yaml"))),
         }
@@ -75,6 +77,17 @@ impl Location {
         match std::path::absolute(path) {
             _ if path.as_os_str().is_empty() => Self::None,
             absolute => Self::Chosen(absolute.unwrap_or_else(|_| path.to_owned())),
+        }
+    }
+
+    /// Returns the file's text, or `None` if no file applies.
+    fn read(&self) -> Result<Option<String>> {
+        match self {
+            Self::Default(path) => file::read(path),
+            Self::Chosen(path) => file::read(path)?
+                .map(Some)
+                .with_context(|| format!("there is no configuration file {}", path.display())),
+            Self::None => Ok(None),
         }
     }
 

@@ -107,6 +107,16 @@ impl ReclaimFlags {
 }
 
 fn enforces_pods(levels: &[String]) -> Result<bool> {
+    let is_reservation =
+        |level: &&str| matches!(level.trim_end_matches("-compressible"), "kube-reserved" | "system-reserved");
+    let (ignored, levels): (Vec<_>, Vec<_>) = levels.iter().map(String::as_str).partition(is_reservation);
+    if !ignored.is_empty() {
+        coracle_tasks::warn_limited!(
+            levels = ignored.join(","),
+            "--enforce-node-allocatable limits only pods: the reservations are kept from pods, but do not limit the host's services"
+        );
+    }
+
     match levels.join(",").as_str() {
         "pods" => Ok(true),
         "" | "none" => Ok(false),

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_http_client::url::split_userinfo;
+use coracle_image::mirrors::Mirrors;
 use coracle_image::{DEFAULT_HOSTS_DIRS, Proxies};
 use coracle_instance::Registries;
 use coracle_keyring::{ConfigFiles, ProviderConfig};
@@ -18,7 +19,7 @@ const DEFAULT_REGISTRY: &str = "docker.io";
 #[group(id = "registries")]
 pub struct Options {
     /// Mirror to try before the registry itself: `docker.io=https://mirror.example`, or `*=URL` for all registries; a
-    /// bare URL applies to docker.io. May be repeated.
+    /// bare URL applies to docker.io. May be repeated [default: the mirrors of the cluster's control plane].
     #[arg(long, value_name = "REGISTRY=URL", lifetime = Lifetime::UntilNextStart)]
     registry_mirror: Vec<String>,
     /// Registry to access without TLS. May be repeated.
@@ -44,16 +45,14 @@ impl Options {
                 bail!("--insecure-registry {text:?} is not HOST:PORT, such as registry.example:5000");
             }
         }
-        let mut registries = Registries { insecure: self.insecure_registry.clone(), ..Registries::default() };
-        for text in &self.registry_mirror {
-            let (registry, url) = match text.split_once('=') {
-                Some((registry, url)) if !registry.contains("://") => (registry, url),
-                _ => (DEFAULT_REGISTRY, text.as_str()),
-            };
-            if !url.starts_with("http://") && !url.starts_with("https://") {
-                bail!("--registry-mirror: {:?} is not a URL, such as https://mirror.example", split_userinfo(url).1);
+        let mirrors = parse_mirrors(&self.registry_mirror)?;
+        let mut registries = Registries { mirrors, insecure: self.insecure_registry.clone(), ..Registries::default() };
+        // A named cluster takes no other setting from the machine's file.
+        if registries.mirrors.is_empty() && coracle_bootstrap::named::name_of(data_dir).is_some() {
+            match crate::config::registries::read() {
+                Ok(file) => registries.mirrors = file.mirrors,
+                Err(error) => tracing::warn!(%error, "pods pull without the mirrors of the configuration file"),
             }
-            registries.mirrors.entry(registry.to_owned()).or_default().push(url.to_owned());
         }
         registries.proxies = Proxies::from_environment(&environment);
         registries.ca_file = environment("SSL_CERT_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -67,6 +66,22 @@ impl Options {
         }
         Ok(registries)
     }
+}
+
+/// Parses the values of `--registry-mirror`.
+pub fn parse_mirrors(values: &[String]) -> Result<Mirrors> {
+    let mut mirrors = Mirrors::new();
+    for text in values {
+        let (registry, url) = match text.split_once('=') {
+            Some((registry, url)) if !registry.contains("://") => (registry, url),
+            _ => (DEFAULT_REGISTRY, text.as_str()),
+        };
+        if !url.starts_with("http://") && !url.starts_with("https://") {
+            bail!("--registry-mirror: {:?} is not a URL, such as https://mirror.example", split_userinfo(url).1);
+        }
+        mirrors.entry(registry.to_owned()).or_default().push(url.to_owned());
+    }
+    Ok(mirrors)
 }
 
 /// Returns the Docker configuration files of the node. Source: Kubernetes `pkg/credentialprovider/config.go`.

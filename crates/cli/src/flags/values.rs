@@ -32,6 +32,16 @@ pub fn check_node_name(name: &str) -> Result<()> {
     Ok(())
 }
 
+/// Returns the networks that upstream reads from the value of a flag, if the value has bits set beyond a prefix.
+pub fn without_host_bits(flag: &str, value: &str) -> Option<String> {
+    if !["cluster-cidr", "pod-network-cidr", "service-cidr", "service-cluster-ip-range"].contains(&flag) {
+        return None;
+    }
+    let given: Vec<ipnet::IpNet> = value.split(',').map(|cidr| cidr.trim().parse().ok()).collect::<Option<_>>()?;
+    let networks: Vec<_> = given.iter().map(ipnet::IpNet::trunc).collect();
+    (networks != given).then(|| coracle_instance::names::comma_separated(&networks))
+}
+
 /// Fails unless pods or Services can have this network.
 pub fn check_cidr(flag: &str, text: &str) -> Result<()> {
     let cidr: ipnet::IpNet =

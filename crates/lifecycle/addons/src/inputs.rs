@@ -13,7 +13,7 @@ use coracle_instance::names::gateway_of;
 use coracle_instance::nodes::{AGENT_ANNOTATION, is_ready, pod_cidr_of};
 use coracle_join::cluster_info::ClusterInfo;
 use coracle_json::{Value, json};
-use coracle_plan_addons::{Cluster, Dns, Workers};
+use coracle_plan_addons::{Cluster, Dns, MIRRORS_KEY, MIRRORS_SOURCE_KEY, Workers};
 use tokio::sync::watch;
 
 use crate::{Config, Identity, server_names};
@@ -119,9 +119,12 @@ impl Inputs {
         let config = &self.config;
         let own_node = self.nodes.get("", &config.settings.node_name).filter(|_| config.node);
         let version = self.client.kubernetes_version().await.context("read the Kubernetes version")?;
+        let mut settings = ClusterNetwork::of(&config.settings)?.to_config_map();
+        settings.insert(MIRRORS_KEY.to_owned(), config.mirrors.clone());
+        settings.insert(MIRRORS_SOURCE_KEY.to_owned(), config.settings.node_name.clone());
         Ok(Workers {
             bootstrap_group: coracle_join::tokens::BOOTSTRAP_GROUP,
-            settings: json!(ClusterNetwork::of(&config.settings)?.to_config_map()),
+            settings: json!(settings),
             kubernetes_release: version.release().to_owned(),
             dns_ip: config.names.dns,
             cluster_info: self.cluster_info().await?,

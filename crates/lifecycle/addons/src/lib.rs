@@ -24,7 +24,7 @@ use coracle_client::{Api, Client, DynamicApi, Informer, ListParams, Patch, Patch
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::{Names, Scope};
 use coracle_plan_addons::FIELD_MANAGER;
-pub use coracle_plan_addons::LOCAL_AGENT_GROUP;
+pub use coracle_plan_addons::{LOCAL_AGENT_GROUP, MIRRORS_KEY};
 
 pub use self::identity::Identity;
 use self::inputs::Inputs;
@@ -59,6 +59,8 @@ pub struct Config {
     pub ingress: bool,
     /// The profiles of `--scheduler-config`, in JSON.
     pub scheduler_profiles: Option<String>,
+    /// This machine's registry mirrors, as other machines get them.
+    pub mirrors: String,
     /// The value of `--registry-port`.
     pub registry_port: Option<u16>,
 }

@@ -55,6 +55,7 @@ pub async fn open_images(data_dir: &DataDir, registries: Registries) -> Result<I
         ca_file: registries.ca_file,
         hosts_dirs: registries.hosts_dirs,
         node_credentials: registries.node_credentials,
+        reads_config_file: false,
     };
     let open = move || ImageStore::open(config);
     Ok(coracle_tasks::spawn_blocking(open).await??)

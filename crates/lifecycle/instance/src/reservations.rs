@@ -126,6 +126,20 @@ impl Reservations {
     }
 }
 
+/// Says so, with the remedies, if the files of another kubelet keep a new node from taking the usual port.
+#[must_use]
+pub fn other_kubelet() -> Option<String> {
+    let host = HostPaths::standard();
+    host.has_foreign_root().then(|| {
+        format!(
+            "{} has the files of another kubelet, so a new node leaves port {KUBELET_PORT} to it and takes {} or higher. \
+             Open that port in the firewall or, if that kubelet is gone, pass --kubelet-port {KUBELET_PORT}",
+            host.kubelet_root.display(),
+            OTHER_KUBELET_PORTS.start
+        )
+    })
+}
+
 /// Returns the real location of the kubelet's root directory.
 pub fn kubelet_dir(data_dir: &DataDir) -> PathBuf {
     data_dir.node().join("kubelet")

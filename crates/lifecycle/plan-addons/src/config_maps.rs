@@ -17,6 +17,10 @@ pub const IDENTITY_CONFIG_MAP: &str = "coracle-own-user";
 pub const SCHEDULER_CONFIG_MAP: &str = "coracle-scheduler";
 /// The key in [`SCHEDULER_CONFIG_MAP`]. The version is that of the KubeSchedulerConfiguration.
 pub const SCHEDULER_PROFILES_KEY: &str = "profiles.v1.json";
+/// The key of the registry mirrors in the cluster's settings: a line `REGISTRY=URL` for each.
+pub const MIRRORS_KEY: &str = "registryMirrors.v1";
+/// The key that names the control plane which has published the mirrors.
+pub const MIRRORS_SOURCE_KEY: &str = "registryMirrorsFrom";
 
 pub(crate) const SETTINGS: &str = "coracle-config";
 pub(crate) const KUBEADM: &str = "kubeadm-config";
@@ -100,7 +104,9 @@ pub(crate) fn settings(cluster: &Cluster, view: &mut View<'_>) -> Read<()> {
     let published = view.get(&key)?.map_or(domain, |map| map.str_at(&["data", DOMAIN_KEY]));
     let former = view.plan.memory.former_domain.get_or_insert_with(|| published.to_owned()).clone();
 
-    publish(view, &key, json!({"data": workers.settings}))?;
+    let source = view.get(&key)?.map_or("", |map| map.str_at(&["data", MIRRORS_SOURCE_KEY]));
+    let data = keeping_mirrors_of(source, workers.settings.clone());
+    publish(view, &key, json!({"data": data}))?;
     // A joining machine waits for the settings, and then needs the roles.
     view.plan.writes.iter_mut().filter(|write| write.key == key).for_each(|write| write.is_last = true);
 
@@ -124,6 +130,17 @@ pub(crate) fn settings(cluster: &Cluster, view: &mut View<'_>) -> Read<()> {
         view.change(&key, FIELD_MANAGER, current, &json!({"data": {(entry): text}}));
     }
     Ok(())
+}
+
+/// A control plane without mirrors takes over those of `source`. It withdraws only the mirrors that it has published itself.
+fn keeping_mirrors_of(source: &str, mut settings: Value) -> Value {
+    if settings.str_at(&[MIRRORS_KEY]).is_empty()
+        && settings.str_at(&[MIRRORS_SOURCE_KEY]) != source
+        && let Some(data) = settings.as_object_mut()
+    {
+        data.retain(|key, _| key != MIRRORS_KEY && key != MIRRORS_SOURCE_KEY);
+    }
+    settings
 }
 
 /// Keeps data that mirrors flags. A value stays if a control plane that started later has written it.
@@ -196,5 +213,13 @@ mod tests {
             assert_eq!(text, format!("networking:\n  podSubnet: {subnet}\n"));
             assert_eq!(json_to_yaml(&text), None);
         }
+    }
+
+    #[test]
+    fn a_control_plane_withdraws_only_its_own_mirrors() {
+        let of_a = |mirrors: &str| json!({MIRRORS_KEY: mirrors, MIRRORS_SOURCE_KEY: "a"});
+        assert_eq!(keeping_mirrors_of("b", of_a("")), json!({}));
+        assert_eq!(keeping_mirrors_of("a", of_a("")), of_a(""));
+        assert_eq!(keeping_mirrors_of("b", of_a("*=https://m.test")), of_a("*=https://m.test"));
     }
 }

@@ -30,7 +30,9 @@ use std::net::IpAddr;
 use coracle_json::Value;
 
 pub use self::attempts::{Attempts, Outcome};
-pub use self::config_maps::{IDENTITY_CONFIG_MAP, OWN_USER, SCHEDULER_CONFIG_MAP, SCHEDULER_PROFILES_KEY};
+pub use self::config_maps::{
+    IDENTITY_CONFIG_MAP, MIRRORS_KEY, MIRRORS_SOURCE_KEY, OWN_USER, SCHEDULER_CONFIG_MAP, SCHEDULER_PROFILES_KEY,
+};
 pub use self::dns::coredns_warning;
 pub use self::key::{Key, Resource};
 pub use self::rbac::{AGENT_ROLE, LOCAL_AGENT_GROUP};

@@ -10,8 +10,10 @@ pub(crate) mod cri;
 pub(crate) mod detached;
 pub(crate) mod dns;
 pub(crate) mod host_guard;
+mod mirrors;
 pub(crate) mod network_policy;
 pub(crate) mod network_socket;
+mod pod_addresses;
 pub(crate) mod rollback;
 pub(crate) mod self_test;
 mod shared_images;
@@ -223,9 +225,7 @@ impl Agent {
         )?;
         let images =
             open_images(&config.data_dir, config.options.registries.clone()).await.context("open the images")?;
-        if let Err(error) = images.save_registries() {
-            tracing::warn!(%error, "failed to save the registry settings for image commands");
-        }
+        mirrors::start(&images, config, clients, scope);
         let node_name = &config.settings.node_name;
         let client = clients.client(Identity::Agent, "coracle-network");
         let pods_outside = watch::Sender::new(false);
@@ -247,7 +247,8 @@ impl Agent {
             Some(cache) => cache.pod_network(pod_network, &names.pod_cidrs()),
             None => pod_network,
         };
-        let (pod_network, runs_cni_plugins) = cni_chain::around(pod_network, config, names, scope)?;
+        let (pod_network, runs_cni_plugins) =
+            cni_chain::around(pod_network, config, names, clients.client(Identity::Kubelet, "kubelet"), scope)?;
         let options = &config.options.runtime;
         let data_dir = &config.data_dir;
         let shim = config.options.shim.as_path();
@@ -350,6 +351,7 @@ async fn start_components(context: &AgentContext<'_>, has_pods_outside: watch::R
         start_proxy(context, has_pods_outside).await?;
     }
     start_provisioner(context);
+    static_pods::report_ignored(context);
     crate::ingress::start_proxy(context)?;
     if config.settings.runs(Addon::Dns) {
         start_dns(context).await?;

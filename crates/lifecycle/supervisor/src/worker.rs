@@ -114,6 +114,7 @@ impl Worker {
         let reservations = reservations.listen_on(options.kubelet_addresses.ip, options.kubelet_addresses.port)?;
         let mut steps = Vec::new();
         let socket = reservations.kubelet_listener.local_addr()?;
+        warn_of_unusual_port(config, socket.port());
         if is_online {
             register(config, &mut member, &client, &ips, socket.port()).await?;
             steps.push(Step::done("API server", member.settings.server.clone().unwrap_or_default()));
@@ -196,6 +197,18 @@ impl Worker {
     pub async fn stop(self) {
         crate::agent::shutdown::terminate_pods(&self.scope).await;
         self.scope.shut_down().await;
+    }
+}
+
+/// A firewall that was set up for the usual port blocks another one.
+fn warn_of_unusual_port(config: &WorkerConfig, port: u16) {
+    let is_local_node = coracle_instance::names::cluster_of(&config.data_dir).is_some();
+    if port != coracle_well_known::ports::KUBELET
+        && config.agent.kubelet_addresses.port.is_none()
+        && !is_local_node
+        && let Some(reason) = coracle_instance::reservations::other_kubelet()
+    {
+        tracing::warn!("the kubelet listens on port {port}: {reason}");
     }
 }
 

@@ -96,6 +96,7 @@ const LAYOUT: [(&str, &[&str]); 13] = [
             "lock",
             "origins",
             "registries.json",
+            "cluster-mirrors.v1",
             "rootless",
             "tmp",
         ],

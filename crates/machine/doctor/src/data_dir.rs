@@ -119,6 +119,11 @@ fn check_overlay(dir: &DataDir) -> Option<Finding> {
     let problem = match &dir.overlay_error {
         _ if OVERLAY_INCAPABLE.contains(&fs_type) => "which cannot hold the overlay mounts of containers".to_owned(),
         _ if dir.lacks_d_type => "formatted without d_type (xfs: ftype=0), which overlay mounts need".to_owned(),
+        // The file system is not the cause then.
+        Some(error) if OVERLAY_CAPABLE.contains(&fs_type) => {
+            let remedy = "load the kernel module `overlay`, and run outside any sandbox that forbids mounts";
+            return Some(Check::DataDir.error(format!("a trial overlay mount in {path} failed ({error}): {remedy}")));
+        }
         Some(error) => format!("where a trial overlay mount failed ({error})"),
         None => return None,
     };
@@ -218,5 +223,12 @@ mod tests {
         let refusal = (!rustix::process::geteuid().is_root()).then_some("operation not permitted");
         assert_eq!(try_overlay(dir.path()).as_deref(), refusal);
         assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 0);
+    }
+
+    #[test]
+    fn does_not_blame_a_suitable_file_system() {
+        let denied = DataDir { overlay_error: Some("operation not permitted".to_owned()), ..on("ext4") };
+        let text = lines(check_overlay(&denied));
+        assert!(text.contains("forbids mounts") && !text.contains("ext4"), "{text}");
     }
 }

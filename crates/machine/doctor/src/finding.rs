@@ -40,6 +40,8 @@ pub enum Check {
     DataDir,
     /// Whether the cluster's ports are free.
     Ports,
+    /// The host's routes, and its way to registries.
+    Network,
     /// The system clock.
     Clock,
     /// Firewalls that may drop the traffic of pods.
@@ -47,7 +49,7 @@ pub enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Privileges,
         Self::Kernel,
         Self::Features,
@@ -56,6 +58,7 @@ impl Check {
         Self::Sysctls,
         Self::DataDir,
         Self::Ports,
+        Self::Network,
         Self::Clock,
         Self::Firewall,
     ];
@@ -72,6 +75,7 @@ impl Check {
             Self::Sysctls => "sysctls",
             Self::DataDir => "data-dir",
             Self::Ports => "ports",
+            Self::Network => "network",
             Self::Clock => "clock",
             Self::Firewall => "firewall",
         }

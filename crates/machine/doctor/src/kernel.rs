@@ -68,7 +68,10 @@ fn check_privileges(kernel: &Kernel) -> Finding {
     if missing.is_empty() {
         return Check::Privileges.ok("running as root");
     }
-    Check::Privileges.error(format!("root lacks {}: run on the host or in a privileged container", missing.join(", ")))
+    Check::Privileges.error(format!(
+        "root lacks {}: run on the host or in a privileged container, or use --no-node for the control plane alone",
+        missing.join(", ")
+    ))
 }
 
 /// The release number says little: RHEL's kernels keep an old one, and get later features.
@@ -129,7 +132,7 @@ mod tests {
         };
         let user = check_privileges(&Kernel::default());
         expect![[r#"
-            error   privileges root lacks CAP_SYS_ADMIN: run on the host or in a privileged container
+            error   privileges root lacks CAP_SYS_ADMIN: run on the host or in a privileged container, or use --no-node for the control plane alone
             ok      kernel     Linux 6.1.0
             error   kernel     no net namespaces: raise the sysctl user.max_net_namespaces, or use a kernel that has them
             note    kernel     no user namespaces, which `hostUsers: false` needs: raise the sysctl user.max_user_namespaces, or use a kernel that has them

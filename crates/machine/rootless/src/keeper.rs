@@ -78,7 +78,9 @@ fn run(is_in_scope: bool) -> Result<()> {
 fn create(state: &StateDir, is_in_scope: bool) -> Result<Option<Record>> {
     let cgroup = Delegated::claim(state, is_in_scope);
     let (parent, child) = unix::pair()?;
-    if let Cloned::Parent(pid) = process::clone_process(&[Namespace::User])? {
+    // The limit of an outer namespace cannot be read from here, and the kernel reports it as ENOSPC.
+    let denied = "this host or sandbox allows no new user namespace: run outside the sandbox, or use `up --no-node`";
+    if let Cloned::Parent(pid) = process::clone_process(&[Namespace::User]).context(denied)? {
         unix::send(&parent, &coracle_json::to_vec(&ids::map(pid)?)?, &[])?;
         return Ok(None);
     }

@@ -31,8 +31,8 @@ pub enum Error {
     },
     /// A network of the cluster overlaps one that the host already routes.
     #[error(
-        "the {what} {cidr} cannot be used: {conflict} is routed to {device} on this host: choose another network with --{} for a new cluster; one that is stopped frees its networks with `coracle reset --keep-data --data-dir DIR`, and a named one with `coracle cluster stop NAME`",
-        what.to_lowercase().replace(' ', "-")
+        "the {what} {cidr} cannot be used: {conflict} is routed to {device} on this host: {}",
+        conflict_remedy(what, device)
     )]
     CidrInUse {
         /// Which network, in words that match its flag.
@@ -103,5 +103,22 @@ impl From<Error> for coracle_cri::Error {
                 coracle_cri::Error::Internal(text)
             }
         }
+    }
+}
+
+/// Returns how to remove a link, if its name is one that common CNI plugins use.
+#[must_use]
+pub fn leftover_remedy(device: &str) -> Option<String> {
+    const LINKS: [&str; 7] = ["cni0", "flannel.1", "flannel0", "vxlan.calico", "weave", "cilium_host", "kube-bridge"];
+    LINKS.contains(&device).then(|| format!("if a former cluster has left that link, run `ip link delete {device}`"))
+}
+
+fn conflict_remedy(what: &str, device: &str) -> String {
+    let flag = what.to_lowercase().replace(' ', "-");
+    match leftover_remedy(device) {
+        Some(remedy) => format!("{remedy}; otherwise create the cluster with other networks"),
+        None => format!(
+            "choose another network with --{flag} for a new cluster; one that is stopped frees its networks with `coracle reset --keep-data --data-dir DIR`, and a named one with `coracle cluster stop NAME`"
+        ),
     }
 }

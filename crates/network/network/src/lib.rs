@@ -48,7 +48,7 @@ mod state_dir;
 
 pub use config::Config;
 pub use coracle_nft::Proto;
-pub use error::Error;
+pub use error::{Error, leftover_remedy};
 pub use forwarding::enable_forwarding;
 pub use host_access::OpenToPods;
 pub use names::veth_name;

@@ -33,6 +33,8 @@ pub struct Config {
     pub hosts_dirs: Vec<PathBuf>,
     /// Where the credentials of mirrors are looked up. Those of the registry itself are an argument of each pull.
     pub node_credentials: ConfigFiles,
+    /// Whether each pull adds the settings of Coracle's configuration file. A node has read that file at its start.
+    pub reads_config_file: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -49,13 +51,18 @@ impl Config {
         let path = dir.join(SAVED_FILE);
         let text = match std::fs::read(&path) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
-                return Ok(Self { dir, hosts_dirs: DEFAULT_HOSTS_DIRS.map(PathBuf::from).into(), ..Self::default() });
+                return Ok(Self {
+                    dir,
+                    hosts_dirs: DEFAULT_HOSTS_DIRS.map(PathBuf::from).into(),
+                    reads_config_file: true,
+                    ..Self::default()
+                });
             }
             result => result.context(|| format!("read {}", path.display()))?,
         };
         let SavedRegistries { insecure_registries, mirrors, hosts_dirs } = coracle_json::from_slice(&text)
             .map_err(|error| Error::Config(format!("read {}: {error}: delete the file", path.display())))?;
-        Ok(Self { dir, insecure_registries, mirrors, hosts_dirs, ..Self::default() })
+        Ok(Self { dir, insecure_registries, mirrors, hosts_dirs, reads_config_file: true, ..Self::default() })
     }
 }
 

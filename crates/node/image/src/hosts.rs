@@ -42,6 +42,15 @@ pub(crate) struct Endpoint {
 
 /// Returns the endpoints of `registry` in the order in which they are tried. Reads the hosts directories. Blocks.
 pub(crate) fn endpoints(config: &Config, registry: &str) -> Result<Vec<Endpoint>> {
+    let mut config = config.with_config_file()?;
+    let host_dir = find_host_dir(&config.hosts_dirs, registry, true);
+    if config.mirrors.is_empty() && !host_dir.is_some_and(|dir| dir.join("hosts.toml").exists()) {
+        config.mirrors = config.cluster_mirrors()?;
+    }
+    endpoints_of(&config, registry)
+}
+
+fn endpoints_of(config: &Config, registry: &str) -> Result<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
     for mirror in config.mirrors.get(registry).or_else(|| config.mirrors.get("*")).into_iter().flatten() {
         let mut endpoint = Endpoint::at(mirror, false)?;

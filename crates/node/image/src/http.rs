@@ -26,9 +26,9 @@ pub(crate) struct Client {
 impl From<coracle_http_client::Error> for Error {
     fn from(error: coracle_http_client::Error) -> Self {
         let remedy = match error.tls_fault {
-            Some(TlsFault::PlainText) => " (see --insecure-registry)",
-            Some(TlsFault::Certificate) => " (for a private CA see --registry-config-dir)",
-            None => "",
+            Some(TlsFault::PlainText) => format!(" (set insecure-registry in {})", crate::mirrors::config_file()),
+            Some(TlsFault::Certificate) => " (put a private CA in /etc/coracle/certs.d/HOST:PORT/ca.crt)".to_owned(),
+            None => String::new(),
         };
         Self::Registry(format!("{error}{remedy}"))
     }

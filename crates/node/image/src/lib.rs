@@ -39,6 +39,7 @@ mod layer;
 mod load;
 mod locks;
 mod manifest;
+pub mod mirrors;
 mod naming;
 mod origins;
 mod owner;

@@ -1,5 +1,7 @@
 //! One repository of a registry and its mirrors. Source: OCI distribution specification 1.1.
 
+use std::sync::atomic::Ordering;
+
 use coracle_http_client::url;
 use http::header::{ACCEPT, RANGE, RETRY_AFTER};
 use http::{HeaderMap, Method, Response, StatusCode};
@@ -55,7 +57,20 @@ impl<'a> Repository<'a> {
                 Err(error) => failures.push(session, error),
             }
         }
-        Err(failures.into_error())
+        Err(self.with_advice(failures.into_error()).await)
+    }
+
+    /// Adds how to set a mirror, if the registry has none and cannot be reached.
+    async fn with_advice(&self, error: Error) -> Error {
+        if !matches!(&self.sessions[..], [only] if only.has_network_error.load(Ordering::Relaxed)) {
+            return error;
+        }
+
+        let registry = self.reference.registry.clone();
+        match coracle_tasks::spawn_blocking(move || crate::mirrors::advice(&registry)).await {
+            Ok(advice) => Error::Registry(format!("{error}; {advice}")),
+            Err(_) => error,
+        }
     }
 
     async fn resolve_at(&self, session: &Session<'_>) -> Result<Resolved> {

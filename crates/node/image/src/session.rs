@@ -43,6 +43,8 @@ pub(crate) struct Session<'a> {
     /// Set by the first response.
     scheme: OnceLock<&'static str>,
     unreachable: AtomicBool,
+    /// Whether the network has failed a request, so that no TLS setting would help.
+    pub has_network_error: AtomicBool,
     /// The `Authorization` header of each origin that has challenged a request.
     authorizations: Mutex<BTreeMap<Origin, HeaderValue>>,
 }
@@ -66,6 +68,7 @@ impl<'a> Session<'a> {
             is_last,
             scheme: OnceLock::new(),
             unreachable: AtomicBool::new(false),
+            has_network_error: AtomicBool::new(false),
             authorizations: Mutex::default(),
         }
     }
@@ -122,6 +125,8 @@ impl<'a> Session<'a> {
                 Err(error) if repeats && self.may_retry(error.stage) && backoff.wait(None).await => continue,
                 Err(error) => {
                     self.unreachable.store(true, Ordering::Relaxed);
+                    self.has_network_error
+                        .store(error.tls_fault.is_none() && error.stage != Stage::Fatal, Ordering::Relaxed);
                     return Err(error.into());
                 }
             };
@@ -253,10 +258,13 @@ impl<'a> Session<'a> {
     async fn fetch_token(&self, origin: &Origin, challenge: &Challenge, credentials: &Credentials) -> Result<String> {
         let request = TokenRequest::new(&self.client, credentials, challenge, &self.reference.repository, self.access)?;
         let realm = Origin::of(&request.realm);
-        let insecure = self.config.insecure_registries.iter().any(|authority| realm.has_authority(authority));
+        let insecure = !realm.tls && {
+            let config = coracle_tasks::blocking(|| self.config.with_config_file())?;
+            config.insecure_registries.iter().any(|authority| realm.has_authority(authority))
+        };
         if origin.tls && !realm.tls && !credentials.is_anonymous() && !url::is_loopback(&realm.host) && !insecure {
             return Err(Error::Denied(format!(
-                "refusing to send credentials to the token service at {realm} without TLS (see --insecure-registry)"
+                "refusing to send credentials to the token service at {realm} without TLS (see the setting insecure-registry)"
             )));
         }
         request.fetch(self.is_last).await

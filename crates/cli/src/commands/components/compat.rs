@@ -98,7 +98,14 @@ impl Compat {
     pub fn check(&self, flags: Vec<Flag>, mut translated: Translated) -> Result<Translated, String> {
         let given = flags.iter().filter_map(|flag| Some((flag.name.as_str(), flag.value.as_deref()?)));
         let version = crate::flags::kubernetes_version::chosen_by(given);
-        for flag in flags {
+        for mut flag in flags {
+            if let Some(value) = &mut flag.value
+                && let Some(networks) = crate::flags::values::without_host_bits(&flag.name, value)
+            {
+                translated.warnings.push(format!("{} {value} is read as {networks}", flag.origin));
+                *value = networks;
+            }
+
             let value = flag.value.as_deref().unwrap_or("true");
             match self.rules().find(|rule| rule.flags.contains(&flag.name.as_str())) {
                 None if flag.name == "feature-gates" => crate::flags::feature_gates::check(value, version)?,

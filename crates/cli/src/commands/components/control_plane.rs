@@ -30,7 +30,7 @@ pub const API_SERVER_FLAGS: [&str; 8] = [
 ];
 
 #[derive(Debug, Args)]
-#[command(after_long_help = tables::API_SERVER.help() + "Other flags of kube-apiserver are treated as by `coracle up`.")]
+#[command(after_long_help = tables::API_SERVER.help() + "Other flags of kube-apiserver that `coracle up` rejects get a warning, unless they restrict something.")]
 #[command(
     mut_arg(
         "tls_cert_file",

@@ -97,7 +97,11 @@ pub fn translate(command: &str, arguments: &[String]) -> Option<Result<CommandLi
         let mut arguments = Vec::new();
         for flag in translated.flags {
             if command == "apiserver" && !control_plane::API_SERVER_FLAGS.contains(&flag.name.as_str()) {
-                arguments.extend(crate::flags::upstream::strip(&[flag.to_argument()])?);
+                match crate::flags::upstream::strip(&[flag.to_argument()]) {
+                    Ok(kept) => arguments.extend(kept),
+                    Err(error) if tables::API_SERVER_RESTRICTIONS.contains(&flag.name.as_str()) => return Err(error),
+                    Err(error) => translated.warnings.push(format!("{error}; it has no effect")),
+                }
             } else {
                 arguments.push(flag.to_argument());
             }
@@ -134,12 +138,13 @@ pub async fn run(command: Command) -> Result<ExitCode> {
     }
     if let Command::Kubelet(flags) = &command {
         flags.preflight()?;
+        // Its start may wait for an API server that is one of its static pods.
         crate::commands::service::notify_ready();
     }
     let shutdown = async {
         signals.received().await;
     };
-    standalone::run(command.component()?, shutdown).await?;
+    standalone::run(command.component()?, crate::commands::service::notify_ready, shutdown).await?;
     Ok(ExitCode::SUCCESS)
 }
 

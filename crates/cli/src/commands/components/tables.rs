@@ -35,7 +35,7 @@ const CLIENT: &[Unsupported] = &[
         &[],
         "the set of metrics is fixed",
     ),
-    reject(&["logging-format"], &["text"], "logs are text"),
+    warn(&["logging-format"], &["text"], "logs are text"),
 ];
 
 const LEADER: &[Unsupported] = &[
@@ -72,6 +72,20 @@ const LEADER: &[Unsupported] = &[
     warn(&["authentication-skip-lookup"], &["true"], "client CAs come only from --client-ca-file"),
     reject(&["min-compatibility-version"], &[], "it is always the version before the cluster's"),
     reject(&["leader-elect-resource-lock"], &["leases"], "the lock is a Lease"),
+];
+
+/// Of the flags that `up` rejects, those that the separate API server rejects too: ignoring them would allow what the user
+/// has forbidden.
+pub const API_SERVER_RESTRICTIONS: Names = &[
+    "allow-privileged",
+    "disable-http2-serving",
+    "enable-bootstrap-token-auth",
+    "feature-gates",
+    "max-connection-bytes-per-sec",
+    "min-compatibility-version",
+    "requestheader-extra-headers-prefix",
+    "requestheader-group-headers",
+    "requestheader-username-headers",
 ];
 
 pub const API_SERVER: Compat = Compat {
@@ -216,8 +230,8 @@ const KUBELET_ONLY: &[Unsupported] = &[
     reject(&["authentication-token-webhook"], &["true"], "the API server always reviews tokens"),
     reject(&["register-node"], &["true"], "the kubelet always registers its Node"),
     reject(&["enable-server", "enable-debugging-handlers"], &["true"], "the kubelet's API is always served"),
-    reject(&["cgroups-per-qos"], &["true"], "pods always have QoS cgroups"),
-    reject(
+    warn(&["cgroups-per-qos"], &["true"], "pods always have QoS cgroups"),
+    warn(
         &["memory-manager-policy", "topology-manager-policy"],
         &["none", "None"],
         "memory and devices are not aligned to NUMA nodes",
@@ -232,8 +246,8 @@ const KUBELET_AMBIGUOUS: &[Unsupported] = &[
         &["false"],
         "it is never served",
     ),
-    reject(&["anonymous-auth"], &["false"], "the kubelet's API always requires credentials"),
-    reject(&["authorization-mode"], &["Webhook"], "the API server always authorizes requests"),
+    warn(&["anonymous-auth"], &["false"], "the kubelet's API always requires credentials"),
+    warn(&["authorization-mode"], &["Webhook"], "the API server always authorizes requests"),
 ];
 
 /// Units of a kubelet may have these. `up` does not know them.
@@ -306,7 +320,7 @@ const KUBELET_UNITS: &[Unsupported] = &[
         &[],
         "memory and devices are not aligned to NUMA nodes",
     ),
-    reject(
+    warn(
         &["enable-controller-attach-detach", "local-storage-capacity-isolation"],
         &["true"],
         "it cannot be turned off",
@@ -479,7 +493,7 @@ pub const PROXY: Compat = Compat {
             ),
             reject(&["init-only", "write-config-to"], &["", "false"], "the proxy runs until it is stopped"),
             reject(&["nodeport-addresses"], &["", "0.0.0.0/0"], "node ports are served on all addresses"),
-            reject(&["detect-local-mode"], &["ClusterCIDR"], "pods are recognized by --cluster-cidr"),
+            warn(&["detect-local-mode"], &["ClusterCIDR"], "pods are recognized by --cluster-cidr"),
             reject(&["cleanup"], &["false"], "use `coracle reset`"),
         ],
     ],

@@ -117,10 +117,10 @@ fn every_field_of_the_kubelet_is_a_flag_of_agents_or_unsupported() {
 
 #[test]
 fn rejects_by_name() {
-    let anonymous = format!("{KUBELET}authentication: {{anonymous: {{enabled: true}}}}");
+    let no_server = format!("{KUBELET}enableServer: false");
     let plugins = format!("{SCHEDULER}profiles: [{{plugins: {{score: {{enabled: [{{name: Coscheduling}}]}}}}}}]");
     for (line, config, message) in [
-        ("kubelet --config FILE", anonymous.as_str(), "authentication.anonymous.enabled=true is not supported"),
+        ("kubelet --config FILE", no_server.as_str(), "enableServer=false is not supported"),
         ("kubelet --config FILE", SCHEDULER, "expected apiVersion kubelet.config.k8s.io/v1beta1"),
         ("kubelet --config FILE", "a: 1\na: 2", "already set"),
         ("kubelet --config DIR/missing", "", "--config missing: No such file"),
@@ -146,7 +146,6 @@ fn rejects_by_name() {
             "cannot be used with",
         ),
         ("controller-manager --allocate-node-cidrs", "", "needs --cluster-cidr"),
-        ("proxy --cluster-cidr 10.0.0.1/8", "", "did you mean 10.0.0.0/8"),
         ("apiserver --secure-port 443 --allow-privileged=false", "", "--allow-privileged is always true"),
         ("dns stray", "", "unexpected argument"),
     ] {
@@ -166,4 +165,19 @@ fn every_field_is_a_flag_or_unsupported() {
             assert!(is_flag != is_unsupported, "{name}: {field}");
         }
     }
+}
+
+#[test]
+fn a_flag_that_protects_nothing_gets_a_warning() {
+    for (command, flag, kept) in [
+        ("apiserver", "--external-hostname=a.test", ""),
+        ("apiserver", "--storage-media-type=application/vnd.kubernetes.protobuf", ""),
+        ("scheduler", "--logging-format=json", ""),
+        ("kubelet", "--anonymous-auth=true", ""),
+        ("proxy", "--cluster-cidr=10.0.0.1/8", "--cluster-cidr=10.0.0.0/8"),
+    ] {
+        let line = translate(command, &[flag.to_owned()]).expect("a component").expect(flag);
+        assert_eq!((line.arguments.concat().as_str(), line.warnings.len()), (kept, 1), "{flag}");
+    }
+    parse("kubelet --data-dir DIR --enforce-node-allocatable pods,kube-reserved", "").expect("valid");
 }

@@ -127,12 +127,7 @@ impl Reader<'_> {
         self.set(field, "ignore-preflight-errors", known)?;
 
         for phase in self.texts("skipPhases")? {
-            let parts: &[&str] = match phase.as_str() {
-                "addon" => &["dns", "proxy"],
-                "addon/coredns" => &["dns"],
-                "addon/kube-proxy" => &["proxy"],
-                _ => &[],
-            };
+            let parts = super::command_line::parts_of_phase(&phase);
             if parts.is_empty() {
                 self.warn(&format!("skipPhases: {phase}"), "only the add-ons can be skipped");
             }

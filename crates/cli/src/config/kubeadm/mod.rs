@@ -2,6 +2,7 @@
 //!
 //! Each field that is understood is taken out of its document. What remains is named in a warning.
 
+pub mod command_line;
 mod components;
 mod fields;
 #[cfg(test)]
@@ -174,8 +175,15 @@ impl Reader<'_> {
     }
 
     /// Sets a key, unless there are no values. An extra argument may be repeated, and several fields disable parts.
-    fn set(&mut self, field: &str, key: &str, values: Vec<String>) -> Result<()> {
+    fn set(&mut self, field: &str, key: &str, mut values: Vec<String>) -> Result<()> {
         let origin = self.origin(field);
+        for value in &mut values {
+            if let Some(networks) = crate::flags::values::without_host_bits(key, value) {
+                self.content.warnings.push(format!("{origin} {value} is read as {networks}"));
+                *value = networks;
+            }
+        }
+
         let argument = self.keys.find(key);
         if let Some(argument) = argument {
             values.iter().try_for_each(|value| keys::check_value(argument, value)).with_context(|| origin.clone())?;

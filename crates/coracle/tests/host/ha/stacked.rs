@@ -70,7 +70,6 @@ fn grow_from_the_embedded_store(site: &mut Site) -> Result<String> {
     let before = first.sh(CONTAINERS)?;
     first.stop()?;
     for (flags, message) in [
-        ("--upload-certs", "add --stacked-etcd or --etcd-servers"),
         ("--stacked-etcd --etcd-binary /nonexistent", "install etcd 3.5 or newer"),
         ("--virtual-ip 198.51.100.1", "is in no subnet of this machine"),
         ("--virtual-ip 192.0.2.11", "is this machine's own address"),

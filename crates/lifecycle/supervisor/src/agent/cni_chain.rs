@@ -21,6 +21,7 @@ pub(super) fn around(
     built_in: Arc<dyn PodNetwork>,
     config: &AgentConfig,
     names: &Names,
+    kubelet_client: coracle_client::Client,
     scope: &Scope,
 ) -> Result<(Arc<dyn PodNetwork>, bool)> {
     let cni = &config.options.cni;
@@ -53,7 +54,8 @@ pub(super) fn around(
     let delegate = Delegate::new(built_in);
     scope.spawn("pod network socket", network_socket::serve(network_socket::listen(&socket)?, delegate.clone()));
     let plugins = Plugins::new(cni.clone(), names.pod_cidrs(), &state_dir);
-    Ok((Arc::new(Chain { delegate, plugins, conf_dir: cni.conf_dir.clone() }), true))
+    let addresses = Box::new(super::pod_addresses::DryRun { client: kubelet_client, pod_cidrs: names.pod_cidrs() });
+    Ok((Arc::new(Chain { delegate, plugins, conf_dir: cni.conf_dir.clone(), addresses }), true))
 }
 
 /// Returns whether the node may write to the machine's CNI directories unasked.

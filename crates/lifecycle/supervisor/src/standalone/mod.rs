@@ -92,13 +92,14 @@ enum Running {
     Runtime(coracle_bootstrap::DataDirLock),
 }
 
-/// Runs a component until `shutdown` completes or the component fails.
-pub async fn run(component: Component, shutdown: impl Future<Output = ()>) -> Result<()> {
+/// Runs a component until `shutdown` completes or the component fails. Calls `on_started` once it serves.
+pub async fn run(component: Component, on_started: fn(), shutdown: impl Future<Output = ()>) -> Result<()> {
     let scope = ProcessScope::default();
     let mut running = Running::Tasks;
     let result = tokio::select! {
         result = async {
             running = start(component, &scope).await?;
+            on_started();
             std::future::pending::<Result<()>>().await
         } => result,
         message = scope.failure() => Err(anyhow!(message)),

@@ -7,6 +7,7 @@
 //! | Begins with another, as with Multus | Is called by our plugin, through [`Delegate`] | All run |
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -31,6 +32,15 @@ pub struct Chain {
     pub plugins: Plugins,
     /// The directory that has [`FILE`].
     pub conf_dir: PathBuf,
+    /// Checks the addresses that a plugin has assigned.
+    pub addresses: Box<dyn AddressCheck>,
+}
+
+/// Finds out whether the cluster lets a pod of this node have an address.
+#[async_trait]
+pub trait AddressCheck: Send + Sync {
+    /// Returns whether the API server refuses a status of the pod with these addresses.
+    async fn refuses(&self, request: &PodNetworkRequest, ips: &[IpAddr]) -> bool;
 }
 
 /// The built-in network as our plugin reaches it. The plugin knows only some of the node's pods, so it may attach the
@@ -54,8 +64,8 @@ pub fn has_add_ons(conf_dir: &Path) -> bool {
     !matches!(add_ons(conf_dir), Ok(None))
 }
 
-/// Returns the first configuration, unless it has only our plugin.
-fn add_ons(conf_dir: &Path) -> std::result::Result<Option<NetworkList>, Error> {
+/// Returns the first configuration and its file, unless it has only our plugin.
+fn add_ons(conf_dir: &Path) -> std::result::Result<Option<(NetworkList, PathBuf)>, Error> {
     let files = configurations(conf_dir);
     let own = conf_dir.join(FILE);
     let modified = |file: &Path| file.metadata().and_then(|metadata| metadata.modified()).ok();
@@ -67,15 +77,29 @@ fn add_ons(conf_dir: &Path) -> std::result::Result<Option<NetworkList>, Error> {
     }
 
     // One that sorts after ours, such as Podman's, must not take over when ours is deleted.
-    if files.first().is_none_or(|first| *first > own) {
-        return Ok(None);
-    }
+    let Some(first) = files.into_iter().next().filter(|first| *first <= own) else { return Ok(None) };
     let list = NetworkList::load(conf_dir)?;
-    Ok((!list.plugins.iter().all(is_built_in)).then_some(list))
+    Ok((!list.plugins.iter().all(is_built_in)).then_some((list, first)))
+}
+
+/// The message names no address, so that the Events of all attempts are counted as one.
+fn second_network(file: &Path) -> Error {
+    Error::Cni(format!(
+        "the CNI configuration {} assigns addresses outside the node's pod CIDR, but the cluster already has a pod network. \
+         Either uninstall that plugin and remove the file on each node, or switch to --network cni: on each machine, \
+         control planes first, stop Coracle, run `coracle reset --keep-data`, and start it again, adding `--network cni` \
+         on control planes",
+        file.display()
+    ))
 }
 
 impl Chain {
-    async fn attach(&self, request: &PodNetworkRequest, mut list: NetworkList) -> Result<PodNetworkStatus> {
+    async fn attach(
+        &self,
+        request: &PodNetworkRequest,
+        mut list: NetworkList,
+        file: &Path,
+    ) -> Result<PodNetworkStatus> {
         if list.plugins.first().is_some_and(is_built_in) {
             list.plugins.remove(0);
             let status = self.delegate.built_in.setup(request).await?;
@@ -89,7 +113,11 @@ impl Chain {
         let attached = self.plugins.attach_after(request, Some(list), None).await;
         let has_delegated = locked(&self.delegate.expected).remove(&request.sandbox_id).is_none();
 
-        let ips = attached?.iter().map(ToString::to_string).collect();
+        let ips = attached?;
+        if self.addresses.refuses(request, &ips).await {
+            self.plugins.detach_or_retry_later(request).await;
+            return Err(second_network(file).into());
+        }
         if !has_delegated {
             coracle_tasks::warn_limited!(
                 network = name,
@@ -97,7 +125,7 @@ impl Chain {
                  to new pods: remove it, or use --network cni"
             );
         }
-        Ok(PodNetworkStatus { ips })
+        Ok(PodNetworkStatus { ips: ips.iter().map(ToString::to_string).collect() })
     }
 }
 
@@ -111,9 +139,9 @@ impl PodNetwork for Chain {
         let conf_dir = self.conf_dir.clone();
         let list =
             spawn_blocking(move || add_ons(&conf_dir)).await.map_err(|error| Error::Cni(error.to_string()))??;
-        let Some(list) = list else { return self.delegate.built_in.setup(request).await };
+        let Some((list, file)) = list else { return self.delegate.built_in.setup(request).await };
 
-        let attached = self.attach(request, list).await;
+        let attached = self.attach(request, list, &file).await;
         if attached.is_err() {
             self.delegate.built_in.teardown(request).await?;
         }

@@ -138,7 +138,10 @@ async fn pulls_by_tag_and_by_digest() {
     let address = registry.address.clone();
     drop(registry);
     let error = store.pull(&name, &anonymous).await.unwrap_err().to_string();
-    assert!(error.ends_with(&format!("dial tcp {address}: connect: connection refused")), "{error}");
+    assert!(
+        error.contains(&format!("dial tcp {address}: connect: connection refused; to use a mirror, add")),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -379,7 +382,7 @@ async fn reports_an_unreachable_registry() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), "store");
     let error = store.pull("127.0.0.1:1/app:v1", &Credentials::default()).await.unwrap_err().to_string();
-    assert!(error.ends_with("dial tcp 127.0.0.1:1: connect: connection refused"), "{error}");
+    assert!(error.contains("dial tcp 127.0.0.1:1: connect: connection refused"), "{error}");
     assert_eq!(std::fs::read_dir(dir.path().join("store/tmp")).unwrap().count(), 0);
 }
 

@@ -17,7 +17,7 @@ const PULL: &[(&str, &str)] = &[
     ("no space left", "free disk space on the node"),
     (
         "no such host|lookup |dial tcp|timeout|unreachable|connection refused",
-        "the node does not reach the registry: correct its name or port, or the node's DNS, proxy or firewall",
+        "the node does not reach the registry: correct its name or port, or the node's DNS, proxy or firewall, or start it with --registry-mirror URL",
     ),
     ("not found|manifest unknown|name unknown", "correct the image's name or tag: the registry does not have it"),
 ];
