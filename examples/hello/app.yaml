@@ -25,6 +25,7 @@ spec:
           ports:
             - name: http
               containerPort: 8080
+          # Keeps requests away from a new pod until it can serve them.
           readinessProbe:
             httpGet:
               path: /

@@ -18,6 +18,7 @@ mod e2e;
 mod engine;
 mod envtest;
 mod etcd;
+mod examples;
 mod failures;
 mod flags;
 mod full;
