@@ -32,6 +32,20 @@ fn every_command_line_parses() {
 }
 
 #[test]
+fn the_chinese_readme_has_the_commands_of_the_english_one() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let [english, chinese] = ["README.md", "README.zh-CN.md"].map(|name| {
+        let page = std::fs::read_to_string(root.join(name)).expect("read a page");
+        // A translation may change the order within a sentence, and the comments of a block.
+        let spans = code_of(&page).into_iter().filter(|code| code.may_be_partial).map(|code| code.text);
+        let lines = page.split("```").skip(1).step_by(2).flat_map(str::lines);
+        let commands = lines.map(|line| line.split(" # ").next().unwrap_or(line).trim().to_owned());
+        (std::collections::BTreeSet::from_iter(spans), Vec::from_iter(commands))
+    });
+    assert_eq!(english, chinese);
+}
+
+#[test]
 fn finds_wrong_command_lines() {
     let mut command = crate::Arguments::command();
     for (page, count) in [
