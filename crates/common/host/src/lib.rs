@@ -9,6 +9,8 @@
 //! - [`process`]: forking single-threaded processes, waiting, signals, start times
 //! - [`caps`], [`seccomp`], [`lsm`]: capabilities, system call filters, AppArmor and SELinux
 //! - [`netns`], [`userns`]: named network namespaces, user namespaces
+//! - [`host_ids`]: the ranges of IDs that user namespaces get
+//! - [`procfs`]: writes to `/proc` that check what they opened
 //! - [`rootless`]: what differs for the root of a user namespace
 //! - [`pty`], [`unix`]: pseudo-terminals, and sockets that pass descriptors
 //! - [`tun`], [`ethernet`]: TUN devices, raw frames
@@ -27,6 +29,7 @@ mod device_filter;
 mod error;
 pub mod ethernet;
 pub mod fs;
+pub mod host_ids;
 pub mod huge_pages;
 pub mod info;
 pub mod lsm;
@@ -35,6 +38,7 @@ pub mod memory;
 pub mod mount;
 pub mod netns;
 pub mod process;
+pub mod procfs;
 pub mod pty;
 pub mod quota;
 pub mod rootless;

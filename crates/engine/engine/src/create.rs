@@ -19,9 +19,6 @@ use crate::{
     Result, Status, Volume, mounts, names,
 };
 
-/// The host IDs of user namespaces, far above those of pods and of `/etc/subuid`.
-const HOST_IDS: std::ops::Range<u32> = 0x4000_0000..0x6000_0000;
-
 impl Engine {
     /// Creates a container from an image of `images`. Nothing is left behind on failure, except new named volumes.
     pub fn create(&self, mut config: Config, images: &ImageStore, image: &ImageRecord) -> Result<Container> {
@@ -165,7 +162,8 @@ impl Engine {
 
     fn free_host_ids(&self) -> Result<u32> {
         let used: BTreeSet<u32> = self.records()?.iter().filter_map(|record| record.first_host_id).collect();
-        let free = HOST_IDS.step_by(USER_NAMESPACE_IDS as usize).find(|first| !used.contains(first));
+        let free =
+            coracle_host::host_ids::OF_ENGINE.step_by(USER_NAMESPACE_IDS as usize).find(|first| !used.contains(first));
         free.ok_or_else(|| Error::Conflict("no IDs are left for a user namespace: remove some containers".to_owned()))
     }
 

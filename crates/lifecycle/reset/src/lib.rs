@@ -76,6 +76,7 @@ pub async fn reset(data_dir: &DataDir, keep: Keep) -> Result<Vec<String>> {
         leftovers.extend(plan.finish().err().map(|error| format!("{error:#}")));
     }
     leftovers.extend(failures);
+    coracle_host::host_ids::Claims::of_machine().release_abandoned();
     Ok(leftovers)
 }
 

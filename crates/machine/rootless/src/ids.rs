@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
+use coracle_host::host_ids::subordinate_ranges;
 
 use crate::advice::{Lack, install};
 use crate::{find_program, read};
@@ -30,7 +31,10 @@ pub(crate) fn find() -> Result<[Subordinate; 2], Lack> {
     let owners = [name.clone(), uid.to_string()];
     let ranges = [ranges_of(&uids, &owners, uid), ranges_of(&gids, &owners, gid)];
     if ranges.iter().any(Vec::is_empty) {
-        let first = entries(&uids).chain(entries(&gids)).map(|(_, range)| range.end).fold(FIRST_SUBORDINATE, u64::max);
+        let first = subordinate_ranges(&uids)
+            .chain(subordinate_ranges(&gids))
+            .map(|(_, range)| range.end)
+            .fold(FIRST_SUBORDINATE, u64::max);
         let range = format!("{first}-{}", first + USUAL_COUNT - 1);
         let remedy = format!("run `sudo usermod --add-subuids {range} --add-subgids {range} {name}`");
         return Err(Lack::ids("you have no subordinate IDs", &remedy));
@@ -77,19 +81,10 @@ fn own_ids() -> [u64; 2] {
     [rustix::process::geteuid().as_raw().into(), rustix::process::getegid().as_raw().into()]
 }
 
-/// Source: subuid(5).
-fn entries(text: &str) -> impl Iterator<Item = (&str, Range<u64>)> {
-    text.lines().filter_map(|line| {
-        let [owner, first, count] = line.trim().split(':').collect::<Vec<_>>()[..] else { return None };
-        let first = u64::from(first.parse::<u32>().ok()?);
-        Some((owner, first..first + u64::from(count.parse::<u32>().ok()?)))
-    })
-}
-
 /// Leaves out ranges that overlap earlier ones or the user's own ID, because the kernel would refuse the whole map.
 fn ranges_of(text: &str, owners: &[String], own: u64) -> Vec<Range<u64>> {
     let mut ranges: Vec<Range<u64>> = Vec::new();
-    for (_, range) in entries(text).filter(|(owner, _)| owners.iter().any(|name| name == owner)) {
+    for (_, range) in subordinate_ranges(text).filter(|(owner, _)| owners.iter().any(|name| name == owner)) {
         let overlaps = range.contains(&own) || ranges.iter().any(|it| it.start < range.end && range.start < it.end);
         if !overlaps && !range.is_empty() && ranges.len() < RANGES_MAX {
             ranges.push(range);

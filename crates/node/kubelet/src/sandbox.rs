@@ -81,8 +81,9 @@ fn user_namespace(ctx: &Context, pod: &Pod) -> Result<Option<UserNamespace>> {
     if pod.spec.as_ref().and_then(|spec| spec.host_users) != Some(false) {
         return Ok(None);
     }
-    let users = ctx.users.of(pod.uid());
-    users.map(Some).ok_or_else(|| Error::message("can't allocate new user namespace: no free range of user ids"))
+    let failed = |reason: &str| Error::message(format!("can't allocate new user namespace: {reason}"));
+    let users = ctx.users.of(pod.uid()).map_err(|error| failed(&error.to_string()))?;
+    users.map(Some).ok_or_else(|| failed("no free range of user ids"))
 }
 
 pub(crate) fn cgroup_parent(ctx: &Context, pod: &Pod) -> String {

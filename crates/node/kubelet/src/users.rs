@@ -1,65 +1,51 @@
 //! Allocates ID ranges for pods with `hostUsers: false`. Source: KEP-127, kubelet `userns_manager.go`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use coracle_cri::{IdMapping, UserNamespace};
+use coracle_host::host_ids::{Claims, RANGE_LENGTH};
+use coracle_tasks::{blocking, locked};
 
-/// The number of IDs per pod. Source: kubelet `userNsUnitLength`.
-const LENGTH: u32 = 65536;
-/// The first range belongs to the host.
-const SLOT_FIRST: u32 = 1;
-const SLOT_LAST: u32 = u32::MAX / LENGTH - 1;
-
-/// The allocated ranges by pod UID. After a restart they are recovered from the runtime.
-#[derive(Default)]
+/// The ranges of this node's pods. After a restart they are recovered from the runtime.
 pub(crate) struct UserRanges {
+    /// Identifies the node in the machine's claims.
+    root_dir: PathBuf,
+    /// The first host ID, by the pod's UID.
     by_pod: Mutex<BTreeMap<String, u32>>,
 }
 
 impl UserRanges {
-    fn locked(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, u32>> {
-        self.by_pod.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn new(root_dir: &Path) -> Self {
+        Self { root_dir: root_dir.to_owned(), by_pod: Mutex::default() }
     }
 
     /// Returns a pod's range, allocating one if necessary, or `None` if all are taken.
-    pub(crate) fn of(&self, uid: &str) -> Option<UserNamespace> {
-        let mut by_pod = self.locked();
-        let slot = match by_pod.get(uid) {
-            Some(slot) => *slot,
-            None => (SLOT_FIRST..=SLOT_LAST).find(|slot| !by_pod.values().any(|taken| taken == slot))?,
-        };
-        by_pod.insert(uid.to_owned(), slot);
-        let mapping = vec![IdMapping { host_id: slot * LENGTH, container_id: 0, length: LENGTH }];
-        Some(UserNamespace { uids: mapping.clone(), gids: mapping })
+    pub(crate) fn of(&self, uid: &str) -> coracle_host::Result<Option<UserNamespace>> {
+        let mut first = locked(&self.by_pod).get(uid).copied();
+        if first.is_none() {
+            first = blocking(|| Claims::of_machine().allocate(&self.root_dir.join(uid)))?;
+        }
+        let Some(host_id) = first else { return Ok(None) };
+        locked(&self.by_pod).insert(uid.to_owned(), host_id);
+
+        let mapping = vec![IdMapping { host_id, container_id: 0, length: RANGE_LENGTH }];
+        Ok(Some(UserNamespace { uids: mapping.clone(), gids: mapping }))
     }
 
-    /// Records the range of a pod that is already running.
+    /// Records the range of a pod that is already running. The pod keeps it, whoever else has those IDs.
     pub(crate) fn remember(&self, uid: &str, users: &UserNamespace) {
-        if let Some(mapping) = users.uids.first() {
-            self.locked().insert(uid.to_owned(), mapping.host_id / LENGTH);
+        let Some(mapping) = users.uids.first() else { return };
+        let is_new = locked(&self.by_pod).insert(uid.to_owned(), mapping.host_id) != Some(mapping.host_id);
+        if is_new && let Err(error) = Claims::of_machine().claim(mapping.host_id, &self.root_dir.join(uid)) {
+            tracing::warn!(%error, uid, "failed to reserve the host IDs of a running pod");
         }
     }
 
     pub(crate) fn release(&self, uid: &str) {
-        self.locked().remove(uid);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ranges_are_disjoint_and_reused() {
-        let ranges = UserRanges::default();
-        let host_id = |uid: &str| ranges.of(uid).and_then(|users| users.uids.first().map(|first| first.host_id));
-        assert_eq!([host_id("a"), host_id("b"), host_id("a")], [Some(65536), Some(131_072), Some(65536)]);
-        ranges.release("a");
-        assert_eq!(host_id("c"), Some(65536));
-        let existing =
-            UserNamespace { uids: vec![IdMapping { host_id: 196_608, ..IdMapping::default() }], gids: vec![] };
-        ranges.remember("d", &existing);
-        assert_eq!(host_id("e"), Some(262_144));
+        if locked(&self.by_pod).remove(uid).is_some() {
+            Claims::of_machine().release(&self.root_dir.join(uid));
+        }
     }
 }

@@ -59,6 +59,7 @@ fn lifecycle(cluster: &mut Cluster<'_>) -> Result<()> {
     workloads::run_servers(cluster, &NODES)?;
     workloads::reach_each_other(cluster, &NODES)?;
     collector_reads_the_logs_of_its_own_node(cluster)?;
+    pods_of_two_nodes_get_different_host_ids(cluster)?;
     // The switch has no route to the nodes or their pods.
     cluster.prints("kubectl exec node-3 -- ping -c 1 -W 5 192.0.2.1 >/dev/null", "")?;
     cluster.prints("kubectl exec node-3 -- nslookup -type=a outside.test. | grep -o 192.0.2.99", "192.0.2.99")?;
@@ -87,6 +88,18 @@ fn collector_reads_the_logs_of_its_own_node(cluster: &Cluster<'_>) -> Result<()>
     let read = "cd /var/log/containers && cat * >/dev/null && ls | cut -d_ -f1";
     cluster.prints(&format!("kubectl exec collector -- sh -c '{read}'"), "collector\nnode-2")?;
     cluster.sh("kubectl delete pod collector").map(drop)
+}
+
+fn pods_of_two_nodes_get_different_host_ids(cluster: &Cluster<'_>) -> Result<()> {
+    let pod = |node: &str| {
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("ids-{node}")}, "spec": {
+            "nodeName": node, "hostUsers": false, "automountServiceAccountToken": false, "terminationGracePeriodSeconds": 0,
+            "containers": [{"name": "main", "image": IMAGE, "command": ["sleep", "3600"]}]}})
+    };
+    cluster.apply(&["first", "node-2"].map(pod))?;
+    let maps = "for node in first node-2; do kubectl exec ids-$node -- cat /proc/self/uid_map; done";
+    cluster.prints(&format!("{maps} | sort -u | wc -l"), "2")?;
+    cluster.sh("kubectl delete pod ids-first ids-node-2").map(drop)
 }
 
 fn restart_keeps_pods(cluster: &mut Cluster<'_>) -> Result<()> {

@@ -244,7 +244,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         version: cluster_version,
         devices,
         applied_cpus: Default::default(),
-        users: crate::users::UserRanges::default(),
+        users: crate::users::UserRanges::new(&config.root_dir),
         cpu_samples: Default::default(),
         frozen: Default::default(),
         clock_offset: crate::clock::offset(&config.clock),
