@@ -132,11 +132,19 @@ pub fn touch_in_root(root: impl AsFd, path: &Path) -> Result<OwnedFd> {
             current = parent.join(target);
             continue;
         }
-        let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        openat(&dir, name, flags, Mode::from_raw_mode(0o644)).context(|| format!("create {}", path.display()))?;
+        create_mount_point(&dir, name).context(|| format!("create {}", path.display()))?;
         return open_in_root(&root, path, OFlags::PATH, 0);
     }
     Err(Error::new(format!("create {}", path.display()), libc::ELOOP))
+}
+
+/// Creates an empty file in `dir` unless the name exists. What exists is not opened, because it may be a FIFO or a device.
+pub fn create_mount_point(dir: impl AsFd, name: &OsStr) -> rustix::io::Result<()> {
+    let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+    match openat(dir, name, flags, Mode::from_raw_mode(0o644)) {
+        Ok(_) | Err(Errno::EXIST) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Reads up to `bytes_max` bytes of a file inside `root`. Returns `None` if it is missing or not a regular file.

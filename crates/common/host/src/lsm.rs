@@ -40,7 +40,7 @@ pub fn remove_apparmor_profile(name: &str) -> Result<()> {
 
 /// Confines the next program that the calling thread, or a process forked from it, executes.
 pub fn set_apparmor_profile_on_exec(name: &str) -> Result<()> {
-    write(Path::new("/proc/thread-self/attr/apparmor/exec"), &format!("exec {name}"))
+    crate::procfs::write(Path::new("/proc/thread-self/attr/apparmor/exec"), &format!("exec {name}"))
         .context(|| format!("apply AppArmor profile {name:?}"))
 }
 

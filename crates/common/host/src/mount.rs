@@ -185,6 +185,48 @@ pub fn set_attributes(tree: impl AsFd, attributes: Attributes) -> Result<()> {
     mount_setattr(tree, &attr, attributes.recursive).context(|| "change the attributes of a mount".to_owned())
 }
 
+/// A limit on what the files of a mount can be used for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Restriction {
+    /// Setuid and setgid bits are ignored.
+    NoSuid,
+    /// Device files cannot be opened.
+    NoDev,
+    /// Files cannot be executed.
+    NoExec,
+    /// Symlinks are not followed.
+    NoSymfollow,
+}
+
+impl Restriction {
+    /// Every restriction.
+    pub const ALL: [Self; 4] = [Self::NoSuid, Self::NoDev, Self::NoExec, Self::NoSymfollow];
+
+    /// Returns the option of mount(8).
+    #[must_use]
+    pub fn option(self) -> &'static str {
+        match self {
+            Self::NoSuid => "nosuid",
+            Self::NoDev => "nodev",
+            Self::NoExec => "noexec",
+            Self::NoSymfollow => "nosymfollow",
+        }
+    }
+}
+
+/// Adds a restriction to a mount and its submounts.
+pub fn restrict(tree: impl AsFd, restriction: Restriction) -> Result<()> {
+    let attr_set = match restriction {
+        Restriction::NoSuid => libc::MOUNT_ATTR_NOSUID,
+        Restriction::NoDev => libc::MOUNT_ATTR_NODEV,
+        Restriction::NoExec => libc::MOUNT_ATTR_NOEXEC,
+        Restriction::NoSymfollow => libc::MOUNT_ATTR_NOSYMFOLLOW,
+    };
+    let attr = libc::mount_attr { attr_set, attr_clr: 0, propagation: 0, userns_fd: 0 };
+    mount_setattr(tree, &attr, true).context(|| format!("set {} on a mount", restriction.option()))
+}
+
 /// Idmaps a detached mount with the mappings of the user namespace `userns`.
 pub fn set_id_map(tree: impl AsFd, userns: impl AsFd) -> Result<()> {
     let userns_fd = u64::try_from(userns.as_fd().as_raw_fd()).unwrap_or(0);

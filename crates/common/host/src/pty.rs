@@ -2,7 +2,8 @@
 
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
-use rustix::fs::{CWD, Mode, OFlags};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
+use rustix::io::Errno;
 
 use crate::{Context, Result};
 
@@ -15,11 +16,9 @@ pub struct Pty {
     pub terminal: OwnedFd,
 }
 
-/// Opens a pseudo-terminal from the `/dev/ptmx` of this mount namespace.
+/// Opens a pseudo-terminal from the `/dev/pts` of this mount namespace. Fails if that is not a devpts.
 pub fn open() -> Result<Pty> {
-    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
-    let controller =
-        rustix::fs::openat(CWD, "/dev/ptmx", flags, Mode::empty()).context(|| "open /dev/ptmx".to_owned())?;
+    let controller = open_multiplexer().context(|| "open /dev/pts/ptmx".to_owned())?;
     let unlock: libc::c_int = 0;
     // SAFETY: TIOCSPTLCK reads one int, which lives through the call.
     let result = unsafe { libc::ioctl(controller.as_raw_fd(), libc::TIOCSPTLCK, &raw const unlock) };
@@ -32,6 +31,25 @@ pub fn open() -> Result<Pty> {
     // SAFETY: the call above created the descriptor, so it has no other owner.
     let terminal = unsafe { OwnedFd::from_raw_fd(terminal) };
     Ok(Pty { controller, terminal })
+}
+
+/// A container decides what is at a path, but cannot create files in a devpts. Source: runc `safeAllocPty`.
+fn open_multiplexer() -> rustix::io::Result<OwnedFd> {
+    /// Source: linux/magic.h.
+    const DEVPTS_SUPER_MAGIC: rustix::fs::FsWord = 0x1cd1;
+
+    let dir = openat2(CWD, "/dev/pts", OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+    if rustix::fs::fstatfs(&dir)?.f_type != DEVPTS_SUPER_MAGIC {
+        return Err(Errno::NODEV);
+    }
+
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let file = match openat2(&dir, "ptmx", flags, Mode::empty(), ResolveFlags::NO_XDEV) {
+        // In the host's own devpts, only root may open this node.
+        Err(Errno::ACCESS) => openat2(CWD, "/dev/ptmx", flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?,
+        other => other?,
+    };
+    if rustix::fs::fstat(&file)?.st_rdev == rustix::fs::makedev(5, 2) { Ok(file) } else { Err(Errno::NODEV) }
 }
 
 fn check(result: libc::c_int) -> std::io::Result<libc::c_int> {

@@ -36,7 +36,7 @@ impl<'a> Pending<'a> {
 
     fn open(attribute: &str, label: &'a str) -> Result<Self> {
         let path = format!("/proc/thread-self/attr/{attribute}");
-        let file = File::options().write(true).open(&path).context(|| format!("open {path}"))?;
+        let file = coracle_host::procfs::open(path.as_ref()).context(|| format!("open {path}"))?;
         Ok(Self { file, label })
     }
 }

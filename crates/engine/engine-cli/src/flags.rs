@@ -178,7 +178,7 @@ struct SecurityFlags {
     /// Drops a capability, or ALL.
     #[arg(long, value_name = "CAPABILITY", value_delimiter = ',')]
     cap_drop: Vec<String>,
-    /// Grants all capabilities and devices, and turns off seccomp, AppArmor and SELinux.
+    /// Grants all capabilities and devices, and turns off SELinux and the default seccomp and AppArmor profiles.
     #[arg(long)]
     privileged: bool,
     /// Mounts the root file system read-only.

@@ -267,7 +267,7 @@ fn host_config(config: &Config) -> Value {
 
 fn security(security: &Security) -> Value {
     let seccomp = match &security.seccomp {
-        Seccomp::Default => None,
+        Seccomp::Default => security.names_default_seccomp.then(|| "seccomp=builtin".to_owned()),
         Seccomp::Unconfined => Some("seccomp=unconfined".to_owned()),
         Seccomp::File(path) => Some(format!("seccomp={path}")),
     };

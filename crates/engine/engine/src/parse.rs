@@ -91,6 +91,7 @@ pub fn volume(text: &str) -> Result<Mount> {
         [source, target, options] if !source.is_empty() => (source, target, options),
         _ => return invalid("use [SOURCE:]TARGET[:OPTIONS]"),
     };
+    check_conflicts(options)?;
     let mut read_only = false;
     let mut populate = true;
     let mut mode = Propagation::Private;
@@ -119,6 +120,18 @@ pub fn volume(text: &str) -> Result<Mount> {
     let mut mount = Mount { propagation: mode, ..Mount::new(source, target, read_only) };
     mount.options.relabel = relabel;
     Ok(mount)
+}
+
+/// Fails if two options of a volume contradict each other. Source: Docker, `linuxValidMountMode`.
+fn check_conflicts(options: &str) -> Result<()> {
+    const CHOICES: [&[&str]; 3] =
+        [&["ro", "rw"], &["z", "Z"], &["private", "rprivate", "slave", "rslave", "shared", "rshared"]];
+    for choices in CHOICES {
+        if choices.iter().filter(|choice| options.split(',').any(|option| option == **choice)).count() > 1 {
+            return invalid(format!("invalid mode: {options}: use only one of {}", choices.join(", ")));
+        }
+    }
+    Ok(())
 }
 
 /// Parses `TARGET[:OPTIONS]`.
@@ -238,7 +251,10 @@ pub fn security_option(security: &mut Security, option: &str) -> Result<()> {
     match option.split_once(['=', ':']).unwrap_or((option, "true")) {
         ("no-new-privileges", value) => security.no_new_privileges = boolean(value)?,
         ("seccomp", "unconfined") => security.seccomp = Seccomp::Unconfined,
-        ("seccomp", "builtin") => security.seccomp = Seccomp::Default,
+        ("seccomp", "builtin") => {
+            security.seccomp = Seccomp::Default;
+            security.names_default_seccomp = true;
+        }
         ("seccomp", path) => {
             let found =
                 std::fs::canonicalize(path).map_err(|error| unparsable(format!("seccomp profile {path}: {error}")));
@@ -268,5 +284,14 @@ mod tests {
         let parsed = ["1800000000.000000001", "0", "1970-01-01T00:00:02Z", "soon", ""].map(|text| time(text).ok());
         assert_eq!(parsed, [Some(1_800_000_000_000_000_001), Some(0), Some(2_000_000_000), None, None]);
         assert!(time("10m").expect("a duration") < coracle_host::info::now_nanos());
+    }
+
+    #[test]
+    fn the_options_of_a_volume_must_agree() {
+        for options in ["ro,rw", "rw,z,ro", "Z,z", "rprivate,shared"] {
+            let error = volume(&format!("/a:/b:{options}")).expect_err(options).to_string();
+            assert!(error.starts_with("invalid mode"), "{error}");
+        }
+        assert!(volume("/a:/b:ro,Z,rslave").expect("valid").read_only);
     }
 }

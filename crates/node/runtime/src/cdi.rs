@@ -1,18 +1,22 @@
 //! The Container Device Interface: resolves device names to the edits that vendors' specs ask for.
 //! Source: `tags.cncf.io/container-device-interface`, `SPEC.md`.
 
+mod mount;
+
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use coracle_api_keys::{CDI, Case};
 use coracle_api_meta::yaml;
 use coracle_cri::ContainerConfig;
 use coracle_host::cgroup::DeviceRule;
 use coracle_json::Value;
 use serde::Deserialize;
 
-use crate::prepare::{Prepared, check_target};
-use crate::spec::{DeviceSpec, HookSpec, MountSource, MountSpec, Propagation};
+use self::mount::Mount;
+use crate::prepare::Prepared;
+use crate::spec::{DeviceSpec, HookSpec};
 
 /// A device in a later directory replaces one of the same name in an earlier one.
 const SPEC_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
@@ -67,15 +71,6 @@ struct DeviceNode {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Mount {
-    host_path: PathBuf,
-    container_path: PathBuf,
-    r#type: String,
-    options: Vec<String>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
 struct Hook {
     hook_name: String,
     path: PathBuf,
@@ -101,6 +96,25 @@ pub fn device_names() -> Vec<String> {
         names.extend(new);
     }
     names
+}
+
+/// Describes each spec of the host that has a refused key or mount option.
+pub(crate) fn refusals() -> Vec<String> {
+    let check_mounts = |spec: Spec| {
+        let edits = spec.devices.iter().map(|device| &device.container_edits).chain([&spec.container_edits]);
+        edits.flat_map(|edits| edits.mounts.iter().flatten()).try_for_each(Mount::check_options)
+    };
+
+    let mut refusals = Vec::new();
+    for (path, spec) in SPEC_DIRS.iter().flat_map(|dir| read_dir(Path::new(dir))) {
+        // A file that is no YAML object defines no device that a pod could be using.
+        if let Err(reason) = spec.and_then(check_mounts)
+            && read_document(&path).is_ok_and(|document| document.is_object())
+        {
+            refusals.push(format!("CDI spec {}: {reason}", path.display()));
+        }
+    }
+    refusals
 }
 
 /// Applies the edits of the container's devices.
@@ -184,7 +198,7 @@ fn apply(edits: &Edits, prepared: &mut Prepared) -> Result<(), String> {
         spec.devices.push(device);
     }
     for mount in edits.mounts.iter().flatten() {
-        let mount = mount_spec(mount)?;
+        let mount = mount.spec()?;
         spec.mounts.retain(|existing| existing.target != mount.target);
         spec.mounts.push(mount);
     }
@@ -212,13 +226,25 @@ fn read_dir(dir: &Path) -> Vec<(PathBuf, Result<Spec, String>)> {
 }
 
 fn read_spec(path: &Path) -> Result<Spec, String> {
+    parse(read_document(path)?)
+}
+
+/// As upstream, an unknown key makes the whole spec unusable.
+fn parse(mut document: Value) -> Result<Spec, String> {
+    if let Some(key) = CDI.check(&mut document, Case::Any).map_err(|error| error.to_string())?.first() {
+        return Err(format!("unknown key {key}"));
+    }
+    coracle_json::from_value(document).map_err(|error| error.to_string())
+}
+
+fn read_document(path: &Path) -> Result<Value, String> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(SPEC_BYTES_MAX + 1).read_to_end(&mut bytes));
     if read.map_err(|error| error.to_string())? as u64 > SPEC_BYTES_MAX {
         return Err(format!("larger than {SPEC_BYTES_MAX} bytes"));
     }
     let document = yaml::first(&yaml::without_empty_documents(&yaml::text(&bytes)?))?;
-    coracle_json::from_value(document.value).map_err(|error| error.to_string())
+    Ok(document.value)
 }
 
 /// What a spec omits comes from the host's node. A container that is not root owns the device.
@@ -235,30 +261,6 @@ fn device(node: &DeviceNode, uid: u32, gid: u32) -> Result<DeviceSpec, String> {
     let uid = node.uid.unwrap_or(uid);
     let gid = node.gid.unwrap_or(gid);
     Ok(DeviceSpec { path, host_path: host_path.clone(), character, major, minor, mode, uid, gid })
-}
-
-fn mount_spec(mount: &Mount) -> Result<MountSpec, String> {
-    let has = |names: &[&str]| mount.options.iter().any(|option| names.contains(&option.as_str()));
-    let source = match mount.r#type.as_str() {
-        "tmpfs" => {
-            let pairs = mount.options.iter().filter_map(|option| option.split_once('='));
-            let options = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-            MountSource::Tmpfs { options, exec: !has(&["noexec"]) }
-        }
-        "" | "bind" | "none" => {
-            let resolved = mount.host_path.canonicalize();
-            MountSource::Path(resolved.map_err(|error| format!("mount {}: {error}", mount.host_path.display()))?)
-        }
-        other => return Err(format!("mounts of type {other} are not supported, only bind and tmpfs")),
-    };
-    let target = Path::new("/").join(&mount.container_path);
-    check_target(&target, &source).map_err(|error| error.to_string())?;
-    let propagation = match (has(&["shared", "rshared"]), has(&["slave", "rslave"])) {
-        (true, _) => Propagation::Bidirectional,
-        (_, true) => Propagation::HostToContainer,
-        _ => Propagation::Private,
-    };
-    Ok(MountSpec { source, target, readonly: has(&["ro", "rro"]), recursive_readonly: has(&["rro"]), propagation })
 }
 
 #[cfg(test)]
@@ -291,5 +293,15 @@ mod tests {
         assert!(error.starts_with("unresolvable CDI devices x.io/gpu=9; ") && error.contains("broken.json"), "{error}");
         write(1, "again.yaml", &spec("again"));
         assert!(variables(&[]).expect_err("conflict").contains("defined twice"));
+    }
+
+    #[test]
+    fn keys_count_in_any_case_and_unknown_keys_are_refused() {
+        let with = |node: Value| parse(coracle_json::json!({"containerEdits": {"deviceNodes": [node]}}));
+        let spec = with(coracle_json::json!({"Permissions": "r"})).expect("valid");
+        assert_eq!(spec.container_edits.device_nodes.expect("nodes")[0].permissions, "r");
+
+        let error = with(coracle_json::json!({"permission": "r"})).err();
+        assert_eq!(error.as_deref(), Some("unknown key containerEdits.deviceNodes.permission"));
     }
 }

@@ -39,6 +39,7 @@ pub(crate) fn create(
             target,
             readonly: false,
             recursive_readonly: false,
+            restrictions: Vec::new(),
             propagation: Propagation::Private,
         });
     }

@@ -7,6 +7,7 @@ mod cgroups;
 mod dev;
 mod hooks;
 mod identity;
+mod mount_point;
 mod oci;
 mod reaper;
 mod rootfs;
@@ -19,7 +20,7 @@ use std::path::{Path, PathBuf};
 use coracle_host::caps::{self, Caps};
 use coracle_host::mount::{self, Attributes, Propagation};
 use coracle_host::process::{self, Cloned, Namespace};
-use coracle_host::{Context as _, fs as host_fs, huge_pages, lsm, pty, rootless, unix};
+use coracle_host::{Context as _, fs as host_fs, huge_pages, lsm, procfs, pty, rootless, unix};
 use coracle_selinux::process::Pending;
 
 use self::cgroups::CgroupFiles;
@@ -326,7 +327,7 @@ pub(crate) fn confine() -> coracle_host::Result<()> {
 
 /// Sets the nearest permitted score. Lowering it needs CAP_SYS_RESOURCE.
 fn set_oom_score(target: i32) {
-    let write = |score: i32| std::fs::write("/proc/self/oom_score_adj", score.to_string()).is_ok();
+    let write = |score: i32| procfs::write(Path::new("/proc/self/oom_score_adj"), &score.to_string()).is_ok();
     if !write(target) && target < 0 {
         write(0);
     }

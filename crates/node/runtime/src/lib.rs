@@ -37,6 +37,7 @@ mod prepare;
 mod privileges;
 mod propagation;
 mod records;
+mod refused_files;
 mod runtime;
 mod sandbox;
 mod seccomp;
@@ -55,6 +56,7 @@ mod users;
 pub use adopt::remove_leftovers;
 pub use host_shutdown::{is_host_shutting_down, terminate_shims};
 pub use image_users::{PodContainer, pod_containers};
+pub use refused_files::refused_files;
 pub use runtime::{Config, Runtime};
 pub use sandbox::is_netns_name;
 

@@ -15,8 +15,14 @@ const PATH: &str = "/dev/null";
 /// Opens the host's device through a read-only mount, which protects the node's attributes and still allows writes.
 pub(crate) fn open_protected() -> Result<File> {
     let mount = crate::runtime::read_only(Path::new(PATH))?;
+    verify(&mount)?;
     let path = format!("/proc/self/fd/{}", mount.as_raw_fd());
     File::options().read(true).write(true).open(path).context(|| format!("open {PATH}"))
+}
+
+/// Fails unless an open file is the null device.
+pub(crate) fn verify(file: impl AsFd) -> Result<()> {
+    if is_null(file) { Ok(()) } else { Err(coracle_host::Error::new("/dev/null is not the null device", libc::ENODEV)) }
 }
 
 /// Points the standard streams that are the null device at the container's own node, with which programs compare them.
@@ -40,4 +46,15 @@ fn is_null(file: impl AsFd) -> bool {
     rustix::fs::fstat(file).is_ok_and(|stat| {
         FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice && stat.st_rdev == rustix::fs::makedev(1, 3)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_null_device_passes() {
+        let passes = [PATH, "/dev/zero", "/proc/self/comm"].map(|path| verify(File::open(path).unwrap()).is_ok());
+        assert_eq!(passes, [true, false, false]);
+    }
 }

@@ -64,7 +64,9 @@ pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
         name => name.to_owned(),
     };
     let host = ProcessHost { hostname: &hostname, own_caps: request.own_caps, instance: request.instance };
-    let process = process(request.config, request.image, &user, host)?;
+    // Unlike Docker, Kubernetes defines that a privileged container has no filter.
+    let seccomp = if context.privileged { &cri::SecurityProfile::Unconfined } else { &context.seccomp };
+    let process = process(request.config, request.image, &user, seccomp, host)?;
     let spec = ContainerSpec {
         id: request.id.to_owned(),
         upper: dir.join("upper"),
@@ -140,15 +142,16 @@ pub(crate) fn process(
     config: &ContainerConfig,
     image: &ImageConfig,
     user: &User,
+    seccomp: &cri::SecurityProfile,
     host: ProcessHost<'_>,
 ) -> Result<ProcessSpec> {
     let context = &config.linux.security_context;
     rootless::require_ids(&[user.uid], &[&[user.gid], user.groups.as_slice()].concat())
         .map_err(|error| Error::InvalidArgument(error.to_string()))?;
-    let seccomp = if context.privileged { &cri::SecurityProfile::Unconfined } else { &context.seccomp };
     let caps = privileges::capabilities(context, host.own_caps);
     let working_dir = [&config.working_dir, &image.config.working_dir].into_iter().find(|dir| !dir.is_empty());
     let working_dir = working_dir.cloned().unwrap_or_else(|| "/".to_owned());
+    let filter = seccomp::filter(seccomp, caps).map_err(Error::InvalidArgument)?;
     Ok(ProcessSpec {
         arguments: arguments(config, image)?,
         environment: environment(config, image, host.hostname, &user.home),
@@ -163,7 +166,8 @@ pub(crate) fn process(
         groups: user.groups.clone(),
         caps,
         no_new_privs: context.no_new_privs,
-        seccomp: seccomp::filter(seccomp, caps).map_err(Error::InvalidArgument)?,
+        seccomp_logs: filter.as_ref().is_some_and(|filter| filter.logs),
+        seccomp: filter.map(|filter| filter.program),
         apparmor_profile: apparmor::profile_for(context, host.instance)?,
         selinux_label: None,
         tty: config.tty,
@@ -227,6 +231,7 @@ fn mounts(request: &Request<'_>) -> Result<Vec<MountSpec>> {
                 target: target.into(),
                 readonly: context.readonly_rootfs,
                 recursive_readonly: false,
+                restrictions: Vec::new(),
                 propagation: Propagation::Private,
             });
         }
@@ -270,6 +275,7 @@ fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
         target,
         readonly: mount.readonly,
         recursive_readonly: mount.recursive_read_only,
+        restrictions: Vec::new(),
         propagation: mount.propagation.into(),
     })
 }
@@ -288,8 +294,15 @@ fn is_in_no_layer(layers: &[PathBuf], path: &Path) -> bool {
     dirs.is_empty()
 }
 
-/// Rejects mounts inside `/proc`, except on the files that tools like LXCFS override. Source: runc `checkProcMount`.
+/// Rejects a path that names `/proc` when the container is created. Its start checks where the path really leads.
 pub(crate) fn check_target(target: &Path, source: &MountSource) -> Result<()> {
+    let is_proc = || matches!(source, MountSource::Path(path) if host_fs::is_proc(path));
+    proc_refusal(target, is_proc).map_or(Ok(()), |message| Err(Error::InvalidArgument(message)))
+}
+
+/// Returns the error for a mount inside `/proc`, except on the files that tools like LXCFS override. Source: runc
+/// `checkProcMount`.
+pub(crate) fn proc_refusal(target: &Path, is_source_proc: impl FnOnce() -> bool) -> Option<String> {
     const OVERRIDABLE: [&str; 10] = [
         "cpuinfo",
         "diskstats",
@@ -303,18 +316,11 @@ pub(crate) fn check_target(target: &Path, source: &MountSource) -> Result<()> {
         "sys/crypto/fips_enabled",
     ];
     let plain = clean_path(target);
-    let Ok(inside) = plain.strip_prefix("/proc") else { return Ok(()) };
-    let is_proc = match source {
-        MountSource::Path(path) => host_fs::is_proc(path),
-        _ => false,
-    };
-    if OVERRIDABLE.iter().any(|name| inside == Path::new(name)) || (inside.as_os_str().is_empty() && is_proc) {
-        return Ok(());
+    let inside = plain.strip_prefix("/proc").ok()?;
+    if OVERRIDABLE.iter().any(|name| inside == Path::new(name)) || (inside.as_os_str().is_empty() && is_source_proc()) {
+        return None;
     }
-    Err(Error::InvalidArgument(format!(
-        "{:?} cannot be mounted because it is inside /proc",
-        target.display().to_string()
-    )))
+    Some(format!("{:?} cannot be mounted because it is inside /proc", target.display().to_string()))
 }
 
 /// Returns `path` as an absolute path without `.` and `..`, resolved lexically.

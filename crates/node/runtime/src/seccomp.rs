@@ -1,10 +1,11 @@
 //! Compiles seccomp profiles to BPF, without libseccomp.
 //!
-//! `RuntimeDefault` is a built-in profile that behaves like containerd's. `Localhost` loads a profile in the OCI
-//! format.
+//! `RuntimeDefault` is a built-in profile that behaves like containerd's. `Localhost` loads a profile in the format
+//! of OCI or of Docker.
 
 mod compile;
 mod default;
+mod docker;
 pub(crate) mod numbers;
 pub(crate) mod oci;
 mod profile;
@@ -13,23 +14,59 @@ use coracle_cri::SecurityProfile;
 use coracle_host::caps::Caps;
 use coracle_host::seccomp::Instruction;
 
+use self::docker::{Converted, Target};
 use self::numbers::Abi;
 
 /// Maximum size of a profile file.
 const PROFILE_BYTES_MAX: u64 = 4 << 20;
 
+/// A compiled profile.
+pub(crate) struct Filter {
+    pub program: Vec<Instruction>,
+    /// Whether the kernel logs the calls that the program does not allow.
+    pub logs: bool,
+}
+
 /// Compiles the filter for a container with `caps`. Returns `None` for `Unconfined`.
-pub(crate) fn filter(profile: &SecurityProfile, caps: Caps) -> Result<Option<Vec<Instruction>>, String> {
+pub(crate) fn filter(profile: &SecurityProfile, caps: Caps) -> Result<Option<Filter>, String> {
+    let mut logs = false;
     let profiles = match profile {
         SecurityProfile::Unconfined => return Ok(None),
         SecurityProfile::RuntimeDefault => Abi::HOST.iter().map(|abi| default::profile(caps, *abi)).collect(),
         SecurityProfile::Localhost(path) => {
-            let failed = |reason: String| format!("cannot load seccomp profile {path:?}: {reason}");
-            let text = read(path).map_err(|error| failed(error.to_string()))?;
-            profile::parse(&text, Abi::HOST).map_err(failed)?
+            let converted = load(path, caps)?;
+            for key in &converted.unknown_keys {
+                tracing::warn!(path, key, "ignoring an unknown key in a seccomp profile");
+            }
+            logs = converted.logs;
+            profile::parse(converted.json.as_bytes(), Abi::HOST).map_err(|reason| load_failed(path, &reason))?
         }
     };
-    compile::compile(&profiles).map(Some)
+    Ok(Some(Filter { program: compile::compile(&profiles)?, logs }))
+}
+
+/// Returns a warning for each unknown key of a profile. An invalid profile has none: it fails the container's start.
+#[must_use]
+pub fn warnings(path: &str) -> Vec<String> {
+    let keys = load(path, Caps::default()).into_iter().flat_map(|converted| converted.unknown_keys);
+    keys.map(|key| format!("the key {key} of the seccomp profile has no effect")).collect()
+}
+
+/// Returns why the keys of a profile are refused. A file that is no JSON object is not taken for a profile.
+pub(crate) fn refusal(path: &str) -> Option<String> {
+    let document = coracle_json::from_slice::<coracle_json::Value>(&read(path).ok()?).ok()?;
+    if document.is_object() { load(path, Caps::default()).err() } else { None }
+}
+
+fn load(path: &str, caps: Caps) -> Result<Converted, String> {
+    let text = read(path).map_err(|error| load_failed(path, &error.to_string()))?;
+    Target::on_host(caps)
+        .and_then(|target| docker::convert(&text, &target))
+        .map_err(|reason| load_failed(path, &reason))
+}
+
+fn load_failed(path: &str, reason: &str) -> String {
+    format!("cannot load seccomp profile {path:?}: {reason}")
 }
 
 fn read(path: &str) -> coracle_host::Result<Vec<u8>> {

@@ -199,6 +199,7 @@ mod tests {
             target: target.into(),
             readonly: false,
             recursive_readonly: false,
+            restrictions: Vec::new(),
             propagation: Propagation::Private,
         };
         let request = |source: &Path, target: &str, selinux_relabel| coracle_cri::Mount {

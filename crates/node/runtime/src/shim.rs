@@ -231,7 +231,7 @@ fn enter_pod(spec: &ShimSpec) -> Result<Option<OwnedFd>, Failure> {
     }
     for (name, value) in &spec.sysctls {
         let path = sysctl_path(name);
-        std::fs::write(&path, value).context(|| format!("set sysctl {name} to {value:?}"))?;
+        coracle_host::procfs::write(&path, value).context(|| format!("set sysctl {name} to {value:?}"))?;
     }
     Ok(users)
 }

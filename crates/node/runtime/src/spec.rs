@@ -213,6 +213,9 @@ pub(crate) struct ProcessSpec {
     pub caps: Caps,
     pub no_new_privs: bool,
     pub seccomp: Option<Vec<Instruction>>,
+    /// Whether the kernel logs the calls that the filter does not allow.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub seccomp_logs: bool,
     /// The name of a loaded AppArmor profile.
     #[serde(default)]
     pub apparmor_profile: Option<String>,
@@ -269,9 +272,9 @@ impl ExecOverrides {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum MountSource {
     Path(PathBuf),
-    /// A path without the mounts below it. Only standalone containers have this and the next.
+    /// A path without the mounts below it.
     SingleMount(PathBuf),
-    /// A path in a directory, which no symlink may lead out of.
+    /// A path in a directory, which no symlink may lead out of. Only standalone containers have it.
     Beneath {
         dir: PathBuf,
         path: PathBuf,
@@ -312,6 +315,8 @@ pub(crate) struct MountSpec {
     pub target: PathBuf,
     pub readonly: bool,
     pub recursive_readonly: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restrictions: Vec<coracle_host::mount::Restriction>,
     pub propagation: Propagation,
 }
 

@@ -26,6 +26,7 @@ use crate::prepare::{self, Prepared, ProcessHost};
 use crate::records::{SOCKET_FILE, save};
 use crate::runtime::{internal, read_only};
 use crate::sandbox::{SHIM_ENVIRONMENT, network_sysctls};
+pub use crate::seccomp::warnings as seccomp_warnings;
 pub use crate::signals::number as signal_number;
 use crate::spec::{ContainerSpec, LogFormat, PidMode, SHIM_FILE, SPEC_FILE, ShimSpec, StandaloneSpec, StopSpec};
 pub use crate::ulimits::Ulimit;
@@ -144,7 +145,7 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
     user.groups.dedup();
     let own_caps = caps::effective().map_err(internal)?;
     let host = ProcessHost { hostname: &container.hostname, own_caps, instance: &container.instance };
-    let mut process = prepare::process(config, &ImageConfig::default(), &user, host)?;
+    let mut process = prepare::process(config, &ImageConfig::default(), &user, &context.seccomp, host)?;
     process.terminal_size = container.terminal_size;
     process.ulimits.clone_from(&container.ulimits);
     let (devices, mut device_rules) = prepare::devices(config, DeviceRule::defaults())?;

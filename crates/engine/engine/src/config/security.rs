@@ -20,6 +20,9 @@ pub struct Security {
     pub no_new_privileges: bool,
     /// The system call filter.
     pub seccomp: Seccomp,
+    /// Whether the default filter was asked for by name, so that it applies even to a privileged container.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub names_default_seccomp: bool,
     /// The name of a loaded profile, or `unconfined`.
     pub apparmor: Option<String>,
     /// Maps the container's users to 65536 host IDs that no other container has.

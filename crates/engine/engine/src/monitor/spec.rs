@@ -121,6 +121,7 @@ fn security_context(security: &Security) -> cri::ContainerSecurityContext {
         masked_paths,
         readonly_paths,
         seccomp: match &security.seccomp {
+            Seccomp::Default if security.privileged && !security.names_default_seccomp => SecurityProfile::Unconfined,
             Seccomp::Default => SecurityProfile::RuntimeDefault,
             Seccomp::Unconfined => SecurityProfile::Unconfined,
             Seccomp::File(path) => SecurityProfile::Localhost(path.clone()),

@@ -8,7 +8,7 @@ use coracle_host::{Context, Result, fs as host_fs, process, rootless};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::rootfs::labelled;
+use super::rootfs::{attach_below, labelled};
 use crate::spec::{ContainerSpec, DeviceSpec};
 
 /// Devices of every container. Source: OCI runtime specification, config-linux "Default Devices".
@@ -23,7 +23,7 @@ const LINKS: [(&str, &str); 5] = [
 ];
 
 /// Mounts and populates `/dev` below `root`. `shm` is mounted at `/dev/shm`. Returns the container's `/dev/null`.
-pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>) -> Result<OwnedFd> {
+pub(super) fn set_up(root: &OwnedFd, spec: &ContainerSpec, shm: Option<OwnedFd>) -> Result<OwnedFd> {
     let nosuid = NewAttributes { nosuid: true, ..NewAttributes::default() };
     let noexec = NewAttributes { nosuid: true, noexec: true, ..NewAttributes::default() };
     let (uid, gid, tty) = match &spec.users {
@@ -35,24 +35,24 @@ pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>
     let gid = gid.to_string();
     let tty = tty.to_string();
     let options = [("mode", "755"), ("size", "65536k"), ("uid", &uid), ("gid", &gid)];
-    attach_dir(&root, "/dev", &labelled(spec, "tmpfs", &options, nosuid)?)?;
+    attach_below(root, "dev", &labelled(spec, "tmpfs", &options, nosuid)?)?;
     let options = [("newinstance", ""), ("ptmxmode", "0666"), ("mode", "0620"), ("gid", &tty)];
-    attach_dir(&root, "/dev/pts", &labelled(spec, "devpts", &options, noexec)?)?;
+    attach_dir(root, "/dev/pts", &labelled(spec, "devpts", &options, noexec)?)?;
     let restricted = NewAttributes { nosuid: true, noexec: true, nodev: true, ..NewAttributes::default() };
     match shm {
         _ if spec.no_shm => {}
-        Some(shm) => attach_dir(&root, "/dev/shm", &shm)?,
+        Some(shm) => attach_dir(root, "/dev/shm", &shm)?,
         None => {
             let shm = labelled(spec, "tmpfs", &[("mode", "1777"), ("size", "65536k")], restricted)?;
-            attach_dir(&root, "/dev/shm", &shm)?;
+            attach_dir(root, "/dev/shm", &shm)?;
         }
     }
     match super::rootfs::new_or_of_host("mqueue", "/dev/mqueue", restricted) {
         // The host has not mounted its own either.
         Err(error) if error.is_not_found() => {}
-        tree => attach_queues(&root, spec, &tree?)?,
+        tree => attach_queues(root, spec, &tree?)?,
     }
-    let dev = host_fs::open_in_root(&root, Path::new("/dev"), OFlags::PATH, 0)?;
+    let dev = host_fs::open_in_root(root, Path::new("/dev"), OFlags::PATH, 0)?;
     // The umask would clear mode bits of the nodes, and a later chmod could follow a symlink from the image.
     process::set_umask(0);
     for (name, major, minor) in NODES {
@@ -66,8 +66,12 @@ pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>
     for (name, target) in LINKS.into_iter().chain(core) {
         rustix::fs::symlinkat(target, &dev, name).context(|| format!("link /dev/{name}"))?;
     }
-    spec.devices.iter().try_for_each(|device| add(&root, device))?;
-    host_fs::open_in_root(&dev, Path::new("null"), OFlags::PATH, 0)
+    spec.devices.iter().try_for_each(|device| add(root, device))?;
+
+    // It becomes the source of the masks, so any other file would be exposed in their place. Source: runc `verifyDevNull`.
+    let null = host_fs::open_without_links(&dev, Path::new("null"))?;
+    crate::null::verify(&null)?;
+    Ok(null)
 }
 
 fn attach_dir(root: impl AsFd, path: &str, tree: &OwnedFd) -> Result<()> {
@@ -90,9 +94,17 @@ fn add(root: impl AsFd, device: &DeviceSpec) -> Result<()> {
         return bind_node(&dir, name, &device.host_path);
     }
     host_fs::mknod(&dir, name, device.character, (device.major, device.minor), device.mode)?;
-    let (uid, gid) = (rustix::fs::Uid::from_raw(device.uid), rustix::fs::Gid::from_raw(device.gid));
-    rustix::fs::chownat(&dir, name, Some(uid), Some(gid), rustix::fs::AtFlags::SYMLINK_NOFOLLOW)
-        .context(|| format!("chown {}", device.path.display()))
+
+    // Another file may have had the name, or have taken it since. That file keeps its owner.
+    let operation = || format!("chown {}", device.path.display());
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let node = rustix::fs::openat(&dir, name, flags, Mode::empty()).context(operation)?;
+    if rustix::fs::fstat(&node).context(operation)?.st_rdev != rustix::fs::makedev(device.major, device.minor) {
+        return Ok(());
+    }
+    let uid = rustix::fs::Uid::from_raw(device.uid);
+    let gid = rustix::fs::Gid::from_raw(device.gid);
+    rustix::fs::chownat(&node, "", Some(uid), Some(gid), rustix::fs::AtFlags::EMPTY_PATH).context(operation)
 }
 
 /// Mounts a node of the host, which keeps its owner and mode: a user namespace cannot create any. Succeeds if the name
@@ -106,9 +118,11 @@ fn bind_node(dir: &OwnedFd, name: &Path, host_path: &Path) -> Result<()> {
     mount::attach(mount::clone_tree(host_path, false)?, target)
 }
 
-/// Bind-mounts the terminal at `/dev/console`.
+/// Bind-mounts the terminal at `/dev/console`. A symlink there, which a volume at `/dev` can have, is an error.
 pub(super) fn bind_console(terminal: &OwnedFd) -> Result<()> {
     let root = host_fs::open_dir(Path::new("/"))?;
-    let target = host_fs::touch_in_root(&root, Path::new("/dev/console"))?;
+    let dev = host_fs::open_without_links(&root, Path::new("/dev"))?;
+    host_fs::create_mount_point(&dev, "console".as_ref()).context(|| "create /dev/console".to_owned())?;
+    let target = host_fs::open_without_links(&root, Path::new("/dev/console"))?;
     mount::attach(mount::clone_tree_of(terminal, false)?, target)
 }

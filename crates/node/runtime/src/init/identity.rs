@@ -56,7 +56,7 @@ pub(super) fn drop_privileges(process: &ProcessSpec) -> Result<(), Failure> {
     caps::limit_bounding(process.caps).map_err(init_failed)?;
     if let (Some(filter), false) = (&process.seccomp, process.no_new_privs) {
         // Needs CAP_SYS_ADMIN, which is dropped below.
-        seccomp::install(filter).map_err(init_failed)?;
+        seccomp::install(filter, process.seccomp_logs).map_err(init_failed)?;
     }
     process::set_identity(process.uid, process.gid, &process.groups).map_err(init_failed)?;
     caps::apply(process.caps).map_err(init_failed)?;
@@ -71,7 +71,7 @@ pub(super) fn drop_privileges(process: &ProcessSpec) -> Result<(), Failure> {
     if process.no_new_privs {
         seccomp::set_no_new_privs().map_err(init_failed)?;
         if let Some(filter) = &process.seccomp {
-            seccomp::install(filter).map_err(init_failed)?;
+            seccomp::install(filter, process.seccomp_logs).map_err(init_failed)?;
         }
     }
     Ok(())

@@ -8,7 +8,7 @@ use coracle_host::{Context, Error, Result, fs as host_fs, process, rootless};
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
-use super::{Failure, SharedPidNamespace, dev};
+use super::{Failure, SharedPidNamespace, dev, mount_point};
 use crate::spec::{ContainerSpec, MountSource, MountSpec, PidMode, Propagation};
 
 const RESTRICTED: NewAttributes = NewAttributes { readonly: false, nosuid: true, nodev: true, noexec: true };
@@ -262,7 +262,7 @@ fn mount_system_file_systems(
 
 /// Mounts on a top-level directory, rejecting symlinks. A symlink from the image could resolve differently once volumes
 /// are mounted, so that masked and read-only paths would miss this mount. Source: runc `mountToRootfs`.
-fn attach_below(root: &OwnedFd, name: &str, tree: &OwnedFd) -> Result<()> {
+pub(super) fn attach_below(root: &OwnedFd, name: &str, tree: &OwnedFd) -> Result<()> {
     let operation = || format!("filesystem {name:?} must be mounted on ordinary directory");
     match rustix::fs::mkdirat(root, name, Mode::from_raw_mode(0o755)) {
         Ok(()) | Err(Errno::EXIST) => {}
@@ -396,6 +396,8 @@ fn attach_volume(root: &OwnedFd, volume: &MountSpec, tree: &OwnedFd) -> Result<(
     } else {
         host_fs::touch_in_root(root, &volume.target)?
     };
+    mount_point::check_volume(root, &target, tree)?;
+    volume.restrictions.iter().try_for_each(|restriction| mount::restrict(tree, *restriction))?;
     mount::attach(tree, target)
 }
 
@@ -436,7 +438,7 @@ fn mask(
 
 fn find(root: &OwnedFd, path: &Path) -> Result<Option<OwnedFd>> {
     match host_fs::open_in_root(root, path, OFlags::PATH, 0) {
-        Ok(found) => Ok(Some(found)),
+        Ok(found) => mount_point::path_below(root, &found).map(|_| Some(found)),
         Err(error) if [libc::ENOENT, libc::ENOTDIR].contains(&error.errno()) => Ok(None),
         Err(error) => Err(error),
     }

@@ -93,8 +93,10 @@ fn mounts(spec: &ContainerSpec, volumes: &[PathBuf]) -> Vec<Value> {
             Propagation::HostToContainer => "rslave",
             Propagation::Bidirectional => "rshared",
         };
-        let options = format!("rbind,{propagation}{}", if volume.readonly { ",ro" } else { "" });
-        mounts.push(mount("bind", &text(source), &text(&volume.target), &options));
+        let mut options = vec!["rbind", propagation];
+        options.extend(volume.readonly.then_some("ro"));
+        options.extend(volume.restrictions.iter().map(|restriction| restriction.option()));
+        mounts.push(mount("bind", &text(source), &text(&volume.target), &options.join(",")));
     }
     mounts
 }

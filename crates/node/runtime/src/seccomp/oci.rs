@@ -15,12 +15,7 @@ pub(crate) fn profile(profile: &SecurityProfile, caps: Caps) -> Result<Option<St
     match profile {
         SecurityProfile::Unconfined => Ok(None),
         SecurityProfile::RuntimeDefault => Ok(Some(default_profile(caps))),
-        SecurityProfile::Localhost(path) => {
-            let failed = |reason: String| format!("cannot load seccomp profile {path:?}: {reason}");
-            let text = super::read(path).map_err(|error| failed(error.to_string()))?;
-            let parsed = coracle_json::from_slice::<coracle_json::Value>(&text);
-            parsed.map(|profile| Some(profile.to_string())).map_err(|error| failed(error.to_string()))
-        }
+        SecurityProfile::Localhost(path) => Ok(Some(super::load(path, caps)?.json)),
     }
 }
 

@@ -35,7 +35,9 @@ struct Entry {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Argument {
+    #[serde(default)]
     index: u32,
+    #[serde(default)]
     value: u64,
     #[serde(default)]
     value_two: u64,
@@ -60,6 +62,10 @@ fn resolve(file: &File, abi: Abi) -> Result<Profile, String> {
         for number in entry.names.iter().filter_map(|name| abi.number(name)) {
             rules.extend(alternatives(&conditions).into_iter().map(|conditions| Rule { number, conditions, action }));
         }
+    }
+    // runc skips a rule that repeats the default, so such a rule must not shadow a denial.
+    if default == Action::Allow {
+        rules.retain(|rule| rule.action != Action::Allow);
     }
     // Unconditional rules go last, or they would shadow the conditional ones.
     rules.sort_by_key(|rule| rule.conditions.is_empty());
@@ -126,5 +132,12 @@ mod tests {
         assert_eq!(actual.collect::<Vec<_>>(), expected);
         assert!(parse(b"{}", Abi::HOST).is_err());
         assert!(parse(br#"{"defaultAction": "SCMP_ACT_DANCE"}"#, Abi::HOST).is_err());
+    }
+
+    #[test]
+    fn a_rule_that_repeats_the_default_does_not_shadow_a_denial() {
+        let text = br#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [
+            {"names": ["read"], "action": "SCMP_ACT_ALLOW"}, {"names": ["read"], "action": "SCMP_ACT_ERRNO"}]}"#;
+        assert_eq!(parse(text, Abi::HOST).unwrap()[0].rules[0].action, Action::Errno(EPERM));
     }
 }

@@ -150,6 +150,7 @@ impl Root {
             target: mount.target.clone(),
             readonly: mount.read_only,
             recursive_readonly: mount.read_only && !mount.writable_submounts,
+            restrictions: Vec::new(),
             propagation: mount.propagation.into(),
         })
     }

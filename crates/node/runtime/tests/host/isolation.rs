@@ -70,7 +70,7 @@ async fn applies_user_capabilities_and_masked_paths() {
 async fn images_cannot_move_proc_away_from_its_masks() {
     let fixture = Fixture::new().await;
     let pod = fixture.pod("moved").await;
-    for name in ["proc", "sys"] {
+    for name in ["proc", "sys", "dev"] {
         let mut files = support::rootfs();
         files.push(support::file(name, NewContent::Link("vol/link/p".into()), 0o777));
         files.push(support::file("vol/link", NewContent::Link("/x".into()), 0o777));

@@ -42,6 +42,11 @@ await() { local end=$((SECONDS + 120)); until "$@" &> /dev/null; do ((SECONDS < 
 must() { "$@" || { echo "failed with $engine: $*"; false; }; }
 is() { [[ $(docker inspect -f "{{$2}}" "$1") == "$3" ]]; }
 get() { curl -fsS --max-time 60 "http://$1/group"; }
+# syscalls FLAG...: what Docker's default seccomp profile, given as a file, does with each system call.
+syscalls() {
+    [[ -e syscalls ]] || must cc -static -Wall -Wextra -Werror -o syscalls "$HERE/syscalls.c"
+    must docker run --rm --network none --security-opt "seccomp=$TOOLS/docker-seccomp.json" -v "$PWD/syscalls:/syscalls" "$@" box /syscalls
+}
 remove_all() { docker ps -aq | xargs -r "$TOOLS/docker-cli/usr/bin/docker" rm -fv > /dev/null; }
 
 mkdir -p root/{bin,etc,tmp,root,seed}
