@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use coracle_api_keys::{Case, HOSTS_TOML};
 use coracle_host::Context;
 use coracle_http_client::TlsOptions;
 use coracle_http_client::url::{self, Origin};
@@ -33,6 +34,8 @@ pub(crate) struct Endpoint {
     pub can_pull: bool,
     /// Whether it is trusted to resolve tags.
     pub can_resolve: bool,
+    /// Whether its `capabilities` leave out `push`.
+    pub refuses_pushes: bool,
     pub tls: TlsOptions,
     pub headers: HeaderMap,
     pub dial_timeout: Option<Duration>,
@@ -67,6 +70,14 @@ fn endpoints_of(config: &Config, registry: &str) -> Result<Vec<Endpoint>> {
         endpoint.apply_defaults(config, registry);
     }
     Ok(endpoints)
+}
+
+/// Describes each `hosts.toml` in these directories that would fail the pulls from its registry. Blocks.
+#[must_use]
+pub fn refused_hosts_files(roots: &[PathBuf]) -> Vec<String> {
+    let dirs = roots.iter().flat_map(|root| root.read_dir().into_iter().flatten().flatten()).map(|entry| entry.path());
+    let errors = dirs.filter(|dir| dir.join("hosts.toml").is_file()).filter_map(|dir| load_host_dir(&dir).err());
+    errors.map(|error| error.to_string()).collect()
 }
 
 /// Whether `origin` is the server that the image name `registry` stands for, which alone gets its credentials.
@@ -169,49 +180,58 @@ fn parse_hosts_file(text: &str, dir: &Path) -> Result<Vec<Endpoint>> {
         Error::Config(format!("line {}: {}", before.matches('\n').count() + 1, error.message()))
     })?;
     let mut endpoints = Vec::new();
-    if let Some(hosts) = document.get("host") {
+    if let Some(hosts) = get(document.as_table(), "host") {
         for (server, settings) in hosts.as_table_like().ok_or_else(|| invalid("host", "a table"))?.iter() {
             let settings = settings.as_table_like().ok_or_else(|| invalid("host", "a table of tables"))?;
             endpoints.push(parse_host(server, settings, dir)?);
         }
     }
-    let server = document.get("server").map(|item| item.as_str().ok_or_else(|| invalid("server", "a string")));
+    let server =
+        get(document.as_table(), "server").map(|item| item.as_str().ok_or_else(|| invalid("server", "a string")));
     endpoints.push(parse_host(server.transpose()?.unwrap_or_default(), document.as_table(), dir)?);
     Ok(endpoints)
 }
 
 fn parse_host(server: &str, settings: &dyn TableLike, dir: &Path) -> Result<Endpoint> {
-    let flag = |key: &str| settings.get(key).map(|item| item.as_bool().ok_or_else(|| invalid(key, "true or false")));
+    let flag = |key: &str| get(settings, key).map(|item| item.as_bool().ok_or_else(|| invalid(key, "true or false")));
     let override_path = flag("override_path").transpose()?.unwrap_or(false);
     let mut endpoint = if server.is_empty() { Endpoint::unnamed() } else { Endpoint::at(server, override_path)? };
     endpoint.tls.skip_verify = flag("skip_verify").transpose()?;
     for (key, item) in settings.iter() {
-        match key {
+        match HOSTS_TOML.find(key, Case::Any).unwrap_or_default() {
             "ca" => endpoint.tls.ca_files = strings(key, item.as_value())?.iter().map(|it| dir.join(it)).collect(),
             "client" => endpoint.tls.client_pairs = parse_client_pairs(item, dir)?,
-            "capabilities" => (endpoint.can_pull, endpoint.can_resolve) = parse_capabilities(item)?,
+            "capabilities" => set_capabilities(&mut endpoint, item)?,
             "header" => endpoint.headers = parse_headers(item)?,
             "dial_timeout" => {
                 let duration = item.as_str().and_then(|text| text.parse::<jiff::SignedDuration>().ok());
                 let duration = duration.ok_or_else(|| invalid(key, "a duration such as \"5s\""))?;
                 endpoint.dial_timeout = duration.is_positive().then(|| duration.unsigned_abs());
             }
-            "server" | "host" | "override_path" | "skip_verify" => {}
+            "override_path" | "skip_verify" => {}
+            _ if key.eq_ignore_ascii_case("server") || key.eq_ignore_ascii_case("host") => {}
             _ => tracing::warn!(dir = %dir.display(), key, "ignoring an unknown key in hosts.toml"),
         }
     }
     Ok(endpoint)
 }
 
-/// Returns whether the host may pull, and whether it may resolve.
-fn parse_capabilities(item: &Item) -> Result<(bool, bool)> {
+/// containerd's decoder matches a key in any letter case, and the last spelling wins.
+fn get<'a>(table: &'a dyn TableLike, key: &str) -> Option<&'a Item> {
+    table.iter().filter(|(name, _)| name.eq_ignore_ascii_case(key)).last().map(|(_, item)| item)
+}
+
+fn set_capabilities(endpoint: &mut Endpoint, item: &Item) -> Result<()> {
     let names: Vec<_> = strings("capabilities", item.as_value())?.into_iter().map(str::to_ascii_lowercase).collect();
     if let Some(unknown) = names.iter().find(|name| !["pull", "resolve", "push", "referrers"].contains(&name.as_str()))
     {
         return Err(Error::Config(format!("unknown capability {unknown:?}")));
     }
     let has = |capability: &str| names.is_empty() || names.iter().any(|name| name == capability);
-    Ok((has("pull"), has("resolve")))
+    endpoint.can_pull = has("pull");
+    endpoint.can_resolve = has("resolve");
+    endpoint.refuses_pushes = !has("push");
+    Ok(())
 }
 
 fn parse_client_pairs(item: &Item, dir: &Path) -> Result<Vec<(PathBuf, PathBuf)>> {
@@ -350,5 +370,14 @@ mod tests {
             assert_eq!(tls.ca_files, [dir.join("ca.crt")]);
             assert_eq!(tls.client_pairs, [(dir.join("me.cert"), dir.join("me.key"))]);
         }
+    }
+
+    #[test]
+    fn keys_count_in_any_case() {
+        let text = "Server = 'https://only.test'\nCA = 'a.crt'\nCapabilities = ['pull']";
+        let server = parse_hosts_file(text, Path::new("/d")).unwrap().remove(0);
+        assert_eq!(server.authority, "only.test");
+        assert_eq!(server.tls.ca_files, [PathBuf::from("/d/a.crt")]);
+        assert!(!server.can_resolve && server.refuses_pushes);
     }
 }

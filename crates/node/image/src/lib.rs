@@ -78,6 +78,7 @@ pub use digest::Digest;
 pub use draft::{Commit, Draft, InlineCache, MediaTypes};
 pub use error::{Error, Result};
 pub use gc::Claim;
+pub use hosts::refused_hosts_files;
 pub use import::{NewContent, NewFile};
 pub use index::ImageRecord;
 pub use manifest::{Healthcheck, History, ImageConfig, ProcessConfig};

@@ -61,8 +61,14 @@ impl ImageStore {
         };
         let (bytes, image, _claim) = blocking(prepare).await?;
         let manifest = parse_manifest(&bytes)?;
-        let mut session =
-            Session::new(self.config().server(reference).await?, self.config(), reference, credentials, true);
+        let server = self.config().server(reference).await?;
+        if server.refuses_pushes {
+            return Err(Error::Config(format!(
+                "the capabilities in the hosts.toml of {} lack \"push\"",
+                reference.registry
+            )));
+        }
+        let mut session = Session::new(server, self.config(), reference, credentials, true);
         session.access = Access::Push;
 
         // The first request determines the scheme and the token for the others.
