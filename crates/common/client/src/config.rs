@@ -1,9 +1,11 @@
 //! Server address and credentials, from kubeconfig files or the service account mount.
 
-use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+mod context;
+mod document;
+mod proxy;
 
-use base64::Engine as _;
+use std::path::{Path, PathBuf};
+
 use coracle_api_meta::yaml;
 use coracle_tls::{Trust, Verifier};
 use serde::{Deserialize, Serialize};
@@ -33,12 +35,16 @@ pub struct ClientConfig {
     pub token: Option<String>,
     /// Re-read for each request, because projected tokens rotate.
     pub token_file: Option<PathBuf>,
+    /// The user's headers for impersonation and basic authentication.
+    pub headers: http::HeaderMap,
     /// The name to verify the server's certificate against, instead of the URL's host.
     pub tls_server_name: Option<String>,
     /// Accepts any server certificate.
     pub insecure_skip_tls_verify: bool,
     /// `None` connects directly.
     pub dialer: Option<std::sync::Arc<dyn crate::Dial>>,
+    /// The `proxy-url` of the kubeconfig, from which `dialer` was made.
+    pub proxy_url: Option<String>,
     /// Namespace of the kubeconfig context.
     pub namespace: Option<String>,
 }
@@ -67,8 +73,24 @@ impl ClientConfig {
     /// Replaces the credentials with those of `user`.
     #[must_use]
     pub fn with_credentials(self, user: Self) -> Self {
-        let Self { client_cert_pem, client_key_pem, client_cert_file, client_key_file, token, token_file, .. } = user;
-        Self { client_cert_pem, client_key_pem, client_cert_file, client_key_file, token, token_file, ..self }
+        let Self {
+            client_cert_pem, client_key_pem, client_cert_file, client_key_file, token, token_file, headers, ..
+        } = user;
+        Self { client_cert_pem, client_key_pem, client_cert_file, client_key_file, token, token_file, headers, ..self }
+    }
+
+    /// Returns whether there is a client certificate, a token or a password.
+    #[must_use]
+    pub fn has_credentials(&self) -> bool {
+        self.client_cert_pem.is_some()
+            || self.bearer_token().is_some()
+            || self.headers.contains_key(http::header::AUTHORIZATION)
+    }
+
+    /// Returns whether the server is reached without TLS.
+    #[must_use]
+    pub fn is_plain_http(&self) -> bool {
+        crate::servers::Server::parse(&self.server).is_ok_and(|server| !server.is_secure)
     }
 
     /// Returns the current bearer token.
@@ -252,91 +274,10 @@ impl Kubeconfig {
         let value = coracle_json::to_value(self).map_err(|error| Error::Config(format!("kubeconfig: {error}")))?;
         Ok(yaml::to_yaml_unfolded(&value))
     }
-
-    /// Returns the configuration of a context, or of the current one for `None`. Relative paths are resolved against
-    /// `dir`.
-    pub fn client_config(&self, context: Option<&str>, dir: &Path) -> Result<ClientConfig> {
-        let name = context.unwrap_or(&self.current_context);
-        if name.is_empty() {
-            return Err(Error::Config("kubeconfig: current-context is not set".to_owned()));
-        }
-        let context = entry(&self.contexts, name, "context")?;
-        let text = |key: &str| context.get(key).and_then(|value| value.as_str()).unwrap_or_default();
-        let cluster = entry(&self.clusters, text("cluster"), "cluster")?;
-        let mut config = ClientConfig {
-            namespace: Some(text("namespace").to_owned()).filter(|ns| !ns.is_empty()),
-            ..ClientConfig::default()
-        };
-        let reader = Reader { body: cluster, dir };
-        config.server = reader.text("server").unwrap_or_default();
-        config.ca_pem = reader.data("certificate-authority")?;
-        config.tls_server_name = reader.text("tls-server-name");
-        config.insecure_skip_tls_verify =
-            cluster.get("insecure-skip-tls-verify").and_then(coracle_json::Value::as_bool).unwrap_or(false);
-        if text("user").is_empty() {
-            return Ok(config);
-        }
-        Ok(config.with_credentials(self.user(text("user"), dir)?))
-    }
-
-    /// The credentials of a user, without a server.
-    pub fn user(&self, name: &str, dir: &Path) -> Result<ClientConfig> {
-        let reader = Reader { body: entry(&self.users, name, "user")?, dir };
-        Ok(ClientConfig {
-            client_cert_pem: reader.data("client-certificate")?,
-            client_key_pem: reader.data("client-key")?,
-            client_cert_file: reader.file("client-certificate"),
-            client_key_file: reader.file("client-key"),
-            token: reader.text("token"),
-            token_file: reader.text("tokenFile").map(|file| dir.join(file)),
-            ..ClientConfig::default()
-        })
-    }
 }
 
-type Fields = coracle_json::Map<String, coracle_json::Value>;
-
-/// Looks up an entry by name. An entry with only a name counts as present and empty.
-fn entry<'a>(list: &'a [Named], name: &str, kind: &str) -> Result<&'a Fields> {
-    static EMPTY: LazyLock<Fields> = LazyLock::new(Fields::new);
-    let found = list.iter().find(|entry| entry.name == name);
-    found
-        .map(|entry| entry.body.get(kind).and_then(coracle_json::Value::as_object).unwrap_or(&EMPTY))
-        .ok_or_else(|| Error::Config(format!("kubeconfig: no {kind} named {name:?}")))
-}
-
-struct Reader<'a> {
-    body: &'a Fields,
-    dir: &'a Path,
-}
-
-impl Reader<'_> {
-    fn text(&self, key: &str) -> Option<String> {
-        self.body.get(key)?.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
-    }
-
-    /// The file that `<key>` names, unless `<key>-data` overrides it.
-    fn file(&self, key: &str) -> Option<PathBuf> {
-        self.text(key).filter(|_| self.text(&format!("{key}-data")).is_none()).map(|file| self.dir.join(file))
-    }
-
-    /// `<key>-data` in base64, or the file that `<key>` names.
-    fn data(&self, key: &str) -> Result<Option<Vec<u8>>> {
-        if let Some(data) = self.text(&format!("{key}-data")) {
-            let bytes = base64::engine::general_purpose::STANDARD
-                .decode(data)
-                .map_err(|error| Error::Config(format!("kubeconfig: {key}-data: {error}")))?;
-            return Ok(Some(bytes));
-        }
-        let Some(file) = self.text(key) else { return Ok(None) };
-        // The error of reading it would quote a private key. The second prefix is the first in base64.
-        if file.starts_with("-----BEGIN") || file.starts_with("LS0tLS1CRUdJT") {
-            return Err(Error::Config(format!(
-                "kubeconfig: {key} takes a path: put the content into {key}-data, in base64"
-            )));
-        }
-        read(&self.dir.join(file)).map(Some)
-    }
+fn invalid(reason: impl std::fmt::Display) -> Error {
+    Error::Config(format!("kubeconfig: {reason}"))
 }
 
 #[cfg(test)]
@@ -411,7 +352,7 @@ mod tests {
 
     #[test]
     fn preserves_unknown_fields() {
-        let text = "apiVersion: v1\nkind: Config\ncurrent-context: a\nclusters:\n- name: c\n  cluster:\n    server: https://h:1\n    proxy-url: x\ncontexts:\n- name: a\n  context:\n    cluster: c\n    user: u\n    namespace: ns\nusers:\n- name: u\n  user:\n    token: t\npreferences: {}\n";
+        let text = "apiVersion: v1\nkind: Config\ncurrent-context: a\nclusters:\n- name: c\n  cluster:\n    server: https://h:1\n    proxy-url: http://x\ncontexts:\n- name: a\n  context:\n    cluster: c\n    user: u\n    namespace: ns\nusers:\n- name: u\n  user:\n    token: t\npreferences: {}\n";
         let config: Kubeconfig = yaml::from_str(text).expect("kubeconfig");
         let again: Kubeconfig = yaml::from_str(&config.to_yaml().expect("yaml")).expect("kubeconfig");
         assert_eq!(config, again);

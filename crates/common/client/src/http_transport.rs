@@ -203,6 +203,7 @@ impl HttpTransport {
         } else if let Ok(host) = HeaderValue::from_str(&server.authority) {
             parts.headers.insert(header::HOST, host);
         }
+        parts.headers.extend(self.config.headers.clone());
         if let Some(token) = &self.config.bearer_token() {
             parts.headers.insert(header::AUTHORIZATION, bearer(token)?);
         }

@@ -25,7 +25,11 @@ impl Discovery {
             context.body.insert("context".to_owned(), json!({"cluster": only.name}));
             (file.current_context, file.contexts) = (context.name.clone(), vec![context]);
         }
+        if token.is_some() {
+            file.users.iter_mut().for_each(|user| user.body.clear());
+        }
         let config = file.client_config(None, dir)?;
+        ensure!(config.proxy_url.is_none(), "proxy-url is not supported: a node connects to its cluster directly");
         let server = config.server.trim_end_matches('/').to_owned();
         ensure!(server.starts_with("https://"), "the server {server:?} is not an https:// URL");
         let bundle = String::from_utf8_lossy(config.ca_pem.as_deref().unwrap_or_default()).into_owned();

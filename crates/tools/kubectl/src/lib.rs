@@ -48,6 +48,7 @@ mod expose;
 mod fields;
 mod get;
 mod info;
+mod kuberc;
 mod kustomize;
 mod label;
 mod line;

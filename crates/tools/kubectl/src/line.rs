@@ -27,12 +27,18 @@ pub fn main(words: &[String]) -> ExitCode {
     }
 
     let command = command();
-    let line = Line::split(&command, words);
+    let mut line = Line::split(&command, words);
     if line.path.is_empty() || line.path == ["create"] {
         // It returns only if there is no such plugin, or it cannot be started.
         if let Err(error) = plugins::execute(words, line.path.len()) {
             return crate::errors::report(&error);
         }
+    }
+
+    if let Err(error) =
+        crate::kuberc::Preferences::load().and_then(|preferences| preferences.apply(&command, &mut line))
+    {
+        return crate::errors::report(&error);
     }
 
     let code = match line.parse(command) {

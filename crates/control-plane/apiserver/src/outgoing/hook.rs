@@ -36,6 +36,8 @@ pub(crate) struct Hook {
     /// The URL without its query, as it appears in error messages.
     url: String,
     token: Option<String>,
+    /// For impersonation and basic authentication.
+    headers: http::HeaderMap,
 }
 
 impl Hook {
@@ -54,7 +56,7 @@ impl Hook {
             let url = format!("https://{server_name}:{port}{path}");
             let location = Location::Service { namespace: namespace.to_owned(), name: name.to_owned(), port };
             let to = Destination { location, server_name, trust, identity: Identity::Anonymous };
-            return Ok(Self { to, url, token: None });
+            return Ok(Self { to, url, token: None, headers: http::HeaderMap::new() });
         }
         let url = config.str_at(&["url"]);
         if url.is_empty() {
@@ -70,7 +72,7 @@ impl Hook {
         let authority = uri.authority().map_or("", |authority| authority.as_str());
         let url = format!("https://{authority}{}", clean_path(uri.path()));
         let to = Destination { location, server_name: host, trust, identity: Identity::Anonymous };
-        Ok(Self { to, url, token: None })
+        Ok(Self { to, url, token: None, headers: http::HeaderMap::new() })
     }
 
     /// Adds the credentials that are configured for this webhook's host, if any.
@@ -85,6 +87,7 @@ impl Hook {
             self.to.identity = Identity::Client(Arc::new(certificate));
         }
         self.token = user.bearer_token();
+        self.headers.clone_from(&user.headers);
         self
     }
 
@@ -134,6 +137,9 @@ impl Outgoing {
         let response = loop {
             let mut request = call.request("kube-apiserver-admission")?.map(full_body);
             let other = call.other_origin().map(|origin| hook.redirected_to(origin));
+            if other.is_none() {
+                request.headers_mut().extend(hook.headers.clone());
+            }
             if let (Some(token), None) = (&hook.token, &other) {
                 let bearer = HeaderValue::try_from(format!("Bearer {token}")).map_err(|error| error.to_string())?;
                 request.headers_mut().insert(header::AUTHORIZATION, bearer);

@@ -106,6 +106,9 @@ fn write_kubeconfig(path: &Path, server: &ClientConfig, pem: &Path) -> Result<()
     if let Some(name) = &server.tls_server_name {
         cluster["tls-server-name"] = name.as_str().into();
     }
+    if let Some(url) = &server.proxy_url {
+        cluster["proxy-url"] = url.as_str().into();
+    }
     let pem = pem.to_str().context("--cert-dir is not UTF-8")?;
     let kubeconfig: coracle_client::Kubeconfig = coracle_json::from_value(json!({
         "apiVersion": "v1",

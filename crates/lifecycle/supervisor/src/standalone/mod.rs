@@ -164,8 +164,8 @@ fn load_kubeconfig(flag: &str, path: &Path) -> Result<ClientConfig> {
     let context = || format!("{flag} {}", path.display());
     let kubeconfig = Kubeconfig::load(path).context(flag.to_owned())?;
     let config = kubeconfig.client_config(None, path.parent().unwrap_or(Path::new("."))).with_context(context)?;
-    if config.client_cert_pem.is_none() && config.bearer_token().is_none() {
-        bail!("{}: the user has no client certificate or token; exec plugins are not supported", context());
+    if !config.has_credentials() && !config.is_plain_http() {
+        bail!("{}: the user has no client certificate or token", context());
     }
     Ok(config)
 }

@@ -54,6 +54,7 @@ impl Plugin {
 
     /// Runs the program. Returns its credentials, and when they expire.
     pub async fn credentials(&self) -> Result<(ClientConfig, Option<Timestamp>)> {
+        crate::kuberc::Preferences::load()?.check_plugin(&self.program)?;
         let is_interactive = self.is_interactive()?;
         let version = self.exec.api_version();
         let mut request =

@@ -9,11 +9,10 @@ use clap::Args;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::{ClientConfig, Kubeconfig, Named};
 use coracle_json::json;
-use http::{HeaderMap, HeaderName, header};
 
 use super::Flags;
 use super::credentials::Plugin;
-use crate::fields::{items, merge, set_some, strings, without_empty};
+use crate::fields::{items, merge, set_some, without_empty};
 
 /// Begins a message that stock kubectl prints without `error:`.
 pub const INVALID_CONFIGURATION: &str = "Error in configuration";
@@ -82,7 +81,6 @@ pub struct Overrides {
 /// All that decides how requests are sent.
 pub struct Settings {
     pub config: ClientConfig,
-    pub headers: HeaderMap,
     pub plugin: Option<Plugin>,
     pub timeout: Option<Duration>,
     pub verbosity: u8,
@@ -112,27 +110,14 @@ impl Overrides {
         self.replace(&mut cluster, &mut user)?;
         ensure!(cluster["server"].is_string(), "kubeconfig: current-context is not set, or its cluster has no server");
 
-        let mut config = single(&cluster, &user, &context["namespace"])?.client_config(None, Path::new(""))?;
-        config.dialer = super::transport::proxy(cluster.str_at(&["proxy-url"]))?;
-        if config.server.starts_with("http://") {
-            // Credentials are sent only over TLS.
-            config = config.with_credentials(ClientConfig::default());
-            merge(&mut user, &json!({"username": null, "exec": null}));
-        }
-
-        let headers = headers(&user)?;
-        let has_credentials = config.bearer_token().is_some()
-            || config.client_key_pem.is_some()
-            || headers.contains_key(header::AUTHORIZATION);
-        let plugin = user.get("exec").filter(|exec| exec.is_object() && !has_credentials);
-        let plugin = plugin.map(|exec| Plugin::new(exec, user_name, &config, &paths)).transpose()?;
-        ensure!(
-            has_credentials || user["auth-provider"].is_null(),
-            "the user {user_name:?} has an auth-provider, which is not supported: use a credential plugin under `exec`"
-        );
+        // Only kubectl runs credential plugins.
+        let exec = user["exec"].take();
+        let config = single(&cluster, &user, &context["namespace"])?.client_config(None, Path::new(""))?;
+        let needs_plugin = exec.is_object() && !config.has_credentials() && !config.is_plain_http();
+        let plugin = needs_plugin.then(|| Plugin::new(&exec, user_name, &config, &paths)).transpose()?;
 
         let timeout = self.request_timeout.filter(|timeout| !timeout.is_zero());
-        Ok(Settings { config, headers, plugin, timeout, verbosity: self.verbosity })
+        Ok(Settings { config, plugin, timeout, verbosity: self.verbosity })
     }
 
     fn kubeconfig(&self, flags: &Flags, paths: &[PathBuf]) -> Result<Kubeconfig> {
@@ -208,30 +193,4 @@ fn in_cluster() -> Option<Kubeconfig> {
     let cluster =
         json!({"server": &config.server, "certificate-authority-data": BASE64_STANDARD.encode(config.ca_pem?)});
     single(&cluster, &json!({"tokenFile": &config.token_file}), &json!(&config.namespace)).ok()
-}
-
-/// Returns the headers for impersonation and basic authentication.
-fn headers(user: &Value) -> Result<HeaderMap> {
-    let mut pairs = vec![("impersonate-uid".to_owned(), user.str_at(&["as-uid"]))];
-    pairs.extend(strings(&user["as-groups"]).into_iter().map(|group| ("impersonate-group".to_owned(), group)));
-    for (key, values) in user["as-user-extra"].as_object().into_iter().flatten() {
-        let name = format!("impersonate-extra-{}", crate::listing::escape(key));
-        pairs.extend(strings(values).into_iter().map(|value| (name.clone(), value)));
-    }
-    ensure!(
-        !user.str_at(&["as"]).is_empty() || pairs.iter().all(|(_, value)| value.is_empty()),
-        "requesting uid, groups or user-extra without impersonating a user"
-    );
-    pairs.push(("impersonate-user".to_owned(), user.str_at(&["as"])));
-
-    let basic =
-        user["username"].as_str().map(|name| BASE64_STANDARD.encode(format!("{name}:{}", user.str_at(&["password"]))));
-    let basic = basic.map(|encoded| format!("Basic {encoded}")).unwrap_or_default();
-    pairs.push(("authorization".to_owned(), &basic));
-
-    let mut headers = HeaderMap::new();
-    for (name, value) in pairs.into_iter().filter(|(_, value)| !value.is_empty()) {
-        headers.append(HeaderName::try_from(name)?, value.as_bytes().try_into()?);
-    }
-    Ok(headers)
 }

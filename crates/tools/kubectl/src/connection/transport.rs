@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_client::{Body, ByteStream, Dial, HttpTransport, Transport, TransportError};
+use coracle_client::{Body, HttpTransport, Transport, TransportError};
 use coracle_http_client::url;
 use futures::StreamExt as _;
 use http::{Request, Response, Uri, header};
@@ -14,7 +14,6 @@ use jiff::Timestamp;
 
 use super::overrides::Settings;
 
-const PROXY_TIME_MAX: Duration = Duration::from_secs(30);
 /// How much of a body is logged below level 9.
 const LOGGED_BYTES_MAX: usize = 1024;
 
@@ -53,13 +52,14 @@ impl Configured {
     }
 
     async fn exchange(&self, mut request: Request<Bytes>, is_upgrade: bool) -> Outcome {
-        let Settings { config, headers, timeout, verbosity, .. } = &self.settings;
+        let Settings { config, timeout, verbosity, .. } = &self.settings;
         let transport = self.transport().await.map_err(|error| TransportError::new("getting credentials", error))?;
         let summary =
             format!("verb=\"{}\" url=\"{}{}\"", request.method(), url::hide_userinfo(&config.server), request.uri());
         let uri = format!("{}{}", self.prefix, request.uri()).parse::<Uri>();
         *request.uri_mut() = uri.map_err(|error| TransportError::new("the path", error))?;
-        request.headers_mut().extend(headers.clone());
+        // A plugin's credentials replace these in the transport.
+        request.headers_mut().extend(config.headers.clone());
         if *verbosity >= 7 {
             let shown: Vec<_> = request.headers().iter().filter(|(name, _)| *name != header::AUTHORIZATION).collect();
             eprintln!("\"Request\" {summary} headers={shown:?}");
@@ -135,35 +135,5 @@ pub struct Unconfigured(pub String);
 impl Transport for Unconfigured {
     async fn send(&self, _: Request<Bytes>) -> Outcome {
         Err(TransportError::new("load the kubeconfig", self.clone()))
-    }
-}
-
-/// Returns what connects through the `proxy-url` of a cluster, if it has one.
-pub fn proxy(text: &str) -> anyhow::Result<Option<Arc<dyn Dial>>> {
-    if text.is_empty() {
-        return Ok(None);
-    }
-    let Some(rest) = text.strip_prefix("http://") else {
-        anyhow::bail!("kubeconfig: proxy-url must begin with http://")
-    };
-    let (credentials, address) = url::split_userinfo(rest);
-    let origin = url::Origin::of(&url::parse(&format!("http://{address}"))?);
-    Ok(Some(Arc::new(Proxy { origin, authorization: credentials.as_ref().map(url::basic_authorization) })))
-}
-
-struct Proxy {
-    origin: url::Origin,
-    authorization: Option<String>,
-}
-
-#[async_trait]
-impl Dial for Proxy {
-    async fn dial(&self, host: &str, port: u16) -> std::io::Result<Box<dyn ByteStream>> {
-        let target = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-        let opening = async {
-            let mut stream = coracle_http_client::dial(&self.origin.host, self.origin.port, PROXY_TIME_MAX).await?;
-            coracle_http_client::open_tunnel(&mut stream, self.authorization.as_deref(), &target).await.map(|()| stream)
-        };
-        Ok(Box::new(tokio::time::timeout(PROXY_TIME_MAX, opening).await?.map_err(std::io::Error::other)?))
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use coracle_api_access::admission::pod_security::{self, Level, LevelVersion, Policy, Version};
 use coracle_api_access::admission::quota::LimitedResourceRule;
 use coracle_api_access::admission::{Plugin, Settings, TolerationSeconds, Tolerations, is_toleration};
+use coracle_api_keys::{self as keys, Case};
 use coracle_api_meta::{FieldError, FieldPath, Value, names};
 use coracle_client::{ClientConfig, Kubeconfig};
 use serde::Deserialize;
@@ -109,6 +110,7 @@ pub(crate) struct WebhookCredentials {
 
 impl WebhookCredentials {
     fn new(config: &Kubeconfig, dir: &Path) -> Result<Self, String> {
+        config.check().map_err(|error| error.to_string())?;
         let user = |name: &str| config.user(name, dir).map_err(|error| error.to_string());
         let by_name = config.users.iter().map(|entry| Ok((entry.name.clone(), user(&entry.name)?)));
         let context = config.contexts.iter().find(|context| context.name == config.current_context);
@@ -298,7 +300,17 @@ impl Admission {
         // The first entry for a plugin wins.
         let mut seen = HashSet::new();
         for entry in config.into_iter().flat_map(|config| config.plugins) {
-            let Some(plugin) = Plugin::find(&entry.name).filter(|_| seen.insert(entry.name.clone())) else { continue };
+            let ignore = |reason: &str| {
+                tracing::warn!("ignoring the configuration of admission plugin {:?}: {reason}", entry.name)
+            };
+            let Some(plugin) = Plugin::find(&entry.name) else {
+                ignore("there is no such plugin");
+                continue;
+            };
+            if !seen.insert(entry.name.clone()) {
+                ignore("an earlier entry configures it");
+                continue;
+            }
             let text = match (&entry.configuration, entry.path.as_str()) {
                 (Some(value), _) => value.to_string(),
                 (None, "") => continue,
@@ -307,6 +319,8 @@ impl Admission {
             if admission.settings.is_enabled(plugin) {
                 let result = admission.configure(plugin, &text, dir, files);
                 result.map_err(|error| AccessError::new(format!("admission plugin {:?}: {error}", entry.name)))?;
+            } else {
+                ignore("it is not enabled");
             }
         }
         admission.check()?;
@@ -333,6 +347,7 @@ impl Admission {
         dir: &Path,
         files: &AdmissionFiles<'_>,
     ) -> Result<(), AccessError> {
+        let text = &with_known_keys(plugin, text)?;
         match plugin {
             Plugin::PodSecurity => {
                 self.settings.pod_security = pod_security(&read(text, "PodSecurityConfiguration", &POD_SECURITY)?)?;
@@ -360,7 +375,7 @@ impl Admission {
                 let config: PolicyConfiguration = read(text, &format!("{}Configuration", plugin.name()), &POLICIES)?;
                 self.add_manifests(plugin, &config.static_manifests_dir)?;
             }
-            _ => {}
+            _ => tracing::warn!("admission plugin {:?} takes no configuration", plugin.name()),
         }
         Ok(())
     }
@@ -386,6 +401,25 @@ impl Admission {
         }
         Ok(())
     }
+}
+
+/// For the plugins whose files upstream reads leniently, warns of unknown keys and gives the others their usual spelling.
+fn with_known_keys(plugin: Plugin, text: &str) -> Result<String, AccessError> {
+    let (known, case) = match plugin {
+        Plugin::PodNodeSelector => (keys::NODE_SELECTORS, Case::Any),
+        Plugin::ImagePolicyWebhook => (keys::IMAGE_POLICY, Case::Any),
+        Plugin::PodTolerationRestriction => (keys::TOLERATIONS, Case::Exact),
+        Plugin::EventRateLimit => (keys::EVENT_RATES, Case::Exact),
+        _ => return Ok(text.to_owned()),
+    };
+
+    let written: Value = read_untyped(text, "the configuration")?;
+    let mut document = written.clone();
+    for key in known.check(&mut document, case).map_err(|error| AccessError::new(error.to_string()))? {
+        tracing::warn!(key, "ignoring an unknown key in the configuration of admission plugin {:?}", plugin.name());
+    }
+    // Errors can name a line only in the original text.
+    Ok(if document == written { text.to_owned() } else { document.to_string() })
 }
 
 /// Parses `text` as the first kind, or else as the second.
