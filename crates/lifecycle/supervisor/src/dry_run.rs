@@ -37,6 +37,7 @@ impl WorkerConfig {
     /// a token that gets it new ones.
     pub fn check_restart(&self, may_rejoin: bool) -> Result<()> {
         self.agent.check_host()?;
+        self.agent.check_files(&self.data_dir)?;
         if !may_rejoin {
             coracle_join::Membership::load(&self.data_dir)?.client_config()?;
         }

@@ -16,6 +16,7 @@ mod load_balancer;
 mod memory;
 mod options;
 pub mod publish;
+mod refused_files;
 mod scope;
 mod secure_port;
 pub mod standalone;

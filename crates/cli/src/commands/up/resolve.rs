@@ -96,7 +96,10 @@ impl Options {
         self.preflight(&data_dir)?;
         let defaults = find_defaults(self, init, &data_dir).await?;
         let settings = resolve_settings(self, init, &data_dir, &defaults).await?;
-        self.agent.options(&data_dir, Some(&settings.pod_cidr))?;
+        let agent = self.agent.options(&data_dir, Some(&settings.pod_cidr))?;
+        if !self.no_node {
+            agent.check_files(&data_dir)?;
+        }
         if settings.begun && !self.accept_data_loss {
             let listen = address(&settings.listen)?;
             cluster_config(self, init, &data_dir, settings, listen)?.check_restart().await?;
