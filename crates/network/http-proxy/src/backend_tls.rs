@@ -35,6 +35,7 @@ pub(crate) struct Connector {
     inner: tokio_rustls::TlsConnector,
     server_name: Option<ServerName<'static>>,
     identity: Option<Arc<CertifiedKey>>,
+    needs_tls_13: bool,
 }
 
 /// Accepts a certificate for any of `names` instead of for the server name, unless there are none.
@@ -42,6 +43,7 @@ pub(crate) struct Connector {
 struct ByAltNames {
     inner: Arc<Verifier>,
     names: Vec<String>,
+    intermediates_max: Option<usize>,
 }
 
 impl Connectors {
@@ -67,7 +69,13 @@ impl Connectors {
         let server_name = server_name.map(|name| name.trim_end_matches('.').to_owned().try_into()).transpose().ok()?;
         let number = self.1.fetch_add(1, Ordering::Relaxed);
         let inner = Arc::new(config(tls, identity, is_http2)).into();
-        let connector = Arc::new(Connector { number, inner, server_name, identity: identity.cloned() });
+        let connector = Arc::new(Connector {
+            number,
+            inner,
+            server_name,
+            identity: identity.cloned(),
+            needs_tls_13: tls.needs_tls_13,
+        });
         let mut connectors = locked(&self.0);
         if connectors.len() >= CONNECTORS_MAX {
             connectors.clear();
@@ -80,7 +88,11 @@ impl Connectors {
 impl Connector {
     pub async fn connect(&self, address: IpAddr, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
         let name = self.server_name.clone().unwrap_or(ServerName::IpAddress(address.into()));
-        Ok(Box::new(self.inner.connect(name, stream).await?))
+        let stream = self.inner.connect(name, stream).await?;
+        if self.needs_tls_13 && stream.get_ref().1.protocol_version() != Some(rustls::ProtocolVersion::TLSv1_3) {
+            return Err(io::Error::other("the backend does not speak TLS 1.3"));
+        }
+        Ok(Box::new(stream))
     }
 }
 
@@ -97,7 +109,11 @@ fn config(tls: &BackendTls, identity: Option<&Arc<CertifiedKey>>, is_http2: bool
         Some(key) => builder.with_client_cert_resolver(coracle_tls::single(key.clone())),
         None => builder.with_no_client_auth(),
     };
-    config.dangerous().set_certificate_verifier(Arc::new(ByAltNames { inner, names }));
+    config.dangerous().set_certificate_verifier(Arc::new(ByAltNames {
+        inner,
+        names,
+        intermediates_max: tls.intermediates_max,
+    }));
     config.resumption = rustls::client::Resumption::in_memory_sessions(16);
     config.alpn_protocols = Vec::from_iter(is_http2.then(|| b"h2".to_vec()));
     config
@@ -123,6 +139,8 @@ impl ServerCertVerifier for ByAltNames {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         use CertificateError::{NotValidForName, NotValidForNameContext};
+        let intermediates =
+            self.intermediates_max.and_then(|count| intermediates.get(..count)).unwrap_or(intermediates);
         match self.inner.verify_server_cert(leaf, intermediates, name, ocsp_response, now) {
             // The name is checked last, so the chain is valid.
             Ok(_) | Err(Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }))

@@ -10,6 +10,7 @@ use coracle_plan_routes::{Certificate, ClientCertificates, Route, Tls};
 use coracle_tasks::locked;
 use foldhash::HashMap;
 use rustls::ServerConfig;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{Acceptor, ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
@@ -110,12 +111,23 @@ pub(crate) async fn accept(mut stream: TcpStream, shared: &Shared, local: Socket
     }
     drop(state);
     let stream = StartHandshake::from_parts(hello, stream).into_stream(Arc::new(config)).await?;
-    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| Some(chain.first()?.to_vec()));
-    let verified = clients.filter(|_| certificate.is_some());
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let certificate = chain.first().map(|leaf| leaf.to_vec());
+    let verified = clients.filter(|clients| is_within_depth(clients, chain));
     Ok(match route {
         Some(route) => Accepted::Relay { stream: Box::new(stream), read: Vec::new(), route },
         None => Accepted::Http(Box::new(stream), Session { server_name, verified, certificate }),
     })
+}
+
+/// Returns whether a chain that the handshake has accepted reaches an authority with the allowed number of intermediates.
+fn is_within_depth(clients: &ClientCertificates, chain: &[CertificateDer<'_>]) -> bool {
+    let Some((leaf, intermediates)) = chain.split_first() else { return false };
+    let Some(count) = clients.intermediates_max.filter(|count| *count < intermediates.len()) else { return true };
+
+    // A client may send more than is needed, such as the authority's own certificate.
+    let verifier = coracle_tls::ClientVerifier::new(coracle_tls::certificates(clients.ca.as_bytes()));
+    verifier.is_some_and(|verifier| verifier.verify_client_cert(leaf, &intermediates[..count], UnixTime::now()).is_ok())
 }
 
 /// Also returns the bytes that were read.

@@ -154,6 +154,12 @@ pub(crate) fn object_reference(namespace: &str, reference: &Value) -> Option<Ref
     })
 }
 
+/// Returns the reference to the certificate that a Gateway shows its backends. Up to Gateway API 1.3, it is in `backendTLS`.
+pub(crate) fn backend_certificate(spec: &Value) -> &Value {
+    let current = &spec["tls"]["backend"]["clientCertificateRef"];
+    if current.is_null() { &spec["backendTLS"]["clientCertificateRef"] } else { current }
+}
+
 pub(crate) fn classes(read: Read<'_>) -> Vec<Item> {
     [Kind::IngressClass, Kind::GatewayClass].into_iter().flat_map(|kind| items(read, kind, "")).collect()
 }
@@ -204,10 +210,11 @@ fn named(object: &Value) -> Vec<(Reference, Purpose)> {
             {
                 add(secret(reference), Purpose::Certificate);
             }
-            add(secret(&spec["tls"]["backend"]["clientCertificateRef"]), Purpose::ClientCertificate);
+            add(secret(backend_certificate(spec)), Purpose::ClientCertificate);
             let frontend = &spec["tls"]["frontend"];
             validations.extend(list(&frontend["perPort"]).iter().map(|entry| &entry["tls"]["validation"]));
             validations.push(&frontend["default"]["validation"]);
+            validations.extend(list(&spec["listeners"]).iter().map(|listener| &listener["tls"]["frontendValidation"]));
         }
         Some(Kind::BackendTlsPolicy) => validations.push(&spec["validation"]),
         _ => {}

@@ -220,6 +220,10 @@ fn require_client_certificates(merge: &mut Merge<'_>, host: &mut Host, sites: &[
         );
         merge.report(other, "Conflict", &message);
     }
+    // One handshake serves all Ingresses of the host, so the strictest limit holds.
+    let alike = sites.iter().filter_map(|site| site.clients.as_ref()).filter(|clients| clients.name == wanted.name);
+    let wanted = alike.min_by_key(|clients| clients.intermediates_max.unwrap_or(usize::MAX)).unwrap_or(wanted);
+
     let passes = host.rules.iter().any(|rule| rule.route.passes_client_certificate);
     for rule in
         host.rules.iter_mut().chain(host.server.as_deref_mut()).filter(|rule| rule.route.source.starts_with("Ingress "))

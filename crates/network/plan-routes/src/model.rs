@@ -238,6 +238,9 @@ pub struct ClientCertificates {
     pub name: String,
     /// The authorities, in PEM.
     pub ca: String,
+    /// How many certificates may be between a client's and an authority's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub intermediates_max: Option<usize>,
 }
 
 impl Model {

@@ -145,6 +145,12 @@ pub struct BackendTls {
     pub subject_alt_names: Vec<String>,
     /// The key in [`crate::Model::certificates`] to present.
     pub client_certificate: Option<String>,
+    /// How many certificates may be between the backend's and an authority's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub intermediates_max: Option<usize>,
+    /// Whether a backend that has only TLS 1.2 is refused.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_tls_13: bool,
 }
 
 /// Who must have signed a certificate.

@@ -132,8 +132,12 @@ async fn verifies_clients() -> Result {
     let mut fixture = Fixture::new().await?;
     let user = issue("user")?;
     let stranger = issue("user")?;
-    let a = terminate(&mut fixture, "a.test", Some(ClientCertificates { name: "ca".into(), ca: user.chain.clone() }))?;
-    let other = ClientCertificates { name: "other".into(), ca: stranger.chain.clone() };
+    let a = terminate(
+        &mut fixture,
+        "a.test",
+        Some(ClientCertificates { name: "ca".into(), ca: user.chain.clone(), intermediates_max: None }),
+    )?;
+    let other = ClientCertificates { name: "other".into(), ca: stranger.chain.clone(), intermediates_max: None };
     let b = terminate(&mut fixture, "b.test", Some(other))?;
     fixture.route("a.test", Route { client_ca: Some("ca".into()), ..to("web") });
     check(&get(fixture.https, ["a.test"; 2], client(&a, Some(&user))?).await?, 200, &["SUCCESS"]);
@@ -175,9 +179,58 @@ async fn verifies_backends() -> Result {
             trust: trust.clone(),
             subject_alt_names: Vec::from_iter(alt_name.map(str::to_owned)),
             client_certificate: presented.map(str::to_owned),
+            ..BackendTls::default()
         };
         let backend = Backend { tls: Some(tls.into()), http2: alt_name.is_some(), ..backend("web") };
         fixture.route("a.test", Route { backends: vec![backend], ..Route::default() });
+        check(&fixture.get("/", "").await?, status, &[]);
+    }
+    Ok(())
+}
+
+/// Returns a root's certificate, and a chain for `web.test` that has one intermediate and then the root.
+fn issue_through_intermediate() -> Result<(String, Certificate)> {
+    let authority = |name: &str| {
+        let mut params = rcgen::CertificateParams::default();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        params
+    };
+    let root = rcgen::CertifiedIssuer::self_signed(authority("root"), rcgen::KeyPair::generate()?)?;
+    let middle = rcgen::CertifiedIssuer::signed_by(authority("middle"), rcgen::KeyPair::generate()?, &root)?;
+    let key = rcgen::KeyPair::generate()?;
+    let leaf = rcgen::CertificateParams::new(["web.test".to_owned()])?.signed_by(&key, &middle)?;
+    Ok((root.pem(), Certificate { chain: [leaf.pem(), middle.pem(), root.pem()].concat(), key: key.serialize_pem() }))
+}
+
+#[tokio::test]
+async fn limits_the_depth_of_a_clients_chain() -> Result {
+    let (ca, user) = issue_through_intermediate()?;
+    for (intermediates_max, status) in [(None, 200), (Some(1), 200), (Some(0), 400)] {
+        let mut fixture = Fixture::new().await?;
+        let clients = ClientCertificates { name: "ca".into(), ca: ca.clone(), intermediates_max };
+        let server = terminate(&mut fixture, "a.test", Some(clients))?;
+        fixture.route("a.test", Route { client_ca: Some("ca".into()), ..to("web") });
+        check(&get(fixture.https, ["a.test"; 2], client(&server, Some(&user))?).await?, status, &[]);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn limits_the_depth_and_the_version_of_a_backend() -> Result {
+    let mut fixture = Fixture::new().await?;
+    let (ca, own) = issue_through_intermediate()?;
+    let config = rustls::ServerConfig::builder_with_provider(coracle_tls::provider())
+        .with_protocol_versions(&[&rustls::version::TLS12])?
+        .with_no_client_auth()
+        .with_cert_resolver(coracle_tls::single(identity(&own)?));
+    fixture.endpoints("web", &[start_backend("web", Some(Arc::new(config).into())).await?.0]);
+
+    let usual =
+        BackendTls { server_name: Some("web.test".into()), trust: Trust::Authorities(ca), ..BackendTls::default() };
+    for (intermediates_max, needs_tls_13, status) in [(Some(1), false, 200), (Some(0), false, 502), (None, true, 502)] {
+        let tls = Some(BackendTls { intermediates_max, needs_tls_13, ..usual.clone() }.into());
+        fixture.route("a.test", Route { backends: vec![Backend { tls, ..backend("web") }], ..Route::default() });
         check(&fixture.get("/", "").await?, status, &[]);
     }
     Ok(())

@@ -3,10 +3,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use coracle_api_keys::{GATEWAY_TLS, LISTENER};
 use coracle_api_meta::{LabelSelector, ObjectExt as _, Value};
 
 use super::address;
 use super::distinct::{Equals, Rival};
+use super::keys::{protective_option, unsupported_field};
 use super::status::{Condition, Fault, ListenerStatus, Status, Verdict};
 use crate::access::{self, Purpose};
 use crate::class::EXTRA_PORTS;
@@ -93,7 +95,7 @@ impl Gateway {
             context.report(item, "NoEffect", "spec.infrastructure has no effect");
         }
         gateway.read_addresses();
-        let reference = &spec["tls"]["backend"]["clientCertificateRef"];
+        let reference = access::backend_certificate(spec);
         if !reference.is_null() {
             let key = certificate(context, item, reference, "InvalidClientCertificateRef");
             gateway.client_certificate = key.map(Some).map_err(|fault| gateway.unresolved = fault);
@@ -234,12 +236,43 @@ impl Listener {
         if mode == Some(Mode::Https) {
             listener.read_clients(context, gateway);
         }
-        if spec["tls"]["options"].as_object().is_some_and(|options| !options.is_empty()) {
-            context.report(gateway, "NoEffect", &format!("listener {}: tls.options has no effect", listener.name));
-        }
+        listener.check_protections(context, gateway);
         listener.closes_routes = !listener.serves;
         listener.serves &= listener.refused.is_none();
         listener
+    }
+
+    /// Refuses a listener that asks for a protection which it would not get.
+    fn check_protections(&mut self, context: &mut Context<'_>, gateway: &Item) {
+        let tls = &self.spec["tls"];
+        let mut fault = unsupported_field(&LISTENER, &self.spec)
+            .or_else(|| unsupported_field(&GATEWAY_TLS, &gateway.value["spec"]["tls"]))
+            .or_else(|| protective_option(&tls["options"]));
+
+        // The Gateway's default is defined only for HTTPS listeners.
+        let of_port = tls_of_port(gateway, self.port).is_some_and(|tls| !tls["validation"].is_null());
+        let asks_for_clients = !tls["frontendValidation"].is_null() || (of_port && self.mode == Some(Mode::Terminate));
+        if asks_for_clients && self.mode != Some(Mode::Https) {
+            fault = Some(("UnsupportedValue", "only an HTTPS listener can validate client certificates".to_owned()));
+        }
+
+        if fault.is_some() {
+            self.refused = self.refused.take().or(fault);
+            self.serves = false;
+            return;
+        }
+        if tls["options"].as_object().is_some_and(|options| !options.is_empty()) {
+            context.report(gateway, "NoEffect", &format!("listener {}: tls.options has no effect", self.name));
+        }
+        if self.mode == Some(Mode::Terminate)
+            && !gateway.value["spec"]["tls"]["frontend"]["default"]["validation"].is_null()
+        {
+            context.report(
+                gateway,
+                "NoEffect",
+                &format!("listener {}: spec.tls.frontend applies only to HTTPS", self.name),
+            );
+        }
     }
 
     fn read_kinds(&mut self) {
@@ -277,9 +310,16 @@ impl Listener {
     }
 
     fn read_clients(&mut self, context: &mut Context<'_>, gateway: &Item) {
-        let frontend = &gateway.value["spec"]["tls"]["frontend"];
-        let of_port = list(&frontend["perPort"]).iter().find(|entry| port(&entry["port"]) == Some(self.port));
-        let validation = &of_port.map_or(&frontend["default"], |entry| &entry["tls"])["validation"];
+        let default = &gateway.value["spec"]["tls"]["frontend"]["default"];
+        let mut validation = &tls_of_port(gateway, self.port).unwrap_or(default)["validation"];
+        let mut name = format!("{}:{}", gateway.title(), self.port);
+
+        // Gateway API 1.1 to 1.3 has the field in the listener, so the listeners of one port can differ.
+        let own = &self.spec["tls"]["frontendValidation"];
+        if !own.is_null() {
+            validation = own;
+            name = format!("{name}/{}", self.name);
+        }
         if validation.is_null() {
             return;
         }
@@ -290,7 +330,7 @@ impl Listener {
         self.serves &= !ca.is_empty();
         self.unresolved = self.unresolved.take().or(fault);
         self.requires_clients = text(&validation["mode"]) != "AllowInsecureFallback";
-        self.clients = Some(Arc::new(ClientCertificates { name: format!("{}:{}", gateway.title(), self.port), ca }));
+        self.clients = Some(Arc::new(ClientCertificates { name, ca, intermediates_max: None }));
     }
 
     /// Leaves their names to the more specific listeners of its port, and finds those that it cannot be told from.
@@ -379,6 +419,12 @@ impl Listener {
             conditions,
         }
     }
+}
+
+/// Returns what a Gateway sets for one port, in place of its default for client certificates.
+fn tls_of_port(gateway: &Item, number: u16) -> Option<&Value> {
+    let entries = list(&gateway.value["spec"]["tls"]["frontend"]["perPort"]);
+    entries.iter().find(|entry| port(&entry["port"]) == Some(number)).map(|entry| &entry["tls"])
 }
 
 pub(super) fn mode(listener: &Value) -> Option<Mode> {

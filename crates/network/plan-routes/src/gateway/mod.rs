@@ -4,6 +4,7 @@
 pub(crate) mod address;
 pub(crate) mod distinct;
 mod filters;
+mod keys;
 mod listener;
 mod policy;
 pub(crate) mod ports;

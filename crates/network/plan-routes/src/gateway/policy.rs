@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coracle_api_keys::BACKEND_TLS_POLICY;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
 use foldhash::HashMap;
 
+use super::keys::{protective_option, unsupported_field};
 use super::listener::authorities;
 use super::status::{Condition, Fault, Status, Verdict};
 use crate::compile::{Context, Plan};
@@ -60,7 +62,12 @@ impl Policies {
                 }
             }
         }
-        if spec["options"].as_object().is_some_and(|options| !options.is_empty()) {
+        if let Some((_, message)) =
+            unsupported_field(&BACKEND_TLS_POLICY, spec).or_else(|| protective_option(&spec["options"]))
+        {
+            policy.tls = None;
+            policy.refused = Some(("Invalid", message));
+        } else if spec["options"].as_object().is_some_and(|options| !options.is_empty()) {
             context.report(item, "NoEffect", "spec.options has no effect");
         }
         self.all.push(policy);
@@ -118,7 +125,7 @@ impl Policy {
             server_name: Some(text(&validation["hostname"]).to_owned()),
             trust,
             subject_alt_names: list(&validation["subjectAltNames"]).iter().map(name).collect(),
-            client_certificate: None,
+            ..BackendTls::default()
         });
         Policy { item: item.clone(), tls: tls.map(Arc::new), refused, unresolved, ancestors: BTreeSet::new() }
     }

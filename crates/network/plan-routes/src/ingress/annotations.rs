@@ -59,7 +59,7 @@ const PROTECTIVE: [&str; 30] = [
     "serverca",
     "acl",
 ];
-/// Names with such a part that ask for no protection.
+/// Names with such a part that ask for no protection. A `verify-depth` is left over only if no certificate is verified.
 const HARMLESS: [&str; 12] = [
     "auth-cache-",
     "auth-keepalive",
@@ -209,7 +209,7 @@ fn whole(name: &str) -> String {
     if name.contains('/') { name.to_owned() } else { [NGINX, name].concat() }
 }
 
-fn asks_for_protection(domain: &str, name: &str, value: &str) -> bool {
+pub(crate) fn asks_for_protection(domain: &str, name: &str, value: &str) -> bool {
     let joined = name.replace(['-', '_'], "").to_ascii_lowercase();
     let is_off = matches!(&*value.to_ascii_lowercase(), "" | "false" | "off" | "none" | "0.0.0.0/0");
     let is_open = is_off && !(joined.contains("deny") || joined.contains("black") || joined.contains("block"))

@@ -156,8 +156,14 @@ impl Reader<'_, '_, '_> {
             if content.is_some_and(|content| content.data.contains_key("ca.crl")) {
                 self.annotations.close("auth-tls-secret", "has a revocation list, which Coracle cannot check");
             }
-            ClientCertificates { name: secret.key(), ca: ca.unwrap_or_default() }
+            let intermediates_max = self.depth("auth-tls-verify-depth");
+            ClientCertificates { name: secret.key(), ca: ca.unwrap_or_default(), intermediates_max }
         })
+    }
+
+    /// As in OpenSSL, a depth counts neither the peer's certificate nor the authority's.
+    fn depth(&mut self, name: &str) -> Option<usize> {
+        self.annotations.required(name, "a whole number", |value| value.parse().ok())
     }
 
     fn backend_tls(&mut self) -> BackendTls {
@@ -167,6 +173,12 @@ impl Reader<'_, '_, '_> {
         self.annotations.accept("proxy-ssl-server-name", "on");
         let server_name = self.annotations.required("proxy-ssl-name", "a host name", header::authority);
         let mut tls = BackendTls { server_name, trust: Trust::Any, ..BackendTls::default() };
+        if verifies {
+            tls.intermediates_max = self.depth("proxy-ssl-verify-depth");
+        }
+        let protocols = self.annotations.take("proxy-ssl-protocols").unwrap_or_default();
+        tls.needs_tls_13 = protocols.contains("TLSv1.3") && !protocols.contains("TLSv1.2");
+
         let secret = self.secret("proxy-ssl-secret");
         if verifies && (secret.is_none() || tls.server_name.is_none()) {
             self.annotations.close("proxy-ssl-verify", "needs proxy-ssl-secret and proxy-ssl-name");

@@ -20,6 +20,9 @@ impl Directive {
             Some("harmless") => !self.arguments.iter().any(|word| may_guard(word)),
             Some("block") => !self.block.is_empty() && self.block.iter().all(Directive::is_harmless),
             Some(argument @ ("on" | "off")) => self.arguments == [argument],
+            Some(version @ "TLSv1.2") => {
+                self.arguments.iter().any(|word| word == version) && !self.arguments.iter().any(|word| may_guard(word))
+            }
             _ => false,
         }
     }
@@ -51,7 +54,13 @@ mod tests {
     fn each_directive_has_one_valid_class() {
         assert_eq!(classified().count(), CLASSES.len());
         for (name, class) in classified() {
-            assert!(["harmless", "block", "on", "off", "guard"].contains(&class), "{name}");
+            assert!(["harmless", "block", "on", "off", "TLSv1.2", "guard"].contains(&class), "{name}");
         }
+    }
+
+    #[test]
+    fn stricter_tls_than_the_proxys_is_a_guard() {
+        let snippets = ["ssl_protocols TLSv1.2 TLSv1.3;", "ssl_protocols TLSv1.3;", "ssl_verify_depth 0;"];
+        assert_eq!(snippets.map(is_harmless), [true, false, false]);
     }
 }

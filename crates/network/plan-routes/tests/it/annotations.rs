@@ -325,3 +325,27 @@ fn warns_about_whatever_has_no_effect() {
     cluster.ingress("ns/missing", &["a.test/*.php"], &annotations)["spec"]["ingressClassName"] = "other".into();
     assert_eq!(cluster.warnings("Ingress", "ns/missing"), "");
 }
+
+#[test]
+fn depths_and_versions_of_tls_reach_the_proxy() {
+    let compiled = compile(
+        "a.test/x",
+        &[
+            ("auth-tls-secret", "ca"),
+            ("auth-tls-verify-depth", "0"),
+            ("backend-protocol", "HTTPS"),
+            ("proxy-ssl-secret", "ca"),
+            ("proxy-ssl-name", "web"),
+            ("proxy-ssl-verify", "on"),
+            ("proxy-ssl-verify-depth", "2"),
+            ("proxy-ssl-protocols", "TLSv1.3"),
+        ],
+    );
+    let front = compiled.table.tls(([192, 0, 2, 1], 443).into(), "a.test");
+    assert!(
+        matches!(front, Some(Tls::Terminate { clients: Some(clients), .. }) if clients.intermediates_max == Some(0))
+    );
+
+    let back = compiled.route("a.test/x").backends[0].tls.clone().expect("TLS");
+    assert_eq!((back.intermediates_max, back.needs_tls_13), (Some(2), true));
+}

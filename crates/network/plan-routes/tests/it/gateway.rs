@@ -381,3 +381,35 @@ fn a_restored_gateway_asks_for_its_former_address_unless_that_is_taken() {
     let release = ServiceAction::Patch(json!({"spec": {"loadBalancerIP": null}}));
     assert_eq!(cluster.compile().plan.service_writes[0].action, release);
 }
+
+#[test]
+fn a_listener_has_the_protection_that_it_asks_for_or_is_refused() {
+    let compile = |protocol: &str, tls: &str| {
+        let mut cluster = with_gateway(&format!(
+            "{{name: a, protocol: {protocol}, port: 443, tls: {{certificateRefs: [{{name: tls}}], {tls}}}}}"
+        ));
+        cluster.secret("ns/ca", &[("ca.crt", CA)]);
+        route(&mut cluster, "HTTPRoute", "ns/web", "hostnames: [a.test], rules: [{to(web)to}]");
+        cluster.compile()
+    };
+    let validation = "frontendValidation: {caCertificateRefs: [{name: ca}]}";
+    assert_eq!(
+        compile("HTTPS", validation).route("https://a.test/").client_ca.as_deref(),
+        Some("Gateway ns/edge:443/a")
+    );
+    assert_eq!(compile("HTTPS", "options: {example.com/min-version: '1.2'}").ask("https://a.test/"), "ns/web");
+
+    for (protocol, tls) in [
+        ("TLS", validation),
+        ("HTTPS", "frontendValidation: {caCertificateRefs: [{name: ca}], revocationRefs: [{name: a}]}"),
+        ("HTTPS", "options: {gateway.istio.io/tls-terminate-mode: MUTUAL}"),
+        ("HTTPS", "options: {example.com/min-version: '1.3'}"),
+    ] {
+        let compiled = compile(protocol, tls);
+        assert!(
+            faults(&status(&compiled, "Gateway ns/edge")["listeners"][0]).contains("Accepted False UnsupportedValue"),
+            "{tls}"
+        );
+        assert_ne!(compiled.ask("https://a.test/"), "ns/web", "{tls}");
+    }
+}

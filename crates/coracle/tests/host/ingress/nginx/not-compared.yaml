@@ -11,3 +11,5 @@
   names: [ssl-passthrough]
 - reason: ingress-nginx does not have it. It is read as denylist-source-range, so that the addresses are not admitted.
   names: [blacklist-source-range]
+- reason: They act in the handshake, and need chains and TLS versions that the comparison's peers lack. The proxy's own tests have those.
+  names: [auth-tls-verify-depth, proxy-ssl-protocols, proxy-ssl-verify-depth]
