@@ -76,6 +76,10 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         findings.extend(check_firewall().await);
         findings.extend(neighbors::check(&data_dir).await);
     }
+    if !options.no_node {
+        let missing = coracle_engine::dockerd::missing_protections(data_dir.root(), None);
+        findings.extend(missing.into_iter().map(|text| Check::Features.finding(Severity::Warning, text)));
+    }
     for finding in &findings {
         say!("{finding}");
     }

@@ -2,10 +2,14 @@
 //!
 //! Coracle takes no setting from this file. It reads the file to tell a user who comes from Docker what is missing.
 
+mod protections;
+
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
 use coracle_json::Value;
+
+pub use self::protections::missing_protections;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 

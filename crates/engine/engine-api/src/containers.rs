@@ -9,6 +9,7 @@ pub(crate) mod mounts;
 pub(crate) mod settings;
 pub(crate) mod stats;
 mod support;
+mod top_level;
 pub(crate) mod wait;
 
 use bollard_stubs::models::HostConfig;

@@ -30,6 +30,7 @@ mod copy;
 mod create;
 mod detach_keys;
 mod docker_paths;
+pub mod dockerd;
 mod error;
 mod events;
 mod filter;

@@ -1,7 +1,7 @@
-//! Names the settings of a container that are accepted and have no effect. None of them protects anything.
+//! Names the settings of a container that are accepted and have no effect, and those of dockerd that it does not get.
 
 use crate::mounts::IDLE_TMPFS_OPTIONS;
-use crate::{Config, Engine, IpcMode, NetworkMode, Result, log};
+use crate::{Config, Engine, IpcMode, NetworkMode, Result, Seccomp, dockerd, log};
 
 impl Engine {
     /// Returns a warning for each setting without effect.
@@ -28,6 +28,10 @@ impl Engine {
         warnings.extend(idle.map(|option| format!("the option {option} has no effect on a tmpfs")));
         warnings.extend(log::warning(&config.log));
         warnings.extend(self.limits_warning(&config.resources)?);
+        if let Seccomp::File(path) = &security.seccomp {
+            warnings.extend(coracle_runtime::standalone::seccomp_warnings(path));
+        }
+        warnings.extend(dockerd::missing_protections(&self.data_dir, Some(config)));
         Ok(warnings)
     }
 }

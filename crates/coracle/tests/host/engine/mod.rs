@@ -41,6 +41,7 @@ scripts! {
     starts_stops_and_restarts_containers: "lifecycle.sh",
     isolates_and_limits_containers: "isolation.sh",
     gives_containers_no_writable_file_of_the_host: "host_files.sh",
+    applies_or_names_each_protection: "protections.sh",
     publishes_ports_and_shares_networks: "network.sh",
     connects_names_and_isolates_networks: "networks.sh",
     checks_health_and_restores_containers: "supervision.sh",

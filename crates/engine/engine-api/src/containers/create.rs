@@ -15,7 +15,7 @@ use crate::{Service, images};
 pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
     let json = request.json()?;
     let mut body: ContainerCreateBody = decode(&json)?;
-    let mut host = body.host_config.take().unwrap_or_default();
+    let mut host = super::top_level::host_config(&json, body.host_config.take())?;
     if request.version < Version(1, 40) && host.ipc_mode.as_ref().is_none_or(String::is_empty) {
         host.ipc_mode = Some("shareable".to_owned());
     }

@@ -116,7 +116,9 @@ pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) 
     let forwarding = coracle_network::enable_forwarding(host, &bridge, &families, Some(Path::new(STATE_DIR))).await;
     forwarding.map_err(|error| failed(&bridge, &error))?;
     // Nothing marks the packets of containers, so the firewall alone decides what they reach on the host.
-    Ok(host.admit(&bridge, HostAccess::Marked).await?.unhandled)
+    let admitted = host.admit(&bridge, HostAccess::Marked).await?;
+    host.apply_docker_user(&bridge).await?;
+    Ok(admitted.unhandled)
 }
 
 /// Creates or repairs the default bridge, whose pool is locked, and returns its subnet.
@@ -131,6 +133,7 @@ pub(super) async fn ensure_default(names: &HostNames, host: &Arc<Kernel>, networ
         restore_table(host, Family::Ip, &config.table, &table_without_pods(&bridge, subnet.net)).await?;
     }
     coracle_network::Network::start(config, host.clone()).await.map_err(|error| failed(&bridge, &error))?;
+    host.apply_docker_user(&bridge).await?;
     Ok(subnet)
 }
 

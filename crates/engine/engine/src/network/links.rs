@@ -23,6 +23,8 @@ use crate::{Attachment, Config, Container, Engine, Error, InterfaceAddress, Port
 
 const LINK_POLL_INTERVAL: Duration = Duration::from_micros(500);
 const RULES_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Longer, because that check reads the rules of other programs.
+const DOCKER_USER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What connects a network namespace. [`Self::disconnect_all`] must be called before it is dropped.
 pub(crate) struct Links {
@@ -35,6 +37,7 @@ pub(crate) struct Links {
     sockets: Vec<OwnedFd>,
     dns: Option<dns::Server>,
     rules_checked_at: Instant,
+    docker_user_checked_at: Instant,
 }
 
 struct Link {
@@ -76,7 +79,16 @@ impl Links {
         let (implied, implied_sockets) = ports::reserve_implied(&ports, &taken);
         ports.extend(implied);
         sockets.extend(implied_sockets);
-        Ok(Self { netns, links: Vec::new(), ports, sockets, dns: None, rules_checked_at: Instant::now() })
+        let now = Instant::now();
+        Ok(Self {
+            netns,
+            links: Vec::new(),
+            ports,
+            sockets,
+            dns: None,
+            rules_checked_at: now,
+            docker_user_checked_at: now,
+        })
     }
 
     /// Without root, opens the ports again that were lost with the keeper. One that fails does not hold up the others.
@@ -94,11 +106,18 @@ impl Links {
             return Ok(());
         }
         self.rules_checked_at = Instant::now();
+        let checks_docker_user = self.docker_user_checked_at.elapsed() >= DOCKER_USER_CHECK_INTERVAL;
+        if checks_docker_user {
+            self.docker_user_checked_at = Instant::now();
+        }
 
         with_kernel(async |host| {
             let mut result = Ok(());
             for link in self.links.iter().filter(|link| !link.network.config.macvlan) {
                 result = result.and(link.restore_rules(engine, &host, &self.ports).await);
+                if checks_docker_user {
+                    result = result.and(link.restore_docker_user(&host).await);
+                }
             }
             result
         })
@@ -327,6 +346,15 @@ impl Link {
             }
         }
         Ok(host.follow_firewalld(&self.pool.bridge()).await?)
+    }
+
+    async fn restore_docker_user(&self, host: &Kernel) -> Result<()> {
+        let bridge = self.pool.bridge();
+        if host.bypasses_docker_user(&bridge).await? && host.has_interface(self.veth()).await? {
+            let _lock = self.pool.lock()?;
+            host.apply_docker_user(&bridge).await?;
+        }
+        Ok(())
     }
 
     /// Removes the rules, and starts to delete the veth. After a failure the leases stay marked for the next sweep.

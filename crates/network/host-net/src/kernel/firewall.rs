@@ -8,6 +8,7 @@
 //! guarding the host's other ports. firewalld cannot match marks, so [`trusted`] guards them in its place.
 
 mod classify;
+pub(super) mod docker_user;
 mod firewalld;
 mod legacy;
 mod nftables;

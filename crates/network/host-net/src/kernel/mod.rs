@@ -86,6 +86,17 @@ impl Kernel {
         firewall::findings(&self.nftables).await
     }
 
+    /// Sends the forwarded traffic of an admitted interface through the chain `DOCKER-USER` first, if the host has it.
+    /// Withdrawing the interface undoes that.
+    pub async fn apply_docker_user(&self, interface: &str) -> Result<()> {
+        firewall::docker_user::add_jumps(&self.nftables, interface).await
+    }
+
+    /// Returns whether [`Self::apply_docker_user`] is due again, as after a reload of the firewall.
+    pub async fn bypasses_docker_user(&self, interface: &str) -> Result<bool> {
+        firewall::docker_user::lacks_jumps(&self.nftables, interface).await
+    }
+
     /// Brings an interface that was admitted with [`HostAccess::Marked`] up to date with the ports that firewalld opens.
     /// Unlike admitting it again, this runs no program.
     pub async fn follow_firewalld(&self, interface: &str) -> Result<()> {

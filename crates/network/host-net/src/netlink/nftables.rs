@@ -58,7 +58,7 @@ mod element {
 }
 
 /// The family of a table.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Family {
     Inet = 1,
     Ip = 2,

@@ -84,17 +84,18 @@ impl Family {
         Ok(edits.len())
     }
 
-    async fn apply(self, interface: &str, edits: &[Edit<'_>]) -> Result<usize> {
+    pub(super) async fn apply(self, interface: &str, edits: &[Edit<'_>]) -> Result<usize> {
         for edit in edits {
             let (command, chain, side) = match *edit {
                 Edit::Insert { chain, side } => ("-I", chain, side),
                 Edit::Delete { chain, side, .. } => ("-D", chain, side),
             };
-            let direction = if side == Side::Out { "-o" } else { "-i" };
+            let direction = if side.is_out() { "-o" } else { "-i" };
             let comment = side.comment(interface);
             let mark = if side == Side::InIfMarked { openings::iptables_mark() } else { String::new() };
             let mut rule = vec![WAIT, command, chain, direction, interface];
-            rule.extend(mark.split_whitespace().chain(["-m", "comment", "--comment", &comment, "-j", "ACCEPT"]));
+            rule.extend(mark.split_whitespace());
+            rule.extend(["-m", "comment", "--comment", &comment, "-j", side.jump().unwrap_or("ACCEPT")]);
             program::run(&self.find_program().await?, &rule).await?;
         }
         Ok(edits.len())
@@ -116,6 +117,7 @@ fn parse(listing: &str, interface: Option<&str>) -> Chains {
                     _ => Hook::Output,
                 });
             }
+            ["-N", name] => _ = chains.entry((*name).to_owned()).or_default(),
             ["-A", name, rest @ ..] => chains.entry((*name).to_owned()).or_default().rules.push(rule(rest, interface)),
             _ => {}
         }

@@ -1,5 +1,6 @@
 //! Reads and edits the nftables tables of other programs.
 
+use coracle_nft::Verdict;
 use nix::libc::{IFNAMSIZ, NFT_META_IIFNAME, NFT_META_OIFNAME};
 
 use super::classify::classify;
@@ -102,7 +103,8 @@ pub(super) async fn apply(connection: &Nftables, table: &Table, interface: &str,
     for edit in edits {
         match *edit {
             Edit::Insert { chain, side } => {
-                accept(&mut transaction, chain, interface_matches(interface, side), &side.comment(interface));
+                let verdict = side.jump().map_or(Verdict::Accept, |target| Verdict::Jump(target.to_owned()));
+                insert(&mut transaction, chain, interface_matches(interface, side), &verdict, &side.comment(interface));
             }
             Edit::Delete { chain, handle, .. } => transaction.delete_rule(chain, handle),
         }
@@ -124,7 +126,7 @@ pub(super) async fn apply_openings(
             Some(handle) => transaction.delete_rule(edit.chain, handle),
             None => {
                 let matches = edit.rule.nft_matches(table.ip_family());
-                accept(&mut transaction, edit.chain, matches, &edit.rule.comment(owner));
+                insert(&mut transaction, edit.chain, matches, &Verdict::Accept, &edit.rule.comment(owner));
             }
         }
     }
@@ -133,7 +135,7 @@ pub(super) async fn apply_openings(
 }
 
 pub(super) fn interface_matches(interface: &str, side: Side) -> Exprs {
-    let key = if side == Side::Out { NFT_META_OIFNAME } else { NFT_META_IIFNAME };
+    let key = if side.is_out() { NFT_META_OIFNAME } else { NFT_META_IIFNAME };
     let mut name = interface.as_bytes().to_vec();
     name.resize((name.len() + 1).min(IFNAMSIZ), 0);
     let matches = Exprs::new().meta(key).equals(&name);
@@ -142,6 +144,6 @@ pub(super) fn interface_matches(interface: &str, side: Side) -> Exprs {
 
 /// Inserts a rule at the head of the chain. It has the expressions that iptables-nft writes itself, so that iptables can
 /// still list and save the table.
-fn accept(transaction: &mut Transaction, chain: &str, matches: Exprs, comment: &str) {
-    transaction.prepend_rule(chain, matches.counter().verdict(&coracle_nft::Verdict::Accept), Some(comment));
+fn insert(transaction: &mut Transaction, chain: &str, matches: Exprs, verdict: &Verdict, comment: &str) {
+    transaction.prepend_rule(chain, matches.counter().verdict(verdict), Some(comment));
 }

@@ -7,6 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::HostAccess;
 
+/// The chain that dockerd leaves to the administrator's rules.
+pub(super) const DOCKER_USER: &str = "DOCKER-USER";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Hook {
     Input,
@@ -49,22 +52,37 @@ pub(super) enum Side {
     /// Like `In`, for the packets that have [`coracle_nft::MARK_SERVED`].
     InIfMarked,
     Out,
+    /// Like `In`, but the rule jumps to [`DOCKER_USER`] instead of accepting.
+    InToDockerUser,
+    /// The same for `Out`.
+    OutToDockerUser,
 }
 
 impl Side {
+    pub(super) fn is_out(self) -> bool {
+        matches!(self, Side::Out | Side::OutToDockerUser)
+    }
+
+    /// The chain that the rule jumps to, or `None` if it accepts.
+    pub(super) fn jump(self) -> Option<&'static str> {
+        matches!(self, Side::InToDockerUser | Side::OutToDockerUser).then_some(DOCKER_USER)
+    }
+
     /// The comment that marks our rule. Later releases find the rule by it.
     pub(super) fn comment(self, interface: &str) -> String {
         match self {
             Side::In => format!("coracle: from {interface}"),
             Side::InIfMarked => format!("coracle: served ports for {interface}"),
             Side::Out => format!("coracle: to {interface}"),
+            Side::InToDockerUser => format!("coracle: check from {interface}"),
+            Side::OutToDockerUser => format!("coracle: check to {interface}"),
         }
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Edit<'a> {
-    /// Inserts an accept rule at the head of the chain.
+    /// Inserts a rule at the head of the chain.
     Insert {
         chain: &'a str,
         side: Side,
@@ -115,14 +133,14 @@ pub(super) fn admit<'a>(chains: &'a Chains, interface: &str, access: HostAccess)
 /// The edits that remove our rules.
 pub(super) fn withdraw<'a>(chains: &'a Chains, interface: &str) -> Vec<Edit<'a>> {
     let of_chain = |(name, chain): (&'a String, &'a Chain)| {
-        [Side::In, Side::InIfMarked, Side::Out]
+        [Side::In, Side::InIfMarked, Side::Out, Side::InToDockerUser, Side::OutToDockerUser]
             .into_iter()
             .flat_map(move |side| deletions(name, &chain.rules, side, interface))
     };
     chains.iter().flat_map(of_chain).collect()
 }
 
-fn deletions<'a>(chain: &'a str, rules: &[Rule], side: Side, interface: &str) -> Vec<Edit<'a>> {
+pub(super) fn deletions<'a>(chain: &'a str, rules: &[Rule], side: Side, interface: &str) -> Vec<Edit<'a>> {
     let comment = Some(side.comment(interface));
     let ours = rules.iter().filter(|rule| rule.comment == comment);
     ours.map(|rule| Edit::Delete { chain, side, handle: rule.handle }).collect()

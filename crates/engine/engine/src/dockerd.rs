@@ -1,0 +1,38 @@
+//! Names the protections of the host's `daemon.json` that a container does not get.
+
+use coracle_selinux::setting::{self, Setting};
+
+use crate::{Config, DEFAULT_NETWORK, NetworkMode, Seccomp};
+
+/// Returns a warning for each protection that dockerd would give `container`, or with `None` any container. Blocks.
+#[must_use]
+pub fn missing_protections(data_dir: &std::path::Path, container: Option<&Config>) -> Vec<String> {
+    let is_rootless = coracle_rootless::is_inside() || !rustix::process::geteuid().is_root();
+    coracle_dockerd_config::missing_protections(is_rootless, &|key| match key {
+        "selinux-enabled" => {
+            !coracle_selinux::is_enabled() || matches!(setting::read(data_dir), Ok(Setting::On | Setting::New))
+        }
+        _ => container.is_some_and(|config| makes_no_difference(key, config)),
+    })
+}
+
+/// Returns whether a container has its own setting in place of the key, or lacks what the key applies to.
+fn makes_no_difference(key: &str, config: &Config) -> bool {
+    let security = &config.security;
+    let has_bridge = config.network == NetworkMode::Bridge;
+    // A new container without an endpoint gets one on the default network.
+    let has_default_bridge =
+        has_bridge && (config.networks.is_empty() || config.networks.iter().any(|it| it.network == DEFAULT_NETWORK));
+    let is_published = config.publish_all || config.ports.iter().any(|port| !port.host_ip.is_loopback());
+    match key {
+        "ip" => !config.publish_all && config.ports.iter().all(|port| !port.host_ip.is_unspecified()),
+        "iptables" | "ip6tables" => !is_published,
+        "icc" | "ip-masq" | "bridge" => !has_default_bridge,
+        "ip-forward" | "default-network-opts" => !has_bridge,
+        "userns-remap" => security.user_namespace,
+        "no-new-privileges" => security.no_new_privileges,
+        "seccomp-profile" => security.seccomp != Seccomp::Default,
+        "apparmor-profile" => security.apparmor.is_some(),
+        _ => false,
+    }
+}
