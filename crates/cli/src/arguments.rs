@@ -143,6 +143,7 @@ pub fn prepare_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> 
     };
     let resolved = config::resolve(Some(kind), flags, location);
     let mut resolved = resolved.map_err(|error| format!("{error:#}"))?;
+    resolved.add_restored().map_err(|error| format!("{error:#}"))?;
     resolved.continue_last_start();
     resolved.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
     if resolved.kind == Kind::JoinControlPlane {

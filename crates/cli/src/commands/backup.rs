@@ -146,6 +146,9 @@ async fn write_directory(data_dir: &DataDir, target: &Path) -> Result<()> {
     let draft = coracle_backup::NewDirectory::begin(&target)?;
     let copy = coracle_bootstrap::copy_settings(data_dir, draft.path())?;
     coracle_storage::copy_store(data_dir, &copy).await.context("copy the store")?;
+    for file in coracle_backup::SavedStart::copy(data_dir, &copy)? {
+        eprintln!("coracle: warning: left out a file of the settings, {file}");
+    }
     draft.finish()?;
 
     println!("Copied the cluster in {} to {}.", data_dir.root().display(), target.display());

@@ -60,6 +60,7 @@ fn settings(all: bool, data_dir: Option<PathBuf>, mut line: Vec<String>) -> Resu
 
     line.extend(data_dir.map(|dir| format!("--data-dir={}", dir.display())));
     let mut resolved = config::resolve(kind, line, Location::from_environment())?;
+    resolved.add_restored()?;
     resolved.continue_last_start();
     let matches = resolved.kind.command().try_get_matches_from(&resolved.arguments).map_err(|error| {
         let text = error.to_string();

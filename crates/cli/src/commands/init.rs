@@ -30,7 +30,7 @@ pub struct Options {
     #[command(flatten)]
     init: InitFlags,
     #[command(flatten)]
-    up: crate::commands::up::Options,
+    pub up: crate::commands::up::Options,
 }
 
 /// The flags that `init` has beyond those of `up`, with kubeadm's names. The cluster keeps them for later starts.

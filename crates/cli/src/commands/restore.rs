@@ -240,7 +240,12 @@ pub async fn create_cluster(
         skip_refused_xattrs: flags.skip_refused_xattrs,
         encryption_config: encryption.as_deref(),
     };
-    match blocking(|| backup.restore_cluster(target)) {
+    // The settings come first, so that the cluster never exists without its protections.
+    let restore = || {
+        let of_settings = crate::config::restored::write(backup.start(), data_dir)?;
+        anyhow::Ok([backup.restore_cluster(target)?, of_settings].concat())
+    };
+    match blocking(restore) {
         Ok(notes) => notes.iter().for_each(|note| say!("  {note}")),
         Err(error) => {
             lock.undo_first_start()?;

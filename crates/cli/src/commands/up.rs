@@ -3,6 +3,7 @@
 mod advice;
 mod contents;
 mod failed_init;
+mod from_backup;
 mod named;
 mod options;
 mod resolve;
@@ -78,7 +79,7 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     }
     prepare_process(&options.log, !options.no_node)?;
     // Before the signals are handled, so that Ctrl-C ends it.
-    restore(&options, init.is_some()).await?;
+    let options = Box::pin(from_backup::restore(options, init.is_some())).await?;
     let mut signals = Signals::new()?;
 
     let kubeconfigs = options.kubeconfigs.targets()?;
@@ -190,18 +191,6 @@ async fn finish_start(
         coracle_clusters::report_ready();
     }
     Ok(())
-}
-
-/// Creates the cluster from the backup of `--from`, if there is one.
-async fn restore(options: &Options, is_init: bool) -> Result<()> {
-    if options.backups.from.is_none() {
-        return Ok(());
-    }
-    options.validate()?;
-    let data_dir = options.data_dir()?;
-    let api = options.api.options()?;
-    let role = crate::commands::restore::Role { is_init, has_node: !options.no_node };
-    crate::commands::restore::create_cluster(&options.backups, &data_dir, &options.requested(), &api, role).await
 }
 
 /// Quotes `text` for a POSIX shell if it needs it.

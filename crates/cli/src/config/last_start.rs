@@ -11,13 +11,17 @@ use crate::settings::{Carry, Origin, Settings, Store, Stored};
 impl Resolved {
     /// Adds the settings that `flags.json` keeps. They reach the flags' parsers as the keys of a file do.
     pub fn continue_last_start(&mut self) {
-        let text = |key: &str| self.settings.iter().find(|it| it.key == key)?.values.last();
-        let default = || coracle_location::default_data_dir(coracle_instance::is_root());
-        let root = text("data-dir").map_or_else(default, PathBuf::from);
+        self.continue_from(self.data_dir().and_then(|data_dir| RunningFlags::last(&data_dir)));
+    }
 
-        // The `up` that a named cluster runs gets its own data directory.
-        let is_named = self.arguments.iter().any(|flag| flag == "--name" || flag.starts_with("--name="));
-        self.continue_from(RunningFlags::last(&DataDir::new(&root)).filter(|_| !is_named));
+    /// Returns `None` for a named cluster. The `up` that it runs gets its own data directory.
+    pub(super) fn data_dir(&self) -> Option<DataDir> {
+        if self.arguments.iter().any(|flag| flag == "--name" || flag.starts_with("--name=")) {
+            return None;
+        }
+        let given = self.settings.iter().find(|it| it.key == "data-dir").and_then(|it| it.values.last());
+        let default = || coracle_location::default_data_dir(coracle_instance::is_root());
+        Some(DataDir::new(&given.map_or_else(default, PathBuf::from)))
     }
 
     fn continue_from(&mut self, last_start: Option<RunningFlags>) {

@@ -173,7 +173,13 @@ pub(super) fn scan(keys: &Keys, flags: Vec<String>) -> (Vec<String>, Vec<Setting
 }
 
 /// Adds the settings of a file, except those that a source before it overrides or excludes.
-fn add_layer(kind: Kind, keys: &Keys, settings: &mut Vec<Setting>, layer: Vec<Setting>, warnings: &mut Vec<String>) {
+pub(super) fn add_layer(
+    kind: Kind,
+    keys: &Keys,
+    settings: &mut Vec<Setting>,
+    layer: Vec<Setting>,
+    warnings: &mut Vec<String>,
+) {
     let is_on = |setting: &Setting| !(setting.values == ["false"] && keys.is_switch(&setting.key));
     let earlier = settings.len();
     for setting in layer {

@@ -10,6 +10,7 @@ mod kubeadm;
 mod last_start;
 mod merge;
 pub mod registries;
+pub mod restored;
 pub mod schema;
 pub mod show;
 #[cfg(test)]
@@ -36,6 +37,8 @@ const SECRETS: [&str; 4] = ["token", "discovery-token", "tls-bootstrap-token", "
 const MASK: &str = "<hidden>";
 
 static CURRENT: OnceLock<Resolved> = OnceLock::new();
+/// Replaces [`CURRENT`] once `--from` has added the settings of a backup.
+static RESTORED: OnceLock<Resolved> = OnceLock::new();
 
 #[derive(Debug, Args)]
 pub struct ConfigFlags {
@@ -100,7 +103,7 @@ impl Location {
 }
 
 /// A command line, merged with its files.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Resolved {
     /// The command to run. A file can turn `join` into that of a control plane.
     pub kind: Kind,
@@ -141,6 +144,7 @@ impl Resolved {
             file_hash: self.file_hash.clone(),
             settings,
             kept: self.kept.clone(),
+            ..RunningFlags::default()
         }
     }
 
@@ -167,9 +171,13 @@ impl Resolved {
     }
 }
 
+fn current() -> Option<&'static Resolved> {
+    RESTORED.get().or(CURRENT.get())
+}
+
 /// Turns the parsed flags into those of a service or a restart, which reads Coracle's own file again.
 pub fn for_later_starts(flags: Vec<String>, repeater: Repeater) -> Vec<String> {
-    match CURRENT.get() {
+    match current() {
         Some(current) => current.for_later_starts(flags, repeater),
         None => flags,
     }
@@ -177,22 +185,22 @@ pub fn for_later_starts(flags: Vec<String>, repeater: Repeater) -> Vec<String> {
 
 /// Returns whether the value of a key comes from a file that is read at each start.
 pub fn is_from_file(key: &str) -> bool {
-    CURRENT.get().is_some_and(|current| current.is_from_file(key))
+    current().is_some_and(|current| current.is_from_file(key))
 }
 
 /// Returns whether a setting that `flags.json` keeps is as in the last start, or absent from both.
 pub fn is_unchanged(key: &str) -> bool {
-    CURRENT.get().is_some_and(|current| current.unchanged.iter().any(|it| it == key))
+    current().is_some_and(|current| current.unchanged.iter().any(|it| it == key))
 }
 
 /// Returns the settings of this process, given the flags that stand for its `--kubelet-config`.
 pub fn settings_with(kubelet_flags: &[String], stored: &Stored) -> Settings {
-    Settings::resolve(&CURRENT.get().map(Resolved::record).unwrap_or_default(), kubelet_flags, stored)
+    Settings::resolve(&current().map(Resolved::record).unwrap_or_default(), kubelet_flags, stored)
 }
 
 /// Returns the files that this process has read.
 pub fn files() -> &'static [PathBuf] {
-    CURRENT.get().map_or(&[], |current| &current.files)
+    current().map_or(&[], |current| &current.files)
 }
 
 /// Returns the flags of a process without their secrets, given its command line and its record.
@@ -214,12 +222,12 @@ fn without_secrets(key: &str, value: &str) -> String {
 /// Returns the flags of this process without their secrets, for `/flagz`.
 pub fn own_flags() -> Vec<(String, String)> {
     let arguments = std::env::args_os().skip(2).map(|argument| argument.to_string_lossy().into_owned());
-    all_flags(&arguments.collect::<Vec<_>>(), CURRENT.get().map(Resolved::record))
+    all_flags(&arguments.collect::<Vec<_>>(), current().map(Resolved::record))
 }
 
 /// Returns what this process was given. A separate component has no such settings.
 pub fn settings() -> Settings {
-    Settings::given(&CURRENT.get().map(Resolved::record).unwrap_or_default())
+    Settings::given(&current().map(Resolved::record).unwrap_or_default())
 }
 
 /// Returns what the process that holds the lock was given.
@@ -238,7 +246,8 @@ pub fn record_of(pid: u32, data_dir: &DataDir) -> Result<RunningFlags> {
 /// Returns those of the last start, after a warning for each protection that this one drops.
 pub fn record(data_dir: &DataDir) -> Option<RunningFlags> {
     let last = compare_with_last_start(data_dir);
-    save(&CURRENT.get()?.record(), data_dir);
+    let current = current()?;
+    save(&RunningFlags { inputs: current.inputs(), ..current.record() }, data_dir);
     last
 }
 
@@ -279,7 +288,7 @@ fn save(record: &RunningFlags, data_dir: &DataDir) {
 
 /// Fails if a new cluster would be created on a machine whose file says to join one.
 pub fn check_is_not_for_join(data_dir: &DataDir) -> Result<()> {
-    let Some(current) = CURRENT.get().filter(|current| current.describes_join) else { return Ok(()) };
+    let Some(current) = current().filter(|current| current.describes_join) else { return Ok(()) };
     let file = current.location.path().unwrap_or(Path::new("")).display();
     ensure!(data_dir.exists(), "{file} says which cluster to join: run `coracle join`, or ignore it with --config=");
     Ok(())
@@ -287,7 +296,7 @@ pub fn check_is_not_for_join(data_dir: &DataDir) -> Result<()> {
 
 /// Ends a dry run: checks that the files to read exist, and prints the settings.
 pub fn finish_dry_run(data_dir: &DataDir) -> Result<std::process::ExitCode> {
-    let current = CURRENT.get().context("this command has no settings")?;
+    let current = current().context("this command has no settings")?;
     let keys = keys::Keys::of(current.kind);
     let is_input = |key: &str| keys.is_input_file(key) || key == "container-runtime-endpoint";
     for setting in current.settings.iter().filter(|setting| is_input(&setting.key) && !is_unchanged(&setting.key)) {

@@ -6,19 +6,22 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_ingress::acme::{Config as Acme, DEFAULT_SERVER as DEFAULT_ACME_SERVER};
 
-use crate::settings::{Declare as _, Scope};
+use crate::settings::{Declare as _, InBackup, Scope};
 
 #[derive(Debug, Args)]
 pub struct AcmeFlags {
     /// Gets and renews certificates by ACME for the Ingresses and Gateways that ask, with this contact. You agree to the
     /// CA's terms of service.
     #[arg(long, value_name = "EMAIL", scope = Scope::Cluster)]
+    #[arg(in_backup = InBackup::Listed)]
     acme_email: Option<String>,
     /// The directory of the ACME CA [default: that of Let's Encrypt].
     #[arg(long, value_name = "URL", requires = "acme_email", scope = Scope::Cluster)]
+    #[arg(in_backup = InBackup::Listed)]
     acme_server: Option<String>,
     /// CA certificates for the connection to --acme-server, besides the system's.
     #[arg(long, value_name = "FILE", requires = "acme_server", scope = Scope::Cluster)]
+    #[arg(in_backup = InBackup::Listed)]
     acme_ca_file: Option<PathBuf>,
 }
 

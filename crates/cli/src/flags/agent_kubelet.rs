@@ -10,6 +10,7 @@ use coracle_supervisor::KubeletAddresses;
 use super::kubelet::KubeletSettingsFlags;
 use crate::commands::components::{self, Sources};
 use crate::commands::service::flags_of;
+use crate::settings::{Declare as _, InBackup};
 
 /// The flags of `coracle kubelet` whose names mean something else, or nothing, beside those of other components.
 const PREFIXED: [&str; 7] = [
@@ -56,12 +57,15 @@ pub struct KubeletProcessFlags {
     kubelet_healthz_port: Option<u16>,
     /// Minimum TLS version of the kubelet's API: VersionTLS12 or VersionTLS13 [default: VersionTLS12].
     #[arg(long, value_name = "VERSION")]
+    #[arg(in_backup = InBackup::Restored)]
     kubelet_tls_min_version: Option<String>,
     /// Cipher suites of the kubelet's API for TLS 1.2 [default: all secure ones].
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(in_backup = InBackup::Restored)]
     kubelet_tls_cipher_suites: Vec<String>,
     /// Key exchange groups of the kubelet's API by their IANA numbers, such as 29 for X25519.
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',')]
+    #[arg(in_backup = InBackup::Restored)]
     kubelet_tls_curve_preferences: Vec<u16>,
 }
 

@@ -8,7 +8,7 @@ use clap::Args;
 use coracle_storage::StorageOptions;
 use coracle_supervisor::{ApiOptions, AuditWebhookOptions, OidcOptions, ServiceAccountOptions};
 
-use crate::settings::{Change, Declare as _, Scope, Value};
+use crate::settings::{Change, Declare as _, InBackup, Scope, Value};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "API server")]
@@ -26,10 +26,12 @@ pub struct ApiFlags {
     /// encrypted with the cluster's own key.
     #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
     #[arg(weakened_by(Change::Removed, "only Secrets are encrypted, with a key in the data directory"))]
+    #[arg(in_backup = InBackup::Withheld)]
     encryption_provider_config: Option<PathBuf>,
     /// Whether to reload the encryption configuration on change [default: true].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(scope = Scope::Cluster)]
+    #[arg(in_backup = InBackup::Listed)]
     encryption_provider_config_automatic_reload: Option<bool>,
     /// Token issuers and restrictions on anonymous requests (AuthenticationConfiguration), reloaded on change.
     #[arg(long, value_name = "FILE", scope = Scope::Cluster)]
@@ -103,15 +105,19 @@ pub struct ApiFlags {
     /// Path of the audit log; `-` for standard output [default: audit/audit.log in the data directory].
     #[arg(long, value_name = "FILE")]
     #[arg(weakened_by(Change::Removed, "the audit log stays in the data directory"))]
+    #[arg(in_backup = InBackup::Listed)]
     audit_log_path: Option<PathBuf>,
     /// Maximum number of days to keep rotated audit logs.
     #[arg(long, value_name = "DAYS")]
+    #[arg(in_backup = InBackup::Restored)]
     audit_log_maxage: Option<u32>,
     /// Maximum number of rotated audit logs to keep; 0 for all [default: 2].
     #[arg(long, value_name = "COUNT")]
+    #[arg(in_backup = InBackup::Restored)]
     audit_log_maxbackup: Option<usize>,
     /// Size in megabytes at which the audit log is rotated; 0 for no rotation [default: 10].
     #[arg(long, value_name = "MEGABYTES")]
+    #[arg(in_backup = InBackup::Restored)]
     audit_log_maxsize: Option<u64>,
     /// Whether responses wait until their events are in the audit log. With blocking-strict, a request fails if its
     /// RequestReceived event cannot be written [default: batch].
@@ -134,6 +140,7 @@ struct AuditWebhookFlags {
     audit_webhook_config_file: Option<PathBuf>,
     /// Whether audit events are sent in batches, or block the response to the client [default: batch].
     #[arg(long, value_name = "MODE", value_parser = ["batch", "blocking", "blocking-strict"])]
+    #[arg(in_backup = InBackup::Restored)]
     audit_webhook_mode: Option<String>,
     /// Delay before the first retry of a failed request; later delays are longer [default: 10s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]

@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use coracle_kubelet::{Config as KubeletSettings, PullVerification, without_version};
 
 use super::api::duration;
-use crate::settings::{Change, Declare as _};
+use crate::settings::{Change, Declare as _, InBackup};
 
 #[derive(Debug, Args)]
 pub struct ContainerFlags {
@@ -36,6 +36,7 @@ pub struct ContainerFlags {
     image_pull_credentials_verification_policy: Option<Verification>,
     /// Repositories that are open to all pods under NeverVerifyAllowlistedImages, such as images.example/team/*.
     #[arg(long, value_name = "PATTERN,...", value_delimiter = ',', value_parser = repository_pattern)]
+    #[arg(in_backup = InBackup::Restored)]
     preloaded_images_verification_allowlist: Vec<String>,
 }
 

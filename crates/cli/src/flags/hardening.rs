@@ -5,6 +5,8 @@ use clap::Args;
 use coracle_apiserver::CipherSuites;
 use coracle_kubelet::{Config as KubeletSettings, HostDemands};
 
+use crate::settings::{Declare as _, InBackup};
+
 /// `up`, `init` and `join` also take the values of these flags as the next argument.
 const SPACED: [&str; 2] = ["--fail-swap-on", "--fail-cgroupv1"];
 
@@ -22,6 +24,7 @@ pub struct HardeningFlags {
     protect_kernel_defaults: Option<bool>,
     /// Whether the kubelet's API serves the host's /var/log at /logs [default: true].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(in_backup = InBackup::Restored)]
     enable_system_log_handler: Option<bool>,
     /// Lowers --max-pods to this many for each CPU [default: 0, no limit].
     #[arg(long, value_name = "COUNT")]

@@ -10,7 +10,7 @@ use coracle_kubelet::{Config as KubeletSettings, SysctlPattern};
 
 use super::reclaim::ReclaimFlags;
 use crate::commands::dns::{HOST_RESOLV_CONF, resolv_conf};
-use crate::settings::{Declare as _, Lifetime, stores};
+use crate::settings::{Declare as _, InBackup, Lifetime, stores};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Node")]
@@ -24,6 +24,7 @@ pub struct KubeletSettingsFlags {
     resolv_conf: String,
     /// Maximum number of processes and threads per pod; -1 for 90% of the host's limit.
     #[arg(long, value_name = "NUMBER", default_value_t = -1, allow_negative_numbers = true)]
+    #[arg(in_backup = InBackup::Restored)]
     pod_max_pids: i64,
     #[command(flatten)]
     pods: PodFlags,

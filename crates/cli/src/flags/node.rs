@@ -11,7 +11,7 @@ use coracle_instance::NodeOptions;
 use coracle_kubelet::{Cloud, Reserved};
 use ipnet::IpNet;
 
-use crate::settings::{Declare as _, Scope};
+use crate::settings::{Declare as _, InBackup, Scope};
 
 const TAINT_EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
@@ -51,6 +51,7 @@ pub struct NodeFlags {
     /// With `external`, a new Node is tainted until a cloud controller manager has initialized it, and its addresses are
     /// left to that. On the control plane it also turns off the built-in load balancer.
     #[arg(long, value_name = "NAME", value_parser = cloud_provider, scope = Scope::Cluster)]
+    #[arg(in_backup = InBackup::Listed)]
     cloud_provider: Option<String>,
     /// The cloud provider's ID of this machine, for the Node's spec.providerID.
     #[arg(long, value_name = "ID")]

@@ -8,7 +8,7 @@ use clap::Args;
 use coracle_apiserver::{AllowedOrigins, GOAWAY_CHANCE_MAX, MetricFilter, ServingOptions};
 
 use crate::flags::api::duration;
-use crate::settings::{Change, Declare as _, Scope, Value};
+use crate::settings::{Change, Declare as _, InBackup, Scope, Value};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Serving")]
@@ -36,6 +36,7 @@ pub struct ServingFlags {
     shutdown_delay_duration: Option<Duration>,
     /// Directives of the Strict-Transport-Security header, such as max-age=31536000 [default: no such header].
     #[arg(long, value_name = "DIRECTIVES", value_delimiter = ',')]
+    #[arg(in_backup = InBackup::Restored)]
     strict_transport_security_directives: Vec<String>,
     /// Regular expressions of allowed CORS origins, such as ^https://example\.com$ [default: none].
     #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]

@@ -19,7 +19,8 @@ use super::protections::{Change, Protection};
 use super::{Scope, Store};
 use crate::config::keys::key_of;
 
-static ORDINARY: Declaration = Declaration { lifetime: Lifetime::Start, scope: Scope::Node, protection: None };
+static ORDINARY: Declaration =
+    Declaration { lifetime: Lifetime::Start, scope: Scope::Node, protection: None, in_backup: None };
 
 thread_local! {
     /// Stable clap has no place for our data in an `Arg`, so it is gathered here during [`Declarations::collect`].
@@ -85,6 +86,17 @@ impl fmt::Display for Lifetime {
     }
 }
 
+/// What `--from` does with a setting of the backup's cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InBackup {
+    /// It applies to the restored cluster.
+    Restored,
+    /// It belongs to the old machine, or a copy of the cluster must not share it. The user is told.
+    Listed,
+    /// Like [`Self::Listed`], and no backup holds its file, which is a key to the backup or to the original's data.
+    Withheld,
+}
+
 /// All that one flag declares.
 #[derive(Debug, Clone)]
 pub struct Declaration {
@@ -94,6 +106,23 @@ pub struct Declaration {
     pub scope: Scope,
     /// The change of which a start warns.
     pub protection: Option<Protection>,
+    in_backup: Option<InBackup>,
+}
+
+impl Declaration {
+    /// Returns what `--from` does with the setting, or `None` if it is for one run or comes back with the cluster's data.
+    /// Unless a flag declares otherwise, the protections and the settings of the whole cluster are restored.
+    pub fn in_backup(&self) -> Option<InBackup> {
+        let default = match self.lifetime {
+            Lifetime::Run | Lifetime::Setup | Lifetime::Fixed(_) => return None,
+            Lifetime::Kept(Store::Cluster(..) | Store::Implied(_)) => return None,
+            // These say where the original keeps its backups and its objects, and hold the keys to both.
+            Lifetime::Kept(_) => InBackup::Withheld,
+            _ if self.protection.is_some() || self.scope == Scope::Cluster => InBackup::Restored,
+            _ => InBackup::Listed,
+        };
+        Some(self.in_backup.unwrap_or(default))
+    }
 }
 
 /// The declarations of a command's flags.
@@ -122,9 +151,15 @@ pub trait Declare {
     fn scope(self, scope: Scope) -> Self;
     /// Declares that a start warns of this change from the last start, and names the consequence.
     fn weakened_by(self, change: Change, consequence: &'static str) -> Self;
+    /// Declares an exception to the rule of [`Declaration::in_backup`].
+    fn in_backup(self, choice: InBackup) -> Self;
 }
 
 impl Declare for Arg {
+    fn in_backup(self, choice: InBackup) -> Self {
+        declare(self, |it| it.in_backup = Some(choice))
+    }
+
     fn lifetime(self, lifetime: Lifetime) -> Self {
         declare(self, |it| it.lifetime = lifetime)
     }

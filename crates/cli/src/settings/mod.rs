@@ -29,7 +29,7 @@ use std::sync::Arc;
 
 use coracle_bootstrap::{RunningFlags, Source};
 
-pub use self::declaration::{Declaration, Declarations, Declare, Lifetime, Repeater};
+pub use self::declaration::{Declaration, Declarations, Declare, InBackup, Lifetime, Repeater};
 pub use self::protections::Change;
 pub use self::scope::Scope;
 pub use self::stores::{Carry, Store, Stored};

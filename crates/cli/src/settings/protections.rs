@@ -2,7 +2,7 @@
 //!
 //! Most settings are not kept between starts, so a plain `coracle up` after a start with flags silently loses them.
 
-use super::{Settings, Value};
+use super::{Entry, Settings, Value};
 use crate::config::keys::key_of;
 
 /// A change that weakens a setting.
@@ -29,6 +29,13 @@ pub struct Protection {
     pub change: Change,
     /// What holds after that change.
     pub consequence: &'static str,
+}
+
+impl Protection {
+    /// Returns whether the default is weaker than the value of `entry`.
+    pub fn is_lost_without(&self, entry: &Entry) -> bool {
+        self.change.happened(&entry.value, &entry.default)
+    }
 }
 
 /// Returns one sentence for each protection of `last` that `now` lacks.

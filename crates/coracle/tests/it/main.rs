@@ -9,6 +9,7 @@ mod failures;
 mod memory;
 #[path = "../no_node/mod.rs"]
 mod no_node;
+mod protections;
 mod recreate;
 mod signals;
 mod simulated;

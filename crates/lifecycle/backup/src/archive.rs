@@ -28,7 +28,14 @@ const OBJECT_BYTES_MAX: usize = 64 << 20;
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Section {
     /// The first section. Its body is `cluster.json`.
-    Cluster { created: Timestamp, release: String, revision: u64 },
+    Cluster {
+        created: Timestamp,
+        release: String,
+        revision: u64,
+        /// It is in the header, where older releases skip it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        start: Option<Box<crate::SavedStart>>,
+    },
     /// A file in one of the data directory's [`crate::contents::DIRS`].
     File { dir: String, name: String, mode: u32 },
     /// The records of [`put_object`].

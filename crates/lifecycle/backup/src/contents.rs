@@ -36,6 +36,7 @@ pub(crate) struct File {
 pub(crate) struct Setup {
     pub settings: ClusterSettings,
     pub files: Vec<File>,
+    pub start: Option<crate::SavedStart>,
 }
 
 impl Setup {
@@ -65,7 +66,7 @@ impl Setup {
             }
         }
         files.sort_by(|one, other| (&one.dir, &one.name).cmp(&(&other.dir, &other.name)));
-        Ok(Self { settings, files })
+        Ok(Self { settings, files, start: crate::SavedStart::read(data_dir)? })
     }
 
     /// Returns the content of `pki/encryption.key`, which stays the same for the life of a cluster.
@@ -80,7 +81,8 @@ impl Setup {
 
     pub fn write(&self, snapshot: &Snapshot, created: Timestamp, out: &mut archive::Writer<'_>) -> Result<()> {
         let release = env!("CARGO_PKG_VERSION").to_owned();
-        let cluster = Section::Cluster { created, release, revision: snapshot.revision() };
+        let start = self.start.clone().map(Box::new);
+        let cluster = Section::Cluster { created, release, revision: snapshot.revision(), start };
         out.add(&cluster, &mut |body| Ok(body.write_all(&coracle_json::to_vec(&self.settings)?)?))?;
         for File { dir, name, mode, content } in &self.files {
             let section = Section::File { dir: dir.clone(), name: name.clone(), mode: *mode };
@@ -147,7 +149,7 @@ impl Summary {
         visit: &mut dyn FnMut(Object),
     ) -> Result<()> {
         match section {
-            Section::Cluster { created, release, revision } => {
+            Section::Cluster { created, release, revision, start } => {
                 let settings: coracle_json::Value = coracle_json::from_slice(&read_file(body)?)?;
                 ensure!(
                     settings["formatVersion"].as_u64() <= Some(FORMAT_VERSION.into()),
@@ -155,6 +157,7 @@ impl Summary {
                     printable(&release)
                 );
                 self.setup.settings = coracle_json::from_value(&settings)?;
+                self.setup.start = start.map(|start| *start);
                 (self.created, self.release, self.revision) = (created, release, revision);
             }
             Section::File { dir, name, mode } => {
@@ -257,6 +260,9 @@ impl fmt::Display for Summary {
         let of_containers = self.container_volumes.iter().map(|((_, name), usage)| (name, usage));
         for (name, usage) in self.volumes.iter().chain(of_containers).filter(|(_, usage)| usage.devices > 0) {
             write!(f, "\n  Left out: {} device files in volume {}", usage.devices, printable(name))?;
+        }
+        for file in self.setup.start.iter().flat_map(|start| &start.missing) {
+            write!(f, "\n  Left out: a file of the settings, {}", printable(file))?;
         }
         self.omitted.iter().try_for_each(|what| write!(f, "\n  Left out: {}", printable(what)))?;
         self.failures().try_for_each(|what| write!(f, "\n  Failed:   {}", printable(what)))

@@ -27,6 +27,7 @@ mod report;
 mod restore;
 mod retention;
 mod schedule;
+mod start;
 mod stream;
 mod volumes;
 
@@ -43,6 +44,7 @@ pub use node::{NodeData, remote};
 pub use report::{LastBackup, Status};
 pub use restore::{Part, PlanOptions, Target};
 pub use schedule::{Destination, Schedule};
+pub use start::SavedStart;
 pub use volumes::{LocalVolume, claim_dirs, claims_of, group, move_to};
 
 /// Runs a future from code that blocks.

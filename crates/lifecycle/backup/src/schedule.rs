@@ -208,7 +208,7 @@ impl Task {
     fn fingerprint(&self, setup: &Setup, snapshot: &Snapshot) -> Result<String> {
         let read = |path: &PathBuf| std::fs::read(path).with_context(|| format!("read {}", path.display()));
         let at_rest = self.encryption_config.as_ref().map(read).transpose()?.unwrap_or_default();
-        let settings = coracle_json::to_vec(&setup.settings)?;
+        let settings = coracle_json::to_vec(&(&setup.settings, &setup.start))?;
         let objects = hash_objects(&mut snapshot.versions());
         let key = self.schedule.destination.key()?.map(Key::passphrase).unwrap_or_default();
         let files = setup.files.iter().flat_map(|file| [file.name.as_bytes(), &file.content[..]]);

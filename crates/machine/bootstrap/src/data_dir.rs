@@ -222,6 +222,7 @@ impl DataDir {
             "audit",
             "history",
             "backups",
+            "restored-settings",
             "restoring",
             "manifests",
             "admin.kubeconfig",

@@ -1,5 +1,6 @@
 //! The flags of the process that runs from a data directory. Its command line lacks those that came from a file.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,9 @@ pub struct RunningFlags {
     /// The keys of the settings that were not given, but taken from the start before. Their source is the command line.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<String>,
+    /// The files and directories that a backup is to hold: the absolute path of each value that names one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub inputs: BTreeMap<String, PathBuf>,
 }
 
 impl RunningFlags {

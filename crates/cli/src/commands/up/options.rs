@@ -9,7 +9,7 @@ use coracle_supervisor::SecurePorts;
 use crate::flags::api_server::ApiServerFlags;
 use crate::flags::controllers::ControllerFlags;
 use crate::flags::ip_families::IpFamily;
-use crate::settings::{Declare as _, Lifetime, Scope, Store, stores};
+use crate::settings::{Declare as _, InBackup, Lifetime, Scope, Store, stores};
 
 #[derive(Debug, Args)]
 #[command(after_long_help = crate::flags::upstream::help())]
@@ -62,6 +62,7 @@ pub struct Options {
     /// Addresses of which each LoadBalancer Service gets one, as CIDRs or FIRST-LAST. Nodes announce them by ARP or NDP,
     /// and with `--network bgp` or `ipip` also by BGP [default: Services get the nodes' addresses].
     #[arg(long, value_name = "RANGE,...", value_delimiter = ',', scope = Scope::Cluster)]
+    #[arg(in_backup = InBackup::Listed)]
     pub(super) load_balancer_range: Vec<coracle_load_balancer::Range>,
     /// How long a node may send no heartbeat before it is NotReady and tainted; at least 15s [default: 50s].
     #[arg(long, value_name = "DURATION", value_parser = crate::commands::node::grace_period, conflicts_with = "no_controllers")]

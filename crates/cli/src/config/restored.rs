@@ -1,0 +1,131 @@
+//! The settings that `--from` has brought back. They are a configuration file in the data directory, which each start
+//! reads below its own flags and files. So a later start or a service keeps the protections without repeating them.
+
+mod plan;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow};
+use coracle_backup::SavedStart;
+use coracle_bootstrap::{DataDir, RunningFlags, Setting, Source};
+
+use self::plan::Plan;
+use super::keys::Keys;
+use super::{RESTORED, Resolved, file, merge};
+use crate::commands::components::{Sources, read_agent_kubelet_config};
+use crate::settings::{InBackup, Settings, Stored};
+
+const DIR: &str = "restored-settings";
+const FILE: &str = "config.yaml";
+const HEADER: &str =
+    "# Restored from a backup. Each start reads this file. Flags and your configuration file override it.\n";
+/// The settings that name a directory of configuration files.
+const INPUT_DIRS: [&str; 3] = ["kubelet-config-dir", "registry-config-dir", "pod-manifest-path"];
+
+impl Resolved {
+    /// Adds the restored settings of the data directory, if it has any.
+    pub fn add_restored(&mut self) -> Result<()> {
+        self.data_dir().map_or(Ok(()), |data_dir| self.add_restored_of(&data_dir).map(drop))
+    }
+
+    /// Returns whether a file was read.
+    fn add_restored_of(&mut self, data_dir: &DataDir) -> Result<bool> {
+        let path = std::path::absolute(data_dir.root().join(DIR).join(FILE))?;
+        // The start itself reports a data directory that it cannot enter.
+        if self.files.contains(&path) || !path.parent().is_some_and(Path::exists) {
+            return Ok(false);
+        }
+        let Some(text) = file::read(&path)? else { return Ok(false) };
+        let content = file::parse(&text, &path)?;
+        self.warnings.extend(content.warnings);
+
+        let keys = Keys::of(self.kind);
+        let given = self.settings.len();
+        merge::add_layer(self.kind, &keys, &mut self.settings, content.settings, &mut self.warnings);
+        self.arguments.splice(..0, self.settings[given..].iter().flat_map(|setting| merge::arguments(&keys, setting)));
+        self.files.push(path);
+        Ok(true)
+    }
+
+    /// Returns the files that a backup is to hold, by the values that name them.
+    pub(super) fn inputs(&self) -> BTreeMap<String, PathBuf> {
+        let keys = Keys::of(self.kind);
+        let is_saved =
+            |key: &str| matches!(keys.declaration(key).in_backup(), Some(InBackup::Restored | InBackup::Listed));
+        let settings = self.settings.iter().filter(|it| is_saved(&it.key) && names_files(&keys, &it.key));
+        let values = settings.flat_map(|setting| &setting.values);
+        values.filter_map(|value| Some((value.clone(), std::path::absolute(value).ok()?))).collect()
+    }
+}
+
+/// Writes the settings of a backup into a locked data directory. Returns what the user must know.
+pub fn write(start: Option<&SavedStart>, data_dir: &DataDir) -> Result<Vec<String>> {
+    let Some(start) = start else {
+        let note = "This backup holds no settings of the original's last start: give its protections, such as --admission-control-config-file, again";
+        return Ok(vec![note.to_owned()]);
+    };
+    let dir = data_dir.root().join(DIR);
+    start.unpack(&dir)?;
+
+    // This machine may have a file that the backup lacks.
+    let locate = |value: &str| {
+        start
+            .copy_of(value, &dir)
+            .or_else(|| Some(PathBuf::from(value)).filter(|path| path.is_absolute() && path.exists()))
+    };
+    let original = original_settings(start, &locate)?;
+    let mut plan = Plan::new(&original, &super::settings(), &locate)?;
+    let unknown = start.settings.keys().filter(|key| original.keys().find(key).is_none());
+    plan.notes
+        .extend(unknown.map(|key| format!("Not restored: --{}, which this release does not have", key.escape_debug())));
+
+    if !plan.restored.is_empty() {
+        let path = dir.join(FILE);
+        let lines = plan.restored.iter().map(|(key, value)| format!("{key}: {value}\n"));
+        SavedStart::write_new(&path, format!("{HEADER}{}", String::from_iter(lines)).as_bytes())?;
+        let keys = Vec::from_iter(plan.restored.into_keys()).join(", ");
+        plan.notes
+            .insert(0, format!("These settings are restored in {}, for this and later starts: {keys}", path.display()));
+    }
+    Ok(plan.notes)
+}
+
+/// Adds what [`write`] has written to the settings of this process. Returns the new command line, if there is one.
+pub fn adopt(data_dir: &DataDir) -> Result<Option<Vec<String>>> {
+    let mut resolved = super::current().context("this command has no settings")?.clone();
+    resolved.warnings.clear();
+    if !resolved.add_restored_of(data_dir)? {
+        return Ok(None);
+    }
+    resolved.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+
+    let resolved = RESTORED.get_or_init(|| resolved);
+    Ok(Some([&["coracle", resolved.kind.name()].map(str::to_owned), resolved.arguments.as_slice()].concat()))
+}
+
+/// Includes the fields of the original's `--kubelet-config`, which mixes protections with settings of its machine.
+fn original_settings(start: &SavedStart, locate: &dyn Fn(&str) -> Option<PathBuf>) -> Result<Settings> {
+    let [file, drop_ins] = ["kubelet-config", "kubelet-config-dir"].map(|key| locate(start.settings.get(key)?.last()?));
+    let mut kubelet_flags = Vec::new();
+    if file.is_some() || drop_ins.is_some() {
+        let read = read_agent_kubelet_config(&Sources { file, drop_ins });
+        match read {
+            Ok(line) => kubelet_flags = line.arguments,
+            Err(reason) if super::settings().entry("kubelet-config").is_none() => {
+                return Err(anyhow!("the original's --kubelet-config: {reason}: give that flag with another file"));
+            }
+            Err(_) => {}
+        }
+    }
+
+    let settings =
+        start.settings.clone().into_iter().map(|(key, values)| Setting { key, values, source: Source::CommandLine });
+    let record =
+        RunningFlags { command: start.command.clone(), settings: settings.collect(), ..RunningFlags::default() };
+    Ok(Settings::resolve(&record, &kubelet_flags, &Stored::default()))
+}
+
+fn names_files(keys: &Keys, key: &str) -> bool {
+    keys.is_input_file(key) || INPUT_DIRS.contains(&key)
+}

@@ -1,0 +1,133 @@
+//! Decides which settings of a backup apply to the restored cluster, and what the user is told about the others.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+use coracle_bootstrap::Source;
+use coracle_json::{Value, json};
+
+use super::names_files;
+use crate::config::keys;
+use crate::settings::{Entry, InBackup, Origin, Settings};
+
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// The keys of the configuration file.
+    pub restored: BTreeMap<String, Value>,
+    pub notes: Vec<String>,
+}
+
+impl Plan {
+    /// `given` are the settings of this start, which win. `locate` finds the file that a value of `original` names.
+    pub fn new(original: &Settings, given: &Settings, locate: &dyn Fn(&str) -> Option<PathBuf>) -> Result<Self> {
+        check_place_for_backups(original, given)?;
+
+        let mut plan = Self::default();
+        for entry in original.entries() {
+            let key = &entry.key;
+            let declaration = original.keys().declaration(key);
+            let Some(in_backup) = declaration.in_backup() else { continue };
+            let texts: Option<Vec<String>> = match names_files(original.keys(), key) {
+                true => entry.texts.iter().map(|text| Some(locate(text)?.display().to_string())).collect(),
+                false => Some(entry.texts.clone()),
+            };
+            let replacement = given.entry(key);
+
+            if in_backup != InBackup::Restored {
+                if replacement.is_none() {
+                    let shown = flag(&Entry { texts: texts.unwrap_or_else(|| entry.texts.clone()), ..entry.clone() });
+                    let consequence = declaration.protection.as_ref().filter(|it| it.is_lost_without(entry));
+                    let consequence = consequence.map(|it| format!(", so {}", it.consequence)).unwrap_or_default();
+                    plan.notes.push(format!("Not restored, as a setting of the old machine: {shown}{consequence}"));
+                }
+                continue;
+            }
+
+            if let Some(replacement) = replacement.filter(|it| it.value != entry.value) {
+                plan.notes.push(format!("{} replaces the original's {}", flag(replacement), flag(entry)));
+            }
+            let Some(texts) = texts else {
+                ensure!(
+                    replacement.is_some(),
+                    "the backup lacks the file of {}: give that flag with a file",
+                    flag(entry)
+                );
+                continue;
+            };
+            let is_list = original.keys().find(key).is_some_and(keys::is_repeatable);
+            plan.restored.insert(key.clone(), if is_list { json!(texts) } else { json!(texts.last()) });
+        }
+        Ok(plan)
+    }
+}
+
+/// A copy would add its backups to the original's series, and delete the original's as they expire. A configuration file
+/// that both read is no sign that the original is gone.
+fn check_place_for_backups(original: &Settings, given: &Settings) -> Result<()> {
+    let Some(entry) = given.entry("backup-to") else { return Ok(()) };
+    let place = |settings: &Settings| PathBuf::from(settings.value("backup-to").to_string());
+    ensure!(
+        entry.origin == Origin::Given(Source::CommandLine) || place(original) != place(given),
+        "the configuration file names the original's place for backups: choose another place there, or pass {} if this \
+         cluster replaces the original",
+        flag(entry)
+    );
+    Ok(())
+}
+
+fn flag(entry: &Entry) -> String {
+    format!("--{}={}", entry.key, entry.texts.join(",").escape_debug())
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+    use crate::config::{Kind, Location, resolve};
+
+    fn settings(line: &str, source: &Source) -> Result<Settings> {
+        let mut record =
+            resolve(Some(Kind::Up), line.split_whitespace().map(str::to_owned).collect(), Location::None)?.record();
+        record.settings.iter_mut().for_each(|setting| setting.source = source.clone());
+        Ok(Settings::given(&record))
+    }
+
+    fn plan(original: &str, given: &str, source: &Source) -> Result<Plan> {
+        let locate = |value: &str| (value == "saved").then(|| PathBuf::from("/copy"));
+        Plan::new(&settings(original, source)?, &settings(given, source)?, &locate)
+    }
+
+    #[test]
+    fn protections_come_back_and_the_machines_settings_are_listed() -> Result<()> {
+        let original = "--audit-policy-file=saved --profiling=false --backup-to=/mnt --node-ip=192.0.2.1 --node-name=a";
+        let plan = plan(original, "--profiling=true", &Source::CommandLine)?;
+        assert_eq!(json!(plan.restored), json!({"audit-policy-file": "/copy", "profiling": "false"}));
+        expect![[r"
+            --profiling=true replaces the original's --profiling=false
+            Not restored, as a setting of the old machine: --backup-to=/mnt, so no automatic backup leaves the data directory
+            Not restored, as a setting of the old machine: --node-ip=192.0.2.1"]]
+        .assert_eq(&plan.notes.join("\n"));
+        Ok(())
+    }
+
+    #[test]
+    fn a_missing_file_or_a_shared_place_for_backups_stops_the_restore() {
+        let file = Source::File("config.yaml:1".to_owned());
+        assert!(plan("--audit-policy-file=lost", "", &file).is_err());
+        assert!(plan("--audit-policy-file=lost", "--audit-policy-file=new", &file).is_ok());
+
+        assert!(plan("--backup-to=/mnt", "--backup-to=/mnt/", &file).is_err());
+        assert!(plan("--backup-to=/mnt", "--backup-to=/other", &file).is_ok());
+        assert!(plan("--backup-to=/mnt", "--backup-to=/mnt", &Source::CommandLine).is_ok());
+    }
+
+    #[test]
+    fn a_backup_holds_no_key_to_itself() -> Result<()> {
+        let names = ["audit-policy-file", "backup-key-file", "encryption-provider-config", "s3-credentials-file"];
+        let resolved = resolve(Some(Kind::Up), names.map(|name| format!("--{name}={name}")).into(), Location::None)?;
+        assert_eq!(Vec::from_iter(resolved.inputs().into_keys()), ["audit-policy-file"]);
+        Ok(())
+    }
+}

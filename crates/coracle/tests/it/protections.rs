@@ -1,0 +1,67 @@
+//! A protection in a file or a flag is in force, also in a cluster that comes from a backup.
+
+use std::io::Result;
+
+use coracle_client::{Client, Kubeconfig};
+use coracle_testkit::wait_for;
+
+use crate::backup::TIMEOUT;
+use crate::no_node::TestDir;
+
+const ADMISSION: &str = "{apiVersion: apiserver.config.k8s.io/v1, kind: AdmissionConfiguration, plugins: [
+    {name: PodNodeSelector, path: selector.yaml}, {name: PodSecurity, configuration: {defaults: {enforce: baseline},
+      apiVersion: pod-security.admission.config.k8s.io/v1, kind: PodSecurityConfiguration}}]}";
+/// Upstream reads this key in any letter case.
+const SELECTOR: &str = "PodNodeSelectorPluginConfig: {clusterDefaultNodeSelector: pool=tenants}";
+
+#[track_caller]
+fn check_admission(dir: &TestDir) {
+    wait_for("the ServiceAccount", TIMEOUT, || dir.coracle("kubectl get serviceaccount default").0.then_some(()));
+    let run = "kubectl run a --image=a --dry-run=server -o jsonpath={.spec.nodeSelector.pool}";
+    assert_eq!(dir.succeeds(run), "tenants");
+    dir.fails(&format!("{run} --privileged"), "violates PodSecurity");
+}
+
+#[test]
+fn a_restored_cluster_keeps_its_protections_and_leaves_the_originals_backups_alone() -> Result<()> {
+    let dir = TestDir::new();
+    std::fs::create_dir(dir.path("etc"))?;
+    std::fs::write(dir.path("etc/admission.yaml"), ADMISSION)?;
+    std::fs::write(dir.path("etc/selector.yaml"), SELECTOR)?;
+    let flag = |name: &str, path: &str| format!("--{name}={}", dir.path(path).display());
+
+    let file = flag("admission-control-config-file", "etc/admission.yaml");
+    let original = dir.start_with(
+        &dir.path("data"),
+        &[&file, "--enable-admission-plugins=PodNodeSelector", &flag("backup-to", "elsewhere")],
+    );
+    check_admission(&dir);
+    dir.succeeds("backup --data-dir data --file saved");
+    dir.succeeds("backup --data-dir data directory");
+    drop(original);
+    std::fs::remove_dir_all(dir.path("etc"))?;
+
+    let from = flag("from", "saved");
+    for (data, flags) in [("copy", &[from.as_str()][..]), ("copy", &[]), ("directory", &[])] {
+        std::fs::remove_file(dir.path("kubeconfig"))?;
+        let _running = dir.start_with(&dir.path(data), flags);
+        check_admission(&dir);
+        let shown = dir.succeeds(&format!("config show --data-dir {data}"));
+        assert!(shown.contains("restored-settings/config.yaml") && !shown.contains("elsewhere"), "{shown}");
+    }
+    Ok(())
+}
+
+/// Components and webhooks make their clients in this way.
+#[tokio::test]
+async fn a_client_acts_as_the_user_that_its_kubeconfig_impersonates() -> anyhow::Result<()> {
+    let dir = TestDir::new();
+    let _running = dir.start(&dir.path("data"));
+    let mut kubeconfig = Kubeconfig::load(&dir.path("kubeconfig"))?;
+    kubeconfig.users[0].body.get_mut("user").expect("a user")["as"] = "nobody".into();
+
+    let client = Client::connect(kubeconfig.client_config(None, &dir.path(""))?, "test")?;
+    let error = client.get("/api/v1/nodes").await.expect_err("forbidden").to_string();
+    assert!(error.contains("User \"nobody\" cannot list"), "{error}");
+    Ok(())
+}
