@@ -56,7 +56,7 @@ fn render() -> Result<String, std::fmt::Error> {
     let mut lifetimes = LIFETIMES.to_owned();
     let mut protections = PROTECTIONS.to_owned();
     let mut shared = SHARED.to_owned();
-    for (flag, Declaration { lifetime, scope, protection }) in declarations() {
+    for (flag, Declaration { lifetime, scope, protection, .. }) in declarations() {
         let repeated = match [Repeater::Service, Repeater::Restart].map(|it| lifetime.is_repeated_by(it)) {
             _ if flag == "--config" => "unless it is a file of kubeadm",
             [_, true] => "yes",
