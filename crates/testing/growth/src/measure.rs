@@ -72,6 +72,12 @@ impl Costs {
         self.stages.get(stage).expect(stage).charged
     }
 
+    /// Returns how many times as much CPU time each stage takes in `large`.
+    pub fn time_ratios(&self, large: &Self) -> Vec<(&'static str, f64)> {
+        let both = self.stages.iter().filter_map(|(name, small)| Some((*name, small, large.stages.get(name)?)));
+        both.map(|(name, small, large)| (name, large.used[2] as f64 / small.used[2] as f64)).collect()
+    }
+
     /// Describes the stages that panic, or that grow too fast from `self` to `large` without the budget paying for it.
     /// Time finds loops that neither allocate nor charge, but only the other units are the same in each run.
     pub fn problems(&self, large: &Self, compares_time: bool) -> Vec<String> {

@@ -114,7 +114,11 @@ fn the_control_plane_is_lost(first: &mut Host, saved: &Saved) -> Result<()> {
     first.machine.power_off()?;
     first.machine.power_on()?;
     first.sh("rm -r data")?;
-    first.start(FROM, READY)?;
+    let output = first.start(FROM, READY)?;
+
+    // The workers' volumes are newer. The restore fails until it can reach all nodes.
+    ensure!(output.contains("--volumes --prefer-backup=shop/data-db-"), "{output}");
+    first.prints(&format!("{RESTORE} --volumes --prefer-backup >/dev/null"), "")?;
 
     saved.compare(first)?;
     ensure!(nodes_of_replicas(first)? == saved.nodes);
@@ -144,21 +148,24 @@ fn a_disk_and_a_worker_are_lost(first: &Host, second: &Host, third: &mut Host, s
     first.sh(&in_replicas("touch newer"))?;
     second.sh("rm -r data/volumes/* data/engine/volumes/notes")?;
     third.stop()?;
-    first.fails(&format!("{RESTORE} --volumes"), "node third: ")?;
+    first.fails(&format!("{RESTORE} --volumes --prefer-backup"), "node third: ")?;
     second.prints("cat data/engine/volumes/notes/_data/file", "kept")?;
 
     third.machine.power_off()?;
     first.sh("kubectl delete node third; kubectl cordon later")?;
-    first.fails(&format!("{RESTORE} --volumes"), "its pod can run on no node")?;
+    first.fails(&format!("{RESTORE} --volumes --prefer-backup"), "its pod can run on no node")?;
     first.sh("kubectl uncordon later; kubectl -n shop delete pods -l app=db")?;
     first.prints("kubectl get node later -o jsonpath='{.spec.taints}'", "")?;
-    first.sh(&format!("{RESTORE} --volumes --images"))?;
+    first.sh(&format!("{RESTORE} --volumes --prefer-backup --images"))?;
 
     saved.compare(first)?;
     ensure_count(first, "newer", 1)
 }
 
 fn the_namespace_is_deleted(first: &Host, saved: &Saved) -> Result<()> {
+    // The earlier restores have retained the volumes, because the namespace has a custom resource.
+    let policy = r#"{"spec": {"persistentVolumeReclaimPolicy": "Delete"}}"#;
+    first.sh(&format!("kubectl patch $(kubectl get pv -o name | grep /pvc-) -p '{policy}'"))?;
     first.sh("kubectl delete namespace shop; kubectl delete -f kinds.yaml -l needed")?;
     first.sh(&format!("{RESTORE} --namespace shop"))?;
 
@@ -213,6 +220,7 @@ fn read_fields(host: &Host) -> Result<Fields> {
         ".creationTimestamp",
         "/volume-requests",
         "/volume-results",
+        "/restored-pods",
     ];
     fields.retain(|key, _| !volatile.iter().any(|end| key.ends_with(end)));
     fields.retain(|key, _| !key.contains(".status") || key.starts_with("Order "));

@@ -12,7 +12,7 @@ const GUIDE: &str = include_str!("../../../../../docs/guides/backup.md");
 const DIGESTS: &str = "cd data/volumes/pvc-*; cksum *";
 
 #[test]
-fn a_second_night_costs_what_has_changed_and_a_failed_one_leaves_no_snapshot() -> Result<()> {
+fn a_second_night_costs_what_has_changed_and_an_incomplete_one_is_kept_and_reported() -> Result<()> {
     let lab = Lab::new()?;
     let mut hosts = [Host::new(&lab, "one")?, Host::new(&lab, "new")?];
     let result = scenario(&mut hosts);
@@ -38,12 +38,15 @@ fn scenario([one, new]: &mut [Host; 2]) -> Result<()> {
     // restic's chunks differ for each repository, and have up to 8 MiB.
     ensure!(second < first + first / 3, "the repository has grown from {first} to {second} bytes");
 
+    let digests = one.sh(DIGESTS)?;
+    one.sh(&format!(". ./env; {}", guides_line("| coracle backup --verify -")?.replace('|', "| tee stream |")))?;
+
     let snapshots = one.sh("ls restic/snapshots")?;
-    one.fails("mv data/volumes/pvc-* .; sh -e night", "its directory is missing")?;
+    one.fails("mv data/volumes/pvc-* .; sh -e night", "the backup is incomplete")?;
+    ensure!(one.sh("ls restic/snapshots")?.lines().count() == snapshots.lines().count() + 1);
+    one.sh(". ./env; restic forget latest")?;
     ensure!(one.sh("ls restic/snapshots")? == snapshots);
 
-    let digests = one.sh("cd pvc-*; cksum *")?;
-    one.sh(&format!(". ./env; {}", guides_line("| coracle backup --verify -")?.replace('|', "| tee stream |")))?;
     one.sh("coracle backup - >objects; stat -c %a objects | grep -x 600")?;
     bad_streams_change_nothing(one)?;
     one.sh("coracle restore <(cat stream) --volumes")?;

@@ -2,7 +2,8 @@
 //! file must be intact unless the [model](world) allows its loss, and so must every row that a [`writer`] has acknowledged.
 //! And whether or not the command has succeeded, every workload that ran must run again.
 //!
-//! [`database`] does the same for restores and drains under a replicated PostgreSQL.
+//! [`database`] does the same for restores and drains under a replicated PostgreSQL, and [`applications`] for
+//! applications that Coracle does not recognize.
 //!
 //! Whatever the seed, a test runs each command of its group in [`table`], and fails if one has no effect.
 //!
@@ -12,6 +13,7 @@
 //! | `CORACLE_SEEDS=fresh` | Draws a seed, and prints it |
 //! | `CORACLE_COMMANDS=upgrade,reset` | Gives the ignored test only these commands, in this order |
 
+mod applications;
 mod commands;
 mod database;
 mod sequence;

@@ -13,6 +13,7 @@
 mod footprint;
 mod limits;
 mod products;
+mod restores;
 
 use coracle_growth::generate::{self, Part, Seed};
 use coracle_growth::measure::{Costs, SCALE};
