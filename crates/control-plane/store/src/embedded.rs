@@ -69,7 +69,7 @@
 //! like a backup ([`crate::backup`]), may hold less than clients have seen. It therefore continues at a far higher
 //! revision and without history, so that every older watch fails as compacted and its client lists again.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
@@ -79,6 +79,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::disk::{Disk, Loaded};
 use crate::lock::DirLock;
 use crate::memory::{Limits, Memory};
+use crate::progress::Progress;
 use crate::writer::{self, Reply, Request, Writer};
 use crate::{Encryptor, Entry, Export, Key, Outcome, Page, Range, Revision, Store, StoreError, Transaction, Watch};
 
@@ -97,6 +98,8 @@ pub struct Options {
 
 /// A store that owns a directory.
 pub struct Embedded {
+    dir: PathBuf,
+    progress: Arc<Progress>,
     memory: Arc<Memory>,
     writer: Arc<Mutex<Writer>>,
     requests: mpsc::Sender<Request>,
@@ -129,16 +132,18 @@ impl Embedded {
         let writer = Writer::new(disk, Arc::clone(&memory), expiries, options.seal.clone());
         let writer = Arc::new(Mutex::new(writer));
         let thread_writer = Arc::clone(&writer);
+        let progress = Arc::new(Progress::default());
+        let thread_progress = Arc::clone(&progress);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(io)?;
         spawn_thread("store-writer", move || {
-            let closed = writer::run(&thread_writer, receiver, &runtime);
+            let closed = writer::run(&thread_writer, &thread_progress, receiver, &runtime);
             drop(lock);
             if let Some(closed) = closed {
                 let _ = closed.send(());
             }
         })
         .map_err(io)?;
-        Ok(Self { memory, writer, requests, seal: options.seal })
+        Ok(Self { dir: dir.to_owned(), progress, memory, writer, requests, seal: options.seal })
     }
 
     /// Returns the limit on memory that is in effect, for [`Limits::earlier_memory_bytes_max`].
@@ -173,7 +178,7 @@ impl Embedded {
     /// Commits on the calling thread if the writer is idle; otherwise returns the transaction.
     fn try_commit_inline(&self, transaction: Transaction) -> Result<Result<Outcome, StoreError>, Transaction> {
         let Ok(mut writer) = self.writer.try_lock() else { return Err(transaction) };
-        let outcome = writer.commit(transaction)?;
+        let outcome = self.progress.during(|| writer.commit(transaction))?;
         if writer.needs_maintenance() {
             // If the queue is full, the writer thread is about to wake anyway.
             let _ = self.requests.try_send(Request::Wake);
@@ -241,7 +246,11 @@ impl Store for Embedded {
     }
 
     fn write_error(&self) -> Option<StoreError> {
-        self.memory.write_error()
+        let Some(time) = self.progress.stalled_for(std::time::Instant::now()) else { return self.memory.write_error() };
+        Some(StoreError::Io {
+            path: self.dir.clone(),
+            detail: format!("a write has not ended for {}s", time.as_secs()),
+        })
     }
 
     fn local_revision(&self) -> Revision {

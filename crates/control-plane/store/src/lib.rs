@@ -32,6 +32,7 @@ mod mark;
 mod memory;
 mod model;
 mod opening;
+mod progress;
 mod quota;
 mod record;
 mod replay;

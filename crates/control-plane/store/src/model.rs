@@ -384,7 +384,7 @@ pub trait Store: Send + Sync + 'static {
     fn local_size(&self, collection: &str) -> (usize, usize);
     /// Returns the revision that memory has reached.
     fn local_revision(&self) -> Revision;
-    /// Returns the error that writes currently fail with, until one succeeds again.
+    /// Returns the error that writes currently fail with, until one succeeds again. A write that hangs counts too.
     fn write_error(&self) -> Option<StoreError>;
     /// Returns the revision of the collection's last change.
     fn local_collection_revision(&self, collection: &str) -> Revision;

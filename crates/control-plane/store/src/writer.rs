@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::disk::{Disk, unix_now};
 use crate::memory::{Change, Memory};
+use crate::progress::Progress;
 use crate::quota::{self, Quota};
 use crate::record::Row;
 use crate::seal::Sealed;
@@ -491,6 +492,7 @@ impl Writer {
 /// of the close request, to be notified once the directory lock is released.
 pub(crate) fn run(
     writer: &Mutex<Writer>,
+    progress: &Progress,
     mut requests: mpsc::Receiver<Request>,
     runtime: &tokio::runtime::Runtime,
 ) -> Option<oneshot::Sender<()>> {
@@ -515,8 +517,8 @@ pub(crate) fn run(
             Err(_) => {}
         }
         writer.expire(&mut batch);
-        writer.finish(batch);
-        writer.maintain();
+        progress.during(|| writer.finish(batch));
+        progress.during(|| writer.maintain());
     }
     requests.close();
     while let Ok(request) = requests.try_recv() {
