@@ -36,6 +36,7 @@ mod oci;
 mod prepare;
 mod privileges;
 mod propagation;
+mod readiness;
 mod records;
 mod refused_files;
 mod runtime;

@@ -70,6 +70,7 @@ pub struct Runtime {
     /// The socket to the fork server, which is started for the first pod.
     pub(crate) fork_server: tokio::sync::OnceCell<Arc<OwnedFd>>,
     pub(crate) features: tokio::sync::OnceCell<coracle_cri::RuntimeFeatures>,
+    pub(crate) readiness: crate::readiness::Readiness,
     state: Mutex<State>,
     weak_self: std::sync::Weak<Self>,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
@@ -140,6 +141,7 @@ impl Runtime {
             cgroups,
             own_caps,
             boot_id: info::boot_id(),
+            readiness: Default::default(),
             state: Mutex::default(),
             events: broadcast::Sender::new(EVENTS_MAX),
             config,

@@ -20,7 +20,7 @@ impl RuntimeService for Runtime {
 
     async fn status(&self) -> Result<RuntimeStatus> {
         Ok(RuntimeStatus {
-            runtime_ready: Ok(()),
+            runtime_ready: self.readiness.check(&self.dirs.data),
             network_ready: self.network.ready().await.map_err(|reason| reason.0),
             handlers: self.handlers().await,
             supplemental_groups_policy: true,
