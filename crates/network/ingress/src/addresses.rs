@@ -24,6 +24,12 @@ impl Addresses {
         self.0.insert((address, unbound.filter_map(|port| port.parse().ok()).collect()));
     }
 
+    /// Returns those of the ports that every node has tried in vain.
+    pub fn unbound(&self, ports: &[u16]) -> Vec<u16> {
+        let is_unbound = |port: &u16| !self.0.is_empty() && self.0.iter().all(|(_, unbound)| unbound.contains(port));
+        ports.iter().copied().filter(is_unbound).collect()
+    }
+
     /// Returns those that listen on one of the ports, sorted.
     pub fn with_any(&self, ports: &[u16]) -> Vec<String> {
         let listening = self.0.iter().filter(|(_, unbound)| ports.iter().any(|port| !unbound.contains(port)));

@@ -42,8 +42,10 @@ impl Statuses {
         let has_room = |count: usize| count < WRITES_PER_ROUND_MAX && started.elapsed() < ROUND_TIME_MAX;
         let mut count = 0;
         for status in &plan.statuses {
+            let ports = status.ports();
+            let status = status.with_unbound(&addresses.unbound(&ports));
             if has_room(count)
-                && let Some(update) = status.update(&addresses.with_any(&status.ports()), &now)
+                && let Some(update) = status.update(&addresses.with_any(&ports), &now)
             {
                 count += usize::from(patch_status(writes, watched, &status.item, update).await);
             }

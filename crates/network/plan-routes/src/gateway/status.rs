@@ -1,5 +1,6 @@
 //! The statuses of the Gateway API's objects.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 
 use coracle_api_meta::Value;
@@ -146,6 +147,23 @@ impl Status {
         };
         let is_new = new.as_object().is_some_and(|fields| fields.iter().any(differs));
         is_new.then_some(new)
+    }
+
+    /// Returns this status, in which the listeners on the `unbound` ports are not programmed.
+    pub fn with_unbound(&self, unbound: &[u16]) -> Cow<'_, Self> {
+        let mut status = Cow::Borrowed(self);
+        if !unbound.is_empty()
+            && let Verdict::Gateway { listeners, .. } = &mut status.to_mut().verdict
+        {
+            for listener in listeners {
+                let Some(port) = listener.port.filter(|port| unbound.contains(port)) else { continue };
+                let fault = ("Pending", format!("no node can listen on port {port}: see the Gateway's Events"));
+                for condition in listener.conditions.iter_mut().filter(|it| it.kind == "Programmed" && it.status) {
+                    *condition = Condition::unless("Programmed", Some(&fault));
+                }
+            }
+        }
+        status
     }
 
     /// Returns the ports on which a Gateway serves.

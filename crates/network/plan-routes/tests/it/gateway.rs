@@ -203,6 +203,14 @@ fn a_listener_reports_why_it_cannot_serve() {
 }
 
 #[test]
+fn a_listener_whose_port_no_node_can_open_is_not_programmed() {
+    let compiled = with_gateway("{name: a, protocol: HTTP, port: 80}, {name: b, protocol: HTTP, port: 8080}").compile();
+    let gateway = compiled.plan.statuses.iter().find(|it| it.item.title() == "Gateway ns/edge").expect("a status");
+    let status = gateway.with_unbound(&[8080]).update(&["192.0.2.1".to_owned()], "now").unwrap_or_default();
+    assert_eq!([0, 1].map(|index: usize| faults(&status["listeners"][index])), ["", "Programmed False Pending"]);
+}
+
+#[test]
 fn a_status_is_written_once_and_keeps_the_entries_of_others() {
     let mut cluster = with_gateway(HTTP);
     route(&mut cluster, "HTTPRoute", "ns/web", "rules: [{to(web)to}]");
