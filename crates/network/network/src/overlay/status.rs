@@ -11,7 +11,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use coracle_files::{Durability, Replace};
-use coracle_host_net::{HostNet as _, Kernel, RouteEntry};
+use coracle_host_net::{EchoSocket, HostNet as _, Kernel, RouteEntry};
+use coracle_nft::Family;
 use futures::StreamExt as _;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,7 @@ use crate::{Error, state_dir};
 const PROBE_PORT: u16 = 33434;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_ATTEMPTS_MAX: usize = 3;
+const PING_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const CONCURRENT_PROBES_MAX: usize = 64;
 
 /// What the agent last knew.
@@ -142,15 +144,35 @@ impl fmt::Display for Status {
 /// Sends a small packet, then one as large as the MTU.
 pub(super) async fn reach(gateway: IpAddr, mtu: u32) -> Result<Duration, String> {
     let headers = if gateway.is_ipv4() { 28 } else { 48 };
-    let round_trip = probe(gateway, 1).await.map_err(|error| match error.kind() {
-        ErrorKind::TimedOut => "no reply; check the node and the firewalls on the way".to_owned(),
-        _ => error.to_string(),
-    })?;
+    let round_trip = match probe(gateway, 1).await {
+        Ok(round_trip) => round_trip,
+        // The node's firewall may refuse the datagram although it passes the traffic of pods. Coracle makes it accept ICMP.
+        Err(error) => {
+            return ping(gateway).await.ok_or_else(|| match error.kind() {
+                ErrorKind::TimedOut => "no reply; check the node and the firewalls on the way".to_owned(),
+                _ => error.to_string(),
+            });
+        }
+    };
     let large = probe(gateway, (mtu as usize).saturating_sub(headers)).await;
     large.map_err(|_| {
         format!("packets of {mtu} bytes are lost; set the MTU of the nodes' interfaces to that of the path")
     })?;
     Ok(round_trip)
+}
+
+async fn ping(address: IpAddr) -> Option<Duration> {
+    let socket = EchoSocket::open(Family::of(address)).ok()?;
+    let start = Instant::now();
+    socket.send(address);
+
+    while !socket.take_replies().contains(&address) {
+        if start.elapsed() >= PROBE_TIMEOUT {
+            return None;
+        }
+        tokio::time::sleep(PING_POLL_INTERVAL).await;
+    }
+    Some(start.elapsed())
 }
 
 async fn probe(address: IpAddr, payload_bytes: usize) -> io::Result<Duration> {
