@@ -10,12 +10,14 @@
 mod classify;
 pub(super) mod docker_user;
 mod firewalld;
+mod inbound;
 mod legacy;
 mod nftables;
 mod openings;
 mod plan;
 mod trusted;
 
+pub(super) use self::inbound::blocked_ports;
 use self::nftables::Table;
 pub(super) use self::trusted::sync_guard;
 use crate::host::{Admitted, FirewallFinding};

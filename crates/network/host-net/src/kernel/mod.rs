@@ -81,6 +81,12 @@ impl Kernel {
         pod::enable_loopback(&pod::open(netns)?, netns).await
     }
 
+    /// Returns those of the TCP ports that a firewall certainly closes to other machines, each with its nftables table.
+    #[coracle_tasks::boxed]
+    pub async fn blocked_ports(&self, family: Family, ports: &[u16]) -> Result<Vec<(u16, String)>> {
+        Ok(Vec::from_iter(firewall::blocked_ports(&self.nftables, family.into(), ports).await?))
+    }
+
     /// Reports the firewalls that would block pods, and whether Coracle handles each. Changes nothing.
     pub async fn firewall_findings(&self) -> Result<Vec<FirewallFinding>> {
         firewall::findings(&self.nftables).await

@@ -20,14 +20,23 @@ pub(super) struct Classified {
 
 /// What the last load put into the register.
 #[derive(Clone, Copy)]
-enum Loaded {
+pub(super) enum Loaded {
     InterfaceName,
     InterfaceIndex,
     Family,
     Protocol,
+    DestinationPort,
     /// `ct state`, and whether the mask keeps `new`.
     State(bool),
     Other,
+}
+
+impl Loaded {
+    /// Returns what is in the register after a `bitwise` expression.
+    pub(super) fn masked(self, bitwise: &[u8]) -> Self {
+        let keeps_new = value_in(bitwise, 4).first_chunk().is_some_and(|mask| has_new(u32::from_ne_bytes(*mask)));
+        if let Self::State(_) = self { Self::State(keeps_new) } else { Self::Other }
+    }
 }
 
 pub(super) fn classify(expressions: &[u8], interface: Option<&str>) -> Classified {
@@ -39,10 +48,7 @@ pub(super) fn classify(expressions: &[u8], interface: Option<&str>) -> Classifie
         match text(expression, 1).as_str() {
             "counter" | "log" => {}
             name @ ("meta" | "payload" | "ct") => loaded = load(name, data),
-            "bitwise" => {
-                let keeps_new = value_in(data, 4).first_chunk().is_some_and(|mask| has_new(u32::from_ne_bytes(*mask)));
-                loaded = if let Loaded::State(_) = loaded { Loaded::State(keeps_new) } else { Loaded::Other };
-            }
+            "bitwise" => loaded = loaded.masked(data),
             "cmp" => {
                 let equal = number(data, 2) == Some(0);
                 let operand = value_in(data, 3);
@@ -54,12 +60,12 @@ pub(super) fn classify(expressions: &[u8], interface: Option<&str>) -> Classifie
                     Loaded::Family => true,
                     Loaded::Protocol => !equal || PROTOCOLS.iter().any(|protocol| operand == [*protocol]),
                     Loaded::State(keeps_new) => keeps_new != equal,
-                    Loaded::Other => false,
+                    Loaded::DestinationPort | Loaded::Other => false,
                 };
             }
             "match" => match (text(data, 1).as_str(), attribute(data, 3).unwrap_or_default()) {
                 ("comment", _) => rule.comment = Some(text(data, 3)),
-                ("conntrack", info) => catch_all &= conntrack_matches_new(info),
+                ("conntrack", info) => catch_all &= conntrack_selects_new(info) == Some(true),
                 _ => catch_all = false,
             },
             "target" if text(data, 1) == "REJECT" => rule.action = Action::Drop,
@@ -74,8 +80,9 @@ pub(super) fn classify(expressions: &[u8], interface: Option<&str>) -> Classifie
     rule
 }
 
-fn load(expression: &str, data: &[u8]) -> Loaded {
+pub(super) fn load(expression: &str, data: &[u8]) -> Loaded {
     const NETWORK_HEADER: u32 = 1;
+    const TRANSPORT_HEADER: u32 = 2;
     match (expression, number(data, 2)) {
         ("meta", Some(4 | 5)) => Loaded::InterfaceIndex,
         ("meta", Some(6 | 7)) => Loaded::InterfaceName,
@@ -85,6 +92,9 @@ fn load(expression: &str, data: &[u8]) -> Loaded {
         // `ip protocol` and `ip6 nexthdr`.
         ("payload", Some(NETWORK_HEADER)) if matches!((number(data, 3), number(data, 4)), (Some(9 | 6), Some(1))) => {
             Loaded::Protocol
+        }
+        ("payload", Some(TRANSPORT_HEADER)) if (number(data, 3), number(data, 4)) == (Some(2), Some(2)) => {
+            Loaded::DestinationPort
         }
         _ => Loaded::Other,
     }
@@ -102,17 +112,17 @@ fn verdict(immediate: &[u8]) -> Action {
     }
 }
 
-/// Whether an `xt_conntrack_mtinfo3` selects new connections and tests nothing but the state.
-fn conntrack_matches_new(info: &[u8]) -> bool {
+/// Whether an `xt_conntrack_mtinfo3` selects new connections. `None` if it tests more than the state.
+pub(super) fn conntrack_selects_new(info: &[u8]) -> Option<bool> {
     const STATE: u16 = 1;
     const STATE_ALIAS: u16 = 1 << 13;
     let field =
         |offset: usize| info.get(offset..).and_then(<[u8]>::first_chunk).map(|bytes| u16::from_ne_bytes(*bytes));
-    let (Some(flags), Some(inverted), Some(states)) = (field(146), field(148), field(150)) else { return false };
-    flags & !STATE_ALIAS == STATE && has_new(states.into()) != (inverted & STATE != 0)
+    let (Some(flags), Some(inverted), Some(states)) = (field(146), field(148), field(150)) else { return None };
+    (flags & !STATE_ALIAS == STATE).then(|| has_new(states.into()) != (inverted & STATE != 0))
 }
 
-fn has_new(states: u32) -> bool {
+pub(super) fn has_new(states: u32) -> bool {
     states & u32::from(STATE_NEW) != 0
 }
 
