@@ -78,6 +78,7 @@ impl Copier {
         if is_present && locked(&self.silent).contains_key(&asked.name) {
             return None;
         }
+        let mut advice = "it must run this release, and admit nodes to";
         let error = match Peer::connect(&asked.name, asked.socket, SERVER_NAME, &self.credentials) {
             Ok(peer) => {
                 let peer = peer.with_image(name, pod);
@@ -90,7 +91,8 @@ impl Copier {
                     Ok(Err(error)) => error.to_string(),
                     Err(_) => {
                         locked(&self.silent).insert(asked.name.clone(), Instant::now());
-                        "it does not respond".to_owned()
+                        advice = "it may be down or busy, or a firewall may drop the packets to";
+                        format!("no response within {ANSWER_TIMEOUT:?}")
                     }
                 }
             }
@@ -99,7 +101,7 @@ impl Copier {
         warn_limited!(
             error,
             node = asked.name,
-            "failed to ask a control plane for its images: it must run this release, and admit nodes to {}",
+            "failed to ask a control plane for its images: {advice} {}",
             asked.socket
         );
         None
