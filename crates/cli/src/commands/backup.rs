@@ -51,16 +51,21 @@ pub struct Options {
     /// before and after their volumes are captured.
     #[arg(long, requires = "volumes")]
     hooks: bool,
-    /// Writes nothing, but checks that the backup TARGET is whole and shows what it holds.
+    /// Writes nothing, but checks that the backup TARGET is whole, that its keys load and that its Secrets can be
+    /// decrypted, and shows what it holds.
     #[arg(long, conflicts_with_all = ["file", "of_nodes", "data_dir", "kubeconfig", "context"])]
     verify: bool,
+    /// For --verify: the EncryptionConfiguration of the backup's cluster, if it had one.
+    #[arg(long, value_name = "FILE", requires = "verify")]
+    encryption_provider_config: Option<PathBuf>,
     #[command(flatten)]
     access: crate::flags::backup::AccessFlags,
 }
 
 pub async fn run(options: Options) -> Result<ExitCode> {
     if options.verify {
-        let backup = coracle_tasks::blocking(|| options.access.open_once(&options.target))?;
+        let mut backup = coracle_tasks::blocking(|| options.access.open_once(&options.target))?;
+        coracle_tasks::blocking(|| backup.verify(options.encryption_provider_config.as_deref()))?;
         let verdict = if backup.summary().is_complete() { "a whole backup" } else { "undamaged, but incomplete" };
         say!("{} is {verdict}.\n{}", backup.location(), backup.summary());
         return Ok(exit_code(backup.summary()));

@@ -54,6 +54,9 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     let data_dir = options.up.data_dir()?;
     if data_dir.exists() {
         check_is_member(&options, &data_dir)?;
+        if options.up.config.dry_run {
+            return options.up.dry_run(None).await;
+        }
     } else if options.up.config.dry_run {
         let Joining { discovery, node_name, node, .. } = joining(&options, &data_dir).await?;
         coracle_join::check_join(&discovery, &node_name, &node).await?;

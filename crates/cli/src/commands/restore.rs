@@ -202,15 +202,13 @@ pub struct Requested<'a> {
     pub service_cidr: Option<&'a str>,
 }
 
-/// Creates the cluster in `data_dir` from the backup of `--from`, if there is one.
-pub async fn create_cluster(
+/// Reads the backup of `--from`, if there is one. Fails if it does not suit the data directory or the flags.
+pub fn open_for_cluster(
     flags: &BackupFlags,
     data_dir: &DataDir,
     requested: &Requested<'_>,
-    api: &ApiOptions,
-    role: Role,
-) -> Result<()> {
-    let Some(from) = &flags.from else { return Ok(()) };
+) -> Result<Option<coracle_backup::Backup>> {
+    let Some(from) = &flags.from else { return Ok(None) };
     ensure!(
         !data_dir.exists(),
         "{} has a cluster, and a restore overwrites nothing: omit --from to start it, or choose another {}",
@@ -225,6 +223,18 @@ pub async fn create_cluster(
     ] {
         ensure!(requested.is_none_or(|cidr| cidr == stored), "the backup's cluster has {flag} {stored}: omit the flag");
     }
+    Ok(Some(backup))
+}
+
+/// Creates the cluster in `data_dir` from the backup of `--from`, if there is one.
+pub async fn create_cluster(
+    flags: &BackupFlags,
+    data_dir: &DataDir,
+    requested: &Requested<'_>,
+    api: &ApiOptions,
+    role: Role,
+) -> Result<()> {
+    let Some(backup) = open_for_cluster(flags, data_dir, requested)? else { return Ok(()) };
     say!("Restoring {}\n{}", backup.location(), backup.summary());
     let encryption = api.encryption_provider_config.clone();
     let lock = data_dir.lock()?;

@@ -6,8 +6,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use coracle_client::Kubeconfig;
-use coracle_ha::status::Status;
 use coracle_location::ClusterLocation;
+use coracle_problems::Severity;
+use coracle_status::{Status, Verdict};
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -40,12 +41,7 @@ async fn read(location: &ClusterLocation) -> Result<Status> {
             return Ok(Status::read_through_api(config, local.as_ref()).await);
         }
     }
-    let data_dir = data_dir?;
-    let mut status = Status::read(&data_dir).await?;
-    let applied = coracle_apply::Status::load(&data_dir);
-    status.problems.extend(applied.map_or_else(|error| vec![format!("{error:#}")], |applied| applied.problems()));
-    status.healthy = status.problems.is_empty();
-    Ok(status)
+    Status::read(&data_dir?, &[]).await
 }
 
 fn render(status: &Status) -> String {
@@ -80,10 +76,30 @@ fn render(status: &Status) -> String {
         table(["ETCD MEMBER", "ID", "URL", "ROLE", "VERSION", "SIZE"], members),
         table(["CERTIFICATE", "EXPIRES", "RESIDUAL TIME"], certificates),
         table(["LAST BACKUP", "TAKEN", "SIZE"], backups),
-        table(["WARNINGS"], status.warnings.iter().map(|warning| [warning.clone()])),
-        table(["PROBLEMS"], status.problems.iter().map(|problem| [problem.clone()])),
+        findings("NOT CHECKED", status, Severity::Unknown),
+        findings("WARNINGS", status, Severity::Warning),
+        findings("PROBLEMS", status, Severity::Error),
     ];
-    tables.concat() + if status.healthy { "The cluster is healthy." } else { "" }
+
+    let summary = match status.verdict {
+        Verdict::Healthy => "The cluster is healthy.",
+        Verdict::Unknown => "The cluster is healthy as far as it was checked. See NOT CHECKED for the rest.",
+        Verdict::Broken => "",
+    };
+    tables.concat() + summary
+}
+
+/// Lists the causes. Those that follow each other with the same code and remedy share the line with these.
+fn findings(title: &str, status: &Status, severity: Severity) -> String {
+    let mut all = Vec::from_iter(status.findings_of(severity));
+    all.sort_by(|one, other| one.code.cmp(&other.code));
+
+    let mut lines = Vec::new();
+    for group in all.chunk_by(|one, other| one.code == other.code && one.remedy == other.remedy) {
+        lines.extend(group.iter().map(|finding| [finding.to_string()]));
+        lines.extend(group.first().map(|finding| [format!("    {}: {}", finding.code, finding.remedy)]));
+    }
+    table([title], lines.into_iter())
 }
 
 fn or_none(value: Option<impl ToString>) -> String {

@@ -101,7 +101,12 @@ async fn make_plan(cluster: &Cluster, options: &Options) -> Result<Plan> {
 }
 
 async fn execute(cluster: &Cluster, plan: &Plan, options: &Options, data_dir: &DataDir) -> Result<()> {
-    let health = Health { data_dir, excluded_nodes: &options.exclude_nodes, is_rollback: options.rollback };
+    let health = Health {
+        data_dir,
+        excluded_nodes: &options.exclude_nodes,
+        is_rollback: options.rollback,
+        baseline: Default::default(),
+    };
     let work: Vec<&Step> = plan.work().collect();
     health.wait(&work, FIRST_HEALTH_TIME_MAX).await.context("nothing was changed")?;
     for step in &work {

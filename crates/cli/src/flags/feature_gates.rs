@@ -32,6 +32,11 @@ fn check_gate(name: &str, requested: bool, version: KubeVersion) -> Result<(), S
         (Some(is_on), Support::Default) if is_on != requested => {
             unsupported(&format!("the gate is fixed at its {version} default, {is_on}"))
         }
+        (Some(is_on), Support::Either) if is_on != requested => {
+            let remedy = "if the feature has a setting of its own, use that";
+            eprintln!("coracle: warning: --feature-gates {name}={requested} has no effect: {remedy}");
+            Ok(())
+        }
         _ => Ok(()),
     }
 }

@@ -1,6 +1,7 @@
 //! The settings that `doctor --security` judges.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use super::layers::path_of_process;
 use super::{Origin, Settings, Value};
@@ -22,6 +23,10 @@ impl Settings {
             chosen_node_name: given("node-name"),
             kubelet_port: self.value("kubelet-port").integer(),
             kubelet_config: path("kubelet-config"),
+            kubelet_config_dir: path("kubelet-config-dir"),
+            input_files: self.input_files(pid),
+            finished_pods_max: self.value("terminated-pod-gc-threshold").integer(),
+            collects_pods: self.collects_pods(),
             has_seccomp_default: self.value("seccomp-default") == Value::Bool(true),
             pod_pids_max: self.value("pod-max-pids").integer().filter(|limit: &u64| *limit > 0),
             cni_conf_dir: path("cni-conf-dir"),
@@ -42,6 +47,29 @@ impl Settings {
             audit_files_max: limit("audit-log-maxbackup"),
             audit_megabytes_max: limit("audit-log-maxsize"),
         }
+    }
+
+    /// Returns each file that a setting names for reading, with the key of that setting.
+    fn input_files(&self, pid: u32) -> Vec<(String, PathBuf)> {
+        let mut files = Vec::new();
+        for entry in &self.entries {
+            let texts = entry.texts.iter().map(String::as_str).filter(|text| !text.is_empty());
+            let paths: Vec<&str> = match entry.key.as_str() {
+                // `CERTIFICATE,KEY:NAMES`
+                "tls-sni-cert-key" => texts.flat_map(|text| text.split([',', ':']).take(2)).collect(),
+                key if self.keys.is_input_file(key) => texts.collect(),
+                _ => continue,
+            };
+            files.extend(paths.into_iter().map(|path| (entry.key.clone(), path_of_process(pid, path))));
+        }
+        files
+    }
+
+    fn collects_pods(&self) -> bool {
+        let Some(entry) = self.entry("controllers") else { return true };
+        let has = |name: &str| entry.texts.iter().flat_map(|text| text.split(',')).any(|given| given == name);
+        let names = ["podgc", "pod-garbage-collector-controller"];
+        names.into_iter().any(has) || (has("*") && !names.iter().any(|name| has(&format!("-{name}"))))
     }
 
     fn admission_plugins(&self) -> Vec<String> {

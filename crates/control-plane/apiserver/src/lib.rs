@@ -68,4 +68,5 @@ pub use config::{
     StartError, StorageEncryption, TokenConfig, TokenWebhook, Unhealthy,
 };
 pub use http::server::{InProcess, Server};
+pub use registry::components::LocalComponents;
 pub use storage::history::HistoryConfig;

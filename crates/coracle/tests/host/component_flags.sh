@@ -71,8 +71,11 @@ shows 'code="unexpected"' 7002/metrics --oauth2-bearer admin
 shows status=200 7002/readyz --curves P-521
 shows status=000 7002/readyz --curves X25519:P-256
 
+: No scheduler runs beside a separate API server.
+shows '10259/healthz' 7002/api/v1/componentstatuses/scheduler --oauth2-bearer admin
+
 : A whole cluster must admit its own clients.
-dry_run() { "$0" up --dry-run --no-node --data-dir=whole "$@" 2>&1; }
+dry_run() { "$0" up --dry-run --no-node --data-dir=whole --listen=127.0.0.1:0 "$@" 2>&1; }
 dry_run --tls-curve-preferences=25,24
 if dry_run --tls-curve-preferences=25 >refusal; then exit 1; fi
 grep -q 'cannot connect' refusal

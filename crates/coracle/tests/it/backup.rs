@@ -174,6 +174,32 @@ fn a_failed_backup_directory_leaves_nothing_and_can_be_repeated() -> std::io::Re
 }
 
 #[test]
+fn a_backup_is_verified_only_with_working_keys() -> std::io::Result<()> {
+    let dir = TestDir::new();
+    let running = dir.start(&dir.path("data"));
+    dir.succeeds("kubectl create secret generic password --from-literal a=b");
+    drop(running);
+    dir.succeeds("backup --data-dir data copy");
+
+    let other_key = std::fs::read_to_string(dir.path("copy/pki/front-proxy-ca.key"))?;
+    for (name, damaged, message) in [
+        ("encryption.key", "A".repeat(43) + "=", "cannot decrypt secrets default/password"),
+        ("ca.key", other_key, "is not the key of pki/ca.crt"),
+        ("sa.key", String::new(), "pki/sa.key is damaged"),
+    ] {
+        let path = dir.path("copy/pki").join(name);
+        std::fs::rename(&path, dir.path("whole"))?;
+        dir.fails("backup --verify copy", &format!("pki/{name} is missing"));
+        std::fs::write(&path, damaged)?;
+        dir.fails("backup --verify copy", message);
+        std::fs::rename(dir.path("whole"), &path)?;
+    }
+    dir.succeeds("backup --verify copy");
+    dir.fails("up --no-node --data-dir new --from copy --service-cidr 10.7.0.0/16 --dry-run", "omit the flag");
+    Ok(())
+}
+
+#[test]
 fn a_key_file_that_has_gone_fails_the_automatic_backups_and_not_the_start() -> std::io::Result<()> {
     let dir = TestDir::new();
     let plug_in = || std::fs::copy(format!("{FIXTURE}/passphrase"), dir.path("key"));

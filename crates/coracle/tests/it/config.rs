@@ -15,10 +15,15 @@ fn a_cluster_runs_from_files_as_they_were_saved() -> anyhow::Result<()> {
     let file = "audit-policy-file: policy.yaml\naudit-log-path: audit.log\nevent-ttl: 2h\nlisten: 192.0.2.1:1\n";
     std::fs::write(dir.path("config.yaml"), utf16(file))?;
 
-    let dry = dir.succeeds("up --config config.yaml --no-node --data-dir data --dry-run");
+    let dry_run = "up --config config.yaml --no-node --data-dir data --dry-run";
+    dir.fails(dry_run, "not an address of this host");
+    dir.fails(&format!("{dry_run} --listen 127.0.0.1:0 --authorization-config policy.yaml"), "--authorization-config");
+    let dry = dir.succeeds(&format!("{dry_run} --listen 127.0.0.1:0 --feature-gates KubeletPSI=false"));
+    assert!(dry.contains("KubeletPSI=false has no effect"), "{dry}");
     assert!(dry.contains("config.yaml:3") && !dir.path("data").exists(), "{dry}");
     dir.fails("up --config config.yaml --no-node --data-dir data --dry-run --pod-cidr 10.96.0.0/24", "overlap");
-    let (succeeded, output) = dir.coracle("up --no-node --data-dir data --dry-run --cri-socket unix:///absent.sock");
+    let (succeeded, output) =
+        dir.coracle("up --no-node --data-dir data --dry-run --listen 127.0.0.1:0 --cri-socket unix:///absent.sock");
     assert!(!succeeded && output.contains("absent.sock: No such file"), "{output}");
     dir.fails("config show up --node-name Upper", "--node-name \"Upper\"");
 

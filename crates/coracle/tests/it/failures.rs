@@ -81,6 +81,7 @@ fn a_stuck_loop_fails_liveness_but_not_readiness() {
         wait_for(path, WAIT_MAX, || up.dir.kubectl(&["get", "--raw", path]).contains("has made no progress"));
     }
     assert!(up.dir.kubectl(&["get", "--raw", "/livez"]).contains("[-]loops failed"));
+    assert!(up.dir.kubectl(&["get", "componentstatus", "controller-manager"]).contains("Unhealthy"));
     assert_eq!(up.dir.kubectl(&["get", "--raw", "/readyz"]).trim(), "ok");
 }
 

@@ -7,6 +7,7 @@ mod bench;
 mod config;
 mod failures;
 mod memory;
+mod metrics;
 #[path = "../no_node/mod.rs"]
 mod no_node;
 mod protections;

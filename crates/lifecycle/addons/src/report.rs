@@ -1,26 +1,21 @@
-//! What a control plane cannot write. Its API server serves the report from memory, since admission could refuse to
-//! store it.
+//! Publishes what a control plane cannot write, and keeps the list of the built-in objects.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use coracle_client::Client;
 use coracle_plan_addons::Plan;
+use coracle_problems::{Code, Findings, Part, Source};
 use coracle_tasks::locked;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-const PATH: &str = "/coracle/built-in-objects";
 /// Of the reconciler's problems, and of the refusals of other components.
 const PROBLEMS_MAX: usize = 20;
-/// A webhook chooses its own message.
-const MESSAGE_CHARS_MAX: usize = 500;
 /// Longer than a component's delay between retries plus the longest timeout of a webhook.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The state of the built-in objects, as one control plane sees it.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Serialize)]
 pub struct Report {
     /// The objects that should exist, as `KIND NAME` or `KIND NAMESPACE/NAME`.
     pub objects: Vec<String>,
@@ -36,41 +31,37 @@ pub struct Reporter(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    report: Report,
+    objects: Vec<String>,
     serves_dns: bool,
-    /// The time and message of each write's last refusal.
-    refusals: BTreeMap<String, (Instant, String)>,
-}
-
-/// Asks one API server. The report of release 0.5.0, or of a separate API server, is empty.
-pub async fn read(client: &Client) -> coracle_client::Result<Report> {
-    match client.get(PATH).await {
-        Err(error) if error.is_not_found() => Ok(Report::default()),
-        body => Ok(coracle_json::from_slice(&body?)?),
-    }
+    logged_warnings: Vec<String>,
+    warnings: Source,
+    own_writes: Source,
+    /// The last refusal of each write of another component, with its time.
+    refusals: BTreeMap<String, (Instant, Source)>,
 }
 
 impl Reporter {
     /// Returns the current report.
     #[must_use]
-    pub fn report(&self, now: Instant) -> Report {
-        let mut state = locked(&self.0);
-        state.expire(now);
-
-        let mut report = state.report.clone();
-        report.problems.extend(state.refusals.values().map(|(_, message)| message.clone()));
-        report
+    pub fn report(&self) -> Report {
+        let mut own = coracle_problems::current(Part::ControlPlane);
+        own.retain(|problem| problem.is(Code::WriteRefused) || problem.is(Code::ConfigIgnored));
+        let Findings { problems, warnings, .. } = Findings::new(own);
+        Report { objects: locked(&self.0).objects.clone(), problems, warnings }
     }
 
     /// Records how another component's attempt to write `what` has ended. A refusal is reported until an attempt
     /// succeeds, or the attempts stop.
     pub fn note_write(&self, what: &str, refusal: Option<&str>, now: Instant) {
         let mut state = locked(&self.0);
-        state.expire(now);
-        state.refusals.remove(what);
+        state.refusals.retain(|other, (at, _)| other != what && now.duration_since(*at) < REFUSAL_LIFETIME);
 
-        if let Some(refusal) = refusal.filter(|_| state.refusals.len() < PROBLEMS_MAX) {
-            state.refusals.insert(what.to_owned(), (now, one_line(&format!("cannot write {what}: {refusal}"))));
+        if let Some(refusal) = refusal
+            && state.refusals.len() < PROBLEMS_MAX
+        {
+            let source = Source::expiring(REFUSAL_LIFETIME);
+            source.set([Code::WriteRefused.because(format!("cannot write {what}: {refusal}"))]);
+            state.refusals.insert(what.to_owned(), (now, source));
         }
     }
 
@@ -84,29 +75,20 @@ impl Reporter {
     pub(crate) fn set_plan(&self, plan: &Plan) {
         let mut state = locked(&self.0);
         state.serves_dns = plan.serves_dns;
-        state.report.objects = plan.objects.iter().map(ToString::to_string).collect();
-        let known = std::mem::replace(&mut state.report.warnings, plan.warnings.clone());
+        state.objects = plan.objects.iter().map(ToString::to_string).collect();
+        state.warnings.set(plan.warnings.iter().map(|warning| Code::ConfigIgnored.because(warning)));
+        let known = std::mem::replace(&mut state.logged_warnings, plan.warnings.clone());
         drop(state);
 
         plan.warnings.iter().filter(|warning| !known.contains(warning)).for_each(|warning| tracing::warn!("{warning}"));
     }
 
     pub(crate) fn set_problems<'a>(&self, mut problems: impl Iterator<Item = &'a String>) {
-        let mut lines: Vec<String> = problems.by_ref().take(PROBLEMS_MAX).map(|problem| one_line(problem)).collect();
+        let mut causes: Vec<String> = problems.by_ref().take(PROBLEMS_MAX).cloned().collect();
         let more = problems.count();
-        lines.extend((more > 0).then(|| format!("cannot write {more} more built-in objects")));
-        locked(&self.0).report.problems = lines;
+        causes.extend((more > 0).then(|| format!("cannot write {more} more built-in objects")));
+        locked(&self.0).own_writes.set(causes.into_iter().map(|cause| Code::WriteRefused.because(cause)));
     }
-}
-
-impl State {
-    fn expire(&mut self, now: Instant) {
-        self.refusals.retain(|_, (at, _)| now.duration_since(*at) < REFUSAL_LIFETIME);
-    }
-}
-
-fn one_line(text: &str) -> String {
-    text.chars().take(MESSAGE_CHARS_MAX).map(|character| if character.is_control() { ' ' } else { character }).collect()
 }
 
 #[cfg(test)]
@@ -120,8 +102,9 @@ mod tests {
         reporter.note_write("Node a", Some("not\nnow"), now);
         reporter.note_write("Node b", Some("no"), now);
         reporter.note_write("Node b", None, now);
+        assert_eq!(reporter.report().problems, ["cannot write Node a: not now"]);
 
-        assert_eq!(reporter.report(now).problems, ["cannot write Node a: not now"]);
-        assert_eq!(reporter.report(now + REFUSAL_LIFETIME).problems, [""; 0]);
+        reporter.note_write("Node b", None, now + REFUSAL_LIFETIME);
+        assert_eq!(reporter.report().problems, [""; 0]);
     }
 }

@@ -19,6 +19,7 @@ use coracle_backoff::Backoff;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Client, Patch, PatchParams};
 use coracle_kubectl::Discovery;
+use coracle_problems::{Code, Source};
 use coracle_tasks::{blocking, warn_limited};
 
 use crate::duplicates::Definitions;
@@ -55,6 +56,7 @@ pub struct Applier {
     /// Whether any object so far could make a pod provide what another waits for.
     has_operator: bool,
     reported: Option<Status>,
+    problems: Source,
 }
 
 /// Fails unless `root` is a file or a directory that can be listed, and is within the limits.
@@ -77,6 +79,7 @@ impl Applier {
             definitions: Definitions::default(),
             has_operator: false,
             reported: None,
+            problems: Source::default(),
         }
     }
 
@@ -182,6 +185,7 @@ impl Applier {
             let problem = problem.clone().unwrap_or_else(|| Problem::Waiting("not tried yet".to_owned()));
             status.add(problem, &format!("{}: {} {}: ", file.display(), object.kind(), object.name()));
         }
+        self.problems.set(status.problems().into_iter().map(|cause| Code::ManifestNotApplied.because(cause)));
         if self.reported.as_ref() == Some(&status) {
             return;
         }

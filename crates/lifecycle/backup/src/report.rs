@@ -1,17 +1,19 @@
 //! Reports the outcome of backups: in files for `coracle status`, as metrics, and as Events.
 
 use std::path::PathBuf;
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 
 use coracle_bootstrap::DataDir;
 use coracle_client::{Client, EventRecorder};
 use coracle_monitor::text::Text;
+use coracle_problems::{Code, Problem, Source};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use serde::{Deserialize, Serialize};
 
 /// The data directory of the control plane in this process.
 static MEASURED: OnceLock<DataDir> = OnceLock::new();
+static PROBLEMS: LazyLock<Source> = LazyLock::new(Source::default);
 
 /// The outcome of a control plane's backups.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,12 +74,20 @@ impl Status {
         coracle_json::from_slice(&text).unwrap_or_default()
     }
 
+    /// Returns the failure of the latest automatic backup.
+    #[must_use]
+    pub fn problem(&self) -> Option<Problem> {
+        let error = self.error.as_ref()?;
+        Some(Code::BackupFailing.because(format!("the latest automatic backup failed: {error}")))
+    }
+
     /// Changes the state, which the control plane and the command share, and returns it.
     pub(crate) fn update(data_dir: &DataDir, change: impl FnOnce(&mut Self)) -> Self {
         let _lock = std::fs::File::open(data_dir.backups()).and_then(|dir| dir.lock().map(|()| dir));
         let before = Self::read(data_dir);
         let mut status = before.clone();
         change(&mut status);
+        PROBLEMS.set(status.problem());
 
         if status != before {
             let text = coracle_json::to_vec(&status).expect("plain data");

@@ -14,6 +14,7 @@ mod roles;
 mod succession;
 mod survivors;
 mod transfer;
+mod verify;
 
 use std::path::Path;
 

@@ -19,7 +19,8 @@ use coracle_well_known::ports;
 
 use crate::shared_keys::Shared;
 
-pub(crate) const ROLE_LABEL: &str = "node-role.kubernetes.io/control-plane";
+/// The label of the Node of a control plane.
+pub const ROLE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// How long the other API servers may take to delete the Node.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(40);
 const RETRY_DELAY: Duration = Duration::from_millis(500);

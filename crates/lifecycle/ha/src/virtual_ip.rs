@@ -29,7 +29,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::claim::{Claim, Step};
 
-pub(crate) const LEASE: &str = "coracle-virtual-ip";
+/// The Lease in `kube-system` whose holder has the address.
+pub const LEASE: &str = "coracle-virtual-ip";
 const NAMESPACE: &str = "kube-system";
 /// Also how long the kernel keeps the address for a process that was killed or paused.
 const LEASE_DURATION: Duration = Duration::from_secs(3);
@@ -122,9 +123,14 @@ async fn is_of_cluster(ip: IpAddr, data_dir: &DataDir) -> Result<bool> {
 
     let listen: SocketAddr = settings.listen.parse().context("the stored --listen")?;
     let server = format!("https://{}", SocketAddr::new(ip, listen.port()));
-    let client = Client::connect(ClientConfig { server, ..crate::status::admin_config(data_dir)? }, "coracle")?;
+    let client = Client::connect(ClientConfig { server, ..admin_config(data_dir)? }, "coracle")?;
     let response = timeout(PEER_TIME_MAX, client.get("/livez")).await;
     Ok(response.is_ok_and(|response| response.err().is_none_or(|error| error.status().is_some())))
+}
+
+/// Returns the configuration of the administrator's kubeconfig in a control plane's data directory.
+pub fn admin_config(data_dir: &DataDir) -> Result<ClientConfig> {
+    Ok(coracle_client::Kubeconfig::load(&data_dir.admin_kubeconfig())?.client_config(None, data_dir.root())?)
 }
 
 struct Candidate {
@@ -272,7 +278,7 @@ impl Candidate {
     }
 
     fn client_of(&self, server: String) -> Result<Client> {
-        let config = blocking(|| crate::status::admin_config(&self.data_dir))?;
+        let config = blocking(|| admin_config(&self.data_dir))?;
         Ok(Client::connect(ClientConfig { server, ..config }, "coracle")?)
     }
 

@@ -63,6 +63,18 @@ impl Config {
         coracle_storage::check(&self.data_dir, &self.settings, &self.api.storage, self.accept_data_loss)
     }
 
+    /// Fails if this host cannot take part in the network of a cluster of several machines.
+    pub(crate) async fn check_network(&self, names: &Names, addresses: &HostAddresses) -> Result<()> {
+        if self.settings.init.is_none() {
+            return Ok(());
+        }
+
+        let network = coracle_instance::cluster_network::ClusterNetwork::of(&self.settings)?;
+        let own = addresses.node.iter().copied().chain([addresses.api]).filter(|ip| *ip != names.gateway);
+        network.check_addresses(&own.collect::<Vec<_>>())?;
+        Ok(coracle_network::overlay::preflight(network.overlay_config(&self.settings.node_name)?.backend).await?)
+    }
+
     /// Starts this machine's member of a stacked etcd, if it has one. The store then opens on etcd.
     async fn start_etcd(&mut self, address: IpAddr, scope: &ProcessScope) -> Result<()> {
         let member = coracle_storage::etcd::Config {
@@ -186,12 +198,7 @@ impl Cluster {
         crate::agent::host_guard::remove_stale_redirects(&config.settings, &config.agent, &config.etcd_servers()).await;
         let switch = config.start_switch().await?;
         let addresses = HostAddresses::detect(&config, &names, None).await;
-        if config.settings.init.is_some() {
-            let network = coracle_instance::cluster_network::ClusterNetwork::of(&config.settings)?;
-            let own = addresses.node.iter().copied().chain([addresses.api]).filter(|ip| *ip != names.gateway);
-            network.check_addresses(&own.collect::<Vec<_>>())?;
-            coracle_network::overlay::preflight(network.overlay_config(&config.settings.node_name)?.backend).await?;
-        }
+        config.check_network(&names, &addresses).await?;
         let credentials = prepare_credentials(&config, &names, &addresses, jiff::Timestamp::now())?;
         // Generating the RSA key is slow, and it is only needed at the end.
         let data_dir = config.data_dir.clone();

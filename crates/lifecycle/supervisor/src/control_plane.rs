@@ -130,6 +130,8 @@ impl ControlPlane {
         )
         .await?;
         server.set_route_rules(crate::ingress::ROUTE_RULES);
+        let crate::Components { controllers, scheduler, .. } = config.parts;
+        server.set_local_components(coracle_apiserver::LocalComponents { controllers, scheduler });
         let objects = coracle_storage::objects::Live::new(store.clone(), encryption.clone());
         config.api.history.start(&server, &config.data_dir, encryption);
         config.api.watch_files(&server, scope)?;

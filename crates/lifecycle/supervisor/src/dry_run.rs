@@ -1,18 +1,23 @@
-//! Reads what the next start of an existing node would read, and changes nothing. The node may be running.
+//! Makes the checks of the next start, and changes nothing. The node may be running.
 
 use anyhow::{Context as _, Result};
-use coracle_bootstrap::{Credentials, DataDir, StackedMember};
+use coracle_bootstrap::{Addon, Credentials, DataDir, StackedMember};
+use coracle_instance::Names;
+use coracle_instance::configs::proxy_config;
 
+use crate::control_plane::addresses::HostAddresses;
 use crate::{Config, WorkerConfig};
 
 impl Config {
-    /// Fails if the host, a key, a file that a flag names or the etcd program would keep the cluster from starting again.
+    /// Fails if the host, a key, a file that a flag names or the etcd program would keep the cluster from starting.
     #[coracle_tasks::boxed(?Send)]
-    pub async fn check_restart(&self) -> Result<()> {
+    pub async fn check_start(&self) -> Result<()> {
         let Self { api, data_dir, .. } = self;
         self.check()?;
+        self.check_host_network().await?;
 
-        let credentials = lasting_credentials(data_dir)?;
+        let has_keys = self.settings.begun && !self.accept_data_loss;
+        let credentials = if has_keys { lasting_credentials(data_dir) } else { trial_credentials() }?;
         api.read_encryption(&credentials.encryption_key)?;
         api.kubelet_ca_bundle()?;
         api.certificates.client_ca_bundle(&credentials.ca_cert_pem)?;
@@ -27,6 +32,26 @@ impl Config {
         if let Some(member) = StackedMember::load(data_dir)? {
             let known = Some(member.binary.as_path()).filter(|binary| binary.exists());
             coracle_storage::etcd::find_binary(api.storage.etcd_binary.as_deref().or(known)).await?;
+        } else if api.storage.stacked {
+            coracle_storage::etcd::find_binary(api.storage.etcd_binary.as_deref()).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_host_network(&self) -> Result<()> {
+        let names = Names::of(&self.settings)?;
+        self.check_network(&names, &HostAddresses::detect(self, &names, None).await).await?;
+
+        // A cluster that runs has its port itself.
+        if self.data_dir.lock_holder().is_none() {
+            crate::control_plane::listen(self.listen).await?;
+        }
+
+        if self.node && self.settings.runs(Addon::Proxy) && coracle_instance::is_root() {
+            let mut proxy = proxy_config(&self.settings.node_name, &names);
+            proxy.mode = self.agent.proxy_backend.mode;
+            proxy.ipvs_scheduler.clone_from(&self.agent.proxy_backend.ipvs_scheduler);
+            coracle_proxy::preflight(&proxy).await?;
         }
         Ok(())
     }
@@ -43,6 +68,13 @@ impl WorkerConfig {
         }
         Ok(())
     }
+}
+
+/// Stands for the keys that a first start creates.
+fn trial_credentials() -> Result<Credentials> {
+    let dir = tempfile::tempdir().context("create a temporary directory")?;
+    let names = ["localhost".to_owned()];
+    Ok(coracle_bootstrap::prepare(&DataDir::new(dir.path()), "dry-run", &names, &names, jiff::Timestamp::now(), false)?)
 }
 
 /// Has placeholders for what a start issues again.

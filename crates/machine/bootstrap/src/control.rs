@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coracle_api_meta::fnv;
 use coracle_keyring::Credentials;
+use coracle_problems::Findings;
 use serde::{Deserialize, Serialize};
 
 use crate::{DataDir, Error, Result, load_settings};
@@ -15,8 +16,8 @@ use crate::{DataDir, Error, Result, load_settings};
 /// Maximum size of a request or response.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// How long a node gets for its self-test, which gives each check half of that.
-pub const SELF_TEST_TIME_MAX: Duration = Duration::from_secs(20);
-const HEALTH_TIME_MAX: Duration = Duration::from_secs(5);
+const SELF_TEST_TIME_MAX: Duration = Duration::from_secs(20);
+const HEALTH_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// What a command asks of the node. All other work on images happens in the store itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,15 +49,6 @@ pub enum Response {
     Tested(Findings),
     /// The message for the user.
     Failed(String),
-}
-
-/// What a node's self-test has found, one sentence each.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Findings {
-    /// What does not work.
-    pub problems: Vec<String>,
-    /// What does not work, and may not be meant to.
-    pub warnings: Vec<String>,
 }
 
 /// An image that is in the node's store.
@@ -123,7 +115,7 @@ pub fn stuck(socket: &Path) -> std::io::Result<Option<String>> {
     stream.set_read_timeout(Some(HEALTH_TIME_MAX))?;
     match exchange(stream, &Request::Health)? {
         Response::Stuck(stuck) => Ok(stuck),
-        _ => Err(std::io::Error::other("the node runs an earlier release")),
+        _ => Err(earlier_release()),
     }
 }
 
@@ -133,8 +125,12 @@ pub fn self_test(socket: &Path) -> std::io::Result<Findings> {
     stream.set_read_timeout(Some(SELF_TEST_TIME_MAX))?;
     match exchange(stream, &Request::SelfTest)? {
         Response::Tested(findings) => Ok(findings),
-        _ => Err(std::io::Error::other("the node runs an earlier release")),
+        _ => Err(earlier_release()),
     }
+}
+
+fn earlier_release() -> std::io::Error {
+    std::io::Error::new(ErrorKind::Unsupported, "the node runs an earlier release")
 }
 
 fn exchange(mut stream: UnixStream, request: &Request) -> std::io::Result<Response> {

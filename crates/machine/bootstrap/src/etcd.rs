@@ -12,7 +12,7 @@ const FILE: &str = "etcd.json";
 const MOVED: &str = "moved-to-etcd";
 
 /// Everything that is needed to read the cluster's data.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EtcdLocation {
     /// The client URLs of the members.

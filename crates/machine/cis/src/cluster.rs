@@ -69,6 +69,7 @@ pub(crate) async fn probe_api(data_dir: &DataDir, machine: &Machine) -> Result<A
             .await
             .map(by_rbac),
         publishes_ca: root_ca.map(|map| Some(text(&map, "/data/ca.crt").as_bytes()) == config.ca_pem.as_deref()),
+        secrets_provider: bounded(secrets_provider(&admin)).await,
         is_init: coracle_bootstrap::load_settings(data_dir)?.init.is_some(),
         objects: objects(&admin).await,
         admitted: BTreeMap::new(),
@@ -86,17 +87,24 @@ pub(crate) async fn probe_api(data_dir: &DataDir, machine: &Machine) -> Result<A
     Ok(api)
 }
 
+async fn secrets_provider(admin: &Client) -> coracle_client::Result<Option<String>> {
+    match admin.get_json("/coracle/encryption").await {
+        Err(error) if error.is_not_found() => Ok(None),
+        response => Ok(response?["secrets"].as_str().map(str::to_owned)),
+    }
+}
+
 async fn bounded<T>(request: impl Future<Output = coracle_client::Result<T>>) -> Probed<T> {
     let result = tokio::time::timeout(REQUEST_TIME_MAX, request).await.map_err(|_| "no response".to_owned())?;
     result.map_err(|error| error.with_causes())
 }
 
-/// Returns the status of the response, whatever it is.
+/// Returns the status of the response. A server's failure is neither an admission nor a refusal.
 async fn code<T>(request: impl Future<Output = coracle_client::Result<T>>) -> Probed<u16> {
     bounded(async {
         match request.await {
             Ok(_) => Ok(200),
-            Err(error) => error.status().map(|status| status.code).ok_or(error),
+            Err(error) => error.status().map(|status| status.code).filter(|code| *code < 500).ok_or(error),
         }
     })
     .await

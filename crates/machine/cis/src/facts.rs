@@ -62,8 +62,8 @@ pub(crate) struct Machine {
     /// Those of the member that Coracle runs here.
     pub etcd_flags: Option<Probed<Flags>>,
     pub etcd_shares_ca: bool,
-    /// The first provider for Secrets in `--encryption-provider-config`.
-    pub secrets_provider: Option<Probed<String>>,
+    /// A file of the kubelet that has changed since the process read it.
+    pub changed_kubelet_file: Option<PathBuf>,
 }
 
 impl Machine {
@@ -96,6 +96,8 @@ pub(crate) struct Api {
     /// Whether a controller's own service account may do its work.
     pub has_controller_accounts: Probed<bool>,
     pub publishes_ca: Probed<bool>,
+    /// What the server encrypts a Secret with now. `None` if its release does not say.
+    pub secrets_provider: Probed<Option<String>>,
     pub is_init: bool,
     pub objects: Probed<Objects>,
     /// For each item on pod admission, the namespaces that admitted a pod with that privilege in a dry run.

@@ -19,6 +19,12 @@ type Outcomes = Vec<(&'static str, Outcome)>;
 /// Without `api`, as on a worker, only the items about nodes are returned.
 pub(crate) fn judge(machine: &Machine, kubelet: &Kubelet, api: Option<&Api>) -> Vec<Item> {
     let mut all = [files::node(&machine.files), node::kubelet(machine, kubelet)].concat();
+    if let Some(path) = &machine.changed_kubelet_file {
+        // These are read from the file as it is now.
+        for (_, outcome) in all.iter_mut().filter(|(id, _)| ["4.2.13", "4.2.14"].contains(id)) {
+            *outcome = review(format!("not checked: {} has changed since the start: restart the node", path.display()));
+        }
+    }
     if machine.kubelet_port.is_none() {
         all.iter_mut().for_each(|(_, outcome)| *outcome = absent("this machine runs no node"));
     }
@@ -83,5 +89,7 @@ fn loopback_only(machine: &Machine, port: u16, what: &str, remedy: &str) -> Outc
     }
 }
 
+#[cfg(test)]
+mod outages;
 #[cfg(test)]
 mod tests;

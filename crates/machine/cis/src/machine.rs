@@ -5,14 +5,17 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use coracle_bootstrap::{DataDir, EtcdLocation, StackedMember};
+use coracle_bootstrap::{DataDir, EtcdLocation, RunningFlags, StackedMember};
 use coracle_host::socket_table::{self, TCP_LISTENING};
 use coracle_well_known::ports;
 
 use crate::Request;
-use crate::facts::{File, Files, Flags, Machine, Probed, list};
+use crate::facts::{File, Files, Flags, Machine, Probed};
 
 const UNIT: &str = "/etc/systemd/system/coracle.service";
+/// The settings whose files hold secrets in another form than PEM.
+const SECRET_FILES: [&str; 4] =
+    ["encryption-provider-config", "token-auth-file", "backup-key-file", "s3-credentials-file"];
 
 pub(crate) fn read(request: &Request<'_>) -> Result<Machine> {
     let data_dir = request.data_dir;
@@ -28,11 +31,15 @@ pub(crate) fn read(request: &Request<'_>) -> Result<Machine> {
         .and_then(|json| coracle_json::from_slice::<coracle_json::Value>(&json).ok());
     let claimed = claimed.and_then(|claims| u16::try_from(claims["kubeletPort"].as_u64()?).ok());
     let kubelet_port = in_effect.kubelet_port.or(claimed).unwrap_or(ports::KUBELET);
+
+    let mut files = files(data_dir, cni_dir);
+    let changed_kubelet_file = add_kubelet_files(&mut files, request);
+    add_named_files(&mut files, request, settings.server.is_some());
     Ok(Machine {
         is_worker: settings.server.is_some(),
         node_name: settings.node_name.clone(),
         settings: in_effect.clone(),
-        files: files(data_dir, cni_dir, in_effect.kubelet_config.clone()),
+        files,
         listeners: listeners(request.pid),
         kubelet_port: in_effect.has_node.then_some(kubelet_port),
         uses_cni,
@@ -40,14 +47,14 @@ pub(crate) fn read(request: &Request<'_>) -> Result<Machine> {
         etcd_flags: StackedMember::load(data_dir)?.map(|_| etcd_flags(data_dir)),
         etcd_shares_ca: etcd_ca.is_some_and(|pem| pem.contains(own_ca.trim())),
         etcd,
-        secrets_provider: in_effect.encryption_config.as_deref().map(secrets_provider),
+        changed_kubelet_file,
     })
 }
 
-fn files(data_dir: &DataDir, cni_dir: Option<PathBuf>, kubelet_config: Option<PathBuf>) -> Files {
+fn files(data_dir: &DataDir, cni_dir: Option<PathBuf>) -> Files {
     let pki = stat(entries(&data_dir.pki("")));
-    let has_key = |file: &File| std::fs::read_to_string(&file.path).is_ok_and(|text| text.contains("PRIVATE KEY"));
-    let is_key = |file: &File| file.path.extension().is_some_and(|suffix| suffix == "key") || has_key(file);
+    let is_key =
+        |file: &File| file.path.extension().is_some_and(|suffix| suffix == "key") || contains(file, "PRIVATE KEY");
     let (keys, certificates) = pki.iter().cloned().partition(is_key);
     let is_own_unit =
         std::fs::read_to_string(UNIT).is_ok_and(|unit| unit.contains(&*data_dir.root().to_string_lossy()));
@@ -70,8 +77,65 @@ fn files(data_dir: &DataDir, cni_dir: Option<PathBuf>, kubelet_config: Option<Pa
         keys,
         ca: stat([data_dir.pki("ca.crt")]),
         node_credential: stat([data_dir.pki("kubelet-client-current.pem")]),
-        kubelet_config: stat(kubelet_config),
+        kubelet_config: Vec::new(),
     }
+}
+
+/// Returns one of them that has changed since the start.
+fn add_kubelet_files(files: &mut Files, request: &Request<'_>) -> Option<PathBuf> {
+    let dir = request.settings.kubelet_config_dir.clone();
+    let drop_ins = dir.iter().flat_map(|dir| drop_ins(dir));
+    files.kubelet_config = stat(request.settings.kubelet_config.clone().into_iter().chain(drop_ins));
+    files.kubelet_config.extend(stat(dir).into_iter().filter(is_open_to_changes));
+
+    // Each start writes its process ID there.
+    let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified()).ok();
+    let started = modified(&request.data_dir.root().join("lock"))?;
+    files.kubelet_config.iter().map(|file| file.path.clone()).find(|path| modified(path) > Some(started))
+}
+
+fn drop_ins(dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for path in entries(dir) {
+        if path.is_dir() && !path.is_symlink() {
+            found.extend(drop_ins(&path));
+        } else if path.extension().is_some_and(|suffix| suffix == "conf") {
+            found.push(path);
+        }
+    }
+    found
+}
+
+/// Adds the configuration file of the process, and the files that its settings name, wherever they are.
+fn add_named_files(files: &mut Files, request: &Request<'_>, is_worker: bool) {
+    let config = RunningFlags::load(request.data_dir).and_then(|flags| flags.file);
+    let mut settings = stat(config.map(|path| Path::new(&format!("/proc/{}/cwd", request.pid)).join(path)));
+
+    for (key, path) in request.settings.input_files.iter().filter(|(key, _)| key != "kubelet-config") {
+        let Some(file) = stat([path.clone()]).pop().filter(|file| file.path.is_file()) else { continue };
+        if SECRET_FILES.contains(&key.as_str()) || contains(&file, "PRIVATE KEY") {
+            files.pki.push(file.clone());
+            files.keys.push(file);
+        } else if contains(&file, "-----BEGIN") {
+            files.pki.push(file.clone());
+            files.certificates.push(file);
+        } else if is_open_to_changes(&file) {
+            // A policy is no secret.
+            settings.push(file);
+        }
+    }
+
+    // A worker gets only the items about the kubelet.
+    let list = if is_worker { &mut files.kubelet_config } else { &mut files.settings };
+    list.extend(settings);
+}
+
+fn is_open_to_changes(file: &File) -> bool {
+    file.mode & 0o022 != 0 || file.uid != 0
+}
+
+fn contains(file: &File, text: &str) -> bool {
+    std::fs::read_to_string(&file.path).is_ok_and(|content| content.contains(text))
 }
 
 fn entries(dir: &Path) -> Vec<PathBuf> {
@@ -107,17 +171,4 @@ fn etcd_flags(data_dir: &DataDir) -> Probed<Flags> {
     let flags = flags.map(|flag| flag.split_once('=').unwrap_or((flag, "true")));
     let flags = Flags(flags.map(|(name, value)| (name.to_owned(), value.to_owned())).collect());
     if flags.get("listen-peer-urls").is_some() { Ok(flags) } else { Err("etcd is not running".to_owned()) }
-}
-
-/// Returns `identity` if no rule covers Secrets.
-fn secrets_provider(path: &Path) -> Probed<String> {
-    use coracle_api_meta::yaml;
-    let bytes = std::fs::read(path).map_err(|error| format!("read {}: {error}", path.display()))?;
-    let config = yaml::text(&bytes).and_then(|text| yaml::first(&yaml::without_empty_documents(&text)));
-    let config = config.map_err(|_| format!("{} is not YAML", path.display()))?.value;
-    let is_for_secrets = |name: &coracle_json::Value| matches!(name.as_str(), Some("secrets" | "*." | "*.*"));
-    let rule = list(&config, "/resources").iter().find(|rule| list(rule, "/resources").iter().any(is_for_secrets));
-    let provider =
-        rule.and_then(|rule| rule.pointer("/providers/0")?.as_object()?.keys().next().map(ToString::to_string));
-    Ok(provider.unwrap_or_else(|| "identity".to_owned()))
 }

@@ -13,6 +13,14 @@ pub struct Settings {
     pub kubelet_port: Option<u16>,
     /// The kubelet's configuration file.
     pub kubelet_config: Option<PathBuf>,
+    /// The directory of the kubelet's drop-in files.
+    pub kubelet_config_dir: Option<PathBuf>,
+    /// Every file that a setting names for reading, with the key of that setting.
+    pub input_files: Vec<(String, PathBuf)>,
+    /// How many finished pods are kept, unless that is the default. 0 or less keeps all.
+    pub finished_pods_max: Option<i64>,
+    /// Whether the controller runs that deletes them.
+    pub collects_pods: bool,
     /// The limit of a pod's processes.
     pub pod_pids_max: Option<u64>,
     /// Whether containers without a seccomp profile get the default one.

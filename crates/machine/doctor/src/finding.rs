@@ -49,7 +49,7 @@ pub enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Privileges,
         Self::Kernel,
         Self::Features,

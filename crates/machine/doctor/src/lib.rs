@@ -12,6 +12,8 @@ mod data_dir;
 mod features;
 mod finding;
 mod kernel;
+#[cfg(test)]
+mod outages;
 mod pages;
 mod ports;
 mod selinux;

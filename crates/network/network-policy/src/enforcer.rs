@@ -14,6 +14,7 @@ use coracle_client::{
 };
 use coracle_host_net::{HostNet as _, Kernel, RulesetEvent, RulesetEvents};
 use coracle_plan_policy::{LocalPod, RemotePod, RemotePods, Workload};
+use coracle_problems::{Code, Source};
 use coracle_tasks::warn_limited;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -124,6 +125,7 @@ impl Enforcer {
         active.set_dns_servers(&slices);
         active.set_sources(&self.config, &services);
         let mut repair = tokio::time::interval(REPAIR_INTERVAL);
+        let problems = Source::default();
         loop {
             let sandboxes = self.current_sandboxes();
             active.set_policies(policy_changes.take());
@@ -133,6 +135,9 @@ impl Enforcer {
             active.set_namespaces(&namespace_changes.take());
             active.set_pods(&remote_pods.take());
             let result = self.sync(&mut active, &sandboxes).await;
+            let cause =
+                result.as_ref().err().map(|error| format!("NetworkPolicies are not enforced: {}", error.chain()));
+            problems.set(cause.map(|cause| Code::PolicyRulesFailing.because(cause)));
             let synced = self.report(result);
             let mut ruleset_event = None;
             tokio::select! {

@@ -9,6 +9,7 @@ use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
 use coracle_client::{Api, Change, Changes, Client, EventRecorder, Informer, ListParams, reference_to};
 use coracle_host_net::{HostNet, Kernel, Listeners, RulesetEvent, RulesetEvents};
+use coracle_problems::{Code, Source};
 use coracle_tasks::warn_limited;
 use ipnet::IpNet;
 use tokio::sync::watch;
@@ -137,12 +138,17 @@ impl Informers {
         rules.set_unreachable_nodes(&unreachable.borrow_and_update());
         status.set_draining(self.is_draining());
         let mut event = Event::Retry;
+        let problems = Source::default();
         loop {
             let start = Instant::now();
             let synced = self.handle(event, &mut rules, &status).await;
             status.synced(synced.is_ok(), start.elapsed());
             if let Err(error) = &synced {
                 warn_limited!(%error, "failed to sync the Service rules");
+                problems
+                    .set([Code::ServiceRulesFailing.because(format!("the rules of Services are outdated: {error}"))]);
+            } else {
+                problems.clear();
             }
             self.report(&mut rules);
             servers.set(rules.health_checks()).await;

@@ -108,7 +108,7 @@ impl Status {
 
     fn debug(&self, path: &str) -> Response {
         match path {
-            "/healthz" => Response::text("ok"),
+            "/healthz" => Response::liveness("ok"),
             "/proxyMode" => Response::text(self.state().mode.name()),
             "/metrics" => Response::text(&self.metrics()),
             "/metrics/slis" => Response::text(&encode_slis("rules", self.health(false).status() == 200)),

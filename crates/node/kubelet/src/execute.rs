@@ -218,7 +218,9 @@ impl Worker {
             coracle_tasks::blocking(|| stand_in.ensure_running());
         }
 
-        match self.ctx.runtime.run_pod_sandbox(&config, &handler).await {
+        let created = self.ctx.runtime.run_pod_sandbox(&config, &handler).await;
+        self.sandbox_failures.record(&self.pod, created.as_ref().err());
+        match created {
             Ok(id) => {
                 self.known_sandboxes.push(id);
                 self.resize.pod_cgroup_stale = false;

@@ -46,6 +46,7 @@ mod qos_cgroups;
 mod reporter;
 mod resize;
 mod sandbox;
+mod sandbox_failures;
 mod security;
 mod shutdown;
 mod source;

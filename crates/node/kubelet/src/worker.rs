@@ -59,6 +59,7 @@ pub(crate) struct Worker {
     pub(crate) known_sandboxes: Vec<String>,
     /// The sandbox's SELinux level, if this worker has chosen it.
     pub(crate) sandbox_level: Option<String>,
+    pub(crate) sandbox_failures: crate::sandbox_failures::SandboxFailures,
     pub(crate) known_containers: Vec<String>,
     pub(crate) volumes: Volumes,
     /// All that the worker remembers of each container.
@@ -100,6 +101,7 @@ impl Worker {
             runtime_is_down: false,
             known_sandboxes: Vec::new(),
             sandbox_level: None,
+            sandbox_failures: Default::default(),
             known_containers: Vec::new(),
             volumes: Volumes::default(),
             pull_failures: PullFailures::default(),

@@ -70,6 +70,7 @@ fn object(line: &str, namespace: &str, side: &str) -> Value {
         "HorizontalPodAutoscaler" => "autoscaling/v2",
         "PodDisruptionBudget" => "policy/v1",
         "ClusterRole" | "Role" | "RoleBinding" => "rbac.authorization.k8s.io/v1",
+        "StorageClass" => "storage.k8s.io/v1",
         _ => "v1",
     };
     let labels = json!({"app": name});
@@ -94,7 +95,7 @@ fn object(line: &str, namespace: &str, side: &str) -> Value {
         object["spec"]["terminationGracePeriodSeconds"] = 1.into();
     }
     object.set_meta("name", name);
-    let is_cluster_scoped = ["ClusterRole", "IngressClass", "Node", "PersistentVolume"].contains(&kind);
+    let is_cluster_scoped = ["ClusterRole", "IngressClass", "Node", "PersistentVolume", "StorageClass"].contains(&kind);
     object.set_meta("namespace", if is_cluster_scoped { "" } else { namespace });
     object
 }

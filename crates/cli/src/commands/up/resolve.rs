@@ -92,6 +92,7 @@ impl Options {
     pub async fn dry_run(&self, init: Option<&InitFlags>) -> Result<ExitCode> {
         let data_dir = self.data_dir()?;
         self.validate()?;
+        crate::commands::restore::open_for_cluster(&self.backups, &data_dir, &self.requested())?;
         self.kubeconfigs.targets()?;
         self.preflight(&data_dir)?;
         let defaults = find_defaults(self, init, &data_dir).await?;
@@ -100,10 +101,10 @@ impl Options {
         if !self.no_node {
             agent.check_files(&data_dir)?;
         }
-        if settings.begun && !self.accept_data_loss {
-            let listen = address(&settings.listen)?;
-            cluster_config(self, init, &data_dir, settings, listen)?.check_restart().await?;
-        }
+        let listen = address(&settings.listen)?;
+        let forward = if data_dir.lock_holder().is_none() { rootless::forward_api(listen)? } else { None };
+        let listen = forward.as_ref().map_or(listen, |held| held.address);
+        cluster_config(self, init, &data_dir, settings, listen)?.check_start().await?;
 
         // A start logs this warning, but a dry run has no log.
         let backups = self.backups.schedule()?;

@@ -1,10 +1,11 @@
-//! Keeps an upgrade from stopping a node while the cluster has another problem.
+//! Keeps an upgrade from stopping a node while the cluster has a new or a dangerous problem.
 
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use coracle_bootstrap::DataDir;
-use coracle_ha::status::Status;
+use coracle_status::{Baseline, Status};
 use coracle_upgrade::Step;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -13,6 +14,8 @@ pub(super) struct Health<'a> {
     pub data_dir: &'a DataDir,
     pub excluded_nodes: &'a [String],
     pub is_rollback: bool,
+    /// Set by the first check.
+    pub baseline: OnceLock<Baseline>,
 }
 
 impl Health<'_> {
@@ -27,7 +30,7 @@ impl Health<'_> {
 
         let started = Instant::now();
         loop {
-            let problems = self.problems(Status::read_without(self.data_dir, self.excluded_nodes).await?);
+            let problems = self.problems(&Status::read(self.data_dir, self.excluded_nodes).await?);
             if problems.is_empty() {
                 return Ok(());
             }
@@ -37,9 +40,9 @@ impl Health<'_> {
     }
 
     /// A rollback may be the remedy for a problem, so it only protects etcd's quorum.
-    fn problems(&self, status: Status) -> Vec<String> {
+    fn problems(&self, status: &Status) -> Vec<String> {
         if !self.is_rollback {
-            return status.problems;
+            return self.baseline.get_or_init(|| Baseline::of(status)).obstacles(status);
         }
         let silent = status.etcd_members.iter().filter(|member| member.votes && member.version.is_none());
         let unexpected = silent.filter(|member| !self.excluded_nodes.contains(&member.name));

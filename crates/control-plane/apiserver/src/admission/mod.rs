@@ -16,6 +16,7 @@ mod params;
 mod policies;
 pub(crate) mod quota;
 mod rbac;
+pub(crate) mod reachability;
 mod routes;
 mod trust;
 pub(crate) mod version;

@@ -298,6 +298,8 @@ pub trait StorageEncryption: Send + Sync + 'static {
     fn has_health_check(&self) -> bool;
     /// Runs the health check. May block, so it is called on a blocking thread.
     fn check(&self) -> Result<(), Unhealthy>;
+    /// Returns the provider that a Secret would be stored with now, such as `aescbc` or `identity`.
+    fn secrets_provider(&self) -> Result<String, Unhealthy>;
     /// Returns metric families for `/metrics`. `server` is the value of the label `apiserver_id_hash`.
     fn metrics(&self, server: &str) -> String;
 }

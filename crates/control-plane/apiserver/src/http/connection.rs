@@ -173,9 +173,6 @@ pub(crate) async fn serve(
     let tls = stream.get_ref().1;
     let is_h2 = tls.alpn_protocol() == Some(b"h2");
     let (peer, sessions) = server.tls.peer(tls.peer_certificates().unwrap_or_default(), address.0);
-    if let Some(expires) = peer.expires.filter(|_| peer.user.is_some()) {
-        server.metrics.record_client_certificate(expires);
-    }
     let activity = Activity::new(thread, place);
     let service_server = Arc::clone(&server);
     let service_activity = Arc::clone(&activity);
@@ -187,6 +184,9 @@ pub(crate) async fn serve(
         let is_revoked = sessions.iter().any(super::client_cas::Session::is_revoked);
         let peer = if is_revoked { Peer { is_untrusted: true, ..Peer::default() } } else { peer.clone() };
         let server = Arc::clone(&service_server);
+        if let Some(expires) = peer.expires {
+            server.metrics.record_client_certificate(expires);
+        }
         // Boxed, because the future is large and is moved several times.
         Box::pin(async move { Ok::<_, Infallible>(handle_request(&server, request, peer, address, running).await) })
     });

@@ -27,6 +27,7 @@ pub(super) async fn catch_up(server: &Server, info: &RequestInfo, query: &Query)
     let root = info.path.trim_start_matches('/').split('/').next().unwrap_or_default();
     if matches!(root, "healthz" | "livez" | "readyz" | "metrics" | "version")
         || info.path == "/coracle/built-in-objects"
+        || info.path == coracle_problems::CONTROL_PLANE_PATH
     {
         return Ok(());
     }
@@ -45,7 +46,8 @@ fn is_renewal(info: &RequestInfo) -> bool {
     info.verb == "update" && info.resource == "leases" && info.group == "coordination.k8s.io"
 }
 
-/// Returns false for discovery and for reads that name a resource version, which keep working while etcd is down.
+/// Returns false for discovery, ComponentStatuses and reads that name a resource version, which keep working while etcd is down.
 fn needs_current_data(info: &RequestInfo, query: &Query) -> bool {
-    info.is_resource && (info.is_mutating() || query.get("resourceVersion").is_empty())
+    let is_stored = info.is_resource && !(info.group.is_empty() && info.resource == "componentstatuses");
+    is_stored && (info.is_mutating() || query.get("resourceVersion").is_empty())
 }

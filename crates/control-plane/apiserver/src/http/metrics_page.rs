@@ -56,6 +56,8 @@ pub(crate) fn render(ctx: &Ctx) -> String {
     }
     render_store(&mut out, ctx);
     render_auxiliary(&mut out, ctx);
+    coracle_problems::write_metric(&mut out, coracle_problems::Part::ControlPlane);
+    ctx.server.requests.forget_unserved(&ctx.server.storage.resources());
     ctx.server.requests.render(&mut out);
     ctx.server.audit.render(&mut out);
     metrics.lists.render(&mut out);

@@ -24,6 +24,7 @@ mod in_flight;
 mod metrics_page;
 mod peer_proxy;
 pub(crate) mod pipeline;
+mod problems;
 mod reconfigure;
 mod request_metrics;
 pub(crate) mod server;

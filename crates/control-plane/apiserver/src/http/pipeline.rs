@@ -87,7 +87,12 @@ async fn handler_chain(server: Arc<Server>, request: Request<Body>) -> Reply {
     };
     let mut response = match rejection {
         Some(status) => error_response(&ctx, &status),
-        None => run_isolated(&ctx, Request::from_parts(parts, body), stages).await,
+        None => {
+            let unanswered = Unanswered(&ctx);
+            let response = run_isolated(&ctx, Request::from_parts(parts, body), stages).await;
+            std::mem::forget(unanswered);
+            response
+        }
     };
     reply::add_warnings(&mut response, ctx.take_warnings());
 
@@ -99,6 +104,19 @@ async fn handler_chain(server: Arc<Server>, request: Request<Body>) -> Reply {
         tracer.record(&ctx, response.status());
     }
     with_standard_headers(server.audit.response_ready(&ctx, response).await, &server, &audit_id)
+}
+
+/// Counts a request as timed out if it is dropped, as happens when its client gives up.
+struct Unanswered<'a>(&'a Ctx);
+
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        let ctx = self.0;
+        if ctx.is_allowed.load(Ordering::Relaxed) && !ctx.info.is_long_running() {
+            ctx.server.requests.record_timed_out(ctx);
+            ctx.server.requests.observe(ctx, 504, 0);
+        }
+    }
 }
 
 /// Adds the `Audit-ID`, `Strict-Transport-Security` and `Cache-Control` headers.
@@ -254,7 +272,10 @@ impl Permit {
 /// Routes a request to its handler, which gets what remains of `timeout`.
 async fn dispatch(ctx: &Arc<Ctx>, request: Request<Body>, timeout: Option<Duration>) -> Result<Reply, Status> {
     let Some(timeout) = timeout else { return Box::pin(route(ctx, request)).await };
-    let timed_out = || Err(Status::timeout("Timeout: request did not complete within the allotted timeout"));
+    let timed_out = || {
+        ctx.server.requests.record_timed_out(ctx);
+        Err(Status::timeout("Timeout: request did not complete within the allotted timeout"))
+    };
     let remaining = limits::remaining(ctx, timeout);
     if remaining.is_zero() {
         // `tokio::time::timeout` polls once, which would run a handler that never waits.

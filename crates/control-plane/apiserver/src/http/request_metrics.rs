@@ -4,9 +4,12 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Mutex, PoisonError};
 
+use coracle_api_meta::Gvr;
+
 use super::Ctx;
 use crate::metrics::histogram::{Histogram, Text, label};
 use crate::request::request_info::RequestInfo;
+use crate::storage::resources::Resources;
 
 /// Buckets of request latency, in seconds. Source: `apiserver_request_duration_seconds`.
 static SECONDS: [f64; 23] = [
@@ -16,7 +19,9 @@ static SECONDS: [f64; 23] = [
 /// Buckets of response size, in bytes. Source: `apiserver_response_sizes`.
 const BYTES: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 /// Limit on label sets.
-const SERIES_MAX: usize = 4096;
+const SERIES_MAX: usize = 6144;
+/// Beyond this many, custom resources get no more, which leaves room for the built-in resources.
+const CUSTOM_SERIES_MAX: usize = 4096;
 
 /// The labels of a request.
 #[derive(Debug, Clone, Copy, Hash)]
@@ -32,6 +37,7 @@ struct Labels<'a> {
 
 struct Series {
     labels: String,
+    gvr: Gvr,
     seconds: Histogram,
     /// Latency without the time spent in webhooks and queues.
     sli_seconds: Histogram,
@@ -39,6 +45,7 @@ struct Series {
     /// By status code and client.
     codes: Vec<((u16, &'static str), u64)>,
     dropped: u64,
+    timed_out: u64,
     running: u64,
 }
 
@@ -164,14 +171,18 @@ impl Requests {
         if let Some(series) = all.get_mut(&key) {
             return change(series);
         }
-        if all.len() < SERIES_MAX {
+        let is_built_in = coracle_api_types::catalogue::CATALOGUE.iter().any(|row| row.group == labels.group);
+        let series_max = if is_built_in { SERIES_MAX } else { CUSTOM_SERIES_MAX };
+        if all.len() < series_max {
             let new = Series {
                 labels: labels.text(),
+                gvr: Gvr::new(labels.group, labels.version, labels.resource),
                 seconds: Histogram::new(&SECONDS),
                 sli_seconds: Histogram::new(&SECONDS[2..]),
                 bytes: Histogram::new(&BYTES),
                 codes: Vec::new(),
                 dropped: 0,
+                timed_out: 0,
                 running: 0,
             };
             change(all.entry(key).or_insert(new));
@@ -199,6 +210,18 @@ impl Requests {
         self.count(ctx, |series| {
             series.dropped += 1;
             series.ended(429, "");
+        });
+    }
+
+    /// Records a request that was ended by its timeout, or by its client.
+    pub(crate) fn record_timed_out(&self, ctx: &Ctx) {
+        self.count(ctx, |series| series.timed_out += 1);
+    }
+
+    /// Drops the series of deleted CRDs.
+    pub(crate) fn forget_unserved(&self, resources: &Resources) {
+        coracle_tasks::locked(&self.0).retain(|_, Series { gvr, running, .. }| {
+            *running > 0 || gvr.resource.is_empty() || resources.find(&gvr.group, &gvr.version, &gvr.resource).is_some()
         });
     }
 
@@ -248,6 +271,16 @@ impl Requests {
         out.family("apiserver_dropped_requests_total", "counter", "Requests turned away because there were too many.");
         for series in all.iter().filter(|series| series.dropped > 0) {
             out.sample("apiserver_dropped_requests_total", &series.labels, series.dropped);
+        }
+
+        let name = "apiserver_request_terminations_total";
+        out.family(name, "counter", "Requests that were rejected by flow control or have timed out.");
+        for series in &all {
+            for (code, count) in [(429, series.dropped), (504, series.timed_out)] {
+                if count > 0 {
+                    out.sample(name, &format!("code=\"{code}\",{}", series.labels), count);
+                }
+            }
         }
     }
 }

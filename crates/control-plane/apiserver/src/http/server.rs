@@ -38,6 +38,7 @@ use crate::config::{Config, ServingCertificate, StartError};
 use crate::io_threads::IoThreads;
 use crate::metrics::Metrics;
 use crate::registry::Registry;
+use crate::registry::components::LocalComponents;
 use crate::request::pools::Connection;
 use crate::storage::history::{History, HistoryConfig};
 use crate::storage::resources::object_key;
@@ -57,6 +58,8 @@ pub struct Server {
     pub(super) flow_control: Arc<FlowController>,
     pub(super) in_flight: InFlight,
     pub(super) requests: Requests,
+    /// What the probes of this server have found.
+    pub(super) problems: coracle_problems::Source,
     pub(super) impersonation: Impersonation,
     pub(super) audit: Audit,
     pub(super) tracer: Option<Tracer>,
@@ -90,6 +93,7 @@ impl Server {
             flow_control: Arc::new(FlowController::new(options.seats())),
             in_flight: InFlight::default(),
             requests: Requests::default(),
+            problems: Default::default(),
             impersonation: Impersonation::default(),
             audit,
             tracer: Tracer::start(options),
@@ -128,6 +132,8 @@ impl Server {
 
         flow::refresh(self).await;
         Task::finite("flow control reconciler", flow::run_reconciler(Arc::downgrade(self))).spawn();
+        let probes = super::problems::probe_after_scrapes(Arc::downgrade(self), self.stopping.clone());
+        Task::finite("control plane probes", probes).spawn();
         controllers::start(registry);
     }
 
@@ -139,6 +145,11 @@ impl Server {
     /// Sets the Ingress controller's rules, once and before serving. Without them, nodes read only what their pods use.
     pub fn set_route_rules(&self, rules: RouteRules) {
         self.registry.authorizer.routes.get_or_init(|| rules);
+    }
+
+    /// Says which components run in this process, once and before serving.
+    pub fn set_local_components(&self, components: LocalComponents) {
+        self.registry.local_components.get_or_init(|| components);
     }
 
     /// Connects the reconciler of the built-in objects, once.

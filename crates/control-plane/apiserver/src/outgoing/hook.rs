@@ -75,6 +75,10 @@ impl Hook {
         Ok(Self { to, url, token: None, headers: http::HeaderMap::new() })
     }
 
+    pub(crate) fn destination(&self) -> &Destination {
+        &self.to
+    }
+
     /// Adds the credentials that are configured for this webhook's host, if any.
     pub(crate) fn with_credentials(mut self, users: &WebhookCredentials) -> Self {
         let port = match &self.to.location {

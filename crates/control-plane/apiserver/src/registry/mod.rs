@@ -19,6 +19,7 @@
 //! they are needed.
 
 mod admit;
+pub(crate) mod components;
 mod computed;
 pub(crate) mod create;
 pub(crate) mod delete;

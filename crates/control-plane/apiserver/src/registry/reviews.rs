@@ -21,7 +21,7 @@ use crate::storage::resources::Target;
 pub(crate) async fn handle(ctx: &Ctx, target: &Target, request: Request<Body>) -> Result<Reply, Status> {
     let plural = target.resource.plural.as_str();
     if plural == "componentstatuses" {
-        return component_statuses(ctx, target);
+        return Box::pin(component_statuses(ctx, target)).await;
     }
     let accept = ctx.accept_without_table()?;
     let body = body::read_whole(request.into_body()).await?;
@@ -250,12 +250,8 @@ fn review_rules(ctx: &Ctx, review: &mut Value) -> Result<(), Status> {
     Ok(())
 }
 
-fn component_statuses(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
-    let status = |name: &str| {
-        json!({"kind": "ComponentStatus", "apiVersion": "v1", "metadata": {"name": name},
-            "conditions": [{"type": "Healthy", "status": "True", "message": "ok"}]})
-    };
-    let mut all: Vec<Value> = ["controller-manager", "scheduler", "etcd-0"].map(status).to_vec();
+async fn component_statuses(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
+    let mut all = super::components::statuses(&ctx.registry).await;
     let value = if target.name.is_empty() {
         all.retain(super::computed::selection(ctx)?);
         json!({"kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": all})

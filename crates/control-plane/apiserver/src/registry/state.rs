@@ -38,6 +38,7 @@ pub(crate) struct Registry {
     pub pools: Pools,
     pub watches: Arc<Watches>,
     pub addresses: Addresses,
+    pub local_components: std::sync::OnceLock<super::components::LocalComponents>,
     pub authorities: watch::Sender<Authorities>,
     /// Cancelled as soon as shutdown is requested, which fails `/readyz`.
     pub shutting_down: CancellationToken,
@@ -66,6 +67,7 @@ impl Registry {
             pools: Pools::new(&config.options),
             watches: Arc::default(),
             addresses: Addresses::new(config),
+            local_components: Default::default(),
             authorities: watch::Sender::new(Authorities::of(config)),
             shutting_down: CancellationToken::new(),
             stopping: storage.stopping.clone(),

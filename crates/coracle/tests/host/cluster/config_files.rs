@@ -76,6 +76,8 @@ resolvConf: ''",
     let init = format!("coracle init --config kubeadm.yaml --data-dir data --upload-certs {etcd}");
     let output = first.sh(&format!("{init} --dry-run 2>&1"))?;
     ensure!(output.contains("imageRepository has no effect") && !output.contains(TOKEN), "{output}");
+    let overlapping = "coracle init --data-dir data --dry-run --network cni --pod-network-cidr 192.0.0.0/16";
+    first.fails(overlapping, "overlaps this machine's address")?;
     first.assert_untouched()?;
     ensure!(first.sh(&init)?.contains(TOKEN));
     first.sh(&format!("grep -q -e --max-pods=21 {UNIT}; ! grep -E 'kubeadm|abcdef|11111' {UNIT}"))?;

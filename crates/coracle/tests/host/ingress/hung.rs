@@ -26,8 +26,7 @@ fn scenario(host: &mut Host) -> Result<()> {
     for (command, part) in [
         ("kubectl get --raw /livez", "loops failed"),
         ("coracle why ingress/web", "Ingress proxy does not respond"),
-        ("coracle why node/first", "hangs: .*DNS server"),
-        // Last, because it waits for both, which are replaced after half a minute.
+        ("coracle why node/first", "LoopStuck: .*DNS server"),
         ("coracle status --data-dir data", "on node first, .*Ingress proxy"),
     ] {
         host.prints(&format!("{command} >said 2>&1 || true; grep -q '{part}' said || cat said"), "")?;

@@ -1,7 +1,6 @@
 # shellcheck shell=bash
 # `status` and `why` find nothing in a healthy cluster, and find what its objects do not show.
 name=health-$RANDOM$RANDOM
-data=/var/lib/coracle-clusters/$name/data
 coracle up --name "$name" --detach --node-name first
 coracle load -i ../busybox
 
@@ -43,19 +42,6 @@ echo '{apiVersion: shop.test/v1, kind: Database, metadata: {name: synced}, statu
   kubectl apply -f -
 exits 1 'because pod/shard' coracle why database/synced --exit-code
 
-# All processes run and all objects look right, but packets are rejected and the disk of the volumes is full.
-nft 'add table inet test; add chain inet test input { type filter hook input priority -10; }
-  add rule inet test input udp dport 53 drop; add rule inet test input tcp dport 80 reject with tcp reset'
-mkdir -p "$data/volumes"
-mount -t tmpfs -o nr_blocks=1 tmpfs "$data/volumes"
-echo full >"$data/volumes/filler"
-exits 1 '' sh -c 'coracle status >status.txt'
-for problem in 'cluster DNS at' 'the Ingress proxy does not answer: port 80' "the disk takes no write: $data/volumes"; do
-  says "on node first, $problem" cat status.txt
-done
-
-nft delete table inet test
-umount "$data/volumes"
 says healthy coracle status
 
 # A restart of the node is no crash, even if admission has refused the Events that say so.

@@ -47,6 +47,11 @@ fn status_and_why_report_the_true_health() -> Result<()> {
 }
 
 #[test]
+fn each_outage_is_named_until_it_is_repaired() -> Result<()> {
+    run(&laptop(&Lab::new()?)?, "env", include_str!("outages.sh"))
+}
+
+#[test]
 fn a_removal_names_the_next_context_and_spares_the_files_of_another_user() -> Result<()> {
     run(&laptop(&Lab::new()?)?, "env", include_str!("shared_kubeconfig.sh"))
 }

@@ -1,17 +1,20 @@
-//! Tries what pods need of this node, when `coracle status` asks: a DNS query, a call of the Ingress proxy, and a write.
+//! Tries what pods need of this node, when its problems are read: a DNS query, a call of the Ingress proxy, and a write.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
 use coracle_bootstrap::Addon;
-use coracle_bootstrap::control::Findings;
+use coracle_host_net::Kernel;
+use coracle_instance::Scope;
 use coracle_instance::nodes::DNS_PORT;
+use coracle_nft::Family;
+use coracle_problems::{Code, Findings, Part, Problem, Severity, Source};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -22,19 +25,23 @@ const CHECK_TIME_MAX: Duration = Duration::from_secs(10);
 /// Each has another source port, so together they find one dead endpoint among a few.
 const QUERIES: usize = 16;
 const PORTS_MAX: usize = 8;
+const WEB_PORTS: [u16; 2] = [80, 443];
+/// Limits the probes however often the metrics are scraped.
+const SCRAPE_PAUSE: Duration = Duration::from_secs(25);
 /// No request in any protocol, so the proxy rejects it by itself and no application sees it.
 const NOT_A_REQUEST: &[u8] = b"\0coracle status\0\r\n\r\n";
 
 /// The ports of the Ingress proxy, each with its address or the reason why it has none.
 pub(crate) type IngressPorts = BTreeMap<u16, Result<SocketAddr, String>>;
 
-/// What the checks need. Nothing runs between two requests.
+/// What the checks need. Nothing runs between two requests or scrapes.
 pub(crate) struct SelfTest {
     name_server: SocketAddr,
     name: String,
     /// Otherwise it may not be installed yet, or a NetworkPolicy may close it to the node.
     is_dns_built_in: bool,
-    dirs: [PathBuf; 2],
+    dirs: [PathBuf; 3],
+    problems: Source,
     /// Held by the thread that writes, so that a disk which hangs costs only one.
     writer: Arc<Semaphore>,
     /// Set once the Ingress proxy is supervised.
@@ -42,30 +49,54 @@ pub(crate) struct SelfTest {
 }
 
 impl SelfTest {
-    pub fn new(config: &AgentConfig, names: &Names) -> Arc<Self> {
-        Arc::new(Self {
+    pub fn start(config: &AgentConfig, names: &Names, pod_logs: &Path, scope: &Scope) -> Arc<Self> {
+        let test = Arc::new(Self {
             name_server: SocketAddr::new(cluster_dns(config, names)[0], DNS_PORT),
             name: format!("kubernetes.default.svc.{}", config.settings.cluster_domain),
             is_dns_built_in: config.settings.runs(Addon::Dns) && config.settings.runs(Addon::Proxy),
-            dirs: [config.data_dir.node(), config.data_dir.volumes()],
+            dirs: [config.data_dir.node(), config.data_dir.volumes(), pod_logs.to_owned()],
+            problems: Source::default(),
             writer: Arc::new(Semaphore::new(1)),
             ingress_ports: OnceLock::new(),
-        })
+        });
+
+        let for_scrapes = test.clone();
+        scope.spawn("node probes", async move {
+            loop {
+                coracle_problems::next_scrape(Part::Node).await;
+                Box::pin(for_scrapes.run()).await;
+                tokio::time::sleep(SCRAPE_PAUSE).await;
+            }
+        });
+        test
     }
 
+    /// Runs the probes, and returns all problems of the node.
     pub async fn run(&self) -> Findings {
         let ports = self.ingress_ports.get().map(|ports| ports()).unwrap_or_default();
-        let (dns, ingress, disk) = tokio::join!(
-            failure(format!("cluster DNS at {} does not resolve {}", self.name_server.ip(), self.name), self.resolve()),
-            failure("the Ingress proxy does not answer".to_owned(), call_ingress(&ports)),
+        // A helper that is known to hang would only make the reader wait.
+        let stuck = coracle_tasks::stuck_loops().unwrap_or_default();
+        let resolve = async {
+            ensure!(!stuck.contains("\"DNS server\""), "its process hangs");
+            self.resolve().await
+        };
+        let call = async {
+            ensure!(!stuck.contains("\"Ingress proxy\""), "its process hangs");
+            call_ingress(&ports).await
+        };
+        let (dns, ingress, disk, mut problems) = tokio::join!(
+            failure(format!("cluster DNS at {} does not resolve {}", self.name_server.ip(), self.name), resolve),
+            failure("the Ingress proxy does not answer".to_owned(), call),
             failure("the disk takes no write".to_owned(), self.write()),
+            blocked_ports(&ports),
         );
 
-        let mut findings = unavailable_ports(&ports);
-        let of_dns = if self.is_dns_built_in { &mut findings.problems } else { &mut findings.warnings };
-        of_dns.extend(dns);
-        findings.problems.extend(ingress.into_iter().chain(disk));
-        findings
+        problems.extend(unavailable_ports(&ports));
+        problems.extend(dns.map(|cause| Code::DnsFailing.because(cause).warning_unless(self.is_dns_built_in)));
+        problems.extend(ingress.map(|cause| Code::IngressFailing.because(cause)));
+        problems.extend(disk.map(|cause| Code::DiskFailing.because(cause)));
+        self.problems.set(problems);
+        Findings::new(coracle_problems::current(Part::Node))
     }
 
     async fn resolve(&self) -> Result<()> {
@@ -115,13 +146,36 @@ async fn failure(summary: String, check: impl Future<Output = Result<()>>) -> Op
 }
 
 /// A tenant's Gateway can ask for any port, so only those of HTTP and HTTPS count against the cluster.
-fn unavailable_ports(ports: &IngressPorts) -> Findings {
-    let mut findings = Findings::default();
-    for (port, reason) in ports.iter().filter_map(|(port, it)| Some((port, it.as_ref().err()?))).take(PORTS_MAX) {
-        let list = if [80, 443].contains(port) { &mut findings.problems } else { &mut findings.warnings };
-        list.push(format!("the Ingress proxy does not serve port {port}: {reason}"));
+fn unavailable_ports(ports: &IngressPorts) -> Vec<Problem> {
+    let mut failures = Vec::from_iter(ports.iter().filter_map(|(port, it)| Some((port, it.as_ref().err()?))));
+    failures.sort_by_key(|(port, _)| !WEB_PORTS.contains(port));
+
+    let problem = |(port, reason): (&u16, &String)| {
+        let cause = format!("the Ingress proxy does not serve port {port}: {reason}");
+        Code::IngressPortUnavailable.because(cause).about(port).warning_unless(WEB_PORTS.contains(port))
+    };
+    failures.into_iter().take(PORTS_MAX).map(problem).collect()
+}
+
+/// The node's own call comes from loopback, which firewalls accept.
+async fn blocked_ports(ports: &IngressPorts) -> Vec<Problem> {
+    let public = Vec::from_iter(ports.values().flatten().filter(|address| !address.ip().is_loopback()).take(PORTS_MAX));
+    let Some(first) = public.first() else { return Vec::new() };
+    let numbers = Vec::from_iter(public.iter().map(|address| address.port()));
+    let read = async { Kernel::new()?.blocked_ports(Family::of(first.ip()), &numbers).await };
+
+    let problem = |(port, table): (u16, String)| {
+        let cause = format!("the firewall (table {table}) drops connections from other machines to port {port}");
+        let remedy = format!("open the port for the Ingress proxy, for example with `ufw allow {port}/tcp`");
+        Code::IngressPortBlocked.because(cause).about(port).with_remedy(remedy)
+    };
+    match read.await {
+        Ok(blocked) => blocked.into_iter().map(problem).collect(),
+        Err(error) => {
+            let cause = format!("the firewall was not checked: {}", error.chain());
+            vec![Problem { severity: Severity::Unknown, ..Code::IngressPortBlocked.because(cause) }]
+        }
     }
-    findings
 }
 
 async fn call_ingress(ports: &IngressPorts) -> Result<()> {

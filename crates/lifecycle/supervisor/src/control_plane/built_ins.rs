@@ -9,7 +9,7 @@ pub(super) struct BuiltIns(pub Reporter);
 
 impl coracle_apiserver::BuiltIns for BuiltIns {
     fn report(&self) -> Value {
-        coracle_json::json!(self.0.report(Instant::now()))
+        coracle_json::json!(self.0.report())
     }
 
     fn config_map_warning(&self, namespace: &str, name: &str) -> Option<String> {

@@ -182,6 +182,13 @@ impl StorageEncryption for EncryptionStatus {
         self.0.check().map_err(|error| coracle_apiserver::Unhealthy(error.to_string()))
     }
 
+    fn secrets_provider(&self) -> std::result::Result<String, coracle_apiserver::Unhealthy> {
+        let sealed = coracle_store::Encryptor::seal(&*self.0, &coracle_store::Key::new("secrets", "default/a"), b"{}");
+        let stored = sealed.map_err(|error| coracle_apiserver::Unhealthy(error.0))?.value.unwrap_or_default();
+        // A ciphertext begins with `k8s:enc:PROVIDER:`.
+        Ok(String::from_utf8_lossy(&stored).split(':').nth(2).unwrap_or("identity").to_owned())
+    }
+
     fn metrics(&self, server: &str) -> String {
         self.0.metrics(server)
     }

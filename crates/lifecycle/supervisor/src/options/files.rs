@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use coracle_files::{WatchFlags, Watcher};
 use coracle_instance::Scope;
+use coracle_problems::{Code, Source};
 use coracle_tasks::blocking;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -28,21 +29,25 @@ pub(crate) fn watch(
 ) -> Result<()> {
     let events = watcher([&path])?;
     let watch = async move {
+        let unreadable = Source::default();
+        let invalid = Source::default();
         loop {
             events.changed().await;
+            unreadable.clear();
             let text = match blocking(|| read(flag, &path)) {
                 Ok(text) if text != current => text,
                 Ok(_) => continue,
                 // The file may be missing while it is being replaced.
                 Err(_) if !path.exists() => continue,
                 Err(error) => {
-                    tracing::error!("{error:#}: keeping the previous configuration");
+                    reject(&unreadable, &format!("{error:#}"));
                     continue;
                 }
             };
+            invalid.clear();
             match blocking(|| on_change(&text)) {
                 Ok(()) => tracing::info!("{flag} {}: reloaded", path.display()),
-                Err(error) => tracing::error!("{flag} {}: {error}: keeping the previous configuration", path.display()),
+                Err(error) => reject(&invalid, &format!("{flag} {}: {error}", path.display())),
             }
             current = text;
         }
@@ -63,18 +68,26 @@ pub(crate) fn watch_all(
     let mut current = contents();
 
     scope.spawn("file watcher", async move {
+        let invalid = Source::default();
         loop {
             events.changed().await;
             let next = blocking(&contents);
-            if next != current
-                && let Err(error) = blocking(&mut reload)
-            {
-                tracing::error!("{error:#}: keeping the previous configuration");
+            if next != current {
+                match blocking(&mut reload) {
+                    Ok(()) => invalid.clear(),
+                    Err(error) => reject(&invalid, &format!("{error:#}")),
+                }
             }
             current = next;
         }
     });
     Ok(())
+}
+
+fn reject(source: &Source, error: &str) {
+    let cause = format!("{error}: keeping the previous configuration");
+    tracing::error!("{cause}");
+    source.set([Code::ConfigRejected.because(cause)]);
 }
 
 /// Watches the directories of `paths`, because files and directory symlinks are replaced by renaming.

@@ -153,12 +153,17 @@ fn audit(settings: &Settings) -> Outcomes {
 
 fn serving(machine: &Machine, api: &Api) -> Outcomes {
     let settings = &machine.settings;
-    let encrypted = |met: &dyn Fn(&str) -> bool| match &machine.secrets_provider {
-        None => pass("Secrets are encrypted at rest with pki/encryption.key"),
-        Some(provider) => probed(provider, |name| {
-            let found = format!("--encryption-provider-config stores Secrets with {name}");
-            expect(met(name), &found, format!("{found}: put kms, secretbox or aescbc first"))
-        }),
+    let encrypted = |met: &dyn Fn(&str) -> bool| {
+        probed(&api.secrets_provider, |provider| match (provider.as_deref(), &settings.encryption_config) {
+            (None | Some("aesgcm"), None) => pass("Secrets are encrypted at rest with pki/encryption.key"),
+            (None, Some(_)) => review("not checked: the running release does not say how it encrypts Secrets"),
+            (Some(name), _) => {
+                let found = format!("the API server stores Secrets with {name}");
+                let remedy =
+                    "put kms, secretbox or aescbc first in --encryption-provider-config, and see `coracle status`";
+                expect(met(name), &found, format!("{found}: {remedy}"))
+            }
+        })
     };
     vec![
         (
@@ -208,7 +213,7 @@ fn components(machine: &Machine, api: &Api) -> Outcomes {
         loopback_only(machine, port.unwrap_or(0), what, &format!("set --{flag}=0"))
     };
     let controllers = vec![
-        ("1.3.1", pass("finished pods are deleted beyond upstream's default of 12500")),
+        ("1.3.1", finished_pods(settings)),
         ("1.3.2", pass("the controllers serve no profiles")),
         (
             "1.3.3",
@@ -247,6 +252,15 @@ fn components(machine: &Machine, api: &Api) -> Outcomes {
         unless("no-scheduler", settings.scheduler_port, scheduler),
     ]
     .concat()
+}
+
+fn finished_pods(settings: &Settings) -> Outcome {
+    match settings.finished_pods_max {
+        _ if !settings.collects_pods => fail("finished pods are never deleted: add podgc to --controllers"),
+        Some(..=0) => fail("finished pods are never deleted: set --terminated-pod-gc-threshold above 0"),
+        Some(count) => pass(format!("finished pods are deleted beyond {count}")),
+        None => pass("finished pods are deleted beyond upstream's default of 12500"),
+    }
 }
 
 fn etcd(machine: &Machine) -> Outcomes {

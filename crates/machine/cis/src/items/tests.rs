@@ -7,7 +7,7 @@ use coracle_json::json;
 use super::*;
 use crate::facts::{File, Objects};
 
-fn api(objects: Objects) -> Api {
+pub(super) fn api(objects: Objects) -> Api {
     Api {
         anonymous: Ok(200),
         profiles: Ok(404),
@@ -17,6 +17,7 @@ fn api(objects: Objects) -> Api {
         has_rbac: Ok(true),
         has_controller_accounts: Ok(true),
         publishes_ca: Ok(true),
+        secrets_provider: Ok(Some("aesgcm".to_owned())),
         is_init: true,
         objects: Ok(objects),
         admitted: [("5.2.3", vec!["open".to_owned()])].into(),

@@ -65,6 +65,8 @@ pub(super) struct Synced {
     /// What the local Node's annotations must say.
     pub(super) published: Published,
     pub(super) problems: BTreeSet<String>,
+    /// Why the pods of Ready nodes cannot be reached.
+    pub(super) outages: Vec<String>,
 }
 
 impl Overlay {
@@ -144,7 +146,9 @@ impl Overlay {
         self.sync_routes(&mut plan).await?;
         self.sync_firewall(tunnels.keys().cloned().collect(), &plan).await?;
         plan.problems.extend(self.firewall_problems.iter().cloned());
-        plan.problems.extend(self.unreachable_nodes(view, &plan));
+        let mut outages = self.unreachable_nodes(view, &plan);
+        plan.problems.extend(outages.iter().cloned());
+        outages.extend(unrouted_nodes(view, &plan));
         plan.problems.extend(plan::shared_addresses(view.peers, &self.kernel.addresses().await?));
         let vtep = |kind: &TunnelKind| match *kind {
             TunnelKind::Vxlan { vni, local, mac, .. } => Some((Family::of(local), (vni, mac))),
@@ -160,7 +164,7 @@ impl Overlay {
         };
         self.sync_mesh(view, &plan, &mut published).await?;
         self.links = plan.links;
-        Ok(Synced { published, problems: plan.problems })
+        Ok(Synced { published, problems: plan.problems, outages })
     }
 
     async fn plan(&mut self, view: &View<'_>) -> Result<Plan, Error> {
@@ -375,4 +379,16 @@ fn heartbeat_targets(view: &View<'_>, plan: &Plan) -> reachability::Targets {
         suspects: &node.published.suspected_nodes,
     });
     reachability::targets(&view.local.name, &peers.collect::<Vec<_>>())
+}
+
+/// Returns a problem for each Ready node that takes part in the network, and cannot even be probed.
+fn unrouted_nodes(view: &View<'_>, plan: &Plan) -> Vec<String> {
+    // A router may carry the traffic without announcing the routes.
+    if view.bgp.is_some_and(|settings| settings.routers(view.local).next().is_some()) {
+        return Vec::new();
+    }
+
+    let peers = view.peers.iter().filter(|node| node.ready && node.published.backend.is_some());
+    let unrouted = peers.filter(|node| !node.pod_cidrs.is_empty() && routed_gateway(node, plan).is_none());
+    unrouted.map(|node| format!("The pods of node {} cannot be reached, for lack of a route", node.name)).collect()
 }

@@ -11,6 +11,7 @@ use coracle_client::{
 };
 use coracle_host_net::{HostNet as _, Kernel, RulesetEvents};
 use coracle_nft::Family;
+use coracle_problems::{Code, Source};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -68,6 +69,7 @@ pub async fn run(config: Config, network: Arc<Network>, client: Client, stop: Ca
         state: State::Unknown,
         ruleset_events: RulesetEvents::never(),
         reported: BTreeSet::new(),
+        problems: Source::default(),
         record: None,
     };
     // Boxed, so that the caller's future stays small.
@@ -95,6 +97,7 @@ struct Watcher {
     state: State,
     ruleset_events: RulesetEvents,
     reported: BTreeSet<String>,
+    problems: Source,
     /// What `coracle net status` reads.
     record: Option<Record>,
 }
@@ -165,7 +168,7 @@ impl Watcher {
             let Some(_repairing) = network.begin_repair().await else { return };
             let delay = self.sync().await.unwrap_or_else(|error| {
                 let problem = format!("Failed to set up the network between nodes: {error}");
-                self.report(self.reported.iter().cloned().chain([problem]).collect());
+                self.report(self.reported.iter().cloned().chain([problem.clone()]).collect(), &[problem]);
                 Some(RETRY_DELAY)
             });
             self.update_record();
@@ -204,7 +207,7 @@ impl Watcher {
         let has_routers = view.bgp.is_some_and(|settings| settings.routers(local).next().is_some());
         if !has_routers && peers.iter().all(|peer| peer.pod_cidrs.is_empty()) {
             self.deactivate().await?;
-            self.report(invalid_settings.into_iter().collect());
+            self.report(invalid_settings.into_iter().collect(), &[]);
             return Ok(None);
         }
         if self.network.pod_cidrs().is_empty() {
@@ -221,7 +224,7 @@ impl Watcher {
         if local.published != synced.published {
             self.publish(&synced.published).await?;
         }
-        self.report(synced.problems.into_iter().chain(invalid_settings).collect());
+        self.report(synced.problems.into_iter().chain(invalid_settings).collect(), &synced.outages);
         Ok(Some(REPAIR_INTERVAL))
     }
 
@@ -293,8 +296,8 @@ impl Watcher {
         }
     }
 
-    /// Logs each problem once, and records it as an Event.
-    fn report(&mut self, mut problems: BTreeSet<String>) {
+    /// Publishes the problems, logs each once, and records it as an Event. Only `outages` make the cluster unhealthy.
+    fn report(&mut self, mut problems: BTreeSet<String>, outages: &[String]) {
         problems.extend(self.false_claims.iter().cloned());
         for problem in problems.difference(&self.reported) {
             tracing::warn!("{problem}");
@@ -302,6 +305,10 @@ impl Watcher {
                 self.events.warning(&reference_to(&*node), REASON, problem);
             }
         }
+
+        let down = outages.iter().map(|cause| Code::PodNetworkDown.because(cause));
+        let others = problems.iter().filter(|problem| !outages.contains(problem));
+        self.problems.set(down.chain(others.map(|cause| Code::PodNetworkDegraded.because(cause))));
         self.reported = problems;
     }
 }

@@ -11,4 +11,5 @@ pub(super) fn write_start_time(out: &mut Text) {
 
 pub(super) fn write_all(out: &mut Text) {
     out.append(&coracle_monitor::metrics::encode_global());
+    coracle_problems::write_metric(out, coracle_problems::Part::Node);
 }

@@ -36,7 +36,10 @@ const START: &[(&str, &str)] = &[
 ];
 const NOT_EXECUTABLE: &str =
     "make the program executable for the container's user; a ConfigMap needs `defaultMode: 0755`";
+const NO_DOCKER: &str = "a node has no Docker daemon: use the program's Kubernetes mode, or serve Docker's API on the \
+                         node with --docker-socket, which shows no pods";
 const LOG: &[(&str, &str)] = &[
+    ("cannot connect to the docker daemon at unix|docker.sock: connect: connection refused", NO_DOCKER),
     ("exec format error", "use an image for the node's architecture, or begin the script with a `#!` line"),
     (
         "read-only file system",
@@ -54,6 +57,10 @@ const LOG: &[(&str, &str)] = &[
     ("permission denied", "let the container's user use that file; for a volume, set `securityContext.fsGroup`"),
 ];
 const PREPARATION: &[(&str, &str)] = &[
+    ("docker.sock is not a", NO_DOCKER),
+    ("is not a socket file", "start the program that serves this socket on the node, or correct the path"),
+    ("is not a file", "create that file on the node, correct the path, or mount the file from a ConfigMap"),
+    ("is not a character device|is not a block device", "run the pod on a node that has this device"),
     (
         "hostpath type check failed",
         "create that path on the node, or change the volume's `type`, as to DirectoryOrCreate",
@@ -275,6 +282,10 @@ fn preparing(exam: &mut Exam<'_>, container: &Container<'_>, reason: &str) -> Fa
 fn cannot_start(exam: &mut Exam<'_>, container: &Container<'_>, said: &str) -> Fault {
     let fault = Fault::new(format!("cannot start {}: {said}", container.title()));
     if let Some(cause) = mounts::refused_host_path(exam.object, container.spec, said) {
+        return fault.explained_by(cause);
+    }
+
+    if let Some(cause) = mounts::missing_host_file(exam.object, container.spec, said) {
         return fault.explained_by(cause);
     }
 

@@ -33,6 +33,7 @@ pub fn explain(exam: &mut Exam<'_>, spec: &Value, fault: Fault) -> Fault {
         .or_else(|| arguments::unexpanded(spec, quoted))
         .or_else(|| arguments::joined_flag(spec, quoted))
         .or_else(|| mounts::hidden_files(exam, spec, quoted))
+        .or_else(|| mounts::missing_host_file(exam.object, spec, quoted))
         .or_else(|| mounts::full_shared_memory(exam.object, spec, quoted))
         .or_else(|| mounts::held_lock(exam, spec, quoted))
         .or_else(|| capabilities::lacking(exam.object, spec, quoted))

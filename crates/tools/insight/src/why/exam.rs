@@ -210,6 +210,7 @@ pub fn examine<'a>(view: &'a View<'a>, subject: &Subject) -> Examination {
     };
     check(&mut exam);
     if MAY_BE_SET_ASIDE.contains(&exam.result.kind.as_str()) {
+        pod::check_template_node(&mut exam);
         set_aside(&mut exam);
     }
     exam.result

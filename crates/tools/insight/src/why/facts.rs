@@ -28,8 +28,8 @@ pub enum Want {
         container: String,
         previous: bool,
     },
-    /// What hangs on a node, by its kubelet.
-    Stuck {
+    /// What a node has published.
+    Problems {
         node: String,
     },
     /// The image that a command has put on a node under a name.
@@ -59,7 +59,7 @@ pub enum Answer {
     Schedule(Box<Fault>, bool),
     Listener(Listener),
     Tls(bool),
-    Stuck(Option<String>),
+    Problems(Vec<coracle_problems::Problem>),
     /// It cannot be read, for this reason.
     Failed(String),
 }

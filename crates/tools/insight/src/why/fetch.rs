@@ -25,7 +25,7 @@ const PARALLEL_MAX: usize = 8;
 const LISTENER_CHECKS_MAX: usize = 256;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const LOG_TIMEOUT: Duration = Duration::from_secs(15);
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
+const IMAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const METADATA: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 
 /// A cluster to ask.
@@ -64,7 +64,7 @@ impl Inquiry<'_> {
             // Examinations that lack objects may ask for more than they will need, so the costly steps wait.
             let step = |want: &Want| match want {
                 Want::List { .. } => 0,
-                Want::Object(_) | Want::Log { .. } | Want::Stuck { .. } | Want::ImageId { .. } => 1,
+                Want::Object(_) | Want::Log { .. } | Want::Problems { .. } | Want::ImageId { .. } => 1,
                 Want::Schedule(_) => 2,
                 Want::Listener { .. } | Want::Tls { .. } => 3,
             };
@@ -115,14 +115,12 @@ impl Inquiry<'_> {
         }
         let limit = match want {
             Want::Log { .. } => LOG_TIMEOUT,
-            Want::Stuck { .. } | Want::ImageId { .. } => HEALTH_TIMEOUT,
+            Want::ImageId { .. } => IMAGE_TIMEOUT,
             _ => READ_TIMEOUT,
         };
         match tokio::time::timeout(limit, self.request(want)).await {
             Ok(Ok(answer)) => answer,
-            Ok(Err(error)) if error.is_not_found() && !matches!(want, Want::Log { .. } | Want::Stuck { .. }) => {
-                Answer::Objects(Vec::new())
-            }
+            Ok(Err(error)) if error.is_not_found() && !matches!(want, Want::Log { .. }) => Answer::Objects(Vec::new()),
             Ok(Err(error)) => Answer::Failed(reason(&error)),
             Err(_) => Answer::Failed("no response".to_owned()),
         }
@@ -143,7 +141,9 @@ impl Inquiry<'_> {
                 let log = self.client.get(&format!("{path}?{query}&limitBytes={BYTES_READ}")).await?;
                 return Ok(Answer::Text(last_words(&String::from_utf8_lossy(&log))));
             }
-            Want::Stuck { node } => return Ok(Answer::Stuck(self.client.stuck_on_node(node).await?)),
+            Want::Problems { node } => {
+                return Ok(Answer::Problems(coracle_problems::ask_node(self.client, node).await));
+            }
             Want::ImageId { node, image } => {
                 let image: String = form_urlencoded::byte_serialize(image.as_bytes()).collect();
                 let offer = self.client.get(&format!("/api/v1/nodes/{node}/proxy/images/name?image={image}")).await?;

@@ -1,50 +1,96 @@
-//! Asks kubelets whether their nodes' helper processes, the DNS server and the Ingress proxy, respond.
+//! Turns the problems that nodes have published into faults of Nodes, Ingresses and routes.
 
 use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_problems::{Code, Problem, Severity};
 
 use super::exam::{Exam, Fault};
-use super::facts::{Answer, Want};
-use super::fields::is_ready;
+use super::facts::{Answer, Known, View, Want};
+use super::fields::{is_ready, items, name};
+use super::gateway::GATEWAYS;
 
 const NODES_MAX: usize = 32;
-/// As a kubelet's health check lists it.
-const PROXY: &str = "\"Ingress proxy\"";
-const REMEDY: &str =
-    "Coracle replaces a DNS server or an Ingress proxy that hangs for 30 s; if it lasts, see the node's log";
 
 /// Checks the Node under examination.
 pub fn check_node(exam: &mut Exam<'_>) {
-    let node = exam.object;
-    if !is_running_agent(node) {
+    if !is_running_agent(exam.object) {
         return;
     }
-    match exam.view.answer(Want::Stuck { node: node.name().to_owned() }) {
-        Ok(Answer::Stuck(Some(stuck))) => {
-            exam.fault(Fault::new(format!("has a part that hangs: {stuck}")).remedy(REMEDY))
+    let problems = match problems_of(exam.view, exam.object) {
+        Ok(problems) => problems,
+        Err(reason) => return exam.unknown(format!("the problems of node {}: {reason}", exam.object.name())),
+    };
+
+    for problem in problems {
+        match problem.severity {
+            Severity::Error => exam.fault(fault(problem)),
+            Severity::Warning => exam.note(format!("has the warning {}: {}", problem.code, problem.cause)),
+            Severity::Unknown => exam.skipped(problem.to_string()),
         }
-        Ok(_) => exam.checked("its loops and helper processes respond"),
-        Err(reason) => exam.skipped(format!("whether its helper processes respond: {reason}")),
     }
+    if problems.iter().all(|problem| problem.severity != Severity::Unknown) {
+        exam.checked("its loops, DNS, disks, sandboxes and network");
+    }
+}
+
+pub fn fault(problem: &Problem) -> Fault {
+    Fault::new(format!("has the problem {}: {}", problem.code, problem.cause)).remedy(&problem.remedy)
 }
 
 /// Checks the proxies that serve the Ingress or route under examination.
 pub fn check_proxies(exam: &mut Exam<'_>) {
     let view = exam.view;
+    let ports = ports_of(view, exam.object);
     let nodes = view.list("nodes", "");
     let mut gap = nodes.err();
     let mut agents = nodes.unwrap_or_default().iter().filter(|node| is_running_agent(node));
     for node in agents.by_ref().take(NODES_MAX) {
-        match view.answer(Want::Stuck { node: node.name().to_owned() }) {
-            Ok(Answer::Stuck(Some(stuck))) if stuck.contains(PROXY) => {
-                let summary = format!("is not served on node {}, whose Ingress proxy does not respond", node.name());
-                exam.fault(Fault::new(summary).details([stuck.clone()]).remedy(REMEDY));
+        let problems = problems_of(view, node);
+        gap = gap.or(problems.err());
+
+        for problem in problems.unwrap_or_default() {
+            let unserved = |part: &str| {
+                let summary = format!("is not served on node {}, whose {part}", node.name());
+                Fault::new(summary).details([problem.cause.clone()]).remedy(&problem.remedy)
+            };
+            if problem.severity == Severity::Unknown {
+                gap = gap.or(Some(&problem.cause));
+            } else if problem.is(Code::NodeUnreachable) {
+                exam.unknown(format!("whether the Ingress proxy responds: {problem}"));
+            } else if problem.is(Code::IngressFailing) {
+                exam.fault(unserved("Ingress proxy does not respond"));
+            } else if problem.is(Code::IngressPortBlocked) && ports.contains(&problem.subject) {
+                exam.fault(unserved(&format!("firewall blocks port {}", problem.subject)));
             }
-            answer => gap = gap.or(answer.err()),
         }
     }
     if let Some(reason) = gap.or(agents.next().map(|_| "there are too many")) {
         exam.skipped(format!("whether the Ingress proxies of all nodes respond: {reason}"));
     }
+}
+
+fn problems_of<'a>(view: &View<'a>, node: &Value) -> Known<'a, &'a [Problem]> {
+    let answer = view.answer(Want::Problems { node: node.name().to_owned() })?;
+    Ok(if let Answer::Problems(problems) = answer { problems } else { &[] })
+}
+
+/// Returns the ports that the clients of an Ingress, a Gateway or a route need.
+fn ports_of(view: &View<'_>, object: &Value) -> Vec<String> {
+    let spec = &object["spec"];
+    if object.kind() == "Ingress" {
+        return vec![if items(&spec["tls"]).is_empty() { "80" } else { "443" }.to_owned()];
+    }
+
+    let mut listeners = Vec::from_iter(items(&spec["listeners"]));
+    for parent in items(&spec["parentRefs"]) {
+        let namespace = parent["namespace"].as_str().unwrap_or(object.namespace());
+        let Some(gateway) = view.find(GATEWAYS, namespace, name(parent)) else { continue };
+        let is_selected = |listener: &&Value| {
+            parent.get("sectionName").is_none_or(|section| *section == listener["name"])
+                && parent.get("port").is_none_or(|port| *port == listener["port"])
+        };
+        listeners.extend(items(&gateway["spec"]["listeners"]).iter().filter(is_selected));
+    }
+    listeners.iter().map(|listener| listener["port"].to_string()).collect()
 }
 
 pub fn is_running_agent(node: &Value) -> bool {

@@ -108,6 +108,12 @@ impl Inquiry<'_> {
                 return Err(kubectl_error(error));
             }
         }
-        Ok(Survey::of(&self.gather(&|view: &View<'_>| survey::members(view, namespace.unwrap_or_default())).await))
+
+        let mut survey =
+            Survey::of(&self.gather(&|view: &View<'_>| survey::members(view, namespace.unwrap_or_default())).await);
+        if namespace.is_none() {
+            survey.add_control_plane(&coracle_problems::ask_control_plane(self.client).await);
+        }
+        Ok(survey)
     }
 }

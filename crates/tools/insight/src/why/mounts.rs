@@ -45,6 +45,22 @@ pub fn hidden_files(exam: &Exam<'_>, spec: &Value, said: &str) -> Option<Fault> 
     })
 }
 
+/// Finds a `hostPath` that is mounted where a file is expected. The node creates a directory for a path that it lacks.
+pub fn missing_host_file(pod: &Value, spec: &Value, said: &str) -> Option<Fault> {
+    let lines = said.lines().filter(|line| mentions_any(line, "not a directory|is a directory"));
+    let named: Vec<&str> = lines.flat_map(paths).collect();
+
+    mounted(pod, spec).find_map(|(mount, volume)| {
+        let path = volume["hostPath"]["path"].as_str()?;
+        let may_be_created = matches!(volume.str_at(&["hostPath", "type"]), "" | "DirectoryOrCreate");
+        let is_named = named.iter().any(|named| *named == path || named.ends_with(mount.str_at(&["mountPath"])));
+        (may_be_created && is_named).then(|| {
+            Fault::new(format!("the hostPath {path} is not of the expected type: a missing path becomes a directory"))
+                .remedy("replace that directory on the node with the file, and set the volume's `type: File`")
+        })
+    })
+}
+
 /// Finds a `hostPath` that the node could not create or open for the container.
 pub fn refused_host_path(pod: &Value, spec: &Value, said: &str) -> Option<Fault> {
     let is_refused = mentions_any(said, "permission denied|read-only file system|operation not permitted");

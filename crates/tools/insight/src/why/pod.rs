@@ -4,8 +4,10 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault, Reach, event_line, unlisted};
 use super::facts::{Answer, Want};
-use super::fields::{condition, containers, controller, has_ended, is_ready, items, message, name, remedy_for};
-use super::{calls, container, environment, peers, pending, policy, probes, references, stale, storage, units};
+use super::fields::{condition, containers, controller, has_ended, is_ready, items, listed, message, name, remedy_for};
+use super::{
+    Subject, calls, container, environment, peers, pending, policy, probes, references, stale, storage, units,
+};
 
 /// By phrases of the reason or the message of a pod that its node has ended or rejected.
 const FAILURES: &[(&str, &str)] = &[
@@ -64,6 +66,7 @@ fn own_fault(exam: &mut Exam<'_>, needs: &mut [Fault]) -> Option<Fault> {
     }
     match exam.view.get(&node) {
         Ok(found) if found.is_some_and(is_ready) || has_ended(pod) => {}
+        Ok(None) => return Some(wrong_node_name(exam, node)),
         Ok(_) => return Some(Fault::new(format!("is on the node {}, which does not work", node.name)).because(node)),
         Err(reason) => exam.skipped(unlisted("nodes", "", reason)),
     }
@@ -90,6 +93,24 @@ fn own_fault(exam: &mut Exam<'_>, needs: &mut [Fault]) -> Option<Fault> {
         Some(stuck) => container::examine(exam, &stuck),
         None => not_ready(exam),
     })
+}
+
+/// The pods of a node that does not exist are deleted within a minute, so only their template may be left to examine.
+pub fn check_template_node(exam: &mut Exam<'_>) {
+    let owner = exam.object["spec"].get("jobTemplate").unwrap_or(exam.object);
+    let node = exam.neighbor("nodes", owner.str_at(&["spec", "template", "spec", "nodeName"]));
+    let is_done = condition(exam.object, "Complete", "True").is_some() || exam.object["spec"]["replicas"] == 0;
+    if !node.name.is_empty() && !is_done && matches!(exam.view.get(&node), Ok(None)) {
+        let fault = wrong_node_name(exam, node);
+        exam.result.faults.insert(0, fault);
+    }
+}
+
+fn wrong_node_name(exam: &Exam<'_>, node: Subject) -> Fault {
+    let names = listed(exam.view.names("nodes", "").iter().map(|node| node.name()));
+    Fault::new(format!("has `nodeName: {}`, but {} does not exist", node.name, node.object))
+        .remedy(format!("remove `nodeName`, so that the scheduler chooses, or name an existing node: {names}"))
+        .towards(node)
 }
 
 fn unscheduled(exam: &mut Exam<'_>) -> Fault {

@@ -37,11 +37,34 @@ pub fn autoscaler(exam: &mut Exam<'_>) {
         return exam.fault(Fault::new("does not scale").details([message(failed)]).remedies(remedy).because(target));
     }
     if condition(scaler, "ScalingLimited", "True").is_some_and(|limit| limit["reason"] == "TooManyReplicas") {
-        exam.fault(
-            Fault::new(format!("is at its maximum of {} replicas", spec["maxReplicas"])).remedy("raise `maxReplicas`"),
-        );
+        at_maximum(exam);
     } else if condition(scaler, "ScalingActive", "True").is_none() {
         exam.fault(Fault::new("has not been evaluated yet"));
+    }
+}
+
+/// An HPA keeps its highest recommendation for some minutes, so it is still limited after the load has gone.
+fn at_maximum(exam: &mut Exam<'_>) {
+    let scaler = exam.object;
+    let summary = format!("is at its maximum of {} replicas", scaler["spec"]["maxReplicas"]);
+    let metrics = items(&scaler["spec"]["metrics"]).iter().map(|metric| &metric["resource"]);
+    let is_low = |metric: &&Value| {
+        let mut all = items(&scaler["status"]["currentMetrics"]).iter().map(|current| &current["resource"]);
+        let current =
+            all.find(|it| name(it) == name(metric)).and_then(|it| it["current"]["averageUtilization"].as_i64());
+        current.is_some() && current <= metric["target"]["averageUtilization"].as_i64()
+    };
+
+    let (low, high): (Vec<&Value>, Vec<&Value>) = metrics.partition(is_low);
+    match high.as_slice() {
+        [] if !low.is_empty() => {
+            exam.note(format!("{summary} until its stabilization window ends: the load has fallen"))
+        }
+        [only] if name(only) == "memory" => exam
+            .fault(Fault::new(format!("{summary}, because of its memory target")).remedy(
+                "raise the pods' memory request, or remove that metric: more replicas seldom lower memory use",
+            )),
+        _ => exam.fault(Fault::new(summary).remedy("raise `maxReplicas`")),
     }
 }
 

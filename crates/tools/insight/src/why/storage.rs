@@ -30,6 +30,9 @@ pub fn claim(exam: &mut Exam<'_>) {
         "Bound" => {
             exam.state(format!("is bound to the PV {volume}"));
             exam.checked("it is bound, and as large as requested");
+            if let Some((cause, remedy)) = missed_volume(exam) {
+                exam.note(format!("{cause}: {remedy}"));
+            }
             let wanted = &claim["spec"]["resources"]["requests"];
             let has = &claim["status"]["capacity"];
             if bytes(wanted) > bytes(has) {
@@ -43,10 +46,37 @@ pub fn claim(exam: &mut Exam<'_>) {
             .fault(Fault::new(format!("has lost its PV {volume}")).remedy("create the PV again, or replace the PVC")),
         _ => {
             exam.state("is not bound yet");
-            let fault = unbound(exam);
+            let mut fault = unbound(exam);
+            if let Some((cause, remedy)) = missed_volume(exam) {
+                // The PV itself is in order.
+                fault.cause.take_if(|(subject, _)| subject.resource == "persistentvolumes");
+                fault.details.push(format!("It {cause}."));
+                fault.remedies.insert(0, remedy);
+            }
             exam.fault(fault);
         }
     }
+}
+
+/// Finds a free PV that the PVC would get but for the default StorageClass. Returns that cause and its remedy.
+fn missed_volume(exam: &Exam<'_>) -> Option<(String, String)> {
+    let claim = exam.object;
+    let class = exam.view.find("storageclasses.storage.k8s.io", "", claim.str_at(&["spec", "storageClassName"]))?;
+    if class["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] != "true" {
+        return None;
+    }
+
+    let named = if claim["status"]["phase"] == "Bound" { "" } else { claim.str_at(&["spec", "volumeName"]) };
+    let volume = exam.view.peek("persistentvolumes", "").iter().find(|volume| {
+        (named.is_empty() || volume.name() == named)
+            && volume["status"]["phase"] == "Available"
+            && volume["spec"]["storageClassName"] != class.name()
+            && mismatches(claim, volume).len() == 1
+    })?;
+
+    let wanted = volume.str_at(&["spec", "storageClassName"]);
+    let cause = format!("has the default StorageClass {}, so it does not get the PV {}", class.name(), volume.name());
+    Some((cause, format!("to use that PV, create a PVC with `storageClassName: {wanted:?}`")))
 }
 
 fn unbound(exam: &mut Exam<'_>) -> Fault {

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 
 use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_problems::Severity;
 use serde::Serialize;
 
 use super::exam::{Gap, unlisted};
@@ -173,6 +174,29 @@ impl Survey {
         let healthy = verdict == Verdict::Healthy;
         let unchecked = gap_lines(gaps);
         Self { healthy, verdict, examined: examined.all.len(), problems, unchecked, notes: lines(&notes) }
+    }
+
+    /// Adds what the control plane has published, unless the examination of its subject has found the cause.
+    pub(super) fn add_control_plane(&mut self, published: &[coracle_problems::Problem]) {
+        let object = "the control plane".to_owned();
+        let subject = Subject { object, ..Subject::default() };
+        for problem in published {
+            let is_subject = |known: &Subject| known.object == problem.subject;
+            if self.problems.iter().any(|it| is_subject(&it.cause.subject) || it.affected.iter().any(is_subject)) {
+                continue;
+            }
+
+            match problem.severity {
+                Severity::Error => {
+                    let cause = Finding::new(&subject, &super::helpers::fault(problem));
+                    self.problems.insert(0, Problem { cause, affected: Vec::new() });
+                    self.verdict = Verdict::Broken;
+                    self.healthy = false;
+                }
+                Severity::Warning => self.notes.push(problem.to_string()),
+                Severity::Unknown => self.unchecked.push(problem.to_string()),
+            }
+        }
     }
 }
 

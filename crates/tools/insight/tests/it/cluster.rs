@@ -7,7 +7,12 @@ use coracle_insight::{Report, explain};
 use coracle_json::{Value, json};
 use coracle_kubectl::{Discovery, items};
 
-const WORDS: [(&str, &str); 9] = [
+const WORDS: [(&str, &str); 10] = [
+    (
+        "CREATING",
+        "nodeName: first, .status: {phase: Pending, containerStatuses: [{name: a, restartCount: 0, \
+         state: {waiting: {reason: ContainerCreating}}}]}",
+    ),
     (
         "WAITS_IN_INIT",
         "nodeName: first, .status: {phase: Pending, podIP: 10.244.1.2, podIPs: [{ip: 10.244.1.2}], \

@@ -12,7 +12,7 @@ use coracle_client::Body;
 use coracle_json::json;
 use http::{HeaderValue, Method, Request, StatusCode, header};
 
-use super::{Ctx, debug, health, metrics_page};
+use super::{Ctx, debug, health, metrics_page, problems};
 use crate::request::{Reply, reply};
 
 const METRICS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -46,6 +46,12 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
         ["healthz" | "livez" | "readyz", check @ ..] => Ok(health::handle(ctx, parts[0], check).await),
         ["coracle", "built-in-objects"] => {
             Ok(reply::json(&ctx.registry.admission.built_ins.get().ok_or_else(Status::no_such_path)?.report()))
+        }
+        ["coracle", "problems"] => Ok(problems::handle(&ctx.server).await),
+        ["coracle", "encryption"] => {
+            let encryption = ctx.server.config.encryption.as_ref().ok_or_else(Status::no_such_path)?;
+            let provider = encryption.secrets_provider().map_err(|error| Status::internal(error.0))?;
+            Ok(reply::json(&json!({"secrets": provider})))
         }
         ["metrics"] => Ok(reply::bytes(StatusCode::OK, METRICS_TEXT, metrics_page::render(ctx))),
         ["metrics", "slis"] => Ok(reply::bytes(StatusCode::OK, METRICS_TEXT, health::slis(ctx))),

@@ -1,0 +1,93 @@
+//! Reads the problems of another process. No response is an error, and no right to ask is unknown.
+
+use std::time::Duration;
+
+use coracle_client::Client;
+
+use crate::problem::older_release;
+use crate::{Code, Findings, Problem};
+
+/// Where an API server serves the [`Findings`] of its control plane.
+pub const CONTROL_PLANE_PATH: &str = "/coracle/problems";
+/// Where release 0.6.0 serves the problems that it knows.
+const BUILT_INS_PATH: &str = "/coracle/built-in-objects";
+const LIVENESS_TIME_MAX: Duration = Duration::from_secs(10);
+/// Each probe takes at most ten seconds.
+const PROBES_TIME_MAX: Duration = Duration::from_secs(25);
+
+enum Failure {
+    /// The request was not allowed, which says nothing about the process.
+    Refused(String),
+    /// The process does not serve the path.
+    Unsupported,
+    Silent(String),
+}
+
+/// Has a node run its probes, and returns its problems.
+#[coracle_tasks::boxed]
+pub async fn ask_node(client: &Client, node: &str) -> Vec<Problem> {
+    const UNCHECKED: &str = "DNS, the network and the disks";
+    let explain = |failure| match failure {
+        Failure::Refused(reason) => Code::NotChecked.because(format!("{UNCHECKED} were not checked: {reason}")),
+        Failure::Unsupported => older_release(UNCHECKED),
+        Failure::Silent(reason) => Code::NodeUnreachable.because(format!("the kubelet does not respond: {reason}")),
+    };
+
+    // This runs no probe, so it finds a dead node sooner. Older releases report their stuck loops only here.
+    let mut problems = match within(LIVENESS_TIME_MAX, "nodes/proxy", client.stuck_on_node(node)).await {
+        Ok(stuck) => {
+            let path = format!("/api/v1/nodes/{node}/proxy/healthz/self-test");
+            let findings = within(PROBES_TIME_MAX, "nodes/proxy", read(client, &path)).await;
+            let mut problems = findings.map_or_else(|failure| vec![explain(failure)], |it| it.received_from(node));
+            if !problems.iter().any(|problem| problem.is(Code::LoopStuck)) {
+                problems.extend(stuck.map(|stuck| Code::LoopStuck.because(stuck)));
+            }
+            problems
+        }
+        Err(failure) => vec![explain(failure)],
+    };
+
+    problems.iter_mut().for_each(|problem| node.clone_into(&mut problem.node));
+    problems
+}
+
+/// Has the client's API server run its probes, and returns the problems of its control plane.
+#[coracle_tasks::boxed]
+pub async fn ask_control_plane(client: &Client) -> Vec<Problem> {
+    const UNCHECKED: &str = "the store, webhooks and built-in objects";
+    let request = async {
+        match read(client, CONTROL_PLANE_PATH).await {
+            // A role may allow only the older path.
+            Err(error) if error.status().is_some_and(|status| matches!(status.code, 403 | 404)) => {
+                read(client, BUILT_INS_PATH).await
+            }
+            result => result,
+        }
+    };
+
+    vec![match within(PROBES_TIME_MAX, CONTROL_PLANE_PATH, request).await {
+        Ok(findings) => return findings.received_from(""),
+        Err(Failure::Refused(reason)) => Code::NotChecked.because(format!("{UNCHECKED} were not checked: {reason}")),
+        Err(Failure::Unsupported) => older_release(UNCHECKED),
+        Err(Failure::Silent(reason)) => Code::ApiServerDown.because(format!("its problems cannot be read: {reason}")),
+    }]
+}
+
+async fn read(client: &Client, path: &str) -> coracle_client::Result<Findings> {
+    Ok(coracle_json::from_slice(&client.get(path).await?)?)
+}
+
+async fn within<T>(
+    time_max: Duration,
+    right: &str,
+    request: impl Future<Output = coracle_client::Result<T>>,
+) -> Result<T, Failure> {
+    let Ok(result) = tokio::time::timeout(time_max, request).await else {
+        return Err(Failure::Silent(format!("timed out after {time_max:?}")));
+    };
+    result.map_err(|error| match error.status().map(|status| status.code) {
+        Some(403) => Failure::Refused(format!("no right to get {right}")),
+        Some(404) => Failure::Unsupported,
+        _ => Failure::Silent(error.with_causes()),
+    })
+}

@@ -1,0 +1,172 @@
+//! Declares each kind of problem.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Problem;
+
+/// What a problem means for the verdict on the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Severity {
+    /// The cluster is not healthy.
+    Error,
+    /// A risk, or a failure that may concern only one application.
+    Warning,
+    /// Something was not checked. A severity of a later release is read as this too.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The half of a process that serves a problem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Part {
+    /// Served by the kubelet.
+    Node,
+    /// Served by the API server.
+    ControlPlane,
+}
+
+struct Declaration {
+    name: &'static str,
+    /// Empty if a reader finds the problem.
+    parts: &'static [Part],
+    severity: Severity,
+    remedy: &'static str,
+}
+
+macro_rules! codes {
+    ($($(#[$doc:meta])+ $name:ident [$($part:ident),*] $severity:ident $remedy:literal,)+) => {
+        /// A kind of problem. Scripts and alerts use the names, so a name never changes.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Code {
+            $($(#[$doc])+ $name,)+
+        }
+
+        impl Code {
+            /// Every code.
+            pub const ALL: &[Self] = &[$(Self::$name,)+];
+
+            fn declaration(self) -> Declaration {
+                match self {
+                    $(Self::$name => Declaration {
+                        name: stringify!($name),
+                        parts: &[$(Part::$part),*],
+                        severity: Severity::$severity,
+                        remedy: $remedy,
+                    },)+
+                }
+            }
+        }
+    };
+}
+
+codes! {
+    /// A loop or a helper process makes no progress.
+    LoopStuck [Node, ControlPlane] Error
+        "Coracle replaces a DNS server or an Ingress proxy that hangs for 30 s; otherwise restart Coracle there",
+
+    /// A query from the node gets no address.
+    DnsFailing [Node] Error "check the node's firewall, and run `coracle why -n kube-system service/kube-dns`",
+    /// The node cannot write to one of its directories.
+    DiskFailing [Node] Error "free some space, or look for disk errors in `dmesg`",
+    /// The node's own Ingress proxy does not respond.
+    IngressFailing [Node] Error "check the node's firewall and its log",
+    /// The Ingress proxy cannot listen on the port that is the subject.
+    IngressPortUnavailable [Node] Error "stop the program that has the port",
+    /// The host's firewall drops connections to the port that is the subject.
+    IngressPortBlocked [Node] Warning "open the port in the node's firewall",
+    /// Pods that ask for nothing special get no sandbox.
+    SandboxesFailing [Node] Error "repair what the error names; the node retries by itself",
+    /// The pods of another node cannot be reached.
+    PodNetworkDown [Node] Error "run `coracle net status` on that node, and check the firewalls between the nodes",
+    /// The network between nodes has a fault that need not stop any traffic.
+    PodNetworkDegraded [Node] Warning "run `coracle net status` on that node",
+    /// The kernel does not have the present rules of Services.
+    ServiceRulesFailing [Node] Error "run `coracle doctor` on that node",
+    /// The kernel does not have the present rules of NetworkPolicies.
+    PolicyRulesFailing [Node] Error "run `coracle doctor` on that node",
+
+    /// The API server cannot write to its store.
+    StoreFailing [ControlPlane] Error "repair the disk, the etcd or the KMS plugin that the error names",
+    /// A built-in object, a Node or a Lease cannot be written.
+    WriteRefused [ControlPlane] Error "repair that webhook or policy, or exempt Coracle's own writes from it",
+    /// A webhook that fails closed accepts no connection.
+    WebhookDown [ControlPlane] Error "repair the webhook's server, or delete its configuration",
+    /// An aggregated API is unavailable, which also stops the deletion of namespaces.
+    ApiServiceDown [ControlPlane] Error "repair the server of the APIService, or delete the APIService",
+    /// A manifest of `--apply` is not applied.
+    ManifestNotApplied [ControlPlane] Error "correct the file, which is applied again when it changes",
+    /// A configuration file has changed, and is invalid.
+    ConfigRejected [ControlPlane] Warning "correct the file, or the next start fails",
+    /// Configuration has no effect.
+    ConfigIgnored [ControlPlane] Warning "correct or remove that configuration",
+    /// The latest automatic backup has failed.
+    BackupFailing [ControlPlane] Warning "check the destination and the key file of the backups",
+
+    /// A Node is not Ready.
+    NodeNotReady [] Error "run `coracle why node/NAME` for the cause",
+    /// The kubelet of a Ready node does not respond.
+    NodeUnreachable [] Error "check that Coracle runs there, and that the control planes reach the kubelet's port",
+    /// An API server does not respond, or is not ready.
+    ApiServerDown [] Error "check that Coracle runs there, and read its log",
+    /// The Lease of a component has no holder that renews it.
+    NoLeader [] Error "check that the component runs, and read its log",
+    /// The API servers serve different versions of Kubernetes.
+    VersionsDiffer [] Error "upgrade Coracle on the control planes with the lower version",
+    /// The control planes differ in a setting that they must share.
+    SettingsDiffer [] Warning "start all control planes with the same value",
+    /// A member of etcd is down or has an alarm, or etcd has no quorum.
+    EtcdFailing [] Error "repair etcd before you stop another control plane",
+    /// etcd would not survive another failure, or its members differ in version.
+    EtcdAtRisk [] Warning "keep three members of one version running",
+    /// A certificate in the data directory has expired or is damaged.
+    CertificateExpired [] Error "check the clock, and restart Coracle, which issues its certificates again",
+    /// A release without codes has reported the problem.
+    Unclassified [] Error "read the log of that machine",
+    /// A check could not be made.
+    NotChecked [] Unknown "run the command as root on a control plane",
+}
+
+impl Code {
+    /// Returns the name that scripts see.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.declaration().name
+    }
+
+    /// Returns a problem with the usual severity and remedy of this code.
+    pub fn because(self, cause: impl Into<String>) -> Problem {
+        let Declaration { name, severity, remedy, .. } = self.declaration();
+        let problem = Problem {
+            code: name.to_owned(),
+            severity,
+            node: String::new(),
+            subject: String::new(),
+            cause: cause.into(),
+            remedy: remedy.to_owned(),
+        };
+        problem.printable()
+    }
+
+    pub(crate) fn of(part: Part) -> impl Iterator<Item = Self> {
+        Self::ALL.iter().copied().filter(move |code| code.declaration().parts.contains(&part))
+    }
+
+    /// How long a problem must last before it shows. These are retried, and one failure is no outage.
+    pub(crate) fn delay(self) -> Duration {
+        match self {
+            Self::SandboxesFailing => Duration::from_secs(20),
+            Self::PodNetworkDown | Self::PodNetworkDegraded | Self::ServiceRulesFailing | Self::PolicyRulesFailing => {
+                Duration::from_secs(10)
+            }
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// How many problems are listed. The sandboxes of all pods tend to fail alike.
+    pub(crate) fn listed_max(self) -> usize {
+        if self == Self::SandboxesFailing { 1 } else { 48 }
+    }
+}

@@ -1,0 +1,206 @@
+# shellcheck shell=bash
+# The rows of the table of outages that need real nodes. The crate `status` has the other rows, and checks that each code has one.
+# Outages that do not disturb each other happen together, because some show only after a delay.
+
+holds() { grep -qF -- "$2" "$1"; }
+
+# Runs a command into a file until that has a text. usage: shows FILE TEXT COMMAND...
+shows() {
+  local deadline=$((SECONDS + 180))
+  until [[ -e $1 ]] && holds "$1" "$2"; do
+    if ((SECONDS > deadline)); then
+      echo "${*:3} lacks '$2':" && cat "$1" && tail ../coracle.log
+      return 1
+    fi
+    if [[ -e $1 ]]; then sleep 3; fi
+    "${@:3}" >"$1" 2>&1 || true
+  done
+}
+
+status() { coracle status --data-dir data; }
+
+why() { coracle why -A && coracle why node/first; }
+
+alerts() {
+  for path in '' /api/v1/nodes/{first,node-2}/proxy; do kubectl get --raw "$path/metrics"; done | grep '^coracle_problems.* [1-9]'
+}
+
+# `status`, `why` and the metric name a problem. usage: reports CODE CAUSE [TEXT OF WHY]
+reports() {
+  shows status.txt "$2" status
+  holds status.txt "    $1: "
+  echo "$1 after $((SECONDS - healthy_at)) s"
+  shows why.txt "${3:-$2}" why
+  shows alerts.txt "\"$1\"" alerts
+}
+
+is_clean() { status >status.txt && ! grep -E '^(WARNINGS|NOT CHECKED)' status.txt && echo clean; }
+
+recovers() {
+  shows clean.txt clean is_clean || { cat status.txt && false; }
+  exits 1 '' alerts
+  rm ./*.txt
+  healthy_at=$SECONDS
+}
+
+providers() {
+  echo "{apiVersion: apiserver.config.k8s.io/v1, kind: EncryptionConfiguration,
+    resources: [{resources: [secrets], providers: [$1{identity: {}}]}]}" >config/encryption.yaml
+}
+
+benchmark() { coracle doctor --security --data-dir data | awk -v ids="^($1)$" '$2 ~ ids { print $1 }' | xargs; }
+
+# usage: webhook GROUP RESOURCE OPERATION
+webhook() {
+  kubectl apply -f - <<END
+{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: $2},
+  webhooks: [{name: $2.shop.test, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {url: 'https://127.0.0.1:1'},
+    rules: [{apiGroups: ['$1'], apiVersions: [v1], resources: [$2], operations: [$3]}]}]}
+END
+}
+
+start() {
+  coracle up --data-dir data --nodes 2 --node-name first --resolv-conf= --config config/coracle.yaml --apply manifests \
+    --encryption-provider-config config/encryption.yaml --kubelet-config-dir config/kubelet --backup-interval 10s \
+    --backup-to "$PWD/backups" --cni-chain=true --cni-conf-dir "$PWD/cni" --cni-bin-dir "$PWD/plugins" >../coracle.log 2>&1 &
+  server=$!
+  eventually holds ../coracle.log 'Ready after'
+}
+
+: A former cluster has left its bridge.
+ip link add cni0 up type bridge
+ip address add 10.42.0.1/24 dev cni0
+shows leftover.txt 'warning network' coracle doctor --data-dir data
+ip link del cni0
+
+mkdir -p config/kubelet manifests backups cni plugins
+providers ''
+echo 'event-ttl: 2h' >config/coracle.yaml
+echo '{apiVersion: kubelet.config.k8s.io/v1beta1, kind: KubeletConfiguration, maxPods: 50}' >config/kubelet/pods.conf
+chmod 600 config/*.yaml config/kubelet/*
+
+# The store gets a disk of its own, which can be frozen.
+start
+kill "$server" && wait "$server"
+mkfs.ext4 -q -d data/store store.img 512M
+mount -o loop store.img data/store
+trap 'fsfreeze -u data/store 2>/dev/null || true' EXIT
+rm ../coracle.log
+start
+coracle load --data-dir data -i ../busybox
+kubectl run web --image busybox:1 --overrides '{"spec": {"nodeName": "first"}}' --port 80 --expose -- httpd -f
+kubectl create ingress web --rule 'web.test/*=web:80'
+echo '{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: all}, spec: {ingress: [{}]}}' | kubectl apply -f -
+eventually coracle why ingress/web --exit-code
+recovers
+says 'pass pass fail pass' benchmark '1.1.1|1.1.21|1.2.27|4.1.9'
+
+: Risks, and the mistakes of one tenant, leave the cluster healthy.
+kubectl run odd --image busybox:1 --overrides \
+  '{"spec": {"nodeName": "first", "securityContext": {"sysctls": [{"name": "net.ipv4.tcp_syncookies", "value": "x"}]}}}'
+webhook shop.test databases CREATE
+kubectl -n kube-system create configmap coredns-custom
+providers '{aescbc: {keys: [{name: a, secret: c2hvcnQ=}]}}, '
+chmod 666 config/*.yaml config/kubelet/*
+mount -t tmpfs -o ro tmpfs backups
+nft 'add table inet test; add chain inet test user; add chain inet test input { type filter hook input priority 0; policy drop; }
+  add rule inet test input iif lo accept; add rule inet test input ct state established accept
+  add rule inet test input jump user; add rule inet test user tcp dport 22 accept'
+kubectl create -f - <<END
+{apiVersion: v1, kind: Node, metadata: {name: twin}, spec: {podCIDR: $(kubectl get node first -o 'jsonpath={.spec.podCIDR}')},
+  status: {addresses: [{type: InternalIP, address: 192.0.2.99}]}}
+END
+reports PodNetworkDegraded 'of node twin: it overlaps'
+kubectl delete node twin
+reports WebhookDown 'webhook databases.shop.test'
+reports ConfigIgnored 'coredns-custom has no effect'
+reports ConfigRejected 'keeping the previous configuration'
+reports BackupFailing 'the latest automatic backup failed'
+reports IngressPortBlocked 'drops connections from other machines to port 80'
+says 'fail fail fail fail' benchmark '1.1.1|1.1.21|1.2.27|4.1.9'
+eventually status
+# The firewall of the first node is no outage for the pods of the second.
+says 'yes, ' nsenter --target "$(cat data/nodes/node-2/lock)" --net --mount coracle net status --data-dir "$PWD/data/nodes/node-2"
+
+kubectl delete validatingwebhookconfiguration/databases
+kubectl -n kube-system delete configmap coredns-custom
+providers "{aescbc: {keys: [{name: a, secret: $(head -c 32 /dev/urandom | base64)}]}}, "
+umount -l backups
+nft add rule inet test user tcp dport 80 accept
+recovers
+says pass benchmark 1.2.27
+nft delete table inet test
+
+: The node is cut off, its disk is full, and other programs have its port, its tables and its CNI configuration.
+echo '{"cniVersion": "1.0.0", "name": "stale", "type": "multus-shim"}' >cni/00-multus.conf
+install /bin/false plugins/multus-shim
+kubectl run plain --image busybox:1 --overrides '{"spec": {"nodeName": "first"}}' -- sleep 1000
+ip rule add to "$(kubectl get node node-2 -o 'jsonpath={.spec.podCIDR}')" blackhole priority 7
+nft 'add table inet test; add chain inet test input { type filter hook input priority -10; }
+  add rule inet test input tcp dport 80 reject with tcp reset'
+mkdir -p data/volumes
+mount -t tmpfs -o nr_blocks=1 tmpfs data/volumes
+echo full >data/volumes/filler
+busybox httpd -f -p 443 -h manifests &
+rival=$!
+eventually bash -c '</dev/tcp/127.0.0.1/443'
+kubectl create ingress secure --rule 'secure.test/*=web:80,tls'
+echo 'kind: [' >manifests/broken.yaml
+kubectl create -f - <<END
+{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.away.test},
+  spec: {group: away.test, version: v1, groupPriorityMinimum: 9, versionPriority: 9, service: {namespace: default, name: away}}}
+END
+webhook '' pods CREATE
+webhook storage.k8s.io storageclasses CREATE
+kubectl delete storageclass local-path
+reports SandboxesFailing 'new pods get no sandbox, such as default/plain'
+reports PodNetworkDown 'Probing the pod network of node node-2 failed'
+reports IngressFailing 'the Ingress proxy does not answer: port 80'
+reports IngressPortUnavailable 'the Ingress proxy does not serve port 443'
+reports DiskFailing "the disk takes no write: $PWD/data/volumes"
+reports ManifestNotApplied broken.yaml
+reports ApiServiceDown 'APIService v1.away.test is not available' apiservice/v1.away.test
+reports WriteRefused 'StorageClass local-path'
+reports WebhookDown 'webhook pods.shop.test'
+holds alerts.txt '"WebhookDown",severity="error"} 1'
+
+# A table with an owner lasts as long as that process.
+exec {tables}> >(nft -i)
+nft list tables ip | grep -E '(proxy|policy)$' | sed 's/.*/delete &; add & { flags owner; }/' >&"$tables"
+reports ServiceRulesFailing 'the rules of Services are outdated'
+reports PolicyRulesFailing 'NetworkPolicies are not enforced'
+reports DnsFailing 'does not resolve kubernetes.default'
+shows doctor.txt 'ok      firewall' coracle doctor --data-dir data
+echo 'add table ip locked { flags owner; }; add chain ip locked pods { type filter hook forward priority 0; policy drop; }' >&"$tables"
+shows doctor.txt 'warning firewall' coracle doctor --data-dir data
+
+exec {tables}>&-
+kill "$rival"
+rm cni/00-multus.conf manifests/broken.yaml
+ip rule del priority 7
+nft delete table inet test
+umount -l data/volumes
+kubectl delete apiservice/v1.away.test validatingwebhookconfiguration/{pods,storageclasses}
+recovers
+
+: The Ingress proxy hangs. It is replaced after half a minute, so all readers ask at once.
+pgrep -f '^coracle ingress-proxy' --parent "$server" | xargs kill -STOP
+eventually exits 1 'loops failed' kubectl get --raw /livez
+(status >status.txt & why >why.txt & alerts >alerts.txt & wait)
+reports LoopStuck '"Ingress proxy" has made no progress'
+
+: The disk of the store hangs.
+fsfreeze -f data/store
+exits 1 '' kubectl create configmap during --request-timeout 1s
+reports StoreFailing 'a write has not ended'
+exits 1 '[-]etcd failed' kubectl get --raw /livez
+exits 1 '[-]etcd-readiness failed' kubectl get --raw /readyz
+says Unhealthy kubectl get componentstatus etcd-0
+fsfreeze -u data/store
+recovers
+exits 1 '' grep Unhealthy <(kubectl get componentstatuses)
+
+kill "$server" && wait "$server"
+exits 1 'is not running' status
+umount data/store
+coracle reset --data-dir data --yes

@@ -1,0 +1,66 @@
+//! Decides which problems keep an upgrade from stopping the next node.
+
+use coracle_problems::{Code, Problem, Severity};
+
+use crate::Status;
+
+/// With one of these, stopping another node may cost the quorum, or the last replica of an application.
+const ALWAYS: [Code; 4] = [Code::NodeNotReady, Code::ApiServerDown, Code::StoreFailing, Code::EtcdFailing];
+/// These come from what users have installed, or are expected while releases are mixed.
+const NEVER: [Code; 5] =
+    [Code::WriteRefused, Code::WebhookDown, Code::ApiServiceDown, Code::ManifestNotApplied, Code::VersionsDiffer];
+
+/// The findings from before an upgrade, which may be their remedy.
+#[derive(Debug)]
+pub struct Baseline(Vec<Problem>);
+
+impl Baseline {
+    /// Records the findings of a status.
+    #[must_use]
+    pub fn of(status: &Status) -> Self {
+        Self(status.findings.clone())
+    }
+
+    /// Returns the problems of `status` that forbid the next step.
+    #[must_use]
+    pub fn obstacles(&self, status: &Status) -> Vec<String> {
+        status.findings_of(Severity::Error).filter(|problem| self.forbids(problem)).map(Problem::to_string).collect()
+    }
+
+    fn forbids(&self, problem: &Problem) -> bool {
+        let is_any = |codes: &[Code]| codes.iter().any(|code| problem.is(*code));
+        // An older release could not report these, or gave them no code.
+        let was_invisible = |earlier: &Problem| {
+            let is_reported_by_all = is_any(&[Code::NodeUnreachable, Code::LoopStuck]);
+            earlier.is(Code::NotChecked) && !problem.node.is_empty() && !is_reported_by_all
+        };
+        let mut of_node = self.0.iter().filter(|earlier| earlier.node == problem.node);
+        let may_be_old =
+            of_node.any(|it| (it.code == problem.code && it.subject == problem.subject) || was_invisible(it));
+
+        let is_of_older_control_plane = problem.is(Code::Unclassified) && problem.node.is_empty();
+        is_any(&ALWAYS) || !(is_any(&NEVER) || is_of_older_control_plane || may_be_old)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_new_or_dangerous_problems_forbid_an_upgrade() {
+        let on = |node: &str, code: Code| Problem { node: node.to_owned(), ..code.because("") };
+        let before = Baseline(vec![on("a", Code::DnsFailing), on("old", Code::NotChecked), on("", Code::EtcdFailing)]);
+        for (problem, forbids) in [
+            (on("a", Code::DnsFailing), false),
+            (on("b", Code::DnsFailing), true),
+            (on("a", Code::PodNetworkDown), true),
+            (on("old", Code::PodNetworkDown), false),
+            (on("old", Code::NodeUnreachable), true),
+            (on("", Code::EtcdFailing), true),
+            (on("", Code::WebhookDown), false),
+        ] {
+            assert_eq!(before.forbids(&problem), forbids, "{problem:?}");
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Reads the state of a cluster from its API, from etcd and from the data directory.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use coracle_api_types::Object as _;
+use coracle_api_types::k8s_openapi::api::coordination::v1::Lease;
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_bootstrap::{DataDir, StackedMember};
+use coracle_client::{Api, Client, ClientConfig, ListParams};
+use coracle_ha::{ROLE_LABEL, admin_config};
+use coracle_instance::nodes::{AGENT_ANNOTATION, is_ready};
+use coracle_join::{Membership, api_servers};
+use coracle_problems::{Code, Problem};
+use coracle_storage::etcd::{REMOVED, is_removed};
+use futures::future::join_all;
+use jiff::Timestamp;
+
+use crate::{Certificate, NodeStatus, Status, etcd, leaders, processes};
+
+/// Each of three lists may wait five seconds for a slow store.
+const READ_TIME_MAX: Duration = Duration::from_secs(20);
+
+impl Status {
+    /// Leaves out the `excluded` Nodes, whose members of etcd still count. Fails only if the data directory holds no
+    /// node or control plane.
+    #[coracle_tasks::boxed(?Send)]
+    pub async fn read(data_dir: &DataDir, excluded: &[String]) -> Result<Self> {
+        let settings = coracle_bootstrap::load_settings(data_dir)?;
+        let is_worker = settings.server.is_some();
+        let mut status = Self::default();
+        if is_worker {
+            let socket = coracle_bootstrap::control::socket_path(&settings.instance);
+            status.findings = processes::ask_local_node(socket, &settings.node_name).await;
+            let cause = "the other nodes and the control plane were not checked: a worker has no right to ask them";
+            status.findings.push(Code::NotChecked.because(cause));
+        }
+
+        let api = async {
+            let config = if is_worker { Membership::load(data_dir)?.client_config()? } else { admin_config(data_dir)? };
+            let config = ClientConfig { fallback_servers: api_servers::fallbacks(data_dir), ..config };
+            status.read_api(config, is_worker, excluded).await
+        };
+        let (api, members) = tokio::join!(api, etcd::read(data_dir));
+        status.findings.extend(api.err().map(|error| unreadable_api(&error, (!is_worker).then_some(data_dir))));
+        match members.context("cannot read etcd's members") {
+            Ok(members) => status.etcd_members = members,
+            Err(error) => status.findings.push(Code::EtcdFailing.because(format!("{error:#}"))),
+        }
+
+        status.read_files(data_dir)?;
+        Ok(status.judge(matches!(StackedMember::load(data_dir), Ok(Some(_))), Timestamp::now()))
+    }
+
+    /// Reads what the API shows, for a user who cannot read the data directory. That is given if it is on this machine.
+    #[coracle_tasks::boxed(?Send)]
+    pub async fn read_through_api(config: ClientConfig, data_dir: Option<&DataDir>) -> Self {
+        let mut status = Self::default();
+        if let Err(error) = status.read_api(config, false, &[]).await {
+            status.findings.push(unreadable_api(&error, data_dir));
+        }
+
+        let cause = "etcd and the certificates were not checked: that takes root on a control plane";
+        status.findings.push(Code::NotChecked.because(cause));
+        status.judge(false, Timestamp::now())
+    }
+
+    /// Backups and manifests leave their problems in files too, which show while the control plane is stopped.
+    fn read_files(&mut self, data_dir: &DataDir) -> Result<()> {
+        let certificates = coracle_bootstrap::expiration_times(data_dir)?.into_iter();
+        self.certificates = certificates.map(|(name, expires)| Certificate { name, expires }).collect();
+        self.findings.extend(is_removed(data_dir).then(|| Code::EtcdFailing.because(REMOVED)));
+
+        let backups = coracle_backup::Status::read(data_dir);
+        self.findings.extend(backups.problem());
+        self.last_backup = backups.last;
+
+        let applied = coracle_apply::Status::load(data_dir);
+        let causes = applied.map_or_else(|error| vec![format!("{error:#}")], |applied| applied.problems());
+        self.findings.extend(causes.into_iter().map(|cause| Code::ManifestNotApplied.because(cause)));
+        Ok(())
+    }
+
+    async fn read_api(&mut self, config: ClientConfig, is_worker: bool, excluded: &[String]) -> Result<()> {
+        let client = Client::connect(config.clone(), "coracle")?;
+        // Without a quorum, a server still lists from memory.
+        let cached = |params: ListParams| ListParams { resource_version: "0".to_owned(), ..params };
+        let (slices, params) = api_servers::slices(&client);
+        let mut leases = Vec::new();
+        let read = async {
+            let nodes = Api::<Node>::all(&client).list(&cached(ListParams::default())).await?.items;
+            self.nodes = nodes.iter().map(node_status).filter(|node| !excluded.contains(&node.name)).collect();
+            if !is_worker {
+                let api = Api::<Lease>::namespaced(&client, "kube-system");
+                leases = api.list(&cached(ListParams::default())).await?.items;
+                self.leaders = leases.iter().filter_map(leaders::leader).collect();
+                self.findings.extend(settings_problems(coracle_addons::agreement::disagreements(&client).await));
+            }
+            anyhow::Ok(slices.list(&cached(params)).await?.items.iter().flat_map(api_servers::urls).collect::<Vec<_>>())
+        };
+        let urls = tokio::time::timeout(READ_TIME_MAX, read).await.context("no response").and_then(|urls| urls);
+        let mut urls = urls.context("cannot read from an API server")?;
+        // A server on loopback has no endpoint.
+        if urls.is_empty() || (urls.len() == 1 && is_forwarded(&config.server)) {
+            urls = vec![config.server.clone()];
+        }
+
+        let mut servers = Vec::new();
+        for url in urls {
+            let direct = ClientConfig { server: url.clone(), fallback_servers: Default::default(), ..config.clone() };
+            servers.push(processes::ask_server(Client::connect(direct, "coracle")?, url, is_worker));
+        }
+        let others = async {
+            if is_worker {
+                return Vec::new();
+            }
+            let (of_nodes, of_leaders) =
+                tokio::join!(processes::ask_nodes(&client, &self.nodes), leaders::problems(&client, &leases));
+            [of_nodes, of_leaders].concat()
+        };
+
+        let (servers, problems) = tokio::join!(join_all(servers), others);
+        self.findings.extend(problems);
+        for (server, problems) in servers {
+            self.api_servers.push(server);
+            self.findings.extend(problems);
+        }
+        Ok(())
+    }
+}
+
+/// Replaces the error of a refused connection with how to start the control plane in `data_dir`.
+fn unreadable_api(error: &anyhow::Error, data_dir: Option<&DataDir>) -> Problem {
+    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
+    let is_refused = causes.any(|cause| cause.kind() == std::io::ErrorKind::ConnectionRefused);
+    let problem = Code::ApiServerDown.because(match data_dir.filter(|dir| is_refused && dir.lock_holder().is_none()) {
+        Some(dir) => coracle_bootstrap::named::how_to_start(dir.root()),
+        None => format!("{error:#}"),
+    });
+
+    let status = error.downcast_ref::<coracle_client::Error>().and_then(coracle_client::Error::status);
+    if status.is_some_and(|status| matches!(status.code, 401 | 403)) {
+        return problem.with_remedy("use a kubeconfig that may list Nodes, Leases and EndpointSlices");
+    }
+    problem
+}
+
+/// Returns whether `url` may lead into another network, whose addresses mean nothing here: that of an ordinary user's
+/// cluster, or one behind `ssh -L`.
+fn is_forwarded(url: &str) -> bool {
+    let is_loopback =
+        |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+    !coracle_instance::is_root() && coracle_instance::Endpoint::parse(url).is_ok_and(|server| is_loopback(&server.host))
+}
+
+pub(crate) fn settings_problems(compared: Result<Vec<String>>) -> Vec<Problem> {
+    match compared {
+        Ok(differences) => differences.into_iter().map(|cause| Code::SettingsDiffer.because(cause)).collect(),
+        Err(error) => {
+            vec![Code::NotChecked.because(format!("the control planes' settings were not compared: {error:#}"))]
+        }
+    }
+}
+
+fn node_status(node: &Node) -> NodeStatus {
+    NodeStatus {
+        name: node.name().to_owned(),
+        ready: is_ready(node),
+        control_plane: node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ROLE_LABEL)),
+        address: coracle_instance::nodes::addresses_of(node).next(),
+        coracle_version: node.annotation(AGENT_ANNOTATION).map(str::to_owned),
+    }
+}
