@@ -91,7 +91,7 @@ pub fn write(start: Option<&SavedStart>, data_dir: &DataDir) -> Result<Vec<Strin
     Ok(plan.notes)
 }
 
-/// Adds what [`write`] has written to the settings of this process. Returns the new command line, if there is one.
+/// Adds what [`write()`] has written to the settings of this process. Returns the new command line, if there is one.
 pub fn adopt(data_dir: &DataDir) -> Result<Option<Vec<String>>> {
     let mut resolved = super::current().context("this command has no settings")?.clone();
     resolved.warnings.clear();

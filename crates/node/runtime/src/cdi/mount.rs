@@ -24,7 +24,7 @@ pub(super) struct Mount {
 }
 
 impl Mount {
-    pub fn spec(&self) -> Result<MountSpec, String> {
+    pub(super) fn spec(&self) -> Result<MountSpec, String> {
         self.check_options()?;
         let source = self.source()?;
         let target = Path::new("/").join(&self.container_path);
@@ -48,7 +48,7 @@ impl Mount {
         })
     }
 
-    pub fn check_options(&self) -> Result<(), String> {
+    pub(super) fn check_options(&self) -> Result<(), String> {
         for option in self.options.iter().filter(|option| !option.is_empty()) {
             // The kernel checks these.
             let is_for_tmpfs = self.r#type == "tmpfs" && option.contains('=');

@@ -50,7 +50,7 @@ struct Conditions {
 }
 
 impl Target {
-    pub fn on_host(caps: Caps) -> Result<Self, String> {
+    pub(super) fn on_host(caps: Caps) -> Result<Self, String> {
         let release = rustix::system::uname().release().to_string_lossy().into_owned();
         let mut numbers =
             release.split(|character: char| !character.is_ascii_digit()).map_while(|part| part.parse().ok());
