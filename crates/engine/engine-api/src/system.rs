@@ -57,7 +57,7 @@ pub(crate) fn info(service: &Service, _: &mut Request, _: &str) -> Result<Respon
         "ExperimentalBuild": false,
         "LiveRestoreEnabled": true,
         "IndexServerAddress": "https://index.docker.io/v1/",
-        "RegistryConfig": registry_config(&images::config(service)?),
+        "RegistryConfig": registry_config(&images::config(service)?.with_config_file()?),
         "Labels": [],
     });
     set_fields(&mut info, &for_clients);
