@@ -3,7 +3,7 @@
 use crate::{Check, Severity};
 
 /// These have the expected output of checks on broken hosts.
-const TESTS: [&str; 8] = [
+const TESTS: [&str; 9] = [
     include_str!("cgroups.rs"),
     include_str!("clock.rs"),
     include_str!("data_dir.rs"),
@@ -11,6 +11,7 @@ const TESTS: [&str; 8] = [
     include_str!("kernel.rs"),
     include_str!("ports.rs"),
     include_str!("sysctls.rs"),
+    include_str!("../../../coracle/tests/host/examples/late-network.sh"),
     include_str!("../../../coracle/tests/host/laptop/outages.sh"),
 ];
 

@@ -34,7 +34,7 @@ step "join names what a former cluster has left"
 join=$(grep -o "coracle join .*" "$work/master/init.log")
 run worker "mkdir -p /var/lib/kubelet/pki; ip link add cni0 up type bridge"
 run worker "ip address add 10.244.1.1/24 dev cni0"
-run worker "coracle doctor --data-dir ~/data || true" "ip link delete cni0"
+run worker "coracle doctor --data-dir ~/data || true" "warning network .*ip link delete cni0"
 run worker "timeout 150 $join 2>&1 | tr '\n' ' '" "pass --kubelet-port 10250.*ip link delete cni0"
 run worker "ip link delete cni0"
 start worker join "$join --kubelet-port 10250" "^Ready"
@@ -50,6 +50,7 @@ run worker "install blocks.sh ~/cni/blocks"
 install_plugin
 pod first
 await master "coracle why pod/first || true" "/etc/cni/net.d/10-calico.conflist.*remove the file.*--network cni"
+await master "coracle status || true" "10-calico.conflist.*remove the file.*--network cni"
 run master "! kubectl exec first -- true"
 run worker "rm /etc/cni/net.d/10-calico.conflist"
 await master "kubectl get pod first" "1/1"

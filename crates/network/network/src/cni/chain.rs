@@ -82,7 +82,7 @@ fn add_ons(conf_dir: &Path) -> std::result::Result<Option<(NetworkList, PathBuf)
     Ok((!list.plugins.iter().all(is_built_in)).then_some((list, first)))
 }
 
-/// The message names no address, so that the Events of all attempts are counted as one.
+/// The Event, `why` and `status` all show this message, so it has both remedies.
 fn second_network(file: &Path) -> Error {
     Error::Cni(format!(
         "the CNI configuration {} assigns addresses outside the node's pod CIDR, but the cluster already has a pod network. \
