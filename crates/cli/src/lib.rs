@@ -89,11 +89,8 @@ pub fn main(commit: &str) -> ExitCode {
         Ok(parsed) => parsed,
         Err(error) => return report_usage_error(&arguments, &error),
     };
-    // SIGPIPE is ignored, so a closed connection is an error. These commands exit quietly when their output is closed.
-    if matches!(
-        arguments.command,
-        Command::Images(_) | Command::Insight(_) | Command::History(_) | Command::Bench(_) | Command::About(_)
-    ) {
+    // SIGPIPE is ignored by default, so a closed connection is an error.
+    if ends_with_its_output(&arguments.command) {
         coracle_host::sigpipe::exit_when_output_is_closed();
     }
     // These take kubectl's arguments and give its messages, which have no program name.
@@ -106,6 +103,14 @@ pub fn main(commit: &str) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Returns whether a command exits quietly when its output is piped into a program such as `head`.
+fn ends_with_its_output(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Images(_) | Command::Insight(_) | Command::History(_) | Command::Bench(_) | Command::About(_)
+    )
 }
 
 /// Returns the words after `coracle kubectl`, or after the program's name if that is `kubectl`.

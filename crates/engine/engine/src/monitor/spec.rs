@@ -45,16 +45,9 @@ pub(super) fn container(
     {
         let options = vec![("size".to_owned(), size.to_string()), ("mode".to_owned(), "1777".to_owned())];
         let source = MountSource::Tmpfs { options, exec: false };
-        root.mounts.insert(
-            0,
-            Mount {
-                source,
-                target: "/dev/shm".into(),
-                read_only: false,
-                writable_submounts: false,
-                propagation: cri::MountPropagation::Private,
-            },
-        );
+        let propagation = cri::MountPropagation::Private;
+        let shm = Mount { source, target: "/dev/shm".into(), read_only: false, writable_submounts: false, propagation };
+        root.mounts.insert(0, shm);
     }
     // Programs that read the mount table would find the size of a tmpfs that is covered.
     let no_shm = peers.sharing.no_shm || root.mounts.iter().any(|mount| mount.target == Path::new("/dev/shm"));
