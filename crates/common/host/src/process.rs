@@ -180,14 +180,6 @@ pub fn reset_signals() {
     }
 }
 
-/// Restores the default action of SIGPIPE, so that the process exits quietly when the reader of its output is gone.
-pub fn restore_sigpipe() {
-    // SAFETY: SIG_DFL installs no handler, so no code runs in signal context.
-    unsafe {
-        libc::signal(libc::SIGPIPE, libc::SIG_DFL);
-    }
-}
-
 /// Restores the default action of SIGCHLD. A process inherits it as ignored from a parent that ignores it, and then every
 /// wait for a child fails.
 pub fn restore_sigchld() {
