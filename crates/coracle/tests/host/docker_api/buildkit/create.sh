@@ -18,3 +18,6 @@ prints true field buildx_buildkit_own0 .State.Running
 docker buildx rm own
 prints '' c ps -aq
 prints '' c volume ls -q
+
+# Removes the cgroup /docker/buildx, which buildx names as its builders' parent.
+c reset --yes
