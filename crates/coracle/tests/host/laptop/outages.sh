@@ -120,7 +120,8 @@ reports IngressPortBlocked 'drops connections from other machines to port 80'
 says 'fail fail fail fail' benchmark '1.1.1|1.1.21|1.2.27|4.1.9'
 eventually status
 # The firewall of the first node is no outage for the pods of the second.
-says 'yes, ' nsenter --target "$(cat data/nodes/node-2/lock)" --net --mount coracle net status --data-dir "$PWD/data/nodes/node-2"
+second=$PWD/data/local-nodes/node-2
+says 'yes, ' nsenter -t "$(cat "$second/lock")" -n -m coracle net status --data-dir "$second"
 
 kubectl delete validatingwebhookconfiguration/databases
 kubectl -n kube-system delete configmap coredns-custom
