@@ -60,7 +60,12 @@ impl World {
             world.add_workload();
         }
 
-        world.backup.items = world.present.values().cloned().collect();
+        let mut saved = world.present.clone();
+        if let ([kind, ..], 0) = (world.workloads[0].shape, seed % 4) {
+            // The backup has a scale-down that its user took back before the controller acted.
+            saved.get_mut(&key(&format!("{kind} w0"))).expect("the workload").value["spec"]["replicas"] = json!(0);
+        }
+        world.backup.items = saved.into_values().collect();
         world.backup.volumes = world.data.clone();
         for _ in 0..=world.below(8) {
             world.change();
