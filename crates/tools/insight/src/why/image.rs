@@ -15,6 +15,8 @@ const PULL: &[(&str, &str)] = &[
     ("http response to https", "the registry has no TLS: start the node with --insecure-registry"),
     ("x509|certificate", "make the node trust the registry's certificate authority"),
     ("no space left", "free disk space on the node"),
+    // The errors of mirrors come before that of the registry, and each ends with a semicolon.
+    (": not found; ", "correct the image's name or tag, or add another mirror: a mirror does not have it"),
     (
         "no such host|lookup |dial tcp|timeout|unreachable|connection refused",
         "the node does not reach the registry: correct its name or port, or the node's DNS, proxy or firewall, or start it with --registry-mirror URL",
@@ -97,4 +99,15 @@ fn registries(secret: &Value) -> Option<Vec<String>> {
     let config: Value =
         coracle_json::from_slice(&base64::engine::general_purpose::STANDARD.decode(encoded?).ok()?).ok()?;
     Some(keys(&config["auths"]).map(str::to_owned).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_a_mirror_that_lacks_the_image() {
+        let error = "mirror a.test: docker.io/library/app:1: not found; registry-1.docker.io: dial tcp: i/o timeout";
+        assert!(remedy_for(error, PULL).unwrap().ends_with("a mirror does not have it"));
+    }
 }
