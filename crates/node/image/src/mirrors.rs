@@ -56,8 +56,18 @@ pub(crate) fn advice(registry: &str) -> String {
 }
 
 fn how_to_set(mirrors: &[&str]) -> String {
+    let has_key = READ_CONFIG_FILE.get().is_some_and(|read| read().is_ok_and(|file| !file.mirrors.is_empty()));
+    format!("{} {}, and for pods restart Coracle", what_to_add(mirrors, has_key), config_file())
+}
+
+/// If the file has the key already, a second line with it would make the file invalid.
+fn what_to_add(mirrors: &[&str], has_key: bool) -> String {
     let mirrors: Vec<String> = mirrors.iter().map(|mirror| url::hide_userinfo(mirror)).collect();
-    format!("add `registry-mirror: {mirrors:?}` to {}, and for pods restart Coracle", config_file())
+    if has_key {
+        format!("add `{}` to the list `registry-mirror` in", mirrors.join(", "))
+    } else {
+        format!("add `registry-mirror: {mirrors:?}` to")
+    }
 }
 
 /// Returns the path of the configuration file, for messages.
@@ -133,6 +143,12 @@ mod tests {
 
     fn of_hub(urls: &[&str]) -> Mirrors {
         Mirrors::from([(DOCKER_HUB.to_owned(), urls.iter().map(ToString::to_string).collect())])
+    }
+
+    #[test]
+    fn the_advice_does_not_repeat_a_key() {
+        assert_eq!(what_to_add(&["https://a.test"], false), r#"add `registry-mirror: ["https://a.test"]` to"#);
+        assert_eq!(what_to_add(&["https://a.test"], true), "add `https://a.test` to the list `registry-mirror` in");
     }
 
     #[test]

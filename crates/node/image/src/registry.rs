@@ -138,6 +138,11 @@ impl<'a> Repository<'a> {
                 result => break result?,
             }
         };
+        // A mirror that has closed may answer every path with a web page. Failing here lets the next endpoint try.
+        if digest.is_none() && !content.trim_ascii_start().starts_with(b"{") {
+            return Err(Error::Corrupt("the response is not an image manifest".into()));
+        }
+
         match digest.filter(|digest| !digest.matches(&content)) {
             Some(digest) => {
                 let kind = if is_manifest { "manifest" } else { "blob" };

@@ -147,6 +147,16 @@ async fn mirrors_and_redirect_targets_get_no_credentials() {
 }
 
 #[tokio::test]
+async fn skips_a_mirror_that_answers_with_a_web_page() {
+    let registry = Mock::serving(Image::simple());
+    let mirror = Mock::start(|_| Response::new(200, "<html>Closed</html>"));
+    let dir = tempfile::tempdir().unwrap();
+    write(&dir.path().join("certs.d/_default/hosts.toml"), format!("[host.'http://{}']", mirror.address));
+    pull_in(dir.path(), &registry.image_name(), &me()).await.unwrap();
+    assert!(!mirror.take_requests().is_empty());
+}
+
+#[tokio::test]
 async fn uses_a_mirror_only_within_its_capabilities() {
     let registry = Mock::serving(Image::simple());
     let mirror = Mock::serving(Image::simple());
