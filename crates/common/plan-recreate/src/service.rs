@@ -1,5 +1,7 @@
 //! Decides which addresses and node ports a Service keeps.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_api_meta::Status;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
@@ -15,21 +17,47 @@ pub fn has_own_address(service: &Value) -> bool {
 
 /// Removes the load balancer's address unless the Service can have it beside `others`. Describes the loss of one that is taken.
 pub fn yield_address(service: &mut Value, others: &[Value]) -> Option<String> {
-    if !has_own_address(service) {
-        return None;
+    AddressesInUse::new(others).yield_address(service)
+}
+
+/// The load balancer addresses of a cluster's Services.
+pub struct AddressesInUse<'a> {
+    /// The sharing keys of the Services that have each address.
+    keys: BTreeMap<&'a str, BTreeSet<Option<&'a str>>>,
+    has_foreign: bool,
+}
+
+impl<'a> AddressesInUse<'a> {
+    /// Indexes the addresses of `services`.
+    #[must_use]
+    pub fn new(services: &'a [Value]) -> Self {
+        let mut keys = BTreeMap::<_, BTreeSet<_>>::new();
+        for service in services {
+            let key = sharing_key(service);
+            for address in addresses(service) {
+                keys.entry(address).or_default().insert(key);
+            }
+        }
+        Self { keys, has_foreign: services.iter().any(is_foreign) }
     }
 
-    let is_rival = |other: &&Value| sharing_key(service).is_none() || sharing_key(other) != sharing_key(service);
-    let mut in_use = others.iter().filter(is_rival).flat_map(addresses);
-    let taken = in_use.find(|address| addresses(service).any(|own| own == *address));
+    /// Does the same as [`yield_address`], without reading the other Services again.
+    pub fn yield_address(&self, service: &mut Value) -> Option<String> {
+        if !has_own_address(service) {
+            return None;
+        }
 
-    // The built-in load balancer would take such an address as a sign of another one, and serve no new Service.
-    let is_foreign =
-        |it: &Value| has_own_address(it) && condition(it).is_none() && it["spec"]["loadBalancerClass"].is_null();
-    if taken.is_some() || (is_foreign(service) && !others.iter().any(is_foreign)) {
-        remove(service, "", &["status"]);
+        let own = sharing_key(service);
+        let has_rival = |keys: &BTreeSet<Option<&str>>| own.is_none() || keys.iter().any(|key| *key != own);
+        let taken = addresses(service).find(|address| self.keys.get(*address).is_some_and(has_rival));
+        let loss = taken.map(|address| format!("cannot have its load balancer address {address}, which is taken"));
+
+        // The built-in load balancer would take a foreign address as a sign of another one, and serve no new Service.
+        if loss.is_some() || (is_foreign(service) && !self.has_foreign) {
+            remove(service, "", &["status"]);
+        }
+        loss
     }
-    taken.map(|address| format!("cannot have its load balancer address {address}, which is taken"))
 }
 
 /// Removes the one value that `refusal` is about, so that the server chooses another, and describes the loss. Returns `None`
@@ -65,6 +93,11 @@ pub(crate) fn remove_allocations(service: &mut Value) {
     }
 }
 
+/// Returns whether another load balancer has assigned the address of a Service that has no class.
+fn is_foreign(service: &Value) -> bool {
+    has_own_address(service) && condition(service).is_none() && service["spec"]["loadBalancerClass"].is_null()
+}
+
 fn addresses(service: &Value) -> impl Iterator<Item = &str> {
     elements(&service["status"]["loadBalancer"]["ingress"]).filter_map(|entry| entry["ip"].as_str())
 }
@@ -74,8 +107,8 @@ fn condition(service: &Value) -> Option<&Value> {
 }
 
 /// Services with the same key may have the same address.
-fn sharing_key(service: &Value) -> Option<&Value> {
-    service.annotations()?.iter().find(|(name, _)| name.ends_with("/allow-shared-ip")).map(|(_, key)| key)
+fn sharing_key(service: &Value) -> Option<&str> {
+    service.annotations()?.iter().find(|(name, _)| name.ends_with("/allow-shared-ip")).and_then(|(_, key)| key.as_str())
 }
 
 #[cfg(test)]
@@ -116,6 +149,8 @@ mod tests {
             ("1", "2", true, false),
             ("1", "1", false, true),
             ("1 shared", "1 shared", true, false),
+            ("1 shared", "1", false, true),
+            ("1", "1 shared", false, true),
             ("1 foreign", "2 foreign", true, false),
             ("1 foreign", "2", false, false),
         ] {

@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
-use coracle_plan_recreate::{content, elements, is_deleting, owners, prepare, remove, service};
+use coracle_plan_recreate::service::AddressesInUse;
+use coracle_plan_recreate::{content, elements, is_deleting, owners, prepare, remove};
 
 use crate::claims::Indexed;
 use crate::item::{CLAIMS, Key, LEASES, PODS, SERVICES, full_name, owner_uids};
@@ -17,7 +18,7 @@ use crate::local_volume::claims_of;
 use crate::needs::{self, BINDINGS, CRDS};
 use crate::products::{self, Roles};
 use crate::selection::{self, QUOTAS};
-use crate::snapshots::{self, CONTENTS, Import, SNAPSHOTS};
+use crate::snapshots::{self, CONTENTS, ContentIndex, Import, SNAPSHOTS};
 use crate::volumes::{self, Bindings, Options};
 use crate::{Action, Gate, Item, Plan, Selection, Step, Storage, locks};
 
@@ -36,10 +37,17 @@ pub struct Present {
     pub storage: Storage,
 }
 
+impl Present {
+    fn list(&self, collection: &str) -> &[Value] {
+        self.lists.get(collection).map_or(&[], Vec::as_slice)
+    }
+}
+
 struct Planner<'a> {
     selection: &'a Selection<'a>,
     present: &'a Present,
     storage: Indexed<'a>,
+    addresses: AddressesInUse<'a>,
     options: Options<'a>,
     plan: Plan,
     /// The UIDs in the backup of the objects that are still to be created.
@@ -69,6 +77,7 @@ pub fn plan(selection: &Selection<'_>, present: &Present, options: Options<'_>) 
         selection,
         present,
         storage: Indexed::new(&present.storage),
+        addresses: AddressesInUse::new(present.list(SERVICES)),
         repaired: BTreeMap::new(),
         options,
         plan: Plan::default(),
@@ -104,10 +113,6 @@ pub fn plan(selection: &Selection<'_>, present: &Present, options: Options<'_>) 
 impl<'a> Planner<'a> {
     fn current(&self, item: &Item) -> Option<&'a Value> {
         self.present.objects.get(&item.key())?.as_ref().ok()
-    }
-
-    fn list(&self, collection: &str) -> &'a [Value] {
-        self.present.lists.get(collection).map_or(&[], Vec::as_slice)
     }
 
     fn is_missing(&self, item: &Item) -> bool {
@@ -177,12 +182,13 @@ impl<'a> Planner<'a> {
     }
 
     fn decide_imports(&mut self) {
+        let contents = ContentIndex::new(&self.selection.global, self.present.list(CONTENTS));
         for &item in self.selection.items.iter().filter(|item| item.collection == SNAPSHOTS) {
             if !self.is_missing(item) {
                 continue;
             }
 
-            let import = snapshots::decide(&item.value, &self.selection.global, self.list(CONTENTS));
+            let import = snapshots::decide(&item.value, &contents);
             if let Import::Lost(reason) = &import {
                 self.plan.report.lose(format!("{} is left out: {reason}", item.label()));
                 self.missing.remove(item.value.uid());
@@ -200,7 +206,7 @@ impl<'a> Planner<'a> {
 
         // Each driver has a default VolumeSnapshotClass of its own.
         let is_rival = |other: &Value| needs::is_default(other) && other["driver"] == saved.value["driver"];
-        if needs::is_default(&item.value) && self.list(&item.collection).iter().any(is_rival) {
+        if needs::is_default(&item.value) && self.present.list(&item.collection).iter().any(is_rival) {
             needs::clear_default(&mut item.value);
             self.plan.report.note(format!("{label} is no longer the default, because the cluster has another"));
         }
@@ -324,7 +330,7 @@ impl<'a> Planner<'a> {
 
     fn with_address(&mut self, saved: &Item) -> Item {
         let mut item = saved.clone();
-        if let Some(loss) = service::yield_address(&mut item.value, self.list(SERVICES)) {
+        if let Some(loss) = self.addresses.yield_address(&mut item.value) {
             self.plan.report.lose(format!("{} {loss}", item.label()));
         }
         item

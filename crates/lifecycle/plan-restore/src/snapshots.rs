@@ -3,11 +3,13 @@
 //! Created as it was, it would name a PVC, and the snapshot controller would take a new snapshot under the old name. So it
 //! is imported: it names a VolumeSnapshotContent that has the driver's handle of the old one.
 
+use std::collections::BTreeMap;
+
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
 use coracle_plan_recreate::{is_deleting, remove};
 
-use crate::item::{Item, full_name};
+use crate::item::{Item, full_name, of_collection};
 
 pub(crate) const SNAPSHOTS: &str = "snapshot.storage.k8s.io/volumesnapshots";
 pub(crate) const CONTENTS: &str = "snapshot.storage.k8s.io/volumesnapshotcontents";
@@ -26,22 +28,40 @@ pub(crate) enum Import {
     Lost(&'static str),
 }
 
-/// `global` are the cluster-wide objects of the backup, and `current` the cluster's VolumeSnapshotContents.
-pub(crate) fn decide(snapshot: &Value, global: &[Item], current: &[Value]) -> Import {
-    // Any user can name the content of another, so only the content's own reference counts.
-    let is_bound = |item: &&Item| item.collection == CONTENTS && owner(&item.value).str_at(&["uid"]) == snapshot.uid();
-    let Some(saved) = global.iter().find(is_bound).filter(|saved| handle(&saved.value).is_some()) else {
+/// A driver, and its handle of a snapshot.
+type DataId<'a> = (&'a str, Option<&'a str>);
+
+/// The VolumeSnapshotContents of the backup and of the cluster.
+pub(crate) struct ContentIndex<'a> {
+    /// By the UID of their VolumeSnapshot. Any user can name the content of another, so only its own reference counts.
+    saved: BTreeMap<&'a str, &'a Item>,
+    /// By their data, and then by the full name of their VolumeSnapshot.
+    current: BTreeMap<DataId<'a>, BTreeMap<String, Vec<&'a Value>>>,
+}
+
+impl<'a> ContentIndex<'a> {
+    /// `global` are the cluster-wide objects of the backup, and `current` the cluster's VolumeSnapshotContents.
+    pub(crate) fn new(global: &'a [Item], current: &'a [Value]) -> Self {
+        let mut index = Self { saved: BTreeMap::new(), current: BTreeMap::new() };
+        for item in of_collection(global, CONTENTS) {
+            index.saved.entry(owner(&item.value).str_at(&["uid"])).or_insert(item);
+        }
+        for content in current {
+            let by_owner = index.current.entry(data_id(content)).or_default();
+            by_owner.entry(full_name(owner(content))).or_default().push(content);
+        }
+        index
+    }
+}
+
+pub(crate) fn decide(snapshot: &Value, contents: &ContentIndex<'_>) -> Import {
+    let Some(saved) = contents.saved.get(snapshot.uid()).filter(|saved| handle(&saved.value).is_some()) else {
         return Import::Lost("it had not been taken");
     };
 
-    let is_same = |content: &&Value| {
-        content["spec"]["driver"] == saved.value["spec"]["driver"] && handle(content) == handle(&saved.value)
-    };
-    let survivors = Vec::from_iter(current.iter().filter(is_same));
-    let own = Vec::from_iter(
-        survivors.iter().copied().filter(|content| full_name(owner(content)) == full_name(&snapshot["metadata"])),
-    );
-    if own.is_empty() && !survivors.is_empty() {
+    let survivors = contents.current.get(&data_id(&saved.value));
+    let own = survivors.and_then(|it| it.get(&full_name(&snapshot["metadata"]))).cloned().unwrap_or_default();
+    if own.is_empty() && survivors.is_some() {
         return Import::Lost("its data now belongs to another VolumeSnapshot");
     }
 
@@ -93,6 +113,10 @@ fn owner(content: &Value) -> &Value {
     &content["spec"]["volumeSnapshotRef"]
 }
 
+fn data_id(content: &Value) -> DataId<'_> {
+    (content.str_at(&["spec", "driver"]), handle(content))
+}
+
 fn handle(content: &Value) -> Option<&str> {
     content["status"]["snapshotHandle"].as_str().or(content["spec"]["source"]["snapshotHandle"].as_str())
 }
@@ -139,7 +163,8 @@ mod tests {
             ("pending", "", "it had not been taken"),
         ] {
             let contents = Vec::from_iter(current.split_whitespace().map(content));
-            let outcome = match decide(&snapshot, &[Item::new(CONTENTS, content(saved))], &contents) {
+            let outcome = match decide(&snapshot, &ContentIndex::new(&[Item::new(CONTENTS, content(saved))], &contents))
+            {
                 Import::Create(content) => format!("create {}", content.value.name()),
                 Import::Rebind(content) => format!("rebind {}", content.value.name()),
                 Import::Lost(reason) => reason.to_owned(),

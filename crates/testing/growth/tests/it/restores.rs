@@ -12,6 +12,7 @@ use coracle_plan_restore::volumes::{self, Contents, Options};
 use coracle_plan_restore::{Applications, Disk, Item, Selection, Storage, replace};
 use jiff::Timestamp;
 
+const CONTENTS: &str = "snapshot.storage.k8s.io/volumesnapshotcontents";
 /// For a size, the numbers of StatefulSets, of the pods of each, and of the values in each ConfigMap and pod.
 const SHAPES: [fn(usize) -> [usize; 3]; 3] = [|size| [size, 1, 1], |size| [1, size, 1], |size| [1, 1, 20 * size]];
 
@@ -31,6 +32,40 @@ fn the_plans_of_large_restores_grow_like_their_namespace() {
         println!("{:?}: {:.1?}", shape(300), small.time_ratios(&large));
         assert_eq!(small.problems(&large, false), [""; 0]);
     }
+}
+
+#[test]
+fn the_plan_of_a_namespace_grows_like_its_snapshots_and_load_balancers() {
+    let [small, large] = [100, 100 * SCALE as usize].map(measure_snapshots_and_load_balancers);
+    println!("{:.1?}", small.time_ratios(&large));
+    assert_eq!(small.problems(&large, false), [""; 0]);
+}
+
+/// All snapshots have the same data, and all Services the same address, so each could conflict with all of the cluster's.
+fn measure_snapshots_and_load_balancers(size: usize) -> Costs {
+    let mut items = vec![item(NAMESPACES, "Namespace", "shop", json!({}))];
+    let mut present = Present::default();
+    for name in (0..size).map(|index| format!("s{index}")) {
+        let owner = json!({"namespace": "shop", "name": name, "uid": name});
+        let spec = json!({"deletionPolicy": "Retain", "source": {"snapshotHandle": "a"}, "volumeSnapshotRef": owner});
+        let content = item(CONTENTS, "VolumeSnapshotContent", &format!("content-{name}"), json!({"spec": spec}));
+        let service = json!({
+            "metadata": {"annotations": {"metallb.io/allow-shared-ip": "key"}},
+            "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}},
+        });
+        present.lists.entry(CONTENTS.to_owned()).or_default().push(content.value.clone());
+        present.lists.entry("services".to_owned()).or_default().push(service.clone());
+
+        items.push(content);
+        items.push(item("snapshot.storage.k8s.io/volumesnapshots", "VolumeSnapshot", &name, json!({})));
+        items.push(item("services", "Service", &format!("web-{name}"), service));
+    }
+
+    let backup = Contents { items, ..Contents::default() };
+    let mut costs = Costs::default();
+    let plan = || namespace::plan(&Selection::new(&backup, "shop").expect("it exists"), &present, Options::default());
+    assert_eq!(costs.stage("--namespace", plan).map(|plan| plan.steps.len()), Some(1 + 3 * size));
+    costs
 }
 
 fn measure(shape: [usize; 3]) -> Costs {
@@ -115,7 +150,7 @@ fn item(collection: &str, kind: &str, name: &str, mut value: Value) -> Item {
     value["kind"] = json!(kind);
     value.set_meta("name", name);
     value.set_meta("uid", name);
-    if ![NAMESPACES, NODES, VOLUMES].contains(&collection) {
+    if ![NAMESPACES, NODES, VOLUMES, CONTENTS].contains(&collection) {
         value.set_meta("namespace", "shop");
     }
     Item::new(collection, value)
