@@ -22,6 +22,7 @@ use crate::local_volume::claims_of;
 use crate::{Applications, Item, Report};
 
 pub(crate) const RECLAIM_POLICY: &str = "persistentVolumeReclaimPolicy";
+const TEMPLATE_HASH: &str = "pod-template-hash";
 
 /// Returns whether the controller of an object may delete PVCs when the object's spec goes back. An operator needs no
 /// owner reference for that, so it may be any PVC of the namespace.
@@ -59,8 +60,10 @@ pub(crate) struct Survivors {
     pub applications: Applications,
     /// One such PVC for each application.
     newer: BTreeMap<String, String>,
-    /// The names of the pods of each PVC.
+    /// The names of the pods of each PVC, except those of Deployments.
     pods: BTreeMap<String, BTreeSet<String>>,
+    /// The template hashes of the other pods of each PVC. Their names may change with the restore.
+    hashes: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Survivors {
@@ -71,12 +74,19 @@ impl Survivors {
             surviving.iter().filter_map(|claim| Some((applications.of_claim(claim)?.to_owned(), claim.clone())));
 
         let mut pods = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut hashes = BTreeMap::<_, BTreeSet<_>>::new();
         for pod in objects.iter().filter(|it| it.kind() == "Pod" && !has_finished(it)) {
+            let hash = pod.str_at(&["metadata", "labels", TEMPLATE_HASH]);
+            let is_replica = elements(&pod["metadata"]["ownerReferences"]).any(|owner| owner["kind"] == "ReplicaSet");
             for claim in claims_of(pod) {
-                pods.entry(claim).or_default().insert(pod.name().to_owned());
+                if is_replica && !hash.is_empty() {
+                    hashes.entry(claim).or_default().insert(hash.to_owned());
+                } else {
+                    pods.entry(claim).or_default().insert(pod.name().to_owned());
+                }
             }
         }
-        Self { newer: newer.collect(), applications, pods }
+        Self { newer: newer.collect(), applications, pods, hashes }
     }
 
     /// Returns the application of a PVC and one of its survivors, if it has any.
@@ -89,12 +99,45 @@ impl Survivors {
         let (application, survivor) = self.beside(claim)?;
         let (namespace, name) = claim.split_once('/')?;
         let pods = String::from_iter(self.pods.get(claim).into_iter().flatten().flat_map(|pod| [" pod/", pod]));
+        let delete = format!("kubectl -n {namespace} delete --ignore-not-found pvc/{name}{pods}");
+        let start_anew = match self.hashes.get(claim) {
+            Some(hashes) => format!(
+                "`{delete} --wait=false && kubectl -n {namespace} delete pods -l '{TEMPLATE_HASH} in ({})'`, \
+                 and create the PVC again",
+                Vec::from_iter(hashes.iter().map(String::as_str)).join(",")
+            ),
+            None => format!("`{delete}`"),
+        };
+
         Some(format!(
             "PVC {claim} is left out, because PVC {survivor} of {application} may have newer data. \
              If that is a replica, make sure that it is the primary, and then delete this PVC and its pod: \
-             `kubectl -n {namespace} delete --ignore-not-found pvc/{name}{pods}`. \
-             Or start on the backup's data, which a replica may copy: \
+             {start_anew}. Or start on the backup's data, which a replica may copy: \
              `coracle restore BACKUP {flags} --prefer-backup={claim}`"
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_command_selects_the_pods_of_a_deployment_by_label() {
+        let names = ["lost", "kept"];
+        let claims = names.map(|name| {
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"namespace": "shop", "name": name, "uid": name}})
+        });
+        let volumes = Vec::from(names.map(|name| json!({"persistentVolumeClaim": {"claimName": name}})));
+        let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"volumes": volumes}});
+        pod["metadata"] = json!({"namespace": "shop", "name": "web-1-a", "uid": "a", "labels": {TEMPLATE_HASH: "1"}});
+        pod.set_meta("ownerReferences", json!([{"kind": "ReplicaSet", "name": "web-1", "uid": "web-1"}]));
+
+        let survivors = Survivors::new(&[&pod, &claims[0], &claims[1]], &["shop/kept".to_owned()].into());
+        let message = survivors.objection("shop/lost", "--volumes").expect("a survivor");
+        let command = "pvc/lost --wait=false && kubectl -n shop delete pods -l 'pod-template-hash in (1)'";
+        assert!(message.contains(command), "{message}");
     }
 }
