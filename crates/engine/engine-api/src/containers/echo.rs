@@ -17,6 +17,7 @@ const HOST_CONFIG: &[&str] = &[
     "DeviceRequests",
     "Isolation",
     "Mounts",
+    "OomKillDisable",
     "PortBindings",
     "Runtime",
     "SecurityOpt",
@@ -38,11 +39,24 @@ pub(super) fn settings(body: &Value, image: &ImageConfig) -> Value {
             echoed[part][*name] = sent[*name].clone();
         }
     }
-    // The other value is discarded.
-    if body["HostConfig"]["OomKillDisable"].as_bool() == Some(false) {
-        echoed["HostConfig"]["OomKillDisable"] = json!(false);
+    for (name, value) in body["HostConfig"].as_object().into_iter().flatten() {
+        if is_fallback(name, value) {
+            echoed["Fallbacks"][name.as_str()] = value.clone();
+        }
     }
     echoed
+}
+
+/// Whether `inspect` shows this setting while the engine has no value for it. Tools such as Ansible would otherwise
+/// recreate the container on every run.
+fn is_fallback(name: &str, value: &Value) -> bool {
+    match (name, value.as_i64()) {
+        ("MemorySwappiness", Some(0..))
+        | ("PidsLimit", Some(..0))
+        | ("BlkioWeight" | "CpuCount" | "CpuPercent" | "CpuRealtimePeriod" | "CpuRealtimeRuntime", Some(1..)) => true,
+        ("BlkioWeightDevice", _) => value.as_array().is_some_and(|list| !list.is_empty()),
+        _ => false,
+    }
 }
 
 /// Completes the engine's description of a container.
@@ -50,13 +64,22 @@ pub(super) fn apply(config: &Config, details: &mut Value) {
     for part in ["Config", "HostConfig"] {
         set_fields(&mut details[part], &config.client_settings[part]);
     }
+    for (name, value) in config.client_settings["Fallbacks"].as_object().into_iter().flatten() {
+        let shown = &mut details["HostConfig"][name.as_str()];
+        if matches!(shown.as_i64(), None | Some(0)) {
+            *shown = value.clone();
+        }
+    }
 
     let links: Vec<_> =
         config.legacy_links().map(|(name, alias)| format!("/{name}:/{}/{alias}", config.name)).collect();
     details["HostConfig"]["Links"] = json!((!links.is_empty()).then_some(links));
     if let Some(endpoint) = config.networks.first().filter(|endpoint| endpoint.mac.is_some()) {
-        details["Config"]["MacAddress"] =
-            details["NetworkSettings"]["Networks"][endpoint.network.as_str()]["MacAddress"].clone();
+        let actual = details["NetworkSettings"]["Networks"][endpoint.network.as_str()]["MacAddress"].clone();
+        let lowercase = |address: &Value| address.as_str().map(str::to_ascii_lowercase);
+        if lowercase(&details["Config"]["MacAddress"]) != lowercase(&actual) {
+            details["Config"]["MacAddress"] = actual;
+        }
     }
 
     let sent = &config.client_settings["HostConfig"];
@@ -79,4 +102,56 @@ fn mount(described: &Value, sent: &Value) -> Option<Value> {
         mount["Mode"] = json!(options);
     }
     Some(mount)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(name: &str, sent: Value, in_effect: Value) -> Value {
+        let mut body = json!({});
+        body["HostConfig"][name] = sent;
+        let config = Config { client_settings: settings(&body, &ImageConfig::default()), ..Config::default() };
+        let mut details = json!({});
+        details["HostConfig"][name] = in_effect;
+        apply(&config, &mut details);
+        details["HostConfig"][name].clone()
+    }
+
+    #[test]
+    fn a_setting_that_the_engine_does_not_keep_is_shown_as_sent() {
+        assert_eq!(shown("MemorySwappiness", json!(0), json!(null)), json!(0));
+        assert_eq!(shown("OomKillDisable", json!(true), json!(null)), json!(true));
+        assert_eq!(shown("BlkioWeight", json!(100), json!(0)), json!(100));
+        assert_eq!(shown("PidsLimit", json!(-1), json!(0)), json!(-1));
+    }
+
+    #[test]
+    fn the_defaults_of_clients_are_not_shown() {
+        assert!(shown("MemorySwappiness", json!(-1), json!(null)).is_null());
+        assert!(shown("PidsLimit", json!(0), json!(null)).is_null());
+    }
+
+    #[test]
+    fn an_updated_limit_replaces_the_one_that_was_sent() {
+        assert_eq!(shown("BlkioWeight", json!(100), json!(200)), json!(200));
+        assert_eq!(shown("PidsLimit", json!(-1), json!(40)), json!(40));
+        assert_eq!(shown("PidsLimit", json!(40), json!(0)), json!(0));
+    }
+
+    #[test]
+    fn a_mac_address_keeps_its_case() {
+        for (sent, expected) in [("02:42:AC:11:00:09", "02:42:AC:11:00:09"), ("", "02:42:ac:11:00:09")] {
+            let body = json!({"Image": "box", "MacAddress": sent});
+            let request = crate::http::decode(&body).expect("a request");
+            let host = bollard_stubs::models::HostConfig::default();
+            let (mut config, _) = crate::containers::settings::config(request, host, expected).expect("settings");
+            config.client_settings = settings(&body, &ImageConfig::default());
+            let mut details = json!({});
+            details["NetworkSettings"]["Networks"][config.networks[0].network.as_str()]["MacAddress"] =
+                json!("02:42:ac:11:00:09");
+            apply(&config, &mut details);
+            assert_eq!(details["Config"]["MacAddress"], json!(expected));
+        }
+    }
 }
