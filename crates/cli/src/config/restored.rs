@@ -14,6 +14,7 @@ use self::plan::Plan;
 use super::keys::Keys;
 use super::{RESTORED, Resolved, file, merge};
 use crate::commands::components::{Sources, read_agent_kubelet_config};
+use crate::flags::agent_kubelet::{name_of, own_name};
 use crate::settings::{InBackup, Settings, Stored};
 
 const DIR: &str = "restored-settings";
@@ -37,7 +38,10 @@ impl Resolved {
             return Ok(false);
         }
         let Some(text) = file::read(&path)? else { return Ok(false) };
-        let content = file::parse(&text, &path)?;
+        let mut content = file::parse(&text, &path)?;
+        // Restored settings become flags, which would override the user's `--kubelet-config`.
+        let overridden = self.keys_of_kubelet_config();
+        content.settings.retain(|setting| !overridden.contains(&setting.key));
         self.warnings.extend(content.warnings);
 
         let keys = Keys::of(self.kind);
@@ -46,6 +50,17 @@ impl Resolved {
         self.arguments.splice(..0, self.settings[given..].iter().flat_map(|setting| merge::arguments(&keys, setting)));
         self.files.push(path);
         Ok(true)
+    }
+
+    /// Returns the keys that `--kubelet-config` and its drop-ins set. The start itself reports an invalid file.
+    fn keys_of_kubelet_config(&self) -> Vec<String> {
+        let path_of = |key: &str| self.settings.iter().find(|it| it.key == key)?.values.last().map(PathBuf::from);
+        let sources = Sources { file: path_of("kubelet-config"), drop_ins: path_of("kubelet-config-dir") };
+        if sources.main().is_none() {
+            return Vec::new();
+        }
+        let flags = read_agent_kubelet_config(&sources).map(|line| line.arguments).unwrap_or_default();
+        flags.iter().map(|flag| own_name(name_of(flag))).collect()
     }
 
     /// Returns the files that a backup is to hold, by the values that name them.
@@ -128,4 +143,26 @@ fn original_settings(start: &SavedStart, locate: &dyn Fn(&str) -> Option<PathBuf
 
 fn names_files(keys: &Keys, key: &str) -> bool {
     keys.is_input_file(key) || INPUT_DIRS.contains(&key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Kind, Location, resolve};
+
+    #[test]
+    fn the_users_kubelet_config_overrides_restored_settings() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        SavedStart::write_new(&dir.path().join(DIR).join(FILE), b"pod-max-pids: 500\nseccomp-default: true\n")?;
+        let own = dir.path().join("kubelet.yaml");
+        let text = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\npodPidsLimit: 100\n";
+        std::fs::write(&own, text)?;
+
+        let flags = vec![format!("--kubelet-config={}", own.display())];
+        let mut resolved = resolve(Some(Kind::Up), flags, Location::None)?;
+        resolved.add_restored_of(&DataDir::new(dir.path()))?;
+        let has = |key: &str| resolved.arguments.iter().any(|flag| name_of(flag) == key);
+        assert!(has("seccomp-default") && !has("pod-max-pids"), "{:?}", resolved.arguments);
+        Ok(())
+    }
 }
