@@ -43,16 +43,22 @@ impl Preferences {
 
         let name = line.path.join(" ");
         let verb = line.path.iter().fold(root, |verb, word| verb.find_subcommand(word).unwrap_or(verb));
+        // The subcommands of `create` inherit flags such as `--dry-run`.
+        let parent = line.path.first().and_then(|word| root.find_subcommand(word)).unwrap_or(verb);
         let entries = self.document["defaults"].as_array().into_iter().flatten();
         let own = entries.filter(|entry| entry.str_at(&["command"]) == name);
         for option in own.flat_map(|entry| entry["options"].as_array().into_iter().flatten()) {
             let value = option["default"].as_str().context("kuberc: put each default in quotes")?;
             let long = format!("--{}", option.str_at(&["name"]));
-            let (command, words) =
-                if flag(verb, &long).is_some() { (verb, &mut line.own) } else { (root, &mut line.globals) };
+            let (command, words) = match [verb, parent].into_iter().find(|command| flag(command, &long).is_some()) {
+                Some(command) => (command, &mut line.own),
+                None => (root, &mut line.globals),
+            };
 
             let id_of = |word: &str| flag(command, word).map(|(argument, _)| argument.get_id());
-            let id = id_of(&long).with_context(|| format!("kuberc: `{name}` has no flag {long}"))?;
+            let id = id_of(&long).with_context(|| {
+                format!("kuberc: `{name}` has no flag {long}: remove that default, or set KUBERC=off")
+            })?;
             if !words.iter().take_while(|word| *word != "--").any(|word| id_of(word) == Some(id)) {
                 words.insert(0, format!("{long}={value}"));
             }
@@ -125,6 +131,19 @@ mod tests {
         ] {
             let preferences = Preferences::parse(&format!("{{kind: Preference, {keys}}}"))?;
             assert_eq!(preferences.check_plugin(&locate(Path::new("sh"))).is_ok(), is_allowed, "{keys}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_default_can_name_an_inherited_flag() -> Result<()> {
+        let text =
+            "{kind: Preference, defaults: [{command: create namespace, options: [{name: output, default: yaml}]}]}";
+        let root = crate::line::command();
+        for (typed, expected) in [("create ns a", "--output=yaml a"), ("create ns a -ojson", "a -ojson")] {
+            let mut line = Line::split(&root, &Vec::from_iter(typed.split(' ').map(str::to_owned)));
+            Preferences::parse(text)?.apply(&root, &mut line)?;
+            assert_eq!(line.own.join(" "), expected);
         }
         Ok(())
     }
