@@ -83,6 +83,7 @@ fn render(status: &Status) -> String {
 
     let summary = match status.verdict {
         Verdict::Healthy => "The cluster is healthy.",
+        Verdict::Unknown if !status.healthy => "The state of the cluster is unknown. See NOT CHECKED.",
         Verdict::Unknown => "The cluster is healthy as far as it was checked. See NOT CHECKED for the rest.",
         Verdict::Broken => "",
     };

@@ -23,7 +23,7 @@ pub use verdict::Verdict;
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Status {
-    /// Whether there are no `problems`.
+    /// Whether there are no `problems`, and the API could be read.
     pub healthy: bool,
     /// Tells a healthy cluster from one that was not checked in full.
     pub verdict: Verdict,

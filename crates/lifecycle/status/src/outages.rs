@@ -170,6 +170,19 @@ async fn a_worker_whose_process_is_gone_is_broken() {
     assert!(matches!(&problems[..], [only] if only.is(Code::NodeUnreachable) && only.node == "a"), "{problems:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_server_that_refuses_the_user_is_not_down() {
+    for (code, verdict) in [(403, Unknown), (500, Broken)] {
+        let mut cluster = Cluster::healthy();
+        cluster.respond(LEASES, code, "");
+        let client = Client::new(Arc::new(cluster.responses), "test");
+        let error = anyhow::Error::new(client.get(LEASES).await.expect_err("a failure")).context("cannot read");
+
+        let status = Status::default().judge_api_only(Some(&error), None);
+        assert_eq!((status.verdict, status.healthy), (verdict, false), "{code}");
+    }
+}
+
 #[test]
 fn each_code_has_an_outage_and_is_in_the_manual() {
     for code in Code::ALL {

@@ -20,6 +20,7 @@ use crate::{Certificate, NodeStatus, Status, etcd, leaders, processes};
 
 /// Each of three lists may wait five seconds for a slow store.
 const READ_TIME_MAX: Duration = Duration::from_secs(20);
+const DENIED_REMEDY: &str = "use a kubeconfig that may list Nodes, Leases and EndpointSlices";
 
 impl Status {
     /// Leaves out the `excluded` Nodes, whose members of etcd still count. Fails only if the data directory holds no
@@ -56,13 +57,26 @@ impl Status {
     #[coracle_tasks::boxed(?Send)]
     pub async fn read_through_api(config: ClientConfig, data_dir: Option<&DataDir>) -> Self {
         let mut status = Self::default();
-        if let Err(error) = status.read_api(config, false, &[]).await {
-            status.findings.push(unreadable_api(&error, data_dir));
+        let error = status.read_api(config, false, &[]).await.err();
+        status.judge_api_only(error.as_ref(), data_dir)
+    }
+
+    /// A server that refuses the user is not down. The command still fails, because no probe has run.
+    pub(crate) fn judge_api_only(mut self, error: Option<&anyhow::Error>, data_dir: Option<&DataDir>) -> Self {
+        match error {
+            Some(error) if is_denied(error) => {
+                let cause = format!("the nodes and the control plane were not checked: {error:#}");
+                self.findings.push(Code::NotChecked.because(cause).with_remedy(DENIED_REMEDY));
+            }
+            Some(error) => self.findings.push(unreadable_api(error, data_dir)),
+            None => {}
         }
 
         let cause = "etcd and the certificates were not checked: that takes root on a control plane";
-        status.findings.push(Code::NotChecked.because(cause));
-        status.judge(false, Timestamp::now())
+        self.findings.push(Code::NotChecked.because(cause));
+        let mut status = self.judge(false, Timestamp::now());
+        status.healthy &= error.is_none();
+        status
     }
 
     /// Backups and manifests leave their problems in files too, which show while the control plane is stopped.
@@ -138,11 +152,12 @@ fn unreadable_api(error: &anyhow::Error, data_dir: Option<&DataDir>) -> Problem 
         None => format!("{error:#}"),
     });
 
+    if is_denied(error) { problem.with_remedy(DENIED_REMEDY) } else { problem }
+}
+
+fn is_denied(error: &anyhow::Error) -> bool {
     let status = error.downcast_ref::<coracle_client::Error>().and_then(coracle_client::Error::status);
-    if status.is_some_and(|status| matches!(status.code, 401 | 403)) {
-        return problem.with_remedy("use a kubeconfig that may list Nodes, Leases and EndpointSlices");
-    }
-    problem
+    status.is_some_and(|status| matches!(status.code, 401 | 403))
 }
 
 /// Returns whether `url` may lead into another network, whose addresses mean nothing here: that of an ordinary user's
