@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_api_types::Object as _;
 use coracle_cri::Error;
-use coracle_plan_pods::resources::pod_memory_limit;
+use coracle_plan_pods::resources::{pod_cpu_limit, pod_memory_limit};
 use coracle_problems::{Code, Source};
 use k8s_openapi::api::core::v1::Pod;
 
@@ -13,6 +13,8 @@ use k8s_openapi::api::core::v1::Pod;
 const FAILURE_LIFETIME: Duration = Duration::from_secs(300);
 /// With a lower limit, the sandbox's own process may not start.
 const MEMORY_BYTES_MIN: i64 = 8 << 20;
+/// The kernel may refuse the quota of a higher limit, such as `500M` in place of `500m`.
+const MILLICORES_MAX: i64 = 1_000_000_000;
 /// Parts of the names of annotations that CNI plugins read.
 const NETWORK_ANNOTATIONS: [&str; 4] = ["cni", "bandwidth", "network", "traffic"];
 
@@ -63,6 +65,22 @@ fn is_special(pod: &Pod) -> bool {
         || spec.runtime_class_name.is_some()
         || spec.host_users == Some(false)
         || (1..MEMORY_BYTES_MIN).contains(&pod_memory_limit(pod))
+        || pod_cpu_limit(pod) > MILLICORES_MAX
         || ports.any(|port| port.host_port.is_some_and(|port| port != 0))
         || annotations.any(|(name, _)| NETWORK_ANNOTATIONS.iter().any(|part| name.contains(part)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mistyped_cpu_limit_is_no_problem_of_the_node() {
+        for (cpu, special) in [("500m", false), ("500M", true)] {
+            let container = coracle_json::json!({"name": "a", "resources": {"limits": {"cpu": cpu}}});
+            let text = coracle_json::json!({"metadata": {}, "spec": {"containers": [container]}}).to_string();
+            let pod: Pod = coracle_json::from_slice(text.as_bytes()).expect("a pod");
+            assert_eq!(is_special(&pod), special, "{cpu}");
+        }
+    }
 }

@@ -145,6 +145,12 @@ pub fn pod_memory_limit(pod: &Pod) -> i64 {
     pod_limits(pod).memory.map_or(0, |limit| limit.value())
 }
 
+/// Returns the CPU limit of the pod's cgroup in millicores, or 0 if it has none.
+#[must_use]
+pub fn pod_cpu_limit(pod: &Pod) -> i64 {
+    pod_limits(pod).cpu.map_or(0, |limit| limit.milli_value())
+}
+
 /// The limits of a pod. A limit is `None` if some container is unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct PodLimits {
