@@ -6,20 +6,23 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod conf;
+mod message;
 mod resolver;
 #[cfg(test)]
 mod tests;
 mod transport;
-mod wire;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
+
 pub use conf::{Nameserver, ResolvConf};
+pub use message::{Query, Response};
 pub use resolver::{QueryError, Resolver};
-pub use wire::{Query, Response};
 
 /// How long IPv4 addresses wait for the AAAA response, which some servers never send.
 const AAAA_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -94,8 +97,8 @@ fn candidates(host: &str, conf: &ResolvConf) -> Vec<String> {
 }
 
 async fn both_families(resolver: &Resolver, conf: &ResolvConf, name: &str) -> Result<Vec<IpAddr>, String> {
-    let mut v4 = std::pin::pin!(addresses(resolver, conf, name, wire::TYPE_A));
-    let mut v6 = std::pin::pin!(addresses(resolver, conf, name, wire::TYPE_AAAA));
+    let mut v4 = std::pin::pin!(addresses(resolver, conf, name, RecordType::A));
+    let mut v6 = std::pin::pin!(addresses(resolver, conf, name, RecordType::AAAA));
     let results = tokio::select! {
         v4 = &mut v4 => match v4 {
             Ok(found) if !found.is_empty() => {
@@ -117,13 +120,13 @@ async fn addresses(
     resolver: &Resolver,
     conf: &ResolvConf,
     name: &str,
-    record_type: u16,
+    record_type: RecordType,
 ) -> Result<Vec<IpAddr>, String> {
     let Some(query) = Query::new(name.split('.').map(str::as_bytes), record_type) else { return Ok(Vec::new()) };
     let response = resolver.query(conf, &query).await.map_err(|error| error.to_string())?;
     match response.code() {
-        wire::NOERROR => response.addresses().ok_or_else(|| "server misbehaving".to_owned()),
-        wire::NXDOMAIN => Ok(Vec::new()),
-        code => Err(format!("server misbehaving (code {code})")),
+        ResponseCode::NoError => response.addresses().ok_or_else(|| "server misbehaving".to_owned()),
+        ResponseCode::NXDomain => Ok(Vec::new()),
+        code => Err(format!("server misbehaving (code {})", u16::from(code))),
     }
 }

@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coracle_tasks::Task;
+use hickory_proto::op::ResponseCode;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::transport::{self, Mode};
-use crate::wire::NXDOMAIN;
 use crate::{Nameserver, Query, ResolvConf, Response};
 
 /// Delay before the next server is queried too.
@@ -107,7 +107,7 @@ impl Resolver {
                 running.remove(index);
             }
             let failure = match outcome {
-                Ok(response) if response.code() == NXDOMAIN => {
+                Ok(response) if response.code() == ResponseCode::NXDomain => {
                     nxdomain = nxdomain.filter(|(other, _)| *other < rank).or(Some((rank, response)));
                     continue;
                 }

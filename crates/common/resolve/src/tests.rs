@@ -8,9 +8,6 @@ use tokio::net::{TcpListener, UdpSocket};
 
 use super::*;
 
-const SERVFAIL: u8 = 2;
-const REFUSED: u8 = 5;
-
 /// What a mock server has received.
 struct Request {
     message: Vec<u8>,
@@ -31,15 +28,15 @@ impl Request {
         self.head().ends_with(&[0, 28, 0, 1])
     }
 
-    fn reply(&self, code: u8) -> Vec<u8> {
+    fn reply(&self, code: ResponseCode) -> Vec<u8> {
         let mut response = self.head().to_vec();
-        (response[2], response[3], response[11]) = (0x81, 0x80 | code, 0);
+        (response[2], response[3], response[11]) = (0x81, 0x80 | code.low(), 0);
         response
     }
 
     /// The address 192.0.2.`last`, or no record for AAAA.
     fn address(&self, last: u8) -> Vec<u8> {
-        let mut response = self.reply(wire::NOERROR);
+        let mut response = self.reply(ResponseCode::NoError);
         if !self.is_aaaa() {
             response[7] = 1;
             response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 1, 0, 4, 192, 0, 2, last]);
@@ -113,7 +110,7 @@ async fn only_the_third_server_is_alive() {
 
 #[tokio::test]
 async fn nxdomain_does_not_wait_out_a_dead_server() {
-    let servers = [server(|_| None).await, server(|request| Some(request.reply(wire::NXDOMAIN))).await];
+    let servers = [server(|_| None).await, server(|request| Some(request.reply(ResponseCode::NXDomain))).await];
     let lookup = tokio::time::timeout(Duration::from_secs(25), resolve(&servers, "options timeout:30"));
     assert_eq!(lookup.await.unwrap(), "lookup a.test: no such host");
 }
@@ -121,11 +118,11 @@ async fn nxdomain_does_not_wait_out_a_dead_server() {
 #[tokio::test]
 async fn fails_over_on_error_responses() {
     let failing: [Handler; 4] = [
-        |request| Some(request.reply(SERVFAIL)),
-        |request| Some(request.reply(REFUSED)[..12].to_vec()),
-        |request| Some(request.reply(wire::NOTIMP)),
+        |request| Some(request.reply(ResponseCode::ServFail)),
+        |request| Some(request.reply(ResponseCode::Refused)[..12].to_vec()),
+        |request| Some(request.reply(ResponseCode::NotImp)),
         |request| {
-            let mut referral = request.reply(wire::NOERROR);
+            let mut referral = request.reply(ResponseCode::NoError);
             referral[3] = 0;
             Some(referral)
         },
@@ -146,7 +143,7 @@ async fn waits_for_a_slow_server() {
 #[tokio::test]
 async fn slow_preferred_server_wins_over_nxdomain() {
     let internal = slow_server(Duration::from_secs(1), |request| Some(request.address(1))).await;
-    let public = server(|request| Some(request.reply(wire::NXDOMAIN))).await;
+    let public = server(|request| Some(request.reply(ResponseCode::NXDomain))).await;
     assert_eq!(resolve(&[internal, public], "").await, "192.0.2.1");
 }
 
@@ -163,7 +160,11 @@ async fn reports_a_timeout() {
 async fn copes_with_limited_servers() {
     let cases: [(&str, &str, Handler); 6] = [
         ("rejects EDNS", "options edns0", |request| {
-            Some(if request.has_edns() { request.reply(wire::FORMERR)[..12].to_vec() } else { request.address(1) })
+            Some(if request.has_edns() {
+                request.reply(ResponseCode::FormErr)[..12].to_vec()
+            } else {
+                request.address(1)
+            })
         }),
         ("drops EDNS", "options edns0 attempts:1", |request| (!request.has_edns()).then(|| request.address(1))),
         ("truncates", "", |request| Some(if request.tcp { request.address(1) } else { request.truncated() })),
@@ -185,7 +186,7 @@ async fn rotate_spreads_queries() {
     let conf = conf(&servers, "options rotate");
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..10 {
-        seen.extend(addresses(&resolver, &conf, "a.test", wire::TYPE_A).await.unwrap());
+        seen.extend(addresses(&resolver, &conf, "a.test", RecordType::A).await.unwrap());
     }
     assert_eq!(seen.len(), 2);
 }

@@ -3,10 +3,10 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use hickory_proto::op::ResponseCode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-use crate::wire::{FORMERR, NOTIMP};
 use crate::{Nameserver, Query, Response};
 
 const DATAGRAM_BYTES_MAX: usize = 4096;
@@ -22,7 +22,7 @@ pub(crate) struct Mode {
 pub(crate) async fn exchange(server: &Nameserver, query: &Query, mode: Mode) -> io::Result<Response> {
     let address = server.scoped_address()?;
     let response = udp_then_tcp(address, query, mode).await?;
-    if mode.edns && matches!(response.code(), FORMERR | NOTIMP) {
+    if mode.edns && matches!(response.code(), ResponseCode::FormErr | ResponseCode::NotImp) {
         return udp_then_tcp(address, query, Mode { edns: false, ..mode }).await;
     }
     Ok(response)
@@ -44,7 +44,7 @@ async fn udp(server: SocketAddr, query: &Query, edns: bool) -> io::Result<Respon
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     let id = rand::random();
-    socket.send(&query.encode(id, edns)).await?;
+    socket.send(&query.encode(id, edns)?).await?;
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         let length = socket.recv(&mut buffer).await?;
@@ -58,7 +58,7 @@ async fn udp(server: SocketAddr, query: &Query, edns: bool) -> io::Result<Respon
 async fn tcp(server: SocketAddr, query: &Query, edns: bool) -> io::Result<Response> {
     let mut stream = TcpStream::connect(server).await?;
     let id = rand::random();
-    let message = query.encode(id, edns);
+    let message = query.encode(id, edns)?;
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes()[..], &message].concat()).await?;
     let mut response = vec![0; stream.read_u16().await?.into()];

@@ -125,7 +125,7 @@ impl Forwarder {
         if conf.nameservers.is_empty() {
             return None;
         }
-        let mut query = Query::new(question.name.iter(), question.kind.into())?;
+        let mut query = Query::new(question.name.iter(), question.kind)?;
         query.dnssec_ok = question.dnssec_ok;
         query.checking_disabled = question.checking_disabled;
         let name = &question.name;
