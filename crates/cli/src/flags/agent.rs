@@ -7,7 +7,7 @@ use clap::{ArgMatches, Args};
 use coracle_bootstrap::DataDir;
 use coracle_supervisor::{AgentOptions, ProxyAddresses};
 
-use crate::settings::{Change, Declare as _, Value};
+use crate::settings::{Change, Declare as _, Lifetime, Value, stores};
 
 #[derive(Debug, Args)]
 pub struct AgentFlags {
@@ -20,6 +20,7 @@ pub struct AgentFlags {
     /// Offers the built-in network to CNI add-ons such as Multus and Istio, and runs their plugins [default: true for a
     /// node that `init`, `join` or `service install` has created].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(lifetime = Lifetime::StartWithOwnDefault(stores::CNI_CHAIN))]
     cni_chain: Option<bool>,
     /// Address of the service proxy's health check, as in kube-proxy.
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().healthz)]

@@ -38,6 +38,8 @@ pub enum Lifetime {
     Start,
     /// Like [`Self::Start`], and the image commands follow it until the next start.
     UntilNextStart,
+    /// Like [`Self::Start`], but the first start of the node has chosen the default, and stored it here.
+    StartWithOwnDefault(Store),
     /// Until a later start gives another value.
     Kept(Store),
     /// For as long as the cluster exists.
@@ -57,7 +59,7 @@ impl Lifetime {
     /// Returns where a start that omits the setting finds its value.
     pub fn store(self) -> Option<Store> {
         match self {
-            Self::Kept(store) | Self::Fixed(store) => Some(store),
+            Self::StartWithOwnDefault(store) | Self::Kept(store) | Self::Fixed(store) => Some(store),
             Self::Run | Self::Setup | Self::Start | Self::UntilNextStart => None,
         }
     }
@@ -68,7 +70,7 @@ impl Lifetime {
             Self::Run | Self::Setup => false,
             // Another command may have changed the objects since, as `upgrade` raises the version.
             Self::Fixed(Store::Objects) => repeater == Repeater::Service,
-            Self::Start | Self::UntilNextStart | Self::Kept(_) | Self::Fixed(_) => true,
+            Self::Start | Self::UntilNextStart | Self::StartWithOwnDefault(_) | Self::Kept(_) | Self::Fixed(_) => true,
         }
     }
 }
@@ -80,6 +82,9 @@ impl fmt::Display for Lifetime {
             Self::Setup => write!(f, "for one run"),
             Self::Start => write!(f, "for one start"),
             Self::UntilNextStart => write!(f, "for one start, and for image commands until the next start"),
+            Self::StartWithOwnDefault(store) => {
+                write!(f, "for one start, but the node's first start fixes the default, in {}", store.place())
+            }
             Self::Kept(store) => write!(f, "kept for later starts, in {}", store.place()),
             Self::Fixed(store) => write!(f, "fixed when the cluster is created, in {}", store.place()),
         }

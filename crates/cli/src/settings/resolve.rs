@@ -92,7 +92,8 @@ impl Settings {
             Store::Etcd(read) => read(stored.etcd.as_ref()?, self)?,
             Store::EtcdMember(read) => read(stored.etcd_member.as_ref()?),
             Store::SeLinux => stored.selinux?.to_string(),
-            Store::Objects | Store::Implied(_) => return None,
+            Store::Marker(path) if stored.markers.contains(&path) => true.to_string(),
+            Store::Marker(_) | Store::Objects | Store::Implied(_) => return None,
         };
         (!text.is_empty()).then(|| (vec![text], Origin::Kept(stored.root.join(store.place()))))
     }

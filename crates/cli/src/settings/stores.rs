@@ -4,9 +4,12 @@ use std::path::{Path, PathBuf};
 
 use coracle_bootstrap::{ClusterSettings, DataDir, EtcdLocation, RunningFlags, StackedMember};
 use coracle_http_client::url::hide_userinfo;
+use coracle_instance::configs::CNI_CHAIN_MARKER;
 use coracle_selinux::setting::{self, Setting};
 
 use super::Settings;
+
+const MARKERS: [&str; 1] = [CNI_CHAIN_MARKER];
 
 /// Where a setting is kept.
 #[derive(Debug, Clone, Copy)]
@@ -21,6 +24,8 @@ pub enum Store {
     EtcdMember(fn(&StackedMember) -> String),
     /// The choice that the node shares with the engine.
     SeLinux,
+    /// An empty file at this path of the data directory, which stands for `true`.
+    Marker(&'static str),
     /// An object of the cluster, which only the API server can read.
     Objects,
     /// The value itself is not stored, but this result of it is.
@@ -64,6 +69,8 @@ pub struct Stored {
     pub etcd_member: Option<StackedMember>,
     /// Whether SELinux confines containers.
     pub selinux: Option<bool>,
+    /// The files of [`Store::Marker`] that exist.
+    pub markers: Vec<&'static str>,
 }
 
 impl Stored {
@@ -82,6 +89,7 @@ impl Stored {
             etcd: EtcdLocation::load(data_dir).ok().flatten().filter(|_| etcd_member.is_none()),
             etcd_member,
             selinux,
+            markers: MARKERS.into_iter().filter(|path| data_dir.root().join(path).exists()).collect(),
         }
     }
 }
@@ -96,7 +104,7 @@ impl Store {
             Self::EtcdMember(_) => "etcd/member.json",
             Self::SeLinux => "node/selinux",
             Self::Objects => "the cluster's objects",
-            Self::Implied(result) => result,
+            Self::Marker(place) | Self::Implied(place) => place,
         }
     }
 }
@@ -153,6 +161,8 @@ pub const VIRTUAL_IP: Store = Store::Cluster(
 );
 /// A worker also detects it.
 pub const BEHIND_NAT: Store = Store::Cluster(|it| it.behind_nat.then(|| true.to_string()), Update::ByCommand);
+
+pub const CNI_CHAIN: Store = Store::Marker(CNI_CHAIN_MARKER);
 
 pub const ETCD_SERVERS: Store =
     Store::Etcd(|it, _| Some(Vec::from_iter(it.servers.iter().map(|url| hide_userinfo(url))).join(",")));

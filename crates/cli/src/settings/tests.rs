@@ -92,6 +92,21 @@ fn the_benchmark_gets_defaults_flags_and_the_kubelets_file() -> anyhow::Result<(
     Ok(())
 }
 
+#[test]
+fn a_node_that_was_created_with_cni_plugins_has_them_by_default() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let data_dir = DataDir::new(dir.path());
+    let value = |line| Settings::resolve(&record(Kind::Up, line), &[], &Stored::read(&data_dir)).value("cni-chain");
+    assert_ne!(value(""), Value::Bool(true));
+
+    // Release 0.6.0 reads the same file after a rollback.
+    std::fs::create_dir_all(data_dir.node().join("cni"))?;
+    std::fs::write(data_dir.node().join("cni/on-by-default"), "")?;
+    assert_eq!(value(""), Value::Bool(true));
+    assert_eq!(value("--cni-chain=false"), Value::Bool(false));
+    Ok(())
+}
+
 fn existing_cluster() -> Stored {
     let cluster = ClusterSettings {
         node_name: "first".to_owned(),

@@ -66,6 +66,9 @@ pub fn cni_plugins(config: &cni::Config, pod_cidrs: Vec<IpNet>, data_dir: &DataD
     Arc::new(cni::Plugins::new(config.clone(), pod_cidrs, &cni_state_dir(data_dir)))
 }
 
+/// An empty file in the data directory: the node was created with `--cni-chain` on by default.
+pub const CNI_CHAIN_MARKER: &str = "node/cni/on-by-default";
+
 /// Returns where the node records what it has done with CNI plugins.
 #[must_use]
 pub fn cni_state_dir(data_dir: &DataDir) -> std::path::PathBuf {

@@ -12,9 +12,6 @@ use coracle_network::cni::{Config, Plugins};
 
 use super::{AgentConfig, network_socket};
 
-/// An empty file in the state directory: the node was created with the flag on by default.
-const DEFAULT_MARKER: &str = "on-by-default";
-
 /// Returns the network that the runtime is to use, and whether the plugins of add-ons run. It must precede the start of the
 /// runtime, whose directory tells that the node is not new.
 pub(super) fn around(
@@ -37,7 +34,7 @@ pub(super) fn around(
         return Ok((built_in, true));
     }
 
-    let marker = state_dir.join(DEFAULT_MARKER);
+    let marker = config.data_dir.root().join(coracle_instance::configs::CNI_CHAIN_MARKER);
     let is_new = !config.data_dir.node().join("runtime").exists();
     if is_new && cni.is_chained != Some(false) && owns_machine(config, names) {
         std::fs::create_dir_all(&state_dir).with_context(|| format!("create {}", state_dir.display()))?;
