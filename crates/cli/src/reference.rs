@@ -1,4 +1,4 @@
-//! Generates `docs/reference/commands.md` from the flag definitions, and checks that the file is current.
+//! Generates the pages in `docs/commands` from the flag definitions, and checks that they are current.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -10,14 +10,17 @@ use crate::help::{GROUPS, summary};
 const HEADER: &str = "# Command reference
 
 Generated from the flag definitions by `UPDATE_EXPECT=1 cargo test -p coracle-cli reference`. A flag that several commands take
-is described once, under [shared flags](#shared-flags), and each of them links to it.
+is described once, under [shared flags](shared-flags.md), and each of them links to it.
 ";
+const SHARED_PAGE: &str = "shared-flags.md";
 const TABLE_HEADER: &str = "| Argument | Description |\n| --- | --- |";
 /// A group with more flags than this is named after its first.
 const NAMED_FLAGS_MAX: usize = 3;
 
 /// A visible command and the words that select it.
 struct Section<'a> {
+    /// The file name of its group's page.
+    page: String,
     path: String,
     command: &'a Command,
 }
@@ -54,35 +57,60 @@ impl Shared<'_> {
     }
 }
 
-fn render(root: &Command) -> Result<String, std::fmt::Error> {
-    let mut page = HEADER.to_owned();
-    let mut sections = Vec::new();
+/// Returns the pages by their file names: an index, a page for each group of commands, and the shared flags.
+fn render(root: &Command) -> Result<BTreeMap<String, String>, std::fmt::Error> {
+    let mut pages = BTreeMap::new();
+    let mut index = HEADER.to_owned();
     for (task, names) in GROUPS {
-        writeln!(page, "\n| {task} | |\n| --- | --- |")?;
+        let file = page_of(task);
+        writeln!(index, "\n| {task} | |\n| --- | --- |")?;
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
             let name = command.get_name();
-            writeln!(page, "| [{name}](#coracle-{name}) | {} |", table_cell(&summary(command)))?;
-            collect(command, "coracle", &mut sections);
+            writeln!(index, "| [{name}]({file}#coracle-{name}) | {} |", table_cell(&summary(command)))?;
         }
+        pages.insert(file, page_header(task));
     }
+    pages.insert("index.md".to_owned(), index);
+
+    let sections = sections(root);
     let groups = find_shared(&sections);
-    for index in 0..sections.len() {
-        let shared: Vec<_> = groups.iter().filter(|group| group.users.contains(&index)).collect();
-        render_section(&sections[index], &shared, &sections, &mut page)?;
+    for (number, section) in sections.iter().enumerate() {
+        let shared: Vec<_> = groups.iter().filter(|group| group.users.contains(&number)).collect();
+        render_section(section, &shared, &sections, pages.entry(section.page.clone()).or_default())?;
     }
-    writeln!(page, "\n## Shared flags")?;
+
+    let mut page = page_header("Shared flags");
     for group in &groups {
-        writeln!(page, "\n### {}\n\n{TABLE_HEADER}", group.heading(&sections))?;
+        writeln!(page, "\n## {}\n\n{TABLE_HEADER}", group.heading(&sections))?;
         group.flags.iter().try_for_each(|flag| writeln!(page, "{}", row(flag)))?;
     }
-    Ok(page)
+    pages.insert(SHARED_PAGE.to_owned(), page);
+    Ok(pages)
 }
 
-fn collect<'a>(command: &'a Command, parent: &str, sections: &mut Vec<Section<'a>>) {
+fn page_of(task: &str) -> String {
+    format!("{}.md", anchor(task))
+}
+
+fn page_header(title: &str) -> String {
+    format!("# {title}\n\nA part of the generated [command reference](index.md).\n")
+}
+
+fn sections(root: &Command) -> Vec<Section<'_>> {
+    let mut sections = Vec::new();
+    for (task, names) in GROUPS {
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            collect(command, "coracle", &page_of(task), &mut sections);
+        }
+    }
+    sections
+}
+
+fn collect<'a>(command: &'a Command, parent: &str, page: &str, sections: &mut Vec<Section<'a>>) {
     let path = format!("{parent} {}", command.get_name());
-    sections.push(Section { path: path.clone(), command });
+    sections.push(Section { page: page.to_owned(), path: path.clone(), command });
     for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
-        collect(subcommand, &path, sections);
+        collect(subcommand, &path, page, sections);
     }
 }
 
@@ -115,7 +143,7 @@ fn render_section(
     sections: &[Section<'_>],
     page: &mut String,
 ) -> std::fmt::Result {
-    let Section { path, command } = section;
+    let Section { path, command, .. } = section;
     writeln!(page, "\n## {path}\n\n{}", command.get_long_about().or(command.get_about()).unwrap_or_default())?;
     let elsewhere: BTreeSet<_> = shared.iter().flat_map(|group| &group.flags).map(|flag| row(flag)).collect();
     let own: Vec<_> = section.arguments().map(row).filter(|row| !elsewhere.contains(row)).collect();
@@ -126,7 +154,7 @@ fn render_section(
         writeln!(page, "\nShared flags:\n")?;
     }
     for group in shared {
-        writeln!(page, "- [{}](#{})", group.label(), anchor(&group.heading(sections)))?;
+        writeln!(page, "- [{}]({SHARED_PAGE}#{})", group.label(), anchor(&group.heading(sections)))?;
     }
     if let Some(notes) = command.get_after_long_help() {
         let first = sections.iter().find(|it| it.command.get_after_long_help() == Some(notes)).unwrap_or(section);
@@ -135,8 +163,9 @@ fn render_section(
         } else {
             writeln!(
                 page,
-                "\nThe notes on upstream's flags under [{}](#{}) apply too.",
+                "\nThe notes on upstream's flags under [{}]({}#{}) apply too.",
                 first.path,
+                first.page,
                 anchor(&first.path)
             )?;
         }
@@ -177,21 +206,24 @@ fn table_cell(text: &str) -> String {
 }
 
 #[test]
-fn reference_page_is_current() {
-    let page = render(&crate::Arguments::command()).expect("write to a string");
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/commands.md");
-    if std::env::var_os("UPDATE_EXPECT").is_some() {
-        std::fs::write(path, &page).expect(path);
+fn reference_pages_are_current() {
+    let pages = render(&crate::Arguments::command()).expect("write to a string");
+    let dir = std::path::Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/commands"));
+    for (name, page) in &pages {
+        if std::env::var_os("UPDATE_EXPECT").is_some() {
+            std::fs::write(dir.join(name), page).expect(name);
+        }
+        // Not `expect_file!`: its diff of a page this long can take many minutes.
+        let is_current = std::fs::read_to_string(dir.join(name)).is_ok_and(|stored| stored == *page);
+        assert!(is_current, "{name}: run `UPDATE_EXPECT=1 cargo test -p coracle-cli reference`");
     }
-    // Not `expect_file!`: its diff of a page this long can take most of an hour.
-    let is_current = std::fs::read_to_string(path).expect(path) == page;
-    assert!(is_current, "run `UPDATE_EXPECT=1 cargo test -p coracle-cli reference`");
+    assert_eq!(dir.read_dir().expect("list the pages").count(), pages.len(), "remove the page of a former group");
 }
 
 #[test]
 fn each_flag_is_described_once_and_linked_from_its_commands() {
     let root = crate::Arguments::command();
-    let page = render(&root).expect("write to a string");
+    let page: String = render(&root).expect("write to a string").into_values().collect();
     let mut seen = BTreeSet::new();
     for line in page.lines().filter(|line| line.starts_with("| `-") || line.starts_with('#')) {
         assert!(seen.insert(line), "twice: {line}");
@@ -199,11 +231,11 @@ fn each_flag_is_described_once_and_linked_from_its_commands() {
     let parts: Vec<_> =
         page.split("\n#").filter_map(|part| part.trim_start_matches(['#', ' ']).split_once('\n')).collect();
     let bodies: BTreeMap<_, _> = parts.into_iter().map(|(heading, body)| (anchor(heading), body)).collect();
-    let mut sections = Vec::new();
-    root.get_subcommands().filter(|it| !it.is_hide_set()).for_each(|it| collect(it, "coracle", &mut sections));
-    for section in sections {
+    for section in sections(&root) {
         let own = bodies[&anchor(&section.path)];
-        let links = own.lines().filter_map(|line| line.strip_prefix("- [")?.strip_suffix(')')?.split_once("](#"));
+        let links = own
+            .lines()
+            .filter_map(|line| line.strip_prefix("- [")?.strip_suffix(')')?.split_once("](shared-flags.md#"));
         let text: String = links.map(|(_, anchor)| bodies[anchor]).chain([own]).collect();
         for argument in section.arguments() {
             assert!(text.contains(&row(argument)), "{} lacks {}", section.path, usage(argument));
