@@ -44,6 +44,24 @@ pub trait ObjectExt {
     fn labels(&self) -> Option<&Map>;
     /// Returns `metadata.annotations`, if it is an object.
     fn annotations(&self) -> Option<&Map>;
+    /// Returns the value of a label.
+    fn label(&self, key: &str) -> Option<&str> {
+        self.labels()?.get(key)?.as_str()
+    }
+    /// Returns the value of an annotation.
+    fn annotation(&self, key: &str) -> Option<&str> {
+        self.annotations()?.get(key)?.as_str()
+    }
+    /// Returns whether `metadata.deletionTimestamp` is set.
+    fn is_deleting(&self) -> bool {
+        self.at(&["metadata", "deletionTimestamp"]).is_some_and(|time| !time.is_null())
+    }
+    /// Returns the items of an array. Any other value has none.
+    fn items(&self) -> &[Value];
+    /// Returns the items of the array at a path of field names.
+    fn items_at(&self, path: &[&str]) -> &[Value] {
+        self.at(path).map_or(&[], Value::items)
+    }
     /// Returns the value at a path of field names.
     fn at(&self, path: &[&str]) -> Option<&Value>;
     /// Returns the string at a path of field names, or `""`.
@@ -108,7 +126,31 @@ impl ObjectExt for Value {
         self.meta()?.get("annotations")?.as_object()
     }
 
+    fn items(&self) -> &[Value] {
+        self.as_array().map_or(&[], Vec::as_slice)
+    }
+
     fn at(&self, path: &[&str]) -> Option<&Value> {
         path.iter().try_fold(self, |value, field| value.get(field))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    #[test]
+    fn null_and_mistyped_fields_count_as_absent() {
+        let odd = json!({"metadata": {"deletionTimestamp": null, "labels": {"a": 1}, "finalizers": "x"}});
+        assert!(!odd.is_deleting());
+        assert_eq!((odd.label("a"), odd.annotation("a")), (None, None));
+        assert!(odd.items_at(&["metadata", "finalizers"]).is_empty());
+
+        let set = json!({"metadata": {"deletionTimestamp": "t", "labels": {"a": "b"}, "finalizers": ["x"]}});
+        assert!(set.is_deleting());
+        assert_eq!(set.label("a"), Some("b"));
+        assert_eq!(set.items_at(&["metadata", "finalizers"]), [json!("x")]);
     }
 }
