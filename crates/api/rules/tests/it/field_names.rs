@@ -1,8 +1,10 @@
-//! Checks the field names in the source of the API's rules against the schemas.
+//! Checks the field names in the source of the API's rules, and of the planners that read dynamic objects, against the schemas.
 //!
 //! A rule that looks up a mistyped name finds nothing, and so it silently checks nothing. Names reach a lookup through
 //! helpers, loops and tables. So every string literal that could be a field name or a dotted path is checked, wherever
 //! it stands. Chained lookups must also form a path: `get("spec").get("phase")` fails, although both fields exist.
+//!
+//! The planners' literals are mostly file names and words of messages, so only their lookups are checked.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -18,6 +20,12 @@ const DIRECTORIES: [&str; 2] = ["rules/src", "access/src/admission"];
 
 /// Each line has a file and its literals that are rightly not in a schema.
 const EXCEPTIONS: &str = include_str!("data/not-fields.txt");
+
+/// The sources whose lookups are checked, below `crates`.
+const PLANNERS: [&str; 4] = ["lifecycle", "common/plan-recreate", "network/plan-routes", "tools/insight"];
+
+/// Each line has a crate and the names that it looks up in custom resources and other documents without a built-in schema.
+const FOREIGN_FIELDS: &str = include_str!("data/foreign-fields.txt");
 
 /// Values that many files compare with. They are not allowed in a lookup.
 const COMMON_VALUES: [&str; 5] = ["true", "false", "cpu", "memory", "windows"];
@@ -39,7 +47,7 @@ static LOOKUP: LazyLock<Regex> = LazyLock::new(|| {
         (\s* \. (get|get_mut|get_path|has|str_field|int_field|bool_field) \( "[\w.]+" \) )+
         | [\w)] (\[ "\w+" \])+
         # A path as a slice
-        | ( \.(at|str_at)\( | \b(at|count|flag|get_or_null|int|is_true|list|text_or)\(&?\w+,\s ) &\[ ("\w+",?\s*)+
+        | ( \.(at|items_at|str_at)\( | \b(at|count|flag|get_or_null|int|is_true|list|text_or)\(&?\w+,\s ) &\[ ("\w+",?\s*)+
         # The functions of `edit`
         | \b(set_default|default_\w+|ensure_object|object_mut|items_mut|set_field|remove_field)\(\w+,\s "\w+"
         "#,
@@ -70,17 +78,37 @@ fn rules_name_only_fields_of_the_schemas() {
         found.extend(unknown_names(&source).into_iter().map(|name| format!("{file}: {name}")));
     }
 
+    assert_listed(&found, EXCEPTIONS, "not-fields.txt");
+}
+
+#[test]
+fn planners_look_up_only_fields_of_the_schemas() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("crates");
+    let mut found = BTreeSet::new();
+    for file in PLANNERS.iter().flat_map(|directory| sources(&root.join(directory))) {
+        let name = file.strip_prefix(root).expect("below the root").to_string_lossy();
+        let Some((package, _)) = name.strip_suffix(".rs").and_then(|name| name.split_once("/src/")) else { continue };
+
+        let source = std::fs::read_to_string(&file).expect("read a source file");
+        let unknown = lookups(production(&source)).filter(|path| !is_in_a_schema(path));
+        found.extend(unknown.map(|path| format!("{package}: {path}")));
+    }
+
+    assert_listed(&found, FOREIGN_FIELDS, "foreign-fields.txt");
+}
+
+fn assert_listed(found: &BTreeSet<String>, exceptions: &str, list_name: &str) {
     let mut listed = BTreeSet::new();
-    for line in EXCEPTIONS.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+    for line in exceptions.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (file, names) = line.split_once(": ").expect("FILE: NAME...");
         listed.extend(names.split(' ').map(|name| format!("{file}: {name}")));
     }
 
     let unknown: Vec<_> = found.difference(&listed).collect();
-    let unused: Vec<_> = listed.difference(&found).collect();
+    let unused: Vec<_> = listed.difference(found).collect();
     assert!(
         unknown.is_empty() && unused.is_empty(),
-        "no schema has these fields; correct them, or list them in data/not-fields.txt: {unknown:#?}\n\
+        "no schema has these fields; correct them, or list them in data/{list_name}: {unknown:#?}\n\
          these entries of that file match nothing: {unused:#?}"
     );
 }
@@ -105,11 +133,19 @@ fn finds_mistyped_names() {
 
 /// Returns the names and paths in a file's production code that no schema has.
 fn unknown_names(source: &str) -> BTreeSet<String> {
-    let source = source.split_once("#[cfg(test)]\nmod tests {").map_or(source, |(production, _)| production);
+    let source = production(source);
     let candidates = literals(source).filter(|text| could_be_field(text)).map(str::to_owned);
-    let lookups = LOOKUP.find_iter(source).map(|lookup| Vec::from_iter(literals(lookup.as_str())).join("."));
 
-    candidates.chain(lookups).filter(|path| !is_in_a_schema(path)).collect()
+    candidates.chain(lookups(source)).filter(|path| !is_in_a_schema(path)).collect()
+}
+
+fn production(source: &str) -> &str {
+    source.split_once("#[cfg(test)]\nmod tests {").map_or(source, |(production, _)| production)
+}
+
+/// Returns the dotted path of each lookup.
+fn lookups(source: &str) -> impl Iterator<Item = String> {
+    LOOKUP.find_iter(source).map(|lookup| Vec::from_iter(literals(lookup.as_str())).join("."))
 }
 
 fn literals(source: &str) -> impl Iterator<Item = &str> {
@@ -140,11 +176,14 @@ fn has_path(schemas: &Schemas, ty: TypeId, path: &[&str]) -> bool {
 
 /// Returns the files at or below `path`, without the modules that only tests use.
 fn sources(path: &Path) -> Vec<PathBuf> {
+    if ["tests", "tests.rs", "testing.rs"].iter().any(|name| path.ends_with(name)) {
+        return Vec::new();
+    }
     if path.is_dir() {
         let entries = path.read_dir().expect("list a directory");
         return entries.flat_map(|entry| sources(&entry.expect("an entry").path())).collect();
     }
-    if path.ends_with("tests.rs") || path.ends_with("testing.rs") { Vec::new() } else { vec![path.to_owned()] }
+    vec![path.to_owned()]
 }
 
 fn regex(pattern: &str) -> Regex {
