@@ -151,11 +151,6 @@ impl FieldError {
         Self::with(FieldErrorKind::InvalidWithoutValue, path, Value::Null, detail.into())
     }
 
-    /// Reports a value of the wrong JSON type.
-    pub fn type_invalid(path: &FieldPath, value: impl Into<Value>, detail: impl Into<String>) -> Self {
-        Self::with(FieldErrorKind::TypeInvalid, path, value.into(), detail.into())
-    }
-
     /// Reports a missing field. `detail` may be empty.
     pub fn required(path: &FieldPath, detail: impl Into<String>) -> Self {
         Self::with(FieldErrorKind::Required, path, Value::from(""), detail.into())

@@ -26,8 +26,6 @@ pub mod reason {
     pub const GONE: &str = "Gone";
     /// 422: the object failed validation; the causes name the fields.
     pub const INVALID: &str = "Invalid";
-    /// 500: the server could not finish in time, and the request may be repeated.
-    pub const SERVER_TIMEOUT: &str = "ServerTimeout";
     /// 504: the request timed out, and may still take effect.
     pub const TIMEOUT: &str = "Timeout";
     /// 429: the client should wait and retry.

@@ -1,20 +1,11 @@
 //! The `autoscaling/v1` Scale subresource of built-in kinds.
 
-use coracle_api_meta::{FieldError, Gvk, LabelSelector, Map, ObjectExt, Value};
+use coracle_api_meta::{FieldError, LabelSelector, Map, ObjectExt, Value};
 use coracle_json::json;
 
 use crate::cursor::{Cursor, Errors};
 use crate::edit::{ensure_object, set_field};
 use crate::meta;
-
-/// Returns true for kinds with a `scale` subresource.
-#[must_use]
-pub fn has_scale(gvk: &Gvk) -> bool {
-    matches!(
-        (gvk.group.as_str(), gvk.kind.as_str()),
-        ("apps", "Deployment" | "ReplicaSet" | "StatefulSet") | ("", "ReplicationController")
-    )
-}
 
 /// Returns the Scale of an object.
 #[must_use]

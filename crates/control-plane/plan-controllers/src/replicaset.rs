@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_api_types::Object;
 use coracle_backoff::Backoff;
-use coracle_plan_core::owner::{self, Claim, claim, controller_of};
+use coracle_plan_core::owner::{self, Claim, claim};
 use coracle_plan_core::select::{self, compile};
 use coracle_plan_core::time::{from_seconds, left, seconds};
 use coracle_plan_core::{Action, ObjectRef, Plan, Report, Target, pod};
@@ -324,12 +324,6 @@ fn status_of(
         observed_generation: view.set.metadata.generation,
         conditions: Some(conditions).filter(|conditions| !conditions.is_empty()),
     }
-}
-
-/// Returns the name of the pod's controller, if it is of this kind.
-#[must_use]
-pub fn owner_name<'a>(pod: &'a Pod, kind: &str) -> Option<&'a str> {
-    controller_of(&pod.metadata).filter(|owner| owner.kind == kind).map(|owner| owner.name.as_str())
 }
 
 /// Returns the API target for a ReplicaSet.

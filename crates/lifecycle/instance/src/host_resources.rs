@@ -33,13 +33,6 @@ impl HostCluster {
     pub fn is_running(&self) -> bool {
         std::os::unix::net::UnixStream::connect(socket_path(&self.instance)).is_ok()
     }
-
-    /// Returns the data directory if it still holds a cluster.
-    #[must_use]
-    pub fn existing_data_dir(&self) -> Option<DataDir> {
-        let data_dir = DataDir::new(self.data_dir.as_deref()?);
-        data_dir.exists().then_some(data_dir)
-    }
 }
 
 /// Records the path of the data directory, for commands that start from the host resources.

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use tokio::sync::mpsc;
 
 use crate::host::{Admitted, BridgeSpec, DeviceRoute, Flow, HostNet, PodAttachment, PodInterface, Port, VethSpec};
-use crate::{HostAccess, Listener, Opening, Result, RouteEntry, RouteTable, RulesetEvent, RulesetEvents};
+use crate::{HostAccess, Opening, Result, RouteEntry, RouteTable, RulesetEvent, RulesetEvents};
 
 /// Succeeds at everything and logs a line for each call that changes something.
 #[derive(Default)]
@@ -28,7 +28,6 @@ struct State {
     changes: Vec<(String, Vec<Change>)>,
     flows: Vec<Flow>,
     routes: Vec<DeviceRoute>,
-    sockets: Vec<Listener>,
     listeners: Vec<mpsc::Sender<RulesetEvent>>,
 }
 
@@ -59,11 +58,6 @@ impl Recorder {
     /// Sets the routes of other programs.
     pub fn set_routes(&self, routes: Vec<DeviceRoute>) {
         self.state().routes = routes;
-    }
-
-    /// Sets the sockets on which programs listen.
-    pub fn set_listeners(&self, sockets: Vec<Listener>) {
-        self.state().sockets = sockets;
     }
 
     /// Simulates another program changing the table.
@@ -148,8 +142,8 @@ impl HostNet for Recorder {
         Ok(vec![IpAddr::from([127, 0, 0, 1]), IpAddr::from([192, 0, 2, 1])])
     }
 
-    async fn listeners(&self, protocol: Proto) -> Result<Vec<SocketAddr>> {
-        Ok(self.state().sockets.iter().filter(|(of, _)| *of == protocol).map(|(_, socket)| *socket).collect())
+    async fn listeners(&self, _protocol: Proto) -> Result<Vec<SocketAddr>> {
+        Ok(Vec::new())
     }
 
     async fn routes(&self) -> Result<Vec<DeviceRoute>> {
