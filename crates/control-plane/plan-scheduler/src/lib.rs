@@ -11,6 +11,22 @@
 //! cached until that node's generation changes. The others read counters of pods per topology domain, which the cache
 //! builds on first use and then maintains. Preemption and nominated pods copy nothing: a filter sees a node with lists
 //! of added and removed pods.
+//!
+//! # Cost of a decision
+//!
+//! | Part | How it stays cheap |
+//! | --- | --- |
+//! | Resources, ports, taints, node affinity | Results are cached per node for the 32 most recent pod signatures, and recomputed only for nodes that changed |
+//! | Spreading and pod affinity | Up to 256 counters of pods per selector and topology domain follow each added or removed pod. A new one visits only the pods with its rarest label |
+//! | Terms of existing pods | Equal terms are stored once, and found by the labels of the new pod |
+//! | Images, PVs, storage capacity | Indexed by name, and by the node label that they require |
+//! | Preemption | The victims on a node are cached until the node or a PodDisruptionBudget changes, if only the first row's plugins apply |
+//! | Waiting pods | A cluster event requeues a pod only if it affects a plugin that rejected the pod |
+//! | API calls | At most 128 at once, not counting bindings that wait for volumes |
+//! | Watches | Services and controllers, storage and devices are watched only once a pod needs them |
+//!
+//! Two things still visit every node: a pod that fits nowhere, and the first pod with a topology key after a node was added, removed,
+//! relabeled or tainted.
 
 pub mod cluster;
 pub mod config;
