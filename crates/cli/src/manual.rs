@@ -170,10 +170,13 @@ fn shell_commands(line: &str) -> Vec<Vec<String>> {
 }
 
 fn pages(path: &Path) -> Vec<PathBuf> {
+    if UNCHECKED.iter().any(|name| path.ends_with(name)) {
+        return Vec::new();
+    }
     if path.is_dir() {
         let entries = path.read_dir().expect("list a directory");
         return entries.flat_map(|entry| pages(&entry.expect("an entry").path())).collect();
     }
-    let is_checked = path.extension().is_some_and(|it| it == "md") && !UNCHECKED.iter().any(|it| path.ends_with(it));
+    let is_checked = path.extension().is_some_and(|it| it == "md");
     Vec::from_iter(is_checked.then(|| path.to_owned()))
 }
