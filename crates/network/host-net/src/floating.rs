@@ -50,6 +50,13 @@ impl FloatingAddresses {
         Ok(link.as_ref().map(Interface::of))
     }
 
+    /// Returns the subnets of the host's ordinary addresses, each with the index of its link.
+    pub async fn subnets(&self) -> Result<Vec<(u32, IpNet)>> {
+        let ordinary =
+            self.addresses().await?.into_iter().filter(|own| own.net.prefix_len() < own.net.max_prefix_len());
+        Ok(ordinary.map(|own| (own.link, own.net)).collect())
+    }
+
     /// Returns the interface with this name, if there is one.
     pub async fn interface_named(&self, name: &str) -> Result<Option<Interface>> {
         let links = self.route.links().await.context(|| "list links".to_owned())?;

@@ -10,6 +10,7 @@
 //! This crate never decides what the network should look like and knows nothing of Kubernetes.
 
 mod announcements;
+pub mod bridges;
 mod echo;
 mod error;
 mod floating;

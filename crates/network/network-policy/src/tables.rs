@@ -68,6 +68,8 @@ impl Tables {
                     "the network policy rules were changed by another program; rebuilding them"
                 );
                 table.installed = false;
+                // A saved ruleset brings back the guard of earlier pods too.
+                self.guard.take_if(|(_, succeeded)| *succeeded);
             }
         }
         if matches!(self.guard, Some((_, true))) && !host.has_port_guard(&self.name).await? {

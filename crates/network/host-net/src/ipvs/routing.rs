@@ -34,11 +34,13 @@ impl LocalDelivery {
 
     /// Deletes the route and the rule.
     pub fn remove(self) -> Result<()> {
-        let result = self.send([RTM_DELROUTE, RTM_DELRULE], 0);
+        // Twice, because an earlier release's rule has no protocol, and so exists beside the present one.
+        let result = (0..2).try_for_each(|_| self.send([RTM_DELROUTE, RTM_DELRULE], 0));
         result.context(|| format!("remove routing table {} and its rule", self.table))
     }
 
     fn send(self, [route_kind, rule_kind]: [u16; 2], flags: u16) -> netlink::Result<()> {
+        const RTPROT_KERNEL: u8 = 2;
         const RTPROT_STATIC: u8 = 4;
         const RT_SCOPE_HOST: u8 = 254;
         const RTN_LOCAL: u8 = 2;
@@ -48,6 +50,7 @@ impl LocalDelivery {
         const FWMARK: u16 = 10;
         const TABLE: u16 = 15;
         const FWMASK: u16 = 16;
+        const PROTOCOL: u16 = 21;
         let message = |[protocol, scope, kind]: [u8; 3], numbers: &[(u16, u32)]| {
             let header = [address_family(self.family) as u8, 0, 0, 0, 0, protocol, scope, kind, 0, 0, 0, 0];
             let attrs =
@@ -56,8 +59,14 @@ impl LocalDelivery {
         };
         let route = message([RTPROT_STATIC, RT_SCOPE_HOST, RTN_LOCAL], &[(TABLE, self.table), (OIF, LOOPBACK_INDEX)]);
         let selector = [(TABLE, self.table), (PRIORITY, RULE_PRIORITY), (FWMARK, self.mark), (FWMASK, self.mark)];
+        let mut rule = message([0, 0, FR_ACT_TO_TBL], &selector);
+        if rule_kind == RTM_NEWRULE {
+            // systemd-networkd deletes every foreign rule of another protocol (`ManageForeignRoutingPolicyRules`).
+            rule.extend(Attrs::new().bytes(PROTOCOL, &[RTPROT_KERNEL]).finish());
+        }
+
         let mut socket = Socket::open(SockProtocol::NetlinkRoute)?;
-        for (kind, payload) in [(route_kind, route), (rule_kind, message([0, 0, FR_ACT_TO_TBL], &selector))] {
+        for (kind, payload) in [(route_kind, route), (rule_kind, rule)] {
             match socket.request(Message { kind, flags, payload }) {
                 Err(error) if error.is(EEXIST) || error.is_not_found() => {}
                 result => drop(result?),

@@ -70,7 +70,7 @@ fn lower_one(out: Exprs, family: Family, expr: &Expr, transaction: &mut Transact
     }
 }
 
-fn interface_name(name: &str) -> Vec<u8> {
+pub(super) fn interface_name(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     bytes.resize(libc::IFNAMSIZ, 0);
     bytes

@@ -1,12 +1,15 @@
 //! A table of the `bridge` family that keeps pods from bypassing the host's IP rules.
+//!
+//! It matches ports by name. `nft` resolves an index when it loads a saved ruleset, and loads nothing if one link is gone.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use coracle_nft::{ChainHook, Hook, Verdict};
-use nix::libc::{NFT_META_IIF, NFT_META_PKTTYPE, NFT_META_PROTOCOL};
+use nix::libc::{NFT_META_IIFNAME, NFT_META_PKTTYPE, NFT_META_PROTOCOL};
 
 use super::Kernel;
+use super::expr::interface_name;
 use crate::Result;
 use crate::error::Context;
 use crate::netlink::nftables::{DataType, Element, Family, SetSpec, Transaction};
@@ -35,15 +38,11 @@ const SOURCES: [Source; 2] = [
 
 impl Kernel {
     /// Replaces the table with one in which each of these bridge ports can send only to the host, and only from its own
-    /// addresses. Ports that do not exist are skipped.
+    /// addresses.
     pub async fn guard_ports(&self, table: &str, ports: &BTreeMap<String, Vec<IpAddr>>) -> Result<()> {
-        let names = self.route.link_names().await.context(|| "list links".to_owned())?;
-        let ports: Vec<(u32, &[IpAddr])> =
-            names.iter().filter_map(|(index, name)| Some((*index, ports.get(name)?.as_slice()))).collect();
-
         let mut transaction = Transaction::new(Family::Bridge, table);
         transaction.replace_table();
-        add_sets(&mut transaction, &ports);
+        add_sets(&mut transaction, ports);
         add_chains(&mut transaction);
         self.nftables.commit(transaction).await.context(|| format!("change nftables table bridge {table}"))
     }
@@ -68,17 +67,17 @@ impl Kernel {
     }
 }
 
-fn add_sets(transaction: &mut Transaction, ports: &[(u32, &[IpAddr])]) {
-    transaction.add_set(PORTS, &SetSpec::plain(DataType::INTERFACE_INDEX));
-    transaction.add_elements(PORTS, ports.iter().map(|(index, _)| Element::new(index.to_ne_bytes().into())).collect());
+fn add_sets(transaction: &mut Transaction, ports: &BTreeMap<String, Vec<IpAddr>>) {
+    transaction.add_set(PORTS, &SetSpec::plain(DataType::INTERFACE_NAME));
+    transaction.add_elements(PORTS, ports.keys().map(|name| Element::new(interface_name(name))).collect());
     for source in SOURCES {
         let mut elements = Vec::new();
-        for (index, addresses) in ports {
+        for (name, addresses) in ports {
             let octets = addresses.iter().map(|address| wire::octets(*address));
             let octets = octets.filter(|octets| octets.len() == source.key_type.bytes as usize);
-            elements.extend(octets.map(|octets| Element::new([&index.to_ne_bytes()[..], &octets].concat())));
+            elements.extend(octets.map(|octets| Element::new([&interface_name(name)[..], &octets].concat())));
         }
-        let key_type = DataType::concat(&[DataType::INTERFACE_INDEX, source.key_type]);
+        let key_type = DataType::concat(&[DataType::INTERFACE_NAME, source.key_type]);
         transaction.add_set(source.set, &SetSpec::plain(key_type));
         transaction.add_elements(source.set, elements);
     }
@@ -97,14 +96,14 @@ fn add_chains(transaction: &mut Transaction) {
     for (name, hook, drops) in chains() {
         transaction.add_chain(name, Some(ChainHook::filter(hook, PRIORITY)));
         for matches in drops {
-            let from_pod = matches.meta(NFT_META_IIF).in_set(PORTS, false);
+            let from_pod = matches.meta(NFT_META_IIFNAME).in_set(PORTS, false);
             transaction.append_rule(name, from_pod.counter().verdict(&Verdict::Drop), None);
         }
     }
 }
 
-/// `iif . ip saddr != @sources`.
+/// `iifname . ip saddr != @sources`.
 fn foreign_source(source: &Source) -> Exprs {
     let of_version = Exprs::new().meta(NFT_META_PROTOCOL).equals(&source.ether_type.to_be_bytes());
-    of_version.meta(NFT_META_IIF).network_header(source.offset, source.key_type.bytes).in_set(source.set, true)
+    of_version.meta(NFT_META_IIFNAME).network_header(source.offset, source.key_type.bytes).in_set(source.set, true)
 }

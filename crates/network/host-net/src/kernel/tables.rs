@@ -16,6 +16,15 @@ impl Kernel {
         let count = |chain: &str| rules.iter().filter(|rule| rule.chain == chain).count();
         Ok(desired.chains.iter().any(|(name, chain)| count(name) < chain.rules.len()))
     }
+
+    /// Returns whether each chain of `desired` has exactly its rules, as far as their comments tell them apart.
+    pub async fn has_rules_by_comment(&self, family: Family, table: &str, desired: &Parts) -> Result<bool> {
+        let rules = self.nftables.rules(family.into(), table).await.context(|| format!("list the rules of {table}"))?;
+        Ok(desired.chains.iter().all(|(name, chain)| {
+            let found = rules.iter().filter(|rule| rule.chain == *name).map(|rule| rule.comment.as_deref());
+            found.eq(chain.rules.iter().map(|rule| rule.comment.as_deref()))
+        }))
+    }
 }
 
 pub(super) async fn apply(connection: &Nftables, family: Family, table: &str, changes: &[Change]) -> Result<()> {

@@ -108,6 +108,7 @@ fn check(family: Family) {
     changes.extend(desired.changes_from_empty());
     apply(&namespace, family, changes.clone()).expect("applied");
     let ours = list(&namespace);
+    assert_loads(&ours);
     assert!(ours.contains("numgen random mod 3 vmap { 0 : goto a, 1 : goto b, 2 : goto a }"), "{ours}");
     apply(&namespace, family, changes).expect("replaced");
     apply(&namespace, family, desired.changes_to(&Parts::default())).expect("emptied");
@@ -261,5 +262,43 @@ fn a_port_guard_with_a_flushed_chain_counts_as_missing() {
             Command::new("nft").args(["flush", "chain", "bridge", NAME, "forward"]).status().expect("nft").success()
         );
         assert!(!kernel.has_port_guard(NAME).await.expect("listed"));
+    });
+}
+
+/// Loads a saved ruleset into a new namespace, as the next boot does.
+fn assert_loads(saved: &str) {
+    let namespace = Namespace::new();
+    let text = saved.to_owned();
+    let output = namespace.run(move || Command::new("nft").arg(text).output().expect("nft"));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn a_saved_port_guard_loads_without_its_links() {
+    let namespace = Namespace::new();
+    namespace.block_on(async || {
+        coracle_host_net::lab::ip("link add cor0123456789ab type veth peer name pod");
+        let ports = [("cor0123456789ab".to_owned(), vec![address(Family::Ip, 2), address(Family::Ip6, 2)])];
+        Kernel::new().expect("netlink").guard_ports(NAME, &ports.into()).await.expect("guarded");
+    });
+
+    let saved = list(&namespace);
+    assert_eq!(saved.matches("cor0123456789ab").count(), 3, "{saved}");
+    assert_loads(&saved);
+}
+
+#[test]
+fn the_routing_rule_has_the_protocol_that_networkd_spares() {
+    Namespace::new().run(|| {
+        let ip = coracle_host_net::lab::ip;
+        let delivery = coracle_host_net::ipvs::LocalDelivery { family: Family::Ip, mark: 0x1000, table: 77 };
+        ip("link set lo up");
+        // The rule of an earlier release.
+        ip("rule add priority 90 fwmark 0x1000/0x1000 table 77");
+
+        delivery.add().and_then(|()| delivery.add()).expect("added");
+        assert_eq!(ip("-details rule").matches("lookup 77 proto kernel").count(), 1);
+        delivery.remove().expect("removed");
+        assert!(!ip("rule").contains("lookup 77"));
     });
 }

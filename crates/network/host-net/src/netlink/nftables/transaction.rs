@@ -28,7 +28,7 @@ impl DataType {
     pub(crate) const IPV6: DataType = DataType { id: 8, bytes: 16 };
     pub(crate) const PROTOCOL: DataType = DataType { id: 12, bytes: 1 };
     pub(crate) const PORT: DataType = DataType { id: 13, bytes: 2 };
-    pub(crate) const INTERFACE_INDEX: DataType = DataType { id: 20, bytes: 4 };
+    pub(crate) const INTERFACE_NAME: DataType = DataType { id: 41, bytes: libc::IFNAMSIZ as u32 };
 
     /// Each of several fields is padded to 32 bits.
     pub(crate) fn concat(fields: &[DataType]) -> DataType {
@@ -144,9 +144,7 @@ impl<'a> Transaction<'a> {
 
     /// Adds a map from 0, 1, ... to the values and returns its ID. The next rule must use it, and is deleted with it.
     pub(crate) fn add_anonymous_map(&mut self, data: DataType, values: Vec<Attrs>) -> u32 {
-        // libnftnl's KEYBYTEORDER: marks the keys as host byte order, so that `nft list` prints them correctly.
-        let host_order = [&[0, 4][..], &1u32.to_ne_bytes()].concat();
-        let attrs = sized(values.len() as u32).text(set::NAME, ANONYMOUS_MAP).bytes(set::USERDATA, &host_order);
+        let attrs = sized(values.len() as u32).text(set::NAME, ANONYMOUS_MAP);
         let id = self.declare(attrs, libc::NFT_SET_ANONYMOUS | libc::NFT_SET_CONSTANT, DataType::INTEGER, Some(data));
 
         let numbered = values.into_iter().zip(0u32..);
@@ -176,6 +174,10 @@ impl<'a> Transaction<'a> {
 
     fn declare(&mut self, mut attrs: Attrs, mut flags: i32, key: DataType, data: Option<DataType>) -> u32 {
         attrs = attrs.number(set::KEY_TYPE, key.id).number(set::KEY_BYTES, key.bytes);
+        if [DataType::INTEGER.id, DataType::INTERFACE_NAME.id].contains(&key.id) {
+            // libnftnl's KEYBYTEORDER: marks the keys as host byte order, so that `nft list` prints them correctly.
+            attrs = attrs.bytes(set::USERDATA, &[&[0, 4][..], &1u32.to_ne_bytes()].concat());
+        }
         if let Some(data) = data {
             flags |= libc::NFT_SET_MAP;
             attrs = attrs.number(set::DATA_TYPE, data.id).number(set::DATA_BYTES, data.bytes);
