@@ -190,10 +190,12 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
     // While the pods of the plugin itself still run.
     leftovers.extend(recorded_plugins(data_dir).reconcile(&[]).await.err().map(|error| error.to_string()));
     let cni_state = coracle_instance::configs::cni_state_dir(data_dir);
-    let chain = coracle_network::cni::offer::uninstall(&cni_state);
-    leftovers.extend(chain.err().map(|error| format!("the CNI configuration and plugin: {error}")));
-    // Calico's DEL needs the API server, which may be gone for good. A pod's links go with its namespace all the same.
-    leftovers.extend(host_resources::remove_dir(&cni_state));
+    match coracle_network::cni::offer::uninstall(&cni_state) {
+        // Calico's DEL needs the API server, which may be gone for good. A pod's links go with its namespace all the same.
+        Ok(()) => leftovers.extend(host_resources::remove_dir(&cni_state)),
+        // The records stay, so that the next reset finds the files.
+        Err(error) => leftovers.push(format!("the CNI configuration and plugin: {error}")),
+    }
 
     let network = match names.cni_cidrs {
         Some(_) => Ok(recorded_plugins(data_dir)),

@@ -56,6 +56,11 @@ pub(crate) fn sysctl(family: Family) -> &'static str {
     }
 }
 
+/// Returns whether a host that keeps forwarding must keep our value of this sysctl.
+pub(crate) fn depends_on(key: &str) -> bool {
+    [Family::Ip, Family::Ip6].map(sysctl).contains(&key) || key.ends_with("/accept_ra")
+}
+
 /// Deals with the side effects of turning forwarding on. Source: the kernel's `ip-sysctl.rst`.
 async fn prepare(host: &dyn HostNet, bridge: &str, family: Family, journal: &mut Journal) -> Result<(), Error> {
     if family == Family::Ip {

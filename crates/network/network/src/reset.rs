@@ -1,6 +1,6 @@
 //! Undoes the pod network's changes to the host.
 
-use coracle_host_net::HostNet;
+use coracle_host_net::{HostNet, bridges};
 use coracle_nft::{Change, Family};
 
 use crate::journal::Journal;
@@ -72,9 +72,19 @@ async fn restore_sysctls(config: &Config, host: &dyn HostNet, leftovers: &mut Ve
     if has_other_cluster(config, host).await {
         return Ok(());
     }
+    let routes = host.routes().await?;
+    let other_user = routes.iter().map(|route| &route.device).find(|device| bridges::is_of_other_program(device));
+
     let before = leftovers.len();
     // In reverse order `ip_forward` precedes `conf/all/accept_redirects`, which it overwrites.
     for (key, value) in journal.sysctls().iter().rev() {
+        // A program that started after Coracle found forwarding on, and will not turn it on again.
+        if let Some(bridge) = other_user
+            && crate::forwarding::depends_on(key)
+        {
+            tracing::warn!("the sysctl {key} is not set back to {value}, because the host forwards for {bridge}");
+            continue;
+        }
         // The interface of a setting may be gone.
         if !matches!(host.sysctl(key).await, Ok(None)) {
             record_failure(leftovers, format!("sysctl {key}"), host.set_sysctl(key, value).await);

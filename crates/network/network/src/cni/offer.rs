@@ -94,7 +94,11 @@ pub fn write_plugin(file: &Path, binary: &Path) -> io::Result<()> {
 
 /// Removes the recorded files, and puts back the configurations that were set aside.
 pub fn uninstall(state_dir: &Path) -> io::Result<()> {
-    remove_plugin(state_dir)?;
+    // The configuration goes even if the plugin's directory has become read-only.
+    remove_plugin(state_dir).and(remove_config(state_dir))
+}
+
+fn remove_config(state_dir: &Path) -> io::Result<()> {
     let Some(file) = recorded_config(state_dir) else { return Ok(()) };
     if file.exists() {
         fs::remove_file(&file)?;

@@ -41,6 +41,18 @@ async fn last_cluster_restores_the_original_sysctls() {
     assert!(!dir.path().exists());
 }
 
+#[tokio::test]
+async fn a_reset_keeps_the_forwarding_of_a_later_docker() {
+    let host = Arc::new(Recorder::new());
+    let dir = TempDir::new().expect("temp dir");
+    let config = config(&dir, "a", "10.1.0.0/24");
+    drop(Network::start(config.clone(), host.clone()).await.expect("a network"));
+    host.set_routes(vec![DeviceRoute { net: "172.17.0.0/16".parse().expect("a CIDR"), device: "docker0".to_owned() }]);
+
+    assert_eq!(reset(&config, &*host).await, []);
+    assert_eq!(host.sysctl("net/ipv4/ip_forward").await.expect("a sysctl").as_deref(), Some("1"));
+}
+
 #[test]
 fn clusters_start_and_reset_at_the_same_time() {
     let host = Arc::new(Recorder::new());
