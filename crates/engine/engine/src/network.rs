@@ -11,6 +11,7 @@ mod options;
 mod ports;
 mod relay;
 mod rules;
+mod stale;
 mod subnets;
 
 use std::collections::BTreeMap;

@@ -175,6 +175,23 @@ impl Pool {
         Ok(())
     }
 
+    /// Returns the tables that the leased addresses may have.
+    pub fn leased_tables(&self) -> Result<Vec<String>> {
+        let is_free = |key: &String| self.dir().join(key).metadata().is_ok_and(|metadata| metadata.len() == 0);
+        Ok(entry_names(&self.dir())?.iter().filter(|key| !is_free(key)).map(|key| self.link_and_table(key).1).collect())
+    }
+
+    fn link_and_table(&self, key: &str) -> (String, String) {
+        let (link, suffix) = match &self.id {
+            None => (format!("core{:08x}{:03x}", self.names.hash, key.parse().unwrap_or(0_u16)), key.to_owned()),
+            Some(id) => {
+                let hash = fnv::hash64(&[key.as_bytes(), id.as_bytes()]) >> 20;
+                (format!("core{hash:011x}"), format!("{hash:011x}"))
+            }
+        };
+        (link, format!("{}{suffix}", ports_table_prefix(&self.names)))
+    }
+
     /// Returns `None` if the address is in use.
     async fn try_take(&self, host: &Kernel, key: &str) -> Result<Option<Lease>> {
         let path = self.dir().join(key);
@@ -183,14 +200,8 @@ impl Pool {
         if file.try_lock().is_err() {
             return Ok(None);
         }
-        let (link, suffix) = match &self.id {
-            None => (format!("core{:08x}{:03x}", self.names.hash, key.parse().unwrap_or(0_u16)), key.to_owned()),
-            Some(id) => {
-                let hash = fnv::hash64(&[key.as_bytes(), id.as_bytes()]) >> 20;
-                (format!("core{hash:011x}"), format!("{hash:011x}"))
-            }
-        };
-        let lease = Lease { file, link, table: format!("{}{suffix}", ports_table_prefix(&self.names)) };
+        let (link, table) = self.link_and_table(key);
+        let lease = Lease { file, link, table };
         if lease.file.metadata().context(operation)?.len() > 0 {
             host.apply(key.parse().map_or(Family::Ip, Family::of), &lease.table, &[Change::DeleteTable]).await?;
             host.delete_link(&lease.link).await?;

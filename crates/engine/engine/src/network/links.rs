@@ -18,7 +18,7 @@ use super::cluster_ports::ClusterPorts;
 use super::dns::{self, Scope, Zone};
 use super::lease::{Holder, Lease, Pool};
 use super::relay::Relay;
-use super::{Endpoint, Network, Subnet, ports, validate_endpoint};
+use super::{Endpoint, Network, Subnet, ports, stale, validate_endpoint};
 use crate::{Attachment, Config, Container, Engine, Error, InterfaceAddress, PortBinding, Record, Result};
 
 const LINK_POLL_INTERVAL: Duration = Duration::from_micros(500);
@@ -38,6 +38,8 @@ pub(crate) struct Links {
     dns: Option<dns::Server>,
     rules_checked_at: Instant,
     docker_user_checked_at: Instant,
+    /// The tables of all containers at the last check. They are compared with the leases only when they change.
+    known_tables: stale::Tables,
 }
 
 struct Link {
@@ -88,6 +90,7 @@ impl Links {
             dns: None,
             rules_checked_at: now,
             docker_user_checked_at: now,
+            known_tables: stale::Tables::new(),
         })
     }
 
@@ -100,7 +103,7 @@ impl Links {
         result
     }
 
-    /// Writes the tables again of which another program has flushed rules, and follows the ports that firewalld opens.
+    /// Corrects the tables that another program has flushed or loaded, and follows the ports that firewalld opens.
     pub fn restore_rules(&mut self, engine: &Engine) -> Result<()> {
         if self.links.is_empty() || self.rules_checked_at.elapsed() < RULES_CHECK_INTERVAL {
             return Ok(());
@@ -112,7 +115,7 @@ impl Links {
         }
 
         with_kernel(async |host| {
-            let mut result = Ok(());
+            let mut result = self.delete_stale_tables(engine, &host).await;
             for link in self.links.iter().filter(|link| !link.network.config.macvlan) {
                 result = result.and(link.restore_rules(engine, &host, &self.ports).await);
                 if checks_docker_user {
@@ -121,6 +124,22 @@ impl Links {
             }
             result
         })
+    }
+
+    /// Deletes the tables that lead to no container, or to an address of this one that publishes no port.
+    async fn delete_stale_tables(&mut self, engine: &Engine, host: &Kernel) -> Result<()> {
+        let tables = stale::list(&engine.names, host).await?;
+        for (family, table) in &tables {
+            let link = self.links.iter().find(|link| link.leases.iter().any(|lease| lease.table == *table));
+            if link.is_some_and(|link| link.published.iter().all(|published| published.table != *table)) {
+                host.apply(*family, table, &[Change::DeleteTable]).await?;
+            }
+        }
+
+        if tables != self.known_tables && !stale::delete(&engine.names, host, &tables).await? {
+            self.known_tables = tables;
+        }
+        Ok(())
     }
 
     pub fn attachments(&self) -> Vec<Attachment> {
@@ -145,6 +164,7 @@ impl Links {
             for endpoint in endpoints {
                 self.add(engine, &host, &container.record, endpoint).await?;
             }
+            self.delete_stale_tables(engine, &host).await?;
             self.route(&host).await
         })?;
         self.relay()?;
@@ -340,7 +360,7 @@ impl Link {
             let Some(Published { table, .. }) = self.published.iter().find(|it| it.family == family) else { continue };
             let ports: Vec<_> = ports.iter().copied().filter(|port| Family::of(port.host_ip) == family).collect();
             let desired = ports::table(*address, &ports);
-            if host.lacks_rules(family, table, &desired).await? && is_connected().await? {
+            if !host.has_rules_by_comment(family, table, &desired).await? && is_connected().await? {
                 bridge::replace_table(host, family, table, &desired).await?;
                 ports::delete_udp_flows(host, family, &ports).await?;
             }

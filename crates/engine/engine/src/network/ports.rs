@@ -128,7 +128,13 @@ pub(super) fn table(address: InterfaceAddress, ports: &[PortBinding]) -> Parts {
         exprs
             .extend(ip.is_ipv6().then(|| Expr::Destination { net: IpAddr::V6(Ipv6Addr::LOCALHOST).into(), not: true }));
         exprs.push(Expr::Dnat { address: ip, port: port.container_port });
-        Rule::new(exprs)
+        // The comment tells the rule from one that a saved ruleset has brought back.
+        Rule::new(exprs).comment(&format!(
+            "{}/{} to {}",
+            port.host_address(),
+            port.protocol,
+            SocketAddr::new(ip, port.container_port)
+        ))
     };
     let mut parts = Parts::default();
     // A neighbor can send packets to 127.0.0.1, and DNAT comes before the check that would drop them.
