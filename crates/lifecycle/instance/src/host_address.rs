@@ -5,14 +5,12 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use coracle_host_net::{HostNet as _, Kernel};
+use coracle_host_net::{HostNet as _, Kernel, bridges};
 use ipnet::IpNet;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use tokio::io::unix::AsyncFd;
 
-/// Name prefixes of bridges whose addresses are only reachable from this host.
-const LOCAL_BRIDGES: [&str; 7] = ["cor", "docker", "br-", "virbr", "cni", "podman", "lxcbr"];
 /// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV4_ROUTE`, `RTMGRP_IPV6_IFADDR` and `RTMGRP_IPV6_ROUTE`.
 /// Source: `linux/rtnetlink.h`.
 const NETLINK_GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x100 | 0x400;
@@ -109,7 +107,7 @@ async fn interface_addresses() -> Result<Vec<IpAddr>> {
     // The most specific route to an address is that of its own interface.
     let is_external = |ip: &IpAddr| {
         let own = routes.iter().filter(|route| route.net.contains(ip)).max_by_key(|route| route.net.prefix_len());
-        own.is_some_and(|own| !LOCAL_BRIDGES.iter().any(|prefix| own.device.starts_with(prefix)))
+        own.is_some_and(|own| !bridges::is_local(&own.device))
     };
     Ok(kernel.addresses().await?.into_iter().filter(is_global_unicast).filter(is_external).collect())
 }

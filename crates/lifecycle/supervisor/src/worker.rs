@@ -107,7 +107,11 @@ impl Worker {
         let client = member.client()?;
         let is_online = update_settings(&mut member, &client).await?;
         let network = ClusterNetwork::of(&member.settings)?;
-        let ips = registration::node_ips(&options.node, &network, member.settings.route_target, &[]).await?;
+        let ips = match registration::node_ips(&options.node, &network, member.settings.route_target, &[]).await {
+            // As on a control plane, the pods' gateway stands in until the host has an address.
+            Err(_) if member.settings.begun && !is_online => vec![Names::of(&member.settings)?.gateway],
+            detected => detected?,
+        };
         member.settings.behind_nat = config.behind_nat.unwrap_or(member.settings.behind_nat);
         let ipv6 = ips.iter().chain(&options.node.ips).any(IpAddr::is_ipv6);
         let reservations = Reservations::acquire(data_dir, &member.settings.instance, ipv6).await?;

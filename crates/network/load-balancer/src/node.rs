@@ -235,7 +235,11 @@ impl Active<'_> {
         let Some(node) = self.nodes.get("", &self.config.node_name) else { return Ok(()) };
         let wanted = view::reported(served, |service| view::ports(service).collect());
         let mut addresses = BTreeMap::new();
-        for address in view::reported(served, |service| view::assigned(service, FROM_RANGE)) {
+        let assigned = view::reported(served, |service| view::assigned(service, FROM_RANGE));
+        if !assigned.is_empty() {
+            self.holder.follow_subnets().await?;
+        }
+        for address in assigned {
             let otherwise = if self.config.advertise.is_some() { Reach::Bgp } else { Reach::None };
             addresses.insert(address, if self.holder.is_on_link(address).await? { Reach::OnLink } else { otherwise });
         }
@@ -271,6 +275,10 @@ impl Active<'_> {
             advertised.extend(own.map(|_| address));
             if own.is_some_and(|own| election::needs_loopback(service, &ports, address, own)) {
                 held.insert(address, Wanted { ports, has_standby: false, is_routed: true });
+                continue;
+            }
+            // A node that has lost its own address cannot update its report, so the candidates still include it.
+            if !self.holder.has_link(address) {
                 continue;
             }
             let Some(position) = candidates.iter().position(|member| member.name == *name) else { continue };

@@ -200,5 +200,12 @@ fn fail_over<'a>(first: &mut Host, mut workers: [&'a mut Host; 2], client: &Host
     ensure!(survivor.sh(HOLDS)? == "1", "the other worker does not hold the address");
     // One for each endpoint, of which one is dead.
     client.prints(&format!("for i in 1 2 3; do {}; done", through_ingress(survivor)), "hello\nhello\nhello")?;
+
+    // Its DHCP lease ends, and begins again.
+    let own = survivor.sh("ip -o -4 address show eth0 | grep -oE '[0-9.]+/24'")?;
+    survivor.sh(&format!("ip address delete {own} dev eth0"))?;
+    survivor.prints(HOLDS, "0")?;
+    survivor.sh(&format!("ip address add {own} dev eth0"))?;
+    survivor.prints(HOLDS, "1")?;
     Ok(survivor)
 }

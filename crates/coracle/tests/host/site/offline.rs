@@ -60,8 +60,12 @@ fn scenario(hosts: &mut [Host; 2]) -> Result<()> {
     main.stop()?;
 
     east.machine.power_on()?;
+    // The DHCP server is down too.
+    let address = east.sh("ip -o -4 address show eth0 | grep -oE '[0-9.]+/24'")?;
+    east.sh("ip -4 address flush dev eth0")?;
     east.start("join --foreground --start-offline", "without the API server. The node")?;
     east.prints("cat data/volumes/*/starts", "firstsecond")?;
+    east.sh(&format!("ip address add {address} dev eth0"))?;
     east.prints(&clients[1], "")?;
     main.prints(&clients[0], "")?;
     east.prints(TILLS, "1")?;

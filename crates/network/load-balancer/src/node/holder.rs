@@ -96,6 +96,8 @@ pub(super) struct Holder<'a> {
     /// Open while this node stands by for another.
     announcements: Option<Announcements>,
     links: BTreeMap<IpAddr, Interface>,
+    /// The host's subnets when `links` were looked up.
+    subnets: Vec<(u32, ipnet::IpNet)>,
     /// The contents of the file.
     recorded: BTreeSet<IpAddr>,
     /// The time and the input of the last complete sync.
@@ -113,9 +115,25 @@ impl<'a> Holder<'a> {
             kernel,
             announcements: None,
             links: BTreeMap::new(),
+            subnets: Vec::new(),
             recorded: recorded.unwrap_or_default(),
             synced: None,
         })
+    }
+
+    /// Forgets all links if the host's own addresses have changed, as when its DHCP lease has ended.
+    pub async fn follow_subnets(&mut self) -> Result<(), Error> {
+        let subnets = self.floating.subnets().await?;
+        if subnets != self.subnets {
+            self.links.clear();
+            self.subnets = subnets;
+        }
+        Ok(())
+    }
+
+    /// Returns the last result of [`Self::is_on_link`].
+    pub fn has_link(&self, address: IpAddr) -> bool {
+        self.links.contains_key(&address)
     }
 
     pub async fn is_on_link(&mut self, address: IpAddr) -> Result<bool, Error> {

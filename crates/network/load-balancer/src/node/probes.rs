@@ -1,6 +1,7 @@
 //! Detects failed nodes by connecting to their kubelets.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -26,10 +27,18 @@ impl Probes {
 
     pub async fn run(&mut self) {
         let probe = |target: SocketAddr| async move {
-            (target, matches!(tokio::time::timeout(TIMEOUT, TcpStream::connect(target)).await, Ok(Ok(_))))
+            let connected = tokio::time::timeout(TIMEOUT, TcpStream::connect(target)).await;
+            (target, connected.is_ok_and(|result| result.err().is_none_or(|error| is_own_failure(&error))))
         };
-        for (target, is_up) in self.0.keys().copied().map(probe).collect::<JoinSet<_>>().join_all().await {
-            self.0.entry(target).and_modify(|failures| *failures = if is_up { 0 } else { failures.saturating_add(1) });
+        for (target, may_be_up) in self.0.keys().copied().map(probe).collect::<JoinSet<_>>().join_all().await {
+            self.0
+                .entry(target)
+                .and_modify(|failures| *failures = if may_be_up { 0 } else { failures.saturating_add(1) });
         }
     }
+}
+
+/// Returns whether no packet has left this node, so that the error says nothing about the target.
+fn is_own_failure(error: &std::io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NetworkUnreachable | ErrorKind::NetworkDown | ErrorKind::AddrNotAvailable)
 }
