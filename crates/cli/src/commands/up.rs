@@ -92,7 +92,7 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     let last_start = crate::config::record(&data_dir);
     let before = failed_init::settings_before(&data_dir);
     let mut code = ExitCode::SUCCESS;
-    let interrupted = async { code = signals.received().await };
+    let interrupted = async { code = super::service::restore_containers_during(&data_dir, signals.received()).await };
     let (started, _api_forward) = match start(&options, init, &data_dir, interrupted).await {
         Ok(Some(started)) => started,
         failed => {

@@ -1,6 +1,8 @@
 //! Applies the restart policies of containers outside of pods when the host has booted.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::DataDir;
@@ -10,15 +12,28 @@ use super::systemd::{self, systemctl};
 use super::{install, unit};
 
 const UNIT: &str = "coracle-containers.service";
+const NODE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 fn unit_file() -> PathBuf {
     Path::new("/etc/systemd/system").join(UNIT)
 }
 
-/// Starts the containers of a node's data directory in the background, if it has any.
+/// Awaits `waiting`, which lasts while the node starts. If that takes long, as without a quorum of etcd, the containers
+/// start meanwhile. Otherwise the node goes first, so that no container takes its ports or networks.
+pub async fn restore_containers_during<T>(data_dir: &DataDir, waiting: impl Future<Output = T>) -> T {
+    let mut waiting = std::pin::pin!(waiting);
+    if let Ok(output) = tokio::time::timeout(NODE_WAIT_MAX, &mut waiting).await {
+        return output;
+    }
+    restore_containers(data_dir);
+    waiting.await
+}
+
+/// Starts the containers of a node's data directory in the background, if it has any. Only the first call does so.
 pub fn restore_containers(data_dir: &DataDir) {
+    static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
     let root = data_dir.root().to_owned();
-    if !root.join("engine").exists() || !coracle_instance::is_root() {
+    if !root.join("engine").exists() || !coracle_instance::is_root() || HAS_BEGUN.swap(true, Ordering::Relaxed) {
         return;
     }
     let restore = move || match Engine::open(&root).and_then(|engine| engine.restore()) {

@@ -11,7 +11,7 @@ use coracle_bootstrap::DataDir;
 use coracle_files::{Durability, Replace};
 
 use super::systemd::{self, systemctl};
-use super::{UNIT, unit};
+use super::{UNIT, replaced, unit};
 use crate::commands::up::Options;
 use crate::settings::Repeater;
 
@@ -94,6 +94,20 @@ pub fn activate(subcommand: &str, flags: &[String], data_dir: &DataDir, uses_s3:
         environment: environment(uses_s3, |name| std::env::var(name).ok())?,
     };
     let previous = Files::read()?;
+    if let Some(previous) = &previous {
+        let names_data_dir = flags.iter().any(|flag| flag.starts_with("--data-dir="));
+        if !names_data_dir && !crate::config::is_from_file("data-dir") {
+            replaced::check_same_data_dir(&previous.unit, &files.unit)?;
+        }
+
+        let mut dropped = replaced::dropped_flags(&previous.unit, &files.unit);
+        dropped.retain(|flag| !crate::config::is_from_file(flag.trim_start_matches('-')));
+        dropped.extend(replaced::dropped_variables(&previous.environment, &files.environment));
+        for setting in dropped {
+            eprintln!("coracle: warning: the installed service has {setting}, which this command omits and removes");
+        }
+    }
+
     install_binary()?;
     let cursor = systemd::journal_cursor();
     if let Err(error) = files.activate() {

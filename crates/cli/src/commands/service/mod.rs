@@ -3,6 +3,7 @@
 mod containers;
 mod flags;
 mod install;
+mod replaced;
 mod systemd;
 mod unit;
 
@@ -12,7 +13,7 @@ use anyhow::Result;
 use clap::{ArgMatches, Subcommand};
 use coracle_location::ClusterLocation;
 
-pub use containers::{remove_restarts_of, restore_containers};
+pub use containers::{remove_restarts_of, restore_containers, restore_containers_during};
 pub use flags::{flags_of, with_absolute_paths};
 pub use install::{activate, install_cluster};
 pub use systemd::{is_supervised, notify_ready, should_install};
