@@ -106,6 +106,18 @@ pub trait ImageService: Send + Sync + 'static {
     async fn pull_image(&self, image: &str, auth: Option<&AuthConfig>) -> Result<String>;
     /// Removes an image. Idempotent.
     async fn remove_image(&self, image: &str) -> Result<()>;
+    /// Removes several images, and returns the result for each. Not a call of the CRI.
+    async fn remove_images(&self, ids: &[String]) -> Vec<Result<()>> {
+        let mut results = Vec::new();
+        for id in ids {
+            results.push(self.remove_image(id).await);
+        }
+        results
+    }
+    /// Frees about `bytes` of the build cache, and returns the bytes freed. Only the built-in runtime has such a cache.
+    async fn trim_build_cache(&self, _bytes: u64) -> Result<u64> {
+        Ok(0)
+    }
     /// Bytes and inodes used by images and by container file systems.
     async fn image_fs_info(&self) -> Result<FsUsage>;
 }

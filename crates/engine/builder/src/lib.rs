@@ -102,19 +102,19 @@ impl Builder<'_> {
         let backend = backend::EngineBackend::new(self, &options);
         let result = coracle_dockerfile::build(self.images, &source.dockerfile, &options, &backend);
         if (result.is_err() || backend.has_left_garbage())
-            && let Err(error) = self.collect()
+            && let Err(error) = self.images.try_collect(|| self.layers_of_pods())
         {
             self.sink.event(Event::Warning(&format!("failed to remove unused layers: {error}")));
+        }
+        if let Err(error) = self.images.limit_cache(|| self.layers_of_pods()) {
+            self.sink.event(Event::Warning(&format!("failed to trim the build cache: {error}")));
         }
         Ok(result?)
     }
 
-    fn collect(&self) -> coracle_image::Result<u64> {
-        let layers_of_pods = || -> coracle_image::Result<BTreeSet<Digest>> {
-            let containers = coracle_runtime::pod_containers(&self.images.dir().with_file_name("runtime"))?;
-            Ok(containers.into_iter().flat_map(|container| container.layers).collect())
-        };
-        self.images.try_collect(layers_of_pods)
+    fn layers_of_pods(&self) -> coracle_image::Result<BTreeSet<Digest>> {
+        let containers = coracle_runtime::pod_containers(&self.images.dir().with_file_name("runtime"))?;
+        Ok(containers.into_iter().flat_map(|container| container.layers).collect())
     }
 }
 

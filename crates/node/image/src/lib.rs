@@ -51,6 +51,7 @@ mod progress;
 mod pull;
 mod pull_layers;
 mod push;
+mod reclaim;
 mod reference;
 mod registry;
 mod retry;

@@ -145,7 +145,11 @@ impl Manager {
         let candidates: Vec<_> = measured.iter().map(Measured::candidate).collect();
         let Some((uid, ended)) = choose(&shortage, &candidates) else {
             if signal.is_disk() {
-                warn_limited!(%signal, "the disk is low, but evicting pods would free too little: the space is held by persistent volumes, hostPath volumes, critical pods or the host");
+                let holders = gc::describe_kept_data(&ctx).await;
+                let message =
+                    format!("the disk is low, but evicting pods would free too little: the space is held by {holders}");
+                warn_limited!(%signal, "{message}");
+                ctx.events.warning(&ctx.node_reference(), "FreeDiskSpaceFailed", &message);
             } else {
                 warn_limited!(%signal, "the node is under pressure, but no pod can be evicted to relieve it");
             }
@@ -156,7 +160,7 @@ impl Manager {
         true
     }
 
-    /// Removes the containers and logs of terminated pods, the files of deleted ones, and then unused images.
+    /// Removes the containers and logs of terminated pods, the files of deleted ones, and then the build cache and unused images.
     async fn free_disk(&self, signal: Signal) {
         let ctx = &self.ctx;
         let terminated = ctx.workers.snapshots().into_iter().filter(|(uid, snapshot)| {
@@ -166,7 +170,8 @@ impl Manager {
         wait_for(terminated.map(|(uid, _)| request_cleanup(ctx, &uid, None)).collect()).await;
         gc::remove_orphaned_dirs(ctx).await;
         if observe::holds_images(ctx, signal).await {
-            gc::remove_unused_images(ctx).await;
+            // As upstream, all of it: the periodic collection is what frees only as much as is needed.
+            gc::free_bytes(ctx, u64::MAX).await;
         }
     }
 

@@ -64,10 +64,10 @@ async fn collect_containers(ctx: &Context, exits: &mut BTreeMap<String, Instant>
 
 /// Removes images that have reached the maximum age, then others while the disk usage is too high.
 async fn collect_images(ctx: &Context) {
-    let (expired, others): (Vec<_>, Vec<_>) = unused_images(ctx).await.into_iter().partition(|image| image.is_expired);
-    for image in &expired {
-        remove_image(ctx, image, "age").await;
-    }
+    let mut expired = unused_images(ctx).await;
+    expired.retain(|image| image.is_expired);
+    remove_images(ctx, &expired, "age").await;
+
     let Some(path) = ctx.images.fs_path().await else { return };
     let Ok(stat) = blocking(move || coracle_host::info::statfs(Path::new(&path))).await else { return };
     if stat.capacity == 0 {
@@ -76,12 +76,7 @@ async fn collect_images(ctx: &Context) {
     }
 
     let wanted = ctx.config.image_gc.bytes_to_free(stat.capacity, stat.available);
-    let mut freed = 0;
-    for image in &others {
-        if freed < wanted && remove_image(ctx, image, "space").await {
-            freed += image.size;
-        }
-    }
+    let freed = free_bytes(ctx, wanted).await;
     if freed < wanted {
         let percent = 100 - stat.available.min(stat.capacity) * 100 / stat.capacity;
         let message = format!(
@@ -94,27 +89,67 @@ async fn collect_images(ctx: &Context) {
     }
 }
 
-/// Removes all unused images that have reached the minimum age, to relieve disk pressure.
-pub(crate) async fn remove_unused_images(ctx: &Context) {
-    for image in unused_images(ctx).await {
-        remove_image(ctx, &image, "space").await;
+/// Frees `wanted` bytes from the build cache, and then from the unused images that have reached the minimum age, the
+/// least recently used first. Returns the bytes freed.
+pub(crate) async fn free_bytes(ctx: &Context, wanted: u64) -> u64 {
+    if wanted == 0 {
+        return 0;
+    }
+    let mut freed = ctx.images.service().trim_build_cache(wanted).await.unwrap_or_else(|error| {
+        warn_limited!(%error, "failed to trim the build cache");
+        0
+    });
+
+    // A further round replaces the images that could not be removed.
+    let mut unused = unused_images(ctx).await.into_iter().peekable();
+    while freed < wanted && unused.peek().is_some() {
+        let mut batch = Vec::new();
+        let mut expected = freed;
+        while let Some(image) = unused.next_if(|_| expected < wanted) {
+            expected += image.size;
+            batch.push(image);
+        }
+        freed += remove_images(ctx, &batch, "space").await;
+    }
+    freed
+}
+
+/// Says what holds the disk when neither garbage collection nor an eviction can free it, with the remedy.
+pub(crate) async fn describe_kept_data(ctx: &Context) -> String {
+    let others = "persistent volumes, hostPath volumes, critical pods or the host";
+    let images = ctx.images.service().list_images().await;
+    let bytes: u64 = images.iter().flatten().filter(|image| image.pinned).map(|image| image.size).sum();
+    match bytes >> 20 {
+        0 => others.to_owned(),
+        mebibytes => format!(
+            "{others}, and by {mebibytes} MiB of images that were built or loaded here: `coracle system df` shows them, \
+             and `coracle image prune --all` removes the unused ones"
+        ),
     }
 }
 
-/// Returns whether the image was removed.
-async fn remove_image(ctx: &Context, image: &UnusedImage, reason: &'static str) -> bool {
-    let result = ctx.images.service().remove_image(&image.id).await;
-    match &result {
-        Ok(()) => {
-            tracing::info!(image = image.id, reason, "removed unused image");
-            ctx.metrics.increment(IMAGES_COLLECTED, &[("reason", reason)]);
-        }
-        Err(error) => {
-            warn_limited!(%error, image = image.id, "failed to remove unused image");
-            ctx.events.warning(&ctx.node_reference(), "ImageGCFailed", &error.to_string());
+/// Returns the size of the images that were removed.
+async fn remove_images(ctx: &Context, images: &[UnusedImage], reason: &'static str) -> u64 {
+    if images.is_empty() {
+        return 0;
+    }
+
+    let ids: Vec<_> = images.iter().map(|image| image.id.clone()).collect();
+    let mut freed = 0;
+    for (image, result) in images.iter().zip(ctx.images.service().remove_images(&ids).await) {
+        match result {
+            Ok(()) => {
+                tracing::info!(image = image.id, reason, "removed unused image");
+                ctx.metrics.increment(IMAGES_COLLECTED, &[("reason", reason)]);
+                freed += image.size;
+            }
+            Err(error) => {
+                warn_limited!(%error, image = image.id, "failed to remove unused image");
+                ctx.events.warning(&ctx.node_reference(), "ImageGCFailed", &error.to_string());
+            }
         }
     }
-    result.is_ok()
+    freed
 }
 
 async fn unused_images(ctx: &Context) -> Vec<UnusedImage> {

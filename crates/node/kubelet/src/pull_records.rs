@@ -16,6 +16,8 @@ use sha2::{Digest, Sha256};
 
 /// The name of the records in the kubelet's root directory.
 pub(crate) const FILE: &str = "pulled-images.json";
+/// The Secrets that are recorded for an image. A pod with an older one proves its access by another pull.
+const SECRETS_MAX: usize = 100;
 
 /// Returns whether all pods of the kubelet in `root_dir`, which need not run or exist, may use an image. Blocks.
 #[must_use]
@@ -187,7 +189,10 @@ impl PullRecords {
             let Access::Secrets(secrets) = access else { return false };
             match source {
                 Some(source) if secrets.contains(&source) => return false,
-                Some(source) => secrets.push(source),
+                Some(source) => {
+                    secrets.push(source);
+                    secrets.drain(..secrets.len().saturating_sub(SECRETS_MAX));
+                }
                 None => *access = Access::Public,
             }
             true
@@ -358,5 +363,21 @@ mod tests {
             let records = PullRecords::open(path.clone(), &[image("pulled", false), image("loaded", true)]);
             assert_eq!(["pulled", "loaded"].map(|id| records.access(id, "a") == Access::Public), [false, true]);
         }
+    }
+
+    #[test]
+    fn only_the_latest_secrets_are_recorded() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let records = PullRecords::open(dir.path().join(FILE), &[]);
+        let source = |number: usize| Source {
+            namespace: number.to_string(),
+            name: String::new(),
+            uid: String::new(),
+            hash: number.to_string(),
+        };
+        for number in 0..=SECRETS_MAX {
+            records.end("app:1", Some("id"), Some(source(number)));
+        }
+        assert_eq!(records.access("id", "app:1"), Access::Secrets((1..=SECRETS_MAX).map(source).collect()));
     }
 }

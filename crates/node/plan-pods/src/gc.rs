@@ -107,7 +107,8 @@ impl ImageAges {
             used.extend([&container.image_id, &container.image_ref, &container.image]);
             used.extend(container.mounts.iter().filter_map(|mount| mount.image.as_ref()));
         }
-        self.records.retain(|id, age| age.used >= Some(now) || images.iter().any(|image| image.id == *id));
+        let present: BTreeSet<_> = images.iter().map(|image| &image.id).collect();
+        self.records.retain(|id, age| age.used >= Some(now) || present.contains(id));
         let mut unused = Vec::new();
         for image in images {
             let age = self.records.entry(image.id.clone()).or_insert(ImageAge { used: None, appeared: Some(now) });

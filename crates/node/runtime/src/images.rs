@@ -89,6 +89,23 @@ impl ImageService for Runtime {
         .await
     }
 
+    async fn remove_images(&self, ids: &[String]) -> Vec<Result<()>> {
+        let runtime = self.to_arc();
+        let wanted = ids.iter().cloned().collect();
+        let removed = blocking(move || {
+            runtime.images.remove_unpinned(&wanted).map_err(image_error)?;
+            runtime.images.collect(|| runtime.layers_in_use()).map_err(image_error).map(drop)
+        });
+        let removed = removed.await.map_err(|error| error.to_string());
+        ids.iter().map(|_| removed.clone().map_err(Error::Internal)).collect()
+    }
+
+    async fn trim_build_cache(&self, bytes: u64) -> Result<u64> {
+        let runtime = self.to_arc();
+        blocking(move || runtime.images.trim_cache(|_| bytes, || Ok(runtime.layers_in_use())).map_err(image_error))
+            .await
+    }
+
     async fn image_fs_info(&self) -> Result<FsUsage> {
         let images = self.images.clone();
         blocking(move || {

@@ -1,0 +1,97 @@
+//! Frees disposable data: the build cache, and images that can be pulled again.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::time::{Duration, SystemTime};
+
+use coracle_host::Context as _;
+
+use crate::{CacheKind, Digest, ImageStore, Result};
+
+/// The build cache may take this share of its file system, and at least [`CACHE_LIMIT_BYTES_MIN`].
+const CACHE_PERCENT_MAX: u64 = 10;
+const CACHE_LIMIT_BYTES_MIN: u64 = 2 << 30;
+/// Measuring visits every file of the cache, which most builds should not wait for.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+impl ImageStore {
+    /// Removes the images with these IDs in one write of the index. An image stays if it is pinned by now.
+    pub fn remove_unpinned(&self, ids: &BTreeSet<String>) -> Result<()> {
+        self.update_index(|index| index.images.retain(|id, image| image.pinned || !ids.contains(id.as_str())))
+    }
+
+    /// Removes the least recently used parts of the build cache, and returns the bytes freed. `wanted` gets the size of
+    /// the cache, and returns how many bytes must go. `in_use` is as for [`Self::try_collect`].
+    pub fn trim_cache(
+        &self,
+        wanted: impl FnOnce(u64) -> u64,
+        in_use: impl FnOnce() -> Result<BTreeSet<Digest>>,
+    ) -> Result<u64> {
+        let records = self.cache_records()?;
+        let wanted = wanted(records.iter().filter_map(|record| record.bytes).sum());
+
+        let mut removed = 0;
+        let mut freed = 0;
+        for record in &records {
+            // Removing a step whose layer an image has too would free nothing.
+            let Some(bytes) = record.bytes else { continue };
+            if removed < wanted && self.remove_cache_record(record)? {
+                removed += bytes;
+                // The collection counts the layers.
+                freed += if record.kind == CacheKind::Step { 0 } else { bytes };
+            }
+        }
+        if removed > 0 {
+            freed += self.try_collect(in_use)?;
+        }
+        Ok(freed)
+    }
+
+    /// Trims the build cache to its size limit, unless it was measured in the last ten minutes.
+    pub fn limit_cache(&self, in_use: impl FnOnce() -> Result<BTreeSet<Digest>>) -> Result<()> {
+        // The directory's entries hardly ever change, so its time can be that of the last measurement.
+        let path = self.dir().join("cache");
+        let Ok(measured_at) = path.metadata().and_then(|metadata| metadata.modified()) else { return Ok(()) };
+        if measured_at.elapsed().is_ok_and(|age| age < MEASURE_INTERVAL) {
+            return Ok(());
+        }
+        let marked = File::open(&path).and_then(|dir| dir.set_modified(SystemTime::now()));
+        marked.context(|| format!("set the time of {}", path.display()))?;
+
+        let capacity = coracle_host::info::statfs(self.dir())?.capacity;
+        self.trim_cache(|used| excess(used, capacity), in_use).map(drop)
+    }
+}
+
+fn excess(used: u64, capacity: u64) -> u64 {
+    used.saturating_sub((capacity / 100 * CACHE_PERCENT_MAX).max(CACHE_LIMIT_BYTES_MIN))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_grows_with_the_disk() {
+        assert_eq!([8, 100, 1000].map(|disk: u64| excess(12 << 30, disk << 30) >> 30), [10, 2, 0]);
+    }
+
+    #[test]
+    fn the_oldest_cache_mounts_go_first_unless_a_build_uses_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(crate::Config { dir: dir.path().into(), ..Default::default() }).unwrap();
+        let mounts = [1, 2, 3].map(|time: u64| {
+            let mount = store.cache_mount(&time.to_string(), false).unwrap();
+            std::fs::create_dir(mount.path()).unwrap();
+            std::fs::write(mount.path().join("file"), [1; 64 << 10]).unwrap();
+            File::open(mount.path()).unwrap().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(time)).unwrap();
+            mount
+        });
+        let paths = mounts.each_ref().map(|mount| mount.path().to_owned());
+        let [_in_use, second, third] = mounts;
+        drop((second, third));
+
+        assert!(store.trim_cache(|_| 1, || Ok(BTreeSet::new())).unwrap() > 0);
+        assert_eq!(paths.map(|path| path.exists()), [true, false, true]);
+    }
+}
