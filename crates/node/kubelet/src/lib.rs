@@ -57,6 +57,7 @@ mod tokens;
 mod trust_bundles;
 mod users;
 mod volumes;
+mod withdrawal;
 mod worker;
 
 pub use api::BoxIo;

@@ -26,6 +26,8 @@ struct Desired {
     delete: bool,
     /// The pod has left its source, and its name may be that of another pod now.
     is_gone: bool,
+    /// The host is shutting down, so the pod counts as not ready.
+    is_withdrawn: bool,
 }
 
 impl Desired {
@@ -82,6 +84,11 @@ impl Reporter {
         let Ok(version) = pod.resource_version().parse::<u64>() else { return };
         let status = coracle_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default();
         self.desired.send_modify(|desired| desired.seen = Some((version, Arc::new(status))));
+    }
+
+    /// Reports the pod as not ready from now on.
+    pub(crate) fn withdraw(&self) {
+        self.desired.send_modify(|desired| desired.is_withdrawn = true);
     }
 
     /// Stops reporting.
@@ -164,7 +171,10 @@ impl Sender {
             self.server_status = seen.as_ref().clone();
         }
         if let Some(status) = &desired.status {
-            let new = coracle_json::to_value(status.as_ref()).unwrap_or_default();
+            let mut new = coracle_json::to_value(status.as_ref()).unwrap_or_default();
+            if desired.is_withdrawn {
+                crate::withdrawal::set_unready(&mut new);
+            }
             if let Some(patch) = status_patch(&self.server_status, &new) {
                 let mut body = coracle_json::json!({"status": patch});
                 if let Some(uid) = &self.uid {

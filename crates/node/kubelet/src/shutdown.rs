@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::context::{Context, Ctx};
 use crate::devices::is_terminal;
+use crate::withdrawal;
 
 /// What each group gets beyond its period, to kill what is left and to write the statuses.
 const SLACK: Duration = Duration::from_secs(5);
@@ -44,17 +45,20 @@ pub(crate) struct Suspension {
 }
 
 impl Shutdown {
-    /// Returns how long [`Self::run`] takes at most. Zero means that it has nothing to do.
+    /// Returns how long [`Self::run`] takes at most.
     #[must_use]
     pub fn duration_max(&self) -> Duration {
         duration_max(&self.ctx.config.shutdown_periods, self.ctx.csi.has_volumes())
+            .saturating_add(withdrawal::DURATION_MAX)
     }
 
-    /// Makes the node NotReady, rejects new pods, and terminates the others, the lowest priority first. Without grace
+    /// Takes the pods out of their Services.
+    /// Then it makes the node NotReady, rejects new pods, and terminates the others, the lowest priority first. Without grace
     /// periods it only suspends the pods that have CSI volumes. The kubelet must be stopped afterwards.
     pub async fn run(&self) {
         let ctx = &self.ctx;
         let periods = &ctx.config.shutdown_periods;
+        withdrawal::leave_services(ctx).await;
         ctx.csi.close();
         if periods.is_empty() {
             return suspend_volume_users(ctx).await;

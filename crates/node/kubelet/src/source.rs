@@ -69,6 +69,8 @@ pub(crate) struct PendingUpdates {
     pub(crate) resources_freed: bool,
     pub(crate) evict: Option<coracle_plan_pods::Ended>,
     pub(crate) suspend: Option<crate::shutdown::Suspension>,
+    /// The pod is to leave its Services, because the host shuts down.
+    pub(crate) withdraw: bool,
     /// Once the pod has terminated, its containers and files are to be removed. Dropping the sender reports that.
     pub(crate) free_disk: Option<tokio::sync::oneshot::Sender<()>>,
     /// A ConfigMap or Secret that the pod uses has changed.

@@ -215,6 +215,7 @@ impl Worker {
             resources_freed,
             evict,
             suspend,
+            withdraw,
             free_disk,
             objects,
         } = self.inbox.take();
@@ -260,6 +261,9 @@ impl Worker {
         add_new(&mut self.known_containers, containers);
         self.take_verdicts(verdicts);
         self.disk_request = free_disk.or(self.disk_request.take());
+        if withdraw && let Some(reporter) = &self.reporter {
+            reporter.withdraw();
+        }
         self.suspension = suspend.or(self.suspension.take());
         if let Some(cause) = evict.filter(|cause| self.termination.request(cause)) {
             self.ctx.warning(&self.pod, None, &cause.reason, &cause.message);

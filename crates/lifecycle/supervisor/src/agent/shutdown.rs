@@ -6,7 +6,7 @@ use crate::scope::ProcessScope;
 /// with CSI volumes unless a shutdown grace period is set.
 pub(crate) async fn terminate_pods(scope: &ProcessScope) {
     scope.leaving.cancel();
-    let Some(shutdown) = scope.shutdown.get().filter(|shutdown| !shutdown.duration_max().is_zero()) else {
+    let Some(shutdown) = scope.shutdown.get() else {
         return;
     };
     if coracle_tasks::spawn_blocking(coracle_runtime::is_host_shutting_down).await.unwrap_or(false) {

@@ -131,7 +131,6 @@ impl TestNode {
     /// Does what the kubelet does when the host shuts down, short of stopping.
     pub async fn shut_down(&self) {
         let shutdown = self.kubelet.as_ref().expect("a running kubelet").0.shutdown();
-        assert!(!shutdown.duration_max().is_zero(), "the supervisor would skip the shutdown");
         shutdown.run().await;
     }
 

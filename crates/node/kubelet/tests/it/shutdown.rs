@@ -1,4 +1,4 @@
-//! CSI volumes at a shutdown of the host.
+//! Services and CSI volumes at a shutdown of the host.
 
 use std::future::ready;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use coracle_plugins::csi::{self, Capabilities, Capability, Enumerated, NodeInfo,
 use coracle_plugins::{Service, Status, listen, registration};
 use http::Method;
 
-use crate::node::TestNode;
+use crate::node::{POD, TestNode};
 use crate::{READY, RESTARTS, container};
 
 const DRIVER: &str = "csi.test";
@@ -133,4 +133,26 @@ async fn terminates_a_driver_after_its_volumes_are_unmounted() {
     node.shut_down().await;
     assert_eq!(node.runtime.state().history, ["stop app", "unpublish", "unstage", "stop driver"]);
     node.wait_for_status("/reason", json!("Terminated")).await;
+}
+
+#[tokio::test]
+async fn a_pod_leaves_its_service_while_it_still_runs() {
+    const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
+    let node = TestNode::start().await;
+    node.create_pod(json!({"containers": [container("app")]})).await;
+    node.wait_for_status(READY, json!(true)).await;
+
+    let pod = node.client.call(Method::GET, POD, "application/json", Vec::new()).await.expect("the pod");
+    let pod: Value = coracle_json::from_slice(&pod).expect("JSON");
+    let own = json!({"addresses": ["10.0.0.2"], "nodeName": "node", "targetRef": {"uid": pod["metadata"]["uid"]}});
+    let other = json!({"addresses": ["10.0.1.2"], "nodeName": "other"});
+    let slice = json!({"metadata": {"name": "web"}, "addressType": "IPv4", "endpoints": [own, other]});
+    node.call(Method::POST, SLICES, &slice).await;
+
+    let controller = async {
+        node.wait_until(POD, "the pod is not ready", |pod| pod["status"].to_string().contains("NodeShutdown")).await;
+        node.patch(&format!("{SLICES}/web"), &json!({"endpoints": [other]})).await;
+    };
+    tokio::join!(node.shut_down(), controller);
+    assert!(node.runtime.running("app").is_some());
 }
