@@ -226,6 +226,17 @@ impl<'s> Indexed<'s> {
         }
     }
 
+    /// Returns a retained PV of a later PVC with the same name, as `--replace` leaves one beside the backup's PVC.
+    pub(crate) fn newer_retained_volume(&self, saved: &Saved) -> Option<&Value> {
+        let bound = self.claims.get(&saved.key())?.str_at(&["spec", "volumeName"]);
+        self.volumes_of(saved).find(|volume| {
+            let is_newer =
+                volume.meta_str("creationTimestamp").parse().is_ok_and(|time: Timestamp| time >= saved.taken);
+            let has_data = !self.has_lost_directory(volume) && !self.has_lost_node(volume);
+            volume.name() != bound && is_newer && is_retained(volume) && has_data
+        })
+    }
+
     pub(crate) fn leftovers(&self, volume: &LocalVolume) -> Vec<Leftover> {
         let disks = self.disks.iter().filter_map(|(node, disk)| Some((node, disk.as_ref().ok()?)));
         disks.flat_map(|(node, disk)| disk.leftovers(node, volume)).collect()

@@ -187,6 +187,22 @@ fn a_lost_replica_gets_older_data_than_the_others_only_on_request() {
     );
 }
 
+#[test]
+fn a_retained_volume_of_a_later_pvc_counts_as_a_survivor() {
+    let saved = Vec::from(crate::fixtures::replica("data", ""));
+    let mut newer = crate::fixtures::volume("newer", "one");
+    newer["metadata"]["creationTimestamp"] = json!("2027-01-01T00:00:00Z");
+    newer["spec"]["claimRef"]["name"] = json!("data");
+    newer["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain");
+    let storage = storage_with(&[saved.clone(), vec![Item::new(VOLUMES, newer)]].concat(), &["newer"]);
+    let contents = backup(saved);
+    let sends = |plan: &crate::Plan| plan.steps.iter().any(|step| matches!(step.action, Action::Send(_)));
+
+    let plan = volumes::plan(&contents, &storage, Options::default());
+    assert!(!sends(&plan) && plan.report.losses.concat().contains("PersistentVolume pv-newer"));
+    assert!(sends(&volumes::plan(&contents, &storage, Options { prefer_backup: Some(&[]), ..Options::default() })));
+}
+
 /// Returns the storage of a cluster that has the directories of these PVCs only.
 fn storage_with(items: &[Item], claims: &[&str]) -> Storage {
     let mut storage = cluster(items).storage;

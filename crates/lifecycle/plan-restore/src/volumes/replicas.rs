@@ -51,7 +51,9 @@ impl Planner<'_> {
             }
             _ => "--volumes".to_owned(),
         };
-        let Some(objection) = self.survivors.objection(&saved.key(), &flags) else { return true };
+        let objection =
+            self.object_to_older_copy(saved, &flags).or_else(|| self.survivors.objection(&saved.key(), &flags));
+        let Some(objection) = objection else { return true };
         self.plan.report.lose(objection);
 
         let root = self.roots.get(saved.claim.uid());
@@ -64,6 +66,18 @@ impl Planner<'_> {
         // A PVC without a directory makes its pods wait. Without the PVC, they would start on an empty volume.
         self.withheld.insert(saved.key());
         true
+    }
+
+    /// A survivor need not have a PVC any more.
+    fn object_to_older_copy(&self, saved: &Saved, flags: &str) -> Option<String> {
+        let volume = self.storage.newer_retained_volume(saved)?.name();
+        let claim = saved.key();
+        let namespace = saved.claim.namespace();
+        Some(format!(
+            "PVC {claim} is left out, because the retained PersistentVolume {volume} may have newer data for it. To \
+             continue with that data, delete the PVC and its workload, and run `coracle restore BACKUP --namespace \
+             {namespace}`. Or start on the backup's data: `coracle restore BACKUP {flags} --prefer-backup={claim}`"
+        ))
     }
 
     /// A replica would copy an empty volume like an older one. Returns whether the PVC may be created.
