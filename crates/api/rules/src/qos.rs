@@ -27,7 +27,7 @@ fn class_with(pod: &Value, pod_level: Option<&Value>) -> &'static str {
         limits = qos_resources(resources.get("limits"));
         guaranteed = limits.is_empty() || limits.len() == 2;
     } else {
-        for container in ["containers", "initContainers"].iter().flat_map(|list| items(spec, list)) {
+        for container in ["containers", "initContainers"].iter().flat_map(|list| spec[list].items().iter()) {
             let resources = container.get("resources");
             add(&mut requests, &qos_resources(resources.and_then(|resources| resources.get("requests"))));
             let limit = qos_resources(resources.and_then(|resources| resources.get("limits")));
@@ -42,10 +42,6 @@ fn class_with(pod: &Value, pod_level: Option<&Value>) -> &'static str {
     } else {
         "Burstable"
     }
-}
-
-fn items<'v>(spec: &'v Value, list: &str) -> impl Iterator<Item = &'v Value> {
-    spec.get(list).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// Returns the quantities that affect the QoS class: positive CPU and memory.

@@ -3,7 +3,7 @@
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
 
-use crate::{elements, is_custom, is_deleting, remove, service};
+use crate::{is_custom, remove, service};
 
 /// The fields of `metadata` that mark an object as being deleted.
 pub const DELETION_FIELDS: [&str; 2] = ["deletionTimestamp", "deletionGracePeriodSeconds"];
@@ -43,7 +43,7 @@ pub fn content(collection: &str, object: &Value) -> Value {
 #[must_use]
 pub fn has_ended(job: &Value) -> bool {
     let is_end = |it: &Value| it["status"] == "True" && (it["type"] == "Complete" || it["type"] == "Failed");
-    elements(&job["status"]["conditions"]).any(is_end)
+    job["status"]["conditions"].items().iter().any(is_end)
 }
 
 /// Returns whether `current` has each field of the status of `wanted`. The server may have added defaults.
@@ -57,7 +57,7 @@ pub fn has_status(current: &Value, wanted: &Value) -> bool {
 pub fn last_version<'a>(mut versions: impl DoubleEndedIterator<Item = &'a Value>) -> Option<&'a Value> {
     let last = versions.next_back()?;
     let mut newest_first = std::iter::once(last).chain(versions.rev());
-    newest_first.find(|version| version.uid() == last.uid() && !is_deleting(version)).or(Some(last))
+    newest_first.find(|version| version.uid() == last.uid() && !version.is_deleting()).or(Some(last))
 }
 
 fn contains(whole: &Value, part: &Value) -> bool {

@@ -22,17 +22,6 @@ pub fn is_custom(collection: &str) -> bool {
     !CATALOGUE.iter().any(|resource| resource.group == group && resource.plural == plural)
 }
 
-/// Returns whether an object waits for its finalizers or its grace period.
-#[must_use]
-pub fn is_deleting(object: &Value) -> bool {
-    object["metadata"].get("deletionTimestamp").is_some()
-}
-
-/// Returns the elements of an array that may be absent.
-pub fn elements(array: &Value) -> impl Iterator<Item = &Value> {
-    array.as_array().into_iter().flatten()
-}
-
 /// Removes fields, in a way that keeps the order of the others, from the object at a JSON pointer.
 pub fn remove(value: &mut Value, pointer: &str, fields: &[&str]) {
     if let Some(object) = value.pointer_mut(pointer).and_then(Value::as_object_mut) {

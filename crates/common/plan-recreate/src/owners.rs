@@ -10,8 +10,6 @@ use std::collections::BTreeMap;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
 
-use crate::elements;
-
 /// The field manager of all writes. In the end it owns no field.
 pub const MANAGER: &str = "coracle-recreate";
 /// The field manager that marks an object whose owners are still to be set.
@@ -22,7 +20,7 @@ pub type Uids = BTreeMap<String, String>;
 
 /// Returns the owner references of an object.
 pub fn references(object: &Value) -> impl Iterator<Item = &Value> {
-    elements(&object["metadata"]["ownerReferences"])
+    object["metadata"]["ownerReferences"].items().iter()
 }
 
 /// Removes the references to owners that will not exist. Returns those owners as `KIND NAME`.
@@ -87,7 +85,7 @@ pub fn handover(current: &Value, wanted: &Value) -> Option<Value> {
 }
 
 fn managers(object: &Value) -> impl Iterator<Item = &Value> {
-    elements(&object["metadata"]["managedFields"])
+    object["metadata"]["managedFields"].items().iter()
 }
 
 fn present_references<'a>(original: &'a Value, uids: &'a Uids) -> impl Iterator<Item = Value> + 'a {

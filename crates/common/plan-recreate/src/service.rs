@@ -7,7 +7,7 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
 use coracle_well_known::names::LOAD_BALANCER_READY;
 
-use crate::{elements, remove};
+use crate::remove;
 
 /// Returns whether a load balancer has assigned an address to the Service. Those of nodes are found again.
 #[must_use]
@@ -99,11 +99,11 @@ fn is_foreign(service: &Value) -> bool {
 }
 
 fn addresses(service: &Value) -> impl Iterator<Item = &str> {
-    elements(&service["status"]["loadBalancer"]["ingress"]).filter_map(|entry| entry["ip"].as_str())
+    service["status"]["loadBalancer"]["ingress"].items().iter().filter_map(|entry| entry["ip"].as_str())
 }
 
 fn condition(service: &Value) -> Option<&Value> {
-    elements(&service["status"]["conditions"]).find(|condition| condition["type"] == LOAD_BALANCER_READY)
+    service["status"]["conditions"].items().iter().find(|condition| condition["type"] == LOAD_BALANCER_READY)
 }
 
 /// Services with the same key may have the same address.

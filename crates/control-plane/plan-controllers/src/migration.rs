@@ -130,15 +130,18 @@ pub fn finish(migration: &StorageVersionMigration, crd: Option<&Value>, error: O
 }
 
 fn finish_crd(crd: &Value, has_succeeded: bool, now: Timestamp) -> Option<Action> {
-    let mark =
-        items(&crd["status"]["conditions"]).find(|own| own["type"] == CRD_CONDITION && own["status"] == "True")?;
+    let mark = crd["status"]["conditions"]
+        .items()
+        .iter()
+        .find(|own| own["type"] == CRD_CONDITION && own["status"] == "True")?;
     if !has_succeeded {
         return Some(patch_crd(crd, ("False", "MigrationFailed", "The migration has failed"), None, now));
     }
 
     // After a change of the CRD, some objects may have another storage version.
     let is_unchanged = mark["observedGeneration"] == crd["metadata"]["generation"];
-    let storage = items(&crd["spec"]["versions"]).find(|version| version["storage"] == true).filter(|_| is_unchanged);
+    let storage =
+        crd["spec"]["versions"].items().iter().find(|version| version["storage"] == true).filter(|_| is_unchanged);
     let message = match storage {
         Some(_) => "The migration has succeeded and the stored versions have been updated",
         None => {
@@ -155,7 +158,7 @@ fn patch_crd(
     stored: Option<&Value>,
     now: Timestamp,
 ) -> Action {
-    let others = items(&crd["status"]["conditions"]).filter(|condition| condition["type"] != CRD_CONDITION);
+    let others = crd["status"]["conditions"].items().iter().filter(|condition| condition["type"] != CRD_CONDITION);
     let own = json!({"type": CRD_CONDITION, "status": status, "reason": reason, "message": message,
         "lastTransitionTime": seconds(now), "observedGeneration": crd["metadata"]["generation"]});
     let conditions: Vec<Value> = others.cloned().chain([own]).collect();
@@ -167,10 +170,6 @@ fn patch_crd(
     }
     let target = Target::new(crds(), ObjectKey::new("", crd.name()));
     Action::Patch { target, subresource: "status", patch: PlannedPatch::Merge(patch), owner: None }
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 fn is_true(migration: &StorageVersionMigration, kind: &str) -> bool {

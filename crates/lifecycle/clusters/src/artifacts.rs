@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::{Client, DynamicApi, ListParams};
 use coracle_json::json;
-use coracle_kubectl::{Connection, Discovery, Flags, items, to_yaml};
+use coracle_kubectl::{Connection, Discovery, Flags, to_yaml};
 
 use crate::cluster::Cluster;
 use crate::complain;
@@ -72,7 +72,7 @@ async fn examine(cluster: &Cluster, dir: Option<&Path>, has_known_cause: bool) -
 async fn save_logs(client: &Client, pod: &Value, dir: &Path) -> Result<()> {
     let path = format!("/api/v1/namespaces/{}/pods/{}/log", pod.namespace(), pod.name());
     let dir = dir.join(pod.namespace()).join(pod.name());
-    for container in ["initContainers", "containers"].into_iter().flat_map(|list| items(&pod["spec"][list])) {
+    for container in ["initContainers", "containers"].into_iter().flat_map(|list| pod["spec"][list].items()) {
         let name = container.str_at(&["name"]);
         for (previous, extension) in [(false, "log"), (true, "previous.log")] {
             // A container that has not run has no log.

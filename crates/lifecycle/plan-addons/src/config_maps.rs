@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value, yaml};
 use coracle_json::json;
 use coracle_well_known::ports;
 
-use crate::difference::{label, managers};
+use crate::difference::managers;
 use crate::key::{CONFIG_MAP, SYSTEM};
 use crate::view::{Read, View};
 use crate::{Cluster, FIELD_MANAGER, Key, Workers};
@@ -55,7 +55,7 @@ pub(crate) fn registry(cluster: &Cluster, view: &mut View<'_>) -> Read<()> {
     let key = CONFIG_MAP.named("kube-public", "local-registry-hosting");
     let Some(port) = cluster.registry_port else {
         // Otherwise tools would push to the next process on that port.
-        view.retire(&key, |map| label(map, LABEL) == OWNER);
+        view.retire(&key, |map| map.label(LABEL).unwrap_or_default() == OWNER);
         return Ok(());
     };
 

@@ -17,23 +17,10 @@ pub(crate) fn without_nulls(object: &Value) -> Value {
     merge_patch(&Value::Null, object).unwrap_or_default()
 }
 
-/// Returns the items of an array, which may be absent.
-pub(crate) fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
 /// Returns the managers of the field at `path`, which is in the form of `fieldsV1`.
 pub(crate) fn managers<'a>(object: &'a Value, path: &[&str]) -> Vec<&'a str> {
-    let entries = items(&object["metadata"]["managedFields"]).iter();
+    let entries = object["metadata"]["managedFields"].items().iter();
     entries.filter(|entry| entry["fieldsV1"].at(path).is_some()).map(|entry| entry.str_at(&["manager"])).collect()
-}
-
-pub(crate) fn label<'a>(object: &'a Value, name: &str) -> &'a str {
-    object["metadata"]["labels"][name].as_str().unwrap_or_default()
-}
-
-pub(crate) fn annotation<'a>(object: &'a Value, name: &str) -> &'a str {
-    object["metadata"]["annotations"][name].as_str().unwrap_or_default()
 }
 
 /// The items of a list may have further fields, such as defaults.
@@ -41,7 +28,7 @@ fn contains(current: &Value, desired: &Value) -> bool {
     match desired {
         Value::Object(fields) => fields.iter().all(|(name, value)| contains(&current[name.as_str()], value)),
         Value::Array(desired) => {
-            let current = items(current);
+            let current = current.items();
             current.len() == desired.len() && current.iter().zip(desired).all(|(has, wanted)| contains(has, wanted))
         }
         _ => current == desired,

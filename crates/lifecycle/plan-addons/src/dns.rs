@@ -10,7 +10,7 @@ use coracle_api_meta::{ObjectExt as _, fnv};
 use coracle_json::{Value, json};
 use coracle_well_known::ports;
 
-use crate::difference::{items, label, managers};
+use crate::difference::managers;
 use crate::key::{CONFIG_MAP, ENDPOINTS, IP_ADDRESS, SERVICE, SLICE, SYSTEM};
 use crate::view::{Read, View};
 use crate::{Cluster, Dns};
@@ -47,8 +47,10 @@ pub fn coredns_warning(namespace: &str, name: &str) -> Option<String> {
 
 pub(crate) fn services(cluster: &Cluster, view: &mut View<'_>) -> Read<()> {
     let Some(dns) = &cluster.dns else {
-        view.retire(&SLICE.all(SYSTEM), |slice| label(slice, SLICE_MANAGER_LABEL) == MANAGED_BY);
-        view.retire(&ENDPOINTS.named(SYSTEM, NAME), |object| label(object, ENDPOINTS_MANAGER_LABEL) == MANAGED_BY);
+        view.retire(&SLICE.all(SYSTEM), |slice| slice.label(SLICE_MANAGER_LABEL).unwrap_or_default() == MANAGED_BY);
+        view.retire(&ENDPOINTS.named(SYSTEM, NAME), |object| {
+            object.label(ENDPOINTS_MANAGER_LABEL).unwrap_or_default() == MANAGED_BY
+        });
         view.retire(&SERVICE.named(SYSTEM, NAME), is_own_service);
         return Ok(());
     };
@@ -107,13 +109,13 @@ fn holder_of<'a>(address: IpAddr, view: &mut View<'a>) -> Read<Option<&'a Value>
 
     let parent = &record["spec"]["parentRef"];
     let service = view.get(&SERVICE.named(parent.str_at(&["namespace"]), parent.str_at(&["name"])))?;
-    Ok(service.filter(|service| items(&service["spec"]["clusterIPs"]).iter().any(|ip| *ip == address.as_str())))
+    Ok(service.filter(|service| service["spec"]["clusterIPs"].items().iter().any(|ip| *ip == address.as_str())))
 }
 
 /// Prometheus discovers the servers from the Endpoints object.
 fn keep_endpoints(view: &mut View<'_>, dns: &Dns, current: Option<&Value>, is_manual: bool) {
     let key = ENDPOINTS.named(SYSTEM, NAME);
-    let is_own = |object: &&Value| label(object, ENDPOINTS_MANAGER_LABEL) == MANAGED_BY;
+    let is_own = |object: &&Value| object.label(ENDPOINTS_MANAGER_LABEL).unwrap_or_default() == MANAGED_BY;
     if !is_manual || dns.servers.is_empty() {
         return current.filter(is_own).into_iter().for_each(|object| view.delete(&key, object));
     }
@@ -142,7 +144,7 @@ fn keep_slices(view: &mut View<'_>, dns: &Dns, services: &[&Value], slices: &[Va
             let key = SLICE.named(SYSTEM, &slice_name(service.name(), node_name));
             let current = unwanted.remove(key.name.as_str());
             match current {
-                Some(slice) if !["", MANAGED_BY].contains(&label(slice, SLICE_MANAGER_LABEL)) => {}
+                Some(slice) if !["", MANAGED_BY].contains(&slice.label(SLICE_MANAGER_LABEL).unwrap_or_default()) => {}
                 // The field is immutable.
                 Some(slice) if slice["addressType"] != family(dns.cluster_ip) => view.delete(&key, slice),
                 _ => view.keep(&key, FIELD_MANAGER, current, &slice(service, node_name, *address, current)),
@@ -154,9 +156,12 @@ fn keep_slices(view: &mut View<'_>, dns: &Dns, services: &[&Value], slices: &[Va
     for slice in unwanted.into_values() {
         // The controller's slice is from another cluster's backup, or from a time when the Service had a selector.
         let is_abandoned = is_manual && is_controllers_slice(slice, NAME);
-        if is_abandoned || label(slice, SLICE_MANAGER_LABEL) == MANAGED_BY {
+        if is_abandoned || slice.label(SLICE_MANAGER_LABEL).unwrap_or_default() == MANAGED_BY {
             view.delete(&SLICE.key_of(slice), slice);
-        } else if is_manual && label(slice, SERVICE_LABEL) == NAME && !items(&slice["endpoints"]).is_empty() {
+        } else if is_manual
+            && slice.label(SERVICE_LABEL).unwrap_or_default() == NAME
+            && !slice["endpoints"].items().is_empty()
+        {
             foreign.get_or_insert(SLICE.key_of(slice));
         }
     }
@@ -187,7 +192,7 @@ fn slice(service: &Value, node_name: &str, address: IpAddr, current: Option<&Val
     metadata["labels"][SERVICE_LABEL] = service.name().into();
     metadata["labels"][SLICE_MANAGER_LABEL] = MANAGED_BY.into();
 
-    let ports: Vec<Value> = items(&service["spec"]["ports"]).iter().filter_map(endpoint_port).collect();
+    let ports: Vec<Value> = service["spec"]["ports"].items().iter().filter_map(endpoint_port).collect();
     json!({
         "metadata": metadata,
         "addressType": family(address),
@@ -236,23 +241,24 @@ fn unless_set(mut defaults: Value, current: Option<&Value>, field: &str) -> Valu
 fn lacks_coredns_pods(service: &Value, slices: &[Value], dns: &Dns) -> bool {
     let spec = &service["spec"];
     let has_pods =
-        |slice: &Value| is_controllers_slice(slice, service.name()) && !items(&slice["endpoints"]).is_empty();
+        |slice: &Value| is_controllers_slice(slice, service.name()) && !slice["endpoints"].items().is_empty();
 
     spec["selector"] == json!({"k8s-app": NAME})
         && spec["clusterIP"] != "None"
-        && items(&spec["ipFamilies"]).iter().any(|name| *name == family(dns.cluster_ip))
+        && spec["ipFamilies"].items().iter().any(|name| *name == family(dns.cluster_ip))
         && service.meta_str("deletionTimestamp").is_empty()
         && !slices.iter().any(has_pods)
 }
 
 fn is_controllers_slice(slice: &Value, service: &str) -> bool {
-    label(slice, SERVICE_LABEL) == service && label(slice, SLICE_MANAGER_LABEL) == SLICE_CONTROLLER
+    slice.label(SERVICE_LABEL).unwrap_or_default() == service
+        && slice.label(SLICE_MANAGER_LABEL).unwrap_or_default() == SLICE_CONTROLLER
 }
 
 /// Older versions of the endpoints controller set no label, but all name the pods.
 fn is_from_controller(endpoints: &Value) -> bool {
-    let mut addresses = items(&endpoints["subsets"]).iter().flat_map(|subset| items(&subset["addresses"]));
-    label(endpoints, ENDPOINTS_MANAGER_LABEL) == ENDPOINTS_CONTROLLER
+    let mut addresses = endpoints["subsets"].items().iter().flat_map(|subset| subset["addresses"].items());
+    endpoints.label(ENDPOINTS_MANAGER_LABEL).unwrap_or_default() == ENDPOINTS_CONTROLLER
         || addresses.any(|address| address["targetRef"]["kind"] == "Pod")
 }
 

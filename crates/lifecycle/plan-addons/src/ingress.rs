@@ -5,7 +5,6 @@ use coracle_json::{Value, json};
 use coracle_plan_routes::class::{self, Classes, DEFAULT_ANNOTATION, NAME, YIELDED_ANNOTATION};
 use coracle_plan_routes::{Item, Kind, Ledger};
 
-use crate::difference::{annotation, items};
 use crate::key::{CONFIG_MAP, CRD, GATEWAY_CLASS, INGRESS, INGRESS_CLASS};
 use crate::view::{Read, View};
 use crate::{Action, Cluster, Key, Resource};
@@ -82,7 +81,7 @@ fn withdraw_addresses(view: &mut View<'_>) -> Read<bool> {
     let mut is_done = true;
     for ingress in items_of(Kind::Ingress, view.list(&INGRESS.all(""))?) {
         let key = INGRESS.key_of(&ingress.value);
-        let has_address = !items(&ingress.value["status"]["loadBalancer"]["ingress"]).is_empty();
+        let has_address = !ingress.value["status"]["loadBalancer"]["ingress"].items().is_empty();
         if has_address && classes.serves(&ingress) && !view.is_settled(&key) {
             let patch = json!({"status": {"loadBalancer": {"ingress": []}}});
             view.write(&key, FIELD_MANAGER, &ingress.value, Action::PatchStatus(patch));
@@ -100,7 +99,7 @@ fn gateway_class_key(view: &mut View<'_>) -> Read<Option<Key>> {
 }
 
 fn is_default(class: &Value) -> bool {
-    annotation(class, DEFAULT_ANNOTATION) == "true"
+    class.annotation(DEFAULT_ANNOTATION).unwrap_or_default() == "true"
 }
 
 fn items_of(kind: Kind, objects: &[Value]) -> Vec<Item> {

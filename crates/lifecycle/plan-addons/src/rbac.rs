@@ -1,10 +1,11 @@
 //! What an agent may do beyond the permissions of its kubelet.
 
+use coracle_api_meta::ObjectExt as _;
 use coracle_json::{Value, json};
 use coracle_plan_routes::Ledger;
 
 use crate::config_maps::{KUBEADM, KUBELET, SETTINGS};
-use crate::difference::{annotation, items, managers};
+use crate::difference::managers;
 use crate::key::{BINDING, CLUSTER_BINDING, CLUSTER_ROLE, POLICY, POLICY_BINDING, RBAC, ROLE, SYSTEM};
 use crate::view::{Read, View};
 use crate::{Action, Cluster, FIELD_MANAGER, Key};
@@ -60,7 +61,7 @@ pub(crate) fn roles(cluster: &Cluster, view: &mut View<'_>) -> Read<()> {
         let Ok(current) = view.get(&key) else { continue };
         let is_starting = view.is_starting(&key);
         view.provide(&key, FIELD_MANAGER, current, &desired);
-        if let Some(current) = current.filter(|current| annotation(current, AUTOUPDATE) != "false") {
+        if let Some(current) = current.filter(|current| current.annotation(AUTOUPDATE).unwrap_or_default() != "false") {
             repair(view, &key, current, &desired, is_starting);
         }
     }
@@ -93,8 +94,8 @@ fn repair(view: &mut View<'_>, key: &Key, current: &Value, desired: &Value, is_s
 
     let field = if desired["roleRef"].is_null() { "rules" } else { "subjects" };
     let is_own = managers(current, &[&format!("f:{field}")]).iter().all(|manager| *manager == FIELD_MANAGER);
-    let present = items(&current[field]);
-    let wanted = items(&desired[field]);
+    let present = current[field].items();
+    let wanted = desired[field].items();
 
     // A start drops what only another release has granted.
     let mut entries = if is_own && is_starting { Vec::new() } else { present.to_vec() };

@@ -5,7 +5,7 @@ use coracle_json::{Value, json};
 use coracle_well_known::names::LOCAL_PATH_PROVISIONER;
 
 use crate::Cluster;
-use crate::difference::{annotation, managers};
+use crate::difference::managers;
 use crate::key::STORAGE_CLASS;
 use crate::view::{Read, View};
 
@@ -28,7 +28,9 @@ pub(crate) fn class(cluster: &Cluster, view: &mut View<'_>) -> Read<()> {
 
     let classes = view.list(&STORAGE_CLASS.all(""))?;
     let current = classes.iter().find(|class| class.name() == NAME);
-    let is_default = |class: &Value| [IS_DEFAULT, BETA_IS_DEFAULT].iter().any(|name| annotation(class, name) == "true");
+    let is_default = |class: &Value| {
+        [IS_DEFAULT, BETA_IS_DEFAULT].iter().any(|name| class.annotation(name).unwrap_or_default() == "true")
+    };
     let desired = json!({
         "metadata": {"annotations": {IS_DEFAULT: (!classes.iter().any(is_default)).to_string()}},
         "provisioner": LOCAL_PATH_PROVISIONER,

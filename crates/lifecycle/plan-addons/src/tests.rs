@@ -5,7 +5,6 @@ use coracle_json::json;
 use coracle_plan_routes::class::DEFAULT_ANNOTATION;
 
 use super::*;
-use crate::difference::{annotation, items, label};
 use crate::key::*;
 
 const NOTHING: [&str; 0] = [];
@@ -30,7 +29,7 @@ impl Api {
         merge(object, patch);
         merge(object, &json!({"metadata": {"name": key.name, "namespace": key.namespace}}));
 
-        let mut entries = items(&object["metadata"]["managedFields"]).to_vec();
+        let mut entries = object["metadata"]["managedFields"].items().to_vec();
         let names = |value: &Value| {
             Vec::from_iter(value.as_object().into_iter().flatten().map(|(name, _)| format!("f:{name}")))
         };
@@ -43,7 +42,10 @@ impl Api {
     }
 
     fn slices_of(&self, service: &str) -> Vec<&Value> {
-        self.objects.values().filter(|object| label(object, "kubernetes.io/service-name") == service).collect()
+        self.objects
+            .values()
+            .filter(|object| object.label("kubernetes.io/service-name").unwrap_or_default() == service)
+            .collect()
     }
 }
 
@@ -209,7 +211,7 @@ fn a_role_keeps_the_rules_of_users_and_loses_those_of_other_releases() {
         process.reconcile(&mut api);
         restart().reconcile(&mut api);
 
-        let found = items(&api.objects[&key]["rules"]).iter().filter_map(|rule| rule["verbs"][0].as_str());
+        let found = api.objects[&key]["rules"].items().iter().filter_map(|rule| rule["verbs"][0].as_str());
         assert_eq!(Vec::from_iter(found).join(" "), verbs);
     }
 }
@@ -285,7 +287,7 @@ fn the_class_yields_to_another_default() {
         let class = json!({"metadata": {"annotations": {DEFAULT_ANNOTATION: other}}});
         api.patch(&INGRESS_CLASS.named("", "other"), "user", &class);
         process.reconcile(&mut api);
-        assert_eq!(annotation(&api.objects[&ours], DEFAULT_ANNOTATION), own);
+        assert_eq!(api.objects[&ours].annotation(DEFAULT_ANNOTATION).unwrap_or_default(), own);
     }
 }
 

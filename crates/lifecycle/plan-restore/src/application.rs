@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
-use coracle_plan_recreate::{elements, owners};
+use coracle_plan_recreate::owners;
 use coracle_well_known::names::APPLICATION;
 
 use crate::item::{full_name, has_finished};
@@ -70,7 +70,7 @@ impl Applications {
     pub fn connect(objects: &[&Value]) -> Self {
         // A share on NFS that many applications mount connects nothing.
         let is_shared = |claim: &Value| {
-            elements(&claim["spec"]["accessModes"]).any(|mode| *mode == "ReadWriteMany" || *mode == "ReadOnlyMany")
+            claim["spec"]["accessModes"].items().iter().any(|mode| *mode == "ReadWriteMany" || *mode == "ReadOnlyMany")
         };
         let exclusive = objects.iter().filter(|it| it.kind() == CLAIM && !is_shared(it));
         let local = objects.iter().filter_map(|it| Some(LocalVolume::of(it)?.claim));
@@ -228,7 +228,7 @@ pub(crate) fn template_of(workload: &Value) -> &Value {
 
 /// Returns those of the `known` PVCs that a pod or a workload uses, or that a StatefulSet has left by scaling down.
 pub(crate) fn claims_used_by(object: &Value, known: &BTreeSet<String>) -> BTreeSet<String> {
-    let volumes = elements(&template_of(object)["spec"]["volumes"]);
+    let volumes = template_of(object)["spec"]["volumes"].items().iter();
     let named = volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
 
     let mut claims = claims_of(object);
@@ -247,7 +247,7 @@ pub fn ordinals<'a>(workload: &Value, claims: &'a BTreeSet<String>) -> BTreeSet<
 /// Returns the PVCs that come from the templates of a StatefulSet, each with its ordinal.
 fn numbered_claims<'a>(workload: &Value, claims: &'a BTreeSet<String>) -> Vec<(&'a String, &'a str)> {
     let mut found = Vec::new();
-    for template in BTreeSet::from_iter(elements(&workload["spec"]["volumeClaimTemplates"]).map(Value::name)) {
+    for template in BTreeSet::from_iter(workload["spec"]["volumeClaimTemplates"].items().iter().map(Value::name)) {
         let prefix = format!("{}/{template}-{}-", workload.namespace(), workload.name());
         let similar = claims.range(prefix.clone()..).map_while(|claim| Some((claim, claim.strip_prefix(&prefix)?)));
         found.extend(similar.filter(|(_, suffix)| suffix.parse::<u32>().is_ok()));

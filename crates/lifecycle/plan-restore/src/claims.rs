@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use coracle_api_meta::fnv;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
-use coracle_plan_recreate::is_deleting;
 use jiff::Timestamp;
 
 use crate::item::full_name;
@@ -266,7 +265,7 @@ impl<'s> Indexed<'s> {
 
     /// Returns whether an earlier attempt has created the PV, and has ended before any pod used it.
     fn is_unused_copy(&self, saved: &Saved, volume: &Value) -> bool {
-        if !volume.name().starts_with(&saved.copy_prefix()) || is_deleting(volume) {
+        if !volume.name().starts_with(&saved.copy_prefix()) || volume.is_deleting() {
             return false;
         }
 
@@ -326,7 +325,7 @@ fn has_survived(volume: &Value, saved: &Saved) -> bool {
     let is_same = volume.name() == saved.volume.name();
     let is_later = volume.meta_str("creationTimestamp") > saved.volume.meta_str("creationTimestamp");
     let is_own = if owner.is_null() { is_same } else { is_reserved_for(volume, &saved.claim) && (is_same || is_later) };
-    is_own && !is_deleting(volume) && (is_retained(volume) || owner["uid"].is_null())
+    is_own && !volume.is_deleting() && (is_retained(volume) || owner["uid"].is_null())
 }
 
 fn is_reserved_for(volume: &Value, claim: &Value) -> bool {

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
 use coracle_plan_recreate::service::AddressesInUse;
-use coracle_plan_recreate::{content, elements, is_deleting, owners, prepare, remove};
+use coracle_plan_recreate::{content, owners, prepare, remove};
 
 use crate::claims::Indexed;
 use crate::item::{CLAIMS, Key, LEASES, PODS, SERVICES, full_name, owner_uids};
@@ -122,7 +122,7 @@ impl<'a> Planner<'a> {
     /// Finds out which objects are missing, and reports the others.
     fn compare(&mut self) {
         for item in self.selection.lookups() {
-            if let Some(current) = self.current(item).filter(|current| !is_deleting(current)) {
+            if let Some(current) = self.current(item).filter(|current| !current.is_deleting()) {
                 self.plan.uids.insert(item.value.uid().to_owned(), current.uid().to_owned());
             }
         }
@@ -141,7 +141,7 @@ impl<'a> Planner<'a> {
         for item in self.selection.restored() {
             match self.present.objects.get(&item.key()) {
                 None => _ = self.missing.insert(item.value.uid()),
-                Some(Ok(current)) if is_deleting(current) => {
+                Some(Ok(current)) if current.is_deleting() => {
                     self.postpone(item, " is being deleted: wait until it is gone")
                 }
                 Some(Ok(current)) => self.compare_existing(item, current),
@@ -170,8 +170,8 @@ impl<'a> Planner<'a> {
         }
 
         if collection == BINDINGS {
-            let is_bound = |subject: &Value| elements(&current["subjects"]).any(|bound| bound == subject);
-            if current["roleRef"] != value["roleRef"] || !elements(&value["subjects"]).all(is_bound) {
+            let is_bound = |subject: &Value| current["subjects"].items().iter().any(|bound| bound == subject);
+            if current["roleRef"] != value["roleRef"] || !value["subjects"].items().iter().all(is_bound) {
                 let role = value.str_at(&["roleRef", "name"]);
                 self.plan.report.fail(format!("{label} exists, but does not give {role} to {}", value["subjects"]));
             }
@@ -283,7 +283,7 @@ impl<'a> Planner<'a> {
 
     /// Gives an existing object its owners, if an earlier attempt has created it or the deletion of its owner has left it.
     fn resume(&mut self, saved: &Item) {
-        let Some(current) = self.current(saved).filter(|current| !is_deleting(current)) else { return };
+        let Some(current) = self.current(saved).filter(|current| !current.is_deleting()) else { return };
         let is_orphan = current.uid() == saved.value.uid()
             && owner_uids(current).next().is_none()
             && owner_uids(&saved.value).any(|uid| self.missing.contains(uid));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use coracle_api_meta::LabelSelector;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
-use coracle_plan_recreate::{elements, is_deleting, remove};
+use coracle_plan_recreate::remove;
 
 use crate::item::{Item, of_collection};
 use crate::snapshots::{CONTENTS, SNAPSHOTS};
@@ -41,7 +41,7 @@ type Names = BTreeSet<(&'static str, String)>;
 pub(crate) fn needed(namespace: &str, items: &[&Item], global: &[Item]) -> Vec<Item> {
     let mut found = Vec::new();
     for mut binding in global.iter().filter(|item| item.collection == BINDINGS).cloned() {
-        let subjects = elements(&binding.value["subjects"]).filter(|subject| is_subject_of(namespace, subject));
+        let subjects = binding.value["subjects"].items().iter().filter(|subject| is_subject_of(namespace, subject));
         let subjects = Vec::from_iter(subjects.cloned());
         if !subjects.is_empty() {
             binding.value["subjects"] = subjects.into();
@@ -53,7 +53,7 @@ pub(crate) fn needed(namespace: &str, items: &[&Item], global: &[Item]) -> Vec<I
     let converted = of_collection(global, CRDS).filter(|crd| crd.value.str_at(&converter) == namespace);
     let mut names = Names::from_iter(converted.map(|crd| (CRDS, crd.value.name().to_owned())));
     items.iter().copied().chain(&found).for_each(|item| add_references(item, global, &mut names));
-    let mut rest = Vec::from_iter(global.iter().filter(|item| !is_deleting(&item.value)));
+    let mut rest = Vec::from_iter(global.iter().filter(|item| !item.value.is_deleting()));
     loop {
         let is_named = |item: &&Item| names.contains(&(item.collection.as_str(), item.value.name().to_owned()));
         let (named, others): (Vec<_>, Vec<_>) = rest.into_iter().partition(is_named);
@@ -72,7 +72,9 @@ pub(crate) fn needed(namespace: &str, items: &[&Item], global: &[Item]) -> Vec<I
 pub(crate) fn is_served_by(namespace: &str, item: &Item) -> bool {
     match item.collection.split_once('/') {
         Some(("apiregistration.k8s.io", _)) => item.value.str_at(&["spec", "service", "namespace"]) == namespace,
-        Some(("admissionregistration.k8s.io", _)) => elements(&item.value["webhooks"])
+        Some(("admissionregistration.k8s.io", _)) => item.value["webhooks"]
+            .items()
+            .iter()
             .any(|hook| hook.str_at(&["clientConfig", "service", "namespace"]) == namespace),
         _ => false,
     }
@@ -107,8 +109,8 @@ fn is_subject_of(namespace: &str, subject: &Value) -> bool {
 /// An operator fails without the CRDs that it watches, even if they have no objects. A rule for all groups names none.
 fn names_crd(rule: &Value, crd: &Value) -> bool {
     let (plural, group) = crd.name().split_once('.').unwrap_or_default();
-    let mut resources = elements(&rule["resources"]).filter_map(|resource| resource.as_str()?.split('/').next());
-    elements(&rule["apiGroups"]).any(|it| *it == group) && resources.any(|it| it == plural || it == "*")
+    let mut resources = rule["resources"].items().iter().filter_map(|resource| resource.as_str()?.split('/').next());
+    rule["apiGroups"].items().iter().any(|it| *it == group) && resources.any(|it| it == plural || it == "*")
 }
 
 fn add_references(item: &Item, global: &[Item], names: &mut Names) {
@@ -123,14 +125,15 @@ fn add_references(item: &Item, global: &[Item], names: &mut Names) {
     // The built-in roles collect the rules of every add-on, which the namespace does not need.
     let is_built_in = !value["metadata"]["labels"]["kubernetes.io/bootstrapping"].is_null();
     if !is_built_in && !item.is_custom() {
-        let of_webhooks = elements(&value["webhooks"]).flat_map(|hook| elements(&hook["rules"]));
-        for rule in elements(&value["rules"]).chain(of_webhooks) {
+        let of_webhooks = value["webhooks"].items().iter().flat_map(|hook| hook["rules"].items().iter());
+        for rule in value["rules"].items().iter().chain(of_webhooks) {
             let crds = of_collection(global, CRDS).filter(|crd| names_crd(rule, &crd.value));
             names.extend(crds.map(|crd| (CRDS, crd.value.name().to_owned())));
         }
     }
     if !is_built_in && item.collection == ROLES {
-        for selector in elements(&value["aggregationRule"]["clusterRoleSelectors"]).flat_map(LabelSelector::from_value)
+        for selector in
+            value["aggregationRule"]["clusterRoleSelectors"].items().iter().flat_map(LabelSelector::from_value)
         {
             let parts = global.iter().filter(|role| role.collection == ROLES && selector.matches(role.value.labels()));
             names.extend(parts.map(|role| (ROLES, role.value.name().to_owned())));
@@ -143,7 +146,7 @@ fn add_references(item: &Item, global: &[Item], names: &mut Names) {
         names.extend(
             REFERENCES.iter().filter_map(|(field, collection)| Some((*collection, value[*field].as_str()?.to_owned()))),
         );
-        unvisited.extend(elements(value));
+        unvisited.extend(value.items().iter());
         unvisited.extend(value.as_object().into_iter().flatten().map(|(_, member)| member));
     }
 }

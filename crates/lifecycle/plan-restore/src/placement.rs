@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Result, Value, json};
-use coracle_plan_recreate::{elements, remove};
+use coracle_plan_recreate::remove;
 use coracle_plan_scheduler::{ApiObject, Config, Simulation};
 
 use crate::application::claims_used_by;
@@ -220,11 +220,11 @@ pub fn pod_of(workload: &Value, ordinal: &str) -> Option<Value> {
     let mut pod =
         workload.pointer("/spec/template").or_else(|| workload.pointer("/spec/jobTemplate/spec/template"))?.clone();
     let name = format!("{}-{ordinal}", workload.name());
-    let templates = elements(&workload["spec"]["volumeClaimTemplates"]);
+    let templates = workload["spec"]["volumeClaimTemplates"].items().iter();
     let own = templates.map(|template| volume_of(template.name(), &format!("{}-{name}", template.name())));
     let own = Vec::from_iter(own);
     let names = BTreeSet::from_iter(own.iter().map(|volume| volume.str_at(&["name"])));
-    let others = elements(&pod["spec"]["volumes"]).filter(|volume| !names.contains(volume.str_at(&["name"])));
+    let others = pod["spec"]["volumes"].items().iter().filter(|volume| !names.contains(volume.str_at(&["name"])));
     pod["spec"]["volumes"] = Vec::from_iter(others.chain(&own).cloned()).into();
     pod["metadata"]["namespace"] = json!(workload.namespace());
     pod["metadata"]["name"] = json!(name);

@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
-use coracle_plan_recreate::elements;
 
 use crate::application::template_of;
 use crate::item::{full_name, has_finished};
@@ -28,7 +27,7 @@ const TEMPLATE_HASH: &str = "pod-template-hash";
 /// owner reference for that, so it may be any PVC of the namespace.
 pub(crate) fn may_delete_claims(item: &Item) -> bool {
     let policy = &item.value["spec"]["persistentVolumeClaimRetentionPolicy"];
-    let mut volumes = elements(&template_of(&item.value)["spec"]["volumes"]);
+    let mut volumes = template_of(&item.value)["spec"]["volumes"].items().iter();
     item.is_custom() || policy["whenScaled"] == "Delete" || volumes.any(|volume| !volume["ephemeral"].is_null())
 }
 
@@ -77,7 +76,8 @@ impl Survivors {
         let mut hashes = BTreeMap::<_, BTreeSet<_>>::new();
         for pod in objects.iter().filter(|it| it.kind() == "Pod" && !has_finished(it)) {
             let hash = pod.str_at(&["metadata", "labels", TEMPLATE_HASH]);
-            let is_replica = elements(&pod["metadata"]["ownerReferences"]).any(|owner| owner["kind"] == "ReplicaSet");
+            let is_replica =
+                pod["metadata"]["ownerReferences"].items().iter().any(|owner| owner["kind"] == "ReplicaSet");
             for claim in claims_of(pod) {
                 if is_replica && !hash.is_empty() {
                     hashes.entry(claim).or_default().insert(hash.to_owned());

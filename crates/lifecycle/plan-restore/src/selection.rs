@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_api_meta::Gvr;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
-use coracle_plan_recreate::{elements, has_ended, is_custom, is_deleting, service};
+use coracle_plan_recreate::{has_ended, is_custom, service};
 
 use crate::item::{CLAIMS, Key, NAMESPACES, PODS, SERVICES, has_finished, is_managed, owner_uids};
 use crate::operators::{Index, Workload};
@@ -131,7 +131,7 @@ pub(crate) fn rank(collection: &str) -> usize {
 fn is_missed(collection: &str, object: &Value) -> bool {
     match collection {
         CLAIMS => true,
-        _ if is_deleting(object) => false,
+        _ if object.is_deleting() => false,
         GROUP_SNAPSHOTS => true,
         PODS | "batch/jobs" => !is_managed(object),
         "resource.k8s.io/resourceclaims" | "coordination.k8s.io/leases" => false,
@@ -141,7 +141,7 @@ fn is_missed(collection: &str, object: &Value) -> bool {
 
 /// Returns whether an object goes with a pod, as the PVC of an ephemeral volume does.
 pub(crate) fn is_for_pod(object: &Value) -> bool {
-    elements(&object["metadata"]["ownerReferences"]).any(|owner| owner["kind"] == "Pod")
+    object["metadata"]["ownerReferences"].items().iter().any(|owner| owner["kind"] == "Pod")
 }
 
 /// Returns whether `current` only stands in for the object of the backup: it came with a new namespace, and has no

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
-use coracle_plan_recreate::{is_deleting, remove};
+use coracle_plan_recreate::remove;
 
 use crate::item::{Item, full_name, of_collection};
 
@@ -71,7 +71,7 @@ pub(crate) fn decide(snapshot: &Value, contents: &ContentIndex<'_>) -> Import {
         return Import::Lost("its deletionPolicy was Delete, and a backup has no data of CSI drivers");
     }
 
-    match own.into_iter().find(|content| is_imported(content) && !is_deleting(content)) {
+    match own.into_iter().find(|content| is_imported(content) && !content.is_deleting()) {
         Some(content) => Import::Rebind(Item::new(CONTENTS, content.clone())),
         None => Import::Create(new_content(snapshot, &saved.value)),
     }

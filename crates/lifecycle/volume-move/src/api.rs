@@ -53,7 +53,7 @@ pub(crate) fn delete_with(client: &Client, resource: &str, object: &Value, param
 
 /// Returns `false` if a PDB forbids the eviction.
 pub(crate) fn evict(client: &Client, pod: &Value, is_dry_run: bool) -> Result<bool> {
-    if is_deleting(pod) {
+    if pod.is_deleting() {
         return Ok(true);
     }
 
@@ -71,19 +71,15 @@ pub(crate) fn evict(client: &Client, pod: &Value, is_dry_run: bool) -> Result<bo
     }
 }
 
-pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-pub(crate) fn is_deleting(object: &Value) -> bool {
-    !object["metadata"]["deletionTimestamp"].is_null()
-}
-
 pub(crate) fn is_active(pod: &Value) -> bool {
     !matches!(pod.str_at(&["status", "phase"]), "Succeeded" | "Failed")
 }
 
 /// Returns the kind of an object's controller.
 pub(crate) fn controller_of(object: &Value) -> Option<&str> {
-    items(&object["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true).map(|owner| owner.kind())
+    object["metadata"]["ownerReferences"]
+        .items()
+        .iter()
+        .find(|owner| owner["controller"] == true)
+        .map(|owner| owner.kind())
 }

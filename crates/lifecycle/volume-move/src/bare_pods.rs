@@ -18,7 +18,7 @@ const KEY: &str = "pod.v1.json";
 
 /// Returns whether nothing else would replace the pod. One that its user is deleting stays deleted.
 pub(crate) fn is_bare(pod: &Value) -> bool {
-    api::controller_of(pod).is_none() && !api::is_deleting(pod)
+    api::controller_of(pod).is_none() && !pod.is_deleting()
 }
 
 /// Saves a pod that is about to be evicted.
@@ -49,7 +49,7 @@ pub(crate) fn restore(client: &Client, volume: &Volume) -> Result<bool> {
 /// Creates a pod again if it is gone. Returns `false` while it is stopping.
 pub(crate) fn replace(client: &Client, pod: &Value) -> Result<bool> {
     if let Some(found) = api::get(client, "pods", pod.namespace(), pod.name())? {
-        return Ok(found.uid() != pod.uid() || !api::is_deleting(&found));
+        return Ok(found.uid() != pod.uid() || !found.is_deleting());
     }
 
     match api::create(client, "pods", &workload::successor(pod, None)) {

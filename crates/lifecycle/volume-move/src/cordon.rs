@@ -7,7 +7,7 @@ use coracle_api_meta::ObjectExt as _;
 use coracle_client::{Client, WriteParams};
 use coracle_json::{Value, json};
 
-use crate::api::{self, items};
+use crate::api;
 
 const CORDON: &str = "node.kubernetes.io/unschedulable";
 /// The other taints with this prefix report a fault of the node.
@@ -39,7 +39,7 @@ pub(crate) fn readmit(client: &Client, node: &str, pods: &[Value], count: usize)
 /// Returns the pods that get tolerations, with those.
 fn plan(node: &Value, pods: &[Value], count: usize) -> (Vec<Value>, Awaited) {
     let needed = tolerations_for(node);
-    let staying = pods.iter().filter(|pod| !api::is_deleting(pod));
+    let staying = pods.iter().filter(|pod| !pod.is_deleting());
     let (pending, placed): (Vec<_>, Vec<_>) = staying.partition(|pod| pod["spec"]["nodeName"].is_null());
     let missing = count.saturating_sub(placed.len());
     if needed.is_empty() || missing == 0 {
@@ -47,7 +47,7 @@ fn plan(node: &Value, pods: &[Value], count: usize) -> (Vec<Value>, Awaited) {
     }
 
     let tolerate = |pod: &Value| {
-        let present = Vec::from_iter(items(&pod["spec"]["tolerations"]).cloned());
+        let present = Vec::from_iter(pod["spec"]["tolerations"].items().iter().cloned());
         let added = Vec::from_iter(needed.iter().filter(|it| !present.contains(it)).cloned());
         let is_changed = !added.is_empty();
 
@@ -56,12 +56,12 @@ fn plan(node: &Value, pods: &[Value], count: usize) -> (Vec<Value>, Awaited) {
         is_changed.then_some(pod)
     };
     let changed = pending.into_iter().take(missing).filter_map(tolerate).collect();
-    (changed, if pods.iter().any(api::is_deleting) { Awaited::Stop } else { Awaited::Successor })
+    (changed, if pods.iter().any(Value::is_deleting) { Awaited::Stop } else { Awaited::Successor })
 }
 
 /// Covers what an administrator has set, and what does not affect a pod that runs.
 fn tolerations_for(node: &Value) -> Vec<Value> {
-    let taints = items(&node["spec"]["taints"]).filter(|taint| taint["effect"] == "NoSchedule");
+    let taints = node["spec"]["taints"].items().iter().filter(|taint| taint["effect"] == "NoSchedule");
     let keys = taints.map(|taint| taint.str_at(&["key"])).filter(|key| !key.starts_with(CONDITION_PREFIX));
     let cordon = (node["spec"]["unschedulable"] == true).then_some(CORDON);
     keys.chain(cordon).map(|key| json!({"key": key, "operator": "Exists", "effect": "NoSchedule"})).collect()
@@ -85,7 +85,8 @@ mod tests {
         let stopping = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "spec": {"nodeName": "a"}});
 
         let (changed, awaited) = plan(&closed, &[placed.clone(), pending.clone(), pending.clone()], 2);
-        let keys = changed.iter().flat_map(|pod| items(&pod["spec"]["tolerations"])).map(|it| it.str_at(&["key"]));
+        let keys =
+            changed.iter().flat_map(|pod| pod["spec"]["tolerations"].items().iter()).map(|it| it.str_at(&["key"]));
         assert_eq!((Vec::from_iter(keys), awaited), (vec!["own", "maintenance", CORDON], Awaited::Successor));
 
         for (node, pods, expected) in [

@@ -15,7 +15,7 @@ use coracle_json::{Value, json};
 use coracle_plan_scheduler::{ApiObject, Config, Simulation};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use crate::api::{self, items};
+use crate::api;
 use crate::workload::User;
 
 /// The cluster as it is once the users' pods have stopped.
@@ -58,7 +58,7 @@ impl Fit {
         let leaving: BTreeSet<&str> = users.iter().map(|user| user.present.uid()).collect();
         cluster.retain(|it| it.kind() != "Pod" || (api::is_active(it) && !leaving.contains(it.uid())));
         for claim in cluster.iter_mut().filter(|it| it.kind() == "ResourceClaim") {
-            if items(&claim["status"]["reservedFor"]).all(|pod| leaving.contains(pod.str_at(&["uid"]))) {
+            if claim["status"]["reservedFor"].items().iter().all(|pod| leaving.contains(pod.str_at(&["uid"]))) {
                 claim["status"] = json!({});
             }
         }
@@ -174,7 +174,8 @@ fn prepare(user: &User, index: usize, cluster: &mut Vec<Value>) -> Value {
         name if name.is_null() => !volume["ephemeral"].is_null(),
         name => find("PersistentVolumeClaim", name).is_none(),
     };
-    pod["spec"]["volumes"] = Vec::from_iter(items(&pod["spec"]["volumes"]).filter(|it| !is_new(it)).cloned()).into();
+    pod["spec"]["volumes"] =
+        Vec::from_iter(pod["spec"]["volumes"].items().iter().filter(|it| !is_new(it)).cloned()).into();
 
     let mut claims = Vec::new();
     for entry in pod["spec"]["resourceClaims"].as_array_mut().into_iter().flatten() {

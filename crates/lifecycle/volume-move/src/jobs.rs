@@ -5,7 +5,7 @@ use coracle_api_meta::ObjectExt as _;
 use coracle_client::Client;
 use coracle_json::Value;
 
-use crate::api::{self, items};
+use crate::api;
 use crate::workload::User;
 
 const INDEX_FAILURES_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
@@ -14,7 +14,7 @@ const EVICTED_EXIT_CODES: [u64; 2] = [137, 143];
 
 /// Fails if a Job of the namespace would not replace the pods that a move evicts.
 pub(crate) fn check(client: &Client, namespace: &str, users: &[User]) -> Result<()> {
-    let is_evicted = |user: &&User| user.node().is_some() && !api::is_deleting(&user.present);
+    let is_evicted = |user: &&User| user.node().is_some() && !user.present.is_deleting();
     let evicted = Vec::from_iter(users.iter().filter(is_evicted).map(|user| &user.present));
     if evicted.iter().all(|pod| api::controller_of(pod) != Some("Job")) {
         return Ok(());
@@ -31,14 +31,15 @@ pub(crate) fn check(client: &Client, namespace: &str, users: &[User]) -> Result<
 }
 
 fn would_fail(job: &Value, evicted: &[&Value]) -> bool {
-    let is_own = |pod: &&&Value| items(&pod["metadata"]["ownerReferences"]).any(|owner| owner["uid"] == job.uid());
+    let is_own =
+        |pod: &&&Value| pod["metadata"]["ownerReferences"].items().iter().any(|owner| owner["uid"] == job.uid());
     let own = Vec::from_iter(evicted.iter().filter(is_own));
     if own.is_empty() {
         return false;
     }
 
     let spec = &job["spec"];
-    let rule = items(&spec["podFailurePolicy"]["rules"]).find(|rule| matches_eviction(rule));
+    let rule = spec["podFailurePolicy"]["rules"].items().iter().find(|rule| matches_eviction(rule));
     match rule.map(|rule| rule.str_at(&["action"])) {
         Some("Ignore") => return false,
         Some("FailJob" | "FailIndex") => return true,
@@ -54,11 +55,13 @@ fn would_fail(job: &Value, evicted: &[&Value]) -> bool {
 
 fn matches_eviction(rule: &Value) -> bool {
     let codes = &rule["onExitCodes"];
-    let is_listed = |code: &u64| items(&codes["values"]).any(|value| value.as_u64() == Some(*code));
+    let is_listed = |code: &u64| codes["values"].items().iter().any(|value| value.as_u64() == Some(*code));
     match codes.str_at(&["operator"]) {
         "In" => EVICTED_EXIT_CODES.iter().any(is_listed),
         "NotIn" => !EVICTED_EXIT_CODES.iter().all(is_listed),
-        _ => items(&rule["onPodConditions"]).any(|it| it["type"] == "DisruptionTarget" && it["status"] != "False"),
+        _ => {
+            rule["onPodConditions"].items().iter().any(|it| it["type"] == "DisruptionTarget" && it["status"] != "False")
+        }
     }
 }
 

@@ -105,7 +105,7 @@ impl Mover {
 
     fn step(&mut self, volume: &Volume, mut record: Record) -> Result<Next> {
         let is_clone = volume.clone_for.is_some();
-        let is_waiting = |claim: Value| !api::is_deleting(&claim) && claim.str_at(&["spec", "volumeName"]).is_empty();
+        let is_waiting = |claim: Value| !claim.is_deleting() && claim.str_at(&["spec", "volumeName"]).is_empty();
         record.is_canceled |= volume.is_going() || (is_clone && !volume.claim(&self.client)?.is_some_and(is_waiting));
 
         // Another leader may have begun an attempt of its own.
@@ -336,7 +336,7 @@ impl Mover {
     }
 
     fn evict(&self, volume: &Volume, record: &Record, pods: &[Value]) -> Result<()> {
-        for pod in at_source(volume, record, pods).into_iter().filter(|pod| !api::is_deleting(pod)) {
+        for pod in at_source(volume, record, pods).into_iter().filter(|pod| !pod.is_deleting()) {
             if bare_pods::is_bare(pod) {
                 bare_pods::save(&self.client, volume, pod)?;
             }

@@ -9,7 +9,7 @@ use coracle_client::{Client, Error, WriteParams};
 use coracle_image::Reference;
 use coracle_json::{Value, json};
 
-use crate::api::{self, items};
+use crate::api;
 use crate::plan::Options;
 use crate::workload::User;
 
@@ -61,9 +61,9 @@ fn is_over_quota(message: &str) -> bool {
 pub(crate) fn check_host_paths(users: &[User], options: Options) -> Result<BTreeSet<String>> {
     let mut warnings = BTreeSet::new();
     for User { label, pod, .. } in users {
-        for volume in items(&pod["spec"]["volumes"]) {
+        for volume in pod["spec"]["volumes"].items() {
             let Some(path) = volume["hostPath"]["path"].as_str() else { continue };
-            let mut mounts = containers(pod).flat_map(|container| items(&container["volumeMounts"]));
+            let mut mounts = containers(pod).flat_map(|container| container["volumeMounts"].items().iter());
             let is_writable = mounts.any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true);
             ensure!(
                 !is_writable || options.leaves_host_paths,
@@ -87,9 +87,11 @@ pub(crate) fn check_images(
     // In a cluster of `up`, no node may have the label.
     let is_labeled = nodes.iter().any(is_control_plane);
     let suppliers = nodes.iter().filter(|node| node.name() == target || !is_labeled || is_control_plane(node));
-    let listed = nodes.iter().filter(|node| node.name() == target).flat_map(|node| items(&node["status"]["images"]));
     let listed =
-        Vec::from_iter(listed.flat_map(|it| items(&it["names"])).filter_map(|it| Reference::parse(it.as_str()?).ok()));
+        nodes.iter().filter(|node| node.name() == target).flat_map(|node| node["status"]["images"].items().iter());
+    let listed = Vec::from_iter(
+        listed.flat_map(|it| it["names"].items().iter()).filter_map(|it| Reference::parse(it.as_str()?).ok()),
+    );
 
     let mut warnings = BTreeSet::new();
     for (image, policy) in BTreeSet::from_iter(users.iter().flat_map(|user| images(&user.pod))) {
@@ -116,12 +118,13 @@ fn has_own(client: &Client, node: &str, image: &str) -> bool {
 }
 
 fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
-    items(&pod["spec"]["initContainers"]).chain(items(&pod["spec"]["containers"]))
+    pod["spec"]["initContainers"].items().iter().chain(pod["spec"]["containers"].items().iter())
 }
 
 /// Returns each image with its pull policy.
 fn images(pod: &Value) -> impl Iterator<Item = (&str, &str)> {
-    let of_volumes = items(&pod["spec"]["volumes"]).map(|it| (&it["image"]["reference"], &it["image"]["pullPolicy"]));
+    let of_volumes =
+        pod["spec"]["volumes"].items().iter().map(|it| (&it["image"]["reference"], &it["image"]["pullPolicy"]));
     let all = containers(pod).map(|it| (&it["image"], &it["imagePullPolicy"])).chain(of_volumes);
     all.filter_map(|(image, policy)| Some((image.as_str()?, policy.as_str().unwrap_or_default())))
 }
@@ -141,10 +144,10 @@ fn request_limits(pod: &mut Value) {
 
 /// Returns the kinds and names of the objects without which no container starts.
 fn required_objects(pod: &Value) -> BTreeSet<(&'static str, &str)> {
-    let volumes = || items(&pod["spec"]["volumes"]);
-    let projected = volumes().flat_map(|volume| items(&volume["projected"]["sources"]));
-    let variables =
-        containers(pod).flat_map(|it| items(&it["env"]).map(|it| &it["valueFrom"]).chain(items(&it["envFrom"])));
+    let volumes = || pod["spec"]["volumes"].items().iter();
+    let projected = volumes().flat_map(|volume| volume["projected"]["sources"].items().iter());
+    let variables = containers(pod)
+        .flat_map(|it| it["env"].items().iter().map(|it| &it["valueFrom"]).chain(it["envFrom"].items().iter()));
 
     let mut found = BTreeSet::new();
     for source in volumes().chain(projected).chain(variables) {

@@ -10,7 +10,7 @@ use coracle_client::Client;
 use coracle_json::Value;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{self, items};
+use crate::api;
 use crate::{pods, workload};
 
 /// They are kept in an annotation.
@@ -29,11 +29,11 @@ pub(crate) struct Evicted {
 impl Evicted {
     /// Returns those of the pods whose controller is expected to replace them.
     pub fn among(pods: &[&Value]) -> Vec<Self> {
-        pods.iter().filter(|pod| !api::is_deleting(pod)).filter_map(|pod| Self::of(pod)).take(EVICTED_MAX).collect()
+        pods.iter().filter(|pod| !pod.is_deleting()).filter_map(|pod| Self::of(pod)).take(EVICTED_MAX).collect()
     }
 
     fn of(pod: &Value) -> Option<Self> {
-        let owner = items(&pod["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true)?;
+        let owner = pod["metadata"]["ownerReferences"].items().iter().find(|owner| owner["controller"] == true)?;
         let [api_version, kind, owner] = ["apiVersion", "kind", "name"].map(|field| owner.str_at(&[field]).to_owned());
         let evicted = Self { pod: pod.name().to_owned(), api_version, kind, owner };
 
@@ -108,7 +108,7 @@ pub(crate) fn check_order(pod: &Value, objects: &[Value]) -> Result<()> {
     let Some(own) = own.filter(|own| ordinals.contains(own)) else { return Ok(()) };
 
     for earlier in (ordinals.start..own).map(|ordinal| format!("{}-{ordinal}", set.name())) {
-        if !find("Pod", &earlier).is_some_and(|pod| pods::is_ready(pod) && !api::is_deleting(pod)) {
+        if !find("Pod", &earlier).is_some_and(|pod| pods::is_ready(pod) && !pod.is_deleting()) {
             bail!(
                 "StatefulSet {} would not create pod {} again while pod {earlier} is not ready",
                 set.object_key(),

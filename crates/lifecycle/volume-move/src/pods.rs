@@ -3,7 +3,6 @@
 use coracle_api_meta::ObjectExt as _;
 use coracle_json::Value;
 
-use crate::api::items;
 use crate::plan::Health;
 
 /// Why pods do not run yet.
@@ -32,7 +31,7 @@ pub(crate) fn delay(pods: &[Value], before: Health) -> Option<Delay> {
 }
 
 pub(crate) fn is_ready(pod: &Value) -> bool {
-    items(&pod["status"]["conditions"]).any(|it| it["type"] == "Ready" && it["status"] == "True")
+    pod["status"]["conditions"].items().iter().any(|it| it["type"] == "Ready" && it["status"] == "True")
 }
 
 /// Returns whether any container has run, and so may have written.
@@ -45,12 +44,12 @@ fn is_running(pod: &Value) -> bool {
 }
 
 fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
-    items(&pod["status"]["initContainerStatuses"]).chain(items(&pod["status"]["containerStatuses"]))
+    pod["status"]["initContainerStatuses"].items().iter().chain(pod["status"]["containerStatuses"].items().iter())
 }
 
 fn explain(pod: &Value) -> Delay {
     let unscheduled =
-        items(&pod["status"]["conditions"]).filter(|it| it["type"] == "PodScheduled" && it["status"] == "False");
+        pod["status"]["conditions"].items().iter().filter(|it| it["type"] == "PodScheduled" && it["status"] == "False");
     let is_failure = |it: &&Value| !matches!(it.str_at(&["reason"]), "" | "ContainerCreating" | "PodInitializing");
     let failure = statuses(pod).map(|it| &it["state"]["waiting"]).chain(unscheduled).find(is_failure);
 

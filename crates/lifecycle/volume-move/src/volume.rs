@@ -100,7 +100,7 @@ impl Volume {
     /// Returns whether the PV is being deleted, or will be. One that was deleted by mistake serves for as long as its PVC exists.
     pub fn is_going(&self) -> bool {
         let phase = self.object.str_at(&["status", "phase"]);
-        (api::is_deleting(&self.object) && phase != "Bound") || (!self.is_retained() && phase == "Released")
+        (self.object.is_deleting() && phase != "Bound") || (!self.is_retained() && phase == "Released")
     }
 
     /// Returns whether its data outlasts the PV.
@@ -122,10 +122,10 @@ impl Volume {
         }
 
         let metadata = &mut object["metadata"];
-        let others = api::items(&metadata["finalizers"]).filter(|name| **name != VOLUME_MOVE).cloned();
+        let others = metadata["finalizers"].items().iter().filter(|name| **name != VOLUME_MOVE).cloned();
         // An object that is being deleted can get no new finalizer.
         let may_hold =
-            !api::is_deleting(&self.object) || api::items(&metadata["finalizers"]).any(|name| *name == VOLUME_MOVE);
+            !self.object.is_deleting() || metadata["finalizers"].items().iter().any(|name| *name == VOLUME_MOVE);
         let own = record.filter(|record| may_hold && record.spare.is_some()).map(|_| json!(VOLUME_MOVE));
         metadata["finalizers"] = Vec::from_iter(others.chain(own)).into();
 

@@ -9,7 +9,7 @@ use coracle_backup::{Applications, claims_of, ordinals};
 use coracle_client::Client;
 use coracle_json::{Value, json};
 
-use crate::api::{self, items};
+use crate::api;
 
 /// One pod that must be able to run where its volumes are.
 #[derive(Debug, Clone)]
@@ -51,7 +51,7 @@ pub(crate) fn users_among(objects: &[Value]) -> Vec<User> {
 
     let mut users = Vec::new();
     for object in objects {
-        let owner = items(&object["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true);
+        let owner = object["metadata"]["ownerReferences"].items().iter().find(|owner| owner["controller"] == true);
         let owner = owner.and_then(|owner| by_uid.get(owner["uid"].as_str()?)).copied();
         if object.kind() == "Pod" && api::is_active(object) && !claims_of(object).is_empty() {
             let label = format!("pod {}", object.object_key());
@@ -87,5 +87,5 @@ fn manifest(pod: &Value) -> Value {
 
 pub(crate) fn has_ended(workload: &Value) -> bool {
     let is_end = |it: &Value| matches!(it.str_at(&["type"]), "Complete" | "Failed") && it["status"] == "True";
-    api::is_deleting(workload) || items(&workload["status"]["conditions"]).any(is_end)
+    workload.is_deleting() || workload["status"]["conditions"].items().iter().any(is_end)
 }

@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use crate::class::{self, Classes};
 use crate::ingress::annotations::NGINX;
-use crate::objects::{Content, GATEWAY_GROUP, Item, Kind, Reference, annotation, list, text};
+use crate::objects::{Content, GATEWAY_GROUP, Item, Kind, Reference, text};
 
 /// Returns stored objects by collection, namespace and name. An empty name or namespace selects all.
 pub type Read<'a> = &'a dyn Fn(&str, &str, &str) -> Vec<Value>;
@@ -129,7 +129,7 @@ pub(crate) fn grants_access(grant: &Value, from: &Item, kind: &str, name: &str) 
             && text(&entry["kind"]) == kind
             && entry["name"].as_str().is_none_or(|only| only == name)
     };
-    list(&grant["spec"]["from"]).iter().any(is_from) && list(&grant["spec"]["to"]).iter().any(is_to)
+    grant["spec"]["from"].items().iter().any(is_from) && grant["spec"]["to"].items().iter().any(is_to)
 }
 
 /// Reads the value of an annotation, `NAME` or `NAMESPACE/NAME`. An Ingress can name only Secrets of its own namespace.
@@ -189,7 +189,7 @@ fn named(object: &Value) -> Vec<(Reference, Purpose)> {
     match Kind::of(object) {
         Some(Kind::IngressClass) => add(class::default_certificate(object), Purpose::Certificate),
         Some(Kind::Ingress) => {
-            for tls in list(&spec["tls"]) {
+            for tls in spec["tls"].items() {
                 add(own_secret(namespace, text(&tls["secretName"])), Purpose::Certificate);
             }
             for (name, purpose) in [
@@ -198,28 +198,25 @@ fn named(object: &Value) -> Vec<(Reference, Purpose)> {
                 ("proxy-ssl-secret", Purpose::Authorities),
                 ("proxy-ssl-secret", Purpose::ClientCertificate),
             ] {
-                add(
-                    annotation(object, &[NGINX, name].concat()).and_then(|value| own_secret(namespace, value)),
-                    purpose,
-                );
+                add(object.annotation(&[NGINX, name].concat()).and_then(|value| own_secret(namespace, value)), purpose);
             }
         }
         Some(Kind::Gateway) => {
             for reference in
-                list(&spec["listeners"]).iter().flat_map(|listener| list(&listener["tls"]["certificateRefs"]))
+                spec["listeners"].items().iter().flat_map(|listener| listener["tls"]["certificateRefs"].items())
             {
                 add(secret(reference), Purpose::Certificate);
             }
             add(secret(backend_certificate(spec)), Purpose::ClientCertificate);
             let frontend = &spec["tls"]["frontend"];
-            validations.extend(list(&frontend["perPort"]).iter().map(|entry| &entry["tls"]["validation"]));
+            validations.extend(frontend["perPort"].items().iter().map(|entry| &entry["tls"]["validation"]));
             validations.push(&frontend["default"]["validation"]);
-            validations.extend(list(&spec["listeners"]).iter().map(|listener| &listener["tls"]["frontendValidation"]));
+            validations.extend(spec["listeners"].items().iter().map(|listener| &listener["tls"]["frontendValidation"]));
         }
         Some(Kind::BackendTlsPolicy) => validations.push(&spec["validation"]),
         _ => {}
     }
-    for reference in validations.iter().flat_map(|validation| list(&validation["caCertificateRefs"])) {
+    for reference in validations.iter().flat_map(|validation| validation["caCertificateRefs"].items()) {
         add(object_reference(namespace, reference), Purpose::Authorities);
     }
     found

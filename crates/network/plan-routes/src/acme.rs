@@ -7,7 +7,7 @@ use coracle_well_known::names;
 
 use crate::access;
 use crate::class::Classes;
-use crate::objects::{Item, Kind, Reference, annotation, list, text};
+use crate::objects::{Item, Kind, Reference, text};
 use crate::ownership::Ledger;
 
 /// The reason of the Event for a new certificate.
@@ -38,8 +38,8 @@ pub struct Wanted {
 
 /// Returns whether an Ingress or a Gateway asks for certificates.
 pub fn asks(object: &Value) -> bool {
-    let is_for_another = || annotation(object, TLS_ACME) != Some("true") || is_for_cert_manager(object);
-    annotation(object, names::ACME).map_or_else(|| !is_for_another(), |value| value == "true")
+    let is_for_another = || object.annotation(TLS_ACME) != Some("true") || is_for_cert_manager(object);
+    object.annotation(names::ACME).map_or_else(|| !is_for_another(), |value| value == "true")
 }
 
 /// Returns whether an object has an annotation of cert-manager.
@@ -89,8 +89,8 @@ fn entries(item: &Item) -> BTreeMap<Reference, BTreeSet<&str>> {
     let namespace = item.value.namespace();
     let spec = &item.value["spec"];
     let mut entries = BTreeMap::<_, BTreeSet<_>>::new();
-    for listener in list(&spec["listeners"]).iter().filter(|listener| listener["tls"]["mode"] != "Passthrough") {
-        let first = list(&listener["tls"]["certificateRefs"]).first();
+    for listener in spec["listeners"].items().iter().filter(|listener| listener["tls"]["mode"] != "Passthrough") {
+        let first = listener["tls"]["certificateRefs"].items().first();
         if let Some(secret) =
             first.and_then(|it| access::object_reference(namespace, it)).filter(|it| it.resource == "secrets")
         {
@@ -99,10 +99,10 @@ fn entries(item: &Item) -> BTreeMap<Reference, BTreeSet<&str>> {
     }
 
     // Only the first entry without hosts is used for those of the rules.
-    let mut of_rules = list(&spec["rules"]).iter().map(|rule| text(&rule["host"]));
-    for entry in list(&spec["tls"]).iter().filter(|_| item.kind == Kind::Ingress) {
+    let mut of_rules = spec["rules"].items().iter().map(|rule| text(&rule["host"]));
+    for entry in spec["tls"].items().iter().filter(|_| item.kind == Kind::Ingress) {
         let Some(secret) = access::own_secret(namespace, text(&entry["secretName"])) else { continue };
-        match list(&entry["hosts"]) {
+        match entry["hosts"].items() {
             [] => entries.entry(secret).or_default().extend(&mut of_rules),
             listed => entries.entry(secret).or_default().extend(listed.iter().map(text)),
         }

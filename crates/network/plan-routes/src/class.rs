@@ -6,7 +6,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_well_known::names;
 
 use crate::model::Settings;
-use crate::objects::{Item, Kind, Reference, annotation, list, text, words};
+use crate::objects::{Item, Kind, Reference, text, words};
 use crate::route::Range;
 
 /// The name of the built-in IngressClass and GatewayClass. Without that IngressClass nothing is served.
@@ -89,26 +89,27 @@ impl<'a> Classes<'a> {
 
     /// Returns whether only nodes with a label serve.
     pub fn selects_nodes(&self) -> bool {
-        self.built_in.is_some_and(|class| annotation(class, names::NODE_LABEL).is_some())
+        self.built_in.is_some_and(|class| class.annotation(names::NODE_LABEL).is_some())
     }
 
     /// Returns whether a node serves, given its labels. With a label that a node could give itself, none does.
     pub fn is_served_by<'l>(&self, label: impl Fn(&str) -> Option<&'l str>) -> bool {
         let Some(class) = self.built_in else { return false };
-        let Some(wanted) = annotation(class, names::NODE_LABEL) else { return true };
+        let Some(wanted) = class.annotation(names::NODE_LABEL) else { return true };
         let (key, value) = wanted.split_once('=').map_or((wanted, None), |(key, value)| (key, Some(value)));
         is_restricted(key) && label(key).is_some_and(|found| value.is_none_or(|value| value == found))
     }
 
     pub(crate) fn defaults(&self, ingress: &Value) -> Defaults {
         let Some(class) = self.of_ingress(ingress) else { return Defaults::default() };
-        let is_nginx = annotation(class, names::SEMANTICS).and_then(means_nginx).unwrap_or(class.name() == "nginx");
-        let hsts = annotation(class, names::HSTS).filter(|value| is_hsts(value)).or(is_nginx.then_some(NGINX_HSTS));
+        let is_nginx = class.annotation(names::SEMANTICS).and_then(means_nginx).unwrap_or(class.name() == "nginx");
+        let hsts = class.annotation(names::HSTS).filter(|value| is_hsts(value)).or(is_nginx.then_some(NGINX_HSTS));
         Defaults {
             is_nginx,
-            ssl_redirect: annotation(class, names::SSL_REDIRECT).and_then(|it| it.parse().ok()).unwrap_or(is_nginx),
+            ssl_redirect: class.annotation(names::SSL_REDIRECT).and_then(|it| it.parse().ok()).unwrap_or(is_nginx),
             hsts: hsts.filter(|value| *value != "false").map(str::to_owned),
-            body_bytes_max: annotation(class, names::MAX_BODY_BYTES)
+            body_bytes_max: class
+                .annotation(names::MAX_BODY_BYTES)
                 .and_then(positive)
                 .or(is_nginx.then_some(NGINX_BODY_BYTES_MAX)),
         }
@@ -126,12 +127,12 @@ impl<'a> Classes<'a> {
 
 /// Returns the version in which to use a CRD of the Gateway API, once that is established.
 pub fn served_version(definition: &Value) -> Option<&'static str> {
-    let mut conditions = list(&definition["status"]["conditions"]).iter();
+    let mut conditions = definition["status"]["conditions"].items().iter();
     conditions.find(|condition| condition["type"] == "Established" && condition["status"] == "True")?;
 
     // These have the fields of `v1`.
     ["v1", "v1beta1"].into_iter().find(|name| {
-        let mut versions = list(&definition["spec"]["versions"]).iter();
+        let mut versions = definition["spec"]["versions"].items().iter();
         versions.any(|version| version["name"] == *name && version["served"].as_bool() == Some(true))
     })
 }
@@ -139,7 +140,7 @@ pub fn served_version(definition: &Value) -> Option<&'static str> {
 /// Returns whether a new class can be the default without taking Ingresses from another controller.
 pub fn may_be_default(classes: &[Value], ingresses: &[Value]) -> bool {
     let is_served = |ingress: &Value| {
-        class_name(ingress).is_none() && !list(&ingress["status"]["loadBalancer"]["ingress"]).is_empty()
+        class_name(ingress).is_none() && !ingress["status"]["loadBalancer"]["ingress"].items().is_empty()
     };
     classes.is_empty() && !ingresses.iter().any(is_served)
 }
@@ -152,13 +153,13 @@ pub fn default_change(items: &[Item]) -> Option<bool> {
         |item: &Item| item.kind == Kind::IngressClass && item.value.name() != NAME && is_default(&item.value);
     match items.iter().any(is_rival) {
         true => is_default(ours).then_some(false),
-        false => annotation(ours, YIELDED_ANNOTATION).map(|_| true),
+        false => ours.annotation(YIELDED_ANNOTATION).map(|_| true),
     }
 }
 
 pub(crate) fn default_certificate(class: &Value) -> Option<Reference> {
     let (namespace, name) =
-        annotation(class, names::DEFAULT_CERTIFICATE).filter(|_| class.name() == NAME)?.split_once('/')?;
+        class.annotation(names::DEFAULT_CERTIFICATE).filter(|_| class.name() == NAME)?.split_once('/')?;
     (!namespace.is_empty() && !name.is_empty()).then(|| Reference::secret(namespace, name))
 }
 
@@ -226,9 +227,9 @@ fn is_restricted(label: &str) -> bool {
 }
 
 fn is_default(class: &Value) -> bool {
-    annotation(class, DEFAULT_ANNOTATION) == Some("true")
+    class.annotation(DEFAULT_ANNOTATION) == Some("true")
 }
 
 fn class_name(ingress: &Value) -> Option<&str> {
-    annotation(ingress, LEGACY_ANNOTATION).or(ingress["spec"]["ingressClassName"].as_str())
+    ingress.annotation(LEGACY_ANNOTATION).or(ingress["spec"]["ingressClassName"].as_str())
 }

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use coracle_api_meta::ObjectExt as _;
+
 use crate::compile::{HTTP_PORT, HTTPS_PORT, Problem, shortened};
 use crate::ingress::ACME_PREFIX;
 use crate::model::{Certificate, ClientCertificates, Host, Match, PathMatch, Rule, Scope, Tls, TlsRule};
-use crate::objects::{Item, Origin, annotation};
+use crate::objects::{Item, Origin};
 use crate::ownership::{self, ANY_HOST, Claim, SHARE_ANNOTATION};
 use crate::precedence::{self, Nginx, Server};
 use crate::route::{Backend, Canary, Route};
@@ -99,7 +101,7 @@ impl Site {
 /// Estimates the list of namespaces that each host of the object gets from its annotation.
 pub(crate) fn guest_bytes(claimant: &Item) -> usize {
     // A name and its comma can be as short as two bytes.
-    annotation(&claimant.value, SHARE_ANNOTATION).map_or(0, |list| list.len() * size_of::<String>() / 2)
+    claimant.value.annotation(SHARE_ANNOTATION).map_or(0, |list| list.len() * size_of::<String>() / 2)
 }
 
 /// A host that admits no namespace does not pass its requests on to wider rules.

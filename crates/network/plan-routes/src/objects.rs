@@ -194,7 +194,7 @@ impl Item {
             name: self.value.name().to_owned(),
             kind: self.kind,
             title: self.title().into(),
-            shares: annotation(&self.value, SHARE_ANNOTATION).unwrap_or_default().to_owned(),
+            shares: self.value.annotation(SHARE_ANNOTATION).unwrap_or_default().to_owned(),
         })
     }
 }
@@ -238,20 +238,12 @@ impl std::fmt::Debug for Content {
     }
 }
 
-pub(crate) fn list(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
 pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
 pub(crate) fn port(value: &Value) -> Option<u16> {
     value.as_u64()?.try_into().ok()
-}
-
-pub(crate) fn annotation<'a>(object: &'a Value, name: &str) -> Option<&'a str> {
-    object.annotations()?.get(name)?.as_str()
 }
 
 /// Splits a list at its commas.

@@ -57,10 +57,6 @@ pub fn gvr<K: Object>() -> Gvr {
     Gvr::new(K::GROUP, K::VERSION, K::PLURAL)
 }
 
-pub fn is_deleting(object: &Value) -> bool {
-    object["metadata"].get("deletionTimestamp").is_some()
-}
-
 /// Why a write failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejected {
@@ -106,7 +102,7 @@ impl Api {
     fn store(&mut self, target: Target, mut object: Value) {
         self.last_changes.insert(target.gvr.clone(), self.revision() + 1);
         let is_unheld = object["metadata"]["finalizers"].as_array().is_none_or(Vec::is_empty);
-        if is_deleting(&object) && is_unheld && object["metadata"]["deletionGracePeriodSeconds"] == 0 {
+        if object.is_deleting() && is_unheld && object["metadata"]["deletionGracePeriodSeconds"] == 0 {
             self.objects.remove(&target);
             return self.events.push((target, None));
         }
@@ -176,7 +172,7 @@ impl Api {
     pub fn delete(&mut self, target: &Target, propagation: Option<Propagation>, now: bool) {
         let Some(old) = self.objects.get(target).map(|stored| stored.value.clone()) else { return };
         let mut new = (*old).clone();
-        if !is_deleting(&old) {
+        if !old.is_deleting() {
             new.set_meta("deletionTimestamp", json!(seconds(self.now)));
             match propagation {
                 Some(Propagation::Foreground) => new.set_meta("finalizers", json!([FOREGROUND])),
@@ -201,7 +197,7 @@ impl Api {
             Action::Patch { target, subresource, patch, owner } => {
                 if owner
                     .as_ref()
-                    .is_some_and(|owner| self.find_uid(&owner.uid).is_none_or(|(_, found)| is_deleting(&found.value)))
+                    .is_some_and(|owner| self.find_uid(&owner.uid).is_none_or(|(_, found)| found.value.is_deleting()))
                 {
                     return Err(Rejected::Conflict);
                 }

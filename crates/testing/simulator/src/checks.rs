@@ -7,7 +7,7 @@ use coracle_api_types::Object;
 use coracle_plan_core::pod::{is_ready, node_name};
 use k8s_openapi::api::core::v1::{Node, Pod, ResourceQuota};
 
-use crate::api::{Api, is_deleting, list};
+use crate::api::{Api, list};
 use crate::users::{COUNTED, GUARDED, GUARDED_AVAILABLE_MIN, NAMESPACE, NODE_CPUS};
 
 fn available<'a>(pods: &'a [Arc<Pod>], app: &'a str) -> impl Iterator<Item = &'a Arc<Pod>> {
@@ -38,7 +38,7 @@ pub(crate) fn converged(api: &Api) -> Result<(), String> {
     for object in api.objects.values().map(|stored| &*stored.value) {
         let described = || format!("{} {}", object.kind(), object.name());
         let mut owners = object["metadata"]["ownerReferences"].as_array().into_iter().flatten();
-        if is_deleting(object) || owners.any(|owner| api.find_uid(owner.str_at(&["uid"])).is_none()) {
+        if object.is_deleting() || owners.any(|owner| api.find_uid(owner.str_at(&["uid"])).is_none()) {
             return Err(format!("{} has not been deleted", described()));
         }
         if !["Deployment", "StatefulSet"].contains(&object.kind()) {

@@ -15,7 +15,7 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::Sabotage;
-use crate::api::{Api, Rejected, Stored, gvr, is_deleting, list};
+use crate::api::{Api, Rejected, Stored, gvr, list};
 use crate::cache::{Cache, Change};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +54,7 @@ fn item(target: &Target, stored: &Stored) -> Item {
         key: target.key.clone(),
         uid: stored.value.uid().to_owned(),
         resource_version: stored.value.resource_version().to_owned(),
-        deleting: is_deleting(&stored.value),
+        deleting: stored.value.is_deleting(),
         finalizers: coracle_json::from_value(metadata["finalizers"].clone()).unwrap_or_default(),
         owners: coracle_json::from_value(metadata["ownerReferences"].clone()).unwrap_or_default(),
     }
@@ -237,7 +237,7 @@ impl Controllers {
             return Ok(());
         }
         let is_alive =
-            |owner: &OwnerReference| api.find_uid(&owner.uid).is_some_and(|(_, stored)| !is_deleting(&stored.value));
+            |owner: &OwnerReference| api.find_uid(&owner.uid).is_some_and(|(_, stored)| !stored.value.is_deleting());
         match doomed.filter(|item| item.owners.iter().any(is_alive)) {
             Some(item) => Err(format!("the garbage collector deleted {} {}, which has an owner", item.kind, item.key)),
             None => Ok(()),

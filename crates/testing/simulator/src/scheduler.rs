@@ -11,7 +11,7 @@ use coracle_plan_scheduler::{ApiObject, Binding, Config, Failure, Nomination, Pl
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::Sabotage;
-use crate::api::{Api, Stored, is_deleting};
+use crate::api::{Api, Stored};
 use crate::cache::{Cache, Change};
 
 pub struct Scheduler {
@@ -84,7 +84,7 @@ impl Scheduler {
         if let Some(bound) = current.as_ref().and_then(|pod| pod["spec"]["nodeName"].as_str()) {
             return Err(format!("pod {} is on {bound} and was bound again, to {node}", target.key));
         }
-        let succeeds = !conflicts && current.is_some_and(|pod| !is_deleting(&pod));
+        let succeeds = !conflicts && current.is_some_and(|pod| !pod.is_deleting());
         api.note(&format!("bind {} to {node}: {succeeds}", target.key));
         if succeeds {
             api.edit::<Pod>(&target.key, |pod| pod["spec"]["nodeName"] = node.into());

@@ -4,7 +4,7 @@ use anyhow::Result;
 use coracle_api_meta::ObjectExt as _;
 use coracle_client::{Client, DynamicApi};
 use coracle_json::{Value, json};
-use coracle_kubectl::{Discovery, Resource, items};
+use coracle_kubectl::{Discovery, Resource};
 
 const METADATA: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 /// Of each resource.
@@ -25,7 +25,7 @@ pub(crate) async fn list(client: &Client, query: &str) -> Result<Value> {
         for (resource, page) in batch.iter().zip(futures::future::join_all(requests).await) {
             let key = format!("{}.{}", resource.gvr.resource, resource.gvr.group).trim_end_matches('.').to_owned();
             let named = |it: &Value| json!({"resource": &key, "namespace": it.namespace(), "name": it.name()});
-            objects.extend(page.iter().flat_map(|page| items(&page["items"])).map(named));
+            objects.extend(page.iter().flat_map(|page| page["items"].items()).map(named));
             if !page.is_ok_and(|page| page.str_at(&["metadata", "continue"]).is_empty()) {
                 incomplete.push(key);
             }

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use coracle_api_meta::ObjectExt as _;
 use coracle_client::{Body, Client, DynamicApi, ListParams, Transport, TransportError, WatchEvent};
 use coracle_json::{Map, Value, json};
-use coracle_kubectl::items;
 use http::{HeaderValue, Request, Response, header};
 
 use crate::lines::Lines;
@@ -149,7 +149,7 @@ impl Follower {
 fn table_rows(table: &Value, fields: &Value) -> Option<Value> {
     let row = |row: &Value| json!({"metadata": select(&row["object"]["metadata"], &fields["metadata"]), "cells": &row["cells"]});
     let is_table = table["kind"] == "Table" && table["apiVersion"] == "meta.k8s.io/v1";
-    is_table.then(|| Value::from(items(&table["rows"]).iter().map(row).collect::<Vec<Value>>()))
+    is_table.then(|| Value::from(table["rows"].items().iter().map(row).collect::<Vec<Value>>()))
 }
 
 fn metadata(object: &Value, field: &str) -> String {

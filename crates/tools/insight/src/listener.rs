@@ -11,7 +11,7 @@ use anyhow::{Result, anyhow};
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::Client;
 use coracle_host::socket_table::{self, TCP_LISTENING, UDP_UNCONNECTED};
-use coracle_kubectl::{forward_ports, items, start_command};
+use coracle_kubectl::{forward_ports, start_command};
 use http_body_util::BodyExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -106,7 +106,7 @@ fn brief(error: &anyhow::Error) -> String {
 async fn read_tables(client: &Client, pod: &Value, protocol: &str) -> Result<String> {
     let ipv4 = format!("/proc/net/{protocol}");
     let ipv6 = format!("/proc/net/{protocol}6");
-    let statuses = items(&pod["status"]["containerStatuses"]).iter();
+    let statuses = pod["status"]["containerStatuses"].items().iter();
     let running = statuses.filter(|status| status["state"].get("running").is_some());
     let names: Vec<&str> = running.take(CONTAINERS_MAX).map(|status| status.str_at(&["name"])).collect();
     let mut failure = anyhow!("no container runs");

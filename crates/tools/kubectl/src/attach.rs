@@ -104,7 +104,7 @@ pub async fn wait_for_status(
     let mut check = |current: Option<&Value>| {
         let current = current.filter(|it| it.uid() == pod.uid()).with_context(|| format!("pod {name} was deleted"))?;
         let lists = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"];
-        let mut statuses = lists.iter().flat_map(|list| crate::items(&current["status"][*list]));
+        let mut statuses = lists.iter().flat_map(|list| current["status"][*list].items());
         last = statuses.find(|status| status["name"] == container).cloned().unwrap_or_default();
         ensure!(
             is_reached(&last) || pod::is_active(current),

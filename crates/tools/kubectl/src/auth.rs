@@ -7,7 +7,7 @@ use coracle_format::go_text;
 use coracle_json::json;
 
 use crate::errors::Exit;
-use crate::fields::{items, set_some};
+use crate::fields::set_some;
 use crate::output::{PrintFlags, escape_control, padded};
 use crate::session::Session;
 
@@ -109,7 +109,7 @@ async fn list(session: &Session, options: &Options) -> Result<()> {
     }
 
     let heading = (!options.no_headers).then(|| "Resources\tNon-Resource URLs\tResource Names\tVerbs".to_owned());
-    let rules = [items(&status["resourceRules"]), items(&status["nonResourceRules"])].concat();
+    let rules = [status["resourceRules"].items(), status["nonResourceRules"].items()].concat();
     let lines = heading.into_iter().chain(crate::describe::rule_lines(&rules));
     print!("{}", padded(&lines.map(|line| line.split('\t').map(escape_control).collect()).collect::<Vec<_>>()));
     Ok(())

@@ -6,7 +6,6 @@ use coracle_api_meta::ObjectExt as _;
 use coracle_client::WriteParams;
 use coracle_json::json;
 
-use crate::fields::items;
 use crate::output::PrintFlags;
 use crate::selection::{Selection, Source, with_type};
 use crate::session::Session;
@@ -42,7 +41,7 @@ pub async fn run(session: &Session, command: &Command) -> Result<()> {
         let name = target.object.name().to_owned();
         let shown = target.qualified_name();
         ensure!(target.resource.kind == "CertificateSigningRequest", "{shown} is not a certificate request");
-        let mut conditions = items(&target.object["status"]["conditions"]).to_vec();
+        let mut conditions = target.object["status"]["conditions"].items().to_vec();
         let has = |kind: &str| conditions.iter().any(|it| it["type"] == kind);
         ensure!(!has(opposite), "certificate signing request {name:?} is already {opposite}");
         if !has(condition) {

@@ -11,7 +11,7 @@ use coracle_client::{DeleteParams, Patch};
 use coracle_json::json;
 
 use self::profile::Profile;
-use crate::fields::{items, items_mut, merge, named, pairs, remove, set_some, variables, without_empty};
+use crate::fields::{items_mut, merge, named, pairs, remove, set_some, variables, without_empty};
 use crate::manifest::Files;
 use crate::selection::Selection;
 use crate::session::Session;
@@ -227,7 +227,7 @@ impl Options {
 
         let mut changed = pod.clone();
         changed["spec"]["ephemeralContainers"] =
-            [items(&pod["spec"]["ephemeralContainers"]), &[container]].concat().into();
+            [pod["spec"]["ephemeralContainers"].items(), &[container]].concat().into();
         Ok((changed, name))
     }
 
@@ -271,7 +271,7 @@ impl Options {
         }
         let name = self.container_name();
         if existing.is_none() {
-            pod["spec"]["containers"] = [items(&pod["spec"]["containers"]), &[json!({"name": &name})]].concat().into();
+            pod["spec"]["containers"] = [pod["spec"]["containers"].items(), &[json!({"name": &name})]].concat().into();
         }
         for container in
             items_mut(&mut pod["spec"], existing.unwrap_or("containers")).iter_mut().filter(|it| it["name"] == *name)
@@ -298,7 +298,7 @@ impl Options {
 
 /// Returns the field of the spec that holds a container.
 fn list_of(pod: &Value, name: &str) -> Option<&'static str> {
-    pod::CONTAINER_LISTS.into_iter().find(|list| items(&pod["spec"][*list]).iter().any(|it| it["name"] == name))
+    pod::CONTAINER_LISTS.into_iter().find(|list| pod["spec"][*list].items().iter().any(|it| it["name"] == name))
 }
 
 /// Source: the alphabet of `apimachinery/pkg/util/rand`.

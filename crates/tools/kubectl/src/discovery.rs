@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use coracle_api_meta::{Gvk, Gvr, Value};
+use coracle_api_meta::{Gvk, Gvr, ObjectExt as _, Value};
 use coracle_api_types::catalogue;
 use coracle_client::{Client, DynamicApi};
 use http::{Request, header};
@@ -93,10 +93,10 @@ impl Discovery {
         for path in ["/api", "/apis"] {
             let request = Request::get(path).header(header::ACCEPT, AGGREGATED).body(Bytes::new())?;
             let document: Value = coracle_json::from_slice(&client.request(request).await.map_err(kubectl_error)?)?;
-            for group in list(&document, "items") {
+            for group in document["items"].items() {
                 let name = text(group.get("metadata"), "name");
-                for version in list(group, "versions") {
-                    let rows = list(version, "resources");
+                for version in group["versions"].items() {
+                    let rows = version["resources"].items().iter();
                     resources.extend(rows.filter_map(|row| resource(name, text(Some(version), "version"), row)));
                 }
             }
@@ -167,16 +167,12 @@ impl Discovery {
     }
 }
 
-fn list<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> {
-    value.get(field).and_then(Value::as_array).into_iter().flatten()
-}
-
 fn text<'a>(value: Option<&'a Value>, field: &str) -> &'a str {
     value.and_then(|value| value.get(field)).and_then(Value::as_str).unwrap_or_default()
 }
 
 fn texts(value: &Value, field: &str) -> Vec<String> {
-    list(value, field).filter_map(Value::as_str).map(str::to_owned).collect()
+    value[field].items().iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 fn resource(group: &str, version: &str, row: &Value) -> Option<Resource> {
@@ -197,6 +193,6 @@ fn resource(group: &str, version: &str, row: &Value) -> Option<Resource> {
         categories: texts(row, "categories"),
         verbs: texts(row, "verbs"),
         namespaced: text(Some(row), "scope") == "Namespaced",
-        subresources: list(row, "subresources").map(|sub| text(Some(sub), "subresource").to_owned()).collect(),
+        subresources: row["subresources"].items().iter().map(|sub| text(Some(sub), "subresource").to_owned()).collect(),
     })
 }

@@ -10,7 +10,7 @@ use coracle_json::json;
 
 use crate::connection::Connection;
 use crate::errors::{Failures, usage};
-use crate::fields::{duration, items, unless_zero};
+use crate::fields::{duration, unless_zero};
 use crate::kubectl_error;
 use crate::listing::{CHUNK_OBJECTS, Listing};
 use crate::selection::{Needs, Selection, Source, with_type};
@@ -224,7 +224,7 @@ fn eviction(pod: &Value, params: &DeleteParams) -> Value {
 /// Returns the pods to evict, and warnings. Fails if `options` does not permit the loss of some.
 fn evictable<'a>(options: Losses, pods: &'a [Value]) -> Result<(Vec<&'a Value>, Vec<String>)> {
     let controller = |pod: &'a Value| {
-        let owners = items(&pod["metadata"]["ownerReferences"]);
+        let owners = pod["metadata"]["ownerReferences"].items();
         owners.iter().find(|owner| owner["controller"] == true).map(|owner| owner.str_at(&["kind"]))
     };
     let is_active = |pod: &Value| !matches!(pod.str_at(&["status", "phase"]), "Succeeded" | "Failed");
@@ -236,7 +236,7 @@ fn evictable<'a>(options: Losses, pods: &'a [Value]) -> Result<(Vec<&'a Value>, 
     let those =
         |test: &dyn Fn(&'a Value) -> bool| others.iter().copied().filter(|pod| is_active(pod) && test(pod)).collect();
     let has_empty_dir =
-        |pod: &Value| items(&pod["spec"]["volumes"]).iter().any(|volume| volume.get("emptyDir").is_some());
+        |pod: &Value| pod["spec"]["volumes"].items().iter().any(|volume| volume.get("emptyDir").is_some());
     let groups: [(Vec<&Value>, bool, &str, &str, &str); 3] = [
         (daemons, options.ignore_daemonsets, "ignoring", "DaemonSet-managed Pods", "--ignore-daemonsets to ignore"),
         (

@@ -10,8 +10,8 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use crate::connection::is_path_segment;
 use crate::listing::{Listing, query};
 use crate::output::{Format, PrintFlags, Printer};
+use crate::pod;
 use crate::session::Session;
-use crate::{items, pod};
 
 /// The names of the files, which are those of the resources but for the dash.
 const LISTS: [&str; 6] = ["events", "replication-controllers", "services", "daemonsets", "deployments", "replicasets"];
@@ -55,7 +55,7 @@ pub async fn run(session: &Session, Command::Dump(options): &Command) -> Result<
         for name in LISTS {
             options.list(session, &printer, namespace, name).await?;
         }
-        for pod in items(&options.list(session, &printer, namespace, "pods").await?["items"]) {
+        for pod in options.list(session, &printer, namespace, "pods").await?["items"].items() {
             let mut out = options.open(&[namespace, pod.name()], "logs.txt")?;
             for name in pod::containers(pod).map(|container| container.str_at(&["name"])) {
                 let title = format!("logs for container {name} of pod {} ====", pod.object_key());

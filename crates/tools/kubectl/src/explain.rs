@@ -71,7 +71,7 @@ impl<'a> Text<'a> {
 
     fn of_kind(&self, group: &str, version: &str, kind: &str) -> Result<&'a Value> {
         let is_match = |schema: &&Value| {
-            items(schema, "x-kubernetes-group-version-kind").any(|gvk| {
+            schema["x-kubernetes-group-version-kind"].items().iter().any(|gvk| {
                 gvk.str_at(&["group"]) == group && gvk.str_at(&["version"]) == version && gvk.str_at(&["kind"]) == kind
             })
         };
@@ -140,7 +140,7 @@ impl<'a> Text<'a> {
         let mut fields: Vec<_> = resolved.get("properties").and_then(Value::as_object).into_iter().flatten().collect();
         fields.sort_by(|a, b| a.0.cmp(b.0));
         for (field, schema) in fields {
-            let required = items(resolved, "required").any(|required| required.as_str() == Some(field));
+            let required = resolved["required"].items().iter().any(|required| required.as_str() == Some(field));
             self.field(field, schema, required, level * 2);
             if self.recursive {
                 self.fields(schema, level + 1, ancestors);
@@ -194,10 +194,6 @@ impl<'a> Text<'a> {
     }
 }
 
-fn items<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> {
-    value.get(field).and_then(Value::as_array).into_iter().flatten()
-}
-
 /// Returns the schema name in `$ref`.
 fn reference(schema: &Value) -> Option<&str> {
     schema.get("$ref")?.as_str()?.rsplit('/').next()
@@ -206,7 +202,7 @@ fn reference(schema: &Value) -> Option<&str> {
 /// Returns the nested schemas other than properties: `allOf`, array items and map values.
 fn inner(schema: &Value) -> impl Iterator<Item = &Value> {
     let values = schema.get("additionalProperties").filter(|values| values.is_object());
-    items(schema, "allOf").chain(schema.get("items")).chain(values)
+    schema["allOf"].items().iter().chain(schema.get("items")).chain(values)
 }
 
 fn enumeration(schema: &Value) -> Vec<String> {
@@ -215,7 +211,7 @@ fn enumeration(schema: &Value) -> Vec<String> {
         Some(text) => text.to_owned(),
         None => value.to_string(),
     };
-    items(schema, "enum").map(visible).collect()
+    schema["enum"].items().iter().map(visible).collect()
 }
 
 fn indented(text: &str, indent: usize) -> String {

@@ -5,7 +5,7 @@ use clap::Args;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
 
-use crate::fields::{int_or_string, items, named, pairs, set_some};
+use crate::fields::{int_or_string, named, pairs, set_some};
 use crate::manifest::Files;
 use crate::patch::OverrideFlags;
 use crate::selection::{Selection, Source};
@@ -110,8 +110,8 @@ impl Options {
     }
 
     fn ports(&self, spec: &Value) -> Result<Vec<Value>> {
-        let containers = items(&spec["containers"]).iter().chain(items(&spec["template"]["spec"]["containers"]));
-        let declared = containers.flat_map(|container| items(&container["ports"])).chain(items(&spec["ports"]));
+        let containers = spec["containers"].items().iter().chain(spec["template"]["spec"]["containers"].items());
+        let declared = containers.flat_map(|container| container["ports"].items()).chain(spec["ports"].items());
         let mut ports: Vec<(u64, &str)> = declared
             .filter_map(|port| {
                 Some((

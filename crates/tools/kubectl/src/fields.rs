@@ -10,17 +10,12 @@ use coracle_json::json;
 /// What a negative timeout means. Source: `kubectl wait --timeout`.
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Returns the items of a list field, or none if it is absent.
-pub fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
 pub fn items_mut<'a>(object: &'a mut Value, field: &str) -> &'a mut [Value] {
     object.get_mut(field).and_then(Value::as_array_mut).map(Vec::as_mut_slice).unwrap_or_default()
 }
 
 pub fn strings(list: &Value) -> Vec<&str> {
-    items(list).iter().filter_map(Value::as_str).collect()
+    list.items().iter().filter_map(Value::as_str).collect()
 }
 
 /// Source: `omitempty` of Go.

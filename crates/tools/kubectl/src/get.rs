@@ -11,7 +11,6 @@ use coracle_json::json;
 
 use self::table::{Layout, Table};
 use crate::errors::{Failures, usage};
-use crate::fields::items;
 use crate::listing::{CHUNK_OBJECTS, Listing};
 use crate::output::{self, PrintFlags, Printer};
 use crate::selection::{Needs, Reference, Selection, Source};
@@ -196,7 +195,7 @@ impl Getter<'_> {
         if self.columns[part].is_null() {
             self.columns[part] = response["columnDefinitions"].clone();
         }
-        items(&response["rows"]).iter().map(|row| entry(&row["object"], &row["cells"])).collect()
+        response["rows"].items().iter().map(|row| entry(&row["object"], &row["cells"])).collect()
     }
 
     fn print(&mut self, entries: Vec<Entry>, mut failures: Failures) -> Result<()> {

@@ -9,7 +9,6 @@ use coracle_json::json;
 use super::connection::Connection;
 use super::discovery::{Discovery, Resource};
 use super::output::{indented, padded};
-use crate::fields::items;
 use crate::kubectl_error;
 
 const CLIENT: coracle_api_meta::KubeVersion = coracle_api_meta::KubeVersion::DEFAULT;
@@ -103,7 +102,7 @@ pub async fn cluster_info(connection: &Connection) -> Result<()> {
 
 pub async fn api_versions(connection: &Connection) -> Result<()> {
     let groups = connection.client.get_json("/apis").await.map_err(kubectl_error)?;
-    let versions = items(&groups["groups"]).iter().flat_map(|group| items(&group["versions"]));
+    let versions = groups["groups"].items().iter().flat_map(|group| group["versions"].items());
     let mut versions: Vec<&str> = versions.map(|version| version.str_at(&["groupVersion"])).chain(["v1"]).collect();
     versions.sort();
     println!("{}", versions.join("\n"));

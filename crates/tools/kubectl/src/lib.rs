@@ -84,7 +84,6 @@ pub use coracle_api_meta::yaml::to_yaml;
 pub use discovery::{Discovery, Resource};
 pub use drain::{Losses, Remaining, drain_round};
 pub use errors::{ServerError, kubectl_error};
-pub use fields::items;
 pub use line::{command, main, parse};
 pub use pod::selector;
 pub use port_forward::forward_ports;

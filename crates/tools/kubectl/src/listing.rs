@@ -6,7 +6,7 @@ use anyhow::Result;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::{DynamicApi, Error, ListParams, WatchEvent};
 
-use crate::fields::{items, items_mut};
+use crate::fields::items_mut;
 
 /// Source: `DefaultChunkSize` of kubectl.
 pub const CHUNK_OBJECTS: u32 = 500;
@@ -136,7 +136,7 @@ pub async fn wait_for(api: &DynamicApi, name: &str, limit: Duration, check: Chec
 async fn follow(api: &DynamicApi, name: &str, check: Check<'_>) -> Result<bool> {
     let listing = Listing::of_name(name);
     let list = listing.fetch(api).await?;
-    if check(items(&list["items"]).first())? {
+    if check(list["items"].items().first())? {
         return Ok(true);
     }
     listing.watch(api, list.resource_version(), &mut |kind, object| check((kind != "DELETED").then_some(&object))).await

@@ -202,7 +202,7 @@ fn flatten(value: Value, objects: &mut Vec<Value>) {
     let Some(kind) = value.kind().strip_suffix("List").filter(|_| value.get("items").is_some()) else {
         return objects.push(value);
     };
-    for mut item in crate::items(&value["items"]).iter().cloned() {
+    for mut item in value["items"].items().iter().cloned() {
         if let Some(fields) = item.as_object_mut().filter(|_| !kind.is_empty()) {
             fields.entry("kind").or_insert_with(|| kind.into());
             fields.entry("apiVersion").or_insert_with(|| value.api_version().into());

@@ -12,7 +12,7 @@ use coracle_format::{JsonPath, Template};
 use coracle_json::json;
 
 pub use self::columns::{Columns, columns_of, padded};
-use crate::fields::{items, items_mut, remove};
+use crate::fields::{items_mut, remove};
 use crate::{manifest, to_yaml};
 
 /// The formats that every verb has.
@@ -175,7 +175,7 @@ pub fn list(objects: Vec<Value>, metadata: Value) -> Value {
 
 /// Returns the items of a list, or else the object itself.
 pub fn members(object: &Value) -> &[Value] {
-    object.get("items").filter(|_| object.kind().ends_with("List")).map_or(std::slice::from_ref(object), items)
+    object.get("items").filter(|_| object.kind().ends_with("List")).map_or(std::slice::from_ref(object), Value::items)
 }
 
 /// Escapes terminal control characters in untrusted text. Source: `terminalEscaper`.

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_api_meta::{Value, object::ObjectExt as _};
 
-use crate::fields::{duration, items};
+use crate::fields::duration;
 use crate::listing::{Listing, RETRY_INTERVAL};
 use crate::selection::{Selection, Source, with_type};
 use crate::session::Session;
@@ -66,7 +66,7 @@ pub fn path(pod: &Value, subresource: &str) -> String {
 }
 
 pub fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
-    CONTAINER_LISTS.into_iter().flat_map(|list| items(&pod["spec"][list]))
+    CONTAINER_LISTS.into_iter().flat_map(|list| pod["spec"][list].items())
 }
 
 pub fn is_active(pod: &Value) -> bool {
@@ -93,7 +93,7 @@ pub fn selector(object: &Value) -> Option<String> {
     let mut parts: Vec<String> =
         labels.iter().map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
     for rule in selector.get("matchExpressions").and_then(Value::as_array).into_iter().flatten() {
-        let values: Vec<&str> = super::items(&rule["values"]).iter().filter_map(Value::as_str).collect();
+        let values: Vec<&str> = rule["values"].items().iter().filter_map(Value::as_str).collect();
         let key = rule.str_at(&["key"]);
         let values = values.join(",");
         parts.push(match rule.str_at(&["operator"]) {
@@ -121,7 +121,7 @@ fn readiness_rank(pod: &Value) -> (bool, u8, bool) {
 /// Returns the named container, else the annotated default, else the first. Prints the choice if there were several.
 pub fn container(named: Option<&str>, pod: &Value, is_quiet: bool) -> Result<String> {
     let marked = |(list, mark): (&str, &'static str)| {
-        items(&pod["spec"][list]).iter().map(move |it| format!("{}{mark}", it.str_at(&["name"])))
+        pod["spec"][list].items().iter().map(move |it| format!("{}{mark}", it.str_at(&["name"])))
     };
     let all: Vec<String> = [("containers", ""), ("ephemeralContainers", " (ephem)"), ("initContainers", " (init)")]
         .into_iter()

@@ -15,7 +15,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::fields::items;
 use crate::pod::{self, PodFlags};
 use crate::session::Session;
 
@@ -87,11 +86,11 @@ fn resolve(text: &str, pod: &Value, service: Option<&Value>) -> Result<(u16, u16
     let mut named = None;
     if let Some(service) = service {
         let port =
-            items(&service["spec"]["ports"]).iter().find(|port| port["port"] == target || port["name"] == target);
+            service["spec"]["ports"].items().iter().find(|port| port["port"] == target || port["name"] == target);
         let port = port.with_context(|| format!("Service {} does not have a service port {remote}", service.name()))?;
         (target, named) = (port["targetPort"].clone(), port["port"].as_u64());
     }
-    let mut declared = items(&pod["spec"]["containers"]).iter().flat_map(|container| items(&container["ports"]));
+    let mut declared = pod["spec"]["containers"].items().iter().flat_map(|container| container["ports"].items());
     let number = target.as_u64().or_else(|| declared.find(|port| port["name"] == target)?["containerPort"].as_u64());
     let Some(number) = number.filter(|number| *number > 0) else {
         bail!("Pod '{}' does not have a named port {target}", pod.name());

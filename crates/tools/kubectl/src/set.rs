@@ -9,7 +9,7 @@ use coracle_json::json;
 
 use crate::create::Subjects;
 use crate::errors::{Failures, reworded};
-use crate::fields::{items, label_selector, merge, quantities, set_or_remove, set_some, split_changes, typed};
+use crate::fields::{label_selector, merge, quantities, set_or_remove, set_some, split_changes, typed};
 use crate::selection::{Found, Selection};
 use crate::session::Session;
 use crate::target::Target;
@@ -115,7 +115,7 @@ pub async fn run(session: &Session, command: &Command) -> Result<()> {
                     target.resource.kind.ends_with("RoleBinding"),
                     "setting subjects is only supported for RoleBinding/ClusterRoleBinding"
                 );
-                let old = items(&target.object["subjects"]).to_vec();
+                let old = target.object["subjects"].items().to_vec();
                 target.object["subjects"] =
                     old.iter().chain(added.iter().filter(|it| !old.contains(it))).cloned().collect();
                 Ok(())

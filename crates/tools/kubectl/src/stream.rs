@@ -20,7 +20,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::errors::Exit;
-use crate::fields::items;
 use crate::kubectl_error;
 use crate::listing::escape;
 
@@ -125,7 +124,7 @@ pub fn outcome(status: Option<Value>) -> Result<()> {
         return Ok(());
     }
 
-    let cause = items(&status["details"]["causes"]).iter().find(|cause| cause["reason"] == "ExitCode");
+    let cause = status["details"]["causes"].items().iter().find(|cause| cause["reason"] == "ExitCode");
     let Some(code) = cause.and_then(|cause| cause.str_at(&["message"]).parse::<i32>().ok()) else {
         bail!("{}", status["message"].as_str().unwrap_or("the command failed"));
     };

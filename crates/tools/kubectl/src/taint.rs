@@ -6,7 +6,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::Patch;
 use coracle_json::json;
 
-use crate::fields::{items, set_some};
+use crate::fields::set_some;
 use crate::selection::{Selection, Source};
 use crate::session::Session;
 use crate::write::WriteFlags;
@@ -76,7 +76,7 @@ fn parse(argument: &str) -> Result<Change<'_>> {
 
 fn apply(node: &Value, changes: &[Change<'_>], overwrite: bool) -> Result<Vec<Value>> {
     let mut added = Vec::new();
-    let mut kept = items(&node["spec"]["taints"]).to_vec();
+    let mut kept = node["spec"]["taints"].items().to_vec();
     for Change { text, key, value, effect, removes } in changes {
         let count = kept.len();
         kept.retain(|taint| taint["key"] != *key || !effect.is_empty() && taint["effect"] != *effect);

@@ -9,7 +9,6 @@ use coracle_client::{DynamicApi, ListParams};
 
 use super::connection::Connection;
 use super::output::padded;
-use crate::fields::items;
 use crate::kubectl_error;
 
 #[derive(Debug, Subcommand)]
@@ -127,7 +126,8 @@ async fn pods(connection: &Connection, options: &Options, containers: bool, all:
             let names = all.then(|| pod.namespace()).into_iter().chain([pod.name()]).chain(container);
             rows.push((names.map(String::from).chain(cells(used)).collect(), used));
         };
-        let each = items(&pod["containers"])
+        let each = pod["containers"]
+            .items()
             .iter()
             .map(|container| (container.str_at(&["name"]), amounts(&container["usage"])));
         if containers {

@@ -8,7 +8,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_format::{JsonPath, go_text};
 
 use crate::errors::is_not_found;
-use crate::fields::{duration, items};
+use crate::fields::duration;
 use crate::listing::{RETRY_INTERVAL, wait_for};
 use crate::output::PrintFlags;
 use crate::selection::{Selection, Source};
@@ -113,7 +113,7 @@ impl Goal {
         Ok(match self {
             Self::Created => true,
             Self::Deleted => object.uid() != uid,
-            Self::Condition { kind, status } => items(&object["status"]["conditions"]).iter().any(|condition| {
+            Self::Condition { kind, status } => object["status"]["conditions"].items().iter().any(|condition| {
                 let observed = condition.get("observedGeneration").or(object["status"].get("observedGeneration"));
                 let is_stale =
                     observed.is_some_and(|observed| observed.as_i64() < object["metadata"]["generation"].as_i64());

@@ -4,7 +4,7 @@
 use coracle_api_meta::Value;
 
 use super::storage::newest;
-use super::{Lookup, Request, annotation, set};
+use super::{Lookup, Request, set};
 use coracle_api_meta::object::ObjectExt;
 
 const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
@@ -14,12 +14,12 @@ pub(super) fn mutate(request: &Request<'_>, ingress: &mut Value, lookup: &dyn Lo
     let has_class = ingress.at(&["spec", "ingressClassName"]).is_some_and(|name| !name.is_null());
     if !request.is_create("networking.k8s.io", "ingresses")
         || has_class
-        || annotation(ingress, CLASS_ANNOTATION).is_some()
+        || ingress.annotation(CLASS_ANNOTATION).is_some()
     {
         return;
     }
     let mut classes = lookup.list("networking.k8s.io", "ingressclasses", "");
-    classes.retain(|class| annotation(class, DEFAULT) == Some("true"));
+    classes.retain(|class| class.annotation(DEFAULT) == Some("true"));
     if let (Some(class), Some(spec)) = (newest(classes), ingress.get_mut("spec")) {
         set(spec, "ingressClassName", class.name());
     }

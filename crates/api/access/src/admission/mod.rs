@@ -244,10 +244,6 @@ fn list<'a>(object: &'a Value, path: &[&str]) -> impl Iterator<Item = &'a Value>
     object.at(path).and_then(Value::as_array).into_iter().flatten().inspect(|_| coracle_budget::spend(STEPS_PER_ITEM))
 }
 
-fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
-    object.annotations()?.get(key)?.as_str()
-}
-
 /// Returns the object in `field`, inserting an empty one if it is missing. Returns `None` if `object` is not an object.
 fn ensure_object<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map> {
     let slot = object.as_object_mut()?.entry(field).or_insert_with(|| Value::Object(Map::new()));

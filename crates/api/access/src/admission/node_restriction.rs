@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, Status, Value};
 
-use super::{Lookup, MIRROR_POD, Operation, Request, annotation, list};
+use super::{Lookup, MIRROR_POD, Operation, Request, list};
 use crate::Attributes;
 use crate::node::{node_name, references};
 
@@ -118,7 +118,7 @@ impl NodeRequest<'_> {
 
     fn mirror_pod(&self, pod: &Value) -> Result<(), Status> {
         let name = self.name;
-        if annotation(pod, MIRROR_POD).is_none() {
+        if pod.annotation(MIRROR_POD).is_none() {
             return self.reject(format!(
                 "pod does not have {MIRROR_POD:?} annotation, node {name:?} can only create mirror pods"
             ));

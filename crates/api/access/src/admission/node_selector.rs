@@ -7,7 +7,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, Status, Value, names};
 
 use super::plugins::Settings;
-use super::{Lookup, Request, annotation, ensure_object};
+use super::{Lookup, Request, ensure_object};
 
 const ANNOTATION: &str = "scheduler.alpha.kubernetes.io/node-selector";
 const CLUSTER: &str = "clusterDefaultNodeSelector";
@@ -41,7 +41,7 @@ fn namespace_selector(request: &Request<'_>, lookup: &dyn Lookup, settings: &Set
     let name = request.namespace;
     let missing = || Status::not_found(&Gvr::new("", "v1", "namespaces"), name);
     let namespace = lookup.find("", "namespaces", "", name).ok_or_else(missing)?;
-    match annotation(&namespace, ANNOTATION) {
+    match namespace.annotation(ANNOTATION) {
         Some(text) => parse(text),
         None => parse(settings.node_selectors.get(CLUSTER).map_or("", String::as_str)),
     }

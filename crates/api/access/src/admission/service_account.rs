@@ -7,7 +7,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
 
-use super::{Lookup, MIRROR_POD, Operation, Request, annotation, list, push, set};
+use super::{Lookup, MIRROR_POD, Operation, Request, list, push, set};
 use crate::node::references;
 
 const DEFAULT: &str = "default";
@@ -29,7 +29,7 @@ fn account(request: &Request<'_>, name: &str, lookup: &dyn Lookup) -> Result<Arc
 
 pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup) -> Result<(), Status> {
     let has_spec = pod.get("spec").is_some_and(Value::is_object);
-    if !request.is_create("", "pods") || annotation(pod, MIRROR_POD).is_some() || !has_spec {
+    if !request.is_create("", "pods") || pod.annotation(MIRROR_POD).is_some() || !has_spec {
         return Ok(());
     }
     // `serviceAccount` is the deprecated name of the field; conversion keeps the two equal.
@@ -95,7 +95,7 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
         return Ok(());
     }
     let name = pod.str_at(&["spec", "serviceAccountName"]);
-    if !ephemeral && annotation(pod, MIRROR_POD).is_some() {
+    if !ephemeral && pod.annotation(MIRROR_POD).is_some() {
         return mirror(request, pod, name);
     }
     if name.is_empty() {
@@ -103,7 +103,7 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
         return Err(request.forbidden(&reason));
     }
     let account = account(request, name, lookup)?;
-    let enforced = annotation(&account, ENFORCE_SECRETS);
+    let enforced = account.annotation(ENFORCE_SECRETS);
     if !enforced.is_some_and(|text| matches!(text, "1" | "t" | "T" | "TRUE" | "true" | "True")) {
         return Ok(());
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Quantity, Status, Value};
 
-use super::{Lookup, Operation, Request, ResourceList, annotation, list, push, set};
+use super::{Lookup, Operation, Request, ResourceList, list, push, set};
 
 const DEFAULT: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
@@ -29,11 +29,11 @@ pub(super) fn newest(mut objects: Vec<Arc<Value>>) -> Option<Arc<Value>> {
 
 pub(super) fn default_class(request: &Request<'_>, claim: &mut Value, lookup: &dyn Lookup) {
     let has_class = claim.at(&["spec", "storageClassName"]).is_some_and(|name| !name.is_null());
-    if !request.is_create("", "persistentvolumeclaims") || has_class || annotation(claim, CLASS_ANNOTATION).is_some() {
+    if !request.is_create("", "persistentvolumeclaims") || has_class || claim.annotation(CLASS_ANNOTATION).is_some() {
         return;
     }
     let mut classes = lookup.list("storage.k8s.io", "storageclasses", "");
-    classes.retain(|class| DEFAULT.iter().any(|key| annotation(class, key) == Some("true")));
+    classes.retain(|class| DEFAULT.iter().any(|key| class.annotation(key) == Some("true")));
     if let (Some(class), Some(spec)) = (newest(classes), claim.get_mut("spec")) {
         set(spec, "storageClassName", class.name());
     }
@@ -52,7 +52,7 @@ pub(super) fn protect(request: &Request<'_>, object: &mut Value) {
 
 /// Returns a PVC's storage class from the beta annotation, or else from the field.
 pub(super) fn class_of(claim: &Value) -> &str {
-    annotation(claim, CLASS_ANNOTATION).unwrap_or_else(|| claim.str_at(&["spec", "storageClassName"]))
+    claim.annotation(CLASS_ANNOTATION).unwrap_or_else(|| claim.str_at(&["spec", "storageClassName"]))
 }
 
 pub(super) fn validate_resize(request: &Request<'_>, claim: &Value, lookup: &dyn Lookup) -> Result<(), Status> {

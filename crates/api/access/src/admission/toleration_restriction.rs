@@ -1,12 +1,12 @@
 //! PodTolerationRestriction: applies a namespace's default tolerations and enforces its whitelist.
 //! Source: `plugin/pkg/admission/podtolerationrestriction`.
 
-use coracle_api_meta::{Gvr, Status, Value};
+use coracle_api_meta::{Gvr, ObjectExt as _, Status, Value};
 use coracle_json::json;
 
 use super::plugins::Settings;
 use super::quota::is_best_effort;
-use super::{Lookup, Operation, Request, annotation, list, set, tolerations};
+use super::{Lookup, Operation, Request, list, set, tolerations};
 
 const DEFAULT: &str = "scheduler.alpha.kubernetes.io/defaultTolerations";
 const ALLOWED: &str = "scheduler.alpha.kubernetes.io/tolerationsWhitelist";
@@ -32,7 +32,7 @@ fn internal_error(reason: impl Into<String>) -> Status {
 fn namespace_tolerations(request: &Request<'_>, lookup: &dyn Lookup, key: &str) -> Result<Option<Vec<Value>>, Status> {
     let missing = || Status::not_found(&Gvr::new("", "v1", "namespaces"), request.namespace);
     let namespace = lookup.find("", "namespaces", "", request.namespace).ok_or_else(missing)?;
-    match annotation(&namespace, key) {
+    match namespace.annotation(key) {
         None => Ok(None),
         Some("") => Ok(Some(Vec::new())),
         Some(text) => match coracle_json::from_str(text) {

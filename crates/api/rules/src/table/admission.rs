@@ -7,7 +7,7 @@ use jiff::Timestamp;
 
 use super::Column;
 use super::duration::age;
-use super::rows::{AGE, NAME, Table, condition, count, int, integer, list, text, text_or};
+use super::rows::{AGE, NAME, Table, condition, count, int, integer, text, text_or};
 
 const WEBHOOKS: &[Column] = &[NAME, integer("Webhooks"), AGE];
 const BINDING: &[Column] = &[NAME, text("PolicyName"), text("ParamRef"), AGE];
@@ -94,8 +94,8 @@ fn selector_text(selector: &Value) -> String {
     let labels: BTreeMap<&str, &str> =
         labels.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default())).collect();
     let labels: String = labels.iter().map(|(key, value)| format!("{key}: {value},")).collect();
-    let terms = list(selector, &["matchExpressions"]).iter().map(|term| {
-        let values: Vec<&str> = list(term, &["values"]).iter().filter_map(Value::as_str).collect();
+    let terms = selector.items_at(&["matchExpressions"]).iter().map(|term| {
+        let values: Vec<&str> = term.items_at(&["values"]).iter().filter_map(Value::as_str).collect();
         let key = term.str_at(&["key"]);
         let operator = term.str_at(&["operator"]);
         let values = values.join(" ");

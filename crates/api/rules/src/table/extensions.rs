@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt, Value};
 use jiff::Timestamp;
 
 use super::Column;
-use super::rows::{CREATED_AT, NAME, Table, flag, has_true_condition, labels, list, text, text_or, wide};
+use super::rows::{CREATED_AT, NAME, Table, flag, has_true_condition, labels, text, text_or, wide};
 
 pub(crate) const CRD: Table = (
     const {
@@ -71,14 +71,15 @@ fn migration(migration: &Value, _: Timestamp) -> Vec<Value> {
 }
 
 fn crd(crd: &Value, _: Timestamp) -> Vec<Value> {
-    let served = list(crd, &["spec", "versions"]).iter().filter(|version| flag(version, &["served"]));
+    let served = crd.items_at(&["spec", "versions"]).iter().filter(|version| flag(version, &["served"]));
     let label = |version: &Value| {
         [version.str_at(&["name"]), if flag(version, &["storage"]) { "(storage)" } else { "" }].concat()
     };
     let mut versions: Vec<String> = served.map(label).collect();
     versions.sort();
 
-    let short_names: Vec<&str> = list(crd, &["spec", "names", "shortNames"]).iter().filter_map(Value::as_str).collect();
+    let short_names: Vec<&str> =
+        crd.items_at(&["spec", "names", "shortNames"]).iter().filter_map(Value::as_str).collect();
     vec![
         crd.name().into(),
         crd.str_at(&["spec", "scope"]).into(),

@@ -5,8 +5,8 @@ use jiff::Timestamp;
 
 use super::duration::{age, human, since};
 use super::rows::{
-    AGE, NAME, NAME_AGE, Table, boolean, condition, containers, count, flag, format_scalar, int, integer, is_deleting,
-    join_truncated, labels, list, name_age, selector, text, text_or, wide,
+    AGE, NAME, NAME_AGE, Table, boolean, condition, containers, count, flag, format_scalar, int, integer,
+    join_truncated, labels, name_age, selector, text, text_or, wide,
 };
 use super::{Column, pod, storage, workloads};
 
@@ -91,7 +91,7 @@ pub(crate) fn table(kind: &str) -> Option<Table> {
 // Services and their endpoints.
 
 fn load_balancer_addresses(object: &Value) -> String {
-    let ingress = list(object, &["status", "loadBalancer", "ingress"]).iter();
+    let ingress = object.items_at(&["status", "loadBalancer", "ingress"]).iter();
     let mut names: Vec<&str> = ingress.map(|item| text_or(item, &["ip"], item.str_at(&["hostname"]))).collect();
     names.retain(|name| !name.is_empty());
     names.sort();
@@ -100,7 +100,7 @@ fn load_balancer_addresses(object: &Value) -> String {
 }
 
 fn external_ip(service: &Value) -> String {
-    let external_ips: Vec<&str> = list(service, &["spec", "externalIPs"]).iter().filter_map(Value::as_str).collect();
+    let external_ips: Vec<&str> = service.items_at(&["spec", "externalIPs"]).iter().filter_map(Value::as_str).collect();
     let or = |text: String, none: &str| if text.is_empty() { none.to_owned() } else { text };
     match service.str_at(&["spec", "type"]) {
         "ClusterIP" | "NodePort" => or(external_ips.join(","), "<none>"),
@@ -116,7 +116,7 @@ fn external_ip(service: &Value) -> String {
 }
 
 fn service(object: &Value, now: Timestamp) -> Vec<Value> {
-    let ports = list(object, &["spec", "ports"]).iter().map(|port| {
+    let ports = object.items_at(&["spec", "ports"]).iter().map(|port| {
         let number = int(port, &["port"]);
         let protocol = port.str_at(&["protocol"]);
         match int(port, &["nodePort"]) {
@@ -125,7 +125,7 @@ fn service(object: &Value, now: Timestamp) -> Vec<Value> {
         }
     });
     let ports = ports.collect::<Vec<_>>().join(",");
-    let ips = list(object, &["spec", "clusterIPs"]);
+    let ips = object.items_at(&["spec", "clusterIPs"]);
     vec![
         object.name().into(),
         object.str_at(&["spec", "type"]).into(),
@@ -140,13 +140,13 @@ fn service(object: &Value, now: Timestamp) -> Vec<Value> {
 const ENDPOINTS_MAX: usize = 3;
 
 fn endpoints(object: &Value, now: Timestamp) -> Vec<Value> {
-    let subsets = list(object, &["subsets"]);
+    let subsets = object.items_at(&["subsets"]);
     // Addresses times ports can be very large, so format only the first few and count the rest.
     let mut first = Vec::new();
     let mut count = 0_usize;
     for subset in subsets {
-        let addresses = list(subset, &["addresses"]);
-        let ports = list(subset, &["ports"]);
+        let addresses = subset.items_at(&["addresses"]);
+        let ports = subset.items_at(&["ports"]);
         count += addresses.len() * ports.len().max(1);
         let ips = || addresses.iter().map(|address| address.str_at(&["ip"]));
         let bare = ips().filter(|_| ports.is_empty()).map(str::to_owned);
@@ -169,16 +169,18 @@ fn host_port(ip: &str, port: i64) -> String {
 }
 
 fn endpoint_slice(object: &Value, now: Timestamp) -> Vec<Value> {
-    let ports: Vec<String> = list(object, &["ports"])
+    let ports: Vec<String> = object
+        .items_at(&["ports"])
         .iter()
         .map(|port| {
             let name = port.get("name").and_then(Value::as_str);
             format_scalar(port.get("port")).unwrap_or_else(|| name.unwrap_or("*").to_owned())
         })
         .collect();
-    let addresses: Vec<String> = list(object, &["endpoints"])
+    let addresses: Vec<String> = object
+        .items_at(&["endpoints"])
         .iter()
-        .flat_map(|endpoint| list(endpoint, &["addresses"]))
+        .flat_map(|endpoint| endpoint.items_at(&["addresses"]))
         .filter_map(|address| address.as_str().map(str::to_owned))
         .collect();
     let summarize = |items: &[String]| {
@@ -208,7 +210,7 @@ fn node(object: &Value, now: Timestamp) -> Vec<Value> {
         status.push_str(",SchedulingDisabled");
     }
     let address = |kind: &str| {
-        let all = list(object, &["status", "addresses"]).iter();
+        let all = object.items_at(&["status", "addresses"]).iter();
         all.filter(|item| item.str_at(&["type"]) == kind)
             .map(|item| item.str_at(&["address"]))
             .next()
@@ -342,7 +344,7 @@ fn quota(object: &Value, now: Timestamp) -> Vec<Value> {
 }
 
 fn component_status(object: &Value, _: Timestamp) -> Vec<Value> {
-    let healthy = list(object, &["conditions"]).iter().find(|item| item.str_at(&["type"]) == "Healthy");
+    let healthy = object.items_at(&["conditions"]).iter().find(|item| item.str_at(&["type"]) == "Healthy");
     let status = match healthy {
         None => "Unknown",
         Some(healthy) if healthy.str_at(&["status"]) == "True" => "Healthy",
@@ -355,7 +357,7 @@ fn component_status(object: &Value, _: Timestamp) -> Vec<Value> {
 // Networking.
 
 fn ingress(object: &Value, now: Timestamp) -> Vec<Value> {
-    let rules = list(object, &["spec", "rules"]);
+    let rules = object.items_at(&["spec", "rules"]);
     let hosts = rules.iter().enumerate().map(|(index, rule)| (index, rule.str_at(&["host"])));
     let first: Vec<(usize, &str)> = hosts.filter(|(_, host)| !host.is_empty()).take(ENDPOINTS_MAX).collect();
     let names = first.iter().map(|(_, host)| *host).collect::<Vec<_>>().join(",");
@@ -367,7 +369,7 @@ fn ingress(object: &Value, now: Timestamp) -> Vec<Value> {
         }
         Some(_) => names,
     };
-    let tls = !list(object, &["spec", "tls"]).is_empty();
+    let tls = !object.items_at(&["spec", "tls"]).is_empty();
     vec![
         object.name().into(),
         text_or(object, &["spec", "ingressClassName"], "<none>").into(),
@@ -399,7 +401,7 @@ fn network_policy(object: &Value, now: Timestamp) -> Vec<Value> {
 }
 
 fn service_cidr(object: &Value, now: Timestamp) -> Vec<Value> {
-    let cidrs: Vec<&str> = list(object, &["spec", "cidrs"]).iter().filter_map(Value::as_str).collect();
+    let cidrs: Vec<&str> = object.items_at(&["spec", "cidrs"]).iter().filter_map(Value::as_str).collect();
     vec![object.name().into(), cidrs.join(",").into(), age(object, now).into()]
 }
 
@@ -423,7 +425,7 @@ fn ip_address(object: &Value, _: Timestamp) -> Vec<Value> {
 
 fn role_binding(object: &Value, now: Timestamp) -> Vec<Value> {
     let subjects_of = |kind: &str| -> Value {
-        let subjects = list(object, &["subjects"]).iter().filter(|subject| subject.str_at(&["kind"]) == kind);
+        let subjects = object.items_at(&["subjects"]).iter().filter(|subject| subject.str_at(&["kind"]) == kind);
         let names = subjects.map(|subject| match (kind, subject.str_at(&["namespace"])) {
             ("ServiceAccount", namespace) => format!("{namespace}/{}", subject.str_at(&["name"])),
             _ => subject.str_at(&["name"]).to_owned(),
@@ -505,15 +507,15 @@ fn runtime_class(object: &Value, now: Timestamp) -> Vec<Value> {
 
 fn resource_claim(object: &Value, now: Timestamp) -> Vec<Value> {
     let mut states = Vec::new();
-    if is_deleting(object) {
+    if object.is_deleting() {
         states.push("deleted");
     }
     if object.at(&["status", "allocation"]).is_some_and(Value::is_object) {
         states.push("allocated");
-        if !list(object, &["status", "reservedFor"]).is_empty() {
+        if !object.items_at(&["status", "reservedFor"]).is_empty() {
             states.push("reserved");
         }
-    } else if !is_deleting(object) {
+    } else if !object.is_deleting() {
         states.push("pending");
     }
     vec![object.name().into(), states.join(",").into(), age(object, now).into()]

@@ -6,7 +6,7 @@ use coracle_api_meta::{ObjectExt, Value};
 use jiff::Timestamp;
 
 use super::duration::{age, since};
-use super::rows::{AGE, NAME, Table, flag, has_true_condition, int, is_deleting, list, text, text_or, wide};
+use super::rows::{AGE, NAME, Table, flag, has_true_condition, int, text, text_or, wide};
 use crate::resources::is_sidecar;
 
 pub(crate) const TABLE: Table = (
@@ -45,7 +45,7 @@ fn row(pod: &Value, now: Timestamp) -> Vec<Value> {
     let mut summary = Summary {
         reason: initial_reason(pod),
         ready: 0,
-        total: list(pod, &["spec", "containers"]).len(),
+        total: pod.items_at(&["spec", "containers"]).len(),
         restarts: 0,
         last_restart: "",
     };
@@ -56,7 +56,7 @@ fn row(pod: &Value, now: Timestamp) -> Vec<Value> {
         summary.last_restart = sidecars.last_restart;
         containers(pod, &mut summary);
     }
-    if is_deleting(pod) {
+    if pod.is_deleting() {
         if pod.str_at(&["status", "reason"]) == "NodeLost" {
             summary.reason = "Unknown".to_owned();
         } else if !matches!(pod.str_at(&["status", "phase"]), "Failed" | "Succeeded") {
@@ -68,7 +68,7 @@ fn row(pod: &Value, now: Timestamp) -> Vec<Value> {
     } else {
         summary.restarts.to_string()
     };
-    let ip = list(pod, &["status", "podIPs"]).first().map_or("<none>", |ip| text_or(ip, &["ip"], "<none>"));
+    let ip = pod.items_at(&["status", "podIPs"]).first().map_or("<none>", |ip| text_or(ip, &["ip"], "<none>"));
     vec![
         pod.name().into(),
         format!("{}/{}", summary.ready, summary.total).into(),
@@ -83,7 +83,7 @@ fn row(pod: &Value, now: Timestamp) -> Vec<Value> {
 }
 
 fn initial_reason(pod: &Value) -> String {
-    let gated = list(pod, &["status", "conditions"]).iter().any(|condition| {
+    let gated = pod.items_at(&["status", "conditions"]).iter().any(|condition| {
         condition.str_at(&["type"]) == "PodScheduled" && condition.str_at(&["reason"]) == "SchedulingGated"
     });
     if gated {
@@ -94,12 +94,12 @@ fn initial_reason(pod: &Value) -> String {
 
 /// Takes the reason from the first unfinished init container. Returns whether there is one, and the sidecars' summary.
 fn init_containers<'v>(pod: &'v Value, summary: &mut Summary<'v>, mut sidecars: Summary<'v>) -> (bool, Summary<'v>) {
-    let specs = list(pod, &["spec", "initContainers"]);
+    let specs = pod.items_at(&["spec", "initContainers"]);
     let sidecar_names: Vec<&str> =
         specs.iter().filter(|container| is_sidecar(container)).map(|container| container.str_at(&["name"])).collect();
     summary.total += sidecar_names.len();
     let sidecar_names: BTreeSet<&str> = sidecar_names.into_iter().collect();
-    for (index, status) in list(pod, &["status", "initContainerStatuses"]).iter().enumerate() {
+    for (index, status) in pod.items_at(&["status", "initContainerStatuses"]).iter().enumerate() {
         let sidecar = sidecar_names.contains(status.str_at(&["name"]));
         summary.count_restarts(status);
         if sidecar {
@@ -138,7 +138,7 @@ fn termination_reason(state: &Value) -> String {
 fn containers<'v>(pod: &'v Value, summary: &mut Summary<'v>) {
     let mut running = false;
     let mut failure = String::new();
-    for status in list(pod, &["status", "containerStatuses"]).iter().rev() {
+    for status in pod.items_at(&["status", "containerStatuses"]).iter().rev() {
         summary.count_restarts(status);
         let waiting = status.str_at(&["state", "waiting", "reason"]);
         let terminated = status.at(&["state", "terminated"]).filter(|state| state.is_object());
@@ -166,7 +166,7 @@ fn containers<'v>(pod: &'v Value, summary: &mut Summary<'v>) {
 }
 
 fn readiness_gates(pod: &Value) -> String {
-    let gates = list(pod, &["spec", "readinessGates"]);
+    let gates = pod.items_at(&["spec", "readinessGates"]);
     if gates.is_empty() {
         return "<none>".to_owned();
     }

@@ -80,10 +80,6 @@ pub(crate) fn flag(object: &Value, path: &[&str]) -> bool {
     object.at(path).and_then(Value::as_bool).unwrap_or_default()
 }
 
-pub(crate) fn list<'v>(object: &'v Value, path: &[&str]) -> &'v [Value] {
-    object.at(path).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
-}
-
 pub(crate) fn count(object: &Value, path: &[&str]) -> i64 {
     match object.at(path) {
         Some(Value::Array(items)) => items.len() as i64,
@@ -132,7 +128,7 @@ pub(crate) fn selector(selector: Option<&Value>) -> String {
 
 /// Returns the container names and images of a pod template, each joined by commas.
 pub(crate) fn containers(template: Option<&Value>) -> (String, String) {
-    let containers = template.map(|template| list(template, &["spec", "containers"])).unwrap_or_default();
+    let containers = template.map(|template| template.items_at(&["spec", "containers"])).unwrap_or_default();
     let join = |field: &str| containers.iter().map(|item| item.str_at(&[field])).collect::<Vec<_>>().join(",");
     (join("name"), join("image"))
 }
@@ -143,12 +139,8 @@ pub(crate) fn join_truncated(items: &[String], max: usize) -> String {
     if items.len() > max { format!("{first} + {} more...", items.len() - max) } else { first }
 }
 
-pub(crate) fn is_deleting(object: &Value) -> bool {
-    object.at(&["metadata", "deletionTimestamp"]).is_some_and(|timestamp| !timestamp.is_null())
-}
-
 pub(crate) fn condition<'v>(object: &'v Value, kind: &str) -> Option<&'v Value> {
-    list(object, &["status", "conditions"]).iter().find(|condition| condition.str_at(&["type"]) == kind)
+    object.items_at(&["status", "conditions"]).iter().find(|condition| condition.str_at(&["type"]) == kind)
 }
 
 pub(crate) fn has_true_condition(object: &Value, kind: &str) -> bool {

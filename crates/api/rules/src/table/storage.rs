@@ -7,9 +7,7 @@ use jiff::Timestamp;
 
 use super::Column;
 use super::duration::age;
-use super::rows::{
-    AGE, NAME, Table, boolean, count, flag, format_scalar, integer, is_deleting, list, text, text_or, wide,
-};
+use super::rows::{AGE, NAME, Table, boolean, count, flag, format_scalar, integer, text, text_or, wide};
 
 pub(crate) fn table(kind: &str) -> Option<Table> {
     Some(match kind {
@@ -93,7 +91,7 @@ fn access_modes(modes: &[Value]) -> String {
 }
 
 fn phase(object: &Value) -> &str {
-    if is_deleting(object) { "Terminating" } else { object.str_at(&["status", "phase"]) }
+    if object.is_deleting() { "Terminating" } else { object.str_at(&["status", "phase"]) }
 }
 
 /// Returns the storage class from the beta annotation, or else from the field.
@@ -113,7 +111,7 @@ fn volume(object: &Value, now: Timestamp) -> Vec<Value> {
     vec![
         object.name().into(),
         format_scalar(object.at(&["spec", "capacity", "storage"])).unwrap_or_else(|| "0".to_owned()).into(),
-        access_modes(list(object, &["spec", "accessModes"])).into(),
+        access_modes(object.items_at(&["spec", "accessModes"])).into(),
         object.str_at(&["spec", "persistentVolumeReclaimPolicy"]).into(),
         phase(object).into(),
         claim.unwrap_or_default().into(),
@@ -134,7 +132,7 @@ fn claim(object: &Value, now: Timestamp) -> Vec<Value> {
         phase(object).into(),
         volume.into(),
         if bound { capacity() } else { String::new() }.into(),
-        if bound { access_modes(list(object, &["status", "accessModes"])) } else { String::new() }.into(),
+        if bound { access_modes(object.items_at(&["status", "accessModes"])) } else { String::new() }.into(),
         class(object).into(),
         attributes(object).into(),
         age(object, now).into(),
@@ -195,7 +193,8 @@ fn csi_driver(object: &Value, now: Timestamp) -> Vec<Value> {
     let tokens = spec("tokenRequests")
         .and_then(Value::as_array)
         .map(|requests| requests.iter().map(|request| request.str_at(&["audience"])).collect::<Vec<_>>().join(","));
-    let modes: Vec<&str> = list(object, &["spec", "volumeLifecycleModes"]).iter().filter_map(Value::as_str).collect();
+    let modes: Vec<&str> =
+        object.items_at(&["spec", "volumeLifecycleModes"]).iter().filter_map(Value::as_str).collect();
     vec![
         object.name().into(),
         spec("attachRequired").and_then(Value::as_bool).unwrap_or(true).into(),

@@ -6,8 +6,7 @@ use jiff::Timestamp;
 use super::Column;
 use super::duration::{age, human, since};
 use super::rows::{
-    AGE, NAME, Table, containers, format_scalar, has_true_condition, int, integer, is_deleting, labels, list, selector,
-    text, wide,
+    AGE, NAME, Table, containers, format_scalar, has_true_condition, int, integer, labels, selector, text, wide,
 };
 
 const CONTAINERS: Column = wide("Containers");
@@ -147,7 +146,7 @@ fn daemon_set(object: &Value, now: Timestamp) -> Vec<Value> {
 }
 
 fn controller_revision(object: &Value, now: Timestamp) -> Vec<Value> {
-    let owners = list(object, &["metadata", "ownerReferences"]);
+    let owners = object.items_at(&["metadata", "ownerReferences"]);
     let owner = owners.iter().find(|owner| owner.get("controller").and_then(Value::as_bool) == Some(true));
     let owner = owner.map_or_else(
         || "<none>".to_owned(),
@@ -200,7 +199,7 @@ fn job_status(job: &Value) -> &'static str {
     };
     match find(&states) {
         Some(terminal) => terminal,
-        None if is_deleting(job) => "Terminating",
+        None if job.is_deleting() => "Terminating",
         None => find(&later).unwrap_or("Running"),
     }
 }
@@ -225,7 +224,7 @@ fn cron_job(object: &Value, now: Timestamp) -> Vec<Value> {
         object.str_at(&["spec", "schedule"]).into(),
         spec("timeZone").and_then(Value::as_str).unwrap_or("<none>").into(),
         suspend.into(),
-        (list(object, &["status", "active"]).len() as i64).into(),
+        (object.items_at(&["status", "active"]).len() as i64).into(),
         if last.is_empty() { "<none>".to_owned() } else { since(last, now) }.into(),
         age(object, now).into(),
         names.into(),
@@ -264,7 +263,7 @@ fn autoscaler(object: &Value, now: Timestamp) -> Vec<Value> {
     vec![
         object.name().into(),
         format!("{}/{}", target.str_at(&["kind"]), target.str_at(&["name"])).into(),
-        metrics(list(&object, &["spec", "metrics"]), list(&object, &["status", "currentMetrics"])).into(),
+        metrics(object.items_at(&["spec", "metrics"]), object.items_at(&["status", "currentMetrics"])).into(),
         format_scalar(object.at(&["spec", "minReplicas"])).unwrap_or_else(|| "<unset>".to_owned()).into(),
         int(&object, &["spec", "maxReplicas"]).into(),
         int(&object, &["status", "currentReplicas"]).into(),

@@ -36,10 +36,6 @@ pub(super) async fn errors(attempt: &Attempt<'_>, object: &Value) -> Vec<FieldEr
     }
 }
 
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
 /// Returns an error unless the namespace has the label that permits admin access.
 fn label_error(attempt: &Attempt<'_>, path: &FieldPath) -> Option<FieldError> {
     let namespace = View(attempt.chain).find("", "namespaces", "", &attempt.target.namespace);
@@ -54,7 +50,7 @@ fn validate_admin_access(attempt: &Attempt<'_>, spec: &Value) -> Vec<FieldError>
         // v1beta1 has no `exactly`.
         [&request["exactly"], request].iter().any(|request| request["adminAccess"] == true)
     };
-    let found = items(&spec["devices"]["requests"]).iter().position(wants_admin_access);
+    let found = spec["devices"]["requests"].items().iter().position(wants_admin_access);
     let path = |index| FieldPath::new("spec").child("devices").child("requests").index(index).child("adminAccess");
     found.and_then(|index| label_error(attempt, &path(index))).into_iter().collect()
 }
@@ -62,7 +58,7 @@ fn validate_admin_access(attempt: &Attempt<'_>, spec: &Value) -> Vec<FieldError>
 async fn validate_allocation(attempt: &Attempt<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let granted = |status: &Value| {
-        items(&status["allocation"]["devices"]["results"]).iter().position(|result| result["adminAccess"] == true)
+        status["allocation"]["devices"]["results"].items().iter().position(|result| result["adminAccess"] == true)
     };
     let status = FieldPath::new("status");
     if let (Some(index), None) = (granted(new), granted(old)) {
@@ -137,8 +133,8 @@ async fn authorization_error(
 /// Returns the drivers of devices whose status was added, removed or changed.
 fn changed_drivers<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
     let differs = |from: &'a Value, than: &'a Value| {
-        let rest = items(&than["devices"]);
-        items(&from["devices"]).iter().filter(|device| !rest.contains(device)).map(|device| device.str_at(&["driver"]))
+        let rest = than["devices"].items();
+        from["devices"].items().iter().filter(|device| !rest.contains(device)).map(|device| device.str_at(&["driver"]))
     };
     differs(new, old).chain(differs(old, new)).collect()
 }
@@ -146,9 +142,9 @@ fn changed_drivers<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
 /// Returns whether the user is a service account on the single node that the devices were allocated for.
 fn is_on_node_of(attempt: &Attempt<'_>, allocation: &Value) -> bool {
     let user = &attempt.ctx.user;
-    let [term] = items(&allocation["nodeSelector"]["nodeSelectorTerms"]) else { return false };
-    let ([], [field]) = (items(&term["matchExpressions"]), items(&term["matchFields"])) else { return false };
-    let ([node], Some([user_node])) = (items(&field["values"]), user.extra.get(NODE_NAME).map(Vec::as_slice)) else {
+    let [term] = allocation["nodeSelector"]["nodeSelectorTerms"].items() else { return false };
+    let ([], [field]) = (term["matchExpressions"].items(), term["matchFields"].items()) else { return false };
+    let ([node], Some([user_node])) = (field["values"].items(), user.extra.get(NODE_NAME).map(Vec::as_slice)) else {
         return false;
     };
     let is_name = field["key"] == "metadata.name" && field["operator"] == "In";

@@ -148,7 +148,7 @@ fn ready_pod(store: &dyn Store, service: &Value, port: u16) -> Option<SocketAddr
     let labels = service["spec"]["selector"].as_object().filter(|labels| !labels.is_empty())?;
     let selector =
         LabelSelector::from_pairs(labels.iter().filter_map(|(key, value)| Some((key.as_str(), value.as_str()?))));
-    let service_port = items(&service["spec"]["ports"]).find(|it| it["port"].as_u64() == Some(port.into()))?;
+    let service_port = service["spec"]["ports"].items().iter().find(|it| it["port"].as_u64() == Some(port.into()))?;
 
     let entries = store.local_range("pods", &object_key(service.namespace(), ""));
     let selected = entries.iter().filter(|entry| EntryCache::of(entry).match_labels(entry, &selector));
@@ -159,22 +159,20 @@ fn ready_pod(store: &dyn Store, service: &Value, port: u16) -> Option<SocketAddr
 
 /// Returns `None` unless the pod would be a ready endpoint.
 fn address_of(pod: &Value, target_port: &Value) -> Option<SocketAddr> {
-    items(&pod["status"]["conditions"])
+    pod["status"]["conditions"]
+        .items()
+        .iter()
         .find(|condition| condition["type"] == "Ready" && condition["status"] == "True")?;
     if !pod.meta_str("deletionTimestamp").is_empty() {
         return None;
     }
 
-    let mut ports = items(&pod["spec"]["containers"]).flat_map(|container| items(&container["ports"]));
+    let mut ports = pod["spec"]["containers"].items().iter().flat_map(|container| container["ports"].items().iter());
     let port =
         target_port.as_u64().or_else(|| ports.find(|port| port["name"] == *target_port)?["containerPort"].as_u64())?;
     // The API would reject the other addresses in a slice.
     let ip = pod.str_at(&["status", "podIP"]).parse().ok().filter(|ip| is_global(*ip))?;
     Some(SocketAddr::new(ip, port.try_into().ok()?))
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 #[cfg(test)]

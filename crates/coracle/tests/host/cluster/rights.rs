@@ -94,14 +94,12 @@ fn get(host: &Host, url: &str) -> Result<Value> {
     Ok(coracle_json::from_slice(host.sh(&format!("curl -fsSk -H 'Authorization: Bearer {TOKEN}' {url}"))?.as_bytes())?)
 }
 
-fn items<'a>(object: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    object[field].as_array().into_iter().flatten()
-}
-
 /// Returns what the bindings grant, and what roles add to `view`, `edit` and `admin`.
 fn bound(host: &Host, server: &str) -> Result<Vec<Grant>> {
     let list = |plural: &str| -> Result<Vec<Value>> {
-        Ok(items(&get(host, &format!("{server}/apis/rbac.authorization.k8s.io/v1/{plural}"))?, "items")
+        Ok(get(host, &format!("{server}/apis/rbac.authorization.k8s.io/v1/{plural}"))?["items"]
+            .items()
+            .iter()
             .cloned()
             .collect())
     };
@@ -116,7 +114,7 @@ fn bound(host: &Host, server: &str) -> Result<Vec<Grant>> {
         let is_named =
             |role: &&Value| (role.namespace(), role.name()) == (namespace, binding.str_at(&["roleRef", "name"]));
         let Some(role) = roles.iter().find(is_named) else { continue };
-        for subject in items(&binding, "subjects") {
+        for subject in binding["subjects"].items() {
             let parts = [subject.str_at(&["namespace"]), subject.str_at(&["name"])];
             add(parts.join("/").trim_start_matches('/'), binding.namespace(), role);
         }
@@ -135,7 +133,7 @@ fn administrators(host: &Host) -> Result<Vec<Grant>> {
     let log = std::fs::read_to_string(host.machine.dir().join("audit.log"))?;
     let events = log.lines().filter_map(|line| coracle_json::from_slice::<Value>(line.as_bytes()).ok());
     let is_master =
-        |event: &Value| items(&event["user"], "groups").any(|group| group.as_str() == Some("system:masters"));
+        |event: &Value| event["user"]["groups"].items().iter().any(|group| group.as_str() == Some("system:masters"));
     let users: BTreeSet<String> =
         events.filter(is_master).map(|event| event.str_at(&["user", "username"]).to_owned()).collect();
     let everything = |identity| Grant { identity, namespace: String::new(), rule: rule(&["*"], "*.*", "") };
@@ -146,12 +144,14 @@ fn administrators(host: &Host) -> Result<Vec<Grant>> {
 /// for collections.
 fn beyond_upstreams_node(host: &Host) -> Result<Vec<Grant>> {
     let groups = get(host, &format!("{OURS}/apis"))?;
-    let versions =
-        items(&groups, "groups").map(|group| format!("apis/{}", group.str_at(&["preferredVersion", "groupVersion"])));
+    let versions = groups["groups"]
+        .items()
+        .iter()
+        .map(|group| format!("apis/{}", group.str_at(&["preferredVersion", "groupVersion"])));
     let mut requests = Vec::new();
     for path in versions.chain(["api/v1".to_owned()]) {
         let group = path.strip_prefix("apis/").and_then(|rest| rest.split('/').next()).unwrap_or_default();
-        for resource in items(&get(host, &format!("{OURS}/{path}"))?, "resources") {
+        for resource in get(host, &format!("{OURS}/{path}"))?["resources"].items() {
             let (plural, subresource) =
                 resource.str_at(&["name"]).split_once('/').unwrap_or((resource.str_at(&["name"]), ""));
             let is_namespaced = resource["namespaced"].as_bool() == Some(true);

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::{DeleteParams, DynamicApi, ListParams, Patch, PatchParams, WriteParams};
 use coracle_json::json;
-use coracle_kubectl::{Connection, Discovery, Flags, items, manifest};
+use coracle_kubectl::{Connection, Discovery, Flags, manifest};
 
 /// What the cases write, beside the kinds of `objects.yaml`.
 const OTHER_KINDS: &str = "ClusterRole ClusterRoleBinding HorizontalPodAutoscaler Ingress Job PodDisruptionBudget PriorityClass ResourceQuota Role";
@@ -184,6 +184,6 @@ impl Objects {
 }
 
 fn owner(object: &Value) -> Option<String> {
-    let owner = items(&object["metadata"]["ownerReferences"]).first()?;
+    let owner = object["metadata"]["ownerReferences"].items().first()?;
     Some(format!("{} {}/{}", owner.kind(), object.namespace(), owner.str_at(&["name"])))
 }

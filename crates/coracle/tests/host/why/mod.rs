@@ -188,7 +188,7 @@ fn expect(cluster: &Cluster, line: &str, code: i32, parts: &[&str]) -> Result<St
 fn lists_root_causes(cluster: &Cluster) -> Result<()> {
     expect(cluster, "why -n fine-deployment-quota --exit-code", 0, &["quota: no fault was found"])?;
     let survey: Value = coracle_json::from_str(&expect(cluster, "why -A --exit-code -o json", 1, &[])?)?;
-    let problems = coracle_kubectl::items(&survey["problems"]);
+    let problems = coracle_api_meta::ObjectExt::items(&survey["problems"]);
     let stray = problems
         .iter()
         .find(|it| it["cause"]["namespace"].as_str().is_some_and(|it| !it.is_empty() && !it.starts_with("broken")));

@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
 use coracle_kubelet::BackupHook;
-use coracle_plan_recreate::elements;
 
 const PRE: &str = "pre.hook.backup.velero.io";
 /// The older name of [`PRE`].
@@ -65,7 +64,7 @@ fn read(pod: &Value, prefix: &str) -> Result<Option<Hook>> {
         name => name,
     };
     // An ephemeral container may be an administrator's, with more privileges than the pod's author could give.
-    let mut own = elements(&pod["spec"]["containers"]).chain(elements(&pod["spec"]["initContainers"]));
+    let mut own = pod["spec"]["containers"].items().iter().chain(pod["spec"]["initContainers"].items().iter());
     ensure!(own.any(|it| it["name"] == container), "{prefix}/container names no container of the pod");
 
     Ok(Some(Hook { exec: BackupHook { container: container.to_owned(), command, timeout }, must_succeed }))

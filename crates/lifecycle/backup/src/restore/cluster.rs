@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use coracle_api_meta::ObjectExt as _;
 use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_files::{Durability, Replace};
 use coracle_format::human_size;
 use coracle_instance::names::LOCAL_NODE_FILE;
 use coracle_json::Value;
-use coracle_plan_recreate::is_deleting;
 use coracle_plan_restore::item::{CLAIMS, NODES, VOLUMES, full_name};
 use coracle_plan_restore::replace::plan_without_present;
 use coracle_plan_restore::{Leftover, Report};
@@ -135,7 +135,7 @@ impl Backup {
         let nodes = parse_all(&objects, NODES)?;
         let succession = Succession::find(self.settings(), &nodes, &target);
         succession.describe(&nodes, report);
-        for claim in parse_all(&objects, CLAIMS)?.iter().filter(|claim| is_deleting(claim)) {
+        for claim in parse_all(&objects, CLAIMS)?.iter().filter(|claim| claim.is_deleting()) {
             report.note(format!("PVC {} was being deleted, and is kept", full_name(&claim["metadata"])));
         }
 

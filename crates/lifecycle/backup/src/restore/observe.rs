@@ -9,7 +9,7 @@ use coracle_api_meta::Gvr;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_client::{Client, DynamicApi, ListParams};
 use coracle_json::Value;
-use coracle_plan_recreate::{elements, last_version};
+use coracle_plan_recreate::last_version;
 use coracle_plan_restore::item::{CLAIMS, NAMESPACES, NODES, PODS, VOLUMES, full_name};
 use coracle_plan_restore::namespace::{self, Present};
 use coracle_plan_restore::volumes::{self, Contents, Options};
@@ -156,7 +156,7 @@ fn read_deleted(client: &Client, item: &Item) -> Result<Option<Value>> {
         history => history.with_context(|| format!("read the history of {}", item.label()))?,
     };
 
-    let changes = Vec::from_iter(elements(&history["changes"]));
+    let changes = Vec::from_iter(history["changes"].items().iter());
     let is_deleted = changes.last().is_some_and(|last| last["after"].is_null());
     let versions = changes.iter().filter_map(|change| change.get("before"));
     Ok(last_version(versions).filter(|last| is_deleted && last.api_version() == item.value.api_version()).cloned())
@@ -176,7 +176,7 @@ fn read_storage(client: &Client, contents: &Contents) -> Result<Storage> {
 
     let disk_of = |node: &Value| {
         let is_ready =
-            elements(&node["status"]["conditions"]).any(|it| it["type"] == "Ready" && it["status"] == "True");
+            node["status"]["conditions"].items().iter().any(|it| it["type"] == "Ready" && it["status"] == "True");
         ensure!(is_ready, "it is not Ready: start it, or delete its Node if it is lost");
         let directory = node.at(&["metadata", "annotations", coracle_provisioner::DIRECTORY_ANNOTATION]);
         ensure!(directory.is_some(), "it has no local-path volumes");

@@ -9,7 +9,7 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_bootstrap::ClusterSettings;
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_json::{Value, json};
-use coracle_plan_recreate::{DELETION_FIELDS, elements, is_deleting, remove};
+use coracle_plan_recreate::{DELETION_FIELDS, remove};
 use coracle_plan_restore::item::{CLAIMS, LEASES, NODES, PODS, VOLUMES, has_finished, is_managed, node_of};
 use coracle_storage::objects::Object;
 
@@ -46,7 +46,7 @@ pub(super) fn settings(
         nodes.iter().find(|node| node.name() == succession.predecessor && node.name() != settings.node_name)
     {
         let network = ClusterNetwork::of(&settings)?;
-        let mut cidrs = elements(&node["spec"]["podCIDRs"]).filter_map(Value::as_str).map(str::to_owned);
+        let mut cidrs = node["spec"]["podCIDRs"].items().iter().filter_map(Value::as_str).map(str::to_owned);
         settings.cluster_cidr = Some(network.cluster_cidr.to_string());
         settings.pod_cidr = cidrs.next().unwrap_or(settings.pod_cidr);
         if let Some((secondary, cidr)) = settings.secondary.as_mut().zip(cidrs.next()) {
@@ -128,7 +128,7 @@ impl Machine<'_> {
         if has_finished(&pod) || node.is_empty() || self.succession.fate(node) == Fate::Stays {
             return Some(pod);
         }
-        if is_managed(&pod) || is_deleting(&pod) {
+        if is_managed(&pod) || pod.is_deleting() {
             return None;
         }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
-use coracle_plan_recreate::is_deleting;
 
 use super::Planner;
 use crate::item::{CLAIMS, VOLUMES, full_name, of_collection};
@@ -63,7 +62,7 @@ impl Planner<'_> {
 
         let own = selection.contents.items.iter().filter(|it| it.value.namespace() == selection.namespace.value.name());
         let skipped = own.filter(|item| !known.contains(item.value.uid())).map(|item| {
-            (item, if is_deleting(&item.value) { "they were being deleted" } else { "controllers manage them" })
+            (item, if item.value.is_deleting() { "they were being deleted" } else { "controllers manage them" })
         });
         rules::name_all(skipped, &mut self.plan.report);
     }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
-use coracle_plan_recreate::is_deleting;
 use coracle_well_known::names::RESTORED_PODS;
 use jiff::Timestamp;
 
@@ -177,7 +176,7 @@ fn find_causes(saved: &Index<'_>, present: &Index<'_>, plan: &Replacement) -> BT
     let mut changed = BTreeMap::new();
     for (key, item) in saved.by_key.iter().chain(&present.by_key) {
         let is_cause = match (present.by_key.get(key).map(|it| &it.value), plan.result(key, saved, present)) {
-            (before, Some(after)) if is_deleting(after) && !before.is_some_and(is_deleting) => {
+            (before, Some(after)) if after.is_deleting() && !before.is_some_and(Value::is_deleting) => {
                 item.collection == NAMESPACES || (item.is_connector() && item.collection != PODS)
             }
             (Some(before), Some(after)) if before.uid() == after.uid() && has_same_spec(before, after) => false,

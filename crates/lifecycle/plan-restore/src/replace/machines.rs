@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
-use coracle_plan_recreate::elements;
 
 use super::{Change, Replacement};
 use crate::Item;
@@ -87,12 +86,14 @@ pub(super) fn drop_stranded_pods(saved: &[Item], left: &[LocalVolume], plan: &mu
 
 /// Returns the IP addresses of a Node.
 pub fn addresses(node: &Value) -> impl Iterator<Item = IpAddr> {
-    elements(&node["status"]["addresses"]).filter_map(|entry| entry["address"].as_str()?.parse().ok())
+    node["status"]["addresses"].items().iter().filter_map(|entry| entry["address"].as_str()?.parse().ok())
 }
 
 fn collide(one: &Value, other: &Value) -> bool {
     one.name() == other.name()
         || addresses(one).any(|address| addresses(other).any(|taken| taken == address))
-        || elements(&one["spec"]["podCIDRs"])
-            .any(|cidr| elements(&other["spec"]["podCIDRs"]).any(|taken| taken == cidr))
+        || one["spec"]["podCIDRs"]
+            .items()
+            .iter()
+            .any(|cidr| other["spec"]["podCIDRs"].items().iter().any(|taken| taken == cidr))
 }

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::object::ObjectExt as _;
-use coracle_plan_recreate::is_deleting;
 
 use super::programs::{is_served, keep_claim, keep_status};
 use super::{Change, Replacement};
@@ -51,7 +50,7 @@ fn keep_recreated_roots(saved: &Index<'_>, present: &Index<'_>, plan: &mut Repla
         let Some(old) = saved.by_key.get(&key).filter(|old| old.value.uid() != now.root.value.uid()) else { continue };
         let shares_volume = now.volumes().iter().any(|name| saved.get(VOLUMES, name).is_some());
         let has_same_pods = !now.pods.is_empty() && old.value["spec"]["selector"] == now.root.value["spec"]["selector"];
-        if shares_volume && has_same_pods && !is_deleting(&now.root.value) && !plan.has_decided(old) {
+        if shares_volume && has_same_pods && !now.root.value.is_deleting() && !plan.has_decided(old) {
             keep_status(old, now.root, present, plan);
         }
     }
@@ -61,7 +60,7 @@ fn keep_recreated_roots(saved: &Index<'_>, present: &Index<'_>, plan: &mut Repla
 fn active_controllers<'a>(saved: &Index<'_>, present: &Index<'a>, plan: &Replacement) -> BTreeMap<Key, &'a Item> {
     let stays = |now: &&Item| {
         let result = plan.result(&now.key(), saved, present);
-        result.is_some_and(|it| it.uid() == now.value.uid()) && !is_deleting(&now.value)
+        result.is_some_and(|it| it.uid() == now.value.uid()) && !now.value.is_deleting()
     };
 
     let mut active = BTreeMap::new();

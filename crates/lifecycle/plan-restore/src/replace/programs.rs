@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
-use coracle_plan_recreate::{is_deleting, remove};
+use coracle_plan_recreate::remove;
 use jiff::Timestamp;
 
 use super::{Change, Replacement};
@@ -38,7 +38,7 @@ pub(super) fn keep_state(saved: &Index<'_>, present: &Index<'_>, plan: &mut Repl
     // These were created again on other volumes, so their present state says nothing about the former ones.
     let mut unrelated = BTreeSet::new();
     for (key, now) in present.workloads() {
-        let Some(root) = saved.by_key.get(&key).filter(|_| !is_deleting(&now.root.value)) else { continue };
+        let Some(root) = saved.by_key.get(&key).filter(|_| !now.root.value.is_deleting()) else { continue };
         let then = before.get(&key);
         let shares_volume = now.volumes().iter().any(|name| saved.get(VOLUMES, name).is_some());
 

@@ -91,7 +91,7 @@ impl Mover {
                 return Ok(());
             }
         }
-        if record.is_returning || leaving.iter().all(|pod| api::is_deleting(pod)) {
+        if record.is_returning || leaving.iter().all(|pod| pod.is_deleting()) {
             return Ok(());
         }
 

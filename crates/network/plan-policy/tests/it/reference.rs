@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use coracle_api_meta::ObjectExt as _;
 use coracle_json::Value;
 use coracle_nft::Proto;
 use ipnet::IpNet;
@@ -17,10 +18,6 @@ pub struct Cluster {
     pub policies: BTreeMap<(String, String), Value>,
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
@@ -28,9 +25,9 @@ fn text(value: &Value) -> &str {
 fn selects(selector: &Value, labels: &Value) -> bool {
     let mut equalities = selector["matchLabels"].as_object().into_iter().flatten();
     equalities.all(|(key, value)| labels[&**key] == *value)
-        && items(&selector["matchExpressions"]).all(|expression| {
+        && selector["matchExpressions"].items().iter().all(|expression| {
             let label = &labels[text(&expression["key"])];
-            let is_listed = items(&expression["values"]).any(|value| value == label);
+            let is_listed = expression["values"].items().iter().any(|value| value == label);
             match text(&expression["operator"]) {
                 "In" => is_listed,
                 "NotIn" => !is_listed,
@@ -56,13 +53,14 @@ impl Cluster {
         let namespace = text(&pod["metadata"]["namespace"]);
         let specs = self.policies.iter().filter(|((of, _), _)| of == namespace).map(|(_, policy)| &policy["spec"]);
         let specs: Vec<&Value> = specs
-            .filter(|spec| items(&spec["policyTypes"]).any(|listed| text(listed) == direction))
+            .filter(|spec| spec["policyTypes"].items().iter().any(|listed| text(listed) == direction))
             .filter(|spec| selects(&spec["podSelector"], &pod["metadata"]["labels"]))
             .collect();
-        let any_or_none =
-            |list: &Value, matches: &dyn Fn(&Value) -> bool| items(list).count() == 0 || items(list).any(matches);
+        let any_or_none = |list: &Value, matches: &dyn Fn(&Value) -> bool| {
+            list.items().iter().count() == 0 || list.items().iter().any(matches)
+        };
         specs.is_empty()
-            || specs.iter().flat_map(|spec| items(&spec[rules])).any(|rule| {
+            || specs.iter().flat_map(|spec| spec[rules].items().iter()).any(|rule| {
                 any_or_none(&rule[peers], &|peer| self.is_peer(peer, namespace, other))
                     && any_or_none(&rule["ports"], &|port| self.is_port(port, packet))
             })
@@ -72,7 +70,7 @@ impl Cluster {
         let block = &peer["ipBlock"];
         if !block.is_null() {
             let contains = |cidr: &Value| text(cidr).parse::<IpNet>().expect("a CIDR").contains(&address);
-            return contains(&block["cidr"]) && !items(&block["except"]).any(contains);
+            return contains(&block["cidr"]) && !block["except"].items().iter().any(contains);
         }
         let Some(pod) = self.pods.get(&address) else { return false };
         let namespace = text(&pod["metadata"]["namespace"]);
@@ -91,7 +89,7 @@ impl Cluster {
                 (Value::Null, _) => true,
                 (_, Some(first)) => (first..=port["endPort"].as_i64().unwrap_or(first)).contains(&number),
                 (name, None) => self.pods.get(&packet.destination).is_some_and(|pod| {
-                    items(&pod["spec"]["containers"][0]["ports"]).any(|declared| {
+                    pod["spec"]["containers"][0]["ports"].items().iter().any(|declared| {
                         declared["name"] == *name
                             && has_protocol(declared)
                             && declared["containerPort"].as_i64() == Some(number)

@@ -10,7 +10,7 @@ use coracle_well_known::names;
 
 use super::status::Fault;
 use crate::compile::Context;
-use crate::objects::{GATEWAY_GROUP, Item, Known, annotation, text};
+use crate::objects::{GATEWAY_GROUP, Item, Known, text};
 
 /// On a Service, it keeps the service proxy away: connections to its address reach the node's own listeners.
 pub const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
@@ -42,7 +42,7 @@ pub enum ServiceAction {
 /// Returns whether the class of a Gateway gives it an address.
 pub(super) fn is_offered(context: &Context<'_>, gateway: &Item) -> bool {
     let class = context.classes.gateway_class(text(&gateway.value["spec"]["gatewayClassName"]));
-    class.is_some_and(|class| annotation(class, names::OWN_ADDRESS) == Some("true"))
+    class.is_some_and(|class| class.annotation(names::OWN_ADDRESS) == Some("true"))
 }
 
 /// Plans the Gateway's Service, which exists only while there are `ports`, and returns its addresses. There are none if

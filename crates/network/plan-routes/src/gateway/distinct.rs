@@ -11,7 +11,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use super::address;
 use super::listener::{Mode, mode};
 use crate::compile::Context;
-use crate::objects::{Item, Kind, list, port, text};
+use crate::objects::{Item, Kind, port, text};
 
 /// The namespace, the address, the port, whether it is without TLS, and the host name.
 type Key<'a> = (&'a str, &'a str, Option<u16>, bool, &'a str);
@@ -32,7 +32,7 @@ impl<'a> Equals<'a> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for &gateway in oldest_first.iter().filter(|item| item.kind == Kind::Gateway && context.classes.serves(item)) {
             let accepted = accepted_listeners(&gateway.value);
-            for listener in list(&gateway.value["spec"]["listeners"]) {
+            for listener in gateway.value["spec"]["listeners"].items() {
                 for key in keys(context, gateway, listener) {
                     all.entry(key).or_default().push((accepted.contains(&text(&listener["name"])), gateway));
                 }
@@ -64,13 +64,13 @@ pub(crate) fn accepted_listeners(gateway: &Value) -> Vec<&str> {
             && it["observedGeneration"] == gateway["metadata"]["generation"]
     };
     let listeners =
-        list(&gateway["status"]["listeners"]).iter().filter(|it| list(&it["conditions"]).iter().any(accepts));
+        gateway["status"]["listeners"].items().iter().filter(|it| it["conditions"].items().iter().any(accepts));
     listeners.map(|listener| text(&listener["name"])).collect()
 }
 
 fn keys<'a>(context: &Context<'_>, gateway: &'a Item, listener: &'a Value) -> Vec<Key<'a>> {
     let Some(mode) = mode(listener) else { return Vec::new() };
-    let named = list(&gateway.value["spec"]["addresses"]).iter().map(|address| text(&address["value"]));
+    let named = gateway.value["spec"]["addresses"].items().iter().map(|address| text(&address["value"]));
     let mut addresses = Vec::from_iter(named.filter(|address| !address.is_empty()).take(super::status::ADDRESSES_MAX));
     if addresses.is_empty() && !address::is_offered(context, gateway) {
         addresses.push("");

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use coracle_api_meta::Value;
+use coracle_api_meta::{ObjectExt as _, Value};
 
 use crate::header;
-use crate::objects::{list, port, text};
+use crate::objects::{port, text};
 use crate::route::{Cors, HeaderChanges, PathRewrite, Redirect, Route};
 
 /// Applies any filter but a mirror, or says what is wrong with it.
@@ -33,9 +33,9 @@ pub(super) fn headers(filter: &Value) -> Result<HeaderChanges, String> {
             .ok_or_else(|| format!("the value of {name} has a control character"))?;
         Ok::<_, String>((name, value))
     };
-    let pairs = |field: &str| list(&filter[field]).iter().map(pair).collect::<Result<Vec<_>, _>>();
+    let pairs = |field: &str| filter[field].items().iter().map(pair).collect::<Result<Vec<_>, _>>();
     Ok(HeaderChanges {
-        remove: list(&filter["remove"]).iter().map(name).collect::<Result<_, _>>()?,
+        remove: filter["remove"].items().iter().map(name).collect::<Result<_, _>>()?,
         set: pairs("set")?,
         add: pairs("add")?,
     })
@@ -85,11 +85,11 @@ fn path(change: &Value) -> Result<Option<PathRewrite>, String> {
 
 fn cors(filter: &Value) -> Result<Cors, String> {
     let joined = |field: &str| {
-        let joined = Vec::from_iter(list(&filter[field]).iter().map(text)).join(", ");
+        let joined = Vec::from_iter(filter[field].items().iter().map(text)).join(", ");
         header::value(&joined).ok_or_else(|| format!("{field} is too long or has a control character"))
     };
     Ok(Cors {
-        origins: list(&filter["allowOrigins"]).iter().map(|origin| text(origin).to_ascii_lowercase()).collect(),
+        origins: filter["allowOrigins"].items().iter().map(|origin| text(origin).to_ascii_lowercase()).collect(),
         methods: joined("allowMethods")?,
         headers: joined("allowHeaders")?,
         expose: joined("exposeHeaders")?,

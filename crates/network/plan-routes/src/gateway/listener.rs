@@ -15,7 +15,7 @@ use crate::class::EXTRA_PORTS;
 use crate::compile::{Context, HTTP_PORT, HTTPS_PORT, Plan, RULE_BYTES, Unusable};
 use crate::hosts::{Site, guest_bytes};
 use crate::model::{ClientCertificates, Scope, Tls};
-use crate::objects::{GATEWAY_GROUP, Item, Kind, Known, Origin, Reference, list, port, text};
+use crate::objects::{GATEWAY_GROUP, Item, Kind, Known, Origin, Reference, port, text};
 use crate::table::covers;
 
 /// Others need an administrator's consent: a listener takes its port on every node.
@@ -100,9 +100,9 @@ impl Gateway {
             let key = certificate(context, item, reference, "InvalidClientCertificateRef");
             gateway.client_certificate = key.map(Some).map_err(|fault| gateway.unresolved = fault);
         }
-        let listeners = Vec::from_iter(list(&spec["listeners"]).iter().map(|own| Listener::read(context, item, own)));
+        let listeners = Vec::from_iter(spec["listeners"].items().iter().map(|own| Listener::read(context, item, own)));
         gateway.assign_address(context, &listeners);
-        for (mut listener, written) in listeners.into_iter().zip(list(&spec["listeners"])) {
+        for (mut listener, written) in listeners.into_iter().zip(spec["listeners"].items()) {
             if let Some(rival @ (Rival::Wins(other) | Rival::Shares(other))) = equals.rival(context, item, written) {
                 let mut why = format!("{} has the same address, port and host name", other.title());
                 match rival {
@@ -112,7 +112,7 @@ impl Gateway {
                 context.report(item, "Conflict", &format!("listener {}: {why}", listener.name));
             }
             listener.serves &= gateway.refused.is_none() && gateway.unusable_address.is_none();
-            listener.compare(list(&spec["listeners"]));
+            listener.compare(spec["listeners"].items());
             listener.scope.addresses.clone_from(&gateway.addresses);
             listener.open(context, item, &gateway.origin);
             listener.closes_routes &=
@@ -123,7 +123,7 @@ impl Gateway {
     }
 
     fn read_addresses(&mut self) {
-        for address in list(&self.item.value["spec"]["addresses"]) {
+        for address in self.item.value["spec"]["addresses"].items() {
             let kind = address["type"].as_str().unwrap_or("IPAddress");
             let value = text(&address["value"]);
             match value.parse::<IpAddr>() {
@@ -281,7 +281,7 @@ impl Listener {
             Some(Mode::Passthrough | Mode::Terminate) => &[Kind::TlsRoute],
             None => return,
         };
-        let wanted = list(&self.spec["allowedRoutes"]["kinds"]);
+        let wanted = self.spec["allowedRoutes"]["kinds"].items();
         let is = |entry: &Value, kind: Kind| {
             entry["group"].as_str().is_none_or(|group| group == GATEWAY_GROUP) && text(&entry["kind"]) == kind.name()
         };
@@ -294,7 +294,7 @@ impl Listener {
     }
 
     fn read_certificates(&mut self, context: &mut Context<'_>, gateway: &Item) {
-        let references = list(&self.spec["tls"]["certificateRefs"]);
+        let references = self.spec["tls"]["certificateRefs"].items();
         let mut is_pending = false;
         for reference in references {
             match certificate(context, gateway, reference, "InvalidCertificateRef") {
@@ -423,7 +423,7 @@ impl Listener {
 
 /// Returns what a Gateway sets for one port, in place of its default for client certificates.
 fn tls_of_port(gateway: &Item, number: u16) -> Option<&Value> {
-    let entries = list(&gateway.value["spec"]["tls"]["frontend"]["perPort"]);
+    let entries = gateway.value["spec"]["tls"]["frontend"]["perPort"].items();
     entries.iter().find(|entry| port(&entry["port"]) == Some(number)).map(|entry| &entry["tls"])
 }
 
@@ -478,7 +478,7 @@ pub(super) fn authorities(
 ) -> (String, Option<Fault>) {
     let mut pem = String::new();
     let mut first_fault = None;
-    for reference in list(references) {
+    for reference in references.items() {
         let found = access::object_reference(from.value.namespace(), reference)
             .ok_or_else(|| Some((wrong_kind, "authorities must be in a ConfigMap or a Secret".to_owned())))
             .and_then(|found| permitted(context, from, found))

@@ -24,7 +24,7 @@ use crate::closing::closed_route;
 use crate::compile::{Context, OVER_LIMIT, Plan, RULE_BYTES};
 use crate::hosts::{Site, guest_bytes};
 use crate::model::{Scope, Tls};
-use crate::objects::{GATEWAY_GROUP, Item, Kind, Origin, list, port, text};
+use crate::objects::{GATEWAY_GROUP, Item, Kind, Origin, port, text};
 use crate::route::Route;
 use crate::table::covers;
 
@@ -88,7 +88,7 @@ impl Gateways {
             rules: Rules { bytes: RULE_BYTES, ..Rules::default() },
             is_closed,
         };
-        for reference in list(&item.value["spec"]["parentRefs"]) {
+        for reference in item.value["spec"]["parentRefs"].items() {
             let namespace = reference["namespace"].as_str().unwrap_or(item.value.namespace());
             let key = (namespace.to_owned(), text(&reference["name"]).to_owned());
             let is_gateway = reference["group"].as_str().is_none_or(|group| group == GATEWAY_GROUP)
@@ -181,7 +181,7 @@ impl Attached {
         }
         let mut sites = Vec::new();
         for (position, listener) in listeners {
-            for host in hosts(&listener.hostname, list(&item.value["spec"]["hostnames"])) {
+            for host in hosts(&listener.hostname, item.value["spec"]["hostnames"].items()) {
                 let ca_bytes = listener.clients.as_ref().map_or(0, |clients| clients.ca.len());
                 let claimant = if host == listener.hostname { &gateway.item } else { item };
                 // In the proxy, each rule has its own copy of the scope.

@@ -12,7 +12,7 @@ use super::keys::{protective_option, unsupported_field};
 use super::listener::authorities;
 use super::status::{Condition, Fault, Status, Verdict};
 use crate::compile::{Context, Plan};
-use crate::objects::{GATEWAY_GROUP, Item, Known, list, text};
+use crate::objects::{GATEWAY_GROUP, Item, Known, text};
 use crate::route::{BackendTls, Trust};
 
 #[derive(Clone, Default)]
@@ -43,7 +43,7 @@ impl Policies {
             let refused = Some(("Invalid", "the policy is set aside".to_owned()));
             Policy { item: item.clone(), tls: None, refused, unresolved: None, ancestors: BTreeSet::new() }
         });
-        for target in list(&spec["targetRefs"]) {
+        for target in spec["targetRefs"].items() {
             let name = text(&target["name"]);
             let port = text(&target["sectionName"]);
             if (text(&target["group"]), text(&target["kind"])) != ("", "Service") {
@@ -124,7 +124,7 @@ impl Policy {
         let tls = trust.map(|trust| BackendTls {
             server_name: Some(text(&validation["hostname"]).to_owned()),
             trust,
-            subject_alt_names: list(&validation["subjectAltNames"]).iter().map(name).collect(),
+            subject_alt_names: validation["subjectAltNames"].items().iter().map(name).collect(),
             ..BackendTls::default()
         });
         Policy { item: item.clone(), tls: tls.map(Arc::new), refused, unresolved, ancestors: BTreeSet::new() }

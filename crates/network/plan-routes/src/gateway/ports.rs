@@ -7,7 +7,7 @@ use coracle_api_meta::ObjectExt as _;
 
 use super::listener::{Mode, mode};
 use crate::compile::{HTTP_PORT, HTTPS_PORT};
-use crate::objects::{Item, list, port};
+use crate::objects::{Item, port};
 use crate::ownership::Ledger;
 
 /// For each port besides 80 and 443: whether it has TLS, and the namespaces that use it so.
@@ -17,7 +17,7 @@ pub(crate) struct Ports<'a>(BTreeMap<u16, (bool, BTreeSet<&'a str>)>);
 impl<'a> Ports<'a> {
     /// Takes the ports that the Gateway's namespace has in the ledger, and that the Gateway still asks for.
     pub fn keep(&mut self, gateway: &'a Item, ledger: &Ledger) {
-        for listener in list(&gateway.value["spec"]["listeners"]) {
+        for listener in gateway.value["spec"]["listeners"].items() {
             if let Some((port, mode)) = port(&listener["port"]).zip(mode(listener))
                 && ledger.holds_port(gateway.value.namespace(), port, mode != Mode::Http)
             {

@@ -11,7 +11,7 @@ use super::status::Fault;
 use crate::backends::{self, Port};
 use crate::compile::{Context, OVER_LIMIT, REGEX_BYTES, RULE_BYTES, bytes_of};
 use crate::model::{Match, PathMatch, TextMatch};
-use crate::objects::{Item, Kind, list, port, text};
+use crate::objects::{Item, Kind, port, text};
 use crate::pattern::widened;
 use crate::route::{Backend, Mirror, Route};
 use crate::{header, normalize};
@@ -46,7 +46,7 @@ struct Reader<'r, 'a> {
 pub(super) fn read<'a>(context: &mut Context<'a>, policies: &Policies, item: &'a Item) -> Rules {
     let mut reader =
         Reader { context, policies, item, unusable: None, read: Rules { bytes: RULE_BYTES, ..Rules::default() } };
-    let rules = list(&item.value["spec"]["rules"]);
+    let rules = item.value["spec"]["rules"].items();
     reader.read.has_valid = rules.is_empty();
     for (index, rule) in rules.iter().enumerate() {
         match reader.rule(rule) {
@@ -60,7 +60,7 @@ pub(super) fn read<'a>(context: &mut Context<'a>, policies: &Policies, item: &'a
 impl<'a> Reader<'_, 'a> {
     fn rule(&mut self, rule: &'a Value) -> Result<(), String> {
         let any = [Value::Null];
-        let written = Some(list(&rule["matches"])).filter(|matches| !matches.is_empty()).unwrap_or(&any);
+        let written = Some(rule["matches"].items()).filter(|matches| !matches.is_empty()).unwrap_or(&any);
         let mut matches = Vec::new();
         for written in written {
             match self.matches(written) {
@@ -78,7 +78,7 @@ impl<'a> Reader<'_, 'a> {
         }
         let is_plain = route.backends.iter().all(|backend| backend.tls.is_none())
             && route.backends.len() < 2
-            && list(&rule["filters"]).is_empty();
+            && rule["filters"].items().is_empty();
         self.read.bytes += matches.iter().map(|(length, _)| length).sum::<usize>();
         self.read.bytes += matches.len() * (RULE_BYTES + if is_plain { 0 } else { bytes_of(&route) });
         let route = Arc::new(route);
@@ -92,10 +92,10 @@ impl<'a> Reader<'_, 'a> {
     }
 
     fn fill(&mut self, route: &mut Route, rule: &'a Value) -> Result<(), String> {
-        for reference in list(&rule["backendRefs"]) {
+        for reference in rule["backendRefs"].items() {
             let mut backend = self.backend(reference);
             backend.weight = reference["weight"].as_u64().map_or(1, |weight| weight.try_into().unwrap_or(u32::MAX));
-            for filter in list(&reference["filters"]) {
+            for filter in reference["filters"].items() {
                 match text(&filter["type"]) {
                     "RequestHeaderModifier" => {
                         backend.request_headers = filters::headers(&filter["requestHeaderModifier"])?
@@ -108,7 +108,7 @@ impl<'a> Reader<'_, 'a> {
             }
             route.backends.push(backend);
         }
-        for filter in list(&rule["filters"]) {
+        for filter in rule["filters"].items() {
             if text(&filter["type"]) != "RequestMirror" {
                 filters::apply(route, filter)?;
                 continue;
@@ -231,7 +231,7 @@ impl<'a> Reader<'_, 'a> {
         name: fn(&str) -> Option<String>,
     ) -> Result<Vec<(String, TextMatch)>, String> {
         let mut all = Vec::<(String, TextMatch)>::new();
-        for entry in list(written) {
+        for entry in written.items() {
             let name = name(text(&entry["name"])).ok_or_else(|| format!("{} is not a header's name", entry["name"]))?;
             let value = match text(&entry["type"]) {
                 "RegularExpression" => TextMatch::Regex(self.regex(text(&entry["value"]))?),

@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-use coracle_api_meta::Value;
+use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
 
 use crate::class::GATEWAY_CONTROLLER;
 use crate::compile::shortened;
-use crate::objects::{GATEWAY_GROUP, Item, Kind, list, text};
+use crate::objects::{GATEWAY_GROUP, Item, Kind, text};
 
 pub(super) const ADDRESSES_MAX: usize = 16;
 const ANCESTORS_MAX: usize = 16;
@@ -141,9 +141,9 @@ impl Status {
             Verdict::Parents(parents) => self.parents(parents, now),
         };
         // Older CRDs drop the features, or have them in another form.
-        let has_features = list(&old["supportedFeatures"]).iter().any(|feature| !feature["name"].is_null());
+        let has_features = old["supportedFeatures"].items().iter().any(|feature| !feature["name"].is_null());
         let differs = |(field, value): (&String, &Value)| {
-            (has_features || field != "supportedFeatures") && list(&old[field]) != list(value)
+            (has_features || field != "supportedFeatures") && old[field].items() != value.items()
         };
         let is_new = new.as_object().is_some_and(|fields| fields.iter().any(differs));
         is_new.then_some(new)
@@ -177,7 +177,7 @@ impl Status {
     }
 
     fn listener(&self, listener: &ListenerStatus, now: &str) -> Value {
-        let old = list(&self.item.value["status"]["listeners"]).iter().find(|old| text(&old["name"]) == listener.name);
+        let old = self.item.value["status"]["listeners"].items().iter().find(|old| text(&old["name"]) == listener.name);
         json!({
             "name": listener.name.as_str(),
             "attachedRoutes": listener.attached,
@@ -191,7 +191,7 @@ impl Status {
             Kind::BackendTlsPolicy => ("ancestors", "ancestorRef", ANCESTORS_MAX),
             _ => ("parents", "parentRef", PARENTS_MAX),
         };
-        let mut entries = list(&self.item.value["status"][field]).to_vec();
+        let mut entries = self.item.value["status"][field].items().to_vec();
         let is_ours = |entry: &Value| text(&entry["controllerName"]) == GATEWAY_CONTROLLER;
         entries.retain(|entry| !is_ours(entry) || parents.iter().any(|(parent, _)| entry[reference] == *parent));
         for (parent, conditions) in parents {
@@ -211,7 +211,7 @@ impl Status {
 
     /// Keeps the times of `old`, and its conditions whose types have a domain: those are another controller's.
     fn conditions(&self, wanted: &[Condition], old: &Value, now: &str) -> Vec<Value> {
-        let old = list(&old["conditions"]);
+        let old = old["conditions"].items();
         let write = |condition: &Condition| {
             let status = if condition.status { "True" } else { "False" };
             let same = old.iter().find(|old| (text(&old["type"]), text(&old["status"])) == (condition.kind, status));

@@ -22,7 +22,7 @@ use crate::backends::{self, Port};
 use crate::compile::{Context, HTTP_PORT, HTTPS_PORT, REGEX_BYTES, RULE_BYTES, bytes_of};
 use crate::hosts::{Site, guest_bytes};
 use crate::model::{Match, PathMatch, Scope, Tls};
-use crate::objects::{Item, list, port, text};
+use crate::objects::{Item, port, text};
 use crate::precedence::Server;
 use crate::route::{Backend, BackendTls, Redirect, Route, Trust};
 
@@ -59,7 +59,7 @@ pub(crate) fn add<'a>(context: &mut Context<'a>, item: &'a Item) {
     if options.passthrough && (authenticates || has_guard) {
         annotations.close("ssl-passthrough", "leaves no way to authenticate requests");
     }
-    let has_secret = list(&item.value["spec"]["tls"]).iter().any(|entry| !text(&entry["secretName"]).is_empty());
+    let has_secret = item.value["spec"]["tls"].items().iter().any(|entry| !text(&entry["secretName"]).is_empty());
     if annotations.parsed(ACME, "true or false", |value| value.parse().ok()) == Some(true) && !has_secret {
         annotations.warn(ACME, "has no effect without a secretName in spec.tls");
     }
@@ -88,10 +88,10 @@ pub(crate) fn add_closed<'a>(context: &mut Context<'a>, item: &'a Item) {
     let scope = Arc::new(Scope { namespace, ports: vec![HTTP_PORT, HTTPS_PORT], one_label: true, ..Scope::default() });
     let origin = item.origin();
     let spec = &item.value["spec"];
-    let has_tls = !list(&spec["tls"]).is_empty();
+    let has_tls = !spec["tls"].items().is_empty();
     let tls = has_tls.then(|| Tls::Terminate { certificates: Vec::new(), clients: None });
 
-    let mut hosts = BTreeSet::from_iter(list(&spec["rules"]).iter().map(|rule| text(&rule["host"])));
+    let mut hosts = BTreeSet::from_iter(spec["rules"].items().iter().map(|rule| text(&rule["host"])));
     hosts.extend(hosts.is_empty().then_some(""));
     hosts.extend(options::aliases(&mut Annotations::of(&item.value)));
     for host in hosts {
@@ -111,8 +111,8 @@ impl<'a> Ingress<'_, 'a> {
         let item = self.item;
         let spec = &self.item.value["spec"];
         let mut paths = BTreeMap::<&str, Vec<&Value>>::new();
-        for rule in list(&spec["rules"]) {
-            paths.entry(text(&rule["host"])).or_default().extend(list(&rule["http"]["paths"]));
+        for rule in spec["rules"].items() {
+            paths.entry(text(&rule["host"])).or_default().extend(rule["http"]["paths"].items());
         }
         if paths.is_empty() {
             paths.insert("", Vec::new());
@@ -202,7 +202,7 @@ impl<'a> Ingress<'_, 'a> {
         }
         self.context.listen(item, HTTP_PORT, false);
         if is_nginx
-            || !list(&item.value["spec"]["tls"]).is_empty()
+            || !item.value["spec"]["tls"].items().is_empty()
             || self.options.passthrough
             || self.context.settings.default_certificate.is_some()
         {
@@ -214,7 +214,7 @@ impl<'a> Ingress<'_, 'a> {
     fn read_certificates(&mut self, rule_hosts: &[&'a str]) {
         // Whether an earlier entry without hosts had a certificate. A later one matters only if it is the first that has.
         let mut covered = None;
-        for entry in list(&self.item.value["spec"]["tls"]) {
+        for entry in self.item.value["spec"]["tls"].items() {
             let has_default = self.context.settings.default_certificate.is_some();
             let key = match access::own_secret(self.item.value.namespace(), text(&entry["secretName"])) {
                 Some(secret) => self.context.certificate(self.item, &secret),
@@ -224,7 +224,7 @@ impl<'a> Ingress<'_, 'a> {
             if let Err(Some(why)) = &key {
                 self.context.report(self.item, "InvalidCertificate", why);
             }
-            let listed = Vec::from_iter(list(&entry["hosts"]).iter().map(text));
+            let listed = Vec::from_iter(entry["hosts"].items().iter().map(text));
             if listed.is_empty() {
                 if covered >= Some(key.is_ok()) {
                     continue;
@@ -284,7 +284,7 @@ impl<'a> Ingress<'_, 'a> {
             PathMatch::Prefix(path) => path.is_empty(),
             path => *path == PathMatch::Any,
         };
-        if site.rules.iter().any(takes_all) || (has_no_paths && list(&self.item.value["spec"]["rules"]).is_empty()) {
+        if site.rules.iter().any(takes_all) || (has_no_paths && self.item.value["spec"]["rules"].items().is_empty()) {
             return;
         }
         if let Some(target) = self.options.rewrite_target.as_ref().filter(|_| has_no_paths) {

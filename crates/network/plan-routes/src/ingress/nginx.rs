@@ -10,7 +10,7 @@ use foldhash::{HashMap, HashSet};
 use super::{Ingress, REGEX_CHARS};
 use crate::hosts::Site;
 use crate::model::{Match, PathMatch, Tls};
-use crate::objects::{list, text};
+use crate::objects::text;
 use crate::precedence::{Nginx, Rank};
 use crate::route::Route;
 use crate::{access, path};
@@ -62,13 +62,13 @@ impl Ingress<'_, '_> {
     /// A host gets the Secret of the entry that lists it, or else the first whose certificate has its name. Without a
     /// certificate that has its name, it gets the default one.
     pub(super) fn choose_certificates(&mut self, sites: &mut BTreeMap<String, Site>) {
-        let entries = list(&self.item.value["spec"]["tls"]);
+        let entries = self.item.value["spec"]["tls"].items();
         let mut listed = HashMap::default();
         let mut names = HashMap::<String, HashSet<String>>::default();
         let mut in_order = Vec::new();
         for entry in entries {
             let key = access::own_secret(self.item.value.namespace(), text(&entry["secretName"])).map(|it| it.key());
-            for host in list(&entry["hosts"]) {
+            for host in entry["hosts"].items() {
                 listed.entry(text(host)).or_insert_with(|| key.clone());
             }
             if let Some(key) = key.filter(|key| !names.contains_key(key))

@@ -7,7 +7,7 @@ use coracle_api_meta::{Gvr, ObjectExt as _, Value};
 use coracle_client::{DynamicApi, ListParams};
 use coracle_kubectl::{Connection, Discovery, Resource, kubectl_error};
 use coracle_plan_recreate::owners::{self, Uids};
-use coracle_plan_recreate::{elements, is_deleting, last_version, prepare, remove, service};
+use coracle_plan_recreate::{last_version, prepare, remove, service};
 
 use crate::history::{Change, diff};
 
@@ -126,7 +126,7 @@ fn claims_of(object: &Value, is_custom: bool, deleted: &Value) -> BTreeSet<Strin
     // An operator that deletes the PVCs itself finds them by a label.
     let has_label = |claim: &Value| claim.labels().into_iter().flatten().any(|(_, value)| *value == object.name());
     let is_owned = |claim: &Value| owners::references(claim).any(|owner| owner["uid"] == object.uid());
-    let own = elements(deleted).filter(|claim| is_owned(claim) || (is_custom && has_label(claim)));
+    let own = deleted.items().iter().filter(|claim| is_owned(claim) || (is_custom && has_label(claim)));
     let mut names = BTreeSet::from_iter(own.map(|claim| claim.name().to_owned()));
     if is_custom {
         return names;
@@ -134,12 +134,12 @@ fn claims_of(object: &Value, is_custom: bool, deleted: &Value) -> BTreeSet<Strin
 
     let spec = &object["spec"];
     let pods = [spec, &spec["template"]["spec"], &spec["jobTemplate"]["spec"]["template"]["spec"]];
-    let volumes = pods.into_iter().flat_map(|pod| elements(&pod["volumes"]));
+    let volumes = pods.into_iter().flat_map(|pod| pod["volumes"].items().iter());
     names.extend(volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned)));
 
     let first = spec["ordinals"]["start"].as_u64().unwrap_or_default();
     let ordinals = first..first + object["status"]["replicas"].as_u64().unwrap_or_default();
-    for template in elements(&spec["volumeClaimTemplates"]) {
+    for template in spec["volumeClaimTemplates"].items() {
         names.extend(ordinals.clone().map(|ordinal| format!("{}-{}-{ordinal}", template.name(), object.name())));
     }
     names
@@ -158,5 +158,5 @@ async fn look_up(api: &DynamicApi, name: &str) -> Result<Lookup> {
         Err(error) if error.status().is_some_and(|status| status.code == 403) => return Ok(Lookup::Forbidden),
         found => coracle_json::from_slice(&found.map_err(kubectl_error)?)?,
     };
-    Ok(if is_deleting(&object) { Lookup::Gone } else { Lookup::Found(object) })
+    Ok(if object.is_deleting() { Lookup::Gone } else { Lookup::Found(object) })
 }

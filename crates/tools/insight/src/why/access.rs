@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value, names};
 use coracle_kubectl::Resource;
 
 use super::exam::{Exam, Fault, Reach};
-use super::fields::{items, name, texts};
+use super::fields::{name, texts};
 
 /// Words that are taken for verbs, each with those that the API server checks instead.
 const FALSE_VERBS: &[(&str, &[&str])] = &[
@@ -39,7 +39,7 @@ pub fn binding(exam: &mut Exam<'_>) {
         Ok(None) => exam.fault(fault.because(role)),
         Err(reason) => exam.skipped(format!("{}: {reason}", role.object)),
     }
-    for subject in items(&binding["subjects"]).iter().filter(|subject| subject["kind"] == "ServiceAccount") {
+    for subject in binding["subjects"].items().iter().filter(|subject| subject["kind"] == "ServiceAccount") {
         let namespace = subject["namespace"].as_str().unwrap_or(exam.namespace());
         let account = view.subject("serviceaccounts", namespace, name(subject));
         match view.get(&account) {
@@ -48,7 +48,7 @@ pub fn binding(exam: &mut Exam<'_>) {
             Err(reason) => exam.skipped(format!("{}: {reason}", account.seen_from(""))),
         }
     }
-    let subjects = items(&binding["subjects"]);
+    let subjects = binding["subjects"].items();
     for user in subjects.iter().filter(|subject| subject["kind"] == "User").map(name) {
         let is_bound = subjects.iter().any(|it| it["kind"] == "ServiceAccount" && name(it) == user);
         let may_be_account = !is_bound && !exam.namespace().is_empty() && names::is_dns1123_subdomain(user).is_empty();
@@ -61,7 +61,7 @@ pub fn binding(exam: &mut Exam<'_>) {
 
 /// Finds rules that name a built-in resource by its singular, or in another API group.
 pub fn role(exam: &mut Exam<'_>) {
-    let rules = items(&exam.object["rules"]);
+    let rules = exam.object["rules"].items();
     let discovery = exam.view.discovery;
     exam.state("has no rule without effect");
     exam.checked("the names, API groups, scopes and verbs of built-in resources");
@@ -118,7 +118,7 @@ fn false_verb(rule: &Value) -> Option<Fault> {
 
 pub fn webhooks(exam: &mut Exam<'_>) {
     exam.state("has no webhook whose Service is broken");
-    for webhook in items(&exam.object["webhooks"]) {
+    for webhook in exam.object["webhooks"].items() {
         let effect = if webhook["failurePolicy"] == "Ignore" { "skips" } else { "rejects requests for lack of" };
         match webhook["clientConfig"].get("service") {
             Some(service) => calls_service(exam, service, &format!("{effect} the webhook {}", name(webhook))),
@@ -130,7 +130,7 @@ pub fn webhooks(exam: &mut Exam<'_>) {
 fn calls_service(exam: &mut Exam<'_>, reference: &Value, summary: &str) {
     let service = exam.view.subject("services", reference.str_at(&["namespace"]), name(reference));
     let port = reference["port"].as_i64().unwrap_or(443);
-    let ports = exam.view.get(&service).ok().flatten().map(|found| items(&found["spec"]["ports"]));
+    let ports = exam.view.get(&service).ok().flatten().map(|found| found["spec"]["ports"].items());
     exam.fault(match ports.is_some_and(|ports| !ports.is_empty() && ports.iter().all(|it| it["port"] != port)) {
         true => Fault::new(format!("{summary}: {} has no port {port}", service.seen_from(""))),
         false => Fault::new(summary).if_broken(service, Reach::Port(port)),

@@ -3,7 +3,7 @@
 use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::exam::Fault;
-use super::fields::{command_line, items, mentions_any, name};
+use super::fields::{command_line, mentions_any, name};
 
 /// How programs reject their arguments.
 const REJECTIONS: &str = "usage|unknown|unrecognized|unexpected|invalid|illegal|not defined|no such |bad ";
@@ -43,11 +43,11 @@ fn is_flag(word: &str) -> bool {
 }
 
 fn is_defined(spec: &Value, variable: &str) -> bool {
-    items(&spec["env"]).iter().any(|own| name(own) == variable)
+    spec["env"].items().iter().any(|own| name(own) == variable)
 }
 
 fn unexpanded_fault(spec: &Value, reference: &str, variable: &str, place: &str) -> Fault {
-    let is_missing = !is_defined(spec, variable) && items(&spec["envFrom"]).is_empty();
+    let is_missing = !is_defined(spec, variable) && spec["envFrom"].items().is_empty();
     let rest = if is_missing { format!(", and define {variable} in `env`") } else { String::new() };
     Fault::new(format!("{place} keeps the text {reference}: no shell expands it"))
         .remedy(format!("write $({variable}), which Kubernetes replaces{rest}"))
@@ -69,7 +69,7 @@ fn is_first(spec: &Value, item: &str) -> bool {
 /// Returns each reference in the style of a shell, with its variable and its place.
 fn shell_references(spec: &Value) -> impl Iterator<Item = (&str, &str, String)> {
     let arguments = plain_arguments(spec).map(|item| (item, "its command line".to_owned()));
-    let variables = items(&spec["env"]).iter().map(|it| (it.str_at(&["value"]), format!("variable {}", name(it))));
+    let variables = spec["env"].items().iter().map(|it| (it.str_at(&["value"]), format!("variable {}", name(it))));
     arguments.chain(variables).flat_map(|(text, place)| {
         references_in(text).map(move |(reference, variable)| (reference, variable, place.clone()))
     })

@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_plan_routes::{Ledger, diagnose};
 
 use super::exam::{Exam, Fault, RECENT_SECONDS, last_seen};
-use super::fields::{items, message, remedy_for, span};
+use super::fields::{message, remedy_for, span};
 use super::gateway;
 
 /// What the planner reads beside Services and certificates, which the other checks explain better.
@@ -23,9 +23,9 @@ const REMEDIES: &[(&str, &str)] =
 
 /// Returns the host names of an Ingress or a route. The empty one stands for any.
 fn hosts(object: &Value) -> Vec<&str> {
-    let of_rules = items(&object["spec"]["rules"]).iter().filter_map(|rule| rule["host"].as_str());
+    let of_rules = object["spec"]["rules"].items().iter().filter_map(|rule| rule["host"].as_str());
     let hosts: Vec<&str> =
-        of_rules.chain(items(&object["spec"]["hostnames"]).iter().filter_map(Value::as_str)).collect();
+        of_rules.chain(object["spec"]["hostnames"].items().iter().filter_map(Value::as_str)).collect();
     if hosts.is_empty() { vec![""] } else { hosts }
 }
 

@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value, names};
 
 use super::exam::{Exam, Fault, Reach};
 use super::facts::View;
-use super::fields::{command_line, containers, has_ended, items, keys, listed, name, protocol, texts};
+use super::fields::{command_line, containers, has_ended, keys, listed, name, protocol, texts};
 use super::{Subject, policy, service};
 
 const CALLS_MAX: usize = 16;
@@ -137,7 +137,7 @@ fn examine(exam: &mut Exam<'_>, call: &Call, subject: Subject) -> Option<Fault> 
         return Some(Fault::new(calls).if_broken(subject, Reach::Traffic));
     }
 
-    let ports = items(&service["spec"]["ports"]);
+    let ports = service["spec"]["ports"].items();
     let used = match call.port {
         Some(number) => ports.iter().find(|port| port["port"] == number),
         None => ports.first().filter(|_| ports.len() == 1),
@@ -162,7 +162,7 @@ fn examine(exam: &mut Exam<'_>, call: &Call, subject: Subject) -> Option<Fault> 
 /// Returns the Service that cluster DNS would look for, or `None` if the host is none of the cluster's.
 fn service_named(view: &View<'_>, pod: &Value, host: &str) -> Option<Subject> {
     let spec = &pod["spec"];
-    let mut aliases = items(&spec["hostAliases"]).iter().flat_map(|alias| texts(&alias["hostnames"]));
+    let mut aliases = spec["hostAliases"].items().iter().flat_map(|alias| texts(&alias["hostnames"]));
     let is_own = ["localhost", pod.name(), spec.str_at(&["hostname"]), spec.str_at(&["nodeName"])].contains(&host);
     if is_own || aliases.any(|alias| alias == host) || spec["dnsPolicy"] == "None" {
         return None;
@@ -187,10 +187,10 @@ fn configured(view: &View<'_>, pod: &Value) -> Vec<Call> {
     let mut calls = Vec::new();
     for container in containers(&pod["spec"]) {
         let mut variables = std::collections::BTreeMap::new();
-        for data in items(&container["envFrom"]).iter().filter_map(|source| config(&source["configMapRef"])) {
+        for data in container["envFrom"].items().iter().filter_map(|source| config(&source["configMapRef"])) {
             variables.extend(keys(data).map(|key| (key, data.str_at(&[key]))));
         }
-        for variable in items(&container["env"]) {
+        for variable in container["env"].items() {
             let source = &variable["valueFrom"]["configMapKeyRef"];
             let stored = || config(source)?[source.str_at(&["key"])].as_str();
             variables.insert(name(variable), variable["value"].as_str().or_else(stored).unwrap_or_default());

@@ -6,9 +6,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault, RECENT_SECONDS, event_line, last_seen};
 use super::facts::{Answer, Known, View, Want};
-use super::fields::{
-    arguments, command_line, condition, controller, items, message, name, remedy_for, span, texts, time,
-};
+use super::fields::{arguments, command_line, condition, controller, message, name, remedy_for, span, texts, time};
 use super::{environment, image, mounts, probes};
 
 /// For how long a single exit counts, as when a container started before its database.
@@ -129,8 +127,8 @@ impl Container<'_> {
 pub fn all(pod: &Value) -> impl Iterator<Item = Container<'_>> {
     let lists = [("initContainers", "initContainerStatuses", true), ("containers", "containerStatuses", false)];
     lists.into_iter().flat_map(move |(specs, statuses, is_init)| {
-        items(&pod["spec"][specs]).iter().filter_map(move |spec| {
-            let status = items(&pod["status"][statuses]).iter().find(|status| status["name"] == spec["name"])?;
+        pod["spec"][specs].items().iter().filter_map(move |spec| {
+            let status = pod["status"][statuses].items().iter().find(|status| status["name"] == spec["name"])?;
             Some(Container { spec, status, is_init })
         })
     })
@@ -308,7 +306,7 @@ fn hiding_volume(container: &Container<'_>, said: &str) -> Option<String> {
         false => Vec::from_iter(said.contains("no such file or directory").then_some(program)),
     };
     let covers = |mount: &&Value| places.iter().any(|it| Path::new(it).starts_with(mount.str_at(&["mountPath"])));
-    let mount = items(&container.spec["volumeMounts"]).iter().find(covers)?;
+    let mount = container.spec["volumeMounts"].items().iter().find(covers)?;
     let volume = name(mount);
     let path = mount.str_at(&["mountPath"]);
     Some(format!(

@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::container::LOG_HEADING;
 use super::exam::{Exam, Fault};
-use super::fields::{command_line, items, keys, name, texts};
+use super::fields::{command_line, keys, name, texts};
 use super::{arguments, capabilities, mounts, policy, secrets};
 
 const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -50,7 +50,7 @@ pub fn explain(exam: &mut Exam<'_>, spec: &Value, fault: Fault) -> Fault {
 
 /// Returns each `$(NAME)` that stays as it is because the variable comes later, with its fault.
 pub fn late_variables(spec: &Value) -> impl Iterator<Item = (String, Fault)> {
-    let variables = items(&spec["env"]);
+    let variables = spec["env"].items();
     let positions: std::collections::HashMap<&str, usize> =
         variables.iter().enumerate().rev().map(|(index, variable)| (name(variable), index)).collect();
     variables.iter().enumerate().filter_map(move |(index, variable)| {
@@ -65,7 +65,7 @@ pub fn late_variables(spec: &Value) -> impl Iterator<Item = (String, Fault)> {
 }
 
 fn replaced_command(spec: &Value, said: &str) -> Option<Fault> {
-    let first = texts(&spec["args"]).next().filter(|it| items(&spec["command"]).is_empty() && !it.contains(' '))?;
+    let first = texts(&spec["args"]).next().filter(|it| spec["command"].items().is_empty() && !it.contains(' '))?;
     said.contains(&format!("exec: {first:?}")).then(|| {
         Fault::new(format!("`args` replace the image's whole CMD, so {first} is taken for the program"))
             .remedy("name the program in `command`, or as the first item of `args`")
@@ -76,7 +76,7 @@ fn line_endings(exam: &Exam<'_>, spec: &Value, said: &str) -> Option<Fault> {
     let in_config_map = |mount: &Value| {
         let path = mount.str_at(&["mountPath"]);
         let line = command_line(spec).find(|word| word.contains(path))?;
-        let volume = items(&exam.object["spec"]["volumes"]).iter().find(|volume| name(volume) == name(mount))?;
+        let volume = exam.object["spec"]["volumes"].items().iter().find(|volume| name(volume) == name(mount))?;
         let map = exam.view.find("configmaps", exam.namespace(), volume["configMap"]["name"].as_str()?)?;
 
         let is_run = |key: &&str| mount["subPath"] == *key || line.contains(key);
@@ -88,7 +88,7 @@ fn line_endings(exam: &Exam<'_>, spec: &Value, said: &str) -> Option<Fault> {
     };
     let is_logged = CARRIAGE_RETURNS.iter().any(|mark| said.contains(mark))
         && ["not found", "No such file", "bad interpreter"].iter().any(|phrase| said.contains(phrase));
-    let script = items(&spec["volumeMounts"]).iter().find_map(in_config_map);
+    let script = spec["volumeMounts"].items().iter().find_map(in_config_map);
     if let Some(script) = script.or_else(|| is_logged.then(|| "its script".to_owned())) {
         return Some(Fault::new(format!("{script} has Windows line endings (CRLF)")).remedy(CRLF_REMEDY));
     }
@@ -112,7 +112,7 @@ fn service_link(exam: &Exam<'_>, spec: &Value, said: &str) -> Option<Fault> {
         let ip = service["spec"]["clusterIP"].as_str()?;
         let variable = format!("{}_PORT", service.name().to_uppercase().replace('-', "_"));
         let is_shown = said.contains(&format!("p://{ip}:")) || said.contains(&format!("p://[{ip}]:"));
-        (is_shown && items(&spec["env"]).iter().all(|own| name(own) != variable)).then(|| {
+        (is_shown && spec["env"].items().iter().all(|own| name(own) != variable)).then(|| {
             Fault::new(format!("service/{} sets the variable {variable} to a URL, not a number", service.name()))
                 .remedy(format!("set `enableServiceLinks: false` in the pod, or give {variable} a value in `env`"))
         })
@@ -120,7 +120,7 @@ fn service_link(exam: &Exam<'_>, spec: &Value, said: &str) -> Option<Fault> {
 }
 
 fn missing_token(pod: &Value, spec: &Value, said: &str) -> Option<Fault> {
-    let is_mounted = items(&spec["volumeMounts"]).iter().any(|mount| mount["mountPath"] == TOKEN_DIR);
+    let is_mounted = spec["volumeMounts"].items().iter().any(|mount| mount["mountPath"] == TOKEN_DIR);
     let source = if pod["spec"]["automountServiceAccountToken"] == false { "the pod" } else { "its ServiceAccount" };
     (!is_mounted && NO_TOKEN.iter().any(|phrase| said.contains(phrase))).then(|| {
         Fault::new(format!("no token for the API is mounted: {source} has `automountServiceAccountToken: false`"))

@@ -3,7 +3,7 @@
 use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::facts::View;
-use super::fields::{is_deleting, message, time};
+use super::fields::{message, time};
 use super::{Subject, access, gateway, generic, ingress, job, pod, policy, scaling, service, storage, workload};
 
 /// For how long a restart or a warning counts against an object.
@@ -185,7 +185,7 @@ pub fn examine<'a>(view: &'a View<'a>, subject: &Subject) -> Examination {
     let mut exam = Exam { view, object, result };
     let check: fn(&mut Exam<'_>) = match subject.resource.as_str() {
         "namespaces" => generic::namespace,
-        _ if is_deleting(object) => generic::deletion,
+        _ if object.is_deleting() => generic::deletion,
         "pods" => pod::examine,
         "nodes" => generic::node,
         "services" => service::examine,

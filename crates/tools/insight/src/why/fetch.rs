@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_api_types::Object as _;
 use coracle_client::{Client, DynamicApi, Error, ListParams};
-use coracle_kubectl::{Discovery, items};
+use coracle_kubectl::Discovery;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
@@ -171,7 +171,7 @@ impl Inquiry<'_> {
     async fn list_metadata(&self, api: &DynamicApi) -> Result<Vec<Value>, Error> {
         let request = http::Request::get(format!("{}?limit=5000", api.path("", ""))).header("accept", METADATA);
         let request = request.body(Default::default()).map_err(|error| Error::Config(error.to_string()))?;
-        Ok(items(&coracle_json::from_slice::<Value>(&self.client.request(request).await?)?["items"]).to_vec())
+        Ok(coracle_json::from_slice::<Value>(&self.client.request(request).await?)?["items"].items().to_vec())
     }
 
     async fn schedule(&self, wants: &[Want], facts: &Facts) -> Vec<Answer> {

@@ -1,13 +1,12 @@
 //! Reads the fields that several kinds have, and words them.
 
 use coracle_api_meta::{LabelSelector, ObjectExt as _, Value};
-pub use coracle_kubectl::items;
 use jiff::Timestamp;
 
 const NAMES_SHOWN_MAX: usize = 6;
 
 pub fn condition<'a>(object: &'a Value, kind: &str, status: &str) -> Option<&'a Value> {
-    items(&object["status"]["conditions"]).iter().find(|it| it["type"] == kind && it["status"] == status)
+    object["status"]["conditions"].items().iter().find(|it| it["type"] == kind && it["status"] == status)
 }
 
 pub fn message(condition: &Value) -> String {
@@ -20,7 +19,7 @@ pub fn name(part: &Value) -> &str {
 }
 
 pub fn texts(list: &Value) -> impl Iterator<Item = &str> {
-    items(list).iter().filter_map(Value::as_str)
+    list.items().iter().filter_map(Value::as_str)
 }
 
 pub fn keys(map: &Value) -> impl Iterator<Item = &str> {
@@ -36,17 +35,13 @@ pub fn time(value: &Value) -> Option<Timestamp> {
     value.as_str()?.parse().ok()
 }
 
-pub fn is_deleting(object: &Value) -> bool {
-    object["metadata"].get("deletionTimestamp").is_some()
-}
-
 pub fn controller(object: &Value) -> Option<&Value> {
-    items(&object["metadata"]["ownerReferences"]).iter().find(|owner| owner["controller"] == true)
+    object["metadata"]["ownerReferences"].items().iter().find(|owner| owner["controller"] == true)
 }
 
 /// Returns the init containers and the containers of a pod's `spec`.
 pub fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
-    items(&spec["initContainers"]).iter().chain(items(&spec["containers"]))
+    spec["initContainers"].items().iter().chain(spec["containers"].items())
 }
 
 /// Returns the items of a container's `command` and `args`.
@@ -55,7 +50,7 @@ pub fn command_line(spec: &Value) -> impl Iterator<Item = &str> {
 }
 
 pub fn declared_ports(pod: &Value) -> impl Iterator<Item = &Value> {
-    containers(&pod["spec"]).flat_map(|container| items(&container["ports"]))
+    containers(&pod["spec"]).flat_map(|container| container["ports"].items())
 }
 
 /// Resolves the number or name of a pod's port.

@@ -7,7 +7,7 @@ use coracle_well_known::names;
 
 use super::exam::{Exam, Fault, RECENT_SECONDS, Reach};
 use super::facts::View;
-use super::fields::{arguments, condition, is_deleting, is_ready, items, keys, listed, message, texts};
+use super::fields::{arguments, condition, is_ready, keys, listed, message, texts};
 use super::similar::nearest;
 use super::{Subject, certificate, secrets, storage, survey};
 use crate::counted;
@@ -66,7 +66,7 @@ pub fn node(exam: &mut Exam<'_>) {
         return exam.fault(Fault::new("is not ready").details(said).remedies(remedy));
     }
     let is_trouble = |it: &&Value| it["status"] == "True" && !["Ready", "EtcdIsVoter"].contains(&it.str_at(&["type"]));
-    for trouble in items(&node["status"]["conditions"]).iter().filter(is_trouble) {
+    for trouble in node["status"]["conditions"].items().iter().filter(is_trouble) {
         exam.fault(Fault::new(format!("has {}", trouble.str_at(&["type"]))).details([message(trouble)]));
     }
     super::helpers::check_node(exam);
@@ -83,7 +83,7 @@ pub fn node(exam: &mut Exam<'_>) {
 pub fn namespace(exam: &mut Exam<'_>) {
     let namespace = exam.object;
     let view = exam.view;
-    if !is_deleting(namespace) {
+    if !namespace.is_deleting() {
         let members = survey::members(view, namespace.name());
         exam.state(format!("is active, with no fault in {}", counted(members.subjects.len(), "object")));
         exam.result.gaps.extend(members.gaps);
@@ -91,7 +91,7 @@ pub fn namespace(exam: &mut Exam<'_>) {
             members.subjects.into_iter().map(|it| Fault::new("has an object in trouble").if_broken(it, Reach::Object));
         return exam.result.faults.extend(faults);
     }
-    let reported = items(&namespace["status"]["conditions"]).iter().filter(|condition| condition["status"] == "True");
+    let reported = namespace["status"]["conditions"].items().iter().filter(|condition| condition["status"] == "True");
     let fault = Fault::new("stays Terminating").details(reported.map(message));
     if condition(namespace, "NamespaceDeletionDiscoveryFailure", "True").is_some() {
         return exam
@@ -104,7 +104,7 @@ pub fn namespace(exam: &mut Exam<'_>) {
     let stuck = lists
         .into_iter()
         .flatten()
-        .filter(|it| is_deleting(it))
+        .filter(|it| it.is_deleting())
         .max_by_key(|it| it["metadata"].get("finalizers").is_some());
     exam.fault(Fault { cause: stuck.map(|object| (view.subject_of(object), Reach::Object)), ..fault });
 }
@@ -202,7 +202,7 @@ pub fn any(exam: &mut Exam<'_>) {
 
 /// Returns the first of some conditions that reports trouble.
 pub fn failed_condition(conditions: &Value) -> Option<Fault> {
-    items(conditions).iter().find_map(|condition| {
+    conditions.items().iter().find_map(|condition| {
         let kind = condition.str_at(&["type"]);
         let is_true = condition["status"] == "True";
         let summary = match is_true {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::exam::{Examination, Presence, examine};
 use super::facts::View;
 use super::fetch::{Examined, Roots};
-use super::fields::{controller, items, label_map};
+use super::fields::{controller, label_map};
 use super::{Subject, gateway, ingress, references};
 
 const OWNERS_MAX: usize = 3;
@@ -85,7 +85,7 @@ pub(super) fn with_entry_points(view: &View<'_>, subject: &Subject) -> Roots {
     let is_ours = |name: &str| services.iter().any(|service| service.name() == name);
     for resource in ["ingresses.networking.k8s.io"].iter().chain(gateway::ROUTES).filter(|_| !services.is_empty()) {
         let leads_here = |entry: &&Value| {
-            let mut references = items(&entry["spec"]["rules"]).iter().flat_map(|rule| items(&rule["backendRefs"]));
+            let mut references = entry["spec"]["rules"].items().iter().flat_map(|rule| rule["backendRefs"].items());
             ingress::backends(entry).iter().any(|(_, backend)| is_ours(backend.str_at(&["service", "name"])))
                 || references.any(|backend| is_ours(backend.str_at(&["name"])))
         };

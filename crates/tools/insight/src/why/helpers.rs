@@ -5,7 +5,7 @@ use coracle_problems::{Code, Problem, Severity};
 
 use super::exam::{Exam, Fault};
 use super::facts::{Answer, Known, View, Want};
-use super::fields::{is_ready, items, name};
+use super::fields::{is_ready, name};
 use super::gateway::GATEWAYS;
 
 const NODES_MAX: usize = 32;
@@ -77,18 +77,18 @@ fn problems_of<'a>(view: &View<'a>, node: &Value) -> Known<'a, &'a [Problem]> {
 fn ports_of(view: &View<'_>, object: &Value) -> Vec<String> {
     let spec = &object["spec"];
     if object.kind() == "Ingress" {
-        return vec![if items(&spec["tls"]).is_empty() { "80" } else { "443" }.to_owned()];
+        return vec![if spec["tls"].items().is_empty() { "80" } else { "443" }.to_owned()];
     }
 
-    let mut listeners = Vec::from_iter(items(&spec["listeners"]));
-    for parent in items(&spec["parentRefs"]) {
+    let mut listeners = Vec::from_iter(spec["listeners"].items());
+    for parent in spec["parentRefs"].items() {
         let namespace = parent["namespace"].as_str().unwrap_or(object.namespace());
         let Some(gateway) = view.find(GATEWAYS, namespace, name(parent)) else { continue };
         let is_selected = |listener: &&Value| {
             parent.get("sectionName").is_none_or(|section| *section == listener["name"])
                 && parent.get("port").is_none_or(|port| *port == listener["port"])
         };
-        listeners.extend(items(&gateway["spec"]["listeners"]).iter().filter(is_selected));
+        listeners.extend(gateway["spec"]["listeners"].items().iter().filter(is_selected));
     }
     listeners.iter().map(|listener| listener["port"].to_string()).collect()
 }

@@ -5,7 +5,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::container::Container;
 use super::exam::{Exam, Fault};
-use super::fields::{items, keys, listed, message, name, remedy_for};
+use super::fields::{keys, listed, message, name, remedy_for};
 
 const PULL_FAILED: &str = "Failed to pull";
 const DENIED: &[&str] = &["unauthorized", "denied", "authoriz", "authenticat", "forbidden", "credentials"];
@@ -64,7 +64,7 @@ pub fn examine(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
 }
 
 fn denied(exam: &mut Exam<'_>, fault: Fault, registry: Option<&str>) -> Fault {
-    let references = items(&exam.object["spec"]["imagePullSecrets"]);
+    let references = exam.object["spec"]["imagePullSecrets"].items();
     let registry = registry.unwrap_or("docker.io");
     let mut remedies = Vec::new();
     for reference in references {

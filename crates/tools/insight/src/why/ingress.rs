@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_plan_routes::class::{DEFAULT_ANNOTATION, NAME};
 
 use super::exam::{Exam, Fault, RECENT_SECONDS, Reach, unlisted};
-use super::fields::{items, listed, name, plain, protocol, texts};
+use super::fields::{listed, name, plain, protocol, texts};
 use super::similar::nearest;
 use super::{Subject, backend_tls, built_in, certificate, policy, service};
 use crate::counted;
@@ -14,9 +14,9 @@ const CLASSES: &str = "ingressclasses.networking.k8s.io";
 /// Returns the backends of an Ingress, each with the host and path that lead to it.
 pub fn backends(ingress: &Value) -> Vec<(String, &Value)> {
     let mut found = Vec::new();
-    for rule in items(&ingress["spec"]["rules"]) {
+    for rule in ingress["spec"]["rules"].items() {
         let route = |path: &Value| format!("{}{}", rule.str_at(&["host"]), path["path"].as_str().unwrap_or("/"));
-        found.extend(items(&rule["http"]["paths"]).iter().map(|path| (route(path), &path["backend"])));
+        found.extend(rule["http"]["paths"].items().iter().map(|path| (route(path), &path["backend"])));
     }
     found.extend(ingress["spec"].get("defaultBackend").map(|backend| ("other requests".to_owned(), backend)));
     found
@@ -25,7 +25,7 @@ pub fn backends(ingress: &Value) -> Vec<(String, &Value)> {
 pub fn examine(exam: &mut Exam<'_>) {
     let ingress = exam.object;
     let backends = backends(exam.object);
-    let addresses = items(&ingress["status"]["loadBalancer"]["ingress"]).iter();
+    let addresses = ingress["status"]["loadBalancer"]["ingress"].items().iter();
     let addresses: Vec<&str> = addresses.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str())).collect();
     exam.state(format!("serves {} at {}", counted(backends.len(), "route"), listed(&addresses)));
     let is_built_in = class(exam, !addresses.is_empty());
@@ -42,14 +42,14 @@ pub fn examine(exam: &mut Exam<'_>) {
         exam.fault(Fault::new("has no backend").remedy("put `http` into the same list item as `host`, without a `-`"));
     }
     // A `-` too many makes one rule of the host and another of its paths.
-    for rule in items(&ingress["spec"]["rules"]).iter().filter(|rule| rule.get("http").is_none()) {
+    for rule in ingress["spec"]["rules"].items().iter().filter(|rule| rule.get("http").is_none()) {
         if !backends.is_empty() && ingress["spec"].get("defaultBackend").is_none() {
             let fault = Fault::new(format!("has a rule for {} without paths", rule.str_at(&["host"])));
             exam.fault(fault.remedy("put `http` into the same list item as `host`, without a `-`"));
         }
     }
-    for rule in items(&ingress["spec"]["rules"]) {
-        if matches!(items(&rule["http"]["paths"]), [only] if only["path"] == "/" && only["pathType"] == "Exact") {
+    for rule in ingress["spec"]["rules"].items() {
+        if matches!(rule["http"]["paths"].items(), [only] if only["path"] == "/" && only["pathType"] == "Exact") {
             exam.note(format!(
                 "serves only {}/ itself: use `pathType: Prefix` for the paths below",
                 rule.str_at(&["host"])
@@ -109,7 +109,7 @@ pub fn follow(exam: &mut Exam<'_>, route: &str, subject: Subject, port: &Value, 
     exam.link(&subject, route);
     let found = view.get(&subject).ok().flatten().filter(|service| service["spec"]["type"] != "ExternalName");
     let Some(service) = found else { return exam.fault(Fault::new(sends).if_broken(subject, Reach::Traffic)) };
-    let ports = || items(&service["spec"]["ports"]).iter().filter(|it| protocol(it) == "TCP");
+    let ports = || service["spec"]["ports"].items().iter().filter(|it| protocol(it) == "TCP");
     let Some(used) = ports().find(|it| it["port"] == *port || it["name"] == *port) else {
         let choice = |it: &Value| format!("{} {}", it["port"], name(it)).trim_end().to_owned();
         let remedy = match ports().find(|it| it["targetPort"] == *port || it["nodePort"] == *port) {
@@ -134,9 +134,9 @@ pub fn follow(exam: &mut Exam<'_>, route: &str, subject: Subject, port: &Value, 
 
 fn tls(exam: &mut Exam<'_>) {
     let spec = &exam.object["spec"];
-    let routed: Vec<&str> = items(&spec["rules"]).iter().map(|rule| rule.str_at(&["host"])).collect();
+    let routed: Vec<&str> = spec["rules"].items().iter().map(|rule| rule.str_at(&["host"])).collect();
     let mut secured = Vec::new();
-    for entry in items(&spec["tls"]) {
+    for entry in spec["tls"].items() {
         let listed: Vec<&str> = texts(&entry["hosts"]).collect();
         let hosts = if listed.is_empty() { routed.clone() } else { listed };
         match entry.str_at(&["secretName"]) {

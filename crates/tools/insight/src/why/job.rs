@@ -5,7 +5,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use jiff::tz::TimeZone;
 
 use super::exam::{Exam, Fault, RECENT_SECONDS, Reach};
-use super::fields::{condition, has_ended, items, message, span, time};
+use super::fields::{condition, has_ended, message, span, time};
 use super::{references, workload};
 
 /// How late a run may start before it counts as missed.
@@ -101,7 +101,7 @@ fn schedule(exam: &mut Exam<'_>) {
     let late = now.as_second() - due.as_second();
     let warnings = exam.warnings(RECENT_SECONDS);
     let fault = Fault::new(format!("has missed the run that was due {} ago", span(late))).details(warnings.clone());
-    match items(&cron_job["status"]["active"]).first().filter(|_| spec["concurrencyPolicy"] == "Forbid") {
+    match cron_job["status"]["active"].items().first().filter(|_| spec["concurrencyPolicy"] == "Forbid") {
         _ if late <= slack => warnings.into_iter().for_each(|warning| exam.note(format!("has the warning {warning}"))),
         Some(active) => exam.fault(fault.remedy(format!(
             "job/{} still runs and `concurrencyPolicy` is Forbid: delete it, or set `activeDeadlineSeconds`",

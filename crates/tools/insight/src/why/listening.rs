@@ -6,7 +6,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault};
 use super::facts::{Answer, View, Want};
-use super::fields::{declared_ports, items, listed, port_number, protocol};
+use super::fields::{declared_ports, listed, port_number, protocol};
 use crate::Listener;
 
 pub fn ask(view: &View<'_>, pod: &Value, address: SocketAddr, protocol: &str) -> Listener {
@@ -61,7 +61,7 @@ pub fn check(exam: &mut Exam<'_>, port: &Value, pod: &Value, address: SocketAddr
 
 /// Whether the kubelet keeps connecting to this address, so that a ready pod listens on it.
 fn is_probed(pod: &Value, address: SocketAddr) -> bool {
-    let probes = items(&pod["spec"]["containers"]).iter().map(|container| &container["readinessProbe"]);
+    let probes = pod["spec"]["containers"].items().iter().map(|container| &container["readinessProbe"]);
     let mut actions = probes.flat_map(|probe| ["httpGet", "tcpSocket", "grpc"].map(|kind| &probe[kind]));
     pod.str_at(&["status", "podIP"]).parse() == Ok(address.ip())
         && actions

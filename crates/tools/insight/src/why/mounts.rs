@@ -5,7 +5,7 @@ use std::path::Path;
 use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault};
-use super::fields::{command_line, controller, is_deleting, items, keys, mentions_any, name};
+use super::fields::{command_line, controller, keys, mentions_any, name};
 
 /// No image works with these replaced by a few files.
 const SYSTEM_DIRS: [&str; 7] = ["/etc", "/bin", "/lib", "/usr", "/usr/bin", "/usr/lib", "/var"];
@@ -87,7 +87,7 @@ pub fn held_lock(exam: &Exam<'_>, spec: &Value, said: &str) -> Option<Fault> {
 
     let fault = Fault::new(format!("pod/{} uses {storage} too, and probably holds the lock", holder.name()));
     Some(match deployment_of(pod).filter(|own| deployment_of(holder) == Some(*own)) {
-        _ if is_deleting(holder) => fault.remedy("wait until that pod has stopped"),
+        _ if holder.is_deleting() => fault.remedy("wait until that pod has stopped"),
         Some(deployment) if controller(pod) != controller(holder) => fault.remedy(format!(
             "set `strategy.type: Recreate` in deployment/{deployment}: a rolling update stops the old pod only once \
              the new one is ready"
@@ -115,8 +115,8 @@ pub fn full_shared_memory(pod: &Value, spec: &Value, said: &str) -> Option<Fault
 
 /// Returns each mount of a container with its volume.
 fn mounted<'a>(pod: &'a Value, spec: &'a Value) -> impl Iterator<Item = (&'a Value, &'a Value)> {
-    items(&spec["volumeMounts"]).iter().filter_map(|mount| {
-        Some((mount, items(&pod["spec"]["volumes"]).iter().find(|volume| name(volume) == name(mount))?))
+    spec["volumeMounts"].items().iter().filter_map(|mount| {
+        Some((mount, pod["spec"]["volumes"].items().iter().find(|volume| name(volume) == name(mount))?))
     })
 }
 
@@ -125,14 +125,14 @@ fn paths(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn has_running(pod: &Value) -> bool {
-    items(&pod["status"]["containerStatuses"]).iter().any(|status| status["state"].get("running").is_some())
+    pod["status"]["containerStatuses"].items().iter().any(|status| status["state"].get("running").is_some())
 }
 
 /// Names what a volume of `pod` stands for, if `other` has the same files.
 fn shared_storage(pod: &Value, volume: &Value, other: &Value) -> Option<String> {
     let shared = |field: [&str; 2]| {
         let own = Some(volume.str_at(&field)).filter(|own| !own.is_empty())?;
-        items(&other["spec"]["volumes"]).iter().any(|theirs| theirs.str_at(&field) == own).then_some(own)
+        other["spec"]["volumes"].items().iter().any(|theirs| theirs.str_at(&field) == own).then_some(own)
     };
     if let Some(claim) = shared(["persistentVolumeClaim", "claimName"]) {
         return Some(format!("persistentvolumeclaim/{claim}"));

@@ -6,7 +6,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault, examine};
 use super::facts::View;
-use super::fields::{has_ended, is_deleting, items, name};
+use super::fields::{has_ended, name};
 use super::{Subject, workload};
 
 const OWNED: [&str; 5] = ["deployments.apps", "statefulsets.apps", "daemonsets.apps", "pods", "jobs.batch"];
@@ -27,7 +27,7 @@ pub fn follow(exam: &mut Exam<'_>) {
     let mut owned = owned_by(view, exam.object);
     owned.extend(in_inventory(view, exam.object));
     // Operators keep the Jobs and pods of past work, and replace pods.
-    owned.retain(|it| own_fault.is_some() || !(it.kind() == "Job" || has_ended(it) || is_deleting(it)));
+    owned.retain(|it| own_fault.is_some() || !(it.kind() == "Job" || has_ended(it) || it.is_deleting()));
     workload::worst_first(&mut owned);
 
     for object in owned.into_iter().take(workload::PODS_MAX) {
@@ -61,7 +61,7 @@ fn in_inventory<'a>(view: &View<'a>, resource: &Value) -> Vec<&'a Value> {
         let resource = OWNED.into_iter().find(|owned| *owned == resource.trim_end_matches('.'))?;
         view.peek(resource, namespace).iter().find(|object| object.name() == name)
     };
-    items(&resource["status"]["inventory"]["entries"]).iter().take(INVENTORY_ENTRIES_MAX).filter_map(find).collect()
+    resource["status"]["inventory"]["entries"].items().iter().take(INVENTORY_ENTRIES_MAX).filter_map(find).collect()
 }
 
 fn descends_from<'a>(view: &View<'a>, object: &'a Value, uid: &str) -> bool {
@@ -71,6 +71,6 @@ fn descends_from<'a>(view: &View<'a>, object: &'a Value, uid: &str) -> bool {
 
 /// Prefers the controller, which not every operator marks. The groups of built-in workloads have no dot.
 fn custom_owner(object: &Value) -> Option<&Value> {
-    let owners = items(&object["metadata"]["ownerReferences"]).iter();
+    let owners = object["metadata"]["ownerReferences"].items().iter();
     owners.filter(|owner| owner.api_version().contains('.')).min_by_key(|owner| owner["controller"] != true)
 }

@@ -5,7 +5,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use super::container::{self, Container};
 use super::exam::{Exam, Fault};
 use super::facts::View;
-use super::fields::{command_line, controller, has_ended, is_ready, items, label_map, name, texts};
+use super::fields::{command_line, controller, has_ended, is_ready, label_map, name, texts};
 use super::{Subject, calls};
 
 /// The Services of one cycle.
@@ -106,7 +106,7 @@ fn blocking_text(view: &View<'_>, pod: &Value, waiting: &Container<'_>) -> Strin
     let mut parts: Vec<&str> = PROBES.iter().flat_map(|probe| texts(&spec[*probe]["exec"]["command"])).collect();
     if waiting.must_finish() {
         parts.extend(command_line(spec));
-        parts.extend(items(&spec["env"]).iter().map(|variable| variable.str_at(&["value"])));
+        parts.extend(spec["env"].items().iter().map(|variable| variable.str_at(&["value"])));
     }
     parts.extend(waiting.last_log(view, pod));
     parts.join(" ")

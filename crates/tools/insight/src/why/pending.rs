@@ -9,7 +9,7 @@ use coracle_plan_scheduler::{ApiObject, Explanation, NodeReport, Reason, Rejecti
 use k8s_openapi::api::core::v1::Node;
 
 use super::exam::Fault;
-use super::fields::{condition, declared_ports, items, keys, listed, message, name, selector, texts};
+use super::fields::{condition, declared_ports, keys, listed, message, name, selector, texts};
 use super::similar::nearest;
 use super::units;
 use crate::counted;
@@ -33,7 +33,7 @@ pub fn describe(pod: &Value, explanation: &Explanation, objects: &[ApiObject]) -
         let fault = Fault::new(format!("is pending: {}", rejection.messages().join(", ")));
         return match rejection.plugin {
             "SchedulingGates" => {
-                let gates = listed(items(&pod["spec"]["schedulingGates"]).iter().map(name));
+                let gates = listed(pod["spec"]["schedulingGates"].items().iter().map(name));
                 fault.remedy(format!("remove {gates} from `spec.schedulingGates`, or check the controller that should"))
             }
             "Profile" => fault.remedy("start that scheduler, or remove `spec.schedulerName`"),
@@ -129,7 +129,7 @@ fn change(pod: &Value, rejection: &Rejection, node: &str, objects: &[ApiObject])
         }
         "InterPodAffinity" => pod_affinity(pod, rejection),
         "PodTopologySpread" => {
-            let wanted = items(&pod["spec"]["topologySpreadConstraints"]).iter().map(|it| it.str_at(&["topologyKey"]));
+            let wanted = pod["spec"]["topologySpreadConstraints"].items().iter().map(|it| it.str_at(&["topologyKey"]));
             let lacking: Vec<&str> =
                 wanted.filter(|key| find(node, objects).is_some_and(|it| it.label(key).is_none())).collect();
             match lacking.is_empty() {
@@ -147,7 +147,7 @@ fn pod_affinity(pod: &Value, rejection: &Rejection) -> String {
         return "if the anti-affinity of the pods there were preferred instead of required".to_owned();
     }
     let (field, wish) = if said.contains("anti-affinity") { ("podAntiAffinity", "no") } else { ("podAffinity", "a") };
-    let terms = items(&pod["spec"]["affinity"][field][REQUIRED]).iter();
+    let terms = pod["spec"]["affinity"][field][REQUIRED].items().iter();
     let terms = terms
         .map(|it| format!("{wish} pod with {} in its {}", selector(&it["labelSelector"]), it.str_at(&["topologyKey"])));
     format!("if its {field} were preferred instead of required: it wants {}", listed(terms))
@@ -161,8 +161,8 @@ fn labels(pod: &Value, node: &str, objects: &[ApiObject]) -> String {
         .filter(|key| node.label(key) != fixed[*key].as_str())
         .map(|key| (key, format!("{key}={}", fixed.str_at(&[key]))))
         .collect();
-    let terms = items(&pod["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]);
-    for rule in terms.iter().flat_map(|term| items(&term["matchExpressions"])) {
+    let terms = pod["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"].items();
+    for rule in terms.iter().flat_map(|term| term["matchExpressions"].items()) {
         let key = rule.str_at(&["key"]);
         let operator = rule.str_at(&["operator"]);
         if !selector(&coracle_json::json!({"matchExpressions": [rule]})).matches_with(|key| node.label(key)) {

@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault, Reach, event_line, unlisted};
 use super::facts::{Answer, Want};
-use super::fields::{condition, containers, controller, has_ended, is_ready, items, listed, message, name, remedy_for};
+use super::fields::{condition, containers, controller, has_ended, is_ready, listed, message, name, remedy_for};
 use super::{
     Subject, calls, container, environment, peers, pending, policy, probes, references, stale, storage, units,
 };
@@ -42,7 +42,7 @@ pub fn examine(exam: &mut Exam<'_>) {
     exam.result.faults.extend(own.into_iter().chain(needs).chain(calls));
     exam.result.notes.extend(units::doubts(&pod["spec"]));
     // With `envFrom`, the variable may have an earlier value.
-    let specs = containers(&pod["spec"]).filter(|spec| items(&spec["envFrom"]).is_empty());
+    let specs = containers(&pod["spec"]).filter(|spec| spec["envFrom"].items().is_empty());
     for (_, late) in specs.flat_map(environment::late_variables) {
         if !exam.result.faults.iter().any(|fault| fault.remedies == late.remedies) {
             exam.note(format!("may be misconfigured: {}; {}", late.summary, late.remedies.concat()));
@@ -144,7 +144,7 @@ fn unscheduled(exam: &mut Exam<'_>) -> Fault {
 /// Explains a pod that is not ready although none of its containers is in trouble.
 fn not_ready(exam: &mut Exam<'_>) -> Fault {
     let pod = exam.object;
-    if items(&pod["status"]["containerStatuses"]).is_empty() {
+    if pod["status"]["containerStatuses"].items().is_empty() {
         let summary = format!("has not been started by node {} yet", pod.str_at(&["spec", "nodeName"]));
         return Fault::new(summary).details(exam.warnings(i64::MAX));
     }
@@ -155,7 +155,7 @@ fn not_ready(exam: &mut Exam<'_>) -> Fault {
         return Fault::new(format!("does not complete: container {done} has finished, but {left} keeps running"))
             .remedy(format!("if {left} is a sidecar, move it to `initContainers` with `restartPolicy: Always`"));
     }
-    let mut gates = items(&pod["spec"]["readinessGates"]).iter().map(|gate| gate.str_at(&["conditionType"]));
+    let mut gates = pod["spec"]["readinessGates"].items().iter().map(|gate| gate.str_at(&["conditionType"]));
     match gates.find(|gate| condition(pod, gate, "True").is_none()) {
         Some(gate) => Fault::new(format!("waits for its readiness gate {gate}"))
             .remedy("check the controller that sets this condition, or remove the gate"),

@@ -12,7 +12,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use super::exam::{Exam, Fault, Reach, unlisted};
 use super::facts::{Known, View};
-use super::fields::{has_ended, items, keys, listed, plain, protocol, selector, texts};
+use super::fields::{has_ended, keys, listed, plain, protocol, selector, texts};
 use super::similar::nearest_labels;
 use super::{service, workload};
 use crate::counted;
@@ -66,7 +66,7 @@ impl<'a> Judge<'a> {
 
     fn rules(&self) -> impl Iterator<Item = &'a Value> + '_ {
         let field = if self.direction == Direction::Egress { "egress" } else { "ingress" };
-        self.policies.iter().copied().flat_map(move |policy| items(&policy["spec"][field]))
+        self.policies.iter().copied().flat_map(move |policy| policy["spec"][field].items())
     }
 
     fn peers(&self) -> impl Iterator<Item = &'a Value> + '_ {
@@ -102,7 +102,8 @@ impl<'a> Judge<'a> {
     fn describe(&self) -> Vec<String> {
         let word = if self.direction == Direction::Egress { "to" } else { "from" };
         let line = |rule: &Value| {
-            let ports = items(&rule["ports"])
+            let ports = rule["ports"]
+                .items()
                 .iter()
                 .map(|it| format!("{}/{}", it.get("port").map_or("any".to_owned(), plain), protocol(it)));
             let ports = listed(ports);
@@ -115,7 +116,7 @@ impl<'a> Judge<'a> {
 }
 
 fn peers(rule: &Value) -> &[Value] {
-    items(rule.get("from").unwrap_or(&rule["to"]))
+    rule.get("from").unwrap_or(&rule["to"]).items()
 }
 
 fn describe_peer(peer: &Value) -> String {
@@ -153,7 +154,7 @@ fn anywhere(other: IpAddr) -> IpAddr {
 
 fn address_of(pod: &Value, other: IpAddr) -> Option<IpAddr> {
     let mut addresses =
-        items(&pod["status"]["podIPs"]).iter().filter_map(|it| it.str_at(&["ip"]).parse::<IpAddr>().ok());
+        pod["status"]["podIPs"].items().iter().filter_map(|it| it.str_at(&["ip"]).parse::<IpAddr>().ok());
     addresses.find(|ip| ip.is_ipv4() == other.is_ipv4())
 }
 
@@ -323,7 +324,7 @@ pub fn blocked_dns(exam: &mut Exam<'_>) -> Option<Fault> {
     let judge = Judge::of(exam, pod, Direction::Egress)?;
     let built_in = stand_in(DNS_LABEL);
     let dns = view.find("services", "kube-system", "kube-dns");
-    let port = dns.and_then(|dns| items(&dns["spec"]["ports"]).iter().find(|port| protocol(port) == "UDP"));
+    let port = dns.and_then(|dns| dns["spec"]["ports"].items().iter().find(|port| protocol(port) == "UDP"));
     let endpoints = dns.zip(port).map(|(dns, port)| service::endpoints(view, dns, port)).unwrap_or_default();
     let server = endpoints.iter().find(|endpoint| endpoint.address.is_ipv4() == from.is_ipv4());
     let (ip, port) = server.map_or((anywhere(from), 53), |it| (it.address.ip(), it.address.port()));
@@ -358,7 +359,7 @@ pub fn blocked_api(exam: &mut Exam<'_>, is_called: impl Fn(&str) -> bool) -> Opt
         let allowed = |from| judge.allows((from, Some(pod)), (server.ip(), None), "TCP", server.port());
         address_of(pod, server.ip()).map(allowed) == Some(Ok(false))
     };
-    let endpoints = service::endpoints(view, api, items(&api["spec"]["ports"]).first()?);
+    let endpoints = service::endpoints(view, api, api["spec"]["ports"].items().first()?);
     let server = endpoints.iter().map(|endpoint| endpoint.address).find(is_dropped)?;
 
     let block = format!("{}/{}", server.ip(), if server.is_ipv4() { 32 } else { 128 });
@@ -387,13 +388,13 @@ pub fn examine(exam: &mut Exam<'_>) {
         }
     }
     for (field, kind) in [("ingress", "Ingress"), ("egress", "Egress")] {
-        if !items(&spec[field]).is_empty() && !texts(&spec["policyTypes"]).any(|it| it == kind) {
+        if !spec[field].items().is_empty() && !texts(&spec["policyTypes"]).any(|it| it == kind) {
             exam.fault(
                 Fault::new(format!("has {field} rules that are ignored"))
                     .remedy(format!("add {kind} to `policyTypes`")),
             );
         }
-        for peer in items(&spec[field]).iter().flat_map(peers).filter(|peer| peer.get("ipBlock").is_none()) {
+        for peer in spec[field].items().iter().flat_map(peers).filter(|peer| peer.get("ipBlock").is_none()) {
             match find_peer(view, exam.namespace(), peer) {
                 Ok(Ok(_)) => {}
                 Ok(Err(reason)) => exam.fault(

@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::Subject;
 use super::exam::{Exam, Fault, Reach};
-use super::fields::{containers, is_ready, items, keys, listed, name, time};
+use super::fields::{containers, is_ready, keys, listed, name, time};
 use super::secrets::{STRING_DATA_REMEDY, keys_not_encoded, keys_with_newline};
 use super::similar::nearest;
 
@@ -30,22 +30,22 @@ impl Reference<'_> {
 pub fn of(spec: &Value) -> Vec<Reference<'_>> {
     let mut found = Vec::new();
     for container in containers(spec) {
-        for variable in items(&container["env"]) {
+        for variable in container["env"].items() {
             let sources = [("configmaps", "configMapKeyRef"), ("secrets", "secretKeyRef")];
             let place = format!("the variable {}", name(variable));
             found.extend(sources.iter().filter_map(|it| reference(&variable["valueFrom"], *it, None, &place)));
         }
-        for source in items(&container["envFrom"]) {
+        for source in container["envFrom"].items() {
             let sources = [("configmaps", "configMapRef"), ("secrets", "secretRef")];
             let place = format!("the variables of container {}", name(container));
             found.extend(sources.iter().filter_map(|it| reference(source, *it, None, &place)));
         }
     }
-    for volume in items(&spec["volumes"]).iter().filter(|volume| !name(volume).starts_with("kube-api-access-")) {
+    for volume in spec["volumes"].items().iter().filter(|volume| !name(volume).starts_with("kube-api-access-")) {
         let sources =
             [("configmaps", "configMap"), ("secrets", "secret"), ("persistentvolumeclaims", "persistentVolumeClaim")];
         let place = format!("the volume {}", name(volume));
-        for source in std::iter::once(volume).chain(items(&volume["projected"]["sources"])) {
+        for source in std::iter::once(volume).chain(volume["projected"]["sources"].items()) {
             found.extend(sources.iter().filter_map(|it| reference(source, *it, Some(volume), &place)));
         }
     }
@@ -60,7 +60,7 @@ fn reference<'a>(
 ) -> Option<Reference<'a>> {
     let source = parent.get(field)?;
     let name = ["name", "secretName", "claimName"].iter().find_map(|field| source[*field].as_str())?;
-    let keys = std::iter::once(source).chain(items(&source["items"])).filter_map(|it| it["key"].as_str()).collect();
+    let keys = std::iter::once(source).chain(source["items"].items()).filter_map(|it| it["key"].as_str()).collect();
     Some(Reference { resource, name, keys, is_optional: source["optional"] == true, volume, place: place.to_owned() })
 }
 
@@ -71,7 +71,7 @@ pub fn check(exam: &mut Exam<'_>, spec: &Value) -> Vec<Fault> {
     let mut all = of(spec);
     // The PVC of an ephemeral volume is named after the pod.
     let ephemeral =
-        items(&spec["volumes"]).iter().filter(|it| it.get("ephemeral").is_some() && exam.object.kind() == "Pod");
+        spec["volumes"].items().iter().filter(|it| it.get("ephemeral").is_some() && exam.object.kind() == "Pod");
     let claims: Vec<String> = ephemeral.map(|volume| format!("{}-{}", exam.object.name(), name(volume))).collect();
     all.extend(claims.iter().map(|name| Reference {
         resource: "persistentvolumeclaims",
@@ -131,7 +131,7 @@ fn missing_key(reference: &Reference<'_>, object: &Value, fault: Fault) -> Optio
 /// A `subPath` that the volume lacks is mounted as an empty directory, without any error.
 fn missing_sub_path(reference: &Reference<'_>, object: &Value, spec: &Value) -> Option<Fault> {
     let volume = reference.volume?;
-    let listed_items = items(&volume.get("configMap").or(volume.get("secret"))?["items"]);
+    let listed_items = volume.get("configMap").or(volume.get("secret"))?["items"].items();
     let files: Vec<&str> = match listed_items {
         [] => data_keys(object).collect(),
         some => some.iter().map(|item| item.str_at(&["path"])).collect(),
@@ -147,7 +147,7 @@ fn missing_sub_path(reference: &Reference<'_>, object: &Value, spec: &Value) -> 
 }
 
 fn mounts<'a>(spec: &'a Value, volume: &'a Value) -> impl Iterator<Item = &'a Value> {
-    let all = containers(spec).flat_map(|container| items(&container["volumeMounts"]));
+    let all = containers(spec).flat_map(|container| container["volumeMounts"].items());
     all.filter(|mount| mount["name"] == volume["name"] && !matches!(mount.str_at(&["subPath"]), "" | "."))
 }
 
@@ -167,9 +167,9 @@ fn doubts(exam: &mut Exam<'_>, reference: &Reference<'_>, subject: &Subject, obj
         }
     }
     let is_copy = reference.volume.is_none_or(|volume| mounts(&pod["spec"], volume).next().is_some());
-    let writes = items(&object["metadata"]["managedFields"]).iter().filter(|it| it["fieldsV1"].get("f:data").is_some());
+    let writes = object["metadata"]["managedFields"].items().iter().filter(|it| it["fieldsV1"].get("f:data").is_some());
     let changed = writes.filter_map(|write| time(&write["time"])).max();
-    let statuses = items(&pod["status"]["containerStatuses"]).iter();
+    let statuses = pod["status"]["containerStatuses"].items().iter();
     let started = statuses.filter_map(|status| time(&status["state"]["running"]["startedAt"])).min();
     if is_copy && started.is_some() && changed > started {
         exam.note(format!(

@@ -3,7 +3,7 @@
 use coracle_api_meta::{ObjectExt as _, Quantity, Value};
 
 use super::exam::{Exam, Fault};
-use super::fields::{condition, is_ready, items, keys, listed, message, name, plain, selector};
+use super::fields::{condition, is_ready, keys, listed, message, name, plain, selector};
 use super::similar::nearest_labels;
 
 pub fn autoscaler(exam: &mut Exam<'_>) {
@@ -47,9 +47,9 @@ pub fn autoscaler(exam: &mut Exam<'_>) {
 fn at_maximum(exam: &mut Exam<'_>) {
     let scaler = exam.object;
     let summary = format!("is at its maximum of {} replicas", scaler["spec"]["maxReplicas"]);
-    let metrics = items(&scaler["spec"]["metrics"]).iter().map(|metric| &metric["resource"]);
+    let metrics = scaler["spec"]["metrics"].items().iter().map(|metric| &metric["resource"]);
     let is_low = |metric: &&Value| {
-        let mut all = items(&scaler["status"]["currentMetrics"]).iter().map(|current| &current["resource"]);
+        let mut all = scaler["status"]["currentMetrics"].items().iter().map(|current| &current["resource"]);
         let current =
             all.find(|it| name(it) == name(metric)).and_then(|it| it["current"]["averageUtilization"].as_i64());
         current.is_some() && current <= metric["target"]["averageUtilization"].as_i64()
@@ -71,12 +71,12 @@ fn at_maximum(exam: &mut Exam<'_>) {
 /// Utilization is a share of the request, so every container needs one. A limit implies it.
 fn missing_request(scaler: &Value, workload: &Value) -> Option<Fault> {
     let pod = &workload["spec"]["template"]["spec"];
-    let metrics = items(&scaler["metrics"]).iter().map(|metric| &metric["resource"]);
+    let metrics = scaler["metrics"].items().iter().map(|metric| &metric["resource"]);
     metrics.filter(|metric| metric["target"]["type"] == "Utilization").find_map(|metric| {
         let resource = name(metric);
         let lacks =
             |it: &&Value| ["requests", "limits"].iter().all(|field| it["resources"][*field].get(resource).is_none());
-        let container = name(items(&pod["containers"]).iter().find(|it| lacks(it) && lacks(&pod))?);
+        let container = name(pod["containers"].items().iter().find(|it| lacks(it) && lacks(&pod))?);
         let fault = Fault::new(format!("does not scale: container {container} has no {resource} request"));
         Some(fault.remedy(format!("set `resources.requests.{resource}`, since utilization is a share of it")))
     })

@@ -7,9 +7,7 @@ use coracle_api_meta::{LabelSelector, ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault, RECENT_SECONDS, Reach};
 use super::facts::View;
-use super::fields::{
-    controller, declared_ports, has_ended, is_deleting, is_ready, items, keys, label_map, listed, name, protocol, texts,
-};
+use super::fields::{controller, declared_ports, has_ended, is_ready, keys, label_map, listed, name, protocol, texts};
 use super::similar::nearest_labels;
 use super::{listening, operator, policy, workload};
 use crate::counted;
@@ -43,13 +41,13 @@ fn slices<'a>(view: &View<'a>, service: &Value) -> Vec<&'a Value> {
 }
 
 fn ready(slice: &Value) -> impl Iterator<Item = &Value> {
-    items(&slice["endpoints"]).iter().filter(|endpoint| endpoint["conditions"]["ready"] != false)
+    slice["endpoints"].items().iter().filter(|endpoint| endpoint["conditions"]["ready"] != false)
 }
 
 pub fn endpoints<'a>(view: &View<'a>, service: &Value, port: &Value) -> Vec<Endpoint<'a>> {
     let mut found = Vec::new();
     for slice in slices(view, service) {
-        let target = items(&slice["ports"]).iter().find(|it| name(it) == name(port) && protocol(it) == protocol(port));
+        let target = slice["ports"].items().iter().find(|it| name(it) == name(port) && protocol(it) == protocol(port));
         let Some(number) = target.and_then(|it| u16::try_from(it["port"].as_u64()?).ok()) else { continue };
         for endpoint in ready(slice) {
             let Some(ip) = texts(&endpoint["addresses"]).next() else { continue };
@@ -117,7 +115,7 @@ pub fn examine(exam: &mut Exam<'_>) {
 /// Charts declare ports for features that are turned off. So while one port works, a port that no pod serves is a problem
 /// only for the objects that use it.
 fn check_ports(exam: &mut Exam<'_>, all: &[Value], slices: &[&Value]) {
-    let ports = items(&exam.object["spec"]["ports"]);
+    let ports = exam.object["spec"]["ports"].items();
     let results: Vec<_> = ports.iter().map(|port| check_port(exam, port, all, slices)).collect();
     let has_working_port = results.iter().any(|(faults, _)| faults.is_empty());
     for (port, (faults, is_unserved)) in ports.iter().zip(results) {
@@ -137,7 +135,7 @@ fn addresses(exam: &mut Exam<'_>) {
     );
     if spec["type"] == "LoadBalancer" {
         let warnings = exam.warnings(RECENT_SECONDS);
-        if items(&service["status"]["loadBalancer"]["ingress"]).is_empty() {
+        if service["status"]["loadBalancer"]["ingress"].items().is_empty() {
             let class = spec["loadBalancerClass"]
                 .as_str()
                 .map(|it| format!("run the controller of {it}, or remove `loadBalancerClass`"));
@@ -189,18 +187,18 @@ fn selected_pods(exam: &mut Exam<'_>, all: &[Value], ready: usize) -> bool {
         return false;
     }
     workload::worst_first(&mut pods);
-    let unready = pods.iter().filter(|pod| !is_ready(pod) && !is_deleting(pod)).count();
+    let unready = pods.iter().filter(|pod| !is_ready(pod) && !pod.is_deleting()).count();
     let summary = format!("has no ready endpoints among {}", counted(pods.len(), "pod"));
-    let has_ports = items(&exam.object["spec"]["ports"]).iter().all(|port| unnamed_port(port, &pods).is_none());
+    let has_ports = exam.object["spec"]["ports"].items().iter().all(|port| unnamed_port(port, &pods).is_none());
     let is_down = ready == 0 && (has_ports || unready == pods.len());
-    let label = listed(items(&exam.object["spec"]["ports"]).iter().map(|port| &port["port"]));
+    let label = listed(exam.object["spec"]["ports"].items().iter().map(|port| &port["port"]));
     for (index, pod) in pods.iter().take(workload::PODS_MAX).enumerate() {
         let subject = exam.view.subject_of(pod);
         exam.link(&subject, label.trim_end_matches("none"));
         if is_down {
             let fault = Fault::new(&summary).if_broken(subject, Reach::Traffic);
             exam.fault(Fault { is_conditional: index > 0, ..fault });
-        } else if !is_deleting(pod) && (is_ready(pod) || exam.object["spec"]["publishNotReadyAddresses"] == true) {
+        } else if !pod.is_deleting() && (is_ready(pod) || exam.object["spec"]["publishNotReadyAddresses"] == true) {
             exam.fault(Fault::new("sends connections to a pod in trouble").if_broken(subject, Reach::Traffic));
         }
     }
@@ -311,7 +309,7 @@ fn check_port(exam: &mut Exam<'_>, port: &Value, all: &[Value], slices: &[&Value
     let Some(first) = endpoints.first() else {
         let labels = label_map(&service["spec"]["selector"]);
         let pods: Vec<&Value> = all.iter().filter(|pod| labels.matches(pod.labels())).collect();
-        let offered = slices.iter().flat_map(|slice| items(&slice["ports"])).map(|it| format!("{:?}", name(it)));
+        let offered = slices.iter().flat_map(|slice| slice["ports"].items()).map(|it| format!("{:?}", name(it)));
         let remedy = format!("name the port {:?} in its EndpointSlice too, which has {}", name(port), listed(offered));
         let fault =
             Fault::new(format!("has no endpoints for port {number}")).remedies(pods.is_empty().then_some(remedy));

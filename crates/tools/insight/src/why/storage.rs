@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Quantity, Value};
 
 use super::exam::{Exam, Fault, Reach, unlisted};
 use super::facts::View;
-use super::fields::{has_ended, items, listed, message, selector, texts};
+use super::fields::{has_ended, listed, message, selector, texts};
 
 const VOLUMES_SHOWN_MAX: usize = 3;
 
@@ -15,7 +15,7 @@ pub fn users<'a>(view: &View<'a>, claim: &Value) -> Vec<&'a Value> {
         None => volume["persistentVolumeClaim"]["claimName"] == claim.name(),
     };
     let pods = view.peek("pods", claim.namespace()).iter();
-    pods.filter(|pod| items(&pod["spec"]["volumes"]).iter().any(|volume| mounts(pod, volume))).collect()
+    pods.filter(|pod| pod["spec"]["volumes"].items().iter().any(|volume| mounts(pod, volume))).collect()
 }
 
 /// Returns whether the scheduler has chosen the node of a PVC's volume.
@@ -38,7 +38,7 @@ pub fn claim(exam: &mut Exam<'_>) {
             if bytes(wanted) > bytes(has) {
                 let summary =
                     format!("has {} of the {} that it requests", has.str_at(&["storage"]), wanted.str_at(&["storage"]));
-                let details = items(&claim["status"]["conditions"]).iter().map(message).chain(exam.warnings(i64::MAX));
+                let details = claim["status"]["conditions"].items().iter().map(message).chain(exam.warnings(i64::MAX));
                 exam.fault(Fault::new(summary).details(details).reach(Reach::Object));
             }
         }

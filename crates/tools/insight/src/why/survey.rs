@@ -98,7 +98,7 @@ pub(super) fn members(view: &View<'_>, namespace: &str) -> Roots {
         for resource in ["events", "endpointslices.discovery.k8s.io"] {
             view.peek(resource, "");
         }
-    } else if view.find("namespaces", "", namespace).is_some_and(super::fields::is_deleting) {
+    } else if view.find("namespaces", "", namespace).is_some_and(coracle_api_meta::Value::is_deleting) {
         roots.subjects.push(view.subject("namespaces", "", namespace));
     }
     // Custom resources often explain what their operators have not made.
@@ -123,11 +123,11 @@ pub(super) fn members(view: &View<'_>, namespace: &str) -> Roots {
 fn stands_alone(object: &Value) -> bool {
     match object.kind() {
         // An active one stands for its objects, which are listed.
-        "Namespace" => super::fields::is_deleting(object),
+        "Namespace" => object.is_deleting(),
         // The bindings that come with a cluster name ServiceAccounts that it may never need.
         "Role" | "RoleBinding" => object["metadata"]["labels"].get("kubernetes.io/bootstrapping").is_none(),
         "APIService" => object["spec"].get("service").is_some_and(|service| !service.is_null()),
-        "Pod" | "ReplicaSet" | "Job" if !super::fields::is_deleting(object) => {
+        "Pod" | "ReplicaSet" | "Job" if !object.is_deleting() => {
             controller(object).is_none_or(|owner| !OWNERS.contains(&owner.kind()) || owner.api_version().contains('.'))
         }
         _ => true,

@@ -4,9 +4,7 @@ use coracle_api_meta::{LabelSelector, ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault, Reach};
 use super::facts::View;
-use super::fields::{
-    arguments, condition, controller, has_ended, is_deleting, is_ready, items, label_map, listed, message, remedy_for,
-};
+use super::fields::{arguments, condition, controller, has_ended, is_ready, label_map, listed, message, remedy_for};
 use super::units;
 
 /// Further pods of a workload are only counted.
@@ -53,9 +51,9 @@ pub fn with_labels<'a>(view: &View<'a>, namespace: &str, labels: &LabelSelector)
 /// Sorts pods so that those that tell most come first.
 pub fn worst_first(pods: &mut [&Value]) {
     pods.sort_by_cached_key(|pod| {
-        let statuses = items(&pod["status"]["containerStatuses"]).iter();
+        let statuses = pod["status"]["containerStatuses"].items().iter();
         let restarts: i64 = statuses.filter_map(|status| status["restartCount"].as_i64()).sum();
-        (pod["status"]["phase"] == "Succeeded", is_deleting(pod), is_ready(pod), -restarts)
+        (pod["status"]["phase"] == "Succeeded", pod.is_deleting(), is_ready(pod), -restarts)
     });
 }
 
@@ -140,7 +138,7 @@ pub fn set(exam: &mut Exam<'_>) {
     check_observed(exam);
     let pods = owned(exam, "pods").map(|mut pods| {
         // A pod that was evicted or is stopping has been replaced, unless the workload is short of pods.
-        pods.retain(|pod| ready < wanted || !(is_deleting(pod) || has_ended(pod)));
+        pods.retain(|pod| ready < wanted || !(pod.is_deleting() || has_ended(pod)));
         pods
     });
     let existing = pods.iter().flatten().filter(|pod| !has_ended(pod)).count();
@@ -149,7 +147,7 @@ pub fn set(exam: &mut Exam<'_>) {
         exam.result.faults.extend(rejected);
     }
     let is_explained =
-        !exam.result.faults.is_empty() || pods.iter().flatten().any(|pod| !is_ready(pod) || is_deleting(pod));
+        !exam.result.faults.is_empty() || pods.iter().flatten().any(|pod| !is_ready(pod) || pod.is_deleting());
     match set.kind() {
         "DaemonSet" => daemon_set(exam, wanted),
         _ if wanted == 0 => exam.fault(scaled_to_zero(set)),
@@ -186,10 +184,10 @@ fn daemon_set(exam: &mut Exam<'_>, wanted: i64) {
         let is_automatic =
             taint.str_at(&["key"]).starts_with("node.kubernetes.io/") || taint["effect"] == "PreferNoSchedule";
         is_automatic
-            || items(&spec["tolerations"]).iter().any(|it| it.get("key").is_none_or(|key| *key == taint["key"]))
+            || spec["tolerations"].items().iter().any(|it| it.get("key").is_none_or(|key| *key == taint["key"]))
     };
     let tainted = nodes.iter().filter(is_selected).filter_map(|node| {
-        let taint = items(&node["spec"]["taints"]).iter().find(|taint| !tolerates(taint))?;
+        let taint = node["spec"]["taints"].items().iter().find(|taint| !tolerates(taint))?;
         Some(format!("{} ({})", node.name(), taint.str_at(&["key"])))
     });
     let tainted: Vec<String> = tainted.collect();
@@ -220,7 +218,7 @@ fn outdated_pods(exam: &mut Exam<'_>, pods: &[&Value]) {
         |pod: &&&Value| pod["metadata"]["labels"]["controller-revision-hash"] != set["status"]["updateRevision"];
     let strategy = &set["spec"]["updateStrategy"];
     let old = pods.iter().filter(is_old).collect::<Vec<_>>();
-    if let Some(pod) = old.iter().find(|pod| !is_ready(pod) && !is_deleting(pod)) {
+    if let Some(pod) = old.iter().find(|pod| !is_ready(pod) && !pod.is_deleting()) {
         let summary =
             format!("does not roll out: it waits for pod/{}, which has the old template, to be ready", pod.name());
         exam.fault(Fault::new(summary).remedy(format!("kubectl delete {}", arguments(pod))));

@@ -5,7 +5,7 @@ use coracle_fake_api::FakeApi;
 use coracle_fake_api::cases::{self, Case};
 use coracle_insight::{Report, explain};
 use coracle_json::{Value, json};
-use coracle_kubectl::{Discovery, items};
+use coracle_kubectl::Discovery;
 
 const WORDS: [(&str, &str); 10] = [
     (
@@ -110,7 +110,7 @@ fn endpoint_slice(service: &Value, objects: &[Value]) -> Value {
         objects.iter().filter(|it| it.kind() == "Pod").filter(is_selected).map(endpoint).collect();
     let port = |port: &Value| json!({"name": port.str_at(&["name"]), "port": 8080, "protocol": "TCP"});
     json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4", "endpoints": endpoints,
-        "ports": items(&service["spec"]["ports"]).iter().map(port).collect::<Vec<_>>(),
+        "ports": service["spec"]["ports"].items().iter().map(port).collect::<Vec<_>>(),
         "metadata": {"name": service.name(), "namespace": service.namespace(),
             "labels": {"kubernetes.io/service-name": service.name()}}})
 }

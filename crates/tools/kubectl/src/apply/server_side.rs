@@ -8,7 +8,7 @@ use coracle_json::json;
 
 use super::last_applied::{self, ANNOTATION};
 use crate::ServerError;
-use crate::fields::{items, named};
+use crate::fields::named;
 use crate::target::Target;
 
 /// Advice printed after a list of field conflicts.
@@ -48,7 +48,7 @@ pub async fn apply(target: &mut Target, params: &WriteParams, force: bool) -> Re
 }
 
 fn entries(object: &Value) -> &[Value] {
-    items(&object["metadata"]["managedFields"])
+    object["metadata"]["managedFields"].items()
 }
 
 fn is_client_side(entry: &Value) -> bool {

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use coracle_api_meta::Value;
+use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
 
-use crate::fields::{items, merge, set_or_remove, without_empty};
+use crate::fields::{merge, set_or_remove, without_empty};
 
 #[derive(Debug, Args)]
 pub struct Credentials {
@@ -73,7 +73,7 @@ impl Credentials {
             exec["provideClusterInfo"] = provides.into();
         }
 
-        let mut variables = items(&exec["env"]).to_vec();
+        let mut variables = exec["env"].items().to_vec();
         for text in &self.exec_env {
             let pair = text.split_once('=');
             variables.retain(|variable| variable["name"] != pair.map_or(text.trim_end_matches('-'), |(name, _)| name));

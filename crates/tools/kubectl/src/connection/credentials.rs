@@ -11,7 +11,7 @@ use coracle_client::ClientConfig;
 use coracle_json::json;
 use jiff::Timestamp;
 
-use crate::fields::{items, strings, without_empty};
+use crate::fields::{strings, without_empty};
 
 const BETA: &str = "client.authentication.k8s.io/v1beta1";
 const STABLE: &str = "client.authentication.k8s.io/v1";
@@ -65,7 +65,7 @@ impl Plugin {
         let mut command = tokio::process::Command::new(&self.program);
         command.args(strings(&self.exec["args"])).env("KUBERNETES_EXEC_INFO", request.to_string()).kill_on_drop(true);
         command.envs(
-            items(&self.exec["env"]).iter().map(|variable| (variable.str_at(&["name"]), variable.str_at(&["value"]))),
+            self.exec["env"].items().iter().map(|variable| (variable.str_at(&["name"]), variable.str_at(&["value"]))),
         );
         command.stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() }).stdout(Stdio::piped());
 

@@ -12,7 +12,7 @@ use coracle_json::json;
 
 use super::Flags;
 use super::credentials::Plugin;
-use crate::fields::{items, merge, set_some, without_empty};
+use crate::fields::{merge, set_some, without_empty};
 
 /// Begins a message that stock kubectl prints without `error:`.
 pub const INVALID_CONFIGURATION: &str = "Error in configuration";
@@ -150,7 +150,7 @@ impl Overrides {
         let mut extra = json!({});
         for pair in &self.as_user_extra {
             let (key, value) = pair.split_once('=').context("--as-user-extra takes KEY=VALUE")?;
-            extra[key] = [items(&extra[key]), &[value.into()]].concat().into();
+            extra[key] = [extra[key].items(), &[value.into()]].concat().into();
         }
         let given = without_empty(json!({
             "token": &self.token, "username": &self.username, "password": &self.password,

@@ -1,11 +1,11 @@
 //! The profiles of `debug`. Source: KEP-1441.
 
 use clap::ValueEnum;
-use coracle_api_meta::Value;
+use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
 
 use super::CopyFlags;
-use crate::fields::{items, items_mut, merge, remove, strings};
+use crate::fields::{items_mut, merge, remove, strings};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Profile {
@@ -82,7 +82,7 @@ pub fn has_unusable_privileges(pod: &Value, container: &str) -> bool {
     let Some(container) = crate::pod::containers(pod).find(|it| it["name"] == container) else { return false };
     let own = &container["securityContext"];
 
-    let is_granted = own["privileged"] == true || !items(&own["capabilities"]["add"]).is_empty();
+    let is_granted = own["privileged"] == true || !own["capabilities"]["add"].items().is_empty();
     let pod_user = pod["spec"]["securityContext"]["runAsUser"].as_i64().unwrap_or_default();
     is_granted && pod_user != 0 && own["runAsUser"].as_i64() != Some(0)
 }

@@ -179,7 +179,7 @@ pub fn role(text: &mut Text, object: &Value) {
     text.raw(0, "PolicyRule:");
     text.raw(1, "Resources\tNon-Resource URLs\tResource Names\tVerbs");
     text.raw(1, "---------\t-----------------\t--------------\t-----");
-    rule_lines(crate::items(&object["rules"])).iter().for_each(|row| text.raw(1, row));
+    rule_lines(object["rules"].items()).iter().for_each(|row| text.raw(1, row));
 }
 
 /// Returns a line with tabs for each resource, name and URL. The verbs of several rules are merged.

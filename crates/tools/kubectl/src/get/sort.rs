@@ -45,10 +45,11 @@ fn key(value: Option<&Value>) -> Key {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use coracle_api_meta::ObjectExt as _;
 
     #[test]
     fn numbers_sort_by_value() {
         let values = coracle_json::json!([null, "500m", 2, "10", "1Gi", "a2", "a10", "a10b", "b", "m"]);
-        assert!(crate::items(&values).windows(2).all(|pair| key(pair.first()) < key(pair.last())));
+        assert!(values.items().windows(2).all(|pair| key(pair.first()) < key(pair.last())));
     }
 }

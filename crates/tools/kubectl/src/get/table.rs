@@ -12,7 +12,6 @@ use http::{HeaderValue, Request, Response, header};
 use super::{Entry, Options};
 use crate::describe::{age, formatted_labels};
 use crate::discovery::Resource;
-use crate::fields::items;
 use crate::output::{Columns, PrintFlags, escape_control};
 
 const ACCEPT: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
@@ -132,7 +131,7 @@ impl<'a> Table<'a> {
             row.push(("name", name(escape_control(object.name()))));
             row.push(("age", age(object.meta_str("creationTimestamp"), jiff::Timestamp::now())));
         }
-        for (index, column) in items(definitions).iter().enumerate() {
+        for (index, column) in definitions.items().iter().enumerate() {
             if matches!(self.layout, Layout::Wide) || column["priority"].as_i64().unwrap_or(0) == 0 {
                 let text = cell(&cells[index]);
                 row.push((column.str_at(&["name"]), if column["format"] == "name" { name(text) } else { text }));
@@ -198,7 +197,7 @@ mod tests {
     fn cells_are_single_line_and_escape_control_characters() -> Result<()> {
         let values = json!(["\u{1b}]0;title", "first\rsecond", "first\nsecond", 7, null]);
         assert_eq!(
-            items(&values).iter().map(cell).collect::<Vec<_>>(),
+            values.items().iter().map(cell).collect::<Vec<_>>(),
             ["^[]0;title", "first...", "first...", "7", ""]
         );
         assert_eq!(custom_cell(&JsonPath::parse_path("[:2]")?, &values)?, "^[]0;title,first\\rsecond");

@@ -9,7 +9,7 @@ use coracle_json::json;
 
 use crate::apply::last_applied::{self, ANNOTATION};
 use crate::describe::pod_template;
-use crate::fields::{items, remove};
+use crate::fields::remove;
 use crate::listing::Listing;
 use crate::output::{Printer, columns_of, escape_control};
 use crate::target::Target;
@@ -25,14 +25,10 @@ async fn revisions(target: &Target) -> Result<BTreeMap<i64, Value>> {
     let objects = Listing::new(&crate::selector(&target.object).unwrap_or_default(), "").objects(&api).await?;
 
     let is_owned = |object: &Value| {
-        items(&object["metadata"]["ownerReferences"]).iter().any(|owner| owner["uid"] == target.object.uid())
+        object["metadata"]["ownerReferences"].items().iter().any(|owner| owner["uid"] == target.object.uid())
     };
-    let number = |object: &Value| object["revision"].as_i64().or_else(|| annotation(object, REVISION)?.parse().ok());
+    let number = |object: &Value| object["revision"].as_i64().or_else(|| object.annotation(REVISION)?.parse().ok());
     Ok(objects.into_iter().filter(is_owned).filter_map(|object| Some((number(&object)?, object))).collect())
-}
-
-fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
-    object["metadata"]["annotations"][key].as_str()
 }
 
 fn template(revision: &Value) -> Value {
@@ -56,13 +52,13 @@ pub async fn history(target: &Target, wanted: i64, printer: &Printer) -> Result<
 
     if let Some(revision) = chosen {
         let mut template = template(revision);
-        if let Some(cause) = annotation(revision, CHANGE_CAUSE).filter(|_| revision.kind() == "ReplicaSet") {
+        if let Some(cause) = revision.annotation(CHANGE_CAUSE).filter(|_| revision.kind() == "ReplicaSet") {
             template["metadata"]["annotations"][CHANGE_CAUSE] = cause.into();
         }
         return printer.report(&target.object, &format!("with revision #{wanted}\n{}", pod_template(&template)));
     }
     let mut rows = vec![vec!["REVISION".to_owned(), "CHANGE-CAUSE".to_owned()]];
-    let cause = |revision| escape_control(annotation(revision, CHANGE_CAUSE).unwrap_or("<none>"));
+    let cause = |revision: &Value| escape_control(revision.annotation(CHANGE_CAUSE).unwrap_or("<none>"));
     rows.extend(revisions.iter().map(|(number, revision)| vec![number.to_string(), cause(revision)]));
     let table = if revisions.is_empty() { "No rollout history found.".to_owned() } else { columns_of(&rows, 0, 2) };
     printer.report(&target.object, &format!("\n{table}"))

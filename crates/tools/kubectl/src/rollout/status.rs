@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::revisions::REVISION;
-use crate::fields::{items, unless_zero};
+use crate::fields::unless_zero;
 use crate::listing::wait_for;
 use crate::target::Target;
 
@@ -54,7 +54,7 @@ fn progress(kind: &str, object: &Value) -> Result<(String, bool)> {
     if count("observedGeneration") < object["metadata"]["generation"].as_i64().unwrap_or_default() {
         return Ok((format!("Waiting for {noun} spec update to be observed..."), false));
     }
-    if items(&status["conditions"]).iter().any(|condition| condition["reason"] == "ProgressDeadlineExceeded") {
+    if status["conditions"].items().iter().any(|condition| condition["reason"] == "ProgressDeadlineExceeded") {
         bail!("deployment {name:?} exceeded its progress deadline");
     }
     let (desired, updated, available) = match kind {

@@ -6,7 +6,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
 
 use super::{Edit, Objects, containers};
-use crate::fields::{items, set_or_remove, split_changes, variables};
+use crate::fields::{set_or_remove, split_changes, variables};
 use crate::output::escape_control;
 use crate::session::Session;
 
@@ -65,7 +65,7 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
             );
         }
         for container in found {
-            let mut all = options.merged(items(&container["env"]), &added)?;
+            let mut all = options.merged(container["env"].items(), &added)?;
             all.retain(|variable| !removed.contains(&format!("{}-", variable.str_at(&["name"]))));
             if options.list {
                 println!("# {title}, container {}", container.str_at(&["name"]));

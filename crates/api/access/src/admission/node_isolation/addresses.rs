@@ -10,8 +10,8 @@ use coracle_json::json;
 use coracle_well_known::names;
 use ipnet::IpNet;
 
-use super::{AGENT_ANNOTATION, Owners, Policy, RECORDS_NAMESPACE, SIMULATED_LABEL, label, record_name};
-use crate::admission::{annotation, list};
+use super::{AGENT_ANNOTATION, Owners, Policy, RECORDS_NAMESPACE, SIMULATED_LABEL, record_name};
+use crate::admission::list;
 
 /// The label of the ConfigMaps in which control planes record the names of their API servers.
 pub const SERVER_RECORD_LABEL: &str = names::API_SERVER;
@@ -69,14 +69,14 @@ impl Claims<'_> {
 
     /// A tunnel ends at an address in the status of `listing`, and has a key of its own.
     pub(super) fn check_tunnel(&self, node: &Value, old: &Value, listing: &Value) -> Result<(), String> {
-        let changed = |key: &str| annotation(node, key).filter(|new| Some(*new) != annotation(old, key));
+        let changed = |key: &str| node.annotation(key).filter(|new| Some(*new) != old.annotation(key));
         for (address_key, data_key) in TUNNEL_ANNOTATIONS {
             if changed(address_key).is_some_and(|address| !lists(listing, address)) {
                 return Err(format!("set {address_key} to an address that is not in its status"));
             }
             let Some(key) = changed(data_key).and_then(public_key) else { continue };
             let has_key = |other: &&Value| {
-                let mut data = TUNNEL_ANNOTATIONS.iter().filter_map(|(_, data_key)| annotation(other, data_key));
+                let mut data = TUNNEL_ANNOTATIONS.iter().filter_map(|(_, data_key)| other.annotation(data_key));
                 other.name() != self.name && data.any(|data| public_key(data).as_ref() == Some(&key))
             };
             if let Some(other) = self.owners.mentioning("", "nodes", "", &key).iter().find(has_key) {
@@ -98,7 +98,7 @@ impl Claims<'_> {
             return Err("give a pod more than one address of an IP family".to_owned());
         }
         let node = self.owners.get("nodes", "", self.name).unwrap_or_default();
-        if label(&node, SIMULATED_LABEL).is_some() {
+        if node.label(SIMULATED_LABEL).is_some() {
             return Ok(());
         }
         for text in added.into_iter().filter(|text| !lists(&node, text)) {
@@ -125,7 +125,7 @@ impl Claims<'_> {
         if !self.policy.uses_pod_cidrs {
             return self.owner(ip);
         }
-        if annotation(node, AGENT_ANNOTATION).is_some() {
+        if node.annotation(AGENT_ANNOTATION).is_some() {
             return Some("is neither the node's nor in its pod CIDR".to_owned());
         }
         // Another kubelet has a network plugin of its own.
@@ -144,7 +144,7 @@ impl Claims<'_> {
             return Some(format!("belongs to node {}; delete that Node if its machine is gone", other.name()));
         }
         let is_server = |record: &&Value| {
-            label(record, SERVER_RECORD_LABEL).is_some()
+            record.label(SERVER_RECORD_LABEL).is_some()
                 && record.str_at(&["data", SERVER_NAMES_KEY]).split(',').any(|name| name == text)
         };
         if let Some(record) = owners.mentioning("", "configmaps", RECORDS_NAMESPACE, &text).iter().find(is_server) {

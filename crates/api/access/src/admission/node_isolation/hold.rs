@@ -11,8 +11,7 @@ use coracle_json::json;
 use coracle_well_known::names;
 
 use super::departure::{RECORD_LABEL, UID_KEY, has_joined_since};
-use super::{Owners, Policy, RECORDS_NAMESPACE, SIMULATED_LABEL, is_cordoned, label};
-use crate::admission::annotation;
+use super::{Owners, Policy, RECORDS_NAMESPACE, SIMULATED_LABEL, is_cordoned};
 use crate::node::node_name;
 
 /// The annotation of a held Node. Its value is the time of the deletion.
@@ -46,7 +45,7 @@ pub fn record_name(node: &str) -> String {
 pub fn record(caller: Caller<'_>, node: &Value, earlier: Option<&Value>, policy: &Policy) -> Option<Value> {
     let is_by_user = caller.address.is_some() && node_name(caller.user).is_none() && !is_cloud_controller(caller.user);
     // A node can set neither label.
-    let is_worker = [CONTROL_PLANE_LABEL, SIMULATED_LABEL].iter().all(|key| label(node, key).is_none())
+    let is_worker = [CONTROL_PLANE_LABEL, SIMULATED_LABEL].iter().all(|key| node.label(key).is_none())
         && policy.local_node.as_deref() != Some(node.name());
     if !is_by_user || !is_worker {
         return None;
@@ -63,7 +62,7 @@ pub fn record(caller: Caller<'_>, node: &Value, earlier: Option<&Value>, policy:
 /// Returns the name of the node, if the ConfigMap is a record.
 #[must_use]
 pub fn node_of(record: &Value) -> Option<&str> {
-    (label(record, RECORD_LABEL) == Some(RECORD_LABEL_VALUE)).then(|| record.str_at(&["data", NODE_KEY]))
+    (record.label(RECORD_LABEL) == Some(RECORD_LABEL_VALUE)).then(|| record.str_at(&["data", NODE_KEY]))
 }
 
 /// Returns whether the record holds this Node. The deleted one keeps its credentials while a finalizer drains it.
@@ -91,7 +90,7 @@ pub fn mark(node: &mut Value, record: Option<&Value>) {
     if let Some(record) = record {
         node["spec"]["unschedulable"] = true.into();
         node["metadata"]["annotations"][ANNOTATION] = record.meta_str("creationTimestamp").into();
-    } else if annotation(node, ANNOTATION).is_some()
+    } else if node.annotation(ANNOTATION).is_some()
         && let Some(annotations) = node["metadata"]["annotations"].as_object_mut()
     {
         annotations.shift_remove(ANNOTATION);

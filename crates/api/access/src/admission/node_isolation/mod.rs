@@ -14,7 +14,7 @@ use coracle_api_meta::{Status, Value};
 use coracle_well_known::names;
 use ipnet::IpNet;
 
-use super::{Operation, Request, annotation, list};
+use super::{Operation, Request, list};
 use crate::node::node_name;
 
 /// The annotation in which the provisioner asks a node to create or remove the directories of volumes.
@@ -100,9 +100,9 @@ pub fn admit(
 
 /// A request can delete a volume's data, which the right to annotate Nodes must not include. Network plugins have it.
 fn check_volume_requests(request: &Request<'_>, node: &Value, old: &Value) -> Result<(), Status> {
-    let requests = annotation(node, VOLUME_REQUESTS);
+    let requests = node.annotation(VOLUME_REQUESTS);
     let is_trusted = request.user.username == PROVISIONER_USER || request.user.in_group("system:masters");
-    if is_trusted || requests.is_none() || requests == annotation(old, VOLUME_REQUESTS) {
+    if is_trusted || requests.is_none() || requests == old.annotation(VOLUME_REQUESTS) {
         return Ok(());
     }
     Err(request.forbidden(&format!("only the local-path provisioner may set the annotation {VOLUME_REQUESTS}")))
@@ -131,13 +131,13 @@ fn check_metadata(name: &str, node: &Value, old: &Value, owners: &dyn Owners) ->
     if !list(node, &["metadata", "finalizers"]).eq(list(old, &["metadata", "finalizers"])) {
         return Err("modify finalizers".to_owned());
     }
-    if label(node, SIMULATED_LABEL) != label(old, SIMULATED_LABEL) {
+    if node.label(SIMULATED_LABEL) != old.label(SIMULATED_LABEL) {
         return Err(format!("modify the label {SIMULATED_LABEL}"));
     }
-    if annotation(old, AGENT_ANNOTATION).is_some() && annotation(node, AGENT_ANNOTATION).is_none() {
+    if old.annotation(AGENT_ANNOTATION).is_some() && node.annotation(AGENT_ANNOTATION).is_none() {
         return Err(format!("remove the annotation {AGENT_ANNOTATION}"));
     }
-    let changed = label(node, HOSTNAME_LABEL).filter(|new| *new != name && Some(*new) != label(old, HOSTNAME_LABEL));
+    let changed = node.label(HOSTNAME_LABEL).filter(|new| *new != name && Some(*new) != old.label(HOSTNAME_LABEL));
     match changed.and_then(|hostname| hostname_owner(hostname, owners)) {
         Some(owner) => Err(format!("take the label {HOSTNAME_LABEL} of {owner}")),
         None => Ok(()),
@@ -147,7 +147,7 @@ fn check_metadata(name: &str, node: &Value, old: &Value, owners: &dyn Owners) ->
 /// Pods follow their local volumes to any node with the volume's host name, also after the volume's own Node is gone.
 fn hostname_owner(hostname: &str, owners: &dyn Owners) -> Option<String> {
     let quoted = format!("\"{hostname}\"");
-    let has_name = |node: &&Value| node.name() == hostname || label(node, HOSTNAME_LABEL) == Some(hostname);
+    let has_name = |node: &&Value| node.name() == hostname || node.label(HOSTNAME_LABEL) == Some(hostname);
     if let Some(node) = owners.mentioning("", "nodes", "", &quoted).iter().find(has_name) {
         return Some(format!("node {}", node.name()));
     }
@@ -164,10 +164,6 @@ fn hostname_owner(hostname: &str, owners: &dyn Owners) -> Option<String> {
 
 fn is_cordoned(node: &Value) -> bool {
     node.at(&["spec", "unschedulable"]) == Some(&Value::Bool(true))
-}
-
-fn label<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
-    object.labels()?.get(key)?.as_str()
 }
 
 /// Returns the name of a ConfigMap about a node.

@@ -8,7 +8,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::quantity::Format;
 use coracle_api_meta::{Quantity, Value};
 
-use super::super::{Lookup, Request, ResourceList, annotation, list};
+use super::super::{Lookup, Request, ResourceList, list};
 use super::usage::pod_usage;
 
 pub(super) const GROUP: &str = "resource.k8s.io";
@@ -89,7 +89,7 @@ impl DeviceContext {
 /// Returns the owner reference to the pod for whose extended resources a claim was created.
 fn owner_pod(claim: &Value) -> Option<&Value> {
     let owner = list(claim, &["metadata", "ownerReferences"]).find(|owner| owner["controller"] == true)?;
-    let is_generated = annotation(claim, EXTENDED_RESOURCE_CLAIM) == Some("true");
+    let is_generated = claim.annotation(EXTENDED_RESOURCE_CLAIM) == Some("true");
     (is_generated && owner["kind"] == "Pod" && owner["apiVersion"] == "v1").then_some(owner)
 }
 

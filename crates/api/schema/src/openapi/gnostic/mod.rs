@@ -6,7 +6,7 @@ pub mod v2;
 pub mod v3;
 mod yaml;
 
-use coracle_api_meta::{Map, Value};
+use coracle_api_meta::{Map, ObjectExt as _, Value};
 
 use crate::proto::wire;
 
@@ -51,10 +51,6 @@ fn any(number: u32, value: Option<&Value>, out: &mut Bytes) {
     }
 }
 
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
 fn text(number: u32, value: &Value, out: &mut Bytes) {
     if let Some(text) = value.as_str().filter(|text| !text.is_empty()) {
         wire::bytes(number, text.as_bytes(), out);
@@ -62,7 +58,7 @@ fn text(number: u32, value: &Value, out: &mut Bytes) {
 }
 
 fn texts(number: u32, value: &Value, out: &mut Bytes) {
-    for item in items(value).filter_map(Value::as_str) {
+    for item in value.items().iter().filter_map(Value::as_str) {
         wire::bytes(number, item.as_bytes(), out);
     }
 }

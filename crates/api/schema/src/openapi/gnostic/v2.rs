@@ -1,8 +1,8 @@
 //! `openapi.v2.Document`. Source: `openapiv2/OpenAPIv2.proto`.
 
-use coracle_api_meta::Value;
+use coracle_api_meta::{ObjectExt as _, Value};
 
-use super::{Bytes, any, boolean, extensions, items, message, named, text, texts};
+use super::{Bytes, any, boolean, extensions, message, named, text, texts};
 use crate::proto::wire;
 
 /// Encodes a swagger document.
@@ -16,7 +16,7 @@ pub fn encode(document: &Value) -> Bytes {
     });
     message(8, &document["paths"], &mut out, |paths, out| named(2, paths, out, path_item));
     message(9, &document["definitions"], &mut out, |definitions, out| named(1, definitions, out, schema));
-    for requirement in items(&document["security"]) {
+    for requirement in document["security"].items() {
         message(12, requirement, &mut out, |requirement, out| {
             named(1, requirement, out, |scopes, out| texts(1, scopes, out));
         });
@@ -38,7 +38,7 @@ fn path_item(item: &Value, out: &mut Bytes) {
     for (number, method) in methods {
         message(number, &item[method], out, operation);
     }
-    for parameter in items(&item["parameters"]) {
+    for parameter in item["parameters"].items() {
         message(9, parameter, out, parameters_item);
     }
 }
@@ -49,7 +49,7 @@ fn operation(operation: &Value, out: &mut Bytes) {
     text(5, &operation["operationId"], out);
     texts(6, &operation["produces"], out);
     texts(7, &operation["consumes"], out);
-    for parameter in items(&operation["parameters"]) {
+    for parameter in operation["parameters"].items() {
         message(8, parameter, out, parameters_item);
     }
     message(9, &operation["responses"], out, |responses, out| named(1, responses, out, response_value));
@@ -123,7 +123,7 @@ fn schema(schema_value: &Value, out: &mut Bytes) {
         }
     }
     texts(19, &value["required"], out);
-    for allowed in items(&value["enum"]) {
+    for allowed in value["enum"].items() {
         any(20, Some(allowed), out);
     }
     match &value["additionalProperties"] {
@@ -140,7 +140,7 @@ fn schema(schema_value: &Value, out: &mut Bytes) {
         wire::bytes(22, &item, out);
     }
     message(23, &value["items"], out, |item, out| message(1, item, out, schema));
-    for part in items(&value["allOf"]) {
+    for part in value["allOf"].items() {
         message(24, part, out, schema);
     }
     message(25, &value["properties"], out, |properties, out| named(1, properties, out, schema));

@@ -3,9 +3,9 @@
 //! Where either a message or a reference is allowed, a wrapper holds the message in field 1 or the reference in field
 //! 2.
 
-use coracle_api_meta::Value;
+use coracle_api_meta::{ObjectExt as _, Value};
 
-use super::{Bytes, any, boolean, extensions, items, message, named, text, texts};
+use super::{Bytes, any, boolean, extensions, message, named, text, texts};
 use crate::proto::wire;
 
 /// Encodes the document of one group and version.
@@ -71,7 +71,7 @@ fn media_types(number: u32, content: &Value, out: &mut Bytes) {
 }
 
 fn parameters(number: u32, owner: &Value, out: &mut Bytes) {
-    for parameter in items(&owner["parameters"]) {
+    for parameter in owner["parameters"].items() {
         message(number, parameter, out, |parameter, out| {
             message(1, parameter, out, |parameter, out| {
                 text(1, &parameter["name"], out);
@@ -124,11 +124,11 @@ fn schema(schema_value: &Value, out: &mut Bytes) {
         }
     }
     texts(23, &value["required"], out);
-    for allowed in items(&value["enum"]) {
+    for allowed in value["enum"].items() {
         any(24, Some(allowed), out);
     }
     for (number, key) in [(26, "allOf"), (27, "oneOf"), (28, "anyOf")] {
-        for part in items(&value[key]) {
+        for part in value[key].items() {
             message(number, part, out, schema_or_reference);
         }
     }

@@ -57,11 +57,11 @@ pub(super) async fn fetch(server: &Server, peer: SocketAddr) -> Result<Vec<Extra
     let services = server.storage.api_services();
 
     let mut extras = Vec::new();
-    for item in items(&list["items"]) {
+    for item in list["items"].items() {
         let group = item.name();
-        for served in items(&item["versions"]) {
+        for served in item["versions"].items() {
             let version = served.str_at(&["version"]);
-            for entry in items(&served["resources"]) {
+            for entry in served["resources"].items() {
                 // All servers have the same CRDs and APIServices. Only a custom resource repeats its group here.
                 let is_built_in =
                     entry.str_at(&["responseKind", "group"]).is_empty() && services.remote(group, version).is_none();
@@ -92,10 +92,6 @@ async fn get(server: &Server, peer: SocketAddr) -> Result<Value, String> {
     }
     let body = Limited::new(response.into_body(), DOCUMENT_BYTES_MAX).collect().await;
     coracle_json::from_slice(&body.map_err(|error| error.to_string())?.to_bytes()).map_err(|error| error.to_string())
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 /// Returns the item that agrees with `new` at the path `key`.

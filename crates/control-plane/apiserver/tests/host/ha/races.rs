@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coracle_api_meta::UserInfo;
+use coracle_api_meta::{ObjectExt as _, UserInfo};
 use coracle_client::Client;
 use coracle_json::{Value, json};
 use futures::future::join_all;
 use http::Method;
 
-use crate::ha::servers::{Pair, call, create, delete, get, items, until};
+use crate::ha::servers::{Pair, call, create, delete, get, until};
 
 const SERVICES: &str = "/api/v1/namespaces/default/services";
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -142,7 +142,7 @@ async fn endpoints_follow_the_servers(pair: &Pair) {
     let endpoints = async || {
         let slice = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
         let slice = get(&pair.clients[0], slice).await.unwrap_or_default();
-        let addresses = items(&slice["endpoints"]).iter().filter_map(|endpoint| endpoint["addresses"][0].as_str());
+        let addresses = slice["endpoints"].items().iter().filter_map(|endpoint| endpoint["addresses"][0].as_str());
         addresses.collect::<Vec<_>>().join(" ")
     };
     until("both servers are endpoints", async || endpoints().await == "192.0.2.1 192.0.2.2").await;

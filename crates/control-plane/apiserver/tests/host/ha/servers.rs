@@ -148,7 +148,3 @@ pub async fn delete(client: &Client, path: &str) -> Result<Value, Failure> {
 pub async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     wait_for_async(what, WAIT_MAX, holds).await;
 }
-
-pub fn items(list: &Value) -> &[Value] {
-    list.as_array().map(Vec::as_slice).unwrap_or_default()
-}

@@ -5,6 +5,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_api_meta::ObjectExt as _;
 use coracle_client::Client;
 use coracle_json::{Value, json};
 use futures::future::join_all;
@@ -12,7 +13,7 @@ use http::{Method, Request};
 use http_body_util::BodyExt as _;
 
 use crate::ha::checker::{Action, History, Operation, Outcome, Version, WatchLog};
-use crate::ha::servers::{Failure, call, items, until};
+use crate::ha::servers::{Failure, call, until};
 
 const KEYS: usize = 3;
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
@@ -128,7 +129,7 @@ impl Workload {
         let start = Instant::now();
         let list = request(client, Method::GET, &self.path("configmaps"), &Value::Null).await.ok()?;
         let revision = revision(&list);
-        let versions = items(&list["items"]).iter().map(version).collect::<Vec<_>>();
+        let versions = list["items"].items().iter().map(version).collect::<Vec<_>>();
         self.record(start, Action::List { revision, versions: versions.clone() });
         Some((revision, versions))
     }
@@ -140,7 +141,7 @@ impl Workload {
         while self.pause().await {
             let _ = request(client, Method::POST, &self.path("services"), &service).await;
             if let Ok(list) = request(client, Method::GET, "/api/v1/services", &Value::Null).await {
-                let specs = items(&list["items"]).iter().map(|service| &service["spec"]);
+                let specs = list["items"].items().iter().map(|service| &service["spec"]);
                 let values = specs.flat_map(|spec| [&spec["clusterIP"], &spec["ports"][0]["nodePort"]]);
                 self.history()
                     .allocations

@@ -58,29 +58,27 @@ pub(super) async fn stale_workloads(
     let list = tokio::time::timeout(LIST_TIME_MAX, api.list_page(&params)).await.ok()?.ok()?;
     let list: Value = coracle_json::from_slice(&list).ok()?;
 
-    let stale = items(&list["items"]).filter(|pod| is_stale(pod, image, tags));
+    let stale = list["items"].items().iter().filter(|pod| is_stale(pod, image, tags));
     let lines: BTreeSet<String> = stale.map(|pod| remedy(pod, &flags_of(location))).collect();
     let lines = lines.into_iter().take(WORKLOADS_MAX).reduce(|all, line| all + "\n  " + &line)?;
     Some(format!("pods still run the previous image of this name. To replace them:\n  {lines}"))
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
 fn is_stale(pod: &Value, image: &ImageRecord, tags: &[Reference]) -> bool {
     let is_tagged = |it: &&Value| Reference::parse(it.str_at(&["image"])).is_ok_and(|name| tags.contains(&name));
-    let specs = items(&pod["spec"]["containers"]).chain(items(&pod["spec"]["initContainers"]));
+    let specs = pod["spec"]["containers"].items().iter().chain(pod["spec"]["initContainers"].items().iter());
     let names: Vec<&Value> = specs.filter(is_tagged).map(|container| &container["name"]).collect();
 
-    let statuses = items(&pod["status"]["containerStatuses"]).chain(items(&pod["status"]["initContainerStatuses"]));
+    let statuses =
+        pod["status"]["containerStatuses"].items().iter().chain(pod["status"]["initContainerStatuses"].items().iter());
     let mut ids = statuses.filter(|status| names.contains(&&status["name"])).map(|status| status.str_at(&["imageID"]));
     pod["metadata"]["deletionTimestamp"].is_null()
         && ids.any(|id| !id.is_empty() && !image.is_id(id) && !image.digests.contains(id))
 }
 
 fn remedy(pod: &Value, flags: &str) -> String {
-    let owner = items(&pod["metadata"]["ownerReferences"]).find(|it| it["controller"] == true).unwrap_or(&Value::Null);
+    let owner =
+        pod["metadata"]["ownerReferences"].items().iter().find(|it| it["controller"] == true).unwrap_or(&Value::Null);
     let hash = format!("-{}", pod.str_at(&["metadata", "labels", "pod-template-hash"]));
     let name = owner.str_at(&["name"]);
     let workload = match owner.kind() {
