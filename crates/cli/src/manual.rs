@@ -6,7 +6,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Command, CommandFactory as _};
 
 /// The generated reference has usage lines, and the page on older releases has their commands.
-const UNCHECKED: [&str; 2] = ["commands", "older-releases.md"];
+const UNCHECKED: [&str; 2] = ["commands", "release-steps.md"];
 
 /// Internal processes, which the manual names as `ps` shows them.
 const PROCESSES: [&str; 2] = ["rootless-keeper", "host-shutdown"];

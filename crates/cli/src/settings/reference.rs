@@ -10,7 +10,7 @@ use crate::config::keys::{Keys, Kind, key_of};
 const LIFETIMES: &str = "# Settings and their lifetimes
 
 Generated from the flag definitions by `UPDATE_EXPECT=1 cargo test -p coracle-cli reference`.
-[The command reference](commands.md) describes each flag, and [the guide](../guides/configuration.md) explains the configuration file.
+[The command reference](../commands/index.md) describes each flag, and [the guide](../guides/configuration.md) explains the configuration file.
 
 ## Lifetimes
 

@@ -6,7 +6,7 @@
 //!
 //! A file has three layers, from the outside: `envelope` (checksums or encryption), zstd, and `archive` (sections). A
 //! volume's sections are the passes of `coracle_volumes`. On standard output, `plain` takes the place of the outer two.
-//! `docs/reference/formats.md` specifies them.
+//! `docs/contributing/formats.md` specifies them.
 //!
 //! The functions here block, and need a multi-threaded tokio runtime as their context.
 
