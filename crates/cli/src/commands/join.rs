@@ -314,9 +314,12 @@ async fn run_worker(
     // Later the file may have been replaced, and this path is that of its successor.
     let binary = std::env::current_exe().context("find this binary")?;
     let mut code = ExitCode::SUCCESS;
-    let interrupted = async { code = super::service::restore_containers_during(data_dir, signals.received()).await };
     let started = match options.worker_config(data_dir) {
-        Ok(config) => Worker::start(config, interrupted).await,
+        Ok(config) => {
+            let interrupted =
+                async { code = super::service::restore_containers_during(data_dir, signals.received()).await };
+            Worker::start(config, interrupted).await
+        }
         Err(error) => Err(error),
     };
     let worker = match started {
