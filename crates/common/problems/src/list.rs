@@ -38,9 +38,7 @@ impl Source {
     /// For attempts that may stop without a success: a problem ends unless it is set again within `lifetime`.
     #[must_use]
     pub fn expiring(lifetime: Duration) -> Self {
-        let mut source = Self::default();
-        source.lifetime = Some(lifetime);
-        source
+        Self { lifetime: Some(lifetime), ..Self::default() }
     }
 
     /// Replaces the problems of this source.
