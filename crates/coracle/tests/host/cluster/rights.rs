@@ -97,11 +97,7 @@ fn get(host: &Host, url: &str) -> Result<Value> {
 /// Returns what the bindings grant, and what roles add to `view`, `edit` and `admin`.
 fn bound(host: &Host, server: &str) -> Result<Vec<Grant>> {
     let list = |plural: &str| -> Result<Vec<Value>> {
-        Ok(get(host, &format!("{server}/apis/rbac.authorization.k8s.io/v1/{plural}"))?["items"]
-            .items()
-            .iter()
-            .cloned()
-            .collect())
+        Ok(get(host, &format!("{server}/apis/rbac.authorization.k8s.io/v1/{plural}"))?["items"].items().to_vec())
     };
     let roles = [list("clusterroles")?, list("roles")?].concat();
     let mut grants = Vec::new();
