@@ -140,6 +140,7 @@ impl<'a> Repository<'a> {
         };
         // A mirror that has closed may answer every path with a web page. Failing here lets the next endpoint try.
         if digest.is_none() && !content.trim_ascii_start().starts_with(b"{") {
+            session.is_no_registry.store(true, Ordering::Relaxed);
             return Err(Error::Corrupt("the response is not an image manifest".into()));
         }
 

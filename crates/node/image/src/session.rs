@@ -43,6 +43,8 @@ pub(crate) struct Session<'a> {
     /// Set by the first response.
     scheme: OnceLock<&'static str>,
     unreachable: AtomicBool,
+    /// Whether it has answered the request for a manifest with something else, such as a web page.
+    pub is_no_registry: AtomicBool,
     /// Whether the network has failed a request, so that no TLS setting would help.
     pub has_network_error: AtomicBool,
     /// The `Authorization` header of each origin that has challenged a request.
@@ -68,14 +70,16 @@ impl<'a> Session<'a> {
             is_last,
             scheme: OnceLock::new(),
             unreachable: AtomicBool::new(false),
+            is_no_registry: AtomicBool::new(false),
             has_network_error: AtomicBool::new(false),
             authorizations: Mutex::default(),
         }
     }
 
-    /// Whether this is a mirror that has never responded, and so is not worth another timeout in this pull.
+    /// Whether this is a mirror that has never responded as a registry, and so is not worth another try in this pull.
     pub fn is_unreachable(&self) -> bool {
-        !self.is_last && self.scheme.get().is_none() && self.unreachable.load(Ordering::Relaxed)
+        let is_silent = self.scheme.get().is_none() && self.unreachable.load(Ordering::Relaxed);
+        !self.is_last && (is_silent || self.is_no_registry.load(Ordering::Relaxed))
     }
 
     /// Returns the URL of a path below the repository, such as `manifests/latest`.
