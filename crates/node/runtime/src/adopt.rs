@@ -170,7 +170,10 @@ impl Runtime {
     fn adopt_state(&self, container: &str, run: crate::spec::RunState) {
         if run.finished_at != 0 {
             self.container_exited(container, run);
-        } else if let Some(container) = self.state().containers.get_mut(container) {
+        } else if let Some(container) = self.state().containers.get_mut(container)
+            && container.run.finished_at == 0
+        {
+            // Another task may have handled the exit since the shim made its list.
             container.run = run;
         }
     }
