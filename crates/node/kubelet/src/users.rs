@@ -34,7 +34,7 @@ impl UserRanges {
         Ok(Some(UserNamespace { uids: mapping.clone(), gids: mapping }))
     }
 
-    /// Records the range of a pod that is already running. The pod keeps it, whoever else has those IDs.
+    /// Records the range of a pod that is already running. The pod keeps it even if those IDs are taken.
     pub(crate) fn remember(&self, uid: &str, users: &UserNamespace) {
         let Some(mapping) = users.uids.first() else { return };
         let is_new = locked(&self.by_pod).insert(uid.to_owned(), mapping.host_id) != Some(mapping.host_id);
