@@ -3,8 +3,8 @@
 use std::fmt;
 use std::io::{self, Read, Write};
 
+use aws_lc_rs::digest::{Context, SHA256, SHA384, SHA512};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256, Sha384, Sha512};
 
 use crate::{Error, Result};
 
@@ -58,8 +58,8 @@ impl Digest {
     /// Returns an empty hasher of this digest's algorithm.
     pub(crate) fn hasher(&self) -> Hasher {
         match self.algorithm() {
-            "sha384" => Hasher::Sha384(Sha384::default()),
-            "sha512" => Hasher::Sha512(Sha512::default()),
+            "sha384" => Hasher { algorithm: "sha384", context: Context::new(&SHA384) },
+            "sha512" => Hasher { algorithm: "sha512", context: Context::new(&SHA512) },
             _ => Hasher::default(),
         }
     }
@@ -96,42 +96,30 @@ impl From<Digest> for String {
     }
 }
 
-/// Computes a digest with one of the algorithms that OCI digests may name.
+/// Computes a digest with one of the algorithms that OCI digests may name, by default SHA-256.
 #[derive(Clone)]
-pub enum Hasher {
-    /// `sha256`, the default.
-    Sha256(Sha256),
-    /// `sha384`.
-    Sha384(Sha384),
-    /// `sha512`.
-    Sha512(Sha512),
+pub struct Hasher {
+    algorithm: &'static str,
+    /// AWS-LC has assembly for CPUs without SHA instructions, which `sha2` lacks.
+    context: Context,
 }
 
 impl Default for Hasher {
     fn default() -> Self {
-        Self::Sha256(Sha256::default())
+        Self { algorithm: "sha256", context: Context::new(&SHA256) }
     }
 }
 
 impl Hasher {
     /// Adds the next bytes of the content.
     pub fn update(&mut self, bytes: &[u8]) {
-        match self {
-            Self::Sha256(hasher) => hasher.update(bytes),
-            Self::Sha384(hasher) => hasher.update(bytes),
-            Self::Sha512(hasher) => hasher.update(bytes),
-        }
+        self.context.update(bytes);
     }
 
     /// Returns the digest of all that was added.
     pub fn finish(self) -> Digest {
-        let (algorithm, bytes) = match self {
-            Self::Sha256(hasher) => ("sha256", hasher.finalize().to_vec()),
-            Self::Sha384(hasher) => ("sha384", hasher.finalize().to_vec()),
-            Self::Sha512(hasher) => ("sha512", hasher.finalize().to_vec()),
-        };
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        Digest(format!("{algorithm}:{hex}"))
+        let hex: String = self.context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        Digest(format!("{}:{hex}", self.algorithm))
     }
 }
 
