@@ -13,6 +13,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod blocking;
+pub mod broadcast;
 mod clock;
 mod failure;
 mod inject;

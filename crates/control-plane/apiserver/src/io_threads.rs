@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use coracle_tasks::spawn_thread;
+use coracle_tasks::{broadcast, spawn_thread};
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -96,7 +96,7 @@ impl IoThread {
     }
 
     fn start(ended: CancellationToken) -> std::io::Result<Arc<Self>> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let runtime = broadcast::runtime(Builder::new_current_thread().enable_all())?;
         let io_thread = Self::new(runtime.handle().clone());
         let handle = Arc::clone(&io_thread);
         spawn_thread("api", move || {

@@ -73,7 +73,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use coracle_tasks::spawn_thread;
+use coracle_tasks::{broadcast, spawn_thread};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::disk::{Disk, Loaded};
@@ -134,7 +134,7 @@ impl Embedded {
         let thread_writer = Arc::clone(&writer);
         let progress = Arc::new(Progress::default());
         let thread_progress = Arc::clone(&progress);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(io)?;
+        let runtime = broadcast::runtime(tokio::runtime::Builder::new_current_thread().enable_time()).map_err(io)?;
         spawn_thread("store-writer", move || {
             let closed = writer::run(&thread_writer, &thread_progress, receiver, &runtime);
             drop(lock);

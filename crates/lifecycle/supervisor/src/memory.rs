@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_host::memory::{cpu_ticks, drop_executable_pages, release_free_pages};
+use coracle_host::memory::{cpu_ticks, drop_executable_pages, join_release, release_free_pages};
 
 /// How often to check whether the process is idle.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
@@ -10,6 +10,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 const IDLE_TICKS_MAX: u64 = 20;
 /// Periodic work such as a backup is too short to count as busy, and its pages would add up.
 const IDLE_CHECKS_PER_RELEASE: u64 = 6;
+/// Long enough for each worker thread to wake the next.
+const WAKE_TIME: Duration = Duration::from_millis(2);
 
 /// Counts the checks for which the process has been idle.
 #[derive(Default)]
@@ -33,6 +35,8 @@ pub(crate) async fn release_when_idle() {
         if idleness.record(now.saturating_sub(std::mem::replace(&mut ticks, now))) {
             let release = || {
                 release_free_pages();
+                coracle_tasks::broadcast::send(join_release);
+                wake_workers();
                 drop_executable_pages()
             };
             match coracle_tasks::spawn_blocking(release).await {
@@ -41,6 +45,14 @@ pub(crate) async fn release_when_idle() {
                 Err(error) => tracing::debug!(%error, "failed to release memory"),
             }
         }
+    }
+}
+
+/// Makes the runtime's threads join a release, which they do on their way back to sleep. Most would sleep until the next
+/// burst. Each task blocks its thread for a moment, so that the next one needs another thread.
+fn wake_workers() {
+    for _ in 0..tokio::runtime::Handle::current().metrics().num_workers() {
+        coracle_tasks::Task::finite("memory release", async { std::thread::sleep(WAKE_TIME) }).spawn();
     }
 }
 

@@ -70,7 +70,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use coracle_tasks::{Task, spawn_thread};
+use coracle_tasks::{Task, broadcast, spawn_thread};
 use tokio::sync::{oneshot, watch};
 
 pub use self::endpoint::connect_to_member;
@@ -156,7 +156,7 @@ impl Etcd {
         let handle = Arc::clone(&store.handle);
         let (opened, outcome) = oneshot::channel();
         // On a thread of its own, because decrypting may wait for a KMS plugin.
-        let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        let run = move || match broadcast::runtime(tokio::runtime::Builder::new_current_thread().enable_all()) {
             Ok(runtime) => runtime.block_on(mirror::run(&handle, reads, opened)),
             Err(error) => drop(opened.send(Err(failed(error)))),
         };
