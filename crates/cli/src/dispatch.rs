@@ -26,6 +26,9 @@ pub fn run(arguments: Arguments, matches: &ArgMatches, commit: &str) -> anyhow::
     let leaves_nothing = matches!(arguments.command, Command::Reset(_) | Command::Doctor(_));
     let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, WORKER_THREADS_MAX);
     memory::release_large_c_blocks_when_freed();
+    if std::env::var_os("CORACLE_COUNT_HEAP").is_some_and(|value| value == "1") {
+        coracle_host::Allocator::start_counting();
+    }
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(threads).on_thread_park(memory::join_release).enable_all().build()?;
     let result = runtime.block_on(async {

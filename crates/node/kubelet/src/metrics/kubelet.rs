@@ -35,6 +35,9 @@ pub(crate) fn render(ctx: &Context) -> String {
     ctx.metrics.write_node_series(&mut out);
     coracle_client::metrics::render(&mut out);
     process::write_all(&mut out);
+    if let Some(bytes) = coracle_host::Allocator::live_bytes() {
+        out.single("coracle_heap_live_bytes", "gauge", "Bytes that the process has allocated and not freed.", bytes);
+    }
     out.finish()
 }
 
