@@ -18,6 +18,7 @@ pub use self::lists::*;
 
 /// How many unknown keys of a document are reported.
 const UNKNOWN_KEYS_MAX: usize = 16;
+const UPSTREAM: &str = include_str!("upstream.txt");
 
 /// Why a document is refused. The message names the key, and never quotes a value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -117,4 +118,11 @@ impl Type {
         }
         Ok(())
     }
+}
+
+/// Returns a list of upstream's names, such as `runc-mount`, for the tests of a reader that has its own table.
+#[must_use]
+pub fn upstream_names(list: &str) -> Option<BTreeSet<&'static str>> {
+    let prefix = format!("names.{list}: ");
+    UPSTREAM.lines().find_map(|line| Some(line.strip_prefix(&prefix)?.split(' ').collect()))
 }

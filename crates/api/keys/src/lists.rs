@@ -84,23 +84,27 @@ const COMMAND_DEFAULTS: Type =
     Type { nested: &[("options", &OPTION_DEFAULT)], ..plain(&["kuberc.CommandDefaults"], "command") };
 const OPTION_DEFAULT: Type = plain(&["kuberc.CommandOptionDefault"], "name default");
 
-// The types of these admission plugins are in no Go library. Source: Kubernetes, `plugin/pkg/admission`.
-// The readers of the other plugins refuse every key that they do not implement.
+// The readers of the other admission plugins refuse every key that they do not implement.
 
 /// The file of PodNodeSelector.
-pub const NODE_SELECTORS: Type = plain(&[], "podNodeSelectorPluginConfig");
+pub const NODE_SELECTORS: Type = plain(&["podnodeselector.pluginConfig"], "podNodeSelectorPluginConfig");
 
 /// The file of ImagePolicyWebhook.
-pub const IMAGE_POLICY: Type = Type { nested: &[("imagePolicy", &IMAGE_WEBHOOK)], ..plain(&[], "") };
-const IMAGE_WEBHOOK: Type = plain(&[], "kubeConfigFile allowTTL denyTTL retryBackoff defaultAllow");
+pub const IMAGE_POLICY: Type =
+    Type { nested: &[("imagePolicy", &IMAGE_WEBHOOK)], ..plain(&["imagepolicy.AdmissionConfig"], "") };
+const IMAGE_WEBHOOK: Type =
+    plain(&["imagepolicy.imagePolicyWebhookConfig"], "kubeConfigFile allowTTL denyTTL retryBackoff defaultAllow");
 
 /// The file of EventRateLimit.
-pub const EVENT_RATES: Type = Type { nested: &[("limits", &EVENT_RATE)], ..plain(&[], "apiVersion kind") };
-const EVENT_RATE: Type = plain(&[], "type qps burst cacheSize");
+pub const EVENT_RATES: Type =
+    Type { nested: &[("limits", &EVENT_RATE)], ..plain(&["eventratelimit.Configuration"], "apiVersion kind") };
+const EVENT_RATE: Type = plain(&["eventratelimit.Limit"], "type qps burst cacheSize");
 
 /// The file of PodTolerationRestriction.
-pub const TOLERATIONS: Type =
-    Type { nested: &[("default", &TOLERATION), ("whitelist", &TOLERATION)], ..plain(&[], "apiVersion kind") };
+pub const TOLERATIONS: Type = Type {
+    nested: &[("default", &TOLERATION), ("whitelist", &TOLERATION)],
+    ..plain(&["podtolerationrestriction.Configuration"], "apiVersion kind")
+};
 const TOLERATION: Type = plain(&["core.Toleration"], "key operator value effect tolerationSeconds");
 
 /// A listener of a Gateway, in any version of the Gateway API.

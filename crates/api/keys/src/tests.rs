@@ -8,7 +8,7 @@ use super::*;
 
 #[test]
 fn each_list_has_exactly_the_keys_of_upstreams_types() {
-    let lines = include_str!("upstream.txt").lines().filter(|line| !line.starts_with('#'));
+    let lines = UPSTREAM.lines().filter(|line| !line.starts_with('#') && !line.starts_with("names."));
     let upstream: BTreeMap<&str, &str> = lines.filter_map(|line| line.split_once(": ")).collect();
     let mut compared = BTreeSet::new();
 
@@ -18,6 +18,9 @@ fn each_list_has_exactly_the_keys_of_upstreams_types() {
         &HOSTS_TOML,
         &KUBECONFIG,
         &KUBERC,
+        &NODE_SELECTORS,
+        &IMAGE_POLICY,
+        &EVENT_RATES,
         &TOLERATIONS,
         &LISTENER,
         &GATEWAY_TLS,
@@ -25,11 +28,9 @@ fn each_list_has_exactly_the_keys_of_upstreams_types() {
     ];
     while let Some(list) = pending.pop() {
         pending.extend(list.nested.iter().map(|(_, inner)| *inner));
-        if !list.upstream.is_empty() {
-            let expected = BTreeSet::from_iter(list.upstream.iter().flat_map(|name| upstream[name].split(' ')));
-            assert_eq!(BTreeSet::from_iter(list.keys()), expected, "{:?}", list.upstream);
-            compared.extend(list.upstream.iter().copied());
-        }
+        let expected = BTreeSet::from_iter(list.upstream.iter().flat_map(|name| upstream[name].split(' ')));
+        assert_eq!(BTreeSet::from_iter(list.keys()), expected, "{:?}", list.upstream);
+        compared.extend(list.upstream.iter().copied());
     }
     assert_eq!(compared, BTreeSet::from_iter(upstream.into_keys()));
 }
