@@ -48,7 +48,7 @@ pub struct Options {
     /// How long a node may take to start and pass its checks, before it goes back.
     #[arg(long, value_name = "DURATION", default_value = "3m", value_parser = crate::flags::api::duration)]
     timeout: Duration,
-    /// Does not check the existing pods, Services and Ingresses, and accepts a node that can start no pod beforehand.
+    /// Does not check pods, Services, Ingresses and new problems in a trial, and accepts a node that can start no pod beforehand.
     #[arg(long)]
     skip_workload_checks: bool,
     #[command(flatten)]

@@ -77,7 +77,7 @@ codes! {
     IngressPortUnavailable [Node] Error "stop the program that has the port",
     /// The host's firewall drops connections to the port that is the subject.
     IngressPortBlocked [Node] Warning "open the port in the node's firewall",
-    /// Pods that ask for nothing special get no sandbox.
+    /// A pod gets no sandbox, and neither does a plain pod of the node itself.
     SandboxesFailing [Node] Error "repair what the error names; the node retries by itself",
     /// The pods of another node cannot be reached.
     PodNetworkDown [Node] Error "run `coracle net status` on that node, and check the firewalls between the nodes",
@@ -150,7 +150,8 @@ impl Code {
         problem.printable()
     }
 
-    pub(crate) fn of(part: Part) -> impl Iterator<Item = Self> {
+    /// Returns the codes that one half of a process serves.
+    pub fn of(part: Part) -> impl Iterator<Item = Self> {
         Self::ALL.iter().copied().filter(move |code| code.declaration().parts.contains(&part))
     }
 

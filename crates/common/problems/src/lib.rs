@@ -18,6 +18,6 @@ mod problem;
 
 pub use ask::{CONTROL_PLANE_PATH, ask_control_plane, ask_node};
 pub use code::{Code, Part, Severity};
-pub use list::{Source, current};
+pub use list::{Source, current, undelayed};
 pub use metric::{next_scrape, write_metric};
 pub use problem::{Findings, Problem};

@@ -82,13 +82,23 @@ impl Entry {
 /// Returns the present problems of one half of this process.
 #[must_use]
 pub fn current(part: Part) -> Vec<Problem> {
+    list(part, Code::delay)
+}
+
+/// Like [`current`], with the problems that have only just begun. For a reader that waits for them to end.
+#[must_use]
+pub fn undelayed(part: Part) -> Vec<Problem> {
+    list(part, |_| Duration::ZERO)
+}
+
+fn list(part: Part, delay: fn(Code) -> Duration) -> Vec<Problem> {
     // A loop that is stuck cannot publish that.
     let mut problems = Vec::from_iter(coracle_tasks::stuck_loops().map(|stuck| Code::LoopStuck.because(stuck)));
 
     let now = Instant::now();
     let published = locked(&PUBLISHED);
     for code in Code::of(part) {
-        let shows = |entry: &&Entry| entry.problem.is(code) && entry.holds_at(now) && now >= entry.since + code.delay();
+        let shows = |entry: &&Entry| entry.problem.is(code) && entry.holds_at(now) && now >= entry.since + delay(code);
         let mut entries = Vec::from_iter(published.values().flatten().filter(shows));
         entries.sort_by_key(|entry| entry.problem.severity);
         problems.extend(entries.iter().take(code.listed_max()).map(|entry| entry.problem.clone()));
@@ -109,6 +119,7 @@ mod tests {
         let source = Source::expiring(code.delay() * 2);
         source.set([code.because("first")]);
         assert_eq!(causes(Part::Node), "");
+        assert_eq!(undelayed(Part::Node), [code.because("first")]);
 
         advance(code.delay()).await;
         source.set([code.because("second")]);

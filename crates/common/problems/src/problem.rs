@@ -55,6 +55,12 @@ impl Problem {
         if concerns_cluster { self } else { Self { severity: Severity::Warning, ..self } }
     }
 
+    /// Marks it as the result of a check that could not decide.
+    #[must_use]
+    pub fn undecided(self) -> Self {
+        Self { severity: Severity::Unknown, ..self }
+    }
+
     /// Nodes, plugins and webhooks choose their own messages.
     pub(crate) fn printable(mut self) -> Self {
         for text in [&mut self.code, &mut self.subject, &mut self.cause, &mut self.remedy] {

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_api_meta::{Gvr, Value};
 use coracle_client::{Client, DynamicApi, ListParams};
+use coracle_problems::{Code, Part, Problem, Severity};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -34,12 +36,15 @@ pub struct Checks {
     pub dns: SocketAddr,
     /// The cluster's domain.
     pub domain: String,
+    /// Runs the probes that publish the node's problems.
+    pub probe: Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>,
 }
 
 enum Check {
     Api,
     Dns,
     Loops,
+    NoProblem { cause: Option<String> },
     Pod { is_ready: bool },
     Service(SocketAddr),
     Ingress { host: String, path: String, object: Value },
@@ -83,6 +88,10 @@ impl Checks {
             return Ok(checks);
         }
 
+        // A trial can end sooner than `status` shows a problem. A transient problem only delays the confirmation.
+        (self.probe)().await;
+        checks.extend(problem_checks(&coracle_problems::undelayed(Part::Node)));
+
         let on_node = format!("spec.nodeName={}", self.node_name);
         for (group, resource, fields, check_of, count_max) in [
             ("", "pods", on_node.as_str(), pod as fn(&Value) -> Option<Check>, usize::MAX),
@@ -109,6 +118,8 @@ impl Checks {
                     coracle_instance::dns_probe::resolve(self.dns, &name).await?;
                 }
                 Check::Loops => coracle_tasks::stuck_loops().map_or(Ok(()), |stuck| Err(anyhow::anyhow!(stuck)))?,
+                Check::NoProblem { cause: None } => {}
+                Check::NoProblem { cause: Some(cause) } => bail!("{cause}"),
                 Check::Pod { is_ready } => ensure!(*is_ready, "it is not Ready"),
                 Check::Service(address) => drop(TcpStream::connect(address).await?),
                 Check::Ingress { host, path, .. } => self.call_ingress(host, path).await?,
@@ -138,6 +149,16 @@ impl Checks {
         ensure!(!matches!(line, [.., b'4', b'0', b'4'] | [.., b'5', _, _]), "{}", line.escape_ascii());
         Ok(())
     }
+}
+
+/// Each code is a check of its own. So a code counts in a trial only if the former binary knew it, and did not report it.
+fn problem_checks(problems: &[Problem]) -> Vec<(String, Check)> {
+    let check = |code: Code| {
+        let error = problems.iter().find(|problem| problem.is(code) && problem.severity == Severity::Error);
+        let cause = error.map(|problem| problem.cause.clone());
+        (format!("the absence of {}", code.name()), Check::NoProblem { cause })
+    };
+    Code::of(Part::Node).map(check).collect()
 }
 
 /// A pod that is meant to end may do so during the trial.

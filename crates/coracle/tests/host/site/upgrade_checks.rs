@@ -23,7 +23,8 @@ fn scenario(host: &mut Host) -> Result<()> {
     host.start("up --config config.yaml --token-auth-file tokens", "Ready after")?;
     nothing_is_stopped_without_proof(host)?;
 
-    host.sh("cp bin/coracle good; echo >>good; coracle upgrade good")?;
+    host.sh("cp bin/coracle good; echo >>good")?;
+    a_trial_waits_for_new_problems_only(host)?;
     host.sh("mount -t tmpfs -o size=4k tmpfs data/backups")?;
     host.fails("coracle upgrade --kubernetes-version 1.37 --dry-run", "the backup would fail")?;
     host.sh("! coracle upgrade --kubernetes-version 1.37 && coracle upgrade --rollback | grep -e --ignore-failed")?;
@@ -57,6 +58,25 @@ fn nothing_is_stopped_without_proof(host: &mut Host) -> Result<()> {
 
     ensure!(host.process()?.log().matches("Ready after").count() == 1, "the node has restarted");
     host.prints("ls data/node/upgrade", "intent.json")
+}
+
+/// Upgrades to `good`.
+fn a_trial_waits_for_new_problems_only(host: &mut Host) -> Result<()> {
+    let _rival = host.machine.spawn("httpd", host.machine.command("busybox").args(["httpd", "-f", "-p", "80"]))?;
+    host.prints("ss -Hltn sport 80 | wc -l", "1")?;
+    host.sh("kubectl create ingress web --rule 'web.test/*=web:80'")?;
+    host.prints("(! coracle status) | grep -c IngressPortUnavailable:", "1")?;
+
+    host.sh("mkdir -p data/volumes")?;
+    let mut command =
+        host.machine.spawn("upgrade", host.machine.command(coracle_binary()).args(["upgrade", "good"]))?;
+    host.process()?.wait_for_log("restarting to try", TIMEOUT)?;
+    host.sh("mount -t tmpfs -o nr_inodes=1 tmpfs data/volumes")?;
+    command.wait_for_log("the absence of DiskFailing: the disk takes no write", TIMEOUT)?;
+
+    host.sh("umount -l data/volumes")?;
+    ensure!(command.wait(TIMEOUT)?.success(), "the upgrade has failed:\n{}", command.log());
+    host.sh("kubectl delete ingress web").map(drop)
 }
 
 fn a_lock_that_outlives_the_trial_is_waited_for(host: &mut Host) -> Result<()> {

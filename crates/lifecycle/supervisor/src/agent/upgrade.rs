@@ -33,12 +33,17 @@ impl Route {
             Role::Managed
         };
 
+        let self_test = context.self_test.clone();
         let checks = Checks {
             client: clients.client(Identity::Agent, "coracle-upgrade"),
             node_name: config.settings.node_name.clone(),
             address: host.ips[0],
             dns: SocketAddr::new(cluster_dns(config, names)[0], DNS_PORT),
             domain: config.settings.cluster_domain.clone(),
+            probe: Box::new(move || {
+                let self_test = self_test.clone();
+                Box::pin(async move { drop(self_test.run().await) })
+            }),
         };
         Arc::new(Self { upgrader: Upgrader::new(&config.data_dir, role, checks), pod: TrialPod::new(context, runtime) })
     }
