@@ -11,6 +11,7 @@ use super::{BROKEN_SOURCE, machines, restart, start_cluster};
 use crate::cluster::host::{Host, TIMEOUT, join_arguments, with_logs};
 
 #[test]
+#[ignore = "slow: CI upgrades one machine in `upgrade_checks`, and two in `full`"]
 fn the_site_serves_through_failed_upgrades_a_good_one_and_its_rollback() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let old = stripped(dir.path())?;
@@ -84,10 +85,7 @@ fn scenario(hosts: &mut [Host; 3], old: &Path) -> Result<()> {
     let traffic = Traffic::start(hosts, 2.0)?;
 
     bad_input_changes_nothing(hosts)?;
-    // `upgrade_checks` has failed upgrades on one machine.
-    if coracle_testkit::runs_all_modes() {
-        a_binary_that_does_not_start_is_taken_back(hosts)?;
-    }
+    a_binary_that_does_not_start_is_taken_back(hosts)?;
     assert_runs(hosts, [old, old, old])?;
 
     restart(&mut hosts[2], "--manual-upgrades")?;

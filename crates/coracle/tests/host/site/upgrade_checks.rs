@@ -1,7 +1,9 @@
 //! What `coracle upgrade` proves before it stops a node, and before it installs a binary.
 
+use std::path::Path;
+
 use anyhow::{Result, ensure};
-use coracle_testkit::{Lab, coracle_binary};
+use coracle_testkit::{Lab, coracle_binary, modes_to_run, runs_all_modes};
 
 use super::BROKEN_SOURCE;
 use crate::cluster::host::{Host, TIMEOUT, with_logs};
@@ -12,14 +14,16 @@ const GOOD_FILES: &str = "echo 'max-pods: 50' >config.yaml; echo token,jane,1 >t
 fn an_upgrade_that_fails_leaves_the_release_that_ran() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let lab = Lab::new()?;
-    let mut hosts = [Host::with_binary(&lab, "one", &super::upgrade::stripped(dir.path())?)?];
-    let result = scenario(&mut hosts[0]);
+    let old = super::upgrade::stripped(dir.path())?;
+    let mut hosts = [Host::with_binary(&lab, "one", &old)?];
+    let result = scenario(&mut hosts[0], &old);
     with_logs(result, &hosts)
 }
 
-fn scenario(host: &mut Host) -> Result<()> {
+fn scenario(host: &mut Host, old: &Path) -> Result<()> {
     let compile = format!("cc {BROKEN_SOURCE} -DREAL='\"{}\"'", coracle_binary());
     host.sh(&format!("{GOOD_FILES}; {compile} -DSTRICT -o strict; {compile} -DLEAVES='\"sh hold\"' -o leaves"))?;
+    host.sh(&format!("{compile} -o broken"))?;
     host.start("up --config config.yaml --token-auth-file tokens", "Ready after")?;
     nothing_is_stopped_without_proof(host)?;
 
@@ -30,7 +34,10 @@ fn scenario(host: &mut Host) -> Result<()> {
     host.sh("! coracle upgrade --kubernetes-version 1.37 && coracle upgrade --rollback | grep -e --ignore-failed")?;
     host.sh("umount data/backups; rm data/node/upgrade/intent.json")?;
     host.sh("! coracle upgrade missing && coracle upgrade --rollback | grep -e --ignore-failed")?;
-    a_lock_that_outlives_the_trial_is_waited_for(host)?;
+    a_binary_that_does_not_start_is_taken_back(host)?;
+    if runs_all_modes() {
+        a_lock_that_outlives_the_trial_is_waited_for(host)?;
+    }
     a_binary_that_starts_no_container_is_not_installed(host)?;
 
     host.sh("coracle upgrade --rollback; cmp good bin/coracle; cmp good /proc/$(cat data/lock)/exe")?;
@@ -39,18 +46,23 @@ fn scenario(host: &mut Host) -> Result<()> {
     host.sh("printf 'apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: deny}\nspec: {}' |
         kubectl -n kube-system create -f -; coracle upgrade leaves --dry-run")?;
     host.sh("coracle upgrade --rollback --ignore-failed --dry-run | grep 'roll back to'")?;
+    host.sh(&format!("coracle upgrade --rollback --ignore-failed; cmp {} bin/coracle", old.display()))?;
     host.prints("coracle images --data-dir data -q; ls /var/lib/kubelet/pods", "")
 }
 
 fn nothing_is_stopped_without_proof(host: &mut Host) -> Result<()> {
-    for (damage, message) in [
+    for (damage, message) in modes_to_run([
         ("echo 'max-pod: 60' >config.yaml", "its present binary would not start again"),
         ("echo token >tokens", "must have at least token, user and uid"),
         ("true", "would not start there: this build is broken"),
-    ] {
+    ]) {
         host.fails(&format!("{GOOD_FILES}; {damage}; coracle upgrade strict --dry-run"), message)?;
         host.fails("coracle upgrade strict", message)?;
     }
+
+    host.sh(GOOD_FILES)?;
+    let unsigned = r#"echo '"confirm"' | kubectl create --raw /api/v1/nodes/one/proxy/upgrade -f -"#;
+    host.sh(&format!("{unsigned} | grep 'only a cluster administrator'"))?;
 
     host.sh(r#"echo '{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "down"}}' | kubectl create -f -"#)?;
     host.fails("coracle upgrade leaves --dry-run", "node down is not Ready")?;
@@ -77,6 +89,12 @@ fn a_trial_waits_for_new_problems_only(host: &mut Host) -> Result<()> {
     host.sh("umount -l data/volumes")?;
     ensure!(command.wait(TIMEOUT)?.success(), "the upgrade has failed:\n{}", command.log());
     host.sh("kubectl delete ingress web").map(drop)
+}
+
+fn a_binary_that_does_not_start_is_taken_back(host: &Host) -> Result<()> {
+    host.fails("coracle upgrade broken", "the new binary ended (exit status: 1): this build is broken")?;
+    host.sh("cmp good bin/coracle; cmp good /proc/$(cat data/lock)/exe")?;
+    host.prints("kubectl get --raw /readyz", "ok")
 }
 
 fn a_lock_that_outlives_the_trial_is_waited_for(host: &mut Host) -> Result<()> {
