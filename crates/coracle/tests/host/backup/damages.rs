@@ -1,11 +1,12 @@
 //! A cluster with an edited object of every kind, and a StatefulSet with data on three nodes, is backed up once. Then it
 //! suffers each damage that the manual lists, is restored, and is compared field by field and byte by byte.
+//! CI runs one damage, and the gate runs all.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_json::Value;
-use coracle_testkit::Lab;
+use coracle_testkit::{Lab, runs_all_modes};
 
 use crate::cluster::host::{self, Host};
 
@@ -44,6 +45,10 @@ fn scenario(hosts: &mut Vec<Host>) -> Result<()> {
     first.sh(&format!("cp all *.yaml {}", new.machine.dir().display()))?;
     // The first file is newer than the backup, and the second is lost if the container restarts.
     first.sh(&in_replicas("touch newer /running"))?;
+
+    if !runs_all_modes() {
+        return the_control_plane_is_lost(first, &saved);
+    }
 
     the_store_is_lost(first, &saved).context("a lost store")?;
     the_keys_are_lost(first, &saved).context("lost keys")?;

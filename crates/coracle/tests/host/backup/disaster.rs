@@ -16,6 +16,7 @@ const ODD_FILES: &str = r#"cd data/volumes/*_shop_data-db-0; stat -c '%N %F %a %
     test $(stat -c %b odd/sparse) -lt 1000; python3 -c 'import os; print(os.getxattr("odd/owned", "trusted.note"))'"#;
 
 #[test]
+#[ignore = "slow: CI restores a cluster on a new machine in `restic`"]
 fn a_database_comes_back_on_a_new_machine() -> Result<()> {
     let lab = Lab::new()?;
     let mut hosts = vec![Host::new(&lab, "new")?, Host::new(&lab, "first")?, Host::new(&lab, "worker")?];

@@ -69,6 +69,11 @@ fn volumes_move_through_kills_and_are_cloned() -> Result<()> {
         first.prints("kubectl get pdb app -o jsonpath='{.status.currentHealthy}'", "1")?;
 
         bad_requests_change_nothing(first, worker).context("bad requests")?;
+        // CI kills moves and clones a volume in `data_loss`.
+        if !coracle_testkit::runs_all_modes() {
+            return Ok(());
+        }
+
         each_side_is_killed(first, worker, &init).context("kills")?;
         a_clone_gets_the_data_of_another_node(first, worker).context("clone")
     })

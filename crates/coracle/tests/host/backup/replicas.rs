@@ -9,6 +9,7 @@ const KUBECTL: &str = "kubectl -n shop";
 const READY: &str = "kubectl -n shop get sts db -o jsonpath='{.status.readyReplicas}'";
 
 #[test]
+#[ignore = "slow: CI backs up replicas in `data_loss`, and drains a node in `moves`"]
 fn replicas_are_captured_together_and_come_through_a_drain() -> Result<()> {
     on_two_machines(|first, worker| {
         let init = format!("init --foreground --control-plane-endpoint {}", first.machine.address());

@@ -17,11 +17,13 @@ fn containers() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: CI runs these workloads in `e2e`"]
 fn workloads() -> Result<()> {
     run(&mut Command::new(example("workloads")))
 }
 
 #[test]
+#[ignore = "slow: CI runs the tutorial of kubeadm below"]
 fn kubeadm() -> Result<()> {
     run(&mut Command::new(example("kubeadm")))
 }

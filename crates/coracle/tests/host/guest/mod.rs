@@ -174,6 +174,7 @@ spec:
 const SLEEP: &str = "exec sleep 100000";
 
 #[test]
+#[ignore = "slow: CI runs the cgroup tests of the crate `host` in a guest"]
 fn pods_are_limited_by_cgroup_v2() {
     let cluster = GuestCluster::start();
     start_limited_pods(&cluster);
@@ -186,9 +187,7 @@ fn pods_are_limited_by_cgroup_v2() {
     a_privileged_container_of_the_engine_stays_within_its_limit(&cluster);
     user_namespaces_are_announced_where_they_work(&cluster);
     deletion_removes_the_pod_cgroup(&cluster);
-    if coracle_testkit::runs_all_modes() {
-        growth::a_sample_leaves_room_for_another_namespace(&cluster);
-    }
+    growth::a_sample_leaves_room_for_another_namespace(&cluster);
     reset_removes_everything(&cluster);
 }
 

@@ -23,6 +23,10 @@ fn a_cluster_comes_back_from_one_control_plane() -> Result<()> {
         (1..3).try_for_each(|index| add(site, index, &join, ""))?;
         refuses_while_others_run(site)?;
         recovers_from_the_survivor(site)?;
+        if !coracle_testkit::runs_all_modes() {
+            return Ok(());
+        }
+
         former_member_stops_and_rejoins(site)?;
         member_changes_its_address(site)
     })

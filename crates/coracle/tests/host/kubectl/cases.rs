@@ -177,10 +177,11 @@ impl Section {
     }
 }
 
-/// Returns the cases that repeat no line, and the one repetition whose turn it is.
-pub fn with_one_repetition(cases: Vec<Case>, turn: usize) -> Vec<Case> {
-    let (mut repetitions, mut chosen): (Vec<_>, Vec<_>) =
+/// Returns CI's share of a section: one in `step` of the cases that repeat no line, and the one repetition whose turn it is.
+pub fn sample(cases: Vec<Case>, step: usize, turn: usize) -> Vec<Case> {
+    let (mut repetitions, lines): (Vec<_>, Vec<_>) =
         cases.into_iter().filter(Case::is_compared).partition(|case| case.is_repetition);
+    let mut chosen = Vec::from_iter(lines.into_iter().step_by(step));
     chosen.extend(turn.checked_rem(repetitions.len()).map(|index| repetitions.swap_remove(index)));
     chosen
 }

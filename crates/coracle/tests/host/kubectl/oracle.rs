@@ -92,7 +92,8 @@ impl Oracle {
             let stock_has = |flag: &str| help.contains(&format!("{flag}=")) || flag == "--record" && has_record;
             let mut chosen = section.cases(&root, &stock_has);
             if only.as_str().is_empty() && !coracle_testkit::runs_all_modes() {
-                chosen = cases::with_one_repetition(chosen, turn);
+                // The cases of streams are few, and share little code.
+                chosen = cases::sample(chosen, if file == "streams" { 1 } else { 3 }, turn);
             }
 
             for case in chosen.iter().filter(|case| only.is_match(&case.ours)) {

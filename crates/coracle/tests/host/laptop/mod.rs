@@ -3,7 +3,6 @@
 #[path = "../../../../../xtask/src/dist/image.rs"]
 mod image;
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -125,6 +124,7 @@ fn an_ordinary_user_publishes_the_ports_of_several_clusters() -> Result<()> {
 fn the_image_runs_the_demo_in_a_container() -> Result<()> {
     let user = laptop(&Lab::new()?)?;
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-    image::write(Path::new(coracle_binary()), "test", architecture, &[], user.machine.dir())?;
+    let binary = crate::site::upgrade::stripped(user.machine.dir())?;
+    image::write(&binary, "test", architecture, &[], user.machine.dir())?;
     run(&user, "env", include_str!("container.sh"))
 }

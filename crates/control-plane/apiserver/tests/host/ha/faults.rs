@@ -59,6 +59,9 @@ const FAULTS: [Fault; 11] = [
     Fault::Latency,
 ];
 
+/// The faults that CI injects.
+const SAMPLE: [Fault; 4] = [Fault::KillLeader, Fault::KillServer, Fault::IsolateLeader, Fault::CompactPastServer];
+
 #[test]
 fn history_is_sound_under_each_fault() {
     run(1, 1);
@@ -95,7 +98,7 @@ fn run(default_seed: u64, rounds: usize) {
     let before = record_and_check(&mut cluster, |cluster| {
         cluster.save_snapshot();
         for _ in 0..rounds {
-            let mut faults = FAULTS;
+            let mut faults = if coracle_testkit::runs_all_modes() { FAULTS.to_vec() } else { SAMPLE.to_vec() };
             faults.shuffle(&mut random);
             for fault in faults {
                 println!("{fault:?}");

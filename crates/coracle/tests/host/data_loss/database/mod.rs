@@ -26,7 +26,8 @@ enum Since {
 
 #[test]
 fn a_database_comes_through_a_restore_of_all_objects_and_of_its_namespace() -> Result<()> {
-    run(Since::Switchover, &[replace_objects, lose_namespace])
+    let commands: [Command; 2] = [replace_objects, lose_namespace];
+    run(Since::Switchover, &Vec::from_iter(coracle_testkit::modes_to_run(commands)))
 }
 
 #[test]
