@@ -79,8 +79,8 @@ fn check_the_machine(server: &mut Server) -> Result<()> {
 }
 
 fn upgrade(server: &mut Server) -> Result<()> {
-    // The default timeout is too short for an emulated machine. SELinux refuses the trial pod of 0.5.0.
-    server.machine.admin("cd /srv; sudo ./coracle upgrade ./coracle --timeout 15m --skip-workload-checks")?;
+    // The default timeout is too short for an emulated machine.
+    server.machine.admin("cd /srv; sudo ./coracle upgrade ./coracle --timeout 15m")?;
     server.check_runs("/srv/coracle")
 }
 
