@@ -160,15 +160,17 @@ jobs:
         with:
           key: gate-run-${{ github.run_id }}-${{ github.run_attempt }}
           restore-keys: gate-run-${{ github.run_id }}-
-          path: target/gate/run
+          path: target/gate/record.txt
       # It ends before the job must, so that the next step can keep what has passed.
       - run: cargo xtask gate --packages target/release-files
         timeout-minutes: 340
+      - name: Show the result
+        run: sed -n '/result of cargo xtask gate/,/<!-- end/p' docs/reference/conformance.md >>"$GITHUB_STEP_SUMMARY"
       - if: failure()
         uses: actions/cache/save@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
         with:
           key: gate-run-${{ github.run_id }}-${{ github.run_attempt }}
-          path: target/gate/run
+          path: target/gate/record.txt
 
   suites:
     name: Upstream's ${{ matrix.suite }}

@@ -12,6 +12,7 @@ mod module_order;
 #[cfg(test)]
 mod profiles;
 mod protobuf;
+mod results_page;
 mod suites;
 #[cfg(test)]
 mod test_layout;

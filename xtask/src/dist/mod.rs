@@ -120,6 +120,13 @@ pub fn build_messages(profile: &str, architecture: Option<Architecture>) -> Resu
     output(&mut cargo)
 }
 
+/// Returns the version that a binary reports.
+pub fn version_of(binary: &Path) -> Result<String> {
+    let text = output(Command::new(binary).arg("--version"))?;
+    let version = text.trim().strip_prefix("coracle ");
+    Ok(version.with_context(|| format!("{} is not Coracle's binary", binary.display()))?.to_owned())
+}
+
 /// Returns the commit that a binary names.
 pub fn commit_of(binary: &Path) -> Result<String> {
     let text = output(Command::new(binary).arg("version"))?;

@@ -2,6 +2,7 @@
 
 mod plan;
 mod record;
+mod result;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -12,7 +13,8 @@ use anyhow::{Context as _, Result, ensure};
 
 use self::plan::{Resume, Test};
 use self::record::Record;
-use crate::dist::{self, commit_of, output};
+use crate::dist::{self, commit_of, output, version_of};
+use crate::results_page;
 
 /// Mutated inputs for each decoder. The ordinary run has 200.
 const HOSTILE_INPUTS: &str = "5000";
@@ -28,6 +30,9 @@ pub struct Options {
     /// Tests the packages in this directory instead of building them.
     #[arg(long, value_name = "DIR")]
     packages: Option<PathBuf>,
+    /// The file that records the run. Copy it to continue on another machine [default: target/gate/record.txt].
+    #[arg(long, value_name = "FILE")]
+    record: Option<PathBuf>,
     #[command(flatten)]
     resume: Resume,
 }
@@ -39,7 +44,7 @@ struct Candidate {
     commit: String,
 }
 
-/// Runs the tests that have not passed yet. Fails unless all of the gate has passed then.
+/// Runs the tests that have not passed yet. If all have passed then, writes the result into the manual. Otherwise fails.
 pub fn run(options: &Options) -> Result<()> {
     ensure!(fs::metadata("/proc/self")?.uid() == 0, "the gate needs root");
     let root = dist::workspace().canonicalize()?;
@@ -51,47 +56,41 @@ pub fn run(options: &Options) -> Result<()> {
         Some(packages) => Candidate::unpack(&packages.canonicalize().context("--packages")?, &dir)?,
         None => Candidate::of_checkout(&root, &dir)?,
     };
-    let record = Record::open(dir.join("run"), options.resume, &candidate.commit)?;
+    let path = std::path::absolute(options.record.clone().unwrap_or_else(|| dir.join("record.txt")))?;
+    let record = Record::open(&path, options.resume, &candidate.commit)?;
     let list = output(nextest(&root, "list").args(["--message-format=json"]))?;
     let tests = plan::tests(&coracle_json::from_str(&list)?);
     ensure!(!tests.is_empty(), "cargo-nextest lists no tests");
 
-    let failed = record.failed()?;
-    let mut chosen = plan::left(&tests, &record.passed()?);
-    chosen.retain(|test| !plan::needs_fix(test, &failed, &candidate.commit));
+    let mut chosen = plan::left(&tests, &record.passed);
+    chosen.retain(|test| !plan::needs_fix(test, &record.failed, &candidate.commit));
     chosen.retain(|test| options.filters.is_empty() || options.filters.iter().any(|part| test.name.contains(part)));
     println!("Running {} tests on commit {}, with CORACLE_TEST_SEED={}.", chosen.len(), candidate.commit, record.seed);
     for is_slow in [false, true] {
         let tier = Vec::from_iter(chosen.iter().copied().filter(|test| test.is_slow == is_slow));
-        run_tests(&root, &candidate, &record, &tier)?;
+        run_tests(&root, &candidate, &path, record.seed, &tier)?;
     }
 
-    report(&tests, &record, &candidate.commit)?;
-    println!("The gate has passed. The packages are in {}.", candidate.packages.display());
-    record.finish()
+    let record = Record::read(&path)?;
+    report(&tests, &record, &candidate.commit);
+    results_page::write("gate", &result::block(&tests, &record, &version_of(&candidate.binary)?, &candidate.commit)?)?;
+    println!("The gate has passed. Commit its result in {}.", results_page::PATH);
+    println!("The packages are in {}.", candidate.packages.display());
+    Record { is_finished: true, ..record }.write(&path)
 }
 
-/// Prints the results so far. Fails unless all tests have passed.
-fn report(tests: &[Test], record: &Record, commit: &str) -> Result<()> {
-    let passed = record.passed()?;
-    let failed = record.failed()?;
+/// Prints the results so far.
+fn report(tests: &[Test], record: &Record, commit: &str) {
+    let Record { passed, failed, .. } = record;
     passed.iter().for_each(|(commit, tests)| println!("{} tests have passed on commit {commit}.", tests.len()));
-    for (commit, line) in plan::passed_when_repeated(&passed, &failed) {
+    for (commit, line) in plan::passed_when_repeated(passed, failed) {
         println!("Passed only when repeated, on commit {commit}: {line}");
     }
 
-    let left = plan::left(tests, &passed);
-    for test in &left {
-        let state = if plan::needs_fix(test, &failed, commit) { "Failed twice, and needs a fix" } else { "Not passed" };
+    for test in plan::left(tests, passed) {
+        let state = if plan::needs_fix(test, failed, commit) { "Failed twice, and needs a fix" } else { "Not passed" };
         println!("{state}: {}", test.line());
     }
-    ensure!(
-        left.is_empty(),
-        "{} of {} tests have not passed; the same command repeats a failed test once",
-        left.len(),
-        tests.len()
-    );
-    Ok(())
 }
 
 impl Candidate {
@@ -142,7 +141,7 @@ fn nextest(root: &Path, verb: &str) -> Command {
 }
 
 /// Runs the tests of one tier. The record tells which have passed, so a failure is no error here.
-fn run_tests(root: &Path, candidate: &Candidate, record: &Record, tests: &[&Test]) -> Result<()> {
+fn run_tests(root: &Path, candidate: &Candidate, record: &Path, seed: u32, tests: &[&Test]) -> Result<()> {
     let Some(first) = tests.first() else { return Ok(()) };
     let mut command = nextest(root, "run");
     command.arg(if first.is_slow { "--profile=slow" } else { "--profile=host" });
@@ -155,14 +154,13 @@ fn run_tests(root: &Path, candidate: &Candidate, record: &Record, tests: &[&Test
     }
 
     for variable in ["CORACLE_TEST_SEED", "CORACLE_FAULT_SEED", "GROWTH_SEED"] {
-        command.env(variable, record.seed.to_string());
+        command.env(variable, seed.to_string());
     }
     command.env("CORACLE_TEST_MODES", "all");
     command.env("HOSTILE_INPUTS", HOSTILE_INPUTS).env("GROWTH_PAIRS", GROWTH_PAIRS);
     command.env("CORACLE_TEST_BINARY", &candidate.binary).env("CORACLE_TEST_PACKAGES", &candidate.packages);
-    command.env("CORACLE_TEST_PASSED", record.file_of(&candidate.commit));
-    command.env("CORACLE_TEST_FAILED", record.failures_of(&candidate.commit));
-    command.env("CORACLE_TEST_TIMES", record.times());
+    command.env("CORACLE_TEST_RECORD", record).env("CORACLE_TEST_COMMIT", &candidate.commit);
+    command.env("CORACLE_TEST_TIMES", root.join("target/gate/times.tsv"));
     command.status().map(drop).context("run cargo-nextest")
 }
 

@@ -1,81 +1,92 @@
-//! What a run of the gate keeps on disk, so that it can continue.
+//! The one file that a run of the gate needs to continue, on any machine.
+//!
+//! Its lines are `seed NUMBER`, `passed COMMIT BINARY TEST`, `failed COMMIT BINARY TEST`, `build COMMIT` for each build
+//! that the run has accepted, and `finished`. `scripts/test-runner` appends the lines of tests.
 
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
-use std::path::PathBuf;
+use std::io::Write as _;
+use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 use super::plan::{Results, Resume};
 
-/// A directory with the file `seed` while the run is unfinished, and in `passed` and `failed` a file of tests for each commit.
+/// The content of the file.
+#[derive(Debug, Default)]
 pub(super) struct Record {
-    dir: PathBuf,
     pub seed: u32,
+    pub passed: Results,
+    pub failed: Results,
+    pub is_finished: bool,
 }
 
 impl Record {
-    /// Continues the unfinished run in `dir`, or begins one.
-    pub fn open(dir: PathBuf, resume: Resume, commit: &str) -> Result<Self> {
-        let fresh = (RandomState::new().hash_one(()) >> 33) as u32;
-        let unfinished = fs::read_to_string(dir.join("seed")).ok().and_then(|text| text.trim().parse().ok());
-        let mut record = Self { dir, seed: fresh };
-        match unfinished {
-            Some(seed) if resume.continues(&record.passed()?, commit)? => record.seed = seed,
-            _ => record.begin()?,
+    /// Continues the run in the file with the build of `commit`, or begins one.
+    pub fn open(path: &Path, resume: Resume, commit: &str) -> Result<Self> {
+        let exists = path.try_exists()?;
+        let mut record = if exists { Self::read(path)? } else { Self::default() };
+        let can_continue = exists && (!record.is_finished || resume.after_fix);
+        if !(can_continue && resume.continues(&record.passed, commit)?) {
+            // The failures stay, because a new run must not give a test more attempts on the same build.
+            record.passed.clear();
+            record.seed = (RandomState::new().hash_one(()) >> 33) as u32;
         }
 
-        fs::create_dir_all(record.dir.join("failed"))?;
-        fs::File::options().create(true).append(true).open(record.file_of(commit))?;
+        record.is_finished = false;
+        record.passed.entry(commit.to_owned()).or_default();
+        record.write(path)?;
         Ok(record)
     }
 
-    /// Keeps the failures, because a new run must not give a test more attempts on the same build.
-    fn begin(&self) -> Result<()> {
-        let passed = self.dir.join("passed");
-        if passed.exists() {
-            fs::remove_dir_all(&passed)?;
+    /// Reads the file. Fails if it is not a record.
+    pub fn read(path: &Path) -> Result<Self> {
+        let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        ensure!(text.starts_with("seed "), "{} is not a record of the gate", path.display());
+
+        let mut record = Self::default();
+        // A full disk or a power cut can leave half a line, which may be the name of another test.
+        for line in text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')) {
+            record.add(line).with_context(|| format!("{} has an invalid line: {line}", path.display()))?;
         }
-        fs::create_dir_all(passed)?;
-        fs::write(self.times(), "")?;
-        Ok(fs::write(self.dir.join("seed"), self.seed.to_string())?)
+        Ok(record)
     }
 
-    /// Returns the file to which the tests of `commit` are appended as they pass.
-    pub fn file_of(&self, commit: &str) -> PathBuf {
-        self.dir.join("passed").join(commit)
-    }
+    /// Replaces the file in one step.
+    pub fn write(&self, path: &Path) -> Result<()> {
+        let mut lines = vec![format!("seed {}", self.seed)];
+        lines.extend(self.passed.keys().map(|commit| format!("build {commit}")));
+        for (outcome, results) in [("failed", &self.failed), ("passed", &self.passed)] {
+            for (commit, tests) in results {
+                lines.extend(tests.iter().map(|test| format!("{outcome} {commit} {test}")));
+            }
+        }
+        if self.is_finished {
+            lines.push("finished".to_owned());
+        }
 
-    /// Returns the file to which the tests of `commit` are appended each time they fail.
-    pub fn failures_of(&self, commit: &str) -> PathBuf {
-        self.dir.join("failed").join(commit)
-    }
-
-    /// Returns the file to which each test's times are appended.
-    pub fn times(&self) -> PathBuf {
-        self.dir.join("times.tsv")
-    }
-
-    pub fn passed(&self) -> Result<Results> {
-        self.read("passed")
-    }
-
-    pub fn failed(&self) -> Result<Results> {
-        self.read("failed")
-    }
-
-    fn read(&self, outcome: &str) -> Result<Results> {
-        let read = |entry: fs::DirEntry| {
-            let lines = fs::read_to_string(entry.path())?.lines().map(str::to_owned).collect();
-            Ok((entry.file_name().to_string_lossy().into_owned(), lines))
+        let replace = || {
+            let new = path.with_added_extension("new");
+            let mut file = fs::File::create(&new)?;
+            writeln!(file, "{}", lines.join("\n"))?;
+            file.sync_all()?;
+            fs::rename(new, path)
         };
-        let entries = fs::read_dir(self.dir.join(outcome)).context("read the record of the gate")?;
-        entries.map(|entry| read(entry?)).collect()
+        replace().with_context(|| format!("write {}", path.display()))
     }
 
-    /// Makes the next run a new one.
-    pub fn finish(self) -> Result<()> {
-        Ok(fs::remove_file(self.dir.join("seed"))?)
+    fn add(&mut self, line: &str) -> Option<()> {
+        match Vec::from_iter(line.splitn(3, ' '))[..] {
+            ["seed", seed] => self.seed = seed.parse().ok()?,
+            ["build", commit] => {
+                self.passed.entry(commit.to_owned()).or_default();
+            }
+            ["passed", commit, test] => self.passed.entry(commit.to_owned()).or_default().push(test.to_owned()),
+            ["failed", commit, test] => self.failed.entry(commit.to_owned()).or_default().push(test.to_owned()),
+            ["finished"] => self.is_finished = true,
+            _ => return None,
+        }
+        Some(())
     }
 }
 
@@ -83,25 +94,42 @@ impl Record {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_run_keeps_its_seed_and_results_until_it_is_finished() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let open = || Record::open(dir.path().join("run"), Resume::default(), "a1").expect("a record");
-        let first = open();
-        fs::write(first.file_of("a1"), "b t\n").expect("write");
+    const RUN: &str = "seed 7\nbuild a1\nfailed a1 b t\npassed a1 b t\n";
 
-        let second = open();
-        assert_eq!((second.seed, second.passed().expect("results")["a1"].len()), (first.seed, 1));
-        second.finish().expect("finished");
-        assert!(open().passed().expect("results")["a1"].is_empty());
+    /// Returns what the file holds after it was opened.
+    fn open(text: &str, resume: Resume) -> Result<Record> {
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("record");
+        fs::write(&path, text)?;
+        Record::open(&path, resume, "a1")?;
+        Record::read(&path)
     }
 
     #[test]
-    fn a_restart_keeps_the_failures_of_a_build() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let restart = Resume { restart: true, ..Resume::default() };
-        let open = || Record::open(dir.path().join("run"), restart, "a1").expect("a record");
-        fs::write(open().failures_of("a1"), "b t\n").expect("write");
-        assert_eq!(open().failed().expect("results")["a1"], ["b t"]);
+    fn a_copy_of_the_file_continues_the_run() {
+        let after_fix = Resume { after_fix: true, restart: false };
+        for (end, resume) in
+            [("", Resume::default()), ("passed a1 b cut", Resume::default()), ("finished\n", after_fix)]
+        {
+            let record = open(&format!("{RUN}{end}"), resume).expect("a record");
+            assert_eq!((record.seed, record.is_finished), (7, false));
+            assert_eq!(record.passed["a1"], ["b t"]);
+        }
+    }
+
+    #[test]
+    fn a_new_run_keeps_only_the_failures() {
+        for (end, restart) in [("finished\n", false), ("", true)] {
+            let record = open(&format!("{RUN}{end}"), Resume { after_fix: false, restart }).expect("a record");
+            assert!(record.passed["a1"].is_empty());
+            assert_eq!(record.failed["a1"], ["b t"]);
+        }
+    }
+
+    #[test]
+    fn another_file_is_refused() {
+        for text in ["notes", "seed x\n", "seed 7\nskipped a1 b t\n"] {
+            assert!(open(text, Resume { after_fix: false, restart: true }).is_err(), "{text}");
+        }
     }
 }

@@ -20,7 +20,7 @@ use self::junit::Report;
 use self::outcome::Outcome;
 use self::process::{Interrupt, Process};
 use self::server::Server;
-use crate::dist::{self, commit_of, output};
+use crate::dist::{self, commit_of, output, version_of};
 
 /// Source of this name and the next: `instructions.md` of cncf/k8s-conformance.
 const LOG_FILE: &str = "e2e.log";
@@ -76,8 +76,7 @@ struct Record {
 /// Starts Coracle, runs the suite, and removes what it started. Fails if a test has not passed.
 pub fn run(suite: Suite, options: &Options) -> Result<()> {
     check_host(suite, options)?;
-    let version = output(Command::new(&options.coracle).arg("--version"))?;
-    let version = version.trim().strip_prefix("coracle ").context("--coracle is not Coracle's binary")?.to_owned();
+    let version = version_of(&options.coracle)?;
     let record = Record { suite, version, commit: commit_of(&options.coracle)?, parallel: options.parallel };
     let out = create_out(suite, options)?;
 

@@ -10,8 +10,8 @@ use super::junit::Report;
 use super::outcome::Outcome;
 use super::{JUNIT_FILE, RECORD_FILE, REPEATED_DIR, Record, Suite, read};
 use crate::dist::workspace;
+use crate::results_page;
 
-const PAGE: &str = "docs/reference/conformance.md";
 const TEST_LIST: &str = "docs/reference/conformance.toml";
 
 /// The arguments of `publish-result`.
@@ -45,9 +45,7 @@ pub fn run(options: &Options) -> Result<()> {
         check_names(&outcome, &listed_tests()?)?;
     }
 
-    let path = workspace().join(PAGE);
-    let page = replace_block(&read(&path)?, record.suite, &block(&record, &outcome, options))?;
-    std::fs::write(path, page).with_context(|| format!("write {PAGE}"))
+    results_page::write(record.suite.name(), &block(&record, &outcome, options))
 }
 
 fn listed_tests() -> Result<BTreeSet<String>> {
@@ -73,13 +71,6 @@ fn block(record: &Record, outcome: &Outcome, options: &Options) -> String {
     )
 }
 
-fn replace_block(page: &str, suite: Suite, block: &str) -> Result<String> {
-    let marker = format!("<!-- result of cargo xtask {} -->\n", suite.name());
-    let parts = page.split_once(&marker).and_then(|(before, rest)| Some((before, &rest[rest.find("<!-- end -->")?..])));
-    let (before, after) = parts.with_context(|| format!("{PAGE} has no block for {}", suite.name()))?;
-    Ok([before, &marker, block, after].concat())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -96,14 +87,6 @@ mod tests {
              | Tests | Number |\n| --- | --- |\n| Passed at the first attempt | 2 |\n| Passed only when repeated | 1 |\n\
              | Failed | 0 |\n| Skipped by the suite | 0 |\n\nPassed only when repeated:\n\n- `c`\n\n"
         );
-    }
-
-    #[test]
-    fn the_manual_has_a_block_for_each_suite() {
-        let page = read(&workspace().join(PAGE)).expect("the page");
-        let page = replace_block(&page, Suite::Critest, "second\n").expect("a block");
-        let page = replace_block(&page, Suite::Conformance, "first\n").expect("a block");
-        assert!(page.contains("conformance -->\nfirst\n<!-- end") && page.contains("critest -->\nsecond\n<!-- end"));
     }
 
     #[test]
