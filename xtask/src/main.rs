@@ -35,7 +35,13 @@ enum Task {
     /// Prints the bytes of machine code that each crate emits in a release build. Needs binutils.
     CodeSize,
     /// Runs the conformance tests of Kubernetes' `e2e.test` on three nodes. Needs root and kubectl.
-    Conformance(suites::Options),
+    Conformance {
+        #[command(flatten)]
+        options: suites::Options,
+        /// Runs the other tests of sig-api-machinery, sig-apps, sig-auth, sig-cli and sig-node instead.
+        #[arg(long)]
+        further: bool,
+    },
     /// Runs the validation tests of cri-tools' `critest` on `coracle runtime`. Needs root.
     Critest(suites::Options),
     /// Builds a tarball, a Debian package, an RPM and a container image of the static binary.
@@ -66,7 +72,8 @@ fn main() -> anyhow::Result<()> {
         Task::CheckArchitecture => architecture::check(Path::new(".")),
         Task::CheckProtobuf => protobuf::check(Path::new(".")),
         Task::CodeSize => code_size::run(),
-        Task::Conformance(options) => suites::run(suites::Suite::Conformance, &options),
+        Task::Conformance { options, further: true } => suites::run(suites::Suite::Further, &options),
+        Task::Conformance { options, further: false } => suites::run(suites::Suite::Conformance, &options),
         Task::Critest(options) => suites::run(suites::Suite::Critest, &options),
         Task::Dist(options) => dist::run(&options),
         Task::Gate(options) => gate::run(&options),

@@ -1,24 +1,28 @@
 //! Runs one of upstream's compiled Ginkgo suites on a Coracle binary, and repeats each failed test once.
 
+mod further;
 mod junit;
 mod outcome;
 mod process;
+mod progress;
 pub mod publish;
 mod server;
 
 use std::fs;
-use std::io::{self, Write as _};
+use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::SystemTime;
+use std::process::{Command, ExitStatus};
+use std::time::{Instant, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
+use self::further::FURTHER;
 use self::junit::Report;
-use self::outcome::Outcome;
+use self::outcome::{Outcome, escape};
 use self::process::{Interrupt, Process};
+use self::progress::Progress;
 use self::server::Server;
 use crate::dist::{self, commit_of, output, version_of};
 
@@ -51,6 +55,9 @@ pub struct Options {
     /// Runs the tests whose names match, in place of the full suite. The result cannot be published.
     #[arg(long, value_name = "REGEX")]
     focus: Option<String>,
+    /// Leaves out the tests whose names match. Can be repeated. The result cannot be published.
+    #[arg(long, value_name = "REGEX", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    skip: Vec<String>,
     /// New directory for the logs and the JUnit file [default: target/suites/SUITE-TIME].
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
@@ -61,6 +68,8 @@ pub struct Options {
 #[serde(rename_all = "lowercase")]
 pub enum Suite {
     Conformance,
+    /// The tests of `e2e.test` that [`FURTHER`] selects.
+    Further,
     Critest,
 }
 
@@ -84,7 +93,7 @@ pub fn run(suite: Suite, options: &Options) -> Result<()> {
     let mut server = Server::start(suite, options, &out.join("coracle.log"))?;
     let result = server.wait_until_ready(&interrupt).and_then(|()| {
         let outcome = Run { suite, options, server: &server, interrupt: &interrupt }.with_repetition(&out)?;
-        if options.focus.is_none() {
+        if options.is_full() {
             fs::write(out.join(RECORD_FILE), coracle_json::to_string(&record)?)?;
         }
         say(outcome.to_string().trim_end())?;
@@ -97,10 +106,17 @@ pub fn run(suite: Suite, options: &Options) -> Result<()> {
     }
 }
 
+impl Options {
+    fn is_full(&self) -> bool {
+        self.focus.is_none() && self.skip.is_empty()
+    }
+}
+
 impl Suite {
     fn name(self) -> &'static str {
         match self {
             Self::Conformance => "conformance",
+            Self::Further => "conformance --further",
             Self::Critest => "critest",
         }
     }
@@ -108,16 +124,17 @@ impl Suite {
     /// Returns the name under which the suite reports.
     fn title(self) -> &'static str {
         match self {
-            Self::Conformance => "Kubernetes e2e suite",
+            Self::Conformance | Self::Further => "Kubernetes e2e suite",
             Self::Critest => "CRI validation",
         }
     }
 
     /// Returns the regular expression that selects a full run. critest leaves out its benchmarks by itself.
-    fn focus(self) -> &'static str {
+    fn focus(self) -> String {
         match self {
-            Self::Conformance => r"\[Conformance\]",
-            Self::Critest => ".",
+            Self::Conformance => escape("[Conformance]"),
+            Self::Further => Vec::from_iter(FURTHER.include.iter().map(|part| escape(part))).join("|"),
+            Self::Critest => ".".to_owned(),
         }
     }
 
@@ -125,6 +142,7 @@ impl Suite {
     fn includes(self, test: &str) -> bool {
         match self {
             Self::Conformance => test.contains("[Conformance]"),
+            Self::Further => FURTHER.includes(test),
             Self::Critest => !test.contains("benchmark"),
         }
     }
@@ -139,11 +157,12 @@ struct Run<'a> {
 
 impl Run<'_> {
     fn with_repetition(&self, out: &Path) -> Result<Outcome> {
-        let focus = self.options.focus.as_deref();
-        let first = self.once(out, focus.unwrap_or(self.suite.focus()), self.options.parallel)?;
-        let mut outcome = match focus {
-            Some(_) => Outcome::of_any_run(self.suite, &first)?,
-            None => Outcome::of_full_run(self.suite, &first)?,
+        let focus = self.options.focus.clone().unwrap_or_else(|| self.suite.focus());
+        let first = self.once(out, &focus, self.options.parallel)?;
+        let mut outcome = if self.options.is_full() {
+            Outcome::of_full_run(self.suite, &first)?
+        } else {
+            Outcome::of_any_run(self.suite, &first)?
         };
 
         // Ginkgo's own `--flake-attempts` would leave no trace in the JUnit file.
@@ -161,7 +180,7 @@ impl Run<'_> {
         self.server.set_environment(&mut command);
         match self.suite {
             // Source: `test/conformance/image/go-runner` of Kubernetes.
-            Suite::Conformance => {
+            Suite::Conformance | Suite::Further => {
                 command.args(["--provider=skeleton", "--disable-log-dump"]);
                 command.arg(format!("--kubeconfig={}", self.server.kubeconfig().display()));
                 command.arg(format!("--report-dir={}", dir.display()));
@@ -176,20 +195,42 @@ impl Run<'_> {
 
         let log = dir.join(LOG_FILE);
         say(&format!("Running the tests. Their output goes to {}.", log.display()))?;
-        let mut process = Process::start(&mut command, &log)?;
-        let status = self.interrupt.poll(|| process.status())?;
+        let status = self.show_progress(Process::start(&mut command, &log)?, &log)?;
 
         let report = Report::read(&dir.join(JUNIT_FILE)).with_context(|| format!("the suite ended with {status}"))?;
         ensure!(status.success() || report.has_failure(), "no test has failed, but the suite ended with {status}");
         Ok(report)
     }
 
+    /// Waits for the suite to end, and prints the counts whenever they change.
+    fn show_progress(&self, mut process: Process, log: &Path) -> Result<ExitStatus> {
+        let start = Instant::now();
+        let mut log = BufReader::new(fs::File::open(log)?);
+        let mut progress = Progress::default();
+        self.interrupt.poll(|| {
+            let status = process.status()?;
+            while !log.fill_buf()?.is_empty() {
+                if let Some(counts) = progress.advance(log.buffer()) {
+                    say(&format!("[{} min] {counts}", start.elapsed().as_secs() / 60))?;
+                }
+                log.consume(log.buffer().len());
+            }
+            Ok(status)
+        })
+    }
+
     /// Returns the suite's command with Ginkgo's flags, to which the suite's own flags can be appended.
     fn ginkgo(&self, focus: &str, parallel: NonZeroU16) -> Result<Command> {
-        let flags = [&format!("focus={focus}"), &format!("timeout={SUITE_TIMEOUT}"), "no-color", "v"];
+        let mut flags =
+            vec![format!("focus={focus}"), format!("timeout={SUITE_TIMEOUT}"), "no-color".into(), "v".into()];
+        flags.extend(self.options.skip.iter().map(|pattern| format!("skip={pattern}")));
+        if self.suite == Suite::Further {
+            flags.extend(FURTHER.left_out.keys().map(|part| format!("skip={}", escape(part))));
+        }
+
         if parallel.get() == 1 {
             let mut command = Command::new(&self.options.program);
-            command.args(flags.map(|flag| format!("--ginkgo.{flag}")));
+            command.args(flags.iter().map(|flag| format!("--ginkgo.{flag}")));
             return Ok(command);
         }
 
@@ -197,14 +238,22 @@ impl Run<'_> {
         let link = self.server.dir().join("suite.test");
         std::os::unix::fs::symlink(&self.options.program, &link)?;
         let mut command = Command::new("ginkgo");
-        command.arg(format!("--procs={parallel}")).args(flags.map(|flag| format!("--{flag}"))).arg(link).arg("--");
+        command
+            .arg(format!("--procs={parallel}"))
+            .args(flags.iter().map(|flag| format!("--{flag}")))
+            .arg(link)
+            .arg("--");
         Ok(command)
     }
 }
 
 fn check_host(suite: Suite, options: &Options) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "{} needs root", suite.name());
-    if suite == Suite::Conformance {
+    if suite == Suite::Further {
+        // An invalid list must not panic while a cluster runs.
+        std::sync::LazyLock::force(&FURTHER);
+    }
+    if suite != Suite::Critest {
         output(Command::new("kubectl").args(["version", "--client"])).context("the suite needs kubectl on the PATH")?;
     }
     if options.parallel.get() > 1 {
@@ -215,7 +264,8 @@ fn check_host(suite: Suite, options: &Options) -> Result<()> {
 
 /// Refuses a directory that exists, so that the files of two runs never mix.
 fn create_out(suite: Suite, options: &Options) -> Result<PathBuf> {
-    let default = format!("target/suites/{}-{}", suite.name(), SystemTime::UNIX_EPOCH.elapsed()?.as_secs());
+    let default =
+        format!("target/suites/{}-{}", suite.name().replace(" --", "-"), SystemTime::UNIX_EPOCH.elapsed()?.as_secs());
     let out = options.out.clone().unwrap_or_else(|| dist::workspace().join(default));
     ensure!(!out.exists(), "{} exists already", out.display());
 

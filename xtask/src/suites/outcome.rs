@@ -1,10 +1,12 @@
 //! Decides what a run and the repetition of its failed tests add up to.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use anyhow::{Result, ensure};
 
 use super::Suite;
+use super::further::FURTHER;
 use super::junit::{Report, State};
 
 /// The names of a run's tests. Each test is in one list.
@@ -18,6 +20,10 @@ pub struct Outcome {
     pub failed: Vec<String>,
     /// Skipped by the suite itself.
     pub skipped: Vec<String>,
+    /// Failed as expected, each with the reason.
+    pub expected: Vec<(String, String)>,
+    /// Passed although a failure was expected.
+    pub unexpected: Vec<String>,
 }
 
 impl Outcome {
@@ -53,7 +59,19 @@ impl Outcome {
         let passed = names(State::Passed);
         let failed = names(State::Failed);
         ensure!(!passed.is_empty() || !failed.is_empty(), "no test has run");
-        Ok(Self { passed, repeated: Vec::new(), failed, skipped: names(State::Skipped) })
+
+        let mut outcome = Self { passed, failed, skipped: names(State::Skipped), ..Self::default() };
+        if suite == Suite::Further {
+            outcome.expect_failures(&FURTHER.expected_failures);
+        }
+        Ok(outcome)
+    }
+
+    fn expect_failures(&mut self, reasons: &BTreeMap<String, String>) {
+        for (test, reason) in reasons {
+            self.expected.extend(self.failed.extract_if(.., |name| name == test).map(|name| (name, reason.clone())));
+            self.unexpected.extend(self.passed.extract_if(.., |name| name == test));
+        }
     }
 
     /// Returns Ginkgo's `--focus` for the failed tests.
@@ -74,9 +92,10 @@ impl Outcome {
         }));
     }
 
-    /// Fails if a test never passed.
+    /// Fails unless exactly the expected tests have failed.
     pub fn check_passed(&self) -> Result<()> {
         ensure!(self.failed.is_empty(), "failed tests: {}", self.failed.len());
+        ensure!(self.unexpected.is_empty(), "remove the tests that passed from the expected failures");
         Ok(())
     }
 }
@@ -84,14 +103,24 @@ impl Outcome {
 /// Writes Markdown: the counts, and every test that did not pass at once.
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let others = [
+        let mut others = vec![
             ("Passed only when repeated", &self.repeated),
             ("Failed", &self.failed),
             ("Skipped by the suite", &self.skipped),
         ];
+        if !self.unexpected.is_empty() {
+            others.push(("Passed although expected to fail", &self.unexpected));
+        }
+
         writeln!(f, "| Tests | Number |\n| --- | --- |\n| Passed at the first attempt | {} |", self.passed.len())?;
-        for (title, names) in others {
+        for (title, names) in &others {
             writeln!(f, "| {title} | {} |", names.len())?;
+        }
+        if !self.expected.is_empty() {
+            writeln!(f, "| Failed as expected | {} |\n\nFailed as expected:\n", self.expected.len())?;
+        }
+        for (name, reason) in &self.expected {
+            writeln!(f, "- `{}`: {reason}", name.replace('`', "'"))?;
         }
 
         for (title, names) in others.into_iter().filter(|(_, names)| !names.is_empty()) {
@@ -103,7 +132,7 @@ impl fmt::Display for Outcome {
 }
 
 /// Returns a regular expression of Go that matches `text`.
-fn escape(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     text.chars().flat_map(|c| c.is_ascii_punctuation().then_some('\\').into_iter().chain([c])).collect()
 }
 
@@ -150,6 +179,22 @@ mod tests {
         assert_eq!(outcome.passed, ["twin"]);
         assert_eq!(outcome.repeated, ["a"]);
         assert_eq!(outcome.failed, ["absent", "skips", "twin"]);
+    }
+
+    #[test]
+    fn exactly_the_expected_tests_may_fail() {
+        let outcome = |listed, other| {
+            let report = report(Conformance, &[("listed", listed), ("listed too", other)]);
+            let mut outcome = Outcome::of_any_run(Conformance, &report).expect("a run");
+            outcome.expect_failures(&BTreeMap::from([("listed".into(), "It needs SSH".into())]));
+            outcome
+        };
+        assert!(outcome(Failed, Passed).check_passed().is_ok());
+        assert!(
+            outcome(Failed, Passed).to_string().ends_with("| 1 |\n\nFailed as expected:\n\n- `listed`: It needs SSH\n")
+        );
+        assert!(outcome(Failed, Failed).check_passed().is_err());
+        assert!(outcome(Passed, Passed).check_passed().is_err());
     }
 
     #[test]

@@ -37,7 +37,7 @@ impl Server {
 
         let mut command = server.coracle();
         match suite {
-            Suite::Conformance => command.args(["up", "--nodes", &NODES.to_string()]),
+            Suite::Conformance | Suite::Further => command.args(["up", "--nodes", &NODES.to_string()]),
             Suite::Critest => command.args(["runtime", "--pod-cidr", POD_CIDR, "--listen", &server.cri_endpoint()]),
         };
         command.arg("--data-dir").arg(server.data_dir());
@@ -114,8 +114,8 @@ impl Server {
 
     fn is_ready(&self) -> Result<bool> {
         match self.suite {
-            Suite::Conformance if !self.kubeconfig().exists() => Ok(false),
-            Suite::Conformance => {
+            Suite::Conformance | Suite::Further if !self.kubeconfig().exists() => Ok(false),
+            Suite::Conformance | Suite::Further => {
                 let nodes = self.coracle().args(["kubectl", "get", "nodes", "--request-timeout=10s"]).output()?.stdout;
                 Ok(String::from_utf8_lossy(&nodes).matches(" Ready ").count() == NODES)
             }

@@ -24,6 +24,8 @@ for argument; do case $argument in --report-dir=*) dir=${argument#*=} ;; esac; d
 case $dir in */repeated) status=passed ;; *) status=failed ;; esac
 echo "<testsuites><testsuite name='Kubernetes e2e suite'><properties></properties>
 <testcase name='[It] a [Conformance]' status='$status'></testcase></testsuite></testsuites>" >"$dir/junit_01.xml"
+printf '%s\n' "$@" >>arguments
+printf 'Will run 1 of 9 specs\n• [0.1 seconds]\n'
 [ $status = passed ]
 "#;
 
@@ -42,6 +44,8 @@ fn a_suite_cleans_up_and_a_partial_run_is_not_published() {
     for (arguments, succeeds, output, refusal) in [
         ("flaky", true, "| Passed only when repeated | 1 |", "the run lacks a test"),
         ("flaky --focus=a", true, "| Passed only when repeated | 1 |", "only a full run"),
+        ("flaky --skip=b", true, "1 of 1 tests: 1 passed", "only a full run"),
+        ("flaky --further", false, "the run has an extra test", "only a full run"),
         ("interrupting", false, "interrupted by a signal", "only a full run"),
     ] {
         check(dir, &format!("conformance {arguments} --coracle=coracle --out=out"), succeeds, output);
@@ -50,6 +54,11 @@ fn a_suite_cleans_up_and_a_partial_run_is_not_published() {
 
         check(dir, "publish-result out --suite=script --images=none", false, refusal);
         shell(dir, "rm -r out was-reset *.pid");
+    }
+
+    let arguments = shell(dir, "cat arguments");
+    for expected in ["--ginkgo.skip=b\n", r"--ginkgo.skip=\[Conformance\]", r"|\[sig\-apps\]|"] {
+        assert!(arguments.contains(expected), "{arguments}");
     }
 
     let run = format!("'{}' conformance flaky --coracle=coracle --out=out", env!("CARGO_BIN_EXE_xtask"));
