@@ -178,7 +178,6 @@ impl Candidate {
             while !self.claim().holds() {
                 sleep(CHECK_INTERVAL).await;
             }
-            let interface = interface(&addresses, ip).await?;
             let mut renewals = 0_u64;
             let mut renewed = Instant::now();
             while self.claim().holds() {
@@ -186,6 +185,8 @@ impl Candidate {
                     // The process was paused, and another machine may have the address by now.
                     self.claim().lapse();
                 } else if renewals == 0 || renewed.elapsed() >= HOLD_INTERVAL {
+                    // This fails once the machine has lost its own address, and cannot learn of a new holder.
+                    let interface = interface(&addresses, ip).await?;
                     addresses.hold(&interface, ip, Some(LEASE_DURATION)).await?;
                     let is_due = renewals < ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCEMENTS);
                     if is_due && !self.claim().is_in_doubt(Instant::now()) {

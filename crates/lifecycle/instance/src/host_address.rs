@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use coracle_host_net::{HostNet as _, Kernel, bridges};
+use coracle_host_net::{FloatingAddresses, HostNet as _, Kernel, bridges};
 use ipnet::IpNet;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
@@ -65,6 +65,9 @@ pub async fn detect_ip(ipv4: bool, current: Option<IpAddr>) -> Option<IpAddr> {
 }
 
 async fn detect_from(source: Option<IpAddr>, ipv4: bool, current: Option<IpAddr>) -> Option<IpAddr> {
+    // The virtual IP and the addresses of load balancers move to other machines.
+    let floating = FloatingAddresses::held();
+    let source = source.filter(|source| !floating.contains(source));
     if source.is_some() && (ipv4 || source == current) {
         return source;
     }
@@ -72,7 +75,7 @@ async fn detect_from(source: Option<IpAddr>, ipv4: bool, current: Option<IpAddr>
         tracing::warn!(%error, "failed to list the host's addresses");
         Vec::new()
     });
-    candidates.retain(|ip| ip.is_ipv4() == ipv4);
+    candidates.retain(|ip| ip.is_ipv4() == ipv4 && !floating.contains(ip));
     choose(source, &candidates, current)
 }
 

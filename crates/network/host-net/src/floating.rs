@@ -1,9 +1,12 @@
 //! Addresses that move between the machines of a subnet. The kernel answers ARP and NDP for an address that is held, and
 //! an announcement updates the neighbors that still have the previous holder in their caches.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Mutex;
 use std::time::Duration;
 
+use coracle_tasks::locked;
 use ipnet::IpNet;
 
 use crate::error::Context;
@@ -12,6 +15,9 @@ use crate::{Error, Result};
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ICMPV6: u8 = 58;
+
+/// In the kernel these look like the /32 that some clouds give to a machine.
+static HELD: Mutex<BTreeSet<IpAddr>> = Mutex::new(BTreeSet::new());
 
 /// Adds and removes addresses in the network namespace of the thread that created it.
 pub struct FloatingAddresses {
@@ -32,6 +38,12 @@ impl FloatingAddresses {
     /// Opens a netlink socket.
     pub fn new() -> Result<Self> {
         Ok(Self { route: Route::open().context(|| "open a route netlink socket".to_owned())? })
+    }
+
+    /// Returns the addresses that this process holds. The kernel uses one as a source if its link has no other.
+    #[must_use]
+    pub fn held() -> BTreeSet<IpAddr> {
+        locked(&HELD).clone()
     }
 
     /// Returns the interface with the most specific subnet in which a host can have `ip`, if there is one.
@@ -67,6 +79,7 @@ impl FloatingAddresses {
     /// the kernel removes it that long after the last call, even if this process has died.
     pub async fn hold(&self, interface: &Interface, ip: IpAddr, lifetime: Option<Duration>) -> Result<()> {
         let seconds = lifetime.and_then(|time| u32::try_from(time.as_secs().max(1)).ok()).unwrap_or(u32::MAX);
+        locked(&HELD).insert(ip);
         let added = self.route.lease_address(interface.index, ip, seconds).await;
         added.context(|| format!("add address {ip} to {}", interface.name))
     }
@@ -79,6 +92,7 @@ impl FloatingAddresses {
                 removed.context(|| format!("remove address {ip}"))?;
             }
         }
+        locked(&HELD).remove(&ip);
         Ok(())
     }
 
