@@ -113,7 +113,10 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
         options.init.upload_certs = false;
     }
     if let Some(VirtualIp(Some(ip))) = options.init.virtual_ip {
-        ha::check_virtual_ip(ip).await?;
+        if let Err(error) = ha::check_virtual_ip(ip).await {
+            super::service::restore_containers_without_node(&options.up.data_dir()?).await;
+            return Err(error);
+        }
         ha::check_virtual_ip_is_unused(ip, &options.up.data_dir()?).await?;
     }
     if let Some(warning) = options.init.advertise_warning() {

@@ -322,6 +322,9 @@ async fn run_worker(
         }
         Err(error) => Err(error),
     };
+    if started.is_err() {
+        super::service::restore_containers_without_node(data_dir).await;
+    }
     let worker = match started {
         Ok(Some(worker)) => worker,
         failed => return undo(Some(lock), failed.map(|_| code)),

@@ -101,6 +101,9 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
             if let Err(error) = lock.undo_first_start() {
                 eprintln!("coracle: failed to clean up after the failed start: {error}");
             }
+            if failed.is_err() {
+                super::service::restore_containers_without_node(&data_dir).await;
+            }
             return failed.map(|_| code);
         }
     };

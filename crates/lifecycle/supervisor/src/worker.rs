@@ -72,7 +72,12 @@ impl Worker {
     /// Starts the agent and returns once the node is Ready, or at once if the API server is unreachable. Returns `None` if
     /// `interrupted` completes first. A failed or interrupted start is rolled back; a first one also deletes its Node.
     pub async fn start(config: WorkerConfig, interrupted: impl Future<Output = ()>) -> Result<Option<Self>> {
-        config.agent.check_host()?;
+        if config.start_offline {
+            // The address of `--node-ip` may come from a DHCP server that is down.
+            coracle_host::cgroup::Cgroups::discover()?;
+        } else {
+            config.agent.check_host()?;
+        }
         let mut member = Membership::load(&config.data_dir)?;
         if coracle_bootstrap::is_copy(&config.data_dir, &member.settings) {
             bail!(
@@ -107,11 +112,7 @@ impl Worker {
         let client = member.client()?;
         let is_online = update_settings(&mut member, &client).await?;
         let network = ClusterNetwork::of(&member.settings)?;
-        let ips = match registration::node_ips(&options.node, &network, member.settings.route_target, &[]).await {
-            // As on a control plane, the pods' gateway stands in until the host has an address.
-            Err(_) if member.settings.begun && !is_online => vec![Names::of(&member.settings)?.gateway],
-            detected => detected?,
-        };
+        let ips = first_addresses(config, &member, &network, is_online).await?;
         member.settings.behind_nat = config.behind_nat.unwrap_or(member.settings.behind_nat);
         let ipv6 = ips.iter().chain(&options.node.ips).any(IpAddr::is_ipv6);
         let reservations = Reservations::acquire(data_dir, &member.settings.instance, ipv6).await?;
@@ -354,6 +355,27 @@ async fn follow_addresses(
             current = ips;
         }
     }
+}
+
+/// Returns the addresses with which the node starts. One that has run before and is offline needs none on the host.
+async fn first_addresses(
+    config: &WorkerConfig,
+    member: &Membership,
+    network: &ClusterNetwork,
+    is_online: bool,
+) -> Result<Vec<IpAddr>> {
+    let node = &config.agent.node;
+    let is_present = coracle_instance::host_address::validate_node_ips(&node.ips);
+    let detected = registration::node_ips(node, network, member.settings.route_target, &[]).await;
+    if is_online || !member.settings.begun {
+        return is_present.and(detected);
+    }
+
+    if is_present.is_err() {
+        tracing::warn!("the host lacks an address of --node-ip: other nodes cannot reach this one until it is back");
+    }
+    // As on a control plane, the pods' gateway stands in until the host has an address.
+    detected.or_else(|_| Ok(vec![Names::of(&member.settings)?.gateway]))
 }
 
 /// Fails the worker if its Node gets another pod CIDR, which takes a new start.

@@ -1,7 +1,7 @@
 //! Applies the restart policies of containers outside of pods when the host has booted.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Once;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -13,6 +13,8 @@ use super::{install, unit};
 
 const UNIT: &str = "coracle-containers.service";
 const NODE_WAIT_MAX: Duration = Duration::from_secs(10);
+
+static RESTORED: Once = Once::new();
 
 fn unit_file() -> PathBuf {
     Path::new("/etc/systemd/system").join(UNIT)
@@ -31,21 +33,35 @@ pub async fn restore_containers_during<T>(data_dir: &DataDir, waiting: impl Futu
 
 /// Starts the containers of a node's data directory in the background, if it has any. Only the first call does so.
 pub fn restore_containers(data_dir: &DataDir) {
-    static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
-    let root = data_dir.root().to_owned();
-    if !root.join("engine").exists() || !coracle_instance::is_root() || HAS_BEGUN.swap(true, Ordering::Relaxed) {
+    if !has_engine(data_dir) {
         return;
     }
-    let restore = move || match Engine::open(&root).and_then(|engine| engine.restore()) {
+    let root = data_dir.root().to_owned();
+    if let Err(error) = coracle_tasks::spawn_request_thread("restore", move || RESTORED.call_once(|| restore(&root))) {
+        tracing::warn!(%error, "failed to restart the containers");
+    }
+}
+
+/// Starts the containers of a service whose node has failed to start, as for lack of an address, and waits for them.
+pub async fn restore_containers_without_node(data_dir: &DataDir) {
+    if systemd::is_supervised() && has_engine(data_dir) {
+        let root = data_dir.root().to_owned();
+        let _ = coracle_tasks::spawn_blocking(move || RESTORED.call_once(|| restore(&root))).await;
+    }
+}
+
+fn has_engine(data_dir: &DataDir) -> bool {
+    data_dir.root().join("engine").exists() && coracle_instance::is_root()
+}
+
+fn restore(root: &Path) {
+    match Engine::open(root).and_then(|engine| engine.restore()) {
         Ok(results) => {
             for (container, error) in results.iter().filter_map(|(it, result)| Some((it, result.as_ref().err()?))) {
                 tracing::warn!(container = container.config().name, %error, "failed to restart a container");
             }
         }
         Err(error) => tracing::warn!(%error, "failed to restart the containers"),
-    };
-    if let Err(error) = coracle_tasks::spawn_request_thread("restore", restore) {
-        tracing::warn!(%error, "failed to restart the containers");
     }
 }
 

@@ -13,7 +13,9 @@ use anyhow::Result;
 use clap::{ArgMatches, Subcommand};
 use coracle_location::ClusterLocation;
 
-pub use containers::{remove_restarts_of, restore_containers, restore_containers_during};
+pub use containers::{
+    remove_restarts_of, restore_containers, restore_containers_during, restore_containers_without_node,
+};
 pub use flags::{flags_of, with_absolute_paths};
 pub use install::{activate, install_cluster};
 pub use systemd::{is_supervised, notify_ready, should_install};

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use coracle_testkit::Lab;
 
 use super::{restart, shop, start_cluster};
-use crate::cluster::host::{Host, TIMEOUT, with_logs};
+use crate::cluster::host::{Host, IMAGE, TIMEOUT, with_logs};
 
 /// Appends what it gets from the API to its volume at each start.
 const TILL: &str = "
@@ -55,6 +55,7 @@ fn scenario(hosts: &mut [Host; 2]) -> Result<()> {
     east.prints("cat data/volumes/*/starts", "first")?;
     main.sh(r#"kubectl patch secret till -p '{"stringData":{"pin":"second"}}'"#)?;
     east.prints("grep -q $(printf second | base64) data/node/offline.json; stat -c %a data/node/offline.json", "600")?;
+    east.sh(&format!("coracle run --data-dir data -d --name always --restart always {IMAGE}"))?;
     east.machine.power_off()?;
     main.sh("kubectl delete pod till --force")?;
     main.stop()?;
@@ -63,8 +64,13 @@ fn scenario(hosts: &mut [Host; 2]) -> Result<()> {
     // The DHCP server is down too.
     let address = east.sh("ip -o -4 address show eth0 | grep -oE '[0-9.]+/24'")?;
     east.sh("ip -4 address flush dev eth0")?;
-    east.start("join --foreground --start-offline", "without the API server. The node")?;
+    let fixed = format!("join --foreground --node-ip {}", east.machine.address());
+    east.fails(&format!("NOTIFY_SOCKET=/run/none coracle {fixed} --data-dir data"), "not found in the host's")?;
+    east.sh("coracle exec --data-dir data always true; coracle rm --data-dir data -f always")?;
+    east.start(&format!("{fixed} --start-offline"), "without the API server. The node")?;
     east.prints("cat data/volumes/*/starts", "firstsecond")?;
+    east.stop()?;
+    east.start("join --foreground --start-offline", "without the API server. The node")?;
     east.sh(&format!("ip address add {address} dev eth0"))?;
     east.prints(&clients[1], "")?;
     main.prints(&clients[0], "")?;
