@@ -9,7 +9,7 @@ use crate::{Error, Result};
 const DEFAULT_DATA_DIR: &str = "/var/lib/coracle";
 /// The limit of a file name.
 const NAME_BYTES_MAX: usize = 255;
-const SHORT_ID_LENGTH: usize = 12;
+pub(crate) const SHORT_ID_LENGTH: usize = 12;
 const ADJECTIVES: [&str; 16] = [
     "brave", "bright", "calm", "eager", "fair", "gentle", "happy", "jolly", "keen", "lively", "merry", "nimble",
     "proud", "quiet", "steady", "swift",

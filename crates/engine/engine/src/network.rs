@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::bridge::{release_abandoned, reset};
 pub(crate) use self::dns::{ADDRESS as DNS_ADDRESS, SYSTEMD_RESOLV_CONF};
 pub(crate) use self::links::{LinkRemoval, Links};
+pub(crate) use self::stale::delete_stale_tables;
 pub use self::subnets::Subnet;
 use crate::store::{create_private_dir, entry_names, read_json};
 use crate::{Container, Engine, Error, Event, Result, names};

@@ -22,7 +22,12 @@ impl Engine {
             let result = self.start(&container, [false; 3], None).map(drop);
             (container, result)
         };
-        Ok(containers.into_iter().rev().map(start).collect())
+        let results = containers.into_iter().rev().map(start).collect();
+        // The boot may have loaded a saved firewall. An ordinary user's tables are in no such file.
+        if !coracle_host::rootless::is_active() {
+            crate::network::delete_stale_tables(self)?;
+        }
+        Ok(results)
     }
 }
 

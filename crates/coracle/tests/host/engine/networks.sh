@@ -107,13 +107,17 @@ prints app get 127.0.0.1:8080
 
 # A saved ruleset has the ports of removed containers. Their addresses are now private, published elsewhere, or free.
 for number in 1 2 3; do serve "old$number" -p "809$number:80"; done
+c network create --subnet 10.19.0.0/24 gone
 { echo flush ruleset && nft list ruleset; } > saved
 c rm -f old1 old2 old3
+c network rm gone
 serve private
 serve public -p 8094:80
 nft -f saved
 forwarded() { nft list ruleset ip | grep -oE 'dport 809[0-9]' | sort -u | xargs; }
 eventually '^dport 8094$' forwarded
+masqueraded() { nft list ruleset ip | grep -cF 10.19.0.0/24 || true; }
+eventually '^0$' masqueraded
 c rm -f private public
 
 # A running container changes its networks and its name.

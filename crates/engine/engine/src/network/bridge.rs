@@ -9,8 +9,8 @@ use coracle_network::table_without_pods;
 use coracle_nft::{Change, Family, Parts};
 use ipnet::IpNet;
 
-use super::lease::{Pool, ports_table_prefix};
-use super::{Network, Subnet, rules, subnets};
+use super::lease::Pool;
+use super::{Network, Subnet, rules, stale, subnets};
 use crate::names::HostNames;
 use crate::{Error, Result};
 
@@ -236,17 +236,17 @@ pub(crate) fn release_abandoned(names: &HostNames) -> Result<()> {
 /// Removes the bridges, links and tables. Returns what could not be removed.
 pub(crate) async fn reset(names: &HostNames) -> Result<Vec<String>> {
     let host = Kernel::new()?;
-    let prefix = ports_table_prefix(names);
     let mut leftovers = Vec::new();
-    for family in [Family::Ip, Family::Ip6] {
-        for table in host
-            .tables(family)
-            .await?
-            .iter()
-            .filter(|table| table.starts_with(&prefix) || **table == guard_table(names))
-        {
-            host.apply(family, table, &[Change::DeleteTable]).await?;
-        }
+    let mut tables = stale::list(names, &host).await?;
+    // These go with their bridges.
+    for pool in Pool::user_defined(names)? {
+        tables.retain(|(_, table)| !pool.owns_table(table));
+    }
+    if host.has_table(Family::Ip, &guard_table(names)).await? {
+        tables.insert((Family::Ip, guard_table(names)));
+    }
+    for (family, table) in tables {
+        host.apply(family, &table, &[Change::DeleteTable]).await?;
     }
     for pool in Pool::user_defined(names)?.into_iter().chain([Pool::of_default(names)]) {
         leftovers.extend(coracle_network::reset(&network_config(&pool), &host).await);
@@ -262,7 +262,7 @@ pub(super) fn with_kernel<T>(work: impl AsyncFnOnce(Arc<Kernel>) -> Result<T>) -
 }
 
 /// Like [`with_kernel`], for commands. Those of an ordinary user are outside the network namespace that has the bridges.
-fn with_host_kernel<T: Send>(work: impl AsyncFnOnce(Arc<Kernel>) -> Result<T> + Send) -> Result<T> {
+pub(super) fn with_host_kernel<T: Send>(work: impl AsyncFnOnce(Arc<Kernel>) -> Result<T> + Send) -> Result<T> {
     match coracle_rootless::netns() {
         Some(netns) => coracle_host::netns::run_in(netns, || with_kernel(work))?,
         None => with_kernel(work),

@@ -136,7 +136,7 @@ impl Links {
             }
         }
 
-        if tables != self.known_tables && !stale::delete(&engine.names, host, &tables).await? {
+        if tables != self.known_tables && !stale::delete(engine, host, &tables).await? {
             self.known_tables = tables;
         }
         Ok(())
