@@ -80,6 +80,7 @@ resolvConf: ''",
     first.fails(overlapping, "overlaps this machine's address")?;
     first.assert_untouched()?;
     ensure!(first.sh(&init)?.contains(TOKEN));
+    first.fails("coracle service install", "the installed service runs the cluster in")?;
     first.sh(&format!("grep -q -e --max-pods=21 {UNIT}; ! grep -E 'kubeadm|abcdef|11111' {UNIT}"))?;
     first.prints("kubectl get node first -o jsonpath='{.spec.podCIDR} {.status.capacity.pods}'", "10.250.0.0/24 21")
 }

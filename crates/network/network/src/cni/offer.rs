@@ -188,6 +188,21 @@ mod tests {
     }
 
     #[test]
+    fn the_configuration_goes_even_if_the_plugin_cannot() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let [own, plugin, state] = ["10.conflist", "coracle", "state"].map(|it| dir.path().join(it));
+        install_config(&own, &state.join("socket"), &state, Found::LeftBehind)?;
+        write_plugin(&plugin, Path::new("/bin/coracle"))?;
+        // Even root can read this path but not remove it.
+        let open = fs::File::open(&plugin)?;
+        symlink(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&open)), state.join(PLUGIN_RECORD))?;
+
+        assert!(uninstall(&state).is_err());
+        assert!(!own.exists() && state.join(PLUGIN_RECORD).is_symlink());
+        Ok(())
+    }
+
+    #[test]
     fn each_new_cluster_sets_aside_what_the_add_on_of_the_last_has_left() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let [multus, own, state] = ["00.conf", "10.conflist", "state"].map(|it| dir.path().join(it));
