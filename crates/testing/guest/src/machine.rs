@@ -84,6 +84,9 @@ pub struct Options {
     pub ports: Vec<u16>,
     /// TCP ports of the host's loopback interface that the guest reaches at [`HOST_ADDRESS`].
     pub host_ports: Vec<u16>,
+    /// A TAP device that takes the place of the closed network. It is created in the test's network namespace, which must
+    /// be private. Such a guest can be told over that network to reboot, but not with [`Guest::reboot`].
+    pub tap: Option<&'static str>,
     /// Appended to the kernel command line.
     pub kernel_arguments: String,
 }
@@ -102,6 +105,7 @@ impl Default for Options {
             address: Ipv4Addr::new(10, 0, 2, 15),
             ports: Vec::new(),
             host_ports: Vec::new(),
+            tap: None,
             kernel_arguments: String::new(),
         }
     }

@@ -31,7 +31,10 @@ impl Qemu {
             System::Arm64 => ("qemu-system-aarch64", "virt", "cortex-a76"),
         };
         let mut command = Command::new(program);
-        command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-machine", machine]);
+        command.args(["-nodefaults", "-no-user-config", "-display", "none", "-machine", machine]);
+        if options.tap.is_none() {
+            command.arg("-no-reboot");
+        }
         // With a thread for each of several CPUs, QEMU can abort in `iotlb_to_section` when one CPU changes the memory map
         // while another uses it. One CPU also spares the emulator its memory barriers, and leaves a core to other tests.
         command.args(["-accel", "tcg,thread=single,tb-size=512", "-cpu", cpu]);
@@ -93,6 +96,10 @@ fn kernel_command_line(options: &Options) -> String {
 
 /// `restrict=on` drops all traffic but the listed forwards.
 fn netdev(options: &Options, forwards: &[Forward]) -> String {
+    if let Some(tap) = options.tap {
+        return format!("tap,id=net,ifname={tap},script=no,downscript=no");
+    }
+
     let address = options.address;
     let inbound = forwards.iter().map(|port| format!(",hostfwd=tcp:127.0.0.1:{}-{address}:{}", port.host, port.guest));
     // QEMU runs the command once for each connection.
