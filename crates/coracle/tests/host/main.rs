@@ -42,6 +42,7 @@ mod pods;
 mod policy;
 mod rootless;
 mod scheduler;
+mod servers;
 mod site;
 mod soak;
 mod startup_errors;

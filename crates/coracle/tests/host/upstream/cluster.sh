@@ -1,6 +1,7 @@
 # Starts our API server and upstream's components around it, each with no more rights than it has in any cluster.
 # Their files and logs go to the working directory, which has an OCI layout named `image`.
 
+source "$(dirname "${BASH_SOURCE[0]}")/waiting.sh"
 PATH=$PROGRAMS/conda-forge/bin:$PROGRAMS/debian/usr/bin:$PROGRAMS/debian/usr/sbin:$PATH
 export KUBECONFIG=$PWD/admin.conf
 image=images.test/busybox:1.0
@@ -8,28 +9,8 @@ image=images.test/busybox:1.0
 # usage: start PROGRAM ARGUMENT...
 start() { "$@" >>"$(basename "$1").log" 2>&1 & }
 
-# usage: soon COMMAND... ; runs it until it succeeds
-soon() {
-  local end=$((SECONDS + 180)) output
-  until output=$("$@" 2>&1); do
-    if [ $SECONDS -gt $end ]; then
-      echo "gave up waiting for: $*: $output"
-      return 1
-    fi
-    sleep 0.5
-  done
-}
-
-# usage: prints PATTERN COMMAND...
-prints() {
-  local output
-  output=$("${@:2}" 2>&1) || true
-  # shellcheck disable=SC2053 # the expected text is a pattern
-  [[ $output == $1 ]] || { echo "not $1: $output" && return 1; }
-}
 value() { kubectl get "$1" -o "jsonpath={$2}"; }
 page() { curl --silent --max-time 2 "http://$1/"; }
-step() { echo "== $SECONDS s: $1"; }
 
 # usage: serves_cri SOCKET ; calls Version with an empty message
 serves_cri() {
