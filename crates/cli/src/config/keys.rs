@@ -8,8 +8,25 @@ use clap::{Arg, ArgAction, Args as _, Command};
 use crate::commands::{init, join, join_control_plane, up};
 use crate::settings::{Declaration, Declarations, Lifetime};
 
-/// Files that Coracle creates, finds in `$PATH` or downloads.
-const NOT_INPUT: [&str; 5] = ["config", "kubeconfig", "audit-log-path", "etcd-binary", "discovery-file"];
+/// The flags whose paths are not read as configuration.
+const NOT_INPUT: [&str; 12] = [
+    // Its keys become settings.
+    "config",
+    // Their content becomes objects.
+    "apply",
+    "from",
+    // Coracle or an add-on writes or downloads these.
+    "audit-log-path",
+    "cni-conf-dir",
+    "data-dir",
+    "discovery-file",
+    "docker-socket",
+    "kubeconfig",
+    // Programs.
+    "cni-bin-dir",
+    "etcd-binary",
+    "image-credential-provider-bin-dir",
+];
 
 /// A command that reads the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,8 +131,13 @@ impl Keys {
         self.find(key).is_some_and(is_switch)
     }
 
+    /// Finds a flag, unless the paths in its values are known not to be configuration.
+    pub fn find_input(&self, key: &str) -> Option<&Arg> {
+        if NOT_INPUT.contains(&key) { None } else { self.find(key) }
+    }
+
     pub fn is_input_file(&self, key: &str) -> bool {
-        !NOT_INPUT.contains(&key) && self.find(key).is_some_and(|argument| value_name(argument) == "FILE")
+        self.find_input(key).is_some_and(|argument| value_name(argument) == "FILE")
     }
 
     /// Returns whether two flags exclude each other.

@@ -9,6 +9,7 @@ pub mod keys;
 mod kubeadm;
 mod last_start;
 mod merge;
+pub mod paths;
 pub mod registries;
 pub mod restored;
 pub mod schema;

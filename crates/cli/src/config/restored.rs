@@ -12,7 +12,7 @@ use coracle_bootstrap::{DataDir, RunningFlags, Setting, Source};
 
 use self::plan::Plan;
 use super::keys::Keys;
-use super::{RESTORED, Resolved, file, merge};
+use super::{RESTORED, Resolved, file, merge, paths};
 use crate::commands::components::{Sources, read_agent_kubelet_config};
 use crate::flags::agent_kubelet::{name_of, own_name};
 use crate::settings::{InBackup, Settings, Stored};
@@ -21,8 +21,6 @@ const DIR: &str = "restored-settings";
 const FILE: &str = "config.yaml";
 const HEADER: &str =
     "# Restored from a backup. Each start reads this file. Flags and your configuration file override it.\n";
-/// The settings that name a directory of configuration files.
-const INPUT_DIRS: [&str; 3] = ["kubelet-config-dir", "registry-config-dir", "pod-manifest-path"];
 
 impl Resolved {
     /// Adds the restored settings of the data directory, if it has any.
@@ -63,14 +61,19 @@ impl Resolved {
         flags.iter().map(|flag| own_name(name_of(flag))).collect()
     }
 
-    /// Returns the files that a backup is to hold, by the values that name them.
+    /// Returns the files that a backup is to hold, by their paths as the settings have them.
     pub(super) fn inputs(&self) -> BTreeMap<String, PathBuf> {
         let keys = Keys::of(self.kind);
         let is_saved =
             |key: &str| matches!(keys.declaration(key).in_backup(), Some(InBackup::Restored | InBackup::Listed));
-        let settings = self.settings.iter().filter(|it| is_saved(&it.key) && names_files(&keys, &it.key));
-        let values = settings.flat_map(|setting| &setting.values);
-        values.filter_map(|value| Some((value.clone(), std::path::absolute(value).ok()?))).collect()
+
+        let mut inputs = BTreeMap::new();
+        for setting in self.settings.iter().filter(|it| is_saved(&it.key)) {
+            let Some(argument) = keys.find_input(&setting.key) else { continue };
+            let named = setting.values.iter().flat_map(|value| paths::find(argument, value));
+            inputs.extend(named.filter_map(|path| Some((path.to_owned(), std::path::absolute(path).ok()?))));
+        }
+        inputs
     }
 }
 
@@ -139,10 +142,6 @@ fn original_settings(start: &SavedStart, locate: &dyn Fn(&str) -> Option<PathBuf
     let record =
         RunningFlags { command: start.command.clone(), settings: settings.collect(), ..RunningFlags::default() };
     Ok(Settings::resolve(&record, &kubelet_flags, &Stored::default()))
-}
-
-fn names_files(keys: &Keys, key: &str) -> bool {
-    keys.is_input_file(key) || INPUT_DIRS.contains(&key)
 }
 
 #[cfg(test)]

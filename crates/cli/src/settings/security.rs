@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use super::layers::path_of_process;
 use super::{Origin, Settings, Value};
+use crate::config::keys::value_name;
+use crate::config::paths;
 
 const IDENTITY_PROVIDERS: [&str; 3] =
     ["oidc-issuer-url", "authentication-config", "authentication-token-webhook-config-file"];
@@ -53,14 +55,14 @@ impl Settings {
     fn input_files(&self, pid: u32) -> Vec<(String, PathBuf)> {
         let mut files = Vec::new();
         for entry in &self.entries {
-            let texts = entry.texts.iter().map(String::as_str).filter(|text| !text.is_empty());
-            let paths: Vec<&str> = match entry.key.as_str() {
-                // `CERTIFICATE,KEY:NAMES`
-                "tls-sni-cert-key" => texts.flat_map(|text| text.split([',', ':']).take(2)).collect(),
-                key if self.keys.is_input_file(key) => texts.collect(),
-                _ => continue,
+            // The benchmark's modes are those of files.
+            let Some(argument) =
+                self.keys.find_input(&entry.key).filter(|it| !["DIR", "PATH"].contains(&value_name(it)))
+            else {
+                continue;
             };
-            files.extend(paths.into_iter().map(|path| (entry.key.clone(), path_of_process(pid, path))));
+            let named = entry.texts.iter().flat_map(|text| paths::find(argument, text));
+            files.extend(named.map(|path| (entry.key.clone(), path_of_process(pid, path))));
         }
         files
     }

@@ -4,7 +4,9 @@ use std::path::Path;
 
 use anyhow::Result;
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args, ValueHint};
+use clap::{Arg, ArgMatches, Args};
+
+use crate::config::paths;
 
 /// Returns each flag given on the command line as `--name` or `--name=value`, with absolute paths. The arguments with the
 /// IDs in `omit` are left out, and so are positional ones.
@@ -35,19 +37,7 @@ pub fn flags_of<T: Args>(matches: &ArgMatches, omit: &[&str]) -> Result<Vec<Stri
 
 /// Resolves the paths in a flag's value against `dir`.
 pub fn with_absolute_paths(argument: &Arg, value: &str, dir: &Path) -> Result<String> {
-    let absolute = |path: &str| Ok(crate::flags::values::absolute(&dir.join(path))?.display().to_string());
-    match (argument.get_long(), argument.get_value_hint()) {
-        // Standard output.
-        (Some("audit-log-path"), _) if value == "-" => Ok(value.to_owned()),
-        (Some("discovery-file"), _) if value.starts_with("https://") => Ok(value.to_owned()),
-        // CERT,KEY[:NAMES]
-        (Some("tls-sni-cert-key"), _) => {
-            let (files, names) = value.split_at(value.find(':').unwrap_or(value.len()));
-            Ok(files.split(',').map(absolute).collect::<Result<Vec<_>>>()?.join(",") + names)
-        }
-        (_, ValueHint::AnyPath | ValueHint::FilePath | ValueHint::DirPath) if !value.is_empty() => absolute(value),
-        _ => Ok(value.to_owned()),
-    }
+    paths::replace(argument, value, |path| Ok(crate::flags::values::absolute(&dir.join(path))?.display().to_string()))
 }
 
 #[cfg(test)]

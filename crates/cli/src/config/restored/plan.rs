@@ -7,8 +7,7 @@ use anyhow::{Result, ensure};
 use coracle_bootstrap::Source;
 use coracle_json::{Value, json};
 
-use super::names_files;
-use crate::config::keys;
+use crate::config::{keys, paths};
 use crate::settings::{Entry, InBackup, Origin, Settings};
 
 #[derive(Debug, Default)]
@@ -23,14 +22,15 @@ impl Plan {
     pub fn new(original: &Settings, given: &Settings, locate: &dyn Fn(&str) -> Option<PathBuf>) -> Result<Self> {
         check_place_for_backups(original, given)?;
 
+        let copy = |path: &str| locate(path).map(|copy| copy.display().to_string()).ok_or(());
         let mut plan = Self::default();
         for entry in original.entries() {
             let key = &entry.key;
             let declaration = original.keys().declaration(key);
             let Some(in_backup) = declaration.in_backup() else { continue };
-            let texts: Option<Vec<String>> = match names_files(original.keys(), key) {
-                true => entry.texts.iter().map(|text| Some(locate(text)?.display().to_string())).collect(),
-                false => Some(entry.texts.clone()),
+            let texts: Option<Vec<String>> = match original.keys().find_input(key) {
+                Some(argument) => entry.texts.iter().map(|text| paths::replace(argument, text, copy).ok()).collect(),
+                None => Some(entry.texts.clone()),
             };
             let replacement = given.entry(key);
 
@@ -128,6 +128,18 @@ mod tests {
         let names = ["audit-policy-file", "backup-key-file", "encryption-provider-config", "s3-credentials-file"];
         let resolved = resolve(Some(Kind::Up), names.map(|name| format!("--{name}={name}")).into(), Location::None)?;
         assert_eq!(Vec::from_iter(resolved.inputs().into_keys()), ["audit-policy-file"]);
+        Ok(())
+    }
+
+    #[test]
+    fn each_path_of_a_value_is_saved_and_leads_to_its_copy() -> Result<()> {
+        let line = "--tls-sni-cert-key=a.crt,a.key:a.test,b.test --image-credential-provider-config=providers \
+                    --image-credential-provider-bin-dir=bin --registry-config-dir=certs.d --data-dir=data";
+        let resolved = resolve(Some(Kind::Up), line.split_whitespace().map(str::to_owned).collect(), Location::None)?;
+        assert_eq!(Vec::from_iter(resolved.inputs().into_keys()), ["a.crt", "a.key", "certs.d", "providers"]);
+
+        let notes = plan("--tls-sni-cert-key=saved,saved:a.test,b.test", "", &Source::CommandLine)?.notes;
+        assert!(notes.concat().ends_with("--tls-sni-cert-key=/copy,/copy:a.test,b.test"), "{notes:?}");
         Ok(())
     }
 }
