@@ -100,10 +100,11 @@ pub(crate) fn rename(service: &Service, request: &mut Request, name: &str) -> Re
 }
 
 pub(crate) fn update(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
+    let json = request.json()?;
     // The fields of an update are some of those of a host configuration.
-    let mut host: HostConfig = decode(&request.json()?)?;
+    let mut host: HostConfig = decode(&json)?;
     let container = service.container(name)?;
-    let mut warnings = support::discard(&service.engine, &mut host)?;
+    let mut warnings = support::discard(&service.engine, &json, &mut host)?;
     // Clients of earlier versions send 0 where they mean no change. Later ones mean no limit.
     if request.version < Version(1, 40) && host.pids_limit.take().is_some_and(|limit| limit != 0) {
         warnings.push("Updating PidsLimit needs API version 1.40. It is discarded.".to_owned());

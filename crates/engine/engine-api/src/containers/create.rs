@@ -19,7 +19,7 @@ pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Resul
     if request.version < Version(1, 40) && host.ipc_mode.as_ref().is_none_or(String::is_empty) {
         host.ipc_mode = Some("shareable".to_owned());
     }
-    let mut warnings = support::discard(&service.engine, &mut host)?;
+    let mut warnings = support::discard(&service.engine, &json, &mut host)?;
     let mounts = Mounts::of(&host, body.volumes.as_deref().unwrap_or_default())?;
     let (mut config, seccomp_profile) = settings::config(body, host, json["MacAddress"].as_str().unwrap_or_default())?;
     request.query.text("name").clone_into(&mut config.name);

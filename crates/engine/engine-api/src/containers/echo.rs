@@ -52,6 +52,7 @@ pub(super) fn settings(body: &Value, image: &ImageConfig) -> Value {
 fn is_fallback(name: &str, value: &Value) -> bool {
     match (name, value.as_i64()) {
         ("MemorySwappiness", Some(0..))
+        | ("KernelMemory" | "KernelMemoryTCP", Some(1..))
         | ("PidsLimit", Some(..0))
         | ("BlkioWeight" | "CpuCount" | "CpuPercent" | "CpuRealtimePeriod" | "CpuRealtimeRuntime", Some(1..)) => true,
         ("BlkioWeightDevice", _) => value.as_array().is_some_and(|list| !list.is_empty()),

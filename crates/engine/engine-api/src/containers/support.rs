@@ -3,12 +3,14 @@
 
 use bollard_stubs::models::{HostConfig, HostConfigIsolationEnum};
 use coracle_engine::Engine;
+use coracle_json::Value;
 
 use crate::error::{Error, Result, reject_settings};
 
 /// Returns the warnings, and removes what this host cannot apply.
-pub(super) fn discard(engine: &Engine, host: &mut HostConfig) -> Result<Vec<String>> {
+pub(super) fn discard(engine: &Engine, request: &Value, host: &mut HostConfig) -> Result<Vec<String>> {
     let mut discarded = check_supported(host)?;
+    discarded.extend(kernel_memory_limits(request));
     if host.blkio_weight.is_some_and(|weight| weight > 0) && !engine.has_io_weights()? {
         host.blkio_weight = None;
         discarded.push("BlkioWeight on this host");
@@ -45,4 +47,33 @@ pub(super) fn check_supported(host: &HostConfig) -> Result<Vec<&'static str>> {
         ("a CPU limit for Windows", is_any_set(&[host.cpu_count, host.cpu_percent])),
     ];
     Ok(discarded.into_iter().filter_map(|(name, is_set)| is_set.then_some(name)).collect())
+}
+
+/// Docker has removed these from its API, so [`HostConfig`] lacks them.
+fn kernel_memory_limits(request: &Value) -> Vec<&'static str> {
+    let is_set = |name: &&str| {
+        let mut places = fields(request, "HostConfig").chain([request]);
+        places.any(|place| fields(place, name).any(|limit| limit.as_i64().is_some_and(|bytes| bytes > 0)))
+    };
+    ["KernelMemory", "KernelMemoryTCP"].into_iter().filter(is_set).collect()
+}
+
+/// Returns the values of a key in any letter case.
+fn fields<'a>(object: &'a Value, name: &'a str) -> impl Iterator<Item = &'a Value> {
+    let all = object.as_object().into_iter().flatten();
+    all.filter(move |(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_limit_on_kernel_memory_is_named() {
+        let create = json!({"HostConfig": {"kernelMemory": 8, "KernelMemoryTCP": 0}});
+        assert_eq!(kernel_memory_limits(&create), ["KernelMemory"]);
+        assert_eq!(kernel_memory_limits(&json!({"KernelMemory": -1, "KernelMemoryTCP": 8})), ["KernelMemoryTCP"]);
+    }
 }
