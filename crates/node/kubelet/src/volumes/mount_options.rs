@@ -40,6 +40,10 @@ impl MountOptions {
                 GENERIC.iter().find(|(name, opposite, _)| [*name, *opposite].contains(&option))
             {
                 flags.set(*flag, *name == option);
+            } else if matches!(option, "user" | "users") {
+                flags |= Flags::NOSUID | Flags::NODEV | Flags::NOEXEC;
+            } else if matches!(option, "owner" | "group") {
+                flags |= Flags::NOSUID | Flags::NODEV;
             } else if !USERSPACE.contains(&option) && !option.starts_with("x-") && !option.starts_with("comment=") {
                 data.push(option);
             }
@@ -65,5 +69,12 @@ mod tests {
         let expected = MountOptions { flags: Flags::NOATIME, data: "discard,commit=30".to_owned() };
         assert_eq!(MountOptions::parse(&options, false), expected);
         assert!(MountOptions::parse(&options, true).is_read_only());
+    }
+
+    #[test]
+    fn options_for_ordinary_users_imply_restrictions() {
+        let flags = |options: &str| MountOptions::parse(&[options.to_owned()], false).flags;
+        assert_eq!(flags("users"), flags("nosuid,nodev,noexec"));
+        assert_eq!([flags("owner"), flags("user,exec")], [flags("nosuid,nodev"); 2]);
     }
 }
