@@ -27,6 +27,7 @@ fn selinux_confines_pods_and_containers() {
     cluster.stop();
 
     let _ = cluster.ok(include_str!("selinux_engine.sh"));
+    the_flag_turns_the_labels_on(&cluster);
     the_demo_responds(&cluster);
 }
 
@@ -63,6 +64,31 @@ fn enforcing_cluster() -> GuestCluster {
 pub fn rules_of_the_guide() -> &'static str {
     let (_, rules) = GUIDE.split_once("```cil\n").expect("rules in the guide");
     rules.split_once("```").expect("the end of the rules").0
+}
+
+/// The demo starts next, without the flag, and so shows that the setting is kept.
+fn the_flag_turns_the_labels_on(cluster: &GuestCluster) {
+    let doctor_says = |text: &str| {
+        let report = cluster.ok("coracle doctor || true");
+        assert!(report.contains(text), "{report}");
+    };
+    // The node now is like one that has run containers before the host got SELinux.
+    let _ = cluster.ok("rm /var/lib/coracle/node/selinux");
+    cluster.start_again("");
+    doctor_says("SELinux does not confine containers, since this node has run some");
+    start(cluster, "before", json!({}), json!({}));
+    let unconfined = cluster.in_container("before", OWN_LABEL);
+    assert!(!unconfined.contains(":container_t:"), "{unconfined}");
+    cluster.stop();
+
+    cluster.start_again("--selinux");
+    doctor_says("SELinux confines containers");
+    start(cluster, "after", json!({}), json!({}));
+    assert!(cluster.in_container("after", OWN_LABEL).contains(":container_t:s0:c"));
+    assert_eq!(cluster.in_container("before", OWN_LABEL), unconfined);
+    assert_eq!(cluster.kubectl.value("pod/before", ".status.containerStatuses[0].restartCount"), "0");
+    let _ = cluster.kubectl.ok(&["delete", "pod", "before", "after"]);
+    cluster.stop();
 }
 
 fn the_demo_responds(cluster: &GuestCluster) {
