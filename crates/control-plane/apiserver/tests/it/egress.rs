@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use coracle_apiserver::{AccessError, Authentication, Egress, TokenWebhook};
-use coracle_client::{ClientConfig, full_body};
+use coracle_client::{ClientConfig, Kubeconfig, full_body};
 use coracle_grpc::Message as _;
 use coracle_grpc::konnectivity::{self as api, Data, DialResponse, Packet};
 use coracle_json::{Value, json};
 use futures::FutureExt as _;
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::common::tls::{Handler, TlsServer};
 use crate::common::{Cluster, grpc, until};
@@ -121,4 +122,41 @@ async fn webhooks_and_issuers_are_reached_through_connect() {
 
     let review = cluster.post("/apis/authentication.k8s.io/v1/tokenreviews", json!({"spec": {"token": "t"}})).await;
     assert_eq!(review.expect("reviewed")["status"]["user"]["username"], "jane");
+}
+
+#[tokio::test]
+async fn a_webhook_is_reached_through_the_proxy_url_of_its_kubeconfig() {
+    let handler: Handler = Arc::new(|request| {
+        let caller = ["authorization", "impersonate-user"].map(|name| request.headers()[name].to_str().expect("text"));
+        let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
+            "status": {"authenticated": true, "user": {"username": caller.join(" as ")}}});
+        std::future::ready(http::Response::new(full_body(review.to_string()))).boxed()
+    });
+    let backend = TlsServer::start(&["hook.invalid"], handler).await;
+    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
+    let kubeconfig = json!({"current-context": "a", "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+        "users": [{"name": "a", "user": {"token": "own", "as": "ada"}}],
+        "clusters": [{"name": "a", "cluster": {"server": "https://hook.invalid", "insecure-skip-tls-verify": true,
+            "proxy-url": format!("http://u:p@{}", proxy.local_addr().expect("address"))}}]});
+    let tunnel = tokio::spawn(async move {
+        let (mut near, _) = proxy.accept().await.expect("a client");
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            head.push(near.read_u8().await.expect("a request").into());
+        }
+        near.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.expect("written");
+        let mut far = tokio::net::TcpStream::connect(backend.address).await.expect("the backend");
+        tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+        head
+    });
+
+    let kubeconfig = Kubeconfig::parse(kubeconfig.to_string().into(), "hook").expect("a kubeconfig");
+    let server = kubeconfig.client_config(None, "/".as_ref()).expect("valid");
+    let webhook = TokenWebhook { server, version: "v1".to_owned(), cache_ttl: Duration::ZERO };
+    let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.token_webhook = Some(webhook)).await;
+    let review = cluster.post("/apis/authentication.k8s.io/v1/tokenreviews", json!({"spec": {"token": "t"}})).await;
+    assert_eq!(review.expect("reviewed")["status"]["user"]["username"], "Bearer own as ada");
+
+    let head = tunnel.await.expect("a tunnel");
+    assert!(head.starts_with("CONNECT hook.invalid:443 ") && head.contains("Basic dTpw"), "{head}");
 }

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use coracle_api_meta::KubeVersion;
 use coracle_apiserver::{Admission, AdmissionFiles, AdmissionFlags, Config, Server, VersionChoice};
-use coracle_client::{Body, Client, full_body};
+use coracle_client::{Body, Client, Kubeconfig, full_body};
 use coracle_json::{Value, json};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -78,6 +78,10 @@ fn admit(path: &str, request: &Value) -> Value {
 
 async fn handle(request: Request<hyper::body::Incoming>) -> Response<Body> {
     let path = request.uri().path().to_owned();
+    if path == "/caller" {
+        let caller = ["authorization", "impersonate-user"].map(|name| request.headers()[name].to_str().expect("text"));
+        return Response::builder().status(403).body(full_body(format!("{caller:?}"))).expect("a response");
+    }
     let body = request.into_body().collect().await.expect("a body").to_bytes();
     let review: Value = coracle_json::from_slice(&body).unwrap_or_default();
     if path == "/garbled" {
@@ -151,6 +155,27 @@ async fn webhooks_deny_requests_matching_their_selectors() {
         r#"400 admission webhook "deny.example.com" denied the request: the configmap contains unwanted key and value"#
     );
     create(&admin, "/api/v1/namespaces/kube-system/configmaps", "a").await.expect("another namespace");
+}
+
+#[tokio::test]
+async fn a_webhook_gets_the_headers_of_its_kubeconfig() {
+    let plugin = json!({"name": "ValidatingAdmissionWebhook", "configuration": {"apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "WebhookAdmissionConfiguration", "kubeConfigFile": "/hooks"}});
+    let file =
+        json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AdmissionConfiguration", "plugins": [plugin]});
+    let users = "users: [{name: '*', user: {username: u, password: p, as: ada}}]";
+    let users = Kubeconfig::parse(users.into(), "hooks").expect("a kubeconfig");
+    let files = AdmissionFiles { text: &|_| Err(String::new()), kubeconfig: &|_| Ok(users.clone()) };
+    let admission = Admission::new(&AdmissionFlags::default(), Some(&file.to_string()), "/".as_ref(), &files);
+    let cluster =
+        Cluster::start_with("127.0.0.1:0", |config| config.access.admission = admission.expect("valid")).await;
+
+    let hooks = Hooks::start().await;
+    let mut caller = hook("caller", json!(["CREATE"]), hooks.url("/caller"));
+    caller["timeoutSeconds"] = json!(30);
+    register(&cluster.admin(), "Validating", "v", json!([caller])).await;
+    let error = create(&cluster.admin(), MAPS, "a").await.expect_err("rejected");
+    assert!(error.ends_with(r#"["Basic dTpw", "ada"]"#), "{error}");
 }
 
 #[tokio::test]

@@ -295,3 +295,21 @@ async fn a_push_survives_a_registry_that_closes_each_reused_connection() {
     let pushed = store.push(&name, &Credentials::default(), &coracle_image::Progress::default()).await;
     assert!(pushed.is_ok(), "{pushed:?}");
 }
+
+#[tokio::test]
+async fn a_push_needs_its_capability_in_hosts_toml() {
+    let registry = Mock::start(|request| Response::new(if request.method == "HEAD" { 200 } else { 201 }, ""));
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_store(dir.path());
+    let name = registry.image_name();
+    store.import_single_layer(&name, &[], Default::default()).unwrap();
+    let push = async |capabilities: &str| {
+        let hosts = format!("server = 'http://{}'\ncapabilities = [{capabilities}]", registry.address);
+        write(&dir.path().join("certs.d").join(&registry.address).join("hosts.toml"), hosts);
+        store.push(&name, &Credentials::default(), &coracle_image::Progress::default()).await
+    };
+
+    let error = push("'pull', 'resolve'").await.unwrap_err().to_string();
+    assert!(error.contains("lack \"push\""), "{error}");
+    push("'push'").await.unwrap();
+}
