@@ -1,7 +1,8 @@
 //! Makes the checks of the next start, and changes nothing. The node may be running.
 
-use anyhow::{Context as _, Result};
-use coracle_bootstrap::{Addon, Credentials, DataDir, StackedMember};
+use anyhow::{Context as _, Result, ensure};
+use coracle_apiserver::{AccessConfig, AuditConfig};
+use coracle_bootstrap::{Addon, Credentials, DataDir, RunningFlags, StackedMember};
 use coracle_instance::Names;
 use coracle_instance::configs::proxy_config;
 
@@ -25,8 +26,7 @@ impl Config {
         api.accounts.keys(&credentials)?;
         api.accounts.config()?;
         api.static_tokens()?;
-        api.access(&credentials)?;
-        api.audit(data_dir)?;
+        check_webhooks(data_dir, &api.access(&credentials)?, &api.audit(data_dir)?)?;
         api.outgoing.add_to(&api.serving)?;
 
         if let Some(member) = StackedMember::load(data_dir)? {
@@ -68,6 +68,25 @@ impl WorkerConfig {
         }
         Ok(())
     }
+}
+
+/// Fails if an upgrade would take away the credentials that a webhook gets today. A start only warns, as upstream starts too.
+fn check_webhooks(data_dir: &DataDir, access: &AccessConfig, audit: &AuditConfig) -> Result<()> {
+    // The releases that send credentials without TLS record no input files, and each webhook has such a file.
+    let sends_them = RunningFlags::last(data_dir).is_none_or(|last| last.inputs.is_empty());
+    if !sends_them || !coracle_upgrade::offered::is_this_process(data_dir) {
+        return Ok(());
+    }
+
+    let audit = audit.webhook.iter().map(|webhook| ("audit", &webhook.server));
+    for (purpose, server) in access.webhooks().into_iter().chain(audit) {
+        ensure!(
+            !server.has_unsent_credentials,
+            "the {purpose} webhook would no longer get its credentials, because its server is an http:// URL: use \
+             https:// in its kubeconfig, or remove the credentials"
+        );
+    }
+    Ok(())
 }
 
 /// Stands for the keys that a first start creates.

@@ -187,8 +187,7 @@ fn ingress(ingress: &Value) -> Option<Check> {
 }
 
 fn closing_problem(ingress: &Value, classes: &[Value]) -> Option<String> {
-    let problems = coracle_plan_routes::diagnose(ingress, classes, &|_, _| false).problems;
-    let (_, message) = problems.into_iter().find(|(reason, _)| *reason == "RouteClosed")?;
+    let message = coracle_plan_routes::closing_problems(ingress, classes).into_iter().next()?;
     // The message quotes the Ingress's author.
     Some(crate::protocol::printable(&message))
 }

@@ -151,7 +151,7 @@ impl Dir {
         locks.any(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
-    fn incoming(&self, sha256: &str) -> Result<PathBuf> {
+    pub fn incoming(&self, sha256: &str) -> Result<PathBuf> {
         ensure!(sha256.bytes().all(|byte| byte.is_ascii_hexdigit()), "{sha256:?} is not a digest");
         Ok(self.0.join(format!("{INCOMING}{sha256}")))
     }

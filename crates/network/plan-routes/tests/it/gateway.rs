@@ -1,7 +1,7 @@
 //! Gateways, routes and their statuses.
 
 use coracle_json::{Value, json};
-use coracle_plan_routes::{ServiceAction, ServiceWrite, Trust};
+use coracle_plan_routes::{ServiceAction, ServiceWrite, Trust, newly_refused};
 
 use crate::fixture::{CA, Compiled, Fixture};
 
@@ -420,4 +420,33 @@ fn a_listener_has_the_protection_that_it_asks_for_or_is_refused() {
         );
         assert_ne!(compiled.ask("https://a.test/"), "ns/web", "{tls}");
     }
+}
+
+#[test]
+fn an_upgrade_finds_what_is_served_and_would_be_refused() {
+    let mut cluster = with_gateway(&format!("{HTTP}, {{name: udp, protocol: UDP, port: 443}}"));
+    route(&mut cluster, "HTTPRoute", "ns/web", "hostnames: [a.test], rules: [{to(web)to}]");
+    let policy = "spec: {targetRefs: [{group: '', kind: Service, name: web}],
+        validation: {hostname: web, wellKnownCACertificates: System}}";
+    cluster.add("BackendTLSPolicy", "ns/web", policy);
+    let services = [cluster.add("Service", "ns/web", "{apiVersion: v1, spec: {ports: [{port: 80}]}}").clone()];
+    let compiled = cluster.compile();
+    let [gateway, policy] = ["Gateway", "BackendTLSPolicy"]
+        .map(|kind| cluster.objects.iter().position(|object| object["kind"] == kind).expect("added"));
+    cluster.objects[gateway]["status"] = status(&compiled, "Gateway ns/edge");
+    cluster.objects[policy]["status"] = status(&compiled, "BackendTLSPolicy ns/web");
+    assert_eq!(newly_refused(&cluster.objects, &services), [""; 0]);
+
+    cluster.objects[policy]["spec"]["pins"] = json!(["a"]);
+    assert_eq!(
+        newly_refused(&cluster.objects, &services),
+        ["BackendTLSPolicy ns/web: the field pins is not supported"]
+    );
+
+    cluster.objects[policy]["status"] = json!({});
+    cluster.objects[gateway]["spec"]["listeners"][0]["filters"] = json!([{}]);
+    assert_eq!(
+        newly_refused(&cluster.objects, &services),
+        ["Gateway ns/edge: listener http: the field filters is not supported"]
+    );
 }
