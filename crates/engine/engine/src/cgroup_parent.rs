@@ -91,6 +91,11 @@ impl Engine {
     }
 }
 
+/// Returns whether the engine of a data directory has a default parent.
+pub(crate) fn has_default(data_dir: &Path) -> bool {
+    std::fs::read_to_string(data_dir.join("engine").join(DEFAULT_FILE)).is_ok_and(|parent| !parent.trim().is_empty())
+}
+
 /// Fails unless the text can name a cgroup or a systemd slice.
 pub fn validate_cgroup_parent(parent: &str) -> Result<()> {
     components(parent, "").map(drop)

@@ -12,6 +12,9 @@ pub fn missing_protections(data_dir: &std::path::Path, container: Option<&Config
         "selinux-enabled" => {
             !coracle_selinux::is_enabled() || matches!(setting::read(data_dir), Ok(Setting::On | Setting::New))
         }
+        "cgroup-parent" if crate::cgroup_parent::has_default(data_dir) => true,
+        // Only a privileged container can have the host's namespace by default, and it gets its own warning.
+        "default-cgroupns-mode" if container.is_none() => true,
         _ => container.is_some_and(|config| makes_no_difference(key, config)),
     })
 }
@@ -30,6 +33,8 @@ fn makes_no_difference(key: &str, config: &Config) -> bool {
         "icc" | "ip-masq" | "bridge" => !has_default_bridge,
         "ip-forward" | "default-network-opts" => !has_bridge,
         "userns-remap" => security.user_namespace,
+        "cgroup-parent" => !config.cgroup_parent.is_empty(),
+        "default-cgroupns-mode" => security.host_cgroups.is_some() || !security.has_host_cgroups(),
         "no-new-privileges" => security.no_new_privileges,
         "seccomp-profile" => security.seccomp != Seccomp::Default,
         "apparmor-profile" => security.apparmor.is_some(),

@@ -294,4 +294,14 @@ mod tests {
         }
         assert!(volume("/a:/b:ro,Z,rslave").expect("valid").read_only);
     }
+
+    #[test]
+    fn each_of_upstreams_options_of_a_tmpfs_is_taken_or_refused_by_name() {
+        let mut refused = coracle_api_keys::upstream_names("docker-mount").expect("a list");
+        refused.retain(|option| tmpfs(&format!("/a:{option}")).is_err_and(|error| error.to_string().contains(option)));
+        assert_eq!(
+            Vec::from_iter(refused).join(" "),
+            "bind mand nomand norelatime nostrictatime rbind remount rshared rslave runbindable shared slave unbindable"
+        );
+    }
 }

@@ -133,4 +133,15 @@ mod tests {
             assert_eq!((parsed.flags, parsed.data(server).as_str()), (flags, data));
         }
     }
+
+    /// The others concern locks and propagation, and take no right from a container.
+    #[test]
+    fn each_of_upstreams_options_that_restricts_access_is_a_flag() {
+        let mut others = coracle_api_keys::upstream_names("docker-mount").expect("a list");
+        others.retain(|option| !FileSystem::new("ext4", "/dev/a", option).options.is_empty());
+        assert_eq!(
+            Vec::from_iter(others).join(" "),
+            "mand nomand private remount rprivate rshared rslave runbindable shared slave unbindable"
+        );
+    }
 }

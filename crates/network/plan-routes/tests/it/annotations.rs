@@ -1,7 +1,7 @@
 //! The annotations of ingress-nginx, and those of other controllers.
 
 use coracle_json::json;
-use coracle_plan_routes::{Affinity, Tls, Trust};
+use coracle_plan_routes::{Affinity, HONORED_ANNOTATIONS, Tls, Trust};
 use expect_test::expect;
 
 use crate::fixture::{CA, Compiled, Fixture};
@@ -348,4 +348,41 @@ fn depths_and_versions_of_tls_reach_the_proxy() {
 
     let back = compiled.route("a.test/x").backends[0].tls.clone().expect("TLS");
     assert_eq!((back.intermediates_max, back.needs_tls_13), (Some(2), true));
+}
+
+/// The annotations that only get a warning, by the reason why they admit no request that nginx would refuse.
+const WARNED: [&str; 7] = [
+    // They tune buffers, connections, retries and bandwidth.
+    "auth-cache-duration auth-cache-key auth-keepalive auth-keepalive-requests auth-keepalive-share-vars \
+     auth-keepalive-timeout client-body-buffer-size connection-proxy-header http2-push-preload limit-rate limit-rate-after \
+     proxy-buffer-size proxy-buffers-number proxy-max-temp-file-size proxy-next-upstream proxy-next-upstream-timeout \
+     proxy-next-upstream-tries",
+    // They choose among the endpoints.
+    "affinity-canary-behavior session-cookie-conditional-samesite-none upstream-hash-by-subset",
+    // They change responses.
+    "auth-tls-error-page custom-headers custom-http-errors default-backend disable-proxy-intercept-errors \
+     proxy-cookie-domain proxy-cookie-path proxy-redirect-from proxy-redirect-to use-port-in-redirects",
+    // They observe requests.
+    "enable-access-log enable-opentelemetry enable-rewrite-log mirror-host mirror-request-body mirror-target \
+     modsecurity-transaction-id opentelemetry-operation-name opentelemetry-trust-incoming-span",
+    // The proxy has only cipher suites with forward secrecy and AEAD.
+    "proxy-ssl-ciphers ssl-ciphers ssl-prefer-server-ciphers",
+    // They need a `backend-protocol` that the proxy lacks.
+    "fastcgi-index fastcgi-params-configmap",
+    // ingress-nginx ignores them too since 1.12.
+    "global-rate-limit global-rate-limit-key global-rate-limit-window",
+];
+
+#[test]
+fn each_of_upstreams_annotations_is_honored_harmless_or_closes_its_routes() {
+    let mut names = coracle_api_keys::upstream_names("ingress-nginx").expect("a list");
+    names.retain(|name| !HONORED_ANNOTATIONS.contains(name));
+
+    for name in WARNED.into_iter().flat_map(str::split_whitespace) {
+        assert!(names.remove(name), "{name}");
+        assert_eq!(compile("a.test/x", &[(name, "true")]).reasons("Ingress ns/web"), ["InvalidAnnotation"], "{name}");
+    }
+    for name in names {
+        assert_eq!(compile("a.test/x", &[(name, "true")]).ask("a.test/x"), "503", "{name}");
+    }
 }

@@ -114,4 +114,16 @@ mod tests {
             assert_eq!(spec(option), Err(format!("the mount option {option:?} is not supported")));
         }
     }
+
+    #[test]
+    fn each_of_upstreams_options_is_known() {
+        let mut refused = coracle_api_keys::upstream_names("runc-mount").unwrap();
+        assert!(APPLIED.split(' ').chain(HARMLESS.split(' ')).all(|option| refused.contains(option)));
+
+        refused.retain(|option| spec(option).is_err());
+        assert_eq!(
+            Vec::from_iter(refused).join(" "),
+            "dirsync idmap mand remount ridmap runbindable sync tmpcopyup unbindable"
+        );
+    }
 }
