@@ -4,6 +4,7 @@
 
 mod client;
 pub(crate) mod postgres;
+mod stream;
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -14,8 +15,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use coracle_bootstrap::DataDir;
 use coracle_image::{ImageStore, Reference};
-use coracle_kubelet::{BackupHold, Exporter, Pods};
-use coracle_volumes::{Freezer as _, Group, Server, VolumeId, Volumes};
+use coracle_kubelet::{BackupHold, ExportStream, Exporter, Pods};
+use coracle_volumes::{Freezer as _, Group, MESSAGE_BYTES_MAX, Server, VolumeId, Volumes};
 use serde::{Deserialize, Serialize};
 
 pub use self::client::remote;
@@ -204,12 +205,26 @@ impl Exporter for NodeData {
     fn export(&self, request: &[u8], pods: &Pods, out: &mut dyn Write) -> io::Result<()> {
         let users = Users { machine: self.machine.clone(), pods: pods.clone() };
         if Server::understands(request) {
-            return out.write_all(&self.transfers.respond(request, Box::new(users))?);
+            let response = self.transfers.respond(request.to_vec(), Box::new(users))?;
+            return response.parts().iter().try_for_each(|part| out.write_all(part));
         }
 
         match wire::put_chunks(out, |chunks| self.respond(request, &users, chunks)) {
             Ok(()) => Ok(()),
             Err(error) => wire::put_failure(out, &format!("{error:#}")),
+        }
+    }
+
+    fn protocol(&self) -> Option<&'static str> {
+        Some(stream::PROTOCOL)
+    }
+
+    fn serve_stream(&self, mut stream: ExportStream, pods: &Pods) -> io::Result<()> {
+        loop {
+            let request = pods.block_on(stream::receive(&mut stream, MESSAGE_BYTES_MAX))?;
+            let users = Users { machine: self.machine.clone(), pods: pods.clone() };
+            let response = self.transfers.respond(request, Box::new(users))?;
+            pods.block_on(stream::send(&mut stream, &response.parts()))?;
         }
     }
 }

@@ -61,7 +61,7 @@ mod withdrawal;
 mod worker;
 
 pub use api::BoxIo;
-pub use api::backup::{ClaimUser, Exporter, Pods};
+pub use api::backup::{ClaimUser, EXPORT_UPGRADE_HEADER, ExportStream, Exporter, Pods, export_stream};
 pub use api::health::SelfTest;
 pub use api::images::SharedImages;
 pub use backup_hooks::{BackupHold, BackupHook};

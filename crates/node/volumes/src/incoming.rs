@@ -10,7 +10,7 @@ use coracle_host::fs::remove_all;
 use serde::{Deserialize, Serialize};
 
 use crate::local::{FILES_DIR, RECORD_FILE};
-use crate::wire::{self, BUFFER_BYTES, invalid};
+use crate::wire::{self, invalid};
 use crate::{Needs, Unmet, VolumeId, create_volume_dir, removal, set_quota, tree};
 
 /// A directory with this prefix and a UUID holds one unfinished volume. Its writer keeps it locked.
@@ -113,7 +113,8 @@ impl Sink for Incoming {
             return Err(tree::pass_after_last());
         }
 
-        let mut pass = BufReader::with_capacity(BUFFER_BYTES, pass);
+        // Most of a large extent bypasses a small buffer.
+        let mut pass = BufReader::new(pass);
         let (kind, skipped) = tree::unpack_pass(&mut pass, &self.files_in(&self.dir()))?;
         wire::expect_end(&mut pass)?;
 

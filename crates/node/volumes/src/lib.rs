@@ -29,6 +29,6 @@ pub use needs::{Needs, Unmet};
 pub use removal::{Hidden, remove_volume_dir};
 pub use space::Space;
 pub use transfer::{
-    Download, EARLY_PASSES, FROZEN_TIME_MAX, Freezer, Group, Handover, Inventory, Participant, Pause, Probe, Remote,
-    Server, Transport, Upload,
+    Download, EARLY_PASSES, FROZEN_TIME_MAX, Freezer, Group, Handover, Inventory, MESSAGE_BYTES_MAX, Message,
+    Participant, Pause, Probe, Remote, Server, Transport, Upload,
 };

@@ -23,6 +23,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use self::handover::Handover;
+pub use self::message::{MESSAGE_BYTES_MAX, Message};
 pub use self::pause::{Participant, Pause};
 pub use self::remote::{Download, Remote, Upload};
 pub use self::send::EARLY_PASSES;
@@ -34,8 +35,9 @@ pub const FROZEN_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Carries requests to the [`Server`] of one node. It may lose or cut a message, but must change none, which TLS ensures.
 pub trait Transport: Send + Sync {
-    /// Returns the response, of which it reads at most `bytes_max`. It must time out, and may be called on any thread.
-    fn call(&self, request: Vec<u8>, bytes_max: u64) -> io::Result<Vec<u8>>;
+    /// Returns the response, of which it reads at most [`MESSAGE_BYTES_MAX`]. It must time out, and may be called on any
+    /// thread.
+    fn call(&self, request: &Message) -> io::Result<Vec<u8>>;
 }
 
 /// Keeps the pods and containers that use some volumes from running.

@@ -183,6 +183,7 @@ fn walk(input: &mut dyn Read, visitor: &mut dyn Visitor) -> io::Result<Pass> {
         return walk_tree(&mut first.as_slice().chain(input), visitor).map(|()| Pass::Last);
     }
 
+    let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let number = get_u64(input)?;
         if number == 0 {
@@ -194,7 +195,7 @@ fn walk(input: &mut dyn Read, visitor: &mut dyn Visitor) -> io::Result<Pass> {
             return Err(invalid("it has too many files, or one that is larger than 16 TiB"));
         }
         visitor.copy(number, size)?;
-        walk_extents(input, size, visitor)?;
+        walk_extents(input, size, &mut buffer, visitor)?;
     }
 }
 
@@ -205,6 +206,7 @@ fn walk_tree(input: &mut dyn Read, visitor: &mut dyn Visitor) -> io::Result<()> 
     // The last name in each open directory. Names ascend, so none can replace another.
     let mut open = vec![Vec::new()];
     let mut shared = 0;
+    let mut buffer = vec![0; BUFFER_BYTES];
     while let Some(previous) = open.last_mut() {
         let Some(entry) = Entry::get(input)? else {
             open.pop();
@@ -230,16 +232,16 @@ fn walk_tree(input: &mut dyn Read, visitor: &mut dyn Visitor) -> io::Result<()> 
         let size = if let Kind::File(size) | Kind::Copied { size, .. } = entry.kind { Some(size) } else { None };
         visitor.entry(entry)?;
         if let Some(size) = size {
-            walk_extents(input, size, visitor)?;
+            walk_extents(input, size, &mut buffer, visitor)?;
         }
     }
     Ok(())
 }
 
-fn walk_extents(input: &mut dyn Read, size: u64, visitor: &mut dyn Visitor) -> io::Result<()> {
+fn walk_extents(input: &mut dyn Read, size: u64, buffer: &mut [u8], visitor: &mut dyn Visitor) -> io::Result<()> {
     let mut end = 0;
     loop {
-        let bytes = wire::get_bytes(input, BUFFER_BYTES)?;
+        let bytes = wire::get_bytes_into(input, buffer)?;
         if bytes.is_empty() {
             return visitor.close();
         }
@@ -248,7 +250,7 @@ fn walk_extents(input: &mut dyn Read, size: u64, visitor: &mut dyn Visitor) -> i
             return Err(invalid("it has data outside of its file"));
         }
         end = offset + bytes.len() as u64;
-        visitor.extent(offset, &bytes)?;
+        visitor.extent(offset, bytes)?;
     }
 }
 

@@ -44,12 +44,23 @@ pub fn get_u64(input: &mut dyn Read) -> io::Result<u64> {
 
 /// Reads a byte string. Fails if it is longer than `bytes_max`.
 pub fn get_bytes(input: &mut dyn Read, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; get_length(input, bytes_max)?];
+    fill(input, &mut bytes).map(|()| bytes)
+}
+
+/// Reads a byte string into `buffer`. Fails if it does not fit.
+pub(crate) fn get_bytes_into<'a>(input: &mut dyn Read, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
+    let length = get_length(input, buffer.len())?;
+    fill(input, &mut buffer[..length])?;
+    Ok(&buffer[..length])
+}
+
+fn get_length(input: &mut dyn Read, bytes_max: usize) -> io::Result<usize> {
     let length = get_u32(input)? as usize;
     if length > bytes_max {
         return Err(invalid(format!("it has a field of {length} bytes, where the limit is {bytes_max}")));
     }
-    let mut bytes = vec![0; length];
-    fill(input, &mut bytes).map(|()| bytes)
+    Ok(length)
 }
 
 /// Writes a byte string.
@@ -95,6 +106,19 @@ pub fn put_chunks_or_failure<T>(
         Ok(value) => Ok(Ok(value)),
         Err(error) if watched.has_failed => Err(error),
         Err(error) => put_failure(watched.out, &error.to_string()).map(|()| Err(error)),
+    }
+}
+
+/// Writes each read of `input` as a chunk, and then their end. If `input` fails, so does the reader of the chunks.
+pub(crate) fn copy_as_chunks(input: &mut dyn Read, out: &mut dyn Write) -> io::Result<()> {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        match input.read(&mut buffer) {
+            Ok(0) => return put_bytes(out, &[]),
+            Ok(count) => put_bytes(out, &buffer[..count])?,
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return put_failure(out, &error.to_string()).and(Err(error)),
+        }
     }
 }
 

@@ -101,7 +101,9 @@ fn a_backup_from_before_a_move_costs_no_newer_data() -> Result<()> {
         first.sh(&format!("rm -r data/volumes/pvc-*; {RESTORE} --volumes"))?;
         ensure!(first.sh(PHASES)?.is_empty());
 
-        first.sh(&format!("echo new >{ROWS}; {MOVE} data --to worker; {MOVE} data --to first"))?;
+        first.sh(&format!("echo new >{ROWS}"))?;
+        a_move_opens_no_connection_for_each_chunk(first, worker)?;
+        first.sh(&format!("{MOVE} data --to first"))?;
         first.stop()?;
         first.sh(&format!("{RESTORE} --replace"))?;
         first.start(&init, STARTED)?;
@@ -139,6 +141,18 @@ fn a_backup_from_before_a_move_costs_no_newer_data() -> Result<()> {
         a_target_that_dies_after_the_switch_is_named_with_the_way_back(first, worker)?;
         first.prints(&format!("cat {ROWS}"), "original")
     })
+}
+
+fn a_move_opens_no_connection_for_each_chunk(first: &Host, worker: &Host) -> Result<()> {
+    const CHUNKS: u64 = 64;
+    let accepted = || anyhow::Ok(worker.sh("awk '/^Tcp: [0-9]/ { print $7 }' /proc/net/snmp")?.parse::<u64>()?);
+    first.sh(&format!("cd data/volumes/pvc-*; dd if=/dev/zero of=large bs=2M count={CHUNKS}"))?;
+
+    let before = accepted()?;
+    first.sh(&format!("{MOVE} data --to worker"))?;
+    let connections = accepted()? - before;
+    ensure!(connections < CHUNKS, "the worker has accepted {connections} connections");
+    worker.sh("rm data/volumes/pvc-*/large").map(drop)
 }
 
 /// The record and the directory are those of a move from `first` that has just switched.

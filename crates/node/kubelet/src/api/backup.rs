@@ -11,12 +11,14 @@ use coracle_client::Body;
 use coracle_host::cgroup::Cgroups;
 use coracle_plan_pods::qos::{QosClass, qos_class};
 use coracle_tasks::locked;
-use http::{Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::text;
@@ -31,12 +33,36 @@ const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS_MAX: usize = 4;
 /// Pods may be frozen meanwhile, so a client that reads nothing for this long is given up.
 const STALL_TIME_MAX: Duration = Duration::from_secs(60);
+/// Each has a thread. A client that gets none sends single requests.
+const STREAMS_MAX: usize = 128;
+
+/// The header of a response that names the [`Exporter::protocol`]. Proxies would remove `Upgrade`.
+pub const EXPORT_UPGRADE_HEADER: &str = "coracle-upgrade";
+
+/// Either end of a connection that was upgraded to an [`Exporter::protocol`].
+pub type ExportStream = Box<dyn coracle_http::Stream>;
+
+/// Makes an upgraded connection usable with tokio.
+#[must_use]
+pub fn export_stream(upgraded: Upgraded) -> ExportStream {
+    Box::new(TokioIo::new(upgraded))
+}
 
 /// Reads and receives the data that a node has outside of the API.
 pub trait Exporter: std::fmt::Debug + Send + Sync {
     /// Writes the response to `request`. It runs on a thread of its own. Writes fail once the client is gone or has
     /// stalled, or the kubelet stops.
     fn export(&self, request: &[u8], pods: &Pods, out: &mut dyn Write) -> io::Result<()>;
+
+    /// Returns the protocol that a connection can be upgraded to, if there is one.
+    fn protocol(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Serves an upgraded connection until it ends, on a thread of its own.
+    fn serve_stream(&self, _stream: ExportStream, _pods: &Pods) -> io::Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
 }
 
 /// The kubelet's pods, as an [`Exporter`] needs them.
@@ -125,6 +151,12 @@ impl Pods {
         self.wait(backup_hooks::release(&self.0, holder, uid))
     }
 
+    /// Blocks on the IO of an [`ExportStream`]. Fails when the kubelet stops.
+    pub fn block_on<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let outcome = self.1.block_on(self.0.stop.run_until_cancelled(work));
+        outcome.unwrap_or_else(|| Err(io::Error::other("the kubelet is stopping")))
+    }
+
     fn wait(&self, work: impl Future<Output = crate::Result<()>>) -> crate::Result<()> {
         let outcome = self.1.block_on(self.0.stop.run_until_cancelled(work));
         outcome.unwrap_or_else(|| Err(crate::Error::message("the kubelet is stopping")))
@@ -167,6 +199,13 @@ pub(super) async fn serve(
     let Some(exporter) = exporter else {
         return text(StatusCode::NOT_FOUND, "404 page not found\n");
     };
+    let protocol = exporter.protocol().map(HeaderValue::from_static);
+    if let Some(protocol) = &protocol
+        && request.headers().get(header::UPGRADE) == Some(protocol)
+    {
+        return upgrade(ctx, exporter, protocol.clone(), request);
+    }
+
     let path = request.uri().path().to_owned();
     let request = match Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect().await {
         Ok(body) => body.to_bytes(),
@@ -185,8 +224,41 @@ pub(super) async fn serve(
         return text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string());
     }
     let mut response = super::logs::streamed(receiver);
-    let kind = http::HeaderValue::from_static("application/octet-stream");
-    response.headers_mut().insert(http::header::CONTENT_TYPE, kind);
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    if let Some(protocol) = protocol {
+        response.headers_mut().insert(EXPORT_UPGRADE_HEADER, protocol);
+    }
+    response
+}
+
+fn upgrade(
+    ctx: &Ctx,
+    exporter: Arc<dyn Exporter>,
+    protocol: HeaderValue,
+    request: Request<Incoming>,
+) -> Response<Body> {
+    static STREAMS: Semaphore = Semaphore::const_new(STREAMS_MAX);
+    let Ok(permit) = STREAMS.try_acquire() else {
+        return text(StatusCode::TOO_MANY_REQUESTS, format!("the node has {STREAMS_MAX} streams already"));
+    };
+
+    let pods = Pods(ctx.clone(), Handle::current());
+    let upgraded = hyper::upgrade::on(request);
+    let serve = move || {
+        let stream = pods.block_on(async { upgraded.await.map(export_stream).map_err(io::Error::other) });
+        // The client repeats or reports a request that has failed.
+        if let Err(error) = stream.and_then(|stream| exporter.serve_stream(stream, &pods)) {
+            tracing::debug!(%error, "a stream has ended");
+        }
+        drop(permit);
+    };
+    if let Err(error) = coracle_tasks::spawn_request_thread("backup stream", serve) {
+        return text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string());
+    }
+
+    let mut response = text(StatusCode::SWITCHING_PROTOCOLS, "");
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    response.headers_mut().insert(header::UPGRADE, protocol);
     response
 }
 

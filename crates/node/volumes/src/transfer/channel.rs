@@ -11,9 +11,7 @@ use std::time::{Duration, Instant};
 use coracle_backoff::Backoff;
 
 use super::Transport;
-use super::message::{
-    self, Action, CHUNK_BYTES, HEADER_BYTES_MAX, Job, MESSAGE_BYTES_MAX, Request, Response, TRAILER_BYTES, Version,
-};
+use super::message::{self, Action, CHUNK_BYTES, HEADER_BYTES_MAX, Job, Request, Response, Version};
 use crate::wire::{self, invalid};
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
@@ -61,31 +59,25 @@ impl Peer {
         Ok(())
     }
 
-    fn call_once(&self, action: &Action, chunk: &[u8]) -> io::Result<Reply> {
+    fn call_once(&self, action: &Action, chunk: &Arc<Vec<u8>>) -> io::Result<Reply> {
         let request = Request { session: self.session.clone(), action: action.clone(), reads_version_2: true };
-        let request = message::encode(self.version, &request, chunk)?;
-        let mut received = self.transport.call(request, MESSAGE_BYTES_MAX as u64)?;
+        let request = message::encode(self.version, &request, chunk.clone())?;
+        let received = self.transport.call(&request)?;
         // That is how release 0.3.0 responds to a request that it does not know.
         if received.starts_with(&wire::FAILURE.to_le_bytes()) {
             return Err(io::Error::new(ErrorKind::Unsupported, "it runs an older Coracle: upgrade it"));
         }
 
-        let (version, mut content) = message::verified(&received).ok_or_else(|| invalid("a response is damaged"))?;
-        let response = message::get_json(&mut content, HEADER_BYTES_MAX)?;
+        let (version, mut chunk) = message::verified(received).ok_or_else(|| invalid("a response is damaged"))?;
+        let response = message::get_json(&mut chunk, HEADER_BYTES_MAX)?;
         if matches!(response, Response::Damaged) {
             return Err(invalid("a request was damaged"));
         }
-
-        let end = received.len() - TRAILER_BYTES;
-        let start = end - content.len();
-        received.truncate(end);
-        let mut chunk = Cursor::new(received);
-        chunk.set_position(start as u64);
         Ok(Reply { version, response, chunk })
     }
 
     /// Fails with `NotConnected` if no attempt gets a response.
-    fn call(&self, action: &Action, chunk: &[u8]) -> io::Result<Reply> {
+    fn call(&self, action: &Action, chunk: &Arc<Vec<u8>>) -> io::Result<Reply> {
         let time_max = if matches!(action, Action::Open(_)) { OPEN_TIME_MAX } else { OUTAGE_TIME_MAX };
         let mut delays = BACKOFF.delays();
         let mut failing_since = None;
@@ -103,7 +95,7 @@ impl Peer {
     }
 
     /// Returns the reply once the job is ready.
-    fn complete(&self, action: &Action, chunk: &[u8]) -> io::Result<Reply> {
+    fn complete(&self, action: &Action, chunk: &Arc<Vec<u8>>) -> io::Result<Reply> {
         let mut last_progress = (0, Instant::now());
         loop {
             self.check_deadline()?;
@@ -139,14 +131,14 @@ impl Channel {
     pub fn open(transport: Arc<dyn Transport>, job: Job) -> io::Result<Self> {
         let mut peer =
             Peer { transport, session: uuid::Uuid::new_v4().to_string(), deadline: None, version: Version::One };
-        peer.version = peer.complete(&Action::Open(job), &[])?.version;
+        peer.version = peer.complete(&Action::Open(job), &Arc::default())?.version;
 
         let (alive, dropped) = sync_channel(0);
         let kept = peer.clone();
         coracle_tasks::spawn_request_thread("keep-alive", move || {
             while dropped.recv_timeout(KEEP_ALIVE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // The transfer's own requests report failures.
-                let _ = kept.call_once(&Action::KeepAlive, &[]);
+                let _ = kept.call_once(&Action::KeepAlive, &Arc::default());
             }
         })?;
 
@@ -181,7 +173,7 @@ impl Channel {
         self.failure.as_ref().map_or(Ok(()), |(kind, message)| Err(io::Error::new(*kind, message.clone())))
     }
 
-    fn request(&mut self, action: &Action, chunk: &[u8]) -> io::Result<Reply> {
+    fn request(&mut self, action: &Action, chunk: &Arc<Vec<u8>>) -> io::Result<Reply> {
         self.check()?;
         self.peer.complete(action, chunk).inspect_err(|error| self.failure = Some((error.kind(), error.to_string())))
     }
@@ -192,7 +184,7 @@ impl Read for Channel {
         if self.input.position() == self.input.get_ref().len() as u64 {
             self.peer.check_deadline()?;
             let ahead = self.reading.take().and_then(Background::finish);
-            self.input = ahead.map_or_else(|| self.request(&Action::Read(self.next_read), &[]), Ok)?.chunk;
+            self.input = ahead.map_or_else(|| self.request(&Action::Read(self.next_read), &Arc::default()), Ok)?.chunk;
 
             let bytes = self.input.get_ref().len() - self.input.position() as usize;
             self.next_read += u64::from(bytes > 0);
@@ -216,7 +208,7 @@ impl Write for Channel {
 
     fn flush(&mut self) -> io::Result<()> {
         self.finish_writing()?;
-        let chunk = std::mem::take(&mut self.output);
+        let chunk = Arc::new(std::mem::take(&mut self.output));
         self.request(&Action::Write(self.next_write), &chunk)?;
         self.next_write += 1;
         Ok(())
@@ -227,7 +219,7 @@ impl Drop for Channel {
     fn drop(&mut self) {
         if !matches!(self.failure, Some((ErrorKind::NotConnected, _))) {
             // Otherwise the node closes the session when it has been idle.
-            let _ = self.peer.call_once(&Action::Close, &[]);
+            let _ = self.peer.call_once(&Action::Close, &Arc::default());
         }
     }
 }

@@ -3,9 +3,10 @@
 //! A session is opened in version 1, which every node reads. A node that knows version 2 responds in that, if the request
 //! allows it, and the client continues in the version of the response.
 
-use std::io::{self, ErrorKind};
+use std::io::{self, Cursor, ErrorKind};
+use std::sync::Arc;
 
-use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +16,9 @@ use crate::{Needs, VolumeId};
 
 pub(super) const CHUNK_BYTES: usize = 2 << 20;
 pub(super) const HEADER_BYTES_MAX: usize = 512 << 10;
-pub(super) const MESSAGE_BYTES_MAX: usize = 3 << 20;
-pub(super) const TRAILER_BYTES: usize = SHA256_OUTPUT_LEN;
+/// The limit of a request or a response.
+pub const MESSAGE_BYTES_MAX: usize = 3 << 20;
+const TRAILER_BYTES: usize = SHA256_OUTPUT_LEN;
 
 /// In the input of [`Job::Receive`].
 pub(super) const PASS: u8 = 1;
@@ -25,6 +27,27 @@ pub(super) const COMMIT: u8 = 2;
 pub(super) const SYNC: u8 = 3;
 /// In the output of [`Job::Send`], in place of a volume's index.
 pub(super) const DONE: u32 = u32::MAX;
+
+/// A request or a response to be sent. It shares its chunk with the session, which may have to repeat it.
+pub struct Message {
+    head: Vec<u8>,
+    chunk: Arc<Vec<u8>>,
+    trailer: Vec<u8>,
+}
+
+impl Message {
+    /// Returns its bytes, in order.
+    #[must_use]
+    pub fn parts(&self) -> [&[u8]; 3] {
+        [&self.head, &self.chunk, &self.trailer]
+    }
+
+    /// Copies its bytes.
+    #[must_use]
+    pub fn to_vec(&self) -> Vec<u8> {
+        self.parts().concat()
+    }
+}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Request {
@@ -54,10 +77,15 @@ impl Version {
         }
     }
 
-    fn trailer(self, content: &[u8]) -> Vec<u8> {
+    fn trailer(self, head: &[u8], chunk: &[u8]) -> Vec<u8> {
         match self {
-            Self::One => digest(&SHA256, content).as_ref().to_vec(),
-            Self::Two => format!("{:0TRAILER_BYTES$}", content.len()).into_bytes(),
+            Self::One => {
+                let mut sum = Context::new(&SHA256);
+                sum.update(head);
+                sum.update(chunk);
+                sum.finish().as_ref().to_vec()
+            }
+            Self::Two => format!("{:0TRAILER_BYTES$}", head.len() + chunk.len()).into_bytes(),
         }
     }
 }
@@ -153,20 +181,19 @@ pub(super) fn get_json<T: DeserializeOwned>(input: &mut dyn io::Read, bytes_max:
         .map_err(|error| invalid(printable(&error.to_string())))
 }
 
-pub(super) fn encode(version: Version, header: &impl Serialize, chunk: &[u8]) -> io::Result<Vec<u8>> {
-    let mut message = version.mark().to_vec();
-    put_json(&mut message, header)?;
-    message.reserve_exact(chunk.len() + TRAILER_BYTES);
-    message.extend_from_slice(chunk);
-
-    let trailer = version.trailer(&message);
-    message.extend_from_slice(&trailer);
-    Ok(message)
+pub(super) fn encode(version: Version, header: &impl Serialize, chunk: Arc<Vec<u8>>) -> io::Result<Message> {
+    let mut head = version.mark().to_vec();
+    put_json(&mut head, header)?;
+    Ok(Message { trailer: version.trailer(&head, &chunk), head, chunk })
 }
 
 /// Returns the header and the chunk together, or `None` if the message is damaged.
-pub(super) fn verified(message: &[u8]) -> Option<(Version, &[u8])> {
+pub(super) fn verified(mut message: Vec<u8>) -> Option<(Version, Cursor<Vec<u8>>)> {
     let (content, trailer) = message.split_last_chunk::<TRAILER_BYTES>()?;
-    let version = Version::of(content).filter(|version| version.trailer(content) == trailer)?;
-    Some((version, content.strip_prefix(version.mark())?))
+    let version = Version::of(content).filter(|version| version.trailer(content, &[]) == trailer)?;
+
+    message.truncate(message.len() - TRAILER_BYTES);
+    let mut content = Cursor::new(message);
+    content.set_position(version.mark().len() as u64);
+    Some((version, content))
 }

@@ -125,8 +125,7 @@ impl Upload {
 impl Sink for Upload {
     fn add(&mut self, pass: &mut dyn Read) -> io::Result<()> {
         self.0.write_all(&[PASS])?;
-        let mut pass = io::BufReader::with_capacity(wire::BUFFER_BYTES, pass);
-        wire::put_chunks_or_failure(&mut self.0, |out| io::copy(&mut pass, out))??;
+        wire::copy_as_chunks(pass, &mut self.0)?;
         self.0.flush()
     }
 

@@ -1,14 +1,14 @@
 //! Responds to the requests of transfers on a node, and runs their jobs.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
+use std::io::{self, Cursor, Write as _};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coracle_files::disk::{Pool, nearest_existing};
 use coracle_tasks::locked;
 
-use super::message::{self, Action, COMMIT, HEADER_BYTES_MAX, Job, PASS, Request, Response, SYNC, Version};
+use super::message::{self, Action, COMMIT, HEADER_BYTES_MAX, Job, Message, PASS, Request, Response, SYNC, Version};
 use super::session::{JobStream, Session};
 use super::{Freezer, Inventory, Probe, handover, pause, send};
 use crate::tree::Outline;
@@ -42,20 +42,25 @@ impl Server {
     }
 
     /// Returns the response to a request of a [`super::Remote`], within seconds.
-    pub fn respond(&self, request: &[u8], freezer: Box<dyn Freezer>) -> io::Result<Vec<u8>> {
+    pub fn respond(&self, request: Vec<u8>, freezer: Box<dyn Freezer>) -> io::Result<Message> {
         let Some((_, mut content)) = message::verified(request) else {
-            return message::encode(Version::One, &Response::Damaged, &[]);
+            return message::encode(Version::One, &Response::Damaged, Arc::default());
         };
 
         let request = message::get_json::<Request>(&mut content, HEADER_BYTES_MAX);
         let version = if request.as_ref().is_ok_and(|it| it.reads_version_2) { Version::Two } else { Version::One };
         match request.and_then(|request| self.act(request, content, freezer)) {
-            Ok((response, chunk)) => message::encode(version, &response, &chunk),
-            Err(error) => message::encode(version, &Response::of_error(&error), &[]),
+            Ok((response, chunk)) => message::encode(version, &response, chunk),
+            Err(error) => message::encode(version, &Response::of_error(&error), Arc::default()),
         }
     }
 
-    fn act(&self, request: Request, content: &[u8], freezer: Box<dyn Freezer>) -> io::Result<(Response, Arc<Vec<u8>>)> {
+    fn act(
+        &self,
+        request: Request,
+        content: Cursor<Vec<u8>>,
+        freezer: Box<dyn Freezer>,
+    ) -> io::Result<(Response, Arc<Vec<u8>>)> {
         let Request { session: id, action, .. } = request;
         let find = || {
             let session = locked(&self.sessions).get(&id).cloned();

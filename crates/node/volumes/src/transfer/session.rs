@@ -29,7 +29,7 @@ pub(super) struct Session {
 
 #[derive(Default)]
 struct State {
-    input: Option<Vec<u8>>,
+    input: Option<Cursor<Vec<u8>>>,
     next_input: u64,
     output: VecDeque<Arc<Vec<u8>>>,
     first_output: u64,
@@ -81,7 +81,7 @@ impl Session {
     }
 
     /// Responds to a request that carries a chunk of the input.
-    pub fn write(&self, number: u64, chunk: &[u8]) -> Response {
+    pub fn write(&self, number: u64, chunk: Cursor<Vec<u8>>) -> Response {
         let mut state = self.poll(|state| state.input.is_none() || state.outcome.is_some());
         if number < state.next_input {
             return Response::Done;
@@ -93,7 +93,7 @@ impl Session {
             return state.outcome.clone().unwrap_or(Response::Busy(state.progress));
         }
 
-        state.input = Some(chunk.to_vec());
+        state.input = Some(chunk);
         state.next_input += 1;
         self.changed.notify_all();
         Response::Done
@@ -173,7 +173,7 @@ impl Read for JobStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.input.position() == self.input.get_ref().len() as u64 {
             let chunk = self.session.wait_for_client(|state| state.input.is_some())?.input.take();
-            self.input = Cursor::new(chunk.unwrap_or_default());
+            self.input = chunk.unwrap_or_default();
             self.session.changed.notify_all();
         }
         self.session.progress()?;

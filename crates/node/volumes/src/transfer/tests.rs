@@ -31,7 +31,7 @@ impl Node {
 }
 
 impl Transport for Node {
-    fn call(&self, request: Vec<u8>, _: u64) -> io::Result<Vec<u8>> {
+    fn call(&self, request: &Message) -> io::Result<Vec<u8>> {
         let pod = Box::new(Pod { log: self.volumes.path(&data())?.join("log"), starts: self.starts });
         let damaged = |mut message: Vec<u8>| {
             let middle = message.len() / 2;
@@ -41,11 +41,12 @@ impl Transport for Node {
             }
             message
         };
+        let respond = |request| self.server.respond(request, pod).map(|response| response.to_vec());
         match self.calls.fetch_add(1, Ordering::Relaxed) % 6 {
-            0 => self.server.respond(&request, pod).and(Err(ErrorKind::ConnectionReset.into())),
-            2 => self.server.respond(&request, pod).map(damaged),
-            4 => self.server.respond(&damaged(request), pod),
-            _ => self.server.respond(&request, pod),
+            0 => respond(request.to_vec()).and(Err(ErrorKind::ConnectionReset.into())),
+            2 => respond(request.to_vec()).map(damaged),
+            4 => respond(damaged(request.to_vec())),
+            _ => respond(request.to_vec()),
         }
     }
 }
@@ -117,7 +118,7 @@ fn a_volume_whose_pod_keeps_starting_is_not_committed() -> io::Result<()> {
 fn a_node_of_an_older_release_is_recognized() {
     struct Older;
     impl Transport for Older {
-        fn call(&self, _: Vec<u8>, _: u64) -> io::Result<Vec<u8>> {
+        fn call(&self, _: &Message) -> io::Result<Vec<u8>> {
             let mut response = Vec::new();
             wire::put_failure(&mut response, "the request is of a newer Coracle").map(|()| response)
         }
@@ -183,15 +184,15 @@ fn a_download_keeps_its_volume_from_being_removed() -> io::Result<()> {
 fn version_2_is_used_only_if_both_sides_know_it() -> io::Result<()> {
     struct Link(Server, Version);
     impl Transport for Link {
-        fn call(&self, request: Vec<u8>, _: u64) -> io::Result<Vec<u8>> {
-            let (version, mut chunk) = message::verified(&request).expect("whole");
+        fn call(&self, request: &Message) -> io::Result<Vec<u8>> {
+            let (version, mut chunk) = message::verified(request.to_vec()).expect("whole");
             let mut header: Request = message::get_json(&mut chunk, HEADER_BYTES_MAX)?;
             assert_eq!(version, if matches!(header.action, Action::Open(_)) { Version::One } else { self.1 });
 
             // Release 0.4.0 neither writes nor reads this field.
             header.reads_version_2 &= self.1 == Version::Two;
             let pod = Box::new(Pod { log: PathBuf::new(), starts: 0 });
-            self.0.respond(&message::encode(version, &header, chunk)?, pod)
+            Ok(self.0.respond(message::encode(version, &header, Arc::default())?.to_vec(), pod)?.to_vec())
         }
     }
 

@@ -156,8 +156,8 @@ fn node(data_dir: &Path) -> Remote {
 struct Node(Server);
 
 impl Transport for Node {
-    fn call(&self, request: Vec<u8>, _: u64) -> Result<Vec<u8>> {
-        self.0.respond(&request, Box::new(NoPods))
+    fn call(&self, request: &coracle_volumes::Message) -> Result<Vec<u8>> {
+        Ok(self.0.respond(request.to_vec(), Box::new(NoPods))?.to_vec())
     }
 }
 

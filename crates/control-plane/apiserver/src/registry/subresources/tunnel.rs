@@ -9,8 +9,9 @@ use coracle_tasks::Task;
 use futures::future::{Either, select};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header};
 use http_body_util::BodyExt;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, copy, split};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::ByteStream;
@@ -102,7 +103,7 @@ pub(crate) async fn forward(
     let upgrade = wants_upgrade(request.headers());
     let protocol = request.headers().get(header::UPGRADE);
     let is_websocket = protocol.is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"));
-    let client = upgrade.then(|| hyper::upgrade::on(&mut request));
+    let client = request.extensions_mut().remove::<OnUpgrade>();
     let translation = request.extensions_mut().remove::<Translation>();
     let translated = translation.map(|translation| translation.rewrite(request.headers_mut())).transpose();
     let translated: Option<Reply> = translated.map_err(|error| Status::bad_request(error.to_string()))?;
@@ -129,7 +130,11 @@ pub(crate) async fn forward(
         let _ = reply.extensions_mut().insert(Proxied);
         return Ok(reply);
     }
-    let Some(client) = client else { return Err(unreachable(&"an upgrade that nobody asked for")) };
+    if !upgrade {
+        return Err(unreachable(&"an upgrade that nobody asked for"));
+    }
+    // A client in this process has no connection, and takes the backend's from the response.
+    let Some(client) = client else { return Ok(response.map(|_| coracle_client::full_body(bytes::Bytes::new()))) };
     let backend = hyper::upgrade::on(&mut response);
     let stopping = registry.stopping.clone();
     Task::request("API tunnel", async move {
@@ -168,30 +173,28 @@ where
 
 async fn copy_and_shutdown<F: AsyncRead, T: AsyncWrite>(mut from: ReadHalf<F>, mut to: WriteHalf<T>, by_frames: bool) {
     // Either side may disconnect at any time.
-    if by_frames {
-        let _ = copy_frames(&mut from, &mut to).await;
-    } else {
-        let _ = copy(&mut from, &mut to).await;
-    }
+    let _ = copy(&mut from, &mut to, by_frames).await;
     let _ = to.shutdown().await;
 }
 
-/// Writes each WebSocket frame separately. The official Python client polls the socket before reading a frame, and so
-/// misses one that shares a TLS record with the previous frame.
-async fn copy_frames<F: AsyncRead, T: AsyncWrite>(
+/// With `by_frames`, writes each WebSocket frame separately. The official Python client polls the socket before reading a
+/// frame, and so misses one that shares a TLS record with the previous frame.
+async fn copy<F: AsyncRead, T: AsyncWrite>(
     from: &mut ReadHalf<F>,
     to: &mut WriteHalf<T>,
+    by_frames: bool,
 ) -> std::io::Result<()> {
     let mut frames = Frames::default();
-    let mut buffer = vec![0; FRAME_BUFFER_BYTES];
+    let mut buffer = Vec::with_capacity(FRAME_BUFFER_BYTES);
     loop {
-        let count = from.read(&mut buffer).await?;
-        let mut bytes = buffer.get(..count).unwrap_or_default();
+        buffer.clear();
+        from.read_buf(&mut buffer).await?;
+        let mut bytes = buffer.as_slice();
         if bytes.is_empty() {
             return Ok(());
         }
         while !bytes.is_empty() {
-            let (frame, rest) = bytes.split_at(frames.take(bytes));
+            let (frame, rest) = bytes.split_at(if by_frames { frames.take(bytes) } else { bytes.len() });
             to.write_all(frame).await?;
             to.flush().await?;
             bytes = rest;
