@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use coracle_api_meta::ObjectExt as _;
 use coracle_backup::remote;
 use coracle_client::Client;
-use coracle_volumes::{Handover, Placement, Sink as _, Unmet, Upload, VolumeId};
+use coracle_volumes::{Handover, Placement, Remote, Sink as _, Unmet, Upload, VolumeId};
 
 use crate::disks::{self, Disks, Refusal};
 use crate::plan::{Options, Place, Record};
@@ -29,6 +29,8 @@ pub(crate) struct Attempt {
     is_source_old: bool,
     /// The target is the original of a move that has turned back, so it is only compared.
     is_original: bool,
+    /// Both nodes are known to be newer than release 0.6.0.
+    has_drafts: bool,
     handover: Option<Handover>,
     upload: Option<Box<Upload>>,
 }
@@ -40,8 +42,11 @@ impl Attempt {
         let outline = disks::measure(client, &source)?;
         let (dir, path) = Disks::new(client, &record.to, record.options).place(volume, &outline)?;
 
+        let ends = [(&source.local.node, source.id()), (&record.to, VolumeId::Claim(dir.clone()))];
+        let has_drafts = ends.iter().all(|(node, id)| remote(client, node).probe(id).is_ok_and(|it| it.has_drafts));
+
         let attempt = Self::new(client, volume, record, Place { node: record.to.clone(), dir }, path);
-        Ok(Self { source, is_source_old: outline.needs.is_none(), ..attempt })
+        Ok(Self { source, is_source_old: outline.needs.is_none(), has_drafts, ..attempt })
     }
 
     /// Prepares the way back to the original of a move that has switched. Fails if its node does not respond.
@@ -62,6 +67,7 @@ impl Attempt {
             options: record.options,
             is_source_old: false,
             is_original: false,
+            has_drafts: false,
             handover: None,
             upload: None,
         }
@@ -73,7 +79,7 @@ impl Attempt {
         let open = || remote(&self.client, &self.source.local.node).hand_over(&self.source.group());
         let mut handover = self.handover.take().map_or_else(open, Ok)?;
 
-        upload.add(&mut self.while_wanted(&mut handover.early_pass()?))?;
+        upload.add(&mut self.while_wanted(&mut handover.early_pass(self.has_drafts)?))?;
         upload.sync()?;
 
         self.handover = Some(handover);
@@ -139,8 +145,10 @@ impl Attempt {
         // The pods are down, so both nodes walk their files at once.
         let target = remote(&self.client, &self.target.node);
         let id = VolumeId::Claim(self.target.dir.clone());
-        let copy = coracle_tasks::spawn_request_thread("outline", move || target.outline(&id))?;
-        let source = disks::measure(&self.client, &self.source)?;
+        let outline = if self.has_drafts { Remote::digests } else { Remote::outline };
+        let copy = coracle_tasks::spawn_request_thread("outline", move || outline(&target, &id))?;
+        let source = outline(&remote(&self.client, &self.source.local.node), &self.source.id());
+        let source = source.with_context(|| format!("read the volume of PVC {}", self.source.local.claim))?;
         let copy = copy.join().ok().context("reading the copy has panicked")??;
 
         let may_round = self.options.leaves_attributes && source.rounded_digest.is_some();

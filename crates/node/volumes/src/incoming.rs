@@ -61,7 +61,8 @@ pub struct Incoming {
 
 #[derive(Debug)]
 enum Phase {
-    Open,
+    New,
+    Open(tree::Draft),
     Whole { skipped_xattrs: Vec<String> },
     Failed,
 }
@@ -78,7 +79,7 @@ impl Incoming {
         remove_abandoned(parent);
 
         let (stage, lock) = create_stage(parent)?;
-        let incoming = Self { is_claim, has_only_record, stage, lock, target, phase: Phase::Open, is_on_node: false };
+        let incoming = Self { is_claim, has_only_record, stage, lock, target, phase: Phase::New, is_on_node: false };
         let files = incoming.files_in(&incoming.dir());
         match is_claim {
             // The limit comes last: where none was enforced, the volume may have outgrown its capacity.
@@ -109,17 +110,19 @@ impl Incoming {
 
 impl Sink for Incoming {
     fn add(&mut self, pass: &mut dyn Read) -> io::Result<()> {
-        if !matches!(std::mem::replace(&mut self.phase, Phase::Failed), Phase::Open) {
-            return Err(tree::pass_after_last());
-        }
+        let mut draft = match std::mem::replace(&mut self.phase, Phase::Failed) {
+            Phase::New => tree::Draft::new(self.files_in(&self.dir())),
+            Phase::Open(draft) => draft,
+            Phase::Whole { .. } | Phase::Failed => return Err(tree::pass_after_last()),
+        };
 
         // Most of a large extent bypasses a small buffer.
         let mut pass = BufReader::new(pass);
-        let (kind, skipped) = tree::unpack_pass(&mut pass, &self.files_in(&self.dir()))?;
+        let (kind, skipped) = tree::unpack_pass(&mut pass, &mut draft)?;
         wire::expect_end(&mut pass)?;
 
         self.phase = match kind {
-            tree::Pass::Early => Phase::Open,
+            tree::Pass::Early => Phase::Open(draft),
             tree::Pass::Last => Phase::Whole { skipped_xattrs: Vec::from_iter(skipped) },
         };
         Ok(())

@@ -99,4 +99,7 @@ pub struct Probe {
     /// Whether the files of a removed volume are being deleted there.
     #[serde(default)]
     pub is_freeing: bool,
+    /// Whether the node sends and receives drafts, and has [`Remote::digests`]. Release 0.6.0 does not.
+    #[serde(default)]
+    pub has_drafts: bool,
 }

@@ -5,8 +5,11 @@
 //!
 //! That tree is a volume's last pass. Early passes may come before it. They have no names at all, only the contents of
 //! numbered copies, which later passes patch. A file of the tree can take a copy as its base, wherever it has moved since.
+//! A move sends drafts in their place, which `draft` describes. A backup has none.
 
 mod blocks;
+mod children;
+mod draft;
 mod early;
 mod leases;
 mod outline;
@@ -16,8 +19,11 @@ mod scan;
 pub(crate) mod tests;
 mod unpack;
 
+use std::fs::Metadata;
 use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt as _;
 
+pub(crate) use draft::Draft;
 pub use outline::Outline;
 pub(crate) use pack::Source;
 pub use pack::pack;
@@ -37,12 +43,15 @@ const XATTR_BYTES_MAX: usize = 64 << 10;
 const XATTRS_BYTES_MAX: usize = 4 << 20;
 /// The largest file of ext4, so that a backup can be restored there.
 const FILE_BYTES_MAX: u64 = (16 << 40) - 4096;
-/// How many files early passes copy. Each takes about 100 bytes of the sender's memory.
+/// How many files early passes copy. Each takes about 100 bytes of the sender's memory, and in a draft 200 of the
+/// receiver's.
 const COPIES_MAX: u64 = 900_000;
 
 const END: u8 = 0;
 /// The first byte of an early pass. That of the last pass is the tag of a directory.
 const EARLY_PASS: u8 = 0x80;
+/// The first byte of a draft. A tree follows, of all directories and of the copies that have changed.
+const DRAFT: u8 = 0x81;
 
 /// Called for each file and block that is read. An error ends the pass.
 pub(crate) type Progress<'a> = &'a dyn Fn() -> io::Result<()>;
@@ -74,6 +83,13 @@ enum Kind {
     Device,
 }
 
+impl Kind {
+    /// Returns `None` unless extents follow.
+    fn size(&self) -> Option<u64> {
+        if let Self::File(size) | Self::Copied { size, .. } = self { Some(*size) } else { None }
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Entry {
     /// Empty for the root.
@@ -90,6 +106,13 @@ struct Entry {
 }
 
 impl Entry {
+    /// It has one name and no extended attributes.
+    fn new(name: Vec<u8>, kind: Kind, metadata: &Metadata) -> Self {
+        let modified = (metadata.mtime(), metadata.mtime_nsec() as u32);
+        let mode = metadata.mode() & 0o7777;
+        Self { name, kind, mode, uid: metadata.uid(), gid: metadata.gid(), modified, ..Self::default() }
+    }
+
     fn put(&self, out: &mut dyn Write) -> io::Result<()> {
         let (tag, size, target): (u8, u64, &[u8]) = match &self.kind {
             Kind::Directory => (1, 0, &[]),
@@ -229,7 +252,7 @@ fn walk_tree(input: &mut dyn Read, visitor: &mut dyn Visitor) -> io::Result<()> 
         if open.len() > DEPTH_MAX {
             return Err(too_deep());
         }
-        let size = if let Kind::File(size) | Kind::Copied { size, .. } = entry.kind { Some(size) } else { None };
+        let size = entry.kind.size();
         visitor.entry(entry)?;
         if let Some(size) = size {
             walk_extents(input, size, &mut buffer, visitor)?;

@@ -213,6 +213,9 @@ fn bad_requests_change_nothing(first: &Host, worker: &Host) -> Result<()> {
 
     first.fails(&format!("{MOVE} data --to worker --timeout 1ms"), "continues")?;
     first.prints(PHASES, "Copied Copied")?;
+    // Each copy has kept its connection, and has given its files their names already.
+    worker.prints("grep -shx 'backup stream' /proc/[0-9]*/task/*/comm | wc -l || true", "2")?;
+    worker.sh("test -f ssd/.incoming-*/volume/rows")?;
     first.sh(&format!("{MOVE} data --cancel"))?;
     ensure!(worker.sh(COPIES)? == "0");
     Ok(())

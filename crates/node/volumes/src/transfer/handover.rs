@@ -13,6 +13,7 @@ use crate::wire::{self, Chunks, invalid};
 /// What the client asks for. The response to `LAST` begins with a byte that says whether a pass follows.
 const EARLY: u8 = 1;
 const LAST: u8 = 2;
+const DRAFT: u8 = 3;
 /// How long one request for the last pass waits for the pods.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(1);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -22,8 +23,9 @@ pub struct Handover(pub(super) Channel);
 
 impl Handover {
     /// Returns what has changed since the pass before. The volume may be in use.
-    pub fn early_pass(&mut self) -> io::Result<impl Read> {
-        self.ask(EARLY)?;
+    /// A draft shortens the last pass, and needs [`super::Probe::has_drafts`] on both nodes.
+    pub fn early_pass(&mut self, is_draft: bool) -> io::Result<impl Read> {
+        self.ask(if is_draft { DRAFT } else { EARLY })?;
         Ok(Chunks::new(&mut self.0))
     }
 
@@ -52,6 +54,7 @@ pub(super) fn serve(
     loop {
         match wire::get(stream)? {
             [EARLY] => wire::put_chunks(stream, |pass| source.early_pass(pass, &|| session.progress()))?,
+            [DRAFT] => wire::put_chunks(stream, |pass| source.draft(pass, &|| session.progress()))?,
             [LAST] if becomes_unused(group, users)? => {
                 stream.write_all(&[1])?;
                 return wire::put_chunks(stream, |pass| source.last_pass(pass, &|| session.progress()));

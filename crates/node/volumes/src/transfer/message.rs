@@ -117,6 +117,8 @@ pub(super) enum Job {
     Probe(VolumeId),
     /// Writes an `Outline`.
     Outline(VolumeId),
+    /// Writes an `Outline` without needs. Release 0.6.0 does not know it.
+    Digests(VolumeId),
     /// Writes the passes of one volume, each when it is asked to. See `handover`.
     HandOver(Group),
     /// Ends the move of a volume, removes it unless it is being sent, and writes `null`.
@@ -137,6 +139,7 @@ impl Job {
             | Self::Try(..)
             | Self::Probe(_)
             | Self::Outline(_)
+            | Self::Digests(_)
             | Self::Remove(_) => &[],
         }
     }

@@ -39,6 +39,11 @@ impl Remote {
         self.ask(Job::Outline(id.clone()))
     }
 
+    /// Like [`Self::outline`] without the needs, which is faster. See [`Probe::has_drafts`].
+    pub fn digests(&self, id: &VolumeId) -> io::Result<Outline> {
+        self.ask(Job::Digests(id.clone()))
+    }
+
     /// Tries the disk that the new volume `id` would be on. Only a node whose [`Probe`] has a pool can do that.
     pub fn try_disk(&self, id: &VolumeId, needs: &Needs) -> io::Result<Unmet> {
         self.ask(Job::Try(id.clone(), needs.clone()))

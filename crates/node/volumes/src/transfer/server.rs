@@ -125,6 +125,9 @@ fn run(job: &Job, volumes: &Volumes, freezer: &dyn Freezer, session: &Session, a
         Job::Receive(id) => receive(volumes, id, &mut stream)?,
         Job::Probe(id) => message::put_json(&mut stream, &probe(volumes, id)?)?,
         Job::Outline(id) => message::put_json(&mut stream, &Outline::of(&volumes.path(id)?, &|| session.progress())?)?,
+        Job::Digests(id) => {
+            message::put_json(&mut stream, &Outline::digests_of(&volumes.path(id)?, &|| session.progress())?)?
+        }
         Job::HandOver(group) => handover::serve(volumes, group, freezer, session, &mut stream)?,
         Job::Try(id, needs) => message::put_json(&mut stream, &volumes.receive(id)?.try_out(needs)?)?,
         Job::Remove(id) => remove(volumes, id, session, all).and_then(|()| message::put_json(&mut stream, &()))?,
@@ -146,7 +149,7 @@ fn probe(volumes: &Volumes, id: &VolumeId) -> io::Result<Probe> {
     let pool = Some(Pool::of(nearest_existing(&parent))?.0.to_string());
     let space = Space::at(&parent)?;
     let room_bytes = if space.total == 0 { u64::MAX } else { space.free.saturating_sub(space.node_reserve()) };
-    Ok(Probe { exists: volumes.exists(id), parent, room_bytes, pool, is_freeing })
+    Ok(Probe { exists: volumes.exists(id), parent, room_bytes, pool, is_freeing, has_drafts: true })
 }
 
 fn remove(volumes: &Volumes, id: &VolumeId, session: &Session, all: &Sessions) -> io::Result<()> {

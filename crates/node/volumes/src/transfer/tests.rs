@@ -136,17 +136,17 @@ fn a_volume_is_handed_over_only_once_its_pod_is_gone() -> io::Result<()> {
 
     let mut upload = Box::new(to.upload(&data())?);
     let mut handover = from.hand_over(&Group::new(vec![data()], Vec::new()))?;
-    upload.add(&mut handover.early_pass()?)?;
+    upload.add(&mut handover.early_pass(to.probe(&data())?.has_drafts)?)?;
     upload.sync()?;
     assert!(handover.last_pass()?.is_none());
 
     fs::rename(original.join("log"), original.join("closed"))?;
     upload.add(&mut handover.last_pass()?.expect("unused"))?;
     assert_eq!(fs::read(upload.commit(&Placement::default())?.path.join("closed"))?, b"rows");
-    assert_eq!(from.outline(&data())?.digest, to.outline(&data())?.digest);
+    assert_eq!(from.outline(&data())?.digest, to.digests(&data())?.digest);
 
     fs::write(original.join("closed"), "late rows")?;
-    assert_ne!(from.outline(&data())?.digest, to.outline(&data())?.digest);
+    assert_ne!(from.digests(&data())?.digest, to.digests(&data())?.digest);
     Ok(())
 }
 

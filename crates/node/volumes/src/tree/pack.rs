@@ -1,31 +1,28 @@
 //! Reads a volume, whose files belong to a tenant and may change meanwhile.
 //!
 //! Each entry is opened once, relative to its directory, without following a symlink or entering a mount, and only as a
-//! path. All else goes through that descriptor, so a device or a FIFO is never opened.
+//! path. All else goes through that descriptor, so a device or a FIFO is never opened. A file that has not changed
+//! since an early pass is not opened at all.
 
 use std::collections::{HashMap, HashSet};
-use std::ffi::OsString;
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::fs::{Mode, OFlags, ResolveFlags};
-use rustix::io::Errno;
-
 use super::blocks::next_data;
-use super::early::Copies;
-use super::{DEPTH_MAX, EARLY_PASS, END, Entry, Kind, Progress, leases, path_of, put_extent, too_deep};
+use super::children::{self, Depth};
+use super::early::{Copies, Form};
+use super::{DRAFT, EARLY_PASS, END, Entry, Kind, Progress, leases, path_of, put_extent};
 use crate::readers::Reader;
 use crate::wire::{self, BUFFER_BYTES, invalid};
 
 /// Limit of the files with several names, which are held in memory.
 const NAMES_MAX: usize = 10_000_000;
-/// Limit of the memory for the names in a directory and in all directories above it.
-const LISTED_BYTES_MAX: usize = 512 << 20;
-const FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+/// It belongs to the host and to the last pod. The next one sets its own.
+pub(super) const SELINUX_LABEL: &str = "security.selinux";
 
 /// Writes the directory `root`. Sockets and the mounts in it are left out.
 pub fn pack(root: &Path, out: &mut dyn Write) -> io::Result<()> {
@@ -56,9 +53,16 @@ impl Source {
     pub fn early_pass(&mut self, out: &mut dyn Write, progress: Progress<'_>) -> io::Result<()> {
         out.write_all(&[EARLY_PASS])?;
         if let Some(copies) = &mut self.copies {
-            copies.update(&self.reader.root, out, progress)?;
+            copies.update(&self.reader.root, Form::Numbered, out, progress)?;
         }
         out.write_all(&0_u64.to_le_bytes())
+    }
+
+    /// Like [`Self::early_pass`], with the names and metadata of the files.
+    pub fn draft(&mut self, out: &mut dyn Write, progress: Progress<'_>) -> io::Result<()> {
+        let Some(copies) = &mut self.copies else { return self.early_pass(out, progress) };
+        out.write_all(&[DRAFT])?;
+        copies.update(&self.reader.root, Form::Draft, out, progress)
     }
 
     /// Writes all names and metadata, and the contents that no early pass has. It can be discarded and repeated.
@@ -112,16 +116,7 @@ impl Packer<'_> {
             kind = Kind::Copied { size: metadata.len(), number: copy.number };
         }
 
-        let entry = Entry {
-            name,
-            kind,
-            shared,
-            mode: metadata.mode() & 0o7777,
-            uid: metadata.uid(),
-            gid: metadata.gid(),
-            modified: (metadata.mtime(), metadata.mtime_nsec() as u32),
-            xattrs: xattrs_of(&path_of(file))?,
-        };
+        let entry = Entry { shared, xattrs: xattrs_of(&path_of(file))?, ..Entry::new(name, kind, &metadata) };
         entry.put(self.out)?;
 
         if let (Some(copy), Some(copies)) = (&copy, &mut self.copies) {
@@ -139,7 +134,18 @@ impl Packer<'_> {
     }
 
     fn add_children(&mut self, dir: &File, depth: Depth) -> io::Result<()> {
-        for_each_child(dir, depth, &mut |child, name, below| self.add(child, name, below))?;
+        let (children, below) = children::list(dir, depth)?;
+        for child in children {
+            if let Some((number, stat)) = self.copies.as_ref().and_then(|copies| copies.find_unchanged(dir, &child))
+                && self.taken.insert(number)
+            {
+                (self.progress)()?;
+                child.into_entry(Kind::Copied { size: stat.stx_size, number }, &stat).put(self.out)?;
+                wire::put_bytes(self.out, &[])?;
+            } else if let Some(file) = child.open(dir)? {
+                self.add(&file, child.name, below)?;
+            }
+        }
         self.out.write_all(&[END])
     }
 
@@ -166,49 +172,6 @@ impl Packer<'_> {
     }
 }
 
-/// What the directories above an entry take.
-#[derive(Clone, Copy)]
-pub(super) struct Depth {
-    level: usize,
-    listed_bytes: usize,
-}
-
-impl Depth {
-    pub const ROOT: Self = Self { level: 1, listed_bytes: 0 };
-}
-
-/// Opens the entries of a directory at `depth`, in the order of their names.
-pub(super) fn for_each_child(
-    dir: &File,
-    depth: Depth,
-    visit: &mut dyn FnMut(&File, Vec<u8>, Depth) -> io::Result<()>,
-) -> io::Result<()> {
-    if depth.level > DEPTH_MAX {
-        return Err(too_deep());
-    }
-
-    let mut below = Depth { level: depth.level + 1, ..depth };
-    let mut names = Vec::new();
-    for entry in std::fs::read_dir(path_of(dir))? {
-        let name = entry?.file_name();
-        below.listed_bytes += size_of::<OsString>() + name.len();
-        if below.listed_bytes > LISTED_BYTES_MAX {
-            return Err(invalid(format!("the names in a directory take more than {} MiB", LISTED_BYTES_MAX >> 20)));
-        }
-        names.push(name);
-    }
-
-    names.sort();
-    names.dedup();
-    for name in names {
-        match rustix::fs::openat2(dir, &name, FLAGS, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_XDEV) {
-            Err(Errno::NOENT | Errno::XDEV) => {}
-            child => visit(&child?.into(), name.into_vec(), below)?,
-        }
-    }
-    Ok(())
-}
-
 pub(super) fn kind_of(file: &File, metadata: &Metadata) -> io::Result<Option<Kind>> {
     Ok(Some(match metadata.file_type() {
         kind if kind.is_dir() => Kind::Directory,
@@ -228,8 +191,7 @@ pub(super) fn xattrs_of(path: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         names => names?,
     };
     let mut xattrs = Vec::new();
-    // An SELinux label belongs to the host and to the last pod. The next one sets its own.
-    for name in names.filter(|name| name != "security.selinux") {
+    for name in names.filter(|name| name != SELINUX_LABEL) {
         xattrs.extend(xattr::get_deref(path, &name)?.map(|value| (name.as_bytes().to_vec(), value)));
     }
     xattrs.sort();

@@ -129,6 +129,8 @@ fn no_stream_writes_outside_of_its_root() -> io::Result<()> {
         let stream = [entry("", Kind::Directory, 0), entries.concat(), vec![END; 2 * DEPTH_MAX]].concat();
         assert_eq!(scan(&mut &stream[..]).expect_err("rejected").kind(), io::ErrorKind::InvalidData, "{index}");
         unpack(&mut &stream[..], &new_dir(dir.path(), &index.to_string())?).expect_err("rejected");
+        let mut draft = Draft::new(new_dir(dir.path(), &format!("draft-{index}"))?);
+        unpack_pass(&mut [DRAFT].as_slice().chain(&stream[..]), &mut draft).expect_err("rejected");
     }
     let valid = [entry("", Kind::Directory, 0), entry("disk", Kind::Device, 0), link, vec![END]].concat();
     unpack(&mut &valid[..], &new_dir(dir.path(), "valid")?)?;
@@ -227,5 +229,92 @@ fn the_last_pass_has_only_the_changed_block_of_a_file_that_was_moved_and_kept_it
     assert!(packed(&to)? == packed(&from)?, "the copy differs");
     assert_eq!(scan.usage().map(|usage| usage.bytes), Some(4099 * 2000));
     scan.add(&mut &early[..]).expect_err("after the last");
+    Ok(())
+}
+
+/// Changes a name, a type or metadata as a pod might. It fails if what it picks is missing or in the way.
+fn rearrange(root: &Path, below: &mut dyn FnMut(u64) -> u64) -> io::Result<()> {
+    let names = ["a", "b", "z", ".copies", "d", "e", "d/a", "d/e", "d/e/a", "e/a", "e/b"];
+    let [one, other] = [below(11), below(11)].map(|index| root.join(names[index as usize]));
+    match below(14) {
+        0 => fs::remove_file(&one).or_else(|_| fs::remove_dir_all(&one)),
+        1..=3 => fs::rename(&one, other),
+        4 => fs::hard_link(&one, other),
+        5 => symlink("missing/file", &one),
+        6 => xattr::set(&one, "user.note", b"set"),
+        7 => xattr::remove(&one, "user.note"),
+        8 if one.is_file() => fs::set_permissions(&one, Permissions::from_mode([0o400, 0o4755][below(2) as usize])),
+        _ => {
+            fs::create_dir_all(one.with_file_name(""))?;
+            // Often only the content differs.
+            fs::write(&one, noise(below(100), below(3) as usize))?;
+            File::open(&one)?.set_modified(std::time::UNIX_EPOCH)
+        }
+    }
+}
+
+fn send_draft(source: &mut Source, draft: &mut Draft, progress: Progress<'_>) -> io::Result<()> {
+    let mut stream = Vec::new();
+    source.draft(&mut stream, progress)?;
+    scan(&mut &stream[..]).expect_err("a backup has no drafts");
+    unpack_pass(&mut &stream[..], draft).map(drop)
+}
+
+#[test]
+fn whatever_changes_during_drafts_the_copy_is_as_at_the_last_pass() -> io::Result<()> {
+    for seed in 0..300 {
+        let dir = tempfile::tempdir_in("/dev/shm")?;
+        let from = new_dir(dir.path(), "from")?;
+        let to = new_dir(dir.path(), "to")?;
+        let below = std::cell::RefCell::new(numbers(seed));
+        let change_some = |count| (0..count).for_each(|_| drop(rearrange(&from, &mut *below.borrow_mut())));
+
+        let mut source = Source::open(&from, dir.path())?;
+        let mut draft = Draft::new(to.clone());
+        change_some(20);
+        for _ in 0..2 {
+            send_draft(&mut source, &mut draft, &|| {
+                change_some(seed % 2);
+                Ok(())
+            })?;
+            change_some(12);
+        }
+
+        unpack_pass(&mut &next_pass(&mut source, Pass::Last, &|| Ok(()))?[..], &mut draft)?;
+        assert!(packed(&from)? == packed(&to)?, "seed {seed}");
+    }
+    Ok(())
+}
+
+#[test]
+fn after_a_draft_the_last_pass_touches_only_the_files_that_have_changed() -> io::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let from = new_dir(dir.path(), "from")?;
+    let to = new_dir(dir.path(), "to")?;
+    for name in ["same", "content", "mode", "old-note", "new-note"] {
+        fs::write(from.join(name), "rows")?;
+    }
+    let has_xattrs = xattr::set(from.join("old-note"), "user.note", b"old").is_ok();
+    // Only an older ctime is trusted.
+    let written = from.join("old-note").metadata()?.ctime();
+    while coracle_host::info::now_nanos() / 1_000_000_000 <= written + 1 {
+        std::thread::sleep(std::time::Duration::from_millis(50));
+    }
+
+    let mut source = Source::open(&from, dir.path())?;
+    let mut draft = Draft::new(to.clone());
+    send_draft(&mut source, &mut draft, &|| Ok(()))?;
+    // Applying the metadata again would replace this time.
+    File::open(to.join("same"))?.set_times(fs::FileTimes::new().set_accessed(std::time::UNIX_EPOCH))?;
+
+    let modified = from.join("content").metadata()?.modified()?;
+    fs::write(from.join("content"), "ROWS")?;
+    File::open(from.join("content"))?.set_modified(modified)?;
+    fs::set_permissions(from.join("mode"), Permissions::from_mode(0o751))?;
+    assert_eq!(xattr::set(from.join("new-note"), "user.note", b"new").is_ok(), has_xattrs);
+
+    unpack_pass(&mut &next_pass(&mut source, Pass::Last, &|| Ok(()))?[..], &mut draft)?;
+    assert_eq!(to.join("same").metadata()?.atime(), 0);
+    assert!(packed(&from)? == packed(&to)?, "the copy differs");
     Ok(())
 }
