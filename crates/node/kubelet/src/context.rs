@@ -49,6 +49,7 @@ pub(crate) struct Context {
     pub(crate) devices: coracle_devices::Devices,
     pub(crate) applied_cpus: crate::devices::AppliedCpus,
     pub(crate) users: UserRanges,
+    pub(crate) sandbox_probe: crate::sandbox_failures::SandboxProbe,
     pub(crate) cpu_samples: crate::api::CpuSamples,
     /// The pods that a backup has frozen, whose probes do not count.
     pub(crate) frozen: std::sync::Mutex<crate::api::backup::Frozen>,

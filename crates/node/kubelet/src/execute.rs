@@ -190,6 +190,7 @@ impl Worker {
     }
 
     async fn create_sandbox(&mut self, attempt: u32) -> bool {
+        let started = Instant::now();
         let ctx = self.ctx.clone();
         let pod = self.pod.clone();
         let prepared = async {
@@ -206,22 +207,21 @@ impl Worker {
         };
         let (config, handler) = match prepared.await {
             Ok(prepared) => prepared,
-            Err(error) => return self.sandbox_failed(&error.to_string()),
+            Err(error) => return self.sandbox_failed(started, &error.to_string()),
         };
         if let Err(error) = sandbox::create_cgroup(&self.ctx, &config).await {
             let message = format!("unable to ensure pod container exists: {error}");
             self.ctx.warning(&self.pod, None, "FailedCreatePodContainer", &message);
-            return self.sandbox_failed(&error);
+            return self.sandbox_failed(started, &error);
         }
         let sees_host = self.pod.spec.as_ref().is_some_and(|spec| spec.host_pid == Some(true));
         if let Some(stand_in) = self.ctx.config.stand_in.as_ref().filter(|_| sees_host) {
             coracle_tasks::blocking(|| stand_in.ensure_running());
         }
 
-        let created = self.ctx.runtime.run_pod_sandbox(&config, &handler).await;
-        self.sandbox_failures.record(&self.pod, created.as_ref().err());
-        match created {
+        match self.ctx.runtime.run_pod_sandbox(&config, &handler).await {
             Ok(id) => {
+                self.sandbox_failures.clear();
                 self.known_sandboxes.push(id);
                 self.resize.pod_cgroup_stale = false;
                 self.refresh_runtime_status().await;
@@ -230,7 +230,7 @@ impl Worker {
             }
             Err(error) => {
                 self.report_unready_network().await;
-                self.sandbox_failed(&error.to_string())
+                self.sandbox_failed(started, &error.to_string())
             }
         }
     }
@@ -263,10 +263,11 @@ impl Worker {
         blocking(move || sandbox::config_for(&ctx, &pod, attempt)).await
     }
 
-    fn sandbox_failed(&self, error: &str) -> bool {
+    fn sandbox_failed(&mut self, started: Instant, error: &str) -> bool {
         if !self.inbox.has_termination_request() {
             let message = format!("Failed to create pod sandbox: {error}");
             self.ctx.warning(&self.pod, None, "FailedCreatePodSandBox", &message);
+            self.sandbox_failures.record(&self.ctx, &self.pod, started, error);
         }
         false
     }

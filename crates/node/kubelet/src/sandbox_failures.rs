@@ -1,86 +1,147 @@
-//! Publishes the failure of a sandbox as a problem of the node, unless the pod itself may be the cause.
+//! Decides whether a pod that gets no sandbox is a problem of the node.
+//!
+//! A pod can break its own sandbox in many ways. So the node creates a plain sandbox, which takes nothing from that pod,
+//! and compares the results.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use coracle_api_types::Object as _;
-use coracle_cri::Error;
-use coracle_plan_pods::resources::{pod_cpu_limit, pod_memory_limit};
-use coracle_problems::{Code, Source};
+use coracle_problems::{Code, Problem, Source};
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::Pod;
+
+use crate::context::{Ctx, blocking};
+use crate::sandbox;
+use crate::worker::Worker;
 
 /// Longer than the time between two attempts, even with a plugin that hangs. A pod that has ended makes no more.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(300);
-/// With a lower limit, the sandbox's own process may not start.
-const MEMORY_BYTES_MIN: i64 = 8 << 20;
-/// The kernel may refuse the quota of a higher limit, such as `500M` in place of `500m`.
-const MILLICORES_MAX: i64 = 1_000_000_000;
-/// Parts of the names of annotations that CNI plugins read.
-const NETWORK_ANNOTATIONS: [&str; 4] = ["cni", "bandwidth", "network", "traffic"];
+/// One quick failure is usual while a CNI plugin starts, and is not worth a probe.
+const FAILING_TIME_MIN: Duration = Duration::from_secs(5);
+/// Limits the probes however many pods fail.
+const RESULT_LIFETIME: Duration = Duration::from_secs(15);
+const PROBE_NAME: &str = "coracle-probe";
+/// No Namespace can have this name, so no tenant's policies or annotations apply to the probe.
+const PROBE_NAMESPACE: &str = "coracle-probe.invalid";
 
-/// Counts the sandboxes that have got a pod network.
-static SUCCESSES: AtomicU64 = AtomicU64::new(0);
-
-/// The failed attempts of one pod, with the value of [`SUCCESSES`] at the first.
+/// The failed attempts of one pod, with the start of the first.
 #[derive(Default)]
-pub(crate) struct SandboxFailures(Option<(Source, u64)>);
+pub(crate) struct SandboxFailures(Option<(Arc<Source>, Instant)>);
+
+/// The result of the node's latest plain sandbox.
+#[derive(Default)]
+pub(crate) struct SandboxProbe(tokio::sync::Mutex<Option<(Instant, Outcome)>>);
+
+type Outcome = Result<(), String>;
 
 impl SandboxFailures {
-    /// Records the runtime's response to a request for the pod's sandbox.
-    pub(crate) fn record(&mut self, pod: &Pod, error: Option<&Error>) {
-        let Some(error) = error else {
-            if pod.spec.as_ref().is_some_and(|spec| spec.host_network != Some(true)) {
-                SUCCESSES.fetch_add(1, Ordering::Relaxed);
-            }
-            self.0 = None;
-            return;
-        };
+    /// Withdraws the problem of a pod that has got its sandbox.
+    pub(crate) fn clear(&mut self) {
+        self.0 = None;
+    }
 
-        let successes = SUCCESSES.load(Ordering::Relaxed);
-        let (source, at_first) = self.0.get_or_insert_with(|| (Source::expiring(FAILURE_LIFETIME), successes));
-        let others_start = *at_first != successes;
-        if others_start || is_special(pod) || matches!(error, Error::InvalidArgument(_) | Error::FailedPrecondition(_))
-        {
-            return source.clear();
+    /// Records the error of an attempt that began at `started`.
+    pub(crate) fn record(&mut self, ctx: &Ctx, pod: &Pod, started: Instant, error: &str) {
+        let name = format!("{}/{}", pod.namespace(), pod.name());
+        let (source, since) = self.0.get_or_insert_with(|| {
+            // This shows only if the probe hangs.
+            let source = Source::expiring(FAILURE_LIFETIME);
+            source.set(verdict(&name, error, &Err("it has not ended".to_owned())));
+            (Arc::new(source), started)
+        });
+
+        let is_being_judged = Arc::weak_count(source) > 0;
+        if since.elapsed() >= FAILING_TIME_MIN && !is_being_judged {
+            let work = judge(ctx.clone(), Arc::downgrade(source), name, error.to_owned());
+            drop(Task::request("sandbox probe", work).spawn());
         }
-
-        let cause = format!("new pods get no sandbox, such as {}/{}: {error}", pod.namespace(), pod.name());
-        source.set([Code::SandboxesFailing.because(cause)]);
     }
 }
 
-/// Returns whether the pod asks for something that can make its sandbox fail on a healthy node.
-fn is_special(pod: &Pod) -> bool {
-    let Some(spec) = &pod.spec else { return true };
-    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let mut ports = containers.flat_map(|container| container.ports.iter().flatten());
-    let mut annotations = pod.metadata.annotations.iter().flatten();
-    let has_own_context = spec.security_context.as_ref().is_some_and(|context| {
-        context.sysctls.as_ref().is_some_and(|sysctls| !sysctls.is_empty())
-            || context.se_linux_options.is_some()
-            || context.seccomp_profile.as_ref().is_some_and(|profile| profile.localhost_profile.is_some())
-    });
+async fn judge(ctx: Ctx, source: Weak<Source>, pod: String, error: String) {
+    let Some(plain) = ctx.stop.run_until_cancelled(probe(&ctx)).await else { return };
+    if let Some(source) = source.upgrade() {
+        source.set(verdict(&pod, &error, &plain));
+    }
+}
 
-    has_own_context
-        || spec.runtime_class_name.is_some()
-        || spec.host_users == Some(false)
-        || (1..MEMORY_BYTES_MIN).contains(&pod_memory_limit(pod))
-        || pod_cpu_limit(pod) > MILLICORES_MAX
-        || ports.any(|port| port.host_port.is_some_and(|port| port != 0))
-        || annotations.any(|(name, _)| NETWORK_ANNOTATIONS.iter().any(|part| name.contains(part)))
+/// Creates a plain sandbox, unless a recent result exists. After a crash, the kubelet removes it as an orphan.
+async fn probe(ctx: &Ctx) -> Outcome {
+    let mut latest = ctx.sandbox_probe.0.lock().await;
+    if let Some((at, outcome)) = &*latest
+        && at.elapsed() < RESULT_LIFETIME
+    {
+        return outcome.clone();
+    }
+
+    // With a fixed UID, a runtime that cannot remove the sandbox gets no second one.
+    let uid = format!("{:032x}", coracle_api_meta::fnv::hash64(&[ctx.config.node_name.as_bytes()]));
+    let Some(inbox) = ctx.workers.open(&uid) else {
+        let earlier = latest.as_ref().and_then(|(_, outcome)| outcome.clone().err());
+        return Err(earlier.unwrap_or_else(|| "the previous one is not removed yet".to_owned()));
+    };
+    let pod = Worker::orphan(PROBE_NAMESPACE, PROBE_NAME, &uid, Vec::new());
+    let created = create(ctx, pod.clone()).await;
+
+    inbox.post(|updates| updates.sandboxes.extend(created.clone().ok()));
+    inbox.post_removal(false);
+    let remover = Worker::new(ctx.clone(), inbox, pod, None);
+    drop(Task::request("pod worker", Box::pin(remover.run())).spawn());
+
+    let outcome = created.map(drop);
+    *latest = Some((Instant::now(), outcome.clone()));
+    outcome
+}
+
+async fn create(ctx: &Ctx, pod: Arc<Pod>) -> Result<String, String> {
+    let shared = ctx.clone();
+    let prepare = move || {
+        shared.config.logs.create_pod_dir(&pod).map_err(|error| error.to_string())?;
+        sandbox::config_for(&shared, &pod, 0).map_err(|error| error.to_string())
+    };
+    let (config, _) = blocking(prepare).await?;
+
+    sandbox::create_cgroup(ctx, &config).await?;
+    ctx.runtime.run_pod_sandbox(&config, "").await.map_err(|error| error.to_string())
+}
+
+fn verdict(pod: &str, error: &str, plain: &Outcome) -> Option<Problem> {
+    let of_plain = plain.as_ref().err()?;
+    if is_same_error(error, of_plain) {
+        return Some(Code::SandboxesFailing.because(format!("new pods get no sandbox, such as {pod}: {error}")));
+    }
+
+    // Some CNI plugins reject every pod that is not in the API.
+    let cause = format!("{pod} gets no sandbox ({error}), and a test sandbox fails in another way ({of_plain})");
+    Some(Code::SandboxesFailing.because(cause).undecided().with_remedy("run `coracle why` for that pod"))
+}
+
+/// Compares word by word. Names differ, and so do words with digits, such as IDs, addresses and times.
+fn is_same_error(of_pod: &str, of_plain: &str) -> bool {
+    let has_digit = |word: &str| word.contains(|character: char| character.is_ascii_digit());
+    let is_same = |(word, plain): (&str, &str)| word == plain || plain.contains(PROBE_NAME) || has_digit(plain);
+    let [words, plain] = [of_pod, of_plain].map(str::split_whitespace);
+    words.clone().count() == plain.clone().count() && words.zip(plain).all(is_same)
 }
 
 #[cfg(test)]
 mod tests {
+    use coracle_problems::Severity;
+
     use super::*;
 
     #[test]
-    fn a_mistyped_cpu_limit_is_no_problem_of_the_node() {
-        for (cpu, special) in [("500m", false), ("500M", true)] {
-            let container = coracle_json::json!({"name": "a", "resources": {"limits": {"cpu": cpu}}});
-            let text = coracle_json::json!({"metadata": {}, "spec": {"containers": [container]}}).to_string();
-            let pod: Pod = coracle_json::from_slice(text.as_bytes()).expect("a pod");
-            assert_eq!(is_special(&pod), special, "{cpu}");
+    fn only_an_error_that_the_plain_sandbox_shares_counts_against_the_node() {
+        let error = "sandbox \"3fa9\": [shop/web]: connection refused";
+        for (plain, expected) in [
+            (Ok(()), None),
+            (Err("sandbox \"77b0\": [coracle-probe.invalid/coracle-probe]: connection refused"), Some(Severity::Error)),
+            (Err("sandbox \"77b0\": [coracle-probe.invalid/coracle-probe]: not found"), Some(Severity::Unknown)),
+            (Err("sandbox \"77b0\":"), Some(Severity::Unknown)),
+        ] {
+            let problem = verdict("shop/web", error, &plain.map_err(str::to_owned));
+            assert_eq!(problem.map(|problem| problem.severity), expected, "{plain:?}");
         }
     }
 }

@@ -10,9 +10,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use coracle_cri::{NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus, Result};
+use coracle_problems::{Code, Source};
 use coracle_tasks::{locked, spawn_blocking};
 
 use super::Plugins;
@@ -23,6 +25,8 @@ use crate::Error;
 
 /// The node's configuration. Installers put theirs before it by a lower number.
 pub const FILE: &str = "10-coracle-chain.conflist";
+/// Longer than the time between two attempts of a pod.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The pod network of a node that runs the plugins of add-ons.
 pub struct Chain {
@@ -49,12 +53,14 @@ pub struct Delegate {
     built_in: Arc<dyn PodNetwork>,
     /// By ID. The runtime sets a sandbox up or tears it down in the end, and both remove the entry.
     expected: Mutex<BTreeMap<String, PodNetworkRequest>>,
+    /// That a second network has taken its place. The kubelet's test sandbox misses that, because it has no Pod.
+    replaced: Source,
 }
 
 impl Delegate {
     /// Wraps the built-in network.
     pub fn new(built_in: Arc<dyn PodNetwork>) -> Arc<Self> {
-        Arc::new(Self { built_in, expected: Mutex::default() })
+        Arc::new(Self { built_in, expected: Mutex::default(), replaced: Source::expiring(REFUSAL_LIFETIME) })
     }
 }
 
@@ -116,7 +122,9 @@ impl Chain {
         let ips = attached?;
         if self.addresses.refuses(request, &ips).await {
             self.plugins.detach_or_retry_later(request).await;
-            return Err(second_network(file).into());
+            let error = second_network(file);
+            self.delegate.replaced.set([Code::SandboxesFailing.because(format!("new pods get no sandbox: {error}"))]);
+            return Err(error.into());
         }
         if !has_delegated {
             coracle_tasks::warn_limited!(
@@ -139,7 +147,10 @@ impl PodNetwork for Chain {
         let conf_dir = self.conf_dir.clone();
         let list =
             spawn_blocking(move || add_ons(&conf_dir)).await.map_err(|error| Error::Cni(error.to_string()))??;
-        let Some((list, file)) = list else { return self.delegate.built_in.setup(request).await };
+        let Some((list, file)) = list else {
+            self.delegate.replaced.clear();
+            return self.delegate.built_in.setup(request).await;
+        };
 
         let attached = self.attach(request, list, &file).await;
         if attached.is_err() {

@@ -245,6 +245,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         devices,
         applied_cpus: Default::default(),
         users: crate::users::UserRanges::new(&config.root_dir),
+        sandbox_probe: Default::default(),
         cpu_samples: Default::default(),
         frozen: Default::default(),
         clock_offset: crate::clock::offset(&config.clock),
