@@ -261,7 +261,7 @@ impl Agent {
             cni::serve_plugin(&names.host, pod_network, scope).await?;
             cri::install_plugin(&config.options.cni, shim, data_dir, &names.host)?;
         }
-        let self_test = &self_test::SelfTest::start(config, names, &host.reservations.logs.pods, scope);
+        let self_test = &self_test::SelfTest::start(config, names, host.ips[0], &host.reservations.logs.pods, scope);
         let context = AgentContext {
             config,
             names,

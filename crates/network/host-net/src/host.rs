@@ -119,6 +119,28 @@ impl std::fmt::Display for FirewallFinding {
     }
 }
 
+/// What a firewall does with new connections from other machines to a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PortAccess {
+    /// It accepts them, or those of the clients that it lists for the port.
+    Open,
+    /// That depends on a rule that cannot be evaluated.
+    Unknown,
+    /// It drops all of them.
+    Blocked,
+}
+
+/// A TCP port that is not known to be open.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PortFinding {
+    /// The number of the port.
+    pub port: u16,
+    /// What the strictest firewall does.
+    pub access: PortAccess,
+    /// Names that firewall, as in `table firewalld`.
+    pub firewall: String,
+}
+
 /// The desired state of a bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BridgeSpec {

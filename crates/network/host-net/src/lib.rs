@@ -35,7 +35,7 @@ pub use error::{Error, Result};
 pub use floating::{FloatingAddresses, Interface};
 pub use host::{
     Admitted, BridgeSpec, DeviceRoute, FirewallFinding, Flow, HostAccess, HostNet, PodAttachment, PodInterface, Port,
-    VethSpec,
+    PortAccess, PortFinding, VethSpec,
 };
 pub use kernel::Kernel;
 pub use listeners::{Listener, Listeners, listening_sockets};

@@ -10,11 +10,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
 use coracle_bootstrap::Addon;
-use coracle_host_net::Kernel;
+use coracle_host_net::{Kernel, PortAccess, PortFinding};
 use coracle_instance::Scope;
+use coracle_instance::cluster_network::effective_cluster_cidr;
 use coracle_instance::nodes::DNS_PORT;
-use coracle_nft::Family;
-use coracle_problems::{Code, Findings, Part, Problem, Severity, Source};
+use coracle_problems::{Code, Findings, Part, Problem, Source};
+use ipnet::IpNet;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -40,6 +41,9 @@ pub(crate) struct SelfTest {
     name: String,
     /// Otherwise it may not be installed yet, or a NetworkPolicy may close it to the node.
     is_dns_built_in: bool,
+    address: IpAddr,
+    /// Of all nodes.
+    pod_cidrs: Vec<IpNet>,
     dirs: [PathBuf; 3],
     problems: Source,
     /// Held by the thread that writes, so that a disk which hangs costs only one.
@@ -49,11 +53,13 @@ pub(crate) struct SelfTest {
 }
 
 impl SelfTest {
-    pub fn start(config: &AgentConfig, names: &Names, pod_logs: &Path, scope: &Scope) -> Arc<Self> {
+    pub fn start(config: &AgentConfig, names: &Names, address: IpAddr, pod_logs: &Path, scope: &Scope) -> Arc<Self> {
         let test = Arc::new(Self {
             name_server: SocketAddr::new(cluster_dns(config, names)[0], DNS_PORT),
             name: format!("kubernetes.default.svc.{}", config.settings.cluster_domain),
             is_dns_built_in: config.settings.runs(Addon::Dns) && config.settings.runs(Addon::Proxy),
+            address,
+            pod_cidrs: names.pod_cidrs().into_iter().chain(effective_cluster_cidr(&config.settings).ok()).collect(),
             dirs: [config.data_dir.node(), config.data_dir.volumes(), pod_logs.to_owned()],
             problems: Source::default(),
             writer: Arc::new(Semaphore::new(1)),
@@ -88,7 +94,7 @@ impl SelfTest {
             failure(format!("cluster DNS at {} does not resolve {}", self.name_server.ip(), self.name), resolve),
             failure("the Ingress proxy does not answer".to_owned(), call),
             failure("the disk takes no write".to_owned(), self.write()),
-            blocked_ports(&ports),
+            self.blocked_ports(&ports),
         );
 
         problems.extend(unavailable_ports(&ports));
@@ -104,6 +110,23 @@ impl SelfTest {
             coracle_instance::dns_probe::resolve(self.name_server, &self.name).await.ok().context("no address")?;
         }
         Ok(())
+    }
+
+    /// The node's own call comes from loopback, which firewalls accept.
+    async fn blocked_ports(&self, ports: &IngressPorts) -> Vec<Problem> {
+        let public = Vec::from_iter(ports.values().flatten().filter(|it| !it.ip().is_loopback()).take(PORTS_MAX));
+        let Some(first) = public.first() else { return Vec::new() };
+        let address = if first.ip().is_unspecified() { self.address } else { first.ip() };
+        let numbers = Vec::from_iter(public.iter().map(|address| address.port()));
+
+        let read = async { Kernel::new()?.port_findings(address, &numbers, &self.pod_cidrs).await };
+        let reason = match tokio::time::timeout(CHECK_TIME_MAX, read).await {
+            Ok(Ok(findings)) => return findings.into_iter().map(firewall_problem).collect(),
+            Ok(Err(error)) => error.chain(),
+            Err(_) => format!("its rules were not listed within {CHECK_TIME_MAX:?}"),
+        };
+        let problem = Code::IngressPortBlocked.because(format!("the firewall was not checked: {reason}"));
+        vec![problem.with_remedy("run `coracle doctor` on that node").undecided()]
     }
 
     async fn write(&self) -> Result<()> {
@@ -157,25 +180,17 @@ fn unavailable_ports(ports: &IngressPorts) -> Vec<Problem> {
     failures.into_iter().take(PORTS_MAX).map(problem).collect()
 }
 
-/// The node's own call comes from loopback, which firewalls accept.
-async fn blocked_ports(ports: &IngressPorts) -> Vec<Problem> {
-    let public = Vec::from_iter(ports.values().flatten().filter(|address| !address.ip().is_loopback()).take(PORTS_MAX));
-    let Some(first) = public.first() else { return Vec::new() };
-    let numbers = Vec::from_iter(public.iter().map(|address| address.port()));
-    let read = async { Kernel::new()?.blocked_ports(Family::of(first.ip()), &numbers).await };
-
-    let problem = |(port, table): (u16, String)| {
-        let cause = format!("the firewall (table {table}) drops connections from other machines to port {port}");
-        let remedy = format!("open the port for the Ingress proxy, for example with `ufw allow {port}/tcp`");
-        Code::IngressPortBlocked.because(cause).about(port).with_remedy(remedy)
-    };
-    match read.await {
-        Ok(blocked) => blocked.into_iter().map(problem).collect(),
-        Err(error) => {
-            let cause = format!("the firewall was not checked: {}", error.chain());
-            vec![Problem { severity: Severity::Unknown, ..Code::IngressPortBlocked.because(cause) }]
-        }
+fn firewall_problem(PortFinding { port, access, firewall }: PortFinding) -> Problem {
+    if access != PortAccess::Blocked {
+        let cause = format!("port {port} was not checked: the firewall ({firewall}) has rules that may close it");
+        let remedy = "connect to the port from another machine, or open it with a rule that comes first";
+        return Code::IngressPortBlocked.because(cause).about(port).with_remedy(remedy).undecided();
     }
+
+    let cause = format!("the firewall ({firewall}) drops connections from other machines to port {port}");
+    let remedy =
+        format!("open the port, for example with `ufw allow {port}/tcp` or `firewall-cmd --add-port={port}/tcp`");
+    Code::IngressPortBlocked.because(cause).about(port).with_remedy(remedy)
 }
 
 async fn call_ingress(ports: &IngressPorts) -> Result<()> {

@@ -17,7 +17,7 @@ mod openings;
 mod plan;
 mod trusted;
 
-pub(super) use self::inbound::blocked_ports;
+pub(super) use self::inbound::port_findings;
 use self::nftables::Table;
 pub(super) use self::trusted::sync_guard;
 use crate::host::{Admitted, FirewallFinding};

@@ -32,7 +32,7 @@ use crate::host::{
     Admitted, BridgeSpec, DeviceRoute, FirewallFinding, Flow, HostNet, PodAttachment, PodInterface, Port, VethSpec,
 };
 use crate::netlink::{Connection, Nftables, Route, Socket};
-use crate::{Error, HostAccess, Opening, Result, RouteEntry, RouteTable, RulesetEvents};
+use crate::{Error, HostAccess, Opening, PortFinding, Result, RouteEntry, RouteTable, RulesetEvents};
 
 /// A transaction is sent as one datagram, so the send buffer must hold all of it.
 const TRANSACTION_BYTES_MAX: usize = 256 << 20;
@@ -81,10 +81,11 @@ impl Kernel {
         pod::enable_loopback(&pod::open(netns)?, netns).await
     }
 
-    /// Returns those of the TCP ports that a firewall certainly closes to other machines, each with its nftables table.
+    /// Returns those of the TCP ports that a firewall closes, or may close, to clients outside of `pod_cidrs`.
+    /// The clients arrive on the interface of `address`, or on that of a default route.
     #[coracle_tasks::boxed]
-    pub async fn blocked_ports(&self, family: Family, ports: &[u16]) -> Result<Vec<(u16, String)>> {
-        Ok(Vec::from_iter(firewall::blocked_ports(&self.nftables, family.into(), ports).await?))
+    pub async fn port_findings(&self, address: IpAddr, ports: &[u16], pod_cidrs: &[IpNet]) -> Result<Vec<PortFinding>> {
+        firewall::port_findings(&self.nftables, &self.route, address, ports, pod_cidrs).await
     }
 
     /// Reports the firewalls that would block pods, and whether Coracle handles each. Changes nothing.

@@ -96,6 +96,13 @@ pub(crate) struct RuleInfo {
     pub comment: Option<String>,
 }
 
+pub(crate) struct ElementInfo {
+    pub key: Vec<u8>,
+    pub ends_interval: bool,
+    /// The attributes of its value, in a map.
+    pub data: Vec<u8>,
+}
+
 pub(crate) struct Nftables(Connection);
 
 impl Nftables {
@@ -146,11 +153,21 @@ impl Nftables {
     }
 
     pub(crate) async fn set_keys(&self, family: Family, table: &str, name: &str) -> Result<Vec<Vec<u8>>> {
+        Ok(self.set_elements(family, table, name).await?.into_iter().map(|element| element.key).collect())
+    }
+
+    pub(crate) async fn set_elements(&self, family: Family, table: &str, name: &str) -> Result<Vec<ElementInfo>> {
+        const INTERVAL_END: u32 = 1;
         let selector = Attrs::new().text(TABLE, table).text(set::NAME, name);
         let listed = self.list(libc::NFT_MSG_GETSETELEM, family, selector).await?;
         let elements =
             listed.iter().filter_map(|attrs| wire::attribute(attrs, element::LIST)).flat_map(wire::attributes);
-        Ok(elements.map(|(_, attrs)| wire::value_in(attrs, element::KEY).to_vec()).collect())
+        let elements = elements.map(|(_, attrs)| ElementInfo {
+            key: wire::value_in(attrs, element::KEY).to_vec(),
+            ends_interval: wire::number(attrs, element::FLAGS) == Some(INTERVAL_END),
+            data: wire::attribute(attrs, element::DATA).unwrap_or_default().to_vec(),
+        });
+        Ok(elements.collect())
     }
 
     /// Applies all of the transaction or nothing.

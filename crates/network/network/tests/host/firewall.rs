@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_cri::{PodNetwork, PodNetworkRequest, PortMapping, Protocol};
+use coracle_host_net::PortAccess::{Blocked, Open, Unknown};
 use coracle_host_net::lab::Namespace;
-use coracle_host_net::{FirewallFinding, HostAccess, HostNet, Kernel, Opening};
+use coracle_host_net::{FirewallFinding, HostAccess, HostNet, Kernel, Opening, PortAccess};
 use coracle_network::{Config, Network, OpenToPods, Proto, reset};
 use coracle_testkit::wait_for;
 use tempfile::TempDir;
@@ -119,6 +120,23 @@ impl Lab {
         self.with_kernel(async |kernel| kernel.firewall_findings().await.expect("findings"))
     }
 
+    /// Returns the verdict on a port of the host, for clients outside.
+    fn access(&self, port: u16) -> PortAccess {
+        let pods = ["10.244.0.0/16".parse().expect("CIDR")];
+        let found =
+            self.with_kernel(async move |kernel| kernel.port_findings([192, 0, 2, 1].into(), &[port], &pods).await);
+        found.expect("findings").first().map_or(Open, |finding| finding.access)
+    }
+
+    /// Checks the verdict on port 81, and that a real connection agrees with it.
+    fn assert_access(&self, script: &str, expected: PortAccess) {
+        self.sh(script);
+        assert_eq!(self.access(81), expected, "{script}");
+        if expected != Unknown {
+            assert_eq!(self.outside.call_tcp("192.0.2.1:81").starts_with("host"), expected == Open, "{script}");
+        }
+    }
+
     /// Waits until every path of pod traffic works.
     fn assert_connected(&self, case: &str) {
         let paths = [
@@ -136,7 +154,7 @@ impl Lab {
     }
 
     /// The firewall is reported, lets pods through, and is as before after a reset.
-    fn check(mut self, script: &str) {
+    fn check(&mut self, script: &str) {
         self.sh(script);
         let before = self.sh(DUMP);
         let findings = self.findings();
@@ -219,6 +237,50 @@ fn the_firewall_decides_on_the_ports_that_coracle_does_not_serve() {
 }
 
 #[test]
+fn the_verdict_on_a_port_follows_nftables() {
+    let lab = Lab::new();
+    for (rules, expected) in [
+        ("tcp dport { 22, 81 } accept", Open),
+        ("tcp dport { 22, 443 } accept", Blocked),
+        ("tcp dport { 22, 70-90 } accept", Open),
+        ("tcp dport { 22, 70-80, 82-90 } accept", Blocked),
+        ("tcp dport != { 22, 81 } accept; tcp dport != 80-82 accept", Blocked),
+        ("tcp dport vmap { 22 : drop, 81 : accept }", Open),
+        ("ct state vmap { established : accept, invalid : drop }; ct status dnat accept", Blocked),
+        ("iifname { lo, docker0 } accept; ip saddr 10.244.2.0/23 accept; meta nfproto ipv6 accept", Blocked),
+        ("ip saddr { 203.0.113.1, 203.0.113.9 } drop; iif uplink fib daddr type local accept", Open),
+        ("ip saddr 192.0.2.0/24 tcp dport 81 accept", Open),
+        ("ip saddr 203.0.113.0/24 accept", Unknown),
+        ("meta mark 1 drop; accept", Unknown),
+        ("meta l4proto . th dport { tcp . 22 } accept", Unknown),
+    ] {
+        let chain = format!("type filter hook input priority 0; {rules}; meta l4proto tcp reject with tcp reset");
+        lab.assert_access(&format!("nft 'flush ruleset; table inet wall {{ chain base {{ {chain}; }}; }}'"), expected);
+    }
+}
+
+#[test]
+fn the_verdict_on_a_port_follows_both_backends_of_iptables() {
+    for backend in ["nft", "legacy"] {
+        let lab = Lab::new();
+        lab.sh(&format!("iptables-{backend} -A INPUT -p tcp -j REJECT --reject-with tcp-reset"));
+        // Each rule goes before the earlier ones.
+        for (rule, expected) in [
+            ("-m state --state ESTABLISHED -j ACCEPT", Blocked),
+            ("! -i up+ -j ACCEPT", Blocked),
+            ("-s 10.244.1.0/24 -j ACCEPT", Blocked),
+            ("-p tcp -m multiport --dports 22,82:90 -j ACCEPT", Blocked),
+            ("-m mark --mark 1 -j ACCEPT", Unknown),
+            ("-p tcp --syn --dport 80:81 -m addrtype --dst-type LOCAL -m comment --comment -j -j ACCEPT", Open),
+            ("-s 203.0.113.1 -j DROP", Open),
+            ("-p tcp ! --syn -m state --state NEW -j DROP", Open),
+        ] {
+            lab.assert_access(&format!("iptables-{backend} -I INPUT {rule}"), expected);
+        }
+    }
+}
+
+#[test]
 fn a_host_port_leaves_a_program_its_port() {
     let mut lab = Lab::new();
     lab.start();
@@ -271,10 +333,13 @@ fn iptables_can_save_and_restore_our_rules() {
 #[test]
 fn ufw_with_its_defaults() {
     // ufw also writes sysctls, of which some are not per namespace.
-    Lab::new().check(
+    let mut lab = Lab::new();
+    lab.check(
         "cp -a /etc/ufw /run/ufw; : >/run/ufw/sysctl.conf; mount --bind /run/ufw /etc/ufw
          ufw logging off; ufw --force enable",
     );
+    assert_eq!(lab.access(81), Blocked);
+    lab.assert_access("ufw limit 81/tcp", Open);
 }
 
 #[test]
@@ -328,6 +393,7 @@ fn firewalld_trusts_the_bridge_across_reloads_and_restarts() {
         let admitted = lab.with_kernel(async move |kernel| kernel.set_openings("coracle0", &desired, &openings).await);
         assert_eq!(admitted.expect("openings").unhandled, []);
         assert_eq!(lab.sh(opened).trim(), expected);
+        assert_eq!([22, 81].map(|port| lab.access(port)), [Open, Blocked]);
     }
     lab.reset();
     assert_eq!(trusted(&lab).as_deref(), Ok(""));

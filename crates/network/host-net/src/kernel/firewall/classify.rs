@@ -7,7 +7,7 @@ use crate::netlink::wire::{attribute, attributes, number, text, value_in};
 
 const PROTOCOLS: [u8; 2] = [6, 17];
 /// The bit of `new` in `ct state`, and in the state mask of the `conntrack` match.
-const STATE_NEW: u8 = 8;
+pub(super) const STATE_NEW: u8 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Classified {
@@ -20,12 +20,11 @@ pub(super) struct Classified {
 
 /// What the last load put into the register.
 #[derive(Clone, Copy)]
-pub(super) enum Loaded {
+enum Loaded {
     InterfaceName,
     InterfaceIndex,
     Family,
     Protocol,
-    DestinationPort,
     /// `ct state`, and whether the mask keeps `new`.
     State(bool),
     Other,
@@ -33,7 +32,7 @@ pub(super) enum Loaded {
 
 impl Loaded {
     /// Returns what is in the register after a `bitwise` expression.
-    pub(super) fn masked(self, bitwise: &[u8]) -> Self {
+    fn masked(self, bitwise: &[u8]) -> Self {
         let keeps_new = value_in(bitwise, 4).first_chunk().is_some_and(|mask| has_new(u32::from_ne_bytes(*mask)));
         if let Self::State(_) = self { Self::State(keeps_new) } else { Self::Other }
     }
@@ -60,7 +59,7 @@ pub(super) fn classify(expressions: &[u8], interface: Option<&str>) -> Classifie
                     Loaded::Family => true,
                     Loaded::Protocol => !equal || PROTOCOLS.iter().any(|protocol| operand == [*protocol]),
                     Loaded::State(keeps_new) => keeps_new != equal,
-                    Loaded::DestinationPort | Loaded::Other => false,
+                    Loaded::Other => false,
                 };
             }
             "match" => match (text(data, 1).as_str(), attribute(data, 3).unwrap_or_default()) {
@@ -80,9 +79,8 @@ pub(super) fn classify(expressions: &[u8], interface: Option<&str>) -> Classifie
     rule
 }
 
-pub(super) fn load(expression: &str, data: &[u8]) -> Loaded {
+fn load(expression: &str, data: &[u8]) -> Loaded {
     const NETWORK_HEADER: u32 = 1;
-    const TRANSPORT_HEADER: u32 = 2;
     match (expression, number(data, 2)) {
         ("meta", Some(4 | 5)) => Loaded::InterfaceIndex,
         ("meta", Some(6 | 7)) => Loaded::InterfaceName,
@@ -92,9 +90,6 @@ pub(super) fn load(expression: &str, data: &[u8]) -> Loaded {
         // `ip protocol` and `ip6 nexthdr`.
         ("payload", Some(NETWORK_HEADER)) if matches!((number(data, 3), number(data, 4)), (Some(9 | 6), Some(1))) => {
             Loaded::Protocol
-        }
-        ("payload", Some(TRANSPORT_HEADER)) if (number(data, 3), number(data, 4)) == (Some(2), Some(2)) => {
-            Loaded::DestinationPort
         }
         _ => Loaded::Other,
     }
@@ -122,7 +117,7 @@ pub(super) fn conntrack_selects_new(info: &[u8]) -> Option<bool> {
     (flags & !STATE_ALIAS == STATE).then(|| has_new(states.into()) != (inverted & STATE != 0))
 }
 
-pub(super) fn has_new(states: u32) -> bool {
+fn has_new(states: u32) -> bool {
     states & u32::from(STATE_NEW) != 0
 }
 

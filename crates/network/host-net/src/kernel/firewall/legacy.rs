@@ -47,9 +47,17 @@ impl Family {
         legacy
     }
 
-    pub(super) async fn chains(self, interface: Option<&str>) -> Result<Chains> {
+    pub(super) fn ip_family(self) -> coracle_nft::Family {
+        if self.program == "iptables" { coracle_nft::Family::Ip } else { coracle_nft::Family::Ip6 }
+    }
+
+    pub(super) async fn listing(self) -> Result<String> {
         let output = program::run(&self.find_program().await?, &[WAIT, "-S"]).await?;
-        Ok(parse(&String::from_utf8_lossy(&output.stdout), interface))
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    pub(super) async fn chains(self, interface: Option<&str>) -> Result<Chains> {
+        Ok(parse(&self.listing().await?, interface))
     }
 
     pub(super) async fn admit(self, interface: &str, access: HostAccess, admitted: &mut Admitted) -> Result<usize> {
@@ -71,9 +79,8 @@ impl Family {
         if desired.is_empty() && self.find_program().await.is_err() {
             return Ok(0);
         }
-        let family = if self.program == "iptables" { coracle_nft::Family::Ip } else { coracle_nft::Family::Ip6 };
         let chains = self.chains(None).await?;
-        let edits = openings::plan(&chains, Some(family), owner, desired);
+        let edits = openings::plan(&chains, Some(self.ip_family()), owner, desired);
         for edit in &edits {
             let matches = edit.rule.iptables_matches();
             let comment = edit.rule.comment(owner);
@@ -148,7 +155,7 @@ fn rule(mut words: &[&str], interface: Option<&str>) -> Rule {
 }
 
 /// Splits a line at spaces outside double quotes.
-fn split(line: &str) -> Vec<String> {
+pub(super) fn split(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
     let mut quoted = false;
