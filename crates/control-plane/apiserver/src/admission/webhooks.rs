@@ -42,7 +42,7 @@ impl From<Status> for Failure {
 
 /// The webhook configurations of one kind, and the compiled state of each of their hooks, in order.
 pub(crate) struct Configurations {
-    objects: Vec<Value>,
+    pub(super) objects: Vec<Value>,
     compiled_hook: Vec<CompiledHook>,
 }
 
@@ -57,8 +57,8 @@ struct CompiledHook {
 
 /// All webhook configurations, reloaded when one changes.
 pub(crate) struct Webhooks {
-    mutating: Derived<Configurations>,
-    validating: Derived<Configurations>,
+    pub(super) mutating: Derived<Configurations>,
+    pub(super) validating: Derived<Configurations>,
 }
 
 impl Webhooks {

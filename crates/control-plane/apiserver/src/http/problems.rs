@@ -43,7 +43,7 @@ async fn probe(server: &Server) {
 
 fn unavailable(server: &Server, name: &str) -> Option<Problem> {
     let service = storage::parse(&server.store.local_get(&Key::new(API_SERVICES, name))?.value).ok()?;
-    let mut conditions = service["status"]["conditions"].as_array().into_iter().flatten();
+    let mut conditions = service["status"]["conditions"].items().iter();
     let condition = conditions.find(|condition| condition["type"] == "Available");
     let reason = condition.map_or("it has not responded yet", |condition| condition.str_at(&["message"]));
 

@@ -50,11 +50,12 @@ providers() {
 
 benchmark() { coracle doctor --security --data-dir data | awk -v ids="^($1)$" '$2 ~ ids { print $1 }' | xargs; }
 
-# usage: webhook GROUP RESOURCE OPERATION
+# usage: webhook GROUP RESOURCE OPERATION [CONDITION]
 webhook() {
   kubectl apply -f - <<END
 {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: $2},
   webhooks: [{name: $2.shop.test, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {url: 'https://127.0.0.1:1'},
+    matchConditions: [{name: only, expression: "${4:-true}"}],
     rules: [{apiGroups: ['$1'], apiVersions: [v1], resources: [$2], operations: [$3]}]}]}
 END
 }
@@ -99,13 +100,14 @@ says 'pass pass fail pass' benchmark '1.1.1|1.1.21|1.2.27|4.1.9'
 kubectl run odd --image busybox:1 --overrides \
   '{"spec": {"nodeName": "first", "securityContext": {"sysctls": [{"name": "net.ipv4.tcp_syncookies", "value": "x"}]}}}'
 webhook shop.test databases CREATE
+webhook '' pods CREATE "object.metadata.namespace == 'shop' || 'shop' in object.metadata.labels"
 kubectl -n kube-system create configmap coredns-custom
 providers '{aescbc: {keys: [{name: a, secret: c2hvcnQ=}]}}, '
 chmod 666 config/*.yaml config/kubelet/*
 mount -t tmpfs -o ro tmpfs backups
 nft 'add table inet test; add chain inet test user; add chain inet test input { type filter hook input priority 0; policy drop; }
   add rule inet test input iif lo accept; add rule inet test input ct state established accept
-  add rule inet test input jump user; add rule inet test user tcp dport 22 accept'
+  add rule inet test input jump user; add rule inet test user tcp dport { 22, 8000-8080 } accept'
 kubectl create -f - <<END
 {apiVersion: v1, kind: Node, metadata: {name: twin}, spec: {podCIDR: $(kubectl get node first -o 'jsonpath={.spec.podCIDR}')},
   status: {addresses: [{type: InternalIP, address: 192.0.2.99}]}}
@@ -113,6 +115,7 @@ END
 reports PodNetworkDegraded 'of node twin: it overlaps'
 kubectl delete node twin
 reports WebhookDown 'webhook databases.shop.test'
+reports WebhookDown 'webhook pods.shop.test'
 reports ConfigIgnored 'coredns-custom has no effect'
 reports ConfigRejected 'keeping the previous configuration'
 reports BackupFailing 'the latest automatic backup failed'
@@ -123,7 +126,7 @@ eventually status
 second=$PWD/data/local-nodes/node-2
 says 'yes, ' nsenter -t "$(cat "$second/lock")" -n -m coracle net status --data-dir "$second"
 
-kubectl delete validatingwebhookconfiguration/databases
+kubectl delete validatingwebhookconfiguration/{databases,pods}
 kubectl -n kube-system delete configmap coredns-custom
 providers "{aescbc: {keys: [{name: a, secret: $(head -c 32 /dev/urandom | base64)}]}}, "
 umount -l backups
@@ -135,7 +138,7 @@ nft delete table inet test
 : The node is cut off, its disk is full, and other programs have its port, its tables and its CNI configuration.
 echo '{"cniVersion": "1.0.0", "name": "stale", "type": "multus-shim"}' >cni/00-multus.conf
 install /bin/false plugins/multus-shim
-kubectl run plain --image busybox:1 --overrides '{"spec": {"nodeName": "first"}}' -- sleep 1000
+kubectl run plain --image busybox:1 --annotations shop.test/network=a --overrides '{"spec": {"nodeName": "first"}}' -- sleep 1000
 ip rule add to "$(kubectl get node node-2 -o 'jsonpath={.spec.podCIDR}')" blackhole priority 7
 nft 'add table inet test; add chain inet test input { type filter hook input priority -10; }
   add rule inet test input tcp dport 80 reject with tcp reset'
@@ -151,10 +154,10 @@ kubectl create -f - <<END
 {apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.away.test},
   spec: {group: away.test, version: v1, groupPriorityMinimum: 9, versionPriority: 9, service: {namespace: default, name: away}}}
 END
-webhook '' pods CREATE
+webhook '' pods CREATE "request.namespace != 'kube-system'"
 webhook storage.k8s.io storageclasses CREATE
 kubectl delete storageclass local-path
-reports SandboxesFailing 'new pods get no sandbox, such as default/plain'
+reports SandboxesFailing 'new pods get no sandbox, such as default/'
 reports PodNetworkDown 'Probing the pod network of node node-2 failed'
 reports IngressFailing 'the Ingress proxy does not answer: port 80'
 reports IngressPortUnavailable 'the Ingress proxy does not serve port 443'
@@ -183,6 +186,10 @@ nft delete table inet test
 umount -l data/volumes
 kubectl delete apiservice/v1.away.test validatingwebhookconfiguration/{pods,storageclasses}
 recovers
+
+: The test sandboxes leave nothing behind.
+kubectl delete pod odd
+eventually exits 1 '' compgen -G '/var/log/pods/coracle-probe*'
 
 : The Ingress proxy hangs. It is replaced after half a minute, so all readers ask at once.
 pgrep -f '^coracle ingress-proxy' --parent "$server" | xargs kill -STOP
