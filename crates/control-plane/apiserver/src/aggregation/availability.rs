@@ -149,7 +149,9 @@ pub(super) async fn set(ctx: &Ctx, name: &str, condition: &Condition) -> Result<
     if with_condition(&current, condition) == current {
         return Ok(());
     }
-    if condition.status == "False" {
+    // Source: `SetUnavailableCounter`.
+    let is_available = |it: &Value| it["type"] == "Available" && it["status"] == "True";
+    if condition.status == "False" && current.items_at(&["status", "conditions"]).iter().any(is_available) {
         let labels = format!("name=\"{name}\",reason=\"{}\"", condition.reason);
         ctx.registry.metrics.unavailable.add(labels);
     }

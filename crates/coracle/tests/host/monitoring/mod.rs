@@ -17,6 +17,12 @@ const EXPECTED: &[(&str, &str)] = &[
     (r#"sum(up{job="kube-dns"})"#, "2"),
     (r#"sum(up{job="chart-coredns"})"#, "2"),
     (r#"sum(up{job=~"kubelet.*"})"#, "10"),
+    // The standard alerts need these labels. Without one of the buckets, the burn rate of reads has no value.
+    (r#"group(apiserver_request_sli_duration_seconds_bucket{verb="LIST", scope="cluster", le=~"30(.0)?"})"#, "1"),
+    (r#"group(apiserver_request_sli_duration_seconds_bucket{verb="LIST", scope="namespace", le=~"5(.0)?"})"#, "1"),
+    (r#"group(apiserver_request_sli_duration_seconds_bucket{verb="POST", le=~"1(.0)?"})"#, "1"),
+    (r#"group(rest_client_requests_total{job="apiserver", code="200"})"#, "1"),
+    (r#"count(kubelet_running_pods * on (instance) group_left (node) kubelet_node_name{node!=""})"#, "2"),
     ("min(up)", "1"),
     ("min(kubernetes_healthcheck)", "1"),
     (r#"scheduler_scheduling_attempt_duration_seconds_count{result="scheduled"}"#, "1"),

@@ -67,6 +67,19 @@ fn problems(text: &str) -> Vec<String> {
     problems
 }
 
+async fn only_the_loss_of_an_available_server_is_counted(admin: &dyn coracle_client::Transport) {
+    const STATUS: &str = "/apis/apiregistration.k8s.io/v1/apiservices/v1.away.example.com/status";
+    let lost = "\naggregator_unavailable_apiservice_total{name=\"v1.away.example.com\",reason=\"ServiceNotFound\"} 1\n";
+    let shows = async |path: &str, text: &str| get(admin, path).await.1.contains(text);
+    crate::serving::until("the server is checked", || shows(STATUS, "ServiceNotFound")).await;
+    assert!(!shows("/metrics", lost).await, "it has never been available");
+
+    let available = get(admin, STATUS).await.1.replace("\"False\"", "\"True\"");
+    assert_eq!(send(admin, Method::PUT, STATUS, available).await.status(), 200);
+    crate::serving::until("the loss is counted", || shows("/metrics", lost)).await;
+    crate::serving::until("the loss is stored", || shows(STATUS, "\"False\"")).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_use_valid_exposition_format() {
     let cluster = Cluster::start().await;
@@ -85,8 +98,7 @@ async fn metrics_use_valid_exposition_format() {
     let shows = async |line: &str| get(&admin, "/metrics").await.1.contains(line);
     crate::serving::until("the failed handshake is counted", || shows("\napiserver_tls_handshake_errors_total 1\n"))
         .await;
-    let lost = "\naggregator_unavailable_apiservice_total{name=\"v1.away.example.com\",reason=\"ServiceNotFound\"} 1\n";
-    crate::serving::until("the missing server is counted", || shows(lost)).await;
+    only_the_loss_of_an_available_server_is_counted(&admin).await;
     let (_, text) = get(&admin, "/metrics").await;
     assert_eq!(problems(&text), Vec::<String>::new());
     for line in [
