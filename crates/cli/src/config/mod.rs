@@ -248,7 +248,7 @@ pub fn record_of(pid: u32, data_dir: &DataDir) -> Result<RunningFlags> {
 pub fn record(data_dir: &DataDir) -> Option<RunningFlags> {
     let last = compare_with_last_start(data_dir);
     let current = current()?;
-    save(&RunningFlags { inputs: current.inputs(), ..current.record() }, data_dir);
+    save(&RunningFlags { inputs: current.inputs(), withheld: current.withheld(), ..current.record() }, data_dir);
     last
 }
 

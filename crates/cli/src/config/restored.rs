@@ -63,12 +63,20 @@ impl Resolved {
 
     /// Returns the files that a backup is to hold, by their paths as the settings have them.
     pub(super) fn inputs(&self) -> BTreeMap<String, PathBuf> {
+        self.files_of(&[InBackup::Restored, InBackup::Listed])
+    }
+
+    /// Returns the files that no backup may hold.
+    pub(super) fn withheld(&self) -> Vec<PathBuf> {
+        self.files_of(&[InBackup::Withheld]).into_values().collect()
+    }
+
+    fn files_of(&self, choices: &[InBackup]) -> BTreeMap<String, PathBuf> {
         let keys = Keys::of(self.kind);
-        let is_saved =
-            |key: &str| matches!(keys.declaration(key).in_backup(), Some(InBackup::Restored | InBackup::Listed));
+        let is_chosen = |key: &str| keys.declaration(key).in_backup().is_some_and(|it| choices.contains(&it));
 
         let mut inputs = BTreeMap::new();
-        for setting in self.settings.iter().filter(|it| is_saved(&it.key)) {
+        for setting in self.settings.iter().filter(|it| is_chosen(&it.key)) {
             let Some(argument) = keys.find_input(&setting.key) else { continue };
             let named = setting.values.iter().flat_map(|value| paths::find(argument, value));
             inputs.extend(named.filter_map(|path| Some((path.to_owned(), std::path::absolute(path).ok()?))));

@@ -52,6 +52,9 @@ pub struct RunningFlags {
     /// The files and directories that a backup is to hold: the absolute path of each value that names one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub inputs: BTreeMap<String, PathBuf>,
+    /// The files that no backup may hold, even if they are in a directory of `inputs`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub withheld: Vec<PathBuf>,
 }
 
 impl RunningFlags {

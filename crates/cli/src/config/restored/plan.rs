@@ -128,6 +128,7 @@ mod tests {
         let names = ["audit-policy-file", "backup-key-file", "encryption-provider-config", "s3-credentials-file"];
         let resolved = resolve(Some(Kind::Up), names.map(|name| format!("--{name}={name}")).into(), Location::None)?;
         assert_eq!(Vec::from_iter(resolved.inputs().into_keys()), ["audit-policy-file"]);
+        assert_eq!(resolved.withheld().len(), 3);
         Ok(())
     }
 

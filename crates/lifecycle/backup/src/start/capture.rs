@@ -21,7 +21,8 @@ const DEPTH_MAX: usize = 8;
 pub(super) fn capture(flags: &RunningFlags) -> SavedStart {
     let settings = flags.settings.iter().map(|setting| (setting.key.clone(), setting.values.clone())).collect();
     let start = SavedStart { version: VERSION, command: flags.command.clone(), settings, ..SavedStart::default() };
-    let mut capture = Capture { start, names: BTreeMap::new(), bytes_left: BYTES_MAX };
+    let withheld = flags.withheld.iter().filter_map(|path| path.canonicalize().ok()).collect();
+    let mut capture = Capture { start, withheld, names: BTreeMap::new(), bytes_left: BYTES_MAX };
 
     for (value, path) in &flags.inputs {
         if let Some(name) = capture.add(path, &[]) {
@@ -33,6 +34,7 @@ pub(super) fn capture(flags: &RunningFlags) -> SavedStart {
 
 struct Capture {
     start: SavedStart,
+    withheld: Vec<PathBuf>,
     /// The name of each path's copy, or `None` if there is no copy.
     names: BTreeMap<PathBuf, Option<String>>,
     bytes_left: u64,
@@ -88,8 +90,9 @@ impl Capture {
             self.start.dirs.insert(name.to_owned());
             for entry in path.read_dir()? {
                 let entry = entry?;
+                let is_withheld = entry.path().canonicalize().is_ok_and(|path| self.withheld.contains(&path));
                 // A mounted ConfigMap has a second copy of its files under such names.
-                if !entry.file_name().as_encoded_bytes().starts_with(b"..") {
+                if !is_withheld && !entry.file_name().as_encoded_bytes().starts_with(b"..") {
                     self.copy(&entry.path(), &format!("{name}/{}", entry.file_name().display()), depth + 1)?;
                 }
             }

@@ -2,13 +2,18 @@
 
 use coracle_api_meta::{ObjectExt as _, Value, yaml};
 
-/// The keys of admission, authorization and egress configurations, and of kubeconfigs, whose value is a path.
-const KEYS: [&str; 9] = [
+/// The keys of admission, authorization, egress, scheduler and kubelet configurations, and of kubeconfigs, whose value is a path.
+const KEYS: [&str; 14] = [
     "kubeConfigFile",
     "staticManifestsDir",
     "caBundle",
     "clientCert",
     "clientKey",
+    "caFile",
+    "certFile",
+    "keyFile",
+    "resolvConf",
+    "staticPodPath",
     "certificate-authority",
     "client-certificate",
     "client-key",

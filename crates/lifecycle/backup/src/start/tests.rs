@@ -57,3 +57,19 @@ fn version_1_unpacks_and_overwrites_nothing() -> Result<()> {
     assert_eq!(std::fs::read_to_string(dir.path().join("1/tokens"))?, "a");
     Ok(())
 }
+
+#[test]
+fn an_extenders_files_are_saved_and_a_withheld_file_in_a_directory_is_not() -> Result<()> {
+    let old = tempfile::tempdir()?;
+    for (name, text) in
+        [("scheduler", "extenders: [{tlsConfig: {caFile: ca}}]"), ("ca", ""), ("etc/a", ""), ("etc/key", "")]
+    {
+        SavedStart::write_new(&old.path().join(name), text.as_bytes())?;
+    }
+    let inputs = ["etc", "scheduler"].map(|name| (name.to_owned(), old.path().join(name))).into();
+    let withheld = vec![old.path().join("etc/key")];
+
+    let start = capture::capture(&RunningFlags { inputs, withheld, ..RunningFlags::default() });
+    assert_eq!(Vec::from_iter(start.files.into_keys()), ["1/etc/a", "2/scheduler", "3/ca"]);
+    Ok(())
+}
