@@ -113,7 +113,7 @@ pub(crate) struct State {
     pub(crate) compacted: Revision,
     /// The start of the history for collections without a floor of their own.
     floor: Revision,
-    /// The revision at process start.
+    /// The last change of every collection that is absent: the revision at process start, or that of a dropped collection.
     start: Revision,
     /// Periodic samples of the current revision, oldest first.
     samples: VecDeque<(Instant, Revision)>,
@@ -255,6 +255,21 @@ impl State {
             let Some((name, collection)) = largest else { return };
             collection.pop_event(name, limits);
         }
+    }
+
+    /// Drops the collections that have no entry, history or watch, such as those of deleted CRDs.
+    fn drop_unused_collections(&mut self) {
+        let compacted = self.compacted;
+        let unused = self.collections.extract_if(|_, it| {
+            let is_watched = it.changed.receiver_count() > 0 || !it.topics.is_empty() || it.index.is_some();
+            it.entries.is_empty() && it.events.is_empty() && it.floor <= compacted && !is_watched
+        });
+        // A reader that has missed the last deletions must still learn of that.
+        for (_, collection) in unused {
+            self.floor = self.floor.max(collection.floor);
+            self.start = self.start.max(*collection.changed.borrow());
+        }
+        self.collections.shrink_to(2 * self.collections.len());
     }
 
     /// Loads the history replayed from disk.
@@ -426,6 +441,10 @@ impl Memory {
         for (name, collection) in &mut state.collections {
             collection.trim(name, &self.limits, now);
             collection.topics.retain(|_, topic| topic.changed.receiver_count() > 0);
+            collection.topics.shrink_to(2 * collection.topics.len());
+            if collection.events.len() * 4 < collection.events.capacity() {
+                collection.events.shrink_to_fit();
+            }
         }
         let revision = state.revision;
         state.samples.push_back((now, revision));
@@ -436,6 +455,7 @@ impl Memory {
             state.compacted = state.compacted.max(sampled);
             state.samples.pop_front();
         }
+        state.drop_unused_collections();
     }
 
     pub(crate) fn compact(&self, revision: Revision) {
@@ -609,4 +629,26 @@ fn range_at(collection: &Collection, range: &Range, at: Revision) -> Page {
         older.next_if(is_next).map(|(_, entry)| entry).or_else(|| unchanged.next().map(|(_, entry)| entry))
     });
     page(merged, range, at)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_emptied_collection_goes_without_hiding_its_last_change() {
+        let keys = ["deleted", "watched"].map(|collection| Key::new(collection, "a"));
+        let entries = keys.clone().map(|key| (key, Arc::new(Entry::default())));
+        let memory = Memory::new(Limits::default(), Revision(1), entries, History::default());
+        let _watch = memory.changes("watched");
+        memory.apply(keys.map(|key| Change { key, entry: None, revision: Revision(2) }).into());
+
+        for hours in [1, 2] {
+            memory.prune(Instant::now() + Duration::from_secs(hours * 3600));
+        }
+        assert_eq!(memory.read().collections.keys().map(|name| &**name).collect::<Vec<_>>(), ["watched"]);
+        assert_eq!(memory.collection_revision("deleted"), Revision(2));
+        assert!(memory.subscribe("deleted", Revision(1)).is_err());
+        assert!(memory.subscribe("deleted", Revision(2)).is_ok());
+    }
 }
