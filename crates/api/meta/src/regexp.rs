@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
 use regex::{Regex, RegexBuilder};
 
@@ -101,8 +101,6 @@ impl SizeBudget {
     /// # Errors
     /// See [`compile`].
     pub fn compile_cached(&self, pattern: &str) -> Result<Regex, Error> {
-        static CACHE: LazyLock<Mutex<HashMap<String, (Regex, usize)>>> = LazyLock::new(Mutex::default);
-        let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((regex, _)) = cache().get(pattern) {
             return Ok(regex.clone());
         }
@@ -146,6 +144,16 @@ impl SizeBudget {
         let take = |taken: usize| taken.checked_add(bytes).filter(|taken| *taken <= self.bytes_max);
         self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
+}
+
+/// Empties the cache of [`SizeBudget::compile_cached`], which frees the patterns that nothing else holds.
+pub fn clear_cache() {
+    *cache() = HashMap::new();
+}
+
+fn cache() -> MutexGuard<'static, HashMap<String, (Regex, usize)>> {
+    static CACHE: LazyLock<Mutex<HashMap<String, (Regex, usize)>>> = LazyLock::new(Mutex::default);
+    CACHE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The regex compiler recurses per nesting level, and [`DEPTH_MAX`] levels would overflow a thread's stack.

@@ -32,6 +32,11 @@ impl Counters {
         }
     }
 
+    /// Drops the series whose label set `keep` rejects.
+    pub fn retain(&self, keep: &dyn Fn(&str) -> bool) {
+        locked(&self.0).retain(|labels, _| keep(labels));
+    }
+
     /// Makes a series appear with the value 0, so that its first increase can be seen.
     pub fn declare(&self, labels: String) {
         locked(&self.0).entry(labels).or_default();
@@ -64,6 +69,11 @@ impl Histograms {
     /// Creates a series with a count of zero. A rate misses what a series has counted before its first scrape.
     pub fn declare(&self, labels: &str) {
         self.update(labels, |_| {});
+    }
+
+    /// Drops the series whose label set `keep` rejects.
+    pub fn retain(&self, keep: &dyn Fn(&str) -> bool) {
+        locked(&self.series).retain(|labels, _| keep(labels));
     }
 
     /// Records a value in a series.

@@ -15,9 +15,6 @@ use crate::storage;
 use crate::storage::objects::within_budget;
 use crate::storage::resources::object_key;
 
-/// Number of keys above which unused locks are pruned.
-const PRUNE_THRESHOLD: usize = 64;
-
 /// One async mutex per key, such as a namespace for quotas or an API group for CRD names, so that a slow holder blocks
 /// only its own key.
 #[derive(Default)]
@@ -33,9 +30,7 @@ impl KeyedLocks {
         if let Some(existing) = mutexes.get(namespace).and_then(Weak::upgrade) {
             return existing;
         }
-        if mutexes.len() >= PRUNE_THRESHOLD {
-            mutexes.retain(|_, mutex| mutex.strong_count() > 0);
-        }
+        mutexes.retain(|_, mutex| mutex.strong_count() > 0);
         let mutex = Arc::default();
         mutexes.insert(namespace.to_owned(), Arc::downgrade(&mutex));
         mutex

@@ -106,6 +106,17 @@ fn hooks_of(sources: &Sources) -> Vec<(AdmissionWebhook<'_>, &CompiledHook)> {
     sources.iter().flat_map(|own| own.objects.iter().flat_map(webhook::hooks).zip(&own.compiled_hook)).collect()
 }
 
+impl super::Chain {
+    /// Returns the names of all webhooks, from manifests and from the API.
+    pub(crate) fn webhook_names(&self) -> std::collections::BTreeSet<String> {
+        let all = [
+            [self.manifests.mutating_webhooks.get(), self.webhooks.mutating.get(&*self.store)],
+            [self.manifests.validating_webhooks.get(), self.webhooks.validating.get(&*self.store)],
+        ];
+        all.iter().flat_map(hooks_of).map(|(hook, _)| hook.name().to_owned()).collect()
+    }
+}
+
 /// Returns the resources that serve the same objects as the request's, and that have its subresource.
 pub(super) fn equivalents(attempt: &Attempt<'_>) -> Vec<Arc<Resource>> {
     let target = &attempt.target.resource;

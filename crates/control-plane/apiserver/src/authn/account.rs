@@ -1,9 +1,7 @@
 //! Authenticates service account tokens and checks that their bound objects exist.
 //! Source: `pkg/serviceaccount/claims.go`.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use base64::Engine;
@@ -23,7 +21,8 @@ use crate::time;
 const CACHED_TOKENS_MAX: usize = 4096;
 /// Longer tokens are not cached: a TokenRequest can name any number of audiences.
 const CACHED_TOKEN_BYTES_MAX: usize = 8 * 1024;
-const LEGACY_TTL: Duration = Duration::from_secs(3600);
+/// A token is verified again after this time, so that those of deleted pods leave the cache.
+const CACHE_TTL: Duration = Duration::from_secs(5 * 60);
 const LEGACY_AUTO: &str = "Use tokens from the TokenRequest API or manually created secret-based tokens instead of auto-generated secret-based tokens.";
 const STALE_TOKEN: &str = "authentication.k8s.io/stale-token";
 /// How long a deleted object still validates tokens, to allow graceful shutdown.
@@ -50,7 +49,7 @@ fn count(counter: &AtomicU64) {
 
 pub(super) struct Accounts {
     /// Claims of tokens with a verified signature, by token digest.
-    verified: Mutex<HashMap<[u8; 32], Claims>>,
+    verified: Cache<[u8; 32], Claims>,
     /// The same for legacy tokens, which do not expire.
     legacy: Cache<[u8; 32], Value>,
     usage: UsageReporter,
@@ -59,7 +58,12 @@ pub(super) struct Accounts {
 
 impl Accounts {
     pub(super) fn new(usage: UsageReporter) -> Self {
-        Self { verified: Mutex::default(), legacy: Cache::new(CACHED_TOKENS_MAX), usage, counts: Counts::default() }
+        Self {
+            verified: Cache::new(CACHED_TOKENS_MAX),
+            legacy: Cache::new(CACHED_TOKENS_MAX),
+            usage,
+            counts: Counts::default(),
+        }
     }
 
     /// Returns the counters with their metric names. Source: `pkg/serviceaccount/metrics.go`.
@@ -112,7 +116,7 @@ impl Accounts {
             Some(claims) => claims,
             None => {
                 let claims = keys.verify_signature(token).map_err(|error| error.to_string())?;
-                self.legacy.put(digest, claims.clone(), LEGACY_TTL);
+                self.legacy.put(digest, claims.clone(), CACHE_TTL);
                 claims
             }
         };
@@ -160,14 +164,9 @@ impl Accounts {
         let (keys, generation) = config.verification_keys();
         let digest = cache_key(token, generation);
         let now = time::now();
-        let mut verified = self.verified.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(claims) = verified.get(&digest) {
-            if claims.exp > now.as_second() {
-                return Ok(claims.clone());
-            }
-            verified.remove(&digest);
+        if let Some(claims) = self.verified.get(&digest).filter(|claims| claims.exp > now.as_second()) {
+            return Ok(claims);
         }
-        drop(verified);
         let claims = keys
             .verify(token, &config.issuers(), &[], now)
             .map_err(|error| format!("invalid bearer token: {error}"))?;
@@ -179,11 +178,7 @@ impl Accounts {
         if token.len() > CACHED_TOKEN_BYTES_MAX {
             return;
         }
-        let mut verified = self.verified.lock().unwrap_or_else(PoisonError::into_inner);
-        if verified.len() >= CACHED_TOKENS_MAX {
-            verified.clear();
-        }
-        verified.insert(digest, claims.clone());
+        self.verified.put(digest, claims.clone(), CACHE_TTL);
     }
 }
 
@@ -287,7 +282,6 @@ mod tests {
         let accounts = Accounts::new(super::super::last_used::channel().0);
         accounts.cache_claims(&"a".repeat(1500), [1; 32], &Claims::default());
         accounts.cache_claims(&"a".repeat(CACHED_TOKEN_BYTES_MAX + 1), [2; 32], &Claims::default());
-        let verified = accounts.verified.lock().expect("lock");
-        assert_eq!(verified.keys().collect::<Vec<_>>(), [&[1; 32]]);
+        assert_eq!([1, 2].map(|byte| accounts.verified.get(&[byte; 32]).is_some()), [true, false]);
     }
 }

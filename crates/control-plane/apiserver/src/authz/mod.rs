@@ -108,6 +108,12 @@ impl Authorizer {
         Ok(Self { rbac, graph: Graph::default(), isolation, routes: OnceLock::new(), chain })
     }
 
+    /// Frees what is kept for deleted objects.
+    pub(crate) fn catch_up(&self, store: &dyn Store) {
+        self.rbac.get(store);
+        self.graph.catch_up(store, self.routes.get());
+    }
+
     /// Replaces the chain for new requests.
     pub(crate) fn configure(&self, configuration: &Authorization) -> Result<(), String> {
         self.chain.store(Arc::new(links(configuration)?));

@@ -131,10 +131,30 @@ fn of_volume(volume: &Value) -> Edges {
     Edges { claim: Some(object_id(CLAIMS, claim, name)), targets, ..Edges::default() }
 }
 
+fn of_route(rules: &RouteRules, collection: &str, object: &Value) -> Edges {
+    let targets = (rules.references)(object).into_iter();
+    let targets = Vec::from_iter(targets.map(|(resource, namespace, name)| (resource.to_owned(), namespace, name)));
+    let claim = (!targets.is_empty()).then(|| object_id(collection, object.namespace(), object.name()));
+    Edges { claim, targets, ..Edges::default() }
+}
+
 impl Graph {
     /// Returns the graph as of the store's state at each query.
     pub(super) fn of<'a>(&'a self, store: &'a dyn Store) -> CurrentGraph<'a> {
         CurrentGraph { graph: self, store }
+    }
+
+    /// Applies the changes since the last query, to the collections that a query has needed.
+    pub(super) fn catch_up(&self, store: &dyn Store, rules: Option<&RouteRules>) {
+        let mut state = coracle_tasks::locked(&self.0);
+        let State { collections, reachability, routes } = &mut *state;
+        for (name, collection) in collections {
+            if let Some((_, read)) = SOURCES.iter().find(|(source, _)| source == name) {
+                collection.refresh(store, name, read, reachability);
+            } else if let Some(rules) = rules {
+                collection.refresh(store, name, &|object| of_route(rules, name, object), routes);
+            }
+        }
     }
 
     /// Returns the Ingresses, Gateways and the like that name an object, each with its collection.
@@ -149,13 +169,7 @@ impl Graph {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let State { collections, routes, .. } = &mut *state;
         for &collection in rules.collections {
-            let read = |object: &Value| {
-                let targets = (rules.references)(object).into_iter();
-                let targets =
-                    Vec::from_iter(targets.map(|(resource, namespace, name)| (resource.to_owned(), namespace, name)));
-                let claim = (!targets.is_empty()).then(|| object_id(collection, object.namespace(), object.name()));
-                Edges { claim, targets, ..Edges::default() }
-            };
+            let read = |object: &Value| of_route(rules, collection, object);
             collections.entry(collection).or_default().refresh(store, collection, &read, routes);
         }
         let referrers = routes.claims.get(&object_id(resource, namespace, name));

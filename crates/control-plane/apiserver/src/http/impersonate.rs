@@ -1,9 +1,8 @@
 //! Impersonation, both constrained (KEP-5284) and legacy.
 //! Source: `k8s.io/apiserver/pkg/endpoints/filters/impersonation`.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, PoisonError};
-use std::time::Instant;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use coracle_api_access::Attributes;
 use coracle_api_meta::{FieldError, FieldPath, Gate, Status, UserInfo, names};
@@ -12,6 +11,7 @@ use http::HeaderMap;
 use super::Ctx;
 use super::server::Server;
 use crate::authz::{Verdict, forbidden_status};
+use crate::cache::Cache;
 use crate::metrics::Durations;
 use crate::request::attributes::attributes_of;
 use crate::request::query::decode;
@@ -24,6 +24,7 @@ const NODE_KEYS: &str = "authentication.kubernetes.io/associated-node-keys";
 const WILDCARD_THRESHOLD: usize = 4;
 /// Limit on users whose last successful mode is cached.
 const CACHED_MODES_MAX: usize = 1024;
+const MODE_TTL: Duration = Duration::from_secs(10 * 60);
 
 /// Impersonation modes, most constrained first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,11 +82,16 @@ impl Mode {
 }
 
 /// The mode cache and metrics of impersonation.
-#[derive(Default)]
 pub(crate) struct Impersonation {
-    last: Mutex<HashMap<String, Mode>>,
+    last: Cache<String, Mode>,
     pub(crate) attempts: Durations,
     pub(crate) checks: Durations,
+}
+
+impl Default for Impersonation {
+    fn default() -> Self {
+        Self { last: Cache::new(CACHED_MODES_MAX), attempts: Durations::default(), checks: Durations::default() }
+    }
 }
 
 /// The identity that a request has assumed.
@@ -158,19 +164,14 @@ fn format_like_go(user: &UserInfo) -> String {
 
 /// Tries each applicable mode, starting with the last one that succeeded. Returns the first error if all fail.
 async fn try_modes(ctx: &Ctx, requested: &UserInfo, state: &Impersonation) -> Result<(Mode, UserInfo), Status> {
-    let cache = || state.last.lock().unwrap_or_else(PoisonError::into_inner);
-    let last = cache().get(&ctx.user.username).copied();
+    let last = state.last.get(&ctx.user.username);
     let has_constraints = ctx.server.storage.version().has(Gate::ConstrainedImpersonation);
     let others = MODES.into_iter().filter(|mode| Some(*mode) != last && (has_constraints || !mode.is_constrained()));
     let mut rejection = None;
     for mode in last.into_iter().chain(others).filter(|mode| mode.applies_to(requested, &ctx.user)) {
         match (Attempt { ctx, mode, requested }).check().await {
             Ok(user) => {
-                let mut last = cache();
-                if last.len() >= CACHED_MODES_MAX {
-                    last.clear();
-                }
-                last.insert(ctx.user.username.clone(), mode);
+                state.last.put(ctx.user.username.clone(), mode, MODE_TTL);
                 return Ok((mode, user));
             }
             Err(status) => rejection = rejection.or(Some(status)),

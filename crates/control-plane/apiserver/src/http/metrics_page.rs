@@ -8,6 +8,8 @@ use crate::metrics::histogram::{self, Text, label};
 
 /// Renders `/metrics`.
 pub(crate) fn render(ctx: &Ctx) -> String {
+    super::sweep::drop_series(&ctx.server);
+
     let metrics = &ctx.server.metrics;
     let mut out = Text::default();
     render_static(&mut out, ctx.server.storage.version());
@@ -57,7 +59,6 @@ pub(crate) fn render(ctx: &Ctx) -> String {
     render_store(&mut out, ctx);
     render_auxiliary(&mut out, ctx);
     coracle_problems::write_metric(&mut out, coracle_problems::Part::ControlPlane);
-    ctx.server.requests.forget_unserved(&ctx.server.storage.resources());
     ctx.server.requests.render(&mut out);
     ctx.server.audit.render(&mut out);
     metrics.lists.render(&mut out);

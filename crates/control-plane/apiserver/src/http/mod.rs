@@ -28,6 +28,7 @@ mod problems;
 mod reconfigure;
 mod request_metrics;
 pub(crate) mod server;
+mod sweep;
 mod tls;
 mod traces;
 mod websocket;

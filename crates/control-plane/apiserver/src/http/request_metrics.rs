@@ -220,9 +220,11 @@ impl Requests {
 
     /// Drops the series of deleted CRDs.
     pub(crate) fn forget_unserved(&self, resources: &Resources) {
-        coracle_tasks::locked(&self.0).retain(|_, Series { gvr, running, .. }| {
+        let mut all = coracle_tasks::locked(&self.0);
+        all.retain(|_, Series { gvr, running, .. }| {
             *running > 0 || gvr.resource.is_empty() || resources.find(&gvr.group, &gvr.version, &gvr.resource).is_some()
         });
+        all.shrink_to_fit();
     }
 
     /// Records the start or end of a long-running request. `is_known` must be its value at the start.

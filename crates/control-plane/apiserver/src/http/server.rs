@@ -134,6 +134,7 @@ impl Server {
         Task::finite("flow control reconciler", flow::run_reconciler(Arc::downgrade(self))).spawn();
         let probes = super::problems::probe_after_scrapes(Arc::downgrade(self), self.stopping.clone());
         Task::finite("control plane probes", probes).spawn();
+        Task::finite("API server sweep", super::sweep::run(Arc::downgrade(self), self.stopping.clone())).spawn();
         controllers::start(registry);
     }
 

@@ -71,6 +71,13 @@ impl Durations {
         }
     }
 
+    /// Keeps only the series whose second label is one of `values`.
+    pub(crate) fn retain(&self, values: &BTreeSet<&str>) {
+        for by_second in coracle_tasks::locked(&self.all).values_mut() {
+            by_second.retain(|second, _| values.contains(second.as_str()));
+        }
+    }
+
     /// Renders only the observation counts.
     pub(crate) fn render_counts(&self, out: &mut Text, name: &str, first: &str, second: &str) {
         for (a, by_second) in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -178,4 +185,28 @@ impl Metrics {
             seen.insert(labels);
         }
     }
+
+    /// `is_served` gets a group, a version and a resource.
+    pub(crate) fn retain_deprecated(&self, is_served: &dyn Fn(&str, &str, &str) -> bool) {
+        coracle_tasks::locked(&self.deprecated)
+            .retain(|it| is_served(value_of(it, "group"), value_of(it, "version"), value_of(it, "resource")));
+    }
+
+    pub(crate) fn retain_webhooks(&self, names: &BTreeSet<String>) {
+        let exists = |labels: &str| names.contains(value_of(labels, "name"));
+        self.webhook_durations.retain(&exists);
+        for family in [&self.webhook_requests, &self.webhook_rejections, &self.webhook_fail_opens] {
+            family.retain(&exists);
+        }
+    }
+
+    pub(crate) fn retain_api_services(&self, names: &BTreeSet<String>) {
+        self.unavailable.retain(&|labels| names.contains(value_of(labels, "name")));
+    }
+}
+
+/// Returns the value of a label in a label set. The value must need no escaping, as a DNS name does not.
+fn value_of<'a>(labels: &'a str, key: &str) -> &'a str {
+    let value = labels.split(',').find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='));
+    value.unwrap_or_default().trim_matches('"')
 }

@@ -16,7 +16,7 @@ pub(crate) use tls::{ca_bundle_error, handshake_error, verifier};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_api_meta::Status;
 use coracle_client::Body;
@@ -126,7 +126,8 @@ pub(crate) type Sending<T> = BoxFuture<'static, Result<T, String>>;
 /// An HTTP client with one connection pool per destination.
 pub(crate) struct Outgoing {
     dialers: Dialers,
-    clients: Mutex<HashMap<Destination, Client<Connector, Body>>>,
+    /// Each with the time of its last request.
+    clients: Mutex<HashMap<Destination, (Client<Connector, Body>, Instant)>>,
 }
 
 impl Outgoing {
@@ -140,6 +141,13 @@ impl Outgoing {
         current.send_replace(certificate.clone());
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         clients.retain(|destination, _| !matches!(destination.identity, Identity::FrontProxy));
+    }
+
+    /// Drops the clients whose idle connections have timed out. Responses that are still being read go on.
+    pub(crate) fn drop_idle(&self) {
+        let mut clients = coracle_tasks::locked(&self.clients);
+        clients.retain(|_, (_, used)| used.elapsed() < IDLE_TIME_MAX);
+        clients.shrink_to_fit();
     }
 
     /// Sends a request, whose URI must have an authority and a path.
@@ -175,7 +183,8 @@ impl Outgoing {
 
     fn client(&self, to: &Destination) -> Result<Client<Connector, Body>, String> {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(client) = clients.get(to) {
+        if let Some((client, used)) = clients.get_mut(to) {
+            *used = Instant::now();
             return Ok(client.clone());
         }
         if clients.len() >= DESTINATIONS_MAX {
@@ -191,7 +200,7 @@ impl Outgoing {
             .http2_keep_alive_timeout(PING_TIME_MAX)
             .http2_keep_alive_while_idle(true)
             .build(connector);
-        clients.insert(to.clone(), client.clone());
+        clients.insert(to.clone(), (client.clone(), Instant::now()));
         Ok(client)
     }
 }

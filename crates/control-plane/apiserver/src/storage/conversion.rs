@@ -43,7 +43,20 @@ struct Entries {
     unswept_bytes: usize,
 }
 
+impl Entries {
+    fn sweep(&mut self) {
+        self.all.retain(|object| Arc::weak_count(object) > 0);
+        self.bytes = self.all.iter().map(|object| object.len()).sum();
+        self.unswept_bytes = 0;
+    }
+}
+
 impl OversizedCache {
+    /// Evicts the unreferenced objects.
+    pub(super) fn sweep(&self) {
+        coracle_tasks::locked(&self.0).sweep();
+    }
+
     /// Inserts an object, evicting unreferenced objects first and then the oldest.
     fn insert(&self, object: Bytes) -> Weak<Bytes> {
         let object = Arc::new(object);
@@ -55,9 +68,7 @@ impl OversizedCache {
         // Repeated reads of one object reconvert it each time, which must not evict objects that lists are still
         // sending.
         if entries.bytes > OVERSIZED_BYTES_MAX && entries.unswept_bytes > SWEEP_INTERVAL_BYTES {
-            entries.all.retain(|object| Arc::weak_count(object) > 0);
-            entries.bytes = entries.all.iter().map(|object| object.len()).sum();
-            entries.unswept_bytes = 0;
+            entries.sweep();
         }
         while entries.bytes > OVERSIZED_BYTES_MAX {
             let Some(first) = entries.all.pop_front() else { break };

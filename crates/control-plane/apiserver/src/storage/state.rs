@@ -64,6 +64,12 @@ impl Storage {
         self.resources.get_if(&*self.store, &|resources| resources.version == version)
     }
 
+    /// Frees the clients of idle webhooks, and the conversions of objects that are gone.
+    pub(crate) fn drop_unused(&self) {
+        self.outgoing.drop_idle();
+        self.large.sweep();
+    }
+
     /// Returns the stored APIServices.
     pub(crate) fn api_services(&self) -> Arc<Services> {
         self.api_services.get(&*self.store)

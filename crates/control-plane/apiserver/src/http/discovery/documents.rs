@@ -1,8 +1,8 @@
 //! OpenAPI documents, rendered on demand and cached until the served resources change.
 
-use std::collections::HashMap;
 use std::io::{Read as _, Write as _};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api_meta::{GroupVersion, Gvk, Status, Value};
@@ -16,6 +16,7 @@ use jiff::SignedDuration;
 use sha2::{Digest, Sha256};
 
 use crate::aggregation;
+use crate::cache::Cache;
 use crate::http::Ctx;
 use crate::request::negotiate::{JSON, accept_text, media_types};
 use crate::request::{Reply, reply};
@@ -35,17 +36,33 @@ const V3_PROTOBUF: ProtobufNames = [
 const IMMUTABLE: &str = "public, immutable";
 
 /// Compressed documents. v3 documents are keyed by hash and content type.
-#[derive(Default)]
 pub(crate) struct Documents {
     pub(super) lists: super::groups::ListCache,
-    v3: Mutex<HashMap<(String, &'static str), Bytes>>,
+    v3: Cache<(String, &'static str), Bytes>,
     /// The v2 document, with the resources and the aggregated documents' generation that it was built from.
     v2: Mutex<Option<(Weak<Resources>, u64, Arc<Swagger>)>>,
     /// Serializes rendering, which is slow and must not occupy every worker thread.
     render_lock: tokio::sync::Mutex<()>,
 }
 
+impl Default for Documents {
+    fn default() -> Self {
+        Self {
+            lists: Default::default(),
+            v3: Cache::new(V3_MAX),
+            v2: Mutex::default(),
+            render_lock: Default::default(),
+        }
+    }
+}
+
 impl Documents {
+    /// Frees the documents that describe an earlier set of resources.
+    pub(crate) fn drop_outdated(&self) {
+        self.lists.drop_outdated();
+        coracle_tasks::locked(&self.v2).take_if(|(resources, ..)| resources.strong_count() == 0);
+    }
+
     /// Returns the cached value, or renders it once for all concurrent callers.
     async fn get_or_render<T>(&self, cached: impl Fn() -> Option<T>, render_document: impl FnOnce() -> T) -> T {
         if let Some(cached) = cached() {
@@ -72,6 +89,8 @@ impl Swagger {
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Limit on cached v3 documents.
 const V3_MAX: usize = 256;
+/// Clients cache a v3 document by its hash, so few ask for it twice.
+const V3_TTL: Duration = Duration::from_secs(10 * 60);
 
 /// Describes a resource for OpenAPI. `schemas` may be false when only the hash is needed.
 fn served(resource: &Resource, schemas: bool) -> Served {
@@ -162,21 +181,17 @@ async fn v3(ctx: &Ctx, resources: &Resources, gv: &GroupVersion) -> Result<Reply
     if matches_etag(ctx, &hash) {
         return Ok(not_modified(&hash));
     }
-    let cache = || ctx.server.documents.v3.lock().unwrap_or_else(PoisonError::into_inner);
+    let cache = &ctx.server.documents.v3;
     let key = (hash.clone(), content_type);
     let render_document = || {
         let (mut body, _) = render(openapi::Document::V3, resources.version, &[(gv.clone(), served)]);
         if content_type != JSON {
             body = compress(&gnostic::v3::encode(&decompress(&body)));
         }
-        let mut cache = cache();
-        if cache.len() >= V3_MAX {
-            cache.clear();
-        }
-        cache.insert(key.clone(), body.clone());
+        cache.put(key.clone(), body.clone(), V3_TTL);
         body
     };
-    let body = ctx.server.documents.get_or_render(|| cache().get(&key).cloned(), render_document).await;
+    let body = ctx.server.documents.get_or_render(|| cache.get(&key), render_document).await;
     let mut reply = compressed_response(ctx, content_type, body);
     set_etag(&mut reply, &hash);
     if requested_hash == hash {

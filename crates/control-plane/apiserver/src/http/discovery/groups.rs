@@ -71,6 +71,11 @@ impl Inputs {
 }
 
 impl ListCache {
+    pub(super) fn drop_outdated(&self) {
+        coracle_tasks::locked(&self.0)
+            .retain(|_, (inputs, _)| inputs.0.strong_count() > 0 && inputs.1.strong_count() > 0);
+    }
+
     fn get(&self, key: (&'static str, bool), inputs: Inputs, make: impl FnOnce() -> String) -> Arc<List> {
         let cache = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let cached =

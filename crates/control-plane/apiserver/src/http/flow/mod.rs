@@ -162,6 +162,15 @@ impl FlowController {
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
     }
 
+    /// Drops what was counted for deleted FlowSchemas and priority levels.
+    pub(super) fn forget_deleted(&self) {
+        let config = self.config();
+        let names = config.schemas.iter().map(|schema| &*schema.name).collect();
+        let mut state = self.state();
+        state.series.retain(&names);
+        state.drops.retain(|level, _| config.levels.contains_key(level));
+    }
+
     /// Returns the request's FlowSchema and priority level.
     pub(crate) fn classify(&self, ctx: &Ctx) -> Option<Classified> {
         self.config().classify(&request(ctx))

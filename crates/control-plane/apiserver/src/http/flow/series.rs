@@ -1,7 +1,7 @@
 //! Flow control metrics, per FlowSchema and per priority level.
 //! Source: `k8s.io/apiserver/pkg/util/flowcontrol/metrics`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -105,6 +105,11 @@ impl SeriesBySchema {
 
     pub(super) fn named(&mut self, schema: &Arc<str>) -> &mut Series {
         self.0.entry(Arc::clone(schema)).or_insert_with(|| Series::new(schema))
+    }
+
+    /// Keeps the series of these schemas, and those with requests under way.
+    pub(super) fn retain(&mut self, schemas: &BTreeSet<&str>) {
+        self.0.retain(|name, series| schemas.contains(&**name) || series.executing + series.waiting > 0);
     }
 
     pub(super) fn render(&self, out: &mut Text, flow: &Flow) {

@@ -63,6 +63,11 @@ struct Reservation {
 }
 
 impl Allocator {
+    /// Frees what is kept for deleted Services.
+    pub(crate) fn catch_up(&self, store: &dyn Store) {
+        self.stored.catch_up(store);
+    }
+
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             range: config.service_cidr,

@@ -36,6 +36,11 @@ pub(super) struct Owners {
 }
 
 impl AllocationIndex {
+    /// Frees the entries of deleted Services.
+    pub(super) fn catch_up(&self, store: &dyn Store) {
+        self.lock(store).by_claim.shrink_to_fit();
+    }
+
     /// Brings the index up to date with the store and locks it.
     pub(super) fn lock(&self, store: &dyn Store) -> MutexGuard<'_, Owners> {
         let mut owners = self.0.lock().unwrap_or_else(PoisonError::into_inner);

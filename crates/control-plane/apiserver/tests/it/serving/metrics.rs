@@ -80,6 +80,34 @@ async fn only_the_loss_of_an_available_server_is_counted(admin: &dyn coracle_cli
     crate::serving::until("the loss is stored", || shows(STATUS, "\"False\"")).await;
 }
 
+/// Deletes the APIService too.
+async fn series_go_with_their_objects(admin: &dyn coracle_client::Transport) {
+    const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    const HOOKS: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+    const THINGS: &str = "/apis/gone.example.com/v1/things";
+    let crd = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "things.gone.example.com"},
+        "spec": {"group": "gone.example.com", "scope": "Cluster", "names": {"plural": "things", "kind": "Thing"}, "versions": [
+            {"name": "v1", "served": true, "storage": true, "deprecated": true, "schema": {"openAPIV3Schema": {"type": "object"}}}]}});
+    let hook = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration", "metadata": {"name": "gone"},
+        "webhooks": [{"name": "hook.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None", "failurePolicy": "Ignore",
+            "clientConfig": {"service": {"namespace": "default", "name": "none"}},
+            "rules": [{"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["CREATE"], "resources": ["things"]}]}]});
+    make(admin, CRDS, crd).await;
+    make(admin, HOOKS, hook).await;
+    let is_served = async |path: &str| get(admin, path).await.0 == 200;
+    crate::serving::until("the CRD is served", || is_served(THINGS)).await;
+    make(admin, THINGS, json!({"apiVersion": "gone.example.com/v1", "kind": "Thing", "metadata": {"name": "a"}})).await;
+
+    let lacks = async |text: &str| !get(admin, "/metrics").await.1.contains(text);
+    for text in ["name=\"hook.example.com\"", "type=\"gone.example.com", "deprecated_apis{group=\"gone.example.com\""] {
+        assert!(!lacks(text).await, "{text}");
+    }
+    for path in [CRDS, HOOKS, "/apis/apiregistration.k8s.io/v1/apiservices/v1.away.example.com"] {
+        assert_eq!(send(admin, Method::DELETE, path, "").await.status(), 200);
+    }
+    crate::serving::until("the series are gone", || lacks("example.com")).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_use_valid_exposition_format() {
     let cluster = Cluster::start().await;
@@ -111,6 +139,7 @@ async fn metrics_use_valid_exposition_format() {
     ] {
         assert!(text.contains(&format!("\n{line}")), "{line} is not in {text}");
     }
+    series_go_with_their_objects(&admin).await;
     let (_, slis) = get(&admin, "/metrics/slis").await;
     assert_eq!(problems(&slis), Vec::<String>::new());
     assert!(slis.contains("\nkubernetes_healthcheck{name=\"ping\",type=\"livez\"} 1\n"), "{slis}");
