@@ -119,6 +119,13 @@ impl Copies {
         }
     }
 
+    /// Frees the allocations that only the weak references of this list keep.
+    pub(crate) fn forget_dropped(&self) {
+        let mut list = locked(&self.0);
+        list.objects.retain(|cached| cached.strong_count() > 0);
+        list.objects.shrink_to_fit();
+    }
+
     async fn sweep_while_many(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;

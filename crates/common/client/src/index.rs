@@ -39,6 +39,7 @@ impl Buckets {
                 bucket.remove(&old.key);
                 if bucket.is_empty() {
                     self.buckets.remove(value);
+                    self.buckets.shrink_to(4 * self.buckets.len());
                 }
             }
         }

@@ -3,14 +3,17 @@
 use std::any::TypeId;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use coracle_api_meta::fnv;
-use coracle_tasks::locked;
+use coracle_tasks::{Task, locked};
 
 use crate::cached::{Cached, Copies};
 
 /// Minimum number of entries before dead ones are swept.
 const SWEEP_ENTRIES_MIN: usize = 256;
+/// A sweep also follows a change after this time, because a quiet cluster may never reach the next threshold.
+const SWEEP_DELAY: Duration = Duration::from_secs(60);
 
 /// Shares objects between informers. Each informer reads with its own client's permissions but reuses objects that
 /// another has already decoded. Clones refer to the same pool.
@@ -27,6 +30,7 @@ struct Entries {
     /// Entries left by the last sweep plus insertions since.
     count: usize,
     sweep_at: usize,
+    has_timer: bool,
 }
 
 impl Pool {
@@ -42,8 +46,24 @@ impl Pool {
         let hash = hash(&object.uid, &object.resource_version);
         entries.versions.entry(kind).or_default().insert(hash, Arc::downgrade(&object));
         entries.count += 1;
-        entries.sweep();
+        if entries.count > entries.sweep_at.max(SWEEP_ENTRIES_MIN) {
+            entries.sweep();
+        }
+        if !entries.has_timer && tokio::runtime::Handle::try_current().is_ok() {
+            entries.has_timer = true;
+            Task::finite("shared objects", self.clone().sweep_later()).spawn();
+        }
         object
+    }
+
+    async fn sweep_later(self) {
+        tokio::time::sleep(SWEEP_DELAY).await;
+        self.copies.forget_dropped();
+
+        let mut entries = locked(&self.entries);
+        entries.has_timer = false;
+        entries.sweep();
+        entries.versions.values_mut().for_each(|of_type| of_type.shrink_to(2 * of_type.len()));
     }
 
     /// Returns this version of the object if it is still referenced.
@@ -60,11 +80,9 @@ impl Entries {
 
     /// Removes dead entries, since a weak reference keeps its allocation alive. Amortized constant cost per insertion.
     fn sweep(&mut self) {
-        if self.count > self.sweep_at.max(SWEEP_ENTRIES_MIN) {
-            self.versions.values_mut().for_each(|of_type| of_type.retain(|_, shared| shared.strong_count() > 0));
-            self.count = self.versions.values().map(HashMap::len).sum();
-            self.sweep_at = self.count + self.count / 2;
-        }
+        self.versions.values_mut().for_each(|of_type| of_type.retain(|_, shared| shared.strong_count() > 0));
+        self.count = self.versions.values().map(HashMap::len).sum();
+        self.sweep_at = self.count + self.count / 2;
     }
 }
 
@@ -103,6 +121,14 @@ mod tests {
         let latest = share::<ConfigMap>(&pool, "u", "2");
         let _older = share::<ConfigMap>(&pool, "u", "1");
         assert!(Arc::ptr_eq(&latest, &share::<ConfigMap>(&pool, "u", "2")));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sweeps_without_a_further_change() {
+        let pool = Pool::default();
+        drop(share::<ConfigMap>(&pool, "gone", "1"));
+        tokio::time::sleep(2 * SWEEP_DELAY).await;
+        assert_eq!(locked(&pool.entries).count, 0);
     }
 
     #[test]

@@ -256,6 +256,7 @@ impl<K: Clone + Eq + Hash + 'static> Queue<K> {
                     state.urgent.remove(&key);
                     return key;
                 }
+                state.shrink();
                 state.delayed.first_key_value().map(|((due, _), _)| (*due).min(now + JUMP_CHECK_INTERVAL))
             };
             let woken = self.shared.wake.notified();
@@ -343,6 +344,15 @@ impl<K: Clone + Eq + Hash + 'static> State<K> {
             self.delayed_at.remove(&key);
             self.add(key);
         }
+    }
+
+    /// Frees the capacity that a burst has left. The margin keeps a steady load from resizing the tables.
+    fn shrink(&mut self) {
+        let with_margin = |len: usize| 4 * len + 3;
+        self.dirty.shrink_to(with_margin(self.dirty.len()));
+        self.delayed_at.shrink_to(with_margin(self.delayed_at.len()));
+        self.failures.shrink_to(with_margin(self.failures.len()));
+        self.counts.waiting.shrink_to(with_margin(self.counts.waiting.len()));
     }
 
     fn take(&mut self) -> Option<K> {

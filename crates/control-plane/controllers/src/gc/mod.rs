@@ -23,6 +23,8 @@ use crate::{Context, Controller};
 
 /// Size of the cache of owners known to be absent.
 const ABSENT_MAX: usize = 500;
+/// The cache is emptied this long after its first entry. It only saves the lookups for the siblings of a dependent.
+const ABSENT_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Object counts and resource lookups from the collector's state, for quotas and budgets.
 #[derive(Clone)]
@@ -98,7 +100,7 @@ pub fn start(context: &Context) -> ResourceIndex {
     }
 
     let monitors = Monitors::new(context, shared.clone());
-    let collector = Collector { shared, absent: Mutex::default(), client };
+    let collector = Collector { shared, absent: Arc::default(), client };
     let stop = context.stop.clone();
     let run =
         coracle_driver::run(collector, queue, context.workers(Controller::GarbageCollector), context.stop.clone());
@@ -192,7 +194,7 @@ impl Shared {
 
 struct Collector {
     shared: Shared,
-    absent: Mutex<VecDeque<String>>,
+    absent: Arc<Mutex<VecDeque<String>>>,
     client: Client,
 }
 
@@ -296,6 +298,14 @@ impl Collector {
 
     fn record_absent(&self, reference: String) -> OwnerState {
         let mut absent = locked(&self.absent);
+        if absent.is_empty() {
+            let cache = self.absent.clone();
+            let expire = async move {
+                tokio::time::sleep(ABSENT_TIME_MAX).await;
+                *locked(&cache) = VecDeque::new();
+            };
+            Task::finite("absent owners", expire).spawn();
+        }
         if absent.len() == ABSENT_MAX {
             absent.pop_front();
         }
