@@ -69,7 +69,7 @@ codes! {
 
     /// A query from the node gets no address.
     DnsFailing [Node] Error "check the node's firewall, and run `coracle why -n kube-system service/kube-dns`",
-    /// The node cannot write to one of its directories.
+    /// The node cannot write to one of its directories. As a warning: garbage collection cannot free enough space.
     DiskFailing [Node] Error "free some space, or look for disk errors in `dmesg`",
     /// The node's own Ingress proxy does not respond.
     IngressFailing [Node] Error "check the node's firewall and its log",
