@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
 
+use super::figures::Summary;
 use super::page;
 
 #[derive(Debug, Deserialize)]
@@ -72,7 +73,7 @@ impl Catalog {
     }
 
     /// Returns the label and the ratio of each figure that belongs in the plot and that the page has.
-    pub fn plotted(&self, page: &str) -> Vec<(&str, f64)> {
+    pub fn plotted(&self, page: &str) -> Vec<(&str, Summary)> {
         let targets = self.benchmark.iter().flat_map(|it| it.targets.iter().map(move |target| (&it.name, target)));
         targets
             .filter_map(|(block, (figure, target))| Some((target.plot.as_deref()?, page::ratio(page, block, figure)?)))

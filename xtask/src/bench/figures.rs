@@ -11,7 +11,7 @@ use super::peer::{self, Clock};
 /// Fewer samples have no median worth the name.
 const SAMPLES_MIN: usize = 3;
 /// In place of the ratio of two figures whose ranges overlap.
-pub const NO_DIFFERENCE: &str = "no difference";
+const NO_DIFFERENCE: &str = "no difference";
 
 #[derive(Debug, Default)]
 struct Figure<'a> {
@@ -125,7 +125,11 @@ impl Figure<'_> {
             self.name.to_owned(),
             ours.text(self.unit),
             theirs.map(|theirs| format!("{}: {}", self.peer, theirs.text(self.unit))).unwrap_or_default(),
-            if is_same { NO_DIFFERENCE.to_owned() } else { ratio.map(number).unwrap_or_default() },
+            if is_same {
+                NO_DIFFERENCE.to_owned()
+            } else {
+                ratio.filter(|it| it.is_finite()).map(number).unwrap_or_default()
+            },
             aim,
             self.ours.len().to_string(),
             checks.join("; "),
@@ -137,14 +141,29 @@ fn mark(target: String, is_met: bool) -> String {
     if is_met { target } else { target + ", **missed**" }
 }
 
-#[derive(Debug, Clone, Copy)]
-struct Summary {
-    low: f64,
-    median: f64,
-    high: f64,
+/// A median and its range.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Summary {
+    pub low: f64,
+    pub median: f64,
+    pub high: f64,
 }
 
 impl Summary {
+    /// Reads what [`Self::text`] wrote, and returns the unit too.
+    pub fn parse(text: &str) -> Option<(Self, &str)> {
+        let value = |text: &str| text.replace(',', "").parse::<f64>().ok();
+        let (median, rest) = text.trim().split_once(' ')?;
+        let (unit, range) = rest.split_once(" (").unwrap_or((rest, ""));
+        let (low, high) = range.trim_end_matches(')').split_once(" to ").unwrap_or((median, median));
+        Some((Self { low: value(low)?, median: value(median)?, high: value(high)? }, unit))
+    }
+
+    /// Returns the ratio of the medians, with the lowest and the highest ratio of any two samples.
+    pub fn divided_by(self, other: Self) -> Self {
+        Self { low: self.low / other.high, median: self.median / other.median, high: self.high / other.low }
+    }
+
     /// There must be a sample.
     fn of(samples: &[f64]) -> Self {
         let mut sorted = samples.to_vec();
@@ -158,7 +177,8 @@ impl Summary {
         Ok(Self::of(samples))
     }
 
-    fn text(self, unit: &str) -> String {
+    /// Formats it, with the range if there is one.
+    pub fn text(self, unit: &str) -> String {
         let (low, high) = (number(self.low), number(self.high));
         let range = if low == high { String::new() } else { format!(" ({low} to {high})") };
         format!("{} {unit}{range}", number(self.median))

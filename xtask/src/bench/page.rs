@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use anyhow::{Context as _, Result};
 
-use super::figures::NO_DIFFERENCE;
+use super::figures::Summary;
 
 const END: &str = "<!-- end -->";
 
@@ -20,13 +20,17 @@ pub fn replace(page: &str, name: &str, content: &str) -> Result<String> {
     Ok([&page[..range.start], content, &page[range.end..]].concat())
 }
 
-/// Returns the ratio in a figure's row.
-pub fn ratio(page: &str, name: &str, figure: &str) -> Option<f64> {
+/// Returns the measured ratio of a figure's row, also if the two ranges overlap.
+pub fn ratio(page: &str, name: &str, figure: &str) -> Option<Summary> {
     let cells = page[block(page, name)?].lines().find_map(|row| row.strip_prefix(&format!("| {figure} |")))?;
-    match cells.split('|').nth(2)?.trim() {
-        NO_DIFFERENCE => Some(1.0),
-        ratio => ratio.replace(',', "").parse().ok(),
-    }
+    let mut cells = cells.split('|');
+    let (ours, unit) = Summary::parse(cells.next()?)?;
+    let (theirs, _) = Summary::parse(cells.next()?.rsplit_once(": ")?.1)?;
+    let ratio = if unit.ends_with("/s") { ours.divided_by(theirs) } else { theirs.divided_by(ours) };
+
+    // The table's own ratio is of medians that were not rounded yet.
+    let median = cells.next()?.trim().replace(',', "").parse().unwrap_or(ratio.median);
+    (ratio.low > 0.0 && ratio.high.is_finite()).then_some(Summary { median, ..ratio })
 }
 
 #[cfg(test)]
@@ -40,10 +44,11 @@ mod tests {
                 "Text\n<!-- cargo xtask bench a -->\n{a}<!-- end -->\n<!-- cargo xtask bench ab -->\nkept\n<!-- end -->\n"
             )
         };
-        let row = "| CPU | 1 ms | peer: 2 s | 2,000 | | 3 |\n";
+        let row = "| CPU | 1 ms (0.5 to 2) | peer: 2,000 ms | 2,000 | | 3 |\n";
         assert_eq!(replace(&page("old\n"), "a", row).expect("a block"), page(row));
-        assert_eq!(ratio(&page(row), "a", "CPU"), Some(2000.0));
-        assert_eq!(ratio(&page(&row.replace("2,000", NO_DIFFERENCE)), "a", "CPU"), Some(1.0));
+        assert_eq!(ratio(&page(row), "a", "CPU"), Some(Summary { low: 1000.0, median: 2000.0, high: 4000.0 }));
+        let overlapping = page("| Rate | 3 requests/s (2 to 4) | peer: 4 requests/s (2 to 8) | no difference | 3 |\n");
+        assert_eq!(ratio(&overlapping, "a", "Rate"), Some(Summary { low: 0.25, median: 0.75, high: 2.0 }));
         assert_eq!(ratio(&page(row), "ab", "CPU"), None);
         assert!(replace(&page(""), "b", row).is_err());
     }
