@@ -66,3 +66,6 @@ evict() {
   sync "$@"
   for file in "$@"; do dd if="$file" iflag=nocache count=0 status=none; done
 }
+
+# Prints the name of that peer, with its version.
+containerd_name() { containerd --version | awk '{ sub(/[+~].*/, "", $3); print "containerd", $3 }'; }

@@ -1,7 +1,11 @@
 # shellcheck shell=bash disable=SC2154 # namespaces.sh sets $work, and the benchmark $tools and $image
 # Sourced after namespaces.sh. Makes machines of namespaces, which reach the script at 198.51.100.1, and runs upstream's node on the
 # machine `theirs`.
-PATH=$tools/etcd/usr/bin:$tools/conda-forge/bin:$tools/debian/usr/bin:$tools/debian/usr/sbin:$PATH
+if [ ! -d "$tools/containerd" ]; then
+  echo "upstream's node needs the containerd of scripts/setup --slow" >&2
+  exit 1
+fi
+PATH=$tools/containerd/usr/bin:$tools/etcd/usr/bin:$tools/conda-forge/bin:$tools/debian/usr/bin:$tools/debian/usr/sbin:$PATH
 init='' cgroup=coracle-bench-$RANDOM
 mapfile -t cgroup_dirs < <(awk -v "name=$cgroup" '$3 ~ /^cgroup2?$/ { print $2 "/" name }' /proc/mounts)
 ip link add switch up type bridge

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Sourced by most benchmarks, whose first argument is the binary. Restarts the script in namespaces of its own, with
-# the address 192.0.2.2, in a temporary directory. Its processes end with it. First installs `programs`, a list of
-# PROGRAM=PACKAGE.
+# the address 192.0.2.2, in a temporary directory. Its processes end with it. First installs `programs` and unpacks
+# `unpacked`, which are lists of PROGRAM=PACKAGE.
 if [ $# -lt 1 ] || [ ! -x "$1" ]; then
   sed -n 's/^# usage/usage/p' "$0" >&2
   exit 2
@@ -10,6 +10,7 @@ if [ -z "${CORACLE_BENCH_ISOLATED:-}" ]; then
   # shellcheck source=scripts/packages.sh
   . "$(dirname "$0")/../packages.sh"
   install_programs ${programs:+"${programs[@]}"}
+  unpack_programs ${unpacked:+"${unpacked[@]}"}
   CORACLE_BENCH_ISOLATED=1 exec unshare --net --mount --pid --mount-proc --kill-child "$0" "$@"
 fi
 
@@ -55,6 +56,20 @@ start_cluster() {
   "$coracle" up --data-dir data --listen 127.0.0.1:6443 --kubeconfig kubeconfig "$@" >cluster.log 2>&1 &
   cluster=$!
   wait_for 60 grep -q 'Ready after' cluster.log || { cat cluster.log >&2 && return 1; }
+}
+
+# Sets `pids` to all processes of this PID namespace, except the script and the programs of pods.
+find_node_processes() {
+  local dir name
+  pids=()
+  for dir in /proc/[0-9]*; do
+    if [[ -e $dir/exe && ! $dir/exe -ef /proc/$$/exe ]] && read -r name <"$dir/comm" && [ "$name" != busybox ]; then pids+=("${dir#/proc/}"); fi
+  done
+}
+
+# Prints the sum of a field of smaps_rollup over `pids`, in MB. usage: memory_of_pids FIELD
+memory_of_pids() {
+  printf '/proc/%s/smaps_rollup\n' "${pids[@]}" | xargs cat | awk -v "field=$1:" '$1 == field { sum += $2 } END { print sum * 1024 / 1e6 }'
 }
 
 # Builds an image that has only /busybox, and sleeps. usage: build_image NAME

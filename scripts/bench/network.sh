@@ -8,7 +8,8 @@ coracle=$(realpath "${1:?usage: $0 CORACLE}")
 if [ $$ != 1 ]; then
   # shellcheck source=scripts/packages.sh
   . "$(dirname "$0")/../packages.sh"
-  install_programs iperf3=iperf3 busybox=busybox-static wg=wireguard-tools
+  install_programs busybox=busybox-static
+  unpack_programs iperf3=iperf3 wg=wireguard-tools
   exec unshare --net --mount --uts --pid --mount-proc --kill-child "$0" "$coracle"
 fi
 
