@@ -79,6 +79,7 @@ pub struct CacheRecord {
     pub bytes: Option<u64>,
     /// When a build last used it.
     pub used_at: SystemTime,
+    pub(crate) has_layer: bool,
     paths: Vec<PathBuf>,
 }
 
@@ -158,7 +159,14 @@ impl ImageStore {
             let id = entry.file_name().to_string_lossy().into_owned();
             let kind = if id.starts_with(CONTEXT_PREFIX) { CacheKind::Context } else { CacheKind::Mount };
             let bytes = Some(host_fs::disk_usage(&entry.path()).0);
-            records.push(CacheRecord { id, kind, bytes, used_at: last_use(&entry), paths: vec![entry.path()] });
+            records.push(CacheRecord {
+                id,
+                kind,
+                bytes,
+                used_at: last_use(&entry),
+                has_layer: false,
+                paths: vec![entry.path()],
+            });
         }
 
         records.sort_by_key(|record| record.used_at);
@@ -178,6 +186,7 @@ impl ImageStore {
             let record = records.entry(id.clone()).or_insert_with(|| CacheRecord {
                 id,
                 kind: CacheKind::Step,
+                has_layer: !layers.is_empty(),
                 bytes: layers.into_iter().filter(|id| !shared.contains(id)).map(size).reduce(u64::saturating_add),
                 used_at: SystemTime::UNIX_EPOCH,
                 paths: Vec::new(),

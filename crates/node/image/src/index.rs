@@ -27,7 +27,7 @@ pub struct ImageRecord {
     pub tags: BTreeSet<String>,
     /// `repository@sha256:...`.
     pub digests: BTreeSet<String>,
-    /// Exempt from the kubelet's garbage collection.
+    /// Exempt from the kubelet's garbage collection while it has a name or a lease.
     #[serde(default)]
     pub pinned: bool,
     /// Copied from another store for a pod. A command that uses the image pins it, which does not make it this node's own.

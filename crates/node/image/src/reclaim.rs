@@ -1,12 +1,13 @@
-//! Frees disposable data: the build cache, and images that can be pulled again.
+//! Frees disposable data: the build cache, images that can be pulled again, and images without a name.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::{Duration, SystemTime};
 
 use coracle_host::Context as _;
 
-use crate::{CacheKind, Digest, ImageStore, Result};
+use crate::{CacheKind, Digest, ImageRecord, ImageStore, Result};
 
 /// The build cache may take this share of its file system, and at least [`CACHE_LIMIT_BYTES_MIN`].
 const CACHE_PERCENT_MAX: u64 = 10;
@@ -15,9 +16,25 @@ const CACHE_LIMIT_BYTES_MIN: u64 = 2 << 30;
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 impl ImageStore {
-    /// Removes the images with these IDs in one write of the index. An image stays if it is pinned by now.
-    pub fn remove_unpinned(&self, ids: &BTreeSet<String>) -> Result<()> {
-        self.update_index(|index| index.images.retain(|id, image| image.pinned || !ids.contains(id.as_str())))
+    /// Returns a test for the images that garbage collection must keep: pinned ones that have a name or a container.
+    /// If the leases of containers cannot be read, it keeps all pinned ones.
+    pub fn kept_images(&self) -> impl Fn(&ImageRecord) -> bool {
+        let leased = LazyCell::new(|| {
+            self.leases().map(|leases| leases.into_values().map(|image| image.id).collect::<BTreeSet<_>>()).ok()
+        });
+        move |image| {
+            let has_name = !image.tags.is_empty() || !image.digests.is_empty();
+            image.pinned && (has_name || leased.as_ref().is_none_or(|ids| ids.contains(&image.id)))
+        }
+    }
+
+    /// Removes the images with these IDs in one write of the index, except those that must be kept by now.
+    pub fn remove_disposable(&self, ids: &BTreeSet<String>) -> Result<()> {
+        // No lease is added while the index is locked.
+        self.update_index(|index| {
+            let is_kept = self.kept_images();
+            index.images.retain(|id, image| !ids.contains(id.as_str()) || is_kept(image));
+        })
     }
 
     /// Removes the least recently used parts of the build cache, and returns the bytes freed. `wanted` gets the size of
@@ -34,7 +51,10 @@ impl ImageStore {
         let mut freed = 0;
         for record in &records {
             // Removing a step whose layer an image has too would free nothing.
-            let Some(bytes) = record.bytes else { continue };
+            if record.has_layer && record.bytes.is_none() {
+                continue;
+            }
+            let bytes = record.bytes.unwrap_or(0);
             if removed < wanted && self.remove_cache_record(record)? {
                 removed += bytes;
                 // The collection counts the layers.

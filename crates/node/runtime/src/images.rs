@@ -22,7 +22,7 @@ pub(crate) fn image_error(error: coracle_image::Error) -> Error {
     }
 }
 
-fn image(record: &ImageRecord) -> Image {
+fn image(record: &ImageRecord, pinned: bool) -> Image {
     let user = record.user.split(':').next().unwrap_or_default();
     let uid = user.parse::<i64>().ok();
     Image {
@@ -32,14 +32,19 @@ fn image(record: &ImageRecord) -> Image {
         size: record.size,
         uid,
         username: if uid.is_none() { user.to_owned() } else { String::new() },
-        pinned: record.pinned,
+        pinned,
     }
 }
 
 #[async_trait]
 impl ImageService for Runtime {
     async fn list_images(&self) -> Result<Vec<Image>> {
-        Ok(self.images.list().iter().map(image).collect())
+        let images = self.images.clone();
+        blocking(move || {
+            let is_kept = images.kept_images();
+            Ok(images.list().iter().map(|record| image(record, is_kept(record))).collect())
+        })
+        .await
     }
 
     async fn image_status(&self, name: &str) -> Result<Option<Image>> {
@@ -50,7 +55,7 @@ impl ImageService for Runtime {
             let error = match images.image_config(&record.id) {
                 Err(error @ coracle_image::Error::Corrupt(_)) => error.to_string(),
                 Err(coracle_image::Error::Host(error)) if error.is_not_found() => error.to_string(),
-                _ => return Ok(Some(image(&record))),
+                _ => return Ok(Some(image(&record, images.kept_images()(&record)))),
             };
             // It counts as absent, so that the kubelet pulls it, which repairs it.
             coracle_tasks::warn_limited!(
@@ -93,7 +98,7 @@ impl ImageService for Runtime {
         let runtime = self.to_arc();
         let wanted = ids.iter().cloned().collect();
         let removed = blocking(move || {
-            runtime.images.remove_unpinned(&wanted).map_err(image_error)?;
+            runtime.images.remove_disposable(&wanted).map_err(image_error)?;
             runtime.images.collect(|| runtime.layers_in_use()).map_err(image_error).map(drop)
         });
         let removed = removed.await.map_err(|error| error.to_string());

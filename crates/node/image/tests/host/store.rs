@@ -46,6 +46,19 @@ fn concurrent_writers_lose_no_image() {
 }
 
 #[test]
+fn a_pinned_image_is_disposable_once_it_has_neither_a_name_nor_a_container() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let images = ["named", "leased", "dangling"].map(|name| import(&store, name, &["a"]));
+    images.iter().for_each(|image| store.pin(image.id.as_str()).unwrap());
+    store.add_lease("container", &images[1]).unwrap();
+    images[1..].iter().for_each(|image| store.untag(&image.id).unwrap());
+
+    store.remove_disposable(&images.iter().map(|image| image.id.to_string()).collect()).unwrap();
+    assert_eq!(images.map(|image| store.find(image.id.as_str()).is_some()), [true, true, false]);
+}
+
+#[test]
 fn leases_claims_and_temporary_files_hold_across_stores() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
