@@ -17,6 +17,7 @@ use coracle_plan_pods::Ended;
 use coracle_plan_pods::eviction::{
     Candidate, Monitor, PodUsage, Shortage, Signal, choose, has_storage_limits, over_limit,
 };
+use coracle_problems::Source;
 use coracle_tasks::warn_limited;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::oneshot;
@@ -35,7 +36,8 @@ const PARTIAL_CHECKS_MAX: u32 = 2;
 
 pub(crate) async fn run(ctx: Ctx) {
     let monitor = Monitor::new(&ctx.config.eviction, ctx.config.enforce_node_allocatable);
-    let mut manager = Manager { ctx, monitor, evicted: BTreeSet::new(), partial_checks: 0 };
+    let mut manager =
+        Manager { ctx, monitor, evicted: BTreeSet::new(), partial_checks: 0, low_disk: Source::default() };
     loop {
         let interval = manager.ctx.config.monitor_interval;
         let has_evicted = manager.synchronize().await;
@@ -50,6 +52,8 @@ struct Manager {
     evicted: BTreeSet<String>,
     /// The consecutive checks under pressure at which the usage of a pod was unknown.
     partial_checks: u32,
+    /// Says what holds the disk, for as long as the node has `DiskPressure`.
+    low_disk: Source,
 }
 
 /// A pod with its usage.
@@ -91,7 +95,11 @@ impl Manager {
     async fn shortages(&mut self) -> Vec<Shortage> {
         let observations = observe::observe(&self.ctx).await;
         let shortages = self.monitor.update(&observations, Instant::now());
-        self.ctx.admission.set_pressure(self.monitor.conditions());
+        let conditions = self.monitor.conditions();
+        if !conditions.contains(&"DiskPressure") {
+            self.low_disk.clear();
+        }
+        self.ctx.admission.set_pressure(conditions);
         shortages
     }
 
@@ -137,6 +145,9 @@ impl Manager {
         let Some(shortage) = self.shortages().await.into_iter().find(|shortage| shortage.signal == signal) else {
             return false;
         };
+        if signal.is_disk() {
+            self.report_low_disk().await;
+        }
         // The pod that is unknown may be the cause. One that stays unknown must not leave the node unprotected.
         self.partial_checks = if is_partial { self.partial_checks.saturating_add(1) } else { 0 };
         if (1..=PARTIAL_CHECKS_MAX).contains(&self.partial_checks) {
@@ -144,20 +155,20 @@ impl Manager {
         }
         let candidates: Vec<_> = measured.iter().map(Measured::candidate).collect();
         let Some((uid, ended)) = choose(&shortage, &candidates) else {
-            if signal.is_disk() {
-                let holders = gc::describe_kept_data(&ctx).await;
-                let message =
-                    format!("the disk is low, but evicting pods would free too little: the space is held by {holders}");
-                warn_limited!(%signal, "{message}");
-                ctx.events.warning(&ctx.node_reference(), "FreeDiskSpaceFailed", &message);
-            } else {
-                warn_limited!(%signal, "the node is under pressure, but no pod can be evicted to relieve it");
-            }
+            warn_limited!(%signal, "the node is under pressure, but no pod can be evicted to relieve it");
             return false;
         };
         let Some(chosen) = measured.iter().find(|each| each.pod.uid() == uid) else { return false };
         wait_for(vec![self.evict(&chosen.pod, signal.name(), ended)]).await;
         true
+    }
+
+    async fn report_low_disk(&self) {
+        let problem = gc::describe_kept_data(&self.ctx).await;
+        let message = format!("{}; {}", problem.cause, problem.remedy);
+        warn_limited!("{message}");
+        self.ctx.events.warning(&self.ctx.node_reference(), "FreeDiskSpaceFailed", &message);
+        self.low_disk.set([problem]);
     }
 
     /// Removes the containers and logs of terminated pods, the files of deleted ones, and then the build cache and unused images.

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use coracle_cri::ContainerState;
 use coracle_plan_pods::gc::UnusedImage;
+use coracle_problems::{Code, Problem};
 use coracle_tasks::warn_limited;
 
 use crate::context::{Context, Ctx, blocking};
@@ -95,10 +96,7 @@ pub(crate) async fn free_bytes(ctx: &Context, wanted: u64) -> u64 {
     if wanted == 0 {
         return 0;
     }
-    let mut freed = ctx.images.service().trim_build_cache(wanted).await.unwrap_or_else(|error| {
-        warn_limited!(%error, "failed to trim the build cache");
-        0
-    });
+    let mut freed = trim_build_cache(ctx, wanted).await;
 
     // A further round replaces the images that could not be removed.
     let mut unused = unused_images(ctx).await.into_iter().peekable();
@@ -110,22 +108,33 @@ pub(crate) async fn free_bytes(ctx: &Context, wanted: u64) -> u64 {
             batch.push(image);
         }
         freed += remove_images(ctx, &batch, "space").await;
+        // The cache still holds the layers of the built images among them, and nothing else that could go.
+        trim_build_cache(ctx, u64::MAX).await;
     }
     freed
 }
 
-/// Says what holds the disk when neither garbage collection nor an eviction can free it, with the remedy.
-pub(crate) async fn describe_kept_data(ctx: &Context) -> String {
-    let others = "persistent volumes, hostPath volumes, critical pods or the host";
+/// Says what holds the disk when garbage collection has not freed enough, and how to free it.
+pub(crate) async fn describe_kept_data(ctx: &Context) -> Problem {
+    let mut holders = "pods, volumes, containers or other files of the host".to_owned();
+    let mut remedy = "on the node, `coracle system df` shows the sizes".to_owned();
+
     let images = ctx.images.service().list_images().await;
     let bytes: u64 = images.iter().flatten().filter(|image| image.pinned).map(|image| image.size).sum();
-    match bytes >> 20 {
-        0 => others.to_owned(),
-        mebibytes => format!(
-            "{others}, and by {mebibytes} MiB of images that were built or loaded here: `coracle system df` shows them, \
-             and `coracle image prune --all` removes the unused ones"
-        ),
+    if bytes >> 20 > 0 {
+        holders = format!("{} MiB of images that were built or loaded here, and by {holders}", bytes >> 20);
+        remedy += ", and `coracle image prune --all` removes the unused images";
     }
+    let cause = format!("the disk is low after garbage collection: the space is held by {holders}");
+    Code::DiskFailing.because(cause).with_remedy(remedy).warning_unless(false)
+}
+
+/// Returns the bytes freed.
+async fn trim_build_cache(ctx: &Context, wanted: u64) -> u64 {
+    ctx.images.service().trim_build_cache(wanted).await.unwrap_or_else(|error| {
+        warn_limited!(%error, "failed to trim the build cache");
+        0
+    })
 }
 
 /// Returns the size of the images that were removed.

@@ -65,6 +65,15 @@ fn a_pod_that_exhausts_the_node_gets_only_itself_evicted() {
             kubectl.value(&format!("pod/{name}"), ".status.reason") == "Evicted" && disk.is_mostly_free()
         });
     }
+    // The node keeps DiskPressure for minutes.
+    kubectl.wait("node/node-1", ".spec.taints[*].key", "node.kubernetes.io/disk-pressure", TIMEOUT);
+    create_waiting_pod(&kubectl, "late", "true");
+    for pod in ["late", FILLERS[0].0] {
+        wait_for(&format!("advice about {pod}"), TIMEOUT, || {
+            let why = cluster.coracle(&["why", &format!("pod/{pod}")]).expect("run why");
+            String::from_utf8_lossy(&why.stdout).contains("`coracle system df` shows the sizes")
+        });
+    }
     // A pod that has ended by itself loses its files, and is not evicted.
     release(&kubectl, "job");
     kubectl.wait("pod/job", ".status.phase", "Failed", TIMEOUT);

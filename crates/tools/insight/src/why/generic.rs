@@ -67,7 +67,13 @@ pub fn node(exam: &mut Exam<'_>) {
     }
     let is_trouble = |it: &&Value| it["status"] == "True" && !["Ready", "EtcdIsVoter"].contains(&it.str_at(&["type"]));
     for trouble in node["status"]["conditions"].items().iter().filter(is_trouble) {
-        exam.fault(Fault::new(format!("has {}", trouble.str_at(&["type"]))).details([message(trouble)]));
+        let mut fault = Fault::new(format!("has {}", trouble.str_at(&["type"]))).details([message(trouble)]);
+        if trouble["type"] == "DiskPressure"
+            && let Some(problem) = super::helpers::low_disk(exam.view, node)
+        {
+            fault = fault.details([problem.cause.clone()]).remedy(&problem.remedy);
+        }
+        exam.fault(fault);
     }
     super::helpers::check_node(exam);
     if let Some(time) = node["metadata"]["annotations"][names::DEPARTED_NODE].as_str() {

@@ -32,6 +32,12 @@ pub fn check_node(exam: &mut Exam<'_>) {
     }
 }
 
+/// Returns what a node says about the data that it cannot collect.
+pub fn low_disk<'a>(view: &View<'a>, node: &Value) -> Option<&'a Problem> {
+    let problems = if is_running_agent(node) { problems_of(view, node).ok()? } else { &[] };
+    problems.iter().find(|problem| problem.is(Code::DiskFailing) && problem.severity == Severity::Warning)
+}
+
 pub fn fault(problem: &Problem) -> Fault {
     Fault::new(format!("has the problem {}: {}", problem.code, problem.cause)).remedy(&problem.remedy)
 }

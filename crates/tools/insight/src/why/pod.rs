@@ -19,6 +19,10 @@ const FAILURES: &[(&str, &str)] = &[
     ("outof|nodeaffinity|nodeports", "remove `spec.nodeName`, so that the scheduler chooses a node that fits"),
 ];
 
+/// Phrases of the message of a pod that its node has evicted or rejected for lack of disk space.
+const DISK_EVICTIONS: [&str; 3] = ["resource: ephemeral-storage", "resource: inodes", "DiskPressure"];
+const DISK_PRESSURE_TAINT: &str = "node.kubernetes.io/disk-pressure";
+
 pub fn examine(exam: &mut Exam<'_>) {
     let pod = exam.object;
     exam.result.owner = controller(pod).map(|owner| name(owner).to_owned());
@@ -58,7 +62,13 @@ fn own_fault(exam: &mut Exam<'_>, needs: &mut [Fault]) -> Option<Fault> {
     let status = &exam.object["status"];
     if let Some(reason) = status["reason"].as_str() {
         let remedy = remedy_for(&format!("{reason} {}", message(status)), FAILURES);
-        return Some(Fault::new(format!("has failed: {reason}")).details([message(status)]).remedies(remedy));
+        let fault = Fault::new(format!("has failed: {reason}")).details([message(status)]).remedies(remedy);
+        let node = exam.neighbor("nodes", pod.str_at(&["spec", "nodeName"]));
+        let lacked_disk = DISK_EVICTIONS.iter().any(|phrase| message(status).contains(phrase));
+        if lacked_disk && exam.view.get(&node).ok().flatten().is_some_and(has_disk_pressure) {
+            return Some(fault.because(node));
+        }
+        return Some(fault);
     }
     let node = exam.neighbor("nodes", pod.str_at(&["spec", "nodeName"]));
     if node.name.is_empty() {
@@ -137,8 +147,23 @@ fn unscheduled(exam: &mut Exam<'_>) -> Fault {
             }
             fault.because(claim)
         }
-        None => fault,
+        None => blame_disk_pressure(exam, fault),
     }
+}
+
+/// Replaces the advice to tolerate a low disk, for which the kubelet would reject the pod, by that node's faults.
+fn blame_disk_pressure(exam: &Exam<'_>, mut fault: Fault) -> Fault {
+    if !fault.remedies.iter().any(|remedy| remedy.contains(DISK_PRESSURE_TAINT)) {
+        return fault;
+    }
+    let nodes = exam.view.list("nodes", "").unwrap_or_default();
+    let Some(node) = nodes.iter().find(|node| has_disk_pressure(node)) else { return fault };
+    fault.remedies.retain(|remedy| !remedy.contains(DISK_PRESSURE_TAINT));
+    fault.because(exam.neighbor("nodes", node.name()))
+}
+
+fn has_disk_pressure(node: &Value) -> bool {
+    condition(node, "DiskPressure", "True").is_some()
 }
 
 /// Explains a pod that is not ready although none of its containers is in trouble.
