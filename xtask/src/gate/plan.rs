@@ -8,13 +8,12 @@ use coracle_json::Value;
 /// Crates whose ordinary tests generate cases from a seed.
 const SEEDED: [&str; 4] = ["coracle-growth", "coracle-hostile", "coracle-plan-restore", "coracle-simulator"];
 /// Parts of the names of tests that the gate leaves out.
-const LEFT_OUT: [&str; 5] = [
+const LEFT_OUT: [&str; 4] = [
     // Entry points of helper processes.
     "subprocess_",
     // Only a debug build injects faults.
     "failures::",
-    // These have scripts of their own, for releases that change the store.
-    "soak::",
+    // These have a script of their own, for releases that change the store.
     "guest::power_cuts::",
     // There are hundreds of thousands. The gate takes a fresh sample.
     "all_pairs_",
@@ -107,7 +106,7 @@ mod tests {
         let suite = |package: &str, binary: &str, cases: Value| json!({"package-name": package, "binary-name": binary, "testcases": cases});
         let list = json!({"rust-suites": {
             "coracle::host": suite("coracle", "host",
-                json!({"pods::a": &quick, "pods::b": &slow, "pods::subprocess_c": &slow, "soak::d": &slow})),
+                json!({"pods::a": &quick, "pods::b": &slow, "pods::subprocess_c": &slow, "failures::d": &slow})),
             "coracle-store::it": suite("coracle-store", "it", json!({"e": &quick, "f": &slow})),
             "coracle-hostile::it": suite("coracle-hostile", "it", json!({"g": &quick})),
         }});

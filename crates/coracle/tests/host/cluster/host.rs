@@ -15,6 +15,7 @@ pub struct Host {
     process: Option<Process>,
     pub machine: Machine,
     binary: PathBuf,
+    variables: Vec<(&'static str, &'static str)>,
 }
 
 impl Host {
@@ -29,7 +30,13 @@ impl Host {
         write_layout(&machine.dir().join("image"), "1.0", &image)?;
         std::fs::create_dir(machine.dir().join("bin"))?;
         std::os::unix::fs::symlink(binary, machine.dir().join("bin/coracle"))?;
-        Ok(Self { process: None, machine, binary: binary.to_owned() })
+        Ok(Self { process: None, machine, binary: binary.to_owned(), variables: Vec::new() })
+    }
+
+    /// Adds to the environment of each start.
+    pub fn with_variable(mut self, name: &'static str, value: &'static str) -> Self {
+        self.variables.push((name, value));
+        self
     }
 
     /// Starts `coracle` with the arguments, and returns its output once that contains `marker`.
@@ -39,6 +46,7 @@ impl Host {
 
     pub fn spawn(&mut self, arguments: &str) -> Result<&mut Process> {
         let mut command = self.machine.command(&self.binary);
+        command.envs(self.variables.iter().copied());
         command.args(arguments.split_whitespace()).args(["--data-dir=data", "--resolv-conf="]);
         Ok(self.process.insert(self.machine.spawn("coracle", &mut command)?))
     }

@@ -1,136 +1,128 @@
-//! Pods, Services, policies, images and nodes come and go on three machines, and what they used must return to where it
-//! was. `scripts/test-soak` runs this for an hour.
+//! Workloads, operators, builds, containers and nodes come and go in rounds of fixed work, on three machines. The last
+//! round must add nothing, and the control plane's memory must come back.
 
 mod usage;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
-use coracle_testkit::{Lab, Machine, try_wait_for};
+use anyhow::{Result, ensure};
+use coracle_testkit::Lab;
 use usage::Usage;
 
 use crate::cluster::host::{self, Host, IMAGE};
 
-const MINUTES_DEFAULT: u64 = 3;
-/// The rounds after which the third machine leaves the cluster, and joins it again under another name.
-const ROUNDS_PER_NODE: u32 = 4;
-/// The store keeps ten minutes of changes for watches. In the first measurement, they would hide a leak of their size.
-const REST: Duration = Duration::from_secs(11 * 60);
-const SETTLING: Duration = Duration::from_secs(7 * 60);
-const REGISTRY: &str = "192.0.2.11:5000";
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/soak");
+const ROUNDS_DEFAULT: u32 = 3;
+const PASSES_PER_ROUND: u32 = 4;
+/// By then a new cluster has released what its start needed.
+const FIRST_REST: Duration = Duration::from_secs(90);
+/// Longer than the ten minutes of changes that the store keeps for watches.
+const REST: Duration = Duration::from_secs(15 * 60);
+const MEMORY_RATIO_MAX: f64 = 2.0;
+const NODE_FLAGS: &str = "--foreground --insecure-registry 192.0.2.11:5000 --minimum-image-ttl-duration 10s";
 /// What is kept for hours by default is kept so briefly that it reaches its limit before the first measurement.
-const RETENTION: &str =
-    "--event-ttl 1m --history-max-size 1 --audit-log-maxsize 1 --backup-interval 1m --backup-keep 2";
-const IMAGE_RETENTION: &str = "--minimum-image-ttl-duration 10s --image-maximum-gc-age 20s";
+const RETENTION: &str = "--event-ttl 1m --history-max-size 1 --audit-log-maxsize 1 --backup-interval 5m --backup-keep 2 \
+    --eviction-pressure-transition-period 5s";
 
 struct Site<'a> {
     hosts: &'a mut [Host; 3],
-    rounds: u32,
+    pass: u32,
 }
 
 #[test]
-#[ignore = "runs for minutes"]
+#[ignore = "rests for half an hour"]
 fn what_comes_and_goes_leaves_nothing_behind() -> Result<()> {
-    let minutes = std::env::var("CORACLE_SOAK_MINUTES").map_or(Ok(MINUTES_DEFAULT), |text| text.parse())?;
+    let rounds = std::env::var("CORACLE_SOAK_ROUNDS").map_or(Ok(ROUNDS_DEFAULT), |text| text.parse())?;
+    ensure!(rounds >= ROUNDS_DEFAULT, "bounded caches, such as those of TLS sessions, take two rounds to fill");
+
     let lab = Lab::new()?;
-    let registry = lab.machine("registry")?;
-    let _server = serve_images(&registry)?;
-    let host = |name| Host::new(&lab, name);
+    let servers = lab.machine("servers")?;
+    let host = |name| Host::new(&lab, name).map(|host| host.with_variable("CORACLE_COUNT_HEAP", "1"));
     let mut hosts = [host("first")?, host("second")?, host("third")?];
-    let result = Site { hosts: &mut hosts, rounds: 0 }.soak(Duration::from_secs(minutes * 60));
+    let ca_file = hosts[0].machine.dir().join("webhook-ca.crt");
+    let _serving = servers.spawn("servers", servers.command(format!("{SCRIPTS}/servers.sh")).arg(ca_file))?;
+
+    let result = Site { hosts: &mut hosts, pass: 0 }.soak(rounds);
     host::with_logs(result, &hosts)
 }
 
-fn serve_images(machine: &Machine) -> Result<coracle_testkit::Process> {
-    machine.sh(r#"echo "{version: 0.1, log: {level: error, accesslog: {disabled: true}},
-        storage: {filesystem: {rootdirectory: $PWD/images}}, http: {addr: ':5000'}}" >registry.yml"#)?;
-    machine.spawn("registry", machine.command("docker-registry").args(["serve", "registry.yml"]))
-}
-
 impl Site<'_> {
-    fn soak(&mut self, length: Duration) -> Result<()> {
-        let flags = format!("--foreground --insecure-registry {REGISTRY} {IMAGE_RETENTION}");
-        self.hosts[0].start(&format!("init {flags} {RETENTION}"), "--discovery-token-ca-cert-hash")?;
+    fn soak(&mut self, rounds: u32) -> Result<()> {
+        self.steps("mount_small_disk")?;
+        self.hosts[0].start(&format!("init {NODE_FLAGS} {RETENTION}"), "--discovery-token-ca-cert-hash")?;
+        std::thread::sleep(FIRST_REST);
+        let new_kib = usage::anonymous_kib(&self.hosts[0])?;
+
         self.hosts[0].load_image()?;
         self.join(1, "second")?;
         self.join(2, "third-0")?;
+        self.steps("settle")?;
 
         // Parts that start at their first use, and pools that grow with the load, belong to the first measurement.
-        self.work_for(length / 6)?;
-        let before = self.rest()?;
-        let warm_rounds = self.rounds;
-        self.work_for(length)?;
-        self.rest()?;
-        let mut report = String::new();
-        let returned = try_wait_for("the usage to return", SETTLING, || {
-            std::thread::sleep(Duration::from_secs(10));
-            let after = self.usage()?;
-            report = usage::report(&before, &after);
-            usage::ensure_returned(&before, &after)
-        });
-        println!("after {} rounds, and after {} more:\n{report}", warm_rounds, self.rounds - warm_rounds);
-        returned
-    }
+        (1..rounds).try_for_each(|round| self.round(round))?;
+        self.rest(new_kib)?;
+        let before = self.usage()?;
+        self.round(rounds)?;
+        let ratio = self.rest(new_kib)?;
 
-    fn join(&mut self, index: usize, name: &str) -> Result<()> {
-        let join = host::join_arguments(&self.hosts[0].sh("coracle token create --ttl 5m --print-join-command")?)?;
-        let flags = format!("--foreground --node-name {name} --insecure-registry {REGISTRY} {IMAGE_RETENTION}");
-        self.hosts[index].start(&format!("{join} {flags}"), "Ready after").map(drop)
-    }
-
-    fn work_for(&mut self, length: Duration) -> Result<()> {
-        let began = Instant::now();
-        while began.elapsed() < length {
-            let leaving = format!("third-{}", self.rounds);
-            for _ in 0..ROUNDS_PER_NODE {
-                self.rounds += 1;
-                self.step("arrive")?;
-                if self.rounds.is_multiple_of(ROUNDS_PER_NODE) {
-                    self.replace_node(&leaving)?;
-                }
-                self.step("change; leave")?;
-            }
-            println!("{} rounds after {} s", self.rounds, began.elapsed().as_secs());
-        }
+        let grown = usage::compare(&before, &self.usage()?);
+        ensure!(grown.is_empty(), "the last round has added to {grown:?}");
+        ensure!(ratio <= MEMORY_RATIO_MAX, "the control plane keeps {ratio:.2} times its first memory");
         Ok(())
     }
 
-    fn replace_node(&mut self, name: &str) -> Result<()> {
+    fn round(&mut self, round: u32) -> Result<()> {
+        let began = Instant::now();
+        for index in 0..PASSES_PER_ROUND {
+            self.pass += 1;
+            self.steps("arrive install_operators")?;
+            if index == 0 {
+                self.replace_node(round)?;
+            }
+            self.steps("change remove_operators leave build run_containers")?;
+        }
+        self.steps("run_out_of_space")?;
+
+        let kib = usage::anonymous_kib(&self.hosts[0])?;
+        println!("round {round} took {} s, and leaves {kib} KiB of anonymous memory", began.elapsed().as_secs());
+        Ok(())
+    }
+
+    fn replace_node(&mut self, round: u32) -> Result<()> {
+        let name = format!("third-{}", round - 1);
         self.hosts[0].sh(&format!("kubectl drain {name} --force --ignore-daemonsets --delete-emptydir-data"))?;
         self.hosts[2].stop()?;
         self.hosts[2].sh("coracle reset --data-dir data --yes")?;
         self.hosts[2].assert_untouched()?;
         self.hosts[0].sh(&format!("kubectl delete node --ignore-not-found {name}"))?;
-        self.join(2, &format!("third-{}", self.rounds))
+        self.join(2, &format!("third-{round}"))
     }
 
-    fn step(&self, step: &str) -> Result<String> {
-        let round = self.rounds;
-        let steps = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/soak/steps.sh");
-        let script = format!("round={round} registry={REGISTRY} base={IMAGE}; . {steps}; {step}");
-        self.hosts[0].sh(&script).with_context(|| format!("round {round}"))
+    /// A worker's disk is large, so its images go by their age.
+    fn join(&mut self, index: usize, name: &str) -> Result<()> {
+        let join = host::join_arguments(&self.hosts[0].sh("coracle token create --ttl 5m --print-join-command")?)?;
+        let arguments = format!("{join} {NODE_FLAGS} --node-name {name} --image-maximum-gc-age 20s");
+        self.hosts[index].start(&arguments, "Ready after").map(drop)
     }
 
-    /// Waits until the rounds' objects, events, images and watch history are gone, and measures.
-    fn rest(&self) -> Result<Vec<Usage>> {
+    fn steps(&self, steps: &str) -> Result<()> {
+        self.hosts[0].sh(&format!("{SCRIPTS}/steps.sh {} {IMAGE} {steps}", self.pass)).map(drop)
+    }
+
+    /// Returns the control plane's anonymous memory after the rest, as a multiple of `new_kib`.
+    fn rest(&self, new_kib: u32) -> Result<f64> {
         std::thread::sleep(REST);
-        let is_empty = |host: &Host, script: &str| {
-            try_wait_for(script, SETTLING, || {
-                std::thread::sleep(Duration::from_secs(5));
-                let left = host.sh(script)?;
-                anyhow::ensure!(left.is_empty(), "{} has {left}", host.machine.name());
-                Ok(())
-            })
-        };
-        is_empty(&self.hosts[0], "kubectl get pods,persistentvolumes,events --all-namespaces -o name")?;
-        for host in self.hosts.iter() {
-            is_empty(host, &format!("coracle images --data-dir data | grep {REGISTRY} || true"))?;
-        }
-        self.usage()
+        let kib = usage::anonymous_kib(&self.hosts[0])?;
+        let ratio = f64::from(kib) / f64::from(new_kib);
+        println!("anonymous memory: {new_kib} KiB when new, {kib} KiB after the rest, a ratio of {ratio:.2}");
+        Ok(ratio)
     }
 
     /// The third machine is reset again and again, and checked each time.
     fn usage(&self) -> Result<Vec<Usage>> {
-        self.hosts[..2].iter().map(Usage::of).collect()
+        let kubeconfig = self.hosts[0].machine.dir().join(".kube/config");
+        let mut usage = Usage::of(&self.hosts[0], &kubeconfig)?;
+        usage.extend(Usage::of(&self.hosts[1], &kubeconfig)?);
+        Ok(usage)
     }
 }

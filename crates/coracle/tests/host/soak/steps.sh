@@ -1,86 +1,35 @@
-# shellcheck shell=bash disable=SC2154 # the test sets round, registry and base
-# One round of the soak, on the control plane. Every name is new in each round, so that whatever is kept by name grows.
-name=round-$round
-image=$registry/$name:1
+#!/usr/bin/env bash
+# Runs steps of the soak on the control plane. Every name is new in each pass, so that whatever is kept by name grows.
+# usage: steps.sh PASS BASE-IMAGE STEP...
+set -euo pipefail
+pass=$1
+base=$2
+servers=192.0.2.11
+control_plane=192.0.2.12
+name=pass-$pass
+image=$servers:5000/$name:1
+
 k() { coracle kubectl --namespace "$name" "$@"; }
+c() { coracle "$1" --data-dir data "${@:2}"; }
 
 # usage: soon EXPECTED-OUTPUT COMMAND...
 soon() {
   local deadline=$((SECONDS + 180)) output
   until output=$("${@:2}" 2>&1) && [ "$output" = "$1" ]; do
     if [ $SECONDS -ge $deadline ]; then
-      echo "${*:2} prints: $output" && k get pods -o wide && k get events | tail && return 1
+      echo "${*:2} prints: $output"
+      k get pods --all-namespaces -o wide
+      k get events --all-namespaces | tail
+      return 1
     fi
-    sleep 0.5
+    sleep 2
   done
 }
 
-pod() {
-  echo "terminationGracePeriodSeconds: 1, containers: [{name: main, image: \"$image\", $1}]"
-}
-
-arrive() {
-  printf 'FROM %s\nCOPY <<E /www/index.html\n%s\nE\n' "$base" "$name" | coracle build --data-dir data -q -t "$image" -
-  coracle push --data-dir data -q "$image"
-  coracle rmi --data-dir data "$image"
-  coracle builder prune --data-dir data --all --force
-  k apply -f - <<YAML
----
-{apiVersion: v1, kind: Namespace, metadata: {name: $name}}
----
-{apiVersion: v1, kind: ConfigMap, metadata: {name: $name}, data: {key: one}}
----
-{apiVersion: v1, kind: Secret, metadata: {name: $name}, stringData: {key: one}}
----
-{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {replicas: 6, selector: {matchLabels: {app: $name}},
-  template: {metadata: {labels: {app: $name}}, spec: {
-    topologySpreadConstraints: [{maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: ScheduleAnyway,
-      labelSelector: {matchLabels: {app: $name}}}],
-    volumes: [{name: config, configMap: {name: $name}}, {name: secret, secret: {secretName: $name}},
-      {name: memory, emptyDir: {medium: Memory}}],
-    $(pod "command: [httpd, -f, -v, -h, /www], readinessProbe: {httpGet: {port: 80}}, livenessProbe: {exec: {command: [\"true\"]}},
-      resources: {limits: {cpu: 500m, memory: 32Mi}, requests: {cpu: 1m, memory: 1Mi}},
-      volumeMounts: [{name: config, mountPath: /config}, {name: secret, mountPath: /key, subPath: key}, {name: memory, mountPath: /tmp}]")}}}}
----
-{apiVersion: v1, kind: Service, metadata: {name: $name},
-  spec: {type: NodePort, sessionAffinity: ClientIP, selector: {app: $name}, ports: [{port: 80}]}}
----
-{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: $name}, spec: {podSelector: {matchLabels: {app: $name}},
-  ingress: [{ports: [{port: 80}]}, {from: [{podSelector: {matchLabels: {client: $name}}}]}]}}
----
-{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: $name}, spec: {rules: [{host: $name.test,
-  http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: $name, port: {number: 80}}}}]}}]}}
----
-{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $name},
-  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}
----
-{apiVersion: batch/v1, kind: Job, metadata: {name: client}, spec: {template: {metadata: {labels: {client: $name}}, spec: {
-  restartPolicy: Never, nodeSelector: {kubernetes.io/hostname: second},
-  volumes: [{name: data, persistentVolumeClaim: {claimName: $name}}],
-  $(pod "command: [sh, -c, 'until timeout 3 wget -qO /data/page http://$name; do sleep 1; done 2>/dev/null; cat /data/page'],
-    volumeMounts: [{name: data, mountPath: /data}]")}}}}
----
-{apiVersion: apps/v1, kind: DaemonSet, metadata: {name: failing}, spec: {selector: {matchLabels: {failing: $name}},
-  template: {metadata: {labels: {failing: $name}}, spec: {$(pod "command: [\"false\"], ports: [{containerPort: 80, hostPort: $((20000 + round))}]")}}}}
-YAML
-  k rollout status deployment web --timeout 180s
-  soon "$name" k logs job/client
-  soon "$name" curl -fsS -m 3 -H "Host: $name.test" http://192.0.2.12
-}
-
-change() {
-  k patch configmap "$name" -p '{"data": {"key": "two"}}'
-  k rollout restart deployment web
-  k rollout status deployment web --timeout 180s
-  soon two k exec deployment/web -- cat /config/key
-  # A client that leaves in the middle of a stream.
-  timeout 1 coracle kubectl --namespace "$name" logs --follow deployment/web || true
-  k top pods || true
-}
-
-leave() {
-  kubectl delete namespace "$name" --timeout 180s
-  # What a node's joining and leaving stores outlasts the soak, and would count as growth.
-  kubectl get certificatesigningrequests --no-headers 2>/dev/null | awk '/Issued/ { print $1 }' | xargs -r kubectl delete certificatesigningrequests
-  kubectl delete configmaps --namespace kube-system --selector coracle.local/departed-node
-}
+for part in workloads api disk; do
+  # shellcheck source=/dev/null
+  . "$(dirname "$0")/$part.sh"
+done
+for step in "${@:3}"; do
+  "$step"
+done

@@ -1,83 +1,66 @@
 //! What a machine uses, and by how much that may grow.
 
-use std::fmt::Write as _;
+use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::Result;
 
+use super::SCRIPTS;
 use crate::cluster::host::Host;
 
-struct Resource {
-    name: &'static str,
-    /// Prints the amount. `$pids` are the directories in `/proc` of Coracle's processes and of pods.
-    script: &'static str,
-    /// `docs/reference/benchmarks.md` states these bounds.
-    growth_max: u64,
-}
-
-const fn resource(name: &'static str, growth_max: u64, script: &'static str) -> Resource {
-    Resource { name, script, growth_max }
-}
-
-const RESOURCES: [Resource; 11] = [
-    resource("private memory, KiB", 8 << 10, "for pid in $pids; do cat $pid/smaps_rollup; done | sum Pss_Anon:"),
-    resource("processes", 0, "wc -w <<<$pids"),
+/// The functions of `usage.sh`, with the growth that `docs/reference/benchmarks.md` allows.
+const RESOURCES: [(&str, usize); 13] = [
+    ("private_kib", 4 << 10),
+    // A node that has left keeps its certificate requests and its record, and recorders remember an Event for an hour.
+    ("live_kib", 128),
+    ("series", 0),
+    ("files", 0),
+    ("disk_kib", 16 << 10),
+    ("processes", 0),
     // Pools keep idle threads and connections for a while.
-    resource("threads", 4, "for pid in $pids; do ls $pid/task; done | wc -l"),
-    resource("descriptors", 8, "for pid in $pids; do ls $pid/fd; done | wc -l"),
-    resource("mounts", 0, "wc -l </proc/self/mountinfo"),
-    resource("lines of rules", 0, "nft list ruleset | wc -l"),
-    resource("links and routes", 0, "{ ip -brief link; ip -4 route show table all; ip netns; } | wc -l"),
-    resource("fixed neighbors", 0, "{ ip neighbor show nud permanent; bridge fdb | grep dst || true; } | wc -l"),
-    resource(
-        "cgroups",
-        0,
-        "cd /run; for name in coracle-????????; do find /sys/fs/cgroup/*/$name /sys/fs/cgroup/$name -type d 2>/dev/null || true; done | wc -l",
-    ),
-    // Logs and the store are at another point of their rotation and compaction.
-    resource("files", 8, "find data var /run -xdev | wc -l"),
-    resource("disk, KiB", 16 << 10, "du -sxck data var /run | tail -n 1 | cut -f 1"),
+    ("threads", 4),
+    ("descriptors", 8),
+    ("mounts", 0),
+    ("rules", 0),
+    ("links_and_routes", 0),
+    ("fixed_neighbors", 0),
+    ("cgroups", 0),
 ];
 
-/// The amounts of [`RESOURCES`] on one machine.
+/// What one machine uses of one resource.
 pub struct Usage {
-    machine: String,
-    amounts: Vec<u64>,
+    name: String,
+    growth_max: usize,
+    amount: usize,
+    output: String,
 }
 
 impl Usage {
-    pub fn of(host: &Host) -> Result<Self> {
-        let prelude = r#"pids=$(grep -LxE 'bash|cat|grep|sed' /proc/[0-9]*/comm | sed 's|/comm$||' || true)
-            sum() { awk -v field=$1 '$1 == field { sum += $2 } END { print sum }'; }"#;
-        let amount = |resource: &Resource| {
-            host.sh(&format!("{prelude}\n{}", resource.script))?.parse().with_context(|| resource.name)
+    /// Measures each of [`RESOURCES`].
+    pub fn of(host: &Host, kubeconfig: &Path) -> Result<Vec<Self>> {
+        let measure = |(resource, growth_max): (&str, usize)| {
+            let output = host.sh(&format!("{SCRIPTS}/usage.sh {resource} {}", kubeconfig.display()))?;
+            let amount = if resource.ends_with("_kib") { output.parse()? } else { output.lines().count() };
+            Ok(Self { name: format!("{resource} of {}", host.machine.name()), growth_max, amount, output })
         };
-        Ok(Self {
-            machine: host.machine.name().to_owned(),
-            amounts: RESOURCES.iter().map(amount).collect::<Result<_>>()?,
-        })
+        RESOURCES.into_iter().map(measure).collect()
     }
 }
 
-/// Returns each machine's name with each resource and its two amounts.
-fn pairs<'a>(before: &'a [Usage], after: &'a [Usage]) -> impl Iterator<Item = (&'a str, &'a Resource, u64, u64)> {
-    before.iter().zip(after).flat_map(|(before, after)| {
-        let amounts = RESOURCES.iter().zip(&before.amounts).zip(&after.amounts);
-        amounts.map(|((resource, old), new)| (before.machine.as_str(), resource, *old, *new))
-    })
+/// Returns the anonymous memory of a node's main process.
+pub fn anonymous_kib(host: &Host) -> Result<u32> {
+    Ok(host.sh(&format!("{SCRIPTS}/usage.sh anonymous_kib ''"))?.parse()?)
 }
 
-pub fn report(before: &[Usage], after: &[Usage]) -> String {
-    let mut report =
-        format!("{:<8}{:<22}{:>10}{:>10}{:>12}\n", "machine", "resource", "before", "after", "may grow by");
-    for (machine, resource, before, after) in pairs(before, after) {
-        let _ = writeln!(report, "{machine:<8}{:<22}{before:>10}{after:>10}{:>12}", resource.name, resource.growth_max);
+/// Prints both measurements, and returns the names of those that have grown too much.
+pub fn compare<'a>(before: &'a [Usage], after: &[Usage]) -> Vec<&'a str> {
+    println!("{:<30}{:>10}{:>10}{:>12}", "the last round", "before", "after", "may grow by");
+    let mut grown = Vec::new();
+    for (old, new) in before.iter().zip(after) {
+        println!("{:<30}{:>10}{:>10}{:>12}", old.name, old.amount, new.amount, old.growth_max);
+        if new.amount > old.amount + old.growth_max {
+            grown.push(old.name.as_str());
+            new.output.lines().filter(|line| !old.output.contains(line)).for_each(|line| println!("  + {line}"));
+        }
     }
-    report
-}
-
-pub fn ensure_returned(before: &[Usage], after: &[Usage]) -> Result<()> {
-    for (machine, resource, before, after) in pairs(before, after) {
-        ensure!(after <= before + resource.growth_max, "{} of {machine}: from {before} to {after}", resource.name);
-    }
-    Ok(())
+    grown
 }
