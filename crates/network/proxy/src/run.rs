@@ -141,6 +141,7 @@ impl Informers {
         let problems = Source::default();
         loop {
             let start = Instant::now();
+            status.sync_begins(start);
             let synced = self.handle(event, &mut rules, &status).await;
             status.synced(synced.is_ok(), start.elapsed());
             if let Err(error) = &synced {

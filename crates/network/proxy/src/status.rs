@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::metrics::Metrics;
 
-/// The proxy is unhealthy once syncs have failed for this long. Source: twice `--iptables-sync-period`.
+/// The proxy is unhealthy once syncs have failed or hung for this long. Source: twice `--iptables-sync-period`.
 const FAILING_MAX: Duration = Duration::from_secs(60);
 
 /// Retry interval for an address that is in use. Source: `pkg/proxy/healthcheck/proxy_health.go`.
@@ -32,7 +32,7 @@ pub(crate) struct Status(Arc<Mutex<State>>);
 struct State {
     mode: crate::Mode,
     updated: Option<Timestamp>,
-    /// The time of the first failure since the last successful sync.
+    /// When the first sync after the last successful one began.
     failing_since: Option<std::time::Instant>,
     /// A node that is being removed takes no new connections.
     draining: bool,
@@ -46,6 +46,11 @@ impl Status {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A sync that never ends counts as a failure.
+    pub(crate) fn sync_begins(&self, now: std::time::Instant) {
+        self.state().failing_since.get_or_insert(now);
     }
 
     /// Records a finished sync.
@@ -174,5 +179,16 @@ mod tests {
         let metrics = status.debug("/metrics").body;
         assert!(metrics.contains("kubeproxy_sync_proxy_rules_nftables_sync_failures_total 1"), "{metrics}");
         assert_eq!(status.debug("/nope").status, 404);
+    }
+
+    #[test]
+    fn a_sync_that_hangs_is_unhealthy_until_it_ends() {
+        let status = Status::default();
+        status.synced(true, Duration::ZERO);
+        status.sync_begins(std::time::Instant::now().checked_sub(FAILING_MAX).expect("an earlier time"));
+        assert_eq!(status.healthz("/livez").status(), 503);
+
+        status.synced(true, FAILING_MAX);
+        assert_eq!(status.healthz("/livez").status(), 200);
     }
 }
