@@ -32,7 +32,7 @@ pub fn run(arguments: Arguments, matches: &ArgMatches, commit: &str) -> anyhow::
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(threads).on_thread_park(memory::join_release).enable_all().build()?;
     let result = runtime.block_on(async {
-        coracle_tasks::Task::finite("huge pages", allow_huge_pages_once_large()).spawn();
+        coracle_tasks::Task::finite("huge pages", allow_huge_pages_while_large()).spawn();
         match arguments.command {
             Command::Up(command) => command.run(matches).await,
             Command::Cluster(command) => coracle_clusters::run(command).await,
@@ -78,12 +78,15 @@ pub fn run(arguments: Arguments, matches: &ArgMatches, commit: &str) -> anyhow::
     result
 }
 
-async fn allow_huge_pages_once_large() {
+/// In a heap that has shrunk, the kernel would fill the gaps again to make huge pages.
+async fn allow_huge_pages_while_large() {
     const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+    let mut is_large = false;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        if huge_pages::are_worthwhile() {
-            return huge_pages::allow();
+        if huge_pages::are_worthwhile() != is_large {
+            is_large = !is_large;
+            if is_large { huge_pages::allow() } else { huge_pages::forbid() }
         }
     }
 }

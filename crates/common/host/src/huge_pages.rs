@@ -37,8 +37,7 @@ pub fn are_worthwhile() -> bool {
 }
 
 fn is_large(status: &str) -> bool {
-    let heap = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse().ok());
-    heap.is_some_and(|kibibytes: u64| kibibytes >= WORTHWHILE_BYTES >> 10)
+    crate::memory::parse_anonymous_bytes(status).is_some_and(|bytes| bytes >= WORTHWHILE_BYTES)
 }
 
 /// A failure changes only the size or the speed of the process.

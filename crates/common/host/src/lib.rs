@@ -45,6 +45,7 @@ pub mod rootless;
 pub mod seccomp;
 pub mod sigpipe;
 pub mod socket_table;
+mod sparse_pages;
 pub mod tun;
 pub mod unix;
 pub mod userns;

@@ -2,16 +2,18 @@
 
 use std::cell::Cell;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use crate::{Context, Result};
 
 unsafe extern "C" {
-    safe fn mi_collect(force: bool);
+    pub(crate) safe fn mi_collect(force: bool);
 }
 
 /// Counts the calls of [`release_free_pages`].
 static RELEASES: AtomicU32 = AtomicU32::new(0);
+/// Whether the last release is one of [`release_sparse_pages`].
+static TRIMS: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     /// The last release in which this thread took part.
@@ -22,16 +24,45 @@ thread_local! {
 ///
 /// The pages of other threads follow when those call [`join_release`].
 pub fn release_free_pages() {
-    RELEASES.fetch_add(1, Ordering::Relaxed);
+    release(false);
+}
+
+/// Like [`release_free_pages`], and also returns the free parts of pages that are in use. That visits each free block.
+pub fn release_sparse_pages() {
+    release(true);
+}
+
+fn release(trims: bool) {
+    TRIMS.store(trims, Ordering::Relaxed);
+    RELEASES.fetch_add(1, Ordering::Release);
     join_release();
 }
 
 /// Returns this thread's unused pages, once for each [`release_free_pages`]. Cheap enough to call before every sleep.
 pub fn join_release() {
-    let release = RELEASES.load(Ordering::Relaxed);
+    let release = RELEASES.load(Ordering::Acquire);
     if JOINED.replace(release) != release {
+        if TRIMS.load(Ordering::Relaxed) {
+            crate::sparse_pages::trim();
+        }
         mi_collect(true);
     }
+}
+
+/// Ends the trimming of [`release_sparse_pages`], so that a thread that starts or wakes for later work is not delayed.
+pub fn end_release() {
+    TRIMS.store(false, Ordering::Relaxed);
+}
+
+/// Returns the resident anonymous memory of this process, or `None` without `/proc`.
+#[must_use]
+pub fn anonymous_bytes() -> Option<u64> {
+    parse_anonymous_bytes(&std::fs::read_to_string("/proc/self/status").ok()?)
+}
+
+pub(crate) fn parse_anonymous_bytes(status: &str) -> Option<u64> {
+    let field = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next())?;
+    Some(field.parse::<u64>().ok()? << 10)
 }
 
 /// Makes the C library return each large block to the kernel when it is freed.
