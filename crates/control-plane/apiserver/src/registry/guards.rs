@@ -5,10 +5,14 @@
 //!
 //! The Services and CRDs remain the only record of what is taken.
 
+use std::time::Duration;
+
 use coracle_store::{Condition, Content, Expectation, Key, Store, Write};
 
 /// No resource has this name.
 const GUARDS: &str = "_guards";
+/// Far longer than a request, which must not find a guard absent both before and after the write of another.
+const TTL: Duration = Duration::from_secs(3600);
 
 /// Conditions and writes to commit with an object.
 #[derive(Default)]
@@ -20,9 +24,18 @@ pub(crate) struct SideEffects {
 impl SideEffects {
     /// Adds the guard `name`. Call this before reading what it guards.
     pub(crate) fn guard(&mut self, store: &dyn Store, name: &str) {
+        self.put_guard(store, name, None);
+    }
+
+    /// Like [`Self::guard`], for a name that users choose and may never use again.
+    pub(crate) fn expiring_guard(&mut self, store: &dyn Store, name: &str) {
+        self.put_guard(store, name, Some(TTL));
+    }
+
+    fn put_guard(&mut self, store: &dyn Store, name: &str, ttl: Option<Duration>) {
         let key = Key::new(GUARDS, name);
         if self.expect.iter().all(|expectation| expectation.key != key) {
-            self.put_if_unchanged(store, Write::Put { key, content: Content::default(), ttl: None });
+            self.put_if_unchanged(store, Write::Put { key, content: Content::default(), ttl });
         }
     }
 

@@ -31,7 +31,7 @@ pub(crate) async fn prepare(ctx: &Ctx, resource: &Resource, crd: &mut Value) -> 
         crd["status"] = json!({});
     }
     let mut effects = SideEffects::default();
-    effects.guard(&*ctx.registry.store, &format!("crd-names/{}", crd.str_at(&["spec", "group"])));
+    effects.expiring_guard(&*ctx.registry.store, &format!("crd-names/{}", crd.str_at(&["spec", "group"])));
     let (names, accepted) = claim_names(crd, &names_in_use(ctx, crd));
     if crd["status"]["acceptedNames"] == names {
         effects = SideEffects::default();
