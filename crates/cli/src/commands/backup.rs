@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{ArgGroup, Args};
-use coracle_backup::{Container, Created, Location, Selection, Summary};
-use coracle_bootstrap::DataDir;
+use coracle_backup::{Backup, Container, Created, Location, Selection, Summary};
+use coracle_bootstrap::{DataDir, RunningFlags};
 
 /// The exit code for a file that is usable, but lacks something that could not be copied.
 const INCOMPLETE: u8 = 3;
@@ -55,7 +55,8 @@ pub struct Options {
     /// decrypted, and shows what it holds.
     #[arg(long, conflicts_with_all = ["file", "of_nodes", "data_dir", "kubeconfig", "context"])]
     verify: bool,
-    /// For --verify: the EncryptionConfiguration of the backup's cluster, if it had one.
+    /// For --verify: the EncryptionConfiguration of the backup's cluster, if it had one [default: that of the cluster on
+    /// this host].
     #[arg(long, value_name = "FILE", requires = "verify")]
     encryption_provider_config: Option<PathBuf>,
     #[command(flatten)]
@@ -64,8 +65,8 @@ pub struct Options {
 
 pub async fn run(options: Options) -> Result<ExitCode> {
     if options.verify {
-        let mut backup = coracle_tasks::blocking(|| options.access.open_once(&options.target))?;
-        coracle_tasks::blocking(|| backup.verify(options.encryption_provider_config.as_deref()))?;
+        let backup = coracle_tasks::blocking(|| options.access.open_once(&options.target))?;
+        coracle_tasks::blocking(|| verify(&backup, &options))?;
         let verdict = if backup.summary().is_complete() { "a whole backup" } else { "undamaged, but incomplete" };
         say!("{} is {verdict}.\n{}", backup.location(), backup.summary());
         return Ok(exit_code(backup.summary()));
@@ -91,6 +92,28 @@ pub fn containers(data_dir: &Path) -> Result<Vec<Container>> {
         volumes: container.config().volume_names().map(str::to_owned).collect(),
     };
     Ok(containers.iter().map(describe).collect())
+}
+
+/// Without the flag, tries the EncryptionConfiguration of this host's cluster only if the backup's own keys fail,
+/// because the backup may be of another cluster.
+fn verify(backup: &Backup, options: &Options) -> Result<()> {
+    let result = backup.verify(options.encryption_provider_config.as_deref());
+    if result.is_err()
+        && options.encryption_provider_config.is_none()
+        && let Some(file) = local_encryption_config(options)
+        && backup.verify(Some(&file)).is_ok()
+    {
+        eprintln!("coracle: warning: a restore also needs {}, which the backup does not hold", file.display());
+        return Ok(());
+    }
+    result
+}
+
+fn local_encryption_config(options: &Options) -> Option<PathBuf> {
+    let data_dir = options.location.data_dir(coracle_instance::is_root()).ok()?;
+    let flags = RunningFlags::last(&data_dir)?;
+    let setting = flags.settings.iter().find(|setting| setting.key == "encryption-provider-config")?;
+    setting.values.last().map(PathBuf::from)
 }
 
 fn exit_code(summary: &Summary) -> ExitCode {

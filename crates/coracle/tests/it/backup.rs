@@ -225,3 +225,21 @@ fn a_key_file_that_has_gone_fails_the_automatic_backups_and_not_the_start() -> s
     dir.fails("backup --verify data/backups", "it is encrypted");
     Ok(())
 }
+
+#[test]
+fn verify_finds_the_encryption_configuration_of_the_local_cluster() -> std::io::Result<()> {
+    let dir = TestDir::new();
+    let file = dir.path("encryption.yaml");
+    let config = "{apiVersion: apiserver.config.k8s.io/v1, kind: EncryptionConfiguration, resources: [{resources: [secrets], \
+                  providers: [{aescbc: {keys: [{name: a, secret: AAAAAAAAAAAAAAAAAAAAAA==}]}}]}]}";
+    std::fs::write(&file, config)?;
+    let running = dir.start_with(&dir.path("data"), &["--encryption-provider-config", &file.to_string_lossy()]);
+    dir.succeeds("kubectl create secret generic password --from-literal a=b");
+    drop(running);
+    dir.succeeds("backup --data-dir data --file copy");
+
+    assert!(dir.succeeds("backup --verify copy").contains("a restore also needs"));
+    std::fs::remove_file(file)?;
+    dir.fails("backup --verify copy", "cannot decrypt secrets");
+    Ok(())
+}

@@ -5,15 +5,22 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use coracle_pki::{Authority, TokenKey, key_matches};
 
+use super::Keys;
 use crate::Backup;
 use crate::contents::Setup;
 
 impl Backup {
-    /// Fails unless each key that a start cannot replace loads, and each object can be decrypted. The backup has no
-    /// objects afterwards. `encryption_config` is the file of `--encryption-provider-config`.
-    pub fn verify(&mut self, encryption_config: Option<&Path>) -> Result<()> {
-        let verified = load_keys(&self.summary.setup).and_then(|()| self.take_objects(encryption_config));
-        verified.map(drop).with_context(|| format!("a restore of {} would fail", self.location))
+    /// Fails unless each key that a start cannot replace loads, and each object can be decrypted.
+    /// `encryption_config` is the file of `--encryption-provider-config`.
+    pub fn verify(&self, encryption_config: Option<&Path>) -> Result<()> {
+        let verified = load_keys(&self.summary.setup).and_then(|()| {
+            let keys = Keys::load(self.summary.setup.cluster_key()?, encryption_config)?;
+            for object in &self.objects {
+                keys.decrypt(&mut object.clone())?;
+            }
+            Ok(())
+        });
+        verified.with_context(|| format!("a restore of {} would fail", self.location))
     }
 }
 
