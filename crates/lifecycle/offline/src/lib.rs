@@ -70,8 +70,8 @@ impl Cache {
         Client::new(self.clone(), "coracle")
     }
 
-    /// Waits for the API server, and then keeps the file current until `stop`.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<()> {
+    /// Waits for the API server, and then keeps the file current until `stop`, and its endpoints until `leaving`.
+    pub async fn run(self: Arc<Self>, leaving: CancellationToken, stop: CancellationToken) -> Result<()> {
         let follow = async {
             while !self.online.is_cancelled() && !responds(&self.api).await {
                 tokio::time::sleep(INTERVAL).await;
@@ -83,7 +83,11 @@ impl Cache {
                 tokio::time::sleep(INTERVAL.max(Duration::from_secs(bytes / WRITTEN_BYTES_PER_SECOND_MAX))).await;
             }
         };
-        let _: Option<()> = stop.run_until_cancelled(follow).await;
+        let leave = async {
+            leaving.cancelled().await;
+            locked(&self.saved).is_leaving = true;
+        };
+        let _: Option<((), ())> = stop.run_until_cancelled(async { tokio::join!(follow, leave) }).await;
         blocking(|| self.save());
         Ok(())
     }

@@ -10,6 +10,7 @@ use coracle_json::{Value, json};
 use serde::{Deserialize, Serialize};
 
 const VERSION: u32 = 1;
+const ENDPOINT_SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
 const BYTES_MAX: usize = 64 << 20;
 /// After this many rounds without a watch, a list counts as unused. An informer retries far sooner.
 const IDLE_ROUNDS_MAX: u32 = 30;
@@ -22,6 +23,9 @@ pub(crate) struct Saved {
     objects: BTreeMap<String, Arc<RawValue>>,
     #[serde(skip)]
     pub is_changed: bool,
+    /// Whether the node stops. Its pods may leave their Services then, but must serve them after a start without the API.
+    #[serde(skip)]
+    pub is_leaving: bool,
     /// Once it is, nothing more is kept.
     #[serde(skip)]
     is_too_large: bool,
@@ -86,6 +90,10 @@ impl Saved {
     }
 
     pub fn apply_event(&mut self, key: &str, mut event: Value) {
+        if self.is_leaving && key.starts_with(ENDPOINT_SLICES) {
+            return;
+        }
+
         let object = event.get_mut("object").map(Value::take).unwrap_or_default();
         let version = version_of(&object);
         // Equal versions pass, because one transaction can change several objects.
@@ -221,6 +229,18 @@ mod tests {
             assert_eq!(saved.lists.len(), lists);
         }
         Ok(())
+    }
+
+    #[test]
+    fn a_shutdown_changes_the_saved_pods_but_not_the_endpoints() {
+        let mut saved = fixture();
+        saved.set_list(ENDPOINT_SLICES, json!({"items": []}));
+        saved.is_leaving = true;
+        for (key, changes) in [(PODS, true), (ENDPOINT_SLICES, false)] {
+            let before = saved.list(key);
+            saved.apply_event(key, event("MODIFIED", "7"));
+            assert_eq!(saved.list(key) != before, changes, "{key}");
+        }
     }
 
     #[test]

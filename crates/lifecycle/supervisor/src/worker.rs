@@ -249,7 +249,7 @@ async fn open_cache(
         return Cache::remove(&path).map(|()| None);
     }
     let cache = Cache::open(&path, node_name, client, is_online).await;
-    scope.run("saved state", cache.clone().run(scope.stop.clone()));
+    scope.run("saved state", cache.clone().run(scope.leaving.clone(), scope.stop.clone()));
     Ok(Some(cache))
 }
 

@@ -123,13 +123,14 @@ count_a_lost_lease() {
 }
 
 boot_without_dhcp_or_quorum() {
-  local name
+  local name service
+  service=$(k get service web -o 'jsonpath={.spec.clusterIP}')
   for name in worker third second first; do shut_down $name; done
   for name in worker first; do
     deny_lease $name
     power_on $name
   done
-  soon on worker 'pgrep -f "^httpd -f -p 8080"'
+  soon on worker "nsenter --net --target \$(pgrep --oldest -f '^httpd -f') curl -fsSm 2 $service:8080"
   soon on first 'curl -fsSm 5 127.0.0.1:9000/passwd'
 
   shut_down first
