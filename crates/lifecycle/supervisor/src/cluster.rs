@@ -54,6 +54,11 @@ impl Config {
         self.node || !self.listen.ip().is_loopback()
     }
 
+    /// Returns whether other control planes can join the cluster.
+    pub(crate) fn may_have_other_control_planes(&self) -> bool {
+        self.settings.init.is_some() && !self.etcd_servers().is_empty()
+    }
+
     /// Fails if the settings do not suit the host or the store.
     pub(crate) fn check(&self) -> Result<()> {
         if self.node {

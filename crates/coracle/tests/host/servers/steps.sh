@@ -110,6 +110,7 @@ lose_the_lease() {
   grant_leases
   soon prints "*$(address "$1")/24*" addresses_of "$1"
   soon prints "* Ready *$(address "$1") *" k get node "$1" -o wide
+  prints '' on "$1" "journalctl --quiet -u coracle | grep 'address changed'"
 }
 
 # Requests for the machine's own pod would fail until its Node is NotReady, as in any Kubernetes.

@@ -86,6 +86,9 @@ pub(super) fn warn_of_unreachable_api(config: &Config, names: &Names) {
 pub(crate) struct AddressLoss {
     /// When the addresses must be detected again, while a lost one is kept.
     pub deadline: Option<Instant>,
+    /// Whether the last address stays until the host has another, as on a worker. The gateway lets pods reach the API, but
+    /// a control plane on etcd serves none without its address, and would publish the gateway when the network is back.
+    pub never_uses_gateway: bool,
 }
 
 impl AddressLoss {
@@ -103,7 +106,8 @@ impl AddressLoss {
         let has = of_host(&detected);
         let is_loss = has.len() < had.len() && has.iter().all(|ip| had.contains(ip));
         self.deadline = is_loss.then(|| self.deadline.unwrap_or(now + LOSS_GRACE_PERIOD)).filter(|at| now < *at);
-        if self.deadline.is_some() { current.clone() } else { detected }
+        let is_kept = self.deadline.is_some() || (self.never_uses_gateway && has.is_empty());
+        if is_kept { current.clone() } else { detected }
     }
 }
 
@@ -135,6 +139,11 @@ mod tests {
             let now = start + Duration::from_secs(seconds);
             current = loss.choose(&current, addresses(detected), addresses(gateway).api, now);
             assert_eq!(current, addresses(published), "after {seconds} s");
+        }
+
+        loss.never_uses_gateway = true;
+        for now in [300, 400].map(|seconds| start + Duration::from_secs(seconds)) {
+            assert_eq!(loss.choose(&current, addresses(gateway), addresses(gateway).api, now), current);
         }
     }
 }

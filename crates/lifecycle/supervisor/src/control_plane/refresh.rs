@@ -103,7 +103,8 @@ impl Refresher {
             .ok();
         let mut retry_at = None;
         let mut missing = Vec::new();
-        let mut loss = super::addresses::AddressLoss::default();
+        let never_uses_gateway = shared.lock().await.config.may_have_other_control_planes();
+        let mut loss = super::addresses::AddressLoss { deadline: None, never_uses_gateway };
         loop {
             let mut this = shared.lock().await;
             let detected = HostAddresses::detect(&this.config, &this.names, Some(&this.addresses)).await;
