@@ -41,7 +41,8 @@ pub(crate) fn port_name(service: &ServiceName, port: &str, protocol: Proto) -> S
 /// Returns a name like `service-0D4T3Q8K2M9XA-default/web/tcp/http`. The hash makes it unique; the readable rest may be
 /// truncated.
 pub(crate) fn chain_name(prefix: &str, what: &str) -> String {
-    let mut name = format!("{prefix}-{}-{what}", hash(what));
+    // `nft` prints the colons of an IPv6 address in a name, but cannot read them.
+    let mut name = format!("{prefix}-{}-{}", hash(what), what.replace(':', "."));
     name.truncate(NAME_BYTES_MAX);
     name
 }
@@ -51,4 +52,12 @@ pub(crate) fn hash(text: &str) -> String {
     const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
     let hash = fnv::hash64(&[text.as_bytes()]);
     (0..HASH_DIGITS).map(|digit| char::from(DIGITS[(hash >> (5 * digit)) as usize & 31])).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_name_with_an_ipv6_address_can_be_loaded_again() {
+        assert!(super::chain_name("affinity", "a/web/tcp/__fd00::2/80").ends_with("-a/web/tcp/__fd00..2/80"));
+    }
 }
