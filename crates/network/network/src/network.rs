@@ -254,6 +254,10 @@ impl Network {
         }
         tracing::warn!(bridge = self.config.bridge, "the bridge's routes were removed; restoring them");
         self.prepare_host().await?;
+        // The kernel adds the route of an address only when the address is new or its link comes up.
+        let routes = self.host.routes().await?;
+        let is_lost = |net: &IpNet| net.addr().is_ipv4() && routes.iter().all(|route| route.net != net.trunc());
+        self.route_services(&Vec::from_iter(pools.iter().copied().filter(is_lost))).await?;
         self.reattach_ports().await?;
         // Setting a bridge down flushes its neighbor entries.
         for (sandbox, ips) in self.addresses() {

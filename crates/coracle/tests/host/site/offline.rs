@@ -86,6 +86,9 @@ fn scenario(hosts: &mut [Host; 2]) -> Result<()> {
     main.prints("kubectl get pod east -o jsonpath='{.status.containerStatuses[0].restartCount}'", "1")?;
     east.prints("pgrep --oldest -f '^httpd -f'", &server)?;
 
+    east.sh("ip route delete 10.244.1.0/24")?;
+    east.prints(&clients[1], "")?;
+
     restart(east, "")?;
     east.sh("test ! -e data/node/offline.json").map(drop)
 }
