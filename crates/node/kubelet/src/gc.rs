@@ -122,7 +122,8 @@ pub(crate) async fn describe_kept_data(ctx: &Context) -> Problem {
     let images = ctx.images.service().list_images().await;
     let bytes: u64 = images.iter().flatten().filter(|image| image.pinned).map(|image| image.size).sum();
     if bytes >> 20 > 0 {
-        holders = format!("{} MiB of images that were built or loaded here, and by {holders}", bytes >> 20);
+        holders =
+            format!("images that were built or loaded here ({} MiB when compressed), and by {holders}", bytes >> 20);
         remedy += ", and `coracle image prune --all` removes the unused images";
     }
     let cause = format!("the disk is low after garbage collection: the space is held by {holders}");

@@ -116,7 +116,9 @@ impl ImageAges {
                 age.used = Some(now);
             }
             let is_new = age.appeared.is_some_and(|at| now.saturating_duration_since(at) < policy.age_min);
-            if image.pinned || is_new || age.used >= Some(now) {
+            // The minimum age keeps an image for the pod that has pulled it. A rebuild leaves one that no pod can name.
+            let has_name = !image.repo_tags.is_empty() || !image.repo_digests.is_empty();
+            if image.pinned || (is_new && has_name) || age.used >= Some(now) {
                 continue;
             }
             let idle = now.saturating_duration_since(age.used.or(age.appeared).unwrap_or(self.started));
@@ -203,7 +205,12 @@ mod tests {
 
     #[test]
     fn images_go_by_last_use_and_age() {
-        let image = |id: &str| Image { id: id.to_owned(), pinned: id == "pinned", ..Image::default() };
+        let image = |id: &str| Image {
+            id: id.to_owned(),
+            repo_tags: vec![format!("{id}:1")],
+            pinned: id == "pinned",
+            ..Image::default()
+        };
         let images = ["recent", "earlier", "never", "running", "pinned", "new"].map(image);
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
@@ -219,6 +226,9 @@ mod tests {
         assert_eq!(unused(30), "never earlier recent");
         assert_eq!(unused(150), "never new earlier recent");
         assert_eq!(unused(615), "never! new earlier! recent");
+
+        let nameless = Image { repo_tags: Vec::new(), ..image("rebuilt") };
+        assert_eq!(ages.unused(&policy, &[nameless], &[], at(616)).len(), 1);
     }
 
     #[test]
