@@ -20,7 +20,7 @@ find_tools() {
   if [ -e target/conda-forge/complete ]; then return; fi
 
   export CORACLE_TEST_SKIP=helm
-  for name in upstream_components upstream_kubelet match_kube_scheduler upstreams_api_server kubeadm:: backup::disaster backup::s3 \
+  for name in upstream_components upstream_kubelet kube_scheduler upstreams_api_server kubeadm:: backup::disaster backup::s3 \
     with_compose for_compose keys_of_compose kubeadms_files flags_of_separate separate_api_server_runs_on_etcd; do
     skipped+=(--skip "$name")
   done
