@@ -20,7 +20,7 @@ fn collector(server: &Script) -> Collector {
         queue: Some(Queue::new()),
         executor: PlanExecutor::new(&server.client(), "test", Arc::default()),
     };
-    Collector { shared, absent: Mutex::default(), client: server.client() }
+    Collector { shared, absent: Arc::default(), client: server.client() }
 }
 
 fn reference(kind: &str, uid: &str) -> OwnerReference {
