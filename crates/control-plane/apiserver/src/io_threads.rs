@@ -96,12 +96,13 @@ impl IoThread {
     }
 
     fn start(ended: CancellationToken) -> std::io::Result<Arc<Self>> {
-        let runtime = broadcast::runtime(Builder::new_current_thread().enable_all())?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
         let io_thread = Self::new(runtime.handle().clone());
         let handle = Arc::clone(&io_thread);
         spawn_thread("api", move || {
             CURRENT.with(|io_thread| drop(io_thread.set(handle)));
-            runtime.block_on(ended.cancelled());
+            // Not in a task, which would count as other work and keep a sole request from reserving the thread.
+            runtime.block_on(ended.run_until_cancelled(broadcast::follow()));
         })?;
         Ok(io_thread)
     }
