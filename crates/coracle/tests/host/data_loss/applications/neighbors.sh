@@ -32,8 +32,8 @@ says 'Restored 66 volumes' restore neighbors.backup --volumes
 rm "$first/table"
 exits 3 'see --namespace-timeout' backup late.backup --volumes --namespace-timeout 1ms
 
-# Without a pod, no freeze can time out first.
-k delete pod many
+# Without a pod, no freeze can time out first. With a grace period, the deletion waits for the container.
+k delete pod many --grace-period 1
 coproc python3 "$here/lease.py" "$first/leased"
 holder=$COPROC_PID
 read -r _ <&"${COPROC[0]}"
