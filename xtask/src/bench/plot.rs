@@ -30,7 +30,8 @@ pub fn bars(ratios: &[(&str, Summary)]) -> String {
     }
     let mut y = TOP;
     for (label, ratio) in &ratios {
-        let (left, right) = (x(ratio.median.min(1.0)), x(ratio.median.max(1.0)));
+        let left = x(ratio.median.min(1.0));
+        let right = x(ratio.median.max(1.0));
         let color = if ratio.median < 1.0 { "#d62728" } else { "#1f77b4" };
         let top = y + 4.0;
         let width = right - left;
