@@ -9,10 +9,11 @@ use crate::cluster::host::Host;
 
 /// The functions of `usage.sh`, with the growth that `docs/reference/benchmarks.md` allows.
 const RESOURCES: [(&str, usize); 13] = [
+    // First, so that both measurements of memory include what a node keeps once its metrics have been read.
+    ("series", 0),
     ("private_kib", 4 << 10),
     // A node that has left keeps its certificate requests and its record, and recorders remember an Event for an hour.
     ("live_kib", 128),
-    ("series", 0),
     ("files", 0),
     ("disk_kib", 16 << 10),
     ("processes", 0),
