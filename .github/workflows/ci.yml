@@ -84,9 +84,11 @@ jobs:
           - arch: arm64
             emulator: qemu-aarch64
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
+    # The training of the binary runs clusters.
     container:
       image: rust:1.95.0-bookworm
+      options: --privileged --init --cgroupns=host --volume /lib/modules:/lib/modules:ro --volume /tmp --volume /var/tmp
       volumes: ['/usr/local/lib/android:/unused/android', '/usr/share/dotnet:/unused/dotnet', '/usr/local/.ghcup:/unused/ghcup']
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
@@ -94,6 +96,11 @@ jobs:
         with:
           cache: packages-${{ matrix.arch }}
       - run: apt-get update -q && apt-get install -y -q --no-install-recommends rpm
+      - name: Install the tools of the training
+        if: matrix.arch == 'amd64'
+        run: |
+          apt-get install -y -q --no-install-recommends busybox-static iproute2 iptables procps python3 tcpdump
+          rustup component add llvm-tools
       - name: Install the tools for arm64
         if: matrix.arch == 'arm64'
         run: |

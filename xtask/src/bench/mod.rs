@@ -36,7 +36,7 @@ pub fn run(options: &Options) -> Result<()> {
     let chosen = catalog.choose(&options.names)?;
     let publishes = options.binary.is_none();
     let given = options.binary.clone().or_else(|| options.packaged.clone());
-    let binary = std::path::absolute(given.map_or_else(|| crate::dist::build("dist", None), Ok)?)?;
+    let binary = std::path::absolute(given.map_or_else(crate::dist::training::build, Ok)?)?;
     let commit = publishes.then(|| crate::dist::commit_of(&binary)).transpose()?;
 
     let mut failed = Vec::new();

@@ -4,6 +4,7 @@ mod architecture;
 mod image;
 mod notices;
 mod system;
+pub mod training;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -14,6 +15,8 @@ use anyhow::{Context as _, Result, ensure};
 
 use architecture::Architecture;
 
+/// Cargo's profile for the packages.
+const PROFILE: &str = "dist";
 /// Each shell, and the name of its completion file.
 const COMPLETIONS: [(&str, &str); 3] = [("bash", "coracle"), ("zsh", "_coracle"), ("fish", "coracle.fish")];
 
@@ -23,14 +26,24 @@ pub struct Options {
     #[arg(long)]
     arch: Option<Architecture>,
     /// Cargo's profile to build with.
-    #[arg(long, default_value = "dist")]
+    #[arg(long, default_value = PROFILE)]
     profile: String,
+    /// Leaves out the profile-guided optimization, which needs root. So do another architecture and another profile.
+    #[arg(long)]
+    untrained: bool,
     /// Packages this static binary instead of building one.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["arch", "profile"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["arch", "profile", "untrained"])]
     binary: Option<PathBuf>,
     /// Directory for the artifacts [default: target/dist].
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
+}
+
+impl Options {
+    /// The training runs containers, which an emulator of one program cannot.
+    fn trains(&self) -> bool {
+        !self.untrained && self.profile == PROFILE && self.arch.is_none_or(Architecture::is_native)
+    }
 }
 
 /// What the packages contain.
@@ -51,14 +64,18 @@ struct Release {
 pub fn run(options: &Options) -> Result<()> {
     // Before the long build, which a missing tool would waste.
     let about = notices::program()?;
-    let binary = options.binary.clone().map_or_else(|| build(&options.profile, options.arch), Ok)?;
+    let binary = match &options.binary {
+        Some(binary) => binary.clone(),
+        None if options.trains() => training::build()?,
+        None => executable_of(&build_messages(&options.profile, options.arch)?)?,
+    };
     let out = options.out.clone().unwrap_or_else(|| workspace().join("target/dist"));
     package(&std::path::absolute(binary)?, &about, &std::path::absolute(out)?)
 }
 
 /// Builds the artifacts of a release for this machine in `out`.
 pub fn release(out: PathBuf) -> Result<()> {
-    run(&Options { arch: None, profile: "dist".to_owned(), binary: None, out: Some(out) })
+    run(&Options { arch: None, profile: PROFILE.to_owned(), untrained: false, binary: None, out: Some(out) })
 }
 
 fn package(binary: &Path, about: &Path, out: &Path) -> Result<()> {
@@ -99,9 +116,16 @@ pub fn builder(program: impl AsRef<std::ffi::OsStr>) -> Command {
     command
 }
 
-/// Builds the binary and returns its path.
-pub fn build(profile: &str, architecture: Option<Architecture>) -> Result<PathBuf> {
-    let messages = build_messages(profile, architecture)?;
+/// Returns a command that builds the binary and prints cargo's messages.
+fn cargo_build(profile: &str) -> Command {
+    let mut cargo = cargo();
+    cargo.args(["build", "--locked", "--package=coracle", "--message-format=json-render-diagnostics"]);
+    cargo.arg(format!("--profile={profile}"));
+    cargo
+}
+
+/// Returns the path of the binary from cargo's messages.
+fn executable_of(messages: &str) -> Result<PathBuf> {
     let executable = |line: &str| {
         let message: coracle_json::Value = coracle_json::from_str(line).ok()?;
         message["executable"].as_str().map(PathBuf::from)
@@ -111,9 +135,7 @@ pub fn build(profile: &str, architecture: Option<Architecture>) -> Result<PathBu
 
 /// Builds the binary and returns cargo's messages, one JSON object per line.
 pub fn build_messages(profile: &str, architecture: Option<Architecture>) -> Result<String> {
-    let mut cargo = cargo();
-    cargo.args(["build", "--locked", "--package=coracle", "--message-format=json-render-diagnostics"]);
-    cargo.arg(format!("--profile={profile}"));
+    let mut cargo = cargo_build(profile);
     if let Some(architecture) = architecture {
         architecture.select(&mut cargo)?;
     }
@@ -214,6 +236,8 @@ pub fn output(command: &mut Command) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::{Args as _, FromArgMatches as _};
+
     use super::*;
 
     #[test]
@@ -225,6 +249,18 @@ mod tests {
         let targets = package["targets"].as_array().expect("targets").iter();
         let binaries: Vec<_> = targets.filter(|target| target["kind"][0] == "bin").map(|bin| &bin["name"]).collect();
         assert!(binaries.len() == 1 && binaries[0] == "coracle", "{binaries:?}");
+    }
+
+    #[test]
+    fn trains_the_packages_of_this_machine_unless_told_otherwise() {
+        let trains = |arguments: &[&str]| {
+            let matches =
+                Options::augment_args(clap::Command::new("dist").no_binary_name(true)).get_matches_from(arguments);
+            Options::from_arg_matches(&matches).expect("options").trains()
+        };
+        assert!(trains(&[]));
+        assert_ne!(trains(&["--arch=amd64"]), trains(&["--arch=arm64"]));
+        assert!(!trains(&["--untrained"]) && !trains(&["--profile=release"]));
     }
 
     #[test]
