@@ -18,7 +18,7 @@ pub fn build() -> Result<PathBuf> {
     // Before the long builds, which a missing right or tool would waste.
     ensure!(
         fs::metadata("/proc/self")?.uid() == 0,
-        "the training of the binary needs root: pass --untrained to skip it"
+        "the training of the binary needs root. `cargo xtask dist --untrained` skips it"
     );
     let profdata = find_profdata()?;
 
