@@ -80,11 +80,14 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// The kernel rejects loops, and limits the depth of jumps.
+    /// The kernel limits the depth of jumps.
     fn chain(&mut self, name: &str) -> Exits {
         if let Some(exits) = self.seen.get(name) {
             return *exits;
         }
+
+        // The kernel rejects loops, but a listing is text, and a comment in it can look like a rule.
+        self.seen.insert(name.to_owned(), Exits { accepts: true, drops: true, returns: true });
 
         let none = Exits::default();
         let mut exits = none;
@@ -118,5 +121,17 @@ impl Walk<'_> {
         exits.returns |= reaches_end;
         self.seen.insert(name.to_owned(), exits);
         exits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_result_of_a_loop_is_unknown() {
+        let chain = |name: &str, action| (name.to_owned(), vec![Rule { action, ..Rule::default() }]);
+        let chains = Chains::from([chain("a", Action::Jump("b".into())), chain("b", Action::Goto("a".into()))]);
+        assert_eq!(access(&chains, "a", true), PortAccess::Unknown);
     }
 }
