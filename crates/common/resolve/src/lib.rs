@@ -6,6 +6,8 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod conf;
+#[doc(hidden)]
+pub mod internals;
 mod message;
 mod resolver;
 #[cfg(test)]

@@ -38,6 +38,8 @@ mod gpus;
 mod health;
 pub mod images;
 mod inspect;
+#[doc(hidden)]
+pub mod internals;
 mod journal;
 mod layers;
 mod legacy_links;

@@ -46,3 +46,9 @@ pub use peers::{
 pub use recorder::Recorder;
 pub use ruleset_events::{RulesetEvent, RulesetEvents};
 pub use tun::{Packets, Tun};
+
+/// What the fuzzer uses beside the public items.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::kernel::firewall::listing_access;
+}

@@ -173,7 +173,7 @@ fn certificate_files(dir: &Path) -> Result<TlsOptions> {
     Ok(tls)
 }
 
-fn parse_hosts_file(text: &str, dir: &Path) -> Result<Vec<Endpoint>> {
+pub(crate) fn parse_hosts_file(text: &str, dir: &Path) -> Result<Vec<Endpoint>> {
     // The full message quotes the line, which may hold a credential.
     let document: DocumentMut = text.parse().map_err(|error: toml_edit::TomlError| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();

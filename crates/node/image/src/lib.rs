@@ -102,6 +102,11 @@ pub mod internals {
     pub use crate::layer::{Unpacked, unpack};
     use crate::manifest::{Document, ImageConfig};
 
+    /// Returns whether `text` is a valid `hosts.toml`. No file that it names is read.
+    pub fn is_valid_hosts_file(text: &str) -> bool {
+        crate::hosts::parse_hosts_file(text, std::path::Path::new("/")).is_ok()
+    }
+
     /// Returns whether `bytes` are an index for this machine, a manifest or the configuration of an image.
     pub fn is_valid_document(bytes: &[u8]) -> bool {
         match Document::parse(bytes) {

@@ -229,6 +229,13 @@ fn read_spec(path: &Path) -> Result<Spec, String> {
     parse(read_document(path)?)
 }
 
+/// Returns whether `document` is a spec whose mounts are all supported.
+pub fn is_valid_spec(document: Value) -> bool {
+    let Ok(spec) = parse(document) else { return false };
+    let edits = spec.devices.iter().map(|device| &device.container_edits).chain([&spec.container_edits]);
+    edits.flat_map(|edits| edits.mounts.iter().flatten()).all(|mount| mount.spec().is_ok())
+}
+
 /// As upstream, an unknown key makes the whole spec unusable.
 fn parse(mut document: Value) -> Result<Spec, String> {
     if let Some(key) = CDI.check(&mut document, Case::Any).map_err(|error| error.to_string())?.first() {

@@ -61,9 +61,11 @@ pub use refused_files::refused_files;
 pub use runtime::{Config, Runtime};
 pub use sandbox::is_netns_name;
 
-/// What the tests that need kernel headers use beside the public items.
+/// What the fuzzer and the tests that need kernel headers use beside the public items.
 #[doc(hidden)]
 pub mod internals {
+    pub use crate::cdi::is_valid_spec as is_valid_cdi_spec;
+    pub use crate::seccomp::is_valid_profile as is_valid_seccomp_profile;
     pub use crate::seccomp::numbers::{Abi, X32_BIT};
 }
 

@@ -58,6 +58,13 @@ pub(crate) fn refusal(path: &str) -> Option<String> {
     if document.is_object() { load(path, Caps::default()).err() } else { None }
 }
 
+/// Returns whether `text` is a profile that compiles for a container without capabilities.
+pub fn is_valid_profile(text: &[u8]) -> bool {
+    let converted = Target::on_host(Caps::default()).and_then(|target| docker::convert(text, &target));
+    let profiles = converted.and_then(|converted| profile::parse(converted.json.as_bytes(), Abi::HOST));
+    profiles.and_then(|profiles| compile::compile(&profiles)).is_ok()
+}
+
 fn load(path: &str, caps: Caps) -> Result<Converted, String> {
     let text = read(path).map_err(|error| load_failed(path, &error.to_string()))?;
     Target::on_host(caps)

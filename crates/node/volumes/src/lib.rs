@@ -11,6 +11,8 @@
 mod dirs;
 mod disk;
 mod incoming;
+#[doc(hidden)]
+pub mod internals;
 mod local;
 mod needs;
 mod quota;

@@ -73,17 +73,22 @@ fn node_seeds(target: &str) -> Vec<Vec<u8>> {
         "bgp" => bgp(),
         "tunnel" => tunnel(),
         "dns" => dns(),
+        "resolver" => dns_responses(),
+        "firewall" => vec![crate::network::FIREWALL_SEED.into()],
         "dockerfile" => DOCKERFILES.map(Vec::from).into(),
         "template" => TEMPLATES.map(Vec::from).into(),
         "archive" => LAYERS.iter().flat_map(|layers| layers.split("\n\n")).map(crate::images::tar).collect(),
         "layers" => LAYERS.map(Vec::from).into(),
         "backup" => crate::backups::seeds(),
+        "volume" => vec![crate::volumes::seed().expect("a temporary directory")],
         "routes" => crate::routes::SEEDS.map(Vec::from).into(),
         "docker" => crate::docker::SEEDS.map(Vec::from).into(),
+        "logs" => crate::logs::SEEDS.map(Vec::from).into(),
         "values" => crate::values::SEEDS.map(Vec::from).into(),
         "config" => crate::files::CONFIG_SEEDS.split("\n\n").map(Vec::from).collect(),
         "component_files" => crate::files::COMPONENT_SEEDS.split("\n\n").map(Vec::from).collect(),
         "client_files" => crate::files::CLIENT_SEEDS.split("\n\n").map(Vec::from).collect(),
+        "machine_files" => crate::files::MACHINE_SEEDS.split("\n\n").map(Vec::from).collect(),
         _ => frames(),
     }
 }
@@ -172,6 +177,15 @@ fn dns() -> Vec<Vec<u8>> {
         // A name that points to itself.
         vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0xc0, 12, 0, 1, 0, 1],
     ]
+}
+
+/// Returns a response with a CNAME and an address, and an error that is a bare header.
+fn dns_responses() -> Vec<Vec<u8>> {
+    let header = [0, 1, 0x81, 0x80, 0, 1, 0, 2, 0, 0, 0, 0];
+    let question = b"\x01a\x04test\0\0\x01\0\x01";
+    let alias = [0xc0, 12, 0, 5, 0, 1, 0, 0, 0, 60, 0, 4, 1, b'b', 0xc0, 14];
+    let address = [0xc0, 36, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 192, 0, 2, 7];
+    vec![[&header[..], question, &alias, &address].concat(), vec![0, 1, 0x81, 0x82, 0, 0, 0, 0, 0, 0, 0, 0]]
 }
 
 fn protobuf(json: &str) -> Vec<u8> {

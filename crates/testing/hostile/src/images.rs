@@ -5,6 +5,8 @@ use std::path::Path;
 
 use coracle_image::internals::{Hasher, unpack};
 
+use crate::confined::Confined;
+
 const BLOCK_BYTES: usize = 512;
 
 /// Parses and plans a Dockerfile, and reads the input as a `.dockerignore` too.
@@ -69,31 +71,11 @@ fn set_checksum(header: &mut [u8]) {
 
 /// Panics if a layer changes anything outside its directory, or takes far more space than its archive.
 fn unpack_confined(archives: &[Vec<u8>]) {
-    let root = tempfile::tempdir().expect("a directory");
-    let outside = root.path().join("outside");
-    std::fs::write(&outside, "outside").expect("a file");
-    let state = |path: &Path| {
-        path.symlink_metadata().ok().map(|it| (it.mode(), it.nlink(), it.len(), it.ctime(), it.ctime_nsec()))
-    };
-    let before = state(&outside);
+    let confined = Confined::new();
     let mut lower = Vec::new();
-    for (index, archive) in archives.iter().enumerate() {
-        let dir = root.path().join(index.to_string());
-        std::fs::create_dir(&dir).expect("a directory");
-        let is_unpacked = unpack(archive.as_slice(), &dir, &lower, Hasher::default()).is_ok();
-        assert_eq!(state(&outside), before, "a file outside the layer has changed");
-        assert_eq!(root.path().read_dir().expect("a directory").count(), index + 2, "a file was created outside");
-        let used: u64 = dir
-            .read_dir()
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(|file| Some(file.metadata().ok()?.blocks()))
-            .sum();
-        assert!(used * 512 < 16 << 20, "the layer takes {used} blocks");
-        if !is_unpacked {
-            return;
-        }
+    for archive in archives {
+        let unpack = |dir: &Path| unpack(archive.as_slice(), dir, &lower, Hasher::default()).map(|_| dir.to_owned());
+        let Ok(dir) = confined.write(unpack) else { return };
         lower.push(dir);
     }
 }

@@ -6,13 +6,16 @@
 //! a finding.
 
 pub mod backups;
+mod confined;
 pub mod corpus;
 pub mod docker;
 pub mod files;
 pub mod images;
+pub mod logs;
 pub mod network;
 pub mod routes;
 pub mod values;
+pub mod volumes;
 
 use coracle_api_access::{query, request_info};
 use coracle_api_cel as cel;
@@ -25,7 +28,7 @@ use coracle_streams::{spdy, ws};
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Each target with its name.
-pub const TARGETS: [Target; 24] = [
+pub const TARGETS: [Target; 29] = [
     ("json", json),
     ("yaml", yaml),
     ("protobuf", protobuf),
@@ -39,17 +42,22 @@ pub const TARGETS: [Target; 24] = [
     ("bgp", network::bgp),
     ("tunnel", network::tunnel),
     ("dns", network::dns),
+    ("resolver", |data| _ = coracle_resolve::internals::addresses(data)),
+    ("firewall", |data| _ = network::firewall(data)),
     ("dockerfile", images::dockerfile),
     ("template", images::template),
     ("archive", images::archive),
     ("layers", images::layers),
     ("backup", backups::backup),
+    ("volume", |data| _ = volumes::passes(data)),
     ("routes", routes::routes),
     ("docker", docker::body),
+    ("logs", |data| _ = logs::logs(data)),
     ("values", values::values),
     ("config", |data| _ = files::config(data)),
     ("component_files", |data| _ = files::components(data)),
     ("client_files", |data| _ = files::clients(data)),
+    ("machine_files", |data| _ = files::machine(data)),
 ];
 
 /// Separates the parts of a multi-part input.

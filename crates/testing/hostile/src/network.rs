@@ -1,4 +1,4 @@
-//! The targets for what other machines and pods send: BGP, tunnels and DNS.
+//! The targets for what other machines and pods send: BGP, tunnels and DNS. And for the rules of the host's firewall.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, LazyLock};
@@ -8,12 +8,26 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_bgp::{Config, PeerConfig, Speaker};
+use coracle_host_net::PortAccess;
 use coracle_json::json;
 
 use crate::corpus::bgp_open;
 
 const PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
 const OWN_AS: u32 = 64512;
+
+/// It opens port 80 and not port 22.
+pub(crate) const FIREWALL_SEED: &str = r#"-P INPUT DROP
+-N web
+-N rest
+-A INPUT -i lo -j ACCEPT
+-A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+-A INPUT ! -i cni+ -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -m comment --comment "a \"b\"" -j web
+-A INPUT -g rest
+-A web -s 127.0.0.0/8 -j RETURN
+-A web -p tcp -m multiport --dports 80,8000:8080 -j ACCEPT
+-A rest -m limit --limit 3/min -j LOG --log-prefix "[drop] "
+"#;
 
 /// Passes the input to a speaker as a stream, and as the body of an OPEN and of an UPDATE, from an internal and an
 /// external peer.
@@ -87,6 +101,12 @@ pub fn dns(data: &[u8]) {
 pub fn dns_response(query: &[u8]) -> Option<Vec<u8>> {
     static SERVER: LazyLock<Arc<coracle_dns::Server>> = LazyLock::new(dns_server);
     SERVER.answer_locally(query, PEER)
+}
+
+/// Returns what the input, as the output of `iptables -S`, does with connections to the ports 80 and 22.
+#[must_use]
+pub fn firewall(data: &[u8]) -> [PortAccess; 2] {
+    [80, 22].map(|port| coracle_host_net::internals::listing_access(&String::from_utf8_lossy(data), port))
 }
 
 fn dns_server() -> Arc<coracle_dns::Server> {

@@ -27,7 +27,7 @@ impl Preferences {
     }
 
     /// Of several documents, the first of the current version counts.
-    fn parse(text: &str) -> Result<Self> {
+    pub fn parse(text: &str) -> Result<Self> {
         let documents = yaml::all(text)?.into_iter().filter(|document| !document.is_null());
         let chosen = documents.min_by_key(|document| document.api_version() != "kubectl.config.k8s.io/v1beta1");
         let Some(mut document) = chosen else { return Ok(Self::default()) };

@@ -48,6 +48,8 @@ mod expose;
 mod fields;
 mod get;
 mod info;
+#[doc(hidden)]
+pub mod internals;
 mod kuberc;
 mod kustomize;
 mod label;

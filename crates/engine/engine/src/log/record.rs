@@ -14,7 +14,7 @@ pub struct LogRecord {
 impl LogRecord {
     /// Replaces this record by a line of a log, which ends with a newline. Returns `None` for a line that a full disk has
     /// cut short.
-    pub(super) fn parse(&mut self, line: &[u8]) -> Option<()> {
+    pub(crate) fn parse(&mut self, line: &[u8]) -> Option<()> {
         self.text.clear();
         let time = match line.strip_prefix(br#"{"log":""#) {
             Some(rest) => self.parse_json(rest)?,

@@ -17,6 +17,7 @@ mod openings;
 mod plan;
 mod trusted;
 
+pub use self::inbound::listing_access;
 pub(super) use self::inbound::port_findings;
 use self::nftables::Table;
 pub(super) use self::trusted::sync_guard;

@@ -3,7 +3,7 @@
 mod conntrack;
 mod container;
 mod expr;
-mod firewall;
+pub(crate) mod firewall;
 mod links;
 mod monitor;
 mod peer_routes;

@@ -7,6 +7,7 @@ use coracle_apiserver::{
     Tracing,
 };
 use coracle_client::{ClientConfig, Kubeconfig};
+use coracle_dockerd_config::DaemonConfig;
 use coracle_keyring::DockerConfig;
 use coracle_pki::{JwkSet, Jwt};
 use coracle_resolve::ResolvConf;
@@ -14,6 +15,8 @@ use coracle_resolve::ResolvConf;
 pub(crate) const CONFIG_SEEDS: &str = include_str!("config.txt");
 pub(crate) const COMPONENT_SEEDS: &str = include_str!("components.txt");
 pub(crate) const CLIENT_SEEDS: &str = include_str!("clients.txt");
+/// In the order of the results of [`machine`].
+pub(crate) const MACHINE_SEEDS: &str = include_str!("machine.txt");
 
 /// Returns whether the input is a valid `config.yaml`, or a valid file of kubeadm with the documents that it may hold.
 pub fn config(data: &[u8]) -> bool {
@@ -56,4 +59,21 @@ pub fn clients(data: &[u8]) -> bool {
         ResolvConf::parse(&text) != ResolvConf::parse(""),
     ];
     accepted.contains(&true)
+}
+
+/// Returns whether the input is valid as a seccomp profile, a CDI spec, a `hosts.toml`, a `daemon.json`, a `kuberc` and a
+/// manifest of kubectl.
+pub fn machine(data: &[u8]) -> [bool; 6] {
+    let text = String::from_utf8_lossy(data);
+    let document = coracle_api_meta::yaml::first(&text).map(|document| document.value).unwrap_or_default();
+    // More mutations of YAML stay well-formed than of JSON.
+    let json = document.to_string();
+    [
+        coracle_runtime::internals::is_valid_seccomp_profile(json.as_bytes()),
+        coracle_runtime::internals::is_valid_cdi_spec(document),
+        coracle_image::internals::is_valid_hosts_file(&text),
+        DaemonConfig::parse(Path::new("daemon.json"), &text).is_ok_and(|config| !config.registry_mirrors().is_empty()),
+        coracle_kubectl::internals::kuberc_allows_plugin(&text),
+        coracle_kubectl::internals::is_valid_manifest(data),
+    ]
 }

@@ -5,6 +5,7 @@
 use std::panic::catch_unwind;
 use std::time::{Duration, Instant};
 
+use coracle_host_net::PortAccess;
 use coracle_hostile::corpus::{Rng, mutated, seeds};
 use coracle_hostile::{TARGETS, files};
 
@@ -86,6 +87,24 @@ fn seeds_of_files_are_accepted() {
         .chain(rejected("component_files", files::components))
         .chain(rejected("client_files", files::clients));
     assert_eq!(Vec::from_iter(all), []);
+}
+
+#[test]
+fn each_seed_of_a_machines_files_is_accepted_by_its_reader() {
+    let seeds = seeds("machine_files");
+    let accepted = Vec::from_iter(seeds.iter().enumerate().map(|(index, seed)| files::machine(seed)[index]));
+    assert_eq!(accepted, [true; 6]);
+}
+
+#[test]
+fn seeds_of_logs_volumes_responses_and_firewalls_are_accepted() {
+    for seed in seeds("logs") {
+        assert!(coracle_hostile::logs::logs(&seed), "{}", String::from_utf8_lossy(&seed));
+    }
+    assert!(coracle_hostile::volumes::passes(&seeds("volume")[0]));
+
+    assert_eq!(coracle_resolve::internals::addresses(&seeds("resolver")[0]), Some(vec![[192, 0, 2, 7].into()]));
+    assert_eq!(coracle_hostile::network::firewall(&seeds("firewall")[0]), [PortAccess::Open, PortAccess::Blocked]);
 }
 
 /// Each of these would take gigabytes, or hours.

@@ -66,6 +66,11 @@ pub(crate) async fn port_findings(
     Ok(ports.iter().filter_map(finding).collect())
 }
 
+/// Returns what the rules in an output of `iptables -S` do with a connection to `port` on `eth0`.
+pub fn listing_access(listing: &str, port: u16) -> PortAccess {
+    iptables::access(listing, &Packet { is_ipv4: true, port, interface: "eth0", interface_index: 2, pod_cidrs: &[] })
+}
+
 /// Returns indexes and names. A machine without a network gets an interface that no rule names.
 async fn uplinks(route: &Route, address: IpAddr) -> Result<Vec<(u32, String)>> {
     let what = || "list the interfaces".to_owned();
