@@ -154,7 +154,7 @@ impl NodeData {
             Request::Release { holder, uid } => Ok(users.pods.release(&holder, &uid)?),
             Request::Images { tags } => {
                 let image = |tag: &String| anyhow::Ok((self.images.resolve(tag)?, vec![Reference::parse(tag)?]));
-                Ok(self.images.save(&tags.iter().map(image).collect::<Result<Vec<_>>>()?, out)?)
+                Ok(self.images.save_unchecked(&tags.iter().map(image).collect::<Result<Vec<_>>>()?, out)?)
             }
         }
     }

@@ -148,6 +148,7 @@ impl ImageStore {
 
     fn load_saved_image(&self, dir: &Path, image: &SavedImage, names: &[Reference]) -> Result<ImageRecord> {
         let config = read_document(dir, &image.config)?;
+        check_named_digest(&image.config, &config)?;
         let diff_ids = ImageConfig::parse(&config)?.rootfs.diff_ids;
         if diff_ids.len() != image.layers.len() || diff_ids.len() > LAYERS_MAX {
             return Err(Error::Corrupt(format!("image {} has the wrong number of layers", image.config)));
@@ -271,10 +272,24 @@ pub(crate) fn blob_path(digest: &Digest) -> String {
 fn read_blob(dir: &Path, descriptor: &Descriptor) -> Result<Vec<u8>> {
     let digest = &descriptor.digest;
     let content = descriptor.inline_content().map_or_else(|| read_document(dir, &blob_path(digest)), Ok)?;
-    if digest.matches(&content) {
-        return Ok(content);
+    check_digest(digest, &content)?;
+    Ok(content)
+}
+
+/// Fails if `path` is the [`blob_path`] of other content. The paths of Docker's older format promise nothing.
+pub(crate) fn check_named_digest(path: &str, content: &[u8]) -> Result<()> {
+    let name = path.trim_start_matches(['.', '/']).strip_prefix("blobs/");
+    match name.and_then(|name| Digest::parse(&name.replace('/', ":")).ok()) {
+        Some(digest) => check_digest(&digest, content),
+        None => Ok(()),
     }
-    Err(Error::Corrupt(format!("blob {digest} does not match its digest")))
+}
+
+fn check_digest(digest: &Digest, content: &[u8]) -> Result<()> {
+    if !digest.matches(content) {
+        return Err(Error::Corrupt(format!("blob {digest} does not match its digest")));
+    }
+    Ok(())
 }
 
 /// Opens a file with `dir` as the root, so that symlinks cannot lead out of it.

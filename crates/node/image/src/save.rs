@@ -7,13 +7,31 @@ use coracle_host::Context;
 use coracle_json::json;
 
 use crate::compression::BUFFER_BYTES;
+use crate::digest::Hashing;
 use crate::load::blob_path;
 use crate::store::to_json;
-use crate::{ImageRecord, ImageStore, Reference, Result};
+use crate::{Error, ImageRecord, ImageStore, Reference, Result};
 
 impl ImageStore {
-    /// Writes the images, each with the given tags. Nothing is written if a layer's archive is missing. Blocks.
-    pub fn save(&self, images: &[(ImageRecord, Vec<Reference>)], output: impl Write) -> Result<()> {
+    /// Writes the images, each with the given tags. Blocks.
+    ///
+    /// Nothing is written if a layer's archive is missing. If one is damaged, the output ends before its index.
+    pub fn save(&self, images: &[(ImageRecord, Vec<Reference>)], mut output: impl Write) -> Result<()> {
+        self.write_images(images, &mut output, true)
+    }
+
+    /// Like [`Self::save`], but writes a damaged layer too, so that the other images are not lost. The caller must read the
+    /// archive back with [`crate::find_bad_images`].
+    pub fn save_unchecked(&self, images: &[(ImageRecord, Vec<Reference>)], output: &mut dyn Write) -> Result<()> {
+        self.write_images(images, output, false)
+    }
+
+    fn write_images(
+        &self,
+        images: &[(ImageRecord, Vec<Reference>)],
+        output: &mut dyn Write,
+        checks: bool,
+    ) -> Result<()> {
         let _guard = self.pause_collection()?;
         let mut blobs = BTreeMap::new();
         let mut descriptors = Vec::new();
@@ -47,7 +65,19 @@ impl ImageStore {
         let mut archive = tar::Builder::new(BufWriter::with_capacity(BUFFER_BYTES, output));
         for (digest, size) in &blobs {
             let file = self.open_blob(digest)?;
-            append(&mut archive, &blob_path(digest), *size, times.get(digest).copied().unwrap_or(0), file)?;
+            let time = times.get(digest).copied().unwrap_or(0);
+            if !checks {
+                append(&mut archive, &blob_path(digest), *size, time, file)?;
+                continue;
+            }
+
+            let mut file = Hashing::new(file, digest.hasher());
+            append(&mut archive, &blob_path(digest), *size, time, &mut file)?;
+            if file.hasher.finish() != *digest {
+                return Err(Error::Corrupt(format!(
+                    "the stored blob {digest} is damaged: load its image from an intact archive, or remove the image and get it again"
+                )));
+            }
         }
         let index = json!({"schemaVersion": 2, "mediaType": crate::manifest::OCI_INDEX, "manifests": descriptors});
         let layout = json!({"imageLayoutVersion": "1.0.0"});

@@ -5,7 +5,7 @@ use std::io::Read;
 
 use crate::archive::{Reader, unreadable};
 use crate::digest::Hasher;
-use crate::load::{ARCHIVE_ENTRIES_MAX, SavedImage, parse_index};
+use crate::load::{ARCHIVE_ENTRIES_MAX, SavedImage, check_named_digest, parse_index};
 use crate::placeholders::diff_id_of;
 use crate::store::DOCUMENT_BYTES_MAX;
 use crate::{Digest, Error, ImageConfig, Result};
@@ -54,6 +54,7 @@ pub fn find_bad_images(archive: &mut (dyn Read + Send)) -> Result<Vec<BadImage>>
             images = Some(parse_index(&document)?);
         } else if document.trim_ascii_start().starts_with(b"{")
             && let Ok(config) = ImageConfig::parse(&document)
+            && check_named_digest(&String::from_utf8_lossy(&entry.path), &document).is_ok()
         {
             listed += config.rootfs.diff_ids.len();
             contents.configs.insert(key.clone(), config.rootfs.diff_ids);

@@ -1,6 +1,8 @@
 //! The forms of layouts and archives that `image load` accepts, and stores of earlier releases.
 
-use coracle_image::Digest;
+use std::path::Path;
+
+use coracle_image::{Digest, ImageStore, Reference, find_bad_images};
 use coracle_json::json;
 
 use crate::compat::image::{INDEX_TYPE, Image, MANIFEST_TYPE, Tar};
@@ -39,6 +41,48 @@ fn skips_attestations_and_platforms_that_were_not_exported() {
     let attestation = json!({"digest": Digest::of(b"absent"), "annotations": {"io.containerd.manifest.subject": "x"}});
     write(&dir.path().join("index.json"), json!({"manifests": [attestation, absent("s390x"), image.root]}).to_string());
     assert_eq!(open_store(dir.path()).load(dir.path(), Some(NAME)).unwrap().len(), 1);
+}
+
+fn store_with_image(dir: &Path) -> ImageStore {
+    Image::simple().write_layout(&dir.join("layout"), NAME);
+    let store = open_store(dir);
+    store.load(&dir.join("layout"), None).unwrap();
+    store
+}
+
+#[test]
+fn a_saved_image_with_a_changed_configuration_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_with_image(dir.path());
+    let image = store.find(NAME).unwrap();
+    let mut archive = Vec::new();
+    store.save(&[(image.clone(), vec![Reference::parse(NAME).unwrap()])], &mut archive).unwrap();
+
+    // The configuration stays valid, and only it has this key.
+    let key = br#""diff_ids""#;
+    let at = archive.windows(key.len()).position(|bytes| bytes == key).unwrap();
+    archive[at + 1] = b'D';
+
+    let error = open_store(&dir.path().join("other")).load_stream(archive.as_slice(), None).unwrap_err().to_string();
+    assert!(error.contains(&format!("blob {} does not match its digest", image.id)), "{error}");
+    assert_eq!(find_bad_images(&mut archive.as_slice()).unwrap().len(), 1);
+}
+
+#[test]
+fn a_layer_that_was_damaged_in_the_store_fails_the_save() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_with_image(dir.path());
+    let images = [(store.find(NAME).unwrap(), Vec::new())];
+    let layer = Tar::default().file("file", "content").end();
+    let digest = Digest::of(&layer);
+    write(&store.dir().join("blobs/sha256").join(digest.hex()), vec![1; layer.len()]);
+
+    let error = store.save(&images, std::io::sink()).unwrap_err().to_string();
+    assert!(error.contains(&format!("the stored blob {digest} is damaged")), "{error}");
+
+    let mut archive = Vec::new();
+    store.save_unchecked(&images, &mut archive).unwrap();
+    assert_eq!(find_bad_images(&mut archive.as_slice()).unwrap().len(), 1);
 }
 
 /// Release 0.1 named every layer directory by its diff ID.
