@@ -114,12 +114,17 @@ impl Prober {
             let success = self.attempt().await;
             self.ctx.metrics.record_probe(&self.pod, &self.container.name, self.kind, success, started.elapsed());
             let Some(success) = success else { continue };
-            let ProbeVerdict::Set { success, hold } = run.record(self.kind, &self.probe, success) else { continue };
-            has_passed = success;
-            let verdict = (self.id.clone(), self.kind, success);
-            self.inbox.post(|updates| updates.verdicts.push(verdict));
-            if hold {
-                return;
+            match run.record(self.kind, &self.probe, success) {
+                ProbeVerdict::Unchanged => {}
+                ProbeVerdict::Retry(wait) => ticks.reset_after(wait),
+                ProbeVerdict::Set { success, hold } => {
+                    has_passed = success;
+                    let verdict = (self.id.clone(), self.kind, success);
+                    self.inbox.post(|updates| updates.verdicts.push(verdict));
+                    if hold {
+                        return;
+                    }
+                }
             }
         }
     }

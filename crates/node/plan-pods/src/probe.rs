@@ -1,10 +1,13 @@
 //! Decides which probes run, and applies success and failure thresholds to their results.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Container, Probe};
 
 use crate::{View, is_sidecar};
+
+/// The wait after a first readiness probe that has failed. It is the shortest period that a probe can have.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
 
 /// A probe that must be running.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -75,6 +78,8 @@ impl ProbeKind {
 pub enum ProbeVerdict {
     /// The threshold has not been reached.
     Unchanged,
+    /// The result does not count, and the next probe follows after this time instead of a period.
+    Retry(Duration),
     /// The result becomes `success`. If `hold` is set, this probe stops for the container.
     Set {
         /// The probe's new result.
@@ -87,6 +92,7 @@ pub enum ProbeVerdict {
 /// Counts consecutive equal results.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ProbeRun {
+    has_probed: bool,
     last: Option<bool>,
     run: i32,
 }
@@ -95,6 +101,12 @@ impl ProbeRun {
     /// Records one result. A startup probe stops at its first threshold, and a liveness probe when it fails. Source:
     /// `Probe.failureThreshold` and `successThreshold`.
     pub fn record(&mut self, kind: ProbeKind, probe: &Probe, success: bool) -> ProbeVerdict {
+        // The first probe follows the container's start at once, often before its server listens.
+        let is_first = !std::mem::replace(&mut self.has_probed, true);
+        if is_first && kind == ProbeKind::Readiness && !success {
+            return ProbeVerdict::Retry(FIRST_RETRY);
+        }
+
         if self.last == Some(success) {
             self.run = self.run.saturating_add(1);
         } else {
@@ -122,6 +134,7 @@ mod tests {
         let results = [true, true, false, true, false, false];
         let verdicts = results.map(|result| match run.record(ProbeKind::Readiness, &probe, result) {
             ProbeVerdict::Unchanged => '.',
+            ProbeVerdict::Retry(_) => 'r',
             ProbeVerdict::Set { success: true, .. } => '+',
             ProbeVerdict::Set { success: false, .. } => '-',
         });
@@ -129,5 +142,18 @@ mod tests {
         let once = Probe { failure_threshold: Some(1), ..Probe::default() };
         let verdict = ProbeRun::default().record(ProbeKind::Liveness, &once, false);
         assert_eq!(verdict, ProbeVerdict::Set { success: false, hold: true });
+    }
+
+    #[test]
+    fn only_a_first_readiness_failure_is_retried_early_and_it_does_not_count() {
+        let probe = Probe { failure_threshold: Some(2), ..Probe::default() };
+        let mut run = ProbeRun::default();
+        let verdicts = [false; 3].map(|result| run.record(ProbeKind::Readiness, &probe, result));
+        let unready = ProbeVerdict::Set { success: false, hold: false };
+        assert_eq!(verdicts, [ProbeVerdict::Retry(FIRST_RETRY), ProbeVerdict::Unchanged, unready]);
+
+        for kind in [ProbeKind::Startup, ProbeKind::Liveness] {
+            assert_eq!(ProbeRun::default().record(kind, &probe, false), ProbeVerdict::Unchanged);
+        }
     }
 }
