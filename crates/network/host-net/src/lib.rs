@@ -50,5 +50,5 @@ pub use tun::{Packets, Tun};
 /// What the fuzzer uses beside the public items.
 #[doc(hidden)]
 pub mod internals {
-    pub use crate::kernel::firewall::listing_access;
+    pub use crate::kernel::firewall::{listing_access, rule_access};
 }

@@ -75,6 +75,7 @@ fn node_seeds(target: &str) -> Vec<Vec<u8>> {
         "dns" => dns(),
         "resolver" => dns_responses(),
         "firewall" => vec![crate::network::FIREWALL_SEED.into()],
+        "nftables" => nftables_rules(),
         "dockerfile" => DOCKERFILES.map(Vec::from).into(),
         "template" => TEMPLATES.map(Vec::from).into(),
         "archive" => LAYERS.iter().flat_map(|layers| layers.split("\n\n")).map(crate::images::tar).collect(),
@@ -186,6 +187,33 @@ fn dns_responses() -> Vec<Vec<u8>> {
     let alias = [0xc0, 12, 0, 5, 0, 1, 0, 0, 0, 60, 0, 4, 1, b'b', 0xc0, 14];
     let address = [0xc0, 36, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 192, 0, 2, 7];
     vec![[&header[..], question, &alias, &address].concat(), vec![0, 1, 0x81, 0x82, 0, 0, 0, 0, 0, 0, 0, 0]]
+}
+
+/// Returns two rules that accept port 80, by a comparison and by iptables' `multiport`, and one that tests the source.
+fn nftables_rules() -> Vec<Vec<u8>> {
+    let attribute = |kind: u16, payload: &[u8]| {
+        let length = u16::try_from(4 + payload.len()).expect("a short seed");
+        let mut bytes = [&length.to_ne_bytes(), &kind.to_ne_bytes(), payload].concat();
+        bytes.resize(bytes.len().next_multiple_of(4), 0);
+        bytes
+    };
+    let number = |kind, value: u32| attribute(kind, &value.to_be_bytes());
+    let value = |kind, bytes: &[u8]| attribute(kind, &attribute(1, bytes));
+    let expression = |name: &str, data: &[Vec<u8>]| {
+        attribute(1, &[attribute(1, name.as_bytes()), attribute(2, &data.concat())].concat())
+    };
+    let load = |header, offset, bytes| expression("payload", &[number(2, header), number(3, offset), number(4, bytes)]);
+    let equals = |bytes: &[u8]| expression("cmp", &[number(2, 0), value(3, bytes)]);
+    let accept = || expression("immediate", &[attribute(2, &attribute(2, &number(1, 1)))]);
+
+    let ports = [&[1, 1], &80_u16.to_ne_bytes(), &[0; 44][..]].concat();
+    let multiport = expression("match", &[attribute(1, b"multiport"), attribute(3, &ports)]);
+    let mask = expression("bitwise", &[value(4, &[255, 0, 0, 0]), value(5, &[0; 4])]);
+    vec![
+        [expression("meta", &[number(2, 16)]), equals(&[6]), load(2, 2, 2), equals(&[0, 80]), accept()].concat(),
+        [multiport, accept()].concat(),
+        [load(1, 12, 4), mask, equals(&[127, 0, 0, 0]), accept()].concat(),
+    ]
 }
 
 fn protobuf(json: &str) -> Vec<u8> {

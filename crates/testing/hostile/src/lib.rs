@@ -28,7 +28,7 @@ use coracle_streams::{spdy, ws};
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Each target with its name.
-pub const TARGETS: [Target; 29] = [
+pub const TARGETS: [Target; 30] = [
     ("json", json),
     ("yaml", yaml),
     ("protobuf", protobuf),
@@ -44,6 +44,7 @@ pub const TARGETS: [Target; 29] = [
     ("dns", network::dns),
     ("resolver", |data| _ = coracle_resolve::internals::addresses(data)),
     ("firewall", |data| _ = network::firewall(data)),
+    ("nftables", |data| _ = network::nftables(data)),
     ("dockerfile", images::dockerfile),
     ("template", images::template),
     ("archive", images::archive),

@@ -109,6 +109,12 @@ pub fn firewall(data: &[u8]) -> [PortAccess; 2] {
     [80, 22].map(|port| coracle_host_net::internals::listing_access(&String::from_utf8_lossy(data), port))
 }
 
+/// Returns the same for the input as the expressions of a rule of nftables.
+#[must_use]
+pub fn nftables(data: &[u8]) -> [PortAccess; 2] {
+    [80, 22].map(|port| coracle_host_net::internals::rule_access(data, port))
+}
+
 fn dns_server() -> Arc<coracle_dns::Server> {
     let config = coracle_dns::Config { upstreams: coracle_dns::Upstreams::Fixed(Vec::new()), ..Default::default() };
     let server = coracle_dns::Server::new(&config).expect("the default domain");

@@ -17,8 +17,8 @@ mod openings;
 mod plan;
 mod trusted;
 
-pub use self::inbound::listing_access;
 pub(super) use self::inbound::port_findings;
+pub use self::inbound::{listing_access, rule_access};
 use self::nftables::Table;
 pub(super) use self::trusted::sync_guard;
 use crate::host::{Admitted, FirewallFinding};

@@ -105,6 +105,9 @@ fn seeds_of_logs_volumes_responses_and_firewalls_are_accepted() {
 
     assert_eq!(coracle_resolve::internals::addresses(&seeds("resolver")[0]), Some(vec![[192, 0, 2, 7].into()]));
     assert_eq!(coracle_hostile::network::firewall(&seeds("firewall")[0]), [PortAccess::Open, PortAccess::Blocked]);
+    let rules = Vec::from_iter(seeds("nftables").iter().map(|rule| coracle_hostile::network::nftables(rule)));
+    let only_80 = [PortAccess::Open, PortAccess::Blocked];
+    assert_eq!(rules, [only_80, only_80, [PortAccess::Blocked; 2]]);
 }
 
 /// Each of these would take gigabytes, or hours.

@@ -34,6 +34,10 @@ struct Packet<'a> {
 }
 
 impl Packet<'_> {
+    fn on_eth0(port: u16) -> Self {
+        Self { is_ipv4: true, port, interface: "eth0", interface_index: 2, pod_cidrs: &[] }
+    }
+
     fn cannot_come_from(&self, source: IpNet) -> bool {
         source.addr().is_loopback() || self.pod_cidrs.iter().any(|cidr| cidr.contains(&source))
     }
@@ -68,7 +72,13 @@ pub(crate) async fn port_findings(
 
 /// Returns what the rules in an output of `iptables -S` do with a connection to `port` on `eth0`.
 pub fn listing_access(listing: &str, port: u16) -> PortAccess {
-    iptables::access(listing, &Packet { is_ipv4: true, port, interface: "eth0", interface_index: 2, pod_cidrs: &[] })
+    iptables::access(listing, &Packet::on_eth0(port))
+}
+
+/// Returns the same for one rule of nftables, as the kernel encodes it, in a chain whose policy is to drop.
+pub fn rule_access(expressions: &[u8], port: u16) -> PortAccess {
+    let rule = RuleInfo { chain: "input".to_owned(), handle: 1, expressions: expressions.to_vec(), comment: None };
+    walk::access(&nft::chains(&[rule], &nft::Sets::new(), &Packet::on_eth0(port)), "input", true)
 }
 
 /// Returns indexes and names. A machine without a network gets an interface that no rule names.

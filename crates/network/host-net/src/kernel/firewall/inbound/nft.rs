@@ -110,7 +110,7 @@ impl Evaluation {
         let [header, offset, bytes] = [2, 3, 4].map(|kind| number(data, kind).unwrap_or_default());
         match (header, offset, bytes, packet.is_ipv4) {
             (NETWORK_HEADER, 9, 1, true) | (NETWORK_HEADER, 6, 1, false) => Register::Known(vec![TCP]),
-            (NETWORK_HEADER, 12, _, true) | (NETWORK_HEADER, 8, _, false) => Register::Source(bytes * 8),
+            (NETWORK_HEADER, 12, _, true) | (NETWORK_HEADER, 8, _, false) => Register::Source(bytes.saturating_mul(8)),
             (NETWORK_HEADER, 16, _, true) | (NETWORK_HEADER, 24, _, false) => Register::Destination,
             (TRANSPORT_HEADER, 13, 1, _) => Register::Known(vec![SYN]),
             (TRANSPORT_HEADER, 2, 2, _) => {
