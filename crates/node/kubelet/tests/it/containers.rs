@@ -6,13 +6,14 @@ use crate::node::{POD, TestNode};
 use crate::{READY, container, node_with_running_pod};
 
 #[tokio::test]
-async fn a_change_of_an_unready_pod_runs_its_readiness_probe() {
+async fn a_first_failure_or_a_change_of_an_unready_pod_runs_its_readiness_probe() {
     let node = TestNode::start().await;
     let mut app = container("app");
     app["readinessProbe"] = json!({"exec": {"command": ["check"]}, "periodSeconds": 3600});
     node.runtime.state().failing.insert("exec_sync");
     node.create_pod(json!({"containers": [app]})).await;
     node.wait_for_event("Readiness probe failed").await;
+    node.wait_until(POD, "the second probe", |_| node.runtime.state().failed_probes >= 2).await;
 
     node.runtime.state().failing.clear();
     node.patch(POD, &json!({"metadata": {"labels": {"changed": "yes"}}})).await;

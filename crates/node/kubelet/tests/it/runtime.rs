@@ -42,6 +42,8 @@ pub struct State {
     pub reopened: BTreeSet<String>,
     /// The timeout of each call that was to stop a container.
     pub stop_timeouts: Vec<Duration>,
+    /// How many exec probes have failed.
+    pub failed_probes: usize,
     last_id: u32,
 }
 
@@ -257,7 +259,9 @@ impl RuntimeService for FakeRuntime {
 
     /// The exit code is 1 if the method is failing.
     async fn exec_sync(&self, _: &str, _: &[String], _: Option<Duration>) -> Result<ExecSync> {
-        Ok(ExecSync { exit_code: self.call("exec_sync").is_err().into(), ..ExecSync::default() })
+        let has_failed = self.call("exec_sync").is_err();
+        self.state().failed_probes += usize::from(has_failed);
+        Ok(ExecSync { exit_code: has_failed.into(), ..ExecSync::default() })
     }
 
     async fn exec(&self, _: &str, _: &ExecRequest) -> Result<ExecStreams> {
