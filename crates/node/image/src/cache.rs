@@ -1,5 +1,6 @@
 //! The build cache: the layer that each build step produced, and the directories of `RUN --mount=type=cache`.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirEntry, File};
 use std::os::unix::fs::DirBuilderExt;
@@ -79,7 +80,8 @@ pub struct CacheRecord {
     pub bytes: Option<u64>,
     /// When a build last used it.
     pub used_at: SystemTime,
-    pub(crate) has_layer: bool,
+    /// An image has this step too, so the step takes almost no space, and a rebuild needs it for the same image ID.
+    pub(crate) is_in_image: bool,
     paths: Vec<PathBuf>,
 }
 
@@ -164,7 +166,7 @@ impl ImageStore {
                 kind,
                 bytes,
                 used_at: last_use(&entry),
-                has_layer: false,
+                is_in_image: false,
                 paths: vec![entry.path()],
             });
         }
@@ -176,17 +178,23 @@ impl ImageStore {
     fn step_records(&self) -> Result<Vec<CacheRecord>> {
         self.expire_cache()?;
         let shared: BTreeSet<Digest> = self.list().iter().flat_map(|image| image.layers.iter().cloned()).collect();
+        let step_times = LazyCell::new(|| self.step_times());
         let size = |id: Digest| self.layer_dirs(&[id]).iter().map(|dir| host_fs::disk_usage(dir).0).sum::<u64>();
 
         let mut records = BTreeMap::new();
         for entry in list(&self.dir().join(STEPS_DIR))? {
-            let layers = read_entry(&entry.path()).map_or_else(Vec::new, CacheEntry::into_layers);
+            let step = read_entry(&entry.path());
+            let created = step.as_ref().map(|step| step.created.clone());
+            let layers = step.map_or_else(Vec::new, CacheEntry::into_layers);
             let name = entry.file_name().to_string_lossy().into_owned();
             let id = layers.last().map_or(name, |id| id.hex().to_owned());
             let record = records.entry(id.clone()).or_insert_with(|| CacheRecord {
                 id,
                 kind: CacheKind::Step,
-                has_layer: !layers.is_empty(),
+                is_in_image: match layers.is_empty() {
+                    true => created.is_some_and(|time| step_times.contains(&time)),
+                    false => layers.iter().all(|id| shared.contains(id)),
+                },
                 bytes: layers.into_iter().filter(|id| !shared.contains(id)).map(size).reduce(u64::saturating_add),
                 used_at: SystemTime::UNIX_EPOCH,
                 paths: Vec::new(),
@@ -195,6 +203,13 @@ impl ImageStore {
             record.paths.push(entry.path());
         }
         Ok(records.into_values().collect())
+    }
+
+    /// Returns when the images and their steps were made. Nothing else in an image identifies a step without a layer.
+    fn step_times(&self) -> BTreeSet<String> {
+        let images = self.list();
+        let configs = images.iter().filter_map(|image| self.image_config(&image.id).ok());
+        configs.flat_map(|config| config.history.into_iter().map(|step| step.created).chain([config.created])).collect()
     }
 
     /// Removes a part of the build cache, or returns `false` if a build is using it. [`Self::collect`] frees a step's layer.

@@ -49,11 +49,7 @@ impl ImageStore {
 
         let mut removed = 0;
         let mut freed = 0;
-        for record in &records {
-            // Removing a step whose layer an image has too would free nothing.
-            if record.has_layer && record.bytes.is_none() {
-                continue;
-            }
+        for record in records.iter().filter(|record| !record.is_in_image) {
             let bytes = record.bytes.unwrap_or(0);
             if removed < wanted && self.remove_cache_record(record)? {
                 removed += bytes;
@@ -94,6 +90,22 @@ mod tests {
     #[test]
     fn the_limit_grows_with_the_disk() {
         assert_eq!([8, 100, 1000].map(|disk: u64| excess(12 << 30, disk << 30) >> 30), [10, 2, 0]);
+    }
+
+    #[test]
+    fn a_step_without_a_layer_stays_as_long_as_its_image() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(crate::Config { dir: dir.path().into(), ..Default::default() }).unwrap();
+        let build = || store.draft(None).unwrap().finish(&[]).unwrap().id;
+        let trim = || store.trim_cache(|_| u64::MAX, || Ok(BTreeSet::new())).unwrap();
+
+        let id = build();
+        trim();
+        assert_eq!(build(), id);
+
+        store.remove_disposable(&BTreeSet::from([id.to_string()])).unwrap();
+        trim();
+        assert!(store.cache_records().unwrap().is_empty());
     }
 
     #[test]
