@@ -51,20 +51,22 @@ pub(super) async fn retry_update(ctx: &Context) {
     }
 }
 
-/// Sets the labels of the operating system and the architecture, and the annotation of a node behind NAT, again if they
-/// were changed. Source: kubelet `updateNode`.
+/// Sets the labels of the operating system and the architecture, and the kubelet's annotations, again if they were changed,
+/// for example by the restore of a backup. Source: kubelet `updateNode`.
 pub(super) async fn restore_metadata(ctx: &Context) {
-    let node = ctx.admission.node();
+    let Some(node) = ctx.admission.node_informer().get("", &ctx.config.node_name) else { return };
     let mut wanted = labels(&ctx.config, &ctx.machine);
     wanted.retain(|key, _| ["kubernetes.io/os", "kubernetes.io/arch"].contains(&key.as_str()));
-    let behind_nat = ctx.config.annotations.get_key_value(names::BEHIND_NAT);
-    let lost = BTreeMap::from_iter(behind_nat.filter(|(key, value)| node.annotation(key) != Some(value)));
+    let lost = ctx.config.annotations.iter().filter(|(key, value)| node.annotation(key) != Some(value));
+    let lost = BTreeMap::from_iter(lost);
     if lost.is_empty() && wanted.iter().all(|(key, value)| node.label(key) == Some(value)) {
         return;
     }
 
     let patch = Patch::Merge(coracle_json::json!({"metadata": {"labels": wanted, "annotations": lost}}));
-    if let Err(error) = Api::<Node>::all(&ctx.client).patch(node.name(), &patch, &PatchParams::default()).await {
+    let (api, parameters) = (Api::<Node>::all(&ctx.client), PatchParams::default());
+    // The status must not wait for a webhook that is down. The next poll tries again.
+    if let Ok(Err(error)) = tokio::time::timeout(UPDATE_WAIT_MAX, api.patch(node.name(), &patch, &parameters)).await {
         coracle_tasks::warn_limited!(%error, "failed to restore the metadata of the Node");
     }
 }

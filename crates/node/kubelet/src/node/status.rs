@@ -131,10 +131,13 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
         {
             tracing::debug!(%error, "failed to update allocatable extended resources");
         }
-        super::register::restore_metadata(ctx).await;
         record_cordon(ctx, &mut is_cordoned);
         let is_ready = condition(&reported, "Ready").is_some_and(|condition| condition.status == "True");
         ready.send_replace(if is_ready { Readiness::Ready } else { Readiness::NotReady });
+        // A node that is not Ready polls too often for a write that admission may refuse.
+        if is_ready {
+            super::register::restore_metadata(ctx).await;
+        }
         tokio::select! {
             () = tokio::time::sleep(if is_ready { POLL_INTERVAL } else { POLL_INTERVAL_UNREADY }) => {}
             () = ctx.admission.pressure_changed() => {}
@@ -165,6 +168,15 @@ fn contradicts(node: &Node, reported: &NodeStatus) -> bool {
     })
 }
 
+/// Returns whether a Node names other software or another boot than was reported, as it does after the restore of a backup.
+fn is_outdated(node: &Node, reported: &NodeStatus) -> bool {
+    fn versions(status: &NodeStatus) -> Option<[&str; 3]> {
+        let info = status.node_info.as_ref()?;
+        Some([&info.container_runtime_version, &info.kubelet_version, &info.boot_id])
+    }
+    node.status.as_ref().and_then(versions) != versions(reported)
+}
+
 fn cache_contradicts(ctx: &Context, reported: &NodeStatus) -> bool {
     ctx.admission.node_informer().get("", &ctx.config.node_name).is_some_and(|node| contradicts(&node, reported))
 }
@@ -181,13 +193,12 @@ async fn wait_overwritten(ctx: &Context, changes: &mut Changes<Node>, reported: 
 
 /// Returns the stored status if another client has overwritten the reported one.
 async fn overwritten_status(ctx: &Context, reported: &NodeStatus) -> Option<NodeStatus> {
-    if !cache_contradicts(ctx, reported) {
-        return None;
-    }
+    let is_overwritten = |node: &Node| contradicts(node, reported) || is_outdated(node, reported);
+    ctx.admission.node_informer().get("", &ctx.config.node_name).filter(|node| is_overwritten(node))?;
     // The cache may be older than the last report.
     let node = Api::<Node>::all(&ctx.client).get(&ctx.config.node_name).await;
     let node = node.inspect_err(|error| tracing::debug!(%error, "failed to read the Node")).ok()?;
-    contradicts(&node, reported).then(|| node.status.unwrap_or_default())
+    is_overwritten(&node).then(|| node.status.unwrap_or_default())
 }
 
 async fn send(ctx: &Context, reported: &NodeStatus, latest: &NodeStatus) -> coracle_client::Result<()> {

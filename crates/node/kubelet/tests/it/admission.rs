@@ -65,10 +65,17 @@ async fn a_label_counts_before_the_cache_has_it() {
 }
 
 #[tokio::test]
-async fn the_label_of_the_operating_system_is_restored() {
-    let node = TestNode::start().await;
-    node.patch(NODE, &json!({"metadata": {"labels": {"kubernetes.io/os": "other"}}})).await;
+async fn what_the_kubelet_says_about_its_node_is_restored() {
+    let node = TestNode::start_with(|config| config.annotations = [("release".into(), "new".into())].into()).await;
+    let older = json!({"labels": {"kubernetes.io/os": "other"}, "annotations": {"release": "old"}});
+    node.patch(NODE, &json!({"metadata": older})).await;
+    let older = json!({"nodeInfo": {"containerRuntimeVersion": "fake://0"}});
+    node.patch(&format!("{NODE}/status"), &json!({"status": older})).await;
+
     node.wait_until(NODE, "the label", |node| node["metadata"]["labels"]["kubernetes.io/os"] == "linux").await;
+    node.wait_until(NODE, "the annotation", |node| node["metadata"]["annotations"]["release"] == "new").await;
+    node.wait_until(NODE, "the version", |node| node["status"]["nodeInfo"]["containerRuntimeVersion"] == "fake://1")
+        .await;
 }
 
 #[tokio::test]
