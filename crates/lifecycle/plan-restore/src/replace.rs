@@ -62,7 +62,6 @@ pub fn plan(saved: &[Item], present: &[Item], now: Timestamp) -> Replacement {
     programs::keep_state(&saved_index, &present_index, &mut plan);
     plan.explain(OF_STATE);
     pods::leave_to_controllers(&saved_index, &present_index, &mut plan);
-    plan.explain("controllers replace their pods themselves");
 
     check::keep_newer_claims(&saved_index, &present_index, &mut plan);
     let left = machines::keep_volumes(saved, present, &mut plan);

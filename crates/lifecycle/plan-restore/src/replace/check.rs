@@ -36,7 +36,7 @@ pub(super) fn retain_volumes(saved: &Index<'_>, present: &Index<'_>, plan: &mut 
         let was_bound = saved.by_key.get(&key).is_some_and(|old| !old.value["spec"]["claimRef"].is_null());
 
         let reason = match (before, after) {
-            _ if !is_reclaimed(&volume.value) && is_reclaimed(result) => Some("it has that policy now"),
+            _ if !is_reclaimed(&volume.value) && is_reclaimed(result) => Some("it had that policy before this restore"),
             // Its user has deleted its PVC.
             (None, _) => None,
             (_, None) => Some("that PVC is newer than the backup, and is gone"),

@@ -11,6 +11,7 @@ use crate::item::{CLAIMS, JOBS, Key, NAMESPACES, PODS, REPLICA_SETS, STATEFUL_SE
 use crate::local_volume::claims_of;
 use crate::operators::Index;
 
+const OF_PODS: &str = "controllers replace their pods themselves";
 /// What a controller makes in order to run pods, owners first. An older version would start a second set of pods.
 const PARTS: [&str; 5] = [REPLICA_SETS, JOBS, "apps/controllerrevisions", PODS, "resource.k8s.io/resourceclaims"];
 /// These controllers replace any pod that is missing.
@@ -32,7 +33,9 @@ pub(super) fn leave_to_controllers(saved: &Index<'_>, present: &Index<'_>, plan:
     }
 
     keep_parts(active.into_keys().collect(), saved, present, plan);
+    plan.explain(OF_PODS);
     keep_storage(saved, present, plan);
+    plan.explain("running pods keep their volumes");
 
     // These would all start at once, and not in the order of their StatefulSet.
     for pod in saved.list(PODS).filter(|pod| !has_finished(&pod.value)) {
@@ -42,6 +45,7 @@ pub(super) fn leave_to_controllers(saved: &Index<'_>, present: &Index<'_>, plan:
             plan.set(pod, Change::Drop);
         }
     }
+    plan.explain(OF_PODS);
 }
 
 /// A workload that was created again on the same volumes, for example to change an immutable field, is the same workload.
