@@ -50,6 +50,12 @@ fn bad_input_gets_one_message_and_changes_nothing() {
         dir.fails(&format!("up --no-node --listen 127.0.0.1:0 --data-dir new --from {from}"), message);
         assert!(!dir.path("new").exists(), "{from}");
     }
+    std::fs::create_dir_all(dir.path("killed/restoring")).expect("created");
+    dir.fails(
+        "up --no-node --listen 127.0.0.1:0 --data-dir killed",
+        "has not finished: repeat the command with --from",
+    );
+
     for (command, message) in [
         ("up --no-node --from whole", "has a cluster, and a restore overwrites nothing"),
         ("restore altered --replace", "it is damaged or was altered"),

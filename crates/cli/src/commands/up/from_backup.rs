@@ -16,6 +16,11 @@ pub(super) async fn restore(options: Options, is_init: bool) -> Result<Options> 
         options.validate()?;
         let role = Role { is_init, has_node: !options.no_node };
         create_cluster(&options.backups, &data_dir, &options.requested(), &options.api.options()?, role).await?;
+    } else if !data_dir.exists() && data_dir.restoring().exists() {
+        bail!(
+            "a restore has not finished: repeat the command with --from. To start an empty cluster instead, remove {}",
+            data_dir.restoring().display()
+        );
     } else if data_dir.exists()
         && RunningFlags::last(&data_dir).is_none()
         && let Some(start) = SavedStart::of_backup_directory(&data_dir)?
