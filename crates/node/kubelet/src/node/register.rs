@@ -64,7 +64,8 @@ pub(super) async fn restore_metadata(ctx: &Context) {
     }
 
     let patch = Patch::Merge(coracle_json::json!({"metadata": {"labels": wanted, "annotations": lost}}));
-    let (api, parameters) = (Api::<Node>::all(&ctx.client), PatchParams::default());
+    let api = Api::<Node>::all(&ctx.client);
+    let parameters = PatchParams::default();
     // The status must not wait for a webhook that is down. The next poll tries again.
     if let Ok(Err(error)) = tokio::time::timeout(UPDATE_WAIT_MAX, api.patch(node.name(), &patch, &parameters)).await {
         coracle_tasks::warn_limited!(%error, "failed to restore the metadata of the Node");
