@@ -109,6 +109,8 @@ pub async fn drain(options: &DrainOptions) -> Result<()> {
             moves.push(planned);
             result?;
         }
+        // An earlier command may have made a move, and the user may be about to retire this node's disk.
+        moves.extend(block_in_place(|| Move::with_copy_on(&connection.client, name))?);
         evict_all(&connection, options, deadline).await
     };
 

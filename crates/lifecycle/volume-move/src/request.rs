@@ -56,8 +56,13 @@ impl Move {
 
     /// Returns the volumes that are on a node, or are moving from or to it.
     pub fn off_node(client: &Client, node: &str) -> Result<Vec<Self>> {
-        let has_spare = |record: &Record| record.spare.as_ref().is_some_and(|spare| spare.node == node);
-        Self::all(client, "", &|volume| volume.local.node == node || volume.moving_record().is_some_and(has_spare))
+        let has_spare = |volume: &Volume| volume.moving_record().is_some_and(|record| has_spare_on(record, node));
+        Self::all(client, "", &|volume| volume.local.node == node || has_spare(volume))
+    }
+
+    /// Returns the volumes whose second copy is still on a node, also if their move has ended.
+    pub fn with_copy_on(client: &Client, node: &str) -> Result<Vec<Self>> {
+        Self::all(client, "", &|volume| volume.active_record().is_some_and(|record| has_spare_on(record, node)))
     }
 
     fn all(client: &Client, namespace: &str, is_wanted: &dyn Fn(&Volume) -> bool) -> Result<Vec<Self>> {
@@ -252,10 +257,12 @@ pub fn wait_for_removals(moves: &[Move]) -> Vec<String> {
     let began = Instant::now();
     let is_removing = |volume: &Volume| volume.active_record().is_some_and(|it| it.is_done && it.message.is_empty());
 
+    let volumes = moves.iter().flat_map(|planned| planned.volumes.iter().map(|it| (&it.local.name, &planned.client)));
+
     let mut warnings = Vec::new();
-    for (planned, known) in moves.iter().flat_map(|planned| planned.volumes.iter().map(move |known| (planned, known))) {
+    for (name, client) in BTreeMap::from_iter(volumes) {
         // The outcome of the move does not depend on this, so an error only ends the wait.
-        while let Ok(Some(volume)) = Volume::read(&planned.client, &known.local.name) {
+        while let Ok(Some(volume)) = Volume::read(client, name) {
             if !is_removing(&volume) || began.elapsed() > REMOVAL_TIME_MAX {
                 warnings.extend(
                     describe_leftover(&volume).map(|it| format!("{it}: the control plane keeps trying to remove it")),
@@ -266,6 +273,10 @@ pub fn wait_for_removals(moves: &[Move]) -> Vec<String> {
         }
     }
     warnings
+}
+
+fn has_spare_on(record: &Record, node: &str) -> bool {
+    record.spare.as_ref().is_some_and(|spare| spare.node == node)
 }
 
 fn describe_leftover(volume: &Volume) -> Option<String> {

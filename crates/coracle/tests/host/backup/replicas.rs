@@ -125,6 +125,8 @@ fn a_drain_cordons_first_and_waits_for_no_removal(first: &Host, worker: &Host) -
     first.sh(&format!("{KUBECTL} label pod db-2 role-"))?;
     ensure!(drain.wait(TIMEOUT)?.success(), "{}", first.sh("cat drain.log")?);
     ensure!(first.sh("grep -c 'still has the outdated copy' drain.log")? == "3" && first.sh(COPIES)? == "5");
+    let repeated = first.sh(&format!("{DRAIN} --move-volumes 2>&1"))?;
+    ensure!(repeated.matches("still has the outdated copy").count() == 3, "{repeated}");
 
     worker.sh("mount -o remount,bind,rw data/volumes")?;
     first.prints(PHASES, "")?;

@@ -105,7 +105,11 @@ pub fn move_clone(world: &mut World, index: usize) -> Result<()> {
         }
 
         // A node that has just started may still have a taint.
-        try_wait_for("the move", WAIT_MAX, || world.sh(index, &format!("{command} --timeout 3m")))?;
+        let said = try_wait_for("the move", WAIT_MAX, || world.sh(index, &format!("{command} --timeout 3m 2>&1")))?;
+        // If the source was down just after the switch, its copy goes at the control plane's next attempt.
+        if said.contains("still has the outdated copy") {
+            try_wait_for("the removal of the original", WAIT_MAX, || world.sh(index, &one_copy))?;
+        }
         world.sh(index, &format!("{one_copy}; cmp data-{index}/{dir}/*_n{id}_clone*/rows home/pod-{id}/rows"))?;
         try_wait_for("the removal of unfinished copies", WAIT_MAX, || world.sh(index, &none_unfinished))?;
     }
