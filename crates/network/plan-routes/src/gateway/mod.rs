@@ -188,7 +188,7 @@ impl Attached {
                 let scope_bytes =
                     listener.scope.except.iter().map(|name| size_of::<String>() + name.len()).sum::<usize>();
                 let rules_bytes = self.rules.bytes + scope_bytes * (self.rules.rules.len() + 1);
-                if !context.charge(item, rules_bytes + ca_bytes + guest_bytes(claimant)) {
+                if !context.charge(item, host.len() + rules_bytes + ca_bytes + guest_bytes(claimant)) {
                     return Err(("LimitExceeded", OVER_LIMIT.to_owned()));
                 }
                 sites.push((position, context.sites.len()));

@@ -24,7 +24,7 @@ use coracle_plan_core::rng::Rng;
 const DRAWS_PER_PAIR_MAX: usize = 40;
 
 /// Pairs whose product was once unbounded.
-const KNOWN_PAIRS: [(&str, &str, &str); 15] = [
+const KNOWN_PAIRS: [(&str, &str, &str); 16] = [
     ("Pod", "spec.containers.0.env.0.value", "spec.containers.0.args"),
     ("Pod", "spec.initContainers", "spec.initContainers.0.resources.limits"),
     ("Pod", "spec.topologySpreadConstraints", "spec.tolerations"),
@@ -40,6 +40,7 @@ const KNOWN_PAIRS: [(&str, &str, &str); 15] = [
     ("Ingress", "spec.rules", "spec.tls"),
     ("Ingress", "spec.rules", "metadata.annotations.coracle.local/share-with"),
     ("Ingress", "spec.rules.0.http.paths", "metadata.annotations.nginx.ingress.kubernetes.io/rewrite-target"),
+    ("HTTPRoute", "spec.parentRefs", "spec.hostnames.0"),
 ];
 
 fn setting<T: std::str::FromStr>(name: &str, default: T) -> T {
