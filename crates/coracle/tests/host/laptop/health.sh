@@ -45,6 +45,8 @@ exits 1 'because pod/shard' coracle why database/synced --exit-code
 says healthy coracle status
 
 # A restart of the node is no crash, even if admission has refused the Events that say so.
+# A pod's times are whole seconds, so only a run that began two seconds earlier is known to be older than the new sandbox.
+sleep 2
 coracle cluster stop --now "$name"
 coracle cluster start "$name"
 kubectl wait pod/web --for 'jsonpath={.status.containerStatuses[0].restartCount}=1' --timeout 2m
