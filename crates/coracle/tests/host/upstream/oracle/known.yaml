@@ -58,7 +58,7 @@
 - reason: Upstream counts an empty map as a change of the atomic list around it
   request: &update \w+ (update|merge|strategic)(/\w+)?
   difference: owners .*
-  change: '.*\.(matchLabels|limits|requests|labels|annotations|min|max|default|defaultRequest|max\w+Ratio|\w+Topology) = \{\}'
+  change: '.*\.(matchLabels|limits|requests|labels|annotations|min|max|default|defaultRequest|max\w+Ratio|\w+Topology|allocatedResources) = \{\}'
   example:
     v1 LimitRange:
     - &limits [create a, {spec: {limits: [{type: Pod, max: {cpu: "1"}}]}}]
@@ -67,7 +67,7 @@
 - reason: Upstream counts another spelling of a quantity or a time as a change of the atomic list around it
   request: *update
   difference: owners .*
-  change: '\S*\[\]\S* = ("(1000m|1024Mi|0\.1)"|0\.5)|.*:05\.678901\+02:00".*'
+  change: '\S*\[\]\S* = ("(1000m|1024Mi|0\.1)"|0\.5)|\S*\[\]\.capacity\.\w+\.value = null|.*:05\.678901\+02:00".*'
   example:
     v1 LimitRange: [*limits, [merge b, {spec: {limits: [{type: Pod, max: {cpu: 1000m}}]}}, '.spec.limits[].max.cpu = "1000m"']]
 
@@ -174,6 +174,28 @@
     resource.k8s.io/v1 ResourceSlice:
     - - create a
       - spec: {devices: [{attributes: {aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa: {}}}]}
+
+- reason: Upstream loses the schema of `selectableFields` if the versions of a CRD differ in those fields but not in their schema
+  request: CustomResourceDefinition \w+
+  difference: we accept 422/201|we (omit|name) spec\.versions\[\d+\]\.selectableFields\S*
+  upstream: '.*selectableFields: Invalid value: "": may only be set when .*'
+  example:
+    apiextensions.k8s.io/v1 CustomResourceDefinition:
+    - - create a
+      - metadata: {name: caps.example.test}
+        spec:
+          <<: &caps {group: example.test, scope: Cluster, names: {plural: caps, kind: Cap}}
+          versions:
+          - &stored {name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, properties: {a: {type: string}}}}}
+          - {<<: *stored, name: v2, storage: false, selectableFields: [{jsonPath: .a}]}
+
+- reason: Upstream calls the storage version of a CRD missing if its name is repeated
+  request: CustomResourceDefinition \w+
+  difference: we omit status\.storedVersions
+  ours: .*must contain unique version names.*
+  example:
+    apiextensions.k8s.io/v1 CustomResourceDefinition:
+    - [create a, {metadata: {name: caps.example.test}, spec: {<<: *caps, versions: [*stored, *stored]}}]
 
 # Upstream changed these after 1.34, without a gate.
 
@@ -300,3 +322,13 @@
   upstream: '.*Invalid value: "null".*'
   example:
     example.test/v1 Widget: [[apply a, {spec: {color: null}}]]
+
+- reason: A resize of a sidecar's other resources is refused at the container, where 1.34 names the spec
+  request: Pod \w+/resize
+  difference: we omit spec|we name spec\.initContainers\[\d+\]
+  upstream: '.*spec: Forbidden: only cpu and memory resources for sidecar containers are mutable.*'
+  ours: .*only cpu and memory resources for init or sidecar containers are mutable.*
+  example:
+    v1 Pod:
+    - [create a, {spec: {<<: *containers, initContainers: [{name: b, image: a, restartPolicy: Always, resources: {requests: {cpu: "1"}}}]}}]
+    - [strategic/resize a, {spec: {initContainers: [{name: b, resources: {requests: {ephemeral-storage: 1Gi}}}]}}]
