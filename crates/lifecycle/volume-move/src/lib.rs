@@ -20,6 +20,7 @@ mod disks;
 mod fit;
 mod jobs;
 mod layout;
+mod leftover;
 mod mover;
 mod needs;
 mod outage;

@@ -10,11 +10,11 @@ use coracle_json::Value;
 
 use crate::controller::MOVES_MAX;
 use crate::layout::{Layout, Unit};
-use crate::plan::{Options, Phase, Place, Record};
+use crate::plan::{Options, Phase, Record};
 use crate::volume::Volume;
-use crate::{api, bare_pods, outage, target, workload};
+use crate::{api, bare_pods, leftover, outage, target, workload};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long requests may fail in a row, as while the API server restarts.
 const OUTAGE_TIME_MAX: Duration = Duration::from_secs(300);
 const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -132,8 +132,8 @@ impl Move {
         let (node, mut warnings) = chosen.with_context(|| format!("{} cannot move", self.label()))?;
         warnings.extend(self.warnings.iter().cloned());
         // The record of this move replaces the one that names that copy.
-        let forgotten = self.volumes.iter().filter_map(describe_leftover);
-        warnings.extend(forgotten.map(|leftover| format!("{leftover}: delete it yourself after this move")));
+        let forgotten = self.volumes.iter().filter_map(leftover::describe);
+        warnings.extend(forgotten.map(|copy| format!("{copy}: delete it yourself after this move")));
         Ok((node, warnings))
     }
 
@@ -251,39 +251,21 @@ pub fn cancel(planned: &Move, deadline: Option<Instant>, report: &dyn Fn(&str)) 
     Ok(())
 }
 
-/// Waits briefly for the removal of the copies that moves have left. Returns a warning for each one that is still there.
+/// Waits briefly for the removal of the copies that moves have left. Returns a warning for each one that may still be there.
 #[must_use]
 pub fn wait_for_removals(moves: &[Move]) -> Vec<String> {
-    let began = Instant::now();
-    let is_removing = |volume: &Volume| volume.active_record().is_some_and(|it| it.is_done && it.message.is_empty());
+    let deadline = Instant::now() + REMOVAL_TIME_MAX;
+    let volumes =
+        moves.iter().flat_map(|planned| planned.volumes.iter().map(|it| (&it.local.name, (it, &planned.client))));
 
-    let volumes = moves.iter().flat_map(|planned| planned.volumes.iter().map(|it| (&it.local.name, &planned.client)));
-
-    let mut warnings = Vec::new();
-    for (name, client) in BTreeMap::from_iter(volumes) {
-        // The outcome of the move does not depend on this, so an error only ends the wait.
-        while let Ok(Some(volume)) = Volume::read(client, name) {
-            if !is_removing(&volume) || began.elapsed() > REMOVAL_TIME_MAX {
-                warnings.extend(
-                    describe_leftover(&volume).map(|it| format!("{it}: the control plane keeps trying to remove it")),
-                );
-                break;
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-    }
-    warnings
+    BTreeMap::from_iter(volumes)
+        .into_iter()
+        .filter_map(|(name, (known, client))| leftover::wait(known, deadline, || Volume::read(client, name)))
+        .collect()
 }
 
 fn has_spare_on(record: &Record, node: &str) -> bool {
     record.spare.as_ref().is_some_and(|spare| spare.node == node)
-}
-
-fn describe_leftover(volume: &Volume) -> Option<String> {
-    let Record { spare, message, .. } = volume.active_record().filter(|record| record.is_done)?;
-    let Place { node, dir } = spare.as_ref()?;
-    let reason = if message.is_empty() { String::new() } else { format!(" ({message})") };
-    Some(format!("node {node} still has the outdated copy {dir} of PVC {}{reason}", volume.local.claim))
 }
 
 fn label(volumes: &[Volume]) -> String {
