@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # Sourced by the benchmarks. They print samples, of which `cargo xtask bench` makes medians, ranges and ratios.
 
-# `init` must not write this machine's /etc/kubernetes/admin.conf.
-export CORACLE_ADMIN_CONF=''
+# Coracle must neither read this machine's /etc/coracle/config.yaml nor write its /etc/kubernetes/admin.conf.
+export CORACLE_CONFIG='' CORACLE_ADMIN_CONF=''
 
 # Prints one sample of Coracle, or of the peer that is named. In a unit that ends in "/s", more is better.
 # usage: figure NAME VALUE UNIT [PEER]

@@ -31,6 +31,7 @@ pub fn build() -> Result<PathBuf> {
         fs::remove_dir_all(&counts)?;
     }
     let mut train = Command::new(root.join("scripts/train"));
+    train.env("CORACLE_CONFIG", "").env("CORACLE_ADMIN_CONF", "");
     let status = train.arg(executable_of(&instrumented)?).stdout(std::io::stderr()).status()?;
     ensure!(status.success(), "scripts/train: {status}");
 

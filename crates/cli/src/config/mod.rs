@@ -70,6 +70,8 @@ impl Location {
     pub fn from_environment() -> Self {
         match std::env::var_os(VARIABLE) {
             Some(path) => Self::chosen(Path::new(&path)),
+            // Unit tests must not depend on the machine's file.
+            None if cfg!(test) => Self::None,
             None if coracle_instance::is_root() && !coracle_rootless::is_inside() => Self::Default(DEFAULT_FILE.into()),
             None => std::env::var_os("HOME")
                 .map_or(Self::None, |home| Self::Default(Path::new(&home).join(".config/coracle/config.yaml"))),

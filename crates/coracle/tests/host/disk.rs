@@ -1,6 +1,6 @@
 //! Tests with a full or slow disk under the cluster's data directory.
 
-use coracle_testkit::{coracle_binary, wait_for};
+use coracle_testkit::{coracle_binary, isolated_command, wait_for};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 200 << 10;
 const WAIT_MAX: Duration = Duration::from_secs(180);
 
 fn run(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program).args(arguments).output().expect("installed");
+    let output = isolated_command(program).args(arguments).output().expect("installed");
     assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
@@ -61,7 +61,7 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         // The process in the cgroup has already been killed. A failure here does not affect later runs.
-        let _ = Command::new("umount").arg("-l").arg(&self.path).status();
+        let _ = isolated_command("umount").arg("-l").arg(&self.path).status();
         let _ = std::fs::remove_dir(&self.group);
     }
 }
@@ -85,7 +85,7 @@ impl OnDisk {
     }
 
     fn kubectl(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(coracle_binary());
+        let mut command = isolated_command(coracle_binary());
         command.arg("kubectl").args(arguments).arg("--kubeconfig").arg(self.dir.path("kubeconfig"));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command

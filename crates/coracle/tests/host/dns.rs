@@ -1,12 +1,14 @@
 //! Cluster DNS on a host of its own: private network and mount namespaces, with dnsmasq as the upstream server.
 
 use std::net::UdpSocket;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_host_net::lab::Namespace;
-use coracle_testkit::{Cluster, Kubectl, Options, busybox_files, coracle_binary, wait_for, write_layout};
+use coracle_testkit::{
+    Cluster, Kubectl, Options, busybox_files, coracle_binary, isolated_command, wait_for, write_layout,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const IMAGE: &str = "localhost/busybox:1.0";
@@ -26,7 +28,7 @@ const HOST: &str = "
     ip route add default via 192.0.2.1";
 
 fn sh(script: &str) -> String {
-    let output = Command::new("sh").args(["-ec", script]).output().expect("sh");
+    let output = isolated_command("sh").args(["-ec", script]).output().expect("sh");
     assert!(output.status.success(), "{script}: {output:?}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
@@ -36,7 +38,7 @@ struct Dnsmasq(Child);
 impl Dnsmasq {
     /// Resolves every name below `example.test` to `address`, with a TTL of zero.
     fn start(listen: &[&str], address: &str) -> Dnsmasq {
-        let mut command = Command::new("dnsmasq");
+        let mut command = isolated_command("dnsmasq");
         command.args(["-k", "-C", "/dev/null", "-R", "-h", "-z", "--pid-file=", "--log-facility=-"]);
         command
             .args(listen.iter().flat_map(|address| ["-a", address]))

@@ -1,10 +1,12 @@
 //! Private registries, node credentials and `coracle image`, with the real binary.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
-use coracle_testkit::{Cluster, Kubectl, Options, Registry, busybox_files, coracle_binary, wait_for, write_layout};
+use coracle_testkit::{
+    Cluster, Kubectl, Options, Registry, busybox_files, coracle_binary, isolated_command, wait_for, write_layout,
+};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
@@ -23,7 +25,7 @@ fn shell(cluster: &Cluster, dir: &Path, script: &str) -> Result<String, String> 
     let binary = coracle_binary();
     let data_dir = cluster.data_dir();
     let script = format!("image() {{ {binary} image \"$@\" --data-dir {}; }}\n{script}", data_dir.display());
-    let mut command = Command::new("bash");
+    let mut command = isolated_command("bash");
     command.args(["-ec", &script]).current_dir(dir).env("DOCKER_CONFIG", dir.join("caller")).stdin(Stdio::null());
     let output = command.output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown, sy
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use coracle_testkit::coracle_binary;
+use coracle_testkit::{coracle_binary, isolated_command};
 
 const UID: u32 = 4242;
 const UP: &str = "exec coracle up --no-node --listen 127.0.0.1:0 --data-dir data";
@@ -45,7 +45,7 @@ impl Host {
 
     /// Returns a command that runs `script` as if `ada` had used sudo, in a mount namespace with its own `/run`.
     fn sudo(&self, script: &str) -> Command {
-        let mut command = Command::new("unshare");
+        let mut command = isolated_command("unshare");
         let script = format!("mount --bind passwd /etc/passwd; mount -t tmpfs tmpfs /run; {script}");
         command.args(["--mount", "sh", "-ec", &script]).current_dir(self.0.path()).env_clear();
         command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", self.path("bin").display()));

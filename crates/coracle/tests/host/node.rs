@@ -3,17 +3,18 @@
 //! Each test runs in private network and mount namespaces, with an empty `/run`, `/var/lib` and `/var/log`.
 
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
-use coracle_testkit::{Cluster, Options, busybox_files, coracle_binary, enter_private_host, wait_for, write_layout};
+use coracle_testkit::{
+    Cluster, Options, busybox_files, coracle_binary, enter_private_host, isolated_command, wait_for, write_layout,
+};
 
 const WAIT_MAX: Duration = Duration::from_secs(120);
 const IMAGE: &str = "example.test/busybox:1";
 const INTERNAL_IP: &str = r#".status.addresses[?(@.type=="InternalIP")].address"#;
 
 fn sh(script: &str) -> String {
-    let output = Command::new("sh").args(["-ec", script]).output().expect("run sh");
+    let output = isolated_command("sh").args(["-ec", script]).output().expect("run sh");
     assert!(output.status.success(), "{script}: {output:?}");
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }

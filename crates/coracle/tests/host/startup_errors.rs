@@ -1,8 +1,6 @@
 //! Rejected starts that only root can provoke.
 
-use std::process::Command;
-
-use coracle_testkit::coracle_binary;
+use coracle_testkit::{coracle_binary, isolated_command};
 
 use crate::no_node::TestDir;
 
@@ -12,7 +10,7 @@ fn rejects_host_without_cgroups() {
     let data = dir.path("data");
     // Reproduces the mounts that `ip netns exec` leaves.
     let hidden = "umount -l /sys && mount -t tmpfs none /sys && exec \"$0\" \"$@\"";
-    let mut up = Command::new("unshare");
+    let mut up = isolated_command("unshare");
     up.args(["--mount", "sh", "-c", hidden, coracle_binary(), "up", "--listen", "127.0.0.1:0"]);
     up.arg("--kubeconfig").arg(dir.path("kubeconfig")).arg("--data-dir").arg(&data);
     let output = up.output().expect("run");

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use coracle_testkit::{Cluster, Kubectl, Options, coracle_binary, wait_for};
+use coracle_testkit::{Cluster, Kubectl, Options, coracle_binary, isolated_command, wait_for};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 /// Where the fixture was written. Its PersistentVolume names a path below it.
@@ -47,8 +47,8 @@ fn format_1_fixture_opens() {
     let binary = coracle_binary().into();
     let mut cluster = Cluster::new(options(binary, "10.231.0.0/24", "10.131.0.0/16")).expect("create a directory");
     let fixture = in_package("tests/format-1/data.tar.gz");
-    run(Command::new("tar").args(["--xattrs", "-xzf"]).arg(fixture).arg("-C").arg(cluster.scratch()));
-    run(Command::new("ln").arg("-sfn").arg(cluster.scratch()).arg(FIXTURE_ROOT));
+    run(isolated_command("tar").args(["--xattrs", "-xzf"]).arg(fixture).arg("-C").arg(cluster.scratch()));
+    run(isolated_command("ln").arg("-sfn").arg(cluster.scratch()).arg(FIXTURE_ROOT));
     cluster.up().expect("start on the fixture");
     assert_data_is_intact(&cluster.kubectl("default"));
     assert!(cluster.kubectl("default").ok(&["get", "--raw", "/version"]).contains("v1.36."), "it keeps its version");
@@ -62,7 +62,7 @@ fn pods_of_the_format_1_release_are_adopted() {
     let old = in_package("../../target/format-1/coracle");
     assert!(old.exists(), "{} is missing: run scripts/test-slow", old.display());
     let mut cluster = Cluster::start(options(old.clone(), "10.232.0.0/24", "10.132.0.0/16")).expect("start");
-    let mut populate = Command::new(in_package("tests/format-1/populate.sh"));
+    let mut populate = isolated_command(in_package("tests/format-1/populate.sh"));
     run(populate.arg(old).arg(cluster.data_dir()).env("KUBECONFIG", cluster.kubeconfig()));
     let kubectl = cluster.kubectl("default");
     let identity = || {

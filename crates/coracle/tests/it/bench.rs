@@ -1,6 +1,6 @@
 //! Tests that `coracle bench` cleans up after itself, even when interrupted. Uses a control plane without a node.
 
-use coracle_testkit::{coracle_binary, send_signal, wait_for};
+use coracle_testkit::{coracle_binary, isolated_command, send_signal, wait_for};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ struct Bench {
 
 impl Bench {
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(coracle_binary());
+        let mut command = isolated_command(coracle_binary());
         command.args(arguments).arg("--kubeconfig").arg(self.dir.path("kubeconfig"));
         command
     }

@@ -6,6 +6,7 @@ mod backup;
 mod bench;
 mod config;
 mod failures;
+mod isolation;
 mod memory;
 mod metrics;
 #[path = "../no_node/mod.rs"]

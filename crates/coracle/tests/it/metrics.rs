@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use coracle_json::{Value, json};
-use coracle_testkit::{coracle_binary, wait_for};
+use coracle_testkit::{coracle_binary, isolated_command, wait_for};
 
 use crate::no_node::TestDir;
 
@@ -40,7 +40,7 @@ fn counts_a_request_whose_client_has_gone(dir: &TestDir) -> std::io::Result<()> 
             "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["secrets"]}]}]}),
     )?;
 
-    let mut client = std::process::Command::new(coracle_binary())
+    let mut client = isolated_command(coracle_binary())
         .args(["kubectl", "create", "secret", "generic", "a", "--kubeconfig"])
         .arg(dir.path("kubeconfig"))
         .spawn()?;

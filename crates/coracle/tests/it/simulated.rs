@@ -1,16 +1,15 @@
 //! Simulated nodes, and the benchmarks that run on them.
 
-use std::process::Command;
 use std::time::Duration;
 
-use coracle_testkit::{coracle_binary, wait_for};
+use coracle_testkit::{coracle_binary, isolated_command, wait_for};
 
 use crate::no_node::TestDir;
 
 const WAIT: Duration = Duration::from_secs(120);
 
 fn bench(dir: &TestDir, arguments: &[&str]) -> String {
-    let mut command = Command::new(coracle_binary());
+    let mut command = isolated_command(coracle_binary());
     let output =
         command.arg("bench").args(arguments).arg("--kubeconfig").arg(dir.path("kubeconfig")).output().expect("run");
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

@@ -2,10 +2,9 @@
 //! binary, without a running node.
 
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
-use coracle_testkit::{coracle_binary, send_signal, wait_for};
+use coracle_testkit::{coracle_binary, isolated_command, send_signal, wait_for};
 
 use crate::no_node::TestDir;
 
@@ -81,7 +80,7 @@ fn rejects_invalid_and_conflicting_flags() {
 #[test]
 fn rejects_non_local_listen_address() {
     let dir = TestDir::new();
-    let mut up = Command::new(coracle_binary());
+    let mut up = isolated_command(coracle_binary());
     up.args(["up", "--no-node", "--listen", "192.0.2.1:7000", "--kubeconfig"]).arg(dir.path("kubeconfig"));
     let output = up.arg("--data-dir").arg(dir.path("data")).output().expect("run");
     let text = String::from_utf8_lossy(&output.stderr);
@@ -99,7 +98,7 @@ fn closed_stdout_does_not_panic() {
         coracle_binary(),
         dir.path("kubeconfig").display()
     );
-    let output = Command::new("sh").args(["-c", &script]).output().expect("run");
+    let output = isolated_command("sh").args(["-c", &script]).output().expect("run");
     assert_eq!(String::from_utf8_lossy(&output.stdout), "apiVersion: v1\n");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     assert_eq!(running.0.try_wait().expect("a child"), None, "the cluster survives a closed stdout");
@@ -141,7 +140,7 @@ fn rejects_data_dir_in_use_or_damaged() {
     let text = failed_start(&dir, &data);
     assert!(text.contains("cluster.json is damaged") && text.contains("coracle reset"), "{text}");
     std::fs::write(data.join("mine"), "precious").expect("write");
-    let mut reset = Command::new(coracle_binary());
+    let mut reset = isolated_command(coracle_binary());
     let reset = reset.args(["reset", "--yes", "--kubeconfig"]).arg(dir.path("kubeconfig")).output().expect("run");
     assert!(reset.status.success(), "{reset:?}");
     let left: Vec<_> = std::fs::read_dir(&data).expect("directory").flatten().map(|entry| entry.file_name()).collect();
@@ -201,7 +200,7 @@ fn missing_encryption_key_requires_accept_data_loss() {
 fn reset_leaves_a_directory_of_another_kind() {
     let dir = TestDir::new();
     let reset = |data: &Path| {
-        let mut reset = Command::new(coracle_binary());
+        let mut reset = isolated_command(coracle_binary());
         reset.args(["reset", "--yes", "--data-dir"]).arg(data).output().expect("run").status.success()
     };
     let write = |file: &Path| {
@@ -226,10 +225,10 @@ fn resetting_a_copy_keeps_the_original() {
     let copy = dir.path("copy");
     let running = dir.start(&data);
     std::fs::write(data.join("mine"), "precious").expect("write");
-    let copied = Command::new("cp").arg("-a").args([&data, &copy]).status().expect("run");
+    let copied = isolated_command("cp").arg("-a").args([&data, &copy]).status().expect("run");
     assert!(copied.success());
     let reset = |data: &Path| {
-        let mut reset = Command::new(coracle_binary());
+        let mut reset = isolated_command(coracle_binary());
         let output = reset.args(["reset", "--yes", "--data-dir"]).arg(data).output().expect("run");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
@@ -253,7 +252,7 @@ fn starts_from_a_backup() {
     let copy = dir.path("copy");
     let running = dir.start(&data);
     let coracle = |arguments: &[&str]| {
-        let mut command = Command::new(coracle_binary());
+        let mut command = isolated_command(coracle_binary());
         let output = command.args(arguments).env("KUBECONFIG", dir.path("kubeconfig")).output().expect("run");
         format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
     };

@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use coracle_testkit::coracle_binary;
+use coracle_testkit::{coracle_binary, isolated_command};
 
 pub struct TestDir(tempfile::TempDir);
 
@@ -24,7 +24,7 @@ impl TestDir {
     }
 
     fn up_on(&self, listen: &str, data: &Path) -> Command {
-        let mut command = Command::new(coracle_binary());
+        let mut command = isolated_command(coracle_binary());
         let _ = command
             .args(["up", "--no-node", "--listen", listen, "--kubeconfig"])
             .arg(self.path("kubeconfig"))
@@ -35,7 +35,7 @@ impl TestDir {
 
     /// Runs `coracle kubectl` and returns its output.
     pub fn kubectl(&self, arguments: &[&str]) -> String {
-        let mut command = Command::new(coracle_binary());
+        let mut command = isolated_command(coracle_binary());
         let output = command.arg("kubectl").args(arguments).arg("--kubeconfig").arg(self.path("kubeconfig")).output();
         let output = output.expect("run");
         format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
@@ -44,7 +44,7 @@ impl TestDir {
     /// Runs `coracle` in this directory, with arguments that are separated by spaces. Returns whether it succeeded, and
     /// both outputs.
     pub fn coracle(&self, arguments: &str) -> (bool, String) {
-        let mut command = Command::new(coracle_binary());
+        let mut command = isolated_command(coracle_binary());
         command.args(arguments.split(' ')).current_dir(self.0.path()).env("KUBECONFIG", self.path("kubeconfig"));
         let output = command.output().expect("run");
         (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())

@@ -1,7 +1,9 @@
-//! Finds the binary under test.
+//! Finds the binary under test, and keeps it away from the machine's configuration.
 
 use std::env;
+use std::ffi::OsStr;
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::LazyLock;
 
 const VARIABLE: &str = "CORACLE_TEST_BINARY";
@@ -20,6 +22,16 @@ pub fn coracle_binary() -> &'static str {
         }
     });
     &PATH
+}
+
+/// Returns a command for the binary under test, or for a program that starts it.
+///
+/// The binary then neither reads this machine's `/etc/coracle/config.yaml` nor writes its `/etc/kubernetes/admin.conf`.
+#[must_use]
+pub fn isolated_command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.env("CORACLE_CONFIG", "").env("CORACLE_ADMIN_CONF", "");
+    command
 }
 
 /// Cargo names a binary only to the tests of its own package.

@@ -48,7 +48,7 @@ fn remove(binary: &Path, data: &Path) -> bool {
     }
     // Killed processes take a moment to exit.
     try_wait_for("the reset", Duration::from_secs(5), || {
-        let mut reset = Command::new(binary);
+        let mut reset = crate::isolated_command(binary);
         reset.args(["reset", "--yes", "--data-dir"]).arg(data).stdout(Stdio::null()).stderr(Stdio::null());
         reset.status().is_ok_and(|status| status.success())
     })
@@ -235,7 +235,7 @@ impl Cluster {
     /// Builds a command for this cluster's binary with `arguments` and `--data-dir`.
     #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(&self.options.binary);
+        let mut command = crate::isolated_command(&self.options.binary);
         command.args(arguments).arg("--data-dir").arg(self.data_dir()).stdin(Stdio::null());
         command
     }

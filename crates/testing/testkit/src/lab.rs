@@ -212,7 +212,7 @@ impl Namespaces {
     }
 
     fn command(&self, program: impl AsRef<OsStr>, dir: &Path) -> Command {
-        let mut command = Command::new("nsenter");
+        let mut command = crate::isolated_command("nsenter");
         command.args(["--net", "--mount", "--uts", "--ipc", "--pid", "--target", &self.init.to_string()]);
         command.args(["--", "env", "--chdir"]).arg(dir).arg(program).env("HOME", dir).stdin(Stdio::null());
         for name in ["KUBECONFIG", "HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"] {

@@ -14,7 +14,7 @@ mod process;
 mod registry;
 mod wait;
 
-pub use binary::coracle_binary;
+pub use binary::{coracle_binary, isolated_command};
 pub use cluster::{Cluster, Options};
 pub use etcd::{EtcdServer, Slowdown, etcd_program};
 pub use image::{BUSYBOX, ImageSpec, busybox_files, write_index, write_layout};

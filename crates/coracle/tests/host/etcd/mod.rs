@@ -3,10 +3,12 @@
 mod upstream_flags;
 
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::Duration;
 
-use coracle_testkit::{Cluster, EtcdServer, Kubectl, Options, busybox_files, coracle_binary, wait_for, write_layout};
+use coracle_testkit::{
+    Cluster, EtcdServer, Kubectl, Options, busybox_files, coracle_binary, isolated_command, wait_for, write_layout,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -39,7 +41,7 @@ fn start_fails_with(mut cluster: Cluster, text: &str) {
 
 fn copy(from: &Path, names: &[&str], to: &Cluster) {
     std::fs::create_dir_all(to.data_dir()).expect("directory");
-    let copied = Command::new("cp").arg("-a").args(names).arg(to.data_dir()).current_dir(from).status();
+    let copied = isolated_command("cp").arg("-a").args(names).arg(to.data_dir()).current_dir(from).status();
     assert!(copied.expect("cp").success());
 }
 

@@ -14,11 +14,10 @@ mod storage;
 mod views;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use coracle_guest::{File, Guest, Options};
-use coracle_testkit::{Kubectl, busybox_files, coracle_binary, wait_for, write_layout};
+use coracle_testkit::{Kubectl, busybox_files, coracle_binary, isolated_command, wait_for, write_layout};
 
 /// The guest is emulated, and may share its CPUs with a compiler.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -129,7 +128,8 @@ fn cluster_files(dir: &Path) -> Vec<File> {
 fn stripped_binary(dir: &Path) -> PathBuf {
     let target = dir.join("coracle");
     let binary = coracle_binary();
-    let status = Command::new("strip").arg("-o").arg(&target).arg(binary).status().expect("strip: run scripts/setup");
+    let status =
+        isolated_command("strip").arg("-o").arg(&target).arg(binary).status().expect("strip: run scripts/setup");
     assert!(status.success(), "strip {binary}");
     target
 }
@@ -141,7 +141,8 @@ fn apparmor_parser_files() -> Vec<File> {
 
 /// Returns programs of the host with their shared libraries.
 fn program_files(programs: &[&str]) -> Vec<File> {
-    let libraries = String::from_utf8(Command::new("ldd").args(programs).output().expect("ldd").stdout).expect("UTF-8");
+    let libraries =
+        String::from_utf8(isolated_command("ldd").args(programs).output().expect("ldd").stdout).expect("UTF-8");
     let libraries = libraries.split_whitespace().filter(|word| word.starts_with('/') && !word.ends_with(':'));
     let paths: std::collections::BTreeSet<_> = libraries.chain(programs.iter().copied()).collect();
     let file = |path: &str| File {

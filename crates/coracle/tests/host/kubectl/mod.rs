@@ -7,10 +7,10 @@ mod objects;
 mod oracle;
 
 use std::io::Write as _;
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use coracle_testkit::coracle_binary;
+use coracle_testkit::{coracle_binary, isolated_command};
 
 use crate::no_node::TestDir;
 
@@ -118,11 +118,11 @@ struct Clients<'a>(&'a TestDir);
 impl Clients<'_> {
     fn stock(&self, arguments: &[&str]) -> Output {
         let kubeconfig = self.0.path("kubeconfig");
-        Command::new(STOCK).arg("--kubeconfig").arg(kubeconfig).args(arguments).output().expect("kubectl")
+        isolated_command(STOCK).arg("--kubeconfig").arg(kubeconfig).args(arguments).output().expect("kubectl")
     }
 
     fn coracle(&self, arguments: &[&str]) -> Output {
-        let mut command = Command::new(coracle_binary());
+        let mut command = isolated_command(coracle_binary());
         let _ = command.arg("kubectl").args(arguments).arg("--kubeconfig").arg(self.0.path("kubeconfig"));
         command.output().expect("coracle")
     }
@@ -401,7 +401,7 @@ fn writes_match_stock_kubectl() {
         std::fs::write(dir.path("objects"), &objects).expect("write");
         let run = |line: &str| {
             let line = line.replace("DIR/", &dir.path("").to_string_lossy());
-            let mut command = Command::new(program[0]);
+            let mut command = isolated_command(program[0]);
             command.args(&program[1..]).args(line.split(' ')).env("KUBECONFIG", dir.path("kubeconfig"));
             command.env("KUBE_EDITOR", "sed -i s/before/after/");
             let output = command.env("KUBECACHEDIR", dir.path("cache")).output().expect("run");
@@ -444,7 +444,7 @@ fn reads_a_manifest_from_a_url() {
 }
 
 fn apply(dir: &TestDir) {
-    let mut coracle = Command::new(coracle_binary());
+    let mut coracle = isolated_command(coracle_binary());
     let _ = coracle.args(["kubectl", "apply", "-f", "-", "--kubeconfig"]).arg(dir.path("kubeconfig"));
     let mut child = coracle.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run");
     child.stdin.take().expect("piped").write_all(OBJECTS.as_bytes()).expect("written");

@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Result, ensure};
-use coracle_testkit::{Cluster, Options, busybox_files, coracle_binary, enter_private_host, write_layout};
+use coracle_testkit::{
+    Cluster, Options, busybox_files, coracle_binary, enter_private_host, isolated_command, write_layout,
+};
 use regex::Regex;
 
 use super::cases;
@@ -41,7 +43,7 @@ struct Oracle {
 impl Oracle {
     fn new(kubeconfig: PathBuf, data_dir: PathBuf) -> Result<Self> {
         let dir = TestDir::new();
-        ensure!(Command::new("cp").arg("-r").arg(format!("{DIR}/files")).arg(dir.path("work")).status()?.success());
+        ensure!(isolated_command("cp").arg("-r").arg(format!("{DIR}/files")).arg(dir.path("work")).status()?.success());
         for (client, program) in [("stock", super::STOCK), ("ours", coracle_binary())] {
             std::fs::create_dir(dir.path(client))?;
             symlink(program, dir.path(client).join("kubectl"))?;
@@ -61,7 +63,7 @@ impl Oracle {
             self.dir.path("work").display(),
             std::env::var("PATH")?
         );
-        let mut command = Command::new("timeout");
+        let mut command = isolated_command("timeout");
         command.args(["200", "bash", "-c", &format!(". ./functions.sh; {script}")]).current_dir(self.dir.path("work"));
         command
             .env("PATH", path)

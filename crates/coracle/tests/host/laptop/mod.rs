@@ -6,7 +6,7 @@ mod image;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_testkit::{Lab, busybox_files, coracle_binary, write_layout};
+use coracle_testkit::{Lab, busybox_files, coracle_binary, isolated_command, write_layout};
 
 use crate::rootless::User;
 
@@ -72,7 +72,7 @@ fn the_packages_have_one_binary_that_runs_the_demo() -> Result<()> {
     let packages = std::env::var_os("CORACLE_TEST_PACKAGES");
     let dir = packages.clone().map_or_else(|| user.machine.dir().join("packages"), Into::into);
     if packages.is_none() {
-        let mut cargo = std::process::Command::new(env!("CARGO"));
+        let mut cargo = isolated_command(env!("CARGO"));
         cargo.args(["xtask", "dist", "--binary", coracle_binary(), "--out"]).arg(&dir);
         ensure!(cargo.status()?.success(), "failed to build the packages: run scripts/setup --slow");
     }

@@ -4,10 +4,9 @@
 //! `CORACLE_LATEST_RELEASE` names the previous release's binary, which has `coracle.deb` beside it.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_testkit::coracle_binary;
+use coracle_testkit::{coracle_binary, isolated_command};
 
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
@@ -18,7 +17,7 @@ pub fn under_test(scratch: &Path) -> Result<PathBuf> {
     }
 
     let script = r#"strip -o "$0/coracle" "$1"; "$CARGO" xtask dist --binary "$0/coracle" --out "$0/dist""#;
-    let mut shell = Command::new("sh");
+    let mut shell = isolated_command("sh");
     shell.current_dir(WORKSPACE).env("CARGO", env!("CARGO")).args(["-ec", script]).arg(scratch).arg(coracle_binary());
     ensure!(shell.status()?.success(), "failed to package {}", coracle_binary());
     Ok(scratch.join("dist"))

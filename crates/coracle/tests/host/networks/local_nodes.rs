@@ -1,11 +1,10 @@
 //! The scenario on the nodes of `up --nodes`: without IPv4, and with the backends that need a guest's kernel.
 
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use coracle_guest::{File, Guest, Options};
-use coracle_testkit::{Lab, busybox_files, coracle_binary, write_layout};
+use coracle_testkit::{Lab, busybox_files, coracle_binary, isolated_command, write_layout};
 
 use crate::networks::host::Host;
 
@@ -49,7 +48,7 @@ fn run_in_guest(flags: &str, addresses: &str) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let binary = dir.path().join("coracle");
     let image = dir.path().join("image");
-    ensure!(Command::new("strip").arg("-o").arg(&binary).arg(coracle_binary()).status()?.success());
+    ensure!(isolated_command("strip").arg("-o").arg(&binary).arg(coracle_binary()).status()?.success());
     write_layout(&image, "1.0", &busybox_files()?)?;
     let files = [(binary, "/bin/coracle"), (image, "/root/image"), (SCRIPT.into(), "/root/scenario.sh")];
     let files = files.map(|(source, target)| File { source, target: target.to_owned() }).into();

@@ -1,9 +1,7 @@
 //! Streams to a pod from the real client libraries, whose programs are in `tests/clients`, and from `kubectl run`.
 
-use std::process::Command;
-
 use coracle_json::json;
-use coracle_testkit::{Kubectl, coracle_binary, runs_all_modes, wait_for};
+use coracle_testkit::{Kubectl, coracle_binary, isolated_command, runs_all_modes, wait_for};
 
 use super::{IMAGE, TIMEOUT, container, create_pod, wait_ready};
 
@@ -27,7 +25,7 @@ pub fn run_prints_once_and_returns_the_exit_code(kubectl: &Kubectl) {
         let pause = format!("usleep {}", round * 7 % 40 * 2000);
         let script = format!("printf 'one\\ntw'; {pause}; printf 'o\\nthree'; {pause}; exit {code}");
 
-        let mut command = Command::new(coracle_binary());
+        let mut command = isolated_command(coracle_binary());
         command.args(["kubectl", "-n", &kubectl.namespace, "--kubeconfig"]).arg(&kubectl.kubeconfig);
         command.args(["run", "short", "-qi", "--rm", "--restart=Never", "--image", IMAGE, "--", "sh", "-c", &script]);
         let output = command.output().expect("run");
@@ -49,7 +47,7 @@ fn run_on_new_pod(kubectl: &Kubectl, program: &str, pod: &str, arguments: &[&str
     wait_ready(kubectl, pod);
     wait_for("the early output", TIMEOUT, || kubectl.ok(&["logs", pod, "-c", "early"]) == "early\n");
 
-    let mut command = Command::new(format!("{PROGRAMS}/{program}"));
+    let mut command = isolated_command(format!("{PROGRAMS}/{program}"));
     command.arg(&kubectl.kubeconfig).args([&kubectl.namespace, pod]).args(arguments);
     let output = command.output().expect("run scripts/setup first: it builds the clients");
     assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));

@@ -1,11 +1,11 @@
 //! A node on a small disk, with pods that use up its bytes, its inodes and its memory.
 
 use std::path::Path;
-use std::process::Command;
 
 use coracle_json::json;
 use coracle_testkit::{
-    Cluster, Kubectl, Options, busybox_files, coracle_binary, enter_private_host, wait_for, write_layout,
+    Cluster, Kubectl, Options, busybox_files, coracle_binary, enter_private_host, isolated_command, wait_for,
+    write_layout,
 };
 
 use crate::pods::{IMAGE, TIMEOUT, container, create_pod, wait_ready};
@@ -25,7 +25,7 @@ struct SmallDisk<'a>(&'a Path);
 
 impl SmallDisk<'_> {
     fn sh(&self, script: &str) -> String {
-        let output = Command::new("sh").args(["-ec", script]).env("D", self.0).output().expect("run sh");
+        let output = isolated_command("sh").args(["-ec", script]).env("D", self.0).output().expect("run sh");
         assert!(output.status.success(), "{script}: {output:?}");
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     }

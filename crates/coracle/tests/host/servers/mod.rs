@@ -2,11 +2,10 @@
 //! failed requests meanwhile. Four servers are namespaces, and the fifth is a guest, which has IPVS and cgroup v2.
 
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Result, ensure};
 use coracle_guest::{File, Guest, Options, System};
-use coracle_testkit::{busybox_files, coracle_binary, enter_private_host, write_layout};
+use coracle_testkit::{busybox_files, coracle_binary, enter_private_host, isolated_command, write_layout};
 
 use crate::machines::packages::previous_binary;
 
@@ -18,7 +17,7 @@ fn a_site_serves_through_reboots_lost_leases_a_backup_and_an_upgrade() -> Result
     enter_private_host();
     let dir = tempfile::tempdir()?;
     let sh = |script: &str| {
-        let mut bash = Command::new("bash");
+        let mut bash = isolated_command("bash");
         bash.args(["-euc", script, SCRIPTS, coracle_binary()]).arg(previous_binary()?).current_dir(&dir);
         ensure!(bash.status()?.success(), "`{script}` failed");
         Ok(())

@@ -1,10 +1,9 @@
 //! `coracle upgrade` on three machines under traffic.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Result, ensure};
-use coracle_testkit::{Lab, coracle_binary};
+use coracle_testkit::{Lab, coracle_binary, isolated_command};
 
 use super::shop::{self, Traffic};
 use super::{BROKEN_SOURCE, machines, restart, start_cluster};
@@ -72,7 +71,10 @@ fn three_control_planes_with_stacked_etcd_are_upgraded() -> Result<()> {
 /// Returns a smaller copy of this build.
 pub fn stripped(dir: &Path) -> Result<PathBuf> {
     let path = dir.join("old");
-    ensure!(Command::new("strip").args([coracle_binary(), "-o"]).arg(&path).status()?.success(), "strip has failed");
+    ensure!(
+        isolated_command("strip").args([coracle_binary(), "-o"]).arg(&path).status()?.success(),
+        "strip has failed"
+    );
     Ok(path)
 }
 

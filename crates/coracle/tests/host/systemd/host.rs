@@ -2,11 +2,10 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::process::Command;
 use std::time::Duration;
 
 use coracle_guest::{File, Guest, HOST_ADDRESS, Options, System};
-use coracle_testkit::{Kubectl, coracle_binary, wait_for};
+use coracle_testkit::{Kubectl, coracle_binary, isolated_command, wait_for};
 
 use crate::systemd::images::{REGISTRY_HOST, Registry, run, write_image};
 
@@ -37,7 +36,7 @@ impl Host {
         write_image(&path("web"), "web", (1..=11).chain([3]));
         registry.push(&path("web"), "web:1");
         write_image(&path("deep"), DEEP_IMAGE, 1..127);
-        run(Command::new("strip").arg("-o").arg(path("coracle")).arg(coracle_binary()));
+        run(isolated_command("strip").arg("-o").arg(path("coracle")).arg(coracle_binary()));
         let file = |source, target: &str| File { source, target: target.to_owned() };
         let options = Options {
             system: System::Debian12,

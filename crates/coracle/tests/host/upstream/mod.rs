@@ -3,9 +3,8 @@
 pub mod views;
 
 use std::path::Path;
-use std::process::Command;
 
-use coracle_testkit::{ImageSpec, busybox_files, coracle_binary, write_layout};
+use coracle_testkit::{ImageSpec, busybox_files, coracle_binary, isolated_command, write_layout};
 
 const SECONDS_MAX: u32 = 900;
 
@@ -59,7 +58,7 @@ fn run_with(script: &str, arguments: &[&str], seconds_max: u32) -> tempfile::Tem
     let image = ImageSpec { cmd: vec!["sleep".to_owned(), "3600".to_owned()], ..busybox_files().expect("busybox") };
     write_layout(&dir.path().join("image"), "1.0", &image).expect("layout");
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let output = Command::new(here.join("tests/host/upstream/isolated.sh"))
+    let output = isolated_command(here.join("tests/host/upstream/isolated.sh"))
         .arg(here.join("tests/host/upstream").join(script))
         .args(arguments)
         .env("SECONDS_MAX", seconds_max.to_string())

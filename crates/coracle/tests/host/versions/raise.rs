@@ -1,9 +1,8 @@
 //! Takes a running cluster from Kubernetes 1.36 to 1.37, and uses what a node then has.
 
-use std::process::Command;
 use std::time::Duration;
 
-use coracle_testkit::{Cluster, Options, busybox_files, coracle_binary, wait_for, write_layout};
+use coracle_testkit::{Cluster, Options, busybox_files, coracle_binary, isolated_command, wait_for, write_layout};
 
 const IMAGE: &str = "example.test/busybox:1.0";
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -53,7 +52,7 @@ for file in ca.crt tls.crt; do k exec new -- cat "/tls/$file" | cmp - "$file"; d
 
 fn script(cluster: &Cluster, text: &str) -> anyhow::Result<()> {
     let text = format!("set -euo pipefail; k() {{ \"$0\" kubectl \"$@\"; }}\n{text}");
-    let mut bash = Command::new("bash");
+    let mut bash = isolated_command("bash");
     let output = bash
         .args(["-c", &text, coracle_binary()])
         .env("KUBECONFIG", cluster.kubeconfig())

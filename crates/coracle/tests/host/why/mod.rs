@@ -14,7 +14,8 @@ use coracle_json::{Value, json};
 use coracle_kubectl::{Connection, Discovery, Flags};
 use coracle_pki::{Authority, LeafParams};
 use coracle_testkit::{
-    BUSYBOX, Cluster, ImageSpec, Options, Registry, busybox_files, coracle_binary, try_wait_for, write_layout,
+    BUSYBOX, Cluster, ImageSpec, Options, Registry, busybox_files, coracle_binary, isolated_command, try_wait_for,
+    write_layout,
 };
 use jiff::{SignedDuration, Timestamp};
 
@@ -176,7 +177,7 @@ impl Asker {
 /// Runs the binary, and checks its exit code and output.
 fn expect(cluster: &Cluster, line: &str, code: i32, parts: &[&str]) -> Result<String> {
     let arguments: Vec<&str> = line.split(' ').collect();
-    let mut command = std::process::Command::new(coracle_binary());
+    let mut command = isolated_command(coracle_binary());
     let output =
         command.args(arguments).env("KUBECONFIG", cluster.kubeconfig()).current_dir(cluster.scratch()).output()?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

@@ -8,7 +8,9 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use coracle_json::Value;
-use coracle_testkit::{Cluster, ImageSpec, Kubectl, Registry, busybox_files, coracle_binary, wait_for, write_layout};
+use coracle_testkit::{
+    Cluster, ImageSpec, Kubectl, Registry, busybox_files, coracle_binary, isolated_command, wait_for, write_layout,
+};
 
 use super::SOON;
 
@@ -334,7 +336,7 @@ spec:
         self.kubectl.wait("pod/last-too", ".status.phase", "Running", SOON);
         self.cluster.kill().expect("killed");
         // `reset --all` prompts, because the host may have other clusters. The prompt lists what it would remove.
-        let mut listed = std::process::Command::new(coracle_binary());
+        let mut listed = isolated_command(coracle_binary());
         let listed = listed.args(["reset", "--all"]).stdin(Stdio::null()).output().expect("run");
         let listed = String::from_utf8_lossy(&listed.stderr).into_owned();
         let dir = self.cluster.data_dir().display().to_string();
@@ -440,6 +442,6 @@ fn acknowledged(mut writer: Child) -> BTreeSet<String> {
 }
 
 fn output(program: &str, arguments: &[&str]) -> String {
-    let output = std::process::Command::new(program).args(arguments).output().expect("installed");
+    let output = isolated_command(program).args(arguments).output().expect("installed");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

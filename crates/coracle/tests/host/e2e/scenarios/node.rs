@@ -1,10 +1,10 @@
 //! Scenarios for the kubelet's own decisions: pod admission and resource limits.
 
 use std::io::{Read as _, Write as _};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
-use coracle_testkit::{Kubectl, Registry, wait_for};
+use coracle_testkit::{Kubectl, Registry, isolated_command, wait_for};
 
 use super::{SOON, World};
 
@@ -102,7 +102,7 @@ spec:
 }
 
 fn is_running(name: &str) -> bool {
-    let found = std::process::Command::new("pgrep").args(["-f", &format!("stubborn-{name}")]).output().expect("pgrep");
+    let found = isolated_command("pgrep").args(["-f", &format!("stubborn-{name}")]).output().expect("pgrep");
     !found.stdout.is_empty()
 }
 
@@ -307,7 +307,7 @@ spec:
         let args: Vec<String> = std::iter::once("kubectl".to_owned())
             .chain(inner.get_args().map(|argument| format!("'{}'", argument.to_string_lossy())))
             .collect();
-        let mut child = Command::new("script")
+        let mut child = isolated_command("script")
             .args(["-qec", &args.join(" "), "/dev/null"])
             .env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", websockets)
             .stdin(Stdio::piped())
@@ -345,7 +345,7 @@ spec:
 
 fn own_exec_ends_while_its_input_is_open(kubectl: &Kubectl) {
     let stock = kubectl.command(&["exec", "-i", "shell", "--", "sh", "-c", "read code; exit $code"]);
-    let mut command = std::process::Command::new(coracle_testkit::coracle_binary());
+    let mut command = isolated_command(coracle_testkit::coracle_binary());
     let mut child = command.arg("kubectl").args(stock.get_args()).stdin(Stdio::piped()).spawn().expect("coracle");
 
     let mut input = child.stdin.take().expect("piped");

@@ -1,6 +1,6 @@
 //! Scenarios for Deployments, Services and owner references.
 
-use coracle_testkit::{Kubectl, coracle_binary, wait_for};
+use coracle_testkit::{Kubectl, coracle_binary, isolated_command, wait_for};
 
 use super::{SOON, World};
 
@@ -69,7 +69,7 @@ pub fn scale_rollout_and_rollback(world: &World, kubectl: &Kubectl) {
 
 /// Builds a `coracle kubectl` command. A missing file in the `KUBECONFIG` list is skipped.
 fn coracle_kubectl(kubectl: &Kubectl) -> std::process::Command {
-    let mut command = std::process::Command::new(coracle_binary());
+    let mut command = isolated_command(coracle_binary());
     command.args(["kubectl", "--namespace", &kubectl.namespace]);
     command.env("KUBECONFIG", format!("/missing/kubeconfig:{}", kubectl.kubeconfig.display()));
     command
