@@ -120,8 +120,7 @@ impl ClientConfig {
 
     fn verifier(&self) -> Result<Verifier> {
         let Some(pem) = &self.ca_pem else {
-            let system = std::fs::read("/etc/ssl/certs/ca-certificates.crt").unwrap_or_default();
-            return Ok(Verifier::new(coracle_tls::certificates(&system)));
+            return Ok(Verifier::new(coracle_tls::cached_system_roots()));
         };
         let roots = coracle_tls::certificates(pem);
         if roots.is_empty() && !pem.is_empty() {

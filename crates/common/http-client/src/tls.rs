@@ -38,7 +38,7 @@ impl TlsOptions {
     /// Reads the files and builds a configuration. Blocks.
     pub(crate) fn client_config(&self, verify: bool) -> Result<Arc<ClientConfig>> {
         let verifier = if verify {
-            let mut roots = system_roots();
+            let mut roots = coracle_tls::system_roots();
             for file in &self.ca_files {
                 roots.extend(read_certificates(file)?);
             }
@@ -50,23 +50,6 @@ impl TlsOptions {
         let identities = ClientIdentities(identities.collect::<Result<_>>()?);
         Ok(Arc::new(coracle_tls::client(Trust::Verifier(verifier)).with_client_cert_resolver(Arc::new(identities))))
     }
-}
-
-fn system_roots() -> Vec<CertificateDer<'static>> {
-    // With `SSL_CERT_FILE` or `SSL_CERT_DIR` set, the first call returns only what they name.
-    let mut results = vec![rustls_native_certs::load_native_certs()];
-    if openssl_probe::has_ssl_cert_env_vars() {
-        let dirs = openssl_probe::candidate_cert_dirs();
-        results.extend(dirs.map(|dir| rustls_native_certs::load_certs_from_paths(None, Some(dir))));
-    }
-    let mut roots = Vec::new();
-    for result in results {
-        for error in result.errors {
-            tracing::warn!(%error, "failed to load a root certificate");
-        }
-        roots.extend(result.certs);
-    }
-    roots
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {

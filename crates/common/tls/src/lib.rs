@@ -6,6 +6,7 @@ mod chain;
 mod client_verifier;
 mod names;
 mod pem;
+mod roots;
 mod signature;
 mod verifier;
 
@@ -18,6 +19,7 @@ use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 pub use self::chain::{Usage, verify_chain};
 pub use self::client_verifier::ClientVerifier;
 pub use self::pem::{IdentityError, certificates, identity, single};
+pub use self::roots::{cached_system_roots, system_roots};
 pub use self::verifier::Verifier;
 
 /// Which servers a client accepts.

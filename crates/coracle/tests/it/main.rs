@@ -7,6 +7,7 @@ mod bench;
 mod config;
 mod failures;
 mod isolation;
+mod kubeconfigs;
 mod memory;
 mod metrics;
 #[path = "../no_node/mod.rs"]

@@ -22,8 +22,7 @@ use crate::state::State;
 
 const CONNECTORS_MAX: usize = 4096;
 
-static SYSTEM: LazyLock<Arc<Verifier>> =
-    LazyLock::new(|| Arc::new(Verifier::new(rustls_native_certs::load_native_certs().certs)));
+static SYSTEM: LazyLock<Arc<Verifier>> = LazyLock::new(|| Arc::new(Verifier::new(coracle_tls::system_roots())));
 
 /// By the settings, the name of an `ExternalName` Service, and whether HTTP/2 is spoken.
 #[derive(Default)]

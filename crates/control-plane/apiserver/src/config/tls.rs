@@ -1,10 +1,9 @@
 //! The TLS settings: further serving certificates, versions and cipher suites.
 
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use rustls::crypto::{CryptoProvider, SupportedKxGroup};
-use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 use rustls::{CipherSuite, SupportedCipherSuite, SupportedProtocolVersion};
 
@@ -141,22 +140,4 @@ pub(crate) fn certified_key(certificate: &ServingCertificate) -> Result<Arc<Cert
 
 pub(crate) fn certificate_error(error: &dyn std::fmt::Display) -> StartError {
     StartError::Certificate(error.to_string())
-}
-
-/// Where distributions install the system roots.
-const CA_FILES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
-
-/// Returns the system roots, which are read once.
-pub(crate) fn system_roots() -> Vec<CertificateDer<'static>> {
-    static ROOTS: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
-    let read = || {
-        let pem = CA_FILES.iter().find_map(|path| std::fs::read(path).ok()).unwrap_or_default();
-        coracle_tls::certificates(&pem)
-    };
-    ROOTS.get_or_init(read).clone()
 }

@@ -3,18 +3,17 @@
 use std::sync::Arc;
 
 use coracle_pki::CertificateInfo;
-use coracle_tls::Verifier;
+use coracle_tls::{Verifier, cached_system_roots};
 use rustls::client::danger::ServerCertVerifier;
 use rustls::{CertificateError, ClientConfig};
 
 use super::{Destination, Dialers, Identity, Trust};
-use crate::config::tls::system_roots;
 
 /// Returns a verifier that trusts the CAs in `pem`, or the system roots.
 pub(crate) fn verifier(pem: Option<&[u8]>) -> Arc<dyn ServerCertVerifier> {
     let roots = match pem {
         Some(pem) => coracle_tls::certificates(pem),
-        None => system_roots(),
+        None => cached_system_roots(),
     };
     Arc::new(Verifier::new(roots))
 }
@@ -44,7 +43,7 @@ pub(super) fn client_config(to: &Destination, dialers: &Dialers, h2: bool) -> Re
             }
             Verifier::new(found)
         }
-        Trust::System => Verifier::new(system_roots()),
+        Trust::System => Verifier::new(cached_system_roots()),
         Trust::Insecure => Verifier::insecure(),
     };
     let builder = coracle_tls::client(coracle_tls::Trust::Verifier(verifier));

@@ -100,7 +100,7 @@ impl Endpoint {
 fn tls_config(options: &EtcdOptions) -> Result<rustls::ClientConfig, String> {
     let roots = match &options.ca_file {
         Some(path) => certificates(path)?,
-        None => rustls_native_certs::load_native_certs().certs,
+        None => coracle_tls::system_roots(),
     };
     let builder = coracle_tls::client(coracle_tls::Trust::Verifier(coracle_tls::Verifier::new(roots)));
     let mut config = match &options.identity_files {

@@ -125,7 +125,7 @@ impl TlsFiles {
         let read = |path: &str| read(Path::new(path)).map_err(|error| format!("read {path}: {error}"));
         let roots = match self.ca_bundle.filter(|path| !path.is_empty()) {
             Some(path) => coracle_tls::certificates(&read(&path)?),
-            None => crate::config::tls::system_roots(),
+            None => coracle_tls::cached_system_roots(),
         };
         if roots.is_empty() {
             return Err("caBundle has no certificate".to_owned());

@@ -128,7 +128,7 @@ fn connector(tls: &Tls) -> io::Result<TlsConnector> {
     let verifier = if tls.skips_verification {
         Verifier::insecure()
     } else {
-        let mut roots = rustls_native_certs::load_native_certs().certs;
+        let mut roots = coracle_tls::system_roots();
         if let Some(path) = &tls.ca_file {
             roots.extend(coracle_tls::certificates(&read(path)?));
         }
