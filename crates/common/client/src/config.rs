@@ -249,6 +249,14 @@ impl Kubeconfig {
                     *file = dir.join(&*file).display().to_string();
                 }
             }
+
+            // A command without a slash is looked up in PATH.
+            let exec = body.get_mut("exec").and_then(coracle_json::Value::as_object_mut);
+            if let Some(coracle_json::Value::String(command)) = exec.and_then(|exec| exec.get_mut("command"))
+                && command.contains('/')
+            {
+                *command = PathBuf::from_iter(dir.join(&*command).components()).display().to_string();
+            }
         }
     }
 
@@ -366,5 +374,21 @@ mod tests {
         let bare = text.replace("  user:\n    token: t\n", "");
         let bare: Kubeconfig = yaml::from_str(&bare).expect("kubeconfig");
         assert_eq!(bare.client_config(None, Path::new("/")).expect("a user without credentials").token, None);
+    }
+
+    #[test]
+    fn a_relative_plugin_is_beside_the_file_that_names_it() {
+        let dir = tempfile::tempdir().expect("directory");
+        let paths = [("a", "login"), ("b", "./login")].map(|(name, command)| {
+            let path = dir.path().join(name).join("config");
+            std::fs::create_dir(dir.path().join(name)).expect("directory");
+            let text = format!("users: [{{name: {name}, user: {{exec: {{command: {command}}}}}}}]");
+            std::fs::write(&path, text).expect("written");
+            path
+        });
+        let users = Kubeconfig::load_all(&paths).expect("kubeconfigs").users;
+        let commands =
+            Vec::from_iter(users.iter().filter_map(|user| user.body.get("user")?["exec"]["command"].as_str()));
+        assert_eq!(commands, ["login", &dir.path().join("b/login").display().to_string()]);
     }
 }

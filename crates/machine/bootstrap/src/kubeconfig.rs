@@ -386,13 +386,20 @@ fn save(path: &Path, config: &Kubeconfig) -> Result<()> {
     write(&target, text.as_bytes(), 0o600)
 }
 
-/// Adds or updates an entry. Other fields of an existing one, such as a namespace, are kept.
+/// The fields that kubectl refuses beside the certificates and keys that a start embeds.
+const CONFLICTING_FIELDS: [&str; 4] =
+    ["certificate-authority", "insecure-skip-tls-verify", "client-certificate", "client-key"];
+
+/// Adds or updates an entry. Other fields of an existing one, such as a namespace, are kept unless they conflict.
 fn put(list: &mut Vec<coracle_client::Named>, name: &str, field: &str, fields: Value) {
     let Value::Object(fields) = fields else { return };
     if let Some(entry) = list.iter_mut().find(|entry| entry.name == name) {
         let body = entry.body.entry(field).or_insert_with(|| Value::Object(Map::new()));
         match body {
-            Value::Object(body) => body.extend(fields),
+            Value::Object(body) => {
+                body.retain(|key, _| !CONFLICTING_FIELDS.contains(&key.as_str()));
+                body.extend(fields);
+            }
             other => *other = Value::Object(fields),
         }
         return;
@@ -447,6 +454,28 @@ mod tests {
             merge_kubeconfig(&temporary.path().join("new"), &access("coracle", Path::new("/data"))).expect("merge");
         assert!(made.made && made.path.exists());
         assert!(remove_from_kubeconfig(&made, "coracle", own).expect("remove") && !made.path.exists());
+    }
+
+    #[test]
+    fn a_start_removes_the_edits_that_conflict_with_its_certificates() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let path = temporary.path().join("config");
+        let start = || merge_kubeconfig(&path, &access("coracle", Path::new("/data"))).expect("merge");
+        start();
+        let written = std::fs::read_to_string(&path).expect("file");
+
+        for (field, edit) in [
+            ("certificate-authority-data: Y2E=", "insecure-skip-tls-verify: true"),
+            ("certificate-authority-data: Y2E=", "certificate-authority: ca.crt"),
+            ("client-certificate-data: Y2VydA==", "client-certificate: me.crt"),
+            ("client-key-data: a2V5", "client-key: me.key"),
+        ] {
+            assert!(written.contains(field), "{written}");
+            std::fs::write(&path, written.replace(field, edit)).expect("edit");
+            start();
+            let client = Kubeconfig::load(&path).expect("kubeconfig").client_config(None, Path::new("/"));
+            assert!(!client.expect(edit).insecure_skip_tls_verify);
+        }
     }
 
     #[test]

@@ -163,6 +163,8 @@ impl<'a> Entry<'a> {
             (None, None) => Ok(None),
             (Some(_), Some(_)) => Err(both(&data_key, key)),
             (Some(data), None) => {
+                // Go's decoder skips line breaks, which `base64` prints.
+                let data = data.replace(['\r', '\n'], "");
                 BASE64_STANDARD.decode(data).map(Some).map_err(|error| invalid(format!("{data_key}: {error}")))
             }
             // The error of reading it would quote a private key. The second prefix is the first in base64.
@@ -231,5 +233,11 @@ mod tests {
             let error = config(&format!("{SECURE}, {cluster}"), user).map(drop).expect_err(expected).to_string();
             assert!(error.contains(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn base64_may_have_line_breaks() {
+        let config = config(&format!(r#"{SECURE}, certificate-authority-data: "YWJj\r\nZA==\n""#), "").expect("valid");
+        assert_eq!(config.ca_pem.as_deref(), Some(&b"abcd"[..]));
     }
 }

@@ -23,9 +23,8 @@ pub struct Plugin {
 }
 
 impl Plugin {
-    /// Fails if the settings of `user` are incomplete. A relative path with a slash starts at the directory of one of
-    /// `kubeconfigs`. Source: `validateAuthInfo` of `client-go/tools/clientcmd`.
-    pub fn new(exec: &Value, user: &str, config: &ClientConfig, kubeconfigs: &[PathBuf]) -> Result<Self> {
+    /// Fails if the settings of `user` are incomplete. Source: `validateAuthInfo` of `client-go/tools/clientcmd`.
+    pub fn new(exec: &Value, user: &str, config: &ClientConfig) -> Result<Self> {
         let version = exec.api_version();
         let required = ["command", "apiVersion"].into_iter().chain((version == STABLE).then_some("interactiveMode"));
         for field in required {
@@ -41,9 +40,7 @@ impl Plugin {
             "invalid interactiveMode for {user}: {mode:?}"
         );
 
-        let command = exec.str_at(&["command"]);
-        let mut beside = kubeconfigs.iter().filter_map(|path| Some(path.parent()?.join(command)));
-        let program = beside.find(|path| command.contains('/') && path.exists()).unwrap_or_else(|| command.into());
+        let program = exec.str_at(&["command"]).into();
         let cluster = without_empty(json!({
             "server": &config.server, "tls-server-name": &config.tls_server_name,
             "insecure-skip-tls-verify": config.insecure_skip_tls_verify,

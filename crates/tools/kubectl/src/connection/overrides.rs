@@ -114,7 +114,7 @@ impl Overrides {
         let exec = user["exec"].take();
         let config = single(&cluster, &user, &context["namespace"])?.client_config(None, Path::new(""))?;
         let needs_plugin = exec.is_object() && !config.has_credentials() && !config.is_plain_http();
-        let plugin = needs_plugin.then(|| Plugin::new(&exec, user_name, &config, &paths)).transpose()?;
+        let plugin = needs_plugin.then(|| Plugin::new(&exec, user_name, &config)).transpose()?;
 
         let timeout = self.request_timeout.filter(|timeout| !timeout.is_zero());
         Ok(Settings { config, plugin, timeout, verbosity: self.verbosity })
