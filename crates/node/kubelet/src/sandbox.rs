@@ -25,6 +25,13 @@ pub(crate) fn labels(pod: &Pod) -> BTreeMap<String, String> {
     pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
+/// Returns the pod's own labels, which cannot replace those that identify it. Source: `newPodLabels`.
+fn sandbox_labels(pod: &Pod) -> BTreeMap<String, String> {
+    let mut all = pod.metadata.labels.clone().unwrap_or_default();
+    all.extend(labels(pod));
+    all
+}
+
 /// Returns the directory of `Localhost` seccomp profiles.
 pub(crate) fn seccomp_dir(ctx: &Context) -> std::path::PathBuf {
     ctx.config.root_dir.join("seccomp")
@@ -43,8 +50,6 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<(PodS
     let resolv_conf = dns::HostConfig::read(&ctx.config.resolv_conf);
     let (dns_config, warnings) =
         dns::config_for(pod, &ctx.config.cluster_dns, &ctx.config.cluster_domain, &resolv_conf);
-    let mut labels = labels(pod);
-    labels.extend(pod.metadata.labels.clone().unwrap_or_default());
     let pod_resources = resources::pod_resources(pod, &ctx.node.cgroups);
     let config = PodSandboxConfig {
         metadata: PodSandboxMetadata {
@@ -57,7 +62,7 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<(PodS
         log_directory: ctx.pod_log_dir(pod).to_string_lossy().into_owned(),
         dns_config: Some(dns_config),
         port_mappings: if host_network { Vec::new() } else { port_mappings(spec) },
-        labels,
+        labels: sandbox_labels(pod),
         annotations: pod.metadata.annotations.clone().unwrap_or_default(),
         linux: LinuxPodSandboxConfig {
             cgroup_parent: cgroup_parent(ctx, pod),
@@ -139,4 +144,20 @@ fn port_mapping(port: &ContainerPort) -> Option<PortMapping> {
         host_port,
         host_ip: port.host_ip.clone().unwrap_or_default(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pods_labels_do_not_replace_its_identity() {
+        let mut pod = Pod::default();
+        pod.metadata.namespace = Some("shop".to_owned());
+        let own = [(LABEL_POD_NAMESPACE, "elsewhere"), ("app", "web")];
+        pod.metadata.labels = Some(own.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+
+        let labels = sandbox_labels(&pod);
+        assert_eq!([&labels[LABEL_POD_NAMESPACE], &labels["app"]], ["shop", "web"]);
+    }
 }
