@@ -27,9 +27,12 @@ pub struct ImageRecord {
     pub tags: BTreeSet<String>,
     /// `repository@sha256:...`.
     pub digests: BTreeSet<String>,
-    /// Exempt from the kubelet's garbage collection while it has a name or a lease.
+    /// Exempt from the kubelet's garbage collection, until it is superseded and has neither a name nor a lease.
     #[serde(default)]
     pub pinned: bool,
+    /// A name of it was moved to another image or removed, and it was not built, committed or loaded again since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub superseded: bool,
     /// Copied from another store for a pod. A command that uses the image pins it, which does not make it this node's own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copied: bool,
@@ -130,6 +133,7 @@ impl ImageStore {
             if let Some(found) = index.images.get_mut(id) {
                 found.tags.clear();
                 found.digests.clear();
+                found.superseded = true;
             }
         })
     }
@@ -224,7 +228,7 @@ pub(crate) fn add_names(index: &mut Index, id: &Digest, names: &[Reference]) {
                 if record.id == *id {
                     record.digests.insert(name.clone());
                 } else {
-                    record.digests.remove(&name);
+                    record.superseded |= record.digests.remove(&name);
                 }
             }
         }
@@ -239,7 +243,7 @@ fn add_tag(index: &mut Index, id: &Digest, name: &str) {
         return;
     }
     for record in index.images.values_mut() {
-        record.tags.remove(name);
+        record.superseded |= record.tags.remove(name) && record.id != *id;
     }
     if let Some(record) = index.images.get_mut(id) {
         record.tags.insert(name.to_owned());

@@ -1,4 +1,4 @@
-//! Frees disposable data: the build cache, images that can be pulled again, and images without a name.
+//! Frees disposable data: the build cache, images that can be pulled again, and images that were superseded.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -16,15 +16,17 @@ const CACHE_LIMIT_BYTES_MIN: u64 = 2 << 30;
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 impl ImageStore {
-    /// Returns a test for the images that garbage collection must keep: pinned ones that have a name or a container.
-    /// If the leases of containers cannot be read, it keeps all pinned ones.
+    /// Returns a test for the images that garbage collection must keep: the pinned ones, except those that have lost
+    /// their last name and have no container. If the leases of containers cannot be read, it keeps all pinned ones.
     pub fn kept_images(&self) -> impl Fn(&ImageRecord) -> bool {
         let leased = LazyCell::new(|| {
             self.leases().map(|leases| leases.into_values().map(|image| image.id).collect::<BTreeSet<_>>()).ok()
         });
         move |image| {
             let has_name = !image.tags.is_empty() || !image.digests.is_empty();
-            image.pinned && (has_name || leased.as_ref().is_none_or(|ids| ids.contains(&image.id)))
+            // The result of `commit` or `build -q` has never had a name, and its user knows it by its ID.
+            let is_wanted = has_name || !image.superseded;
+            image.pinned && (is_wanted || leased.as_ref().is_none_or(|ids| ids.contains(&image.id)))
         }
     }
 
@@ -93,6 +95,27 @@ mod tests {
     }
 
     #[test]
+    fn only_an_image_that_has_lost_its_name_is_disposable() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(crate::Config { dir: dir.path().into(), ..Default::default() }).unwrap();
+        let build = |second, names: &[&str]| {
+            let names = Vec::from_iter(names.iter().map(|name| crate::Reference::parse(name).unwrap()));
+            let time = jiff::Timestamp::from_second(second).unwrap();
+            store.draft(None).unwrap().finish_at(time, &names).unwrap().id.to_string()
+        };
+
+        let never_named = build(1, &[]);
+        let superseded = build(2, &["app:1"]);
+        let built_again = build(3, &["app:1"]);
+        let current = build(4, &["app:1"]);
+        assert_eq!(build(3, &[]), built_again);
+
+        let ids = [never_named, superseded, built_again, current];
+        store.remove_disposable(&ids.clone().into()).unwrap();
+        assert_eq!(ids.map(|id| store.find(&id).is_some()), [true, false, true, true]);
+    }
+
+    #[test]
     fn a_step_without_a_layer_stays_as_long_as_its_image() {
         let dir = tempfile::tempdir().unwrap();
         let store = ImageStore::open(crate::Config { dir: dir.path().into(), ..Default::default() }).unwrap();
@@ -103,7 +126,7 @@ mod tests {
         trim();
         assert_eq!(build(), id);
 
-        store.remove_disposable(&BTreeSet::from([id.to_string()])).unwrap();
+        store.remove(id.as_str()).unwrap();
         trim();
         assert!(store.cache_records().unwrap().is_empty());
     }

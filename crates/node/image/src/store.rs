@@ -281,6 +281,7 @@ impl ImageStore {
             tags: Default::default(),
             digests: Default::default(),
             pinned: false,
+            superseded: false,
             copied: false,
             foreign: false,
             user,
@@ -309,6 +310,7 @@ impl ImageStore {
             }
             record.layers = new.layers;
             record.pinned |= pin;
+            record.superseded = false;
             add_names(index, &id, names);
         })?;
         self.find(id.as_str()).ok_or_else(|| not_found(id.as_str()))

@@ -116,9 +116,7 @@ impl ImageAges {
                 age.used = Some(now);
             }
             let is_new = age.appeared.is_some_and(|at| now.saturating_duration_since(at) < policy.age_min);
-            // The minimum age keeps an image for the pod that has pulled it. A rebuild leaves one that no pod can name.
-            let has_name = !image.repo_tags.is_empty() || !image.repo_digests.is_empty();
-            if image.pinned || (is_new && has_name) || age.used >= Some(now) {
+            if image.pinned || is_new || age.used >= Some(now) {
                 continue;
             }
             let idle = now.saturating_duration_since(age.used.or(age.appeared).unwrap_or(self.started));
@@ -227,8 +225,10 @@ mod tests {
         assert_eq!(unused(150), "never new earlier recent");
         assert_eq!(unused(615), "never! new earlier! recent");
 
-        let nameless = Image { repo_tags: Vec::new(), ..image("rebuilt") };
-        assert_eq!(ages.unused(&policy, &[nameless], &[], at(616)).len(), 1);
+        let nameless = Image { repo_tags: Vec::new(), ..image("committed") };
+        let counts =
+            [616, 736].map(|second| ages.unused(&policy, std::slice::from_ref(&nameless), &[], at(second)).len());
+        assert_eq!(counts, [0, 1]);
     }
 
     #[test]
