@@ -166,6 +166,18 @@ pub fn exit_now(code: i32) -> ! {
     unsafe { libc::_exit(code) }
 }
 
+/// Waits for any blocked signal, real-time signals included, and returns its number.
+pub fn wait_for_signal() -> Result<i32> {
+    let mut all = std::mem::MaybeUninit::uninit();
+    let mut number = 0;
+    // SAFETY: sigfillset(3) initializes the set before sigwait(3) reads it, and `number` outlives the call.
+    let errno = unsafe {
+        libc::sigfillset(all.as_mut_ptr());
+        libc::sigwait(all.as_ptr(), &raw mut number)
+    };
+    if errno == 0 { Ok(number) } else { Err(Error::new("wait for a signal", errno)) }
+}
+
 /// Restores the default action of every signal and unblocks it, as a new program expects.
 pub fn reset_signals() {
     // SAFETY: SIG_DFL is a valid disposition for every signal; for numbers that do not take it the call fails and

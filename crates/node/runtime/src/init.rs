@@ -96,7 +96,8 @@ pub(crate) fn command(
 fn fail(socket: &OwnedFd, result: Result<std::convert::Infallible, Failure>) -> ! {
     let Err(reason) = result;
     if let Ok(bytes) = coracle_json::to_vec(&InitMessage::Failed(reason)) {
-        unix::send(socket, &bytes, &[]).ok();
+        // The container's seccomp filter may be in place, under which runc also reports with write(2).
+        rustix::io::retry_on_intr(|| rustix::io::write(socket, &bytes)).ok();
     }
     process::exit_now(1)
 }
@@ -146,7 +147,8 @@ fn start_container(
         take_terminal(terminal)?;
     }
     if spec.init {
-        reaper::fork(&spec.process)?;
+        let in_use = Vec::from_iter([Some(socket), terminal.as_ref()].into_iter().flatten().map(AsFd::as_fd));
+        reaper::fork(&spec.process, &in_use)?;
     }
     identity::exec_program(&spec.process)
 }
@@ -265,9 +267,8 @@ fn fork_into_pid_namespace(
 
 /// Drops all capabilities except the program's and those needed to start it.
 fn drop_capabilities_early(process: &ProcessSpec) -> coracle_host::Result<()> {
-    let filters = process.seccomp.is_some() && !process.no_new_privs;
-    let names = INIT_CAPABILITIES.into_iter().chain(filters.then_some("SYS_ADMIN"));
-    let kept = names.filter_map(Caps::from_name).fold(process.caps, Caps::with);
+    let needed = INIT_CAPABILITIES.into_iter().filter_map(Caps::from_name);
+    let kept = needed.fold(identity::caps_until_filter(process), Caps::with);
     caps::apply(caps::effective()?.and(kept))
 }
 

@@ -29,6 +29,19 @@ profile '"exclude": {}'
 exits 1 'syscalls.exclude .* no effect.*not permitted' alone --security-opt seccomp=profile --privileged busybox mkdir /a
 exits 0 'Seccomp:.2' alone --security-opt seccomp=builtin --privileged busybox cat /proc/self/status
 
+# Under the filter, the runtime makes no system call that a profile for runc may lack.
+calls='"close_range", "statx", "setresuid", "setresgid", "setgroups", "chdir", "setrlimit", "sendmsg", "signalfd4"'
+echo '{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ['"$calls"'], "action": "SCMP_ACT_KILL"}]}' > strict
+for flag in --init --user=1000 --security-opt=no-new-privileges --ulimit=nofile=99; do
+    prints started alone --security-opt seccomp=strict "$flag" busybox echo started
+done
+c run -d --name strict --network none --init --security-opt seccomp=strict --cap-drop ALL busybox sleep 600
+exits 0 'CapPrm:.0{16}.*CapPrm:.0{16}' c exec strict cat /proc/1/status /proc/self/status
+c stop strict
+prints 143 field strict .State.ExitCode
+install /dev/null volume/empty
+exits 126 'exec format error' alone --security-opt seccomp=strict -v ./volume:/volume busybox /volume/empty
+
 # The options of a CDI mount apply. The dry run, with which an upgrade begins, finds the files that are refused.
 mkdir -p /var/run/cdi "$DATA/node/kubelet/seccomp"
 cdi() {

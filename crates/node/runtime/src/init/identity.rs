@@ -5,7 +5,8 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use coracle_host::{caps, fs as host_fs, process, seccomp};
+use coracle_host::caps::{self, Caps};
+use coracle_host::{fs as host_fs, process, seccomp};
 
 use super::{Failure, init_failed};
 use crate::failure::Cause;
@@ -29,37 +30,42 @@ pub(super) fn create_working_dir(process: &ProcessSpec) -> coracle_host::Result<
 
 /// Drops privileges and executes the program.
 pub(super) fn exec_program(process: &ProcessSpec) -> Result<std::convert::Infallible, Failure> {
-    drop_privileges(process)?;
+    take_identity(process)?;
     // Set this late, because a low limit would keep the container from being set up.
     process.ulimits.iter().try_for_each(Ulimit::apply).map_err(init_failed)?;
     let program = find_program(process)?;
     process::close_on_exec_from(3).map_err(init_failed)?;
-    let Err(errno) = exec(&program, process);
-    let error = coracle_host::Error::new(format!("exec {}", program.display()), errno as i32);
-    Err(Failure { cause: Cause::Program(error.errno()), message: error.to_string() })
+
+    let exec_failed = |errno: nix::Error| {
+        let error = coracle_host::Error::new(format!("exec {}", program.display()), errno as i32);
+        Failure { cause: Cause::Program(error.errno()), message: error.to_string() }
+    };
+    let string = |bytes: &[u8]| CString::new(bytes).map_err(|_| exec_failed(nix::Error::EINVAL));
+    let path = string(program.as_os_str().as_encoded_bytes())?;
+    let arguments = process.arguments.iter().map(|text| string(text.as_bytes())).collect::<Result<Vec<_>, _>>()?;
+    let environment = process.exact_environment().into_iter().map(string).collect::<Result<Vec<_>, _>>()?;
+
+    install_filter(process)?;
+    nix::unistd::execve(&path, &arguments, &environment).map_err(exec_failed)
 }
 
-/// Replaces the program of this process.
-fn exec(program: &Path, process: &ProcessSpec) -> nix::Result<std::convert::Infallible> {
-    let string = |bytes: &[u8]| CString::new(bytes).map_err(|_| nix::Error::EINVAL);
-    let arguments = process.arguments.iter().map(|text| string(text.as_bytes())).collect::<nix::Result<Vec<_>>>()?;
-    let environment = process.exact_environment().into_iter().map(string).collect::<nix::Result<Vec<_>>>()?;
-    nix::unistd::execve(&string(program.as_os_str().as_encoded_bytes())?, &arguments, &environment)
+/// Returns the program's capabilities, and the one that [`install_filter`] needs without `no_new_privs`.
+pub(super) fn caps_until_filter(process: &ProcessSpec) -> Caps {
+    match Caps::from_name("SYS_ADMIN") {
+        Some(admin) if process.seccomp.is_some() && !process.no_new_privs => process.caps.with(admin),
+        _ => process.caps,
+    }
 }
 
-/// Takes on the program's user, capabilities, system call filter and working directory.
-pub(super) fn drop_privileges(process: &ProcessSpec) -> Result<(), Failure> {
+/// Takes on the program's user and working directory, with [`caps_until_filter`]. [`install_filter`] must follow.
+pub(super) fn take_identity(process: &ProcessSpec) -> Result<(), Failure> {
     process::set_umask(0o022);
     process::new_keyring().map_err(init_failed)?;
     let early = process::change_dir_inside(Path::new(&process.working_dir));
     caps::set_keep_caps(true).map_err(init_failed)?;
     caps::limit_bounding(process.caps).map_err(init_failed)?;
-    if let (Some(filter), false) = (&process.seccomp, process.no_new_privs) {
-        // Needs CAP_SYS_ADMIN, which is dropped below.
-        seccomp::install(filter, process.seccomp_logs).map_err(init_failed)?;
-    }
     process::set_identity(process.uid, process.gid, &process.groups).map_err(init_failed)?;
-    caps::apply(process.caps).map_err(init_failed)?;
+    caps::apply(caps_until_filter(process)).map_err(init_failed)?;
     if early.is_err() {
         // Some directories are accessible to their owner but not to root, for example on NFS.
         let dir = &process.working_dir;
@@ -70,9 +76,19 @@ pub(super) fn drop_privileges(process: &ProcessSpec) -> Result<(), Failure> {
     }
     if process.no_new_privs {
         seccomp::set_no_new_privs().map_err(init_failed)?;
-        if let Some(filter) = &process.seccomp {
-            seccomp::install(filter, process.seccomp_logs).map_err(init_failed)?;
-        }
+    }
+    Ok(())
+}
+
+/// Installs the seccomp filter, and drops the capability that was kept for that.
+///
+/// Profiles are written for runc. So this is the last step, and what follows makes only system calls that runc makes
+/// under the filter too.
+pub(super) fn install_filter(process: &ProcessSpec) -> Result<(), Failure> {
+    let Some(filter) = &process.seccomp else { return Ok(()) };
+    seccomp::install(filter, process.seccomp_logs).map_err(init_failed)?;
+    if !process.no_new_privs {
+        caps::apply(process.caps).map_err(init_failed)?;
     }
     Ok(())
 }

@@ -1,30 +1,41 @@
 //! The first process of a container that asks for an init: it forwards signals to the program and reaps orphans.
 
 use std::io::Read as _;
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 
 use coracle_host::caps::{self, Caps};
 use coracle_host::process::{self, Cloned};
 use coracle_host::{Context as _, Result};
-use nix::sys::signal::{SigSet, Signal};
-use nix::sys::signalfd::SignalFd;
+use nix::sys::signal::SigSet;
 
 use super::{Failure, identity, init_failed};
 use crate::spec::ProcessSpec;
 
 /// Forks, and returns in the child, which becomes the program. The parent exits with the program's exit code.
-pub(super) fn fork(spec: &ProcessSpec) -> std::result::Result<(), Failure> {
+/// It keeps the descriptors `in_use` until it can no longer fail.
+pub(super) fn fork(spec: &ProcessSpec, in_use: &[BorrowedFd<'_>]) -> std::result::Result<(), Failure> {
     let (mut confined, writer) = std::io::pipe().map_err(|error| format!("create a pipe: {error}"))?;
     SigSet::all().thread_block().context(|| "block signals".to_owned()).map_err(init_failed)?;
     // For a container in the host's PID namespace.
     process::become_subreaper().map_err(init_failed)?;
     if let Cloned::Parent(pid) = process::clone_process(&[]).map_err(init_failed)? {
         process::set_name("init");
-        super::with_label_after(spec.selinux_label.as_deref(), || identity::drop_privileges(spec))?;
+        drop(confined);
+        let last = [in_use, &[writer.as_fd()]].concat();
+        // A seccomp profile may lack close_range(2).
+        process::close_all_except(&last).map_err(init_failed)?;
+
+        super::with_label_after(spec.selinux_label.as_deref(), || {
+            identity::take_identity(spec)?;
+            identity::install_filter(spec)
+        })?;
         if spec.uid != 0 {
             // The program loses its capabilities when it is executed.
             caps::apply(Caps::default()).map_err(init_failed)?;
         }
-        process::close_all_except(&[]).map_err(init_failed)?;
+        for descriptor in last {
+            nix::unistd::close(descriptor.as_raw_fd()).ok();
+        }
         process::exit_now(supervise(pid).unwrap_or(1))
     }
     drop(writer);
@@ -40,14 +51,14 @@ pub(super) fn fork(spec: &ProcessSpec) -> std::result::Result<(), Failure> {
     Ok(())
 }
 
+/// Makes only the system calls that Docker's init makes.
 fn supervise(program: i32) -> Result<i32> {
-    let signals = SignalFd::new(&SigSet::all()).context(|| "create a signalfd".to_owned())?;
     loop {
         if let Some(exit) = std::iter::from_fn(process::reap).find(|exit| exit.pid == program) {
             return Ok(exit.code);
         }
-        let number = signals.read_signal().ok().flatten().map(|signal| signal.ssi_signo.cast_signed());
-        if let Some(number) = number.filter(|number| *number != Signal::SIGCHLD as i32) {
+        let number = process::wait_for_signal()?;
+        if number != libc::SIGCHLD {
             // The program may have exited, which the next round finds out.
             process::kill(program, number).ok();
         }
