@@ -3,12 +3,14 @@ alone() { c run --rm --network none "$@"; }
 
 # A mount is checked where its path leads.
 mkdir volume
-c run --name linker --network none busybox sh -c 'ln -s /proc/sys /to-proc; ln -s / /to-root; mkdir /real; ln -s /real /to-real'
+c run --name linker --network none busybox sh -c 'ln -s /proc/sys /to-proc; ln -s / /to-root; mkdir /real; ln -s /real /to-real; ln -s /dev/stdout /log'
 c commit linker links
 exits 125 'inside /proc' alone -v ./volume:/to-proc links true
 exits 125 'top of rootfs' alone -v ./volume:/to-root links true
 alone -v ./volume:/to-real links touch /real/file
 test -e volume/file
+exits 0 '^error$' alone -v ./volume/file:/log links sh -c 'echo line > /log; echo error > /dev/stderr'
+prints line cat volume/file
 alone -v /proc:/host/proc:ro -v ./volume:/host/proc/sys busybox test -e /host/proc/sys/file
 
 # A terminal comes from a devpts, and is mounted through no link.

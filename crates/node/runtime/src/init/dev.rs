@@ -14,16 +14,38 @@ use crate::spec::{ContainerSpec, DeviceSpec};
 /// Devices of every container. Source: OCI runtime specification, config-linux "Default Devices".
 const NODES: [(&str, u32, u32); 6] =
     [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
-const LINKS: [(&str, &str); 5] = [
+const PROC_LINKS: [(&str, &str); 4] = [
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
     ("stdout", "/proc/self/fd/1"),
     ("stderr", "/proc/self/fd/2"),
-    ("ptmx", "pts/ptmx"),
 ];
 
-/// Mounts and populates `/dev` below `root`. `shm` is mounted at `/dev/shm`. Returns the container's `/dev/null`.
-pub(super) fn set_up(root: &OwnedFd, spec: &ContainerSpec, shm: Option<OwnedFd>) -> Result<OwnedFd> {
+/// The `/dev` of a container, which stays open even if a volume covers it.
+pub(super) struct Dev {
+    dir: OwnedFd,
+    /// The container's `/dev/null`.
+    pub null: OwnedFd,
+}
+
+impl Dev {
+    /// Creates the symlinks into `/proc`, unless a volume has taken the name.
+    ///
+    /// As in runc, they come after the volumes. So a file can be mounted on an image's symlink to `/dev/stdout`.
+    pub fn link_into_proc(&self) -> Result<()> {
+        let core = Some(("core", "/proc/kcore")).filter(|(_, target)| Path::new(target).exists());
+        for (name, target) in PROC_LINKS.into_iter().chain(core) {
+            match rustix::fs::symlinkat(target, &self.dir, name) {
+                Err(Errno::EXIST) => {}
+                other => other.context(|| format!("link /dev/{name}"))?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Mounts and populates `/dev` below `root`. `shm` is mounted at `/dev/shm`.
+pub(super) fn set_up(root: &OwnedFd, spec: &ContainerSpec, shm: Option<OwnedFd>) -> Result<Dev> {
     let nosuid = NewAttributes { nosuid: true, ..NewAttributes::default() };
     let noexec = NewAttributes { nosuid: true, noexec: true, ..NewAttributes::default() };
     let (uid, gid, tty) = match &spec.users {
@@ -62,16 +84,13 @@ pub(super) fn set_up(root: &OwnedFd, spec: &ContainerSpec, shm: Option<OwnedFd>)
             host_fs::mknod(&dev, Path::new(name), true, (major, minor), 0o666)?;
         }
     }
-    let core = Some(("core", "/proc/kcore")).filter(|(_, target)| Path::new(target).exists());
-    for (name, target) in LINKS.into_iter().chain(core) {
-        rustix::fs::symlinkat(target, &dev, name).context(|| format!("link /dev/{name}"))?;
-    }
+    rustix::fs::symlinkat("pts/ptmx", &dev, "ptmx").context(|| "link /dev/ptmx".to_owned())?;
     spec.devices.iter().try_for_each(|device| add(root, device))?;
 
     // It becomes the source of the masks, so any other file would be exposed in their place. Source: runc `verifyDevNull`.
     let null = host_fs::open_without_links(&dev, Path::new("null"))?;
     crate::null::verify(&null)?;
-    Ok(null)
+    Ok(Dev { dir: dev, null })
 }
 
 fn attach_dir(root: impl AsFd, path: &str, tree: &OwnedFd) -> Result<()> {

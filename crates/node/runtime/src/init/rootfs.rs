@@ -33,7 +33,7 @@ pub(super) fn enter(
     let volumes = open_volumes(spec, users, host_trees)?;
     mount_root(spec, users).map_err(|error| Failure::during("mount the root", error))?;
     let root = host_fs::open_dir(&spec.rootfs)?;
-    let null = mount_system_file_systems(&root, spec, shm, &proc)?;
+    let dev = mount_system_file_systems(&root, spec, shm, &proc)?;
     for (volume, tree) in spec.mounts.iter().zip(volumes) {
         attach_volume(&root, volume, &tree).map_err(|error| {
             let source = match &volume.source {
@@ -49,12 +49,13 @@ pub(super) fn enter(
             )
         })?;
     }
+    dev.link_into_proc()?;
     for path in &spec.readonly_paths {
         make_path_readonly(&root, Path::new(path))?;
     }
     let mut empty_dir = None;
     for path in &spec.masked_paths {
-        mask(spec, &root, Path::new(path), &null, &mut empty_dir)?;
+        mask(spec, &root, Path::new(path), &dev.null, &mut empty_dir)?;
     }
     drop(root);
     super::hooks::run(spec)?;
@@ -243,21 +244,21 @@ fn proc_of(shared_pids: &SharedPidNamespace) -> Result<OwnedFd> {
     Ok(tree)
 }
 
-/// Returns the container's `/dev/null`, before a volume can cover it.
+/// Returns the container's `/dev`, before a volume can cover it.
 fn mount_system_file_systems(
     root: &OwnedFd,
     spec: &ContainerSpec,
     shm: Option<OwnedFd>,
     proc: &OwnedFd,
-) -> Result<OwnedFd> {
+) -> Result<dev::Dev> {
     attach_below(root, "proc", proc)?;
-    let null = dev::set_up(root, spec, shm)?;
+    let dev = dev::set_up(root, spec, shm)?;
     let sys = NewAttributes { readonly: !spec.privileged, ..RESTRICTED };
     attach_below(root, "sys", &new_or_of_host("sysfs", "/sys", sys)?)?;
     if spec.cgroup_namespace.is_none() {
         cgroups(root, spec)?;
     }
-    Ok(null)
+    Ok(dev)
 }
 
 /// Mounts on a top-level directory, rejecting symlinks. A symlink from the image could resolve differently once volumes
