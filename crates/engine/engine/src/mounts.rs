@@ -83,8 +83,14 @@ impl Engine {
 
 /// Creates the missing paths of the host that `--volume` names.
 pub(crate) fn create_host_dirs(config: &Config) -> Result<()> {
-    for mount in config.mounts.iter().filter(|mount| mount.options.creates_source && !mount.options.is_redirected()) {
+    for mount in &config.mounts {
+        let is_created = if mount.options.is_redirected() {
+            crate::docker_paths::needs_mount_point_on_host(mount, &config.mounts)
+        } else {
+            mount.options.creates_source
+        };
         if let MountSource::Bind(path) = &mount.source
+            && is_created
             && path.symlink_metadata().is_err()
         {
             std::fs::create_dir_all(path).context(|| format!("create {}", path.display()))?;

@@ -13,6 +13,14 @@ exits 0 '^error$' alone -v ./volume/file:/log links sh -c 'echo line > /log; ech
 prints line cat volume/file
 alone -v /proc:/host/proc:ro -v ./volume:/host/proc/sys busybox test -e /host/proc/sys/file
 
+# Only a container that needs Docker's socket in a read-only /run gets another directory than the host's.
+c run -d --name agent --network none -v /run:/run:ro busybox sleep 600
+touch /run/later
+prints 'regular empty file' c exec agent stat -c %F /run/later
+c rm -f agent
+alone -v /run:/run:ro -v /run/docker.sock:/run/docker.sock busybox test -S /run/docker.sock -a -e /run/later
+alone -v /var/lib/docker:/docker:ro -v /var/lib/docker/containers:/docker/containers:ro busybox ls "/docker/containers/$(field linker .Id)"
+
 # A terminal comes from a devpts, and is mounted through no link.
 mkdir -p devices/pts
 touch devices/pts/ptmx

@@ -43,8 +43,9 @@ impl Run {
         let mut mounts = engine.provide_sources(container)?;
         mounts.extend(peers.shm.take());
         engine.label_mounts(container)?;
-        let uses_api =
-            container.config().mounts.iter().any(|mount| mount.options.is_api_socket || mount.options.adds_api_socket);
+        let wanted = &container.config().mounts;
+        let uses_api = wanted.iter().any(|mount| mount.options.is_api_socket)
+            || crate::docker_paths::implied_socket_dir(wanted).is_some();
         let api_socket = uses_api.then(|| engine.hold_api_socket()).transpose()?;
 
         let cgroups = engine.cgroups()?;
