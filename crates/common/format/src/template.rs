@@ -29,6 +29,8 @@ enum Required {
     None,
     /// Those that would be fields of Docker's structs.
     Capitalized,
+    /// Those of the one struct, whose other objects are maps of strings.
+    Fields,
     All,
 }
 
@@ -87,6 +89,11 @@ impl Template {
     /// Renders the template with `value` as dot. Fails on unknown fields and arguments of the wrong type.
     pub fn render(&self, value: &Value) -> Result<String> {
         self.execute(value, false, Required::Capitalized)
+    }
+
+    /// Like [`Self::render`], for a struct in which every nested object is a map of strings, so its keys may be absent.
+    pub fn render_struct(&self, fields: &Value) -> Result<String> {
+        self.execute(fields, false, Required::Fields)
     }
 
     /// Renders the template for a Kubernetes object. A missing key is an error unless `allow_missing` is set.
@@ -256,11 +263,20 @@ impl Renderer<'_> {
             (Operand::Function(name), [title, ..]) if self.is_header && functions::keeps_titles(name) => {
                 Ok(title.clone())
             }
+            // Docker's maps of strings have the empty string as their zero value.
+            (Operand::Function(name), [map, Value::String(key)])
+                if name == "index"
+                    && matches!(self.required, Required::Capitalized | Required::Fields)
+                    && is_string_map(map) =>
+            {
+                Ok(Value::String(map[key.as_str()].as_str().unwrap_or_default().to_owned()))
+            }
             (Operand::Function(name), _) => {
                 self.spend(growth(name, &arguments))?;
                 functions::call(name, &arguments)
             }
-            (_, []) => self.operand(first, dot),
+            // The result of a method whose only possible argument is `nil` is stored as a field.
+            (_, []) | (Operand::Path(..), [Value::Null]) => self.operand(first, dot),
             (Operand::Path(Base::Dot, fields), [Value::String(key)]) if fields == &["Label"] => {
                 Ok(Value::String(if self.is_header { key.to_uppercase() } else { label(dot, key) }))
             }
@@ -282,6 +298,10 @@ impl Renderer<'_> {
         self.spend(size(&value))?;
         Ok(value)
     }
+}
+
+fn is_string_map(value: &Value) -> bool {
+    value.as_object().is_some_and(|map| map.values().all(Value::is_string))
 }
 
 fn size(value: &Value) -> usize {
@@ -331,6 +351,7 @@ fn select(mut value: &Value, fields: &[String], required: Required) -> Result<Va
             Required::None if value.is_null() => break,
             Required::None => false,
             Required::Capitalized => field.starts_with(char::is_uppercase),
+            Required::Fields => !is_string_map(value),
             Required::All => true,
         };
         let Value::Object(map) = value else {
@@ -369,6 +390,7 @@ mod tests {
             ("{{.Env}} {{.Labels}} {{.Labels.other}}", "[A=1 B=2] map[tier:web] <no value>"),
             (r#"{{define "a"}}<{{.}}>{{end}}{{range .Env}}{{template "a" .}}{{break}}x{{end}}"#, "<A=1>"),
             (r#"{{base64decode "YQ=="}} {{exists . "Env" 1}} {{exists . "X" "Y"}} {{"\x41\101"}}"#, "a true false AA"),
+            (r#"<{{index .Labels "other"}}> {{index .Labels "tier"}}"#, "<> web"),
             ("{{json .State}}", r#"{"Pid":42,"Running":true}"#),
             (r#"{{(index (index .Ports "80/tcp") 0).HostPort}}"#, "8080"),
             ("{{range $p, $c := .Ports}}{{$p}}={{len $c}} {{end}}", "53/udp=0 80/tcp=1 "),

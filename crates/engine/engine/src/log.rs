@@ -3,6 +3,7 @@
 //! The shim stores each line once: in Docker's rotated files for the driver `json-file`, and otherwise in one [`sparse`] file
 //! in the CRI's format. For a [`driver`] that sends lines elsewhere, the shim also passes them to the monitor.
 
+mod attributes;
 mod driver;
 mod files;
 mod growth;
@@ -44,7 +45,7 @@ impl Container {
         if !self.has_json_log() {
             return Ok(None);
         }
-        Ok(Some(JsonLog { attributes: self.record.log_details()?, ..self.config().log.rotation()? }))
+        Ok(Some(JsonLog { attributes: self.log_details()?, ..self.config().log.rotation()? }))
     }
 
     /// A log that release 0.6.0 or earlier has begun is continued, so that it stays readable after a rollback.

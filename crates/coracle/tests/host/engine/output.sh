@@ -3,6 +3,14 @@ first_line() { c run --rm --name pipe busybox sh -c 'while :; do echo y; sleep 0
 exits 1 'write /dev/stdout: broken pipe' first_line
 c rm -f pipe
 
+# A container starts while its collector, which has a published port, does not listen yet. No line is lost.
+c run -d --name collector -p 24224:24224 busybox sleep 600
+c run -d --name early --network none --log-driver fluentd --log-opt fluentd-retry-wait=50ms busybox sh -c "echo order-17; $IDLE"
+exits 125 'failed to initialize logging' c run --rm --network none --log-driver fluentd --log-opt fluentd-address=:24225 busybox true
+c exec -d collector sh -c 'sleep 600 | nc -l -p 24224 > /received'
+eventually order-17 c exec collector strings /received
+c rm -f early collector
+
 # 80 MB, of which the last 64 to 66 MiB are kept.
 c run -d --name long --log-driver local busybox sh -c 'yes $(printf %09999d 0) | head -n 8000; echo last'
 prints 0 c wait long

@@ -75,7 +75,7 @@ pub(crate) fn logs(service: &Service, request: &mut Request, name: &str) -> Resu
     if !container.has_log() {
         return Err(Error::new(501, "configured logging driver does not support reading"));
     }
-    let details = query.flag("details").then(|| container.record.log_details()).transpose()?;
+    let details = query.flag("details").then(|| container.log_details()).transpose()?;
     let details = details
         .map(|pairs| form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish().replace('&', ","));
     let format =

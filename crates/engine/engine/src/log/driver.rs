@@ -20,7 +20,7 @@ use jiff::Timestamp;
 use self::address::Address;
 pub(crate) use self::forwarder::Forwarder;
 use self::queue::Limits;
-use crate::{LogConfig, Record, Result};
+use crate::{Container, LogConfig, Result};
 
 /// The default of `max-buffer-size`.
 const BUFFER_BYTES_DEFAULT: u64 = 1_000_000;
@@ -123,13 +123,14 @@ impl Driver {
 }
 
 impl Source {
-    fn of(record: &Record) -> Result<Self> {
+    fn of(container: &Container) -> Result<Self> {
+        let record = &container.record;
         Ok(Self {
             id: record.id.clone(),
             name: record.config.name.clone(),
             image: record.config.image.clone(),
-            tag: record.log_tag()?,
-            attributes: record.log_attributes(),
+            tag: container.log_tag()?,
+            attributes: container.log_attributes(),
             hostname: hostname(),
             pid: std::process::id(),
             run_id: crate::new_id()?,

@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use coracle_format::{Template, parse_size};
-use coracle_json::json;
+use coracle_format::parse_size;
 use coracle_runtime::standalone::JsonLog;
 use regex::Regex;
 
 use super::driver::Driver;
-use crate::names::short_id;
-use crate::{Error, LogConfig, Record, Result, parse};
+use crate::{Error, LogConfig, Result, parse};
 
 /// The drivers that do what they do in Docker.
 pub(crate) const DRIVERS: [&str; 5] = ["fluentd", "journald", "json-file", "local", "syslog"];
@@ -20,49 +18,6 @@ const BYTES_DEFAULT: u64 = 64 << 20;
 /// The rotation of `json-file` without any option. It is that of Docker's driver `local`.
 const JSON_FILE_BYTES_DEFAULT: u64 = 20 << 20;
 const JSON_FILES_DEFAULT: u64 = 5;
-
-impl Record {
-    /// Returns the tag, labels and variables that its log options select, which `docker logs --details` prints.
-    pub fn log_details(&self) -> Result<BTreeMap<String, String>> {
-        let mut details = self.log_attributes();
-        if self.config.log.text("tag").is_some() {
-            details.insert("tag".to_owned(), self.log_tag()?);
-        }
-        Ok(details)
-    }
-
-    /// Returns the labels and variables that its log options select.
-    pub(super) fn log_attributes(&self) -> BTreeMap<String, String> {
-        let config = &self.config;
-        let labels = config.labels.iter().map(|(name, value)| ("labels", name.as_str(), value.as_str()));
-        let variables = config.environment.iter().filter_map(|entry| entry.split_once('='));
-
-        let mut attributes = BTreeMap::new();
-        for (kind, name, value) in labels.chain(variables.map(|(name, value)| ("env", name, value))) {
-            let is_listed = config.log.text(kind).is_some_and(|list| list.split(',').any(|listed| listed == name));
-            let pattern = config.log.text(&format!("{kind}-regex")).and_then(|pattern| Regex::new(pattern).ok());
-            if is_listed || pattern.is_some_and(|pattern| pattern.is_match(name)) {
-                attributes.insert(name.to_owned(), value.to_owned());
-            }
-        }
-        attributes
-    }
-
-    /// Renders the option `tag`. Source: Docker's `logger.Info`.
-    pub(super) fn log_tag(&self) -> Result<String> {
-        let config = &self.config;
-        let fields = json!({
-            "ID": short_id(&self.id), "FullID": self.id, "Name": config.name, "DaemonName": "docker",
-            "ImageID": short_id(&self.image_id), "ImageFullID": self.image_id,
-            "ImageName": config.image, "Command": config.arguments().join(" "), "Hostname": super::driver::hostname(),
-            "ContainerID": self.id, "ContainerName": format!("/{}", config.name), "ContainerLabels": config.labels,
-            "ContainerImageID": self.image_id, "ContainerImageName": config.image, "ContainerEnv": config.environment,
-        });
-        let template = Template::parse(config.log.text("tag").unwrap_or("{{.ID}}"));
-        let tag = template.and_then(|template| template.render(&fields));
-        tag.map_err(|error| Error::Invalid(format!("invalid log tag: {error}")))
-    }
-}
 
 impl LogConfig {
     pub(crate) fn is_json_file(&self) -> bool {
@@ -153,7 +108,9 @@ pub(crate) fn warning(config: &LogConfig) -> Option<String> {
         _ if config.text("mode") == Some("non-blocking") => &["cache-compress", "compress"],
         _ => &["cache-compress", "compress", "max-buffer-size"],
     };
-    let idle: Vec<_> = idle.iter().copied().filter(|key| config.options.contains_key(*key)).collect();
+    let has_tls = config.text("syslog-address").is_some_and(|address| address.starts_with("tcp+tls://"));
+    let is_idle = |key: &&str| idle.contains(key) || (key.starts_with("syslog-tls-") && !has_tls);
+    let idle: Vec<_> = config.options.keys().map(String::as_str).filter(is_idle).collect();
     (!idle.is_empty()).then(|| format!("these log options have no effect: {}", idle.join(", ")))
 }
 
@@ -206,11 +163,19 @@ mod tests {
             "syslog syslog-address=host:514",
             "syslog syslog-address=tcp://host:65536",
             "syslog syslog-facility=24",
-            "syslog syslog-address=tcp://host syslog-tls-ca-cert=/ca",
+            "syslog syslog-address=tcp+tls://host syslog-tls-cert=/certificate",
             "fluentd fluentd-address=udp://host",
             "fluentd fluentd-retry-wait=-1s",
         ] {
             assert!(validate(&config(text)).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn tls_options_without_tls_only_get_a_warning() {
+        let plain = config("syslog syslog-address=udp://host syslog-tls-ca-cert=ca");
+        assert!(validate(&plain).is_ok());
+        assert_eq!(warning(&plain).unwrap(), "these log options have no effect: syslog-tls-ca-cert");
+        assert_eq!(warning(&config("syslog syslog-address=tcp+tls://host syslog-tls-ca-cert=/ca")), None);
     }
 }

@@ -13,8 +13,8 @@ use tokio::sync::{Notify, oneshot};
 
 use super::connection::Connection;
 use super::queue::Queue;
-use super::{Driver, Line, Part, Source};
-use crate::{Container, Engine, Error, LogRecord, Result};
+use super::{Address, Driver, Line, Part, Source};
+use crate::{Container, Engine, Error, LogRecord, PortBinding, Protocol, Result};
 
 /// After the container's exit, the receiver gets this long for each remaining line, and for all of them.
 const STALL_TIME_MAX: Duration = Duration::from_secs(10);
@@ -43,19 +43,23 @@ impl Forwarder {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context(operation)?;
         let mut connection = None;
         if !driver.is_async {
-            let opened = runtime.block_on(Connection::open(&driver.address)).map_err(|error| {
-                let name = &config.driver;
-                Error::Failed(format!(
-                    "failed to initialize logging driver {name}: connect to {}: {error}",
-                    driver.address
-                ))
-            })?;
-            connection = Some((opened, Instant::now()));
+            match runtime.block_on(Connection::open(&driver.address)) {
+                Ok(opened) => connection = Some((opened, Instant::now())),
+                // Docker's proxy accepts connections to a published port before the container listens, and Compose files
+                // rely on that.
+                Err(_) if runtime.block_on(is_published(engine, &driver.address)) => {}
+                Err(error) => {
+                    let name = &config.driver;
+                    let address = &driver.address;
+                    let message = format!("failed to initialize logging driver {name}: connect to {address}: {error}");
+                    return Err(Error::Failed(message));
+                }
+            }
         }
 
         let (writer, reader) = runtime.block_on(async { pipe::pipe() }).context(operation)?;
         let writer = writer.into_nonblocking_fd().context(operation)?;
-        let source = Source::of(&container.record)?;
+        let source = Source::of(container)?;
         let work = Work { engine: engine.clone(), driver, source, state: State::default() };
         let (running, exited) = oneshot::channel();
         let run = move || runtime.block_on(work.run(reader, connection, exited));
@@ -69,6 +73,22 @@ impl Forwarder {
         // A panic has been logged.
         self.thread.join().ok();
     }
+}
+
+/// Returns whether the address is a TCP port that a running container publishes on this host.
+async fn is_published(engine: &Engine, address: &Address) -> bool {
+    let Address::Tcp(host, port) = address else { return false };
+    let Ok(mut addresses) = coracle_resolve::lookup(host).await else { return false };
+    // Only an address of this host can be bound.
+    addresses.retain(|ip| std::net::UdpSocket::bind((*ip, 0)).is_ok());
+
+    let is_receiver = |binding: &PortBinding| {
+        let has_address = addresses.iter().any(|ip| binding.host_ip.is_unspecified() || binding.host_ip == *ip);
+        binding.protocol == Protocol::Tcp && binding.host_port == *port && has_address
+    };
+    let records = engine.records().unwrap_or_default();
+    let mut containers = records.iter().filter_map(|record| engine.linked_container(&record.id).ok());
+    containers.any(|container| container.status.phase.is_active() && container.status.ports.iter().any(is_receiver))
 }
 
 /// A connection and when it was opened.

@@ -40,11 +40,8 @@ struct Syslog {
 pub(super) fn driver(config: &LogConfig) -> Result<Driver> {
     let address = config.parsed("syslog-address", |url| Address::parse(url, &SCHEMES, PORT))?;
     let mut address = address.unwrap_or_else(|| Address::Unix(LOCAL_SOCKETS.map(PathBuf::from).into()));
-    let wanted = tls(config)?;
-    if let Address::Tls(_, _, tls) = &mut address {
-        *tls = wanted;
-    } else if wanted.ca_file.is_some() || wanted.identity.is_some() {
-        return Err(Error::Invalid("the log options syslog-tls-* need a syslog-address with tcp+tls://".to_owned()));
+    if let Address::Tls(_, _, settings) = &mut address {
+        *settings = tls(config)?;
     }
 
     let facility = config.parsed("syslog-facility", |text| {
