@@ -46,6 +46,12 @@ pub(crate) fn version(_: &Service, _: &mut Request, _: &str) -> Result<Response>
 
 pub(crate) fn info(service: &Service, _: &mut Request, _: &str) -> Result<Response> {
     let mut info = service.engine.info()?;
+    // Clients ask for this before all else, so an invalid file must fail only the pulls.
+    let saved = images::config(service)?;
+    let (registries, warnings) = match saved.with_config_file() {
+        Ok(registries) => (registries, None),
+        Err(error) => (saved, Some([format!("WARNING: pulls and pushes fail: {error}")])),
+    };
     let for_clients = json!({
         "ServerVersion": SERVER_VERSION,
         // Clients look for `volumes` and `containers` there.
@@ -57,7 +63,8 @@ pub(crate) fn info(service: &Service, _: &mut Request, _: &str) -> Result<Respon
         "ExperimentalBuild": false,
         "LiveRestoreEnabled": true,
         "IndexServerAddress": "https://index.docker.io/v1/",
-        "RegistryConfig": registry_config(&images::config(service)?.with_config_file()?),
+        "RegistryConfig": registry_config(&registries),
+        "Warnings": warnings,
         "Labels": [],
     });
     set_fields(&mut info, &for_clients);

@@ -47,7 +47,7 @@ impl ProxyFlags {
             data_dir: self.dir.data_dir()?,
             node_name: self.node.node_name()?,
             cluster_cidrs: self.cluster_cidr,
-            backend: self.mode.backend()?,
+            backend: self.mode.without_idle_scheduler().backend()?,
             redirectable_ports: self.redirect.allow_redirect,
             healthz: socket_address("--healthz-bind-address", &self.healthz_bind_address, ports::PROXY_HEALTH)?,
             metrics: socket_address("--metrics-bind-address", &self.metrics_bind_address, ports::PROXY_METRICS)?,
