@@ -4,6 +4,7 @@
 
 mod documents;
 mod repair;
+mod spaces;
 mod typed;
 mod write;
 
@@ -15,6 +16,7 @@ use base64::Engine;
 use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, Span, StrInput, Tag};
 
 pub use self::documents::{documents, without_empty_documents};
+pub use self::spaces::misplaced_no_break_space;
 pub use self::typed::{DecodeError, from_str};
 pub use self::write::{to_yaml, to_yaml_unfolded};
 use crate::{Map, Value, go_quote};
@@ -112,7 +114,10 @@ pub fn all(text: &str) -> Result<Vec<Value>, Error> {
 /// Runs `read`, and retries on repaired text if the parser rejects syntax that upstream accepts.
 fn read<T>(text: &str, repair_work_max: usize, read: impl Fn(&str) -> Result<T, Error>) -> Result<T, Error> {
     let retry = |error| repair::repaired(text, repair_work_max).map_or(Err(error), |text| read(&text));
-    read(text).or_else(retry)
+    read(text).or_else(retry).map_err(|error| match misplaced_no_break_space(text) {
+        Some(cause) => Error(format!("{error}; {cause}")),
+        None => error,
+    })
 }
 
 /// The content of a YAML node.

@@ -49,6 +49,14 @@ pub fn is_of_other_tool(text: &str) -> bool {
 
 /// Parses and checks the keys of all commands. `path` must be absolute.
 pub fn parse(text: &str, path: &Path) -> Result<Content> {
+    parse_keys(text, path).map_err(|error| match yaml::misplaced_no_break_space(text) {
+        // A syntax error names the cause itself.
+        Some(cause) if !error.is::<yaml::Error>() => anyhow!("{error:#}; {cause}"),
+        _ => error,
+    })
+}
+
+fn parse_keys(text: &str, path: &Path) -> Result<Content> {
     let name = path.display();
     let mut documents = yaml::documents(text);
     let Some(first) = documents.next() else { return Ok(Content::default()) };

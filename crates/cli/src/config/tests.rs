@@ -98,6 +98,7 @@ fn flags_win() {
 fn mistakes_name_their_line() {
     for (content, message) in [
         ("demo: true\n\nmax-pod: 5", r#"DIR/config.yaml:3: unknown key "max-pod": the nearest is "max-pods""#),
+        ("node-name:\u{a0}a", "line 1 has a no-break space"),
         ("---\n---\nnodeName: a", r#":3: unknown key "nodeName": the nearest is "node-name""#),
         ("--data_dir: /a", r#"the nearest is "data-dir""#),
         ("\nmax-pods: many", r#":2: max-pods: invalid value "many": invalid digit"#),

@@ -39,6 +39,7 @@ pub use booleans::retry_with_boolean_values;
 pub use network::Command as NetworkCommand;
 pub use service::socket_path;
 pub use unsupported::unsupported_flag_message;
+use unsupported::with_tip_for_clusters;
 
 /// The exit code when the engine, rather than the container's program, has failed.
 const ENGINE_ERROR_CODE: u8 = 125;
@@ -197,11 +198,12 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
         Ok(Selected::Own(command)) => run(*command),
         Ok(Selected::Network(command)) => command.run().inspect_err(report).unwrap_or(ExitCode::FAILURE),
         Err(error) => {
+            let code = if error.use_stderr() { ExitCode::from(ENGINE_ERROR_CODE) } else { ExitCode::SUCCESS };
             match unsupported_flag_message(arguments, &error) {
                 Some(message) => report(&anyhow::anyhow!(message)),
-                None => drop(error.print()),
+                None => drop(with_tip_for_clusters(arguments, error).print()),
             }
-            if error.use_stderr() { ExitCode::from(ENGINE_ERROR_CODE) } else { ExitCode::SUCCESS }
+            code
         }
     })
 }

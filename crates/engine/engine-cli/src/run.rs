@@ -169,6 +169,10 @@ fn find_image(
 ) -> Result<ImageRecord> {
     match (images.resolve(name), pull) {
         (_, Pull::Always) => {}
+        (Err(coracle_image::Error::NotFound(_)), _) if name == "cluster" => anyhow::bail!(
+            "this command makes a container: `coracle up --name NAME --detach` creates a cluster. For an image of that name, \
+             write cluster:latest"
+        ),
         (Ok(local), Pull::Missing) if platform.is_some_and(|platform| !images.suits(&local, platform)) => {}
         (Err(coracle_image::Error::NotFound(_)), Pull::Missing) if is_quiet => {}
         (Err(coracle_image::Error::NotFound(_)), Pull::Missing) => {

@@ -192,10 +192,24 @@ fn parse_each(text: &str, origin: &str) -> Vec<Result<Document>> {
         Err(error) => (yaml::documents(text).map_while(|text| yaml::all(&text).ok()).flatten().collect(), Some(error)),
     };
 
+    // Such a space is a part of the key that it seems to indent, and the API server would name only that key.
+    if let Some(cause) = yaml::misplaced_no_break_space(text)
+        && values.iter().any(has_no_break_space_in_key)
+    {
+        eprintln!("Warning: {origin}: {cause}");
+    }
+
     let mut objects = Vec::new();
     values.into_iter().filter(|value| !value.is_null()).for_each(|value| flatten(value, &mut objects));
     let documents = objects.into_iter().map(|object| Ok(Document { object, origin: origin.to_owned() }));
     documents.chain(error.map(|error| Err(anyhow!("error parsing {origin}: {error}")))).collect()
+}
+
+fn has_no_break_space_in_key(value: &Value) -> bool {
+    match value.as_object() {
+        Some(fields) => fields.iter().any(|(key, value)| key.contains('\u{a0}') || has_no_break_space_in_key(value)),
+        None => value.items().iter().any(has_no_break_space_in_key),
+    }
 }
 
 fn flatten(value: Value, objects: &mut Vec<Value>) {

@@ -3,6 +3,10 @@ first_line() { c run --rm --name pipe busybox sh -c 'while :; do echo y; sleep 0
 exits 1 'write /dev/stdout: broken pipe' first_line
 c rm -f pipe
 
+# Users of kind and minikube mean a cluster.
+exits 125 'coracle up --name' c create cluster --name dev
+exits 125 'coracle cluster stop NAME' "$CORACLE" stop
+
 # A container starts while its collector, which has a published port, does not listen yet. No line is lost.
 c run -d --name collector -p 24224:24224 busybox sleep 600
 c run -d --name early --network none --log-driver fluentd --log-opt fluentd-retry-wait=50ms busybox sh -c "echo order-17; $IDLE"
