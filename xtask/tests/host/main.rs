@@ -1,6 +1,7 @@
 //! The packages of `cargo xtask dist`. These tests need cc, readelf, dpkg-deb, rpm, tar and gzip.
 
 mod runner;
+mod selection;
 mod suites;
 
 use std::path::Path;
