@@ -2,14 +2,15 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_api_meta::{GroupVersion, Gvr, Value};
+use coracle_api_meta::{GroupVersion, Gvr, Value, reason};
 use coracle_api_types::catalogue::find_kind;
 use coracle_client::{
     Client, DeleteParams, DynamicApi, Error, EventRecorder, Patch, PatchParams, Preconditions, WriteParams,
 };
-use coracle_plan_core::{Action, EventPlan, ObjectRef, Plan, PlannedPatch, Report, Target};
+use coracle_plan_core::{Action, EventPlan, ObjectRef, Plan, PlannedPatch, Progress, Report, Target};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -17,13 +18,7 @@ use serde::Deserialize;
 
 use crate::Caches;
 
-/// Initial number of concurrent creates; doubles after each successful batch. Source: `SlowStartInitialBatchSize`.
-const BATCH_FIRST: usize = 1;
-const BATCH_MAX: usize = 64;
-/// Maximum number of concurrent deletes.
-const DELETES_MAX: usize = 64;
-
-/// Why a plan ended early.
+/// Why a reconcile failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     /// `create`, `update`, `patch`, `delete`, `post` or `read`.
@@ -34,6 +29,8 @@ pub struct Failure {
     pub message: String,
     /// Status reason, empty when the server was not reached.
     pub reason: String,
+    /// The requeue that the failed plan asked for. The retry comes no later.
+    pub requeue_after: Option<Duration>,
 }
 
 impl fmt::Display for Failure {
@@ -49,7 +46,7 @@ impl Failure {
     #[must_use]
     pub fn new(verb: &'static str, resource: &str, error: &Error) -> Self {
         let reason = error.status().map(|status| status.reason.clone()).unwrap_or_default();
-        Self { verb, resource: resource.to_owned(), message: error.with_causes(), reason }
+        Self { verb, resource: resource.to_owned(), message: error.with_causes(), reason, requeue_after: None }
     }
 
     /// Creates a failure from a read error.
@@ -101,50 +98,39 @@ impl PlanExecutor {
         &self.client
     }
 
-    /// Executes a plan up to its first failure, then waits for the caches to reflect its writes.
+    /// Executes all actions that do not depend on a failed one, then waits for the caches to reflect the writes.
+    ///
+    /// Returns the first failure. A conflict gives way to any other, which says more.
     #[coracle_tasks::boxed]
     pub async fn execute(&self, plan: &Plan) -> Result<(), Failure> {
         let mut latest: Vec<(Gvr, u64)> = Vec::new();
-        let mut result = Ok(());
-        let mut rest = plan.actions.as_slice();
-        while let Some(first) = rest.first() {
-            let group = match first {
-                Action::Create { .. } | Action::Delete { .. } => batch_len(rest),
-                _ => 1,
-            };
-            let (now, later) = rest.split_at(group);
-            rest = later;
-            result = self.group(now, &mut latest).await;
-            if result.is_err() {
+        let mut failures = Vec::new();
+        let mut progress = Progress::default();
+        loop {
+            let batch = progress.next_batch(plan);
+            if batch.is_empty() {
                 break;
             }
+            let outcomes = join_all(batch.iter().map(|&position| self.execute_action(&plan.actions()[position]))).await;
+            for (position, outcome) in batch.into_iter().zip(outcomes) {
+                match outcome {
+                    Ok(Some((gvr, version))) => record_version(&mut latest, gvr, version),
+                    Ok(None) => {}
+                    Err(failure) => {
+                        progress.fail(position);
+                        failures.push(failure);
+                    }
+                }
+            }
         }
+
         for (gvr, version) in latest {
             self.caches.wait_version(&gvr, version).await;
         }
-        result
-    }
-
-    async fn group(&self, actions: &[Action], latest: &mut Vec<(Gvr, u64)>) -> Result<(), Failure> {
-        let mut size = if matches!(actions.first(), Some(Action::Create { .. })) { BATCH_FIRST } else { DELETES_MAX };
-        let mut rest = actions;
-        while !rest.is_empty() {
-            let (batch, later) = rest.split_at(size.min(rest.len()));
-            rest = later;
-            size = (size * 2).min(BATCH_MAX);
-            let mut failed = None;
-            for outcome in join_all(batch.iter().map(|action| self.execute_action(action))).await {
-                match outcome {
-                    Ok(Some((gvr, version))) => record_version(latest, gvr, version),
-                    Ok(None) => {}
-                    Err(failure) => failed = failed.or(Some(failure)),
-                }
-            }
-            if let Some(failure) = failed {
-                return Err(failure);
-            }
+        match failures.into_iter().min_by_key(|failure| failure.reason == reason::CONFLICT) {
+            Some(failure) => Err(Failure { requeue_after: plan.requeue_after, ..failure }),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Executes one action and returns the resource version written.
@@ -218,7 +204,7 @@ impl PlanExecutor {
             return Ok(());
         }
         let message = format!("{} {} is deleted or terminating and cannot adopt", owner.kind, owner.name);
-        Err(Failure { verb: "adopt for", resource: gvr.resource, message, reason: String::new() })
+        Err(Failure { verb: "adopt for", resource: gvr.resource, message, reason: String::new(), requeue_after: None })
     }
 
     fn api(&self, target: &Target) -> DynamicApi {
@@ -318,19 +304,6 @@ fn record_version(latest: &mut Vec<(Gvr, u64)>, gvr: Gvr, version: u64) {
         Some((_, highest)) => *highest = version.max(*highest),
         None => latest.push((gvr, version)),
     }
-}
-
-/// Counts the leading actions that have the same verb and resource.
-fn batch_len(actions: &[Action]) -> usize {
-    fn verb(action: &Action) -> Option<(&'static str, &Gvr)> {
-        match action {
-            Action::Create { gvr, .. } => Some(("create", gvr)),
-            Action::Delete { target, .. } => Some(("delete", &target.gvr)),
-            _ => None,
-        }
-    }
-    let first = actions.first().and_then(verb);
-    actions.iter().take_while(|action| verb(action) == first).count()
 }
 
 #[cfg(test)]

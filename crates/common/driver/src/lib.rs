@@ -2,8 +2,8 @@
 //!
 //! Each key is processed by one worker at a time; changes that arrive meanwhile requeue it once. A plan is complete
 //! when the [`Caches`] reflect its writes, so the next plan for the key never sees older state; this replaces
-//! upstream's expectations. Failures are retried with per-key exponential backoff and passed to the next plan. This
-//! crate has no controller-specific logic.
+//! upstream's expectations. A failed action stops only those that depend on it. The key is retried with exponential
+//! backoff, and the next plan gets the failure. This crate has no controller-specific logic.
 //!
 //! Namespaces take turns at the workers. A key whose reconcile panics or exceeds its budget is set aside.
 //!

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::set_aside::SetAside;
 use crate::turns::Turns;
 
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1000));
+pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1000));
 /// How often a queue with delayed keys looks for a jump of the wall clock.
 const JUMP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The smallest change of the wall clock against the steady one that counts as a jump.
@@ -68,6 +68,7 @@ struct State<K> {
     /// The waiting keys that `paced` does not delay.
     urgent: HashSet<K>,
     failures: HashMap<K, u32>,
+    retry_delay_max: Duration,
     /// How far the wall clock was ahead of the steady one after its last jump.
     clock_offset: SignedDuration,
     counts: Counts<K>,
@@ -151,6 +152,7 @@ impl<K: Clone + Eq + Hash + 'static> Queue<K> {
             paced: HashMap::new(),
             urgent: HashSet::new(),
             failures: HashMap::new(),
+            retry_delay_max: BACKOFF.max,
             counts: Counts::new(),
         };
         Self {
@@ -226,6 +228,11 @@ impl<K: Clone + Eq + Hash + 'static> Queue<K> {
         self.shared.wake.notify_one();
     }
 
+    /// Lowers the longest delay of [`Self::retry`], which is 1,000 s by default.
+    pub fn limit_retry_delay(&self, max: Duration) {
+        self.state().retry_delay_max = max;
+    }
+
     /// Records a failure and requeues the key with exponential backoff.
     pub fn retry(&self, key: K) -> Duration {
         let delay = {
@@ -233,7 +240,7 @@ impl<K: Clone + Eq + Hash + 'static> Queue<K> {
             state.counts.retries += 1;
             let failures = state.failures.entry(key.clone()).or_default();
             *failures = failures.saturating_add(1);
-            BACKOFF.delay(*failures)
+            BACKOFF.delay(*failures).min(state.retry_delay_max)
         };
         self.add_after(key, delay);
         delay

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::queue::namespace_of;
+use crate::queue::{BACKOFF, namespace_of};
 use crate::set_aside::RETRY_AFTER;
 use crate::{Failure, PlanExecutor, Queue};
 
@@ -179,8 +179,12 @@ impl<K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static> Worker<K> {
                 } else {
                     tracing::debug!(controller, %key, %failure, "reconcile failed; retrying");
                 }
-                failures().insert(key.clone(), (failure, since));
+
+                // Each change of the object causes another failure, so the count alone would soon give the longest delay.
+                let delay_max = since.elapsed().min(failure.requeue_after.unwrap_or(Duration::MAX));
+                self.queue.add_after(key.clone(), delay_max + BACKOFF.first);
                 self.queue.retry(key.clone());
+                failures().insert(key, (failure, since));
             }
         }
     }
@@ -253,5 +257,50 @@ mod tests {
 
         tokio::time::advance(RETRY_AFTER).await;
         assert!(is_reconciled("panic").await);
+    }
+
+    /// Always fails, with this requeue, and passes on the time of each attempt.
+    struct Refused(Option<Duration>, mpsc::UnboundedSender<Instant>);
+
+    #[async_trait]
+    impl Reconcile for Refused {
+        type Key = &'static str;
+
+        fn name(&self) -> &str {
+            "refused"
+        }
+
+        async fn reconcile(&self, _: Request<&'static str>) -> Result<Option<Duration>, Failure> {
+            self.1.send(Instant::now()).expect("the test is running");
+            Err(Failure {
+                requeue_after: self.0,
+                ..Failure::read("pods", &coracle_client::Error::Config(String::new()))
+            })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_is_no_later_than_the_timer_the_limit_and_the_age_of_the_failure() {
+        for (timer, limit, has_changes, expected) in
+            [(None, 1000, false, 1000), (Some(45), 1000, false, 45), (None, 60, false, 60), (None, 1000, true, 0)]
+        {
+            let queue = Queue::with_clock(Clock::simulated(Timestamp::UNIX_EPOCH));
+            queue.limit_retry_delay(Duration::from_secs(limit));
+            let (sender, mut attempts) = mpsc::unbounded_channel();
+            let stop = CancellationToken::new();
+            let running =
+                tokio::spawn(run(Refused(timer.map(Duration::from_secs), sender), queue.clone(), 1, stop.clone()));
+
+            let mut last = Instant::now();
+            for attempt in 0..30 {
+                if has_changes || attempt == 0 {
+                    queue.add("a");
+                }
+                last = attempts.recv().await.expect("an attempt");
+            }
+            assert_eq!((attempts.recv().await.expect("an attempt") - last).as_secs(), expected);
+            stop.cancel();
+            running.await.expect("no panic");
+        }
     }
 }

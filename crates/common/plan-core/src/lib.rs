@@ -12,6 +12,7 @@ pub mod node;
 pub mod owner;
 mod plan;
 pub mod pod;
+mod progress;
 pub mod rng;
 pub mod select;
 pub mod size;
@@ -21,6 +22,7 @@ pub mod volume;
 use coracle_well_known::names;
 
 pub use plan::{Action, EventKind, EventPlan, Explanation, ObjectRef, Plan, PlannedPatch, Propagation, Report, Target};
+pub use progress::Progress;
 
 /// Marks the nodes of `up --simulated-nodes`, which have no network and no kubelet API.
 pub const SIMULATED_NODE_LABEL: &str = names::SIMULATED;

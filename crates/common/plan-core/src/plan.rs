@@ -1,6 +1,7 @@
 //! Plans: the output of a planner.
 
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use coracle_api_meta::{Gvr, ObjectKey, Value};
@@ -9,11 +10,16 @@ use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerRefe
 
 use crate::size::charged;
 
-/// Actions to execute in order, and when to requeue even if nothing changes.
+/// Actions to execute, what depends on what, and when to requeue even if nothing changes.
+///
+/// A failed action stops only those that depend on it. [`Self::push`] and [`Self::then`] add what depends on all earlier
+/// actions, and [`Self::push_independent`] and [`Self::join`] add what depends on none of them.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
     /// The API calls and Events, in order.
-    pub actions: Vec<Action>,
+    actions: Vec<Action>,
+    /// For each action, the positions of the earlier ones that must have succeeded.
+    dependencies: Vec<Range<usize>>,
     /// With `None`, only a change causes the next reconcile.
     pub requeue_after: Option<Duration>,
     /// The reasons for the actions, or for having none.
@@ -38,8 +44,7 @@ pub struct Target {
     pub key: ObjectKey,
 }
 
-/// One API call. Consecutive creates of one resource may run in growing batches and consecutive deletes concurrently;
-/// everything else runs in order. The first failure ends the plan.
+/// One API call, or an Event.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Creates an object.
@@ -393,9 +398,56 @@ impl Plan {
         Self::default()
     }
 
-    /// Appends an action, which runs after the earlier ones.
+    /// The plan of actions that do not depend on each other.
+    pub fn independent(actions: impl IntoIterator<Item = Action>) -> Self {
+        let actions = Vec::from_iter(actions);
+        Self { dependencies: vec![0..0; actions.len()], actions, ..Self::default() }
+    }
+
+    /// Returns the API calls and Events, in the order in which they start.
+    #[must_use]
+    pub fn actions(&self) -> &[Action] {
+        &self.actions
+    }
+
+    /// Appends an action that runs only if all earlier ones have succeeded.
     pub fn push(&mut self, action: Action) {
+        self.dependencies.push(0..self.actions.len());
         self.actions.push(action);
+    }
+
+    /// Appends an action that runs whatever becomes of the earlier ones.
+    pub fn push_independent(&mut self, action: Action) {
+        self.dependencies.push(0..0);
+        self.actions.push(action);
+    }
+
+    /// Appends a plan whose actions run only if all earlier ones have succeeded. Its requeue applies in any case.
+    pub fn then(&mut self, next: Self) {
+        self.append(next, &(0..self.actions.len()));
+    }
+
+    /// Appends a plan whose actions run whatever becomes of the earlier ones.
+    pub fn join(&mut self, other: Self) {
+        self.append(other, &(0..0));
+    }
+
+    /// The actions of `other` that depend on nothing get `dependencies`, and pass them on to the rest.
+    fn append(&mut self, other: Self, dependencies: &Range<usize>) {
+        let offset = self.actions.len();
+        let moved = |own: Range<usize>| {
+            if own.is_empty() { dependencies.clone() } else { own.start + offset..own.end + offset }
+        };
+        self.dependencies.extend(other.dependencies.into_iter().map(moved));
+        self.actions.extend(other.actions);
+        self.why.extend(other.why);
+        if let Some(after) = other.requeue_after {
+            self.requeue(after);
+        }
+    }
+
+    pub(crate) fn dependencies(&self, position: usize) -> Range<usize> {
+        self.dependencies[position].clone()
     }
 
     /// Records a decision and its reason. It adds no action.
@@ -415,9 +467,10 @@ impl Plan {
     }
 }
 
+/// Each action depends on those before it.
 impl From<Vec<Action>> for Plan {
     fn from(actions: Vec<Action>) -> Self {
-        Self { actions, ..Self::default() }
+        Self { dependencies: (0..actions.len()).map(|position| 0..position).collect(), actions, ..Self::default() }
     }
 }
 

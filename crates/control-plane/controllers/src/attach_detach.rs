@@ -42,6 +42,7 @@ pub fn start(context: &Context) {
         caches.add(&controller.informers.nodes);
         let executor = PlanExecutor::new(&(clients.account)(NAME), NAME, Arc::new(caches));
         let queue = Queue::new();
+        queue.limit_retry_delay(crate::retry::ATTACHMENTS);
         controller.watch(&tasks, &stop, &queue);
         let plan = move |request: &Request<VolumeId>| controller.plan(request);
         // One worker, because the volumes of a node share its status.

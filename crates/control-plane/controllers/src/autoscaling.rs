@@ -12,6 +12,7 @@ use coracle_client::{Client, ClusterVersion, DynamicApi, Error, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Queue, Reconcile, Request, enqueue_mapped};
 use coracle_plan_controllers::autoscaling::{self, PodUsage, Sample, Scale, ScaleHistory, View};
 use coracle_plan_core::{Target, select};
+use coracle_tasks::locked;
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalPodAutoscaler, MetricIdentifier};
 use k8s_openapi::api::core::v1::Pod;
@@ -42,6 +43,7 @@ pub fn start(context: &Context) {
         client: context.executor(NAME).client().clone(),
         informers: context.informers.clone(),
         histories: Mutex::default(),
+        selectors: Mutex::default(),
         settings: context.config.settings.autoscalers,
         version: context.version.clone(),
     };
@@ -53,6 +55,8 @@ struct Scaler {
     client: Client,
     informers: Informers,
     histories: Mutex<HashMap<ObjectKey, ScaleHistory>>,
+    /// The selector of each autoscaler's target.
+    selectors: Mutex<BTreeMap<ObjectKey, LabelSelector>>,
     settings: autoscaling::Settings,
     version: ClusterVersion,
 }
@@ -68,6 +72,7 @@ impl Reconcile for Scaler {
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let Some(scaler) = self.informers.autoscalers.get_key(&request.key) else {
             self.histories.lock().unwrap_or_else(PoisonError::into_inner).remove(&request.key);
+            locked(&self.selectors).remove(&request.key);
             return Ok(None);
         };
         let history = self.histories.lock().unwrap_or_else(PoisonError::into_inner).get(&request.key).cloned();
@@ -83,17 +88,30 @@ impl Reconcile for Scaler {
             pods: &pods,
             usage,
             samples,
-            overlapping: self.overlapping(&scaler),
+            overlapping: self.overlapping(&request.key, &selector, &pods),
             history: history.unwrap_or_default(),
             steady: request.steady,
             settings: self.settings,
             version: self.version.get(),
         };
-        let (plan, history) = limited(Cost::OBJECT_MAX, || autoscaling::plan(&view, request.now));
+        let (plan, mut history) = limited(Cost::OBJECT_MAX, || autoscaling::plan(&view, request.now));
         let executed = self.executor.execute(&plan).await;
-        executed.inspect_err(|failure| self.executor.record(&failures::autoscaler(&scaler, failure, &plan)))?;
+        if let Err(failure) = &executed {
+            self.executor.record(&failures::autoscaler(&scaler, failure, &plan));
+            if failure.resource != HorizontalPodAutoscaler::PLURAL {
+                // The plan may have written the status before the scale.
+                let latest = self.informers.autoscalers.get_key(&request.key).unwrap_or_else(|| scaler.clone());
+                let view = View { scaler: &latest, ..view };
+                let report;
+                (report, history) =
+                    limited(Cost::OBJECT_MAX, || autoscaling::plan_refusal(&view, &failure.message, request.now));
+                if let Err(failure) = self.executor.execute(&report).await {
+                    self.executor.record(&failures::autoscaler(&scaler, &failure, &report));
+                }
+            }
+        }
         self.histories.lock().unwrap_or_else(PoisonError::into_inner).insert(request.key, history);
-        Ok(plan.requeue_after)
+        executed.map(|()| plan.requeue_after)
     }
 }
 
@@ -124,8 +142,9 @@ impl Scaler {
         {
             return Ok(Gvr::new("apps", "v1", *plural));
         }
-        let (all, _) = discovery::preferred(&self.client).await.map_err(|error| error_message(&error))?;
-        let found = all.into_iter().find(|resource| resource.gvr.group == group && resource.kind == target.kind);
+        let found = discovery::find_kind(&self.client, &escaped(&group), &target.kind)
+            .await
+            .map_err(|error| error_message(&error))?;
         found
             .map(|resource| resource.gvr)
             .ok_or_else(|| format!("no matches for kind {:?} in group {group:?}", target.kind))
@@ -138,18 +157,20 @@ impl Scaler {
         crate::indexes::selected(&self.informers.pods, namespace, &selector)
     }
 
-    fn overlapping(&self, scaler: &HorizontalPodAutoscaler) -> Vec<String> {
-        let all = self.informers.autoscalers.list_namespace(scaler.namespace());
-        let target = |autoscaler: &HorizontalPodAutoscaler| {
-            (autoscaler.spec.scale_target_ref.kind.clone(), autoscaler.spec.scale_target_ref.name.clone())
+    /// Records the autoscaler's selector, and returns all autoscalers that select one of its pods.
+    fn overlapping(&self, key: &ObjectKey, selector: &str, pods: &[Arc<Pod>]) -> Vec<String> {
+        let mut selectors = locked(&self.selectors);
+        match LabelSelector::parse(selector) {
+            Ok(parsed) if !selector.is_empty() => selectors.insert(key.clone(), parsed),
+            _ => selectors.remove(key),
         };
-        let mut overlapping: Vec<String> = all
-            .iter()
-            .filter(|other| target(other) == target(scaler))
-            .map(|other| ObjectKey::new(other.namespace(), other.name()).to_string())
-            .collect();
-        overlapping.sort();
-        overlapping
+
+        let near = selectors
+            .range(ObjectKey::new(&key.namespace, "")..)
+            .take_while(|(other, _)| other.namespace == key.namespace);
+        let selecting =
+            near.filter(|(_, selector)| pods.iter().any(|pod| select::matches(selector, pod.metadata.labels.as_ref())));
+        selecting.map(|(other, _)| other.to_string()).collect()
     }
 
     async fn usage(&self, namespace: &str, selector: &str) -> Result<Vec<PodUsage>, String> {
@@ -198,7 +219,7 @@ impl Scaler {
         let group = self.client.get_json(&format!("/apis/{CUSTOM_METRICS}")).await;
         let group = group.map_err(|_| format!("{prefix}: no custom metrics API ({CUSTOM_METRICS}) registered"))?;
         let version = group.pointer("/preferredVersion/version").and_then(Value::as_str).unwrap_or("v1beta1");
-        let gvr = Gvr::new(CUSTOM_METRICS, version, format!("{objects}/{}", metric.name));
+        let gvr = Gvr::new(CUSTOM_METRICS, version, format!("{objects}/{}", escaped(&metric.name)));
         let params = ListParams {
             label_selector: selector.to_owned(),
             metric_label_selector: labels_of(metric),
@@ -218,14 +239,15 @@ impl Scaler {
         let objects = if object.kind == "Namespace" {
             "metrics".to_owned()
         } else {
-            format!("{}/{}", self.resource(object).await?.group_resource(), object.name)
+            format!("{}/{}", self.resource(object).await?.group_resource(), escaped(&object.name))
         };
         let items = self.custom(namespace, &objects, "", metric).await?;
         items.first().and_then(value_of).map(Sample::Value).ok_or_else(|| "the metric has no value".to_owned())
     }
 
     async fn external(&self, namespace: &str, metric: &MetricIdentifier) -> Result<Sample, String> {
-        let gvr = Gvr::new("external.metrics.k8s.io", "v1beta1", metric.name.as_str());
+        // The metric takes the place of the resource, which client-go puts in lower case.
+        let gvr = Gvr::new("external.metrics.k8s.io", "v1beta1", escaped(&metric.name.to_lowercase()));
         let params = ListParams::default().labels(&labels_of(metric));
         let items = DynamicApi::namespaced(&self.client, &gvr, namespace).list(&params).await;
         let items = items
@@ -235,6 +257,18 @@ impl Scaler {
         }
         Ok(Sample::Value(items.iter().filter_map(value_of).fold(0, i64::saturating_add)))
     }
+}
+
+/// Percent-encodes a name from the spec as one segment of a path.
+fn escaped(name: &str) -> String {
+    let encode = |byte: u8| {
+        if byte.is_ascii_alphanumeric() || b"-._~:".contains(&byte) {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
+    };
+    name.bytes().map(encode).collect()
 }
 
 fn labels_of(metric: &MetricIdentifier) -> String {
@@ -295,5 +329,51 @@ mod tests {
     fn parses_go_durations() {
         let millis = |text: &str| duration(text).as_millis();
         assert_eq!([millis("15s"), millis("1m15.5s"), millis("0s"), millis("?")], [15_000, 75_500, 0, 0]);
+    }
+
+    /// Serves discovery for one group, and records the paths of all requests.
+    struct Server(Arc<Mutex<Vec<String>>>);
+
+    #[async_trait]
+    impl coracle_client::Transport for Server {
+        async fn send(
+            &self,
+            request: http::Request<bytes::Bytes>,
+        ) -> Result<http::Response<coracle_client::Body>, coracle_client::TransportError> {
+            locked(&self.0).push(request.uri().path().to_owned());
+            let body = r#"{"preferredVersion": {"groupVersion": "a.test/v1"}, "resources": [{"name": "apps", "kind": "App"}]}"#;
+            Ok(http::Response::new(coracle_client::full_body(bytes::Bytes::from(body))))
+        }
+    }
+
+    #[tokio::test]
+    async fn finds_overlaps_and_resources_and_escapes_metric_names() {
+        let paths = Arc::default();
+        let client = Client::new(Arc::new(Server(Arc::clone(&paths))), "test");
+        let scaler = Scaler {
+            executor: PlanExecutor::new(&client, NAME, Arc::default()),
+            client,
+            informers: crate::fixtures::informers(&[]).await,
+            histories: Mutex::default(),
+            selectors: Mutex::default(),
+            settings: autoscaling::Settings::default(),
+            version: ClusterVersion::default(),
+        };
+
+        let pod = crate::fixtures::typed(&coracle_json::json!({"metadata": {"labels": {"a": "1", "b": "1"}}}));
+        let pods = [Arc::new(pod)];
+        for (name, selector, count) in [("x", "a=1", 1), ("y", "a=2", 1), ("z", "b=1", 2)] {
+            assert_eq!(scaler.overlapping(&ObjectKey::new("ns", name), selector, &pods).len(), count);
+        }
+
+        let target =
+            CrossVersionObjectReference { api_version: Some("a.test/v1".into()), kind: "App".into(), name: "a".into() };
+        assert_eq!(scaler.resource(&target).await, Ok(Gvr::new("a.test", "v1", "apps")));
+        let metric = MetricIdentifier { name: "Mail queue#2".into(), selector: None };
+        assert!(scaler.external("ns", &metric).await.is_err());
+        assert_eq!(
+            *locked(&paths),
+            ["/apis/a.test", "/apis/a.test/v1", "/apis/external.metrics.k8s.io/v1beta1/namespaces/ns/mail%20queue%232"]
+        );
     }
 }

@@ -122,6 +122,7 @@ impl Reconcile for Signer {
                     resource: "certificatesigningrequests".to_owned(),
                     message: error.to_string(),
                     reason: String::new(),
+                    requeue_after: None,
                 })?;
                 let mut signed = CertificateSigningRequest::clone(&csr);
                 signed.status.get_or_insert_default().certificate = Some(ByteString(certificate.into_bytes()));
@@ -242,7 +243,7 @@ impl Reconcile for TokenController {
         let account = self.informers.service_accounts.get(secret.namespace(), name);
         let ca_pem = self.ca.borrow().roots_pem.clone();
         let mut plan = plan_token(account.as_deref(), &secret, &self.key, &ca_pem);
-        if matches!(plan.actions.first(), Some(Action::Delete { .. })) {
+        if matches!(plan.actions().first(), Some(Action::Delete { .. })) {
             // A ServiceAccount created just before its Secret may not be in the cache yet.
             let accounts = Api::<ServiceAccount>::namespaced(self.executor.client(), secret.namespace());
             let account = accounts.get_opt(name).await.map_err(|error| Failure::read("serviceaccounts", &error))?;
@@ -290,12 +291,12 @@ fn start_bootstrap_signer(context: &Context) {
 
 /// Fills a token secret, or deletes it when its account is gone.
 fn plan_token(account: Option<&ServiceAccount>, secret: &Secret, key: &TokenKey, ca_pem: &str) -> Plan {
-    if secret.type_.as_deref() != Some(TOKEN_TYPE) || secret.is_deleting() {
+    if secret.type_.as_deref() != Some(TOKEN_TYPE) {
         return Plan::nothing();
     }
     let uid = secret.annotation(ACCOUNT_UID);
     let Some(account) = account.filter(|account| uid.is_none_or(|uid| uid == account.uid())) else {
-        return Plan::from(vec![Action::delete(secret)]);
+        return Plan::independent((!secret.is_deleting()).then(|| Action::delete(secret)));
     };
     let field_of = |field: &str| secret.data.as_ref().and_then(|data| data.get(field));
     let has = |field: &str| field_of(field).is_some_and(|value| !value.0.is_empty());
@@ -334,7 +335,7 @@ mod tests {
             secret.metadata.namespace = Some("d".to_owned());
             secret.data = Some([("token".to_owned(), ByteString(token.as_bytes().to_vec()))].into());
             let plan = plan_token(Some(&account), &secret, &key, "PEM");
-            let Some(Action::Update { object, .. }) = plan.actions.first() else { panic!("{plan:?}") };
+            let Some(Action::Update { object, .. }) = plan.actions().first() else { panic!("{plan:?}") };
             Secret::from_value(object).expect("a secret")
         };
         let token_of = |secret: &Secret| {
@@ -343,7 +344,7 @@ mod tests {
         };
         let older = filled("older");
         assert_eq!(token_of(&older), "older");
-        let changes = |ca_pem: &str| plan_token(Some(&account), &older, &key, ca_pem).actions.len();
+        let changes = |ca_pem: &str| plan_token(Some(&account), &older, &key, ca_pem).actions().len();
         assert_eq!((changes("PEM"), changes("another")), (0, 1));
         let token = token_of(&filled(""));
         let claims = coracle_pki::Jwt::parse(&token).expect("a token").claims().clone();

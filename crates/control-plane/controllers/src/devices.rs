@@ -68,7 +68,7 @@ fn start_pods(context: &Context) {
             resource_claim::plan_pod(&resource_claim::PodView { pod: &pod, claims: &claims, templates: &templates });
         if let Some(failure) = request.failure.as_ref().filter(|failure| failure.verb == "create") {
             let message = format!("create ResourceClaim: {}", failure.message);
-            plan.actions.insert(0, Action::event(&*pod, EventKind::Warning, resource_claim::FAILED_CREATION, message));
+            plan.push_independent(Action::event(&*pod, EventKind::Warning, resource_claim::FAILED_CREATION, message));
         }
         plan
     };
@@ -131,7 +131,7 @@ impl Reconcile for Releaser {
         }
         let plan = resource_claim::plan_claim(&claim, |name| pods.get(name).cloned());
         self.executor.execute(&plan).await?;
-        let is_status_written = matches!(plan.actions.first(), Some(Action::Update { subresource: "status", .. }));
+        let is_status_written = matches!(plan.actions().first(), Some(Action::Update { subresource: "status", .. }));
         if let Some(claim) = self.informers.resource_claims.get_key(&request.key).filter(|_| is_status_written) {
             self.executor.execute(&resource_claim::plan_finalizer(&claim)).await?;
         }

@@ -1,6 +1,6 @@
 //! API discovery.
 
-use coracle_api_meta::{GroupVersion, Gvr, Value};
+use coracle_api_meta::{GroupVersion, Gvr, ObjectExt as _, Value};
 use coracle_client::{Client, Result};
 
 /// A resource of the server, in its preferred version.
@@ -45,6 +45,29 @@ pub async fn preferred(client: &Client) -> Result<(Vec<Resource>, Vec<String>)> 
         }
     }
     Ok((resources, failed))
+}
+
+/// Looks for a kind in the versions of its group, the preferred one first.
+pub async fn find_kind(client: &Client, group: &str, kind: &str) -> Result<Option<Resource>> {
+    let versions = if group.is_empty() {
+        vec![GroupVersion::new("", "v1")]
+    } else {
+        let found = match client.get_json(&format!("/apis/{group}")).await {
+            Err(error) if error.is_not_found() => return Ok(None),
+            response => response?,
+        };
+        let listed = std::iter::once(&found["preferredVersion"]).chain(found["versions"].items());
+        listed.filter_map(|version| GroupVersion::parse(version["groupVersion"].as_str()?)).collect()
+    };
+
+    for version in versions {
+        let path = if group.is_empty() { "/api/v1".to_owned() } else { format!("/apis/{version}") };
+        let found = read(client, &path, &version).await?.into_iter().find(|resource| resource.kind == kind);
+        if found.is_some() {
+            return Ok(found);
+        }
+    }
+    Ok(None)
 }
 
 async fn read(client: &Client, path: &str, version: &GroupVersion) -> Result<Vec<Resource>> {

@@ -15,7 +15,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::indexes::{labeled, selected, services_near};
 use crate::informers::Informers;
-use crate::{Context, Controller, failures, pace};
+use crate::{Context, Controller, failures, pace, retry};
 
 pub fn start(context: &Context) {
     context.start(Controller::Endpoints, start_endpoints);
@@ -198,6 +198,7 @@ fn start_slices(context: &Context) {
 
 fn start_mirroring(context: &Context) {
     let queue = Queue::with_clock(context.config.clock.clone());
+    queue.limit_retry_delay(retry::MIRRORING);
     let informers = context.informers.clone();
     let period = context.config.settings.mirroring_batch_period;
     let addresses_max = context.config.settings.mirrored_addresses_max;

@@ -7,7 +7,7 @@ use coracle_plan_core::{Action, EventKind, EventPlan, ObjectRef, Plan};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::{Endpoints, Pod, Service};
 
-/// Starts `plan` with the event about the previous plan's failure. A stale cache is not worth an event.
+/// Adds to `plan` the event about the previous plan's failure. A stale cache is not worth an event.
 pub fn reported(
     mut plan: Plan,
     failure: Option<&Failure>,
@@ -16,7 +16,7 @@ pub fn reported(
     let failure =
         failure.filter(|failure| ![reason::CONFLICT, reason::ALREADY_EXISTS].contains(&failure.reason.as_str()));
     if let Some(event) = failure.and_then(|failure| event(failure, &plan)) {
-        plan.actions.insert(0, Action::Event(event));
+        plan.push_independent(Action::Event(event));
     }
     plan
 }
@@ -45,7 +45,7 @@ pub fn endpoints(service: &Service, current: Option<&Endpoints>, failure: &Failu
 
 /// `retry` still creates the PVC that failed. Source: `pkg/controller/volume/ephemeral`.
 pub fn ephemeral_volume(pod: &Pod, failure: &Failure, retry: &Plan) -> Option<EventPlan> {
-    let claim = retry.actions.iter().find_map(|action| match action {
+    let claim = retry.actions().iter().find_map(|action| match action {
         Action::Create { object, .. } => object.pointer("/metadata/name").and_then(Value::as_str),
         _ => None,
     })?;
@@ -56,7 +56,7 @@ pub fn ephemeral_volume(pod: &Pod, failure: &Failure, retry: &Plan) -> Option<Ev
 
 /// `failed` is the plan that failed. Source: `pkg/controller/podautoscaler`.
 pub fn autoscaler(scaler: &HorizontalPodAutoscaler, failure: &Failure, failed: &Plan) -> EventPlan {
-    let rescale = failed.actions.iter().find_map(|action| match action {
+    let rescale = failed.actions().iter().find_map(|action| match action {
         Action::Event(event) if event.reason == "SuccessfulRescale" => Some(&event.message),
         _ => None,
     });
@@ -83,7 +83,13 @@ mod tests {
     }
 
     fn failure(resource: &str, reason: &str) -> Failure {
-        Failure { verb: "update", resource: resource.into(), message: "denied".into(), reason: reason.into() }
+        Failure {
+            verb: "update",
+            resource: resource.into(),
+            message: "denied".into(),
+            reason: reason.into(),
+            requeue_after: None,
+        }
     }
 
     #[test]
@@ -118,7 +124,7 @@ mod tests {
     fn conflicts_are_not_reported() {
         let events = |reason: &str| {
             let event = |failure: &Failure, _: &Plan| Some(endpoint_slices(&named("s"), failure));
-            reported(Plan::nothing(), Some(&failure("endpointslices", reason)), event).actions.len()
+            reported(Plan::nothing(), Some(&failure("endpointslices", reason)), event).actions().len()
         };
         assert_eq!([events("Forbidden"), events(""), events("Conflict")], [1, 1, 0]);
     }

@@ -29,6 +29,7 @@ mod nodes;
 mod pace;
 mod pod_times;
 mod policy;
+mod retry;
 mod selection;
 mod sets;
 mod settings;

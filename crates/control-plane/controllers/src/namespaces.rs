@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 
 use crate::discovery::{self, Resource};
 use crate::informers::Informers;
-use crate::{Context, Controller};
+use crate::{Context, Controller, retry};
 
 pub fn start(context: &Context) {
     context.start(Controller::ServiceAccount, start_service_accounts);
@@ -73,6 +73,7 @@ fn start_root_ca(context: &Context) {
 
 fn start_deletion(context: &Context) {
     let queue = Queue::new();
+    queue.limit_retry_delay(retry::NAMESPACES);
     let informers = context.informers.clone();
     context.resync(&informers.namespaces, &queue, context.config.settings.namespace_sync_period);
     enqueue_changes(&context.tasks, &context.stop, &informers.namespaces, &queue);

@@ -21,7 +21,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::indexes::{finished_pods_above, pods_on};
 use crate::informers::Informers;
-use crate::{Context, Controller};
+use crate::{Context, Controller, retry};
 
 const LEASES: &str = "kube-node-lease";
 const POD_GC: &str = "pod-garbage-collector";
@@ -118,6 +118,7 @@ fn eviction_mode(informers: &Informers, node: &Node, settings: &node_lifecycle::
 
 fn start_lifecycle(context: &Context) {
     let queue = Queue::new();
+    queue.limit_retry_delay(retry::NODES);
     let informers = context.informers.clone();
     context.resync(&informers.nodes, &queue, context.config.settings.node_sync_period);
     enqueue_changes(&context.tasks, &context.stop, &informers.nodes, &queue);
@@ -276,7 +277,7 @@ fn start_eviction(context: &Context) {
         let moved = change.old.as_ref().is_none_or(|old| !placed(old)) && change.new.as_ref().is_some_and(placed);
         let tolerations = |pod: &Arc<Pod>| pod.spec.as_ref().and_then(|spec| spec.tolerations.clone());
         let other = match (&change.old, &change.new) {
-            (Some(old), Some(new)) => tolerations(old) != tolerations(new),
+            (Some(old), Some(new)) => tolerations(old) != tolerations(new) || old.uid() != new.uid(),
             (_, new) => new.is_none(),
         };
         if moved || other { vec![change.key.clone()] } else { Vec::new() }
@@ -317,6 +318,7 @@ fn start_eviction(context: &Context) {
 
 fn start_pod_gc(context: &Context) {
     let queue = Queue::new();
+    queue.limit_retry_delay(GC_PERIOD);
     let informers = context.informers.clone();
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
@@ -390,6 +392,7 @@ impl Reconcile for PodCollector {
 fn start_finished_gc(context: &Context) {
     let Some(threshold) = context.config.settings.finished_pods_max else { return };
     let queue: Queue<String> = Queue::new();
+    queue.limit_retry_delay(GC_PERIOD);
     let pods = context.informers.pods.clone();
     enqueue_mapped(&context.tasks, &context.stop, &pods, &queue, {
         let queue = queue.clone();

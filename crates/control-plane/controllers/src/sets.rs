@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle_api_meta::{ObjectKey, reason};
+use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_backoff::Backoff;
 use coracle_client::Change;
-use coracle_driver::{Failure, Planned, Queue, Request, enqueue_changes, enqueue_mapped};
+use coracle_driver::{Planned, Queue, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{daemonset, statefulset};
 use coracle_plan_core::Plan;
 use coracle_plan_core::time::left;
@@ -29,14 +29,6 @@ const FAILED_STATEFUL_PODS: Backoff = Backoff::new(Duration::from_secs(1), Durat
 pub fn start(context: &Context) {
     context.start(Controller::DaemonSet, start_daemon_sets);
     context.start(Controller::StatefulSet, start_stateful_sets);
-}
-
-fn name_taken(failure: Option<&Failure>) -> bool {
-    failure.is_some_and(|failure| {
-        failure.verb == "create"
-            && failure.resource == "controllerrevisions"
-            && failure.reason == reason::ALREADY_EXISTS
-    })
 }
 
 /// Heartbeats of nodes do not matter to daemon sets.
@@ -121,7 +113,7 @@ fn start_daemon_sets(context: &Context) {
             nodes: &informers.nodes.list(),
             pods: &pods,
             revisions: &informers.revisions.list_namespace(&request.key.namespace),
-            name_taken: name_taken(request.failure.as_ref()),
+
             failed_wait: &failed_wait,
         };
         daemonset::plan(&view, request.now)
@@ -177,7 +169,7 @@ fn start_stateful_sets(context: &Context) {
             pods: &pods,
             revisions: &informers.revisions.list_namespace(&request.key.namespace),
             claims: &informers.claims.list_namespace(&request.key.namespace),
-            name_taken: name_taken(request.failure.as_ref()),
+
             failed_wait: &failed_wait,
         };
         statefulset::plan(&view, request.now)

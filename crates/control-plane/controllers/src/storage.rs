@@ -7,19 +7,31 @@ use async_trait::async_trait;
 use coracle_api_meta::{Gate, ObjectKey};
 use coracle_api_types::Object;
 use coracle_budget::{Cost, limited};
-use coracle_client::{Api, Change, ListParams};
+use coracle_client::{Api, Change, Index, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
+use coracle_plan_controllers::attach_detach::has_terminated;
 use coracle_plan_controllers::{expand, lookup, unused_claims, volumes};
 use coracle_plan_core::Plan;
-use coracle_plan_core::pod::is_finished;
+use coracle_plan_core::pod::node_name;
 use coracle_plan_core::volume::class_of_claim;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
 use crate::indexes::pods_with_pvc;
 use crate::informers::Informers;
-use crate::{Context, Controller, failures};
+use crate::{Context, Controller, failures, retry};
 
 const BINDER: &str = "persistentvolume-controller";
+
+/// PVs by the PVC in their `claimRef`, which may itself name another PV or none.
+const BY_CLAIM: Index<PersistentVolume> = Index {
+    name: "claim",
+    values: |volume| {
+        let owners = volume.spec.iter().flat_map(|spec| &spec.claim_ref);
+        owners
+            .filter_map(|owner| Some(ObjectKey::new(owner.namespace.as_deref()?, owner.name.as_deref()?).to_string()))
+            .collect()
+    },
+};
 
 pub fn start(context: &Context) {
     start_claims(context);
@@ -72,6 +84,7 @@ fn claims_of(change: &Change<Pod>, terminating: impl Fn(&str) -> Vec<ObjectKey>)
 fn start_claims(context: &Context) {
     let Some(duties) = duties(context, Controller::PvcProtection) else { return };
     let queue = Queue::new();
+    queue.limit_retry_delay(retry::BINDING);
     let informers = context.informers.clone();
     context.resync(&informers.claims, &queue, context.config.settings.binder_sync_period);
     enqueue_changes(&context.tasks, &context.stop, &informers.claims, &queue);
@@ -92,6 +105,17 @@ fn start_claims(context: &Context) {
             })
         }
     });
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
+        let claims = informers.claims.clone();
+        // An unbound PVC names the pods that it waits for in an Event.
+        move |change: &Change<Pod>| {
+            let unscheduled = change.new.iter().filter(|pod| change.old.is_none() && node_name(pod).is_empty());
+            let names = unscheduled.flat_map(|pod| volumes::claims_of(pod));
+            let named = names.filter_map(|name| claims.get(&change.key.namespace, &name));
+            named.filter(|claim| !is_bound(claim)).map(|claim| key_of(&claim)).collect()
+        }
+    });
+
     // One worker: two claims must not choose the same volume.
     let executor = context.executor(BINDER);
     context.spawn(Binder { informers, executor, duties }, &queue, 1);
@@ -143,8 +167,11 @@ impl Reconcile for Binder {
         }
 
         let namespace = claim.namespace();
-        let pods =
-            if claim.is_deleting() { pods_with_pvc(&self.informers.pods, namespace, claim.name()) } else { Vec::new() };
+        let pods = if claim.is_deleting() || !is_bound(&claim) {
+            pods_with_pvc(&self.informers.pods, namespace, claim.name())
+        } else {
+            Vec::new()
+        };
         let mut plan = self.plan(&claim, &pods);
         if claim.is_deleting() && !plan.is_empty() {
             // Confirm with the server: the cache may lack a just scheduled pod, whose data would be lost.
@@ -166,7 +193,9 @@ async fn start_unused(context: Context) {
         move |change: &Change<Pod>| {
             let namespace = &change.key.namespace;
             match (&change.old, &change.new) {
-                (Some(old), Some(new)) if old.uid() == new.uid() && is_finished(old) == is_finished(new) => Vec::new(),
+                (Some(old), Some(new)) if old.uid() == new.uid() && has_terminated(old) == has_terminated(new) => {
+                    Vec::new()
+                }
                 // The pod came and went unobserved, but a plan may have seen it in the cache.
                 (None, None) => claims.list_namespace(namespace).iter().map(|claim| key_of(claim)).collect(),
                 (old, new) => {
@@ -188,12 +217,16 @@ async fn start_unused(context: Context) {
 fn start_volumes(context: &Context) {
     let Some(duties) = duties(context, Controller::PvProtection) else { return };
     let queue = Queue::new();
+    queue.limit_retry_delay(retry::BINDING);
     let informers = context.informers.clone();
     context.resync(&informers.volumes, &queue, context.config.settings.binder_sync_period);
     enqueue_changes(&context.tasks, &context.stop, &informers.volumes, &queue);
-    enqueue_mapped(&context.tasks, &context.stop, &informers.claims, &queue, |change| {
-        let named = change.old.iter().chain(&change.new).filter_map(|claim| claim.spec.as_ref()?.volume_name.clone());
-        named.filter(|name| !name.is_empty()).map(|name| ObjectKey::new("", name)).collect()
+    enqueue_mapped(&context.tasks, &context.stop, &informers.claims, &queue, {
+        let volumes = informers.volumes.clone();
+        move |change| {
+            let reserved = volumes.list_indexed(&BY_CLAIM, &change.key.to_string());
+            reserved.iter().map(|volume| ObjectKey::new("", volume.name())).collect()
+        }
     });
     let executor = context.executor(BINDER);
     context.spawn(VolumeController { informers, executor, duties }, &queue, 1);
@@ -244,7 +277,19 @@ fn start_ephemeral(context: &Context) {
             let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
             volumes.iter().any(|volume| volume.ephemeral.is_some())
         });
-        if has_ephemeral && change.old.is_none() { vec![change.key.clone()] } else { Vec::new() }
+        let is_new = change.old.as_ref().map(|pod| pod.uid()) != change.new.as_ref().map(|pod| pod.uid());
+        if has_ephemeral && is_new { vec![change.key.clone()] } else { Vec::new() }
+    });
+    enqueue_mapped(&context.tasks, &context.stop, &informers.claims, &queue, {
+        let pods = informers.pods.clone();
+        // The PVC may have been the pod's own, or in its way.
+        move |change| {
+            if change.new.is_some() {
+                return Vec::new();
+            }
+            let users = pods_with_pvc(&pods, &change.key.namespace, &change.key.name);
+            users.iter().map(|pod| ObjectKey::new(pod.namespace(), pod.name())).collect()
+        }
     });
     let plan = move |request: &Request<ObjectKey>| match informers.pods.get_key(&request.key) {
         Some(pod) => {

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use tokio_util::sync::DropGuard;
 
 use super::*;
-use crate::fixtures::{clients, object, with};
+use crate::fixtures::{clients, object, owned, with};
 
 const PODS: &str = "/api/v1/pods";
 
@@ -66,6 +66,13 @@ async fn changes_of_endpoints_are_gathered_for_the_batch_period() {
         let spec = json!({"selector": selector, "ipFamilies": ["IPv4"], "ports": [{"port": 80, "targetPort": 80}]});
         api.put("/api/v1/services", with(object("s"), "spec", spec));
         api.put("/api/v1/nodes", json!({"metadata": {"name": "n"}}));
+        if controller == Controller::EndpointSlice {
+            // This server generates no names.
+            let labels = json!({"kubernetes.io/service-name": "s", "endpointslice.kubernetes.io/managed-by": "endpointslice-controller.k8s.io"});
+            let slice =
+                with(with(owned("s-1", "Service", "s"), "metadata.labels", labels), "addressType", json!("IPv4"));
+            api.put(SLICES, slice);
+        }
         let _running = run_only(controller, settings, &api);
         sleep(period).await;
 
@@ -194,4 +201,57 @@ async fn a_taint_rule_evicts_the_pod_and_counts_it() {
     sleep(Duration::from_secs(10)).await;
     let rule = api.get(RULES, "", "r").expect("the rule");
     assert_eq!(rule["status"]["conditions"][0]["message"], "1 pod evicted since starting the controller.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_without_a_job_loses_the_tracking_finalizer() {
+    let api = FakeApi::default();
+    api.put(PODS, with(object("copy"), "metadata.finalizers", json!(["batch.kubernetes.io/job-tracking"])));
+
+    let _running = run_only(Controller::Job, Settings::default(), &api);
+    sleep(Duration::from_secs(10)).await;
+    let pod = api.get(PODS, "ns", "copy").expect("the pod");
+    assert!(!pod.to_string().contains("job-tracking"), "{pod}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn endpoints_are_mirrored_after_the_selector_is_removed() {
+    let api = FakeApi::default();
+    api.put("/api/v1/services", with(object("s"), "spec", json!({})));
+    let endpoints =
+        with(object("s"), "metadata.labels", json!({"endpoints.kubernetes.io/managed-by": "endpoint-controller"}));
+    api.put("/api/v1/endpoints", with(endpoints, "subsets", json!([{"addresses": [{"ip": "192.0.2.77"}]}])));
+
+    let _running = run_only(Controller::Mirroring, Settings::default(), &api);
+    sleep(Duration::from_secs(10)).await;
+    assert!(api.list("/apis/discovery.k8s.io/v1/endpointslices", "").to_string().contains("192.0.2.77"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn endpoints_say_when_their_cause_happened() {
+    const CREATED: &str = "2026-01-01T00:00:00Z";
+    let api = FakeApi::default();
+    let service = with(object("s"), "spec.selector", json!({"app": "a"}));
+    api.put("/api/v1/services", with(service, "metadata.creationTimestamp", json!(CREATED)));
+
+    let _running = run_only(Controller::Endpoints, Settings::default(), &api);
+    sleep(Duration::from_secs(10)).await;
+    let endpoints = api.get("/api/v1/endpoints", "ns", "s").expect("the Endpoints");
+    assert_eq!(endpoints["metadata"]["annotations"]["endpoints.kubernetes.io/last-change-trigger-time"], CREATED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_is_released_when_a_claim_goes_that_never_named_it() {
+    const VOLUMES: &str = "/api/v1/persistentvolumes";
+    const CLAIMS: &str = "/api/v1/persistentvolumeclaims";
+    let api = FakeApi::default();
+    api.put(CLAIMS, with(object("c"), "spec.volumeMode", json!("Block")));
+    let spec = json!({"claimRef": {"namespace": "ns", "name": "c", "uid": "c"}});
+    api.put(VOLUMES, json!({"metadata": {"name": "v"}, "spec": spec, "status": {"phase": "Available"}}));
+    let _running = run_only(Controller::Binder, Settings::default(), &api);
+    sleep(Duration::from_secs(10)).await;
+
+    api.put(CLAIMS, with(with(object("c"), "spec", json!({})), "metadata.uid", json!("another")));
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(api.get(VOLUMES, "", "v").expect("the PV")["status"]["phase"], "Released");
 }

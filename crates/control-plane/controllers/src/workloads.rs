@@ -60,9 +60,11 @@ pub fn adopters<K: Object, D: Object>(
         .collect()
 }
 
-/// Returns the server's message if the last failure concerned pods.
+/// Returns the server's message if the last reconcile failed to create or delete pods.
 fn pod_failure(failure: Option<&Failure>) -> Option<String> {
-    failure.filter(|failure| failure.resource == "pods").map(|failure| failure.message.clone())
+    failure
+        .filter(|failure| failure.resource == "pods" && matches!(failure.verb, "create" | "delete"))
+        .map(|failure| failure.message.clone())
 }
 
 /// Returns the ReplicaSets of the same controller, if this one is scaling down.

@@ -108,23 +108,27 @@ pub fn plan(view: &View<'_>, unneeded: &mut Unneeded, now: Timestamp) -> Plan {
     let surplus: BTreeSet<&str> = listing.chain(holders.clone()).filter(|node| !needed.contains_key(node)).collect();
     unneeded.retain(|node, _| surplus.contains(node.as_str()));
     for node in surplus {
-        detach(view, node, *unneeded.entry(node.to_owned()).or_insert(now), now, &mut plan);
+        let mut detachment = Plan::nothing();
+        detach(view, node, *unneeded.entry(node.to_owned()).or_insert(now), now, &mut detachment);
+        plan.join(detachment);
     }
     for (&node, users) in &needed {
         let attachment = find_attachment(view, node);
         if let Some(node) = find_node(view, node) {
-            report(view, node, attachment, users, &mut plan);
+            let mut reports = Plan::nothing();
+            report(view, node, attachment, users, &mut reports);
+            plan.join(reports);
         }
         let Some(first) = users.first().filter(|_| attachment.is_none()) else { continue };
         if holders.is_empty() || allows_many_nodes(&first.volume) {
-            plan.push(Action::ensure(&new_attachment(view.id, node, &first.volume)));
+            plan.push_independent(Action::ensure(&new_attachment(view.id, node, &first.volume)));
             holders.insert(node);
             continue;
         }
         let others: Vec<&User> = holders.iter().filter_map(|node| needed.get(node)).flatten().copied().collect();
         for user in users {
             let message = format!("Multi-Attach error for volume {:?} {}", user.volume.name(), conflict(user, &others));
-            plan.push(Action::event(&*user.pod, EventKind::Warning, "FailedAttachVolume", message));
+            plan.push_independent(Action::event(&*user.pod, EventKind::Warning, "FailedAttachVolume", message));
         }
     }
     plan
@@ -298,7 +302,7 @@ mod tests {
             _ => "detach".to_owned(),
         };
         let wait = plan.requeue_after.map(|wait| format!("wait {}", wait.as_secs()));
-        plan.actions.iter().map(describe).chain(wait).collect::<Vec<_>>().join(", ")
+        plan.actions().iter().map(describe).chain(wait).collect::<Vec<_>>().join(", ")
     }
 
     #[test]

@@ -106,7 +106,7 @@ mod tests {
             let plan = plan_signatures(&info, secrets.iter(), now, &|id, token_secret, text| {
                 format!("{id}{token_secret}{text}")
             });
-            plan.actions.into_iter().next().map(|action| match action {
+            plan.actions().first().cloned().map(|action| match action {
                 Action::Update { object, .. } => object["data"].clone(),
                 other => panic!("{other:?}"),
             })

@@ -15,22 +15,22 @@ pub(crate) struct Burst {
 impl Burst {
     /// Returns whether further pods must wait for the next plan. There is always room for the first.
     pub(crate) fn is_full(&mut self, plan: &Plan) -> bool {
-        for action in plan.actions.iter().skip(self.counted) {
+        for action in plan.actions().iter().skip(self.counted) {
             if let Action::Create { object, .. } = action {
                 self.bytes += size::bytes_of(object);
             }
         }
-        self.counted = plan.actions.len();
+        self.counted = plan.actions().len();
         self.bytes >= BYTES_MAX
     }
 }
 
-/// Adds creations to the plan while it has room. `creations` should build each only when it is asked for.
+/// Adds independent creations to the plan while it has room. `creations` should build each only when it is asked for.
 pub(crate) fn extend(plan: &mut Plan, mut creations: impl Iterator<Item = Action>) {
     let mut burst = Burst::default();
     while !burst.is_full(plan)
         && let Some(create) = creations.next()
     {
-        plan.push(create);
+        plan.push_independent(create);
     }
 }

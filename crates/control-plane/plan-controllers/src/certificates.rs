@@ -307,7 +307,7 @@ mod tests {
             if signed {
                 request.status.get_or_insert_default().certificate = Some(ByteString(b"x".to_vec()));
             }
-            !plan_cleanup(&request, expires.map(at), at(hour)).actions.is_empty()
+            !plan_cleanup(&request, expires.map(at), at(hour)).actions().is_empty()
         };
         assert_eq!([is_deleted(&[], false, None, 23), is_deleted(&[], false, None, 24)], [false, true]);
         assert_eq!([is_deleted(&["Denied"], false, None, 1), is_deleted(&["Denied"], false, None, 2)], [false, true]);

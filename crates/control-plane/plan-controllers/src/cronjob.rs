@@ -43,13 +43,21 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let jobs: Vec<&Arc<Job>> =
         view.jobs.iter().filter(|job| is_controlled_by(&job.metadata, view.cron_job.uid())).collect();
     update_active(&mut updated, &jobs, &mut plan);
-    delete_finished(view.cron_job, spec, &jobs, &mut plan);
+    let has_news = updated.status != view.cron_job.status;
+
+    let mut start = Plan::nothing();
+    let mut scheduled = updated.clone();
     if !view.cron_job.is_deleting() && spec.suspend != Some(true) {
-        schedule(view.cron_job, spec, &jobs, now, &mut updated, &mut plan);
+        schedule(view.cron_job, spec, &jobs, now, &mut scheduled, &mut start);
     }
-    if updated.status != view.cron_job.status {
+    if has_news {
+        // This write must not depend on a creation. The next plan finds the new Job, and records its time.
         plan.push(Action::update_status(&updated));
+    } else if scheduled.status != updated.status {
+        start.push(Action::update_status(&scheduled));
     }
+    plan.join(start);
+    delete_finished(view.cron_job, spec, &jobs, &mut plan);
     plan
 }
 
@@ -96,7 +104,7 @@ fn reference(job: &Job) -> ObjectReference {
 /// Updates `status.active` and `status.lastSuccessfulTime`.
 fn update_active(updated: &mut CronJob, jobs: &[&Arc<Job>], plan: &mut Plan) {
     let cron_job = updated.clone();
-    let status = updated.status.get_or_insert_default();
+    let mut status = updated.status.clone().unwrap_or_default();
     let before = status.active.take().unwrap_or_default();
     let mut active = Vec::new();
     for existing in before {
@@ -133,6 +141,9 @@ fn update_active(updated: &mut CronJob, jobs: &[&Arc<Job>], plan: &mut Plan) {
     if last > status.last_successful_time {
         status.last_successful_time = last;
     }
+    if status != cron_job.status.unwrap_or_default() {
+        updated.status = Some(status);
+    }
 }
 
 /// Deletes the oldest finished Jobs beyond the history limits.
@@ -142,15 +153,15 @@ fn delete_finished(cron_job: &CronJob, spec: &CronJobSpec, jobs: &[&Arc<Job>], p
         let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { continue };
         let mut finished: Vec<&&Arc<Job>> = jobs
             .iter()
-            .filter(|job| {
-                finished_condition(job).is_some_and(|condition| condition.type_ == kind) && !job.is_deleting()
-            })
+            .filter(|job| finished_condition(job).is_some_and(|condition| condition.type_ == kind))
             .collect();
         finished.sort_by_key(|job| {
-            (job.status.as_ref().and_then(|status| status.start_time.clone()), job.name().to_owned())
+            let started = job.status.as_ref().and_then(|status| status.start_time.clone());
+            (started.is_none(), started, job.name().to_owned())
         });
         let excess = finished.len().saturating_sub(limit);
-        finished.into_iter().take(excess).for_each(|job| plan.push(delete(cron_job, job)));
+        let excess = finished.into_iter().take(excess).filter(|job| !job.is_deleting());
+        plan.join(Plan::independent(excess.map(|job| delete(cron_job, job))));
     }
 }
 
@@ -233,7 +244,7 @@ fn schedule(
             plan.push(Action::event(cron_job, EventKind::Normal, "JobAlreadyActive", message));
             return;
         }
-        Some("Replace") => active.iter().for_each(|job| plan.push(delete(cron_job, job))),
+        Some("Replace") => plan.join(Plan::independent(active.iter().map(|job| delete(cron_job, job)))),
         _ => {}
     }
     create(cron_job, spec, &name, time, &zone, plan);
@@ -343,5 +354,15 @@ mod tests {
         let cron_job = CronJob::from_value(&cron_job).expect("cron job");
         let plan = plan(&View { cron_job: &cron_job, jobs: &[] }, "2026-01-01T00:00:00Z".parse().expect("time"));
         assert!(plan.to_string().contains("InvalidSchedule"), "{plan}");
+    }
+
+    #[test]
+    fn a_missing_job_leaves_the_status_whatever_becomes_of_the_next() {
+        let cron_job = json!({"metadata": {"name": "c", "creationTimestamp": "2026-01-01T00:00:00Z"},
+    "spec": {"schedule": "* * * * *", "jobTemplate": {}}, "status": {"active": [{"name": "old", "uid": "old"}]}});
+        let cron_job: CronJob = coracle_json::from_value(cron_job).expect("cron job");
+        let text =
+            plan(&View { cron_job: &cron_job, jobs: &[] }, "2026-01-01T00:01:10Z".parse().expect("time")).to_string();
+        assert!(text.contains("status {}\ncreate jobs"), "{text}");
     }
 }

@@ -18,7 +18,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::burst;
-use crate::history::{self, REVISION_HASH};
+use crate::history::{self, Namesake, REVISION_HASH};
 use crate::template::{self, scaled};
 
 /// A legacy label that old clients rely on.
@@ -36,8 +36,7 @@ pub struct View<'a> {
     pub pods: &'a [Arc<Pod>],
     /// Revisions of the namespace.
     pub revisions: &'a [Arc<ControllerRevision>],
-    /// The last attempt to create a ControllerRevision failed because its name exists.
-    pub name_taken: bool,
+
     /// Returns the remaining backoff before a failed pod is replaced, given its node and UID.
     pub failed_wait: &'a dyn Fn(&str, &str) -> Option<Duration>,
 }
@@ -76,9 +75,10 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         match claim(&**pod, &view.set.metadata, matches) {
             // Ignore finished pods that are only waiting to be removed.
             Claim::Owned if pod.is_deleting() && pod::is_finished(pod) => {}
+            Claim::Owned if intended_node(pod).is_empty() => {}
             Claim::Owned => by_node.entry(intended_node(pod)).or_default().push(pod),
-            Claim::Adopt => plan.push(owner::adopt(&**pod, &owner)),
-            Claim::Release => plan.push(owner::release(&**pod, &owner.uid)),
+            Claim::Adopt => plan.push_independent(owner::adopt(&**pod, &owner)),
+            Claim::Release => plan.push_independent(owner::release(&**pod, &owner.uid)),
             Claim::Ignore => {}
         }
     }
@@ -99,22 +99,21 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         let matches = select::matches(&selector, revision.metadata.labels.as_ref());
         match claim(&**revision, &view.set.metadata, matches) {
             Claim::Owned => revisions.push(revision),
-            Claim::Adopt => plan.push(owner::adopt(&**revision, &reconciler.owner)),
-            _ => {}
+            Claim::Adopt => plan.push_independent(owner::adopt(&**revision, &reconciler.owner)),
+            Claim::Release => plan.push_independent(owner::release(&**revision, &reconciler.owner.uid)),
+            Claim::Ignore => {}
         }
     }
     if !plan.is_empty() {
         return plan;
     }
     revisions.sort_by_key(|revision| (revision.revision, revision.name().to_owned()));
-    let Some(hash) = reconciler.sync_revision(&revisions, view.name_taken, &mut plan) else { return plan };
+    let Some(hash) = reconciler.sync_revision(&revisions, view.revisions, &mut plan) else { return plan };
     reconciler.manage(&hash, &mut plan);
     if plan.is_empty() && !is_on_delete(spec) {
         reconciler.roll(&hash, &mut plan);
     }
-    if plan.is_empty() {
-        reconciler.clean_up(&revisions, &hash, &mut plan);
-    }
+    reconciler.clean_up(&revisions, &hash, &mut plan);
     reconciler.sync_status(&hash, &mut plan);
     plan
 }
@@ -178,8 +177,11 @@ fn add_tolerations(spec: &mut PodSpec) {
             effect: Some(effect.to_owned()),
             ..Toleration::default()
         };
-        if !tolerations.contains(&toleration) {
-            tolerations.push(toleration);
+        // The template's own toleration of this taint loses its `tolerationSeconds`. Source: `AddOrUpdateTolerationInPodSpec`.
+        let is_same = |own: &&mut Toleration| Toleration { toleration_seconds: None, ..(**own).clone() } == toleration;
+        match tolerations.iter_mut().find(is_same) {
+            Some(own) => *own = toleration,
+            None => tolerations.push(toleration),
         }
     }
 }
@@ -199,7 +201,12 @@ fn pin_to_node(spec: &mut PodSpec, node: &str) {
 
 impl<'a> Reconciler<'a> {
     /// Returns the hash of the current revision, or `None` if the plan must be executed first.
-    fn sync_revision(&self, revisions: &[&ControllerRevision], name_taken: bool, plan: &mut Plan) -> Option<String> {
+    fn sync_revision(
+        &self,
+        revisions: &[&ControllerRevision],
+        all: &[Arc<ControllerRevision>],
+        plan: &mut Plan,
+    ) -> Option<String> {
         let data = history::data(&self.spec.template);
         let highest = revisions.last().map(|revision| revision.revision).unwrap_or_default();
         let collisions = self.set.status.as_ref().and_then(|status| status.collision_count);
@@ -213,17 +220,22 @@ impl<'a> Reconciler<'a> {
             }
             return current.label(REVISION_HASH).map(str::to_owned);
         }
-        if name_taken {
-            let mut set = self.set.clone();
-            *set.status.get_or_insert_default().collision_count.get_or_insert_default() += 1;
-            plan.push(Action::update_status(&set));
-            return None;
-        }
+
         let hash = template::hash(&self.spec.template, collisions);
         let labels = template::labels(&self.spec.template);
-        let revision = history::revision(self.set, labels, data, highest + 1, (REVISION_HASH, &hash));
-        plan.because(format!("create revision {}", revision.name()), "the template is not in the history");
-        plan.push(Action::create(&revision));
+        let revision = history::revision(self.set, labels, data.clone(), highest + 1, (REVISION_HASH, &hash));
+        match history::namesake(&revision, &data, all) {
+            Namesake::Equal(_) => return Some(hash),
+            Namesake::Different => {
+                let mut set = self.set.clone();
+                *set.status.get_or_insert_default().collision_count.get_or_insert_default() += 1;
+                plan.push(Action::update_status(&set));
+            }
+            Namesake::None => {
+                plan.because(format!("create revision {}", revision.name()), "the template is not in the history");
+                plan.push(Action::create(&revision));
+            }
+        }
         None
     }
 
@@ -254,7 +266,8 @@ impl<'a> Reconciler<'a> {
         let unavailable = rolling.and_then(|rolling| rolling.max_unavailable.as_ref());
         let default = if surge == 0 { Some(&one) } else { None };
         let unavailable = self.count_of(unavailable.or(default), total);
-        (surge, if surge == 0 { unavailable.max(1) } else { unavailable })
+        // Without an eligible node a percentage is zero too, and a deleted pod could not be replaced.
+        (surge, if surge == 0 && desired > 0 { unavailable.max(1) } else { unavailable })
     }
 
     fn min_ready(&self) -> i32 {
@@ -357,7 +370,7 @@ impl<'a> Reconciler<'a> {
         };
         burst::extend(plan, create.into_iter().take(BURST_PODS).map(create_on));
         for pod in delete.into_iter().take(BURST_PODS) {
-            plan.push(Action::delete(&**pod).reported(Report::pod_delete(about.clone())));
+            plan.push_independent(Action::delete(&**pod).reported(Report::pod_delete(about.clone())));
         }
     }
 
@@ -432,7 +445,7 @@ impl<'a> Reconciler<'a> {
         self.change(delete, create, hash, plan);
     }
 
-    /// Deletes unused revisions beyond the history limit.
+    /// Deletes unused revisions while there are more old ones than the history limit, which counts those in use too.
     fn clean_up(&self, revisions: &[&ControllerRevision], hash: &str, plan: &mut Plan) {
         let limit = self.spec.revision_history_limit.and_then(|limit| limit.try_into().ok()).unwrap_or(10_usize);
         let live: Vec<&str> = self.by_node.values().flatten().filter_map(|pod| pod.label(REVISION_HASH)).collect();
@@ -440,9 +453,9 @@ impl<'a> Reconciler<'a> {
             let revision_hash = revision.label(REVISION_HASH).unwrap_or_default();
             revision_hash != hash && !live.contains(&revision_hash)
         });
-        let unused: Vec<_> = unused.collect();
-        let excess = unused.len().saturating_sub(limit);
-        unused.into_iter().take(excess).for_each(|revision| plan.push(Action::delete(*revision)));
+        let old = revisions.iter().filter(|revision| revision.label(REVISION_HASH) != Some(hash));
+        let excess = unused.take(old.count().saturating_sub(limit)).filter(|revision| !revision.is_deleting());
+        plan.join(Plan::independent(excess.map(|revision| Action::delete(*revision))));
     }
 
     fn sync_status(&self, hash: &str, plan: &mut Plan) {
@@ -477,8 +490,7 @@ impl<'a> Reconciler<'a> {
         if self.set.status.as_ref() != Some(&status) {
             let mut set = self.set.clone();
             set.status = Some(status);
-            // Update the status first, so that it is written even if creating pods fails.
-            plan.actions.insert(0, Action::update_status(&set));
+            plan.push_independent(Action::update_status(&set));
         }
     }
 

@@ -201,7 +201,7 @@ mod tests {
     }
 
     fn written(plan: &Plan) -> &Value {
-        let [Action::Update { object, .. }] = plan.actions.as_slice() else { panic!("{plan}") };
+        let [Action::Update { object, .. }] = plan.actions() else { panic!("{plan}") };
         object
     }
 

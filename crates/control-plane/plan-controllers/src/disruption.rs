@@ -69,14 +69,15 @@ pub struct View<'a> {
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let budget = view.budget;
-    let Some(spec) = budget.spec.as_ref().filter(|_| !budget.is_deleting()) else { return plan };
+    let Some(spec) = &budget.spec else { return plan };
     let selector = compile_opt(spec.selector.as_ref());
     let is_selected = |pod: &&Arc<Pod>| select::matches(&selector, pod.metadata.labels.as_ref());
     let pods: Vec<&Arc<Pod>> = view.pods.iter().filter(is_selected).collect();
     let (expected, desired) = match counts(view, &pods, &mut plan) {
         Ok(counts) => counts,
         Err(message) => {
-            plan.push(Action::event(budget, EventKind::Warning, "CalculateExpectedPodCountFailed", message.clone()));
+            let note = format!("Failed to calculate the number of expected pods: {message}");
+            plan.push(Action::event(budget, EventKind::Warning, "CalculateExpectedPodCountFailed", note));
             fail_safe(budget, &message, now, &mut plan);
             return plan;
         }
@@ -219,7 +220,7 @@ fn expected_by_scale(view: &View<'_>, pods: &[&Arc<Pod>], plan: &mut Plan) -> Re
             return Err(format!("the scale of the controller of pod {:?} is not known yet", pod.name()));
         };
         let Some((uid, replicas)) = scale else {
-            return Err(format!("found no controller with a scale for pod {:?}", pod.name()));
+            return Err(format!("found no controllers for pod {:?}", pod.name()));
         };
         scales.insert(uid, replicas);
     }
@@ -246,7 +247,7 @@ mod tests {
                 evictions: &Evictions::default(),
             };
             let plan = plan(&view, "2026-01-01T00:00:00Z".parse().expect("time"));
-            let Some(Action::Update { object, .. }) = plan.actions.first() else { panic!("{plan}") };
+            let Some(Action::Update { object, .. }) = plan.actions().first() else { panic!("{plan}") };
             object.pointer("/status/disruptionsAllowed").and_then(coracle_json::Value::as_i64)
         };
         assert_eq!(allowed(json!({"selector": {}})), Some(0));

@@ -1,14 +1,15 @@
 //! The legacy `Endpoints` objects of Services. Source: `pkg/controller/endpoint`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use coracle_api_types::Object;
 use coracle_plan_core::{Action, Plan, pod};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::service::{self, HEADLESS};
+use crate::service::{self, HEADLESS, TRIGGER_TIME};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
@@ -35,7 +36,7 @@ pub fn plan(view: &View<'_>) -> Plan {
     let Some(service) = view.service else {
         // Endpoints are deleted with their Service, even if unmanaged. Those that never had a Service are kept.
         let owned = view.endpoints.filter(|endpoints| view.had_service || is_managed(endpoints));
-        return Plan::from(owned.map(Action::delete).into_iter().collect::<Vec<_>>());
+        return Plan::independent(owned.filter(|endpoints| !endpoints.is_deleting()).map(Action::delete));
     };
     if !service::has_endpoints(service) {
         return Plan::nothing();
@@ -61,19 +62,49 @@ pub fn plan(view: &View<'_>) -> Plan {
             subsets,
         };
         mark_truncated(&mut endpoints, truncated);
+        set_trigger_time(&mut endpoints, service.metadata.creation_timestamp.as_ref().map(|time| time.0));
         return Plan::from(vec![Action::ensure(&endpoints)]);
     };
     let mut endpoints = current.clone();
     endpoints.subsets = subsets;
     endpoints.metadata.labels = Some(labels);
     mark_truncated(&mut endpoints, truncated);
-    if endpoints == *current { Plan::nothing() } else { Plan::from(vec![Action::update(&endpoints)]) }
+    if endpoints == *current {
+        return Plan::nothing();
+    }
+
+    let known: HashSet<(&str, bool)> = states(current).collect();
+    let changed_at = service::changed_at(service, view.pods);
+    let changed = states(&endpoints).filter(|state| !known.contains(state));
+    let earliest = changed.filter_map(|(uid, _)| changed_at.get(uid).copied()).min();
+    set_trigger_time(&mut endpoints, earliest);
+    Plan::from(vec![Action::update(&endpoints)])
 }
 
 /// Returns whether this controller manages the object.
 #[must_use]
 pub fn is_managed(endpoints: &Endpoints) -> bool {
     endpoints.label(MANAGED_BY) == Some(MANAGER)
+}
+
+/// Returns the UID of each listed pod, and whether it is listed as ready.
+fn states(endpoints: &Endpoints) -> impl Iterator<Item = (&str, bool)> {
+    let lists = endpoints
+        .subsets
+        .iter()
+        .flatten()
+        .flat_map(|subset| [(&subset.addresses, true), (&subset.not_ready_addresses, false)]);
+    lists.flat_map(|(list, is_ready)| {
+        list.iter().flatten().filter_map(move |address| Some((address.target_ref.as_ref()?.uid.as_deref()?, is_ready)))
+    })
+}
+
+fn set_trigger_time(endpoints: &mut Endpoints, time: Option<Timestamp>) {
+    if let Some(time) = time {
+        endpoints.metadata.annotations.get_or_insert_default().insert(TRIGGER_TIME.to_owned(), time.to_string());
+    } else if let Some(annotations) = &mut endpoints.metadata.annotations {
+        annotations.remove(TRIGGER_TIME);
+    }
 }
 
 fn mark_truncated(endpoints: &mut Endpoints, truncated: bool) {
@@ -88,10 +119,11 @@ fn mark_truncated(endpoints: &mut Endpoints, truncated: bool) {
 /// Port name, protocol, number and application protocol.
 type Port = (String, String, i32, Option<String>);
 
+/// By IP address and UID, because pods on the host's network share an address.
 #[derive(Default)]
 struct Addresses {
-    ready: BTreeMap<String, EndpointAddress>,
-    not_ready: BTreeMap<String, EndpointAddress>,
+    ready: BTreeMap<(String, String), EndpointAddress>,
+    not_ready: BTreeMap<(String, String), EndpointAddress>,
 }
 
 /// Builds the subsets, grouping pods that have the same ports.
@@ -106,12 +138,12 @@ fn subsets(service: &Service, pods: &[Arc<Pod>]) -> Vec<EndpointSubset> {
         }
         let group = by_ports.entry(ports).or_default();
         let list = if publish || pod::is_ready(pod) { &mut group.ready } else { &mut group.not_ready };
-        list.insert(address.ip.clone(), address);
+        list.insert((address.ip.clone(), pod.uid().to_owned()), address);
     }
     by_ports
         .into_iter()
         .map(|(ports, addresses)| {
-            let list = |map: BTreeMap<String, EndpointAddress>| {
+            let list = |map: BTreeMap<(String, String), EndpointAddress>| {
                 Some(map.into_values().collect::<Vec<_>>()).filter(|list| !list.is_empty())
             };
             let port = |(name, protocol, port, app_protocol): Port| EndpointPort {

@@ -14,7 +14,7 @@ use k8s_openapi::api::discovery::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
-use crate::service::{self, HEADLESS};
+use crate::service::{self, HEADLESS, TRIGGER_TIME, changed_at};
 use crate::topology::{self, Shares};
 
 /// The label that names the Service of a slice.
@@ -28,8 +28,7 @@ pub const MIRRORING: &str = "endpointslicemirroring-controller.k8s.io";
 /// Subsets are not merged beyond this number of ports.
 const MERGED_PORTS_MAX: usize = 100;
 const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// When the pod or Service changed that caused the last update. Proxies measure their delay from it.
-const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
+
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 
 /// The state relevant to one Service.
@@ -58,7 +57,7 @@ type DesiredEndpoints = BTreeMap<SliceKey, Vec<Endpoint>>;
 #[must_use]
 pub fn plan(view: &View<'_>) -> Plan {
     let service = view.service;
-    if service.is_deleting() || !service::has_endpoints(service) {
+    if !service::has_endpoints(service) {
         return Plan::nothing();
     }
     let mut desired = DesiredEndpoints::new();
@@ -86,6 +85,7 @@ pub fn plan(view: &View<'_>) -> Plan {
         labels,
         annotations: BTreeMap::new(),
         owner: controller_ref(service),
+        may_create: !service.is_deleting(),
         changed_at: changed_at(service, view.pods),
         endpoints_max: view.endpoints_max,
     };
@@ -94,13 +94,13 @@ pub fn plan(view: &View<'_>) -> Plan {
     };
     let (owned, stale): (Vec<_>, Vec<_>) = managed(view.slices, CONTROLLER).into_iter().partition(is_owned);
     // These belong to an earlier Service with the same name.
-    let mut plan = Plan::from(stale.into_iter().map(Action::delete).collect::<Vec<_>>());
+    let mut plan = Plan::independent(stale.into_iter().map(Action::delete));
     for address_type in types {
         if !desired.keys().any(|(existing, _)| *existing == address_type) {
             desired.insert((address_type, Vec::new()), Vec::new());
         }
     }
-    reconcile(&template, desired, &owned, &mut plan);
+    plan.join(reconcile(&template, desired, &owned));
     plan
 }
 
@@ -113,14 +113,12 @@ pub fn plan_mirror(
     addresses_max: usize,
 ) -> Plan {
     let owned: Vec<&EndpointSlice> = managed(slices, MIRRORING);
-    let mut plan = Plan::nothing();
     let mirrored = endpoints.filter(|endpoints| should_mirror(endpoints)).filter(|_| {
         let selector = service.and_then(|service| service.spec.as_ref()).map(|spec| spec.selector.as_ref());
         selector.is_some_and(|selector| selector.is_none_or(BTreeMap::is_empty))
     });
     let Some(endpoints) = mirrored else {
-        owned.into_iter().for_each(|slice| plan.push(Action::delete(slice)));
-        return plan;
+        return Plan::independent(owned.into_iter().map(Action::delete));
     };
     let desired = mirrored_subsets(endpoints, addresses_max);
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
@@ -132,18 +130,15 @@ pub fn plan_mirror(
         labels: labels_of(endpoints.metadata.labels.as_ref(), endpoints.name(), MIRRORING, None),
         annotations,
         owner: controller_ref(endpoints),
+        may_create: !endpoints.is_deleting(),
         changed_at: HashMap::new(),
         endpoints_max: addresses_max,
     };
-    reconcile(&template, desired, &owned, &mut plan);
-    plan
+    reconcile(&template, desired, &owned)
 }
 
 fn should_mirror(endpoints: &Endpoints) -> bool {
-    !endpoints.is_deleting()
-        && endpoints.label(SKIP_MIRROR) != Some("true")
-        && endpoints.annotation(LEADER).is_none()
-        && !crate::endpoints::is_managed(endpoints)
+    endpoints.label(SKIP_MIRROR) != Some("true") && endpoints.annotation(LEADER).is_none()
 }
 
 fn managed<'a>(slices: &'a [Arc<EndpointSlice>], manager: &str) -> Vec<&'a EndpointSlice> {
@@ -303,16 +298,11 @@ struct Template<'a> {
     labels: BTreeMap<String, String>,
     annotations: BTreeMap<String, String>,
     owner: OwnerReference,
+    /// An owner that is being deleted keeps its slices up to date, and gets no new ones.
+    may_create: bool,
     /// See [`changed_at`].
     changed_at: HashMap<&'a str, Timestamp>,
     endpoints_max: usize,
-}
-
-/// Returns, by UID, when each pod's readiness last changed, or else when the Service was created, if that is later.
-fn changed_at<'a>(service: &Service, pods: &'a [Arc<Pod>]) -> HashMap<&'a str, Timestamp> {
-    let created = service.metadata.creation_timestamp.as_ref().map_or(Timestamp::MIN, |time| time.0);
-    let transition = |pod: &Pod| Some(pod::condition(pod, "Ready")?.last_transition_time.as_ref()?.0);
-    pods.iter().filter_map(|pod| Some((pod.uid(), transition(pod)?.max(created)))).collect()
 }
 
 /// Sets [`TRIGGER_TIME`] to the earliest change among the endpoints that are new or have begun or ceased to serve.
@@ -361,7 +351,8 @@ fn identity(endpoint: &Endpoint) -> (String, String) {
 }
 
 /// Keeps endpoints in their current slices, fills free space, and creates and deletes slices as needed.
-fn reconcile(template: &Template<'_>, mut desired: DesiredEndpoints, slices: &[&EndpointSlice], plan: &mut Plan) {
+fn reconcile(template: &Template<'_>, mut desired: DesiredEndpoints, slices: &[&EndpointSlice]) -> Plan {
+    let mut plan = Plan::nothing();
     let mut by_key: BTreeMap<SliceKey, Vec<&EndpointSlice>> = BTreeMap::new();
     for slice in slices {
         by_key.entry(slice_key(slice)).or_default().push(slice);
@@ -375,9 +366,12 @@ fn reconcile(template: &Template<'_>, mut desired: DesiredEndpoints, slices: &[&
     // An empty slice is only kept as the placeholder of a Service without endpoints.
     for (slice_key, endpoints) in &mut desired {
         let current = by_key.remove(slice_key).unwrap_or_default();
-        fill(template, slice_key, std::mem::take(endpoints), current, &mut spare, plan);
+        fill(template, slice_key, std::mem::take(endpoints), current, &mut spare, &mut plan);
     }
-    spare.into_iter().for_each(|slice| plan.push(Action::delete(slice)));
+
+    // Their endpoints may have moved to the slices above.
+    plan.then(Plan::independent(spare.into_iter().map(Action::delete)));
+    plan
 }
 
 fn fill<'a>(
@@ -413,16 +407,27 @@ fn fill<'a>(
         placed = true;
         let updated = slice_of(template, slice_key, retained, Some(slice));
         if updated != *slice {
-            plan.push(Action::update(&with_trigger_time(template, updated, Some(slice))));
+            plan.push_independent(Action::update(&with_trigger_time(template, updated, Some(slice))));
         }
     }
+
+    let mut add = |chunk: Vec<Endpoint>| {
+        // Reusing a slice saves a write, and works while creations are refused.
+        let reused =
+            spare.iter().position(|slice| slice.address_type == slice_key.0).map(|position| spare.remove(position));
+        let slice = with_trigger_time(template, slice_of(template, slice_key, chunk, reused), reused);
+        if reused.is_some() {
+            plan.push_independent(Action::update(&slice));
+        } else if template.may_create {
+            plan.push_independent(Action::create(&slice));
+        }
+    };
     if placeholder && !placed {
-        plan.push(Action::create(&slice_of(template, slice_key, Vec::new(), None)));
+        add(Vec::new());
     }
     while !fresh.is_empty() {
         let count = fresh.len().min(template.endpoints_max);
-        let chunk = fresh.drain(..count).collect();
-        plan.push(Action::create(&with_trigger_time(template, slice_of(template, slice_key, chunk, None), None)));
+        add(fresh.drain(..count).collect());
     }
 }
 
@@ -438,7 +443,7 @@ fn slice_of(
         port: Some(*port),
         app_protocol: app_protocol.clone(),
     };
-    let ports: Vec<EndpointPort> = ports.iter().map(port).collect();
+
     let mut slice = before.cloned().unwrap_or_else(|| EndpointSlice {
         metadata: ObjectMeta {
             generate_name: Some(format!("{}-", template.name)),
@@ -454,9 +459,9 @@ fn slice_of(
         slice.metadata.annotations = Some(template.annotations.clone()).filter(|annotations| !annotations.is_empty());
     }
     // Port order is insignificant.
-    let unchanged = before.is_some_and(|before| slice_key(before).1.len() == ports.len());
+    let unchanged = before.is_some_and(|before| slice_key(before).1 == *ports);
     if !unchanged {
-        slice.ports = Some(ports);
+        slice.ports = Some(ports.iter().map(port).collect());
     }
     // An empty list is equivalent to an absent one.
     if !endpoints.is_empty() || slice.endpoints.as_ref().is_none_or(|before| !before.is_empty()) {
@@ -504,7 +509,7 @@ mod tests {
             let mirror = |slices: &[Arc<EndpointSlice>]| plan_mirror(Some(&endpoints), Some(&service), slices, 1000);
 
             let plan = mirror(&slices);
-            let [Action::Create { object, .. } | Action::Update { object, .. }] = plan.actions.as_slice() else {
+            let [Action::Create { object, .. } | Action::Update { object, .. }] = plan.actions() else {
                 panic!("{plan}")
             };
             slices = vec![Arc::new(EndpointSlice::from_value(object).expect("slice"))];
@@ -517,7 +522,7 @@ mod tests {
     fn sets_traffic_distribution_hints() {
         let hints = |desired: &str| {
             let plan = planned(&service(&json!({"trafficDistribution": desired})), &[]);
-            let Some(Action::Create { object, .. }) = plan.actions.first() else { panic!("{plan}") };
+            let Some(Action::Create { object, .. }) = plan.actions().first() else { panic!("{plan}") };
             object.pointer("/endpoints/0/hints").cloned().unwrap_or_default()
         };
         assert_eq!(hints("PreferClose"), json!({"forZones": [{"name": "z"}]}));
@@ -526,7 +531,7 @@ mod tests {
         let mut by_topology = service(&json!({"trafficDistribution": "PreferSameNode"}));
         let mode = ("service.kubernetes.io/topology-mode".to_owned(), "Auto".to_owned());
         by_topology.metadata.annotations = Some(BTreeMap::from([mode]));
-        let text = format!("{:?}", planned(&by_topology, &[]).actions);
+        let text = format!("{:?}", planned(&by_topology, &[]).actions());
         assert!(text.contains("forZones") && !text.contains("forNodes"), "{text}");
     }
 
@@ -552,12 +557,12 @@ mod tests {
                 plan(&View { service: &service, slices, pods: &pods, node: &node, shares: None, endpoints_max: 100 })
             };
             let plan = plan_for(&slices);
-            let [Action::Create { object, .. } | Action::Update { object, .. }] = plan.actions.as_slice() else {
+            let [Action::Create { object, .. } | Action::Update { object, .. }] = plan.actions() else {
                 panic!("{plan}")
             };
             slices = vec![Arc::new(EndpointSlice::from_value(object).expect("slice"))];
             assert_eq!(slices[0].annotation(TRIGGER_TIME), expected);
-            assert!(plan_for(&slices).actions.is_empty(), "the annotation causes no further write");
+            assert!(plan_for(&slices).actions().is_empty(), "the annotation causes no further write");
         }
     }
 
@@ -585,12 +590,12 @@ mod tests {
             shares: None,
             endpoints_max: 2,
         };
-        assert_eq!(plan(&view).actions.len(), 2);
+        assert_eq!(plan(&view).actions().len(), 2);
 
         let addresses: Vec<_> = (0..200).map(|number| json!({"ip": format!("10.0.0.{number}")})).collect();
         let endpoints = Endpoints::from_value(&json!({"subsets": [{"addresses": addresses}]})).expect("endpoints");
         let plan = plan_mirror(Some(&endpoints), Some(&service(&json!({"selector": {}}))), &[], 150);
-        let [Action::Create { object, .. }] = plan.actions.as_slice() else { panic!("{plan}") };
+        let [Action::Create { object, .. }] = plan.actions() else { panic!("{plan}") };
         assert_eq!(object["endpoints"].as_array().map(Vec::len), Some(150));
     }
 

@@ -361,7 +361,7 @@ impl Graph {
 
         for dependent in graph.dependents(&latest.uid) {
             let kept = dependent.owners.iter().filter(|owner| owner.uid != latest.uid).cloned().collect();
-            plan.push(set_owners(dependent, kept));
+            plan.push_independent(set_owners(dependent, kept));
         }
         plan.push(drop_finalizer(latest, ORPHAN));
         plan
@@ -522,7 +522,7 @@ mod tests {
     #[test]
     fn delete_has_version_precondition() {
         let (plan, _) = Graph::default().attempt_delete(&item("b", &["a"], &[]), |_| OwnerState::Absent);
-        assert!(matches!(plan.actions.as_slice(), [Action::Delete { version: Some(version), .. }] if version == "1"));
+        assert!(matches!(plan.actions(), [Action::Delete { version: Some(version), .. }] if version == "1"));
     }
 
     #[test]

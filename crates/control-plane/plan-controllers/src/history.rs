@@ -1,6 +1,7 @@
 //! Revisions of templates, kept as `ControllerRevision`. Source: `pkg/controller/history`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use coracle_api_meta::fnv;
 use coracle_api_types::Object;
@@ -18,6 +19,9 @@ use crate::template::without_empty_lists;
 pub const REVISION_HASH: &str = "controller-revision-hash";
 /// The hash label of a StatefulSet's revisions.
 pub const HISTORY_HASH: &str = "controller.kubernetes.io/hash";
+
+/// Source: `ControllerRevisionName`.
+const NAME_PREFIX_BYTES_MAX: usize = 223;
 
 /// Sorts object keys recursively, as Go does when it encodes maps.
 fn sorted(value: &Value) -> Value {
@@ -78,7 +82,7 @@ pub fn revision<K: Object>(
     labels.insert(hash.0.to_owned(), hash.1.to_owned());
     ControllerRevision {
         metadata: ObjectMeta {
-            name: Some(format!("{}-{}", owner.name(), hash.1)),
+            name: Some(format!("{:.NAME_PREFIX_BYTES_MAX$}-{}", owner.name(), hash.1)),
             namespace: Some(owner.namespace().to_owned()),
             labels: Some(labels),
             annotations: owner.metadata().annotations.clone(),
@@ -87,6 +91,25 @@ pub fn revision<K: Object>(
         },
         data: Some(RawExtension(data.into())),
         revision: number,
+    }
+}
+
+/// What has the name of a revision that is about to be created.
+pub(crate) enum Namesake<'a> {
+    /// Nothing does, as far as the cache knows.
+    None,
+    /// A revision of the same template, such as one that was orphaned a moment ago. It serves as well as a new one.
+    Equal(&'a ControllerRevision),
+    /// A revision of another template: the hash has collided.
+    Different,
+}
+
+/// Looks for the name of `new` among all revisions of the namespace. Source: `CreateControllerRevision`.
+pub(crate) fn namesake<'a>(new: &ControllerRevision, data: &Value, all: &'a [Arc<ControllerRevision>]) -> Namesake<'a> {
+    match all.iter().find(|revision| revision.name() == new.name()) {
+        None => Namesake::None,
+        Some(revision) if restores(revision, data) => Namesake::Equal(revision),
+        Some(_) => Namesake::Different,
     }
 }
 

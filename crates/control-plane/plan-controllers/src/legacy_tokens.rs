@@ -89,7 +89,7 @@ mod tests {
                 json!({"metadata": {"name": name, "labels": labels, "creationTimestamp": "2026-01-01T00:00:00Z"}});
             let secret = Secret::from_value(&value).expect("secret");
             let plan = plan(&secret, &pods, tracked_since, period, now);
-            let outcome = match plan.actions.first().filter(|_| is_unused(&secret, &account, period, now)) {
+            let outcome = match plan.actions().first().filter(|_| is_unused(&secret, &account, period, now)) {
                 None => "kept",
                 Some(Action::Delete { .. }) => "deleted",
                 Some(_) => "invalidated",

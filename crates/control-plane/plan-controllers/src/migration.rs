@@ -209,12 +209,12 @@ mod tests {
     }
 
     fn after(plan: &Plan) -> StorageVersionMigration {
-        let Some(Action::Update { object, .. }) = plan.actions.last() else { panic!("{plan}") };
+        let Some(Action::Update { object, .. }) = plan.actions().last() else { panic!("{plan}") };
         StorageVersionMigration::from_value(object).expect("a migration")
     }
 
     fn crd_status(plan: &Plan) -> Option<Value> {
-        let Action::Patch { patch: PlannedPatch::Merge(patch), .. } = &plan.actions[0] else { return None };
+        let Action::Patch { patch: PlannedPatch::Merge(patch), .. } = &plan.actions()[0] else { return None };
         assert_eq!(patch["metadata"]["resourceVersion"], "7");
         Some(patch["status"].clone())
     }

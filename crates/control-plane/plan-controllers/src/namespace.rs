@@ -103,9 +103,9 @@ pub fn plan(namespace: &Namespace, content: &Content, now: Timestamp) -> Plan {
         if let Some(finalizers) = finalized.spec.as_mut().and_then(|spec| spec.finalizers.as_mut()) {
             finalizers.retain(|finalizer| finalizer != FINALIZER);
         }
-        plan.actions.clear();
+
         plan.because("finalize", "nothing is left in the namespace");
-        plan.push(Action::Update {
+        plan.push_independent(Action::Update {
             gvr: Gvr::new("", "v1", "namespaces"),
             subresource: "finalize",
             object: finalized.to_value(),

@@ -88,7 +88,7 @@ pub fn plan(ipam: &NodeIpam, nodes: &[Arc<Node>]) -> Plan {
                 let message = format!(
                     "Pod CIDR {cidr} overlaps {other} of node {owner}: delete one of the nodes and join it again"
                 );
-                plan.push(Action::event(*node, EventKind::Warning, "CIDROverlap", message));
+                plan.push_independent(Action::event(*node, EventKind::Warning, "CIDROverlap", message));
             }
             assigned.insert(cidr, node.name());
         }
@@ -106,10 +106,14 @@ pub fn plan(ipam: &NodeIpam, nodes: &[Arc<Node>]) -> Plan {
                 cidrs.iter().for_each(|cidr| used.insert(*cidr, node.name()));
                 let cidrs: Vec<String> = cidrs.iter().map(IpNet::to_string).collect();
                 if let Some(primary) = cidrs.first() {
-                    plan.push(Action::merge(node, "", json!({"spec": {"podCIDR": primary, "podCIDRs": cidrs}})));
+                    plan.push_independent(Action::merge(
+                        node,
+                        "",
+                        json!({"spec": {"podCIDR": primary, "podCIDRs": cidrs}}),
+                    ));
                 }
             }
-            Err(message) => plan.push(Action::event(node, EventKind::Warning, "CIDRNotAvailable", message)),
+            Err(message) => plan.push_independent(Action::event(node, EventKind::Warning, "CIDRNotAvailable", message)),
         }
     }
     plan
@@ -200,7 +204,7 @@ mod tests {
             Action::Event(event) => format!("{} {}", event.about.name, event.reason),
             other => panic!("unexpected {other}"),
         };
-        plan(ipam, &nodes.iter().map(node).collect::<Vec<_>>()).actions.iter().map(describe).collect()
+        plan(ipam, &nodes.iter().map(node).collect::<Vec<_>>()).actions().iter().map(describe).collect()
     }
 
     #[test]

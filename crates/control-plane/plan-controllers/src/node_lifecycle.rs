@@ -172,9 +172,7 @@ pub fn is_overdue(node: &Node, last_heartbeat: Timestamp, settings: &Settings, n
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
-    if view.node.is_deleting() {
-        return plan;
-    }
+
     match left(view.last_heartbeat, grace_period(view.node, &view.settings), now) {
         Some(left) => plan.requeue(left + Duration::from_millis(10)),
         None if status(view.node, "Ready") != "Unknown" => {
@@ -187,7 +185,22 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     if matches!(status(view.node, "Ready"), "False" | "Unknown") {
         mark_pods(view, now, &mut plan);
     }
+    sync_labels(view.node, &mut plan);
     plan
+}
+
+/// Copies the labels of the OS and the architecture to their beta names. Source: `reconcileNodeLabels`.
+fn sync_labels(node: &Node, plan: &mut Plan) {
+    let mut labels = coracle_json::Map::new();
+    for stable in ["kubernetes.io/os", "kubernetes.io/arch"] {
+        let beta = format!("beta.{stable}");
+        if let Some(value) = node.label(stable).filter(|value| node.label(&beta) != Some(value)) {
+            labels.insert(beta, value.into());
+        }
+    }
+    if !labels.is_empty() {
+        plan.push_independent(Action::merge(node, "", json!({"metadata": {"labels": labels}})));
+    }
 }
 
 fn mark_unknown(view: &View<'_>, now: Timestamp, plan: &mut Plan) {
@@ -303,8 +316,8 @@ fn mark_pods(view: &View<'_>, now: Timestamp, plan: &mut Plan) {
             "observedGeneration": pod.metadata.generation,
             "lastTransitionTime": seconds(now),
         }]}});
-        plan.push(Action::strategic(&**pod, "status", patch));
-        plan.push(Action::event(&**pod, EventKind::Warning, "NodeNotReady", "Node is not ready"));
+        plan.push_independent(Action::strategic(&**pod, "status", patch));
+        plan.push_independent(Action::event(&**pod, EventKind::Warning, "NodeNotReady", "Node is not ready"));
     }
 }
 
@@ -343,7 +356,9 @@ pub fn tolerated_for(pod: &Pod, node: &Node) -> Tolerated {
 #[must_use]
 pub fn plan_eviction(pod: &Pod, node: &Node, since: Timestamp, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
-    if pod.is_deleting() {
+    // A terminating pod still gets the condition, by which its Job may ignore the failure.
+    let is_marked = pod::condition(pod, "DisruptionTarget").is_some_and(|target| target.status == "True");
+    if pod.is_deleting() && is_marked {
         return plan;
     }
     let Tolerated::For(span) = tolerated_for(pod, node) else { return plan };
@@ -366,7 +381,9 @@ pub fn plan_eviction(pod: &Pod, node: &Node, since: Timestamp, now: Timestamp) -
             "lastTransitionTime": seconds(now),
         }]}}),
     ));
-    plan.push(Action::delete(pod));
+    if !pod.is_deleting() {
+        plan.push(Action::delete(pod));
+    }
     plan
 }
 

@@ -79,7 +79,7 @@ pub fn plan_finished(pods: &[Arc<Pod>], threshold: usize) -> Plan {
         let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
         (!is_evicted(pod), created, pod.name().to_owned())
     });
-    Plan::from(finished.into_iter().take(excess).map(|pod| Action::delete(&**pod).with_grace(0)).collect::<Vec<_>>())
+    Plan::independent(finished.into_iter().take(excess).map(|pod| Action::delete(&**pod).with_grace(0)))
 }
 
 #[cfg(test)]

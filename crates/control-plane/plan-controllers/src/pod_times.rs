@@ -57,7 +57,7 @@ impl PodTimes {
 fn reported(pod: &Pod, since: Since) -> Option<Timestamp> {
     match since {
         Since::Ready => pod::ready_since(pod),
-        Since::Finished => pod::is_finished(pod).then(|| crate::job::manage::finished_at(pod)).flatten(),
+        Since::Finished => pod::is_finished(pod).then(|| crate::job::backoff::finished_at(pod)).flatten(),
     }
 }
 

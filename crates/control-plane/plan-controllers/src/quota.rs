@@ -155,7 +155,7 @@ mod tests {
         let quota: ResourceQuota = coracle_json::from_value(quota.clone()).expect("a quota");
         let now = "2026-01-01T00:01:00Z".parse().expect("a time");
         let plan = plan(&View { quota: &quota, objects, count: &|resource| Lookup::known(resource.len()) }, now);
-        match plan.actions.first() {
+        match plan.actions().first() {
             Some(Action::Update { object, .. }) => object["status"]["used"].clone(),
             _ => Value::Null,
         }

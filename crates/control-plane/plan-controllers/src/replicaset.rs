@@ -125,7 +125,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     if let Some(status) = decide(view, now, &mut plan) {
         let mut set = view.set.clone();
         set.status = Some(status);
-        insert_status(&mut plan, Action::update_status(&set), view.failure.is_some());
+        plan.push_independent(Action::update_status(&set));
     }
     plan
 }
@@ -140,16 +140,10 @@ pub fn plan_controller(controller: &ReplicationController, view: &View<'_>, now:
         let status = controller_status(status);
         if controller.status.as_ref() != Some(&status) {
             controller.status = Some(status);
-            insert_status(&mut plan, Action::update_status(&controller), view.failure.is_some());
+            plan.push_independent(Action::update_status(&controller));
         }
     }
     plan
-}
-
-/// After a failure the status goes first, so that it is written even if the retry fails too.
-fn insert_status(plan: &mut Plan, action: Action, first: bool) {
-    let position = if first { 0 } else { plan.actions.len() };
-    plan.actions.insert(position, action);
 }
 
 /// Adds pod actions to the plan, and returns the status if it changed.
@@ -168,16 +162,19 @@ fn decide(view: &View<'_>, now: Timestamp, plan: &mut Plan) -> Option<ReplicaSet
         match claim(&**pod, &view.set.metadata, matches) {
             Claim::Owned => owned.push(pod),
             Claim::Adopt => {
-                plan.push(owner::adopt(&**pod, &view.owner));
+                plan.push_independent(owner::adopt(&**pod, &view.owner));
                 owned.push(pod);
             }
-            Claim::Release => plan.push(owner::release(&**pod, &view.owner.uid)),
+            Claim::Release => plan.push_independent(owner::release(&**pod, &view.owner.uid)),
             Claim::Ignore => {}
         }
     }
     let active: Vec<&Arc<Pod>> = owned.iter().copied().filter(|pod| pod::is_active(pod)).collect();
     if view.set.metadata.deletion_timestamp.is_none() {
-        manage(view, spec, &active, now, plan);
+        // The count includes the pods that are yet to be adopted.
+        let mut changes = Plan::nothing();
+        manage(view, spec, &active, now, &mut changes);
+        plan.then(changes);
     }
     requeue_for_availability(&active, spec.min_ready_seconds.unwrap_or_default(), now, plan);
     let terminating = owned.len() - active.len();
@@ -209,7 +206,7 @@ fn manage(view: &View<'_>, spec: &ReplicaSetSpec, active: &[&Arc<Pod>], now: Tim
         let excess = (active.len() - desired).min(BURST_PODS);
         plan.because(format!("delete {excess} pods"), format!("{desired} desired, {} active", active.len()));
         for pod in ranked_for_deletion(active, &view.related_pods(), now).into_iter().take(excess) {
-            plan.push(Action::delete(&**pod).reported(Report::pod_delete(view.about.clone())));
+            plan.push_independent(Action::delete(&**pod).reported(Report::pod_delete(view.about.clone())));
         }
     }
 }
@@ -302,6 +299,9 @@ fn status_of(
     let mut conditions = before.conditions.unwrap_or_default();
     let existing = conditions.iter().any(|condition| condition.type_ == "ReplicaFailure");
     match &view.failure {
+        _ if active.len() == desired || view.set.is_deleting() => {
+            conditions.retain(|condition| condition.type_ != "ReplicaFailure");
+        }
         Some(message) if !existing => conditions.push(ReplicaSetCondition {
             last_transition_time: Some(seconds(now)),
             message: Some(message.clone()),
@@ -309,10 +309,7 @@ fn status_of(
             status: "True".to_owned(),
             type_: "ReplicaFailure".to_owned(),
         }),
-        // Clear the condition once the replica count is right.
-        None if existing && active.len() == desired => {
-            conditions.retain(|condition| condition.type_ != "ReplicaFailure");
-        }
+
         _ => {}
     }
     ReplicaSetStatus {

@@ -54,23 +54,23 @@ pub fn plan_pod(view: &PodView<'_>) -> Plan {
         if let Some(claim) = owned.find(|claim| claim.annotation(ENTRY_ANNOTATION) == Some(&entry.name)) {
             statuses.push(json!({"name": entry.name, "resourceClaimName": claim.name()}));
         } else if let Some(template) = view.templates.iter().find(|found| found.name() == template) {
-            plan.push(Action::create(&generate(pod, entry, template)));
+            plan.push_independent(Action::create(&generate(pod, entry, template)));
         } else {
             let message = format!(
                 "PodResourceClaim {}: resource claim template {template:?}: resourceclaimtemplate.resource.k8s.io {template:?} not found",
                 entry.name
             );
-            plan.push(Action::event(pod, EventKind::Warning, FAILED_CREATION, message));
+            plan.push_independent(Action::event(pod, EventKind::Warning, FAILED_CREATION, message));
         }
     }
     if !statuses.is_empty() {
         let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"resourceClaimStatuses": statuses}});
-        plan.push(Action::strategic(pod, "status", patch));
+        plan.push_independent(Action::strategic(pod, "status", patch));
     }
     if plan.is_empty() && !node_name(pod).is_empty() {
         let names = BTreeSet::from_iter(claim_names(pod));
         let named = view.claims.iter().filter(|claim| names.contains(claim.name()));
-        plan.actions.extend(named.filter_map(|claim| reserve(claim, pod)));
+        plan.join(Plan::independent(named.filter_map(|claim| reserve(claim, pod))));
     }
     plan
 }

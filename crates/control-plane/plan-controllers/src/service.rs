@@ -1,7 +1,11 @@
 //! Helpers for Services and their pods, shared by Endpoints and EndpointSlices.
 //! Source: `k8s.io/endpointslice/util`.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use coracle_api_types::Object;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
@@ -10,6 +14,8 @@ use crate::stand_ins;
 /// The label on the endpoints of Services without a ClusterIP, which lets proxies skip them.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
 
+/// When the pod or Service changed that caused the last update. Proxies measure their delay from it.
+pub(crate) const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 /// What one port of one pod is charged.
 const PORT_BYTES: usize = 32;
 
@@ -114,4 +120,12 @@ pub fn hostname(service: &Service, pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let name = spec.hostname.clone().filter(|name| !name.is_empty())?;
     (spec.subdomain.as_deref() == Some(service.name())).then_some(name)
+}
+
+/// Returns, by UID, when each pod's readiness last changed, or else when the Service was created, if that is later.
+pub(crate) fn changed_at<'a>(service: &Service, pods: &'a [Arc<Pod>]) -> HashMap<&'a str, Timestamp> {
+    let created = service.metadata.creation_timestamp.as_ref().map_or(Timestamp::MIN, |time| time.0);
+    let transition =
+        |pod: &Pod| Some(coracle_plan_core::pod::condition(pod, "Ready")?.last_transition_time.as_ref()?.0);
+    pods.iter().filter_map(|pod| Some((pod.uid(), transition(pod)?.max(created)))).collect()
 }

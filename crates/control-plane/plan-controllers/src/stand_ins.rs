@@ -175,7 +175,7 @@ mod tests {
     }
 
     fn created(plan: &Plan) -> &Value {
-        let Some(Action::Create { object, .. }) = plan.actions.first() else { panic!("{plan}") };
+        let Some(Action::Create { object, .. }) = plan.actions().first() else { panic!("{plan}") };
         object
     }
 

@@ -1,5 +1,6 @@
 //! StatefulSets. Source: `pkg/controller/statefulset`.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use crate::burst::Burst;
-use crate::history::{self, HISTORY_HASH, REVISION_HASH};
+use crate::history::{self, HISTORY_HASH, Namesake, REVISION_HASH};
 use crate::retention::{self, Policy};
 use crate::template::{self, scaled};
 
@@ -39,15 +40,14 @@ pub struct View<'a> {
     pub revisions: &'a [Arc<ControllerRevision>],
     /// Claims of the namespace.
     pub claims: &'a [Arc<PersistentVolumeClaim>],
-    /// The last attempt to create a ControllerRevision failed because its name exists.
-    pub name_taken: bool,
+
     /// Returns how long to wait before replacing the failed pod with this name and UID.
     pub failed_wait: &'a dyn Fn(&str, &str) -> Option<Duration>,
 }
 
 /// Returns the pod's ordinal, or `None` if its name does not match the StatefulSet.
 fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
-    pod.name().strip_prefix(set.name())?.strip_prefix('-')?.parse().ok()
+    pod.name().strip_prefix(set.name())?.strip_prefix('-')?.parse().ok().filter(|&ordinal| ordinal >= 0)
 }
 
 /// Creates, replaces and deletes pods and their PVCs by ordinal, as the set's policies allow, and updates the status.
@@ -62,8 +62,8 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         let matches = select::matches(&selector, pod.metadata.labels.as_ref()) && ordinal(view.set, pod).is_some();
         match claim(&**pod, &view.set.metadata, matches) {
             Claim::Owned => pods.push(pod),
-            Claim::Adopt => plan.push(owner::adopt(&**pod, &owner)),
-            Claim::Release => plan.push(owner::release(&**pod, &owner.uid)),
+            Claim::Adopt => plan.push_independent(owner::adopt(&**pod, &owner)),
+            Claim::Release => plan.push_independent(owner::release(&**pod, &owner.uid)),
             Claim::Ignore => {}
         }
     }
@@ -72,7 +72,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         let matches = select::matches(&selector, revision.metadata.labels.as_ref());
         match claim(&**revision, &view.set.metadata, matches) {
             Claim::Owned => revisions.push(revision),
-            Claim::Adopt => plan.push(owner::adopt(&**revision, &owner)),
+            Claim::Adopt => plan.push_independent(owner::adopt(&**revision, &owner)),
             _ => {}
         }
     }
@@ -82,46 +82,55 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     revisions.sort_by_key(|revision| (revision.revision, revision.name().to_owned()));
     let Some(update) = sync_revision(view, spec, &revisions, &mut plan) else { return plan };
     let named = view.set.status.as_ref().and_then(|status| status.current_revision.as_deref());
-    let current = revisions.iter().find(|revision| Some(revision.name()) == named).copied().unwrap_or(update);
-    let reconciler = Reconciler::new(view, spec, owner, (current, update), pods, now);
-    // Update the status first, so that it is written even if creating pods fails.
+    let current = revisions.iter().find(|revision| Some(revision.name()) == named).copied().unwrap_or(&update);
+    let reconciler = Reconciler::new(view, spec, owner, (current, &update), pods, now);
     reconciler.sync_status(&mut plan);
-    reconciler.run(&mut plan);
+    reconciler.requeue_for_availability(&mut plan);
+    if !view.set.is_deleting() {
+        plan.join(reconciler.run());
+    }
     reconciler.clean_up(&revisions, &mut plan);
     plan
 }
 
 /// Returns the revision of the current template, or `None` if the plan must be executed first.
 fn sync_revision<'a>(
-    view: &View<'_>,
+    view: &View<'a>,
     spec: &StatefulSetSpec,
     revisions: &[&'a ControllerRevision],
     plan: &mut Plan,
-) -> Option<&'a ControllerRevision> {
+) -> Option<Cow<'a, ControllerRevision>> {
     let data = history::data(&spec.template);
     let highest = revisions.last().map(|revision| revision.revision).unwrap_or_default();
     let equal = revisions.iter().rfind(|revision| history::restores(revision, &data)).copied();
     if let Some(equal) = equal {
         if equal.revision == highest {
-            return Some(equal);
+            return Some(Cow::Borrowed(equal));
         }
         let mut renumbered = equal.clone();
         renumbered.revision = highest + 1;
         plan.push(Action::update(&renumbered));
         return None;
     }
-    if view.name_taken {
-        let mut set = view.set.clone();
-        *set.status.get_or_insert_default().collision_count.get_or_insert_default() += 1;
-        plan.push(Action::update_status(&set));
-        return None;
-    }
+
     let collisions = view.set.status.as_ref().and_then(|status| status.collision_count).unwrap_or_default();
     let hash = history::hash(&data, Some(collisions));
     let labels = template::labels(&spec.template);
-    let revision = history::revision(view.set, labels, data, highest + 1, (HISTORY_HASH, &hash));
-    plan.because(format!("create revision {}", revision.name()), "the template is not in the history");
-    plan.push(Action::create(&revision));
+    let revision = history::revision(view.set, labels, data.clone(), highest + 1, (HISTORY_HASH, &hash));
+    match history::namesake(&revision, &data, view.revisions) {
+        Namesake::Equal(equal) => return Some(Cow::Borrowed(equal)),
+        // Only the status needs the name. A new revision would be garbage, or be orphaned beside the old one.
+        _ if view.set.is_deleting() => return Some(Cow::Owned(revision)),
+        Namesake::Different => {
+            let mut set = view.set.clone();
+            set.status.get_or_insert_default().collision_count = Some(collisions + 1);
+            plan.push(Action::update_status(&set));
+        }
+        Namesake::None => {
+            plan.because(format!("create revision {}", revision.name()), "the template is not in the history");
+            plan.push(Action::create(&revision));
+        }
+    }
     None
 }
 
@@ -195,30 +204,28 @@ impl<'a> Reconciler<'a> {
         pod.is_none_or(|pod| !self.is_available(pod) || pod.is_deleting())
     }
 
-    fn run(&self, plan: &mut Plan) {
-        if self.set.is_deleting() {
-            return;
-        }
-        self.requeue_for_availability(plan);
-        let mut done = true;
+    fn run(&self) -> Plan {
+        let mut plan = Plan::nothing();
         let mut burst = Burst::default();
         for (number, pod) in &self.replicas {
-            done &= self.sync_replica(*number, *pod, plan);
-            if (!done && self.is_ordered()) || burst.is_full(plan) {
-                return;
+            let mut replica = Plan::nothing();
+            let may_go_on = self.sync_replica(*number, *pod, &mut replica);
+            plan.join(replica);
+            if !may_go_on || burst.is_full(&plan) {
+                return plan;
             }
         }
         let is_truncated =
             i32::try_from(self.replicas.len()).is_ok_and(|count| count < self.spec.replicas.unwrap_or(1));
-        if !done || is_truncated {
-            return;
+        if is_truncated || !self.delete_condemned(&mut plan) {
+            return plan;
         }
-        if !self.delete_condemned(plan) {
-            return;
-        }
+
         if self.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete") {
-            self.roll(plan);
+            // While pods are refused, a deleted one could not be replaced.
+            plan.then(self.roll());
         }
+        plan
     }
 
     /// Syncs one ordinal. Returns whether the next one may be processed.
@@ -237,7 +244,7 @@ impl<'a> Reconciler<'a> {
             self.create_claims(pod.name(), plan);
         }
         self.fix_identity(number, pod, plan);
-        if !pod.is_deleting() {
+        if !pod.is_deleting() || !self.is_ordered() {
             self.retain_claims(pod, true, plan);
         }
         if !self.is_ordered() {
@@ -260,7 +267,7 @@ impl<'a> Reconciler<'a> {
             return;
         }
         let labels = json!({POD_NAME: pod.name(), POD_INDEX: number.to_string()});
-        plan.push(Action::merge(pod, "", json!({"metadata": {"labels": labels}})));
+        plan.push_independent(Action::merge(pod, "", json!({"metadata": {"labels": labels}})));
     }
 
     /// Returns the template and revision name for an ordinal.
@@ -295,7 +302,7 @@ impl<'a> Reconciler<'a> {
         self.create_claims(&name, plan);
         let (template, revision) = self.version_of(number);
         let mut pod = template::pod(&template, self.set.namespace(), &self.owner);
-        pod.metadata.generate_name = None;
+
         pod.metadata.name = Some(name.clone());
         let labels = pod.metadata.labels.get_or_insert_default();
         labels.insert(POD_NAME.to_owned(), name.clone());
@@ -304,10 +311,11 @@ impl<'a> Reconciler<'a> {
         let spec = pod.spec.get_or_insert_default();
         spec.hostname = Some(name.clone());
         spec.subdomain = self.spec.service_name.clone().filter(|name| !name.is_empty());
-        let volumes = spec.volumes.get_or_insert_default();
+        let mut others = spec.volumes.take().unwrap_or_default();
+        let mut volumes = Vec::new();
         let templates = self.spec.volume_claim_templates.iter().flatten();
         let mut names: BTreeSet<&str> = templates.clone().map(|claim| claim.name()).collect();
-        volumes.retain(|volume| !names.contains(volume.name.as_str()));
+        others.retain(|volume| !names.contains(volume.name.as_str()));
         for claim in templates.filter(|claim| names.remove(claim.name())) {
             volumes.push(Volume {
                 name: claim.name().to_owned(),
@@ -318,9 +326,8 @@ impl<'a> Reconciler<'a> {
                 ..Volume::default()
             });
         }
-        if volumes.is_empty() {
-            spec.volumes = None;
-        }
+        volumes.extend(others);
+        spec.volumes = Some(volumes).filter(|volumes| !volumes.is_empty());
         let set = self.set.name();
         let report = Report::new(
             ObjectRef::of(self.set),
@@ -372,7 +379,7 @@ impl<'a> Reconciler<'a> {
             let report = report
                 .and_failure("FailedCreate", &format!("Create Pod {pod} in StatefulSet {set} failed error: {reason}"));
             let Action::Create { gvr, object, .. } = Action::create(&claim) else { continue };
-            plan.push(Action::Create { gvr, object, report: Some(report), exists_is_fine: true });
+            plan.push_independent(Action::Create { gvr, object, report: Some(report), exists_is_fine: true });
         }
     }
 
@@ -382,7 +389,7 @@ impl<'a> Reconciler<'a> {
             let Some(owners) = retention::owners(self.set, pod, is_desired, claim) else { continue };
             let mut claim = PersistentVolumeClaim::clone(claim);
             claim.metadata.owner_references = Some(owners).filter(|owners| !owners.is_empty());
-            plan.push(Action::update(&claim));
+            plan.push_independent(Action::update(&claim));
         }
     }
 
@@ -404,31 +411,25 @@ impl<'a> Reconciler<'a> {
         self.condemned.iter().rev().find(|pod| self.is_unavailable(Some(pod))).map(|pod| pod.name())
     }
 
-    /// Deletes the condemned pods. Returns whether all are deleted or terminating.
+    /// Deletes the condemned pods, or the next one if the set is ordered. Returns whether an update may go on.
     fn delete_condemned(&self, plan: &mut Plan) -> bool {
         let first = self.first_unavailable();
-        self.condemned.iter().for_each(|pod| self.retain_claims(pod, false, plan));
-        for pod in &self.condemned {
-            if pod.is_deleting() {
-                if self.is_ordered() {
-                    return false;
-                }
-                continue;
+        for (position, pod) in self.condemned.iter().enumerate() {
+            // The pod must own its PVCs before it goes, or they would stay.
+            let mut removal = Plan::nothing();
+            self.retain_claims(pod, false, &mut removal);
+            let is_next = position == 0 && (self.is_available(pod) || first == Some(pod.name()));
+            if !pod.is_deleting() && (is_next || !self.is_ordered()) {
+                removal.because(format!("delete pod {}", pod.name()), "the set is scaling down");
+                removal.push(self.delete(pod));
             }
-            if self.is_ordered() && !self.is_available(pod) && first != Some(pod.name()) {
-                return false;
-            }
-            plan.because(format!("delete pod {}", pod.name()), "the set is scaling down");
-            plan.push(self.delete(pod));
-            if self.is_ordered() {
-                return false;
-            }
+            plan.join(removal);
         }
-        true
+        self.condemned.is_empty() || !self.is_ordered()
     }
 
     /// Replaces pods of older revisions, highest ordinal first.
-    fn roll(&self, plan: &mut Plan) {
+    fn roll(&self) -> Plan {
         let rolling = self.spec.update_strategy.as_ref().and_then(|strategy| strategy.rolling_update.as_ref());
         let partition = rolling.and_then(|rolling| rolling.partition).unwrap_or_default();
         let total = i32::try_from(self.replicas.len()).unwrap_or(i32::MAX);
@@ -448,10 +449,12 @@ impl<'a> Reconciler<'a> {
             }
         };
 
+        let mut plan = Plan::nothing();
         for pod in replaced {
             plan.because(format!("delete pod {}", pod.name()), "its revision is outdated");
-            plan.push(self.delete(pod));
+            plan.push_independent(self.delete(pod));
         }
+        plan
     }
 
     /// Returns those of the outdated pods that can be deleted while at most `max` of all pods are unavailable.
@@ -476,9 +479,9 @@ impl<'a> Reconciler<'a> {
         }
     }
 
-    /// Deletes unused revisions beyond the history limit.
+    /// Deletes unused revisions beyond the history limit. A negative limit keeps all.
     fn clean_up(&self, revisions: &[&ControllerRevision], plan: &mut Plan) {
-        let limit = self.spec.revision_history_limit.and_then(|limit| limit.try_into().ok()).unwrap_or(10_usize);
+        let Ok(limit) = usize::try_from(self.spec.revision_history_limit.unwrap_or(10)) else { return };
         let live = |revision: &ControllerRevision| {
             let name = revision.name();
             name == self.current.name()
@@ -487,7 +490,8 @@ impl<'a> Reconciler<'a> {
         };
         let unused: Vec<_> = revisions.iter().filter(|revision| !live(revision)).collect();
         let excess = unused.len().saturating_sub(limit);
-        unused.into_iter().take(excess).for_each(|revision| plan.push(Action::delete(*revision)));
+        let excess = unused.into_iter().take(excess).filter(|revision| !revision.is_deleting());
+        plan.join(Plan::independent(excess.map(|revision| Action::delete(*revision))));
     }
 
     fn sync_status(&self, plan: &mut Plan) {

@@ -10,8 +10,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 /// Label of a deployment's replica sets and their pods.
 pub const POD_TEMPLATE_HASH: &str = "pod-template-hash";
-/// Longest prefix that leaves room for a generated suffix.
-const GENERATE_NAME_BYTES_MAX: usize = 63 - 5;
+/// Source: `DNS1123SubdomainMaxLength`.
+const NAME_BYTES_MAX: usize = 253;
 /// A typed volume has room for every kind of source, so a copy costs far more than its JSON suggests.
 const STEPS_PER_VOLUME: usize = 16;
 
@@ -23,7 +23,7 @@ pub fn pod(template: &PodTemplateSpec, namespace: &str, owner: &OwnerReference) 
 
     let meta = template.metadata.clone().unwrap_or_default();
     let mut prefix = format!("{}-", owner.name);
-    prefix.truncate(GENERATE_NAME_BYTES_MAX);
+    prefix.truncate(NAME_BYTES_MAX);
     Pod {
         metadata: ObjectMeta {
             generate_name: Some(prefix),

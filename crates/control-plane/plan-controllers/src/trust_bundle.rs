@@ -31,9 +31,9 @@ pub fn plan(existing: &[Arc<ClusterTrustBundle>], ca_pem: &str) -> Plan {
         Some(_) => {}
     }
 
-    // These come last and a failure ends the plan, so pods are never left without a bundle.
+    // The deletions depend on that write, so pods are never left without a bundle.
     let outdated = existing.iter().filter(|bundle| bundle.name() != name && !bundle.is_deleting());
-    plan.actions.extend(outdated.map(|bundle| Action::delete(&**bundle)));
+    plan.then(Plan::independent(outdated.map(|bundle| Action::delete(&**bundle))));
     plan
 }
 

@@ -35,6 +35,6 @@ mod tests {
             "status": {"conditions": [{"type": "Complete", "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}});
         let job: Job = coracle_json::from_value(job).expect("job");
         let plan = plan(&job, "2026-01-01T00:00:02Z".parse().expect("time"));
-        assert!(matches!(plan.actions.as_slice(), [Action::Delete { version: Some(version), .. }] if version == "7"));
+        assert!(matches!(plan.actions(), [Action::Delete { version: Some(version), .. }] if version == "7"));
     }
 }

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use coracle_api_types::Object;
 use coracle_plan_core::owner::is_controlled_by;
 use coracle_plan_core::time::seconds;
-use coracle_plan_core::{Action, Plan, pod};
+use coracle_plan_core::{Action, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCondition, Pod, Volume};
+
+use crate::attach_detach::has_terminated;
 
 const CONDITION: &str = "Unused";
 
@@ -49,7 +51,7 @@ fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
                 && is_controlled_by(&claim.metadata, pod.uid())
         }
     };
-    !pod::is_finished(pod) && pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(is_claim)
+    !has_terminated(pod) && pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(is_claim)
 }
 
 #[cfg(test)]
@@ -68,7 +70,7 @@ mod tests {
             let claim = PersistentVolumeClaim::from_value(&claim).expect("a PVC");
             let plan = plan(&claim, &[Arc::new(Pod::from_value(&pod).expect("a pod"))], Timestamp::UNIX_EPOCH);
 
-            let Action::Update { object, .. } = plan.actions.first()? else { panic!("{plan}") };
+            let Action::Update { object, .. } = plan.actions().first()? else { panic!("{plan}") };
             assert_eq!(object["status"]["conditions"][0]["type"], "Resizing");
             object["status"]["conditions"][1]["reason"].as_str().map(str::to_owned)
         };

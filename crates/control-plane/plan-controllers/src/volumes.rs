@@ -14,8 +14,13 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, V
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttributesClass};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::attach_detach::has_terminated;
+
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
+const MIGRATED_TO: &str = "pv.kubernetes.io/migrated-to";
+/// The capacity of a volume whose file system has yet to be expanded.
+const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 const PROVISIONER_BETA: &str = "volume.beta.kubernetes.io/storage-provisioner";
@@ -54,7 +59,7 @@ pub struct ClaimView<'a> {
     pub class: Option<&'a StorageClass>,
     /// For claims that name no class.
     pub default_class: Option<&'a str>,
-    /// Pods of the namespace.
+    /// They must include all pods that name the PVC.
     pub pods: &'a [Arc<Pod>],
     /// The work that is enabled.
     pub duties: Duties,
@@ -84,7 +89,7 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<
     let (Some(volume_spec), Some(claim_spec)) = (&volume.spec, &claim.spec) else { return Some("no spec".to_owned()) };
     let modes = volume_spec.access_modes.as_deref().unwrap_or_default();
     let desired = storage(claim_spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()));
-    let mode = |mode: &Option<String>| mode.clone().unwrap_or("Filesystem".to_owned());
+
     let attributes = |name: &Option<String>| name.clone().unwrap_or_default();
     let text = if volume.is_deleting() {
         return Some(format!("the volume is marked for deletion {:?}", volume.name()));
@@ -96,7 +101,7 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<
         != attributes(&claim_spec.volume_attributes_class_name)
     {
         "volumeAttributesClassName does not match"
-    } else if mode(&volume_spec.volume_mode) != mode(&claim_spec.volume_mode) {
+    } else if !has_same_mode(volume, claim) {
         "incompatible volumeMode"
     } else if !claim_spec
         .access_modes
@@ -110,6 +115,12 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<
         return None;
     };
     Some(text.to_owned())
+}
+
+fn has_same_mode(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+    let offered = volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref());
+    let requested = claim.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref());
+    offered.unwrap_or("Filesystem") == requested.unwrap_or("Filesystem")
 }
 
 /// Whether a free volume could serve the claim.
@@ -138,17 +149,28 @@ pub fn default_class(classes: &[Arc<StorageClass>]) -> Option<&str> {
 #[must_use]
 pub fn plan_claim(view: &ClaimView<'_>) -> Plan {
     let claim = view.claim;
-    if claim.is_deleting() {
-        return if view.duties.protects { unprotect_claim(view) } else { Plan::nothing() };
+    let mut plan = if view.duties.protects { protect_claim(view) } else { Plan::nothing() };
+
+    // A PVC that is about to go must not take a volume with it.
+    let is_leaving = claim.is_deleting() && !plan.is_empty();
+    if view.duties.binds && !is_leaving {
+        plan.join(sync_binding(view));
     }
-    if view.duties.protects && !has_finalizer(&claim.metadata, CLAIM_PROTECTION) {
-        return Plan::from(vec![Action::merge(claim, "", add_finalizer(&claim.metadata, CLAIM_PROTECTION))]);
-    }
-    let Some(spec) = claim.spec.as_ref().filter(|_| view.duties.binds) else { return Plan::nothing() };
+    plan
+}
+
+fn sync_binding(view: &ClaimView<'_>) -> Plan {
+    let claim = view.claim;
+    let Some(spec) = &claim.spec else { return Plan::nothing() };
     let named = spec.volume_name.as_deref().filter(|name| !name.is_empty());
     let find = |name: &str| view.volumes.iter().find(|volume| volume.name() == name);
     if claim.annotation(BIND_COMPLETED).is_some() {
         return match named.and_then(find) {
+            None if named.is_none() => lost(
+                claim,
+                "ClaimLost",
+                "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!",
+            ),
             None => lost(claim, "ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!"),
             Some(volume) if reserved_for(volume, claim).is_some() => bind(claim, volume),
             Some(volume) if volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) => bind(claim, volume),
@@ -168,7 +190,13 @@ pub fn plan_claim(view: &ClaimView<'_>) -> Plan {
                 plan
             }
             Some(volume) if reserved_for(volume, claim).is_some() => bind(claim, volume),
-            _ => pending(claim),
+            Some(_) => {
+                let mut plan = pending(claim);
+                let message = format!("volume {name:?} already bound to a different claim.");
+                plan.push(Action::event(claim, EventKind::Warning, "FailedBinding", message));
+                plan
+            }
+            None => pending(claim),
         };
     }
     choose(view)
@@ -177,7 +205,10 @@ pub fn plan_claim(view: &ClaimView<'_>) -> Plan {
 fn choose(view: &ClaimView<'_>) -> Plan {
     let claim = view.claim;
     let reserved = view.volumes.iter().filter_map(|volume| Some((reserved_for(volume, claim)?, volume)));
-    let usable = reserved.filter(|(by_uid, volume)| *by_uid || mismatch(volume, claim).is_none());
+    let usable =
+        reserved.filter(
+            |(by_uid, volume)| if *by_uid { has_same_mode(volume, claim) } else { mismatch(volume, claim).is_none() },
+        );
     if let Some((_, volume)) = usable.max_by_key(|(by_uid, _)| *by_uid) {
         return bind(claim, volume);
     }
@@ -185,17 +216,18 @@ fn choose(view: &ClaimView<'_>) -> Plan {
     let selected = claim.annotation(SELECTED_NODE).is_some();
     if waits && !selected {
         let mut plan = pending(claim);
-        let message = "waiting for first consumer to be created before binding";
-        plan.push(Action::event(claim, EventKind::Normal, "WaitForFirstConsumer", message));
+        plan.push(waiting_event(view));
         return plan;
     }
     let selector = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref()).map(select::compile);
     let free = |volume: &&Arc<PersistentVolume>| {
         volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) && satisfies(volume, claim, selector.as_ref())
     };
+    // The fewest access modes come first, which leaves shared volumes to the PVCs that need them.
     let size = |volume: &&Arc<PersistentVolume>| {
+        let modes = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_ref()).map_or(0, Vec::len);
         let capacity = volume.spec.as_ref().and_then(|spec| storage(spec.capacity.as_ref()));
-        (capacity, volume.name().to_owned())
+        (modes, capacity, volume.name().to_owned())
     };
     if let Some(volume) = view.volumes.iter().filter(free).min_by_key(size).filter(|_| !waits) {
         return bind(claim, volume);
@@ -213,7 +245,7 @@ fn choose(view: &ClaimView<'_>) -> Plan {
         }
         None => {
             let message = if view.class.is_some() {
-                "no persistent volumes available for this claim and no storage class is set".to_owned()
+                format!("no volume plugin matched name: {NO_PROVISIONER}")
             } else {
                 format!("storageclass.storage.k8s.io {:?} not found", class_name(claim))
             };
@@ -221,6 +253,18 @@ fn choose(view: &ClaimView<'_>) -> Plan {
         }
     }
     plan
+}
+
+/// Source: `emitEventForUnboundDelayBindingClaim`.
+fn waiting_event(view: &ClaimView<'_>) -> Action {
+    let unscheduled = view.pods.iter().filter(|pod| pod::node_name(pod).is_empty() && !has_terminated(pod));
+    let users = unscheduled.filter(|pod| claims_of(pod).iter().any(|name| name == view.claim.name()));
+    let (reason, message) = match users.map(|pod| pod.name()).collect::<Vec<_>>().as_slice() {
+        [] => ("WaitForFirstConsumer", "waiting for first consumer to be created before binding".to_owned()),
+        [name] => ("WaitForPodScheduled", format!("waiting for pod {name} to be scheduled")),
+        names => ("WaitForPodScheduled", format!("waiting for pods {} to be scheduled", names.join(","))),
+    };
+    Action::event(view.claim, EventKind::Normal, reason, message)
 }
 
 /// Requests a volume from an external provisioner by annotating the PVC.
@@ -250,7 +294,8 @@ fn lost(claim: &PersistentVolumeClaim, reason: &str, message: &str) -> Plan {
     if phase(claim) == "Lost" {
         return Plan::nothing();
     }
-    let status = json!({"status": {"phase": "Lost", "capacity": null, "accessModes": null}});
+    let status = json!({"status": {"phase": "Lost", "capacity": null, "accessModes": null,
+        "currentVolumeAttributesClassName": null}});
     Plan::from(vec![Action::merge(claim, "status", status), Action::event(claim, EventKind::Warning, reason, message)])
 }
 
@@ -279,7 +324,7 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
         plan.push(Action::merge(volume, "", patch));
     }
     if volume.status.as_ref().and_then(|status| status.phase.as_deref()) != Some("Bound") {
-        plan.push(Action::merge(volume, "status", json!({"status": {"phase": "Bound"}})));
+        plan.push(Action::merge(volume, "status", json!({"status": {"phase": "Bound", "message": null}})));
     }
     let spec = claim.spec.as_ref();
     if spec.and_then(|spec| spec.volume_name.as_deref()) != Some(volume.name())
@@ -289,20 +334,33 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
         if spec.and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default().is_empty() {
             annotations[BOUND_BY_CONTROLLER] = json!("yes");
         }
-        let patch = json!({"metadata": {"annotations": annotations}, "spec": {"volumeName": volume.name()}});
+        let metadata = json!({"uid": claim.uid(), "annotations": annotations});
+        let patch = json!({"metadata": metadata, "spec": {"volumeName": volume.name()}});
         plan.push(Action::merge(claim, "", patch));
     }
-    if phase(claim) != "Bound" {
-        let spec = volume.spec.as_ref();
-        let status = json!({
-            "phase": "Bound",
-            "accessModes": spec.and_then(|spec| spec.access_modes.clone()),
-            "capacity": spec.and_then(|spec| spec.capacity.clone()),
-            "currentVolumeAttributesClassName": spec.and_then(|spec| spec.volume_attributes_class_name.clone()),
-        });
-        plan.push(Action::merge(claim, "status", json!({"status": status})));
+    if let Some(status) = bound_status(claim, volume) {
+        plan.push(Action::merge(claim, "status", json!({"metadata": {"uid": claim.uid()}, "status": status})));
     }
     plan
+}
+
+/// Returns what must change in the status of a PVC that is bound to the volume. Source: `updateClaimStatus`.
+fn bound_status(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Value> {
+    let spec = volume.spec.as_ref()?;
+    if phase(claim) == "Bound" {
+        let is_current = claim.status.as_ref()?.access_modes == spec.access_modes;
+        return (!is_current).then(|| json!({"accessModes": spec.access_modes}));
+    }
+    let capacity = match volume.annotation(PRE_RESIZE_CAPACITY).filter(|text| Quantity::parse(text).is_ok()) {
+        Some(before) => json!({"storage": before}),
+        None => json!(spec.capacity),
+    };
+    Some(json!({
+        "phase": "Bound",
+        "accessModes": spec.access_modes,
+        "capacity": capacity,
+        "currentVolumeAttributesClassName": spec.volume_attributes_class_name,
+    }))
 }
 
 fn remove_finalizer(meta: &ObjectMeta, name: &str) -> Value {
@@ -310,10 +368,12 @@ fn remove_finalizer(meta: &ObjectMeta, name: &str) -> Value {
     json!({"metadata": {"resourceVersion": meta.resource_version, "finalizers": kept}})
 }
 
-/// Builds a patch that restores a removed finalizer. Source: `pkg/controller/volume/pvcprotection`, `pvprotection`.
-fn add_finalizer(meta: &ObjectMeta, name: &str) -> Value {
-    let all: Vec<&str> = meta.finalizers.iter().flatten().map(String::as_str).chain([name]).collect();
-    json!({"metadata": {"resourceVersion": meta.resource_version, "finalizers": all}})
+/// Restores a removed finalizer. Source: `pkg/controller/volume/pvcprotection`, `pvprotection`.
+fn add_finalizer<K: Object>(object: &K, name: &str) -> Plan {
+    if has_finalizer(object.metadata(), name) {
+        return Plan::nothing();
+    }
+    Plan::from(vec![Action::strategic(object, "", json!({"metadata": {"uid": object.uid(), "finalizers": [name]}}))])
 }
 
 fn has_finalizer(meta: &ObjectMeta, name: &str) -> bool {
@@ -346,8 +406,11 @@ fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     !pod::node_name(pod).is_empty() && volumes.iter().any(is_claim)
 }
 
-/// Removes the protection finalizer once no pod uses the PVC.
-fn unprotect_claim(view: &ClaimView<'_>) -> Plan {
+/// Keeps the protection finalizer until the PVC is deleted and no pod uses it.
+fn protect_claim(view: &ClaimView<'_>) -> Plan {
+    if !view.claim.is_deleting() {
+        return add_finalizer(view.claim, CLAIM_PROTECTION);
+    }
     if !has_finalizer(&view.claim.metadata, CLAIM_PROTECTION) || view.pods.iter().any(|pod| uses(pod, view.claim)) {
         return Plan::nothing();
     }
@@ -370,45 +433,94 @@ fn unbind(volume: &PersistentVolume) -> Plan {
 /// The plan for a volume, given the claim that it names.
 #[must_use]
 pub fn plan_volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>, duties: Duties) -> Plan {
-    let mut plan = Plan::nothing();
-    let Some(spec) = &volume.spec else { return plan };
-    let current = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
-    let owner = spec.claim_ref.as_ref();
-    let uid = owner.and_then(|owner| owner.uid.as_deref()).unwrap_or_default();
-    let claim = claim.filter(|claim| claim.uid() == uid);
-    let desired = match (uid.is_empty(), claim) {
-        _ if !duties.binds => current,
-        (true, _) => "Available",
-        (false, None) => "Released",
-        (false, Some(claim)) => {
-            let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
-            let is_made_for_claim = volume.annotation(PROVISIONED_BY).is_some()
-                && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
-            match named {
-                // The PVC's own reconcile completes the binding.
-                "" => current,
-                named if named == volume.name() => "Bound",
-                _ if is_made_for_claim => "Released",
-                _ if volume.is_deleting() => current,
-                _ => return unbind(volume),
-            }
-        }
-    };
-    if volume.is_deleting() {
-        if duties.protects && desired != "Bound" && has_finalizer(&volume.metadata, VOLUME_PROTECTION) {
-            plan.push(Action::merge(volume, "", remove_finalizer(&volume.metadata, VOLUME_PROTECTION)));
-        }
+    let mut plan = if duties.binds { sync_phase(volume, claim) } else { Plan::nothing() };
+    if !duties.protects {
         return plan;
     }
-    if duties.protects && !has_finalizer(&volume.metadata, VOLUME_PROTECTION) {
-        plan.push(Action::merge(volume, "", add_finalizer(&volume.metadata, VOLUME_PROTECTION)));
-        return plan;
-    }
-    if current != desired && current != "Failed" {
-        let metadata = json!({"resourceVersion": volume.resource_version()});
-        plan.push(Action::merge(volume, "status", json!({"metadata": metadata, "status": {"phase": desired}})));
+
+    if !volume.is_deleting() {
+        plan.join(add_finalizer(volume, VOLUME_PROTECTION));
+    } else if plan.is_empty() && volume_phase(volume) != "Bound" && has_finalizer(&volume.metadata, VOLUME_PROTECTION) {
+        plan.push(Action::merge(volume, "", remove_finalizer(&volume.metadata, VOLUME_PROTECTION)));
     }
     plan
+}
+
+fn volume_phase(volume: &PersistentVolume) -> &str {
+    volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
+}
+
+/// Source: `syncVolume`.
+fn sync_phase(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> Plan {
+    let Some(spec) = &volume.spec else { return Plan::nothing() };
+    let uid = spec.claim_ref.as_ref().and_then(|owner| owner.uid.as_deref()).unwrap_or_default();
+    if uid.is_empty() {
+        return set_phase(volume, "Available", None);
+    }
+    let Some(claim) = claim.filter(|claim| claim.uid() == uid) else { return release(volume) };
+
+    let is_made_for_claim = volume.annotation(PROVISIONED_BY).is_some()
+        && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
+    match claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default() {
+        // The PVC's own reconcile completes the binding.
+        "" if has_same_mode(volume, claim) => Plan::nothing(),
+        "" => {
+            let message = format!(
+                "Cannot bind PersistentVolume {:?} to requested PersistentVolumeClaim due to incompatible volumeMode.",
+                volume.name()
+            );
+            Plan::from(vec![Action::event(claim, EventKind::Warning, "VolumeMismatch", message)])
+        }
+        named if named == volume.name() => set_phase(volume, "Bound", None),
+        _ if is_made_for_claim => release(volume),
+        _ => unbind(volume),
+    }
+}
+
+/// Makes the volume `Released`, at which its provisioner reclaims it, and then `Failed` if nothing will.
+fn release(volume: &PersistentVolume) -> Plan {
+    match (volume_phase(volume), reclaim_failure(volume)) {
+        ("Failed", _) => Plan::nothing(),
+        ("Released", Some((reason, message))) if !volume.is_deleting() => {
+            let mut plan = set_phase(volume, "Failed", Some(&message));
+            plan.push(Action::event(volume, EventKind::Warning, reason, message));
+            plan
+        }
+        _ => set_phase(volume, "Released", None),
+    }
+}
+
+/// Returns the reason and the message if nothing carries out the reclaim policy. Source: `findDeletablePlugin`.
+fn reclaim_failure(volume: &PersistentVolume) -> Option<(&'static str, String)> {
+    let spec = volume.spec.as_ref()?;
+    let provisioner = volume.annotation(PROVISIONED_BY).unwrap_or_default();
+    let has_provisioner = !provisioner.is_empty() && !provisioner.starts_with("kubernetes.io/");
+    match spec.persistent_volume_reclaim_policy.as_deref()? {
+        _ if volume.annotation(MIGRATED_TO).is_some() => None,
+        "Recycle" => Some(("VolumeFailedRecycle", "No recycler plugin found for the volume!".to_owned())),
+        "Delete" if !has_provisioner && spec.csi.is_none() => {
+            let name = volume.name();
+            let message = match spec.host_path.as_ref().map(|source| &source.path) {
+                // The provisioner of `local-path` deletes these directories too.
+                Some(path) if path.starts_with("/tmp/") => return None,
+                Some(path) => format!("host_path deleter only supports /tmp/.+ but received provided {path}"),
+                None => format!(
+                    "error getting deleter volume plugin for volume {name:?}: no deletable volume plugin matched"
+                ),
+            };
+            Some(("VolumeFailedDelete", message))
+        }
+        _ => None,
+    }
+}
+
+fn set_phase(volume: &PersistentVolume, phase: &str, message: Option<&str>) -> Plan {
+    if volume_phase(volume) == phase {
+        return Plan::nothing();
+    }
+    let metadata = json!({"resourceVersion": volume.resource_version()});
+    let patch = json!({"metadata": metadata, "status": {"phase": phase, "message": message}});
+    Plan::from(vec![Action::merge(volume, "status", patch)])
 }
 
 /// Removes the finalizer of a deleted VolumeAttributesClass once no PVC or volume refers to it.
@@ -459,12 +571,13 @@ pub fn plan_ephemeral(pod: &Pod, find: impl Fn(&str) -> Option<Arc<PersistentVol
         if let Some(claim) = find(&name) {
             if !is_controlled_by(&claim.metadata, pod.uid()) {
                 let message = format!(
-                    "PVC {}/{name} was not created for pod {}/{} (pod is not owner)",
+                    "ephemeral volume {}: PVC {}/{name} was not created for pod {}/{} (pod is not owner)",
+                    volume.name,
                     pod.namespace(),
                     pod.namespace(),
                     pod.name()
                 );
-                plan.push(Action::event(pod, EventKind::Warning, "EphemeralVolumeConflict", message));
+                plan.push_independent(Action::event(pod, EventKind::Warning, "FailedBinding", message));
             }
             continue;
         }
@@ -481,7 +594,7 @@ pub fn plan_ephemeral(pod: &Pod, find: impl Fn(&str) -> Option<Arc<PersistentVol
             spec: Some(template.spec.clone()),
             status: None,
         };
-        plan.push(Action::ensure(&claim));
+        plan.push_independent(Action::ensure(&claim));
     }
     plan
 }
@@ -504,13 +617,13 @@ mod tests {
                 Duties::ALL,
             )
         };
-        assert!(volume(json!([VOLUME_PROTECTION])).actions.is_empty());
-        assert_eq!(volume(json!(["a.b/c"])).actions.len(), 1);
+        assert!(volume(json!([VOLUME_PROTECTION])).actions().is_empty());
+        assert_eq!(volume(json!(["a.b/c"])).actions().len(), 1);
         let claim = read::<PersistentVolumeClaim>(json!({"metadata": {"name": "c"}, "spec": {}}));
         let view =
             ClaimView { claim: &claim, volumes: &[], class: None, default_class: None, pods: &[], duties: Duties::ALL };
-        let desired = json!({"metadata": {"resourceVersion": null, "finalizers": [CLAIM_PROTECTION]}});
-        assert!(format!("{:?}", plan_claim(&view).actions).contains(&format!("{desired:?}")));
+        let desired = json!({"metadata": {"uid": "", "finalizers": [CLAIM_PROTECTION]}});
+        assert!(format!("{:?}", plan_claim(&view).actions()).contains(&format!("{desired:?}")));
     }
 
     #[test]
@@ -529,7 +642,7 @@ mod tests {
                 pods: &[pod],
                 duties: Duties::ALL,
             };
-            plan_claim(&view).actions.is_empty()
+            !plan_claim(&view).to_string().contains("finalizers")
         };
         assert!(stays("n", "Running") && stays("n", "Succeeded") && !stays("", "Pending"));
     }
@@ -626,7 +739,7 @@ mod tests {
         let claim = |spec: Value, status: Value| {
             read::<PersistentVolumeClaim>(json!({"metadata": {"name": "c"}, "spec": spec, "status": status}))
         };
-        let is_released = |claims: &[_], volumes: &[_]| !plan_attributes(&class, claims, volumes).actions.is_empty();
+        let is_released = |claims: &[_], volumes: &[_]| !plan_attributes(&class, claims, volumes).actions().is_empty();
         assert!(is_released(&[], &[]));
         assert!(is_released(&[claim(json!({"volumeAttributesClassName": "silver"}), json!({}))], &[]));
         assert!(!is_released(&[claim(json!({"volumeAttributesClassName": "gold"}), json!({}))], &[]));
@@ -660,5 +773,74 @@ mod tests {
                 ClaimView { claim: &claim, volumes: &[], class: Some(&class), default_class: None, pods: &[], duties };
             assert_eq!(plan_claim(&view).to_string().contains("a.test/disk"), provisions);
         }
+    }
+
+    const DELETED: &str = "2026-01-01T00:00:00Z";
+
+    fn plan_binding(claim: Value, volumes: &[Value], class: Option<&StorageClass>, pods: &[Arc<Pod>]) -> String {
+        let volumes: Vec<_> = volumes.iter().cloned().map(read).collect();
+        let view =
+            ClaimView { claim: &read(claim), volumes: &volumes, class, default_class: None, pods, duties: Duties::ALL };
+        plan_claim(&view).to_string()
+    }
+
+    #[test]
+    fn a_volume_without_its_claim_gets_the_phase_that_its_reclaim_policy_allows() {
+        let csi = json!({"csi": {"driver": "d", "volumeHandle": "h"}});
+        let nfs = json!({"nfs": {"server": "s", "path": "/"}});
+        for (source, policy, phase, deleted, expected) in [
+            (&csi, "Delete", "Bound", Some(DELETED), r#""phase":"Released""#),
+            (&csi, "Delete", "Released", Some(DELETED), r#""finalizers":[]"#),
+            (&csi, "Delete", "Released", None, ""),
+            (&nfs, "Retain", "Released", None, ""),
+            (&nfs, "Delete", "Released", None, "VolumeFailedDelete"),
+            (&nfs, "Recycle", "Released", None, "VolumeFailedRecycle"),
+            (&nfs, "Delete", "Failed", None, ""),
+            (&json!({"hostPath": {"path": "/data"}}), "Delete", "Released", None, r#""phase":"Failed""#),
+            (&json!({"hostPath": {"path": "/tmp/a"}}), "Delete", "Released", None, ""),
+            (&json!({"claimRef": null}), "Delete", "Failed", None, r#""phase":"Available","message":null"#),
+        ] {
+            let mut spec = json!({"claimRef": {"name": "c", "uid": "c"}, "persistentVolumeReclaimPolicy": policy});
+            spec.as_object_mut().expect("object").extend(source.as_object().expect("object").clone());
+            let metadata = json!({"name": "v", "finalizers": [VOLUME_PROTECTION], "deletionTimestamp": deleted});
+            let volume = read(json!({"metadata": metadata, "spec": spec, "status": {"phase": phase}}));
+
+            let plan = plan_volume(&volume, None, Duties::ALL).to_string();
+            assert!(plan.contains(expected) && plan.is_empty() == expected.is_empty(), "{spec} {phase}: {plan}");
+        }
+    }
+
+    #[test]
+    fn a_claim_that_a_finalizer_holds_still_loses_its_volume() {
+        let metadata = json!({"name": "c", "deletionTimestamp": DELETED, "annotations": {BIND_COMPLETED: "yes"}});
+        let plan = plan_binding(json!({"metadata": metadata, "spec": {"volumeName": "v"}}), &[], None, &[]);
+        assert!(plan.contains("ClaimLost"), "{plan}");
+    }
+
+    #[test]
+    fn a_claim_for_one_node_leaves_the_shared_volume_to_others() {
+        let volume = |name: &str, size: &str, modes: &[&str]| json!({"metadata": {"name": name}, "spec": {"capacity": {"storage": size}, "accessModes": modes}});
+        let volumes =
+            [volume("shared", "5Gi", &["ReadWriteOnce", "ReadWriteMany"]), volume("disk", "10Gi", &["ReadWriteOnce"])];
+        let plan = plan_binding(
+            json!({"metadata": {"name": "c"}, "spec": {"accessModes": ["ReadWriteOnce"]}}),
+            &volumes,
+            None,
+            &[],
+        );
+        assert!(plan.contains(r#""volumeName":"disk""#), "{plan}");
+    }
+
+    #[test]
+    fn a_pending_claim_says_what_it_waits_for() {
+        let taken = json!({"metadata": {"name": "v"}, "spec": {"claimRef": {"name": "other"}}});
+        let plan = plan_binding(json!({"metadata": {"name": "c"}, "spec": {"volumeName": "v"}}), &[taken], None, &[]);
+        assert!(plan.contains(r#"FailedBinding: volume "v" already bound to a different claim."#), "{plan}");
+
+        let class = read(json!({"metadata": {}, "provisioner": "a", "volumeBindingMode": "WaitForFirstConsumer"}));
+        let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
+        let pod = read(json!({"metadata": {"name": "p"}, "spec": {"containers": [], "volumes": volumes}}));
+        let plan = plan_binding(json!({"metadata": {"name": "c"}, "spec": {}}), &[], Some(&class), &[pod]);
+        assert!(plan.contains("WaitForPodScheduled: waiting for pod p to be scheduled"), "{plan}");
     }
 }

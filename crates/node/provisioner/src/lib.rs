@@ -37,5 +37,11 @@ pub struct Config {
 }
 
 fn failed(verb: &'static str, resource: &str, message: impl ToString) -> coracle_driver::Failure {
-    coracle_driver::Failure { verb, resource: resource.to_owned(), message: message.to_string(), reason: String::new() }
+    coracle_driver::Failure {
+        verb,
+        resource: resource.to_owned(),
+        message: message.to_string(),
+        reason: String::new(),
+        requeue_after: None,
+    }
 }

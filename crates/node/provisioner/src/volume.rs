@@ -177,12 +177,7 @@ pub(crate) fn plan_manual_reclaim(volume: &PersistentVolume) -> Option<Result<Pa
     if volume.annotation(PROVISIONED_BY).is_some() {
         return None;
     }
-    let Some(source) = &spec.host_path else {
-        let name = volume.name();
-        return Some(Err(format!(
-            "error getting deleter volume plugin for volume {name:?}: no deletable volume plugin matched"
-        )));
-    };
+    let source = spec.host_path.as_ref()?;
     let path = PathBuf::from(&source.path);
     let is_plain = path.components().all(|part| !matches!(part, std::path::Component::ParentDir));
     if is_plain && path.starts_with("/tmp") && path != Path::new("/tmp") {

@@ -129,7 +129,7 @@ pub fn created<K: Object>(plan: &Plan) -> Vec<Arc<K>> {
         Action::Create { gvr, object, .. } if gvr.resource == K::PLURAL => Some(typed(object)),
         _ => None,
     };
-    plan.actions.iter().filter_map(of_action).collect()
+    plan.actions().iter().filter_map(of_action).collect()
 }
 
 /// Plans twice where the first plan only creates a revision or a ReplicaSet.
@@ -150,15 +150,15 @@ pub fn controller(object: &Value) -> Plan {
         }),
         "StatefulSet" => twice(|revisions| {
             let set = &typed(object);
-            let view = statefulset::View { set, pods: &[], revisions, claims: &[], name_taken: false, failed_wait };
+            let view = statefulset::View { set, pods: &[], revisions, claims: &[], failed_wait };
             statefulset::plan(&view, now())
         }),
         "DaemonSet" => twice(|revisions| {
             let set = &typed(object);
-            let view = daemonset::View { set, nodes: &[node()], pods: &[], revisions, name_taken: false, failed_wait };
+            let view = daemonset::View { set, nodes: &[node()], pods: &[], revisions, failed_wait };
             daemonset::plan(&view, now())
         }),
-        "Job" => job::plan(&job::View { job: &typed(object), pods: &[] }, now()),
+        "Job" => job::plan(&job::View { job: &typed(object), pods: &[], failures: &Default::default() }, now()),
         "CronJob" => cronjob::plan(&cronjob::View { cron_job: &typed(object), jobs: &[] }, now()),
         "PodDisruptionBudget" => disruption::plan(
             &disruption::View {
@@ -244,7 +244,7 @@ pub fn allocate(claim: &Value, devices: usize) -> Placement {
 
 /// An Event alone is how a planner refuses an object.
 fn writes(plan: &Plan) -> bool {
-    plan.actions.iter().any(|action| !matches!(action, Action::Event(_)))
+    plan.actions().iter().any(|action| !matches!(action, Action::Event(_)))
 }
 
 fn is_bound(placement: &Placement) -> bool {

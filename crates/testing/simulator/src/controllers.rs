@@ -148,8 +148,10 @@ impl Controllers {
             Key::Object(target) => self.plan(api, target, name_taken),
             Key::Garbage(work) => self.collect(api, work),
         };
-        let actions =
-            plan.into_iter().flat_map(|plan| plan.actions).filter(|action| !matches!(action, Action::Event(_)));
+        let actions = plan
+            .into_iter()
+            .flat_map(|plan| plan.actions().to_vec())
+            .filter(|action| !matches!(action, Action::Event(_)));
         self.tasks.insert(key.clone(), Task { actions: actions.collect(), ..Task::default() });
     }
 
@@ -184,7 +186,6 @@ impl Controllers {
                     pods,
                     revisions: &list(objects),
                     claims: &[],
-                    name_taken,
                     failed_wait: &|_, _| None,
                 },
                 now,

@@ -181,6 +181,7 @@ impl Shared {
             resource: owner.kind.clone(),
             message: format!("no resource serves owners of kind {} in {}", owner.kind, owner.api_version),
             reason: String::new(),
+            requeue_after: None,
         })
     }
 

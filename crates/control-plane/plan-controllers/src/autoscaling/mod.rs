@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_meta::{Gate, KubeVersion};
-use coracle_api_types::Object;
+
 use coracle_json::json;
 use coracle_plan_core::time::seconds;
 use coracle_plan_core::{Action, EventKind, Plan, Target};
@@ -120,15 +120,24 @@ pub struct View<'a> {
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> (Plan, ScaleHistory) {
     let mut reconciler = Reconciler::new(view, now);
-    if !view.scaler.is_deleting() {
-        reconciler.run();
-    }
+    reconciler.run();
     reconciler.plan.requeue(view.settings.sync_period);
     (reconciler.plan, reconciler.history)
 }
 
+/// Plans the status after the write of the scale that [`plan`] asked for has failed with `error`.
+#[must_use]
+pub fn plan_refusal(view: &View<'_>, error: &str, now: Timestamp) -> (Plan, ScaleHistory) {
+    let mut reconciler = Reconciler { refusal: Some(error), ..Reconciler::new(view, now) };
+    reconciler.run();
+    let writes = reconciler.plan.actions().iter().filter(|action| !matches!(action, Action::Event(_)));
+    (Plan::independent(writes.cloned()), reconciler.history)
+}
+
 struct Reconciler<'a> {
     view: &'a View<'a>,
+    /// Why the scale cannot be written.
+    refusal: Option<&'a str>,
     now: Timestamp,
     plan: Plan,
     history: ScaleHistory,
@@ -142,7 +151,16 @@ impl<'a> Reconciler<'a> {
     fn new(view: &'a View<'a>, now: Timestamp) -> Self {
         let mut status = view.scaler.status.clone().unwrap_or_default();
         let conditions = status.conditions.take().unwrap_or_default();
-        Self { view, now, plan: Plan::nothing(), history: view.history.clone(), status, conditions, judged: Vec::new() }
+        Self {
+            view,
+            refusal: None,
+            now,
+            plan: Plan::nothing(),
+            history: view.history.clone(),
+            status,
+            conditions,
+            judged: Vec::new(),
+        }
     }
 
     fn run(&mut self) {
@@ -186,11 +204,16 @@ impl<'a> Reconciler<'a> {
                 }
             }
         };
-        if desired != scale.desired {
-            self.rescale(scale, desired, &reason);
+        if let Some(error) = self.refusal {
+            let message = format!("the HPA controller was unable to update the target scale: {error}");
+            self.set("AbleToScale", "False", "FailedUpdateScale", &message);
+        } else {
+            if desired != scale.desired {
+                self.rescale(scale, desired, &reason);
+            }
+            self.status.desired_replicas = desired;
         }
         self.status.current_replicas = Some(scale.desired);
-        self.status.desired_replicas = desired;
         self.status.current_metrics = non_empty(metrics.unwrap_or_default());
         self.finish();
     }
@@ -342,11 +365,12 @@ impl<'a> Reconciler<'a> {
 
     fn finish(&mut self) {
         // If the condition were lost after the scale is written, the target would stay at zero.
-        let position = if self.is_scaled_to_zero() { 0 } else { self.plan.actions.len() };
+        let goes_first = self.is_scaled_to_zero();
         let generation = self.view.scaler.metadata.generation.filter(|_| self.view.version.has(Gate::HPAGeneration));
 
         let mut status = std::mem::take(&mut self.status);
         status.conditions = Some(std::mem::take(&mut self.conditions));
+        keep_transition_times(&mut status, self.view.scaler);
         status.observed_generation = generation.or(status.observed_generation);
         if self.view.scaler.status.as_ref() == Some(&status) {
             return;
@@ -362,7 +386,22 @@ impl<'a> Reconciler<'a> {
                 condition["observedGeneration"] = generation.into();
             }
         }
-        self.plan.actions.insert(position, update);
+        if goes_first {
+            let rest = std::mem::replace(&mut self.plan, Plan::from(vec![update]));
+            self.plan.then(rest);
+        } else {
+            self.plan.push(update);
+        }
+    }
+}
+
+/// A reconcile may set a condition several times. Only a difference from the stored status is a transition.
+fn keep_transition_times(status: &mut HorizontalPodAutoscalerStatus, scaler: &HorizontalPodAutoscaler) {
+    for condition in status.conditions.iter_mut().flatten() {
+        let mut stored = scaler.status.iter().flat_map(|stored| stored.conditions.iter().flatten());
+        if let Some(same) = stored.find(|stored| stored.type_ == condition.type_ && stored.status == condition.status) {
+            condition.last_transition_time.clone_from(&same.last_transition_time);
+        }
     }
 }
 
@@ -393,6 +432,7 @@ fn failed_reason(spec: &MetricSpec) -> (&'static str, String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use coracle_api_types::Object;
     use k8s_openapi::api::apps::v1::Deployment;
 
     fn now() -> Timestamp {
@@ -513,7 +553,7 @@ mod tests {
             ..view(scaler, &pods, &[], ScaleHistory::default())
         };
         let (plan, _) = plan(&view, now());
-        let written = plan.actions.iter().find_map(|action| match action {
+        let written = plan.actions().iter().find_map(|action| match action {
             Action::Update { subresource: "status", object, .. } => HorizontalPodAutoscaler::from_value(object).ok(),
             _ => None,
         });
@@ -649,5 +689,14 @@ mod tests {
             history.begin(4, time);
             assert_eq!(history.stabilize(None, Duration::from_secs(7200), 4, 1, time).0, 4, "{step}");
         }
+    }
+
+    #[test]
+    fn a_refused_scale_shows_in_the_status_even_while_a_finalizer_holds_the_autoscaler() {
+        let mut scaler = scaler(json!(null));
+        scaler.metadata.deletion_timestamp = Some(seconds(now()));
+        let pods = pods(1);
+        let text = plan_refusal(&view(&scaler, &pods, &[10], ScaleHistory::default()), "denied", now()).0.to_string();
+        assert!(text.contains("FailedUpdateScale") && text.lines().count() == 1, "{text}");
     }
 }

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::{
     ContainerResourceMetricStatus, MetricSpec, MetricStatus, MetricTarget, MetricValueStatus, ResourceMetricStatus,
 };
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as TypedQuantity;
 
 use super::{PodUsage, Sample, Settings, View, samples};
@@ -306,9 +306,9 @@ fn request(pod: &Pod, source: &Source<'_>) -> Result<i64, String> {
     let name = pod.name();
     let Some(spec) = &pod.spec else { return Ok(0) };
     let pod_level = spec.resources.as_ref().and_then(|entry| entry.requests.as_ref()).filter(|entry| !entry.is_empty());
-    if let Some(pod_level) = pod_level.filter(|_| source.container.is_empty()) {
-        let amount = pod_level.get(resource);
-        return amount.map(milli).ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
+    if pod_level.is_some() && source.container.is_empty() {
+        return pod_request(spec, resource)
+            .ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
     }
     let sidecar = |entry: &&Container| entry.restart_policy.as_deref() == Some("Always");
     let sidecars = spec.init_containers.iter().flatten().filter(sidecar);
@@ -331,5 +331,45 @@ fn request(pod: &Pod, source: &Source<'_>) -> Result<i64, String> {
         Ok(sum)
     } else {
         Err(format!("container {} not found in Pod {name}", source.container))
+    }
+}
+
+/// Returns what the pod requests as a whole, or else what its containers need at most at one time, plus the overhead.
+/// Source: `PodRequests` of `k8s.io/component-helpers/resource`.
+fn pod_request(spec: &PodSpec, resource: &str) -> Option<i64> {
+    let of = |container: &Container| container.resources.as_ref()?.requests.as_ref()?.get(resource).map(milli);
+    let sum = |a: Option<i64>, b: Option<i64>| a.into_iter().chain(b).reduce(i64::saturating_add);
+    let mut sidecars = None;
+    let mut peak = None;
+    for container in spec.init_containers.iter().flatten() {
+        let needed = sum(sidecars, of(container));
+        peak = peak.max(needed);
+        if container.restart_policy.as_deref() == Some("Always") {
+            sidecars = needed;
+        }
+    }
+    let containers = spec.containers.iter().map(of).fold(sidecars, sum).max(peak);
+
+    let own = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()?.get(resource)).map(milli);
+    sum(own.or(containers), spec.overhead.as_ref().and_then(|overhead| overhead.get(resource)).map(milli))
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn containers_supply_what_the_pod_does_not_request() {
+        let container = |cpu: &str| json!({"name": "c", "resources": {"requests": {"cpu": cpu}}});
+        let cpu = |requests: Value, init: Value| {
+            let spec = json!({"resources": {"requests": requests}, "containers": [container("10m"), {"name": "d"}], "initContainers": init});
+            let pod = coracle_json::from_value(json!({"metadata": {}, "spec": spec})).expect("a pod");
+            request(&pod, &Source { resource: "cpu", container: "", usage: &Ok(Vec::new()) })
+        };
+        assert_eq!(cpu(json!({"memory": "1Mi"}), json!([])), Ok(10));
+        assert_eq!(cpu(json!({"memory": "1Mi"}), json!([container("50m")])), Ok(50));
+        assert_eq!(cpu(json!({"cpu": "1"}), json!([])), Ok(1000));
     }
 }

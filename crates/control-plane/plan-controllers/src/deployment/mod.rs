@@ -113,8 +113,8 @@ fn claim_sets(view: &View<'_>, selector: &select::LabelSelector, plan: &mut Plan
         let matches = select::matches(selector, set.metadata.labels.as_ref());
         match claim(&**set, &view.deployment.metadata, matches) {
             Claim::Owned => owned.push(set.clone()),
-            Claim::Adopt => plan.push(owner::adopt(&**set, &reference)),
-            Claim::Release => plan.push(owner::release(&**set, &reference.uid)),
+            Claim::Adopt => plan.push_independent(owner::adopt(&**set, &reference)),
+            Claim::Release => plan.push_independent(owner::release(&**set, &reference.uid)),
             Claim::Ignore => {}
         }
     }

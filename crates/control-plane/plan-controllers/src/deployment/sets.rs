@@ -251,7 +251,7 @@ impl Rollout<'_> {
             let up_to_date = set.metadata.generation <= status.observed_generation;
             if status.replicas == 0 && replicas(set) == 0 && up_to_date {
                 plan.because(format!("delete replica set {}", set.name()), format!("{limit} old revisions are kept"));
-                plan.push(Action::delete(&**set));
+                plan.push_independent(Action::delete(&**set));
             }
         }
     }

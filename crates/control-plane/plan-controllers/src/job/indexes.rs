@@ -6,7 +6,7 @@ use coracle_api_types::Object;
 use coracle_plan_core::pod;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{INDEX, INDEX_FAILURES, Reconciler, is_tracked};
+use super::{INDEX, INDEX_FAILURES, INDEX_IGNORED_FAILURES, Reconciler, is_tracked, is_true};
 
 /// Holds the last index of each run by its first, so the size follows that of the text. No two runs touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -77,14 +77,51 @@ impl Indexes {
 }
 
 pub fn index_of(pod: &Pod) -> Option<i32> {
-    pod.annotation(INDEX)?.parse().ok()
+    pod.annotation(INDEX)?.parse().ok().filter(|&index| index >= 0)
 }
 
+/// Returns how many earlier pods of the pod's index have failed.
 pub fn failures_of(pod: &Pod) -> i32 {
-    pod.annotation(INDEX_FAILURES).and_then(|text| text.parse().ok()).unwrap_or_default()
+    count_in(pod, INDEX_FAILURES)
 }
 
-impl Reconciler<'_> {
+/// Returns how many more have failed in a way that the pod failure policy ignores.
+pub fn ignored_failures_of(pod: &Pod) -> i32 {
+    count_in(pod, INDEX_IGNORED_FAILURES)
+}
+
+/// Returns the sum of [`failures_of`] and [`ignored_failures_of`].
+pub fn all_failures_of(pod: &Pod) -> u32 {
+    failures_of(pod).unsigned_abs() + ignored_failures_of(pod).unsigned_abs()
+}
+
+fn count_in(pod: &Pod, annotation: &str) -> i32 {
+    pod.annotation(annotation).and_then(|text| text.parse().ok()).unwrap_or(0).max(0)
+}
+
+impl<'a> Reconciler<'a> {
+    /// Source: `getPodsWithDelayedDeletionPerIndex`.
+    pub(super) fn find_pods_to_replace(&self) -> BTreeMap<i32, &'a Pod> {
+        let has_outcome = is_true(&self.status, "FailureTarget") || is_true(&self.status, "SuccessCriteriaMet");
+        if self.spec.backoff_limit_per_index.is_none() || has_outcome || self.job.is_deleting() {
+            return BTreeMap::new();
+        }
+
+        let mut failed: Vec<&Pod> = self.pods.iter().map(|&pod| &**pod).collect();
+        failed.retain(|pod| is_tracked(pod) && self.is_failed(pod));
+        failed.sort_by_key(|pod| (all_failures_of(pod), pod.metadata.creation_timestamp.clone()));
+        let mut last: BTreeMap<i32, &Pod> = BTreeMap::new();
+        last.extend(failed.into_iter().filter_map(|pod| Some((index_of(pod)?, pod))));
+
+        for index in self.active.iter().filter_map(|pod| index_of(pod)) {
+            last.remove(&index);
+        }
+        last.retain(|&index, _| {
+            index < self.completions() && !self.succeeded_indexes.has(index) && !self.failed_indexes.has(index)
+        });
+        last
+    }
+
     pub(super) fn completions(&self) -> i32 {
         self.spec.completions.unwrap_or_default()
     }

@@ -1,38 +1,29 @@
 //! Creates and deletes the pods of a running Job.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
-use coracle_backoff::Backoff;
+
 use coracle_plan_core::time::left;
 use coracle_plan_core::{Action, ObjectRef, Plan, Report, pod};
-use jiff::Timestamp;
+
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
 
-use super::indexes::{failures_of, index_of};
-use super::{INDEX, INDEX_FAILURES, Reconciler, TRACKING, is_tracked, untrack};
+use super::backoff::{BACKOFF, finished_at};
+use super::indexes::{all_failures_of, failures_of, ignored_failures_of, index_of};
+use super::{
+    INDEX, INDEX_FAILURES, INDEX_IGNORED_FAILURES, Reconciler, TRACKING, is_tracked, replaces_failed_only, untrack,
+};
 use crate::burst;
-use crate::replicaset::ranked_for_deletion;
+
 use crate::template;
 
 /// Maximum pods created or deleted per reconcile. Source: `MaxPodCreateDeletePerSync`.
 const BURST_PODS: usize = 500;
-/// Source: `DefaultJobPodFailureBackOff`, `MaxJobPodFailureBackOff`.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
-
-/// When the pod's last container ended.
-pub(crate) fn finished_at(pod: &Pod) -> Option<Timestamp> {
-    let status = pod.status.as_ref()?;
-    let ends = status
-        .container_statuses
-        .iter()
-        .flatten()
-        .filter_map(|item| Some(item.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref()?.0));
-    let ended = ends.max();
-    let ready = || pod::condition(pod, "Ready").and_then(|item| item.last_transition_time.as_ref().map(|time| time.0));
-    ended.or_else(|| pod.metadata.deletion_timestamp.as_ref().map(|time| time.0)).or_else(ready)
-}
+/// The API server cuts a longer `generateName`. Source: `MaxGeneratedNameLength`.
+const NAME_PREFIX_BYTES_MAX: usize = 58;
 
 impl<'a> Reconciler<'a> {
     pub(super) fn delete_pod(&self, pod: &Pod) -> Action {
@@ -41,8 +32,11 @@ impl<'a> Reconciler<'a> {
 
     /// Deletes surplus pods, removing their finalizers first so that they do not count as failed.
     pub(super) fn drop_pods(&self, pods: &[&Arc<Pod>], plan: &mut Plan) {
-        plan.actions.extend(pods.iter().filter(|pod| is_tracked(pod)).map(|pod| untrack(pod)));
-        plan.actions.extend(pods.iter().map(|pod| self.delete_pod(pod)));
+        for pod in pods {
+            let mut removal = Plan::independent(is_tracked(pod).then(|| untrack(pod)));
+            removal.push(self.delete_pod(pod));
+            plan.join(removal);
+        }
     }
 
     fn desired_active(&self) -> usize {
@@ -68,12 +62,14 @@ impl<'a> Reconciler<'a> {
             return;
         }
         let terminating = self.pods.iter().filter(|pod| pod.is_deleting() && !pod::is_finished(pod)).count();
-        let taken = self.active.len() + if self.replaces_failed_only() { terminating } else { 0 };
+        let taken = self.active.len() + if replaces_failed_only(self.spec) { terminating } else { 0 };
         let missing = desired.saturating_sub(taken).min(BURST_PODS);
         if missing == 0 {
             return;
         }
-        if let Some(wait) = self.backoff() {
+        if self.spec.backoff_limit_per_index.is_none()
+            && let Some(wait) = self.failures.wait()
+        {
             plan.requeue(wait);
             return;
         }
@@ -86,21 +82,23 @@ impl<'a> Reconciler<'a> {
 
     /// Returns the pods beyond the desired count, and those with an invalid, finished or duplicate index.
     fn surplus(&self, desired: usize) -> Vec<&'a Arc<Pod>> {
+        let mut active = self.active.clone();
+        active.sort_by_cached_key(|pod| Reverse(progress(pod)));
+
         let mut surplus: Vec<&Arc<Pod>> = Vec::new();
         let mut kept: Vec<&Arc<Pod>> = Vec::new();
         if self.is_indexed() {
             let mut seen = std::collections::BTreeSet::new();
-            for pod in &self.active {
+            for pod in active {
                 let index =
                     index_of(pod).filter(|&index| index < self.completions() && !self.succeeded_indexes.has(index));
                 let is_valid = index.is_some_and(|index| !self.failed_indexes.has(index) && seen.insert(index));
                 if is_valid { kept.push(pod) } else { surplus.push(pod) }
             }
         } else {
-            kept.clone_from(&self.active);
+            kept = active;
         }
-        let excess = kept.len().saturating_sub(desired);
-        surplus.extend(ranked_for_deletion(&kept, &[], self.now).into_iter().take(excess));
+        surplus.extend(kept.into_iter().skip(desired).rev());
         surplus
     }
 
@@ -110,7 +108,7 @@ impl<'a> Reconciler<'a> {
             .pods
             .iter()
             .filter(|pod| {
-                pod::is_active(pod) || (pod.is_deleting() && self.replaces_failed_only() && !pod::is_finished(pod))
+                pod::is_active(pod) || (pod.is_deleting() && replaces_failed_only(self.spec) && !pod::is_finished(pod))
             })
             .filter_map(|pod| index_of(pod))
             .collect();
@@ -131,53 +129,33 @@ impl<'a> Reconciler<'a> {
         free
     }
 
-    fn last_failed(&self, index: i32) -> Option<&Arc<Pod>> {
-        coracle_budget::spend(self.pods.len());
-        let failed = self.pods.iter().copied().filter(|pod| self.is_failed(pod) && index_of(pod) == Some(index));
-        failed.max_by_key(|pod| (failures_of(pod), pod.metadata.creation_timestamp.clone()))
-    }
-
     fn index_backoff(&self, index: i32) -> Option<Duration> {
-        self.spec.backoff_limit_per_index?;
-        let last = self.last_failed(index)?;
-        let failures = u32::try_from(failures_of(last)).unwrap_or_default();
-        self.remaining_backoff(failures + 1, finished_at(last)?)
-    }
-
-    fn remaining_backoff(&self, failures: u32, last: Timestamp) -> Option<Duration> {
-        left(last, BACKOFF.delay(failures), self.now)
-    }
-
-    /// Returns the remaining backoff after consecutive failures.
-    fn backoff(&self) -> Option<Duration> {
-        if self.spec.backoff_limit_per_index.is_some() {
-            return None;
-        }
-        let last_success =
-            self.pods.iter().filter(|pod| pod::phase(pod) == "Succeeded").filter_map(|pod| finished_at(pod)).max();
-        let failures: Vec<Timestamp> = self
-            .pods
-            .iter()
-            .filter(|pod| pod::phase(pod) == "Failed")
-            .filter_map(|pod| finished_at(pod))
-            .filter(|at| last_success.is_none_or(|success| *at > success))
-            .collect();
-        let last = failures.iter().max()?;
-        self.remaining_backoff(u32::try_from(failures.len()).unwrap_or(u32::MAX), *last)
+        let last = self.to_replace.get(&index)?;
+        left(finished_at(last)?, BACKOFF.delay(all_failures_of(last) + 1), self.now)
     }
 
     fn pod(&self, index: Option<i32>) -> Pod {
         let mut pod = template::pod(&self.spec.template, self.job.namespace(), &self.owner);
-        pod.metadata.finalizers.get_or_insert_default().push(TRACKING.to_owned());
+        if !is_tracked(&pod) {
+            pod.metadata.finalizers.get_or_insert_default().push(TRACKING.to_owned());
+        }
         let Some(index) = index else { return pod };
         let name = self.job.name();
-        pod.metadata.generate_name = Some(format!("{name}-{index}-"));
+        let suffix = format!("-{index}-");
+        let room = NAME_PREFIX_BYTES_MAX - suffix.len();
+        pod.metadata.generate_name = Some(format!("{name:.room$}{suffix}"));
         let annotations = pod.metadata.annotations.get_or_insert_default();
         annotations.insert(INDEX.to_owned(), index.to_string());
         if self.spec.backoff_limit_per_index.is_some() {
-            let before = self.last_failed(index);
-            let failures = before.map_or(0, |pod| failures_of(pod) + i32::from(!self.is_ignored(pod)));
+            let (failures, ignored) = match self.to_replace.get(&index) {
+                Some(last) if self.is_ignored(last) => (failures_of(last), ignored_failures_of(last).saturating_add(1)),
+                Some(last) => (failures_of(last).saturating_add(1), ignored_failures_of(last)),
+                None => (0, 0),
+            };
             annotations.insert(INDEX_FAILURES.to_owned(), failures.to_string());
+            if ignored > 0 {
+                annotations.insert(INDEX_IGNORED_FAILURES.to_owned(), ignored.to_string());
+            }
         }
         pod.metadata.labels.get_or_insert_default().insert(INDEX.to_owned(), index.to_string());
         if let Some(spec) = &mut pod.spec {
@@ -201,4 +179,18 @@ fn index_variable() -> EnvVar {
         value_from: Some(EnvVarSource { field_ref: Some(field), ..EnvVarSource::default() }),
         value: None,
     }
+}
+
+/// Ranks a pod by how much work its deletion would waste. Source: `ActivePods` of `pkg/controller`.
+fn progress(pod: &Pod) -> impl Ord + use<> {
+    let phase = ["Unknown", "Running"].iter().position(|phase| *phase == pod::phase(pod));
+    let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    (
+        !pod::node_name(pod).is_empty(),
+        phase,
+        pod::is_ready(pod),
+        pod::ready_since(pod).map(Reverse),
+        Reverse(pod::restarts(pod)),
+        created.map(Reverse),
+    )
 }

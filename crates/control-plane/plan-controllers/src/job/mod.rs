@@ -3,11 +3,13 @@
 //! Each finished pod is counted exactly once: its UID is added to the status, then its finalizer is removed, then it is
 //! added to the totals. The steps span several reconciles and each is idempotent.
 
+pub(crate) mod backoff;
 mod indexes;
-pub(crate) mod manage;
+mod manage;
 mod policy;
 mod tracking;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,12 +24,14 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
+pub use backoff::Failures;
 use indexes::Indexes;
 
 /// The finalizer that keeps a pod until its Job's status has counted it.
 pub const TRACKING: &str = "batch.kubernetes.io/job-tracking";
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
+const INDEX_IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 /// The `managedBy` value of this controller, which also handles Jobs without one.
 const MANAGER: &str = "kubernetes.io/job-controller";
 
@@ -38,6 +42,8 @@ pub struct View<'a> {
     pub job: &'a Job,
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
+    /// Has observed `pods`.
+    pub failures: &'a Failures,
 }
 
 /// The decided outcome of a Job.
@@ -57,6 +63,9 @@ struct Reconciler<'a> {
     active: Vec<&'a Arc<Pod>>,
     succeeded_indexes: Indexes,
     failed_indexes: Indexes,
+    /// With `backoffLimitPerIndex`, the last failed pod of each index that awaits a new one. It holds the failure counts.
+    to_replace: BTreeMap<i32, &'a Pod>,
+    failures: &'a Failures,
     status: JobStatus,
     /// Successes and failures beyond what this reconcile can record.
     deferred: (i32, i32),
@@ -85,7 +94,19 @@ fn is_true(status: &JobStatus, kind: &str) -> bool {
     condition(status, kind).is_some_and(|condition| condition.status == "True")
 }
 
-fn is_tracked(pod: &Pod) -> bool {
+/// Returns whether pods are replaced only once they have failed, and not while terminating.
+fn replaces_failed_only(spec: &JobSpec) -> bool {
+    spec.pod_replacement_policy.as_deref() == Some("Failed") || spec.pod_failure_policy.is_some()
+}
+
+fn is_failed(spec: &JobSpec, pod: &Pod) -> bool {
+    let phase = pod::phase(pod);
+    phase == "Failed" || (!replaces_failed_only(spec) && pod.is_deleting() && phase != "Succeeded")
+}
+
+/// Returns whether the pod has the finalizer [`TRACKING`].
+#[must_use]
+pub fn is_tracked(pod: &Pod) -> bool {
     pod.metadata.finalizers.iter().flatten().any(|name| name == TRACKING)
 }
 
@@ -102,7 +123,19 @@ pub fn plan_orphans(pods: &[Arc<Pod>], job_name: &str, job_exists: impl Fn(&str)
             && controller_of(&pod.metadata)
                 .is_some_and(|owner| owner.kind == Job::KIND && owner.name == job_name && !job_exists(&owner.uid))
     };
-    Plan::from(pods.iter().filter(orphaned).map(|pod| untrack(pod)).collect::<Vec<_>>())
+    Plan::independent(pods.iter().filter(orphaned).map(|pod| untrack(pod)))
+}
+
+/// Removes the tracking finalizer from a pod without a controller, such as a copy of a Job's pod.
+#[must_use]
+pub fn plan_unowned(pod: &Pod) -> Plan {
+    if !is_tracked(pod) || controller_of(&pod.metadata).is_some() {
+        return Plan::nothing();
+    }
+    // A Job may have adopted the pod since this version.
+    let kept: Vec<&String> = pod.metadata.finalizers.iter().flatten().filter(|name| *name != TRACKING).collect();
+    let patch = json!({"metadata": {"resourceVersion": pod.resource_version(), "finalizers": kept}});
+    Plan::from(vec![Action::merge(pod, "", patch)])
 }
 
 /// Creates and deletes the Job's pods, counts finished ones and decides the Job's outcome. A Job that names another
@@ -124,30 +157,24 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
             Claim::Adopt => {
                 let patch = json!({"metadata": {
                     "uid": pod.uid(), "ownerReferences": [owner], "finalizers": [TRACKING]}});
-                plan.push(Action::strategic(&**pod, "", patch).if_controller_exists(&owner));
+                plan.push_independent(Action::strategic(&**pod, "", patch).if_controller_exists(&owner));
             }
-            Claim::Release => {
-                plan.push(owner::release(&**pod, &owner.uid));
-                if is_tracked(pod) {
-                    plan.push(untrack(pod));
-                }
-            }
+            Claim::Release => plan.push_independent(owner::release(&**pod, &owner.uid)),
             Claim::Ignore => {}
         }
     }
     if !plan.is_empty() {
         return plan;
     }
-    if view.job.is_deleting() || is_finished(view.job) {
-        plan.actions.extend(pods.iter().filter(|pod| is_tracked(pod)).map(|pod| untrack(pod)));
-        return plan;
+    if is_finished(view.job) {
+        return Plan::independent(pods.iter().filter(|pod| is_tracked(pod)).map(|pod| untrack(pod)));
     }
-    Reconciler::new(view.job, spec, owner, pods, now).run(&mut plan);
-    plan
+    Reconciler::new(view, spec, owner, pods, now).run()
 }
 
 impl<'a> Reconciler<'a> {
-    fn new(job: &'a Job, spec: &'a JobSpec, owner: OwnerReference, pods: Vec<&'a Arc<Pod>>, now: Timestamp) -> Self {
+    fn new(view: &View<'a>, spec: &'a JobSpec, owner: OwnerReference, pods: Vec<&'a Arc<Pod>>, now: Timestamp) -> Self {
+        let job = view.job;
         let status = job.status.clone().unwrap_or_default();
         let active = pods.iter().copied().filter(|pod| pod::is_active(pod)).collect();
         let mut reconciler = Self {
@@ -159,12 +186,15 @@ impl<'a> Reconciler<'a> {
             active,
             succeeded_indexes: Indexes::default(),
             failed_indexes: Indexes::default(),
+            to_replace: BTreeMap::new(),
+            failures: view.failures,
             status,
             deferred: (0, 0),
         };
         if reconciler.is_indexed() {
             reconciler.succeeded_indexes = reconciler.count_succeeded_indexes();
             reconciler.failed_indexes = reconciler.count_failed_indexes();
+            reconciler.to_replace = reconciler.find_pods_to_replace();
         }
         reconciler
     }
@@ -177,50 +207,42 @@ impl<'a> Reconciler<'a> {
         self.spec.suspend == Some(true)
     }
 
-    /// Returns whether pods are replaced only once they have failed, and not while terminating.
-    fn replaces_failed_only(&self) -> bool {
-        self.spec.pod_replacement_policy.as_deref() == Some("Failed") || self.spec.pod_failure_policy.is_some()
-    }
-
     fn is_failed(&self, pod: &Pod) -> bool {
-        let phase = pod::phase(pod);
-        phase == "Failed" || (!self.replaces_failed_only() && pod.is_deleting() && phase != "Succeeded")
+        is_failed(self.spec, pod)
     }
 
-    fn run(mut self, plan: &mut Plan) {
-        let finalizers = self.track();
+    fn run(mut self) -> Plan {
+        // What must wait until the status says why: a pod is counted before it loses its finalizer, and a pod that the
+        // Job stops would look like another failure.
+        let mut after_status = Plan::independent(self.track());
+        let mut pods = Plan::nothing();
         if self.status.start_time.is_none() && !self.is_suspended() {
             self.status.start_time = Some(seconds(self.now));
         }
-        let outcome = self.decide_outcome(plan);
-        let mut deleted = 0;
-        match &outcome {
-            Some(outcome) => deleted = self.terminate(outcome, plan),
+
+        match self.decide_outcome(&mut pods) {
+            Some(outcome) => self.terminate(&outcome, &mut after_status),
             None if self.is_complete() => {
-                self.drop_pods(&self.active, plan);
+                self.drop_pods(&self.active, &mut pods);
                 let message = "Reached expected number of succeeded pods";
                 self.set_condition("SuccessCriteriaMet", "True", "CompletionsReached", message);
-                deleted = self.active.len();
             }
+            None if self.job.is_deleting() => {}
             None => {
-                self.sync_suspension(plan);
-                self.manage(plan);
+                self.sync_suspension(&mut after_status);
+                self.manage(&mut pods);
             }
         }
-        self.count_pods(deleted);
-        let finished = self.finish(plan);
+        self.count_pods();
+        self.finish(&mut after_status);
+
+        let mut plan = Plan::nothing();
         if self.job.status.as_ref() != Some(&self.status) {
-            let mut job = self.job.clone();
-            job.status = Some(self.status.clone());
-            // Update the status first, so that its counts survive a failure of the other actions.
-            plan.actions.insert(0, Action::update_status(&job));
+            plan.push(Action::update_status(&Job { status: Some(self.status), ..self.job.clone() }));
         }
-        let last = if finished {
-            self.pods.iter().filter(|pod| is_tracked(pod)).map(|pod| untrack(pod)).collect()
-        } else {
-            finalizers
-        };
-        plan.actions.extend(last);
+        plan.then(after_status);
+        plan.join(pods);
+        plan
     }
 
     fn set_condition(&mut self, kind: &str, status: &str, reason: &str, message: &str) -> bool {
@@ -249,12 +271,12 @@ impl<'a> Reconciler<'a> {
     fn sync_suspension(&mut self, plan: &mut Plan) {
         if self.is_suspended() {
             if self.set_condition("Suspended", "True", "JobSuspended", "Job suspended") {
-                plan.push(Action::event(self.job, EventKind::Normal, "Suspended", "Job suspended"));
+                plan.push_independent(Action::event(self.job, EventKind::Normal, "Suspended", "Job suspended"));
             }
             self.status.start_time = None;
         } else if is_true(&self.status, "Suspended") {
             self.set_condition("Suspended", "False", "JobResumed", "Job resumed");
-            plan.push(Action::event(self.job, EventKind::Normal, "Resumed", "Job resumed"));
+            plan.push_independent(Action::event(self.job, EventKind::Normal, "Resumed", "Job resumed"));
             self.status.start_time = Some(seconds(self.now));
         }
     }
@@ -347,51 +369,54 @@ impl<'a> Reconciler<'a> {
         }
     }
 
-    /// Records the outcome and deletes the active pods. Returns their number.
-    fn terminate(&mut self, outcome: &Outcome, plan: &mut Plan) -> usize {
+    /// Records the outcome and deletes the active pods.
+    fn terminate(&mut self, outcome: &Outcome, plan: &mut Plan) {
         let kind = if outcome.success { "SuccessCriteriaMet" } else { "FailureTarget" };
         self.set_condition(kind, "True", &outcome.reason, &outcome.message);
-        for pod in &self.active {
-            plan.push(self.delete_pod(pod));
-        }
-        self.active.len()
+        plan.join(Plan::independent(self.active.iter().map(|pod| self.delete_pod(pod))));
     }
 
-    /// Sets the pod counts in the status, allowing for this reconcile's deletions.
-    fn count_pods(&mut self, deleted: usize) {
+    /// Sets the pod counts in the status. A deletion counts once it is seen, because it may be refused.
+    fn count_pods(&mut self) {
         let count = |pods: usize| i32::try_from(pods).unwrap_or(i32::MAX);
         let ready = self.active.iter().filter(|pod| pod::is_ready(pod)).count();
         let terminating = self.pods.iter().filter(|pod| pod.is_deleting() && !pod::is_finished(pod)).count();
-        let active = self.active.len().saturating_sub(deleted);
-        self.status.active = Some(count(active)).filter(|&active| active != 0);
-        self.status.ready = Some(if deleted > 0 { 0 } else { count(ready) });
-        self.status.terminating = Some(count(terminating + deleted));
+        self.status.active = Some(count(self.active.len())).filter(|&active| active != 0);
+        self.status.ready = Some(count(ready));
+        self.status.terminating = Some(count(terminating));
     }
 
-    /// Sets the terminal condition once no pod is running and all are counted. Returns whether the Job finished.
-    fn finish(&mut self, plan: &mut Plan) -> bool {
+    /// Sets the terminal condition once no pod is running and all are counted.
+    fn finish(&mut self, plan: &mut Plan) {
         let uncounted = self.status.uncounted_terminated_pods.as_ref();
         let all_counted = uncounted.is_none_or(|pods| {
             pods.succeeded.as_ref().is_none_or(Vec::is_empty) && pods.failed.as_ref().is_none_or(Vec::is_empty)
         });
         let idle = self.active.is_empty() && self.status.terminating == Some(0);
-        if !all_counted || !idle || self.deferred != (0, 0) {
-            return false;
+        if !all_counted || !idle || self.deferred != (0, 0) || self.kept_failures() > 0 {
+            return;
         }
         if let Some(met) = condition(&self.status, "SuccessCriteriaMet").filter(|pods| pods.status == "True").cloned() {
             let outcome = outcome_of(&met, true);
             self.set_condition("Complete", "True", &outcome.reason, &outcome.message);
             self.status.completion_time = Some(seconds(self.now));
-            plan.push(Action::event(self.job, EventKind::Normal, "Completed", "Job completed"));
-            return true;
-        }
-        if let Some(target) = condition(&self.status, "FailureTarget").filter(|pods| pods.status == "True").cloned() {
+            if self.spec.completions.is_some_and(|completions| self.succeeded() > completions) {
+                let message = "Too many succeeded pods running after completion count reached";
+                plan.push_independent(Action::event(self.job, EventKind::Warning, "TooManySucceededPods", message));
+            }
+            plan.push_independent(Action::event(self.job, EventKind::Normal, "Completed", "Job completed"));
+        } else if let Some(target) =
+            condition(&self.status, "FailureTarget").filter(|pods| pods.status == "True").cloned()
+        {
             let outcome = outcome_of(&target, false);
             self.set_condition("Failed", "True", &outcome.reason, &outcome.message);
-            plan.push(Action::event(self.job, EventKind::Warning, &outcome.reason, outcome.message.clone()));
-            return true;
+            plan.push_independent(Action::event(
+                self.job,
+                EventKind::Warning,
+                &outcome.reason,
+                outcome.message.clone(),
+            ));
         }
-        false
     }
 }
 

@@ -4,7 +4,7 @@ use coracle_api_types::Object;
 use coracle_plan_core::{Action, pod};
 use k8s_openapi::api::core::v1::Pod;
 
-use super::indexes::{failures_of, index_of};
+use super::indexes::index_of;
 use super::{Reconciler, is_tracked, is_true, untrack};
 
 /// Maximum pods recorded per reconcile. Source: `MaxUncountedPods`.
@@ -22,7 +22,8 @@ impl Reconciler<'_> {
             let is_recorded = contains(&uncounted.succeeded, pod.uid()) || contains(&uncounted.failed, pod.uid());
             let has_succeeded = pod::phase(pod) == "Succeeded";
             let has_failed = (self.is_failed(pod) && !self.is_kept(pod)) || self.is_abandoned(pod);
-            if !is_recorded && !has_succeeded && !has_failed {
+            // A Job that is being deleted does not wait for the results of its pods.
+            if !is_recorded && !has_succeeded && !has_failed && !self.job.is_deleting() {
                 continue;
             }
             // Completed indexes are a set, so they cannot be counted twice.
@@ -59,6 +60,10 @@ impl Reconciler<'_> {
     fn counts_as_failed(&self, pod: &Pod) -> bool {
         // The Job stops its remaining pods itself once it has succeeded.
         if pod.is_deleting() && is_true(&self.status, "SuccessCriteriaMet") {
+            return false;
+        }
+        // The index may be gone, because `completions` was lowered.
+        if self.is_indexed() && index_of(pod).is_none_or(|index| index >= self.completions()) {
             return false;
         }
         !self.is_ignored(pod) && (self.is_failed(pod) || is_true(&self.status, "FailureTarget"))
@@ -102,18 +107,6 @@ impl Reconciler<'_> {
     /// With `backoffLimitPerIndex`, the latest failed pod of an index holds its failure count and is kept until it is
     /// replaced.
     fn is_kept(&self, pod: &Pod) -> bool {
-        if self.spec.backoff_limit_per_index.is_none() {
-            return false;
-        }
-        let Some(index) = index_of(pod) else { return false };
-        let decided = self.failed_indexes.has(index) || self.succeeded_indexes.has(index);
-        let is_newer = |other: &&&std::sync::Arc<Pod>| {
-            index_of(other) == Some(index)
-                && other.uid() != pod.uid()
-                && (failures_of(other) > failures_of(pod)
-                    || other.metadata.creation_timestamp > pod.metadata.creation_timestamp)
-        };
-        let terminating = super::condition(&self.status, "FailureTarget").is_some();
-        !decided && !terminating && !self.pods.iter().any(|other| is_newer(&other))
+        index_of(pod).and_then(|index| self.to_replace.get(&index)).is_some_and(|kept| kept.uid() == pod.uid())
     }
 }

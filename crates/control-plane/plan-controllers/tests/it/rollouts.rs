@@ -326,8 +326,8 @@ fn failed_create_sets_replica_failure() {
     let set = cluster.get::<ReplicaSet>(&key()).expect("set");
     let view = replicaset::View::of(&set, &[], Some("pods is forbidden: exceeded quota".to_owned()));
     expect![[r#"
-        update replicasets.apps default/web status {"conditions":[{"lastTransitionTime":"2026-01-01T00:01:00Z","message":"pods is forbidden: exceeded quota","reason":"FailedCreate","status":"True","type":"ReplicaFailure"}],"observedGeneration":1,"replicas":0,"terminatingReplicas":0}
         create pods default/web-*
+        update replicasets.apps default/web status {"conditions":[{"lastTransitionTime":"2026-01-01T00:01:00Z","message":"pods is forbidden: exceeded quota","reason":"FailedCreate","status":"True","type":"ReplicaFailure"}],"observedGeneration":1,"replicas":0,"terminatingReplicas":0}
         because create 1 pods: 1 desired, 0 active
     "#]]
     .assert_eq(&replicaset::plan(&view, now()).to_string());

@@ -37,33 +37,21 @@ fn reconcile_all(cluster: &mut FakeCluster) -> bool {
             pods: &pods,
             revisions: &revisions,
             claims: &claims,
-            name_taken: false,
+
             failed_wait: &|_, _| None,
         };
         busy |= cluster.execute(&statefulset::plan(&view, now()));
     }
     for set in cluster.list::<DaemonSet>() {
         let pods = cluster.list::<Pod>();
-        let view = daemonset::View {
-            set: &set,
-            nodes: &nodes,
-            pods: &pods,
-            revisions: &revisions,
-            name_taken: false,
-            failed_wait: &|_, _| None,
-        };
+        let view =
+            daemonset::View { set: &set, nodes: &nodes, pods: &pods, revisions: &revisions, failed_wait: &|_, _| None };
         busy |= cluster.execute(&daemonset::plan(&view, now()));
     }
     for item in cluster.list::<Job>() {
         let pods = cluster.list::<Pod>();
-        let mut plan = job::plan(&job::View { job: &item, pods: &pods }, now());
-        // The fake cluster only supports merge patches.
-        for action in &mut plan.actions {
-            if let Action::Patch { patch, .. } = action {
-                *patch = coracle_plan_core::PlannedPatch::Merge(json!({"metadata": {"finalizers": null}}));
-            }
-        }
-        busy |= cluster.execute(&plan);
+        busy |=
+            cluster.execute(&job::plan(&job::View { job: &item, pods: &pods, failures: &Default::default() }, now()));
     }
     busy
 }
@@ -273,11 +261,11 @@ fn failed_claim_also_reports_failed_pod() {
         pods: &[],
         revisions: &cluster.list::<ControllerRevision>(),
         claims: &[],
-        name_taken: false,
+
         failed_wait: &|_, _| None,
     };
     let plan = statefulset::plan(&view, now());
-    let report = plan.actions.iter().find_map(|action| match action {
+    let report = plan.actions().iter().find_map(|action| match action {
         Action::Create { gvr, report, .. } if gvr.resource == "persistentvolumeclaims" => report.as_ref(),
         _ => None,
     });
@@ -306,7 +294,7 @@ fn new_pod_waits_for_old_claim_deletion() {
         pods: &cluster.list::<Pod>(),
         revisions: &cluster.list::<ControllerRevision>(),
         claims: &cluster.list::<PersistentVolumeClaim>(),
-        name_taken: false,
+
         failed_wait: &|_, _| None,
     };
     let text = statefulset::plan(&view, now()).to_string();
@@ -341,7 +329,7 @@ fn a_surging_daemon_set_is_updated_when_the_old_pods_are_gone() {
         nodes: &cluster.list::<Node>(),
         pods: &cluster.list::<Pod>(),
         revisions: &cluster.list::<ControllerRevision>(),
-        name_taken: false,
+
         failed_wait: &|_, _| Some(std::time::Duration::from_secs(1)),
     };
     let text = daemonset::plan(&view, now()).to_string();
@@ -482,7 +470,7 @@ fn a_pod_that_a_failed_job_stops_does_not_fail_its_index() {
 fn job_plan(cluster: &FakeCluster) -> String {
     let item = cluster.get::<Job>(&key("j")).expect("job");
     let pods = cluster.list::<Pod>();
-    job::plan(&job::View { job: &item, pods: &pods }, now()).to_string()
+    job::plan(&job::View { job: &item, pods: &pods, failures: &Default::default() }, now()).to_string()
 }
 
 #[test]
@@ -534,7 +522,7 @@ fn a_failed_stateful_pod_is_replaced_after_its_backoff() {
             pods: &pods,
             revisions: &cluster.list::<ControllerRevision>(),
             claims: &[],
-            name_taken: false,
+
             failed_wait: &|_, _| wait,
         };
         let plan = statefulset::plan(&view, now());
@@ -570,4 +558,165 @@ fn max_unavailable_counts_all_pods_and_replaces_broken_ones_first() {
     assert_eq!(replaced(json!(2), 0, &["s-0"]), "04");
     assert_eq!(replaced(json!(2), 1, &["s-0"]), "4");
     assert_eq!(replaced(json!(1), 1, &["s-0"]), "");
+}
+
+const DELETED: &str = "2026-01-01T00:09:59Z";
+
+fn edit_pod(cluster: &mut FakeCluster, position: usize, patch: &Value) {
+    let pods = cluster.list::<Pod>();
+    cluster.edit::<Pod>(&key(pods[position].name()), |pod| cluster::merge(pod, patch));
+}
+
+#[test]
+fn a_job_counts_and_frees_finished_pods_while_new_ones_are_refused() {
+    let mut cluster = job_cluster(&json!({"completions": 3}));
+    reconcile_all(&mut cluster);
+    cluster.refused = Some("create pods");
+    run_until_stable(&mut cluster, |_| Some("Succeeded"));
+
+    assert!(job_summary(&cluster).starts_with("succeeded Some(1)"), "{}", job_summary(&cluster));
+    assert!(!job::is_tracked(&cluster.list::<Pod>()[0]));
+}
+
+#[test]
+fn a_job_that_a_finalizer_holds_counts_its_pods_and_starts_none() {
+    let mut cluster = job_cluster(&json!({"completions": 5, "parallelism": 2}));
+    reconcile_all(&mut cluster);
+    edit_pod(&mut cluster, 0, &json!({"status": {"phase": "Succeeded"}}));
+    cluster.edit::<Job>(&key("j"), |job| job["metadata"]["deletionTimestamp"] = DELETED.into());
+    run_until_stable(&mut cluster, |_| None);
+
+    assert!(
+        job_summary(&cluster).starts_with("succeeded Some(1) failed None active Some(1)"),
+        "{}",
+        job_summary(&cluster)
+    );
+    assert_eq!(cluster.list::<Pod>().iter().map(|pod| job::is_tracked(pod)).collect::<Vec<_>>(), [false, false]);
+}
+
+#[test]
+fn an_evicted_job_pod_is_replaced_after_a_growing_backoff() {
+    let mut cluster = job_cluster(&json!({}));
+    let mut failures = job::Failures::default();
+    let mut time = now();
+    for expected in [10, 20, 40] {
+        let mut reconcile = |cluster: &mut FakeCluster, time| {
+            let job = cluster.get::<Job>(&key("j")).expect("job");
+            let pods = cluster.list::<Pod>();
+            failures.observe(&job, &pods, time, time);
+            let plan = job::plan(&job::View { job: &job, pods: &pods, failures: &failures }, time);
+            cluster.execute(&plan);
+            plan.requeue_after
+        };
+        reconcile(&mut cluster, time);
+        edit_pod(&mut cluster, 0, &json!({"metadata": {"deletionTimestamp": DELETED}}));
+        reconcile(&mut cluster, time);
+        cluster.execute(&vec![Action::delete(&*cluster.list::<Pod>()[0])].into());
+
+        let wait = reconcile(&mut cluster, time).expect("a backoff");
+        assert_eq!((wait.as_secs(), cluster.list::<Pod>().len()), (expected, 0));
+        time += wait;
+    }
+}
+
+#[test]
+fn the_pod_of_an_index_keeps_it_in_its_name_and_counts_ignored_failures() {
+    let rule = json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]});
+    let mut cluster = job_cluster(&json!({"completions": 1, "completionMode": "Indexed", "backoffLimitPerIndex": 0,
+    "podFailurePolicy": {"rules": [rule]}}));
+    reconcile_all(&mut cluster);
+    let conditions = json!([{"type": "DisruptionTarget", "status": "True"}]);
+    edit_pod(&mut cluster, 0, &json!({"status": {"phase": "Failed", "conditions": conditions}}));
+    let plan = |job: &Job| {
+        let plan = job::plan(&job::View { job, pods: &cluster.list::<Pod>(), failures: &Default::default() }, now());
+        let Some(Action::Create { object, .. }) = plan.actions().last() else { panic!("{plan}") };
+        object["metadata"].clone()
+    };
+
+    let mut job = Job::clone(&cluster.get(&key("j")).expect("job"));
+    assert_eq!(plan(&job)["annotations"]["batch.kubernetes.io/job-index-ignored-failure-count"], "1");
+    job.metadata.name = Some("j".repeat(60));
+    assert_eq!(plan(&job)["generateName"], format!("{}-0-", "j".repeat(55)).as_str());
+}
+
+#[test]
+fn a_stateful_set_that_is_being_deleted_adds_no_revision_beside_its_orphan() {
+    let mut cluster = stateful("OrderedReady");
+    run_until_stable(&mut cluster, |_| None);
+    assert_eq!(cluster.list::<Pod>()[0].metadata.generate_name.as_deref(), Some("ss-"));
+    let revision = key(cluster.list::<ControllerRevision>()[0].name());
+    cluster.edit::<StatefulSet>(&key("ss"), |set| set["metadata"]["deletionTimestamp"] = DELETED.into());
+    cluster.edit::<ControllerRevision>(&revision, |revision| revision["metadata"]["ownerReferences"] = json!([]));
+    cluster.log.clear();
+
+    run_until_stable(&mut cluster, |_| None);
+    assert_eq!(cluster.log, "");
+}
+
+#[test]
+fn a_refused_ordinal_of_a_parallel_set_holds_back_only_an_update() {
+    let mut cluster = stateful("Parallel");
+    cluster.refused = Some("create pods default/ss-0");
+    run_until_stable(&mut cluster, |_| None);
+    assert!(cluster.get::<Pod>(&key("ss-1")).is_some());
+
+    cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["template"] = template("v2"));
+    run_until_stable(&mut cluster, |_| None);
+    assert!(!cluster.log.contains("delete pods"), "{}", cluster.log);
+    cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["replicas"] = json!(1));
+    run_until_stable(&mut cluster, |_| None);
+    assert!(cluster.list::<Pod>().is_empty());
+}
+
+#[test]
+fn a_negative_history_limit_keeps_all_revisions() {
+    let mut cluster = stateful("Parallel");
+    for version in 0..13 {
+        cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| {
+            cluster::merge(spec, &json!({"revisionHistoryLimit": -1, "template": template(&version.to_string())}));
+        });
+        run_until_stable(&mut cluster, |_| None);
+    }
+    assert_eq!(cluster.list::<ControllerRevision>().len(), 13);
+}
+
+/// Returns a cluster of one node, on which a DaemonSet runs.
+fn daemon_cluster(more: &Value) -> FakeCluster {
+    let mut cluster = FakeCluster::default();
+    cluster.put::<Node>(json!({"metadata": {"name": "a"}}));
+    let mut spec = json!({"selector": {"matchLabels": {"app": "x"}}, "template": template("v1")});
+    cluster::merge(&mut spec, more);
+    cluster.put::<DaemonSet>(json!({"metadata": {"name": "ds", "namespace": "default"}, "spec": spec}));
+    run_until_stable(&mut cluster, |_| None);
+    cluster
+}
+
+#[test]
+fn a_daemon_sets_history_limit_counts_revisions_in_use() {
+    let mut cluster = daemon_cluster(&json!({"revisionHistoryLimit": 1, "updateStrategy": {"type": "OnDelete"}}));
+    for version in ["v2", "v3"] {
+        cluster.edit_spec::<DaemonSet>(&key("ds"), |spec| spec["template"] = template(version));
+        run_until_stable(&mut cluster, |_| None);
+    }
+    assert_eq!(cluster.list::<ControllerRevision>().len(), 2);
+}
+
+#[test]
+fn a_surging_daemon_set_keeps_a_pod_that_it_cannot_replace() {
+    let rolling = json!({"maxSurge": "10%", "maxUnavailable": 0});
+    let mut cluster = daemon_cluster(&json!({"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling}}));
+    cluster.edit::<Node>(&ObjectKey::new("", "a"), |node| {
+        node["spec"] = json!({"taints": [{"key": "k", "effect": "NoSchedule"}]})
+    });
+    cluster.edit_spec::<DaemonSet>(&key("ds"), |spec| spec["template"] = template("v2"));
+
+    run_until_stable(&mut cluster, |_| None);
+    assert_eq!(cluster.list::<Pod>().len(), 1);
+}
+
+#[test]
+fn a_daemon_pod_tolerates_an_unreachable_node_for_ever() {
+    let toleration = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5});
+    let cluster = daemon_cluster(&json!({"template": {"spec": {"tolerations": [toleration]}}}));
+    assert!(!cluster.list::<Pod>()[0].to_value().to_string().contains("tolerationSeconds"));
 }

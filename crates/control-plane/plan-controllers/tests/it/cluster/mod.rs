@@ -7,13 +7,15 @@ use std::sync::Arc;
 use coracle_api_meta::{Gvr, ObjectExt, ObjectKey, Value};
 use coracle_api_types::Object;
 use coracle_json::json;
-use coracle_plan_core::{Action, Plan, PlannedPatch, Target};
+use coracle_plan_core::{Action, Plan, PlannedPatch, Progress, Target};
 
 #[derive(Default)]
 pub struct FakeCluster {
     objects: BTreeMap<Target, Value>,
     created: u64,
     pub log: String,
+    /// Actions whose description starts with this fail.
+    pub refused: Option<&'static str>,
 }
 
 fn gvr<K: Object>() -> Gvr {
@@ -66,13 +68,26 @@ impl FakeCluster {
         });
     }
 
-    /// Logs and applies all actions. Returns whether there were any.
+    /// Logs and applies the actions that are not refused and depend on none that is. Returns whether there were any.
     pub fn execute(&mut self, plan: &Plan) -> bool {
-        for action in &plan.actions {
-            self.record(action);
-            self.apply(action);
+        let mut progress = Progress::default();
+        let mut has_applied = false;
+        loop {
+            let batch = progress.next_batch(plan);
+            if batch.is_empty() {
+                return has_applied;
+            }
+            for position in batch {
+                let action = &plan.actions()[position];
+                if self.refused.is_some_and(|refused| action.to_string().starts_with(refused)) {
+                    progress.fail(position);
+                    continue;
+                }
+                self.record(action);
+                self.apply(action);
+                has_applied = true;
+            }
         }
-        !plan.is_empty()
     }
 
     fn record(&mut self, action: &Action) {
@@ -121,7 +136,7 @@ fn with_type<K: Object>(mut object: Value) -> Value {
     object
 }
 
-/// Applies a JSON merge patch.
+/// Applies a JSON merge patch, which may also remove items from lists.
 pub fn merge(into: &mut Value, patch: &Value) {
     let Some(fields) = patch.as_object() else {
         *into = patch.clone();
@@ -131,7 +146,9 @@ pub fn merge(into: &mut Value, patch: &Value) {
         *into = json!({});
     }
     for (name, value) in fields {
-        if value.is_null() {
+        if let Some(list) = name.strip_prefix("$deleteFromPrimitiveList/") {
+            into[list].as_array_mut().expect("a list").retain(|item| !value.items().contains(item));
+        } else if value.is_null() {
             into.as_object_mut().expect("object").shift_remove(name);
         } else {
             merge(&mut into[name.as_str()], value);
