@@ -19,7 +19,8 @@ const DEFAULT_REGISTRY: &str = "docker.io";
 #[group(id = "registries")]
 pub struct Options {
     /// Mirror to try before the registry itself: `docker.io=https://mirror.example`, or `*=URL` for all registries; a
-    /// bare URL applies to docker.io. May be repeated [default: the mirrors of the cluster's control plane].
+    /// bare URL applies to docker.io, and `none` in place of a URL means no mirror. May be repeated [default: the mirrors
+    /// of the cluster's control plane].
     #[arg(long, value_name = "REGISTRY=URL", lifetime = Lifetime::UntilNextStart)]
     registry_mirror: Vec<String>,
     /// Registry to access without TLS. May be repeated.
@@ -76,10 +77,14 @@ pub fn parse_mirrors(values: &[String]) -> Result<Mirrors> {
             Some((registry, url)) if !registry.contains("://") => (registry, url),
             _ => (DEFAULT_REGISTRY, text.as_str()),
         };
+        let urls = mirrors.entry(registry.to_owned()).or_default();
+        if url == "none" {
+            continue;
+        }
         if !url.starts_with("http://") && !url.starts_with("https://") {
             bail!("--registry-mirror: {:?} is not a URL, such as https://mirror.example", split_userinfo(url).1);
         }
-        mirrors.entry(registry.to_owned()).or_default().push(url.to_owned());
+        urls.push(url.to_owned());
     }
     Ok(mirrors)
 }
@@ -105,6 +110,12 @@ fn node_credential_files(data_dir: &Path, environment: impl Fn(&str) -> Option<S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn none_is_an_empty_list_of_mirrors() {
+        let mirrors = parse_mirrors(&["none".into(), "ghcr.io=none".into()]).expect("valid values");
+        assert_eq!(mirrors, ["docker.io", "ghcr.io"].map(|registry| (registry.to_owned(), Vec::new())).into());
+    }
 
     #[test]
     fn mirrors_and_proxies_are_read() {

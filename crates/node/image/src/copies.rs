@@ -21,7 +21,7 @@ impl ImageStore {
             self.put_layer(open()?, &chain, index)?;
             // Blobs never change, so stores on one file system can share them.
             if !self.has_blob(&layer.digest) && std::fs::hard_link(&path, self.blob_path(&layer.digest)).is_err() {
-                self.copy_blob(open()?, layer.digest.hasher())?;
+                self.copy_blob(open()?, Some(&layer.digest))?;
             }
         }
 

@@ -34,11 +34,15 @@ pub(crate) struct Endpoint {
     pub can_pull: bool,
     /// Whether it is trusted to resolve tags.
     pub can_resolve: bool,
-    /// Whether its `capabilities` leave out `push`.
+    /// Whether it is only a mirror, or its `capabilities` leave out `push`.
     pub refuses_pushes: bool,
     pub tls: TlsOptions,
     pub headers: HeaderMap,
     pub dial_timeout: Option<Duration>,
+    /// Whether this is a mirror that the cluster has published, and not a setting of this machine.
+    pub is_of_cluster: bool,
+    /// Whether this mirror did not respond in an earlier pull.
+    pub was_silent: bool,
     /// From the user information of a mirror's URL.
     pub credentials: Option<Credentials>,
 }
@@ -47,27 +51,26 @@ pub(crate) struct Endpoint {
 pub(crate) fn endpoints(config: &Config, registry: &str) -> Result<Vec<Endpoint>> {
     let mut config = config.with_config_file()?;
     let host_dir = find_host_dir(&config.hosts_dirs, registry, true);
-    if config.mirrors.is_empty() && !host_dir.is_some_and(|dir| dir.join("hosts.toml").exists()) {
+    let is_of_cluster =
+        config.mirrors.is_empty() && !host_dir.as_ref().is_some_and(|dir| dir.join("hosts.toml").exists());
+    if is_of_cluster {
         config.mirrors = config.cluster_mirrors()?;
     }
-    endpoints_of(&config, registry)
-}
 
-fn endpoints_of(config: &Config, registry: &str) -> Result<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
     for mirror in config.mirrors.get(registry).or_else(|| config.mirrors.get("*")).into_iter().flatten() {
-        let mut endpoint = Endpoint::at(mirror, false)?;
+        let mut endpoint = Endpoint { refuses_pushes: true, is_of_cluster, ..Endpoint::at(mirror, false)? };
         if let Some(dir) = find_host_dir(&config.hosts_dirs, &endpoint.authority, false) {
             endpoint.tls = load_host_dir(&dir)?.pop().map(|server| server.tls).unwrap_or_default();
         }
         endpoints.push(endpoint);
     }
-    match find_host_dir(&config.hosts_dirs, registry, true) {
+    match host_dir {
         Some(dir) => endpoints.extend(load_host_dir(&dir)?),
         None => endpoints.push(Endpoint::unnamed()),
     }
     for endpoint in &mut endpoints {
-        endpoint.apply_defaults(config, registry);
+        endpoint.apply_defaults(&config, registry);
     }
     Ok(endpoints)
 }
@@ -370,6 +373,12 @@ mod tests {
             assert_eq!(tls.ca_files, [dir.join("ca.crt")]);
             assert_eq!(tls.client_pairs, [(dir.join("me.cert"), dir.join("me.key"))]);
         }
+    }
+
+    #[test]
+    fn a_registry_with_an_empty_list_has_no_mirror() {
+        let mirrors = [("*".to_owned(), vec!["https://any.test".to_owned()]), ("a.test".to_owned(), Vec::new())].into();
+        assert_eq!(describe(&Config { mirrors, ..Config::default() }, "a.test"), ["https://a.test/v2"]);
     }
 
     #[test]

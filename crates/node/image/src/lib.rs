@@ -58,6 +58,7 @@ mod retry;
 mod save;
 mod session;
 mod sharing;
+mod silent_mirrors;
 mod stack;
 mod store;
 mod token;

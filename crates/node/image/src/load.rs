@@ -12,7 +12,6 @@ use serde::Deserialize;
 
 use crate::archive::{Kind, Reader, unreadable};
 use crate::compression::{decompress, layer_media_type};
-use crate::digest::Hasher;
 use crate::import::manifest_of;
 use crate::manifest::{Descriptor, Document, INDEX_DEPTH_MAX, Index, LAYERS_MAX, Manifest};
 use crate::naming::Naming;
@@ -118,7 +117,13 @@ impl ImageStore {
         let chain = self.layer_chain(&Digest::of(&config), diff_ids)?;
         let mut archives = Vec::new();
         for (index, layer) in layers.iter().enumerate() {
-            archives.push(self.load_layer(&|| open_blob(dir, layer), Some(&layer.digest), &chain, index)?);
+            let store_archive = || {
+                if self.has_layer(&chain.ids[index]) && self.has_blob(&layer.digest) {
+                    return Ok((layer.digest.clone(), self.archive_size(&layer.digest)?));
+                }
+                self.copy_blob(open_blob(dir, layer)?, Some(&layer.digest))
+            };
+            archives.push(self.load_layer(&store_archive, &chain, index)?);
         }
         if !archives.iter().map(|it| &it.digest).eq(layers.iter().map(|it| &it.digest)) {
             let record = self.register(&manifest.with_layers(&archives)?, &config, &chain, name.as_slice(), false)?;
@@ -128,7 +133,7 @@ impl ImageStore {
         for layer in manifest.layers.iter().filter(|layer| !self.has_blob(&layer.digest)) {
             // Only file system layers must be present.
             if let Ok(content) = open_blob(dir, layer) {
-                self.copy_blob(content, layer.digest.hasher())?;
+                self.copy_blob(content, Some(&layer.digest))?;
             }
         }
         let by_digest = name.clone().map(|name| Reference { tag: None, digest: Some(entry.digest.clone()), ..name });
@@ -156,14 +161,14 @@ impl ImageStore {
         let chain = self.layer_chain(&Digest::of(&config), diff_ids)?;
         let mut layers = Vec::new();
         for (index, path) in image.layers.iter().enumerate() {
-            let open = || -> Result<Box<dyn Read + Send>> {
+            let store_archive = || {
                 if path.is_empty() {
                     let diff_id = &chain.diff_ids[index];
                     return Err(Error::Corrupt(format!("layer {diff_id} is neither in the archive nor in the store")));
                 }
-                Ok(Box::new(open_inside(dir, path)?))
+                self.copy_blob(open_inside(dir, path)?, named_digest(path).as_ref())
             };
-            layers.push(self.load_layer(&open, None, &chain, index)?);
+            layers.push(self.load_layer(&store_archive, &chain, index)?);
         }
         let mut all_names = names.to_vec();
         let manifest = match original_manifest(dir, &Digest::of(&config), &layers) {
@@ -181,22 +186,18 @@ impl ImageStore {
         Ok(retain_tags(self.register(&manifest, &config, &chain, &all_names, false)?, names))
     }
 
-    /// Unpacks a layer and stores its archive, for which the source may state a `digest`. As in Docker, the source need not
+    /// Unpacks a layer from the blob whose digest and size `store_blob` returns. As in Docker, the source need not
     /// have a layer that the store has.
     fn load_layer(
         &self,
-        open: &dyn Fn() -> Result<Box<dyn Read + Send>>,
-        digest: Option<&Digest>,
+        store_blob: &dyn Fn() -> Result<(Digest, u64)>,
         chain: &LayerChain,
         index: usize,
     ) -> Result<Descriptor> {
         let id = &chain.ids[index];
         let diff_id = &chain.diff_ids[index];
         let store_archive = || {
-            let (digest, size) = match digest.filter(|digest| self.has_layer(id) && self.has_blob(digest)) {
-                Some(digest) => (digest.clone(), self.archive_size(digest)?),
-                None => self.copy_blob(open()?, digest.map_or_else(Hasher::default, Digest::hasher))?,
-            };
+            let (digest, size) = store_blob()?;
             Result::Ok(Descriptor::new(layer_media_type(self.open_blob(&digest)?)?, digest, size))
         };
 
@@ -276,13 +277,15 @@ fn read_blob(dir: &Path, descriptor: &Descriptor) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Fails if `path` is the [`blob_path`] of other content. The paths of Docker's older format promise nothing.
+/// Returns the digest whose [`blob_path`] is `path`. The paths of Docker's older format promise nothing.
+pub(crate) fn named_digest(path: &str) -> Option<Digest> {
+    let name = path.trim_start_matches(['.', '/']).strip_prefix("blobs/")?;
+    Digest::parse(&name.replace('/', ":")).ok()
+}
+
+/// Fails if `path` is the [`blob_path`] of other content.
 pub(crate) fn check_named_digest(path: &str, content: &[u8]) -> Result<()> {
-    let name = path.trim_start_matches(['.', '/']).strip_prefix("blobs/");
-    match name.and_then(|name| Digest::parse(&name.replace('/', ":")).ok()) {
-        Some(digest) => check_digest(&digest, content),
-        None => Ok(()),
-    }
+    named_digest(path).map_or(Ok(()), |digest| check_digest(&digest, content))
 }
 
 fn check_digest(digest: &Digest, content: &[u8]) -> Result<()> {

@@ -19,7 +19,7 @@ const DOCKER_HUB: &str = "docker.io";
 
 static READ_CONFIG_FILE: OnceLock<fn() -> Result<Config>> = OnceLock::new();
 
-/// The URLs of the mirrors of each registry.
+/// The URLs of the mirrors of each registry. An empty list says that a registry has none, not even those of the cluster.
 pub type Mirrors = BTreeMap<String, Vec<String>>;
 
 /// Sets the function that returns the mirrors, insecure registries and hosts directories of the configuration file.
@@ -167,5 +167,6 @@ mod tests {
         };
         assert_eq!(tried(Mirrors::new()), ["cluster.test", "registry-1.docker.io"]);
         assert_eq!(tried(of_hub(&["https://own.test"])), ["own.test", "registry-1.docker.io"]);
+        assert_eq!(tried(of_hub(&[])), ["registry-1.docker.io"]);
     }
 }

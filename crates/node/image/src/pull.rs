@@ -8,6 +8,7 @@ use crate::registry::{Repository, Resolved};
 use crate::store::LayerChain;
 use crate::{
     Credentials, Digest, Error, ImageConfig, ImageRecord, ImageStore, Platform, Reference, Result, blocking, hosts,
+    silent_mirrors,
 };
 
 /// How an image is pulled.
@@ -86,7 +87,12 @@ impl ImageStore {
     ) -> Result<Repository<'a>> {
         let store = self.clone();
         let registry = reference.registry.clone();
-        let endpoints = blocking(move || hosts::endpoints(store.config(), &registry)).await?;
+        let endpoints = blocking(move || {
+            let mut endpoints = hosts::endpoints(store.config(), &registry)?;
+            silent_mirrors::recall(store.config(), &mut endpoints);
+            Ok(endpoints)
+        });
+        let endpoints = endpoints.await?;
         Ok(Repository::new(endpoints, self.config(), reference, credentials))
     }
 

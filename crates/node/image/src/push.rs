@@ -61,13 +61,7 @@ impl ImageStore {
         };
         let (bytes, image, _claim) = blocking(prepare).await?;
         let manifest = parse_manifest(&bytes)?;
-        let server = self.config().server(reference).await?;
-        if server.refuses_pushes {
-            return Err(Error::Config(format!(
-                "the capabilities in the hosts.toml of {} lack \"push\"",
-                reference.registry
-            )));
-        }
+        let server = self.config().push_endpoint(reference).await?;
         let mut session = Session::new(server, self.config(), reference, credentials, true);
         session.access = Access::Push;
 
@@ -185,9 +179,22 @@ impl Config {
 
     /// Returns the endpoint of the registry itself, without its mirrors.
     async fn server(&self, reference: &Reference) -> Result<Endpoint> {
+        let server = self.endpoints(reference).await?.pop();
+        server.ok_or_else(|| Error::Config(format!("no server is configured for {}", reference.registry)))
+    }
+
+    /// Returns the registry itself if it may push, or else the first `[host]` of its `hosts.toml` that may.
+    async fn push_endpoint(&self, reference: &Reference) -> Result<Endpoint> {
+        let mut hosts = self.endpoints(reference).await?;
+        let server = hosts.pop();
+        server.into_iter().chain(hosts).find(|endpoint| !endpoint.refuses_pushes).ok_or_else(|| {
+            Error::Config(format!("the capabilities in the hosts.toml of {} lack \"push\"", reference.registry))
+        })
+    }
+
+    async fn endpoints(&self, reference: &Reference) -> Result<Vec<Endpoint>> {
         let config = self.clone();
         let registry = reference.registry.clone();
-        let server = blocking(move || hosts::endpoints(&config, &registry)).await?.pop();
-        server.ok_or_else(|| Error::Config(format!("no server is configured for {}", reference.registry)))
+        blocking(move || hosts::endpoints(&config, &registry)).await
     }
 }

@@ -57,6 +57,9 @@ impl<'a> Repository<'a> {
                 Err(error) => failures.push(session, error),
             }
         }
+
+        // A mirror may only be slow, and the only one to have the image, so the next attempt waits for it in full.
+        self.sessions.iter().for_each(Session::forget_silence);
         Err(self.with_advice(failures.into_error()).await)
     }
 

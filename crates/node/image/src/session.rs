@@ -21,7 +21,7 @@ use crate::http::{Client, discard};
 use crate::payload::Payload;
 use crate::retry::{self, Backoff};
 use crate::token::TokenRequest;
-use crate::{Config, Credentials, Error, Reference, Result};
+use crate::{Config, Credentials, Error, Reference, Result, mirrors, silent_mirrors};
 
 /// What a session's tokens must permit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,7 +128,9 @@ impl<'a> Session<'a> {
                 Ok(response) => response,
                 Err(error) if repeats && self.may_retry(error.stage) && backoff.wait(None).await => continue,
                 Err(error) => {
-                    self.unreachable.store(true, Ordering::Relaxed);
+                    if !self.unreachable.swap(true, Ordering::Relaxed) && self.is_unreachable() {
+                        self.report_silence(&error);
+                    }
                     self.has_network_error
                         .store(error.tls_fault.is_none() && error.stage != Stage::Fatal, Ordering::Relaxed);
                     return Err(error.into());
@@ -158,6 +160,35 @@ impl<'a> Session<'a> {
                 return Ok(response);
             }
             discard(response).await;
+        }
+    }
+
+    fn report_silence(&self, error: &coracle_http_client::Error) {
+        let mirror = &self.endpoint.authority;
+        let advice = if self.endpoint.is_of_cluster {
+            format!(
+                "; to pull without the cluster's mirrors, add `registry-mirror: [none]` to {}",
+                mirrors::config_file()
+            )
+        } else {
+            String::new()
+        };
+        tracing::warn!(%error, "skipping the registry mirror {mirror}, which does not respond{advice}");
+
+        if error.stage == Stage::Dial {
+            silent_mirrors::remember(self.config, &self.endpoint);
+        }
+    }
+
+    /// Lets the next pull wait for this endpoint as long as for any other.
+    pub fn forget_silence(&self) {
+        silent_mirrors::forget(self.config, &self.endpoint);
+    }
+
+    /// Records the scheme of the endpoint's first response.
+    fn set_scheme(&self, scheme: &'static str) {
+        if self.scheme.set(scheme).is_ok() {
+            self.forget_silence();
         }
     }
 
@@ -208,7 +239,7 @@ impl<'a> Session<'a> {
                 // A TLS server's reply to plain HTTP, after a handshake that failed for another reason.
                 Ok(response) if scheme == "http" && response.status() == StatusCode::BAD_REQUEST => {}
                 Ok(response) => {
-                    self.scheme.get_or_init(|| scheme);
+                    self.set_scheme(scheme);
                     *uri = fallback;
                     return Ok(response);
                 }
@@ -218,7 +249,7 @@ impl<'a> Session<'a> {
             }
         }
         if result.is_ok() {
-            self.scheme.get_or_init(|| self.endpoint.scheme);
+            self.set_scheme(self.endpoint.scheme);
         }
         result
     }

@@ -206,12 +206,17 @@ impl ImageStore {
     }
 
     /// Copies a stream into a blob while garbage collection is paused. Returns its digest and size.
-    pub(crate) fn copy_blob(&self, mut content: impl Read, hasher: Hasher) -> Result<(Digest, u64)> {
+    /// Fails if it does not have the `expected` digest.
+    pub(crate) fn copy_blob(&self, mut content: impl Read, expected: Option<&Digest>) -> Result<(Digest, u64)> {
         let temporary = self.temporary("blob");
+        let hasher = expected.map_or_else(Hasher::default, Digest::hasher);
         let mut writer = Hashing::new(temporary.create_file()?, hasher);
         let mut reader = std::io::BufReader::with_capacity(crate::compression::BUFFER_BYTES, &mut content);
         std::io::copy(&mut reader, &mut writer).context(|| format!("write {}", temporary.path().display()))?;
         let digest = writer.hasher.finish();
+        if let Some(expected) = expected.filter(|expected| **expected != digest) {
+            return Err(Error::Corrupt(format!("blob {expected} does not match its digest")));
+        }
         self.adopt_blob(temporary.path(), &digest)?;
         Ok((digest, writer.bytes))
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 use crate::archive::{Reader, unreadable};
-use crate::digest::Hasher;
-use crate::load::{ARCHIVE_ENTRIES_MAX, SavedImage, check_named_digest, parse_index};
+use crate::digest::{Hasher, Hashing};
+use crate::load::{ARCHIVE_ENTRIES_MAX, SavedImage, check_named_digest, named_digest, parse_index};
 use crate::placeholders::diff_id_of;
 use crate::store::DOCUMENT_BYTES_MAX;
 use crate::{Digest, Error, ImageConfig, Result};
@@ -59,10 +59,17 @@ pub fn find_bad_images(archive: &mut (dyn Read + Send)) -> Result<Vec<BadImage>>
             listed += config.rootfs.diff_ids.len();
             contents.configs.insert(key.clone(), config.rootfs.diff_ids);
         }
-        if let Ok(diff_id) = diff_id_of(document.as_slice().chain(&mut rest), Hasher::default()) {
+
+        let named = named_digest(&String::from_utf8_lossy(&entry.path));
+        let mut blob =
+            Hashing::new(document.as_slice().chain(rest), named.as_ref().map(Digest::hasher).unwrap_or_default());
+        let diff_id = diff_id_of(&mut blob, Hasher::default());
+        std::io::copy(&mut blob, &mut std::io::sink()).map_err(unreadable)?;
+        if let Ok(diff_id) = diff_id
+            && named.is_none_or(|named| named == blob.hasher.finish())
+        {
             contents.layers.insert(key, diff_id);
         }
-        std::io::copy(&mut rest, &mut std::io::sink()).map_err(unreadable)?;
     }
 
     let images = images.ok_or_else(|| Error::Corrupt("the archive has no manifest.json".into()))?;

@@ -1,6 +1,7 @@
 //! Builds layers and images byte by byte, including forms that no tool writes on request.
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
 use std::path::Path;
 
 use coracle_image::Digest;
@@ -62,6 +63,12 @@ impl Tar {
     }
 }
 
+pub fn gzip(content: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(content).unwrap();
+    encoder.finish().unwrap()
+}
+
 pub fn owned(mode: u32, owner: u64) -> impl FnOnce(&mut Header) {
     move |header| {
         header.set_mode(mode);
@@ -83,13 +90,23 @@ impl Image {
     }
 
     pub fn with_digests(layers: &[Vec<u8>], digest: impl Fn(&[u8]) -> String) -> Self {
+        Self::build(layers, layers, digest)
+    }
+
+    /// Returns an image whose configuration lists `layers`, and whose manifest lists `archives` for them.
+    pub fn with_archives(layers: &[Vec<u8>], archives: &[Vec<u8>]) -> Self {
+        Self::build(layers, archives, |content| Digest::of(content).to_string())
+    }
+
+    fn build(layers: &[Vec<u8>], archives: &[Vec<u8>], digest: impl Fn(&[u8]) -> String) -> Self {
         let mut blobs = BTreeMap::new();
         let mut add = |media_type: &str, content: &[u8]| {
             blobs.insert(digest(content), content.to_vec());
             json!({"mediaType": media_type, "digest": digest(content), "size": content.len()})
         };
         let diff_ids: Vec<_> = layers.iter().map(|layer| digest(layer)).collect();
-        let layers: Vec<_> = layers.iter().map(|layer| add("application/vnd.oci.image.layer.v1.tar", layer)).collect();
+        let layers: Vec<_> =
+            archives.iter().map(|layer| add("application/vnd.oci.image.layer.v1.tar", layer)).collect();
         let config = json!({"architecture": coracle_host::info::architecture(), "os": "linux",
             "rootfs": {"type": "layers", "diff_ids": diff_ids}});
         let config = add("application/vnd.oci.image.config.v1+json", config.to_string().as_bytes());

@@ -5,7 +5,7 @@ use std::path::Path;
 use coracle_image::{Digest, ImageStore, Reference, find_bad_images};
 use coracle_json::json;
 
-use crate::compat::image::{INDEX_TYPE, Image, MANIFEST_TYPE, Tar};
+use crate::compat::image::{INDEX_TYPE, Image, MANIFEST_TYPE, Tar, gzip};
 use crate::compat::{open_store, shell, write};
 
 const NAME: &str = "example.test/app:1";
@@ -66,6 +66,33 @@ fn a_saved_image_with_a_changed_configuration_is_refused() {
     let error = open_store(&dir.path().join("other")).load_stream(archive.as_slice(), None).unwrap_err().to_string();
     assert!(error.contains(&format!("blob {} does not match its digest", image.id)), "{error}");
     assert_eq!(find_bad_images(&mut archive.as_slice()).unwrap().len(), 1);
+}
+
+#[test]
+fn a_layer_whose_compressed_bytes_have_changed_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let layer = Tar::default().file("file", "content").end();
+    let blob = gzip(&layer);
+    let digest = Digest::of(&blob);
+    let mut image = Image::with_archives(&[layer], std::slice::from_ref(&blob));
+    image.write_layout(&dir.path().join("layout"), NAME);
+    let store = open_store(dir.path());
+    let record = store.load(&dir.path().join("layout"), None).unwrap().remove(0);
+    let mut saved = Vec::new();
+    store.save(&[(record, vec![Reference::parse(NAME).unwrap()])], &mut saved).unwrap();
+
+    // This byte is part of gzip's time stamp, so the files stay the same.
+    let at = saved.windows(blob.len()).position(|bytes| bytes == blob).unwrap();
+    saved[at + 4] ^= 1;
+    image.blobs.get_mut(digest.as_str()).unwrap()[4] ^= 1;
+    image.write_layout(&dir.path().join("layout"), NAME);
+
+    let other = open_store(&dir.path().join("other"));
+    for result in [other.load(&dir.path().join("layout"), None), other.load_stream(saved.as_slice(), None)] {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(&format!("blob {digest} does not match its digest")), "{error}");
+    }
+    assert_eq!(find_bad_images(&mut saved.as_slice()).unwrap().len(), 1);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use coracle_image::{Credentials, Digest, ImageRecord};
+use coracle_image::{Credentials, Digest, ImageRecord, ImageStore};
 use coracle_json::json;
 use sha2::{Digest as _, Sha512};
 
@@ -312,4 +312,57 @@ async fn a_push_needs_its_capability_in_hosts_toml() {
     let error = push("'pull', 'resolve'").await.unwrap_err().to_string();
     assert!(error.contains("lack \"push\""), "{error}");
     push("'push'").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_push_goes_to_a_host_only_if_the_server_may_not_push() {
+    let accept = |request: &Request| Response::new(if request.method == "HEAD" { 200 } else { 201 }, "");
+    let [registry, mirror, reader, writer] = [(); 4].map(|()| Mock::start(accept));
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = open_store(dir.path()).config().clone();
+    config.mirrors.insert("*".into(), vec![format!("http://{}", mirror.address)]);
+    let store = ImageStore::open(config).unwrap();
+    let name = registry.image_name();
+    store.import_single_layer(&name, &[], Default::default()).unwrap();
+
+    for (of_server, expected) in [("pull", [false, false, false, true]), ("push", [true, false, false, false])] {
+        let hosts = format!(
+            "capabilities = ['{of_server}']\n[host.'http://{}']\ncapabilities = ['pull']\n[host.'http://{}']",
+            reader.address, writer.address
+        );
+        write(&dir.path().join("certs.d").join(&registry.address).join("hosts.toml"), hosts);
+        store.push(&name, &Credentials::default(), &coracle_image::Progress::default()).await.unwrap();
+        assert_eq!([&registry, &mirror, &reader, &writer].map(|it| !it.take_requests().is_empty()), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_mirror_that_could_not_be_reached_is_waited_for_briefly_until_it_responds() {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    let registry = Mock::serving(Image::simple());
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_store(dir.path());
+    store.save_cluster_mirrors(&format!("*=http://{address}\n")).unwrap();
+    let is_remembered_after = async |name: &str| {
+        let is_pulled = store.pull(name, &Credentials::default()).await.is_ok();
+        (is_pulled, store.dir().join("silent-mirrors").read_dir().unwrap().count() == 1)
+    };
+    let name = registry.image_name();
+    assert_eq!(is_remembered_after(&name).await, (true, true));
+    assert_eq!(is_remembered_after(&format!("{name}@{}", Digest::of(b""))).await, (false, false));
+    assert_eq!(is_remembered_after(&name).await, (true, true));
+
+    // A listener whose queue is full drops further SYNs. The usual wait for a connection is longer than this limit.
+    let listener = socket.listen(0).unwrap().into_std().unwrap();
+    let queued = std::net::TcpStream::connect(address).unwrap();
+    let pulled = tokio::time::timeout(std::time::Duration::from_secs(29), is_remembered_after(&name)).await;
+    assert_eq!(pulled, Ok((true, true)));
+
+    listener.set_nonblocking(false).unwrap();
+    drop((listener.accept().unwrap(), queued));
+    let mirror = Mock::on(listener, |request| Response::from_image(&Image::simple(), request));
+    assert_eq!(is_remembered_after(&name).await, (true, false));
+    assert_eq!(mirror.take_requests().len(), 1);
 }
