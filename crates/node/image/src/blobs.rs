@@ -2,19 +2,24 @@
 //! asked.
 
 use std::fs::File;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use coracle_http_client::STALL_TIMEOUT;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
-use http::StatusCode;
-use http::header::CONTENT_RANGE;
+use http::header::{ACCEPT_RANGES, CONTENT_RANGE};
+use http::{Response, StatusCode, Uri};
+use hyper::body::{Body as _, Incoming};
 
 use crate::http::next_chunk;
 use crate::manifest::{Descriptor, Document};
 use crate::pull::Content;
+use crate::ranges::{self, Body};
 use crate::registry::Repository;
+use crate::session::Session;
 use crate::store::DOCUMENT_BYTES_MAX;
 use crate::{Digest, Error, ImageConfig, ImageRecord, ImageStore, PullOptions, Reference, Result, blocking};
 
@@ -46,20 +51,63 @@ pub(crate) enum Supplier<'a> {
     Peer(&'a dyn BlobSource),
 }
 
-impl Supplier<'_> {
-    /// Starts to download a layer at `offset`. Returns the offset at which the chunks do begin.
-    pub async fn layer(self, layer: &Descriptor, offset: u64) -> Result<(u64, Chunks)> {
-        let response = match self {
+/// The requests of one download over further connections.
+#[derive(Default)]
+pub(crate) struct RangeRequests {
+    were_sent: AtomicBool,
+    is_stopped: AtomicBool,
+}
+
+impl<'a> Supplier<'a> {
+    /// Starts to download a layer at `offset`. Returns the offset at which the chunks do begin. They may end early.
+    pub async fn layer(self, layer: &Descriptor, offset: u64, ranges: &'a RangeRequests) -> Result<(u64, Body<'a>)> {
+        let (session, response) = match self {
             Self::Peer(source) => return Ok((offset, unless_stalled(source.open(&layer.digest, offset).await?))),
             Self::Registry(repository) => repository.layer(layer, offset).await?,
         };
-        let range = response.headers().get(CONTENT_RANGE).and_then(|value| value.to_str().ok());
-        let start = range.and_then(|range| range.strip_prefix("bytes ")?.split_once('-')?.0.parse().ok());
-        let start = start.unwrap_or(if response.status() == StatusCode::PARTIAL_CONTENT { offset } else { 0 });
-        let chunks = futures::stream::try_unfold(response.into_body(), |mut body| async move {
-            Ok(next_chunk(&mut body).await?.map(|chunk| (chunk, body)))
-        });
-        Ok((start, chunks.boxed()))
+        let is_partial = response.status() == StatusCode::PARTIAL_CONTENT;
+        let start = start_of(&response).unwrap_or(if is_partial { offset } else { 0 });
+
+        let has_ranges = is_partial || response.headers().get(ACCEPT_RANGES).is_some_and(|unit| unit == "bytes");
+        let has_rest =
+            response.body().size_hint().exact().is_some_and(|length| start.checked_add(length) == Some(layer.size));
+        // Parts come from the same URL, which spares the registry a redirect for each.
+        match response.extensions().get::<Uri>().cloned() {
+            Some(uri) if has_ranges && has_rest => {
+                let open = move |range| ranges.open(session, uri.clone(), range);
+                Ok((start, ranges::accelerated(chunks_of(response), start..layer.size, Box::new(open))))
+            }
+            _ => Ok((start, chunks_of(response))),
+        }
+    }
+}
+
+impl RangeRequests {
+    pub fn were_sent(&self) -> bool {
+        self.were_sent.load(Ordering::Relaxed)
+    }
+
+    /// Leaves the rest of the download to one connection.
+    pub fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+    }
+
+    /// A request that fails is not repeated, and is the last. The download then resumes as after any interruption.
+    fn open<'a>(&'a self, session: &'a Session<'a>, uri: Uri, range: Range<u64>) -> Option<Body<'a>> {
+        if self.is_stopped.load(Ordering::Relaxed) || session.is_rate_limited() {
+            return None;
+        }
+        self.were_sent.store(true, Ordering::Relaxed);
+
+        let request = async move {
+            let response = session.request_range(uri, &range).await?;
+            let status = response.status();
+            if status != StatusCode::PARTIAL_CONTENT || start_of(&response) != Some(range.start) {
+                return Err(Error::Registry(format!("the registry did not send the requested range: {status}")));
+            }
+            Ok(chunks_of(response))
+        };
+        Some(futures::stream::once(request).try_flatten().inspect_err(|_| self.stop()).boxed())
     }
 }
 
@@ -125,4 +173,15 @@ fn unless_stalled(chunks: Chunks) -> Chunks {
         Ok(chunk.map(|chunk| (chunk, chunks)))
     };
     futures::stream::try_unfold(chunks, next).boxed()
+}
+
+/// Returns the first position in a response's `Content-Range`.
+fn start_of(response: &Response<Incoming>) -> Option<u64> {
+    let range = response.headers().get(CONTENT_RANGE)?.to_str().ok()?;
+    range.strip_prefix("bytes ")?.split_once('-')?.0.parse().ok()
+}
+
+fn chunks_of(response: Response<Incoming>) -> Chunks {
+    let next = |mut body| async move { Ok(next_chunk(&mut body).await?.map(|chunk| (chunk, body))) };
+    futures::stream::try_unfold(response.into_body(), next).boxed()
 }

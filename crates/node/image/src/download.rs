@@ -8,10 +8,12 @@ use std::sync::{Arc, OnceLock};
 use coracle_host::{Context, fs as host_fs};
 use futures::TryStreamExt;
 
-use crate::blobs::{Chunks, Supplier};
+use crate::arrival::{Announcer, Arrived};
+use crate::blobs::{RangeRequests, Supplier};
 use crate::digest::{Hasher, Hashing};
 use crate::manifest::Descriptor;
 use crate::progress::{Progress, Transfer};
+use crate::ranges::Body;
 use crate::retry::Backoff;
 use crate::sharing::SharedLayer;
 use crate::{Digest, Error, LayerState, Result, blocking};
@@ -42,12 +44,14 @@ pub(crate) struct Download<'a> {
 
 impl Download<'_> {
     /// Downloads and verifies the layer, continuing with what `path` already holds.
-    pub async fn run(&self, path: &Path) -> Result<()> {
+    pub async fn run(&self, path: &Path, announcer: Announcer) -> Result<()> {
         if let Some(content) = self.layer.inline_content() {
             return Ok(std::fs::write(path, content).context(|| format!("write {}", path.display()))?);
         }
-        let mut partial = Partial::open(path.to_owned(), self.layer.digest.hasher()).await?;
+        let mut partial = Partial::open(path.to_owned(), self.layer.digest.hasher(), announcer).await?;
+        partial.announce(false);
         let result = self.fill(&mut partial).await;
+        partial.announce(result.is_ok());
         // Only an interrupted download is worth keeping, not what a full disk or a faulty registry left.
         if result.as_ref().is_err_and(|error| partial.length == 0 || !matches!(error, Error::Registry(_))) {
             host_fs::remove_all(path)?;
@@ -66,13 +70,20 @@ impl Download<'_> {
             }
         }
         let unproven = partial.length;
-        self.complete(partial).await?;
-        if let Some(shared) = self.shared.as_ref().filter(|_| unproven > 0 && !partial.matches(digest)) {
-            if unproven > resumed_at {
+        let ranges = RangeRequests::default();
+        self.complete(partial, &ranges).await?;
+
+        // The supplier gets a second chance unless it has sent the whole layer over one connection.
+        let has_other_cause = ranges.were_sent() || (self.shared.is_some() && unproven > 0);
+        if has_other_cause && !partial.matches(digest) {
+            if let Some(shared) = &self.shared
+                && unproven > resumed_at
+            {
                 shared.pull.reject();
             }
+            ranges.stop();
             partial.clear(digest)?;
-            self.complete(partial).await?;
+            self.complete(partial, &ranges).await?;
         }
         if !partial.matches(digest) {
             return Err(Error::Corrupt(format!("layer {digest} does not match its digest")));
@@ -81,12 +92,12 @@ impl Download<'_> {
     }
 
     /// Gets the rest from the supplier.
-    async fn complete(&self, partial: &mut Partial) -> Result<()> {
+    async fn complete(&self, partial: &mut Partial, ranges: &RangeRequests) -> Result<()> {
         let mut backoff = Backoff::default();
         let mut furthest = partial.length;
         while partial.length < self.layer.size || partial.length == 0 {
             self.first_error.check()?;
-            let response = self.supplier.layer(self.layer, partial.length).await?;
+            let response = self.supplier.layer(self.layer, partial.length, ranges).await?;
             let reason = match self.append(partial, response).await {
                 Err(Error::Registry(reason)) => reason,
                 result => return result,
@@ -101,7 +112,7 @@ impl Download<'_> {
         Ok(())
     }
 
-    async fn append(&self, partial: &mut Partial, (start, mut chunks): (u64, Chunks)) -> Result<()> {
+    async fn append(&self, partial: &mut Partial, (start, mut chunks): (u64, Body<'_>)) -> Result<()> {
         let Descriptor { digest, size, .. } = self.layer;
         if start != partial.length {
             partial.clear(digest)?;
@@ -135,17 +146,19 @@ struct Partial {
     hasher: Hasher,
     /// Whether an earlier pull, which may have been from another repository, wrote the beginning.
     is_resumed: bool,
+    /// `None` once bytes that were announced have been discarded.
+    announcer: Option<Announcer>,
 }
 
 impl Partial {
-    async fn open(path: PathBuf, hasher: Hasher) -> Result<Self> {
+    async fn open(path: PathBuf, hasher: Hasher, announcer: Announcer) -> Result<Self> {
         blocking(move || {
             let action = || format!("open {}", path.display());
             let file = File::options().read(true).write(true).create(true).truncate(false).open(&path);
             let mut reader = Hashing::new(file.context(action)?, hasher);
             std::io::copy(&mut reader, &mut std::io::sink()).context(action)?;
             let Hashing { inner: file, hasher, bytes: length } = reader;
-            Ok(Self { path, file: Arc::new(file), length, hasher, is_resumed: length > 0 })
+            Ok(Self { path, file: Arc::new(file), length, hasher, is_resumed: length > 0, announcer: Some(announcer) })
         })
         .await
     }
@@ -154,10 +167,18 @@ impl Partial {
         self.file.write_all_at(chunk, self.length).context(|| format!("write {}", self.path.display()))?;
         self.hasher.update(chunk);
         self.length += chunk.len() as u64;
+        self.announce(false);
         Ok(())
     }
 
+    fn announce(&self, is_verified: bool) {
+        if let Some(announcer) = &self.announcer {
+            announcer.send_replace(Arrived { file: Some(self.file.clone()), length: self.length, is_verified });
+        }
+    }
+
     fn clear(&mut self, digest: &Digest) -> Result<()> {
+        self.announcer = None;
         self.file.set_len(0).context(|| format!("write {}", self.path.display()))?;
         (self.length, self.hasher, self.is_resumed) = (0, digest.hasher(), false);
         Ok(())

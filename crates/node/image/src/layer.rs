@@ -41,26 +41,40 @@ pub struct Unpacked {
     pub directories: BTreeSet<PathBuf>,
 }
 
+/// What the unpacker may have to wait for, because other threads are still downloading or unpacking.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// The layers below this one exist.
+    LowerLayers,
+    /// The disk has room for one more entry or buffer.
+    Room,
+    /// The archive is complete and matches its digest.
+    VerifiedArchive,
+}
+
+/// Returns when a need is met, or fails if it never will be.
+pub(crate) type Wait<'a> = &'a (dyn Fn(Need) -> Result<()> + Sync);
+
 /// The layers below the one that is being unpacked.
 #[derive(Clone, Copy)]
 pub(crate) struct Lower<'a> {
     /// The lowest first. They may not exist before `wait` has returned.
     pub dirs: &'a [PathBuf],
-    pub wait: &'a dyn Fn() -> Result<()>,
+    pub wait: Wait<'a>,
 }
 
 impl<'a> Lower<'a> {
     fn stack(self) -> Result<Stack<'a>> {
-        (self.wait)().map(|()| Stack(self.dirs))
+        (self.wait)(Need::LowerLayers).map(|()| Stack(self.dirs))
     }
 }
 
 /// Unpacks a plain, gzip or zstd archive into the empty directory `dir`, on top of the layers `lower`, the lowest first.
 pub fn unpack(archive: impl Read + Send, dir: &Path, lower: &[PathBuf], hasher: Hasher) -> Result<Unpacked> {
-    unpack_beside(archive, dir, Lower { dirs: lower, wait: &|| Ok(()) }, hasher)
+    unpack_beside(archive, dir, Lower { dirs: lower, wait: &|_| Ok(()) }, hasher)
 }
 
-/// Like [`unpack`], while the lower layers may still be being unpacked.
+/// Like [`unpack`], while the archive may still be arriving and the lower layers may still be being unpacked.
 pub(crate) fn unpack_beside(
     archive: impl Read + Send,
     dir: &Path,
@@ -79,8 +93,9 @@ pub(crate) fn unpack_beside(
         directory_paths_bytes: 0,
         skipped_xattrs: BTreeSet::new(),
     };
+    let stream = Paced { stream: decompress(archive)?, wait: lower.wait };
     // The digest covers whatever follows the trailer.
-    let ((), diff_id) = pipeline::hashed(decompress(archive)?, hasher, |stream| unpacker.unpack_all(stream))?;
+    let ((), diff_id) = pipeline::hashed(stream, hasher, |stream| unpacker.unpack_all(stream))?;
     let skipped_xattrs = unpacker.skipped_xattrs;
     let directories = unpacker.directory_times.into_keys().collect();
     Ok(Unpacked { diff_id, skipped_xattrs, directories })
@@ -100,6 +115,19 @@ pub(crate) fn clean(path: &[u8]) -> Result<PathBuf> {
         }
     }
     Ok(cleaned)
+}
+
+/// Waits for room before each read, since one entry can be larger than the disk.
+struct Paced<'a, R> {
+    stream: R,
+    wait: Wait<'a>,
+}
+
+impl<R: Read> Read for Paced<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        (self.wait)(Need::Room).map_err(io::Error::other)?;
+        self.stream.read(buffer)
+    }
 }
 
 struct Unpacker<'a> {
@@ -127,6 +155,7 @@ impl Unpacker<'_> {
             if count > ENTRIES_MAX {
                 return Err(Error::TooLarge(format!("layer has more than {ENTRIES_MAX} files")));
             }
+            (self.lower.wait)(Need::Room)?;
             let path = clean(&entry.path)?;
             let result = self.unpack_entry(&path, &entry, &mut reader);
             result.map_err(|error| error.during(&format!("unpack /{}", path.display())))?;
@@ -281,6 +310,8 @@ impl Unpacker<'_> {
 
     /// Copies a file of a lower layer into this one, because a link to it would change a layer that others share.
     fn copy_up(&mut self, source: &Found, path: &Path) -> Result<()> {
+        // The size of the copy has nothing to do with that of the archive.
+        (self.lower.wait)(Need::VerifiedArchive)?;
         let (parent, _) = self.open_parent(path.parent().unwrap_or(Path::new("")))?;
         let copy = Node { parent: &parent, name: source.node().name };
         match file_type(&source.stat) {

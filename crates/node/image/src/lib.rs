@@ -14,6 +14,7 @@
 
 mod add;
 mod archive;
+mod arrival;
 mod bases;
 mod blobs;
 mod cache;
@@ -51,6 +52,7 @@ mod progress;
 mod pull;
 mod pull_layers;
 mod push;
+mod ranges;
 mod reclaim;
 mod reference;
 mod registry;

@@ -204,7 +204,7 @@ impl ImageStore {
         if !self.has_layer(id) {
             // The archive that is verified must be the one that the image gets.
             let archive = store_archive()?;
-            self.unpack_layer(self.open_blob(&archive.digest)?, chain, index, &|| Ok(()))?;
+            self.unpack_layer(self.open_blob(&archive.digest)?, chain, index, &|_| Ok(()))?;
             return Ok(archive);
         }
         let own = store_archive().and_then(|it| self.check_archive(&it.digest, id, diff_id).map(|()| it));

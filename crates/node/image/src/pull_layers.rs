@@ -1,10 +1,12 @@
 //! Downloads and unpacks the layers of one pull, several at a time.
 //!
-//! Each layer has one thread to decompress, one to hash and one to write. A layer waits for the lower ones only at an
-//! entry that depends on them, such as a whiteout, and before it is renamed into place, which follows a sync.
+//! A layer is unpacked while it arrives, with one thread to decompress, one to hash and one to write. It waits for the
+//! lower ones only at an entry that depends on them, such as a whiteout, and before it is renamed into place. That follows
+//! the checks of both digests and a sync.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::io::Read;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,8 +14,10 @@ use coracle_host::{Context, fs as host_fs};
 use futures::{FutureExt, StreamExt};
 use tokio::sync::{Semaphore, watch};
 
+use crate::arrival::Arrival;
 use crate::blobs::Supplier;
 use crate::download::{Download, FirstError};
+use crate::layer::Need;
 use crate::locks::{Key, Locks};
 use crate::manifest::Descriptor;
 use crate::origins::Origins;
@@ -46,6 +50,12 @@ struct Running<'a> {
     /// How many layers, from the lowest, are unpacked or have failed.
     finished: watch::Sender<usize>,
     first_error: Arc<FirstError>,
+}
+
+/// Where the unpacker reads a layer.
+enum Archive {
+    Verified(PathBuf),
+    Arriving(Arc<Arrival>),
 }
 
 impl LayerPull<'_> {
@@ -101,6 +111,7 @@ impl Running<'_> {
         of_layer.iter_mut().filter(|_| !store.has_layer(id)).try_for_each(Origins::before_creation)?;
         of_blob.iter_mut().filter(|_| !is_blob_present).try_for_each(Origins::before_creation)?;
         if has_blob {
+            options.progress.report(&layer.digest, Transfer::Extracting);
             let path = store.blob_path(&layer.digest);
             // Without a damaged blob, the next attempt downloads it again.
             let remove_damaged = |error: &Error| {
@@ -108,7 +119,7 @@ impl Running<'_> {
                     std::fs::remove_file(&path).ok();
                 }
             };
-            self.unpack(index, layer, path.clone()).await.inspect_err(remove_damaged)?;
+            self.unpack(index, layer, Archive::Verified(path.clone())).await.inspect_err(remove_damaged)?;
         } else {
             self.fetch(index, layer, has_layer).await?;
             if has_layer {
@@ -173,10 +184,7 @@ impl Running<'_> {
         let shared = self.pull.shared.clone().map(|pull| SharedLayer { pull, index });
         let download =
             Download { supplier, shared, layer, first_error: &self.first_error, progress: &options.progress };
-        let permit = self.downloads.acquire().await;
-        download.run(&path).await?;
-        drop(permit);
-        let mut result = if has_layer { Ok(()) } else { self.unpack(index, layer, path.clone()).await };
+        let mut result = self.download_and_unpack(index, &download, &path, has_layer).await?;
         match result {
             // Another layer was interrupted. The next attempt of the pull will use this download.
             Err(Error::Registry(_)) => return result,
@@ -192,11 +200,49 @@ impl Running<'_> {
         result.map(|()| self.report(index, LayerState::Stored))
     }
 
+    /// Does both at once. Fails if the download does, and otherwise returns the result of unpacking.
+    async fn download_and_unpack(
+        &self,
+        index: usize,
+        download: &Download<'_>,
+        path: &Path,
+        has_layer: bool,
+    ) -> Result<Result<()>> {
+        let layer = download.layer;
+        let (announcer, arrival) = Arrival::new(layer.size);
+        let arrival = Arc::new(arrival);
+        let downloading = async {
+            let _permit = self.downloads.acquire().await;
+            // At once, because this layer's unpacker may be waiting for the download of a lower one.
+            download.run(path, announcer).await.inspect_err(|error| self.first_error.record(error.clone()))?;
+            if !has_layer {
+                download.progress.report(&layer.digest, Transfer::Extracting);
+            }
+            Result::Ok(())
+        };
+        if has_layer {
+            return downloading.await.map(Ok);
+        }
+
+        let unpacking = async {
+            if !arrival.has_begun().await {
+                return None;
+            }
+            Some(self.unpack(index, layer, Archive::Arriving(arrival.clone())).await)
+        };
+        let (downloaded, unpacked) = tokio::join!(downloading, unpacking);
+        downloaded?;
+        Ok(match unpacked {
+            Some(result) if arrival.is_verified() => result,
+            // The download has started again, as after wrong bytes from another node, or the manifest holds the layer.
+            _ => self.unpack(index, layer, Archive::Verified(path.to_owned())).await,
+        })
+    }
+
     /// Begins before the lower layers are unpacked, and waits for them only at an entry that depends on them.
-    async fn unpack(&self, index: usize, layer: &Descriptor, path: PathBuf) -> Result<()> {
+    async fn unpack(&self, index: usize, layer: &Descriptor, archive: Archive) -> Result<()> {
         self.wait_until_finished((index + 1).saturating_sub(UNPACKS_MAX)).await;
         self.first_error.check()?;
-        self.pull.options.progress.report(&layer.digest, Transfer::Extracting);
         let store = self.pull.store.clone();
         let chain = self.pull.chain.clone();
         let finished = self.finished.subscribe();
@@ -207,8 +253,17 @@ impl Running<'_> {
             if is_running { first_error.check() } else { Err(Error::Registry("the pull was cancelled".into())) }
         };
         let result = blocking(move || {
-            let archive = File::open(&path).context(|| format!("open {}", path.display()))?;
-            store.unpack_layer(archive, &chain, index, &wait_for_lower)
+            let wait = |need| match (need, &archive) {
+                (Need::LowerLayers, _) => wait_for_lower(),
+                (Need::Room, Archive::Arriving(arrival)) => arrival.wait_for_room(),
+                (Need::VerifiedArchive, Archive::Arriving(arrival)) => arrival.wait_until_verified(),
+                (_, Archive::Verified(_)) => Ok(()),
+            };
+            let reader: Box<dyn Read + Send> = match &archive {
+                Archive::Verified(path) => Box::new(File::open(path).context(|| format!("open {}", path.display()))?),
+                Archive::Arriving(arrival) => Box::new(arrival.reader()),
+            };
+            store.unpack_layer(reader, &chain, index, &wait)
         });
         result.await.map_err(|error| error.during(&format!("failed to extract layer {}", layer.digest)))
     }

@@ -157,7 +157,8 @@ impl<'a> Repository<'a> {
     }
 
     /// Starts to download a layer at `offset`. The response may begin at 0 instead: see its status.
-    pub async fn layer(&self, layer: &Descriptor, offset: u64) -> Result<Response<Incoming>> {
+    /// Also returns the session that has responded.
+    pub async fn layer(&self, layer: &Descriptor, offset: u64) -> Result<(&Session<'a>, Response<Incoming>)> {
         let mut headers = HeaderMap::new();
         if offset > 0 {
             headers.insert(RANGE, header_value(&format!("bytes={offset}-"))?);
@@ -166,14 +167,14 @@ impl<'a> Repository<'a> {
         let path = format!("blobs/{}", layer.digest);
         for session in self.sessions(false) {
             match self.get(session, &path, &headers).await {
-                Ok(response) => return Ok(response),
+                Ok(response) => return Ok((session, response)),
                 Err(error) => failures.push(session, error),
             }
         }
         // A foreign layer is not stored in the registry.
         for (session, location) in self.sessions.last().into_iter().cycle().zip(&layer.urls) {
             match session.request_uri(&Method::GET, url::parse(location)?, &headers).await {
-                Ok(response) if response.status().is_success() => return Ok(response),
+                Ok(response) if response.status().is_success() => return Ok((session, response)),
                 Ok(response) => tracing::warn!(status = %response.status(), "failed to download a foreign layer"),
                 Err(error) => tracing::warn!(%error, "failed to download a foreign layer"),
             }

@@ -4,13 +4,14 @@
 //! name it, never those of the registry.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use coracle_http_client::url::{self, Origin};
 use coracle_http_client::{REDIRECTS_MAX, Result as SendResult, Stage, redirect_target};
-use http::header::{AUTHORIZATION, HeaderValue};
+use http::header::{AUTHORIZATION, HeaderValue, RANGE};
 use http::{HeaderMap, Method, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 use tokio::sync::Mutex;
@@ -43,6 +44,7 @@ pub(crate) struct Session<'a> {
     /// Set by the first response.
     scheme: OnceLock<&'static str>,
     unreachable: AtomicBool,
+    is_rate_limited: AtomicBool,
     /// Whether it has answered the request for a manifest with something else, such as a web page.
     pub is_no_registry: AtomicBool,
     /// Whether the network has failed a request, so that no TLS setting would help.
@@ -70,6 +72,7 @@ impl<'a> Session<'a> {
             is_last,
             scheme: OnceLock::new(),
             unreachable: AtomicBool::new(false),
+            is_rate_limited: AtomicBool::new(false),
             is_no_registry: AtomicBool::new(false),
             has_network_error: AtomicBool::new(false),
             authorizations: Mutex::default(),
@@ -80,6 +83,11 @@ impl<'a> Session<'a> {
     pub fn is_unreachable(&self) -> bool {
         let is_silent = self.scheme.get().is_none() && self.unreachable.load(Ordering::Relaxed);
         !self.is_last && (is_silent || self.is_no_registry.load(Ordering::Relaxed))
+    }
+
+    /// Whether any request has got status 429.
+    pub fn is_rate_limited(&self) -> bool {
+        self.is_rate_limited.load(Ordering::Relaxed)
     }
 
     /// Returns the URL of a path below the repository, such as `manifests/latest`.
@@ -96,7 +104,8 @@ impl<'a> Session<'a> {
         Ok(url::parse(&text)?)
     }
 
-    /// Requests a path below the repository and returns the final response, whatever its status.
+    /// Requests a path below the repository and returns the final response, whatever its status. Its extensions have
+    /// the [`Uri`] that it came from.
     pub async fn request(&self, method: &Method, path: &str, headers: &HeaderMap) -> Result<Response<Incoming>> {
         self.request_uri(method, self.uri(path)?, headers).await
     }
@@ -124,7 +133,7 @@ impl<'a> Session<'a> {
             let authorization = self.authorizations.lock().await.get(&Origin::of(&uri)).cloned();
             let mut headers = headers.clone();
             headers.extend(authorization.clone().map(|value| (AUTHORIZATION, value)));
-            let response = match self.send(method, &mut uri, headers, body).await {
+            let mut response = match self.send(method, &mut uri, headers, body).await {
                 Ok(response) => response,
                 Err(error) if repeats && self.may_retry(error.stage) && backoff.wait(None).await => continue,
                 Err(error) => {
@@ -137,6 +146,7 @@ impl<'a> Session<'a> {
                 }
             };
             let status = response.status();
+            self.note_status(status);
             let origin = Origin::of(&uri);
             let retry_after = retry::retry_after(response.headers(), SystemTime::now());
             if let Some(target) = redirect_target(&uri, &response)? {
@@ -157,10 +167,27 @@ impl<'a> Session<'a> {
                 // The token may have expired during the wait.
                 challenged.clear();
             } else {
+                response.extensions_mut().insert(uri);
                 return Ok(response);
             }
             discard(response).await;
         }
+    }
+
+    /// Requests a range, which must not be empty, from a URL that has responded before. Makes only one attempt.
+    pub async fn request_range(&self, mut uri: Uri, range: &Range<u64>) -> Result<Response<Incoming>> {
+        let mut headers =
+            HeaderMap::from_iter([(RANGE, header_value(&format!("bytes={}-{}", range.start, range.end - 1))?)]);
+        let authorization = self.authorizations.lock().await.get(&Origin::of(&uri)).cloned();
+        headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
+
+        let response = self.send(&Method::GET, &mut uri, headers, &Payload::default()).await?;
+        self.note_status(response.status());
+        Ok(response)
+    }
+
+    fn note_status(&self, status: StatusCode) {
+        self.is_rate_limited.fetch_or(status == StatusCode::TOO_MANY_REQUESTS, Ordering::Relaxed);
     }
 
     fn report_silence(&self, error: &coracle_http_client::Error) {

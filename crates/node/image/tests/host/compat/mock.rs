@@ -131,6 +131,37 @@ impl Mock {
         mock
     }
 
+    /// Serves `image`, with a thread for each connection. `send_layer` responds to the requests for the blob `layer`.
+    pub fn streaming(
+        image: Image,
+        layer: String,
+        send_layer: impl Fn(&Request, &TcpStream) + Send + Sync + 'static,
+    ) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mock = Self { address: listener.local_addr().unwrap().to_string(), requests: Arc::default() };
+        let requests = mock.requests.clone();
+        let serve = Arc::new(move |stream: TcpStream| {
+            let Some(request) = read_request(&stream) else { return };
+            if request.path().ends_with(&layer) {
+                requests.lock().unwrap().push(request.clone());
+                send_layer(&request, &stream);
+            } else {
+                write_response(
+                    &stream,
+                    &request,
+                    &Response::from_image(&image, &request).header("connection", "close"),
+                );
+            }
+        });
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let serve = serve.clone();
+                std::thread::spawn(move || serve(stream));
+            }
+        });
+        mock
+    }
+
     /// Returns the requests since the last call.
     pub fn take_requests(&self) -> Vec<Request> {
         std::mem::take(&mut self.requests.lock().unwrap())

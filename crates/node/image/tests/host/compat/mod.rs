@@ -8,6 +8,7 @@ mod mock;
 mod origins;
 mod placeholders;
 mod protocol;
+mod streaming;
 mod tls;
 
 use std::path::Path;
