@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_budget::{Allowance, Fault};
+use coracle_http_client::Stage;
 use coracle_plan_pods::expansion::{Environment, expand_all};
-use coracle_plan_pods::{DueProbe, ProbeKind, ProbeRun, ProbeVerdict};
+use coracle_plan_pods::{DueProbe, EarlyAttempts, ProbeKind, ProbeResult, ProbeRun, ProbeVerdict};
 use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -36,10 +37,13 @@ pub(crate) struct ProbeSet {
     pod_ip: String,
 }
 
+#[derive(Debug, PartialEq, Eq)]
 enum Outcome {
     Success,
     Warning(String),
     Failure(String),
+    /// A failure in which no connection was made.
+    NoConnection(String),
     /// The probe could not be run, so it does not count toward a threshold.
     Error(String),
 }
@@ -104,14 +108,28 @@ impl Prober {
         let mut ticks = tokio::time::interval(Duration::from_secs(period));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut run = ProbeRun::default();
+        let mut early = EarlyAttempts::default();
         let mut has_passed = false;
         loop {
+            let pause = early.pause(self.kind, started_at.elapsed());
+            let mut is_early = false;
             tokio::select! {
+                biased;
                 _ = ticks.tick() => pod_changes.mark_unchanged(),
                 Ok(()) = pod_changes.changed(), if self.kind == ProbeKind::Readiness && !has_passed => ticks.reset(),
+                () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => is_early = true,
             }
             let started = Instant::now();
-            let success = self.attempt().await;
+            let result = self.attempt(is_early).await;
+            early.record(result);
+            let success = result.map(|result| result == ProbeResult::Success);
+            if is_early {
+                if success != Some(true) {
+                    continue;
+                }
+                ticks.reset();
+            }
+
             self.ctx.metrics.record_probe(&self.pod, &self.container.name, self.kind, success, started.elapsed());
             let Some(success) = success else { continue };
             match run.record(self.kind, &self.probe, success) {
@@ -129,12 +147,13 @@ impl Prober {
         }
     }
 
-    /// Probes once and emits an event on failure. Returns `None` if the probe could not be run.
-    async fn attempt(&self) -> Option<bool> {
+    /// Probes once and emits an event on failure, unless `is_early`. Returns `None` if the probe could not be run.
+    async fn attempt(&self, is_early: bool) -> Option<ProbeResult> {
         let is_frozen = || crate::api::backup::is_frozen(&self.ctx, &self.pod);
         if is_frozen() {
             return None;
         }
+        let started = Instant::now();
         let mut outcome = self.probe_once().await;
         for _ in 1..ATTEMPTS_ON_ERROR {
             if !matches!(outcome, Outcome::Error(_)) {
@@ -146,18 +165,24 @@ impl Prober {
             return None;
         }
         let title = self.kind.title();
+        let report_failure = |message: String| {
+            if !is_early {
+                self.event("Unhealthy", &message);
+            }
+        };
+        let is_refused = matches!(outcome, Outcome::NoConnection(_)) && started.elapsed() < self.timeout();
         match outcome {
-            Outcome::Success => Some(true),
+            Outcome::Success => Some(ProbeResult::Success),
             Outcome::Warning(output) => {
                 self.event("ProbeWarning", &format!("{title} probe warning: {}", truncate(&output)));
-                Some(true)
+                Some(ProbeResult::Success)
             }
-            Outcome::Failure(output) => {
-                self.event("Unhealthy", &format!("{title} probe failed: {}", truncate(&output)));
-                Some(false)
+            Outcome::Failure(output) | Outcome::NoConnection(output) => {
+                report_failure(format!("{title} probe failed: {}", truncate(&output)));
+                Some(if is_refused { ProbeResult::Refused } else { ProbeResult::Failure })
             }
             Outcome::Error(error) => {
-                self.event("Unhealthy", &format!("{title} probe errored and resulted in unknown state: {error}"));
+                report_failure(format!("{title} probe errored and resulted in unknown state: {error}"));
                 None
             }
         }
@@ -167,8 +192,12 @@ impl Prober {
         self.ctx.warning(&self.pod, Some(&self.container), reason, message);
     }
 
+    fn timeout(&self) -> Duration {
+        Duration::from_secs(u64::try_from(self.probe.timeout_seconds.unwrap_or(1).max(1)).unwrap_or(1))
+    }
+
     async fn probe_once(&self) -> Outcome {
-        let limit = Duration::from_secs(u64::try_from(self.probe.timeout_seconds.unwrap_or(1).max(1)).unwrap_or(1));
+        let limit = self.timeout();
         if let Some(exec) = &self.probe.exec {
             return match expand_command(exec.command.as_deref().unwrap_or_default(), &self.container) {
                 Ok(command) => self.exec(&command, limit).await,
@@ -184,15 +213,16 @@ impl Prober {
         if let Some(socket) = &self.probe.tcp_socket {
             let host = socket.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&self.pod_ip);
             return match port_number(&socket.port, &self.container) {
-                Ok(port) => tcp::probe(host, port, limit).await.map_or_else(Outcome::Failure, |()| Outcome::Success),
+                Ok(port) => {
+                    tcp::probe(host, port, limit).await.map_or_else(Outcome::NoConnection, |()| Outcome::Success)
+                }
                 Err(error) => Outcome::Error(error),
             };
         }
         if let Some(action) = &self.probe.grpc {
             let port = u16::try_from(action.port).unwrap_or(0);
             let service = action.service.as_deref().unwrap_or_default();
-            let result = grpc::probe(&self.pod_ip, port, service, limit).await;
-            return result.map_or_else(Outcome::Failure, |()| Outcome::Success);
+            return grpc::probe(&self.pod_ip, port, service, limit).await;
         }
         Outcome::Error(format!(
             "missing probe handler for {}:{}",
@@ -238,6 +268,7 @@ async fn http_outcome(target: &Target, limit: Duration) -> Outcome {
             Outcome::Warning(format!("Probe terminated redirects, Response body: {}", response.body))
         }
         Ok(response) => Outcome::Failure(format!("HTTP probe failed with statuscode: {}", response.status)),
+        Err(error) if error.stage == Stage::Dial => Outcome::NoConnection(error.to_string()),
         Err(error) => Outcome::Failure(error.to_string()),
     }
 }

@@ -42,7 +42,7 @@ pub use crash_loop::RESTART_DELAY_ANNOTATION;
 pub use kill::{KillReason, MINIMUM_GRACE_SECONDS, StopGroup, grace_seconds, stop_order};
 pub use names::{pod_reference, pod_text};
 pub use plan::{ContainerKind, Kill, Plan, Start, Update, memory_request_annotation, plan, spec_hash};
-pub use probe::{DueProbe, ProbeKind, ProbeRun, ProbeVerdict, due_probes};
+pub use probe::{DueProbe, EarlyAttempts, ProbeKind, ProbeResult, ProbeRun, ProbeVerdict, due_probes};
 pub use record::{Records, Waiting};
 pub use references::{References, references};
 pub use resize::Resize;

@@ -9,6 +9,10 @@ use crate::{View, is_sidecar};
 /// The wait after a first readiness probe that has failed. It is the shortest period that a probe can have.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 
+/// The pause before an early attempt is this fraction of the container's age, so a server waits at most that share longer.
+const EARLY_PAUSE_DIVISOR: u32 = 15;
+const EARLY_PAUSE_MIN: Duration = Duration::from_millis(50);
+
 /// A probe that must be running.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct DueProbe<'a> {
@@ -123,9 +127,71 @@ impl ProbeRun {
     }
 }
 
+/// The result of one attempt at a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProbeResult {
+    /// The probe has passed.
+    Success,
+    /// The probe has failed, and the application may have seen it.
+    Failure,
+    /// The connection was rejected at once, so the application has seen nothing.
+    Refused,
+}
+
+/// Decides when to try a probe between its regular runs, so that a container is ready as soon as its server listens.
+///
+/// An early attempt that fails is ignored, and the regular runs keep their times. So no probe fails sooner than upstream's.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct EarlyAttempts {
+    has_passed: bool,
+    is_refused: bool,
+}
+
+impl EarlyAttempts {
+    /// Records the result of a regular or an early attempt. `None` says that the probe could not be run.
+    pub fn record(&mut self, result: Option<ProbeResult>) {
+        self.has_passed |= result == Some(ProbeResult::Success);
+        self.is_refused = result == Some(ProbeResult::Refused);
+    }
+
+    /// Returns the pause before the next early attempt, if there is to be one. The container has run for `age`.
+    #[must_use]
+    pub fn pause(self, kind: ProbeKind, age: Duration) -> Option<Duration> {
+        let is_waiting = self.is_refused && !self.has_passed && kind != ProbeKind::Liveness;
+        is_waiting.then(|| (age / EARLY_PAUSE_DIVISOR).max(EARLY_PAUSE_MIN))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_port_that_has_never_passed_and_refuses_is_tried_early() {
+        use ProbeResult::{Failure, Refused, Success};
+        let tries = |kind, results: &[ProbeResult]| {
+            let mut early = EarlyAttempts::default();
+            results.iter().for_each(|result| early.record(Some(*result)));
+            early.pause(kind, Duration::ZERO).is_some()
+        };
+        assert_eq!(ProbeKind::ALL.map(|kind| tries(kind, &[Refused])), [true, false, true]);
+        assert!(tries(ProbeKind::Readiness, &[Failure, Refused]));
+        for results in [&[][..], &[Refused, Failure], &[Refused, Success], &[Success, Refused]] {
+            assert!(!tries(ProbeKind::Readiness, results), "{results:?}");
+        }
+    }
+
+    #[test]
+    fn a_server_that_never_listens_costs_about_a_hundred_attempts() {
+        let mut early = EarlyAttempts::default();
+        early.record(Some(ProbeResult::Refused));
+
+        // From a pause of one period on, the regular run always comes first.
+        let pause = |age: &Duration| early.pause(ProbeKind::Readiness, *age).filter(|pause| pause.as_secs() < 10);
+        let ages = Vec::from_iter(std::iter::successors(Some(Duration::ZERO), |age| Some(*age + pause(age)?)));
+        assert_eq!((ages.len(), ages.last().map(Duration::as_secs)), (99, Some(159)));
+        assert!(ages.windows(2).all(|pair| pair[1] - pair[0] <= (pair[0] / 10).max(Duration::from_millis(100))));
+    }
 
     #[test]
     fn thresholds_count_consecutive_results() {

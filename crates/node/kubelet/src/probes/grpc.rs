@@ -4,28 +4,29 @@ use std::time::Duration;
 
 use coracle_grpc::{Code, Connection, Status, describe, health};
 use http::HeaderValue;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
 
-use super::tcp;
+use super::{Outcome, tcp};
 
 /// Sends one health check. Error messages match upstream's prober.
-pub(crate) async fn probe(host: &str, port: u16, service: &str, limit: Duration) -> Result<(), String> {
+pub(super) async fn probe(host: &str, port: u16, service: &str, limit: Duration) -> Outcome {
     let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     let timed_out = format!(
         "timeout: failed to connect service {address:?} within {}s: context deadline exceeded",
         limit.as_secs()
     );
-    match tokio::time::timeout(limit, check(host, port, service, limit)).await {
-        Ok(result) => result,
-        Err(_) => Err(timed_out),
-    }
+    let deadline = Instant::now() + limit;
+    let Ok(Ok(tcp)) = timeout_at(deadline, tcp::dial(host, port, limit)).await else {
+        return Outcome::NoConnection(timed_out);
+    };
+
+    let result = timeout_at(deadline, check(tcp, &address, service, limit)).await.unwrap_or(Err(timed_out));
+    result.map_or_else(Outcome::Failure, |()| Outcome::Success)
 }
 
-async fn check(host: &str, port: u16, service: &str, limit: Duration) -> Result<(), String> {
-    let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+async fn check(tcp: TcpStream, address: &str, service: &str, limit: Duration) -> Result<(), String> {
     let failed = |cause: String| format!("error: health rpc probe failed: {cause}");
-    let tcp = tcp::dial(host, port, limit).await.map_err(|_| {
-        format!("timeout: failed to connect service {address:?} within {}s: context deadline exceeded", limit.as_secs())
-    })?;
     let origin =
         format!("http://{address}").parse().map_err(|error: http::uri::InvalidUri| failed(error.to_string()))?;
     let response = async {
@@ -89,12 +90,19 @@ mod tests {
             }
         });
         let check_service = async |service| probe("127.0.0.1", port, service, Duration::from_secs(10)).await;
-        assert_eq!(check_service("good").await, Ok(()));
-        assert_eq!(check_service("bad").await, Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()));
-        assert_eq!(check_service("other").await, Err("error: health rpc probe failed: rpc error: code = 5".to_owned()));
+        assert_eq!(check_service("good").await, Outcome::Success);
+        assert_eq!(
+            check_service("bad").await,
+            Outcome::Failure("service unhealthy (responded with \"NOT_SERVING\")".to_owned())
+        );
+        assert_eq!(
+            check_service("other").await,
+            Outcome::Failure("error: health rpc probe failed: rpc error: code = 5".to_owned())
+        );
         server.abort();
         let _ = server.await;
-        let error = probe("127.0.0.1", port, "", Duration::from_secs(1)).await.expect_err("the server is stopped");
+        let outcome = probe("127.0.0.1", port, "", Duration::from_secs(1)).await;
+        let Outcome::NoConnection(error) = outcome else { panic!("{outcome:?}") };
         assert!(error.starts_with("timeout: failed to connect service \"127.0.0.1:"), "{error}");
     }
 }

@@ -65,13 +65,14 @@ impl Target {
     }
 }
 
-/// Sends a GET request. Error messages match those of Go's HTTP client.
+/// Sends a GET request. Error messages match those of Go's HTTP client. [`Stage::Dial`] says that no request was sent.
 pub(crate) async fn get(target: &Target, limit: Duration) -> Result<ProbeResponse, Error> {
     let deadline = tokio::time::Instant::now() + limit;
     let mut target = target.clone();
-    for _ in 0..=REDIRECTS_MAX {
+    for redirects in 0..=REDIRECTS_MAX {
         let failed = |cause: Error| {
-            let mut error = Error::new(cause.stage, format!("Get {:?}: {cause}", target.url()));
+            let stage = if cause.stage == Stage::Dial && redirects > 0 { Stage::Protocol } else { cause.stage };
+            let mut error = Error::new(stage, format!("Get {:?}: {cause}", target.url()));
             error.tls_fault = cause.tls_fault;
             error
         };
@@ -195,6 +196,7 @@ mod tests {
         match request.uri().path() {
             "/good" => response.body(format!("hello {agent}")),
             "/moved" => response.status(302).header("location", "/good").body(String::new()),
+            "/closed" => response.status(302).header("location", "https://127.0.0.1:0/").body(String::new()),
             "/relative" => response.status(302).header("location", "bad").body(String::new()),
             "/away" => response.status(302).header("location", "https://elsewhere.test/").body(String::new()),
             _ => response.status(503).body("not yet".to_owned()),
@@ -229,6 +231,11 @@ mod tests {
         assert_eq!(fetch("/away").await, (302, String::new()));
         assert_eq!(fetch("/bad").await, (503, "not yet".to_owned()));
         assert_eq!(fetch("/relative").await, (503, "not yet".to_owned()));
+
+        let target =
+            |port| Target { secure: true, host: "127.0.0.1".into(), port, path: "/closed".into(), headers: vec![] };
+        let stage = async |port| get(&target(port), Duration::from_secs(10)).await.err().map(|error| error.stage);
+        assert_eq!([stage(0).await, stage(port).await], [Some(Stage::Dial), Some(Stage::Protocol)]);
         server.abort();
     }
 
