@@ -10,10 +10,11 @@ use crate::frame::{End, Frame};
 use crate::log::Log;
 use crate::mark::Mark;
 use crate::opening::{self, Opened};
-use crate::record::{self, Checkpoint, Row};
-use crate::replay::History;
+use crate::record::{self, Checkpoint, Payload, Row};
+use crate::replay::{History, Replay};
 use crate::reserve::Reserve;
 use crate::snapshot::{self, SnapshotJob, SnapshotTask, State};
+use crate::unsynced::Unsynced;
 use crate::{Encryptor, Entry, Key, Limits, Options, Revision, StoreError};
 
 /// Number of revisions that may be issued between two commits. They are skipped after a crash, so none is issued twice.
@@ -30,6 +31,7 @@ pub(crate) struct Disk {
     mark: Mark,
     /// Whether the last update of the mark succeeded.
     mark_ok: bool,
+    unsynced: Unsynced,
     reserve: Reserve,
     log_headroom_bytes: u64,
     seal: Option<Arc<dyn Encryptor>>,
@@ -70,7 +72,15 @@ pub(crate) struct Loaded {
 
 impl Disk {
     pub(crate) fn open(dir: &Path, options: &Options) -> Result<Loaded, StoreError> {
-        let Opened { replay, generations, last, raised } = opening::open(dir, options)?;
+        let Opened { mut replay, generations, last, raised } = opening::open(dir, options)?;
+        let unsynced = Unsynced::new(dir);
+        let unsynced_rows = match last {
+            // The file may be what cannot be read or decrypted.
+            Some(last) if !options.accept_data_loss => {
+                recover(&unsynced, last.end, &mut replay).map_err(|error| failure(dir, &error))?
+            }
+            _ => Vec::new(),
+        };
         let recovered = replay.checkpoint();
         let clean = recovered.last || recovered == Checkpoint::default();
         let reached = if clean { recovered.revision } else { recovered.revision.max(recovered.reserved) };
@@ -120,6 +130,7 @@ impl Disk {
             checkpoint,
             mark,
             mark_ok: true,
+            unsynced,
             reserve: Reserve::new(dir, options.limits.reserve_bytes),
             log_headroom_bytes: options.limits.log_headroom_bytes,
             seal: options.seal.clone(),
@@ -143,8 +154,10 @@ impl Disk {
         disk.retry_with_reserve(|disk| {
             disk.write(Revision(revision), |out| {
                 floors.iter().for_each(|(collection, floor)| record::relaxed(out, collection, *floor));
+                out.extend_from_slice(&unsynced_rows);
             })
         })?;
+        disk.unsynced.remove();
         Ok(Loaded { disk, revision: Revision(revision), entries, history })
     }
 
@@ -184,6 +197,15 @@ impl Disk {
             self.relaxed.entry(Arc::clone(collection)).or_default();
         }
         Ok(())
+    }
+
+    /// Keeps a row from a crash of the process until the next commit, without waiting for the disk.
+    pub(crate) fn write_unsynced(&mut self, row: &Row<'_>) -> std::io::Result<()> {
+        // The next commit starts a new log, and that voids the rows even if the commit fails.
+        if self.log.is_poisoned() {
+            return Err(std::io::Error::other("the last write to the log has failed"));
+        }
+        self.unsynced.write(row, self.log.end())
     }
 
     /// Runs `write`, releasing the reserve piece by piece while it fails on a full disk.
@@ -289,6 +311,8 @@ impl Disk {
         self.snapshot_failed = false;
         self.pending_edition = self.current_edition();
         self.rotate_log()?;
+        // It may hold values that are encrypted with old keys.
+        self.unsynced.remove();
         let running = SnapshotTask::start(self.job(state)).map_err(|error| failure(&self.dir, &error))?;
         self.running = Some(running);
         Ok(())
@@ -395,6 +419,7 @@ impl Disk {
     pub(crate) fn close(&mut self, revision: Revision) -> Result<(), StoreError> {
         let checkpoint = Checkpoint { revision: revision.0, time: unix_now(), last: true, ..self.checkpoint };
         self.retry_with_reserve(|disk| disk.write_frame(checkpoint, |_| {}))?;
+        self.unsynced.remove();
         self.mark.sync().map_err(|error| failure(&self.dir, &error))
     }
 }
@@ -404,6 +429,13 @@ impl OldGeneration {
         let log_bytes = std::fs::metadata(files::log(dir, generation)).map_or(0, |file| file.len());
         Self { generation, log_bytes, since: Instant::now() }
     }
+}
+
+/// Applies the writes that only the file `unsynced` has, and returns their rows for the next frame.
+fn recover(unsynced: &Unsynced, log_end: End, replay: &mut Replay<'_>) -> std::io::Result<Vec<u8>> {
+    let rows = unsynced.read(log_end)?;
+    replay.read_rows(Payload(&rows)).ok_or_else(|| std::io::Error::other("an unsynced write cannot be decoded"))?;
+    Ok(rows)
 }
 
 /// Groups entries, which must be sorted by key, by collection.

@@ -10,6 +10,7 @@
 //! | `log-N` | The write-ahead log (WAL) of generation N: a header, and one frame per commit | [`crate::log`] |
 //! | `snapshot-N` | The whole state at the start of `log-N`. Generation 1 has none | [`crate::snapshot`] |
 //! | `mark` | The last revision that reached the log | [`crate::mark`] |
+//! | `unsynced` | The writes after the last frame that must survive a crash of the process | [`crate::unsynced`] |
 //! | `reserve` | Zeros, which are given up on a full disk so that deletions still work | [`crate::reserve`] |
 //!
 //! Each frame ([`crate::frame`]) carries its own checksum and that of the frame before it, and each log's header says
@@ -35,6 +36,7 @@
 //! misleading clients. Each frame reserves a range of revisions ahead of it, and a start after a crash skips that
 //! range, so no revision is issued twice. And a collection is recorded as relaxed before its first such write is
 //! acknowledged; after a crash its history is discarded, so that its watchers list again.
+//! [`Durability::Written`](crate::Durability::Written) writes are relaxed too, but also go to `unsynced` before step 4.
 //!
 //! # A snapshot
 //!

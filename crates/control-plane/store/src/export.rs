@@ -1,17 +1,15 @@
 //! All entries of a store, for moving them to another engine.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use crate::disk::unix_now;
 use crate::memory::Memory;
 use crate::{Entry, Key, Revision, Write};
 
-/// Below etcd's default limits of 128 operations and 1.5 MiB per transaction.
+/// Limits what an import writes at once.
 const BATCH_WRITES_MAX: usize = 100;
 const BATCH_BYTES_MAX: usize = 512 << 10;
 
-/// The entries of a store at one revision. Importing them assigns new revisions in the same order.
+/// The entries of a store at one revision. Importing them assigns new revisions, and keeps the order between collections.
 pub struct Export {
     pub(crate) revision: Revision,
     /// Oldest first.
@@ -57,7 +55,7 @@ impl Export {
         self.entries.len()
     }
 
-    /// Returns the writes that recreate the entries, grouped into transactions. A large entry is alone in its group.
+    /// Returns the writes that recreate the entries, in groups. A large entry is alone in its group.
     pub(crate) fn batches(&self) -> impl Iterator<Item = Vec<Write>> + Send {
         let mut rest = self.entries.iter().peekable();
         std::iter::from_fn(move || {
@@ -67,12 +65,7 @@ impl Export {
                 writes.is_empty() || (writes.len() < BATCH_WRITES_MAX && bytes + entry.value.len() <= BATCH_BYTES_MAX)
             }) {
                 bytes += entry.value.len();
-                let ttl = entry.expires_at.map(|at| Duration::from_secs(at.saturating_sub(unix_now())));
-                writes.push(Write::Put {
-                    key: Key::new(Arc::clone(collection), entry.name()),
-                    content: entry.content(),
-                    ttl,
-                });
+                writes.push(entry.to_write(Key::new(Arc::clone(collection), entry.name())));
             }
             (!writes.is_empty()).then_some(writes)
         })

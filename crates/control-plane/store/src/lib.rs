@@ -1,6 +1,6 @@
 //! A revisioned key-value store with watches, made durable by group commit.
 //!
-//! [`Store`] is the interface that the API server needs: compare-and-swap transactions that each take one [`Revision`],
+//! [`Store`] is the interface that the API server needs: compare-and-swap transactions that each take a [`Revision`],
 //! ranges at the current or a recent revision, watches from a revision, expiry and compaction. [`Embedded`] keeps the
 //! current state and a bounded history in memory, so all keys must fit there. One writer thread appends all queued
 //! transactions to a log as one frame, syncs it and acknowledges them. A long log is replaced by a snapshot, and is
@@ -39,6 +39,7 @@ mod replay;
 mod reserve;
 mod seal;
 mod snapshot;
+mod unsynced;
 mod watch;
 mod writer;
 

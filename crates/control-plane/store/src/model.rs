@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use crate::disk::unix_now;
 use crate::{Indexed, Limits, SealId, StoreError, Watch};
 
-/// A position in the global history. Each committed transaction takes the next one.
+/// A position in the global history. Each committed transaction takes at least one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Revision(pub u64);
 
@@ -127,6 +128,12 @@ impl Entry {
         }
     }
 
+    /// Returns the write that stores this value again, with the rest of its time to live.
+    pub(crate) fn to_write(&self, key: Key) -> Write {
+        let ttl = self.expires_at.map(|at| Duration::from_secs(at.saturating_sub(unix_now())));
+        Write::Put { key, content: self.content(), ttl }
+    }
+
     /// Returns the content that was written, without the revision.
     pub(crate) fn content(&self) -> Content {
         let digits = self.modified.to_string().len();
@@ -151,7 +158,7 @@ const OVERHEAD_BYTES: usize = 256;
 
 /// A change to one key.
 pub struct Event {
-    /// The revision of the transaction, which all of its events share.
+    /// The revision of the write.
     pub revision: Revision,
     /// The key's name within the watched collection.
     pub name: Arc<str>,
@@ -262,6 +269,8 @@ pub enum Durability {
     /// Once it is on disk.
     #[default]
     Synced,
+    /// Once the kernel has it. A power failure may lose it, as if it were relaxed, but a crash of the process does not.
+    Written,
     /// As soon as it is visible to readers. A crash within [`crate::Limits::relaxed_age_max`] may lose it.
     Relaxed,
 }
@@ -282,7 +291,10 @@ pub enum Allowance {
 /// A guard that is kept alive until a transaction completes.
 pub type Guard = Arc<dyn Any + Send + Sync>;
 
-/// Writes that are applied atomically, at one revision, if all expectations hold.
+/// Writes that are applied atomically if all expectations hold.
+///
+/// Two values of one collection never get the same revision, because a watch resumes after a revision. To that end,
+/// [`crate::Etcd`] writes all but a collection's first value earlier, and undoes that if the transaction fails.
 #[derive(Debug, Clone, Default)]
 pub struct Transaction {
     /// Checked in order, against the state before the writes.
@@ -304,7 +316,7 @@ pub struct Transaction {
 pub enum Outcome {
     /// `entries` has one item for each write, `None` for deletions.
     Committed {
-        /// The revision of all the writes.
+        /// The revision of the first write.
         revision: Revision,
         /// The entries as stored, in the order of the writes.
         entries: Vec<Option<Arc<Entry>>>,

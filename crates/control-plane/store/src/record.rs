@@ -102,7 +102,7 @@ impl EntryMeta {
 }
 
 /// A payload decoder. Its methods return `None` on malformed input.
-pub(crate) struct Payload<'a>(&'a [u8]);
+pub(crate) struct Payload<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Payload<'a> {
     pub(crate) fn open(bytes: &'a [u8]) -> Option<(Checkpoint, Self)> {

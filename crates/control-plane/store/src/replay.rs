@@ -75,10 +75,15 @@ impl<'a> Replay<'a> {
 
     /// Applies a log frame.
     pub(crate) fn read(&mut self, payload: &[u8]) -> Option<()> {
-        let (checkpoint, mut rows) = Payload::open(payload)?;
+        let (checkpoint, rows) = Payload::open(payload)?;
         if std::mem::replace(&mut self.checkpoint, checkpoint).copied {
             self.clear_history(Revision(checkpoint.revision));
         }
+        self.read_rows(rows)
+    }
+
+    /// Applies the rows of a frame, or those that follow the last frame.
+    pub(crate) fn read_rows(&mut self, mut rows: Payload<'_>) -> Option<()> {
         while !rows.is_empty() {
             match rows.record()? {
                 Record::Put { collection, name, meta, value } => self.put(self.key(collection, name), meta, value),

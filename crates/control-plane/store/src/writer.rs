@@ -93,15 +93,25 @@ struct CommitBatch {
     /// Transactions whose values could not be encrypted.
     failed: Vec<(Reply, StoreError)>,
     synced: bool,
+    /// The positions of the changes that must survive a crash of the process.
+    written: Vec<usize>,
     /// Collections with relaxed writes that are not yet recorded as relaxed on disk.
     relaxed: Vec<Arc<str>>,
     /// Every write in the batch is allowed on a full disk.
     frees_space: bool,
 }
 
+impl CommitBatch {
+    fn row(&self, index: usize) -> Row<'_> {
+        let Change { key, entry, revision } = &self.changes[index];
+        Row { key, entry: entry.as_deref(), sealed: self.sealed[index].as_deref(), revision: *revision }
+    }
+}
+
 /// A write that is encoded but not yet added to a batch.
 struct Staged {
     key: Key,
+    revision: Revision,
     /// The entry and its ciphertext, or `None` for a deletion.
     put: Option<(Entry, Option<Vec<u8>>)>,
 }
@@ -209,8 +219,9 @@ impl Writer {
         }
         batch.frees_space &= frees_space;
         let revision = Revision(self.revision.0 + 1);
-        let writes = transaction.writes.into_iter().zip(derived);
-        let staged = match writes.map(|(write, derived)| self.prepare(write, derived, revision)).collect() {
+        let revisions = revisions_of(&transaction.writes, revision);
+        let writes = transaction.writes.into_iter().zip(derived).zip(revisions);
+        let staged = match writes.map(|((write, derived), revision)| self.prepare(write, derived, revision)).collect() {
             Ok::<Vec<Staged>, _>(staged) => staged,
             Err(error) => {
                 tracing::error!(%error, "failed to encrypt a value");
@@ -218,12 +229,16 @@ impl Writer {
                 return;
             }
         };
-        self.revision = revision;
+        self.revision = staged.last().map_or(revision, |write| write.revision);
         match transaction.durability {
             Durability::Synced => batch.synced = true,
-            Durability::Relaxed => self.record_relaxed(&staged, batch),
+            Durability::Written | Durability::Relaxed => self.record_relaxed(&staged, batch),
         }
-        let entries = staged.into_iter().map(|write| self.stage(write, revision, batch)).collect();
+        let first_change = batch.changes.len();
+        let entries = staged.into_iter().map(|write| self.stage(write, batch)).collect();
+        if transaction.durability == Durability::Written {
+            batch.written.extend(first_change..batch.changes.len());
+        }
         batch.replies.push((reply, Outcome::Committed { revision, entries }));
     }
 
@@ -260,7 +275,7 @@ impl Writer {
     fn prepare(&self, write: Write, derived_bytes: u32, revision: Revision) -> Result<Staged, StoreError> {
         let (key, content, ttl) = match write {
             Write::Put { key, content, ttl } => (key, content, ttl),
-            Write::Delete { key } => return Ok(Staged { key, put: None }),
+            Write::Delete { key } => return Ok(Staged { key, revision, put: None }),
         };
         let revision_at = content.revision_at;
         let value = content.with_revision(revision);
@@ -280,11 +295,11 @@ impl Writer {
             derived_bytes: derived_bytes.into(),
             ..Entry::default()
         };
-        Ok(Staged { key, put: Some((entry, sealed.value)) })
+        Ok(Staged { key, revision, put: Some((entry, sealed.value)) })
     }
 
-    fn stage(&mut self, write: Staged, revision: Revision, batch: &mut CommitBatch) -> Option<Arc<Entry>> {
-        let Staged { key, put } = write;
+    fn stage(&mut self, write: Staged, batch: &mut CommitBatch) -> Option<Arc<Entry>> {
+        let Staged { key, revision, put } = write;
         let current = self.current(batch, &key);
         let (entry, sealed) = match put {
             Some((entry, sealed)) => {
@@ -322,7 +337,7 @@ impl Writer {
             let due = self.current(batch, &key).and_then(|entry| entry.expires_at).is_some_and(|at| at <= now);
             if due {
                 self.revision.0 += 1;
-                self.stage(Staged { key, put: None }, self.revision, batch);
+                self.stage(Staged { key, revision: self.revision, put: None }, batch);
             }
         }
     }
@@ -340,7 +355,7 @@ impl Writer {
         for (reply, error) in batch.failed.drain(..) {
             reply.send(Err(error));
         }
-        let must_sync = batch.synced || self.revision >= self.disk.reserved();
+        let must_sync = batch.synced || self.revision >= self.disk.reserved() || self.write_unsynced(&batch).is_err();
         if must_sync && let Err(error) = self.flush_with_reserve(&batch) {
             tracing::error!(%error, "failed to commit to disk");
             self.revision = self.memory.read().revision;
@@ -368,6 +383,11 @@ impl Writer {
         for (reply, outcome) in batch.replies {
             reply.send(Ok(outcome));
         }
+    }
+
+    /// Hands the [`Durability::Written`] changes to the kernel. If that fails, the batch has to be synced.
+    fn write_unsynced(&mut self, batch: &CommitBatch) -> std::io::Result<()> {
+        batch.written.iter().try_for_each(|index| self.disk.write_unsynced(&batch.row(*index)))
     }
 
     /// Flushes a batch. On a full disk, releases the reserve for batches that free space.
@@ -406,12 +426,7 @@ impl Writer {
             sealed: write.sealed.as_deref(),
             revision: write.revision,
         });
-        let changes = batch.changes.iter().zip(&batch.sealed).map(|(change, sealed)| Row {
-            key: &change.key,
-            entry: change.entry.as_deref(),
-            sealed: sealed.as_deref(),
-            revision: change.revision,
-        });
+        let changes = (0..batch.changes.len()).map(|index| batch.row(index));
         let started = Instant::now();
         let committed = self.disk.commit(pending.chain(changes), self.revision, &batch.relaxed);
         self.is_slow = started.elapsed() > BLOCKING_TIME_MAX;
@@ -486,6 +501,21 @@ impl Writer {
             tracing::error!(%error, "failed to flush the store on shutdown");
         }
     }
+}
+
+/// Returns a revision for each write, from `first` on, such that no two writes to a collection share one.
+fn revisions_of(writes: &[Write], first: Revision) -> Vec<Revision> {
+    let mut revisions = Vec::with_capacity(writes.len());
+    let mut revision = first;
+    let mut first_of_revision = 0;
+    for (index, write) in writes.iter().enumerate() {
+        if writes[first_of_revision..index].iter().any(|other| other.key().collection == write.key().collection) {
+            revision.0 += 1;
+            first_of_revision = index;
+        }
+        revisions.push(revision);
+    }
+    revisions
 }
 
 /// Serves requests until the store is closed, all handles are dropped or a panic poisons the writer. Returns the sender

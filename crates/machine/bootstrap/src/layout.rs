@@ -118,7 +118,18 @@ const LAYOUT: [(&str, &[&str]); 13] = [
     ),
     (
         "store",
-        &["etcd.json", "lock", "log-#", "mark", "memory-limit", "moved-to-etcd", "reserve", "snapshot-#", "state.db"],
+        &[
+            "etcd.json",
+            "lock",
+            "log-#",
+            "mark",
+            "memory-limit",
+            "moved-to-etcd",
+            "reserve",
+            "snapshot-#",
+            "state.db",
+            "unsynced",
+        ],
     ),
     ("volumes", &["pvc-*_*_*", ".incoming-*", ".removed-*", ".restoring"]),
 ];

@@ -6,7 +6,7 @@ use super::endpoint::Endpoint;
 use super::layout::{self, Form, Header, Layout};
 use super::session::{self, BULK_TIMEOUT, Member};
 use super::{EtcdOptions, commit, fatal, mirror};
-use crate::{Export, StoreError};
+use crate::{Export, StoreError, Write};
 
 pub(super) type Merge<'a> = Box<dyn FnOnce(Option<Export>) -> Export + Send + 'a>;
 
@@ -47,15 +47,25 @@ pub(super) async fn run(options: &EtcdOptions, source: Source<'_>, replace: bool
         (Source::Merge(merge), Some(header)) => merge(read_at(&member, &layout, header, cleared - 1).await),
     };
 
-    for writes in export.batches() {
-        let mut written = write(0, commit::operations(&layout, &member, &writes, Form::Plain).await?).await;
+    // Each entry needs a transaction, to get a revision of its own.
+    let put = async |entry: &Write| {
+        let writes = std::slice::from_ref(entry);
+        let mut written = write(0, commit::operations(&layout, &member, writes, Form::Plain).await?).await;
         if matches!(written, Err(StoreError::EtcdTooLarge)) {
-            written = write(0, commit::operations(&layout, &member, &writes, Form::Compressed).await?).await;
+            written = write(0, commit::operations(&layout, &member, writes, Form::Compressed).await?).await;
         }
-        written.map_err(|error| match &writes[..] {
-            [only] => fatal(format!("failed to write {}/{}: {error}", only.key().collection, only.key().name)),
-            _ => error,
-        })?;
+        written
+            .map_err(|error| fatal(format!("failed to write {}/{}: {error}", entry.key().collection, entry.key().name)))
+    };
+    for writes in export.batches() {
+        // The order between collections must stay, such as that of a CRD and its objects.
+        for run in writes.chunk_by(|a, b| a.key().collection == b.key().collection) {
+            let mut puts = Vec::with_capacity(run.len());
+            for entry in run {
+                puts.push(put(entry));
+            }
+            futures::future::try_join_all(puts).await?;
+        }
     }
     let highest = existing.map_or(export.revision, |header| header.revision(revision).max(export.revision));
     write(0, vec![session::put(layout.header.clone(), layout.header_value(layout::offset_above(highest)), 0)])

@@ -64,6 +64,7 @@ mod import;
 mod layout;
 mod mirror;
 mod session;
+mod steps;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -207,13 +208,14 @@ impl Drop for Etcd {
 #[async_trait]
 impl Store for Etcd {
     async fn commit(&self, transaction: Transaction) -> Result<Outcome, StoreError> {
-        if transaction.guard.is_none() {
+        let earlier = steps::earlier_writes(&self.handle, &transaction.writes);
+        if transaction.guard.is_none() && earlier.is_empty() {
             return commit::run(&self.handle, &transaction).await;
         }
-        // The guard must outlive a cancelled caller.
+        // The guard and the steps must outlive a cancelled caller.
         let handle = Arc::clone(&self.handle);
-        let task = Task::finite("etcd commit", async move { commit::run(&handle, &transaction).await }).spawn();
-        task.await.unwrap_or(Err(StoreError::Closed))
+        let task = Task::finite("etcd commit", async move { steps::run(&handle, &transaction, &earlier).await });
+        task.spawn().await.unwrap_or(Err(StoreError::Closed))
     }
 
     async fn get(&self, key: &Key) -> Result<Option<Arc<Entry>>, StoreError> {

@@ -110,6 +110,29 @@ async fn a_namespace_leaves_room_for_others_on_every_server() {
     assert!(fits(&second, "greedy/new").await && fits(&second, "other/a").await);
 }
 
+/// etcd refuses the last step, which is too large.
+#[tokio::test]
+async fn the_earlier_steps_of_a_failed_transaction_are_undone() {
+    let server = EtcdServer::start(&["--max-request-bytes=10000"]).expect("etcd");
+    let store = open(&server).await;
+    put(&store, "quotas", "b", "before", Synced).await;
+
+    let write = |collection, name, bytes: Vec<u8>| {
+        let content = Content { bytes: bytes.into(), revision_at: Some(0) };
+        Write::Put { key: Key::new(collection, name), content, ttl: None }
+    };
+    let incompressible = (0..50_000_u32).flat_map(|number| number.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
+    let mut writes = vec![write("pods", "a", incompressible)];
+    writes.extend(["a", "b", "c"].map(|name| write("quotas", name, b"after".to_vec())));
+    let result = store.commit(Transaction { writes, ..Transaction::default() }).await;
+    assert!(matches!(result, Err(StoreError::EtcdTooLarge)), "{result:?}");
+
+    assert_eq!(names(&store, "quotas").await, ["b"]);
+    let restored = store.local_get(&Key::new("quotas", "b")).expect("b");
+    assert_eq!(restored.value, format!("before@{}", restored.modified));
+    assert_eq!(restored.version, 3);
+}
+
 #[tokio::test]
 async fn loads_several_pages() {
     let server = start();
@@ -349,8 +372,11 @@ async fn moves_data_between_engines() {
         let pods = store.local_range("pods", "");
         assert_eq!(pods.len(), 150);
         assert!(pods.iter().all(|entry| entry.value == format!("x@{}", entry.modified)));
-        assert!(pods.is_sorted_by_key(|entry| std::cmp::Reverse(entry.modified)), "the order of writes is kept");
-        assert!(store.local_get(&key).expect("event").expires_at.is_some());
+        let revisions = std::collections::BTreeSet::from_iter(pods.iter().map(|entry| entry.modified));
+        assert_eq!(revisions.len(), pods.len(), "two entries share a revision");
+        let event = store.local_get(&key).expect("event");
+        assert!(revisions.last() <= Some(&event.modified), "the order between collections is kept");
+        assert!(event.expires_at.is_some());
         assert!(matches!(store.watch("pods", "", above), Err(StoreError::Compacted { .. })));
     };
 

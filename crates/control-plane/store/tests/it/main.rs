@@ -331,6 +331,41 @@ fn kill_loses_no_acknowledged_write() {
     }
 }
 
+/// A copy of the files of an open store is what a crash of its process leaves.
+#[tokio::test]
+async fn a_crash_keeps_what_the_kernel_has_without_a_write_to_the_log() {
+    let crash = |dir: &std::path::Path| {
+        let copy = tempfile::tempdir().expect("directory");
+        for file in std::fs::read_dir(dir).expect("files").flatten().filter(|file| file.file_name() != "reserve") {
+            std::fs::copy(file.path(), copy.path().join(file.file_name())).expect("copied");
+        }
+        copy
+    };
+    let renewed =
+        |store: &dyn Store| Vec::from_iter(store.local_range("leases", "").iter().map(|entry| entry.value.clone()));
+    let dir = tempfile::tempdir().expect("directory");
+    let store = open(dir.path());
+    for round in 0..3 {
+        put(&*store, "leases", "a", "acquired", Durability::Written).await;
+        put(&*store, "pods", "a", "x", Durability::Synced).await;
+        let log = std::fs::read(dir.path().join("log-1")).expect("the log");
+        for name in ["a", "b", "a", "a", "b"].iter().take(2 * round + 1) {
+            put(&*store, "leases", name, "renewed", Durability::Written).await;
+        }
+        assert!(std::fs::read(dir.path().join("log-1")).expect("the log") == log);
+
+        let first = crash(dir.path());
+        let restarted = open(first.path());
+        let second = crash(first.path());
+        let restarted_again = open(second.path());
+        for reopened in [restarted, restarted_again] {
+            assert_eq!(renewed(&*reopened), renewed(&*store));
+            reopened.close().await;
+        }
+    }
+    store.close().await;
+}
+
 const CHILD_OF_FEW_FILES: &str = "STORE_TEST_FEW_FILES_DIR";
 
 /// The child process of the test below.

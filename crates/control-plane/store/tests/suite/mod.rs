@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_store::{
-    Condition, Content, Durability, Expectation, Indexed, Key, Outcome, Range, Revision, Store, StoreError,
+    Condition, Content, Durability, Entry, Expectation, Indexed, Key, Outcome, Range, Revision, Store, StoreError,
     Transaction, Write,
 };
 
@@ -35,6 +35,7 @@ fn write(collection: &str, name: &str, value: &str) -> Write {
 
 pub async fn all(mut make: impl AsyncFnMut() -> Arc<dyn Store>) {
     transactions(&*make().await).await;
+    writes_to_one_collection(&*make().await).await;
     ranges(&*make().await).await;
     watches(&*make().await).await;
     indexes(&*make().await).await;
@@ -71,6 +72,37 @@ async fn transactions(store: &dyn Store) {
     let deletion = delete(store, "pods", "a/b").await;
     assert!(deletion > second && store.get(&key).await.expect("get").is_none());
     assert_eq!(entry.value_at(deletion), format!("1@{deletion}"));
+}
+
+/// A watch can resume after any of them, and a transaction that is refused leaves none of them.
+async fn writes_to_one_collection(store: &dyn Store) {
+    put(store, "quotas", "gone", "0", Durability::Synced).await;
+    let start = put(store, "quotas", "b", "0", Durability::Synced).await;
+    let expect = vec![
+        Expectation { key: Key::new("pods", "a"), condition: Condition::Absent },
+        Expectation { key: Key::new("quotas", "b"), condition: Condition::Modified(start) },
+    ];
+    let gone = Write::Delete { key: Key::new("quotas", "gone") };
+    let writes = vec![
+        write("pods", "a", "1"),
+        write("quotas", "a", "1"),
+        write("quotas", "b", "1"),
+        gone,
+        write("quotas", "c", "1"),
+    ];
+    let transaction = Transaction { expect, writes, ..Transaction::default() };
+    let Ok(Outcome::Committed { revision, entries }) = store.commit(transaction.clone()).await else {
+        panic!("committed")
+    };
+    let names = Vec::from_iter(entries.iter().map(|entry| entry.as_deref().map(Entry::name)));
+    assert_eq!(names, [Some("a"), Some("a"), Some("b"), None, Some("c")]);
+    assert_eq!(entries[0].as_ref().map(|entry| entry.modified), Some(revision));
+    assert!(matches!(store.commit(transaction).await, Ok(Outcome::Refused { index: 0, .. })));
+
+    let events_after =
+        |revision| store.watch("quotas", "", revision).and_then(|mut watch| watch.try_next()).expect("batch").events;
+    let remaining = Vec::from_iter(events_after(start).iter().map(|event| events_after(event.revision).len()));
+    assert_eq!(remaining, [3, 2, 1, 0]);
 }
 
 async fn ranges(store: &dyn Store) {
