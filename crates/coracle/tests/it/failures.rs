@@ -151,3 +151,22 @@ fn a_ca_from_a_clock_that_was_ahead_works_or_is_reported() {
     let warning = Logged::begin(dir, "", &[]).wait_for_log("ca.crt is not yet valid");
     assert!(warning.contains("If the clock is wrong, correct it"), "{warning}");
 }
+
+#[test]
+fn a_crash_does_not_expire_a_renewed_lease() {
+    let dir = TestDir::new();
+    let running = dir.start(&dir.path("data"));
+    let lease = r#"{"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "operator"}, "spec": {"holderIdentity": "a"}}"#;
+    std::fs::write(dir.path("lease.json"), lease).expect("write");
+    dir.succeeds("kubectl create -f lease.json");
+    for second in 1..=3 {
+        dir.succeeds(&format!(
+            r#"kubectl patch lease operator -p {{"spec":{{"renewTime":"2026-01-01T00:00:0{second}.000000Z"}}}}"#
+        ));
+    }
+    assert!(dir.path("data/store/unsynced").exists(), "the renewals were synced");
+
+    drop(running);
+    let _running = dir.start(&dir.path("data"));
+    assert_eq!(dir.succeeds("kubectl get lease operator -o jsonpath={.spec.renewTime}"), "2026-01-01T00:00:03.000000Z");
+}

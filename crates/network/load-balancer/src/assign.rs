@@ -137,7 +137,10 @@ impl<'a> Owners<'a> {
             if !served.contains(service.uid()) {
                 owners.foreign.extend(view::addresses(service).map(|address| (address, &**service)));
             }
-            let Some(spec) = &service.spec else { continue };
+            // An ExternalName Service may name any node port, and holds none.
+            let Some(spec) = service.spec.as_ref().filter(|spec| spec.type_.as_deref() != Some("ExternalName")) else {
+                continue;
+            };
             let node_ports = spec.ports.iter().flatten().map(|port| (port.protocol.as_deref(), port.node_port));
             for (protocol, number) in node_ports.chain([(None, spec.health_check_node_port)]) {
                 owners.ports.extend(number.and_then(|it| Port::new(protocol, it)).map(|port| (port, &**service)));

@@ -102,6 +102,8 @@ fn a_port_stays_with_the_service_that_has_it() {
     let holder = holding(&b, NODE_ADDRESSES, "192.0.2.1");
     assert_eq!(outcome(&[], &nodes, &[a.clone(), holder]), ["PortConflict", "192.0.2.1"]);
     let node_port = service("b", &json!({"ports": [{"port": 81, "nodePort": 80}]}));
+    let alias = service("b", &json!({"type": "ExternalName", "ports": [{"port": 81, "nodePort": 80}]}));
+    assert_eq!(outcome(&[], &nodes, &[a.clone(), alias])[0], "192.0.2.1");
     assert_eq!(outcome(&[], &nodes, &[a, node_port]), ["PortConflict", "192.0.2.1"]);
 }
 

@@ -6,8 +6,7 @@ use crate::storage::resources::Resource;
 
 /// Whether an update changes nothing in a Lease but `spec.renewTime`.
 ///
-/// Renewals are not synced, so that an idle cluster does not write to disk all the time. Losing one in a crash only makes
-/// the Lease look older. Losing any other change could roll back a leader election.
+/// Renewals are not synced. Losing any other change in a power failure could roll back a leader election.
 pub(super) fn is_renewal(resource: &Resource, new: &Value, old: &Value) -> bool {
     resource.is("coordination.k8s.io", "leases")
         && equal_except(&new["spec"], &old["spec"], &["renewTime"])

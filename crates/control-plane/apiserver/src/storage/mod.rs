@@ -306,8 +306,7 @@ pub(crate) async fn commit(
     expect.extend(preconditions.expect);
     expect.extend(crd_precondition(storage, resource, condition, writes.first_mut())?);
     let exclusive = ExclusiveThread::try_acquire();
-    let is_relaxed = preconditions.is_renewal || resource.is_event();
-    let durability = if is_relaxed { Durability::Relaxed } else { Durability::Synced };
+    let durability = durability(resource, preconditions.is_renewal, ctx.peer_address.is_none());
     let may_block = exclusive.is_some();
     let allowance = allowance(ctx, resource, item);
     let transaction = Transaction { expect, writes, durability, allowance, may_block, guard: preconditions.held };
@@ -328,6 +327,19 @@ pub(crate) async fn commit(
         }
         Outcome::Refused { index: 0, current } => Ok(Committed::Refused(current)),
         Outcome::Refused { .. } => Ok(Committed::DependencyChanged),
+    }
+}
+
+/// Decides when a write is acknowledged. Events and renewals of Leases are not synced, so that an idle cluster does not
+/// write to disk all the time.
+fn durability(resource: &Resource, is_renewal: bool, is_in_process: bool) -> Durability {
+    if is_renewal && !is_in_process {
+        // This holder outlives a crash of the process, and some electors take over a Lease whose `renewTime` is old.
+        Durability::Written
+    } else if is_renewal || resource.is_event() {
+        Durability::Relaxed
+    } else {
+        Durability::Synced
     }
 }
 

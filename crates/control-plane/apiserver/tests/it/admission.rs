@@ -145,6 +145,28 @@ async fn quota_is_reserved_immediately() {
 }
 
 #[tokio::test]
+async fn quotas_that_one_write_charges_get_different_resource_versions() {
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    let base = namespace(&admin, "charged", json!({})).await;
+    let quotas = format!("{base}/resourcequotas");
+    let status = json!({"status": {"hard": {"count/resourcequotas": "9"}, "used": {"count/resourcequotas": "0"}}});
+    for name in ["a", "b", "c"] {
+        create(&admin, &quotas, json!({"metadata": {"name": name}})).await.expect("a quota");
+        if name != "c" {
+            call(&admin, Method::PATCH, &format!("{quotas}/{name}/status"), &status).await.expect("a status");
+        }
+    }
+
+    let list = admin.get_json(&quotas).await.expect("the quotas");
+    let items = list["items"].as_array().expect("items");
+    assert_eq!(items[1]["status"]["used"]["count/resourcequotas"], "1");
+    let versions =
+        std::collections::BTreeSet::from_iter(items.iter().map(|it| it["metadata"]["resourceVersion"].as_str()));
+    assert_eq!(versions.len(), 3, "{list}");
+}
+
+#[tokio::test]
 async fn quota_applies_to_dry_run_updates() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();

@@ -136,6 +136,10 @@ impl Allocated {
                 (Claim::Port(port), _) => effects.guard(store, &format!("node-ports/{}", port % PORT_GUARDS)),
             }
         }
+        // etcd writes a second IPAddress before its Service, so that object alone does not decide between two servers.
+        if store.is_shared() && registry.services.secondary_range.is_some() && !chosen.claimed.addresses.is_empty() {
+            effects.guard(store, "cluster-ips");
+        }
         if let Some(resource) = &resource {
             effects.writes.extend(self.released.iter().map(|address| release(resource, *address)));
         }
@@ -166,8 +170,16 @@ pub(super) fn addresses(service: &Value) -> Vec<IpAddr> {
     strings.into_iter().filter_map(parse_ip_sloppy).collect()
 }
 
-/// Returns a Service's node ports, including the health check port.
+/// Returns whether a Service's type has node ports. An ExternalName Service may name any, and holds none.
+fn has_node_ports(service: &Value) -> bool {
+    matches!(service.str_at(&["spec", "type"]), "NodePort" | "LoadBalancer")
+}
+
+/// Returns the node ports that a Service holds, including the health check port.
 pub(super) fn node_ports(service: &Value) -> Vec<u16> {
+    if !has_node_ports(service) {
+        return Vec::new();
+    }
     let list = service.at(&["spec", "ports"]).and_then(Value::as_array).into_iter().flatten();
     let health = service.at(&["spec", "healthCheckNodePort"]);
     let numbers = list.filter_map(|port| port.get("nodePort")).chain(health).filter_map(Value::as_u64);
@@ -478,12 +490,11 @@ impl Allocation<'_> {
     /// Allocates node ports. In a new Service, ports that differ only by protocol share one.
     /// Source: `initNodePorts`, `updateNodePorts`.
     fn node_ports(&mut self, service: &mut Value, is_new: bool) -> Result<(), AllocationError> {
-        let kind = service.str_at(&["spec", "type"]).to_owned();
-        let automatic = service.at(&["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool).unwrap_or(true);
-        let fills = kind == "NodePort" || (kind == "LoadBalancer" && automatic);
-        if !matches!(kind.as_str(), "NodePort" | "LoadBalancer") {
+        if !has_node_ports(service) {
             return Ok(());
         }
+        let automatic = service.at(&["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool).unwrap_or(true);
+        let fills = automatic || service.str_at(&["spec", "type"]) == "NodePort";
         let claimed: HashSet<u16> = node_ports(service).into_iter().collect();
         let list = service.get_mut("spec").and_then(|spec| spec.get_mut("ports")).and_then(Value::as_array_mut);
         let Some(list) = list else { return Ok(()) };
@@ -650,7 +661,7 @@ mod tests {
         let taken = node_ports_of(json!([port("UDP", 53, 30005)]), None, &[30005]);
         let expected = "spec.ports[0].nodePort: Invalid value: 30005: provided port is already allocated";
         assert_eq!(taken, Err(expected.to_owned()));
-        let old = json!({"spec": {"ports": [port("TCP", 53, 30005), port("TCP", 54, 31000)]}});
+        let old = json!({"spec": {"type": "NodePort", "ports": [port("TCP", 53, 30005), port("TCP", 54, 31000)]}});
         let previous = node_ports_of(json!([port("TCP", 53, 30005), port("TCP", 54, 31000)]), Some(&old), &[30005]);
         assert_eq!(previous, Ok(vec![30005, 31000]), "existing ports are not reallocated");
         let all: Vec<u16> = (30000..=30009).collect();

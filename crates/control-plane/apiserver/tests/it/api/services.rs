@@ -1,5 +1,8 @@
 //! Allocation of cluster IPs and node ports.
 
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
 use super::*;
 
 #[tokio::test]
@@ -108,4 +111,41 @@ async fn allocates_from_added_service_cidrs() {
     call(&admin, Method::POST, services, JSON, service("a", "10.97.0.1")).await.expect("an address of the range");
     call(&admin, Method::DELETE, &more, "", Value::Null).await.expect("marked");
     common::until("the range stays for its Service", async || has_status("False").await).await;
+}
+
+/// Services pass through all types in a seeded order, and each asks for one of two node ports.
+#[tokio::test]
+async fn a_node_port_belongs_to_one_service_whatever_types_it_has_had() {
+    const TYPES: [&str; 4] = ["ClusterIP", "ExternalName", "NodePort", "LoadBalancer"];
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    let services = "/api/v1/namespaces/default/services";
+    let mut held = [None; 3];
+    for name in 0..held.len() {
+        let service = json!({"metadata": {"name": format!("s{name}")}, "spec": {"ports": [{"port": 80}]}});
+        call(&admin, Method::POST, services, JSON, service).await.expect("a Service");
+    }
+
+    let mut dice = StdRng::seed_from_u64(0);
+    let mut story = Vec::new();
+    for _ in 0..300 {
+        let name = dice.random_range(0..held.len());
+        let kind = TYPES[dice.random_range(0..TYPES.len())];
+        let port: u16 = dice.random_range(30080..30082);
+        story.push((name, kind, port));
+
+        let named = (kind != "ClusterIP").then_some(port);
+        let alias = (kind == "ExternalName").then_some("db.example.com");
+        let spec = json!({"type": kind, "externalName": alias, "ports": [{"port": 80, "nodePort": named}]});
+        let result = call(&admin, Method::PATCH, &format!("{services}/s{name}"), MERGE, json!({"spec": spec})).await;
+        let wanted = matches!(kind, "NodePort" | "LoadBalancer").then_some(port);
+        if wanted.is_some() && held[name] != wanted && held.contains(&wanted) {
+            assert!(result.is_err_and(|(_, message)| message.ends_with("already allocated")), "{story:?}");
+        } else if result.is_ok() {
+            held[name] = wanted;
+        } else {
+            // As upstream, a Service that gives up its node port may not name another one.
+            assert!(wanted.is_none(), "{result:?} after {story:?}");
+        }
+    }
 }
