@@ -113,7 +113,12 @@ async fn evict(
         "observedGeneration": pod.metadata.generation,
         "lastTransitionTime": seconds(Timestamp::now()),
     }]});
-    patch_status(client, pod, target).await?;
+    // After a deletion that was refused, the victim is marked already.
+    let is_marked = condition(pod, "DisruptionTarget")
+        .is_some_and(|it| it.status == "True" && it.message.as_ref() == Some(&message));
+    if !is_marked {
+        patch_status(client, pod, target).await?;
+    }
     let api = Api::<Pod>::namespaced(client, pod.namespace());
     match api.delete(pod.name(), &DeleteParams::uid(pod.uid())).await {
         Err(error) if !error.is_not_found() && !error.is_conflict() => return Err(error),

@@ -62,3 +62,15 @@ async fn a_victim_is_marked_before_it_is_deleted_and_may_be_gone_already() {
         assert!(server.bodies(DELETE).iter().all(|options| options["preconditions"]["uid"] == json!("u")));
     }
 }
+
+#[tokio::test]
+async fn a_victim_is_marked_only_once() {
+    let message = "test: preempting to accommodate a higher priority pod";
+    let marked = pod(json!({"conditions": [{"type": "DisruptionTarget", "status": "True", "message": message}]}));
+    let server = Script::default();
+    server.respond(DELETE, json!({}));
+    let recorder = EventRecorder::new(&Script::default().client(), "test", "");
+    let victim = PodInfo::new(Arc::new(marked));
+    evict(&server.client(), &recorder, "test", &Pod::default(), "a", &victim).await.expect("evicted");
+    assert_eq!(server.calls(), [DELETE]);
+}
