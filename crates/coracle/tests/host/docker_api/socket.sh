@@ -10,7 +10,9 @@ exits 7 '' as_user 4321
 kill $service
 wait $service
 [[ ! -e $SOCKET ]]
-serve --group 4321
+echo 'registry-miror: []' > typo.yaml
+CORACLE_CONFIG=$PWD/typo.yaml serve --group 4321
+exits 0 'WARNING: .*unknown key "registry-miror"' docker info
 prints OK as_user 4321
 exits 7 '' as_user 4322
 kill $service
