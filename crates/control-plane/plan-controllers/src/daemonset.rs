@@ -70,11 +70,12 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     }
     let owner = controller_ref(view.set);
     let mut by_node: BTreeMap<String, Vec<&Arc<Pod>>> = BTreeMap::new();
+    let mut leaving = Vec::new();
     for pod in view.pods {
         let matches = select::matches(&selector, pod.metadata.labels.as_ref());
         match claim(&**pod, &view.set.metadata, matches) {
             // Ignore finished pods that are only waiting to be removed.
-            Claim::Owned if pod.is_deleting() && pod::is_finished(pod) => {}
+            Claim::Owned if pod.is_deleting() && pod::is_finished(pod) => leaving.push(pod),
             Claim::Owned if intended_node(pod).is_empty() => {}
             Claim::Owned => by_node.entry(intended_node(pod)).or_default().push(pod),
             Claim::Adopt => plan.push_independent(owner::adopt(&**pod, &owner)),
@@ -113,7 +114,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     if plan.is_empty() && !is_on_delete(spec) {
         reconciler.roll(&hash, &mut plan);
     }
-    reconciler.clean_up(&revisions, &hash, &mut plan);
+    reconciler.clean_up(&revisions, &hash, &leaving, &mut plan);
     reconciler.sync_status(&hash, &mut plan);
     plan
 }
@@ -446,9 +447,10 @@ impl<'a> Reconciler<'a> {
     }
 
     /// Deletes unused revisions while there are more old ones than the history limit, which counts those in use too.
-    fn clean_up(&self, revisions: &[&ControllerRevision], hash: &str, plan: &mut Plan) {
+    fn clean_up(&self, revisions: &[&ControllerRevision], hash: &str, leaving: &[&'a Arc<Pod>], plan: &mut Plan) {
         let limit = self.spec.revision_history_limit.and_then(|limit| limit.try_into().ok()).unwrap_or(10_usize);
-        let live: Vec<&str> = self.by_node.values().flatten().filter_map(|pod| pod.label(REVISION_HASH)).collect();
+        let live: Vec<&str> =
+            self.by_node.values().flatten().chain(leaving).filter_map(|pod| pod.label(REVISION_HASH)).collect();
         let unused = revisions.iter().filter(|revision| {
             let revision_hash = revision.label(REVISION_HASH).unwrap_or_default();
             revision_hash != hash && !live.contains(&revision_hash)

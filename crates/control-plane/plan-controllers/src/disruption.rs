@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api_meta::GroupVersion;
 use coracle_api_types::Object;
+use coracle_api_types::catalogue::find_kind;
 use coracle_json::json;
 use coracle_plan_core::owner::controller_of;
 use coracle_plan_core::select::{self, compile_opt};
@@ -220,11 +222,21 @@ fn expected_by_scale(view: &View<'_>, pods: &[&Arc<Pod>], plan: &mut Plan) -> Re
             return Err(format!("the scale of the controller of pod {:?} is not known yet", pod.name()));
         };
         let Some((uid, replicas)) = scale else {
-            return Err(format!("found no controllers for pod {:?}", pod.name()));
+            return Err(why_no_scale(pod, owner));
         };
         scales.insert(uid, replicas);
     }
     Ok(scales.values().sum())
+}
+
+fn why_no_scale(pod: &Pod, owner: &OwnerReference) -> String {
+    let GroupVersion { group, version } = GroupVersion::parse(&owner.api_version).unwrap_or_default();
+    let has_scale =
+        matches!(owner.kind.as_str(), "Deployment" | "ReplicaSet" | "ReplicationController" | "StatefulSet");
+    match find_kind(&group, &version, &owner.kind) {
+        Some(kind) if !has_scale => format!("{} does not implement the scale subresource", kind.gvr().group_resource()),
+        _ => format!("found no controllers for pod {:?}", pod.name()),
+    }
 }
 
 #[cfg(test)]
@@ -278,5 +290,11 @@ mod tests {
             let text = plan(&view, "2026-01-01T00:00:00Z".parse().expect("time")).to_string();
             assert_eq!(text.contains(r#""currentHealthy":1"#), is_healthy, "{second}: {text}");
         }
+    }
+
+    #[test]
+    fn says_which_controller_has_no_scale() {
+        let owner = OwnerReference { api_version: "apps/v1".into(), kind: "DaemonSet".into(), ..Default::default() };
+        assert_eq!(why_no_scale(&Pod::default(), &owner), "daemonsets.apps does not implement the scale subresource");
     }
 }

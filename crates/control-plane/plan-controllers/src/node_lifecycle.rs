@@ -536,4 +536,19 @@ mod tests {
         let text = plan(&View { settings, ..view(&Node::default(), at(0)) }, at(6)).to_string();
         assert!(text.contains("NodeStatusNeverUpdated"), "{text}");
     }
+
+    #[test]
+    fn a_node_gets_the_beta_labels() {
+        let mut node = node("True", &json!([]));
+        node.metadata.labels = Some([("kubernetes.io/os".to_owned(), "linux".to_owned())].into());
+        assert!(plan(&view(&node, at(0)), at(1)).to_string().contains(r#"{"beta.kubernetes.io/os":"linux"}"#));
+    }
+
+    #[test]
+    fn a_terminating_pod_learns_of_its_eviction() {
+        let node = node("True", &json!([{"key": "k", "effect": "NoExecute"}]));
+        let pod = Pod::from_value(&json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}})).expect("a pod");
+        let text = plan_eviction(&pod, &node, at(0), at(1)).to_string();
+        assert!(text.contains("DisruptionTarget") && !text.contains("delete pods"), "{text}");
+    }
 }

@@ -57,7 +57,7 @@ pub fn plan(pod: &Pod, node: Option<&Node>, missing: Option<Timestamp>, now: Tim
 /// Force-deletes a pod, first marking it as failed because no kubelet will and its Job waits for that.
 fn force_delete(pod: &Pod, condition: Option<Value>, plan: &mut Plan) {
     if !pod::is_finished(pod) {
-        let mut status = json!({"phase": "Failed"});
+        let mut status = json!({"phase": "Failed", "observedGeneration": pod.metadata.generation});
         if let Some(condition) = condition {
             status["conditions"] = json!([condition]);
         }

@@ -243,10 +243,18 @@ impl<'a> Reconciler<'a> {
         if pod::phase(pod) == "Pending" {
             self.create_claims(pod.name(), plan);
         }
-        self.fix_identity(number, pod, plan);
+
+        let mut repairs = Plan::nothing();
+        self.fix_identity(number, pod, &mut repairs);
         if !pod.is_deleting() || !self.is_ordered() {
-            self.retain_claims(pod, true, plan);
+            self.retain_claims(pod, true, &mut repairs);
         }
+        if !repairs.is_empty() {
+            let message = format!("Update Pod {} in StatefulSet {} successful", pod.name(), self.set.name());
+            repairs.push(Action::event(self.set, EventKind::Normal, "SuccessfulUpdate", message));
+        }
+        plan.join(repairs);
+
         if !self.is_ordered() {
             return true;
         }

@@ -394,13 +394,18 @@ pub fn claims_of(pod: &Pod) -> Vec<String> {
 /// Returns whether a scheduled pod, even a finished one, uses the PVC. Source: `podUsesPVCForDeletion`.
 fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let is_shut_down = pod.is_deleting() && pod.metadata.deletion_grace_period_seconds == Some(0);
-    let is_made_for_pod = || !is_shut_down && is_controlled_by(&claim.metadata, pod.uid());
+    let is_made_for_pod = is_controlled_by(&claim.metadata, pod.uid());
+    // In a foreground deletion the pod waits for the PVCs that it owns, so they must not wait for the pod.
+    if is_shut_down && is_made_for_pod {
+        return false;
+    }
+
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let is_claim = |volume: &Volume| match &volume.persistent_volume_claim {
         Some(source) => source.claim_name == claim.name(),
         None => {
             let name = volume.ephemeral.as_ref().map(|_| format!("{}-{}", pod.name(), volume.name));
-            name.is_some_and(|name| name == claim.name()) && is_made_for_pod()
+            name.is_some_and(|name| name == claim.name()) && is_made_for_pod
         }
     };
     !pod::node_name(pod).is_empty() && volumes.iter().any(is_claim)
@@ -842,5 +847,18 @@ mod tests {
         let pod = read(json!({"metadata": {"name": "p"}, "spec": {"containers": [], "volumes": volumes}}));
         let plan = plan_binding(json!({"metadata": {"name": "c"}, "spec": {}}), &[], Some(&class), &[pod]);
         assert!(plan.contains("WaitForPodScheduled: waiting for pod p to be scheduled"), "{plan}");
+    }
+
+    #[test]
+    fn a_pod_that_has_stopped_does_not_hold_a_claim_that_it_owns() {
+        let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
+        let pod = read::<Pod>(
+            json!({"metadata": {"uid": "p", "deletionTimestamp": DELETED, "deletionGracePeriodSeconds": 0},
+    "spec": {"nodeName": "n", "containers": [], "volumes": volumes}}),
+        );
+        let claim = |owners: Value| {
+            read::<PersistentVolumeClaim>(json!({"metadata": {"name": "c", "ownerReferences": owners}}))
+        };
+        assert!(uses(&pod, &claim(json!([]))) && !uses(&pod, &claim(json!([controller_ref(&*pod)]))));
     }
 }

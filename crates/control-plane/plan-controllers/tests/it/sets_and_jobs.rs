@@ -694,11 +694,15 @@ fn daemon_cluster(more: &Value) -> FakeCluster {
 #[test]
 fn a_daemon_sets_history_limit_counts_revisions_in_use() {
     let mut cluster = daemon_cluster(&json!({"revisionHistoryLimit": 1, "updateStrategy": {"type": "OnDelete"}}));
-    for version in ["v2", "v3"] {
+    // A finalizer holds the finished pod of the first revision.
+    edit_pod(&mut cluster, 0, &json!({"metadata": {"deletionTimestamp": DELETED}, "status": {"phase": "Failed"}}));
+    let first = cluster.list::<ControllerRevision>();
+    for version in ["v2", "v3", "v4"] {
         cluster.edit_spec::<DaemonSet>(&key("ds"), |spec| spec["template"] = template(version));
         run_until_stable(&mut cluster, |_| None);
     }
-    assert_eq!(cluster.list::<ControllerRevision>().len(), 2);
+    assert_eq!(cluster.list::<ControllerRevision>().len(), 3);
+    assert!(cluster.get::<ControllerRevision>(&key(first[0].name())).is_some());
 }
 
 #[test]
