@@ -1,9 +1,9 @@
 //! A model of the API server: resource versions, preconditions, generations, finalizers and graceful deletion.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use coracle_api_merge::{json_patch, merge_patch, strategic_merge_patch};
 use coracle_api_meta::{Gvr, ObjectExt as _, ObjectKey, Value};
@@ -13,44 +13,45 @@ use coracle_plan_controllers::gc::{FOREGROUND, ORPHAN};
 use coracle_plan_core::time::seconds;
 use coracle_plan_core::{Action, PlannedPatch, Propagation, Target};
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{ControllerRevision, Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Node, Pod, ResourceQuota};
-use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::core::v1::Namespace;
+
+use crate::users::NAMESPACE;
 
 /// One version of an object, as a tree and decoded.
 #[derive(Clone)]
 pub struct Stored {
     pub value: Arc<Value>,
-    decoded: Arc<dyn Any + Send + Sync>,
+    decoded: Arc<OnceLock<Arc<dyn Any + Send + Sync>>>,
 }
 
 impl Stored {
     fn new(value: Value) -> Self {
-        fn decode<K: Object>(value: &Value) -> Arc<dyn Any + Send + Sync> {
-            Arc::new(K::from_value(value).expect("planners write valid objects"))
-        }
-        let decoded = match value.kind() {
-            "Pod" => decode::<Pod>(&value),
-            "Node" => decode::<Node>(&value),
-            "Deployment" => decode::<Deployment>(&value),
-            "ReplicaSet" => decode::<ReplicaSet>(&value),
-            "StatefulSet" => decode::<StatefulSet>(&value),
-            "ControllerRevision" => decode::<ControllerRevision>(&value),
-            "ResourceQuota" => decode::<ResourceQuota>(&value),
-            _ => decode::<PodDisruptionBudget>(&value),
-        };
-        Self { value: Arc::new(value), decoded }
+        Self { value: Arc::new(value), decoded: Arc::default() }
     }
 
     pub fn typed<K: Object>(&self) -> Option<Arc<K>> {
-        self.decoded.clone().downcast().ok()
+        if self.value.kind() != K::KIND {
+            return None;
+        }
+        let decode = || -> Arc<dyn Any + Send + Sync> {
+            Arc::new(K::from_value(&self.value).expect("planners write valid objects"))
+        };
+        self.decoded.get_or_init(decode).clone().downcast().ok()
     }
 }
 
 pub type Objects = BTreeMap<Target, Stored>;
 
 pub fn list<K: Object>(objects: &Objects) -> Vec<Arc<K>> {
-    objects.values().filter_map(Stored::typed).collect()
+    objects
+        .iter()
+        .filter(|(target, _)| target.gvr.resource == K::PLURAL)
+        .filter_map(|(_, stored)| stored.typed())
+        .collect()
+}
+
+pub fn list_values<'a>(objects: &'a Objects, resource: &'a str) -> impl Iterator<Item = &'a Value> {
+    objects.iter().filter(move |(target, _)| target.gvr.resource == resource).map(|(_, stored)| &*stored.value)
 }
 
 pub fn gvr<K: Object>() -> Gvr {
@@ -62,6 +63,7 @@ pub fn gvr<K: Object>() -> Gvr {
 pub enum Rejected {
     AlreadyExists,
     Conflict,
+    Refused,
 }
 
 #[derive(Default)]
@@ -75,6 +77,10 @@ pub struct Api {
     /// Passes like `now`, and does not jump.
     pub steady: Timestamp,
     pub trace: String,
+    /// The kinds of write that controllers have tried, such as `create pods` and `write jobs/status`.
+    pub tried: BTreeSet<String>,
+    /// Those that admission refuses.
+    pub refused: BTreeSet<String>,
 }
 
 impl Api {
@@ -101,7 +107,7 @@ impl Api {
 
     fn store(&mut self, target: Target, mut object: Value) {
         self.last_changes.insert(target.gvr.clone(), self.revision() + 1);
-        let is_unheld = object["metadata"]["finalizers"].as_array().is_none_or(Vec::is_empty);
+        let is_unheld = ["metadata", "spec"].iter().all(|part| object[*part]["finalizers"].items().is_empty());
         if object.is_deleting() && is_unheld && object["metadata"]["deletionGracePeriodSeconds"] == 0 {
             self.objects.remove(&target);
             return self.events.push((target, None));
@@ -120,11 +126,18 @@ impl Api {
         if self.objects.contains_key(&target) {
             return Err(Rejected::AlreadyExists);
         }
+        let namespace = self.get::<Namespace>("", &target.key.namespace);
+        if !["", NAMESPACE].contains(&object.namespace()) && namespace.is_none_or(|namespace| namespace.is_deleting()) {
+            return Err(Rejected::Refused);
+        }
+
         object.set_meta("uid", format!("uid-{}", self.revision()));
-        object.set_meta("creationTimestamp", json!(seconds(self.now)));
+        if object.meta_str("creationTimestamp").is_empty() {
+            object.set_meta("creationTimestamp", json!(seconds(self.now)));
+        }
         object.set_meta("generation", 1);
-        if object.kind() == "Pod" {
-            object["status"] = json!({"phase": "Pending"});
+        if ["Pod", "PersistentVolumeClaim"].contains(&object.kind()) {
+            object["status"]["phase"] = "Pending".into();
         }
         self.store(target, object);
         Ok(())
@@ -132,11 +145,14 @@ impl Api {
 
     /// Changes an object that exists, without preconditions.
     pub fn edit<K: Object>(&mut self, key: &ObjectKey, change: impl FnOnce(&mut Value)) {
-        let target = Target::new(gvr::<K>(), key.clone());
-        let Some(old) = self.objects.get(&target).map(|stored| stored.value.clone()) else { return };
+        self.edit_target(&Target::new(gvr::<K>(), key.clone()), change);
+    }
+
+    pub fn edit_target(&mut self, target: &Target, change: impl FnOnce(&mut Value)) {
+        let Some(old) = self.objects.get(target).map(|stored| stored.value.clone()) else { return };
         let mut new = (*old).clone();
         change(&mut new);
-        self.replace(target, &old, new);
+        self.replace(target.clone(), &old, new);
     }
 
     fn replace(&mut self, target: Target, old: &Value, mut new: Value) {
@@ -160,6 +176,11 @@ impl Api {
         if new.uid() != old.uid() || !["", old.resource_version()].contains(&new.resource_version()) {
             return Err(Rejected::Conflict);
         }
+        let finalizers = |object: &Value| object["metadata"]["finalizers"].items().len();
+        if old.is_deleting() && finalizers(&new) > finalizers(&old) {
+            return Err(Rejected::Refused);
+        }
+
         let kept = if subresource == "status" { "spec" } else { "status" };
         if let Some(value) = old.get(kept) {
             new[kept] = value.clone();
@@ -174,20 +195,36 @@ impl Api {
         let mut new = (*old).clone();
         if !old.is_deleting() {
             new.set_meta("deletionTimestamp", json!(seconds(self.now)));
-            match propagation {
-                Some(Propagation::Foreground) => new.set_meta("finalizers", json!([FOREGROUND])),
-                Some(Propagation::Orphan) => new.set_meta("finalizers", json!([ORPHAN])),
-                _ => {}
-            }
+            let finalizer = match propagation {
+                Some(Propagation::Foreground) => Some(FOREGROUND),
+                Some(Propagation::Orphan) => Some(ORPHAN),
+                _ => None,
+            };
+            let finalizers = old["metadata"]["finalizers"].items().iter().cloned().chain(finalizer.map(Value::from));
+            new.set_meta("finalizers", finalizers.collect::<Value>());
         }
-        let is_graceful =
-            !now && old["spec"].get("nodeName").is_some() && old["metadata"]["deletionGracePeriodSeconds"] != 0;
+        let is_graceful = !now
+            && old.kind() == "Pod"
+            && old["spec"].get("nodeName").is_some()
+            && old["metadata"]["deletionGracePeriodSeconds"] != 0;
         new.set_meta("deletionGracePeriodSeconds", if is_graceful { 30 } else { 0 });
         self.replace(target.clone(), &old, new);
     }
 
+    /// Makes a controller's write, unless admission refuses it.
     pub fn execute(&mut self, action: &Action) -> Result<(), Rejected> {
+        let kind = kind_of_write(action);
+        if self.refused.contains(&kind) {
+            return Err(Rejected::Refused);
+        }
+        self.tried.insert(kind);
+
         match action {
+            Action::Update { gvr, subresource: "scale", object } => {
+                let target = Target::new(gvr.clone(), object.object_key());
+                self.edit_target(&target, |scaled| scaled["spec"]["replicas"] = object["spec"]["replicas"].clone());
+                Ok(())
+            }
             Action::Create { gvr, object, exists_is_fine, .. } => {
                 self.create(gvr, object.clone()).or_else(|error| exists_is_fine.then_some(()).ok_or(error))
             }
@@ -217,6 +254,19 @@ impl Api {
             Action::Event(_) => Ok(()),
         }
     }
+}
+
+fn kind_of_write(action: &Action) -> String {
+    let (verb, gvr, subresource) = match action {
+        Action::Create { gvr, .. } => ("create", gvr, ""),
+        Action::Update { gvr, subresource, .. } => ("write", gvr, *subresource),
+        Action::Patch { target, subresource, .. } | Action::Post { target, subresource, .. } => {
+            ("write", &target.gvr, *subresource)
+        }
+        Action::Delete { target, .. } => ("delete", &target.gvr, ""),
+        Action::Event(_) => return "event".to_owned(),
+    };
+    format!("{verb} {}/{subresource}", gvr.resource).trim_end_matches('/').to_owned()
 }
 
 fn patched(old: &Value, patch: &PlannedPatch) -> Option<Value> {

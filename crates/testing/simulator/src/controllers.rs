@@ -1,35 +1,52 @@
 //! The controller manager: plans from its cache, writes one action at a time, and then waits for the cache.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_api_meta::{Gvr, ObjectExt as _};
-use coracle_api_types::Object;
+use coracle_api_meta::{Gvr, ObjectExt as _, ObjectKey};
 use coracle_plan_controllers::gc::{Graph, Item, OwnerState, Work};
 use coracle_plan_controllers::lookup::Lookup;
-use coracle_plan_controllers::pod_times::{PodTimes, Since};
-use coracle_plan_controllers::{deployment, disruption, quota, replicaset, statefulset};
 use coracle_plan_core::rng::Rng;
-use coracle_plan_core::{Action, Plan, Target};
+use coracle_plan_core::{Action, Plan, Progress, Target};
 use jiff::SignedDuration;
-use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::Sabotage;
-use crate::api::{Api, Rejected, Stored, gvr, list};
+use crate::api::{Api, Rejected, Stored};
 use crate::cache::{Cache, Change};
+use crate::planners::{CONTROLLERS, Context, Memory};
+
+/// Most keys need nothing, so a step tries this many.
+const TRIES_MAX: usize = 12;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
-    Object(Target),
+    /// The position in [`CONTROLLERS`], and what that controller reconciles.
+    Object(usize, ObjectKey),
     Garbage(Work),
 }
 
 #[derive(Default)]
 struct Task {
-    actions: VecDeque<Action>,
+    plan: Plan,
+    progress: Progress,
+    /// The writes in flight, by position. Empty once the plan is over.
+    batch: Vec<usize>,
     /// The revision that the cache of each written resource has to reach.
     written: BTreeMap<Gvr, usize>,
-    name_taken: bool,
+    failure: Option<Rejected>,
+}
+
+impl Task {
+    /// Goes on to the next writes, once those in flight are done.
+    fn advance(&mut self) {
+        while self.batch.is_empty() {
+            self.batch = self.progress.next_batch(&self.plan);
+            if self.batch.is_empty() {
+                return;
+            }
+            self.batch.retain(|&position| !matches!(self.plan.actions()[position], Action::Event(_)));
+        }
+    }
 }
 
 #[derive(Default)]
@@ -41,8 +58,7 @@ pub struct Controllers {
     tasks: BTreeMap<Key, Task>,
     /// How far this machine's clock is from the API server's.
     skew: SignedDuration,
-    pod_times: BTreeMap<Target, PodTimes>,
-    evictions: disruption::Evictions,
+    memory: Memory,
     sabotage: Option<Sabotage>,
 }
 
@@ -80,15 +96,6 @@ impl Controllers {
         }
     }
 
-    /// Returns `value` if the resource of `K` has been discovered.
-    fn once_discovered<K: Object, T: Default>(&self, value: T) -> Lookup<T> {
-        match self.sabotage {
-            _ if self.monitors.has_listed(&gvr::<K>()) => Lookup::known(value),
-            Some(Sabotage::UnknownIsAbsent) => Lookup::known(T::default()),
-            _ => Lookup::unknown(),
-        }
-    }
-
     fn observe(&mut self, changes: Vec<Change>) {
         for Change { target, old, new } in changes {
             if let Some(old) = old.filter(|old| new.as_ref().is_none_or(|new| new.value.uid() != old.value.uid())) {
@@ -101,22 +108,39 @@ impl Controllers {
     }
 
     fn keys(&self) -> Vec<Key> {
-        let is_reconciled =
-            |target: &&Target| !["pods", "nodes", "controllerrevisions"].contains(&target.gvr.resource.as_str());
-        let objects = self.cache.objects.keys().filter(is_reconciled).cloned().map(Key::Object);
-        objects.chain(self.graph.all_work().into_iter().map(Key::Garbage)).collect()
+        let mut keys: BTreeSet<Key> = self.graph.all_work().into_iter().map(Key::Garbage).collect();
+        for (target, stored) in &self.cache.objects {
+            if self.sabotage == Some(Sabotage::IgnoreDeleting) && stored.value.is_deleting() {
+                continue;
+            }
+            for (position, (name, resources, _)) in CONTROLLERS.iter().enumerate() {
+                if resources.contains(&target.gvr.resource.as_str()) {
+                    let has_one_key = ["node ipam", "trust bundle"].contains(name);
+                    keys.insert(Key::Object(
+                        position,
+                        if has_one_key { ObjectKey::default() } else { target.key.clone() },
+                    ));
+                }
+            }
+        }
+        keys.into_iter().collect()
+    }
+
+    fn running(&self) -> Vec<Key> {
+        self.tasks.iter().filter(|(_, task)| !task.batch.is_empty()).map(|(key, _)| key.clone()).collect()
     }
 
     /// Makes one write of a running plan, or plans for one key.
     pub(crate) fn step(&mut self, api: &mut Api, rng: &mut Rng) -> Result<(), String> {
-        let running: Vec<Key> =
-            self.tasks.iter().filter(|(_, task)| !task.actions.is_empty()).map(|(key, _)| key.clone()).collect();
+        let running = self.running();
         if !running.is_empty() && rng.below(3) > 0 {
             return self.write(api, &running[rng.below(running.len())], rng.below(12) == 0);
         }
         let keys = self.keys();
-        if let Some(key) = keys.get(rng.below(keys.len().max(1))) {
-            self.reconcile(api, key);
+        for _ in 0..TRIES_MAX.min(keys.len()) {
+            if self.reconcile(api, &keys[rng.below(keys.len())]) {
+                break;
+            }
         }
         Ok(())
     }
@@ -124,80 +148,47 @@ impl Controllers {
     /// Finishes the running plans, and reconciles every key once with a current cache.
     pub(crate) fn settle(&mut self, api: &mut Api) -> Result<(), String> {
         self.catch_up(api);
-        let running = self.tasks.iter().filter(|(_, task)| !task.actions.is_empty()).map(|(key, _)| key.clone());
-        for key in running.chain(self.keys()).collect::<Vec<_>>() {
+        for key in [self.running(), self.keys()].concat() {
             self.reconcile(api, &key);
-            while self.tasks.get(&key).is_some_and(|task| !task.actions.is_empty()) {
+            while self.tasks.get(&key).is_some_and(|task| !task.batch.is_empty()) {
                 self.write(api, &key, false)?;
+                self.catch_up(api);
             }
-            self.catch_up(api);
         }
         Ok(())
     }
 
-    fn reconcile(&mut self, api: &Api, key: &Key) {
-        let task = self.tasks.get(key);
+    /// Returns whether a plan with writes has begun.
+    fn reconcile(&mut self, api: &Api, key: &Key) -> bool {
         let is_busy = |task: &Task| {
-            !task.actions.is_empty() || task.written.iter().any(|(gvr, revision)| self.cache.revision(gvr) < *revision)
+            !task.batch.is_empty() || task.written.iter().any(|(gvr, revision)| self.cache.revision(gvr) < *revision)
         };
-        if task.is_some_and(is_busy) || !self.cache.is_synced(api) {
-            return;
+        if self.tasks.get(key).is_some_and(is_busy) || !self.cache.is_synced(api) {
+            return false;
         }
-        let name_taken = task.is_some_and(|task| task.name_taken);
+
+        let failure = self.tasks.remove(key).and_then(|task| task.failure);
         let plan = match key {
-            Key::Object(target) => self.plan(api, target, name_taken),
+            Key::Object(position, key) => CONTROLLERS[*position].2(&mut Context {
+                key,
+                objects: &self.cache.objects,
+                api,
+                monitors: &self.monitors,
+                takes_unknown_for_absent: self.sabotage == Some(Sabotage::UnknownIsAbsent),
+                failure,
+                now: api.now + self.skew,
+                memory: &mut self.memory,
+            }),
             Key::Garbage(work) => self.collect(api, work),
         };
-        let actions = plan
-            .into_iter()
-            .flat_map(|plan| plan.actions().to_vec())
-            .filter(|action| !matches!(action, Action::Event(_)));
-        self.tasks.insert(key.clone(), Task { actions: actions.collect(), ..Task::default() });
-    }
 
-    fn plan(&mut self, api: &Api, target: &Target, name_taken: bool) -> Option<Plan> {
-        let objects = &self.cache.objects;
-        let now = api.now + self.skew;
-        let stored = objects.get(target)?;
-        let pods = &list(objects);
-        Some(match stored.value.kind() {
-            "Deployment" => {
-                let failure =
-                    name_taken.then(|| deployment::CreateFailure { message: "exists".to_owned(), name_taken });
-                deployment::plan(
-                    &deployment::View { deployment: &*stored.typed()?, sets: &list(objects), pods, failure },
-                    now,
-                )
-            }
-            "ReplicaSet" => {
-                let mut pods = list(objects);
-                if stored.value["spec"]["minReadySeconds"].as_i64() > Some(0) {
-                    self.pod_times.entry(target.clone()).or_default().correct(&mut pods, Since::Ready, now, api.steady);
-                }
-                replicaset::plan(&replicaset::View::of(&*stored.typed()?, &pods, None), now)
-            }
-            "ResourceQuota" => {
-                let count = |_: &str| self.once_discovered::<StatefulSet, _>(list::<StatefulSet>(&api.objects).len());
-                quota::plan(&quota::View { quota: &*stored.typed()?, objects: &|_, _| Vec::new(), count: &count }, now)
-            }
-            "StatefulSet" => statefulset::plan(
-                &statefulset::View {
-                    set: &*stored.typed()?,
-                    pods,
-                    revisions: &list(objects),
-                    claims: &[],
-                    failed_wait: &|_, _| None,
-                },
-                now,
-            ),
-            _ => {
-                let budget = &*stored.typed()?;
-                self.evictions.observe(budget, api.steady);
-                // As for a custom resource, the scale needs discovery.
-                let scale = |owner: &OwnerReference| self.once_discovered::<ReplicaSet, _>(scale_of(api, owner));
-                disruption::plan(&disruption::View { budget, pods, scale: &scale, evictions: &self.evictions }, now)
-            }
-        })
+        let mut task = Task { plan: plan.unwrap_or_default(), ..Task::default() };
+        task.advance();
+        if task.batch.is_empty() {
+            return false;
+        }
+        self.tasks.insert(key.clone(), task);
+        true
     }
 
     /// Like the real collector, this reads the object and its owners from the server.
@@ -218,7 +209,8 @@ impl Controllers {
 
     fn write(&mut self, api: &mut Api, key: &Key, conflicts: bool) -> Result<(), String> {
         let Some(task) = self.tasks.get_mut(key) else { return Ok(()) };
-        let Some(action) = task.actions.pop_front() else { return Ok(()) };
+        let Some(position) = task.batch.pop() else { return Ok(()) };
+        let action = task.plan.actions()[position].clone();
         let doomed = match (&action, key) {
             (Action::Delete { uid, .. }, Key::Garbage(_)) => {
                 api.find_uid(uid).map(|(target, stored)| item(target, stored))
@@ -227,28 +219,31 @@ impl Controllers {
         };
         let revision = api.revision();
         let result = if conflicts { Err(Rejected::Conflict) } else { api.execute(&action) };
-        api.note(&format!("{}: {result:?}", describe(&action)));
+        let name = match key {
+            Key::Object(position, _) => CONTROLLERS[*position].0,
+            Key::Garbage(_) => "garbage collector",
+        };
+        api.note(&format!("{name}: {}: {result:?}", describe(&action)));
         if let Some((target, _)) = api.events.get(revision) {
             task.written.insert(target.gvr.clone(), revision + 1);
         }
         if let Err(rejected) = result {
-            task.actions.clear();
-            let is_pod = matches!(&action, Action::Create { gvr, .. } if gvr.resource == k8s_openapi::api::core::v1::Pod::PLURAL);
-            task.name_taken = rejected == Rejected::AlreadyExists && !is_pod;
-            return Ok(());
+            task.failure = task.failure.or(Some(rejected));
+            task.progress.fail(position);
         }
+        if result.is_ok() || self.sabotage != Some(Sabotage::StopAtFailure) {
+            task.advance();
+        } else {
+            task.batch.clear();
+        }
+
         let is_alive =
             |owner: &OwnerReference| api.find_uid(&owner.uid).is_some_and(|(_, stored)| !stored.value.is_deleting());
-        match doomed.filter(|item| item.owners.iter().any(is_alive)) {
+        match doomed.filter(|item| result.is_ok() && item.owners.iter().any(is_alive)) {
             Some(item) => Err(format!("the garbage collector deleted {} {}, which has an owner", item.kind, item.key)),
             None => Ok(()),
         }
     }
-}
-
-fn scale_of(api: &Api, owner: &OwnerReference) -> Option<disruption::Scale> {
-    let (_, stored) = api.find_uid(&owner.uid)?;
-    Some((owner.uid.clone(), stored.typed::<ReplicaSet>()?.spec.as_ref()?.replicas?))
 }
 
 fn describe(action: &Action) -> String {

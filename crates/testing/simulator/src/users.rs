@@ -1,9 +1,9 @@
 //! What users and kubelets do.
 
-use coracle_api_meta::{ObjectKey, Value};
+use coracle_api_meta::{ObjectExt as _, ObjectKey, Value};
 use coracle_api_types::Object;
 use coracle_json::json;
-use coracle_plan_core::pod::{is_ready, node_name};
+use coracle_plan_core::pod::{is_ready, node_name, phase};
 use coracle_plan_core::rng::Rng;
 use coracle_plan_core::time::seconds;
 use coracle_plan_core::{Propagation, Target};
@@ -13,11 +13,14 @@ use k8s_openapi::api::core::v1::{Node, Pod, ResourceQuota};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
 use crate::api::{Api, gvr, list};
+use crate::scenes::{self, Manifest, Scene};
 
 pub const NAMESPACE: &str = "default";
 /// Each pod requests one CPU. The 12 in all hold every workload at its largest, but not during every rollout.
 pub const NODE_CPUS: usize = 4;
-const NODES: usize = 3;
+pub const NODES: usize = 3;
+/// On a Node whose kubelet does not run, this annotation is `true`.
+pub const DOWN: &str = "example.com/down";
 /// How far the clock of each node is off.
 const NODE_SKEW_HOURS: [i64; NODES] = [0, 24, -24];
 /// The quota counts the one StatefulSet, which is never deleted.
@@ -26,13 +29,51 @@ pub const COUNTED: &str = "count/statefulsets.apps";
 pub const GUARDED: &str = "guarded";
 pub const GUARDED_AVAILABLE_MIN: usize = 2;
 
+/// One that exists stays.
 fn create<K: Object>(api: &mut Api, name: &str, spec: Value, status: Value) {
-    let mut object = json!({"apiVersion": K::API_VERSION, "kind": K::KIND, "metadata": {"name": name}, "spec": spec, "status": status});
-    if K::NAMESPACED {
-        object["metadata"]["namespace"] = NAMESPACE.into();
+    let (gvr, object) = scenes::manifest::<K>(name, json!({"spec": spec, "status": status}));
+    let _ = api.create(&gvr, object);
+}
+
+/// Creates the object, or changes its labels, annotations and content.
+fn apply(api: &mut Api, (gvr, mut object): Manifest) {
+    let target = Target::new(gvr, object.object_key());
+    if api.create(&target.gvr, object.clone()).is_ok() {
+        return;
     }
-    // Encoding it again gives it the form in which planners write it back. One that exists stays.
-    let _ = api.create(&gvr::<K>(), K::from_value(&object).expect("a valid object").to_value());
+    object.as_object_mut().expect("an object").remove("status");
+    object.remove_meta("finalizers");
+    if object.kind() == "Namespace" {
+        return;
+    }
+    api.edit_target(&target, |old| *old = coracle_api_merge::merge_patch(old.clone(), &object).expect("a valid patch"));
+}
+
+/// Creates the nodes, or brings them back.
+pub fn start_nodes(api: &mut Api) {
+    (0..NODES).for_each(|index| apply(api, scenes::node(index, false, "a")));
+}
+
+pub fn apply_all(api: &mut Api, scene: Scene, rng: &mut Rng) {
+    scene(rng).into_iter().for_each(|manifest| apply(api, manifest));
+}
+
+/// Applies one of the scene's manifests, or deletes any object but a Node that the scene would not bring back.
+pub fn play(api: &mut Api, scene: Scene, rng: &mut Rng) {
+    let mut manifests = scene(rng);
+    if rng.below(2) == 0 {
+        let manifest = manifests.swap_remove(rng.below(manifests.len()));
+        api.note(&format!("user: apply {}", manifest.1));
+        return apply(api, manifest);
+    }
+
+    let has_nodes = manifests.iter().any(|(gvr, _)| gvr.resource == Node::PLURAL);
+    let targets: Vec<Target> =
+        api.objects.keys().filter(|target| has_nodes || target.gvr.resource != Node::PLURAL).cloned().collect();
+    let Some(target) = targets.get(rng.below(targets.len().max(1))) else { return };
+    let propagation = [Propagation::Background, Propagation::Foreground][rng.below(2)];
+    api.note(&format!("user: delete {target} {}", propagation.as_str()));
+    api.delete(target, Some(propagation), false);
 }
 
 fn workload(name: &str, replicas: usize, priority: i32) -> Value {
@@ -50,11 +91,8 @@ fn create_deployment(api: &mut Api, name: &str, replicas: usize, priority: i32) 
     create::<Deployment>(api, name, spec, json!({}));
 }
 
+/// Creates the workloads of the scene of rollouts.
 pub fn set_up(api: &mut Api) {
-    for index in 0..NODES {
-        let resources = json!({"cpu": NODE_CPUS.to_string(), "memory": "8Gi", "pods": "110"});
-        create::<Node>(api, &format!("node-{index}"), json!({}), json!({"allocatable": resources}));
-    }
     create_deployment(api, GUARDED, GUARDED_AVAILABLE_MIN + 1, 100);
     let budget = json!({"maxUnavailable": 1, "selector": {"matchLabels": {"app": GUARDED}}});
     create::<PodDisruptionBudget>(api, GUARDED, budget, json!({}));
@@ -115,21 +153,51 @@ fn evict(api: &mut Api, pod: &Pod) {
     }
 }
 
-/// Starts or ends each pod that is due and for which `is_quick` returns true.
-pub fn run_kubelets(api: &mut Api, mut is_quick: impl FnMut() -> bool) {
-    for pod in list::<Pod>(&api.objects) {
-        if node_name(&pod).is_empty() || is_ready(&pod) && !pod.is_deleting() || !is_quick() {
-            continue;
-        }
-        if pod.is_deleting() {
-            api.delete(&Target::of(&*pod), None, true);
-        } else {
-            let index: usize = node_name(&pod).trim_start_matches("node-").parse().expect("a node's name");
-            let now = api.now + SignedDuration::from_hours(NODE_SKEW_HOURS[index]);
-            let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": seconds(now)});
-            api.edit::<Pod>(&Target::of(&*pod).key, |pod| {
-                pod["status"] = json!({"phase": "Running", "conditions": [ready]})
+/// Returns whether no kubelet runs for the name.
+pub fn is_down(api: &Api, node: &str) -> bool {
+    api.get::<Node>("", node).is_none_or(|node| node["metadata"]["annotations"][DOWN] == "true")
+}
+
+/// Reports the nodes, and takes the next step with each pod. With `rng`, only with some, and a task may fail.
+pub fn run_kubelets(api: &mut Api, mut rng: Option<&mut Rng>) {
+    let mut one_in = |count: usize| rng.as_mut().map(|rng| rng.below(count) == 0);
+    for node in list::<Node>(&api.objects) {
+        if !is_down(api, node.name()) {
+            api.edit_target(&Target::of(&*node), |node| {
+                node["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}])
             });
         }
     }
+
+    for pod in list::<Pod>(&api.objects) {
+        if is_down(api, node_name(&pod)) || one_in(3) == Some(false) {
+            continue;
+        }
+        let is_task = pod.spec.as_ref().is_some_and(|spec| spec.containers[0].image.as_deref() == Some("task"));
+        match phase(&pod) {
+            "Succeeded" | "Failed" => {}
+            _ if pod.is_deleting() => report(api, &pod, "Failed"),
+            "Running" if is_task => report(api, &pod, if one_in(4) == Some(true) { "Failed" } else { "Succeeded" }),
+            _ if !is_ready(&pod) => report(api, &pod, "Running"),
+            _ => {}
+        }
+        if pod.is_deleting() {
+            api.delete(&Target::of(&*pod), None, true);
+        }
+    }
+}
+
+fn report(api: &mut Api, pod: &Pod, phase: &str) {
+    let index: usize = node_name(pod).trim_start_matches("node-").parse().expect("a node's name");
+    let now = api.now + SignedDuration::from_hours(NODE_SKEW_HOURS[index]);
+    let is_ready = if phase == "Running" { "True" } else { "False" };
+    let number: u32 = pod.uid().trim_start_matches("uid-").parse().expect("a pod's UID");
+
+    api.note(&format!("kubelet: {} is {phase}", pod.name()));
+    api.edit_target(&Target::of(pod), |pod| {
+        pod["status"]["phase"] = phase.into();
+        pod["status"]["podIP"] = std::net::Ipv4Addr::from(10 << 24 | number).to_string().into();
+        pod["status"]["conditions"] =
+            json!([{"type": "Ready", "status": is_ready, "lastTransitionTime": seconds(now)}]);
+    });
 }
