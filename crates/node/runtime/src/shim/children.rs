@@ -523,7 +523,23 @@ impl Shim {
         }
         self.update_output_interest(id);
         self.save_by_id(id);
-        self.broadcast(&ShimMessage::Exited { container: id.to_owned(), state });
+        // The shim is about to exit then, and the runtime reads the saved state once it knows that the sandbox is lost.
+        // An earlier announcement would have the kubelet restart the container in this sandbox.
+        if !self.is_pause_process_exiting() {
+            self.broadcast(&ShimMessage::Exited { container: id.to_owned(), state });
+        }
+    }
+
+    /// The kernel kills the other processes of a PID namespace when PID 1 exits, and reports their exits first.
+    fn is_pause_process_exiting(&self) -> bool {
+        /// Source: `PF_EXITING` in the field `flags` of proc_pid_stat(5).
+        const EXITING: u64 = 4;
+        if !self.spec.shared_pid {
+            return false;
+        }
+        let Ok(stat) = std::fs::read_to_string(proc_of(&self.spec).join("1/stat")) else { return false };
+        let flags = stat.rsplit(')').next().and_then(|fields| fields.split_whitespace().nth(6)?.parse::<u64>().ok());
+        flags.is_some_and(|flags| flags & EXITING != 0)
     }
 
     fn oom_killed(&self, id: &str) -> bool {

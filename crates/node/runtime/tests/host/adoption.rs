@@ -74,10 +74,13 @@ async fn killed_pause_process_stops_its_pod() {
     let id = fixture.start_of(&pod, &config).await;
     let mut events = fixture.runtime.events();
     coracle_host::process::kill(pids_named(&fixture, "pause")[0], libc::SIGKILL).unwrap();
+    let exited = async { while !matches!(events.recv().await.unwrap(), RuntimeEvent::ContainerExited { .. }) {} };
+    tokio::time::timeout(support::WAIT_MAX, exited).await.expect("the container exits");
+    // Otherwise the kubelet would restart the container in this sandbox.
+    assert_eq!(fixture.runtime.pod_sandbox_status(&pod.id).await.unwrap().state, SandboxState::NotReady);
     assert_eq!(fixture.wait_exited(&id).await.exit_code, 137);
     let stopped = async { while !matches!(events.recv().await.unwrap(), RuntimeEvent::SandboxStopped { .. }) {} };
     tokio::time::timeout(support::WAIT_MAX, stopped).await.expect("the sandbox stops");
-    assert_eq!(fixture.runtime.pod_sandbox_status(&pod.id).await.unwrap().state, SandboxState::NotReady);
     fixture.end().await;
 }
 
