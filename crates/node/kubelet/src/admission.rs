@@ -163,7 +163,7 @@ impl Admission {
         for uid in &victims {
             let grace = state.remove(uid).map_or(0, |victim| grace_seconds(&victim, None, KillReason::Other));
             let grace = Duration::from_secs(u32::try_from(grace).unwrap_or(u32::MAX).into());
-            let deadline = Instant::now() + (grace * 3 / 2).max(VICTIM_WAIT_MIN);
+            let deadline = crate::clock::now() + (grace * 3 / 2).max(VICTIM_WAIT_MIN);
             state.victims.insert(uid.clone(), Victim { preemptor: pod.uid().to_owned(), deadline });
         }
         drop(state);
@@ -177,7 +177,7 @@ impl Admission {
     pub(crate) fn waits_for_victims(&self, uid: &str) -> Option<Instant> {
         let state = self.locked();
         let own = state.victims.values().filter(|victim| victim.preemptor == uid);
-        own.map(|victim| victim.deadline).max().filter(|deadline| *deadline > Instant::now())
+        own.map(|victim| victim.deadline).max().filter(|deadline| *deadline > crate::clock::now())
     }
 
     /// Allocates the pod's desired resources if they fit. Returns the pod with its allocated resources.

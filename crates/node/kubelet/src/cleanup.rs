@@ -1,7 +1,7 @@
 //! Removes what a pod no longer needs: earlier runs of its containers, and its files after an eviction or deletion.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 use coracle_api_types::Object;
 use coracle_cri::{ContainerStatus, SandboxState};
@@ -18,7 +18,7 @@ impl Worker {
     pub(crate) async fn remove_dead_containers(&mut self) {
         // The limit of the whole node is for the garbage collector.
         let policy = ContainerGcPolicy { total_max: None, ..self.ctx.config.container_gc };
-        let now = Instant::now();
+        let now = crate::clock::now();
         let age = |id: &str| self.records.exited_at(id).map(|exit| now - exit).unwrap_or_default();
         let excess: Vec<_> = policy.excess(&[&self.runtime], &age).into_iter().cloned().collect();
         for container in excess {
@@ -35,6 +35,27 @@ impl Worker {
                 Err(error) => tracing::warn!(%error, id, "failed to remove dead sandbox"),
             }
         }
+    }
+
+    /// Applies the limit of dead containers to the files of a container whose runs the runtime no longer has, as after
+    /// `RestartAllContainers`. Returns the restart count of the last of those runs, whose log always stays.
+    pub(crate) async fn trim_earlier_runs(&self, name: &str) -> Option<u32> {
+        let logs = self.ctx.pod_log_dir(&self.pod).join(name);
+        let pod_dir = self.ctx.pod_dir(self.pod.uid());
+        let kept = self.ctx.config.container_gc.per_container_max.unwrap_or(usize::MAX).max(1);
+        let name = name.to_owned();
+        blocking(move || {
+            let files = std::fs::read_dir(&logs).into_iter().flatten().flatten().map(|entry| entry.file_name());
+            let attempts = files.filter_map(|file| file.to_str()?.split('.').next()?.parse::<u32>().ok());
+            let attempts = BTreeSet::from_iter(attempts);
+            for attempt in attempts.iter().rev().skip(kept) {
+                crate::logs::remove(&logs.join(format!("{attempt}.log")));
+                // One that stays is removed with the pod.
+                let _ = std::fs::remove_file(crate::container::message_file(&pod_dir, &name, *attempt));
+            }
+            attempts.last().copied()
+        })
+        .await
     }
 
     /// Removes the containers, sandboxes, `emptyDir` volumes and logs of a terminated pod. It needs no free space and

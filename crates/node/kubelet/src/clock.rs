@@ -13,9 +13,14 @@ use crate::context::Ctx;
 /// Smaller corrections of the wall clock are ignored until they add up.
 const JUMP_MIN: Duration = Duration::from_secs(5);
 
+/// Returns the monotonic time as Tokio's timers see it, so that a simulation can run pods faster than real time.
+pub(crate) fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
 /// Returns when the wall clock showed `time`, or the present if that seems to lie ahead.
 pub(crate) fn instant_of(clock: &Clock, time: Timestamp) -> Instant {
-    let now = Instant::now();
+    let now = now();
     let age = Duration::try_from(clock.now().duration_since(time)).unwrap_or_default();
     now.checked_sub(age).unwrap_or(now)
 }

@@ -21,7 +21,7 @@ use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, VolumeMount
 
 use crate::context::{Context, blocking};
 use crate::error::IoContext;
-use crate::fieldpath::DownwardApiValues;
+use crate::fieldpath::{DownwardApiValues, find_container};
 use crate::sandbox::{LABEL_CONTAINER_NAME, LABEL_POD_UID, labels, seccomp_dir};
 use crate::stop_plan::{self, StopPlan};
 use crate::volumes::{PreparedVolume, Volumes, check_sub_path};
@@ -320,6 +320,14 @@ async fn target_of(ctx: &Context, inputs: &ContainerInputs<'_>) -> Result<Option
         Some(container) => Ok(Some(container.id)),
         None => Err(Error::message(format!("unable to find target container {name}"))),
     }
+}
+
+/// Returns the spec of any of a pod's containers, or an empty one if the pod has none of this name.
+pub(crate) fn container_of(pod: &Pod, name: &str) -> Container {
+    let ephemeral = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+    let ephemeral = ephemeral.filter(|container| container.name == name).map(from_ephemeral).next();
+    let unknown = || Container { name: name.to_owned(), ..Container::default() };
+    find_container(pod, name).cloned().or(ephemeral).unwrap_or_else(unknown)
 }
 
 /// Converts an ephemeral container to a `Container`, leaving out the fields that it may not set.

@@ -9,8 +9,8 @@ use coracle_client::{Client, EventRecorder};
 use coracle_cri::{ContainerState, LinuxContainerResources};
 use coracle_devices::cpu::CpuSet;
 use coracle_devices::{Devices, Failure};
-use coracle_plan_pods::Backoff;
-use k8s_openapi::api::core::v1::{ObjectReference, PodStatus};
+use coracle_plan_pods::{Backoff, is_terminal};
+use k8s_openapi::api::core::v1::ObjectReference;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::{Context, Ctx};
@@ -181,12 +181,8 @@ impl Worker {
     /// Emits the event, and returns the time of the next attempt.
     fn devices_failed(&mut self, failure: &Failure) -> Instant {
         self.ctx.warning(&self.pod, None, failure.reason, &failure.message);
-        let now = Instant::now();
+        let now = crate::clock::now();
         self.devices.backoff.raise("", now, now);
         self.devices.backoff.hold_since_raised("", now).map_or(now, |(until, _)| until)
     }
-}
-
-pub(crate) fn is_terminal(status: &PodStatus) -> bool {
-    matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
 }

@@ -27,6 +27,9 @@ pub enum Error {
     /// A volume is being set up in the background, which reports its own failures.
     #[error("the volume is not set up yet")]
     VolumePending,
+    /// The sources of a volume that has files have not responded in time.
+    #[error("the API server has not responded yet, so the volume keeps its files")]
+    SlowRefresh,
     /// The node affinity of the PV with this name excludes the node.
     #[error("MountVolume.NodeAffinity check failed for volume {0:?} : no matching NodeSelectorTerms")]
     NodeAffinity(String),

@@ -7,7 +7,7 @@ use coracle_api_types::Object as _;
 use coracle_cri::{Image, PodSandboxConfig, RuntimeEvent};
 use coracle_plan_pods::pull_policy::without_version;
 use coracle_plan_pods::resources::{pod_memory_limit, pod_resources};
-use coracle_plan_pods::{Backoff, ContainerKind, Plan, Start, Update, Waiting, is_sidecar};
+use coracle_plan_pods::{Backoff, ContainerKind, KillReason, Plan, Start, Update, Waiting, grace_seconds, is_sidecar};
 use k8s_openapi::api::core::v1::Container;
 
 use crate::container::{self, ContainerInputs, from_ephemeral};
@@ -15,9 +15,11 @@ use crate::context::blocking;
 use crate::fieldpath::find_container;
 use crate::images::with_default_tag;
 use crate::metrics::CGROUP_MANAGER_DURATION;
+use crate::stop::deadline_in;
 use crate::volumes::PreparedVolume;
 use crate::worker::Worker;
-use crate::{hooks, kill, pull_secrets, resize, sandbox};
+use crate::worker::stops::stop_sandboxes;
+use crate::{clock, hooks, pull_secrets, resize, sandbox};
 
 /// The operation was abandoned because the pod must terminate.
 pub(crate) struct Interrupted;
@@ -50,21 +52,18 @@ impl Worker {
             self.ctx.normal(&self.pod, None, "SandboxChanged", message);
         }
         if plan.kill_pod {
-            return self.unless_terminating(self.kill_all_containers()).await;
+            return self.kill_pod(plan).await;
         }
         // A sandbox that is not ready may still have processes.
         if plan.create_sandbox.is_some()
-            && let Err(error) = kill::stop_sandboxes(&self.ctx, &self.runtime).await
+            && let Err(error) = stop_sandboxes(&self.ctx, &self.runtime).await
         {
-            kill::report_failure(&self.ctx, &self.pod, &error);
+            self.report_failed_stop(&error);
             return Ok(false);
         }
         for victim in &plan.kill {
-            let pod_ip = self.pod_ip();
-            let ctx = self.ctx.clone();
-            let pod = self.pod.clone();
-            let call = kill::kill_one(&ctx, &pod, &victim.id, &victim.name, &victim.message, victim.reason, &pod_ip);
-            if !self.unless_terminating(call).await? {
+            let stop = self.stop_container(&victim.id, &victim.name, &victim.message, victim.reason);
+            if !self.unless_terminating(stop).await? {
                 // It may still be running, so its replacement must wait.
                 return Ok(false);
             }
@@ -82,6 +81,16 @@ impl Worker {
         // A resize that fails is retried, and must not keep containers from restarting meanwhile.
         let resized = self.apply_resize(plan).await.map_err(|error| self.resize_failed(error)).is_ok();
         Ok(self.start_all(plan).await? && resized)
+    }
+
+    /// Stops all containers and sandboxes: before a new sandbox, or when nothing is left to run.
+    async fn kill_pod(&mut self, plan: &Plan) -> Result<bool, Interrupted> {
+        if !plan.finishes_pod() {
+            self.mark_interrupted().await;
+        }
+        let stop = self.stop_all(deadline_in(grace_seconds(&self.pod, None, KillReason::Other)));
+        let result = self.unless_terminating(stop).await?;
+        Ok(result.inspect_err(|error| self.report_failed_stop(error)).is_ok())
     }
 
     /// The pod's cgroup bounds those of its containers, so it grows before them and shrinks after them.
@@ -323,12 +332,7 @@ impl Worker {
         if self.runtime.latest(&container.name).is_some() {
             return start.attempt;
         }
-        let dir = self.ctx.pod_log_dir(&self.pod).join(&container.name);
-        let last = blocking(move || {
-            let names = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
-            names.filter_map(|name| name.to_str()?.split('.').next()?.parse::<u32>().ok()).max()
-        });
-        last.await.map_or(start.attempt, |last| last.saturating_add(1))
+        self.trim_earlier_runs(&container.name).await.map_or(start.attempt, |last| last.saturating_add(1))
     }
 
     /// Marks a container as in CrashLoopBackOff, with one event per back-off.
@@ -409,12 +413,16 @@ impl Worker {
         let ctx = self.ctx.clone();
         let pod = self.pod.clone();
         let pod_ip = self.pod_ip();
+        self.records.set_awaits_hook(&container.name, id, true);
         let result = self.unless_terminating(hooks::run(&ctx, &pod, container, id, &pod_ip, &hook)).await?;
-        let Err(message) = result else { return Ok(Ok(())) };
+        let Err(message) = result else {
+            self.records.set_awaits_hook(&container.name, id, false);
+            return Ok(Ok(()));
+        };
+
         ctx.warning(&pod, Some(container), "FailedPostStartHook", "PostStartHook failed");
-        let reason = coracle_plan_pods::KillReason::Other;
-        let kill = kill::kill_one(&ctx, &pod, id, &container.name, "FailedPostStartHook", reason, &pod_ip);
-        self.unless_terminating(kill).await?;
+        let stop = self.stop_container(id, &container.name, "FailedPostStartHook", KillReason::Other);
+        self.unless_terminating(stop).await?;
         Ok(Err(Waiting { reason: "PostStartHookError".to_owned(), message }))
     }
 
@@ -495,7 +503,7 @@ impl Worker {
 
     /// Returns why a container waits, if the last pull under `key` has failed too recently.
     fn back_off(&mut self, key: &str, requested: &str, event_container: Option<&Container>) -> Option<Waiting> {
-        self.pull_failures.backoff.hold_since_raised(key, Instant::now())?;
+        self.pull_failures.backoff.hold_since_raised(key, clock::now())?;
         let mut message = format!("Back-off pulling image {requested:?}");
         self.ctx.normal(&self.pod, event_container, "BackOff", &message);
         if let Some(previous) = self.pull_failures.errors.get(key) {
@@ -512,7 +520,7 @@ impl Worker {
         error: &coracle_cri::Error,
     ) -> Waiting {
         self.ctx.warning(&self.pod, event_container, "Failed", &format!("Failed to pull image {requested:?}: {error}"));
-        let now = Instant::now();
+        let now = clock::now();
         self.pull_failures.backoff.raise(key, now, now);
         self.pull_failures.errors.insert(key.to_owned(), format!("ErrImagePull: {error}"));
         Waiting { reason: "ErrImagePull".to_owned(), message: error.to_string() }

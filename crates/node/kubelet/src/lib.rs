@@ -30,7 +30,6 @@ mod gc;
 mod hooks;
 mod hosts;
 mod images;
-mod kill;
 mod log_dirs;
 mod logs;
 mod metrics;
@@ -45,12 +44,14 @@ mod pull_secrets;
 mod qos_cgroups;
 mod reporter;
 mod resize;
+mod results;
 mod sandbox;
 mod sandbox_failures;
 mod security;
 mod shutdown;
 mod source;
 mod stand_in;
+mod stop;
 mod stop_plan;
 mod termination;
 mod tokens;
@@ -83,9 +84,10 @@ pub use shutdown::Shutdown;
 pub use stand_in::StandIn;
 pub use stop_plan::stop_pods;
 
-/// What the tests that need root use beside the public items.
+/// What tests use beside the public items.
 #[doc(hidden)]
 pub mod internals {
+    pub use crate::node::start::PodsOnly;
     pub use crate::volumes::device::format_and_mount;
     pub use crate::volumes::empty_dir::{Medium, set_up as set_up_empty_dir};
     pub use crate::volumes::local::mount as mount_local;

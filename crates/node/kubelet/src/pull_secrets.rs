@@ -87,7 +87,7 @@ async fn from_provider(ctx: &Context, pod: &Pod, provider: &Provider, image: &st
     };
     let account = Api::<ServiceAccount>::namespaced(&ctx.client, pod.namespace()).get(name).await?;
     let Some(annotations) = select_annotations(&account, attributes) else { return Ok(Vec::new()) };
-    let (token, _) = ctx.tokens.get(pod, &attributes.service_account_token_audience, TOKEN_SECONDS).await?;
+    let token = ctx.tokens.get(pod, &attributes.service_account_token_audience, TOKEN_SECONDS).await?.text;
     let identity = coracle_keyring::ServiceAccount { uid: account.uid().to_owned(), token, annotations };
     let found = provider.lookup(image, Some(&identity)).await.map_err(failed)?;
     Ok(found.into_iter().map(|credentials| Credential::owned_by(&account, credentials)).collect())

@@ -7,83 +7,78 @@ use coracle_api_types::Object;
 use coracle_backoff::Backoff;
 use coracle_client::{Api, Client, DeleteParams, EventRecorder, Patch, PatchParams};
 use coracle_json::{Map, Value};
+use coracle_plan_pods::merged_status;
 use coracle_tasks::{Warning, warn_failing};
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodStatus};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 /// The codes with which validation and admission refuse the content of a write.
 const REFUSALS: [u16; 4] = [400, 403, 413, 422];
+/// After this many conflicts in a row a write has no precondition, so that a busy writer cannot hold up the status.
+const CONFLICTS_MAX: u32 = 3;
 
 /// The state to write to the API server.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 struct Desired {
     status: Option<Arc<PodStatus>>,
-    /// The resource version and status of the pod, as last seen by the informer.
-    seen: Option<(u64, Arc<Value>)>,
+    /// The pod as last seen by the informer.
+    seen: Arc<Pod>,
     /// All of the pod's resources are freed, so the object can be deleted.
     delete: bool,
-    /// The pod has left its source, and its name may be that of another pod now.
-    is_gone: bool,
     /// The host is shutting down, so the pod counts as not ready.
     is_withdrawn: bool,
 }
 
-impl Desired {
-    /// Returns whether to give up at this retry delay. A deletion is never abandoned, or the pod would stay forever.
-    fn can_give_up(&self, retry: Duration) -> bool {
-        !self.delete && retry == RETRY.max
-    }
-}
-
-/// Passes statuses to a per-pod task. Only the latest one is sent.
+/// Passes statuses to a per-pod task. Only the latest one is sent, and none after this is dropped.
 pub(crate) struct Reporter {
     desired: watch::Sender<Desired>,
-    task: tokio::task::JoinHandle<()>,
+    task: AbortOnDropHandle<()>,
 }
 
 impl Reporter {
-    pub(crate) fn start(client: &Client, events: &EventRecorder, pod: &Pod) -> Self {
-        let (desired, receiver) = watch::channel(Desired::default());
-        let sender = Sender {
-            api: Api::namespaced(client, pod.namespace()),
-            namespace: pod.namespace().to_owned(),
-            name: pod.name().to_owned(),
-            uid: Some(pod.uid().to_owned()),
-            events: events.clone(),
-            reference: coracle_plan_pods::pod_reference(pod, None),
-            version: 0,
-            server_status: coracle_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default(),
-        };
-        Self { desired, task: coracle_tasks::Task::finite("pod status", sender.run(receiver)).spawn() }
+    pub(crate) fn start(client: &Client, events: &EventRecorder, pod: &Arc<Pod>) -> Self {
+        Self::new(client, events, pod, Some(pod.uid().to_owned()))
     }
 
     /// Creates a reporter for a static pod. Its mirror pod has a different UID and may be recreated.
-    pub(crate) fn for_mirror(client: &Client, events: &EventRecorder, pod: &Pod) -> Self {
-        let (desired, receiver) = watch::channel(Desired::default());
-        let sender = Sender {
+    pub(crate) fn for_mirror(client: &Client, events: &EventRecorder, pod: &Arc<Pod>) -> Self {
+        Self::new(client, events, pod, None)
+    }
+
+    fn new(client: &Client, events: &EventRecorder, pod: &Arc<Pod>, uid: Option<String>) -> Self {
+        let first = Desired { status: None, seen: pod.clone(), delete: false, is_withdrawn: false };
+        let (desired, receiver) = watch::channel(first);
+        let mut sender = Sender {
             api: Api::namespaced(client, pod.namespace()),
-            namespace: pod.namespace().to_owned(),
-            name: pod.name().to_owned(),
-            uid: None,
             events: events.clone(),
             reference: coracle_plan_pods::pod_reference(pod, None),
+            stored: PodStatus::default(),
             version: 0,
-            server_status: Value::Null,
+            is_deleting: false,
+            uid,
         };
-        Self { desired, task: coracle_tasks::Task::finite("pod status", sender.run(receiver)).spawn() }
+        if sender.uid.is_some() {
+            sender.adopt(pod);
+        }
+        let task = coracle_tasks::Task::finite("pod status", sender.run(receiver)).spawn();
+        Self { desired, task: AbortOnDropHandle::new(task) }
     }
 
     pub(crate) fn report(&self, status: &PodStatus) {
-        self.desired.send_modify(|desired| desired.status = Some(Arc::new(status.clone())));
+        self.desired.send_if_modified(|desired| {
+            let is_new = desired.status.as_deref() != Some(status);
+            if is_new {
+                desired.status = Some(Arc::new(status.clone()));
+            }
+            is_new
+        });
     }
 
     /// Records the pod as the API server has it, so that changes by others to the kubelet's fields are reverted.
-    pub(crate) fn seen(&self, pod: &Pod) {
-        let Ok(version) = pod.resource_version().parse::<u64>() else { return };
-        let status = coracle_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default();
-        self.desired.send_modify(|desired| desired.seen = Some((version, Arc::new(status))));
+    pub(crate) fn seen(&self, pod: &Arc<Pod>) {
+        self.desired.send_modify(|desired| desired.seen = pod.clone());
     }
 
     /// Reports the pod as not ready from now on.
@@ -91,126 +86,136 @@ impl Reporter {
         self.desired.send_modify(|desired| desired.is_withdrawn = true);
     }
 
-    /// Stops reporting.
-    pub(crate) fn forget(&self) {
-        self.desired.send_modify(|desired| desired.is_gone = true);
-    }
-
-    /// Deletes the pod once its final status is written.
-    pub(crate) fn delete(&self) {
+    /// Writes the final status and deletes the pod. Returns when both are done, or the pod is gone.
+    pub(crate) async fn delete(self) {
         self.desired.send_modify(|desired| desired.delete = true);
-    }
-
-    /// Waits until the status is written and any requested deletion is done, or until the kubelet stops.
-    pub(crate) async fn finish(self, stop: &CancellationToken) {
-        let Self { desired, mut task } = self;
-        drop(desired);
-        if stop.run_until_cancelled(&mut task).await.is_none() {
-            task.abort();
-        }
+        // The task fails only by a panic, which ends the process.
+        let _ = self.task.await;
     }
 }
 
 struct Sender {
     api: Api<Pod>,
-    namespace: String,
-    name: String,
+    /// `None` for a mirror pod.
     uid: Option<String>,
     events: EventRecorder,
     reference: ObjectReference,
     /// The status in the API server, as of resource version `version`.
-    server_status: Value,
+    stored: PodStatus,
     version: u64,
+    is_deleting: bool,
 }
 
 impl Sender {
     async fn run(mut self, mut desired: watch::Receiver<Desired>) {
-        let mut retry = RETRY.first;
+        let mut delays = RETRY.delays();
         let warning = Warning::after(crate::node::QUIET_TIME);
         loop {
             let snapshot = desired.borrow_and_update().clone();
-            if snapshot.is_gone {
-                return;
-            }
+            let namespace = snapshot.seen.namespace();
+            let pod = snapshot.seen.name();
             match self.sync(&snapshot).await {
-                Ok(()) if snapshot.delete => return,
                 Ok(()) => {
-                    retry = RETRY.first;
+                    delays.reset();
                     warning.succeeded();
-                    if desired.changed().await.is_err() {
-                        return;
-                    }
                 }
+                // The pod is gone or has been replaced by one of the same name, so there is nothing to report.
                 Err(error) if error.is_not_found() || error.is_conflict() => {
-                    // The pod is gone or has been replaced by one of the same name, so there is nothing to report.
-                    tracing::debug!(pod = self.name, %error, "failed to update pod status");
-                    if snapshot.delete || desired.changed().await.is_err() {
-                        return;
-                    }
+                    tracing::debug!(pod, %error, "failed to update pod status");
                 }
                 Err(error) => {
-                    let namespace = &self.namespace;
-                    let pod = &self.name;
                     warn_failing!(warning, namespace, pod, %error, "failed to update pod status; retrying");
-                    tokio::time::sleep(retry).await;
-                    retry = RETRY.after(retry);
-                    // A deletion may have been requested during the pause.
-                    if desired.has_changed().is_err() && desired.borrow().can_give_up(retry) {
-                        return;
-                    }
+                    tokio::time::sleep(delays.failed()).await;
+                    continue;
                 }
+            }
+            if snapshot.delete || desired.changed().await.is_err() {
+                return;
             }
         }
     }
 
     async fn sync(&mut self, desired: &Desired) -> coracle_client::Result<()> {
-        if let Some((version, seen)) = &desired.seen
-            && *version > self.version
-        {
-            self.version = *version;
-            self.server_status = seen.as_ref().clone();
+        if version_of(&desired.seen) > self.version {
+            self.adopt(&desired.seen);
         }
-        if let Some(status) = &desired.status {
-            let mut new = coracle_json::to_value(status.as_ref()).unwrap_or_default();
-            if desired.is_withdrawn {
-                crate::withdrawal::set_unready(&mut new);
-            }
-            if let Some(patch) = status_patch(&self.server_status, &new) {
-                let mut body = coracle_json::json!({"status": patch});
-                if let Some(uid) = &self.uid {
-                    body["metadata"] = coracle_json::json!({"uid": uid});
-                }
-                match self.api.patch_status(&self.name, &Patch::Strategic(body), &PatchParams::default()).await {
-                    Ok(written) => {
-                        self.version = written.resource_version().parse().unwrap_or(self.version);
-                        self.server_status = new;
-                        // The node controller may have changed a condition since the pod was last seen.
-                        if let Some(conditions) = written.status.and_then(|status| status.conditions) {
-                            self.server_status["conditions"] = coracle_json::to_value(conditions).unwrap_or_default();
-                        }
-                    }
-                    Err(coracle_client::Error::Api(error)) if REFUSALS.contains(&error.code) => {
-                        let message = format!("The API server refuses the pod's status: {}", error.message);
-                        self.events.warning(&self.reference, "FailedStatusUpdate", &message);
-                        if !desired.delete {
-                            return Err(coracle_client::Error::Api(error));
-                        }
 
-                        // A refused status must not keep the pod in Terminating.
-                        let namespace = &self.namespace;
-                        let pod = &self.name;
-                        tracing::warn!(namespace, pod, error = error.message, "failed to write the final pod status");
-                    }
-                    Err(error) => return Err(error),
-                }
+        let written = self.write_latest(desired).await;
+        let refusal = match &written {
+            Err(coracle_client::Error::Api(error)) if REFUSALS.contains(&error.code) => Some(&error.message),
+            _ => None,
+        };
+        if let Some(refusal) = refusal {
+            let message = format!("The API server refuses the pod's status: {refusal}");
+            self.events.warning(&self.reference, "FailedStatusUpdate", &message);
+        }
+
+        // A refused status must not keep the pod in Terminating. If a finalizer keeps it, the status is tried again.
+        if desired.delete && (written.is_ok() || refusal.is_some()) {
+            let uid = self.uid.as_deref().unwrap_or_default();
+            self.api.delete(desired.seen.name(), &DeleteParams::uid(uid).grace(0)).await?;
+        }
+        written
+    }
+
+    /// Writes the status. If another writer was faster, what may be written is decided again.
+    async fn write_latest(&mut self, desired: &Desired) -> coracle_client::Result<()> {
+        for _ in 0..CONFLICTS_MAX {
+            let conflict = match self.write(desired, true).await {
+                Err(error) if error.is_conflict() => error,
+                result => return result,
+            };
+
+            let current = self.api.get(desired.seen.name()).await?;
+            if self.uid.as_ref().is_some_and(|uid| uid != current.uid()) {
+                return Err(conflict);
+            }
+            self.adopt(&current);
+        }
+        self.write(desired, false).await
+    }
+
+    async fn write(&mut self, desired: &Desired, is_conditional: bool) -> coracle_client::Result<()> {
+        let Some(computed) = &desired.status else { return Ok(()) };
+        let Some(mut new) = merged_status(&desired.seen, &self.stored, self.is_deleting, computed) else {
+            return Ok(());
+        };
+        if desired.is_withdrawn {
+            crate::withdrawal::set_unready(&mut new);
+        }
+        if new == self.stored {
+            return Ok(());
+        }
+
+        let value = |status: &PodStatus| coracle_json::to_value(status).unwrap_or_default();
+        let Some(patch) = status_patch(&value(&self.stored), &value(&new)) else { return Ok(()) };
+        let mut body = coracle_json::json!({"status": patch});
+        if let Some(uid) = &self.uid {
+            body["metadata"] = coracle_json::json!({"uid": uid});
+            if is_conditional {
+                body["metadata"]["resourceVersion"] = self.version.to_string().into();
             }
         }
-        if desired.delete {
-            let uid = self.uid.as_deref().unwrap_or_default();
-            self.api.delete(&self.name, &DeleteParams::uid(uid).grace(0)).await?;
-        }
+        let params = PatchParams::default();
+        let written = self.api.patch_status(desired.seen.name(), &Patch::Strategic(body), &params).await?;
+
+        self.version = version_of(&written);
+        self.is_deleting = written.is_deleting();
+        // What the server has dropped is not sent again. Without a precondition, another writer may have changed a condition.
+        let conditions = written.status.and_then(|status| status.conditions);
+        self.stored = PodStatus { conditions, ..new };
         Ok(())
     }
+
+    fn adopt(&mut self, pod: &Pod) {
+        self.version = version_of(pod);
+        self.is_deleting = pod.is_deleting();
+        self.stored = pod.status.clone().unwrap_or_default();
+    }
+}
+
+fn version_of(pod: &Pod) -> u64 {
+    pod.resource_version().parse().unwrap_or(0)
 }
 
 /// Returns the strategic merge patch between two statuses, or `None` if they are equal.
@@ -248,18 +253,10 @@ pub(crate) fn replacing_list(list: &Value) -> Value {
     Value::Array(std::iter::once(coracle_json::json!({"$patch": "replace"})).chain(items).collect())
 }
 
-/// Returns the changed items of a list and directives to delete removed ones. Conditions of other owners are left
-/// alone.
+/// Returns the changed items of a list and directives to delete removed ones.
 fn merged_list(old: Option<&Value>, new: &Value, key: &str) -> Value {
-    let is_kubelet_owned = |item: &&Value| match item.get("type").and_then(Value::as_str) {
-        Some(kind) => coracle_plan_pods::is_kubelet_condition(kind),
-        None => true,
-    };
-    let items = |list: Option<&Value>| -> Vec<Value> {
-        list.and_then(Value::as_array).into_iter().flatten().filter(is_kubelet_owned).cloned().collect()
-    };
-    let old = &items(old);
-    let new = &items(Some(new));
+    let old = old.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
+    let new = new.as_array().map(Vec::as_slice).unwrap_or_default();
     let find = |list: &[Value], item: &Value| list.iter().find(|other| other.get(key) == item.get(key)).cloned();
     let mut changes: Vec<Value> = Vec::new();
     for item in new {
@@ -315,15 +312,17 @@ mod tests {
     impl Transport for Refusing {
         async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
             self.0.send(format!("{} {}", request.method(), String::from_utf8_lossy(request.body()))).ok();
-            let code: u16 = if request.method() == "PATCH" { 403 } else { 404 };
-            let status = json!({"kind": "Status", "status": "Failure", "code": code, "message": "not that address"});
+            let (code, reason) = if request.method() == "PATCH" { (403_u16, "Forbidden") } else { (404, "NotFound") };
+            let message = "not that address";
+            let status =
+                json!({"kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": message});
             Ok(Response::builder().status(code).body(full_body(status.to_string())).expect("a response"))
         }
     }
 
-    fn start(transport: impl Transport + 'static, pod: &Pod) -> Reporter {
+    fn start(transport: impl Transport + 'static, pod: Pod) -> Reporter {
         let client = Client::new(Arc::new(transport), "test");
-        Reporter::start(&client, &EventRecorder::new(&client, "kubelet", "node"), pod)
+        Reporter::start(&client, &EventRecorder::new(&client, "kubelet", "node"), &Arc::new(pod))
     }
 
     fn pod(version: &str, ready: &str) -> Value {
@@ -343,21 +342,14 @@ mod tests {
     async fn reverts_a_condition_that_changed_during_a_patch() {
         let (sender, mut patches) = tokio::sync::mpsc::unbounded_channel();
         let typed = |version, ready| coracle_json::from_value::<Pod>(pod(version, ready)).expect("a pod");
-        let reporter = start(MarkedMeanwhile(sender), &typed("1", "True"));
+        let reporter = start(MarkedMeanwhile(sender), typed("1", "True"));
         let status = typed("1", "True").status.expect("a status");
         reporter.report(&PodStatus { message: Some("new".to_owned()), ..status });
         assert_eq!(patches.recv().await.expect("a patch")["status"], json!({"message": "new"}));
 
-        reporter.seen(&typed("3", "False"));
-        reporter.finish(&CancellationToken::new()).await;
-        let repair = patches.try_recv().expect("a second patch");
+        reporter.seen(&Arc::new(typed("3", "False")));
+        let repair = patches.recv().await.expect("a second patch");
         assert_eq!(repair["status"], json!({"conditions": [{"type": "Ready", "status": "True"}]}));
-    }
-
-    #[test]
-    fn retries_deletion_indefinitely() {
-        let waits = |delete, retry| !Desired { delete, ..Desired::default() }.can_give_up(retry);
-        assert!(waits(true, RETRY.max) && waits(false, RETRY.first) && !waits(false, RETRY.max));
     }
 
     #[test]
@@ -384,20 +376,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pod_that_is_gone_is_not_patched() {
-        let (sender, mut patches) = tokio::sync::mpsc::unbounded_channel();
-        let pod = coracle_json::from_value::<Pod>(pod("1", "True")).expect("a pod");
-        let reporter = start(MarkedMeanwhile(sender), &pod);
-        reporter.forget();
-        reporter.report(&PodStatus::default());
-        reporter.finish(&CancellationToken::new()).await;
-        assert!(patches.try_recv().is_err());
-    }
-
-    #[tokio::test]
     async fn a_refused_status_becomes_an_event_and_does_not_hold_up_the_deletion() {
         let (sender, mut requests) = tokio::sync::mpsc::unbounded_channel();
-        let reporter = start(Refusing(sender), &coracle_json::from_value(pod("1", "True")).expect("a pod"));
+        let reporter = start(Refusing(sender), coracle_json::from_value(pod("1", "True")).expect("a pod"));
         let mut wait_for = async |text: &str| {
             let found = async { while !requests.recv().await.expect("a request").contains(text) {} };
             tokio::time::timeout(Duration::from_secs(60), found).await.expect(text);
@@ -405,7 +386,7 @@ mod tests {
 
         reporter.report(&PodStatus::default());
         wait_for("refuses the pod's status: not that address").await;
-        reporter.delete();
+        reporter.delete().await;
         wait_for("DELETE").await;
     }
 }

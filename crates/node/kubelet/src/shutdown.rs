@@ -11,14 +11,13 @@ use coracle_api_types::Object;
 use coracle_client::Api;
 use coracle_plan_pods::admission::is_static;
 use coracle_plan_pods::termination::grace_of;
-use coracle_plan_pods::{Ended, SHUTDOWN_MESSAGE, SHUTDOWN_REASON};
+use coracle_plan_pods::{Ended, SHUTDOWN_MESSAGE, SHUTDOWN_REASON, is_terminal};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::context::{Context, Ctx};
-use crate::devices::is_terminal;
 use crate::withdrawal;
 
 /// What each group gets beyond its period, to kill what is left and to write the statuses.

@@ -14,11 +14,12 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Lifecycle, LifecycleHandler, Pod, PodSpec};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::container::ANNOTATION_GRACE;
-use crate::{hooks, kill};
+use crate::hooks;
+use crate::stop::{Mark, Marks, deadline_in, stop};
 
 pub(crate) const ANNOTATION: &str = "io.coracle.container.stopPlan";
 /// Source: the default of `terminationGracePeriodSeconds`.
@@ -107,11 +108,6 @@ impl StopSpec {
     }
 }
 
-/// Returns the empty file which says that [`stop_pods`] has interrupted a container.
-pub(crate) fn interruption_file(pod_dir: &Path, container_id: &str) -> PathBuf {
-    pod_dir.join(format!("interrupted-{container_id}"))
-}
-
 /// Gives the running containers of a runtime their preStop hooks, stop signals and grace periods. `is_own` selects pods
 /// by UID, and `report` gets lines of progress and failures. The sandboxes stay. Fails only if nothing can be listed.
 #[coracle_tasks::boxed(?Send)]
@@ -157,7 +153,7 @@ async fn stop_group(runtime: &dyn RuntimeService, pods: &[RunningPod], report: &
     let mut waiting = BTreeMap::new();
     let mut stops = FuturesUnordered::new();
     for (index, pod) in pods.iter().enumerate() {
-        let deadline = kill::deadline_in(pod.grace_seconds());
+        let deadline = deadline_in(pod.grace_seconds());
         waiting.insert(index, (pod.name(), deadline));
         stops.push(async move {
             pod.stop(runtime, deadline, report).await;
@@ -205,21 +201,22 @@ impl RunningPod {
     async fn stop(&self, runtime: &dyn RuntimeService, deadline: Instant, report: &dyn Fn(&str)) {
         let ranks = self.containers.iter().map(|(status, plan)| (status.id.as_str(), plan.rank));
         let running = &watch::Sender::new(ranks.collect::<BTreeMap<_, _>>());
+        let marks = &Marks::read(self.dir.clone()).await;
         let stops = self.containers.iter().map(|(status, plan)| async move {
             let name = &status.metadata.name;
-            if let Err(error) = std::fs::write(interruption_file(&self.dir, &status.id), "") {
+            if let Err(error) = marks.try_set(Mark::Interrupted, &status.id).await {
                 report(&format!("Container {name} in pod {} may count as completed: {error}", self.name()));
             }
 
-            // Dropping it kills its process, so a hook that overruns lasts as long as its container.
-            let mut hook = std::pin::pin!(self.run_hook(runtime, status, plan));
-            if timeout_at(deadline, &mut hook).await == Ok(false) {
-                report(&format!("The preStop hook of container {name} in pod {} failed", self.name()));
-            }
-
+            let hook = plan.pre_stop.as_ref().map(|hook| async {
+                if !self.run_hook(runtime, status, plan, hook).await {
+                    report(&format!("The preStop hook of container {name} in pod {} failed", self.name()));
+                }
+            });
             let is_next = |ranks: &BTreeMap<&str, usize>| ranks.values().all(|rank| *rank >= plan.rank);
-            drop(timeout_at(deadline, running.subscribe().wait_for(is_next)).await);
-            if let Err(error) = runtime.stop_container(&status.id, kill::stop_timeout(deadline)).await {
+            let turn = async { drop(running.subscribe().wait_for(is_next).await) };
+
+            if let Err(error) = stop(runtime, marks, &status.id, hook, turn, watch::channel(deadline).1).await {
                 report(&format!("Failed to stop container {name} in pod {}: {error}", self.name()));
             }
             running.send_modify(|ranks| ranks.retain(|id, _| *id != status.id));
@@ -228,8 +225,13 @@ impl RunningPod {
     }
 
     /// Returns whether it succeeded. Its output is the tenant's, and is not for a terminal.
-    async fn run_hook(&self, runtime: &dyn RuntimeService, status: &ContainerStatus, plan: &StopPlan) -> bool {
-        let Some(hook) = &plan.pre_stop else { return true };
+    async fn run_hook(
+        &self,
+        runtime: &dyn RuntimeService,
+        status: &ContainerStatus,
+        plan: &StopPlan,
+        hook: &LifecycleHandler,
+    ) -> bool {
         let container =
             Container { name: status.metadata.name.clone(), ports: plan.ports.clone(), ..Container::default() };
         let pod_ip = plan.pod_ip.as_deref().unwrap_or_default();
@@ -247,7 +249,7 @@ mod tests {
             {"name": "mesh", "restartPolicy": "Always"}, {"name": "init"}, {"name": "logs", "restartPolicy": "Always"}]}});
         let pod: Pod = coracle_json::from_value(pod).expect("a pod");
         let rank = |name| {
-            let text = StopPlan::annotation(&pod, &kill::container_of(&pod, name), None)?;
+            let text = StopPlan::annotation(&pod, &crate::container::container_of(&pod, name), None)?;
             Some(coracle_json::from_str::<StopPlan>(&text).expect("a plan").rank)
         };
         assert_eq!(["app", "init", "logs", "mesh"].map(rank), [None, None, Some(1), Some(2)]);

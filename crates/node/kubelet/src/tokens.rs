@@ -2,22 +2,26 @@
 
 use std::collections::HashMap;
 use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use coracle_api_meta::Gvr;
 use coracle_api_types::Object;
 use coracle_client::{Client, DynamicApi};
-use coracle_tasks::{Clock, warn_limited};
+use coracle_tasks::{Clock, Task, locked, warn_limited};
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::{Error, Result};
+use crate::{Error, Result, clock};
 
 /// The maximum age of a token before it is refreshed. Source: kubelet token manager.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The delay before retrying a failed refresh while the old token is still valid.
 const RETRY: Duration = Duration::from_secs(60);
+/// Source: the default of kube-apiserver's `--request-timeout`.
+const REQUEST_WAIT_MAX: Duration = Duration::from_secs(60);
 /// If the wall clock goes back by more, a token may not be valid yet. Source: `jwt.DefaultLeeway`.
 const LEEWAY_SECONDS: i64 = 60;
 
@@ -25,6 +29,19 @@ pub(crate) struct TokenCache {
     client: Client,
     clock: Clock,
     tokens: Mutex<HashMap<Key, Token>>,
+    /// A request goes on if its caller stops waiting, and the next caller takes the response.
+    requests: Mutex<HashMap<Key, Request>>,
+}
+
+type Request = Shared<BoxFuture<'static, std::result::Result<Token, String>>>;
+
+/// A valid token.
+pub(crate) struct Issued {
+    pub(crate) text: String,
+    /// When to ask again, unless the wall clock jumps before.
+    pub(crate) renew: Instant,
+    /// Set if the token is an old one, because it could not be renewed.
+    pub(crate) renewal_error: Option<Error>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -48,7 +65,8 @@ struct Token {
 impl Token {
     /// The monotonic clock misses a suspend, and the wall clock can be set back, so the larger age counts.
     fn age(&self, now: Timestamp) -> Duration {
-        Duration::try_from(now.duration_since(self.requested.0)).unwrap_or_default().max(self.requested.1.elapsed())
+        let by_wall_clock = Duration::try_from(now.duration_since(self.requested.0)).unwrap_or_default();
+        by_wall_clock.max(clock::now().saturating_duration_since(self.requested.1))
     }
 
     /// Returns the time until it must be refreshed, or `None` if that is now.
@@ -60,53 +78,61 @@ impl Token {
 
 impl TokenCache {
     pub(crate) fn new(client: &Client, clock: Clock) -> Self {
-        Self { client: client.clone(), clock, tokens: Mutex::default() }
+        Self { client: client.clone(), clock, tokens: Mutex::default(), requests: Mutex::default() }
     }
 
-    /// Returns a valid token and the time to refresh it, unless the wall clock jumps before.
-    pub(crate) async fn get(&self, pod: &Pod, audience: &str, seconds: i64) -> Result<(String, Instant)> {
-        let token = self.token(pod, audience, seconds).await?;
-        let refresh = Instant::now() + token.fresh_for(self.clock.now()).unwrap_or(RETRY);
-        Ok((token.text, refresh))
+    /// Returns a valid token. Cancel safe.
+    pub(crate) async fn get(&self, pod: &Pod, audience: &str, seconds: i64) -> Result<Issued> {
+        let (token, renewal_error) = self.token(pod, audience, seconds).await?;
+        let renew = clock::now() + token.fresh_for(self.clock.now()).unwrap_or(RETRY);
+        Ok(Issued { text: token.text, renew, renewal_error })
     }
 
     /// Returns a valid token and the time when it expires.
     pub(crate) async fn get_with_expiry(&self, pod: &Pod, audience: &str, seconds: i64) -> Result<(String, Timestamp)> {
-        self.token(pod, audience, seconds).await.map(|token| (token.text, token.expires))
+        self.token(pod, audience, seconds).await.map(|(token, _)| (token.text, token.expires))
     }
 
-    async fn token(&self, pod: &Pod, audience: &str, seconds: i64) -> Result<Token> {
+    async fn token(&self, pod: &Pod, audience: &str, seconds: i64) -> Result<(Token, Option<Error>)> {
         let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref()).unwrap_or("default");
         let key =
             Key { pod_uid: pod.uid().to_owned(), account: account.to_owned(), audience: audience.to_owned(), seconds };
         let now = self.clock.now();
-        let cached = self.locked().get(&key).cloned();
+        let cached = locked(&self.tokens).get(&key).cloned();
         if let Some(token) = cached.as_ref().filter(|token| token.fresh_for(now).is_some()) {
-            return Ok(token.clone());
+            return Ok((token.clone(), None));
         }
-        match (self.request(pod, &key, now).await, cached) {
+
+        let request = locked(&self.requests).entry(key.clone()).or_insert_with(|| self.begin(pod, &key, now)).clone();
+        let response = request.await.map_err(Error::message);
+        locked(&self.requests).remove(&key);
+        match (response, cached) {
             (Ok(token), _) => {
-                self.locked().insert(key, token.clone());
-                Ok(token)
+                locked(&self.tokens).insert(key, token.clone());
+                Ok((token, None))
             }
             (Err(error), Some(old)) if old.age(now) < old.lifetime => {
                 warn_limited!(%error, account, "failed to refresh service account token");
-                Ok(old)
+                Ok((old, Some(error)))
             }
             (Err(error), _) => Err(error),
         }
     }
 
     pub(crate) fn release(&self, pod_uid: &str) {
-        self.locked().retain(|key, _| key.pod_uid != pod_uid);
+        locked(&self.tokens).retain(|key, _| key.pod_uid != pod_uid);
+        locked(&self.requests).retain(|key, _| key.pod_uid != pod_uid);
     }
 
-    fn locked(&self) -> std::sync::MutexGuard<'_, HashMap<Key, Token>> {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+    fn begin(&self, pod: &Pod, key: &Key, now: Timestamp) -> Request {
+        let api = DynamicApi::namespaced(&self.client, &Gvr::new("", "v1", "serviceaccounts"), pod.namespace());
+        let request = Self::request(api, pod.name().to_owned(), key.clone(), now);
+        let task = AbortOnDropHandle::new(Task::request("token request", request).spawn());
+        task.map(|ended| ended.map_err(|error| error.to_string())?.map_err(|error| error.to_string())).boxed().shared()
     }
 
-    async fn request(&self, pod: &Pod, key: &Key, now: Timestamp) -> Result<Token> {
-        let requested = (now, Instant::now());
+    async fn request(api: DynamicApi, pod_name: String, key: Key, now: Timestamp) -> Result<Token> {
+        let requested = (now, clock::now());
         let audiences: Vec<&str> = [key.audience.as_str()].into_iter().filter(|name| !name.is_empty()).collect();
         let request = coracle_json::json!({
             "apiVersion": "authentication.k8s.io/v1",
@@ -114,11 +140,12 @@ impl TokenCache {
             "spec": {
                 "audiences": audiences,
                 "expirationSeconds": key.seconds,
-                "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": pod.name(), "uid": pod.uid()},
+                "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": pod_name, "uid": key.pod_uid.as_str()},
             },
         });
-        let api = DynamicApi::namespaced(&self.client, &Gvr::new("", "v1", "serviceaccounts"), pod.namespace());
-        let response = api.create_subresource(&key.account, "token", request.to_string().into_bytes()).await;
+        let call = api.create_subresource(&key.account, "token", request.to_string().into_bytes());
+        let response = tokio::time::timeout(REQUEST_WAIT_MAX, call).await;
+        let response = response.map_err(|_| Error::message("failed to fetch token: timed out"))?;
         let response = response.map_err(|error| Error::message(format!("failed to fetch token: {error}")))?;
         let response: coracle_json::Value = coracle_json::from_slice(&response).map_err(coracle_client::Error::from)?;
         let text = |path: &str| response.pointer(path).and_then(coracle_json::Value::as_str).unwrap_or_default();

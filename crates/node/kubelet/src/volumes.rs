@@ -14,6 +14,7 @@ pub(crate) mod mount_options;
 mod nfs;
 mod ownership;
 mod payload;
+pub(crate) mod prepared;
 mod reservation;
 mod selinux;
 pub(crate) mod shared_level;
@@ -28,6 +29,7 @@ use std::time::{Duration, Instant};
 use coracle_api_types::Object;
 use coracle_host::info::FsStat;
 use k8s_openapi::api::core::v1::{Pod, Volume};
+use serde::{Deserialize, Serialize};
 
 use crate::context::{Context, Ctx};
 use crate::error::IoContext;
@@ -45,9 +47,11 @@ pub(crate) const EMPTY_DIRS: &str = "volumes/kubernetes.io~empty-dir";
 const EMPTY_DIR_PLUGIN: &str = "kubernetes.io/empty-dir";
 const HOST_PATH_PLUGIN: &str = "kubernetes.io/host-path";
 const SUB_PATH_RETRY: Duration = Duration::from_secs(10);
+/// How long a refresh waits for the API server, because a restart of a container may be waiting for the refresh.
+const REFRESH_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Where a volume's content is on the node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PreparedVolume {
     Directory {
         path: PathBuf,
@@ -69,16 +73,22 @@ pub(crate) enum PreparedVolume {
     },
 }
 
-/// The volumes of a pod, by name.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// The volumes of a pod, by name. [`prepared`] stores them.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Volumes {
     pub(crate) by_name: BTreeMap<String, PreparedVolume>,
-    /// When a projected token must next be refreshed.
+    /// The pod has had all its volumes, so it waits for none again.
+    pub(crate) is_set_up: bool,
+    /// When a projected token must next be refreshed, or a failure retried.
+    #[serde(skip)]
     pub(crate) refresh: Option<Instant>,
     /// The groups that the PVs give to their users.
     pub(crate) groups: BTreeSet<u32>,
     /// The names of the volumes whose SELinux labels may be changed.
     pub(crate) with_labels: BTreeSet<String>,
+    /// What this kubelet has made of each volume.
+    #[serde(skip)]
+    pub(crate) infos: Vec<VolumeInfo>,
 }
 
 impl Volumes {
@@ -91,12 +101,17 @@ impl Volumes {
         }
     }
 
-    /// Merges the volumes that were refreshed. Those that failed are retried at `retry`, and no earlier.
-    pub(crate) fn renew_partly(&mut self, renewed: Self, retry: Instant) {
-        self.by_name.extend(renewed.by_name);
-        self.groups.extend(renewed.groups);
-        self.with_labels.extend(renewed.with_labels);
-        self.refresh = Some(retry);
+    /// Records an attempt to set up a volume.
+    fn add(&mut self, mut info: VolumeInfo, prepared: Option<PreparedVolume>) {
+        self.groups.extend(info.group);
+        if let Some(prepared) = prepared {
+            if selinux::is_relabelled(info.plugin, &prepared) {
+                self.with_labels.insert(info.name.clone());
+            }
+            self.by_name.insert(info.name.clone(), prepared);
+            info.mounted = true;
+        }
+        self.infos.push(info);
     }
 }
 
@@ -112,6 +127,13 @@ pub(crate) struct VolumeInfo {
     pub(crate) provisioned: Option<ProvisionedDir>,
     /// From the PV's annotation `pv.beta.kubernetes.io/gid`.
     pub(crate) group: Option<u32>,
+}
+
+impl VolumeInfo {
+    fn new(volume: &Volume) -> Self {
+        let name = volume.name.clone();
+        Self { name, plugin: plugin_name(volume), mounted: false, claim: None, provisioned: None, group: None }
+    }
 }
 
 /// The directory of a provisioned PV. Nothing may keep it within its capacity.
@@ -157,49 +179,103 @@ pub(crate) struct Failure {
     pub(crate) error: Error,
 }
 
-/// Sets up or refreshes every volume that a container mounts or uses as a device.
-pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiValues) -> (Volumes, Vec<Failure>) {
-    let mut volumes = Volumes::default();
+/// Sets up the volumes that containers use and that the pod did not have `before`, and refreshes those that the kubelet
+/// writes. A volume that fails keeps the files that it has.
+pub(crate) async fn set_up(
+    ctx: &Ctx,
+    pod: &Pod,
+    downward_values: &DownwardApiValues,
+    before: &Volumes,
+) -> (Volumes, Vec<Failure>) {
+    let mut volumes = Volumes { infos: Vec::new(), ..before.clone() };
     let mut failures = Vec::new();
-    let mut infos = Vec::new();
     let (mounted, devices) = used_names(pod);
     let mut round = payload::Round::new();
+    let give_up = crate::clock::now() + REFRESH_WAIT_MAX;
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         let is_device = devices.contains(volume.name.as_str());
         if !is_device && !mounted.contains(volume.name.as_str()) {
             continue;
         }
-        let mut info = VolumeInfo {
-            name: volume.name.clone(),
-            plugin: plugin_name(volume),
-            mounted: false,
-            claim: None,
-            provisioned: None,
-            group: None,
-        };
+        let files_dir = payload::plugin_dir(volume).map(|plugin| volume_dir(ctx, pod, plugin, &volume.name));
+        let earlier = before.infos.iter().find(|info| info.mounted && info.name == volume.name);
+        if let (Some(info), None) = (earlier, &files_dir) {
+            volumes.infos.push(info.clone());
+            continue;
+        }
+
+        let mut info = VolumeInfo::new(volume);
         let started = Instant::now();
-        let result = set_up_one(ctx, pod, volume, is_device, downward_values, &mut round, &mut info).await;
-        info.mounted = result.is_ok();
-        let status = if info.mounted { "success" } else { "fail-unknown" };
+        let (prepared, error) = match files_dir {
+            Some(path) => set_up_files(ctx, pod, volume, path, downward_values, &mut round, give_up).await,
+            None => {
+                let give_up = before.by_name.contains_key(&volume.name).then_some(give_up);
+                let result = set_up_one(ctx, pod, volume, is_device, downward_values, give_up, &mut info).await;
+                result.map_or_else(|error| (None, Some(error)), |prepared| (Some(prepared), None))
+            }
+        };
+        let status = if error.is_none() { "success" } else { "fail-unknown" };
         let labels = [("operation_name", "volume_mount"), ("status", status), ("volume_plugin", info.plugin)];
-        if !matches!(result, Err(Error::VolumePending)) {
+        if !matches!(error, Some(Error::VolumePending)) {
             ctx.metrics.observe(STORAGE_OPERATION_DURATION, &labels, started.elapsed());
         }
-        volumes.groups.extend(info.group);
-        if result.as_ref().is_ok_and(|prepared| selinux::is_relabelled(info.plugin, prepared)) {
-            volumes.with_labels.insert(volume.name.clone());
-        }
-        infos.push(info);
-        match result {
-            Ok(prepared) => {
-                volumes.by_name.insert(volume.name.clone(), prepared);
-            }
-            Err(error) => failures.push(Failure { volume: volume.name.clone(), error }),
-        }
+        failures.extend(error.map(|error| Failure { volume: volume.name.clone(), error }));
+        volumes.add(info, prepared);
     }
-    ctx.metrics.set_volumes(pod.uid(), infos);
+
+    ctx.metrics.set_volumes(pod.uid(), volumes.infos.clone());
+    volumes.is_set_up |= volumes.infos.iter().all(|info| info.mounted);
     volumes.refresh = round.refresh;
     (volumes, failures)
+}
+
+/// Writes the files of a ConfigMap, Secret, projected or downward API volume. Returns the volume if it has files, new
+/// or old, and why they are not up to date. With old files, it waits for their sources only until `give_up`.
+async fn set_up_files(
+    ctx: &Ctx,
+    pod: &Pod,
+    volume: &Volume,
+    path: PathBuf,
+    downward_values: &DownwardApiValues,
+    round: &mut payload::Round,
+    give_up: Instant,
+) -> (Option<PreparedVolume>, Option<Error>) {
+    let target = path.clone();
+    let has_files = crate::context::blocking(move || atomic::is_written(&target)).await;
+    let payload =
+        fetch_until(has_files.then_some(give_up), payload::of(ctx, pod, volume, downward_values, round)).await;
+
+    let target = path.clone();
+    let group = fs_group(pod);
+    let written = match payload {
+        Ok(Some(payload)) => blocking(move || write_files(&target, payload, group)).await,
+        Ok(None) => Err(unsupported(volume, &[])),
+        Err(error) => Err(error),
+    };
+    let prepared = (has_files || written.is_ok()).then_some(PreparedVolume::Files { path });
+    (prepared, written.err().or(round.renewal_error.take()))
+}
+
+/// Waits for the sources of a volume, but only until `give_up` if the pod can go on without them.
+async fn fetch_until<T>(give_up: Option<Instant>, fetch: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::select! {
+        biased;
+        result = fetch => result,
+        () = crate::clock::sleep_until(give_up) => Err(Error::SlowRefresh),
+    }
+}
+
+/// Blocks.
+fn write_files(path: &Path, payload: payload::Payload, group: Option<u32>) -> Result<()> {
+    create_volume_dir(path)?;
+    if payload.in_memory {
+        mount_tmpfs(path)?;
+    }
+    let set_ownership = || {
+        coracle_selinux::files::inherit(path).map_err(|error| Error::message(error.to_string()))?;
+        ownership::apply(path, group, ownership::Access::ReadOnly)
+    };
+    atomic::write(path, payload.files, set_ownership).map(drop)
 }
 
 /// Returns upstream's name of the plugin for a volume. That of a PVC is known only once its PV has been fetched.
@@ -250,7 +326,7 @@ async fn set_up_one(
     volume: &Volume,
     is_device: bool,
     downward_values: &DownwardApiValues,
-    round: &mut payload::Round,
+    give_up: Option<Instant>,
     info: &mut VolumeInfo,
 ) -> Result<PreparedVolume> {
     in_use::take(ctx, pod, &volume.name, in_use::inline_keys(pod, volume)).await?;
@@ -286,26 +362,8 @@ async fn set_up_one(
         let pull_policy = source.pull_policy.clone().unwrap_or_default();
         return Ok(PreparedVolume::Image { reference, pull_policy });
     }
-    if let Some(prepared) = claims::set_up(ctx, pod, volume, is_device, info).await? {
+    if let Some(prepared) = claims::set_up(ctx, pod, volume, is_device, give_up, info).await? {
         return Ok(prepared);
-    }
-    if let Some(payload) = payload::of(ctx, pod, volume, downward_values, round).await? {
-        let path = volume_dir(ctx, pod, payload.plugin, &volume.name);
-        let target = path.clone();
-        let group = fs_group(pod);
-        blocking(move || {
-            create_volume_dir(&target)?;
-            if payload.in_memory {
-                mount_tmpfs(&target)?;
-            }
-            let set_ownership = || {
-                coracle_selinux::files::inherit(&target).map_err(|error| Error::message(error.to_string()))?;
-                ownership::apply(&target, group, ownership::Access::ReadOnly)
-            };
-            atomic::write(&target, payload.files, set_ownership).map(drop)
-        })
-        .await?;
-        return Ok(PreparedVolume::Files { path });
     }
     Err(unsupported(volume, &[]))
 }
@@ -458,19 +516,5 @@ mod tests {
         }}));
         let pod = pod.expect("pod");
         assert_eq!(used_names(&pod), (BTreeSet::from(["m"]), BTreeSet::from(["d"])));
-    }
-
-    /// Otherwise an overdue token would make the worker spin while another volume keeps failing.
-    #[test]
-    fn failed_refresh_is_retried_later() {
-        let start = Instant::now();
-        let at = |second| start + Duration::from_secs(second);
-        let prepared = |name: &str| (name.to_owned(), PreparedVolume::Directory { path: name.into(), readonly: false });
-        let mut volumes = Volumes { by_name: [prepared("a")].into(), refresh: Some(at(1)), ..Volumes::default() };
-        volumes.renew_partly(Volumes { by_name: [prepared("b")].into(), refresh: None, ..Volumes::default() }, at(9));
-        assert_eq!(
-            volumes,
-            Volumes { by_name: [prepared("a"), prepared("b")].into(), refresh: Some(at(9)), ..Volumes::default() }
-        );
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_api_types::Object as _;
 use coracle_client::{Api, ListParams};
-use coracle_json::Value;
+use k8s_openapi::api::core::v1::PodStatus;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 use crate::context::Context;
@@ -31,11 +31,10 @@ pub(crate) async fn leave_services(ctx: &Context) {
 }
 
 /// Makes the `Ready` condition of a pod's status false.
-pub(crate) fn set_unready(status: &mut Value) {
-    let conditions = status.get_mut("conditions").and_then(Value::as_array_mut).into_iter().flatten();
-    for ready in conditions.filter(|condition| condition["type"] == "Ready" && condition["status"] == "True") {
-        ready["status"] = "False".into();
-        ready["reason"] = "NodeShutdown".into();
+pub(crate) fn set_unready(status: &mut PodStatus) {
+    for ready in status.conditions.iter_mut().flatten().filter(|it| it.type_ == "Ready" && it.status == "True") {
+        ready.status = "False".to_owned();
+        ready.reason = Some("NodeShutdown".to_owned());
     }
 }
 

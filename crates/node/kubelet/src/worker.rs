@@ -3,6 +3,8 @@
 mod end;
 mod observe;
 mod resize;
+pub(crate) mod stops;
+mod volumes;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -10,25 +12,26 @@ use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
 use coracle_plan_pods::admission::Rejection;
-use coracle_plan_pods::termination::{Step, Termination};
+use coracle_plan_pods::termination::{Step, Termination, deadline_cause};
 use coracle_plan_pods::{
-    Backoff, Ended, Records, Resize, RuntimePod, View, due_probes, plan, pod_status, rejected_status,
+    Backoff, Ended, Records, Resize, RuntimePod, View, due_probes, is_terminal, plan, pod_status, rejected_status,
 };
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use tokio::sync::oneshot;
 
-use crate::clock::{instant_of, sleep_until};
+use crate::clock::{instant_of, now, sleep_until};
 use crate::context::Ctx;
-use crate::devices::is_terminal;
 use crate::execute::{Interrupted, PullFailures};
 use crate::fieldpath::DownwardApiValues;
 use crate::log_dirs::LogLinks;
 use crate::metrics::{POD_START_DURATION, POD_WORKER_DURATION};
 use crate::probes::ProbeSet;
 use crate::reporter::Reporter;
+use crate::results::{self, Saved};
 use crate::shutdown::Suspension;
 use crate::source::{Inbox, PendingUpdates, Verdict};
-use crate::volumes::{self, Volumes};
+use crate::stop::Marks;
+use crate::volumes::Volumes;
 
 /// The initial and maximum delay between attempts to set up volumes. Source: upstream's `goroutinemap` backoff.
 const VOLUME_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(122));
@@ -72,11 +75,16 @@ pub(crate) struct Worker {
     pub(crate) termination: Termination,
     /// Set from the first attempt to stop the pod on.
     stop_times: Option<end::StopTimes>,
+    stops: stops::Stops,
+    /// How many of the pod's cause and final status this worker has saved.
+    saved_parts: usize,
     pub(crate) devices: crate::devices::PodDevices,
     volumes_stale: bool,
     volume_backoff: Backoff,
     /// The pod's `startTime` on the monotonic clock.
     active_since: Option<Instant>,
+    /// The end of `activeDeadlineSeconds`, while it lies ahead.
+    deadline: Option<Instant>,
     /// The eviction manager waits for the pod's containers and files to be removed.
     disk_request: Option<oneshot::Sender<()>>,
     suspension: Option<Suspension>,
@@ -110,16 +118,33 @@ impl Worker {
             status,
             reporter,
             stop_times: None,
+            stops: Default::default(),
+            saved_parts: 0,
             devices: Default::default(),
             volumes_stale: true,
             volume_backoff: Backoff::new(VOLUME_BACKOFF.0, VOLUME_BACKOFF.1),
             active_since: None,
+            deadline: None,
             disk_request: None,
             suspension: None,
             retry_at: None,
             pending_since,
             desired_pod: pod.clone(),
             pod,
+        }
+    }
+
+    /// Goes on with an end that an earlier kubelet may not have reported.
+    pub(crate) fn restore(&mut self, Saved { cause, status }: Saved) {
+        if is_terminal(&self.status) {
+            return;
+        }
+        if let Some(cause) = cause {
+            self.termination = Termination::default();
+            self.termination.request(&cause);
+        }
+        if let Some(status) = status {
+            self.status = status;
         }
     }
 
@@ -150,6 +175,7 @@ impl Worker {
         let uid = self.pod.uid().to_owned();
         let stop = self.ctx.stop.clone();
         self.ctx.metrics.add_pod(&uid);
+        self.stops.marks = Arc::new(Marks::read(self.ctx.pod_dir(&uid)).await);
         // Containers keep running when the kubelet stops.
         let _ = stop.run_until_cancelled(self.sync_loop()).await;
         if stop.is_cancelled() {
@@ -161,14 +187,13 @@ impl Worker {
         self.ctx.admission.release(&uid);
         self.ctx.users.release(&uid);
         self.ctx.metrics.remove_pod(&uid);
-        // This comes last, because a static pod whose manifest reappears is restarted with the same UID.
-        self.ctx.workers.close(&uid);
-        if let Some(reporter) = self.reporter.take() {
-            if self.pod.is_deleting() && !self.termination.is_gone() {
-                reporter.delete();
-            }
-            reporter.finish(&stop).await;
+
+        if stop.run_until_cancelled(self.delete_object()).await.is_none() {
+            return;
         }
+        results::remove(&self.ctx, &uid).await;
+        // This comes last, because an update of the pod then starts another worker, and so does a static pod's manifest.
+        self.ctx.workers.close(&uid);
     }
 
     async fn sync_loop(&mut self) {
@@ -192,7 +217,7 @@ impl Worker {
                 Ok(Next::Done) => return,
                 Ok(Next::At(_)) if self.suspension.is_some() => continue,
                 Ok(Next::At(wake)) => wake,
-                // The inbox holds the reason to terminate.
+                // The inbox or the deadline holds the reason to terminate.
                 Err(Interrupted) => continue,
             };
             tokio::select! {
@@ -233,6 +258,7 @@ impl Worker {
             needs_sync |= changed;
             if changed {
                 self.probe_set.check_unready();
+                self.ctx.csi.check_now(pod.uid());
             }
             self.desired_pod = pod;
             self.allocate_resources();
@@ -252,9 +278,8 @@ impl Worker {
             } else {
                 self.termination.record_gone();
             }
-            if let Some(reporter) = &self.reporter {
-                reporter.forget();
-            }
+            // Its name may be that of another pod by now.
+            self.reporter = None;
         }
         self.volumes_stale |= objects;
         add_new(&mut self.known_sandboxes, sandboxes);
@@ -265,7 +290,7 @@ impl Worker {
             reporter.withdraw();
         }
         self.suspension = suspend.or(self.suspension.take());
-        if let Some(cause) = evict.filter(|cause| self.termination.request(cause)) {
+        if let Some(cause) = evict.filter(|cause| !is_terminal(&self.status) && self.termination.request(cause)) {
             self.ctx.warning(&self.pod, None, &cause.reason, &cause.message);
         }
         if needs_sync {
@@ -299,17 +324,14 @@ impl Worker {
             return retry();
         }
 
-        let mut deadline = None;
         if !self.termination.has_ended() {
-            deadline = self.check_deadline();
+            self.check_deadline();
             self.publish();
-            // The first status sets the start time.
-            deadline = deadline.or_else(|| self.check_deadline());
         }
 
         loop {
             match self.next_step() {
-                Step::Run => return Ok(Next::At(earliest(self.sync_running().await?, deadline))),
+                Step::Run => return Ok(Next::At(earliest(self.sync_running().await?, self.deadline))),
                 Step::Stop => self.end().await,
                 Step::RetryAt(at) => return Ok(Next::At(Some(at))),
                 Step::FreeDisk => {
@@ -324,27 +346,23 @@ impl Worker {
     }
 
     fn next_step(&self) -> Step {
-        self.termination.next(&self.pod, &self.status, self.disk_request.is_some(), Instant::now())
+        self.termination.next(&self.pod, &self.status, self.disk_request.is_some(), now())
     }
 
-    /// Terminates the pod if its deadline has passed, and otherwise returns the deadline. Source:
-    /// `PodSpec.activeDeadlineSeconds`.
-    fn check_deadline(&mut self) -> Option<Instant> {
-        let start = self.status.start_time.as_ref()?.0;
-        let start = *self.active_since.get_or_insert_with(|| instant_of(&self.ctx.config.clock, start));
-        let seconds = self.pod.spec.as_ref()?.active_deadline_seconds?;
-        let deadline = start.checked_add(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))?;
-        if Instant::now() < deadline {
-            return Some(deadline);
+    /// Terminates the pod if it has outlasted `activeDeadlineSeconds`.
+    fn check_deadline(&mut self) {
+        let reported = self.status.start_time.as_ref();
+        let since = || reported.map_or_else(now, |start| instant_of(&self.ctx.config.clock, start.0));
+        let start = *self.active_since.get_or_insert_with(since);
+
+        let seconds = self.pod.spec.as_ref().and_then(|spec| spec.active_deadline_seconds);
+        self.deadline = seconds.and_then(|it| start.checked_add(Duration::from_secs(u64::try_from(it).unwrap_or(0))));
+        let Some(passed) = self.deadline.take_if(|deadline| *deadline <= now()) else { return };
+
+        let cause = self.with_view(|view| deadline_cause(view, &self.status, passed));
+        if let Some(cause) = cause.filter(|cause| self.termination.request(cause)) {
+            self.ctx.normal(&self.pod, None, &cause.reason, &cause.message);
         }
-        if self.termination.cause().is_none() && !self.pod.is_deleting() {
-            let message = "Pod was active on the node longer than the specified deadline";
-            self.ctx.normal(&self.pod, None, "DeadlineExceeded", message);
-            let reason = "DeadlineExceeded".to_owned();
-            let message = message.to_owned();
-            self.termination.request(&Ended { reason, message, ..Ended::default() });
-        }
-        None
     }
 
     /// Syncs a pod that should be running. Returns when to sync again if no event arrives.
@@ -358,7 +376,7 @@ impl Worker {
         if let Err(wake) = self.ensure_devices().await? {
             return Ok(earliest(Some(wake), self.volumes.refresh));
         }
-        if let Some(at) = self.retry_at.take_if(|at| *at > Instant::now()) {
+        if let Some(at) = self.retry_at.take_if(|at| *at > now()) {
             self.retry_at = Some(at);
             return Ok(earliest(Some(at), self.volumes.refresh));
         }
@@ -370,6 +388,7 @@ impl Worker {
             if plan.is_idle() && !holds {
                 break;
             }
+            let had_sandbox = self.runtime.ready_sandbox().is_some();
             let succeeded = self.execute(&plan).await?;
             self.refresh_runtime_status().await;
             if self.runtime_is_down {
@@ -379,7 +398,11 @@ impl Worker {
             self.publish();
             if self.next_step() != Step::Run || self.suspension.is_some() {
                 // The next sync stops the pod.
-                return Ok(Some(Instant::now()));
+                return Ok(Some(now()));
+            }
+            if had_sandbox && self.runtime.ready_sandbox().is_none() {
+                // That explains a failure, and a new sandbox need not wait.
+                continue;
             }
             if !succeeded {
                 self.retry_at = Some(seconds_from_now(RETRY_SECONDS));
@@ -394,41 +417,6 @@ impl Worker {
         Ok(earliest(retry, self.volumes.refresh))
     }
 
-    /// Sets up volumes, and refreshes them when their sources change. The inner error is the time to retry.
-    async fn ensure_volumes(&mut self) -> Result<Result<(), Instant>, Interrupted> {
-        let now = Instant::now();
-        let due = self.volumes.refresh.is_some_and(|refresh| refresh <= now);
-        if !self.volumes_stale && !due {
-            return Ok(Ok(()));
-        }
-        let references = coracle_plan_pods::references(&self.pod);
-        let uid = self.pod.uid().to_owned();
-        let namespace = self.pod.namespace().to_owned();
-        self.ctx.config_maps.follow(&uid, &namespace, &references.config_maps);
-        self.ctx.secrets.follow(&uid, &namespace, &references.secrets);
-        self.volumes_stale = false;
-        let ctx = self.ctx.clone();
-        let pod = self.pod.clone();
-        let downward_values = self.downward_values();
-        let (prepared, failures) = self.unless_terminating(volumes::set_up(&ctx, &pod, &downward_values)).await?;
-        if failures.is_empty() {
-            self.volume_backoff.forget("");
-            volumes::events::report_mapped(&self.ctx, &self.pod, &self.volumes, &prepared);
-            self.volumes = prepared;
-            return Ok(Ok(()));
-        }
-        volumes::events::report_failures(&self.ctx, &self.pod, &failures);
-        self.volume_backoff.raise("", now, now);
-        let wake = self.volume_backoff.hold_since_raised("", now).map_or(now, |(until, _)| until);
-        if !self.runtime.has_running() {
-            self.volumes_stale = true;
-            return Ok(Err(wake));
-        }
-        // A failed refresh does not stop running containers.
-        self.volumes.renew_partly(prepared, wake);
-        Ok(Ok(()))
-    }
-
     /// Awaits `work` unless the pod must terminate first. Probe results are still published in the meantime.
     pub(crate) async fn unless_terminating<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Interrupted> {
         tokio::pin!(work);
@@ -437,6 +425,7 @@ impl Worker {
             tokio::select! {
                 biased;
                 done = &mut work => break Ok(done),
+                () = sleep_until(self.deadline) => break Err(Interrupted),
                 () = self.inbox.woken() => {
                     woken = true;
                     if self.inbox.has_termination_request() {
@@ -464,7 +453,7 @@ impl Worker {
             resize: &self.resize,
             node: &self.ctx.node_info(),
             now: self.ctx.config.clock.now(),
-            instant: Instant::now(),
+            instant: now(),
         })
     }
 
@@ -538,6 +527,10 @@ impl Worker {
         use k8s_openapi::api::node::v1::RuntimeClass;
         let name = self.pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.clone());
         let Some(name) = name.filter(|name| !name.is_empty()) else { return Ok(String::new()) };
+        // It is immutable, so a pod that has had a sandbox needs the API no more.
+        if let Some(sandbox) = self.runtime.sandboxes.first() {
+            return Ok(sandbox.runtime_handler.clone());
+        }
         let class = coracle_client::Api::<RuntimeClass>::all(&self.ctx.client).get(&name).await?;
         Ok(class.handler)
     }
@@ -570,5 +563,5 @@ fn earliest(a: Option<Instant>, b: Option<Instant>) -> Option<Instant> {
 }
 
 fn seconds_from_now(seconds: u64) -> Instant {
-    Instant::now() + Duration::from_secs(seconds)
+    now() + Duration::from_secs(seconds)
 }

@@ -9,21 +9,18 @@ use crate::{View, is_sidecar};
 
 const READY_TO_START: &str = "PodReadyToStartContainers";
 const INITIALIZED: &str = "Initialized";
-const READY: &str = "Ready";
-const CONTAINERS_READY: &str = "ContainersReady";
+pub(crate) const READY: &str = "Ready";
+pub(crate) const CONTAINERS_READY: &str = "ContainersReady";
 const SCHEDULED: &str = "PodScheduled";
 const RESIZE_PENDING: &str = "PodResizePending";
 const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 const ALL_RESTARTING: &str = "AllContainersRestarting";
+/// Others set and reset this one too.
+pub(crate) const DISRUPTION_TARGET: &str = "DisruptionTarget";
 const BY_KUBELET: &str = "TerminationByKubelet";
 
-/// Returns whether the kubelet reports this condition type.
-#[must_use]
-pub fn is_kubelet_condition(kind: &str) -> bool {
-    is_owned(kind) || kind == "DisruptionTarget"
-}
-
-fn is_owned(kind: &str) -> bool {
+/// Returns whether the kubelet owns this condition type.
+pub(crate) fn is_owned(kind: &str) -> bool {
     matches!(
         kind,
         READY_TO_START
@@ -56,12 +53,10 @@ impl ConditionValue {
 /// Returns all conditions for a status whose container statuses and phase are set. Conditions of other owners are kept.
 pub(crate) fn conditions(view: &View<'_>, old: &PodStatus, new: &PodStatus) -> Vec<PodCondition> {
     let others = view.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
-    let foreign = others.into_iter().flatten().filter(|condition| !is_owned(&condition.type_)).cloned();
-    let mut all: Vec<PodCondition> = foreign.collect();
-    if let Some(target) = find(old.conditions.as_deref(), "DisruptionTarget") {
-        all.retain(|condition| condition.type_ != "DisruptionTarget");
-        all.push(target.clone());
-    }
+    let is_foreign = |it: &&PodCondition| !is_owned(&it.type_) && it.reason.as_deref() != Some(BY_KUBELET);
+    let mut all: Vec<PodCondition> = others.into_iter().flatten().filter(is_foreign).cloned().collect();
+    let foreign_count = all.len();
+
     let statuses: Vec<&ContainerStatus> = [&new.init_container_statuses, &new.container_statuses]
         .into_iter()
         .flat_map(|list| list.as_deref().unwrap_or_default())
@@ -90,12 +85,12 @@ pub(crate) fn conditions(view: &View<'_>, old: &PodStatus, new: &PodStatus) -> V
     if !matches!(phase, "Succeeded" | "Failed") {
         all.extend(view.resize.conditions());
     }
-    set_transition_times(&mut all, old.conditions.as_deref(), view.now);
+    set_transition_times(&mut all[foreign_count..], old.conditions.as_deref(), view.now);
     all
 }
 
 /// Returns whether any container has a `RestartAllContainers` rule (KEP-5532).
-fn could_restart_all(spec: &PodSpec) -> bool {
+pub(crate) fn could_restart_all(spec: &PodSpec) -> bool {
     let init = spec.init_containers.as_deref().unwrap_or_default();
     let rules =
         spec.containers.iter().chain(init).flat_map(|container| container.restart_policy_rules.iter().flatten());
@@ -120,7 +115,7 @@ fn restarting_all(view: &View<'_>, phase: &str) -> ConditionValue {
     }
 }
 
-fn find<'a>(conditions: Option<&'a [PodCondition]>, kind: &str) -> Option<&'a PodCondition> {
+pub(crate) fn find<'a>(conditions: Option<&'a [PodCondition]>, kind: &str) -> Option<&'a PodCondition> {
     conditions?.iter().find(|condition| condition.type_ == kind)
 }
 
@@ -234,37 +229,33 @@ fn initialized(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str, old: 
     if !incomplete.is_empty() {
         messages.push(format!("containers with incomplete status: {}", names(&incomplete)));
     }
-    let was_initialized =
-        find(old.conditions.as_deref(), INITIALIZED).is_some_and(|condition| condition.status == "True");
-    if messages.is_empty() || was_initialized {
+    if messages.is_empty() || is_initialized(old) {
         ConditionValue::met()
     } else {
         ConditionValue::unmet("ContainersNotInitialized", messages.join(", "))
     }
 }
 
+/// Returns whether `status` reports that the pod has been initialized.
+pub(crate) fn is_initialized(status: &PodStatus) -> bool {
+    find(status.conditions.as_deref(), INITIALIZED).is_some_and(|condition| condition.status == "True")
+}
+
 /// Returns the `DisruptionTarget` condition if the kubelet has set it.
 pub(crate) fn own_disruption(status: &PodStatus) -> Option<&PodCondition> {
-    let target = find(status.conditions.as_deref(), "DisruptionTarget")?;
+    let target = find(status.conditions.as_deref(), DISRUPTION_TARGET)?;
     (target.status == "True" && target.reason.as_deref() == Some(BY_KUBELET)).then_some(target)
 }
 
 /// Adds the `DisruptionTarget` condition to a pod that the kubelet terminates.
-pub(crate) fn set_disruption_target(view: &View<'_>, status: &mut PodStatus, message: &str) {
-    if find(status.conditions.as_deref(), "DisruptionTarget").is_some() {
-        return;
-    }
-    let verdict = ConditionValue { reason: BY_KUBELET, message: message.to_owned(), ..ConditionValue::met() };
-    let mut target = condition("DisruptionTarget", verdict, view.pod.metadata.generation);
-    target.last_transition_time = Some(Time(view.now));
-    merge_conditions(status, target);
-}
+pub(crate) fn set_disruption_target(view: &View<'_>, old: &PodStatus, new: &mut PodStatus, message: &str) {
+    let target = own_disruption(old).cloned().unwrap_or_else(|| {
+        let verdict = ConditionValue { reason: BY_KUBELET, message: message.to_owned(), ..ConditionValue::met() };
+        let target = condition(DISRUPTION_TARGET, verdict, view.pod.metadata.generation);
+        PodCondition { last_transition_time: Some(Time(view.now)), ..target }
+    });
 
-/// Adds or replaces one condition of a status.
-pub fn merge_conditions(status: &mut PodStatus, condition: PodCondition) {
-    let list = status.conditions.get_or_insert_default();
-    match list.iter_mut().find(|existing| existing.type_ == condition.type_) {
-        Some(existing) => *existing = condition,
-        None => list.push(condition),
-    }
+    let all = new.conditions.get_or_insert_default();
+    all.retain(|condition| condition.type_ != DISRUPTION_TARGET);
+    all.push(target);
 }

@@ -89,7 +89,7 @@ fn step(
         ContainerState::Running => plan_update(view, plan, container, status),
         ContainerState::Exited if status.exit_code == 0 && status.reason != "OOMKilled" => return Progress::Done,
         ContainerState::Exited if may_run_again(view, container, status.exit_code) => starts.push(index),
-        ContainerState::Unknown if view.restarts_on_failure() => {
+        ContainerState::Unknown if view.may_restart(container) => {
             kill_unknown(view, plan, ContainerKind::Init, container);
             starts.push(index);
         }

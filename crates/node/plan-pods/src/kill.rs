@@ -17,6 +17,8 @@ pub enum KillReason {
     StartupProbe,
     /// Its liveness probe has failed.
     LivenessProbe,
+    /// Its stop has failed, or a restart of the kubelet has cut it short.
+    Unfinished,
     /// A `RestartAllContainers` rule, which allows no grace period and no preStop hook.
     RestartAll,
 }
@@ -32,7 +34,7 @@ pub fn grace_seconds(pod: &Pod, container: Option<&Container>, reason: KillReaso
     };
     let probe_grace = |probe: &Option<Probe>| probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
     let overridden = match reason {
-        KillReason::Other => None,
+        KillReason::Other | KillReason::Unfinished => None,
         KillReason::RestartAll => Some(0),
         KillReason::StartupProbe => container.and_then(|container| probe_grace(&container.startup_probe)),
         KillReason::LivenessProbe => container.and_then(|container| probe_grace(&container.liveness_probe)),

@@ -102,6 +102,12 @@ impl Plan {
             && self.start.iter().all(|start| start.hold.is_some())
     }
 
+    /// Returns whether the pod has nothing left to run.
+    #[must_use]
+    pub fn finishes_pod(&self) -> bool {
+        self.kill_pod && self.create_sandbox.is_none()
+    }
+
     /// Returns when the earliest back-off ends.
     #[must_use]
     pub fn wake_at(&self) -> Option<Instant> {
@@ -127,12 +133,11 @@ pub(crate) fn has_changed(container: &Container, status: &ContainerStatus) -> bo
 /// Computes the next actions for a pod. Source: kubelet `computePodActions`.
 #[must_use]
 pub fn plan(view: &View<'_>) -> Plan {
-    let sandbox = SandboxAction::of(view);
-    if view.restarts_all() && sandbox == SandboxAction::Ready {
+    if view.restarts_all() {
         return plan_reset(view);
     }
     let mut plan = Plan::default();
-    if let SandboxAction::New { attempt, existed } = sandbox {
+    if let SandboxAction::New { attempt, existed } = SandboxAction::of(view) {
         plan_sandbox(view, &mut plan, attempt, existed);
         return plan;
     }
@@ -177,7 +182,7 @@ pub(crate) fn sandbox_is_ready(view: &View<'_>) -> bool {
 /// not replaced.
 pub(crate) fn has_lost_its_only_sandbox(view: &View<'_>) -> bool {
     let is_lost = matches!(SandboxAction::of(view), SandboxAction::New { existed: true, .. });
-    is_lost && !view.restarts_on_failure() && !view.runtime.containers.is_empty()
+    is_lost && !view.restarts_on_failure() && !view.restarts_all() && !view.runtime.containers.is_empty()
 }
 
 /// Plans a new sandbox, unless the pod has nothing left to run.
@@ -190,8 +195,8 @@ fn plan_sandbox(view: &View<'_>, plan: &mut Plan, attempt: u32, existed: bool) {
         plan.sandbox_changed = false;
         return;
     }
-    let runnable: Vec<&Container> =
-        view.containers().iter().filter(|container| !has_succeeded(view, container)).collect();
+    let is_runnable = |it: &&Container| view.runtime.running(&it.name).is_some() || view.wants_start(it);
+    let runnable: Vec<&Container> = view.containers().iter().filter(is_runnable).collect();
     if runnable.is_empty() && view.any_regular_created() {
         plan.kill_pod = true;
         plan.sandbox_changed = false;
@@ -216,12 +221,6 @@ fn plan_sandbox(view: &View<'_>, plan: &mut Plan, attempt: u32, existed: bool) {
 fn ids_of(view: &View<'_>, name: &str) -> Vec<String> {
     let ended = view.runtime.runs(name).filter(|container| container.state != ContainerState::Running);
     ended.map(|container| container.id.clone()).collect()
-}
-
-fn has_succeeded(view: &View<'_>, container: &Container) -> bool {
-    let policy = container.restart_policy.as_deref().or(view.spec().restart_policy.as_deref());
-    let Some(status) = view.runtime.latest(&container.name) else { return false };
-    policy == Some("OnFailure") && status.state == ContainerState::Exited && status.exit_code == 0
 }
 
 /// Plans `RestartAllContainers`: removes every container, so that the pod starts over in the same sandbox.
@@ -294,8 +293,7 @@ pub(crate) fn plan_container(view: &View<'_>, plan: &mut Plan, kind: ContainerKi
     };
 
     // The start is planned now, because the exit code alone might not lead to a restart.
-    let policy = container.restart_policy.as_deref().or(view.spec().restart_policy.as_deref());
-    let restarts = reason == KillReason::Other || policy != Some("Never");
+    let restarts = reason == KillReason::Other || view.may_restart(container);
     let ending = if restarts && kind == ContainerKind::Regular { ", will be restarted" } else { "" };
     let message = format!("{} {} {cause}{ending}", kind.title(), container.name);
     plan.kill.push(Kill { id: status.id.clone(), name: container.name.clone(), message, reason });
@@ -323,8 +321,10 @@ fn kill_cause(view: &View<'_>, container: &Container, status: &ContainerStatus) 
         Some(("failed liveness probe", KillReason::LivenessProbe))
     } else if run.has_failed(ProbeKind::Startup) {
         Some(("failed startup probe", KillReason::StartupProbe))
+    } else if needs_restart_to_resize(view, container, status) {
+        Some(("resize requires restart", KillReason::Other))
     } else {
-        needs_restart_to_resize(view, container, status).then_some(("resize requires restart", KillReason::Other))
+        run.is_stopping.then_some(("was being stopped", KillReason::Unfinished))
     }
 }
 

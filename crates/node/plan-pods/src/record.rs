@@ -1,7 +1,7 @@
 //! What the kubelet remembers of each container. The planner, the prober and the status all read this one record.
 //!
-//! A restarted kubelet rebuilds it from the pod's status ([`Records::restore`]) and from the runtime ([`Records::observe`]),
-//! so add nothing here that a decision needs and that neither of them holds.
+//! A restarted kubelet rebuilds it from the pod's status ([`Records::restore`]), from the runtime ([`Records::observe`])
+//! and from the marks of its stops, so add nothing here that a decision needs and that none of them holds.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -41,11 +41,16 @@ struct Record {
 pub(crate) struct Run {
     pub started: Option<Instant>,
     pub exited: Option<Instant>,
+    /// Its postStart hook has not succeeded yet. As upstream, a restarted kubelet takes the hook for done.
+    awaits_hook: bool,
+    /// The kubelet has begun to stop it.
+    pub is_stopping: bool,
     /// The results of its probes, after their thresholds.
     verdicts: BTreeMap<ProbeKind, bool>,
 }
 
-static UNSEEN: Run = Run { started: None, exited: None, verdicts: BTreeMap::new() };
+static UNSEEN: Run =
+    Run { started: None, exited: None, awaits_hook: false, is_stopping: false, verdicts: BTreeMap::new() };
 
 impl Records {
     /// Recovers the probe results and the reasons for waiting that were last reported.
@@ -105,6 +110,16 @@ impl Records {
         run.is_some_and(|run| run.verdicts.insert(kind, success) != Some(success))
     }
 
+    /// Records whether a run of the container with this name waits for its postStart hook.
+    pub fn set_awaits_hook(&mut self, name: &str, id: &str, awaits_hook: bool) {
+        self.run_mut(name, id).awaits_hook = awaits_hook;
+    }
+
+    /// Records that the stop of a run has begun. It is then carried through, even if its reason goes away.
+    pub fn set_stopping(&mut self, name: &str, id: &str) {
+        self.run_mut(name, id).is_stopping = true;
+    }
+
     /// Records why the container with this name could not start, or that it could.
     pub fn set_waiting(&mut self, name: &str, waiting: Option<Waiting>) {
         self.0.entry(name.to_owned()).or_default().waiting = waiting;
@@ -129,6 +144,10 @@ impl Records {
 
     pub(crate) fn run(&self, status: &ContainerStatus) -> &Run {
         self.0.get(&status.metadata.name).and_then(|record| record.runs.get(&status.id)).unwrap_or(&UNSEEN)
+    }
+
+    fn run_mut(&mut self, name: &str, id: &str) -> &mut Run {
+        self.0.entry(name.to_owned()).or_default().runs.entry(id.to_owned()).or_default()
     }
 }
 
@@ -155,9 +174,10 @@ impl Record {
 }
 
 impl Run {
-    /// Returns whether a running container's startup probe has succeeded, or it has none.
+    /// Returns whether a running container's postStart hook and startup probe have succeeded, if it has them.
     pub(crate) fn has_started(&self, container: &Container) -> bool {
-        self.verdicts.get(&ProbeKind::Startup).copied().unwrap_or(container.startup_probe.is_none())
+        let startup = self.verdicts.get(&ProbeKind::Startup).copied();
+        !self.awaits_hook && startup.unwrap_or(container.startup_probe.is_none())
     }
 
     pub(crate) fn is_ready(&self, container: &Container) -> bool {

@@ -58,6 +58,11 @@ impl View<'_> {
         }
     }
 
+    /// Returns whether a container is restarted after a failure that has no exit code for its rules.
+    pub(crate) fn may_restart(&self, container: &Container) -> bool {
+        container.restart_policy.as_deref().or(self.spec().restart_policy.as_deref()) != Some("Never")
+    }
+
     /// Returns whether the pod's restart policy is other than `Never`.
     pub(crate) fn restarts_on_failure(&self) -> bool {
         self.spec().restart_policy.as_deref() != Some("Never")

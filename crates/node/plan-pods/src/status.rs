@@ -1,10 +1,11 @@
 //! Computes the API status of a pod.
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container, EphemeralContainer, HostIP, Pod, PodIP, PodStatus};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, EphemeralContainer, HostIP, Pod, PodIP, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::container_status::{Lifecycle, statuses};
+use crate::merge::{is_terminal, keep_result};
 use crate::unfinished::mark_unfinished;
 use crate::{ContainerKind, View, conditions::conditions, phase::phase, qos::qos_class};
 
@@ -34,7 +35,7 @@ pub struct Ended {
 impl Ended {
     /// Returns the eviction, preemption or shutdown that a status reports as unfinished.
     pub(crate) fn reported_in(status: &PodStatus) -> Option<Self> {
-        let target = crate::conditions::own_disruption(status).filter(|_| !is_terminal(status.phase.as_deref()))?;
+        let target = crate::conditions::own_disruption(status).filter(|_| !is_terminal(status))?;
 
         // Releases up to 0.4.0 forgot the cause at a restart. A pod that they then ran again stays.
         let states = status.container_statuses.iter().flatten().filter_map(|each| each.state.as_ref());
@@ -54,28 +55,24 @@ impl Ended {
 }
 
 /// Computes a pod's status from the one last reported, `old`. `terminal` means that no container will start again.
-/// An eviction or a deadline in `ended` makes the pod `Failed` regardless of its containers' exit codes.
+/// An eviction or a deadline in `ended` makes the pod `Failed` regardless of its containers' exit codes, unless it had ended before.
 #[must_use]
 pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Option<&Ended>) -> PodStatus {
     let terminal = terminal || (crate::plan::has_lost_its_only_sandbox(view) && !view.runtime.has_running());
-    let api = view.pod.status.clone().unwrap_or_default();
+    let api = view.pod.status.as_ref();
     let mut new = PodStatus {
         qos_class: Some(qos_class(view.pod).as_str().to_owned()),
         observed_generation: view.pod.metadata.generation,
-        start_time: old.start_time.clone().or(api.start_time).or(Some(Time(view.now))),
-        nominated_node_name: api.nominated_node_name,
-        resource_claim_statuses: api.resource_claim_statuses,
-        extended_resource_claim_status: api.extended_resource_claim_status,
-        node_allocatable_resource_claim_statuses: api.node_allocatable_resource_claim_statuses,
+        start_time: old.start_time.clone().or_else(|| api?.start_time.clone()).or(Some(Time(view.now))),
         ..PodStatus::default()
     };
     set_containers(view, old, terminal, &mut new);
     if terminal {
-        mark_unfinished(view.spec(), &mut new);
+        mark_unfinished(view, old, &mut new);
     }
     set_phase(view, old, terminal, &mut new);
     if let Some(ended) = ended
-        && (terminal || new.phase.as_deref() == Some("Failed"))
+        && (terminal || is_terminal(&new))
     {
         let may_succeed = [SHUTDOWN_REASON, PREEMPTION_REASON].contains(&ended.reason.as_str());
         if !may_succeed || new.phase.as_deref() != Some("Succeeded") {
@@ -84,6 +81,10 @@ pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Optio
         new.reason = Some(ended.reason.clone());
         new.message = Some(ended.message.clone()).filter(|message| !message.is_empty());
     }
+    for earlier in [Some(old), api].into_iter().flatten() {
+        keep_result(earlier, &mut new);
+    }
+
     set_addresses(view, old, &mut new);
     new.conditions = Some(conditions(view, old, &new));
     if let Some(ended) = ended.filter(|ended| ended.disrupted) {
@@ -91,7 +92,7 @@ pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Optio
             PREEMPTION_REASON => PREEMPTION_MESSAGE,
             _ => &ended.message,
         };
-        crate::conditions::set_disruption_target(view, &mut new, message);
+        crate::conditions::set_disruption_target(view, old, &mut new, message);
     }
     set_resources(view, old, &mut new);
     new
@@ -124,7 +125,7 @@ fn set_addresses(view: &View<'_>, old: &PodStatus, new: &mut PodStatus) {
     };
     if ips.is_empty() {
         // A terminated pod keeps its last addresses. Those of one that waits for a sandbox may be another pod's by now.
-        if !view.runtime.sandboxes.is_empty() || is_terminal(new.phase.as_deref()) {
+        if !view.runtime.sandboxes.is_empty() || is_terminal(new) {
             new.pod_ip.clone_from(&old.pod_ip);
             new.pod_ips.clone_from(&old.pod_ips);
         }
@@ -137,7 +138,7 @@ fn set_addresses(view: &View<'_>, old: &PodStatus, new: &mut PodStatus) {
 fn set_containers(view: &View<'_>, old: &PodStatus, terminal: bool, new: &mut PodStatus) {
     let lifecycle = if terminal {
         Lifecycle::Terminal
-    } else if view.restarts_all() || crate::conditions::is_restarting_all(old) {
+    } else if view.restarts_all() || crate::conditions::is_restarting_all(old) || was_reset(view, old) {
         Lifecycle::RestartingAll
     } else {
         Lifecycle::Active
@@ -157,13 +158,22 @@ fn set_containers(view: &View<'_>, old: &PodStatus, terminal: bool, new: &mut Po
     new.ephemeral_container_statuses = list(&ephemeral, &old.ephemeral_container_statuses, ContainerKind::Ephemeral);
 }
 
+/// Returns whether an earlier kubelet has restarted all containers without reporting it. Nothing else removes a regular
+/// container from a pod that has a sandbox, or an init container from its first sandbox.
+fn was_reset(view: &View<'_>, old: &PodStatus) -> bool {
+    let Some(sandbox) = view.runtime.sandboxes.first() else { return false };
+    let init = old.init_container_statuses.iter().flatten().filter(|_| sandbox.metadata.attempt == 0);
+    let is_removed = |status: &ContainerStatus| {
+        status.state.as_ref().is_some_and(|state| state.waiting.is_none())
+            && view.runtime.latest(&status.name).is_none()
+    };
+    crate::conditions::could_restart_all(view.spec())
+        && init.chain(old.container_statuses.iter().flatten()).any(is_removed)
+}
+
 /// Converts an ephemeral container to a `Container`, with only the fields that its status needs.
 fn as_container(container: &EphemeralContainer) -> Container {
     Container { name: container.name.clone(), image: container.image.clone(), ..Container::default() }
-}
-
-fn is_terminal(phase: Option<&str>) -> bool {
-    matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 fn set_phase(view: &View<'_>, old: &PodStatus, terminal: bool, new: &mut PodStatus) {
@@ -182,20 +192,9 @@ fn set_phase(view: &View<'_>, old: &PodStatus, terminal: bool, new: &mut PodStat
         "Pending" | "Running" if terminal && !is_static => "Failed",
         computed => computed,
     };
-    let api = view.pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    // A terminal phase is final.
-    let phase = [api, old.phase.as_deref()].into_iter().flatten().find(|phase| is_terminal(Some(phase)));
-    let phase = phase.unwrap_or(computed);
     // A terminal phase is not reported while a container is still running.
-    let reported = if is_terminal(Some(phase)) && view.runtime.has_running() && !is_terminal(old.phase.as_deref()) {
-        old.phase.as_deref().unwrap_or("Running")
-    } else {
-        phase
-    };
-    if Some(reported) == old.phase.as_deref() {
-        new.reason.clone_from(&old.reason);
-        new.message.clone_from(&old.message);
-    }
+    let is_early = matches!(computed, "Succeeded" | "Failed") && view.runtime.has_running();
+    let reported = if is_early { old.phase.as_deref().unwrap_or("Running") } else { computed };
     new.phase = Some(reported.to_owned());
 }
 

@@ -9,7 +9,7 @@ use coracle_api_types::Object as _;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use crate::eviction::EVICTED;
-use crate::{Ended, MINIMUM_GRACE_SECONDS, RuntimePod};
+use crate::{Ended, MINIMUM_GRACE_SECONDS, RuntimePod, View, is_sidecar, is_terminal, plan};
 
 /// The delay after the first failure to stop a pod. It doubles with each further one.
 const RETRY_DELAY_FIRST: Duration = Duration::from_secs(1);
@@ -203,8 +203,22 @@ pub fn grace_of(pod: &Pod, evicted: Option<i64>) -> i64 {
     given.or(spec).unwrap_or(30)
 }
 
-fn is_terminal(status: &PodStatus) -> bool {
-    matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
+/// Returns why a pod must end if it was still active at its `deadline`, which has passed. `status` is the latest
+/// computed one. Source: `PodSpec.activeDeadlineSeconds`.
+#[must_use]
+pub fn deadline_cause(view: &View<'_>, status: &PodStatus, deadline: Instant) -> Option<Ended> {
+    // The kubelet may have been stopped when the last container exited, or may still wait for the sidecars.
+    let mut workers = view.init_containers().iter().filter(|it| !is_sidecar(it)).chain(view.containers());
+    let is_in_time = workers.all(|container| {
+        let latest = view.runtime.latest(&container.name);
+        latest.is_none_or(|run| view.records.run(run).exited.is_some_and(|exit| exit < deadline))
+    });
+    if view.is_deleting() || is_terminal(status) || (is_in_time && plan(view).finishes_pod()) {
+        return None;
+    }
+
+    let message = "Pod was active on the node longer than the specified deadline".to_owned();
+    Some(Ended { reason: "DeadlineExceeded".to_owned(), message, ..Ended::default() })
 }
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{query_all, query_flag, text};
+use crate::container::container_of;
 use crate::context::Ctx;
-use crate::kill::container_of;
 
 /// The empty body of a `101 Switching Protocols` response.
 #[derive(Default)]

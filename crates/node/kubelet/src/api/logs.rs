@@ -35,14 +35,13 @@ pub(super) async fn serve(
     let parsed = parse(query).map_err(|error| (StatusCode::BAD_REQUEST, error))?;
     let found = find(ctx, namespace, pod, container, query_flag(query, "previous"))?;
     let LogFile { pod_uid: uid, container_id: id, path } = found;
-    if tokio::fs::metadata(&path).await.is_err() {
-        let message = format!(
-            "failed to try resolving symlinks in path {path:?}: lstat {}: no such file or directory",
-            path.display()
-        );
-        return Err((StatusCode::INTERNAL_SERVER_ERROR, message));
-    }
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
+    if tokio::fs::metadata(&path).await.is_err() {
+        // As upstream, this is no error, so one evicted pod does not end `kubectl logs --selector`.
+        let text = format!("unable to retrieve container logs for {}://{id}", ctx.node.runtime_name);
+        sender.try_send(text.into()).expect("an empty channel");
+        return Ok(streamed(receiver));
+    }
     let workers = ctx.workers.clone();
     let worker_uid = uid.clone();
     let ended = move || {

@@ -48,12 +48,14 @@ pub(crate) fn measure_files(ctx: &Context, pod: &Pod) -> Files {
     Files { logs: logs.collect(), volumes: volumes.collect(), other: (bytes + hosts, inodes) }
 }
 
-/// Measures what counts for `signal`, or without one what counts toward the pod's ephemeral storage limits.
+/// Measures what counts for `signal`, or without one what counts toward the pod's ephemeral storage limits. As upstream,
+/// those leave out the containers that have exited, although their files are still on the disk.
 pub(super) async fn measure(ctx: &Ctx, pod: &Arc<Pod>, runtime: &RuntimePod, signal: Option<Signal>) -> PodUsage {
     let is_disk = signal.is_none_or(Signal::is_disk);
+    let counts_exited = signal.is_some_and(Signal::is_disk);
     let mut containers = Vec::new();
     let mut is_partial = false;
-    for status in runtime.containers.iter().filter(|status| is_disk || status.state == ContainerState::Running) {
+    for status in runtime.containers.iter().filter(|status| counts_exited || status.state == ContainerState::Running) {
         match ctx.runtime.container_stats(&status.id).await {
             Ok(stats) => containers.push(stats),
             Err(coracle_cri::Error::NotFound(_)) => {}
@@ -74,6 +76,7 @@ pub(super) async fn measure(ctx: &Ctx, pod: &Arc<Pod>, runtime: &RuntimePod, sig
         let counts = |path: &Path| disks.as_ref().is_none_or(|(measured, _)| same_file_system(path, measured));
         let has_layers = disks.as_ref().is_none_or(|(_, layers)| counts(layers));
         let mut files = if is_disk { measure_files(&ctx, &pod) } else { Files::default() };
+        files.logs.retain(|name, _| counts_exited || containers.iter().any(|stats| stats.name == *name));
         if !counts(&ctx.pod_log_dir(&pod)) {
             files.logs.clear();
         }

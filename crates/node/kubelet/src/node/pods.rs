@@ -8,9 +8,9 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, Informer, ListParams};
 use coracle_cri::{ContainerState, RuntimeEvent};
-use coracle_plan_pods::MINIMUM_GRACE_SECONDS;
 use coracle_plan_pods::admission::{is_static, matches_labels};
 use coracle_plan_pods::termination::grace_of;
+use coracle_plan_pods::{MINIMUM_GRACE_SECONDS, is_terminal};
 use coracle_tasks::{Task, Watchdog, warn_limited};
 use futures::FutureExt;
 use jiff::Timestamp;
@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use crate::context::Ctx;
 use crate::execute::event_target;
 use crate::reporter::Reporter;
+use crate::results::{self, Saved};
 use crate::sandbox::{LABEL_CONTAINER_NAME, LABEL_POD_UID};
 use crate::source::Inbox;
 use crate::stop_plan::StopSpec;
@@ -75,7 +76,8 @@ pub(super) async fn run(ctx: Ctx) {
     let registry = ctx.workers.clone();
     let manifests = BTreeMap::new();
     let ending = Vec::new();
-    let mut manager = PodManager { found, workers: JoinSet::new(), manifests, ending, mirrors, watchdog, ctx };
+    let saved = BTreeMap::new();
+    let mut manager = PodManager { found, saved, workers: JoinSet::new(), manifests, ending, mirrors, watchdog, ctx };
     // Static pods run without the API server.
     if watching.is_some() {
         match stop.run_until_cancelled(static_pods.recv()).await {
@@ -122,6 +124,8 @@ pub(super) async fn run(ctx: Ctx) {
 struct PodManager {
     ctx: Ctx,
     found: BTreeMap<String, RuntimeIds>,
+    /// By UID, until the workers of the first list have started.
+    saved: BTreeMap<String, Saved>,
     /// A task returns its pod's UID if it panicked.
     workers: JoinSet<Option<String>>,
     /// Static pods by UID.
@@ -242,6 +246,7 @@ impl PodManager {
             self.terminate_orphan(uid, found);
         }
 
+        self.saved = results::load(&self.ctx, all.iter().map(|pod| pod.uid().to_owned()).collect()).await;
         let node = self.fetch_node_for(&all).await;
         for pod in all {
             self.open(pod, node.as_ref());
@@ -396,8 +401,8 @@ impl PodManager {
     fn start_worker(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>, reporter: Option<Reporter>, node: Option<&Node>) {
         let ctx = self.ctx.clone();
         let found = self.found.remove(pod.uid());
-        let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-        let is_terminal = matches!(phase, Some("Succeeded" | "Failed"));
+        let saved = self.saved.remove(pod.uid());
+        let is_terminal = pod.status.as_ref().is_some_and(is_terminal);
         let runs = found.is_some();
         let uid = pod.uid().to_owned();
         let admission = match &found {
@@ -405,7 +410,7 @@ impl PodManager {
                 ctx.admission.adopt(&pod);
                 Ok(())
             }
-            None if is_terminal || pod.is_deleting() => Ok(()),
+            None if is_terminal || saved.is_some() || pod.is_deleting() => Ok(()),
             None => ctx.admission.admit(&pod, node),
         };
         if let Some(found) = found {
@@ -414,6 +419,9 @@ impl PodManager {
             inbox.post(|updates| updates.resources_freed = true);
         }
         let mut worker = Worker::new(ctx, inbox.clone(), pod, reporter);
+        if let Some(saved) = saved {
+            worker.restore(saved);
+        }
         if let Err(rejection) = admission {
             worker.reject(rejection);
         } else if is_terminal && !runs {

@@ -132,6 +132,26 @@ impl Kubelet {
     }
 }
 
+/// The part of a kubelet that runs pods, for a simulation. It reports no Node and leaves the host's cgroups alone.
+pub struct PodsOnly(Ctx);
+
+impl PodsOnly {
+    /// Runs the node's pods until its Tokio runtime is dropped.
+    #[coracle_tasks::boxed]
+    pub async fn start(config: Config, deps: Deps) -> Result<Self> {
+        let stop = CancellationToken::new();
+        let ctx = context(config, &deps, stop.clone()).await?;
+        Task::graceful(pods::NAME, &stop, pods::run(ctx.clone())).spawn();
+        Ok(Self(ctx))
+    }
+
+    /// Ends a pod as the eviction manager does. Returns `false` if it has no worker or has released its resources.
+    pub fn evict(&self, uid: &str, cause: coracle_plan_pods::Ended) -> bool {
+        let inbox = self.0.workers.get(uid).filter(|_| self.0.admission.holds(uid));
+        inbox.map(|inbox| inbox.post(|updates| updates.evict = Some(cause))).is_some()
+    }
+}
+
 /// Changes the settings of a running kubelet.
 #[derive(Clone)]
 pub struct Updater {

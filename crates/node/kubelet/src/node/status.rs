@@ -221,11 +221,11 @@ async fn send(ctx: &Context, reported: &NodeStatus, latest: &NodeStatus) -> cora
     patch_status(ctx, patch.into()).await
 }
 
-/// Adds deletions for resources that the machine has lost, such as a huge page size. Extended resources are skipped.
+/// Adds deletions for the huge page sizes that the machine has lost. Any other resource there has another writer.
 fn without_stale_resources(old: Option<&Value>, new: &Value) -> Value {
     let mut patch = new.clone();
     for (name, _) in old.and_then(Value::as_object).into_iter().flatten() {
-        if !name.contains('/') && new.get(name).is_none() {
+        if name.starts_with("hugepages-") && new.get(name).is_none() {
             patch[name.as_str()] = Value::Null;
         }
     }
@@ -477,6 +477,13 @@ mod tests {
         assert_eq!(changes(json!({"cpu": "2", "a.b/c": "4"}), json!({"cpu": "1", "a.b/c": "4"})), None);
         let offered = changes(json!({"a.b/c": "4", "a.b/d": "1"}), json!({"a.b/d": "2", "a.b/e": "1"}));
         assert_eq!(offered, Some(json!({"allocatable": {"a.b/c": "4", "a.b/d": "1", "a.b/e": null}})));
+    }
+
+    #[test]
+    fn the_resources_of_other_writers_stay() {
+        let old = json!({"cpu": "1", "hugepages-1Gi": "0", "attachable-volumes-x": "9", "a.b/c": "4"});
+        let patch = without_stale_resources(Some(&old), &json!({"cpu": "2"}));
+        assert_eq!(patch, json!({"cpu": "2", "hugepages-1Gi": null}));
     }
 
     #[test]

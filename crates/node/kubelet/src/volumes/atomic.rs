@@ -62,6 +62,11 @@ pub(crate) fn write(dir: &Path, files: Files, set_ownership: impl FnOnce() -> Re
     Ok(true)
 }
 
+/// Returns whether [`write`] has completed in `dir`. Blocks.
+pub(crate) fn is_written(dir: &Path) -> bool {
+    dir.join(DATA).exists()
+}
+
 /// Creates a directory or a file at `relative` that updates leave in place. Other readers still see the files there.
 pub(crate) fn create_mount_point(dir: &Path, relative: &Path, is_dir: bool) -> Result<()> {
     if relative.as_os_str().as_encoded_bytes().starts_with(b"..") {

@@ -30,6 +30,7 @@ pub(super) async fn set_up(
     pod: &Pod,
     volume: &Volume,
     is_device: bool,
+    give_up: Option<std::time::Instant>,
     info: &mut VolumeInfo,
 ) -> Result<Option<PreparedVolume>> {
     let (name, readonly) = match (&volume.persistent_volume_claim, &volume.ephemeral) {
@@ -37,9 +38,9 @@ pub(super) async fn set_up(
         (None, Some(_)) => (format!("{}-{}", pod.name(), volume.name), false),
         (None, None) => return Ok(None),
     };
-    let (claim, found) = fetch(ctx, pod, volume, &name).await?;
+    let (claim, found) = super::fetch_until(give_up, fetch(ctx, pod, volume, &name)).await?;
     let bound_to = found.name().to_owned();
-    if !allows_node(&found, &ctx.admission.node()) && !is_set_up(ctx, pod, &volume.name) {
+    if !allows_node(&found, &ctx.admission.node()) && !has_sandbox(ctx, pod) {
         return Err(Error::NodeAffinity(bound_to));
     }
     let capacity = found.annotation(PROVISIONED_BY).and_then(|_| capacity_of(&found));
@@ -147,9 +148,9 @@ fn allows_node(volume: &PersistentVolume, node: &Node) -> bool {
     required.is_none_or(|selector| selector_matches(selector, node))
 }
 
-/// Returns whether the pod has the volume already. It keeps it when the node's labels change.
-fn is_set_up(ctx: &Ctx, pod: &Pod, name: &str) -> bool {
-    ctx.metrics.volumes().get(pod.uid()).is_some_and(|all| all.iter().any(|each| each.name == name && each.mounted))
+/// Returns whether an earlier kubelet has set the pod up. It keeps its volumes when the node's labels change.
+fn has_sandbox(ctx: &Ctx, pod: &Pod) -> bool {
+    ctx.workers.get(pod.uid()).is_some_and(|inbox| inbox.snapshot().runtime.ready_sandbox().is_some())
 }
 
 fn check_mode(volume: &str, mode: Option<&str>, is_device: bool) -> std::result::Result<(), String> {

@@ -92,6 +92,11 @@ impl Csi {
         !self.locked().volumes.is_empty()
     }
 
+    /// Has a pod's volumes checked for an expansion at once. Upstream does so at a change of the pod, which users rely on.
+    pub(crate) fn check_now(&self, uid: &str) {
+        self.publications_of(uid).iter().for_each(|publication| publication.check_now());
+    }
+
     /// Refuses volumes to pods that have none yet.
     pub(crate) fn close(&self) {
         self.locked().is_closed = true;

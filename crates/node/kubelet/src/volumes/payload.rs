@@ -15,6 +15,7 @@ use super::atomic::{File, Files};
 use super::reservation::Reservation;
 use crate::context::Context;
 use crate::fieldpath::{self, DownwardApiValues};
+use crate::tokens::Issued;
 use crate::{Error, Result};
 
 const PROJECTED: &str = "kubernetes.io~projected";
@@ -30,6 +31,8 @@ const FILE_BYTES: usize = 1 << 10;
 pub(crate) struct Round {
     /// When a projected token must next be refreshed.
     pub(crate) refresh: Option<Instant>,
+    /// Why the volume that is being built keeps a token that is due for renewal.
+    pub(crate) renewal_error: Option<Error>,
     allowance: Allowance,
     /// For the volume that is being built or written.
     reservation: Option<Reservation>,
@@ -39,7 +42,13 @@ pub(crate) struct Round {
 
 impl Round {
     pub(crate) fn new() -> Self {
-        Self { refresh: None, allowance: Allowance::new(POD_BYTES_MAX), reservation: None, volume: String::new() }
+        Self {
+            refresh: None,
+            renewal_error: None,
+            allowance: Allowance::new(POD_BYTES_MAX),
+            reservation: None,
+            volume: String::new(),
+        }
     }
 
     fn charge(&mut self, bytes: usize) -> Result<()> {
@@ -51,11 +60,20 @@ impl Round {
 }
 
 pub(crate) struct Payload {
-    /// The directory name of the volume plugin.
-    pub(crate) plugin: &'static str,
     pub(crate) files: Files,
     /// The files must not be written to disk.
     pub(crate) in_memory: bool,
+}
+
+/// Returns the directory name of the volume's plugin, or `None` if the volume is of another type.
+pub(crate) fn plugin_dir(volume: &Volume) -> Option<&'static str> {
+    match volume {
+        Volume { config_map: Some(_), .. } => Some("kubernetes.io~configmap"),
+        Volume { secret: Some(_), .. } => Some("kubernetes.io~secret"),
+        Volume { downward_api: Some(_), .. } => Some("kubernetes.io~downward-api"),
+        Volume { projected: Some(_), .. } => Some(PROJECTED),
+        _ => None,
+    }
 }
 
 /// Returns the current content of a volume, or `None` if it is of another type.
@@ -88,22 +106,22 @@ async fn build(
     if let Some(source) = &volume.config_map {
         let mode = source.default_mode.unwrap_or(MODE_DEFAULT);
         let files = config_map(ctx, pod, &source.name, source.items.as_deref(), source.optional, mode, round).await?;
-        return Ok(Some(Payload { plugin: "kubernetes.io~configmap", files, in_memory: false }));
+        return Ok(Some(Payload { files, in_memory: false }));
     }
     if let Some(source) = &volume.secret {
         let mode = source.default_mode.unwrap_or(MODE_DEFAULT);
         let name = source.secret_name.as_deref().unwrap_or_default();
         let files = secret(ctx, pod, name, source.items.as_deref(), source.optional, mode, round).await?;
-        return Ok(Some(Payload { plugin: "kubernetes.io~secret", files, in_memory: true }));
+        return Ok(Some(Payload { files, in_memory: true }));
     }
     if let Some(source) = &volume.downward_api {
         let mode = source.default_mode.unwrap_or(MODE_DEFAULT);
         let files = downward(pod, source.items.as_deref(), downward_values, mode, round)?;
-        return Ok(Some(Payload { plugin: "kubernetes.io~downward-api", files, in_memory: true }));
+        return Ok(Some(Payload { files, in_memory: true }));
     }
     if let Some(source) = &volume.projected {
         let files = projected(ctx, pod, source, downward_values, round).await?;
-        return Ok(Some(Payload { plugin: PROJECTED, files, in_memory: true }));
+        return Ok(Some(Payload { files, in_memory: true }));
     }
     Ok(None)
 }
@@ -172,7 +190,8 @@ async fn token(
 ) -> Result<Files> {
     let seconds = source.expiration_seconds.unwrap_or(TOKEN_SECONDS_DEFAULT);
     let audience = source.audience.as_deref().unwrap_or_default();
-    let (text, renew) = ctx.tokens.get(pod, audience, seconds).await?;
+    let Issued { text, renew, renewal_error } = ctx.tokens.get(pod, audience, seconds).await?;
+    round.renewal_error = renewal_error.or(round.renewal_error.take());
     round.refresh = Some(round.refresh.map_or(renew, |earlier| earlier.min(renew)));
     Ok([(source.path.clone(), credential_file(pod, text, mode, round)?)].into())
 }

@@ -14,14 +14,7 @@ pub(crate) fn prepare(volume: &Path, sub_path: &str, target: &Path) -> Result<Pa
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&found));
     let is_directory = std::fs::metadata(&path).context(|| format!("stat {sub_path}"))?.is_dir();
     coracle_host::mount::umount_tree(target)?;
-    if let Some(parent) = target.parent() {
-        std::fs::create_dir_all(parent).context(|| format!("create {}", parent.display()))?;
-    }
-    if is_directory {
-        std::fs::create_dir_all(target).context(|| format!("create {}", target.display()))?;
-    } else if !target.exists() {
-        std::fs::File::create_new(target).context(|| format!("create {}", target.display()))?;
-    }
+    create_target(target, is_directory).context(|| format!("create {}", target.display()))?;
     // Not recursive, as upstream.
     let tree = coracle_host::mount::clone_tree_of(&found, false)?;
     coracle_host::mount::attach_at(&tree, target)?;
@@ -35,6 +28,17 @@ pub(crate) fn detach(target: &Path) -> Result<()> {
     coracle_host::mount::umount_detach(target)?;
     super::empty_dir::mount_memory(target, 0, 0o755)?;
     Ok(coracle_host::fs::copy_tree(&source, target)?)
+}
+
+/// Creates the mount point. That of an earlier run is of the other kind if, for example, a missing key has been added.
+fn create_target(target: &Path, is_directory: bool) -> std::io::Result<()> {
+    match target.symlink_metadata() {
+        Ok(found) if found.is_dir() == is_directory => return Ok(()),
+        Ok(_) if is_directory => std::fs::remove_file(target)?,
+        Ok(_) => std::fs::remove_dir(target)?,
+        Err(_) => target.parent().map_or(Ok(()), std::fs::create_dir_all)?,
+    }
+    if is_directory { std::fs::create_dir(target) } else { std::fs::File::create_new(target).map(drop) }
 }
 
 /// Opens or creates the subPath, resolving symlinks on the host. If one leads outside the volume, this fails and
@@ -76,6 +80,16 @@ pub(crate) fn check(sub_path: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_mount_point_follows_the_kind_of_the_sub_path() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let target = dir.path().join("volume/0");
+        for is_directory in [true, true, false, false, true] {
+            create_target(&target, is_directory).expect("create");
+            assert_eq!([target.is_dir(), target.is_file()], [is_directory, !is_directory]);
+        }
+    }
 
     #[test]
     fn symlinks_cannot_escape_the_volume() {

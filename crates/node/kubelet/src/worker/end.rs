@@ -1,17 +1,18 @@
 //! Executes the steps of a pod's termination, which `plan-pods` decides.
 
-use std::future::Future;
 use std::time::Instant;
 
 use coracle_api_types::Object as _;
+use coracle_plan_pods::admission::is_static;
+use coracle_plan_pods::is_terminal;
 use coracle_plan_pods::termination::Step;
-use coracle_plan_pods::{KillReason, grace_seconds};
-use tokio::sync::watch;
 
 use super::{Worker, is_down};
-use crate::clock::sleep_until;
+use crate::clock::{now, sleep_until};
+use crate::results::{self, Saved};
 use crate::shutdown::Suspension;
-use crate::{kill, volumes};
+use crate::stop::deadline_in;
+use crate::volumes;
 
 /// The times of a pod's stop, which can take several attempts.
 #[derive(Debug, Clone, Copy)]
@@ -24,9 +25,10 @@ pub(super) struct StopTimes {
 impl Worker {
     /// Makes one attempt to stop the pod, and releases its devices and volumes if it has then ended.
     pub(super) async fn end(&mut self) {
+        self.save_result().await;
         let stopped = self.stop_gracefully().await;
         self.refresh_runtime_status().await;
-        self.termination.record_stop(stopped.is_ok() && !self.runtime_is_down, &self.runtime, Instant::now());
+        self.termination.record_stop(stopped.is_ok() && !self.runtime_is_down, &self.runtime, now());
 
         if !self.termination.has_ended() {
             // A runtime that was down may not have sent the stop signal, so the grace period starts again.
@@ -34,8 +36,8 @@ impl Worker {
                 self.stop_times = None;
             }
             match stopped {
-                Err(error) => kill::report_failure(&self.ctx, &self.pod, &error),
-                Ok(()) => kill::report_failure(&self.ctx, &self.pod, &"not all containers are known to have exited"),
+                Err(error) => self.report_failed_stop(&error),
+                Ok(()) => self.report_failed_stop(&"not all containers are known to have exited"),
             }
             return self.publish();
         }
@@ -45,6 +47,7 @@ impl Worker {
         // Before the terminal phase is reported, which frees the pod's claims for other pods.
         self.release_devices().await;
         self.publish();
+        self.save_result().await;
         self.ctx.metrics.set_volumes(self.pod.uid(), Vec::new());
 
         // Before the CSI drivers, which may take any time. If this fails, it stays the next step.
@@ -62,11 +65,10 @@ impl Worker {
     pub(super) async fn suspend(&mut self, suspension: Suspension) {
         self.probe_set.clear();
         self.refresh_runtime_status().await;
-        let (_sender, deadline) = watch::channel(suspension.kill_at);
-        match self.kill(deadline).await {
-            Err(error) => kill::report_failure(&self.ctx, &self.pod, &error),
+        match self.stop_all(suspension.kill_at).await {
+            Err(error) => self.report_failed_stop(&error),
             // The pod may have containers that are not known.
-            Ok(()) if self.runtime_is_down => kill::report_failure(&self.ctx, &self.pod, &"the runtime is down"),
+            Ok(()) if self.runtime_is_down => self.report_failed_stop(&"the runtime is down"),
             Ok(()) => volumes::unpublish(&self.ctx, self.pod.uid()).await,
         }
         drop(suspension.done);
@@ -78,6 +80,8 @@ impl Worker {
         if !self.remove_local_data().await {
             return false;
         }
+        // The disk may have been too full for it.
+        self.save_result().await;
         self.refresh_runtime_status().await;
         self.inbox.publish(&self.pod, &self.status, &self.runtime);
         self.disk_request = None;
@@ -85,20 +89,43 @@ impl Worker {
         true
     }
 
-    /// Stops all containers and sandboxes without terminating the worker: before a new sandbox, or when nothing is left
-    /// to run. Returns whether that succeeded.
-    pub(crate) fn kill_all_containers(&self) -> impl Future<Output = bool> + use<> {
-        let (_, deadline) = watch::channel(kill::deadline_in(grace_seconds(&self.pod, None, KillReason::Other)));
-        let killing = self.kill(deadline);
-        let ctx = self.ctx.clone();
-        let pod = self.pod.clone();
-        async move { killing.await.inspect_err(|error| kill::report_failure(&ctx, &pod, error)).is_ok() }
+    /// Has the final status written and the pod deleted. Returns when that is done, or the pod is gone.
+    pub(super) async fn delete_object(&mut self) {
+        if self.termination.is_gone() {
+            return;
+        }
+        let Some(reporter) = self.reporter.take() else { return };
+
+        let gone = async {
+            while !self.inbox.take().gone {
+                self.inbox.woken().await;
+            }
+        };
+        tokio::select! {
+            () = reporter.delete() => {}
+            () = gone => {}
+        }
+    }
+
+    /// Saves why the pod ends, and its status once it has ended, unless no API server will ever need them.
+    async fn save_result(&mut self) {
+        let is_reported = self.desired_pod.status.as_ref().is_some_and(is_terminal);
+        if is_reported || self.termination.is_gone() || is_static(&self.pod) {
+            return;
+        }
+
+        let cause = self.termination.cause().cloned();
+        let status = self.termination.has_ended().then(|| self.status.clone());
+        let parts = usize::from(cause.is_some()) + usize::from(status.is_some());
+        if parts > self.saved_parts && results::save(&self.ctx, self.pod.uid(), Saved { cause, status }).await {
+            self.saved_parts = parts;
+        }
     }
 
     /// Stops all containers in order. In the meantime it reports status and honors a shortened grace period.
     async fn stop_gracefully(&mut self) -> coracle_cri::Result<()> {
-        let (sender, deadline) = watch::channel(self.update_kill_time());
-        let killing = self.kill(deadline);
+        let kill_at = self.update_kill_time();
+        let killing = self.stop_all(kill_at);
         tokio::pin!(killing);
         let mut is_overdue = false;
         loop {
@@ -114,10 +141,11 @@ impl Worker {
                 result = &mut killing => return result,
                 () = self.inbox.woken() => {
                     self.drain_inbox();
+                    self.save_result().await;
                     self.refresh_runtime_status().await;
                     self.publish();
                     let kill_at = self.update_kill_time();
-                    sender.send_if_modified(|at| std::mem::replace(at, kill_at) != kill_at);
+                    self.stops.shorten(kill_at);
                 }
             }
         }
@@ -125,22 +153,11 @@ impl Worker {
 
     /// Returns the end of the grace period, which can only move closer.
     fn update_kill_time(&mut self) -> tokio::time::Instant {
-        let latest = kill::deadline_in(self.termination.grace_seconds(&self.pod));
-        let times = self.stop_times.get_or_insert(StopTimes { began: Instant::now(), kill_at: latest });
+        let latest = deadline_in(self.termination.grace_seconds(&self.pod));
+        let times = self.stop_times.get_or_insert(StopTimes { began: now(), kill_at: latest });
 
         let at_shutdown = self.suspension.as_ref().map_or(latest, |suspension| suspension.kill_at);
         times.kill_at = times.kill_at.min(latest).min(at_shutdown);
         times.kill_at
-    }
-
-    fn kill(
-        &self,
-        deadline: watch::Receiver<tokio::time::Instant>,
-    ) -> impl Future<Output = coracle_cri::Result<()>> + use<> {
-        let ctx = self.ctx.clone();
-        let pod = self.pod.clone();
-        let runtime = self.runtime.clone();
-        let pod_ip = self.pod_ip();
-        async move { kill::kill_pod(&ctx, &pod, &runtime, &pod_ip, deadline).await }
     }
 }

@@ -1,14 +1,13 @@
 //! Reads what the runtime has for a pod.
 
-use std::time::Instant;
-
-use coracle_api_types::Object as _;
 use coracle_cri::{ContainerState, ContainerStatus, Error};
 use coracle_plan_pods::{RuntimePod, should_restart};
 
 use super::{Worker, is_down};
+use crate::container::container_of;
 use crate::context::blocking;
-use crate::{kill, stop_plan, termination};
+use crate::stop::Mark;
+use crate::{clock, termination};
 
 /// The exit code of a process that SIGTERM has ended.
 const TERMINATED: i32 = 143;
@@ -23,7 +22,8 @@ impl Worker {
         self.known_sandboxes.retain(|id| !gone.contains(id));
         self.known_containers.retain(|id| !gone.contains(id));
         self.runtime = found;
-        self.records.observe(&self.runtime, self.ctx.config.clock.now(), Instant::now());
+        self.records.observe(&self.runtime, self.ctx.config.clock.now(), clock::now());
+        self.observe_stops().await;
         self.remove_dead_containers().await;
 
         if self.log_links.is_outdated(&self.runtime.containers) {
@@ -91,20 +91,16 @@ impl Worker {
         if status.exit_code == 0 && self.is_unfinished(&status).await {
             status.exit_code = TERMINATED;
             status.reason = "Interrupted".to_owned();
-            status.message = "The container exited with 0 when its node was stopped".to_owned();
+            status.message = "The container exited with 0 when its node or its sandbox was stopped".to_owned();
         }
         Ok(status)
     }
 
-    /// Returns whether a container would count as completed, although a stop of the node has interrupted it.
+    /// Returns whether a container would count as completed, although a stop of the node or the sandbox has interrupted it.
     async fn is_unfinished(&self, status: &ContainerStatus) -> bool {
         let Some(spec) = &self.pod.spec else { return false };
-        let container = kill::container_of(&self.pod, &status.metadata.name);
-        if should_restart(&container, spec.restart_policy.as_deref(), 0) {
-            return false;
-        }
-
-        let file = stop_plan::interruption_file(&self.ctx.pod_dir(self.pod.uid()), &status.id);
-        blocking(move || file.exists()).await
+        let container = container_of(&self.pod, &status.metadata.name);
+        !should_restart(&container, spec.restart_policy.as_deref(), 0)
+            && self.stops.marks.find(Mark::Interrupted, &status.id).await
     }
 }

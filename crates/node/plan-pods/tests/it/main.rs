@@ -433,6 +433,18 @@ fn restart_rule_restarts_all_containers() {
 }
 
 #[test]
+fn a_restart_rule_also_applies_to_an_exit_with_the_sandbox() {
+    let spec = r#"{"restartPolicy":"Never","containers":[{"name":"a","restartPolicy":"Never","restartPolicyRules":
+        [{"action":"RestartAllContainers","exitCodes":{"operator":"NotIn","values":[0]}}]}]}"#;
+    let mut sim = Simulation::new(spec);
+    sim.sync();
+    sim.exit("a", 137);
+    sim.runtime.sandboxes[0].state = coracle_cri::SandboxState::NotReady;
+    sim.sync();
+    assert!(sim.runtime.has_running() && sim.status.phase.as_deref() == Some("Running"), "{}", sim.log);
+}
+
+#[test]
 fn restart_all_gives_every_container_a_last_state() {
     let spec = r#"{"restartPolicy":"Never","initContainers":[{"name":"i"},{"name":"s","restartPolicy":"Always"}],
         "containers":[{"name":"a","restartPolicy":"Never","restartPolicyRules":

@@ -40,11 +40,6 @@ enum Step {
     Follow(Quantity),
 }
 
-/// Returns whether a PVC waits for the node.
-pub(super) fn is_pending(claim: &PersistentVolumeClaim) -> bool {
-    next_step(claim, None) != Step::Nothing
-}
-
 impl Expander {
     /// Returns whether the volume was expanded. A failure becomes an event, and the pod keeps the old size.
     pub(super) async fn run(

@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::driver::{self, Driver};
-use super::expansion::{self, Expander};
+use super::expansion::Expander;
 use super::record::{self, Progress, Record};
 use super::staging::{self, Volume};
 use super::{RETRY, Request, attachment, remove_target};
@@ -61,9 +61,15 @@ impl Publication {
     }
 
     pub(super) fn set_request(&self, request: Request) {
-        let is_resizing = self.is_ready() && request.claim.as_ref().is_some_and(expansion::is_pending);
         let previous = self.request.lock().unwrap_or_else(PoisonError::into_inner).replace(Arc::new(request));
-        if previous.is_none() || is_resizing {
+        if previous.is_none() {
+            self.requested.notify_one();
+        }
+    }
+
+    /// Ends the wait for the next check. The delay after a failed mount stays.
+    pub(super) fn check_now(&self) {
+        if self.is_ready() {
             self.requested.notify_one();
         }
     }
