@@ -87,3 +87,22 @@ async fn a_pod_without_cluster_dns_gets_an_event() {
     node.create_pod(json!({"containers": [container("app")]})).await;
     node.wait_for_event("MissingClusterDNS").await;
 }
+
+#[tokio::test]
+async fn restarts_of_all_containers_leave_only_the_previous_log() {
+    let node = TestNode::start().await;
+    let rule = json!({"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}});
+    let app = json!({"name": "app", "image": "a", "restartPolicy": "Never", "restartPolicyRules": [rule]});
+    node.create_pod(json!({"containers": [app]})).await;
+
+    let mut logs = Vec::new();
+    for _ in 0..3 {
+        let id = node.wait_running("app").await;
+        let log = std::path::PathBuf::from(&node.runtime.state().containers[&id].log_path);
+        std::fs::write(&log, "").expect("the log");
+        logs.push(log);
+        node.runtime.exit(&id, 42);
+    }
+    node.wait_running("app").await;
+    assert_eq!(Vec::from_iter(logs.iter().map(|log| log.exists())), [false, false, true]);
+}

@@ -10,6 +10,7 @@ mod restarts;
 mod runtime;
 mod settings;
 mod shutdown;
+mod simulation;
 mod static_pods;
 mod termination;
 mod volumes;

@@ -96,3 +96,23 @@ async fn collects_images_at_their_maximum_age_and_dead_containers_beyond_the_lim
     .await;
     node.wait_for_status("/containerStatuses/0/lastState/terminated/exitCode", json!(7)).await;
 }
+
+#[tokio::test]
+async fn only_running_containers_count_toward_a_storage_limit() {
+    let node = TestNode::start().await;
+    let limited =
+        |name: &str| json!({"name": name, "image": "a", "resources": {"limits": {"ephemeral-storage": "10Mi"}}});
+    node.create_pod(json!({"initContainers": [limited("init")], "containers": [limited("app")]})).await;
+    node.runtime.exit(&node.wait_running("init").await, 0);
+    node.runtime.exit(&node.wait_running("app").await, 1);
+    node.wait_for_status(crate::RESTARTS, json!(1)).await;
+    node.runtime.state().written.extend([("init", 6 << 20), ("app", 6 << 20), ("witness", 11 << 20)]);
+
+    // The check that evicts this pod has measured the other one too.
+    node.create_named_pod("witness", json!({"containers": [limited("witness")]})).await;
+    node.wait_until(&format!("{PODS}/witness"), "the eviction", |pod| pod["status"]["reason"] == "Evicted").await;
+    assert!(node.runtime.running("app").is_some());
+
+    let log = node.get_from_kubelet("/containerLogs/default/witness/witness").await;
+    assert!(log.starts_with("unable to retrieve container logs for fake://"), "{log}");
+}

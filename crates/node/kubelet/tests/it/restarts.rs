@@ -86,3 +86,22 @@ async fn the_files_of_a_pod_whose_removal_was_interrupted_are_removed_at_the_sta
     node.wait_until(POD, "the directory's removal", |_| !pods.join("gone").exists()).await;
     assert!(running.join("kept").exists());
 }
+
+#[tokio::test]
+async fn a_deadline_fails_only_the_pod_that_was_still_active_then() {
+    for (is_in_time, phase) in [(true, "Succeeded"), (false, "Failed")] {
+        let mut node = TestNode::start().await;
+        let spec = json!({"containers": [container("app")], "restartPolicy": "Never", "activeDeadlineSeconds": 600});
+        node.create_pod(spec).await;
+        node.wait_for_status(READY, json!(true)).await;
+        let id = node.wait_running("app").await;
+
+        node.stop_kubelet().await;
+        let seconds_before_exit = if is_in_time { 0 } else { 700 };
+        node.runtime.clock.jump(jiff::SignedDuration::from_secs(seconds_before_exit));
+        node.runtime.exit(&id, 0);
+        node.runtime.clock.jump(jiff::SignedDuration::from_secs(700 - seconds_before_exit));
+        node.start_kubelet().await;
+        node.wait_for_status("/phase", json!(phase)).await;
+    }
+}

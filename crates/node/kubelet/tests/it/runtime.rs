@@ -1,7 +1,7 @@
 //! A runtime that keeps sandboxes, containers and images in memory. Tests end its containers and make its calls fail.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -21,6 +21,20 @@ pub struct FakeRuntime {
     pub clock: Clock,
     state: Mutex<State>,
     events: broadcast::Sender<RuntimeEvent>,
+    processes: Option<Arc<dyn Processes>>,
+}
+
+/// What runs in the containers. Without it, calls take no time, and a container exits with 0 at its stop signal.
+#[async_trait]
+pub trait Processes: Send + Sync {
+    /// Takes as long as a call for this pod does.
+    async fn delay(&self, pod_uid: &str);
+    fn started(&self, container: &ContainerStatus);
+    fn exited(&self, id: &str, code: i32);
+    /// Returns the exit code once the container has ended, by its stop signal or after `timeout`.
+    async fn stop(&self, id: &str, timeout: Duration) -> i32;
+    /// Returns the exit code of the command.
+    async fn exec(&self, id: &str, command: &[String]) -> i32;
 }
 
 #[derive(Default)]
@@ -65,7 +79,23 @@ fn unimplemented<T>() -> Result<T> {
 impl FakeRuntime {
     pub fn new() -> Self {
         let clock = Clock::simulated(jiff::Timestamp::now());
-        Self { clock, state: Mutex::default(), events: broadcast::Sender::new(EVENTS_MAX) }
+        Self { clock, state: Mutex::default(), events: broadcast::Sender::new(EVENTS_MAX), processes: None }
+    }
+
+    pub fn with_processes(clock: Clock, state: State, processes: Arc<dyn Processes>) -> Self {
+        Self { clock, state: Mutex::new(state), processes: Some(processes), ..Self::new() }
+    }
+
+    /// Takes as long as a call for this sandbox does, and fails if the sandbox is not ready then.
+    async fn enter(&self, sandbox_id: &str) -> Result<()> {
+        let find = || self.state().sandboxes.get(sandbox_id).map(|it| (it.metadata.uid.clone(), it.state));
+        if let Some((processes, (uid, _))) = self.processes.as_ref().zip(find()) {
+            processes.delay(&uid).await;
+        }
+        match find() {
+            Some((_, SandboxState::Ready)) => Ok(()),
+            _ => Err(Error::Internal("the sandbox is not running".to_owned())),
+        }
     }
 
     fn now(&self) -> i64 {
@@ -99,6 +129,7 @@ impl FakeRuntime {
         let container_id = id.to_owned();
         let sandbox_id = container.sandbox_id.clone();
         let pod_uid = state.sandboxes[&sandbox_id].metadata.uid.clone();
+        self.processes.iter().for_each(|processes| processes.exited(id, code));
         // No kubelet may be running.
         let _ = self.events.send(RuntimeEvent::ContainerExited { container_id, sandbox_id, pod_uid });
     }
@@ -115,6 +146,15 @@ impl FakeRuntime {
         for container in containers {
             self.exit(&container.id, KILLED);
         }
+        let _ = self.events.send(RuntimeEvent::SandboxStopped { sandbox_id: id.to_owned(), pod_uid });
+    }
+
+    /// Ends a sandbox and leaves its containers running, as the exit of containerd's pause container does.
+    pub fn lose_sandbox(&self, id: &str) {
+        let mut state = self.state();
+        let sandbox = state.sandboxes.get_mut(id).expect("a sandbox");
+        sandbox.state = SandboxState::NotReady;
+        let pod_uid = sandbox.metadata.uid.clone();
         let _ = self.events.send(RuntimeEvent::SandboxStopped { sandbox_id: id.to_owned(), pod_uid });
     }
 
@@ -138,6 +178,9 @@ impl RuntimeService for FakeRuntime {
     }
 
     async fn run_pod_sandbox(&self, config: &PodSandboxConfig, runtime_handler: &str) -> Result<String> {
+        if let Some(processes) = &self.processes {
+            processes.delay(&config.metadata.uid).await;
+        }
         let mut state = self.call("run_pod_sandbox")?;
         let id = state.next_id();
         let sandbox = PodSandboxStatus {
@@ -145,7 +188,7 @@ impl RuntimeService for FakeRuntime {
             metadata: config.metadata.clone(),
             state: SandboxState::Ready,
             created_at: self.now(),
-            ips: vec![format!("198.51.100.{}", state.last_id)],
+            ips: vec![format!("198.51.100.{}", state.last_id % 256)],
             labels: config.labels.clone(),
             annotations: config.annotations.clone(),
             runtime_handler: runtime_handler.to_owned(),
@@ -156,8 +199,8 @@ impl RuntimeService for FakeRuntime {
     }
 
     async fn stop_pod_sandbox(&self, sandbox_id: &str) -> Result<()> {
-        let state = self.call("stop_pod_sandbox")?.sandboxes.get(sandbox_id).map(|sandbox| sandbox.state);
-        if state == Some(SandboxState::Ready) {
+        drop(self.call("stop_pod_sandbox")?);
+        if self.enter(sandbox_id).await.is_ok() {
             self.kill_sandbox(sandbox_id);
         }
         Ok(())
@@ -184,6 +227,7 @@ impl RuntimeService for FakeRuntime {
         config: &ContainerConfig,
         sandbox: &PodSandboxConfig,
     ) -> Result<String> {
+        self.enter(sandbox_id).await?;
         let mut state = self.call("create_container")?;
         let id = state.next_id();
         let container = ContainerStatus {
@@ -216,9 +260,12 @@ impl RuntimeService for FakeRuntime {
     }
 
     async fn start_container(&self, container_id: &str) -> Result<()> {
+        let sandbox_id = self.state().container(container_id)?.sandbox_id.clone();
+        self.enter(&sandbox_id).await?;
         let mut state = self.state();
         let container = state.container(container_id)?;
         (container.state, container.started_at) = (ContainerState::Running, self.now());
+        self.processes.iter().for_each(|processes| processes.started(container));
         let entry = format!("start {}", container.metadata.name);
         state.history.push(entry);
         Ok(())
@@ -226,11 +273,15 @@ impl RuntimeService for FakeRuntime {
 
     async fn stop_container(&self, container_id: &str, timeout: Duration) -> Result<()> {
         self.state().stop_timeouts.push(timeout);
-        let mut state = self.call("stop_container")?;
-        let Some(name) = state.containers.get(container_id).map(|it| it.metadata.name.clone()) else { return Ok(()) };
-        state.history.push(format!("stop {name}"));
-        drop(state);
-        self.exit(container_id, 0);
+        let name = self.call("stop_container")?.containers.get(container_id).map(|it| it.metadata.name.clone());
+        let Some(name) = name else { return Ok(()) };
+        self.state().history.push(format!("stop {name}"));
+
+        let code = match &self.processes {
+            Some(processes) => processes.stop(container_id, timeout).await,
+            None => 0,
+        };
+        self.exit(container_id, code);
         Ok(())
     }
 
@@ -258,7 +309,10 @@ impl RuntimeService for FakeRuntime {
     }
 
     /// The exit code is 1 if the method is failing.
-    async fn exec_sync(&self, _: &str, _: &[String], _: Option<Duration>) -> Result<ExecSync> {
+    async fn exec_sync(&self, id: &str, command: &[String], _: Option<Duration>) -> Result<ExecSync> {
+        if let Some(processes) = &self.processes {
+            return Ok(ExecSync { exit_code: processes.exec(id, command).await, ..ExecSync::default() });
+        }
         let has_failed = self.call("exec_sync").is_err();
         self.state().failed_probes += usize::from(has_failed);
         Ok(ExecSync { exit_code: has_failed.into(), ..ExecSync::default() })

@@ -142,3 +142,25 @@ async fn a_pod_that_hangs_in_its_stop_does_not_keep_a_privileged_pod_from_its_si
 
     assert_eq!(node.runtime.state().history[2..], ["stop driver"]);
 }
+
+#[tokio::test]
+async fn work_that_the_loss_of_its_sandbox_has_interrupted_runs_again() {
+    let (node, id) = node_with_running_pod("OnFailure").await;
+    let sandbox = node.runtime.state().containers[&id].sandbox_id.clone();
+    node.runtime.lose_sandbox(&sandbox);
+    node.wait_for_status(RESTARTS, json!(1)).await;
+    assert_eq!(node.runtime.state().history, ["start app", "stop app", "start app"]);
+}
+
+#[tokio::test]
+async fn containers_keep_waiting_if_the_pod_is_stopped_during_its_init_container() {
+    let node = TestNode::start().await;
+    node.create_pod(json!({"initContainers": [container("init")], "containers": [container("app")]})).await;
+    node.wait_running("init").await;
+    node.patch(POD, &json!({"metadata": {"finalizers": ["example.test/keep"]}})).await;
+
+    node.call(Method::DELETE, POD, &json!({})).await;
+    node.wait_until(POD, "the end", |pod| pod["metadata"]["deletionGracePeriodSeconds"] == 0).await;
+    node.wait_for_status("/initContainerStatuses/0/state/terminated/exitCode", json!(0)).await;
+    node.wait_for_status(crate::WAITING, json!("PodInitializing")).await;
+}

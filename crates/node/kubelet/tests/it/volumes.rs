@@ -65,6 +65,22 @@ async fn a_running_pod_keeps_an_immutable_config_map() {
 }
 
 #[tokio::test]
+async fn a_container_restarts_with_the_files_of_a_deleted_config_map() {
+    let mut node = TestNode::start().await;
+    node.call(Method::POST, CONFIG_MAPS, &json!({"metadata": {"name": "map"}, "data": {"key": "kept"}})).await;
+    node.create_pod(mounting("app", &[json!({"name": "map", "configMap": {"name": "map"}})])).await;
+    let first = node.wait_running("app").await;
+    node.call(Method::DELETE, &format!("{CONFIG_MAPS}/map"), &json!({})).await;
+    node.wait_for_event("FailedMount").await;
+
+    node.stop_kubelet().await;
+    node.runtime.exit(&first, 1);
+    node.start_kubelet().await;
+    let file = node.runtime.host_path(&node.wait_running("app").await, "/map").join("key");
+    assert_eq!(std::fs::read_to_string(file).expect("the file"), "kept");
+}
+
+#[tokio::test]
 async fn no_pod_starts_on_a_volume_of_a_pod_that_has_left_the_api() {
     let dir = tempfile::tempdir().expect("directory");
     let claim = [json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}})];
