@@ -344,8 +344,10 @@ fn claim_name(volume: &PersistentVolume) -> &str {
 }
 
 fn plan_volume(ctx: &mut Context<'_>) -> Option<Plan> {
-    let volume = ctx.own()?;
-    Some(volumes::plan_volume(&volume, ctx.live(claim_name(&volume)).as_deref(), volumes::Duties::ALL))
+    let volume = ctx.own::<PersistentVolume>()?;
+    let uid = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_deref());
+    let claim = ctx.live::<PersistentVolumeClaim>(claim_name(&volume)).filter(|claim| Some(claim.uid()) == uid);
+    Some(volumes::plan_volume(&volume, claim.as_deref(), volumes::Duties::ALL))
 }
 
 /// A volume's handle is the name of its PV.

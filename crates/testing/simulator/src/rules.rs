@@ -109,7 +109,7 @@ const VOLUMES: &[Rule] = &[
             .as_str()
             .is_none_or(|uid| api.find_uid(uid).is_some() || phase(volume) == "Released")
     }),
-    ("PersistentVolume", "is protected until it is deleted and free", BINDING, |_, volume| {
+    ("PersistentVolume", "is protected until it is deleted and free", &["write persistentvolumes"], |_, volume| {
         let is_protected = has_finalizer(volume, "kubernetes.io/pv-protection");
         if volume.is_deleting() { !is_protected || phase(volume) == "Bound" } else { is_protected }
     }),
