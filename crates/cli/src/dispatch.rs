@@ -63,7 +63,12 @@ pub fn run(arguments: Arguments, matches: &ArgMatches, commit: &str) -> anyhow::
                 Some(options) => commands::volume_move::move_claim(options).map(|()| ExitCode::SUCCESS),
                 None => Ok(coracle_engine_cli::run(command)),
             },
-            Command::Images(command) => coracle_engine_cli::images::run(command).await,
+            Command::Images(command) => {
+                if matches!(command, coracle_engine_cli::images::Command::Pull(_)) {
+                    print_warnings();
+                }
+                coracle_engine_cli::images::run(command).await
+            }
             Command::Kubectl(arguments) => Ok(coracle_kubectl::run(arguments).await),
             Command::Insight(command) => coracle_insight::run(command).await,
             Command::History(options) => history::run(options).await.map(|()| ExitCode::SUCCESS),
@@ -76,6 +81,12 @@ pub fn run(arguments: Arguments, matches: &ArgMatches, commit: &str) -> anyhow::
         coracle_rootless::leave();
     }
     result
+}
+
+/// Shows what a node would log, such as a mirror that does not respond.
+fn print_warnings() {
+    let log = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr);
+    log.log_internal_errors(false).with_ansi(false).with_target(false).without_time().init();
 }
 
 /// In a heap that has shrunk, the kernel would fill the gaps again to make huge pages.

@@ -22,6 +22,8 @@ run master "! coracle pull --data-dir ~/data first:1" "$advice"
 run master "echo 'registry-mirror: [\"http://me:sesame@192.0.2.1:5000\"]' >>/etc/coracle/config.yaml"
 run master "! coracle pull --data-dir ~/data first:1"
 await switch "cat ~/mirror.log" "/v2/library/first/"
+run master "echo 'registry-mirror: [\"http://127.0.0.1:1\"]' >~/dead.yaml"
+run master "CORACLE_CONFIG=~/dead.yaml coracle pull --data-dir ~/data first:1 || true" "skipping the registry mirror 127.0.0.1:1"
 
 step "init takes kubeadm's flags"
 run master "! setpriv --bounding-set=-sys_admin,-net_admin coracle up" "coracle up --no-node"
