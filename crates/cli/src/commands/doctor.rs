@@ -1,6 +1,7 @@
 //! `coracle doctor`, and the preflight checks of `up`.
 
 mod neighbors;
+mod network;
 mod security;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -74,6 +75,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     }
     if !options.no_node && coracle_instance::is_root() {
         findings.extend(check_firewall().await);
+        findings.extend(network::check(&data_dir).await);
         findings.extend(neighbors::check(&data_dir).await);
     }
     if !options.no_node {

@@ -15,6 +15,7 @@ use coracle_join::tokens::{self, BootstrapToken};
 use coracle_storage::StorageOptions;
 use ipnet::IpNet;
 
+use crate::commands::up::network;
 use crate::flags::ip_families::primary;
 use crate::flags::kubernetes_version::Requested;
 use crate::flags::secret::Secret;
@@ -137,8 +138,11 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
         // The service has another $PATH.
         flags.push(format!("--etcd-binary={}", ha::find_etcd(None).await?.display()));
     }
+    // The service would say these things only in its log.
+    flags.extend(network::choose_families(&mut options.up, Some(&options.init)).await?.map(str::to_owned));
     crate::commands::service::install_cluster("init", &options.up, flags)?;
     let data_dir = options.up.data_dir()?;
+    network::warn_of_ranges(options.up.has_node(), &coracle_bootstrap::load_settings(&data_dir)?).await?;
     options.init.print_join_command(&crate::commands::token::admin_client(&data_dir)?, &data_dir).await?;
     Ok(ExitCode::SUCCESS)
 }
@@ -184,6 +188,11 @@ impl InitFlags {
         let Some(cidr) = primary(&self.pod_network_cidr) else { return Ok(None) };
         self.secondary_cluster_cidr()?;
         coracle_instance::cluster_network::first_node_cidr(cidr.parse()?).map(Some)
+    }
+
+    /// Returns whether a flag decides the IP families.
+    pub fn has_ranges(&self) -> bool {
+        self.pod_network_cidr.is_some()
     }
 
     pub fn configure_storage(&self, storage: &mut StorageOptions) {
@@ -274,7 +283,7 @@ impl InitFlags {
         Ok(())
     }
 
-    /// Replaces the secrets in a join command that are not to be printed.
+    /// Replaces the secrets in a join command that are not to be printed, and prepares it for pasting.
     fn withhold(&self, command: &str) -> String {
         let mut words: Vec<&str> = command.split(' ').collect();
         for (flag, is_withheld) in
@@ -284,7 +293,10 @@ impl InitFlags {
                 *value = "<value withheld>";
             }
         }
-        words.join(" ")
+        // The brackets of an IPv6 address are a pattern to a shell.
+        let quoted =
+            words.iter().map(|word| if word.starts_with('[') { format!("'{word}'") } else { (*word).to_owned() });
+        quoted.collect::<Vec<_>>().join(" ")
     }
 }
 

@@ -161,7 +161,9 @@ impl Options {
     async fn dry_run(&self, data_dir: &DataDir, discovery: Option<&Discovery>, is_member: bool) -> Result<ExitCode> {
         if let Some(discovery) = discovery.filter(|_| !is_member) {
             let node = self.agent.options(data_dir, None)?.node;
-            coracle_join::check_join(discovery, &self.node_name()?, &node).await?;
+            for warning in coracle_join::check_join(discovery, &self.node_name()?, &node).await? {
+                eprintln!("coracle: warning: {warning}");
+            }
         }
         if is_member {
             self.worker_config(data_dir)?.check_restart(discovery.is_some())?;
@@ -297,6 +299,8 @@ async fn install(
         }
     }
     say!("{} coracle.service. This machine is a node of the cluster and starts at boot.", installed?);
+    // The service says this only in its log.
+    crate::commands::up::network::warn_of_ranges(true, &coracle_bootstrap::load_settings(data_dir)?).await?;
     say!("Log: journalctl -u coracle");
     Ok(ExitCode::SUCCESS)
 }

@@ -5,6 +5,7 @@ mod contents;
 mod failed_init;
 mod from_backup;
 mod named;
+pub mod network;
 mod options;
 mod resolve;
 
@@ -69,17 +70,19 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
 }
 
 /// Runs `up`, or `init` in the foreground.
-pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<ExitCode> {
+pub async fn run_with(mut options: Options, init: Option<&InitFlags>) -> Result<ExitCode> {
     let started_at = rootless::started_at();
     if options.config.dry_run {
+        network::choose_families(&mut options, init).await?;
         return options.dry_run(init).await;
     }
     if !options.no_node && !coracle_instance::is_root() {
         bail!("running pods needs root: run this as root, or with --no-node for the control plane alone");
     }
     prepare_process(&options.log, !options.no_node)?;
-    // Before the signals are handled, so that Ctrl-C ends it.
-    let options = Box::pin(from_backup::restore(options, init.is_some())).await?;
+    // Before the signals are handled, so that Ctrl-C ends these two.
+    let mut options = Box::pin(from_backup::restore(options, init.is_some())).await?;
+    Box::pin(network::choose_families(&mut options, init)).await?;
     let mut signals = Signals::new()?;
 
     let kubeconfigs = options.kubeconfigs.targets()?;
@@ -210,8 +213,9 @@ async fn start(
     interrupted: impl Future<Output = ()>,
 ) -> Result<Option<(Cluster, Option<coracle_rootless::Held>)>> {
     // Held until the cluster has taken its port and networks.
-    let defaults = find_defaults(options, init, data_dir).await?;
+    let defaults = find_defaults(options, data_dir).await?;
     let mut settings = resolve_settings(options, init, data_dir, &defaults).await?;
+    network::warn_of_ranges(options.has_node(), &settings).await?;
     let listen = address(&settings.listen)?;
     let forward = rootless::forward_api(listen)?;
     coracle_bootstrap::save_settings(data_dir, &settings)?;

@@ -16,6 +16,8 @@ pub struct AgentFlags {
     #[command(flatten)]
     host_guard: crate::flags::host_guard::HostGuardFlags,
     #[command(flatten)]
+    mtu: crate::flags::overlay::MtuFlag,
+    #[command(flatten)]
     cni: crate::flags::overlay::CniFlags,
     /// Offers the built-in network to CNI add-ons such as Multus and Istio, and runs their plugins [default: true for a
     /// node that `init`, `join` or `service install` has created].
@@ -58,6 +60,7 @@ impl AgentFlags {
         let mut node = kubelet.node.options(pod_cidr)?;
         let external = self.node_external_ip.as_deref().unwrap_or_default();
         node.external_ips = super::node::external_ips(external, &node.cloud).context("--node-external-ip")?;
+        node.pod_mtu = self.mtu.pod_mtu;
         Ok(AgentOptions {
             node,
             kubelet: self.kubelet.resolve(pod_cidr)?,

@@ -20,14 +20,28 @@ pub struct DockerSocketFlags {
     #[arg(long, value_name = "CGROUP", value_parser = cgroup_parent, conflicts_with = "no_node")]
     #[arg(lifetime = Lifetime::Kept(Store::Implied("engine/cgroup-parent")))]
     docker_cgroup_parent: Option<String>,
+    /// Lets the host forward between its own links after a container outside of pods has turned IP forwarding on. It is kept
+    /// [default: false].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(conflicts_with = "no_node", lifetime = Lifetime::Kept(Store::Implied("engine/ip-forward-no-drop")))]
+    docker_ip_forward_no_drop: Option<bool>,
 }
 
 impl DockerSocketFlags {
     /// Stores the engine's defaults that are given.
     pub fn configure_engine(&self, data_dir: &coracle_bootstrap::DataDir) -> Result<()> {
-        let Some(parent) = &self.docker_cgroup_parent else { return Ok(()) };
-        let engine = coracle_engine::Engine::open(coracle_location::engine_of(data_dir, true).root())?;
-        Ok(engine.set_default_cgroup_parent(parent)?)
+        let engine = || coracle_engine::Engine::open(coracle_location::engine_of(data_dir, true).root());
+        if let Some(parent) = &self.docker_cgroup_parent {
+            engine()?.set_default_cgroup_parent(parent)?;
+        }
+        if let Some(is_allowed) = self.docker_ip_forward_no_drop {
+            // It makes its netlink requests on a runtime of its own.
+            let engine = engine()?;
+            let set =
+                coracle_tasks::spawn_thread("engine settings", move || engine.set_forwards_between_links(is_allowed));
+            set?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        }
+        Ok(())
     }
 
     /// Creates the socket, if one is wanted.

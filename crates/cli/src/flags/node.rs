@@ -39,7 +39,7 @@ pub struct NodeFlags {
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
     max_pods: Option<i32>,
     /// Address that the Node publishes, or one of each IP family. 0.0.0.0 or :: selects the family only [default: the
-    /// address on the way to the API server, or else of the default route, following changes].
+    /// address on the way to the API server, or else of the default route, for as long as it is usable].
     #[arg(long, value_name = "IP[,IP]")]
     node_ip: Option<String>,
     /// Labels to set on the Node, such as disk=ssd,topology.kubernetes.io/zone=a.
@@ -85,6 +85,7 @@ impl NodeFlags {
             max_pods: self.max_pods.map(|count| max_pods(count, pod_cidr)).transpose()?,
             ips,
             external_ips: Vec::new(),
+            pod_mtu: None,
             labels: labels(&self.node_labels).context("--node-labels")?,
             taints: taints(&self.register_with_taints).context("--register-with-taints")?,
             reserved,

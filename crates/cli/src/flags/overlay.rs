@@ -34,6 +34,13 @@ fn backend(name: &str) -> anyhow::Result<Backend> {
 }
 
 #[derive(Debug, Args)]
+pub struct MtuFlag {
+    /// MTU of this node's pods and tunnels [default: that of the node's interface, less the tunnel's overhead].
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(576..=65_000))]
+    pub pod_mtu: Option<u32>,
+}
+
+#[derive(Debug, Args)]
 pub struct CniFlags {
     /// With `--network cni`, --cni-chain or --container-runtime-endpoint, the directory whose first file configures the plugins.
     #[arg(long, value_name = "DIR", default_value_os_t = CniOptions::default().conf_dir)]

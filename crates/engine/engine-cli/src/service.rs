@@ -19,6 +19,10 @@ pub struct Service {
     /// Default for the --cgroup-parent of containers. It is kept in the data directory, and "" removes it.
     #[arg(long, value_name = "CGROUP")]
     cgroup_parent: Option<String>,
+    /// Lets the host forward between its own links after the engine has turned IP forwarding on. It is kept in the data
+    /// directory [default: false].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    ip_forward_no_drop: Option<bool>,
     /// Exits after this long without a connection; 0 for never [default: 30 with a socket from systemd, otherwise 0].
     #[arg(long, short, value_name = "SECONDS")]
     time: Option<u32>,
@@ -50,6 +54,9 @@ impl Service {
         };
         if let Some(parent) = &self.cgroup_parent {
             engine.set_default_cgroup_parent(parent)?;
+        }
+        if let Some(is_allowed) = self.ip_forward_no_drop {
+            engine.set_forwards_between_links(is_allowed)?;
         }
         eprintln!("Serving the Docker API. Use it with: export DOCKER_HOST={}", socket.docker_host());
         coracle_engine_api::serve(socket, data_dir.root(), idle_time)?;

@@ -5,6 +5,7 @@
 mod bridge;
 mod cluster_ports;
 mod dns;
+mod forwarding;
 mod lease;
 mod links;
 mod options;
@@ -227,7 +228,7 @@ impl Engine {
         let has_own_subnet = !config.subnets.is_empty();
         let mut network = Network { id, created_at: info::now_nanos(), has_own_subnet, config, ..Network::default() };
         let file = self.network_file(&network.id);
-        bridge::create(&self.names, &mut network, &others, |network| {
+        bridge::create(self, &mut network, &others, |network| {
             Ok(host_fs::replace(&file, &coracle_json::to_vec(network)?, true)?)
         })
         .inspect_err(|_| drop(host_fs::remove_all(&file)))?;
@@ -260,7 +261,7 @@ impl Engine {
     /// Returns the subnets of a network. Those of `bridge` are looked up on the host.
     pub(crate) fn subnets_of(&self, network: &Network) -> Result<Vec<Subnet>> {
         match network.config.name.as_str() {
-            DEFAULT_NETWORK => bridge::default_subnets(&self.names, &self.networks()?),
+            DEFAULT_NETWORK => bridge::default_subnets(self),
             _ => Ok(network.config.subnets.clone()),
         }
     }

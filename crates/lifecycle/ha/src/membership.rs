@@ -59,8 +59,7 @@ pub async fn enroll(data_dir: &DataDir, joining: &Joining) -> Result<()> {
     );
     coracle_network::overlay::preflight(network.overlay_config(node_name)?.backend).await?;
     let route_target = joining.advertise_address.or(discovery.server_ip().await);
-    let ips = registration::node_ips(node, &network, route_target, &[]).await?;
-    network.check_addresses(&ips)?;
+    let ips = registration::first_node_ips(node, &network, route_target).await?;
     if let Some(ip) = shared.init.virtual_ip {
         crate::check_virtual_ip(ip).await?;
     }

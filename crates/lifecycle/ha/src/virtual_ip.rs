@@ -310,7 +310,7 @@ async fn release(ip: IpAddr) {
 
 async fn interface(addresses: &FloatingAddresses, ip: IpAddr) -> Result<Interface> {
     ensure!(
-        coracle_instance::is_global_unicast(&ip) && !addresses.is_own(ip).await?,
+        coracle_instance::is_global_unicast(&ip) && !addresses.is_assigned(ip).await?,
         "--virtual-ip {ip} is this machine's own address or a reserved one: choose an unused address of the control planes' subnet"
     );
     addresses.interface_for(ip).await?.with_context(|| {

@@ -1,14 +1,20 @@
-//! Chooses the address that the Node publishes, and detects when the host's addresses change.
+//! Follows the addresses that the Node publishes, and detects when the host's network changes.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, UdpSocket};
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use coracle_host_net::{FloatingAddresses, HostNet as _, Kernel, bridges};
+use coracle_bootstrap::DataDir;
+use coracle_host_net::snapshot;
+use coracle_plan_host::Family;
+use coracle_plan_host::address::{self, Choice, History};
+use coracle_tasks::warn_limited;
 use ipnet::IpNet;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
 
 /// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV4_ROUTE`, `RTMGRP_IPV6_IFADDR` and `RTMGRP_IPV6_ROUTE`.
@@ -16,33 +22,98 @@ use tokio::io::unix::AsyncFd;
 const NETLINK_GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x100 | 0x400;
 /// An address change comes in several steps; they are handled together.
 const DEBOUNCE: Duration = Duration::from_millis(300);
-const IPV6_SUBNET_PREFIX: u8 = 64;
+const RECORD_VERSION: u32 = 1;
 
-/// Returns the addresses of `--node-ip`, or else detects one in the family of each of the cluster's `cidrs`. Only the first
-/// is required. Those in `current` are kept where they are as good a choice as any other. In its family, the route to
-/// `route_target` decides instead of the default route, which often leads through a NAT that other nodes cannot pass.
-#[coracle_tasks::boxed]
-pub async fn node_addresses(
-    flag: &[IpAddr],
-    cidrs: &[IpNet],
+/// Chooses a node's addresses, and remembers its choices.
+#[derive(Debug, Clone)]
+pub struct AddressChooser {
+    /// The addresses of `--node-ip`, which leave nothing to choose.
+    fixed: Vec<IpAddr>,
+    /// The primary one first.
+    families: Vec<Family>,
     route_target: Option<IpAddr>,
-    current: &[IpAddr],
-) -> Option<Vec<IpAddr>> {
-    let ipv4 = match flag {
-        [] => cidrs.first()?.addr().is_ipv4(),
-        [any] if any.is_unspecified() => any.is_ipv4(),
-        fixed => return Some(fixed.to_vec()),
-    };
-    let detect = |ipv4: bool| {
-        let source = route_target.filter(|target| target.is_ipv4() == ipv4).and_then(route_source);
-        let current = current.iter().copied().find(|ip| ip.is_ipv4() == ipv4);
-        detect_from(source.or_else(|| default_route_source(ipv4)), ipv4, current)
-    };
-    let mut ips = vec![detect(ipv4).await?];
-    if cidrs.len() > 1 {
-        ips.extend(detect(!ipv4).await);
+    history: History,
+    /// The contents of the file.
+    saved: Option<Record>,
+}
+
+/// The file `node/addresses.json`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    version: u32,
+    /// The choices hold only for this target.
+    route_target: Option<IpAddr>,
+    /// Each address, and the name of its link.
+    choices: Vec<(IpAddr, String)>,
+}
+
+impl AddressChooser {
+    /// Takes `--node-ip`, or else chooses an address in the family of each of the cluster's `cidrs`. The route to
+    /// `route_target` decides instead of the default route, which often leads through a NAT that other nodes cannot pass.
+    #[must_use]
+    pub fn new(flag: &[IpAddr], cidrs: &[IpNet], route_target: Option<IpAddr>) -> Self {
+        let mut families: Vec<Family> = cidrs.iter().map(|cidr| Family::of(cidr.addr())).collect();
+        let mut fixed = flag.to_vec();
+        if let [any] = *flag
+            && any.is_unspecified()
+        {
+            fixed.clear();
+            let both = if any.is_ipv4() { [Family::Ip, Family::Ip6] } else { [Family::Ip6, Family::Ip] };
+            families = both.into_iter().take(cidrs.len().max(1)).collect();
+        }
+        Self { fixed, families, route_target, history: History::default(), saved: None }
     }
-    Some(ips)
+
+    /// Continues with the choices of the node's last run. An earlier release has recorded them only in the kubelet's
+    /// serving certificate, whose addresses are `certified`.
+    #[must_use]
+    pub fn resume(mut self, data_dir: &DataDir, certified: &[IpAddr]) -> Self {
+        let record =
+            std::fs::read(path(data_dir)).ok().and_then(|bytes| coracle_json::from_slice::<Record>(&bytes).ok());
+        self.saved = record.filter(|record| record.version == RECORD_VERSION);
+
+        let first_of = |family: &Family| {
+            let ip = certified.iter().find(|ip| Family::of(**ip) == *family && crate::is_global_unicast(ip))?;
+            Some((*ip, String::new()))
+        };
+        let choices = match &self.saved {
+            _ if !self.fixed.is_empty() => Vec::new(),
+            Some(record) if record.route_target == self.route_target => record.choices.clone(),
+            Some(_) => Vec::new(),
+            None => self.families.iter().filter_map(first_of).collect(),
+        };
+        self.history = History(choices.into_iter().map(|(ip, link)| Choice { ip, link }).collect());
+        self
+    }
+
+    /// Looks at the host. Returns `None` if it has no address of the primary family.
+    #[coracle_tasks::boxed]
+    pub async fn choose(&mut self) -> Result<Option<Vec<IpAddr>>> {
+        if !self.fixed.is_empty() {
+            return Ok(Some(self.fixed.clone()));
+        }
+        Ok(address::choose(&snapshot::take().await?, &self.families, self.route_target, &mut self.history))
+    }
+
+    /// Records the choices for the next run, if they have changed. After a failure, the next call tries again.
+    pub fn save(&mut self, data_dir: &DataDir) {
+        let choices = self.history.0.iter().map(|choice| (choice.ip, choice.link.clone())).collect();
+        let record = Record { version: RECORD_VERSION, route_target: self.route_target, choices };
+        if self.saved.as_ref() == Some(&record) {
+            return;
+        }
+
+        let write = || anyhow::Ok(coracle_host::fs::replace(&path(data_dir), &coracle_json::to_vec(&record)?, true)?);
+        match coracle_tasks::blocking(write) {
+            Ok(()) => self.saved = Some(record),
+            Err(error) => warn_limited!("failed to record the node's address: {error:#}"),
+        }
+    }
+}
+
+fn path(data_dir: &DataDir) -> PathBuf {
+    data_dir.node().join("addresses.json")
 }
 
 /// Fails if the host lacks an address of `--node-ip`. Source: kubelet `validateNodeIP`.
@@ -59,70 +130,11 @@ pub fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// Returns an address of one IP family at which other hosts reach this one. `current` is kept if no other is better.
-pub async fn detect_ip(ipv4: bool, current: Option<IpAddr>) -> Option<IpAddr> {
-    detect_from(default_route_source(ipv4), ipv4, current).await
-}
-
-async fn detect_from(source: Option<IpAddr>, ipv4: bool, current: Option<IpAddr>) -> Option<IpAddr> {
-    // The virtual IP and the addresses of load balancers move to other machines.
-    let floating = FloatingAddresses::held();
-    let source = source.filter(|source| !floating.contains(source));
-    if source.is_some() && (ipv4 || source == current) {
-        return source;
-    }
-    let mut candidates = interface_addresses().await.unwrap_or_else(|error| {
-        tracing::warn!(%error, "failed to list the host's addresses");
-        Vec::new()
-    });
-    candidates.retain(|ip| ip.is_ipv4() == ipv4 && !floating.contains(ip));
-    choose(source, &candidates, current)
-}
-
-/// Prefers the source address of the route, then the current address, then any other.
-fn choose(source: Option<IpAddr>, candidates: &[IpAddr], current: Option<IpAddr>) -> Option<IpAddr> {
-    let current = current.filter(|current| candidates.contains(current));
-    let subnet = |ip| IpNet::new(ip, IPV6_SUBNET_PREFIX).ok().map(|net| net.trunc());
-    match (source, current) {
-        // With privacy extensions the source rotates daily within its subnet.
-        (Some(source @ IpAddr::V6(_)), Some(current)) if subnet(source) == subnet(current) => Some(current),
-        _ => source.or(current).or(candidates.first().copied()),
-    }
-}
-
-/// The targets are documentation addresses (RFC 5737, RFC 3849).
-fn default_route_source(ipv4: bool) -> Option<IpAddr> {
-    route_source(if ipv4 { [192, 0, 2, 1].into() } else { [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1_u16].into() })
-}
-
-/// Connecting a UDP socket sends nothing and reveals the source address.
-fn route_source(target: IpAddr) -> Option<IpAddr> {
-    let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect((target, 9)).ok()?;
-    Some(socket.local_addr().ok()?.ip()).filter(is_global_unicast)
-}
-
-/// Returns the addresses of interfaces that lead to other hosts.
-async fn interface_addresses() -> Result<Vec<IpAddr>> {
-    let kernel = Kernel::new()?;
-    let routes = kernel.routes().await?;
-    // The most specific route to an address is that of its own interface.
-    let is_external = |ip: &IpAddr| {
-        let own = routes.iter().filter(|route| route.net.contains(ip)).max_by_key(|route| route.net.prefix_len());
-        own.is_some_and(|own| !bridges::is_local(&own.device))
-    };
-    Ok(kernel.addresses().await?.into_iter().filter(is_global_unicast).filter(is_external).collect())
-}
-
-/// As Go's `IP.IsGlobalUnicast`, which includes private ranges.
-#[must_use]
-pub fn is_global_unicast(ip: &IpAddr) -> bool {
-    let is_link_scoped = match ip {
-        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local(),
-    };
-    !(is_link_scoped || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast())
+/// Returns an address of one IP family at which other hosts reach this one.
+pub async fn detect_ip(ipv4: bool) -> Result<Option<IpAddr>> {
+    let family = if ipv4 { Family::Ip } else { Family::Ip6 };
+    let chosen = address::choose(&snapshot::take().await?, &[family], None, &mut History::default());
+    Ok(chosen.map(|ips| ips[0]))
 }
 
 /// Netlink notifications about links, addresses and routes.
@@ -155,18 +167,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefers_the_default_route_then_the_current_address() {
-        let ip = |text: &str| text.parse::<IpAddr>().ok();
-        let chosen = |source, candidates: &[&str], current| {
-            let candidates: Vec<IpAddr> = candidates.iter().filter_map(|text| ip(text)).collect();
-            choose(ip(source), &candidates, ip(current)).map(|ip| ip.to_string()).unwrap_or_default()
+    fn a_node_resumes_its_record_or_else_its_certificate() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let data_dir = DataDir::new(dir.path());
+        let cidrs = ["10.244.0.0/24".parse()?];
+        let certified = ["127.0.0.1".parse()?, "192.0.2.7".parse()?, "10.244.0.1".parse()?];
+        let resumed = |flag: &[IpAddr], target| {
+            let history = AddressChooser::new(flag, &cidrs, target).resume(&data_dir, &certified).history;
+            Vec::from_iter(history.0.iter().map(|choice| format!("{} {}", choice.ip, choice.link))).join(",")
         };
-        let both = ["10.0.0.1", "10.0.1.1"];
-        assert_eq!(chosen("10.0.0.1", &both, "10.0.1.1"), "10.0.0.1");
-        assert_eq!(chosen("", &both, "10.0.1.1"), "10.0.1.1");
-        assert_eq!(chosen("", &both, "10.9.9.9"), "10.0.0.1");
-        assert_eq!(chosen("", &[], "10.0.0.1"), "");
-        assert_eq!(chosen("fd00::2", &["fd00::1", "fd00::2"], "fd00::1"), "fd00::1");
-        assert_eq!(chosen("fd01::2", &["fd00::1", "fd01::2"], "fd00::1"), "fd01::2");
+        assert_eq!(resumed(&[], None), "192.0.2.7 ");
+
+        std::fs::create_dir(data_dir.node())?;
+        std::fs::write(path(&data_dir), r#"{"version":1,"routeTarget":null,"choices":[["192.0.2.5","eth0"]]}"#)?;
+        assert_eq!(resumed(&[], None), "192.0.2.5 eth0");
+        assert_eq!(resumed(&[], Some("198.51.100.1".parse()?)), "", "another control plane");
+
+        AddressChooser::new(&["192.0.2.9".parse()?], &cidrs, None).resume(&data_dir, &certified).save(&data_dir);
+        assert_eq!(resumed(&[], None), "", "--node-ip lasts for one start");
+        Ok(())
     }
 }

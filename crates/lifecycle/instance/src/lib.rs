@@ -9,6 +9,7 @@ pub mod configs;
 pub mod dns_probe;
 mod endpoint;
 pub mod host_address;
+pub mod host_network;
 pub mod host_resources;
 pub mod iptables_hint;
 pub mod names;
@@ -22,8 +23,9 @@ mod scope;
 mod step;
 mod stop;
 
+pub use coracle_plan_host::is_global_unicast;
 pub use endpoint::Endpoint;
-pub use host_address::{is_global_unicast, is_local};
+pub use host_address::is_local;
 pub use host_resources::HostCluster;
 pub use names::{HostNames, Names, default_node_name, instance_name, is_root};
 pub use no_network::NoNetwork;

@@ -16,6 +16,8 @@ pub struct NodeOptions {
     pub ips: Vec<IpAddr>,
     /// `--node-external-ip`: what 1:1 NAT translates to the node's addresses.
     pub external_ips: Vec<IpAddr>,
+    /// `--pod-mtu`. `None`: computed from the host's links.
+    pub pod_mtu: Option<u32>,
     /// `--node-labels`.
     pub labels: BTreeMap<String, String>,
     /// Applied when the Node is first registered.

@@ -116,12 +116,16 @@ pub async fn enroll(data_dir: &DataDir, discovery: &Discovery, node_name: &str, 
     Membership::load(data_dir)?.certificates.request_client(&bootstrap).await.map(drop)
 }
 
-/// Makes the checks of [`enroll`], and changes nothing.
-pub async fn check_join(discovery: &Discovery, node_name: &str, options: &NodeOptions) -> Result<()> {
+/// Makes the checks of [`enroll`], and changes nothing. Returns the warnings that a start would give.
+pub async fn check_join(discovery: &Discovery, node_name: &str, options: &NodeOptions) -> Result<Vec<String>> {
     coracle_instance::host_address::validate_node_ips(&options.ips)?;
     let (_, bootstrap) = connect(discovery).await?;
-    let (_, ips) = check_network(&bootstrap, discovery, node_name, options).await?;
-    check_name(&bootstrap, node_name, &ips).await
+    let (network, ips) = check_network(&bootstrap, discovery, node_name, options).await?;
+    check_name(&bootstrap, node_name, &ips).await?;
+
+    let mut settings = ClusterSettings { server: Some(discovery.server.clone()), ..ClusterSettings::default() };
+    network.store_in(&mut settings);
+    coracle_instance::host_network::range_warnings(&settings).await
 }
 
 /// Returns the cluster's network and this machine's addresses, if they fit together.
@@ -133,8 +137,7 @@ async fn check_network(
 ) -> Result<(ClusterNetwork, Vec<IpAddr>)> {
     let network = fetch_network(bootstrap, discovery).await?;
     coracle_network::overlay::preflight(network.overlay_config(node_name)?.backend).await?;
-    let ips = registration::node_ips(options, &network, discovery.server_ip().await, &[]).await?;
-    network.check_addresses(&ips)?;
+    let ips = registration::first_node_ips(options, &network, discovery.server_ip().await).await?;
     Ok((network, ips))
 }
 

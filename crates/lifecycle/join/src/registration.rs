@@ -10,6 +10,7 @@ use coracle_bootstrap::ClusterSettings;
 use coracle_client::{Api, Client, ListParams, Patch, PatchParams};
 use coracle_instance::NodeOptions;
 use coracle_instance::cluster_network::{CONFIG_MAP, ClusterNetwork};
+use coracle_instance::host_address::AddressChooser;
 use coracle_instance::nodes::{AGENT_ANNOTATION, addresses_of, is_ready, pod_cidr_of};
 use coracle_json::json;
 use coracle_node_tunnel::BEHIND_NAT_ANNOTATION;
@@ -31,16 +32,23 @@ pub async fn fetch_network(client: &Client) -> Result<ClusterNetwork> {
     ClusterNetwork::from_config_map(&found.data.unwrap_or_default())
 }
 
-/// Returns the addresses that the Node publishes. `current` is kept where it is as good a choice as any other.
-pub async fn node_ips(
+/// Returns the addresses that the Node publishes.
+pub async fn node_ips(chooser: &mut AddressChooser) -> Result<Vec<IpAddr>> {
+    let chosen = chooser.choose().await?;
+    chosen.context("this machine has no address in the cluster's IP family: configure one, or pass --node-ip")
+}
+
+/// Returns the addresses of a machine that joins. Fails if they do not suit the cluster's network.
+pub async fn first_node_ips(
     options: &NodeOptions,
     network: &ClusterNetwork,
     route_target: Option<IpAddr>,
-    current: &[IpAddr],
 ) -> Result<Vec<IpAddr>> {
-    let cidrs = network.cluster_cidrs();
-    let detected = coracle_instance::host_address::node_addresses(&options.ips, &cidrs, route_target, current);
-    detected.await.context("this machine has no address in the cluster's IP family: configure one, or pass --node-ip")
+    let ips = node_ips(&mut AddressChooser::new(&options.ips, &network.cluster_cidrs(), route_target)).await?;
+    network.check_addresses(&ips)?;
+    network.check_pod_mtu(options.pod_mtu)?;
+    coracle_instance::host_network::check_mtu(network, &ips).await?;
+    Ok(ips)
 }
 
 /// Fails if an existing Node is another machine's. `own_uid` is that of the Node that this worker registered earlier.

@@ -93,13 +93,11 @@ pub async fn delete(admin: &Client, token: &str) -> Result<()> {
     }
 }
 
-/// Returns the command with which a machine joins the cluster.
+/// Returns the command with which a machine joins the cluster. It has no quotes, so that `$(...)` can run it.
 pub async fn join_command(admin: &Client, token: &BootstrapToken) -> Result<String> {
     let info = ClusterInfo::fetch(admin).await?;
     let endpoint = info.server.trim_start_matches("https://");
     let hash = coracle_pki::public_key_sha256(&info.ca_pem)?;
-    // Brackets are a pattern to the shell.
-    let endpoint = if endpoint.starts_with('[') { format!("'{endpoint}'") } else { endpoint.to_owned() };
     Ok(format!("coracle join {endpoint} --token {token} --discovery-token-ca-cert-hash sha256:{hash}"))
 }
 

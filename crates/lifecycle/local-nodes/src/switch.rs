@@ -3,7 +3,7 @@
 //! It is a second pod network whose sandboxes are the nodes, so it is masqueraded, admitted by firewalls and repaired in
 //! the same way.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,12 +16,10 @@ use coracle_instance::HostNames;
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::names::gateway_of;
 use coracle_network::{Network, OpenToPods};
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv6Net};
 
 use crate::NodeDir;
 
-/// Maximum number of clusters with local nodes on one host.
-const CLUSTERS_MAX: u8 = 40;
 /// The interface that the pod network gives a namespace.
 const INTERFACE: &str = "eth0";
 
@@ -47,8 +45,14 @@ impl Switch {
         let pods = [cluster_cidrs.clone(), coracle_instance::Names::of(settings)?.pod_cidrs()].concat();
         let pod_cidrs = [cidr].into_iter().chain(ipv6_cidr(cidr, &cluster_cidrs)).collect();
         let open_to_pods = if *open == OpenToPods::All { OpenToPods::All } else { OpenToPods::MarkedElsewhere };
-        let settings =
-            coracle_network::Config { pod_cidrs, non_masquerade_cidrs: pods, open_to_pods, ..network_config(instance) };
+        let has_run = !NodeDir::list(data_dir)?.is_empty();
+        let settings = coracle_network::Config {
+            pod_cidrs,
+            non_masquerade_cidrs: pods,
+            open_to_pods,
+            has_run,
+            ..network_config(instance)
+        };
         let host = Arc::new(Kernel::new().context("open netlink")?);
         let network = Network::start(settings, host).await.context("set up the network of the local nodes")?;
         let switch = Self { network, cidr, cluster_cidrs, gateway, netns_dir: netns_dir(instance) };
@@ -187,12 +191,10 @@ pub fn gateway(settings: &ClusterSettings) -> Option<IpAddr> {
 /// Chooses the networks of the nodes and of their pods. The pods get a range of their own, because other clusters on the
 /// host take their first node's range from the usual one.
 pub(crate) async fn choose_cidrs(data_dir: &DataDir, settings: &mut ClusterSettings) -> Result<()> {
-    let routes = Kernel::new().context("open netlink")?.routes().await?;
-    let routed: Vec<IpNet> = routes.into_iter().map(|route| route.net).collect();
-    let mut reserved = coracle_instance::reservations::peer_cidrs(data_dir);
+    let mut taken = coracle_instance::host_network::taken(data_dir).await?;
     let names = coracle_instance::Names::of(settings)?;
-    reserved.extend([names.pod_cidrs(), names.service_cidrs()].concat());
-    let [nodes, pods] = first_free(&routed, &reserved).context(
+    taken.reserve([names.pod_cidrs(), names.service_cidrs()].concat());
+    let [nodes, pods] = taken.local_node_ranges().context(
         "--nodes needs a free /24 in 10.243.0.0/16 and a free /16 from 10.200.0.0 on: choose another --pod-cidr or --service-cidr, or remove a cluster",
     )?;
     settings.local_nodes_cidr = Some(nodes.to_string());
@@ -202,27 +204,9 @@ pub(crate) async fn choose_cidrs(data_dir: &DataDir, settings: &mut ClusterSetti
     Ok(())
 }
 
-/// A wider route, such as a VPN's `10.0.0.0/8`, is no conflict; a wider CIDR of a cluster is.
-fn first_free(routed: &[IpNet], reserved: &[IpNet]) -> Option<[IpNet; 2]> {
-    let net = |second, third, prefix| IpNet::from(Ipv4Net::new_assert(Ipv4Addr::new(10, second, third, 0), prefix));
-    let is_free = |cidr: &IpNet| {
-        !routed.iter().chain(reserved).any(|net| cidr.contains(net)) && !reserved.iter().any(|net| net.contains(cidr))
-    };
-    (0..CLUSTERS_MAX).map(|index| [net(243, index, 24), net(200 + index, 0, 16)]).find(|pair| pair.iter().all(is_free))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn skips_networks_in_use() {
-        let nets = |all: &[&str]| all.iter().map(|net| net.parse().expect("CIDR")).collect::<Vec<IpNet>>();
-        let first = |routed, reserved| first_free(&nets(routed), &nets(reserved)).map(|pair| format!("{pair:?}"));
-        assert_eq!(first(&["10.0.0.0/8"], &[]).as_deref(), Some("[10.243.0.0/24, 10.200.0.0/16]"));
-        assert_eq!(first(&["10.201.7.0/24"], &["10.243.0.0/24"]).as_deref(), Some("[10.243.2.0/24, 10.202.0.0/16]"));
-        assert_eq!(first(&[], &["10.192.0.0/10"]), None);
-    }
 
     #[test]
     fn the_bridge_has_ipv6_only_if_the_cluster_has() -> Result<()> {

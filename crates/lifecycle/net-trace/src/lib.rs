@@ -125,6 +125,10 @@ pub async fn trace(client: &Client, settings: &ClusterSettings, request: &Reques
     );
     let protocol = request.protocol.name().to_uppercase();
     for (line, pod, address) in std::mem::take(&mut trace.deliveries).into_iter().rev() {
+        if let Some(detour) = tracer.find_detour(address.ip()).await? {
+            trace.overrule(line, &detour);
+            continue;
+        }
         trace.conclude(line, address, find_listener(client, &pod.to_value(), address, &protocol).await);
     }
     Ok(trace)
@@ -138,6 +142,14 @@ impl Trace {
     fn block(&mut self, text: &str) {
         self.step("Result", text);
         self.is_blocked = true;
+    }
+
+    /// Replaces the result in a line by one that blocks the connection.
+    fn overrule(&mut self, line: usize, text: &str) {
+        let later = self.lines.split_off(line + 1);
+        self.lines.pop();
+        self.block(text);
+        self.lines.extend(later);
     }
 
     /// Corrects the result in a line by what listens at its address.
@@ -190,6 +202,35 @@ impl Tracer<'_> {
         trace.step("Service", &service);
         trace.block(&blocked);
         Ok(())
+    }
+
+    /// Says where the kernel sends the source's packets to a pod, if the host's rules or routes take them from the cluster.
+    async fn find_detour(&self, to: IpAddr) -> Result<Option<String>> {
+        let Some(installed) = &self.installed else { return Ok(None) };
+        let Some(from) = pod_ips(self.source).into_iter().find(|ip| ip.is_ipv4() == to.is_ipv4()) else {
+            return Ok(None);
+        };
+        if is_host_network(self.source) {
+            return Ok(None);
+        }
+
+        let bridge = HostNames::of(&self.settings.instance).bridge;
+        let of_peer = installed.peers.iter().find(|route| route.net.contains(&to));
+        let is_local = installed.foreign.iter().any(|route| route.device == bridge && route.net.contains(&to));
+        let expected = match of_peer {
+            Some(route) => &route.device,
+            None if is_local => &bridge,
+            // A BGP router knows the way.
+            None => return Ok(None),
+        };
+
+        let node = node_of(self.source);
+        let remedy = format!("see `ip rule` and `ip route get {to} from {from} iif {bridge}`");
+        Ok(match Kernel::new()?.output_link(&bridge, from, to).await? {
+            Some(link) if link == *expected => None,
+            Some(link) => Some(format!("lost on node {node}: the host routes it to {link}, not {expected}: {remedy}")),
+            None => Some(format!("dropped on node {node} by a routing rule or route of the host: {remedy}")),
+        })
     }
 
     fn translate(&self, to: SocketAddr) -> Option<Translation> {

@@ -118,6 +118,8 @@ impl NodeHost {
             reserved_ports: host_guard::reserved_ports(&config.settings)?,
             redirectable_ports: config.options.host_guard.redirectable_ports.clone(),
             open_to_pods: host_guard::open_to_pods_of_node(&config.options, &config.data_dir),
+            mtu: config.options.node.pod_mtu,
+            has_run: config.settings.begun && !config.settings.is_joining(),
             nodes_bridge: coracle_local_nodes::Switch::bridge(&config.settings),
             ..network_config(names)
         };

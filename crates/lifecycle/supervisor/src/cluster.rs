@@ -68,13 +68,18 @@ impl Config {
         coracle_storage::check(&self.data_dir, &self.settings, &self.api.storage, self.accept_data_loss)
     }
 
-    /// Fails if this host cannot take part in the network of a cluster of several machines.
+    /// Fails if this host cannot take part in the cluster's network.
     pub(crate) async fn check_network(&self, names: &Names, addresses: &HostAddresses) -> Result<()> {
+        let network = coracle_instance::cluster_network::ClusterNetwork::of(&self.settings)?;
+        network.check_pod_mtu(self.agent.node.pod_mtu)?;
         if self.settings.init.is_none() {
             return Ok(());
         }
 
-        let network = coracle_instance::cluster_network::ClusterNetwork::of(&self.settings)?;
+        // A node that has run starts in any case, and reports the problem.
+        if self.node && !self.settings.begun {
+            coracle_instance::host_network::check_mtu(&network, &addresses.node).await?;
+        }
         let own = addresses.node.iter().copied().chain([addresses.api]).filter(|ip| *ip != names.gateway);
         network.check_addresses(&own.collect::<Vec<_>>())?;
         Ok(coracle_network::overlay::preflight(network.overlay_config(&self.settings.node_name)?.backend).await?)
@@ -202,8 +207,12 @@ impl Cluster {
     async fn start_components(mut config: Config, mut names: Names, scope: ProcessScope) -> Result<Self> {
         crate::agent::host_guard::remove_stale_redirects(&config.settings, &config.agent, &config.etcd_servers()).await;
         let switch = config.start_switch().await?;
-        let addresses = HostAddresses::detect(&config, &names, None).await;
+        let mut chooser = HostAddresses::chooser(&config, &names);
+        let addresses = HostAddresses::detect(&config, &names, &mut chooser).await?;
         config.check_network(&names, &addresses).await?;
+        if config.settings.init.is_some() && addresses.api == names.gateway {
+            tracing::warn!("this machine has no address in the cluster's IP family, so no other machine can reach it");
+        }
         let credentials = prepare_credentials(&config, &names, &addresses, jiff::Timestamp::now())?;
         // Generating the RSA key is slow, and it is only needed at the end.
         let data_dir = config.data_dir.clone();
@@ -246,6 +255,7 @@ impl Cluster {
             config: config.clone(),
             names: names.clone(),
             addresses,
+            chooser,
             credentials: credentials.clone(),
             admin: admin.clone(),
             api_port: control_plane.listen.port(),

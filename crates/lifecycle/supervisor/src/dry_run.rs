@@ -40,7 +40,8 @@ impl Config {
 
     async fn check_host_network(&self) -> Result<()> {
         let names = Names::of(&self.settings)?;
-        self.check_network(&names, &HostAddresses::detect(self, &names, None).await).await?;
+        let addresses = HostAddresses::detect(self, &names, &mut HostAddresses::chooser(self, &names)).await?;
+        self.check_network(&names, &addresses).await?;
 
         // A cluster that runs has its port itself.
         if self.data_dir.lock_holder().is_none() {

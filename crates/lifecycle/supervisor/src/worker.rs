@@ -21,10 +21,10 @@ use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_instance::cluster_network::ClusterNetwork;
-use coracle_instance::host_address::NetworkEvents;
+use coracle_instance::host_address::{AddressChooser, NetworkEvents};
 use coracle_instance::nodes::pod_cidr_of;
 use coracle_instance::reservations::Reservations;
-use coracle_instance::{HostCluster, HostNames, Names, NodeOptions, Step};
+use coracle_instance::{HostCluster, HostNames, Names, Step};
 use coracle_join::certificates::Purpose;
 use coracle_join::{Membership, api_servers, leave, registration};
 use coracle_kubelet::Updater;
@@ -111,8 +111,8 @@ impl Worker {
         crate::agent::host_guard::remove_stale_redirects(&member.settings, options, &[]).await;
         let client = member.client()?;
         let is_online = update_settings(&mut member, &client).await?;
-        let network = ClusterNetwork::of(&member.settings)?;
-        let ips = first_addresses(config, &member, &network, is_online).await?;
+        check_network(config, &member).await?;
+        let (chooser, ips) = first_addresses(config, &member, is_online).await?;
         member.settings.behind_nat = config.behind_nat.unwrap_or(member.settings.behind_nat);
         let ipv6 = ips.iter().chain(&options.node.ips).any(IpAddr::is_ipv6);
         let reservations = Reservations::acquire(data_dir, &member.settings.instance, ipv6).await?;
@@ -153,8 +153,7 @@ impl Worker {
         if member.settings.behind_nat {
             steps.push(nat::start_tunnels(&member, &client, socket, addresses.subscribe(), &scope)?);
         }
-        let target = member.settings.route_target;
-        scope.spawn("host addresses", follow_addresses(options.node.clone(), network, target, ips, addresses, kubelet));
+        scope.spawn("host addresses", follow_addresses(config.clone(), chooser, ips, addresses, kubelet));
         scope.spawn(
             "API server list",
             api_servers::follow(client.clone(), member.servers.clone(), data_dir.clone(), scope.stop.clone()),
@@ -330,9 +329,8 @@ fn start_rotation(
 
 /// Publishes the host's address whenever it changes from `current`. `addresses` gets the external ones too.
 async fn follow_addresses(
-    options: NodeOptions,
-    network: ClusterNetwork,
-    route_target: Option<IpAddr>,
+    config: WorkerConfig,
+    mut chooser: AddressChooser,
     mut current: Vec<IpAddr>,
     addresses: watch::Sender<Vec<IpAddr>>,
     kubelet: Updater,
@@ -341,41 +339,56 @@ async fn follow_addresses(
         .inspect_err(|error| tracing::warn!(%error, "failed to watch the host's addresses; polling instead"))
         .ok();
     loop {
+        chooser.save(&config.data_dir);
         let timer = tokio::time::sleep(ADDRESS_CHECK_INTERVAL);
         match &events {
             Some(events) => tokio::select! { () = events.changed() => {}, () = timer => {} },
             None => timer.await,
         }
         // While the host has no address, the last one stays.
-        let Ok(ips) = registration::node_ips(&options, &network, route_target, &current).await else { continue };
+        let Ok(ips) = registration::node_ips(&mut chooser).await else { continue };
         if ips != current {
             tracing::warn!(from = %current[0], to = %ips[0], "the host's address changed");
             kubelet.set_node_ips(&ips);
-            addresses.send_replace(options.with_external_ips(&ips));
+            addresses.send_replace(config.agent.node.with_external_ips(&ips));
             current = ips;
         }
     }
+}
+
+/// Checks the flags and the host against the cluster's network.
+async fn check_network(config: &WorkerConfig, member: &Membership) -> Result<()> {
+    ClusterNetwork::of(&member.settings)?.check_pod_mtu(config.agent.node.pod_mtu)?;
+    for warning in coracle_instance::host_network::range_warnings(&member.settings).await? {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
 }
 
 /// Returns the addresses with which the node starts. One that has run before and is offline needs none on the host.
 async fn first_addresses(
     config: &WorkerConfig,
     member: &Membership,
-    network: &ClusterNetwork,
     is_online: bool,
-) -> Result<Vec<IpAddr>> {
+) -> Result<(AddressChooser, Vec<IpAddr>)> {
+    let Membership { settings, certificates, .. } = member;
     let node = &config.agent.node;
+    let chooser = AddressChooser::new(&node.ips, &ClusterNetwork::of(settings)?.cluster_cidrs(), settings.route_target);
+    let certified = certificates.load(Purpose::Serving).map(|serving| serving.info.ip_addresses).unwrap_or_default();
+    let mut chooser = chooser.resume(&config.data_dir, &certified);
+
     let is_present = coracle_instance::host_address::validate_node_ips(&node.ips);
-    let detected = registration::node_ips(node, network, member.settings.route_target, &[]).await;
-    if is_online || !member.settings.begun {
-        return is_present.and(detected);
+    let detected = registration::node_ips(&mut chooser).await;
+    if is_online || !settings.begun {
+        return Ok((chooser, is_present.and(detected)?));
     }
 
     if is_present.is_err() {
         tracing::warn!("the host lacks an address of --node-ip: other nodes cannot reach this one until it is back");
     }
     // As on a control plane, the pods' gateway stands in until the host has an address.
-    detected.or_else(|_| Ok(vec![Names::of(&member.settings)?.gateway]))
+    let gateway = Names::of(settings)?.gateway;
+    Ok((chooser, detected.unwrap_or_else(|_| vec![gateway])))
 }
 
 /// Fails the worker if its Node gets another pod CIDR, which takes a new start.

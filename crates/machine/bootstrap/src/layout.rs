@@ -40,6 +40,7 @@ const LAYOUT: [(&str, &[&str]); 13] = [
             "containers",
             "events",
             "image",
+            "ip-forward-no-drop",
             "log",
             "names",
             "networks",
@@ -69,6 +70,7 @@ const LAYOUT: [(&str, &[&str]); 13] = [
     (
         "node",
         &[
+            "addresses.json",
             "cni",
             "container-logs",
             "host-firewall-guards",

@@ -1,4 +1,4 @@
-//! The host, as seen from the user's network namespace: its address, and connections from its network.
+//! The host, as seen from the user's network namespace: its address, its routes, and connections from its network.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::OwnedFd;
@@ -37,7 +37,21 @@ pub fn dial_from_host(host: &str, port: u16, limit: Duration) -> Option<HostDial
         return None;
     }
     let request = Request::Connect { host: host.to_owned(), port, limit };
-    Some(Box::pin(async move { call(request).await.map_err(|error| Error::new(Stage::Dial, format!("{error:#}"))) }))
+    Some(Box::pin(async move {
+        let dial = async { anyhow::Ok(TcpStream::from_std(call(request).await?.into())?) };
+        dial.await.map_err(|error| Error::new(Stage::Dial, format!("{error:#}")))
+    }))
+}
+
+/// In a user's namespaces, returns a snapshot of the real host's network. Returns `None` elsewhere, and if the keeper has
+/// ended or is of an earlier release.
+#[coracle_tasks::boxed]
+pub async fn host_snapshot() -> Option<coracle_plan_host::Host> {
+    if !crate::is_inside() {
+        return None;
+    }
+    let snapshot = async { anyhow::Ok(coracle_host_net::snapshot::take_through(call(Request::Inspect).await?).await?) };
+    snapshot.await.inspect_err(|error| tracing::warn!("failed to read the host's network: {error:#}")).ok()
 }
 
 /// Records the address of the default route, which changes when a laptop moves. Call it in the host's network.
@@ -56,7 +70,7 @@ pub(crate) async fn connect(host: &str, port: u16, limit: Duration) -> Result<Ow
     Ok(coracle_http_client::dial(host, port, limit).await?.into_std()?.into())
 }
 
-async fn call(request: Request) -> Result<TcpStream> {
+async fn call(request: Request) -> Result<OwnedFd> {
     let connection = protocol::connect(&StateDir(STATE_LINK.into()).socket())?;
     unix::send(&connection, &coracle_json::to_vec(&request)?, &[])?;
 
@@ -66,6 +80,5 @@ async fn call(request: Request) -> Result<TcpStream> {
     connection.readable().await?.retain_ready();
 
     let (_, mut descriptors) = protocol::receive(connection.get_ref())?;
-    let socket = descriptors.pop().context("the keeper has sent no connection")?;
-    Ok(TcpStream::from_std(socket.into())?)
+    descriptors.pop().context("the keeper has sent no socket")
 }

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 pub use advice::{Lack, Topic};
 pub use enter::{Reach, enter, has_namespaces, keeper_ended, lacks, leave, localhost_port, may_own};
 pub use forward::{Forward, Held, Protocol, Publisher, hold};
-pub use host::{dial_from_host, host_address, host_address_file};
+pub use host::{dial_from_host, host_address, host_address_file, host_snapshot};
 pub use keeper::run_internal_command;
 pub use relay::{Listener, Relay};
 pub use services::{admits, internal_ips, publish_services};

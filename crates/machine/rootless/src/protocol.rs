@@ -30,6 +30,8 @@ pub(crate) enum Request {
     Publish { owner: PathBuf, forwards: Vec<Forward> },
     /// Opens a TCP connection from the host's network. A keeper of release 0.3.0 refuses it.
     Connect { host: String, port: u16, limit: Duration },
+    /// Opens a netlink socket that shows the host's network. A keeper before release 0.8.0 refuses it.
+    Inspect,
     /// Ends the keeper, if nothing but this client is left.
     Leave,
 }
@@ -43,7 +45,7 @@ pub(crate) enum Response {
     },
     /// For each forward, its address on the host or why it has none.
     Bound(Vec<Result<SocketAddr, String>>),
-    /// The message carries the connection.
+    /// The message carries the socket.
     Connected,
     Staying,
     Failed(String),

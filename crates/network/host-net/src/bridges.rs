@@ -1,15 +1,13 @@
-//! Recognizes the bridges of containers and virtual machines by their names.
+//! Tells the bridges of Coracle and of other programs from the host's own links.
+
+use std::net::IpAddr;
+
+use crate::Mac;
 
 /// Of Docker, libvirt, Podman, LXC, LXD and Incus.
 const OF_OTHER_PROGRAMS: [&str; 7] = ["docker", "br-", "virbr", "podman", "lxcbr", "lxdbr", "incusbr"];
-/// Of pods, of the engine's default and user-defined networks, and of CNI plugins.
-const OF_CORACLE: [&str; 4] = ["cor", "ceng", "cnet", "cni"];
-
-/// Returns whether the link's addresses are reachable only from this host.
-#[must_use]
-pub fn is_local(link: &str) -> bool {
-    is_of_other_program(link) || OF_CORACLE.iter().any(|prefix| link.starts_with(prefix))
-}
+/// Leaves room for a suffix within the 15 bytes of an interface name.
+const TUNNEL_STEM_BYTES_MAX: usize = 11;
 
 /// Returns whether the link has a name that other programs give to the bridges for which the host routes.
 #[must_use]
@@ -17,11 +15,26 @@ pub fn is_of_other_program(link: &str) -> bool {
     OF_OTHER_PROGRAMS.iter().any(|prefix| link.starts_with(prefix))
 }
 
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn no_bridge_of_coracle_counts_as_the_hosts_network() {
-        assert!(["coracle0", "ceng0", "cnet0123456789a", "br-ceng0", "cnidns0"].into_iter().all(super::is_local));
-        assert!(!["eth0", "enp1s0", "br0", "bond0", "wlan0"].into_iter().any(super::is_local));
+/// Returns the names of the tunnel devices that go with one of Coracle's bridges: VXLAN over IPv4 and over IPv6, TUN,
+/// IP-in-IP and WireGuard.
+#[must_use]
+pub fn tunnel_names(bridge: &str) -> [String; 5] {
+    let stem = &bridge[..bridge.floor_char_boundary(TUNNEL_STEM_BYTES_MAX)];
+    ["vx4", "vx6", "tun", "ip4", "wg"].map(|suffix| format!("{stem}-{suffix}"))
+}
+
+/// Returns whether the addresses of another program's link are reachable only from this host.
+pub(crate) fn is_internal(link: &str) -> bool {
+    is_of_other_program(link) || link.starts_with("cni")
+}
+
+/// Returns the locally administered MAC address of one of Coracle's bridges, which derives from its first address.
+pub(crate) fn mac(first: Option<IpAddr>) -> Mac {
+    match first {
+        Some(IpAddr::V4(v4)) => {
+            let [a, b, c, d] = v4.octets();
+            [0x0a, 0xc0, a, b, c, d]
+        }
+        _ => [0x0a, 0xc0, 0, 0, 0, 1],
     }
 }

@@ -6,15 +6,18 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use coracle_plan_host::{self as plan, LinkKind};
 use coracle_tasks::locked;
 use ipnet::IpNet;
 
 use crate::error::Context;
 use crate::netlink::route::{Address, Link, Route};
-use crate::{Error, Result};
+use crate::{Error, Result, snapshot};
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ICMPV6: u8 = 58;
+/// Nothing but a lease of [`FloatingAddresses::hold`] is this short, also if another process has made it.
+const LEASE_SECONDS_MAX: u32 = 10;
 
 /// In the kernel these look like the /32 that some clouds give to a machine.
 static HELD: Mutex<BTreeSet<IpAddr>> = Mutex::new(BTreeSet::new());
@@ -40,32 +43,39 @@ impl FloatingAddresses {
         Ok(Self { route: Route::open().context(|| "open a route netlink socket".to_owned())? })
     }
 
-    /// Returns the addresses that this process holds. The kernel uses one as a source if its link has no other.
-    #[must_use]
-    pub fn held() -> BTreeSet<IpAddr> {
-        locked(&HELD).clone()
+    /// Takes over the addresses that an earlier process has held, so that they can be released.
+    pub fn adopt(ips: impl IntoIterator<Item = IpAddr>) {
+        locked(&HELD).extend(ips);
     }
 
     /// Returns the interface with the most specific subnet in which a host can have `ip`, if there is one.
     pub async fn interface_for(&self, ip: IpAddr) -> Result<Option<Interface>> {
-        let is_on_link = |own: &&Address| {
-            let subnet = own.net;
+        let has_room = |subnet: &IpNet| {
             let is_edge =
                 ip.is_ipv4() && subnet.prefix_len() < 31 && [subnet.network(), subnet.broadcast()].contains(&ip);
             subnet.prefix_len() < subnet.max_prefix_len() && subnet.contains(&ip) && !is_edge
         };
-        let addresses = self.addresses().await?;
-        let Some(own) = addresses.iter().filter(is_on_link).max_by_key(|own| own.net.prefix_len()) else {
-            return Ok(None);
-        };
-        let link = self.route.link_at(own.link).await.context(|| format!("find the link of {ip}"))?;
-        Ok(link.as_ref().map(Interface::of))
+
+        // These include Coracle's own bridges, on which the nodes of `up --nodes` are neighbors.
+        let subnets = self.subnets().await?;
+        let of_address = subnets.iter().filter(|(_, net)| has_room(net)).max_by_key(|(_, net)| net.prefix_len());
+        if let Some((index, _)) = of_address {
+            let link = self.route.link_at(*index).await.context(|| format!("find the link of {ip}"))?;
+            return Ok(link.as_ref().map(Interface::of));
+        }
+
+        // DHCPv6 and some clouds assign a single address, and a route to its subnet.
+        let host = snapshot::read(&self.route).await?;
+        let is_on_lan = |own: &&plan::Address| host.link(&own.link).is_some_and(|it| it.kind != LinkKind::PointToPoint);
+        match host.addresses.iter().filter(is_on_lan).find(|own| host.subnets_of(own).any(|net| has_room(&net))) {
+            Some(own) => self.interface_named(&own.link).await,
+            None => Ok(None),
+        }
     }
 
-    /// Returns the subnets of the host's ordinary addresses, each with the index of its link.
+    /// Returns the host's ordinary addresses with their prefix lengths, each with the index of its link.
     pub async fn subnets(&self) -> Result<Vec<(u32, IpNet)>> {
-        let ordinary =
-            self.addresses().await?.into_iter().filter(|own| own.net.prefix_len() < own.net.max_prefix_len());
+        let ordinary = self.addresses().await?.into_iter().filter(|own| !is_floating(own));
         Ok(ordinary.map(|own| (own.link, own.net)).collect())
     }
 
@@ -76,7 +86,8 @@ impl FloatingAddresses {
     }
 
     /// Adds `ip` as a /32 or /128, which the host does not choose as a source address, or renews it. With a `lifetime`,
-    /// the kernel removes it that long after the last call, even if this process has died.
+    /// the kernel removes it that long after the last call, even if this process has died. The caller must have
+    /// checked that `ip` is not [assigned](Self::is_assigned), because it counts as held from then on.
     pub async fn hold(&self, interface: &Interface, ip: IpAddr, lifetime: Option<Duration>) -> Result<()> {
         let seconds = lifetime.and_then(|time| u32::try_from(time.as_secs().max(1)).ok()).unwrap_or(u32::MAX);
         locked(&HELD).insert(ip);
@@ -84,10 +95,10 @@ impl FloatingAddresses {
         added.context(|| format!("add address {ip} to {}", interface.name))
     }
 
-    /// Removes the /32 or /128 of `ip` from whichever interface has it.
+    /// Removes `ip` from whichever interface holds it. An ordinary address stays.
     pub async fn release(&self, ip: IpAddr) -> Result<()> {
         for own in self.addresses().await? {
-            if own.net == IpNet::from(ip) {
+            if own.net.addr() == ip && is_floating(&own) {
                 let removed = self.route.delete_address(own.link, own.net).await;
                 removed.context(|| format!("remove address {ip}"))?;
             }
@@ -100,6 +111,11 @@ impl FloatingAddresses {
     pub async fn is_own(&self, ip: IpAddr) -> Result<bool> {
         let prefix = IpNet::from(ip).prefix_len();
         Ok(self.addresses().await?.iter().any(|own| own.net.addr() == ip && own.net.prefix_len() < prefix))
+    }
+
+    /// Returns whether the host has `ip` without Coracle, with or without a subnet.
+    pub async fn is_assigned(&self, ip: IpAddr) -> Result<bool> {
+        Ok(self.subnets().await?.iter().any(|(_, net)| net.addr() == ip))
     }
 
     /// Returns whether another host on the interface's link answers ARP or NDP for `ip`.
@@ -146,6 +162,12 @@ impl Interface {
             source: std::io::Error::other(error),
         })
     }
+}
+
+/// Returns whether Coracle holds the address.
+pub(crate) fn is_floating(address: &Address) -> bool {
+    let is_single = address.net.prefix_len() == address.net.max_prefix_len();
+    is_single && (address.valid_seconds <= LEASE_SECONDS_MAX || locked(&HELD).contains(&address.net.addr()))
 }
 
 /// Source: RFC 5227, section 2.3.

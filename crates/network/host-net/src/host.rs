@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use coracle_nft::{Change, Family, Proto};
+use coracle_plan_host::Host;
 use ipnet::IpNet;
 
 use crate::{Opening, Result, RouteEntry, RouteTable, RulesetEvents};
@@ -35,8 +36,12 @@ pub trait HostNet: Send + Sync + 'static {
     async fn limit_rate(&self, netns: Option<&Path>, link: &str, bits_per_second: u64) -> Result<()>;
     /// The ports of a bridge; empty when there is no such bridge.
     async fn bridge_ports(&self, bridge: &str) -> Result<Vec<Port>>;
-    /// MTU of the interface of the default route; `None` without one.
-    async fn default_mtu(&self) -> Result<Option<u32>>;
+    /// The host's network without Coracle's own links, from which all choices are made.
+    async fn snapshot(&self) -> Result<Host>;
+    /// Sets the MTU of a link, if it exists.
+    async fn set_mtu(&self, name: &str, mtu: u32) -> Result<()>;
+    /// Raises the MTU of both ends of a veth to `mtu`, unless a CNI plugin has given the end in `netns` one of its own.
+    async fn raise_veth_mtu(&self, port: &str, netns: &Path, interface: &str, mtu: u32) -> Result<()>;
     /// The addresses of all interfaces that are up.
     async fn addresses(&self) -> Result<Vec<IpAddr>>;
     /// The sockets of the protocol on which programs listen.

@@ -26,6 +26,7 @@ mod peers;
 mod program;
 mod recorder;
 mod ruleset_events;
+pub mod snapshot;
 mod tun;
 pub mod tunnel_socket;
 

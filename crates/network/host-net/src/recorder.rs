@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use coracle_nft::{Change, Family, Proto};
+use coracle_plan_host::Host;
 use ipnet::IpNet;
 use tokio::sync::mpsc;
 
@@ -134,8 +135,18 @@ impl HostNet for Recorder {
         Ok(ports.map(|name| Port { name: name.clone() }).collect())
     }
 
-    async fn default_mtu(&self) -> Result<Option<u32>> {
-        Ok(Some(1500))
+    async fn snapshot(&self) -> Result<Host> {
+        Ok(Host::default())
+    }
+
+    async fn set_mtu(&self, name: &str, mtu: u32) -> Result<()> {
+        self.record(format!("link {name} mtu {mtu}"));
+        Ok(())
+    }
+
+    async fn raise_veth_mtu(&self, port: &str, _netns: &Path, _interface: &str, mtu: u32) -> Result<()> {
+        self.record(format!("veth {port} mtu {mtu}"));
+        Ok(())
     }
 
     async fn addresses(&self) -> Result<Vec<IpAddr>> {

@@ -4,9 +4,11 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::slice::Chunks;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use coracle_tasks::locked;
 use nix::errno::Errno;
+use nix::libc;
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt, sockopt,
 };
@@ -21,8 +23,23 @@ const SEGMENTS_MAX: usize = 64;
 /// The default holds three runs. This is a limit, and takes no memory while nothing waits.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
+/// The addresses from which a tunnel sends, at most one per family. Peers accept no other, and the kernel may prefer one.
+#[derive(Debug, Clone, Default)]
+pub struct Sources(Arc<Mutex<Vec<IpAddr>>>);
+
+impl Sources {
+    /// Replaces the addresses, for all clones.
+    pub fn set(&self, addresses: Vec<IpAddr>) {
+        *locked(&self.0) = addresses;
+    }
+
+    fn for_peer(&self, peer: IpAddr) -> Option<IpAddr> {
+        locked(&self.0).iter().copied().find(|source| source.is_ipv4() == peer.is_ipv4())
+    }
+}
+
 /// Listens in both IP families, or in IPv4 on a host without IPv6.
-pub async fn bind(port: u16) -> io::Result<(Sender, Receiver)> {
+pub async fn bind(port: u16, sources: Sources) -> io::Result<(Sender, Receiver)> {
     let socket = Arc::new(match UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).await {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).await?
@@ -37,7 +54,7 @@ pub async fn bind(port: u16) -> io::Result<(Sender, Receiver)> {
     let _ = setsockopt(&socket, sockopt::UdpGroSegment, &true);
 
     let is_dual_stack = socket.local_addr()?.is_ipv6();
-    let sender = Sender { socket: socket.clone(), is_dual_stack, unsent: Vec::new(), run: None };
+    let sender = Sender { socket: socket.clone(), is_dual_stack, sources, unsent: Vec::new(), run: None };
     Ok((sender, Receiver { socket, received: vec![0; RECEIVED_BYTES_MAX], control: nix::cmsg_space!(i32) }))
 }
 
@@ -45,6 +62,7 @@ pub async fn bind(port: u16) -> io::Result<(Sender, Receiver)> {
 pub struct Sender {
     socket: Arc<UdpSocket>,
     is_dual_stack: bool,
+    sources: Sources,
     unsent: Vec<u8>,
     /// Where the unsent datagrams go, and the size of all but the last.
     run: Option<(SocketAddr, usize)>,
@@ -67,24 +85,36 @@ impl Sender {
     /// Sends the datagrams that wait for more of their run.
     pub fn flush(&mut self) {
         let Some((mut to, size)) = self.run.take() else { return };
+        let (ipv4, ipv6);
+        let source = match self.sources.for_peer(to.ip()) {
+            Some(IpAddr::V4(source)) => {
+                let ipi_spec_dst = libc::in_addr { s_addr: u32::from_ne_bytes(source.octets()) };
+                ipv4 = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst, ipi_addr: libc::in_addr { s_addr: 0 } };
+                Some(ControlMessage::Ipv4PacketInfo(&ipv4))
+            }
+            Some(IpAddr::V6(source)) => {
+                ipv6 = libc::in6_pktinfo { ipi6_addr: libc::in6_addr { s6_addr: source.octets() }, ipi6_ifindex: 0 };
+                Some(ControlMessage::Ipv6PacketInfo(&ipv6))
+            }
+            None => None,
+        };
+
         if let (IpAddr::V4(address), true) = (to.ip(), self.is_dual_stack) {
             to.set_ip(address.to_ipv6_mapped().into());
         }
         let address = SockaddrStorage::from(to);
-        let send = |bytes: &[u8], control: &[ControlMessage<'_>]| {
-            sendmsg(self.socket.as_raw_fd(), &[IoSlice::new(bytes)], control, MsgFlags::empty(), Some(&address))
+        let send = |bytes: &[u8], segments: Option<&u16>| {
+            let control: Vec<_> = source.into_iter().chain(segments.map(ControlMessage::UdpGsoSegments)).collect();
+            sendmsg(self.socket.as_raw_fd(), &[IoSlice::new(bytes)], &control, MsgFlags::empty(), Some(&address))
                 .inspect_err(|error| tracing::trace!(%error, %to, "failed to send tunnel packets"))
         };
 
         // The kernel refuses a run if the datagrams need fragments, or the route has IPsec or no checksum offload.
-        let is_done = self.unsent.len() > size
-            && matches!(
-                send(&self.unsent, &[ControlMessage::UdpGsoSegments(&(size as u16))]),
-                Ok(_) | Err(Errno::EAGAIN)
-            );
+        let is_done =
+            self.unsent.len() > size && matches!(send(&self.unsent, Some(&(size as u16))), Ok(_) | Err(Errno::EAGAIN));
         if !is_done {
             for datagram in self.unsent.chunks(size) {
-                let _ = send(datagram, &[]);
+                let _ = send(datagram, None);
             }
         }
         self.unsent.clear();
@@ -133,7 +163,10 @@ mod tests {
     async fn a_plain_socket_and_a_tunnel_get_the_datagrams_as_they_were_sent() -> io::Result<()> {
         let sizes = [100, 100, 60, 100, 200].into_iter().chain([10; 70]);
         let datagrams = Vec::from_iter(sizes.zip(0..=u8::MAX).map(|(size, byte)| vec![byte; size]));
-        let (mut sender, mut receiver) = bind(0).await?;
+        let source = IpAddr::from([127, 0, 0, 77]);
+        let sources = Sources::default();
+        sources.set(vec![source]);
+        let (mut sender, mut receiver) = bind(0, sources).await?;
         let plain = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         for port in [plain.local_addr()?.port(), receiver.socket.local_addr()?.port()] {
             datagrams.iter().for_each(|datagram| sender.send(datagram, (Ipv4Addr::LOCALHOST, port).into()));
@@ -142,8 +175,8 @@ mod tests {
 
         let mut buffer = [0; 1000];
         for datagram in &datagrams {
-            let length = plain.recv(&mut buffer).await?;
-            assert_eq!(buffer[..length], datagram[..]);
+            let (length, from) = plain.recv_from(&mut buffer).await?;
+            assert_eq!((&buffer[..length], from.ip()), (&datagram[..], source));
         }
 
         let mut received = Vec::new();

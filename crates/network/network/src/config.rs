@@ -32,8 +32,10 @@ pub struct Config {
     pub open_to_pods: OpenToPods,
     /// The bridge of the nodes that run on this host. They and their pods reach the same ports as this node's pods.
     pub nodes_bridge: Option<String>,
-    /// `None` uses the MTU of the default route's interface, or 1500.
+    /// The MTU of pods and tunnels. `None` computes it from the host's links.
     pub mtu: Option<u32>,
+    /// Whether the node has run with these ranges. A route of the host into a part of one then does not stop the start.
+    pub has_run: bool,
     /// Directory of the journal of changed sysctls, shared by all clusters on the host. Sysctls last until a reboot, so
     /// it belongs below `/run`. With `None` there is no journal, and `reset` cannot restore them.
     pub state_dir: Option<PathBuf>,
@@ -53,6 +55,7 @@ impl Default for Config {
             open_to_pods: OpenToPods::All,
             nodes_bridge: None,
             mtu: None,
+            has_run: false,
             state_dir: None,
         }
     }

@@ -4,6 +4,8 @@ use std::path::Path;
 
 use coracle_host_net::HostNet;
 use coracle_nft::Family;
+use coracle_plan_host::LinkKind;
+use coracle_plan_host::address::links_with_ipv6;
 
 use crate::Error;
 use crate::journal::Journal;
@@ -15,7 +17,7 @@ pub async fn enable_forwarding(
     families: &[Family],
     state_dir: Option<&Path>,
 ) -> Result<(), Error> {
-    enable_on_host(host, bridge, families, &mut Journal::open(state_dir).await?).await?;
+    enable_on_host(host, families, &mut Journal::open(state_dir).await?).await?;
     // These belong to the bridge and vanish with it. `route_localnet` allows DNAT from 127.0.0.1 to a pod.
     for (name, value) in [("send_redirects", "0"), ("route_localnet", "1")] {
         host.set_sysctl(&format!("net/ipv4/conf/{bridge}/{name}"), value).await?;
@@ -32,20 +34,35 @@ pub async fn enable_forwarding(
 /// The host-wide part of [`enable_forwarding`].
 pub(crate) async fn enable_on_host(
     host: &dyn HostNet,
-    bridge: &str,
     families: &[Family],
     journal: &mut Journal,
 ) -> Result<(), Error> {
     for family in families {
         if host.sysctl(sysctl(*family)).await?.as_deref() != Some("1") {
-            prepare(host, bridge, *family, journal).await?;
+            prepare(host, *family, journal).await?;
         }
         journal.set(host, sysctl(*family), "1").await?;
+    }
+    if families.contains(&Family::Ip6) {
+        keep_own_sources(host, journal).await?;
     }
     // ICMP redirects would tell pods to bypass the gateway, and they use up the ICMP rate limit that "port
     // unreachable" needs. They are sent if either `all` or the interface enables them; other interfaces keep their
     // own setting.
     journal.set(host, "net/ipv4/conf/all/send_redirects", "0").await
+}
+
+/// While a link's IPv6 addresses are deprecated, the kernel would send from those of our bridge, to which no reply comes.
+/// Source: RFC 6724, section 5, rule 3.
+pub(crate) async fn keep_own_sources(host: &dyn HostNet, journal: &mut Journal) -> Result<(), Error> {
+    for link in links_with_ipv6(&host.snapshot().await?) {
+        let key = format!("net/ipv6/conf/{link}/use_oif_addrs_only");
+        // The link may be gone by now.
+        if host.sysctl(&key).await?.is_some() {
+            journal.set(host, &key, "1").await?;
+        }
+    }
+    Ok(())
 }
 
 /// The sysctl that enables forwarding for the family.
@@ -62,14 +79,18 @@ pub(crate) fn depends_on(key: &str) -> bool {
 }
 
 /// Deals with the side effects of turning forwarding on. Source: the kernel's `ip-sysctl.rst`.
-async fn prepare(host: &dyn HostNet, bridge: &str, family: Family, journal: &mut Journal) -> Result<(), Error> {
+async fn prepare(host: &dyn HostNet, family: Family, journal: &mut Journal) -> Result<(), Error> {
     if family == Family::Ip {
         // The kernel overwrites it whenever `ip_forward` changes.
         return journal.remember(host, "net/ipv4/conf/all/accept_redirects").await;
     }
     // A forwarding host ignores router advertisements, and loses its default route, unless `accept_ra` is 2.
-    for route in host.routes().await?.iter().filter(|route| route.device != bridge) {
-        let key = format!("net/ipv6/conf/{}/accept_ra", route.device);
+    // `default` is for the links that appear later.
+    let links = host.snapshot().await?.links;
+    for link in
+        links.iter().filter(|link| link.kind != LinkKind::Loopback).map(|it| it.name.as_str()).chain(["default"])
+    {
+        let key = format!("net/ipv6/conf/{link}/accept_ra");
         if host.sysctl(&key).await?.as_deref() == Some("1") {
             journal.set(host, &key, "2").await?;
         }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_files::{Durability, Replace};
 use coracle_host_net::HostNet;
+use coracle_plan_host::forwarding::ClosedPaths;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
@@ -16,6 +17,17 @@ use crate::state_dir::{self, Lock};
 #[derive(Default, Serialize, Deserialize)]
 struct Record {
     sysctls: BTreeMap<String, String>,
+    /// By the sysctl that the engine has turned on.
+    #[serde(default, rename = "closedPaths", skip_serializing_if = "BTreeMap::is_empty")]
+    closed_paths: BTreeMap<String, Links>,
+}
+
+/// The fields of [`ClosedPaths`].
+#[derive(Clone, Serialize, Deserialize)]
+struct Links {
+    from: Vec<String>,
+    to: Vec<String>,
+    bridges: Vec<String>,
 }
 
 /// The journal, locked: no other cluster changes or restores the host's sysctls meanwhile.
@@ -31,20 +43,41 @@ fn path(dir: &Path) -> PathBuf {
     dir.join(format!("{namespace}.json"))
 }
 
+fn read(path: &Path) -> Record {
+    let Ok(bytes) = std::fs::read(path) else { return Record::default() };
+    coracle_json::from_slice(&bytes).unwrap_or_else(|error| {
+        tracing::warn!(%error, path = %path.display(), "failed to parse the network journal");
+        Record::default()
+    })
+}
+
 impl Journal {
     /// An unreadable journal is treated as empty, so that it is replaced instead of failing every start.
     pub(crate) async fn open(dir: Option<&Path>) -> Result<Journal, Error> {
         let Some(path) = dir.map(path) else { return Ok(Journal::default()) };
         let lock = Lock::acquire(path.with_extension("lock")).await;
         let lock = lock.map_err(|cause| Error::Journal { path: path.clone(), cause })?;
-        let record = match std::fs::read(&path) {
-            Ok(bytes) => coracle_json::from_slice(&bytes).unwrap_or_else(|error| {
-                tracing::warn!(%error, path = %path.display(), "failed to parse the network journal");
-                Record::default()
-            }),
-            Err(_) => Record::default(),
-        };
-        Ok(Journal { record, file: Some((path, lock)) })
+        Ok(Journal { record: read(&path), file: Some((path, lock)) })
+    }
+
+    /// Reads the journal without its lock. Changes to the result are not saved.
+    pub(crate) fn peek(dir: &Path) -> Journal {
+        Journal { record: read(&path(dir)), file: None }
+    }
+
+    /// Returns the paths that were closed before the engine turned on this sysctl, if it has.
+    pub(crate) fn closed_paths(&self, key: &str) -> Option<ClosedPaths> {
+        let Links { from, to, bridges } = self.record.closed_paths.get(key)?.clone();
+        Some(ClosedPaths { from, to, bridges })
+    }
+
+    pub(crate) fn set_closed_paths(
+        &mut self,
+        key: &str,
+        ClosedPaths { from, to, bridges }: ClosedPaths,
+    ) -> Result<(), Error> {
+        self.record.closed_paths.insert(key.to_owned(), Links { from, to, bridges });
+        self.save()
     }
 
     /// Like [`Self::open`], but needs no right to write if nothing was recorded.

@@ -30,6 +30,7 @@
 //! Only [`overlay`], which connects the nodes, uses the API. This crate knows nothing of Services.
 
 mod bandwidth;
+pub mod closed_paths;
 pub mod cni;
 mod config;
 pub mod conntrack;

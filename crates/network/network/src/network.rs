@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -28,12 +27,11 @@ use crate::rules::{self, HostPort};
 use crate::{Config, Error, forwarding};
 
 mod guard;
+mod mtu;
 mod peers;
 
 /// The name of a pod's interface.
 pub(crate) const POD_INTERFACE: &str = "eth0";
-/// Ethernet's MTU.
-const MTU_DEFAULT: u32 = 1500;
 /// Interval of the periodic check of the rules, in addition to the kernel's notifications.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval of the check of the bridge's routes and of the host's listeners.
@@ -42,8 +40,8 @@ const BRIDGE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The pod network of a node. It repairs the host's state in the background until it is dropped.
 pub struct Network {
     config: Config,
-    /// The MTU of new pods.
-    mtu: AtomicU32,
+    /// The lock serializes changes of the MTU, and keeps a pod from being attached with an outdated one.
+    mtu: tokio::sync::RwLock<mtu::State>,
     host: Arc<dyn HostNet>,
     state: Mutex<State>,
     /// The current contents of the kernel's tables. The lock serializes transactions, so that each diff has the right
@@ -84,6 +82,7 @@ struct State {
 struct Sandbox {
     /// `namespace/name`.
     pod: String,
+    netns: PathBuf,
     ips: Vec<IpAddr>,
     host_ports: Vec<HostPort>,
     /// Creation order: greater than that of every older sandbox.
@@ -94,7 +93,8 @@ impl State {
     fn add(&mut self, request: &PodNetworkRequest, ips: Vec<IpAddr>, host_ports: Vec<HostPort>) {
         let number = self.sandboxes.values().map(|sandbox| sandbox.number + 1).max().unwrap_or(0);
         let pod = format!("{}/{}", request.pod_namespace, request.pod_name);
-        self.sandboxes.insert(request.sandbox_id.clone(), Sandbox { pod, ips, host_ports, number });
+        let netns = PathBuf::from(&request.netns_path);
+        self.sandboxes.insert(request.sandbox_id.clone(), Sandbox { pod, netns, ips, host_ports, number });
     }
 }
 
@@ -104,17 +104,13 @@ impl Network {
     #[coracle_tasks::boxed]
     pub async fn start(config: Config, host: Arc<dyn HostNet>) -> Result<Arc<Network>, Error> {
         let pools = pools(&config.pod_cidrs)?;
-        let mtu = match config.mtu {
-            Some(mtu) => mtu,
-            None => host.default_mtu().await?.unwrap_or(MTU_DEFAULT),
-        };
         // Running pods must keep their source addresses until the overlay has listed the Nodes.
         let peer_routes = host.route_table(&config.bridge).await?.peers;
         let peer_cidrs = peers::exemptions(&config, peer_routes.iter().map(|route| route.net).collect());
         let state = Mutex::new(State { pools, peer_cidrs, ..State::default() });
         let network = Network {
             config,
-            mtu: AtomicU32::new(mtu),
+            mtu: tokio::sync::RwLock::default(),
             host,
             state,
             tables: tokio::sync::Mutex::default(),
@@ -172,9 +168,9 @@ impl Network {
         let addresses =
             pools.iter().filter_map(|pool| IpNet::new(pool.gateway(), pool.cidr().prefix_len()).ok()).collect();
         let bridge = &self.config.bridge;
-        self.host
-            .ensure_bridge(&BridgeSpec { name: bridge.clone(), addresses, mtu: self.mtu.load(Ordering::Relaxed) })
-            .await?;
+        let mtu = self.mtu_for_new_link().await?;
+        self.host.ensure_bridge(&BridgeSpec { name: bridge.clone(), addresses, mtu: *mtu }).await?;
+        drop(mtu);
         self.set_sysctls(&pools).await?;
         self.route_services(&self.config.service_cidrs).await?;
         let extra = self.state().extra_service_cidrs.clone();
@@ -224,7 +220,10 @@ impl Network {
             if route.device == self.config.bridge || tunnels.contains(&route.device) {
                 continue;
             }
-            if let Some((what, cidr)) = ours.iter().find(|(_, cidr)| cidr.contains(&route.net)) {
+            // A narrower route keeps its traffic, as that of a VPN which has come since the first start.
+            let is_in_the_way =
+                |cidr: &IpNet| *cidr == route.net || (!self.config.has_run && cidr.contains(&route.net));
+            if let Some((what, cidr)) = ours.iter().find(|(_, cidr)| is_in_the_way(cidr)) {
                 return Err(Error::CidrInUse { what, cidr: *cidr, conflict: route.net, device: route.device });
             }
         }
@@ -335,6 +334,11 @@ impl Network {
         }
         if matches!(ruleset_event, RulesetEvent::Unknown) {
             self.reattach_ports().await?;
+            self.update_mtu().await?;
+            if self.families().contains(&Family::Ip6) {
+                let mut journal = Journal::open(self.config.state_dir.as_deref()).await?;
+                forwarding::keep_own_sources(&*self.host, &mut journal).await?;
+            }
         }
         for family in self.families() {
             let ours = self.tables.lock().await.contains_key(&family);
@@ -381,7 +385,7 @@ impl Network {
         tables.insert(family, desired);
         let mut journal = Journal::open(self.config.state_dir.as_deref()).await?;
         // While the table was missing, the reset of another cluster may have restored the sysctls.
-        forwarding::enable_on_host(&*self.host, &self.config.bridge, &[family], &mut journal).await?;
+        forwarding::enable_on_host(&*self.host, &[family], &mut journal).await?;
         // The table has loaded conntrack, and with it this setting. A container may not be allowed to change it.
         if let Err(error) = journal.replace_default(&*self.host, &CLOSE_WAIT).await {
             tracing::info!(%error, "failed to raise the conntrack timeout of half-closed connections");
@@ -491,10 +495,11 @@ impl Network {
         let existing = self.host.pod_addresses(netns, POD_INTERFACE).await?;
         let connected = existing.is_some_and(|existing| ips.iter().all(|ip| existing.contains(ip)));
         if !connected {
+            let mtu = self.mtu_for_new_link().await?;
             let veth = VethSpec {
                 name: veth_name(&request.sandbox_id),
                 bridge: self.config.bridge.clone(),
-                mtu: self.mtu.load(Ordering::Relaxed),
+                mtu: *mtu,
                 netns: PathBuf::from(netns),
                 peer_name: POD_INTERFACE.to_owned(),
                 peer_mac: pod_mac(ips),
@@ -563,7 +568,7 @@ impl Network {
         for family in self.families() {
             self.replace_table(family).await?;
         }
-        Ok(())
+        self.apply_mtu_again().await
     }
 
     /// Needed for pods that an older release set up, and after a change of the bridge's address.

@@ -5,7 +5,7 @@ use coracle_nft::{Change, Family};
 
 use crate::journal::Journal;
 use crate::names::VETH_PREFIX;
-use crate::{Config, Error, overlay};
+use crate::{Config, Error, closed_paths, overlay};
 
 /// Something that could not be removed or restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,6 +88,13 @@ async fn restore_sysctls(config: &Config, host: &dyn HostNet, leftovers: &mut Ve
         // The interface of a setting may be gone.
         if !matches!(host.sysctl(key).await, Ok(None)) {
             record_failure(leftovers, format!("sysctl {key}"), host.set_sysctl(key, value).await);
+        }
+    }
+    // Last, so that the host is never a router in between.
+    if leftovers.len() == before {
+        for family in [Family::Ip, Family::Ip6] {
+            let removed = closed_paths::remove(host, family).await;
+            record_failure(leftovers, format!("nftables table {family} {}", closed_paths::TABLE), removed);
         }
     }
     if leftovers.len() > before { Ok(()) } else { journal.remove() }

@@ -45,6 +45,13 @@ pub struct Config {
     pub metrics: Option<SocketAddr>,
 }
 
+impl Config {
+    /// Returns whether the cluster has Services of IPv6.
+    pub(crate) fn has_ipv6(&self) -> bool {
+        self.service_cidrs.iter().any(|cidr| cidr.addr().is_ipv6())
+    }
+}
+
 impl Default for Config {
     fn default() -> Config {
         Config {

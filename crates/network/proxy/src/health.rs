@@ -6,13 +6,12 @@ use std::net::Ipv4Addr;
 use coracle_monitor::{Response, serve};
 use coracle_plan_network::HealthCheck;
 use coracle_tasks::{Task, warn_limited};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// One server per port. They stop when this value is dropped.
-#[derive(Default)]
 pub(crate) struct Servers {
+    has_ipv6: bool,
     by_port: BTreeMap<u16, Server>,
 }
 
@@ -22,6 +21,10 @@ struct Server {
 }
 
 impl Servers {
+    pub(crate) fn new(has_ipv6: bool) -> Self {
+        Self { has_ipv6, by_port: BTreeMap::new() }
+    }
+
     /// Serves these ports and no others.
     pub(crate) async fn set(&mut self, desired: BTreeMap<u16, HealthCheck>) {
         self.by_port.retain(|port, _| desired.contains_key(port));
@@ -36,7 +39,7 @@ impl Servers {
     }
 
     async fn start(&mut self, port: u16, check: HealthCheck) {
-        let listener = match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await {
+        let listener = match crate::listen::bind((Ipv4Addr::UNSPECIFIED, port).into(), self.has_ipv6).await {
             Ok(listener) => listener,
             Err(error) => {
                 warn_limited!(%error, port, service = %check.service, "failed to listen on the health check node port");

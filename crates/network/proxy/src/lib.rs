@@ -26,6 +26,7 @@ mod exposure;
 mod health;
 mod iptables;
 mod ipvs;
+mod listen;
 mod metrics;
 mod modes;
 mod rules;

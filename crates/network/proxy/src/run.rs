@@ -55,7 +55,7 @@ pub async fn run_on(
     let informers = Informers::start(&config, &client, &stop);
     let ruleset_events = host.ruleset_events();
     let status = Status::new(config.mode);
-    status::start(&status, config.healthz, config.metrics, &stop);
+    status::start(&status, &config, &stop);
     stop.run_until_cancelled(informers.sync_loop(rules, ruleset_events, status)).await;
     Ok(())
 }
@@ -125,7 +125,7 @@ impl Informers {
         let mut networks = self.networks.subscribe();
         let mut unreachable = self.config.unreachable_nodes.clone();
         let mut has_pods_outside = self.config.has_pods_outside.clone();
-        let mut servers = Servers::default();
+        let mut servers = Servers::new(self.config.has_ipv6());
         let mut repair = tokio::time::interval(REPAIR_INTERVAL);
         let mut scans = tokio::time::interval(Listeners::SCAN_INTERVAL);
         scans.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -123,31 +123,28 @@ impl Status {
 }
 
 /// Serves both addresses until `stop`. An address that another cluster on this host uses is served once it is free.
-pub(crate) fn start(
-    status: &Status,
-    healthz: Option<SocketAddr>,
-    metrics: Option<SocketAddr>,
-    stop: &CancellationToken,
-) {
+pub(crate) fn start(status: &Status, config: &crate::Config, stop: &CancellationToken) {
     let own = status.clone();
-    listen(healthz, stop, move |path| own.healthz(path));
+    listen(config.healthz, config.has_ipv6(), stop, move |path| own.healthz(path));
     let own = status.clone();
-    listen(metrics, stop, move |path| own.debug(path));
+    listen(config.metrics, config.has_ipv6(), stop, move |path| own.debug(path));
 }
 
 fn listen(
     address: Option<SocketAddr>,
+    has_ipv6: bool,
     stop: &CancellationToken,
     handler: impl Fn(&str) -> Response + Send + Sync + 'static,
 ) {
     let Some(address) = address else { return };
-    Task::until("proxy health server", stop, async move { serve(bind(address).await, handler).await }).spawn();
+    Task::until("proxy health server", stop, async move { serve(bind(address, has_ipv6).await, handler).await })
+        .spawn();
 }
 
-async fn bind(address: SocketAddr) -> TcpListener {
+async fn bind(address: SocketAddr, has_ipv6: bool) -> TcpListener {
     let mut logged = false;
     loop {
-        match TcpListener::bind(address).await {
+        match crate::listen::bind(address, has_ipv6).await {
             Ok(listener) => return listener,
             Err(error) if !logged => {
                 let remedy = "choose another address with --healthz-bind-address or --metrics-bind-address";

@@ -112,6 +112,8 @@ pub struct NetworkFlags {
     #[arg(long)]
     network_cross_subnet: bool,
     #[command(flatten)]
+    mtu: crate::flags::overlay::MtuFlag,
+    #[command(flatten)]
     cni: crate::flags::overlay::CniFlags,
     #[command(flatten)]
     host_guard: crate::flags::host_guard::HostGuardFlags,
@@ -132,6 +134,7 @@ impl NetworkFlags {
             data_dir: self.dir.data_dir()?,
             overlay: OverlayConfig { node_name, backend, cross_subnet, ..OverlayConfig::default() },
             cni: self.cni.options()?,
+            mtu: self.mtu.pod_mtu,
             host_guard: self.host_guard.options(),
             metrics: socket_address("--metrics-bind-address", &self.metrics_bind_address, 10262)?,
         })

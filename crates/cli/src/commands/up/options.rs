@@ -28,7 +28,8 @@ pub struct Options {
     #[arg(long, value_name = "NAME", lifetime = Lifetime::Fixed(stores::NODE_NAME))]
     pub(super) node_name: Option<String>,
     /// IP families of pods and Services, the primary one first, such as IPv4,IPv6. A second one can be added to an
-    /// existing cluster [default: IPv4, or those of the ranges].
+    /// existing cluster [default: those of the ranges, or IPv4; on a host with IPv6 and no IPv4, IPv6 for `init` and
+    /// IPv4,IPv6 for `up`].
     #[arg(long, value_name = "FAMILY[,FAMILY]", value_delimiter = ',', ignore_case = true)]
     #[arg(lifetime = Lifetime::Fixed(Store::Implied("the ranges")))]
     pub(super) ip_families: Vec<IpFamily>,

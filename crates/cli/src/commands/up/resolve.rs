@@ -9,12 +9,12 @@ use coracle_bootstrap::{Addon, ClusterSettings, DataDir, FORMAT_VERSION};
 use coracle_instance::reservations::Defaults;
 use coracle_supervisor::{ApiOptions, Components, Config, SecurePorts};
 
-use super::Options;
+use super::{Options, network};
 use crate::commands::components::scheduler_config;
 use crate::commands::init::InitFlags;
 use crate::commands::restore::Requested;
 use crate::commands::rootless;
-use crate::flags::ip_families::{self, IpFamily, primary};
+use crate::flags::ip_families::{self, primary};
 use crate::flags::values::{absolute, address, check_node_name};
 use crate::settings::Stored;
 
@@ -95,8 +95,9 @@ impl Options {
         crate::commands::restore::open_for_cluster(&self.backups, &data_dir, &self.requested())?;
         self.kubeconfigs.targets()?;
         self.preflight(&data_dir)?;
-        let defaults = find_defaults(self, init, &data_dir).await?;
+        let defaults = find_defaults(self, &data_dir).await?;
         let settings = resolve_settings(self, init, &data_dir, &defaults).await?;
+        network::warn_of_ranges(self.has_node(), &settings).await?;
         let agent = self.agent.options(&data_dir, Some(&settings.pod_cidr))?;
         if !self.no_node {
             agent.check_files(&data_dir)?;
@@ -189,20 +190,13 @@ pub(super) fn cluster_config(
 }
 
 /// Chooses a free port and free networks for a new cluster.
-pub(super) async fn find_defaults(options: &Options, init: Option<&InitFlags>, data_dir: &DataDir) -> Result<Defaults> {
+pub(super) async fn find_defaults(options: &Options, data_dir: &DataDir) -> Result<Defaults> {
     let lacks_cidr = !options.no_node && (options.pod_cidr.is_none() || options.service_cidr.is_none());
     let is_new = !data_dir.store().exists() || is_restored_under_a_name(options, data_dir);
-    let mut defaults = match is_new && (options.listen.is_none() || lacks_cidr) {
-        true => Defaults::find(data_dir, !options.no_node, |address| rootless::forward_api(address).is_ok()).await?,
-        false => Defaults::default(),
-    };
-    if options.ip_families.first() == Some(&IpFamily::Ipv6) {
-        [defaults.pod_cidr, defaults.service_cidr] = Defaults::cidrs(data_dir, !options.no_node, false).await?;
+    match is_new && (options.listen.is_none() || lacks_cidr) {
+        true => Defaults::find(data_dir, !options.no_node, |address| rootless::forward_api(address).is_ok()).await,
+        false => Ok(Defaults::default()),
     }
-    if let Some(cidr) = init.map(InitFlags::first_pod_cidr).transpose()?.flatten() {
-        defaults.pod_cidr = cidr;
-    }
-    Ok(defaults)
 }
 
 /// Such a cluster is one of several on its host, where the port in its backup may be taken.
@@ -251,11 +245,12 @@ pub(super) async fn resolve_settings(
     );
     options.agent.kubelet.resolve(None)?;
     let text = |value: &Option<String>, fallback: &str| value.clone().unwrap_or_else(|| fallback.to_owned());
+    let [pod_cidr, service_cidr] = network::primary_ranges(options, init, data_dir, &defaults.taken)?;
     let fresh = ClusterSettings {
         format_version: FORMAT_VERSION,
         node_name: text(&options.node_name, &coracle_instance::default_node_name()),
-        pod_cidr: primary(&options.pod_cidr).map_or_else(|| defaults.pod_cidr.to_string(), str::to_owned),
-        service_cidr: primary(&options.service_cidr).map_or_else(|| defaults.service_cidr.to_string(), str::to_owned),
+        pod_cidr,
+        service_cidr,
         cluster_domain: options.agent.cluster_domain().unwrap_or("cluster.local").to_owned(),
         listen: text(&options.listen, &defaults.listen.to_string()),
         instance: coracle_instance::instance_name(data_dir.root()),
@@ -273,10 +268,7 @@ pub(super) async fn resolve_settings(
     options.disable.apply(&mut settings)?;
     check_domain(options.agent.cluster_domain(), &settings)?;
     let families = requested_families(options, init)?;
-    let second = match families.is_dual_stack() {
-        true => Some(Defaults::cidrs(data_dir, !options.no_node, settings.pod_cidr.contains(':')).await?),
-        false => None,
-    };
+    let second = network::secondary_ranges(options, init.is_some(), data_dir, &families, &settings).await?;
     families.apply(&mut settings, second)?;
     if let Some(init) = init {
         let listen = address(options.listen.as_ref().unwrap_or(&settings.listen))?;

@@ -7,16 +7,17 @@ use coracle_host::{Context as _, fs as host_fs};
 use coracle_host_net::{BridgeSpec, DeviceRoute, FirewallFinding, HostAccess, HostNet as _, Kernel};
 use coracle_network::table_without_pods;
 use coracle_nft::{Change, Family, Parts};
+use coracle_plan_host::mtu;
+use coracle_plan_host::ranges::Taken;
 use ipnet::IpNet;
 
 use super::lease::Pool;
-use super::{Network, Subnet, rules, stale, subnets};
+use super::{Network, Subnet, forwarding, rules, stale, subnets};
 use crate::names::HostNames;
-use crate::{Error, Result};
+use crate::{Engine, Error, Result};
 
-const MTU_DEFAULT: u32 = 1500;
 /// Shared with clusters: the last one to be reset restores the sysctls.
-const STATE_DIR: &str = "/run/coracle-network";
+pub(super) const STATE_DIR: &str = "/run/coracle-network";
 /// Exists on a host where Calico has run, also before it starts after a reboot.
 const CALICO_DIR: &str = "/var/lib/calico";
 /// The prefix of a node's own link under `--network cni`, which exists before the plugin is installed.
@@ -24,19 +25,20 @@ const CNI_NODE_LINK: &str = "cnidns";
 
 /// Completes the subnets of a new network, saves it, and creates its bridge. The default pool must be locked.
 pub(super) fn create(
-    names: &HostNames,
+    engine: &Engine,
     network: &mut Network,
     others: &[Network],
     save: impl FnOnce(&Network) -> Result<()> + Send,
 ) -> Result<()> {
+    let names = &engine.names;
     with_host_kernel(async |host| {
         // The subnet of a macvlan network is usually the host's own.
         let routes = if network.config.macvlan && network.has_own_subnet { Vec::new() } else { host.routes().await? };
-        subnets::complete(network, others, &routes)?;
+        subnets::complete(network, others, &routes, &taken(&host, others).await?)?;
         let pool = Pool::of(names, network);
         let _lock = pool.lock()?;
         let created = match save(network) {
-            Ok(()) => ensure(names, &host, network).await.map(drop),
+            Ok(()) => ensure(engine, &host, network).await.map(drop),
             failed => failed,
         };
         if created.is_err() {
@@ -78,7 +80,8 @@ async fn delete(host: &Kernel, pool: &Pool) -> Result<()> {
 }
 
 /// Creates or repairs the bridge of a user-defined network, whose pool is locked. Returns the firewalls that may block it.
-pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) -> Result<Vec<FirewallFinding>> {
+pub(super) async fn ensure(engine: &Engine, host: &Kernel, network: &Network) -> Result<Vec<FirewallFinding>> {
+    let names = &engine.names;
     let pool = Pool::of(names, network);
     let name = &network.config.name;
     if let Some((parent, _)) = network.config.macvlan_link() {
@@ -109,6 +112,7 @@ pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) 
         // The rules come first, so that the network is never open.
         let family = Family::of(subnet.net.addr());
         restore_table(host, family, &pool.table(), &rules::table(network, subnet.net, &bridge, &names.bridge)).await?;
+        forwarding::close_paths(engine, host, family).await?;
         addresses.push(IpNet::new_assert(subnet.gateway_address(), subnet.net.prefix_len()));
         families.push(family);
     }
@@ -122,10 +126,16 @@ pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) 
 }
 
 /// Creates or repairs the default bridge, whose pool is locked, and returns its subnet.
-pub(super) async fn ensure_default(names: &HostNames, host: &Arc<Kernel>, networks: &[Network]) -> Result<Subnet> {
+pub(super) async fn ensure_default(engine: &Engine, host: &Arc<Kernel>) -> Result<Subnet> {
+    let names = &engine.names;
     let routes = host.routes().await?;
     let bridge = choose_name(host, &Pool::of_default(names), &routes).await?;
-    let subnet = subnets::choose_default(names, networks, &routes)?;
+    let subnet = default_subnet(engine, host, &routes).await?.ok_or_else(|| {
+        Error::Conflict(
+            "the host needs all default subnets: use --network host or none, or a network with --subnet".to_owned(),
+        )
+    })?;
+    forwarding::close_paths(engine, host, Family::Ip).await?;
     restore_table(host, Family::Ip, &guard_table(names), &rules::default_guard(&bridge)).await?;
     let config = coracle_network::Config { pod_cidrs: vec![subnet.net], ..network_config(&Pool::of_default(names)) };
     // The start keeps a table that exists, even an empty one.
@@ -182,17 +192,30 @@ async fn choose_name(host: &Kernel, pool: &Pool, routes: &[DeviceRoute]) -> Resu
 }
 
 /// Returns the subnet that the default bridge has or would get, if there is one.
-pub(super) fn default_subnets(names: &HostNames, networks: &[Network]) -> Result<Vec<Subnet>> {
-    with_host_kernel(async |host| {
-        Ok(Vec::from_iter(subnets::choose_default(names, networks, &host.routes().await?).ok()))
-    })
+pub(super) fn default_subnets(engine: &Engine) -> Result<Vec<Subnet>> {
+    with_host_kernel(async |host| Ok(Vec::from_iter(default_subnet(engine, &host, &host.routes().await?).await?)))
+}
+
+async fn default_subnet(engine: &Engine, host: &Kernel, routes: &[DeviceRoute]) -> Result<Option<Subnet>> {
+    match subnets::of_default_bridge(&engine.names, routes) {
+        Some(subnet) => Ok(Some(subnet)),
+        None => Ok(taken(host, &engine.networks()?).await?.engine_default_subnet(engine.names.hash).map(Subnet::new)),
+    }
+}
+
+/// Returns what a new subnet must leave alone.
+async fn taken(host: &Kernel, networks: &[Network]) -> Result<Taken> {
+    let mut taken = Taken::of(&host.snapshot().await?);
+    if let Some(real_host) = coracle_rootless::host_snapshot().await {
+        taken.add(&real_host);
+    }
+    taken.reserve(networks.iter().flat_map(|network| &network.config.subnets).map(|subnet| subnet.net));
+    Ok(taken)
 }
 
 pub(super) async fn mtu(host: &Kernel, network: &Network) -> Result<u32> {
-    match network.config.mtu() {
-        Some(mtu) => Ok(mtu),
-        None => Ok(host.default_mtu().await?.unwrap_or(MTU_DEFAULT)),
-    }
+    let request = mtu::Request { underlay: &[], has_ipv6: network.config.ipv6, fixed: network.config.mtu() };
+    Ok(mtu::plan(&host.snapshot().await?, &request).unwrap_or_default().pods)
 }
 
 pub(super) async fn replace_table(host: &Kernel, family: Family, name: &str, parts: &Parts) -> Result<()> {

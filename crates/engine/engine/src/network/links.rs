@@ -18,7 +18,7 @@ use super::cluster_ports::ClusterPorts;
 use super::dns::{self, Scope, Zone};
 use super::lease::{Holder, Lease, Pool};
 use super::relay::Relay;
-use super::{Endpoint, Network, Subnet, ports, stale, validate_endpoint};
+use super::{Endpoint, Network, Subnet, forwarding, ports, stale, validate_endpoint};
 use crate::{Attachment, Config, Container, Engine, Error, InterfaceAddress, PortBinding, Record, Result};
 
 const LINK_POLL_INTERVAL: Duration = Duration::from_micros(500);
@@ -352,7 +352,9 @@ impl Link {
         for address in &self.attachment.addresses {
             let family = Family::of(address.ip);
             let net = IpNet::new_assert(address.ip, address.prefix_len).trunc();
-            if bridge::lacks_rules(&engine.names, host, &self.network, net).await? && is_connected().await? {
+            let lacks_rules = bridge::lacks_rules(&engine.names, host, &self.network, net).await?
+                || forwarding::lacks_rules(engine, host, family).await?;
+            if lacks_rules && is_connected().await? {
                 let _lock = self.pool.lock()?;
                 prepare(engine, host, &self.network, &self.pool).await?;
             }
@@ -419,9 +421,9 @@ impl Drop for LinkRemoval {
 /// Creates or repairs the bridge of a network whose pool is locked, and returns its subnets.
 async fn prepare(engine: &Engine, host: &Arc<Kernel>, network: &Network, pool: &Pool) -> Result<Vec<Subnet>> {
     let subnets = if network.is_predefined() {
-        vec![bridge::ensure_default(&engine.names, host, &engine.networks()?).await?]
+        vec![bridge::ensure_default(engine, host).await?]
     } else if engine.network_file(&network.id).exists() {
-        for finding in bridge::ensure(&engine.names, host, network).await? {
+        for finding in bridge::ensure(engine, host, network).await? {
             engine.log_error(&format!("the network {} may be blocked: {finding}", network.config.name));
         }
         network.config.subnets.clone()

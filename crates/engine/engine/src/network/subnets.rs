@@ -1,23 +1,17 @@
-//! The address ranges of networks: checks them, and chooses free ones.
+//! The address ranges of networks: checks them, and has free ones chosen.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 
 use coracle_host_net::DeviceRoute;
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use coracle_plan_host::ranges::{Taken, is_engine_default_subnet};
+use ipnet::{IpNet, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
 use super::Network;
 use crate::names::HostNames;
 use crate::{Error, Result};
 
-/// IPv4 subnets are chosen from this range.
-const RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 24, 0, 0), 13);
-const DEFAULT_PREFIX_LEN: u8 = 20;
-/// Engines start their search for the default subnet at one of the first few, far from what Compose files tend to name.
-const DEFAULT_STARTS: usize = 16;
-/// A bridge has at most 1023 ports.
-const CHOSEN_PREFIX_LEN: u8 = 22;
 /// Routes at least as wide as this are catch-alls, as those of a VPN.
 const CATCH_ALL_PREFIX_LEN: u8 = 12;
 /// Loopback, link-local, multicast and the like.
@@ -137,7 +131,7 @@ pub(super) fn conflict(net: IpNet, networks: &[Network], routes: &[DeviceRoute])
 }
 
 /// Checks the subnets of a new network against the others, and adds what it lacks. IPv4 comes first.
-pub(super) fn complete(network: &mut Network, others: &[Network], routes: &[DeviceRoute]) -> Result<()> {
+pub(super) fn complete(network: &mut Network, others: &[Network], routes: &[DeviceRoute], taken: &Taken) -> Result<()> {
     let subnets = &mut network.config.subnets;
     for net in subnets.iter().map(|subnet| subnet.net) {
         if let Some(other) = conflict(net, others, routes) {
@@ -147,10 +141,9 @@ pub(super) fn complete(network: &mut Network, others: &[Network], routes: &[Devi
         }
     }
     if !subnets.iter().any(|subnet| subnet.net.addr().is_ipv4()) {
-        let mut all = RANGE.subnets(CHOSEN_PREFIX_LEN).into_iter().flatten().map(IpNet::V4);
-        let free = all.find(|net| conflict(*net, others, routes).is_none());
-        let exhausted = || Error::Forbidden(format!("all of {RANGE} is in use: pass --subnet, or remove networks"));
-        subnets.push(Subnet::new(free.ok_or_else(exhausted)?));
+        let exhausted =
+            || Error::Forbidden("all default subnets are in use: pass --subnet, or remove networks".to_owned());
+        subnets.push(Subnet::new(taken.engine_subnet().ok_or_else(exhausted)?));
     }
     if network.config.ipv6 && !subnets.iter().any(|subnet| subnet.net.addr().is_ipv6()) {
         // A unique local prefix with random bits. Source: RFC 4193.
@@ -165,15 +158,11 @@ pub(super) fn complete(network: &mut Network, others: &[Network], routes: &[Devi
     Ok(())
 }
 
-/// Returns the subnet that the default bridge has, or else a free one.
-pub(super) fn choose_default(names: &HostNames, networks: &[Network], routes: &[DeviceRoute]) -> Result<Subnet> {
-    let mut all: Vec<IpNet> = RANGE.subnets(DEFAULT_PREFIX_LEN).into_iter().flatten().map(IpNet::V4).collect();
-    all.rotate_left(names.hash as usize % DEFAULT_STARTS);
+/// Returns the subnet of the default bridge, if that exists.
+pub(super) fn of_default_bridge(names: &HostNames, routes: &[DeviceRoute]) -> Option<Subnet> {
     let devices = [names.bridge.clone(), super::lease::Pool::of_default(names).docker_style_bridge()];
-    let own = all.iter().find(|net| routes.iter().any(|route| devices.contains(&route.device) && route.net == **net));
-    let found = own.or_else(|| all.iter().find(|net| conflict(**net, networks, routes).is_none()));
-    let taken = || Error::Conflict(format!("the host has routes for all of {RANGE}: use --network host or none"));
-    found.map(|net| Subnet::new(*net)).ok_or_else(taken)
+    let own = routes.iter().find(|route| devices.contains(&route.device) && is_engine_default_subnet(route.net));
+    own.map(|route| Subnet::new(route.net))
 }
 
 #[cfg(test)]
@@ -197,28 +186,24 @@ mod tests {
     }
 
     #[test]
-    fn the_default_bridge_takes_a_free_subnet_and_keeps_it() {
+    fn the_default_bridge_keeps_its_subnet() {
         let names = HostNames::of(std::path::Path::new("/var/lib/coracle"));
-        let choose = |networks: &[Network], of_host: &[(&str, &str)]| {
-            choose_default(&names, networks, &routes(of_host)).map_or(String::new(), |subnet| subnet.net.to_string())
-        };
-        assert_eq!(choose(&[], &[("172.16.0.0/12", "tun0")]), "172.24.0.0/20");
-        assert_eq!(choose(&[], &[("172.24.0.0/16", "br0"), ("172.25.1.0/24", "br1")]), "172.25.16.0/20");
-        assert_eq!(choose(&[network(&["172.24.4.0/22"])], &[]), "172.24.16.0/20");
-        assert_eq!(choose(&[], &[("172.26.0.0/20", "ceng0")]), "172.26.0.0/20");
-        assert_eq!(choose(&[], &[("172.24.0.0/13", "eth0")]), "");
+        let routes = routes(&[("172.24.0.0/20", "br0"), ("172.26.0.0/20", "ceng0")]);
+        assert_eq!(of_default_bridge(&names, &routes), Some(subnet("172.26.0.0/20")));
     }
 
     #[test]
     fn a_new_network_overlaps_no_other_and_no_route() {
         let others = [network(&["172.24.0.0/22", "fd00::/64"])];
         let routes = routes(&[("192.168.1.0/24", "eth0")]);
+        let mut taken = Taken::default();
+        taken.reserve([others[0].config.subnets[0].net]);
         for text in ["172.24.1.0/24", "172.16.0.0/12", "fd00::/48", "192.168.0.0/16", "192.168.1.128/25"] {
-            assert_eq!(complete(&mut network(&[text]), &others, &routes).expect_err(text).status(), 403);
+            assert_eq!(complete(&mut network(&[text]), &others, &routes, &taken).expect_err(text).status(), 403);
         }
         let mut chosen = network(&[]);
         chosen.config.ipv6 = true;
-        complete(&mut chosen, &others, &routes).expect("free subnets");
+        complete(&mut chosen, &others, &routes, &taken).expect("free subnets");
         let gateways: Vec<_> = chosen.config.subnets.iter().map(|it| it.gateway_address().to_string()).collect();
         assert_eq!(gateways, ["172.24.4.1", "fd01:2345:6789:abcd::1"]);
         let stored = coracle_json::to_vec(&chosen).expect("JSON");

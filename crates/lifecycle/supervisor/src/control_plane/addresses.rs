@@ -3,8 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use anyhow::Result;
 use coracle_instance::Names;
-use coracle_instance::host_address::{detect_ip, node_addresses};
+use coracle_instance::host_address::{AddressChooser, detect_ip};
 use tokio::time::Instant;
 
 use crate::cluster::Config;
@@ -22,24 +23,32 @@ pub(crate) struct HostAddresses {
 }
 
 impl HostAddresses {
-    /// Looks at the host. `current` is kept where it is as good a choice as any other.
-    pub async fn detect(config: &Config, names: &Names, current: Option<&Self>) -> Self {
+    /// Returns a chooser that continues with the choices of the last run.
+    pub fn chooser(config: &Config, names: &Names) -> AddressChooser {
+        let certificate = std::fs::read_to_string(config.data_dir.pki("kubelet.crt")).ok();
+        let info = certificate.and_then(|pem| coracle_pki::certificate_info(&pem).ok());
+        let certified = info.map(|info| info.ip_addresses).unwrap_or_default();
+
+        let chooser = AddressChooser::new(&config.agent.node.ips, &names.pod_cidrs(), config.settings.route_target);
+        chooser.resume(&config.data_dir, &certified)
+    }
+
+    /// Looks at the host.
+    pub async fn detect(config: &Config, names: &Names, chooser: &mut AddressChooser) -> Result<Self> {
         // Otherwise nothing depends on the host's address.
         let is_needed = config.node || config.listen.ip().is_unspecified();
-        let cidrs = names.pod_cidrs();
-        let current = current.map_or(&[][..], |current| &current.node);
-        let detected = node_addresses(&config.agent.node.ips, &cidrs, config.settings.route_target, current);
-        let node = if is_needed { detected.await } else { None }.unwrap_or_else(|| vec![names.gateway]);
+        let chosen = if is_needed { chooser.choose().await? } else { None };
+        let node = chosen.unwrap_or_else(|| vec![names.gateway]);
         if let Some(api) = config.settings.init.as_ref().and_then(|init| init.advertise_address) {
-            return Self { node, api };
+            return Ok(Self { node, api });
         }
         let api = match config.listen.ip() {
             ip if !ip.is_unspecified() => ip,
             // An IPv4 socket does not serve the node's IPv6 address.
-            IpAddr::V4(_) if node[0].is_ipv6() => detect_ip(true, None).await.unwrap_or(Ipv4Addr::LOCALHOST.into()),
+            IpAddr::V4(_) if node[0].is_ipv6() => detect_ip(true).await?.unwrap_or(Ipv4Addr::LOCALHOST.into()),
             _ => node[0],
         };
-        Self { node, api }
+        Ok(Self { node, api })
     }
 
     pub fn primary(&self) -> IpAddr {

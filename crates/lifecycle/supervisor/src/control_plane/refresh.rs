@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use coracle_apiserver::{Server, ServingCertificate};
 use coracle_bootstrap::Credentials;
-use coracle_instance::host_address::NetworkEvents;
+use coracle_instance::host_address::{AddressChooser, NetworkEvents};
 use coracle_instance::{Names, Scope, is_local};
 use coracle_kubelet::{ServingTls, Updater};
 use coracle_pki::Issued;
@@ -78,6 +78,7 @@ pub(crate) struct Refresher {
     pub config: Config,
     pub names: Names,
     pub addresses: HostAddresses,
+    pub chooser: AddressChooser,
     pub credentials: Credentials,
     pub admin: Issued,
     pub api_port: u16,
@@ -107,7 +108,7 @@ impl Refresher {
         let mut loss = super::addresses::AddressLoss { deadline: None, never_uses_gateway };
         loop {
             let mut this = shared.lock().await;
-            let detected = HostAddresses::detect(&this.config, &this.names, Some(&this.addresses)).await;
+            let detected = this.detect_addresses().await;
             let now = tokio::time::Instant::now();
             let addresses = loss.choose(&this.addresses, detected, this.names.gateway, now);
             let previous = std::mem::replace(&mut this.addresses, addresses);
@@ -134,6 +135,17 @@ impl Refresher {
                 None => timer.await,
             }
         }
+    }
+
+    async fn detect_addresses(&mut self) -> HostAddresses {
+        let detected = HostAddresses::detect(&self.config, &self.names, &mut self.chooser).await;
+        if self.config.node {
+            self.chooser.save(&self.config.data_dir);
+        }
+        detected.unwrap_or_else(|error| {
+            coracle_tasks::warn_limited!("failed to check the host's address: {error:#}");
+            self.addresses.clone()
+        })
     }
 
     pub fn is_renewal_due(&self, now: Timestamp) -> bool {

@@ -44,6 +44,7 @@ async fn renews_certificates_without_a_restart() {
         config: plane.config.clone(),
         names: coracle_instance::Names::of(&plane.config.settings).expect("names"),
         addresses: plane.addresses.clone(),
+        chooser: coracle_instance::host_address::AddressChooser::new(&[], &[], None),
         credentials: plane.credentials.clone(),
         admin: admin.clone(),
         api_port: plane.plane.listen.port(),

@@ -186,6 +186,6 @@ async fn host_ip(chosen: Option<IpAddr>, flag: &str) -> Result<IpAddr> {
     if let Some(ip) = chosen.filter(|ip| !ip.is_unspecified()) {
         return Ok(ip);
     }
-    let detected = coracle_instance::host_address::detect_ip(chosen.is_none_or(|ip| ip.is_ipv4()), None).await;
+    let detected = coracle_instance::host_address::detect_ip(chosen.is_none_or(|ip| ip.is_ipv4())).await?;
     detected.with_context(|| format!("failed to find this host's address: set {flag}"))
 }

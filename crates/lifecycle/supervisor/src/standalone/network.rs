@@ -44,6 +44,8 @@ pub struct NetworkConfig {
     pub cni: coracle_network::cni::Config,
     /// The address on which metrics are served.
     pub metrics: SocketAddr,
+    /// The MTU of pods and tunnels. `None` computes it.
+    pub mtu: Option<u32>,
     /// What pods may take of the host.
     pub host_guard: crate::HostGuard,
 }
@@ -66,6 +68,7 @@ pub(super) async fn start(config: NetworkConfig, scope: &ProcessScope) -> Result
         socket.display()
     );
     if is_cni {
+        ensure!(config.mtu.is_none(), "--pod-mtu does not apply to --network cni");
         crate::agent::cni::serve_plugin(
             &names,
             coracle_instance::configs::cni_plugins(&config.cni, pod_cidrs, &config.data_dir),
@@ -107,6 +110,7 @@ async fn start_network(config: &NetworkConfig, names: &HostNames, pod_cidrs: Vec
         reserved_ports: config.overlay.backend.port().into_iter().collect(),
         redirectable_ports: config.host_guard.redirectable_ports.clone(),
         open_to_pods,
+        mtu: config.mtu,
         ..names.network_config()
     };
     let network = Network::start(settings, host).await.context("set up the pod network")?;

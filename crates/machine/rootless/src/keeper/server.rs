@@ -105,13 +105,12 @@ async fn serve_client(keeper: Arc<Mutex<Keeper>>, connection: OwnedFd) {
             Ok(Request::Publish { owner, forwards }) => {
                 Response::Bound(keeper.lock().await.publish(owner, &forwards).await)
             }
-            Ok(Request::Connect { host, port, limit }) => match crate::host::connect(&host, port, limit).await {
-                Ok(socket) => {
-                    descriptors.push(socket);
-                    Response::Connected
-                }
-                Err(error) => Response::Failed(error.to_string()),
-            },
+            Ok(Request::Connect { host, port, limit }) => {
+                pass(crate::host::connect(&host, port, limit).await, &mut descriptors)
+            }
+            Ok(Request::Inspect) => {
+                pass(coracle_host_net::snapshot::open_socket().map_err(Into::into), &mut descriptors)
+            }
             Ok(Request::Leave) => {
                 for _ in 0..LEAVE_CHECKS {
                     keeper.lock().await.end_if_alone(Some(peer.pid.as_raw_nonzero().get()));
@@ -132,6 +131,16 @@ async fn serve_client(keeper: Arc<Mutex<Keeper>>, connection: OwnedFd) {
     }
     drop(held);
     keeper.lock().await.clients -= 1;
+}
+
+fn pass(socket: Result<OwnedFd>, descriptors: &mut Vec<OwnedFd>) -> Response {
+    match socket {
+        Ok(socket) => {
+            descriptors.push(socket);
+            Response::Connected
+        }
+        Err(error) => Response::Failed(error.to_string()),
+    }
 }
 
 /// Returns `None` at the end of the connection.

@@ -3,13 +3,14 @@
 use std::fs::File;
 use std::net::IpAddr;
 
+use coracle_plan_host::mtu::IPV6_MIN;
 use ipnet::IpNet;
 
 use crate::error::Context;
 use crate::host::{BridgeSpec, DeviceRoute, PodAttachment, Port, VethSpec};
 use crate::netlink::route::{IpRoute, Link, NewLink, Route, Setting};
 use crate::netlink::wire::Attrs;
-use crate::{Error, Result};
+use crate::{Error, Result, bridges};
 
 pub(super) async fn ensure_bridge(route: &Route, spec: &BridgeSpec) -> Result<()> {
     let index = match link(route, &spec.name).await? {
@@ -18,6 +19,10 @@ pub(super) async fn ensure_bridge(route: &Route, spec: &BridgeSpec) -> Result<()
             if link.mac != Some(bridge_mac(spec)) {
                 let set = route.set_link(link.index, Setting::Mac(bridge_mac(spec))).await;
                 set.context(|| format!("set the link-layer address of {}", spec.name))?;
+            }
+            // An earlier release may have lowered it so far that the bridge takes no IPv6 address.
+            if link.mtu < IPV6_MIN && spec.addresses.iter().any(|address| address.addr().is_ipv6()) {
+                set_mtu(route, &link, IPV6_MIN).await?;
             }
             link.index
         }
@@ -57,15 +62,8 @@ fn skip_link_local_address(port: &str) {
     }
 }
 
-/// A locally administered MAC address, derived from the bridge's first address.
 fn bridge_mac(spec: &BridgeSpec) -> [u8; 6] {
-    match spec.addresses.first().map(IpNet::addr) {
-        Some(IpAddr::V4(v4)) => {
-            let [a, b, c, d] = v4.octets();
-            [0x0a, 0xc0, a, b, c, d]
-        }
-        _ => [0x0a, 0xc0, 0, 0, 0, 1],
-    }
+    bridges::mac(spec.addresses.first().map(IpNet::addr))
 }
 
 async fn remove_other_addresses(route: &Route, index: u32, spec: &BridgeSpec) -> Result<()> {
@@ -153,12 +151,8 @@ pub(super) async fn bridge_ports(route: &Route, bridge: &str) -> Result<Vec<Port
     Ok(ports.map(|link| Port { name: link.name.clone() }).collect())
 }
 
-pub(super) async fn default_mtu(route: &Route) -> Result<Option<u32>> {
-    let routes = route.routes().await.context(|| "list routes".to_owned())?;
-    let default = routes.iter().find(|route| route.net.prefix_len() == 0 && route.link != 0);
-    let Some(index) = default.map(|route| route.link) else { return Ok(None) };
-    let link = route.link_at(index).await.context(|| format!("look up link {index}"))?;
-    Ok(link.map(|link| link.mtu))
+pub(super) async fn set_mtu(route: &Route, link: &Link, mtu: u32) -> Result<()> {
+    route.set_link(link.index, Setting::Mtu(mtu)).await.context(|| format!("set the MTU of {} to {mtu}", link.name))
 }
 
 pub(super) async fn addresses(route: &Route) -> Result<Vec<IpAddr>> {

@@ -6,7 +6,7 @@ mod expr;
 pub(crate) mod firewall;
 mod links;
 mod monitor;
-mod peer_routes;
+pub(crate) mod peer_routes;
 mod pod;
 mod port_guard;
 mod shaping;
@@ -23,6 +23,7 @@ use std::sync::{Mutex, PoisonError};
 
 use async_trait::async_trait;
 use coracle_nft::{Change, Family, Proto};
+use coracle_plan_host::Host;
 use coracle_tasks::Task;
 use ipnet::IpNet;
 use nix::sys::socket::{SockProtocol, setsockopt, sockopt};
@@ -163,8 +164,27 @@ impl HostNet for Kernel {
         links::bridge_ports(&self.route, bridge).await
     }
 
-    async fn default_mtu(&self) -> Result<Option<u32>> {
-        links::default_mtu(&self.route).await
+    async fn snapshot(&self) -> Result<Host> {
+        crate::snapshot::read(&self.route).await
+    }
+
+    async fn set_mtu(&self, name: &str, mtu: u32) -> Result<()> {
+        match links::link(&self.route, name).await? {
+            Some(link) if link.mtu != mtu => links::set_mtu(&self.route, &link, mtu).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn raise_veth_mtu(&self, port: &str, netns: &Path, interface: &str, mtu: u32) -> Result<()> {
+        let Some(outer) = links::link(&self.route, port).await?.filter(|link| link.mtu < mtu) else { return Ok(()) };
+        let inside = pod::open(netns)?;
+        match links::link(&inside, interface).await? {
+            Some(inner) if inner.mtu == outer.mtu => links::set_mtu(&inside, &inner, mtu).await?,
+            // An earlier call was interrupted.
+            Some(inner) if inner.mtu == mtu => {}
+            _ => return Ok(()),
+        }
+        links::set_mtu(&self.route, &outer, mtu).await
     }
 
     async fn addresses(&self) -> Result<Vec<IpAddr>> {

@@ -11,7 +11,7 @@ use crate::netlink::route::{IpRoute, Route};
 use crate::{Result, RouteEntry, RouteTable};
 
 /// Not assigned in `linux/rtnetlink.h`.
-const PROTOCOL: u8 = 67;
+pub(crate) const PROTOCOL: u8 = 67;
 
 pub(super) async fn table(route: &Route, bridge: &str) -> Result<RouteTable> {
     let sources = match links::link(route, bridge).await? {

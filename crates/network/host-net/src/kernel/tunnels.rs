@@ -22,22 +22,13 @@ impl Kernel {
         peer_routes::replace(&self.route, entry, source).await
     }
 
-    /// The MTU of the interface that has the address; `None` if no interface has it.
-    pub async fn mtu_at(&self, address: IpAddr) -> Result<Option<u32>> {
-        let addresses = self.route.addresses().await.context(|| "list addresses".to_owned())?;
-        let Some(found) = addresses.iter().find(|own| own.net.addr() == address) else {
-            return Ok(None);
-        };
-        let link = self.route.link_at(found.link).await;
-        Ok(link.context(|| format!("look up the link of {address}"))?.map(|link| link.mtu))
-    }
-
-    /// Lowers the MTU of a link to `mtu` if it is higher.
-    pub async fn limit_mtu(&self, name: &str, mtu: u32) -> Result<()> {
-        match links::link(&self.route, name).await? {
-            Some(link) if link.mtu > mtu => self.set_mtu(&link, mtu).await,
-            _ => Ok(()),
-        }
+    /// Returns the name of the link on which the kernel would forward a packet that arrives on `input`, by all its rules
+    /// and tables. Returns `None` if the kernel would drop the packet.
+    pub async fn output_link(&self, input: &str, from: IpAddr, to: IpAddr) -> Result<Option<String>> {
+        let what = || format!("look up the route from {from} to {to}");
+        let input = links::index(&self.route, input).await?;
+        let Some(index) = self.route.output_link(input, from, to).await.context(what)? else { return Ok(None) };
+        Ok(self.route.link_at(index).await.context(what)?.map(|link| link.name))
     }
 
     /// The settings of a tunnel device; `None` if there is no such tunnel.
@@ -54,7 +45,7 @@ impl Kernel {
         }
         let link = links::link(&self.route, name).await?.ok_or_else(|| Error::Invalid(format!("no link {name}")))?;
         if link.mtu != spec.mtu {
-            self.set_mtu(&link, spec.mtu).await?;
+            links::set_mtu(&self.route, &link, spec.mtu).await?;
         }
         let index = link.index;
         let existing = links::link_addresses(&self.route, index).await?;
@@ -102,11 +93,6 @@ impl Kernel {
             self.route.delete_vxlan_entry(index, *mac).await.context(what)?;
         }
         Ok(())
-    }
-
-    async fn set_mtu(&self, link: &Link, mtu: u32) -> Result<()> {
-        let result = self.route.set_link(link.index, Setting::Mtu(mtu)).await;
-        result.context(|| format!("set the MTU of {} to {mtu}", link.name))
     }
 
     async fn add_tunnel(&self, name: &str, kind: TunnelKind) -> Result<()> {

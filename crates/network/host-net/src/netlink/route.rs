@@ -3,8 +3,10 @@
 mod address;
 mod link;
 mod neighbor;
+mod policy;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::OwnedFd;
 
 use ipnet::IpNet;
 use netlink_bindings::rt_route::{OpGetrouteDump, PushRouteAttrs, Request, Rtmsg};
@@ -14,6 +16,7 @@ use nix::sys::socket::SockProtocol;
 
 pub(crate) use self::address::Address;
 pub(crate) use self::link::{Link, NewLink, Setting};
+pub(crate) use self::policy::NextHop;
 use super::wire::family_of;
 use super::{Connection, Message, Result, Socket, existed};
 
@@ -38,6 +41,10 @@ pub(crate) struct IpRoute {
 impl Route {
     pub(crate) fn open() -> std::io::Result<Route> {
         Ok(Route(Connection::new(Socket::open(SockProtocol::NetlinkRoute)?)))
+    }
+
+    pub(crate) fn adopt(socket: OwnedFd) -> std::io::Result<Route> {
+        Ok(Route(Connection::new(Socket::adopt(socket)?)))
     }
 
     /// Lists the routes of all tables, IPv4 first.

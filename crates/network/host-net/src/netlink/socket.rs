@@ -2,13 +2,16 @@
 //! `recv`, so nothing waits for readiness. Source: `linux/netlink.h`.
 
 use std::io::{self, ErrorKind};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use netlink_bindings::builtin::{NlmsgerrAttrs, Nlmsghdr};
 use netlink_bindings::nlctrl;
 use netlink_bindings::traits::{NetlinkRequest, Protocol};
 use nix::libc;
 use nix::sys::socket::SockProtocol;
+use rustix::buffer::spare_capacity;
+use rustix::net::netlink::SocketAddrNetlink;
+use rustix::net::{RecvFlags, SendFlags};
 
 /// The length of an attribute has 16 bits, so a larger message may have one that overflowed.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
@@ -87,7 +90,7 @@ impl Message {
 
 /// A socket in the network namespace of the thread that opened it.
 pub(crate) struct Socket {
-    socket: netlink_sys::Socket,
+    socket: OwnedFd,
     /// What notifications name as the sender of this socket's changes.
     pub port_id: u32,
     sequence: u32,
@@ -96,10 +99,16 @@ pub(crate) struct Socket {
 impl Socket {
     pub(crate) fn open(protocol: SockProtocol) -> io::Result<Socket> {
         let mut socket = netlink_sys::Socket::new(protocol as isize)?;
-        let port_id = socket.bind_auto()?.port_number();
+        socket.bind_auto()?;
         // Errors then have an explanation, and no copy of the request.
         socket.set_ext_ack(true)?;
         socket.set_cap_ack(true)?;
+        Socket::adopt(socket.as_fd().try_clone_to_owned()?)
+    }
+
+    /// Takes a socket that [`Self::open`] has made, perhaps in another process.
+    pub(crate) fn adopt(socket: OwnedFd) -> io::Result<Socket> {
+        let port_id = SocketAddrNetlink::try_from(rustix::net::getsockname(&socket)?)?.pid();
         Ok(Socket { socket, port_id, sequence: 1 })
     }
 
@@ -146,7 +155,7 @@ impl Socket {
             self.sequence = self.sequence.wrapping_add(1);
         }
 
-        self.socket.send(&datagram, 0)?;
+        rustix::net::send(&self.socket, &datagram, SendFlags::empty()).map_err(io::Error::from)?;
         self.receive(first, batch.len())
     }
 
@@ -157,8 +166,9 @@ impl Socket {
         let mut overflow = None;
         loop {
             datagram.clear();
-            match self.socket.recv(&mut datagram, libc::MSG_DONTWAIT | libc::MSG_TRUNC) {
-                Ok(length) if length > datagram.len() => overflow = Some(ErrorKind::InvalidData.into()),
+            let flags = RecvFlags::DONTWAIT | RecvFlags::TRUNC;
+            match rustix::net::recv(&self.socket, spare_capacity(&mut datagram), flags).map_err(io::Error::from) {
+                Ok((_, length)) if length > datagram.len() => overflow = Some(ErrorKind::InvalidData.into()),
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 // A batch had more errors than the socket holds. The first ones are still queued.

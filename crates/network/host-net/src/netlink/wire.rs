@@ -65,7 +65,7 @@ pub(crate) fn text(bytes: &[u8], kind: u16) -> String {
     until_nul(attribute(bytes, kind).unwrap_or_default())
 }
 
-pub(super) fn until_nul(bytes: &[u8]) -> String {
+pub(crate) fn until_nul(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
 }
 

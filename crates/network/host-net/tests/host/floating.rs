@@ -9,7 +9,7 @@ use coracle_testkit::wait_for;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn sh(namespace: &Namespace, script: String) -> String {
+pub fn sh(namespace: &Namespace, script: String) -> String {
     let output = namespace.run(move || std::process::Command::new("sh").args(["-ec", &script]).output());
     let output = output.expect("sh");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -68,4 +68,22 @@ fn holds_announces_and_releases_addresses() {
         hold(Some(Duration::from_secs(1)));
         wait_for("the address has expired", TIMEOUT, || !is_held());
     }
+}
+
+#[test]
+fn a_single_address_has_the_subnet_of_its_route_and_is_never_released() {
+    let host = Namespace::new();
+    sh(&host, "ip link add eth0 up type veth peer name peer; ip link set peer up".to_owned());
+    sh(&host, "ip address add 2001:db8:7::11/128 dev eth0 nodad noprefixroute".to_owned());
+    sh(&host, "ip route add 2001:db8:7::/64 dev eth0; ip address add 198.51.100.9/32 dev eth0".to_owned());
+    host.block_on(async move || {
+        let addresses = FloatingAddresses::new().expect("netlink");
+        let interface = addresses.interface_for("2001:db8:7::100".parse().expect("address")).await.expect("list");
+        assert_eq!(interface.map(|interface| interface.name).as_deref(), Some("eth0"));
+
+        for ip in ["2001:db8:7::11", "198.51.100.9"].map(|ip| ip.parse().expect("address")) {
+            addresses.release(ip).await.expect("release");
+            assert!(addresses.is_assigned(ip).await.expect("list"), "{ip}");
+        }
+    });
 }

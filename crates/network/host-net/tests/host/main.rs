@@ -3,4 +3,5 @@
 #![allow(clippy::disallowed_methods)]
 
 mod floating;
+mod snapshot;
 mod tables;

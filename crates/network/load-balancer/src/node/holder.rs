@@ -38,6 +38,7 @@ pub async fn reset(state: &HostState) -> Result<(), Error> {
     let Some(addresses) = state.read()? else { return Ok(()) };
     let floating = FloatingAddresses::new()?;
     let kernel = Kernel::new()?;
+    FloatingAddresses::adopt(addresses.iter().copied());
     for address in addresses {
         floating.release(address).await?;
     }
@@ -108,7 +109,8 @@ impl<'a> Holder<'a> {
     pub fn new(state: &'a HostState) -> Result<Self, Error> {
         let floating = FloatingAddresses::new()?;
         let kernel = Kernel::new()?;
-        let recorded = state.read()?;
+        let recorded = state.read()?.unwrap_or_default();
+        FloatingAddresses::adopt(recorded.iter().copied());
         Ok(Self {
             state,
             floating,
@@ -116,7 +118,7 @@ impl<'a> Holder<'a> {
             announcements: None,
             links: BTreeMap::new(),
             subnets: Vec::new(),
-            recorded: recorded.unwrap_or_default(),
+            recorded,
             synced: None,
         })
     }
@@ -178,6 +180,14 @@ impl<'a> Holder<'a> {
     }
 
     pub async fn sync(&mut self, wanted: &BTreeMap<IpAddr, Wanted>, now: Instant) -> Result<(), Error> {
+        // The host answers for an address that its administrator has assigned, and keeps its own ports there.
+        let mut wanted = wanted.clone();
+        if !wanted.is_empty() {
+            let assigned = self.floating.subnets().await?;
+            wanted.retain(|address, _| assigned.iter().all(|(_, net)| net.addr() != *address));
+        }
+        let wanted = &wanted;
+
         let is_unchanged = self.synced.as_ref().is_some_and(|(_, synced)| synced == wanted);
         let is_due = self.synced.as_ref().is_none_or(|(at, _)| now >= *at + RENEWAL_INTERVAL);
         if (is_unchanged && !is_due) || (wanted.is_empty() && self.recorded.is_empty()) {

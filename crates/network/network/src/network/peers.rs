@@ -1,7 +1,6 @@
 //! What the overlay reads from and changes in the node's own network.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 
 use ipnet::IpNet;
 use tokio::sync::watch;
@@ -38,16 +37,6 @@ impl Network {
     /// The node's own pod CIDRs.
     pub fn pod_cidrs(&self) -> Vec<IpNet> {
         self.state().pools.iter().map(Pool::cidr).collect()
-    }
-
-    /// The MTU of new pods.
-    pub(crate) fn mtu(&self) -> u32 {
-        self.mtu.load(Ordering::Relaxed)
-    }
-
-    /// Lowers the MTU of new pods. Running pods learn it by path MTU discovery from this node.
-    pub(crate) fn limit_mtu(&self, mtu: u32) {
-        self.mtu.fetch_min(mtu, Ordering::Relaxed);
     }
 
     /// Holds off [`Network::stop_repairing`] while the guard lives. `None` once that has been called.

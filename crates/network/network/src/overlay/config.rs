@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use coracle_host_net::{Kernel, Opening, Tun, TunnelKind};
 use coracle_nft::{Family, Proto};
+use coracle_plan_host::mtu::{IPV6_MIN, Mtu, Underlay};
 use coracle_well_known::ports;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -76,8 +77,28 @@ impl Backend {
         matches!(self, Backend::Bgp | Backend::Ipip)
     }
 
+    /// Returns the addresses of a node, each with the bytes that the tunnel adds there.
+    pub fn underlay(self, addresses: impl IntoIterator<Item = IpAddr>) -> Vec<Underlay> {
+        addresses
+            .into_iter()
+            .map(|address| Underlay { address, overhead: self.overhead(Family::of(address)) })
+            .collect()
+    }
+
+    /// Fails if a node with these addresses cannot send the IPv6 packets of its pods to other nodes. The kernel fragments
+    /// the packets of all tunnels but those of VXLAN over IPv6.
+    pub fn check_mtu(self, addresses: &[IpAddr], mtu: &Mtu) -> Result<(), Error> {
+        if self != Backend::Vxlan || !mtu.is_ipv6_underlay_too_small || addresses.iter().any(IpAddr::is_ipv4) {
+            return Ok(());
+        }
+        let needed = IPV6_MIN + self.overhead(Family::Ip6);
+        Err(Error::Overlay(format!(
+            "--network vxlan needs an MTU of {needed} on the node's interface to carry IPv6 pods over IPv6: raise the MTU, or use --network mesh"
+        )))
+    }
+
     /// The bytes that the tunnel adds to a packet on an underlay of this family.
-    pub(super) fn overhead(self, underlay: Family) -> u32 {
+    fn overhead(self, underlay: Family) -> u32 {
         const UDP: u32 = 8;
         const VXLAN: u32 = 8;
         const ETHERNET: u32 = 14;

@@ -1,4 +1,4 @@
-//! The tunnel devices of each backend, their port and their MTU.
+//! The tunnel devices of each backend, and their port.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
@@ -51,16 +51,13 @@ pub(super) async fn wireguard_kind(kernel: &Kernel) -> TunnelKind {
     }
 }
 
-/// The largest packet that fits through every underlay interface.
-pub(super) async fn pod_mtu(kernel: &Kernel, backend: Backend, underlay: &Underlay) -> Result<u32, Error> {
-    let mut mtus = Vec::new();
-    for (family, address) in underlay {
-        mtus.extend(kernel.mtu_at(*address).await?.map(|mtu| mtu.saturating_sub(backend.overhead(*family))));
+/// Fails if the host has none of the node's addresses.
+pub(super) fn check_underlay(underlay: &Underlay, own: &[IpAddr]) -> Result<(), Error> {
+    if underlay.values().any(|address| own.contains(address)) {
+        return Ok(());
     }
-    mtus.into_iter().min().ok_or_else(|| {
-        let addresses: Vec<String> = underlay.values().map(IpAddr::to_string).collect();
-        Error::Overlay(format!("no interface has the node's address {}: set --node-ip", addresses.join(" or ")))
-    })
+    let addresses: Vec<String> = underlay.values().map(IpAddr::to_string).collect();
+    Err(Error::Overlay(format!("no interface has the node's address {}: set --node-ip", addresses.join(" or "))))
 }
 
 /// Keeps the port of the previous run. Otherwise takes the first free one, since clusters may share the host.

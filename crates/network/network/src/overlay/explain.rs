@@ -45,8 +45,8 @@ pub fn explain_route(
         peer.pod_cidrs.iter().filter(|_| config.backend.uses_bgp()).filter_map(announced).collect();
     let names = &Names::of(network);
     let routes = installed.unwrap_or(&assumed);
-    let plan =
-        plan(&Inputs { config, names, local, pod_cidrs: &local.pod_cidrs, peers: &peers, routes, learned: &learned });
+    let (pod_cidrs, learned) = (&local.pod_cidrs, &learned);
+    let plan = plan(&Inputs { config, names, local, pod_cidrs, peers: &peers, routes, learned, prefers_ipv4: false });
     let is_wanted = |route: &&RouteEntry| route.net.contains(&address);
     let Some(route) = plan.routes.values().find(is_wanted) else {
         let problem = plan.problems.iter().find(|problem| problem.contains(&format!("node {} ", peer.name)));

@@ -2,10 +2,8 @@
 
 use std::path::PathBuf;
 
+use coracle_host_net::bridges;
 use coracle_nft::Family;
-
-/// Leaves room for a suffix within the 15 bytes of an interface name.
-const STEM_BYTES_MAX: usize = 11;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Names {
@@ -23,27 +21,27 @@ impl Names {
     }
 
     pub(crate) fn vxlan(&self, underlay: Family) -> String {
-        self.device(if underlay == Family::Ip { "vx4" } else { "vx6" })
+        let [over_ipv4, over_ipv6, ..] = self.devices();
+        if underlay == Family::Ip { over_ipv4 } else { over_ipv6 }
     }
 
     pub(crate) fn tun(&self) -> String {
-        self.device("tun")
+        let [_, _, tun, ..] = self.devices();
+        tun
     }
 
     pub(crate) fn ipip(&self) -> String {
-        self.device("ip4")
+        let [.., ipip, _] = self.devices();
+        ipip
     }
 
     pub(crate) fn wireguard(&self) -> String {
-        self.device("wg")
+        let [.., wireguard] = self.devices();
+        wireguard
     }
 
     /// The devices of all backends.
     pub(crate) fn devices(&self) -> [String; 5] {
-        [self.vxlan(Family::Ip), self.vxlan(Family::Ip6), self.tun(), self.ipip(), self.wireguard()]
-    }
-
-    fn device(&self, suffix: &str) -> String {
-        format!("{}-{suffix}", &self.bridge[..self.bridge.floor_char_boundary(STEM_BYTES_MAX)])
+        bridges::tunnel_names(&self.bridge)
     }
 }

@@ -23,6 +23,8 @@ pub(super) struct Inputs<'a> {
     pub(super) routes: &'a RouteTable,
     /// The next hop of each prefix that BGP has learned.
     pub(super) learned: &'a BTreeMap<IpNet, IpAddr>,
+    /// Whether tunnels carry IPv6 over IPv4 where they can, which the kernel is willing to fragment.
+    pub(super) prefers_ipv4: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -166,6 +168,7 @@ impl<'a> Planner<'a> {
         if peer.published.addresses.is_empty() {
             return Ok(None);
         }
+        let preferred = if self.inputs.prefers_ipv4 { Family::Ip } else { preferred };
         let families = [preferred, Family::Ip, Family::Ip6];
         let own = self.inputs.local.primary_addresses();
         let mut shared = families.iter().filter(|family| own.contains_key(family));

@@ -1,13 +1,15 @@
 //! The nftables table that keeps everything but nodes away from the tunnel.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use coracle_host_net::Opening;
 use coracle_nft::{ChainHook, Expr, Family, Field, Hook, Parts, Proto, Rule, Set, Type, Value};
 
 const NODES: &str = "nodes";
+const ENDPOINTS: &str = "endpoints";
 const PRIORITY_FILTER: i32 = 0;
+const PRIORITY_SOURCE_NAT: i32 = 100;
 
 /// `openings` is what nodes send to each other, and `sources` are the hosts that may. With `any_host`, so may all others,
 /// because the tunnel authenticates its peers and their addresses are unknown.
@@ -35,6 +37,26 @@ pub(super) fn table(
     // Masquerading would give the packet this node's address.
     let forward = drop(&[from_pods(), is_node(Field::Destination, false)], "from a pod");
     parts.base_chain("filter-forward", ChainHook::filter(Hook::Forward, PRIORITY_FILTER), forward);
+    parts
+}
+
+/// Returns the rules that give the host's datagrams to `endpoints` the address `source`, if the kernel has chosen another.
+pub(super) fn send_from(source: IpAddr, endpoints: &BTreeSet<SocketAddr>) -> Parts {
+    let mut parts = Parts::default();
+    parts.set(ENDPOINTS, Set::plain(vec![Type::Address, Type::Port]));
+    for endpoint in endpoints.iter().filter(|endpoint| endpoint.is_ipv4() == source.is_ipv4()) {
+        parts.element(ENDPOINTS, vec![Value::Address(endpoint.ip()), Value::Port(endpoint.port())], None);
+    }
+
+    let fields = vec![Field::Destination, Field::DestinationPort];
+    let rule = Rule::new(vec![
+        Expr::L4Proto(Proto::Udp),
+        Expr::InSet { fields, set: ENDPOINTS.to_owned(), not: false },
+        Expr::Source { net: source.into(), not: true },
+        Expr::SourceLocal { not: false },
+        Expr::Snat(source),
+    ]);
+    parts.base_chain("nat-postrouting", ChainHook::nat(Hook::Postrouting, PRIORITY_SOURCE_NAT), vec![rule]);
     parts
 }
 

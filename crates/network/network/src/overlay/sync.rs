@@ -1,14 +1,16 @@
 //! Brings the kernel in line with the plan.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
+use coracle_host_net::tunnel_socket::Sources;
 use coracle_host_net::{
     HostAccess, HostNet, Kernel, Opening, RouteEntry, RulesetEvent, TunnelKind, TunnelSpec, VxlanPeers,
 };
 use coracle_nft::{Change, Family, Parts};
+use coracle_plan_host::mtu::Mtu;
 use ipnet::IpNet;
 
 use super::bgp::withdrawal::Sessions;
@@ -36,6 +38,10 @@ pub(super) struct Overlay {
     /// What the firewalls were last opened for; `None` if they need a check.
     opened: Option<(Vec<String>, Vec<Opening>)>,
     firewall_problems: Vec<String>,
+    /// What the tunnels in user space send from.
+    sources: Sources,
+    /// The addresses that the packets of the kernel's WireGuard were last given.
+    translated_to: Vec<IpAddr>,
     forwarder: Option<udp::Forwarder>,
     speaker: Option<bgp::Driver>,
     /// As last saved.
@@ -48,6 +54,8 @@ pub(super) struct Overlay {
     heartbeat: Heartbeat,
     /// As of the last sync.
     pub(super) links: Links,
+    /// As of the last sync.
+    pub(super) mtu: Mtu,
 }
 
 /// The API objects that a sync reads.
@@ -85,6 +93,7 @@ impl Overlay {
             tables: BTreeMap::new(),
             opened: None,
             firewall_problems: Vec::new(),
+            translated_to: Vec::new(),
             forwarder: None,
             speaker: None,
             sessions: None,
@@ -93,6 +102,8 @@ impl Overlay {
             wireguard: None,
             prober: Prober::start(),
             links: Links::default(),
+            mtu: Mtu::default(),
+            sources: Sources::default(),
         }
     }
 
@@ -123,33 +134,32 @@ impl Overlay {
     pub(super) async fn sync(&mut self, view: &View<'_>) -> Result<Synced, Error> {
         let backend = self.config.backend;
         let underlay = view.local.primary_addresses();
-        let mtu = devices::pod_mtu(&self.kernel, backend, &underlay).await?;
+        let own_addresses = self.kernel.addresses().await?;
+        devices::check_underlay(&underlay, &own_addresses)?;
+        let addresses: Vec<IpAddr> = underlay.values().copied().collect();
+        self.mtu = self.network.set_underlay(backend.underlay(addresses.clone())).await?;
+        self.sources.set(addresses.clone());
         if self.port.is_none() {
             self.port = devices::choose_port(&self.kernel, backend, &self.names, view.local.published.port).await?;
         }
         // The filter and the exemption from masquerading must precede the first packet.
-        let nodes = view.peers.iter().copied().chain([view.local]).flat_map(NodeInfo::sources);
-        let routers = view.bgp.into_iter().flat_map(|settings| settings.routers(view.local));
-        let sources = nodes.chain(routers).collect();
-        let any_host = backend == Backend::Mesh && view.peers.iter().any(|peer| peer.is_behind_nat);
-        self.sync_tables(&sources, any_host).await?;
+        self.sync_tables(view, &addresses).await?;
         let mut plan = self.plan(view).await?;
         self.network.set_peer_cidrs(plan.peer_cidrs.iter().chain(plan.routes.keys()).copied().collect()).await?;
         self.network.set_peer_pod_cidrs(&plan.peer_cidrs);
         self.heartbeat.set_targets(heartbeat_targets(view, &plan));
-        self.network.limit_mtu(mtu);
-        self.kernel.limit_mtu(&self.names.bridge, mtu).await?;
         self.sync_forwarder(&plan).await?;
         self.sync_wireguard().await?;
         let tunnels = devices::tunnels(&self.config, &self.names, &underlay, self.port, self.wireguard_kind);
-        self.sync_tunnels(&tunnels, mtu, &plan.vxlan).await?;
+        self.sync_tunnels(&tunnels, self.mtu.tunnels, &plan.vxlan).await?;
         self.sync_routes(&mut plan).await?;
         self.sync_firewall(tunnels.keys().cloned().collect(), &plan).await?;
         plan.problems.extend(self.firewall_problems.iter().cloned());
         let mut outages = self.unreachable_nodes(view, &plan);
+        outages.extend(backend.check_mtu(&addresses, &self.mtu).err().map(|error| error.to_string()));
         plan.problems.extend(outages.iter().cloned());
         outages.extend(unrouted_nodes(view, &plan));
-        plan.problems.extend(plan::shared_addresses(view.peers, &self.kernel.addresses().await?));
+        plan.problems.extend(plan::shared_addresses(view.peers, &own_addresses));
         let vtep = |kind: &TunnelKind| match *kind {
             TunnelKind::Vxlan { vni, local, mac, .. } => Some((Family::of(local), (vni, mac))),
             _ => None,
@@ -182,8 +192,9 @@ impl Overlay {
         let config = &self.config;
         let names = &self.names;
         let learned = &status.routes;
+        let (pod_cidrs, routes, prefers_ipv4) = (&pod_cidrs, &routes, self.mtu.is_ipv6_underlay_too_small);
         let mut plan =
-            plan::plan(&plan::Inputs { config, names, local, pod_cidrs: &pod_cidrs, peers, routes: &routes, learned });
+            plan::plan(&plan::Inputs { config, names, local, pod_cidrs, peers, routes, learned, prefers_ipv4 });
         // After a restart, the previous routes carry the traffic until BGP has learned them again.
         for route in retained.into_iter().filter(|_| !status.converged) {
             plan.routes.entry(route.net).or_insert_with(|| route.clone());
@@ -221,7 +232,7 @@ impl Overlay {
     fn unreachable_nodes(&self, view: &View<'_>, plan: &Plan) -> Vec<String> {
         let gateway = |node: &NodeInfo| Some((node.name.clone(), routed_gateway(node, plan)?));
         let peers = view.peers.iter().filter(|node| node.ready && node.published.backend.is_some());
-        let targets = Targets { gateways: peers.filter_map(|node| gateway(node)).collect(), mtu: self.network.mtu() };
+        let targets = Targets { gateways: peers.filter_map(|node| gateway(node)).collect(), mtu: self.mtu.pods };
         let openings: Vec<String> = self.config.backend.openings(self.port).iter().map(Opening::to_string).collect();
         let needed =
             if openings.is_empty() { "packets with the pods' addresses".to_owned() } else { openings.join(" and ") };
@@ -244,7 +255,7 @@ impl Overlay {
         }
         // After a failure, the next sync chooses a port again.
         if let Some(port) = self.port.take() {
-            self.wireguard = Some(wireguard::Device::start(&self.names.wireguard(), port).await?);
+            self.wireguard = Some(wireguard::Device::start(&self.names.wireguard(), port, self.sources.clone()).await?);
             self.port = Some(port);
         }
         Ok(())
@@ -262,13 +273,35 @@ impl Overlay {
         Ok(())
     }
 
-    async fn sync_tables(&mut self, sources: &BTreeSet<IpAddr>, any_host: bool) -> Result<(), Error> {
-        let openings = self.config.backend.openings(self.port);
+    /// `own` are the node's addresses.
+    async fn sync_tables(&mut self, view: &View<'_>, own: &[IpAddr]) -> Result<(), Error> {
+        let backend = self.config.backend;
+        let nodes = view.peers.iter().copied().chain([view.local]).flat_map(NodeInfo::sources);
+        let routers = view.bgp.into_iter().flat_map(|settings| settings.routers(view.local));
+        let sources = nodes.chain(routers).collect();
+        let any_host = backend == Backend::Mesh && view.peers.iter().any(|peer| peer.is_behind_nat);
+
+        // The kernel's WireGuard has no setting for its source address.
+        let mut endpoints = BTreeSet::new();
+        if backend == Backend::Mesh && self.wireguard_kind == TunnelKind::Wireguard {
+            for peer in view.peers {
+                let port = peer.published.port_for(backend);
+                endpoints.extend(peer.published.addresses.values().map(|address| SocketAddr::new(*address, port)));
+            }
+        }
+
+        let openings = backend.openings(self.port);
         for family in [Family::Ip, Family::Ip6] {
-            let desired = match openings.is_empty() {
+            let mut desired = match openings.is_empty() {
                 true => Parts::default(),
-                false => rules::table(family, &self.names.bridge, &openings, sources, any_host),
+                false => rules::table(family, &self.names.bridge, &openings, &sources, any_host),
             };
+            if let Some(source) = own.iter().find(|address| Family::of(**address) == family)
+                && !endpoints.is_empty()
+            {
+                desired.extend(rules::send_from(*source, &endpoints));
+            }
+
             let changes = match self.tables.remove(&family) {
                 Some(current) => current.changes_to(&desired),
                 None if openings.is_empty() => vec![Change::DeleteTable],
@@ -279,6 +312,20 @@ impl Overlay {
             }
             self.tables.insert(family, desired);
         }
+        self.forget_translations(own, endpoints).await
+    }
+
+    /// A flow keeps the source address that it began with for as long as packets pass.
+    async fn forget_translations(&mut self, own: &[IpAddr], endpoints: BTreeSet<SocketAddr>) -> Result<(), Error> {
+        if endpoints.is_empty() || self.translated_to == own {
+            return Ok(());
+        }
+        for family in own.iter().copied().map(Family::of) {
+            let mut flows = self.kernel.udp_flows(family).await?;
+            flows.retain(|flow| endpoints.contains(&flow.destination));
+            self.kernel.delete_udp_flows(&flows).await?;
+        }
+        self.translated_to = own.to_vec();
         Ok(())
     }
 
@@ -291,7 +338,7 @@ impl Overlay {
             forwarder.set_routes(routes);
         } else if let Some(port) = self.port.take() {
             // After a failure, the next sync chooses a port again.
-            self.forwarder = Some(udp::Forwarder::start(&self.names.tun(), port, routes).await?);
+            self.forwarder = Some(udp::Forwarder::start(&self.names.tun(), port, self.sources.clone(), routes).await?);
             self.port = Some(port);
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use coracle_host_net::Tun;
-use coracle_host_net::tunnel_socket::{self, Receiver, Sender};
+use coracle_host_net::tunnel_socket::{self, Receiver, Sender, Sources};
 use coracle_tasks::Task;
 use ipnet::IpNet;
 use tokio::sync::watch;
@@ -27,8 +27,8 @@ pub(super) struct Forwarder {
 }
 
 impl Forwarder {
-    pub(super) async fn start(device: &str, port: u16, routes: Routes) -> Result<Forwarder, Error> {
-        let socket = bind(port).await?;
+    pub(super) async fn start(device: &str, port: u16, sources: Sources, routes: Routes) -> Result<Forwarder, Error> {
+        let socket = bind(port, sources).await?;
         let tun = Tun::open(device)?;
         let (routes, receiver) = watch::channel(routes);
         let task = Task::finite("UDP tunnel", async move {
@@ -49,8 +49,8 @@ impl Forwarder {
     }
 }
 
-pub(super) async fn bind(port: u16) -> Result<(Sender, Receiver), Error> {
-    let bound = tunnel_socket::bind(port).await;
+pub(super) async fn bind(port: u16, sources: Sources) -> Result<(Sender, Receiver), Error> {
+    let bound = tunnel_socket::bind(port, sources).await;
     bound.map_err(|error| Error::Overlay(format!("failed to listen on UDP port {port}: {error}")))
 }
 

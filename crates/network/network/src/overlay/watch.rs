@@ -255,6 +255,7 @@ impl Watcher {
                 self.network.set_peer_pod_cidrs(&BTreeSet::new());
             }
         }
+        self.network.set_underlay(Vec::new()).await?;
         self.state = State::Idle;
         Ok(())
     }
@@ -284,7 +285,7 @@ impl Watcher {
         let problems = self.reported.iter().cloned().collect();
         let record = match &self.state {
             State::Active(overlay) => {
-                Some(Record { node, backend, mtu: self.network.mtu(), peers, links: overlay.links.clone(), problems })
+                Some(Record { node, backend, mtu: overlay.mtu.pods, peers, links: overlay.links.clone(), problems })
             }
             State::Unknown | State::Idle => None,
         };

@@ -10,7 +10,7 @@ use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{self, StaticSecret};
-use coracle_host_net::tunnel_socket::{Receiver, Sender};
+use coracle_host_net::tunnel_socket::{Receiver, Sender, Sources};
 use coracle_host_net::{PublicKey, Tun, WireguardPeer, WireguardState};
 use coracle_tasks::Task;
 use ipnet::IpNet;
@@ -36,8 +36,8 @@ pub(super) struct Device {
 }
 
 impl Device {
-    pub(super) async fn start(name: &str, port: u16) -> Result<Device, Error> {
-        let socket = bind(port).await?;
+    pub(super) async fn start(name: &str, port: u16, sources: Sources) -> Result<Device, Error> {
+        let socket = bind(port, sources).await?;
         let tun = Tun::open(name)?;
         let mut key = [0; 32];
         std::fs::File::open("/dev/urandom")

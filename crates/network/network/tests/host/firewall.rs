@@ -437,14 +437,16 @@ fn a_bridge_without_marks_reaches_what_firewalld_opens(lab: &Lab) {
 
 #[test]
 fn reset_restores_the_side_effects_of_forwarding() {
-    const SYSCTLS: &str =
-        "cd /proc/sys/net; grep . ipv4/ip_forward ipv4/conf/all/*_redirects ipv6/conf/uplink/accept_ra";
+    const SYSCTLS: &str = "cd /proc/sys/net; grep . ipv4/ip_forward ipv4/conf/all/*_redirects ipv6/conf/*/accept_ra";
     let mut lab = Lab::new();
+    lab.sh("ip link add unplugged up type veth peer name socket");
     lab.sh("sysctl -w net.ipv4.ip_forward=0 net.ipv4.conf.all.accept_redirects=0 net.ipv6.conf.all.forwarding=0 \
             net.ipv6.conf.uplink.accept_ra=1");
     let before = lab.sh(SYSCTLS);
     lab.start();
-    assert!(lab.sh(SYSCTLS).contains("accept_ra:2"), "a forwarding host keeps the routes of router advertisements");
+    for link in ["uplink", "unplugged", "default"] {
+        assert!(lab.sh(SYSCTLS).contains(&format!("{link}/accept_ra:2")), "{link} ignores router advertisements");
+    }
     lab.reset();
     assert_eq!(lab.sh(SYSCTLS), before);
 }

@@ -114,4 +114,8 @@ async fn rejects_cidrs_routed_elsewhere() {
     assert_eq!(start("10.1.0.7/32").await, conflict("pod CIDR 10.1.0.0/24", "10.1.0.7/32", "--pod-cidr"));
     assert_eq!(start("10.100.0.0/16").await, conflict("service CIDR 10.96.0.0/12", "10.100.0.0/16", "--service-cidr"));
     assert_eq!(start("10.0.0.0/8").await, "started", "a wider route is no conflict");
+
+    host.set_routes(vec![DeviceRoute { net: "10.100.0.0/16".parse().expect("a CIDR"), device: "wg0".to_owned() }]);
+    let restarted = Network::start(Config { has_run: true, ..config(&dir, "a", "10.1.0.0/24") }, host.clone()).await;
+    assert!(restarted.is_ok(), "a narrower route that has come since the first start");
 }

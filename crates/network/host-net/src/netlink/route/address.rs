@@ -13,6 +13,10 @@ pub(crate) struct Address {
     /// The address, with the prefix length of its subnet.
     pub net: IpNet,
     pub link: u32,
+    /// The `IFA_F_*` bits.
+    pub flags: u32,
+    /// The seconds until it expires; `u32::MAX` for never.
+    pub valid_seconds: u32,
 }
 
 impl Route {
@@ -72,5 +76,10 @@ fn decode(payload: &[u8]) -> Option<Address> {
     let (header, attrs) = OpGetaddrDump::decode_reply(payload);
     // On a point-to-point link, `address` is the peer's.
     let ip = attrs.get_local().or_else(|_| attrs.get_address()).ok()?;
-    Some(Address { net: IpNet::new(ip, header.ifa_prefixlen).ok()?, link: header.ifa_index })
+    Some(Address {
+        net: IpNet::new(ip, header.ifa_prefixlen).ok()?,
+        link: header.ifa_index,
+        flags: attrs.get_flags().unwrap_or(header.ifa_flags.into()),
+        valid_seconds: attrs.get_cacheinfo().map_or(u32::MAX, |info| info.ifa_valid),
+    })
 }

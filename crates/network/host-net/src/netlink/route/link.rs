@@ -21,6 +21,8 @@ pub(crate) struct Link {
     pub index: u32,
     pub name: String,
     pub is_up: bool,
+    /// The `IFF_*` bits.
+    pub flags: u32,
     pub mtu: u32,
     /// `None` if the link is not Ethernet.
     pub mac: Option<Mac>,
@@ -146,8 +148,12 @@ fn push(request: &mut OpNewlinkDo, setting: Setting) {
 
 fn decode(payload: &[u8]) -> Link {
     let (header, attrs) = OpGetlinkDo::decode_reply(payload);
-    let mut link =
-        Link { index: header.ifi_index.cast_unsigned(), is_up: header.ifi_flags & IFF_UP != 0, ..Link::default() };
+    let mut link = Link {
+        index: header.ifi_index.cast_unsigned(),
+        is_up: header.ifi_flags & IFF_UP != 0,
+        flags: header.ifi_flags,
+        ..Link::default()
+    };
     for attr in attrs.flatten() {
         match attr {
             LinkAttrs::Ifname(name) => link.name = name.to_string_lossy().into_owned(),

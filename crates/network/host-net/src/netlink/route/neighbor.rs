@@ -12,6 +12,7 @@ use crate::Mac;
 const AF_BRIDGE: u8 = libc::AF_BRIDGE as u8;
 
 pub(crate) struct Neighbor {
+    pub link: u32,
     /// In an FDB, the other end of the tunnel.
     pub ip: IpAddr,
     pub mac: Option<Mac>,
@@ -22,6 +23,10 @@ pub(crate) struct Neighbor {
 impl Route {
     pub(crate) async fn neighbors(&self, link: u32) -> Result<Vec<Neighbor>> {
         self.entries(libc::AF_UNSPEC as u8, link).await
+    }
+
+    pub(crate) async fn all_neighbors(&self) -> Result<Vec<Neighbor>> {
+        self.all_entries(libc::AF_UNSPEC as u8).await
     }
 
     /// The entry is permanent.
@@ -64,8 +69,12 @@ impl Route {
     }
 
     async fn entries(&self, family: u8, link: u32) -> Result<Vec<Neighbor>> {
+        Ok(self.all_entries(family).await?.into_iter().filter(|entry| entry.link == link).collect())
+    }
+
+    async fn all_entries(&self, family: u8) -> Result<Vec<Neighbor>> {
         let listed = self.0.request(Message::of(&Request::new().op_getneigh_dump(&header(family, 0, 0)))).await?;
-        Ok(listed.iter().filter_map(|payload| decode(payload, link)).collect())
+        Ok(listed.iter().filter_map(|payload| decode(payload)).collect())
     }
 }
 
@@ -77,12 +86,10 @@ fn vxlan_header(link: u32) -> Ndmsg {
     Ndmsg { ndm_flags: NTF_SELF, ..header(AF_BRIDGE, link, NUD_PERMANENT) }
 }
 
-fn decode(payload: &[u8], link: u32) -> Option<Neighbor> {
+fn decode(payload: &[u8]) -> Option<Neighbor> {
     let (header, attrs) = OpGetneighDump::decode_reply(payload);
-    if header.ndm_ifindex != link.cast_signed() {
-        return None;
-    }
     Some(Neighbor {
+        link: header.ndm_ifindex.cast_unsigned(),
         ip: attrs.get_dst().ok()?,
         mac: attrs.get_lladdr().ok().and_then(|mac| mac.try_into().ok()),
         is_permanent: header.ndm_state & NUD_PERMANENT != 0,

@@ -45,6 +45,7 @@ fn check(backend: Backend, cross_subnet: bool, peers: &[NodeInfo], expected: &Ex
     ];
     let learned = peers.iter().filter(|_| backend.uses_bgp()).map(|peer| (peer.pod_cidrs[0], peer.addresses[0]));
     let plan = plan(&Inputs {
+        prefers_ipv4: false,
         config: &Config { node_name: "a".to_owned(), backend, cross_subnet, ..Config::default() },
         names: &Names::of(&crate::Config::default()),
         local: &node("a", "192.0.2.1", "10.244.1.0/24", backend),

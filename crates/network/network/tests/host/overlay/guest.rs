@@ -76,3 +76,15 @@ fn subprocess_mesh_lifecycle_and_relay() {
     lifecycle_behind(&Cluster::new(Backend::Mesh), 1420, [NFT_FIREWALL; 3]);
     crate::overlay::mesh_relays_around_a_broken_link();
 }
+
+#[test]
+#[ignore = "slow: scripts/test-slow runs it"]
+fn mesh_sends_from_the_nodes_address() {
+    run_in_guest("subprocess_mesh_sends_from_the_nodes_address");
+}
+
+#[test]
+#[ignore = "runs in the guest"]
+fn subprocess_mesh_sends_from_the_nodes_address() {
+    crate::overlay::sends_from_the_nodes_address(Backend::Mesh);
+}

@@ -58,7 +58,7 @@ fn lifecycle_behind(cluster: &Cluster, pod_mtu: u32, firewalls: [&str; 3]) {
     b.wait_reply(&b.pod, "10.244.3.1:81", "host 10.244.2.2");
 
     // The pod on `a` predates the tunnel and has the larger MTU.
-    transfer(&a, &b);
+    transfer(&a, &b, 0);
     let new_pod = Namespace::new();
     a.add_pod("new", &new_pod);
     let link = sh(&new_pod, "ip link show eth0");
@@ -102,11 +102,12 @@ fn lifecycle_behind(cluster: &Cluster, pod_mtu: u32, firewalls: [&str; 3]) {
     assert_eq!(hosts.map(|host| host.dump()).to_vec(), before);
 }
 
-/// Sends many full-sized packets.
-fn transfer(from: &Node, to: &Node) {
+/// Sends many full-sized packets to the pod's first or second address.
+fn transfer(from: &Node, to: &Node, family: usize) {
     const BYTES: usize = 200_000;
-    let listener = to.pod.run(|| TcpListener::bind("0.0.0.0:90").expect("a free port"));
-    let address = format!("{}:90", to.pod_ips()[0]);
+    let address = (to.pod_ips()[family].clone(), 90);
+    let own = address.clone();
+    let listener = to.pod.run(|| TcpListener::bind(own).expect("a free port"));
     let mut sender = from.pod.run(move || TcpStream::connect(address).expect("a connection"));
     std::thread::spawn(move || sender.write_all(&vec![7; BYTES]));
     let (mut receiver, _) = listener.accept().expect("a connection");
@@ -138,6 +139,53 @@ fn bgp_lifecycle() {
 #[test]
 fn mesh_lifecycle() {
     lifecycle(&Cluster::new(Backend::Mesh), 1420);
+}
+
+#[test]
+fn tunnels_send_from_the_nodes_address() {
+    [Backend::Udp, Backend::Mesh].into_iter().for_each(sends_from_the_nodes_address);
+}
+
+/// The kernel prefers an address that no Node lists.
+fn sends_from_the_nodes_address(backend: Backend) {
+    let switch = Switch::new();
+    let cluster = Cluster::new(backend);
+    let [a, b] = [1, 2].map(|number| {
+        let host = switch.host(number);
+        host.sh(&format!("ip address add 192.0.2.10{number}/24 dev eth0"));
+        host.sh(&format!("ip route replace 192.0.2.0/24 dev eth0 src 192.0.2.10{number}"));
+        host.sh(&format!("ip address add 2001:db8::10{number}/64 dev eth0 nodad"));
+        host.sh(&format!("ip route add 2001:db8::/64 dev eth0 metric 1 src 2001:db8::10{number}"));
+        cluster.join(&host)
+    });
+    wait_connected(&[&a, &b]);
+}
+
+#[test]
+fn the_mtu_follows_the_link_and_keeps_room_for_ipv6() {
+    let switch = Switch::new();
+    let cluster = Cluster::new(Backend::Vxlan);
+    let hosts = [1, 2].map(|number| switch.host(number));
+    let set_mtu = |mtu: u32| hosts.iter().for_each(|host| drop(host.sh(&format!("ip link set eth0 mtu {mtu}"))));
+    set_mtu(1280);
+    hosts.iter().for_each(|host| drop(host.sh("ip route add default via 192.0.2.254")));
+    let [a, mut b] = hosts.each_ref().map(|host| cluster.join(host));
+    wait_connected(&[&a, &b]);
+    a.wait_status("Pod MTU:  1280");
+    transfer(&a, &b, 0);
+    transfer(&a, &b, 1);
+
+    // Release 0.7.0 could shrink the bridge until it had no IPv6.
+    b.stop();
+    b.host.sh("ip link set cor244 mtu 900; ip link set cor244-vx4 mtu 900; ip link set cor244-vx6 mtu 900");
+    set_mtu(1500);
+    b.start();
+    for node in [&a, &b] {
+        node.wait_status("Pod MTU:  1430");
+        let links = sh(&node.pod, "ip link show eth0") + &node.host.sh("ip link show cor244");
+        assert_eq!(links.matches("mtu 1430 ").count(), 2, "{links}");
+    }
+    wait_connected(&[&a, &b]);
 }
 
 #[test]
