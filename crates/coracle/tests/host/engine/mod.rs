@@ -44,6 +44,7 @@ scripts! {
     applies_or_names_each_protection: "protections.sh",
     publishes_ports_and_shares_networks: "network.sh",
     connects_names_and_isolates_networks: "networks.sh",
+    does_not_make_its_host_a_router: "forwarding.sh",
     checks_health_and_restores_containers: "supervision.sh",
     exports_propagates_and_prunes: "system.sh",
     shows_limits_with_lxcfs: "lxcfs.sh",

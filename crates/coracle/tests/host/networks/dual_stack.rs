@@ -73,11 +73,23 @@ fn scenario([a, b]: &mut [Host; 2]) -> Result<()> {
     a.prints("dig +short @10.96.0.10 web.default.svc.cluster.local AAAA", "fd00:10:96::80")?;
     let rates = "{ tc qdisc; for name in $(ip netns list | cut -d' ' -f1); do tc -n $name qdisc; done; } | grep -o 'rate [^ ]*'";
     b.prints(rates, "rate 10Mbit\nrate 20Mbit")?;
+    answers_health_checks_over_ipv6(a)?;
     admit_only_ipv6(a)?;
 
     b.stop()?;
     b.sh("coracle reset --data-dir data --yes")?;
     b.assert_untouched()
+}
+
+fn answers_health_checks_over_ipv6(a: &Host) -> Result<()> {
+    let mut local = service("local");
+    local["spec"] = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "healthCheckNodePort": 30099,
+        "selector": {"app": "web"}, "ports": [{"port": 8081, "targetPort": 80}]});
+    apply(a, &[local])?;
+    for address in ["[2001:db8::b]:30099", "192.0.2.12:30099", "[2001:db8::b]:10256", "192.0.2.12:10256"] {
+        a.prints(&format!("curl -gs -o /dev/null -w '%{{http_code}}' http://{address}/healthz"), "200")?;
+    }
+    a.sh("kubectl delete service local").map(drop)
 }
 
 /// The trace agrees with what happens to real connections.
@@ -97,6 +109,12 @@ fn admit_only_ipv6(a: &Host) -> Result<()> {
     ensure!(ipv6.contains("fd00:1:0:1::/64 to node b through the vxlan tunnel (fd00:1:0:1::/64 via "), "{trace}");
     ensure!(ipv6.ends_with("Ingress:  allowed by ipv6\nResult:   delivered"), "{trace}");
     a.prints("coracle net trace old client:80 --data-dir data | tail -n 1", "Result:   delivered")?;
+    for (rule, result) in [("blackhole", "dropped on node a by a routing rule"), ("table 7", "routes it to eth0")] {
+        a.sh(&format!("ip route replace default dev eth0 table 7; ip rule add to 10.244.1.0/24 {rule} priority 7"))?;
+        a.fails("coracle net trace client old:80 --data-dir data", result)?;
+        a.sh("ip rule delete priority 7")?;
+    }
+    a.prints("coracle net trace client old:80 --data-dir data | tail -n 1", "Result:   delivered")?;
     a.fails("coracle net trace client svc/web:81 --data-dir data", "the Service has no such port")?;
     a.fails("coracle net trace client absent:80 --data-dir data", "there is no pod \"absent\"")
 }

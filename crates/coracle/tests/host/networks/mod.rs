@@ -4,9 +4,11 @@
 mod add_ons;
 mod cni;
 mod dual_stack;
+mod first_start;
 mod guards;
 mod local_nodes;
 mod node_interface;
+mod sites;
 
 use crate::cluster::host;
 

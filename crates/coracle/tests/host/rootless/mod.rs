@@ -81,11 +81,14 @@ fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
     std::fs::copy(BUSYBOX, context.join("busybox"))?;
     std::fs::write(context.join("Dockerfile"), DOCKERFILE)?;
     std::fs::write(context.join("index.html"), "hello\n")?;
+    user.machine.sh("for net in 10.96.0.0/16 172.24.0.0/16; do ip route add $net via 192.0.2.1; done")?;
     let built = user.sh("coracle build -t web:1 ../context")?;
     ensure!(!built.contains("warning"), "{built}");
     user.sh("coracle run -d --name web -p 8081:8080 web:1")?;
     user.wait_for_hello("127.0.0.1:8081")?;
     user.wait_for_hello("[::1]:8081")?;
+    let address = user.sh("coracle inspect -f '{{.NetworkSettings.IPAddress}}' web")?;
+    ensure!(address.starts_with("172.25."), "a container at {address} hides a network of the real host");
     let refused = user.sh("! coracle run -d --rm -p 80:8080 web:1")?;
     ensure!(refused.contains("ip_unprivileged_port_start=80"), "{refused}");
     // Nothing that is written there would outlast the namespaces.
@@ -96,6 +99,7 @@ fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
 
     let mut up = user.up(&["--nodes=2"])?;
     ensure!(up.log().contains("Ingresses are at http://localhost:20080"), "{}", up.log());
+    ensure!(up.log().contains("services 10.97.0.0/16"), "{}", up.log());
     user.sh("kubectl create deployment web --image web:1 --replicas 2
         kubectl expose deployment web --type LoadBalancer --port 8082 --target-port 8080
         kubectl create ingress web --rule 'web.localhost/*=web:8082'
