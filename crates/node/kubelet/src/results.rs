@@ -1,4 +1,4 @@
-//! Keeps why and how a pod has ended on disk, until the pod is deleted.
+//! Keeps why and how a pod has ended on disk, until the API server has its final status.
 //!
 //! The API server may be unreachable, or refuse the status, while the pod's containers are removed and the kubelet
 //! restarts. The runtime does not know either that a container which exited with 0 was evicted.
@@ -28,6 +28,13 @@ pub(crate) struct Saved {
     pub(crate) cause: Option<Ended>,
     /// The final status.
     pub(crate) status: Option<PodStatus>,
+}
+
+impl Saved {
+    /// Returns how many of the two parts it has. Neither changes once it is known.
+    pub(crate) fn parts(&self) -> usize {
+        usize::from(self.cause.is_some()) + usize::from(self.status.is_some())
+    }
 }
 
 /// Replaces a pod's file. It is not synced, as the runtime's record of an exit is not. Returns whether that succeeded.

@@ -76,7 +76,7 @@ pub(crate) struct Worker {
     /// Set from the first attempt to stop the pod on.
     stop_times: Option<end::StopTimes>,
     stops: stops::Stops,
-    /// How many of the pod's cause and final status this worker has saved.
+    /// See [`Saved::parts`].
     saved_parts: usize,
     pub(crate) devices: crate::devices::PodDevices,
     volumes_stale: bool,
@@ -135,15 +135,17 @@ impl Worker {
     }
 
     /// Goes on with an end that an earlier kubelet may not have reported.
-    pub(crate) fn restore(&mut self, Saved { cause, status }: Saved) {
+    pub(crate) fn restore(&mut self, saved: Saved) {
+        self.saved_parts = saved.parts();
         if is_terminal(&self.status) {
             return;
         }
-        if let Some(cause) = cause {
+
+        if let Some(cause) = saved.cause {
             self.termination = Termination::default();
             self.termination.request(&cause);
         }
-        if let Some(status) = status {
+        if let Some(status) = saved.status {
             self.status = status;
         }
     }
@@ -340,7 +342,10 @@ impl Worker {
                     }
                 }
                 Step::Remove => return if self.clean_up().await { Ok(Next::Done) } else { retry() },
-                Step::Keep => return Ok(Next::At(None)),
+                Step::Keep => {
+                    self.save_result().await;
+                    return Ok(Next::At(None));
+                }
             }
         }
     }

@@ -157,9 +157,10 @@ impl Termination {
     }
 
     /// Returns the grace period in seconds of a stop that begins now. A stop that has begun has at most that left.
+    /// As upstream, the preStop hooks get at least a second.
     #[must_use]
     pub fn grace_seconds(&self, pod: &Pod) -> i64 {
-        if self.is_forced(pod) { MINIMUM_GRACE_SECONDS } else { grace_of(pod, self.cause_grace_seconds()) }
+        if self.is_forced(pod) { MINIMUM_GRACE_SECONDS } else { grace_of(pod, self.cause_grace_seconds()).max(1) }
     }
 
     /// Returns how long after its beginning a stop is overdue, if the kubelet ends the pod on its own.
@@ -288,7 +289,7 @@ mod tests {
         pod.metadata.deletion_grace_period_seconds = Some(9000);
         assert_eq!(termination.grace_seconds(&pod), 9000);
 
-        for (seconds, is_first, expected) in [(60, true, 60), (90, false, 60), (1, false, 1)] {
+        for (seconds, is_first, expected) in [(60, true, 60), (90, false, 60), (1, false, 1), (0, false, 1)] {
             assert_eq!(termination.request(&Ended { grace_seconds: Some(seconds), ..Ended::default() }), is_first);
             assert_eq!(termination.grace_seconds(&pod), expected);
             assert_eq!(

@@ -107,17 +107,20 @@ impl Worker {
         }
     }
 
-    /// Saves why the pod ends, and its status once it has ended, unless no API server will ever need them.
-    async fn save_result(&mut self) {
+    /// Keeps why the pod ends, and its status once it has ended, on disk for as long as the API server lacks them.
+    pub(super) async fn save_result(&mut self) {
         let is_reported = self.desired_pod.status.as_ref().is_some_and(is_terminal);
-        if is_reported || self.termination.is_gone() || is_static(&self.pod) {
+        if is_reported || self.termination.is_gone() || self.termination.is_rejected() || is_static(&self.pod) {
+            if std::mem::take(&mut self.saved_parts) > 0 {
+                results::remove(&self.ctx, self.pod.uid()).await;
+            }
             return;
         }
 
-        let cause = self.termination.cause().cloned();
         let status = self.termination.has_ended().then(|| self.status.clone());
-        let parts = usize::from(cause.is_some()) + usize::from(status.is_some());
-        if parts > self.saved_parts && results::save(&self.ctx, self.pod.uid(), Saved { cause, status }).await {
+        let saved = Saved { cause: self.termination.cause().cloned(), status };
+        let parts = saved.parts();
+        if parts > self.saved_parts && results::save(&self.ctx, self.pod.uid(), saved).await {
             self.saved_parts = parts;
         }
     }

@@ -39,16 +39,16 @@ enum Sabotage {
     WriteBlindly,
 }
 
-/// Returns the story of the first pod that breaks a rule.
-fn run(seeds: Range<u64>, sabotage: Option<Sabotage>) -> Option<String> {
+/// Returns the stories of the pods that break a rule.
+fn run(seeds: Range<u64>, sabotage: Option<Sabotage>) -> impl Iterator<Item = String> {
     let nodes = seeds.start / PODS_PER_NODE..seeds.end.div_ceil(PODS_PER_NODE);
-    nodes.into_iter().find_map(|node| {
+    nodes.flat_map(move |node| {
         let own = (node * PODS_PER_NODE).max(seeds.start)..((node + 1) * PODS_PER_NODE).min(seeds.end);
         run_node(node, own, sabotage)
     })
 }
 
-fn run_node(node: u64, seeds: Range<u64>, sabotage: Option<Sabotage>) -> Option<String> {
+fn run_node(node: u64, seeds: Range<u64>, sabotage: Option<Sabotage>) -> Vec<String> {
     // The many small files cost less in memory.
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("directory");
     let world = Shared::new(World::new(node, seeds, dir.path(), sabotage));
@@ -60,7 +60,7 @@ fn run_node(node: u64, seeds: Range<u64>, sabotage: Option<Sabotage>) -> Option<
         let tokio = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
         state = tokio.expect("a runtime").block_on(run_until_kill(&world, state, dir.path()));
     }
-    world.lock().pods.values().find_map(world::Life::failure)
+    world.lock().pods.values().filter_map(world::Life::failure).collect()
 }
 
 /// Follows the timeline until it ends or kills the kubelet. Returns what the container runtime has then.
@@ -114,7 +114,7 @@ fn check(default: Range<u64>) {
     let parse = |text: &str| text.parse().expect("CORACLE_SEEDS is FIRST..END");
     let given = std::env::var("CORACLE_SEEDS").unwrap_or_default();
     let seeds = given.split_once("..").map_or(default, |(first, end)| parse(first)..parse(end));
-    if let Some(story) = run(seeds, None) {
+    if let Some(story) = run(seeds, None).next() {
         panic!("{story}");
     }
 }
@@ -137,9 +137,9 @@ fn planted_bugs_are_found() {
     for (sabotage, rule) in [
         (Sabotage::ForgetResults, "a result is final"),
         (Sabotage::ForgetStops, "a container is stopped once"),
-        (Sabotage::WriteBlindly, ""),
+        (Sabotage::WriteBlindly, "a pod that is being deleted never becomes Ready"),
     ] {
-        let story = run(0..2000, Some(sabotage)).unwrap_or_else(|| panic!("no seed finds {sabotage:?}"));
-        assert!(story.contains(&format!("BROKEN: {rule}")), "{sabotage:?}: {story}");
+        let is_found = run(0..2000, Some(sabotage)).any(|story| story.contains(&format!("BROKEN: {rule}")));
+        assert!(is_found, "no seed finds {sabotage:?}");
     }
 }

@@ -115,11 +115,11 @@ pub fn may_write(life: &Life, new: &Value) -> Verdict {
 pub fn has_true_status(life: &Life, runtime: &State, root: &Path) -> Verdict {
     let pod = &life.object;
     let uid = name_of(&life.pod["metadata"]);
+    require(!root.join("results.v1").join(uid).exists(), || "a result that is reported leaves no file".to_owned())?;
     if life.facts.is_deleted {
         let has_sandbox = runtime.sandboxes.values().any(|sandbox| sandbox.metadata.uid == uid);
         let is_released = pod.is_null() || pod["metadata"]["deletionGracePeriodSeconds"] == 0;
-        let has_result = root.join("results.v1").join(uid).exists();
-        require(is_released && !has_sandbox && !has_result, || "a deleted pod leaves nothing".to_owned())?;
+        require(is_released && !has_sandbox, || "a deleted pod leaves nothing".to_owned())?;
     }
     if pod.is_null() {
         return Ok(());
