@@ -88,7 +88,8 @@ fn container_status(
     } else if status.last_state.is_none() {
         status.last_state = inherited_last_state(&status, old);
     }
-    if terminal || (kind == ContainerKind::Ephemeral && status.container_id.is_some()) {
+    // A container that never ran keeps the reason for that, also after the pod has ended.
+    if (terminal || kind == ContainerKind::Ephemeral) && status.container_id.is_some() {
         return status;
     }
     let latest = view.runtime.latest(&container.name);

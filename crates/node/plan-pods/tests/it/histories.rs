@@ -100,6 +100,18 @@ fn a_preempted_pod_can_succeed_and_an_evicted_one_cannot() {
 }
 
 #[test]
+fn an_init_container_that_never_ran_keeps_its_reason_when_the_pod_ends() {
+    let mut pod =
+        Simulation::new(r#"{"initContainers":[{"name":"first"},{"name":"second"}],"containers":[{"name":"app"}]}"#);
+    pod.sync();
+    let waiting = coracle_plan_pods::Waiting { reason: "ErrImagePull".into(), message: String::new() };
+    pod.records.set_waiting("second", Some(waiting));
+
+    let status = json!(status_after_stop(&pod, 0, None));
+    assert_eq!(status["initContainerStatuses"][1]["state"]["waiting"]["reason"], "ErrImagePull");
+}
+
+#[test]
 fn a_sidecar_restarts_for_a_resize_as_a_container_does() {
     let container = |name: &str| {
         json!({"name": name, "restartPolicy": "Always", "resources": {"limits": {"memory": "64Mi"}},
