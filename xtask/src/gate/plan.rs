@@ -6,7 +6,8 @@ use anyhow::{Result, bail};
 use coracle_json::Value;
 
 /// Crates whose ordinary tests generate cases from a seed.
-const SEEDED: [&str; 4] = ["coracle-growth", "coracle-hostile", "coracle-plan-restore", "coracle-simulator"];
+const SEEDED: [&str; 5] =
+    ["coracle-growth", "coracle-hostile", "coracle-plan-restore", "coracle-simulator", "coracle-sites"];
 /// Parts of the names of tests that the gate leaves out.
 const LEFT_OUT: [&str; 4] = [
     // Entry points of helper processes.
