@@ -1,7 +1,7 @@
 //! Controllers for CertificateSigningRequests, ServiceAccount token Secrets and bootstrap tokens.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -13,10 +13,11 @@ use coracle_json::json;
 use coracle_pki::{Authority, BootstrapToken, ObjectRef, SigningOptions, TokenKey};
 use coracle_plan_controllers::bootstrap_tokens;
 use coracle_plan_controllers::certificates::{self, CsrInfo};
+use coracle_plan_controllers::token_secrets::{self, ACCOUNT_NAME};
 use coracle_plan_core::{Action, Plan};
+use coracle_tasks::locked;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::ByteString;
-use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount};
 use tokio::sync::watch;
 
@@ -24,9 +25,6 @@ use crate::informers::Informers;
 use crate::{ClusterCa, Context, Controller};
 
 const TOKEN_CONTROLLER: &str = "serviceaccount-token-controller";
-const TOKEN_TYPE: &str = "kubernetes.io/service-account-token";
-const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
-const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 
 pub fn start(context: &Context) {
     start_requests(context);
@@ -91,11 +89,15 @@ impl Reconcile for Signer {
         let Some(csr) = self.informers.requests.get_key(&request.key) else { return Ok(None) };
         let pem = String::from_utf8_lossy(&csr.spec.request.0).into_owned();
         let Some(csr_info) = csr_info(&pem) else { return Ok(None) };
-        for approval in certificates::approvals(&csr, &csr_info) {
-            if self.approves && self.is_authorized(&csr, approval.subresource).await? {
-                let approved = with_condition(&csr, ("Approved", "AutoApproved", approval.message), request.now);
-                return self.update(&approved, "approval").await;
+        let approvals = if self.approves { certificates::approvals(&csr, &csr_info) } else { Vec::new() };
+        for &approval in &approvals {
+            if self.is_authorized(&csr, approval.subresource).await? {
+                return self.update(&certificates::approved(&csr, approval, request.now), "approval").await;
             }
+        }
+        if !approvals.is_empty() {
+            // The permission may be granted after the request was made.
+            return Ok(Some(certificates::review_after(&csr, request.now)));
         }
 
         let ca = self.signers.get(&csr.spec.signer_name).cloned().unwrap_or_else(|| self.ca.borrow().clone());
@@ -105,10 +107,7 @@ impl Reconcile for Signer {
         }
         match certificates::to_sign(&csr, &csr_info, self.seconds_max) {
             None => Ok(None),
-            Some(Err(certificates::InvalidRequest(reason))) => {
-                let failed = with_condition(&csr, ("Failed", "SignerValidationFailure", &reason), request.now);
-                self.update(&failed, "status").await
-            }
+            Some(Err(why)) => self.update(&certificates::failed(&csr, &why, request.now), "status").await,
             Some(Ok(seconds)) => {
                 let usages = csr.spec.usages.as_deref().unwrap_or_default();
                 let valid_for = SignedDuration::from_secs(seconds);
@@ -124,33 +123,10 @@ impl Reconcile for Signer {
                     reason: String::new(),
                     requeue_after: None,
                 })?;
-                let mut signed = CertificateSigningRequest::clone(&csr);
-                signed.status.get_or_insert_default().certificate = Some(ByteString(certificate.into_bytes()));
-                self.update(&signed, "status").await
+                self.update(&certificates::signed(&csr, certificate), "status").await
             }
         }
     }
-}
-
-/// The request with one more condition.
-fn with_condition(
-    request: &CertificateSigningRequest,
-    (kind, reason, message): (&str, &str, &str),
-    now: Timestamp,
-) -> CertificateSigningRequest {
-    let mut request = request.clone();
-    let time = coracle_plan_core::time::seconds(now);
-    request.status.get_or_insert_default().conditions.get_or_insert_default().push(
-        CertificateSigningRequestCondition {
-            type_: kind.to_owned(),
-            status: "True".to_owned(),
-            reason: Some(reason.to_owned()),
-            message: Some(message.to_owned()),
-            last_update_time: Some(time.clone()),
-            last_transition_time: Some(time),
-        },
-    );
-    request
 }
 
 impl Signer {
@@ -215,7 +191,7 @@ fn start_tokens(context: &Context) {
     context.requeue_with_ca(&informers.token_secrets, &queue);
     let executor = context.executor(TOKEN_CONTROLLER);
     context.spawn(
-        TokenController { informers, executor, key, ca: context.ca.clone() },
+        TokenController { informers, executor, key, ca: context.ca.clone(), known: Mutex::default() },
         &queue,
         context.workers(Controller::ServiceAccountToken),
     );
@@ -227,6 +203,20 @@ struct TokenController {
     executor: PlanExecutor,
     key: TokenKey,
     ca: watch::Receiver<ClusterCa>,
+    /// Each Secret as it was last seen, until its account no longer lists it after its deletion.
+    known: Mutex<BTreeMap<ObjectKey, Arc<Secret>>>,
+}
+
+impl TokenController {
+    async fn forget(&self, key: &ObjectKey) -> Result<(), Failure> {
+        let Some(gone) = locked(&self.known).get(key).cloned() else { return Ok(()) };
+        let name = gone.annotation(ACCOUNT_NAME).unwrap_or_default();
+        if let Some(account) = self.informers.service_accounts.get(&key.namespace, name) {
+            self.executor.execute(&token_secrets::plan_removal(&account, &gone)).await?;
+        }
+        locked(&self.known).remove(key);
+        Ok(())
+    }
 }
 
 #[async_trait]
@@ -238,8 +228,12 @@ impl Reconcile for TokenController {
     }
 
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
-        let Some(secret) = self.informers.token_secrets.get_key(&request.key) else { return Ok(None) };
+        let Some(secret) = self.informers.token_secrets.get_key(&request.key) else {
+            return self.forget(&request.key).await.map(|()| None);
+        };
         let Some(name) = secret.annotation(ACCOUNT_NAME) else { return Ok(None) };
+        locked(&self.known).insert(request.key.clone(), secret.clone());
+
         let account = self.informers.service_accounts.get(secret.namespace(), name);
         let ca_pem = self.ca.borrow().roots_pem.clone();
         let mut plan = plan_token(account.as_deref(), &secret, &self.key, &ca_pem);
@@ -289,38 +283,17 @@ fn start_bootstrap_signer(context: &Context) {
     context.spawn(Planned::new("bootstrap-signer", executor, plan), &queue, 1);
 }
 
-/// Fills a token secret, or deletes it when its account is gone.
 fn plan_token(account: Option<&ServiceAccount>, secret: &Secret, key: &TokenKey, ca_pem: &str) -> Plan {
-    if secret.type_.as_deref() != Some(TOKEN_TYPE) {
-        return Plan::nothing();
-    }
-    let uid = secret.annotation(ACCOUNT_UID);
-    let Some(account) = account.filter(|account| uid.is_none_or(|uid| uid == account.uid())) else {
-        return Plan::independent((!secret.is_deleting()).then(|| Action::delete(secret)));
-    };
-    let field_of = |field: &str| secret.data.as_ref().and_then(|data| data.get(field));
-    let has = |field: &str| field_of(field).is_some_and(|value| !value.0.is_empty());
-    // The CA may have changed.
-    let has_ca = field_of("ca.crt").is_some_and(|value| value.0 == ca_pem.as_bytes());
-    if has("token") && has_ca && has("namespace") && uid.is_some() {
-        return Plan::nothing();
-    }
-    let mut updated = secret.clone();
-    let data = updated.data.get_or_insert_default();
-    if !has("token") {
+    token_secrets::plan(account, secret, ca_pem, &|account| {
         let account = ObjectRef { name: account.name().to_owned(), uid: account.uid().to_owned() };
-        let Ok(token) = key.sign_legacy(secret.namespace(), secret.name(), &account) else { return Plan::nothing() };
-        data.insert("token".to_owned(), ByteString(token.into_bytes()));
-    }
-    data.insert("ca.crt".to_owned(), ByteString(ca_pem.as_bytes().to_vec()));
-    data.insert("namespace".to_owned(), ByteString(secret.namespace().as_bytes().to_vec()));
-    let annotations = updated.metadata.annotations.get_or_insert_default();
-    annotations.insert(ACCOUNT_UID.to_owned(), account.uid().to_owned());
-    Plan::from(vec![Action::update(&updated)])
+        key.sign_legacy(secret.namespace(), secret.name(), &account).ok()
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::ByteString;
+
     use super::*;
 
     #[test]
@@ -330,7 +303,7 @@ mod tests {
         account.metadata.name = Some("robot".to_owned());
         account.metadata.uid = Some("u1".to_owned());
         let filled = |token: &str| {
-            let mut secret = Secret { type_: Some(TOKEN_TYPE.to_owned()), ..Secret::default() };
+            let mut secret = Secret { type_: Some(token_secrets::TYPE.to_owned()), ..Secret::default() };
             secret.metadata.name = Some("s".to_owned());
             secret.metadata.namespace = Some("d".to_owned());
             secret.data = Some([("token".to_owned(), ByteString(token.as_bytes().to_vec()))].into());
@@ -353,5 +326,34 @@ mod tests {
             "kubernetes.io/serviceaccount/service-account.name": "robot",
             "kubernetes.io/serviceaccount/service-account.uid": "u1"});
         assert_eq!(claims, expected);
+    }
+
+    #[tokio::test]
+    async fn a_deleted_token_secret_leaves_its_account() {
+        use crate::fixtures::{informers, object, typed, with};
+
+        let account = with(object("robot"), "secrets", json!([{"name": "s"}]));
+        let secret = with(object("s"), "type", json!(token_secrets::TYPE));
+        let secret = with(secret, "metadata.annotations", json!({ACCOUNT_NAME: "robot"}));
+        let key = ObjectKey::new("ns", "s");
+        let server = coracle_fake_api::Script::default();
+        let update = "PUT /api/v1/namespaces/ns/serviceaccounts/robot";
+        server.respond(update, object("robot"));
+        let controller = TokenController {
+            informers: informers(&[("/api/v1/serviceaccounts", account)]).await,
+            executor: PlanExecutor::new(&server.client(), "test", Arc::default()),
+            key: TokenKey::load(&TokenKey::generate_pem().expect("key")).expect("key"),
+            ca: watch::channel(ClusterCa::default()).1,
+            known: Mutex::new(BTreeMap::from([(key.clone(), Arc::new(typed(&secret)))])),
+        };
+
+        for _ in 0..2 {
+            let now = Timestamp::UNIX_EPOCH;
+            controller
+                .reconcile(Request { key: key.clone(), now, steady: now, failure: None })
+                .await
+                .expect("no failure");
+        }
+        assert_eq!(server.bodies(update).len(), 1);
     }
 }

@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_plan_core::time::{from_seconds, left, since};
+use coracle_plan_core::time::{from_seconds, left, seconds, since};
 use coracle_plan_core::{Action, Plan};
 use jiff::Timestamp;
+use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
 
 /// Why a signer refuses an approved request: the message of its `Failed` condition.
@@ -16,6 +17,9 @@ pub struct InvalidRequest(pub String);
 
 /// The minimum validity. Source: `spec.expirationSeconds`.
 const VALID_SECONDS_MIN: i64 = 600;
+/// The bounds of the wait before a requester's permission is checked again. Source: `NewCertificateController`.
+const REVIEW_DELAY_MIN: Duration = Duration::from_secs(1);
+const REVIEW_DELAY_MAX: Duration = Duration::from_secs(1000);
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -171,6 +175,54 @@ pub fn to_sign(
     Some(checked.map(|()| desired.max(VALID_SECONDS_MIN).min(seconds_max)).map_err(InvalidRequest))
 }
 
+/// Returns when to check again for a permission that the requester lacks. The delay doubles with the request's age.
+#[must_use]
+pub fn review_after(request: &CertificateSigningRequest, now: Timestamp) -> Duration {
+    let age = request.metadata.creation_timestamp.as_ref().map_or(Duration::MAX, |created| since(created.0, now));
+    age.clamp(REVIEW_DELAY_MIN, REVIEW_DELAY_MAX)
+}
+
+/// Returns the request to write to the subresource `approval`.
+#[must_use]
+pub fn approved(request: &CertificateSigningRequest, approval: Approval, now: Timestamp) -> CertificateSigningRequest {
+    with_condition(request, ("Approved", "AutoApproved", approval.message), now)
+}
+
+/// Returns the request with the status that says why it is not signed.
+#[must_use]
+pub fn failed(request: &CertificateSigningRequest, why: &InvalidRequest, now: Timestamp) -> CertificateSigningRequest {
+    with_condition(request, ("Failed", "SignerValidationFailure", &why.0), now)
+}
+
+/// Returns the request with its certificate in the status.
+#[must_use]
+pub fn signed(request: &CertificateSigningRequest, pem: String) -> CertificateSigningRequest {
+    let mut request = request.clone();
+    request.status.get_or_insert_default().certificate = Some(ByteString(pem.into_bytes()));
+    request
+}
+
+/// The request with one more condition.
+fn with_condition(
+    request: &CertificateSigningRequest,
+    (kind, reason, message): (&str, &str, &str),
+    now: Timestamp,
+) -> CertificateSigningRequest {
+    let mut request = request.clone();
+    let time = seconds(now);
+    request.status.get_or_insert_default().conditions.get_or_insert_default().push(
+        CertificateSigningRequestCondition {
+            type_: kind.to_owned(),
+            status: "True".to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message.to_owned()),
+            last_update_time: Some(time.clone()),
+            last_transition_time: Some(time),
+        },
+    );
+    request
+}
+
 /// Plans the deletion of an old request. `expires` is the expiry of its certificate.
 #[must_use]
 pub fn plan_cleanup(request: &CertificateSigningRequest, expires: Option<Timestamp>, now: Timestamp) -> Plan {
@@ -317,5 +369,13 @@ mod tests {
             [false, true]
         );
         assert!(is_deleted(&["Approved"], true, Some(0), 1), "its certificate has expired");
+    }
+
+    #[test]
+    fn a_missing_permission_is_checked_ever_less_often() {
+        let mut request = CertificateSigningRequest::default();
+        request.metadata.creation_timestamp = Some(seconds(Timestamp::UNIX_EPOCH));
+        let delay = |second| review_after(&request, Timestamp::from_second(second).expect("time")).as_secs();
+        assert_eq!([-5, 0, 8, 5000].map(delay), [1, 1, 8, 1000]);
     }
 }

@@ -15,6 +15,10 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice};
 
 use crate::device_taint_rules::{evicts, selects, taint_of};
+use crate::disruption::is_target;
+
+/// The reason of the condition `DisruptionTarget`.
+const REASON: &str = "DeletionByDeviceTaintManager";
 
 /// Returns the names of a slice's devices with each of their `NoExecute` taints.
 pub fn evicting_taints(slice: &ResourceSlice) -> impl Iterator<Item = (&str, &DeviceTaint)> {
@@ -75,14 +79,16 @@ pub fn plan(view: View<'_>, now: Timestamp) -> Plan {
     let condition = json!({
         "type": "DisruptionTarget",
         "status": "True",
-        "reason": "DeletionByDeviceTaintManager",
+        "reason": REASON,
         "message": "Device Taint manager: deleting due to NoExecute taint",
         "lastTransitionTime": seconds(now),
     });
     plan.because("delete the pod", "one of its devices has a taint that it does not tolerate any longer");
     plan.push(Action::event(pod, EventKind::Normal, "DeviceTaintManagerEviction", "Marking for deletion"));
     let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"conditions": [condition]}});
-    plan.push(Action::strategic(pod, "status", patch));
+    if !is_target(pod, REASON) {
+        plan.push(Action::strategic(pod, "status", patch));
+    }
     plan.push(Action::delete(pod));
     plan
 }
@@ -150,5 +156,24 @@ mod tests {
         assert_eq!(outcome("a", json!([{"key": "k", "tolerationSeconds": 5}])), (true, None));
         assert_eq!(outcome("unpublished", json!([])), (true, None));
         assert_eq!(outcome("unpublished", json!([{"key": "k", "tolerationSeconds": 30}])), (false, Some(20)));
+    }
+
+    #[test]
+    fn a_refused_eviction_is_retried_without_marking_the_pod_again() {
+        let pod = json!({"metadata": {"name": "p", "uid": "u"}, "spec": {"containers": [], "nodeName": "n"},
+        "status": {"conditions": [{"type": "DisruptionTarget", "status": "True", "reason": REASON}]}});
+        let result = json!({"driver": "d", "pool": "p", "device": "a", "request": "r"});
+        let claim = json!({"metadata": {}, "spec": {}, "status": {"allocation": {"devices": {"results": [result]}},
+        "reservedFor": [{"resource": "pods", "name": "p", "uid": "u"}]}});
+        let rule = json!({"spec": {"deviceSelector": {}, "taint": {"key": "k", "effect": "NoExecute"}}});
+        let view = View {
+            pod: &from_value(pod).expect("pod"),
+            claims: &[Arc::new(from_value(claim).expect("claim"))],
+            slices: &[],
+            rules: &[Arc::new(DeviceTaintRule::from_value(&rule).expect("a rule"))],
+        };
+
+        let plan = plan(view, "2026-01-01T00:00:00Z".parse().expect("time"));
+        assert!(matches!(plan.actions(), [Action::Event(_), Action::Delete { .. }]), "{plan}");
     }
 }

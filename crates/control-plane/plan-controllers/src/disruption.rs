@@ -112,16 +112,43 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let (value, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
     set_condition(&mut status, budget.metadata.generation, (value, reason, ""), now);
     update(budget, status, &mut plan);
+    report(view, &pods, &mut plan);
     plan
+}
+
+/// Adds the Events about the selected pods.
+fn report(view: &View<'_>, pods: &[&Arc<Pod>], plan: &mut Plan) {
+    let budget = view.budget;
+    if pods.is_empty() {
+        plan.push_independent(Action::event(budget, EventKind::Normal, "NoPods", "No matching pods found"));
+    }
+
+    if needs_scale(budget) && pods.iter().any(|pod| controller_of(&pod.metadata).is_none()) {
+        let selector = compile_opt(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()));
+        let message = format!(
+            "Pods selected by this PodDisruptionBudget (selector: {selector}) were found to be unmanaged. As a result, \
+             the status of the PDB cannot be calculated correctly, which may result in undefined behavior. To account \
+             for these pods please set \".spec.minAvailable\" field of the PDB to an integer value."
+        );
+        plan.push_independent(Action::event(budget, EventKind::Warning, "UnmanagedPods", message));
+    }
+
+    for pod in pods.iter().filter(|pod| !pod.is_deleting() && view.evictions.left(pod.name()).is_none()) {
+        let message =
+            format!("Pod was expected by PDB {}/{} to be deleted but it wasn't", budget.namespace(), budget.name());
+        plan.push_independent(Action::event(&***pod, EventKind::Warning, "NotDeleted", message));
+    }
+}
+
+fn needs_scale(budget: &PodDisruptionBudget) -> bool {
+    let Some(spec) = &budget.spec else { return false };
+    spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
 }
 
 /// Returns the controllers whose scale the budget needs: none if `minAvailable` is an absolute number.
 #[must_use]
 pub fn controllers(budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Vec<OwnerReference> {
-    let Some(spec) = &budget.spec else { return Vec::new() };
-    if spec.max_unavailable.is_none() && !matches!(spec.min_available, Some(IntOrString::String(_))) {
-        return Vec::new();
-    }
+    let Some(spec) = budget.spec.as_ref().filter(|_| needs_scale(budget)) else { return Vec::new() };
     let selector = compile_opt(spec.selector.as_ref());
     let selected = pods.iter().filter(|pod| select::matches(&selector, pod.metadata.labels.as_ref()));
     let mut owners = BTreeMap::new();
@@ -129,6 +156,12 @@ pub fn controllers(budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Vec<Owner
         owners.entry(&owner.uid).or_insert(owner);
     }
     owners.into_values().cloned().collect()
+}
+
+/// Returns whether the pod is marked for this reason already. A refused deletion is retried without marking it again.
+pub(crate) fn is_target(pod: &Pod, reason: &str) -> bool {
+    let target = pod::condition(pod, "DisruptionTarget");
+    target.is_some_and(|target| target.status == "True" && target.reason.as_deref() == Some(reason))
 }
 
 /// Clears a stale `DisruptionTarget` condition from a pod that was never deleted.
@@ -165,7 +198,8 @@ fn update(budget: &PodDisruptionBudget, status: PodDisruptionBudgetStatus, plan:
 fn fail_safe(budget: &PodDisruptionBudget, message: &str, now: Timestamp, plan: &mut Plan) {
     let mut status = budget.status.clone().unwrap_or_default();
     status.disruptions_allowed = Some(0);
-    set_condition(&mut status, budget.metadata.generation, ("False", "SyncFailed", message), now);
+    let observed = status.observed_generation;
+    set_condition(&mut status, observed, ("False", "SyncFailed", message), now);
     update(budget, status, plan);
 }
 
@@ -289,6 +323,7 @@ mod tests {
             let view = View { budget: &budget, pods: &pods, scale: &|_| Lookup::known(None), evictions: &evictions };
             let text = plan(&view, "2026-01-01T00:00:00Z".parse().expect("time")).to_string();
             assert_eq!(text.contains(r#""currentHealthy":1"#), is_healthy, "{second}: {text}");
+            assert_eq!(text.contains("event a Warning NotDeleted"), is_healthy, "{second}: {text}");
         }
     }
 
@@ -296,5 +331,30 @@ mod tests {
     fn says_which_controller_has_no_scale() {
         let owner = OwnerReference { api_version: "apps/v1".into(), kind: "DaemonSet".into(), ..Default::default() };
         assert_eq!(why_no_scale(&Pod::default(), &owner), "daemonsets.apps does not implement the scale subresource");
+    }
+
+    fn planned(spec: &coracle_json::Value, pods: &[Arc<Pod>]) -> String {
+        let budget =
+            json!({"metadata": {"name": "b", "generation": 2}, "spec": spec, "status": {"observedGeneration": 1}});
+        let budget = &PodDisruptionBudget::from_value(&budget).expect("budget");
+        let view = View { budget, pods, scale: &|_| Lookup::known(None), evictions: &Evictions::default() };
+        plan(&view, Timestamp::UNIX_EPOCH).to_string()
+    }
+
+    #[test]
+    fn reports_that_no_pod_matches_or_that_one_has_no_controller() {
+        let bare = [Arc::new(Pod::default())];
+        let relative = json!({"selector": {}, "maxUnavailable": 1});
+        assert!(planned(&relative, &[]).contains("Normal NoPods"));
+        assert!(planned(&relative, &bare).contains("Warning UnmanagedPods"));
+        assert!(!planned(&json!({"selector": {}, "minAvailable": 1}), &bare).contains("event"));
+    }
+
+    #[test]
+    fn a_failed_sync_observes_no_new_generation() {
+        let mut pod = Pod::default();
+        pod.metadata.owner_references = Some(vec![OwnerReference { controller: Some(true), ..Default::default() }]);
+        let text = planned(&json!({"selector": {}, "maxUnavailable": 1}), &[Arc::new(pod)]);
+        assert!(text.contains("SyncFailed") && !text.contains(r#""observedGeneration":2"#), "{text}");
     }
 }

@@ -181,19 +181,27 @@ fn address(service: &Service, pod: &Pod) -> Option<EndpointAddress> {
 }
 
 /// Truncates to [`ADDRESSES_MAX`], preferring ready addresses. Returns whether any were dropped.
-fn truncate(subsets: &mut [EndpointSubset]) -> bool {
-    let mut remaining = ADDRESSES_MAX;
-    let mut truncated = false;
-    let mut keep = |list: &mut Option<Vec<EndpointAddress>>| {
-        let Some(addresses) = list else { return };
-        truncated |= addresses.len() > remaining;
-        addresses.truncate(remaining);
+fn truncate(subsets: &mut Vec<EndpointSubset>) -> bool {
+    let ready = shorten(subsets.iter_mut().map(|subset| &mut subset.addresses).collect(), ADDRESSES_MAX);
+    let room = ADDRESSES_MAX.saturating_sub(ready);
+    let not_ready = shorten(subsets.iter_mut().map(|subset| &mut subset.not_ready_addresses).collect(), room);
+
+    // The API server refuses a subset without addresses.
+    subsets.retain(|subset| subset.addresses.is_some() || subset.not_ready_addresses.is_some());
+    ready + not_ready > ADDRESSES_MAX
+}
+
+/// Shortens the lists in proportion, to `max` addresses in all. Returns how many they had.
+fn shorten(lists: Vec<&mut Option<Vec<EndpointAddress>>>, max: usize) -> usize {
+    let total: usize = lists.iter().map(|list| list.as_ref().map_or(0, Vec::len)).sum();
+    let mut remaining = max;
+    for list in lists {
+        let Some(addresses) = list else { continue };
+        addresses.truncate((addresses.len() * max).div_ceil(total.max(1)).min(remaining));
         remaining -= addresses.len();
-        *list = list.take().filter(|addresses| !addresses.is_empty());
-    };
-    subsets.iter_mut().for_each(|subset| keep(&mut subset.addresses));
-    subsets.iter_mut().for_each(|subset| keep(&mut subset.not_ready_addresses));
-    truncated
+        list.take_if(|addresses| addresses.is_empty());
+    }
+    total
 }
 
 #[cfg(test)]
@@ -208,5 +216,24 @@ mod tests {
             !plan(&View { service: None, had_service, endpoints: Some(&endpoints), pods: &[] }).is_empty()
         };
         assert!(is_deleted(true) && !is_deleted(false));
+    }
+
+    #[test]
+    fn subsets_are_truncated_in_proportion_and_none_is_left_empty() {
+        let list = |count: usize| (count > 0).then(|| vec![EndpointAddress::default(); count]);
+        let subset = |&(ready, not_ready): &(usize, usize)| EndpointSubset {
+            addresses: list(ready),
+            not_ready_addresses: list(not_ready),
+            ports: None,
+        };
+        for (before, after) in [
+            (vec![(1500, 1), (500, 0), (0, 5)], vec![(750, 0), (250, 0)]),
+            (vec![(900, 300), (0, 100)], vec![(900, 75), (0, 25)]),
+            (vec![(990, 0), (5, 5)], vec![(990, 0), (5, 5)]),
+        ] {
+            let mut subsets = Vec::from_iter(before.iter().map(subset));
+            assert_eq!(truncate(&mut subsets), before != after);
+            assert!(subsets == Vec::from_iter(after.iter().map(subset)), "{before:?}");
+        }
     }
 }

@@ -2,6 +2,7 @@
 //! Source: `k8s.io/endpointslice`, `pkg/controller/endpointslicemirroring`.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
@@ -251,8 +252,9 @@ fn mirrored_subsets(endpoints: &Endpoints, addresses_max: usize) -> DesiredEndpo
     for (addresses, ports) in groups {
         let mut by_type = BTreeMap::<&'static str, Vec<Endpoint>>::new();
         for (address, ready) in addresses {
-            let address_type = if service::is_ipv6(&address.ip) { "IPv6" } else { "IPv4" };
-            by_type.entry(address_type).or_default().push(mirrored_endpoint(address, ready));
+            let ip = address.ip.parse().map_or(address.ip.clone(), |ip: IpAddr| ip.to_canonical().to_string());
+            let address_type = if service::is_ipv6(&ip) { "IPv6" } else { "IPv4" };
+            by_type.entry(address_type).or_default().push(mirrored_endpoint(address, ip, ready));
         }
         for (address_type, endpoints) in by_type {
             desired.entry((address_type, ports.values().cloned().collect())).or_default().extend(endpoints);
@@ -261,9 +263,9 @@ fn mirrored_subsets(endpoints: &Endpoints, addresses_max: usize) -> DesiredEndpo
     desired
 }
 
-fn mirrored_endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
+fn mirrored_endpoint(address: &EndpointAddress, ip: String, ready: bool) -> Endpoint {
     Endpoint {
-        addresses: vec![address.ip.clone()],
+        addresses: vec![ip],
         conditions: Some(EndpointConditions { ready: Some(ready), ..EndpointConditions::default() }),
         hostname: address.hostname.clone().filter(|name| !name.is_empty()),
         node_name: address.node_name.clone(),
@@ -456,6 +458,11 @@ fn slice_of(
     });
     slice.metadata.labels = Some(template.labels.clone());
     if slice.label(MANAGED_BY) == Some(MIRRORING) {
+        // The garbage collector would delete a slice of earlier Endpoints with the same name.
+        let owners = slice.metadata.owner_references.iter_mut().flatten();
+        for owner in owners.filter(|owner| owner.kind == template.owner.kind && owner.name == template.owner.name) {
+            owner.uid.clone_from(&template.owner.uid);
+        }
         slice.metadata.annotations = Some(template.annotations.clone()).filter(|annotations| !annotations.is_empty());
     }
     // Port order is insignificant.
@@ -607,6 +614,25 @@ mod tests {
             let desired = mirrored_subsets(&Endpoints::from_value(&endpoints).expect("endpoints"), 1000);
             assert_eq!(desired.len(), slices, "{ip} {name}");
             assert_eq!(desired.keys().map(|(_, ports)| ports.len()).sum::<usize>(), 2);
+        }
+    }
+
+    #[test]
+    fn a_mirror_has_canonical_addresses_and_passes_to_recreated_endpoints() {
+        let service = service(&json!({"selector": {}}));
+        let mut slices = Vec::new();
+        for uid in ["first", "second"] {
+            let endpoints =
+                json!({"metadata": {"name": "s", "uid": uid}, "subsets": [{"addresses": [{"ip": "2001:DB8:0::1"}]}]});
+            let endpoints = Endpoints::from_value(&endpoints).expect("endpoints");
+
+            let plan = plan_mirror(Some(&endpoints), Some(&service), &slices, 1000);
+            let [Action::Create { object, .. } | Action::Update { object, .. }] = plan.actions() else {
+                panic!("{plan}")
+            };
+            assert_eq!(object.pointer("/metadata/ownerReferences/0/uid"), Some(&json!(uid)));
+            assert_eq!(object.pointer("/endpoints/0/addresses/0"), Some(&json!("2001:db8::1")));
+            slices = vec![Arc::new(EndpointSlice::from_value(object).expect("slice"))];
         }
     }
 }

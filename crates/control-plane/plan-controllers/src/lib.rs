@@ -42,6 +42,7 @@ pub mod serviceaccount;
 pub mod stand_ins;
 pub mod statefulset;
 pub mod template;
+pub mod token_secrets;
 pub mod topology;
 pub mod trust_bundle;
 pub mod ttl;

@@ -12,6 +12,10 @@ use coracle_plan_core::{Action, EventKind, Plan, pod};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 
+use crate::disruption::is_target;
+
+/// The reason of the condition `DisruptionTarget`.
+const EVICTION_REASON: &str = "DeletionByTaintManager";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// Node conditions, each with its unhealthy status and the resulting taint.
@@ -25,8 +29,11 @@ const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// The conditions that become `Unknown` when the kubelet stops responding.
 const KUBELET_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
-/// Region and zone.
-const ZONE_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
+/// Region and zone. The deprecated label of each takes precedence. Source: `GetZoneKey`.
+const ZONE_LABELS: [[&str; 2]; 2] = [
+    ["failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"],
+    ["failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"],
+];
 const EXCLUDE_DISRUPTION: &str = "node.kubernetes.io/exclude-disruption";
 
 /// When a node has failed, and how fast failed nodes lose their pods.
@@ -88,7 +95,7 @@ impl EvictionMode {
 /// Region and zone of the node.
 #[must_use]
 pub fn zone(node: &Node) -> String {
-    ZONE_LABELS.map(|label| node.label(label).unwrap_or_default()).join("/")
+    ZONE_LABELS.map(|labels| labels.iter().find_map(|label| node.label(label)).unwrap_or_default()).join("/")
 }
 
 /// Returns whether the node is about to get its first `NoExecute` taint.
@@ -369,18 +376,18 @@ pub fn plan_eviction(pod: &Pod, node: &Node, since: Timestamp, now: Timestamp) -
     let message = format!("Marking for deletion Pod {}/{}", pod.namespace(), pod.name());
     plan.because("delete the pod", "its node has a taint that it does not tolerate any longer");
     plan.push(Action::event(pod, EventKind::Normal, "TaintManagerEviction", message));
-    plan.push(Action::strategic(
-        pod,
-        "status",
-        json!({"metadata": {"uid": pod.uid()}, "status": {"conditions": [{
+    if !is_target(pod, EVICTION_REASON) {
+        let condition = json!({
             "type": "DisruptionTarget",
             "status": "True",
-            "reason": "DeletionByTaintManager",
+            "reason": EVICTION_REASON,
             "message": "Taint manager: deleting due to NoExecute taint",
             "observedGeneration": pod.metadata.generation,
             "lastTransitionTime": seconds(now),
-        }]}}),
-    ));
+        });
+        let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"conditions": [condition]}});
+        plan.push(Action::strategic(pod, "status", patch));
+    }
     if !pod.is_deleting() {
         plan.push(Action::delete(pod));
     }
@@ -550,5 +557,23 @@ mod tests {
         let pod = Pod::from_value(&json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}})).expect("a pod");
         let text = plan_eviction(&pod, &node, at(0), at(1)).to_string();
         assert!(text.contains("DisruptionTarget") && !text.contains("delete pods"), "{text}");
+    }
+
+    #[test]
+    fn the_deprecated_labels_name_a_zone_too() {
+        let labels = json!({"failure-domain.beta.kubernetes.io/zone": "old", "topology.kubernetes.io/zone": "new",
+        "topology.kubernetes.io/region": "r"});
+        assert_eq!(zone(&Node::from_value(&json!({"metadata": {"labels": labels}})).expect("node")), "r/old");
+    }
+
+    #[test]
+    fn a_refused_eviction_is_retried_without_marking_the_pod_again() {
+        let node = Node::from_value(&json!({"spec": {"taints": [{"key": "k", "effect": "NoExecute"}]}})).expect("node");
+        for (reason, is_patched) in [(EVICTION_REASON, false), ("PreemptionByScheduler", true)] {
+            let target = json!({"type": "DisruptionTarget", "status": "True", "reason": reason});
+            let pod = Pod::from_value(&json!({"status": {"conditions": [target]}})).expect("pod");
+            let text = plan_eviction(&pod, &node, Timestamp::UNIX_EPOCH, Timestamp::UNIX_EPOCH).to_string();
+            assert!(text.contains("delete pods") && text.contains("patch pods") == is_patched, "{text}");
+        }
     }
 }

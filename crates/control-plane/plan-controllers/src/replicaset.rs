@@ -1,6 +1,6 @@
 //! ReplicaSets, and ReplicationControllers converted to them. Source: `pkg/controller/replicaset`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -165,8 +165,8 @@ fn decide(view: &View<'_>, now: Timestamp, plan: &mut Plan) -> Option<ReplicaSet
                 plan.push_independent(owner::adopt(&**pod, &view.owner));
                 owned.push(pod);
             }
-            Claim::Release => plan.push_independent(owner::release(&**pod, &view.owner.uid)),
-            Claim::Ignore => {}
+            Claim::Release if !pod.is_deleting() => plan.push_independent(owner::release(&**pod, &view.owner.uid)),
+            Claim::Release | Claim::Ignore => {}
         }
     }
     let active: Vec<&Arc<Pod>> = owned.iter().copied().filter(|pod| pod::is_active(pod)).collect();
@@ -252,13 +252,21 @@ pub fn ranked_for_deletion<'a>(pods: &[&'a Arc<Pod>], related: &[&Arc<Pod>], now
             cost,
             std::cmp::Reverse(on_node.get(pod::node_name(pod)).copied().unwrap_or_default()),
             if ready { age_class(pod::ready_since(pod)) } else { 0 },
-            std::cmp::Reverse(pod::restarts(pod)),
+            std::cmp::Reverse((pod::restarts(pod), sidecar_restarts(pod))),
             age_class(pod.metadata.creation_timestamp.as_ref().map(|time| time.0)),
         )
     };
     let mut ranked = pods.to_vec();
     ranked.sort_by_cached_key(|&pod| (key(pod), pod.uid()));
     ranked
+}
+
+fn sidecar_restarts(pod: &Pod) -> i32 {
+    let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+    let sidecars = containers.filter(|container| container.restart_policy.as_deref() == Some("Always"));
+    let names = BTreeSet::from_iter(sidecars.map(|container| &container.name));
+    let statuses = pod.status.iter().flat_map(|status| status.init_container_statuses.iter().flatten());
+    statuses.filter(|status| names.contains(&status.name)).map(|status| status.restart_count).max().unwrap_or_default()
 }
 
 fn requeue_for_availability(active: &[&Arc<Pod>], min_ready_seconds: i32, now: Timestamp, plan: &mut Plan) {
@@ -327,4 +335,35 @@ fn status_of(
 #[must_use]
 pub fn target(namespace: &str, name: &str) -> Target {
     Target::named::<ReplicaSet>(namespace, name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_whose_sidecar_restarts_is_deleted_first() {
+        let pod = |uid: &str, policy: Option<&str>, restarts: i32| {
+            let pod = coracle_json::json!({"metadata": {"uid": uid},
+            "spec": {"containers": [], "initContainers": [{"name": "c", "restartPolicy": policy}]},
+            "status": {"initContainerStatuses": [{"name": "c", "restartCount": restarts}]}});
+            Arc::new(Pod::from_value(&pod).expect("pod"))
+        };
+        let pods = [pod("a", None, 9), pod("b", Some("Always"), 1)];
+        assert_eq!(ranked_for_deletion(&[&pods[0], &pods[1]], &[], Timestamp::UNIX_EPOCH)[0].uid(), "b");
+    }
+
+    #[test]
+    fn a_terminating_pod_is_not_released() {
+        let set = coracle_json::json!({"metadata": {"name": "s", "uid": "s"},
+        "spec": {"replicas": 0, "selector": {"matchLabels": {"app": "x"}}}});
+        let set = ReplicaSet::from_value(&set).expect("set");
+        for deleted in [None, Some(seconds(Timestamp::UNIX_EPOCH))] {
+            let mut pod = Pod::default();
+            pod.metadata.owner_references = Some(vec![owner::controller_ref(&set)]);
+            pod.metadata.deletion_timestamp.clone_from(&deleted);
+            let plan = plan(&View::of(&set, &[Arc::new(pod)], None), Timestamp::UNIX_EPOCH);
+            assert_eq!(plan.to_string().contains("patch pods"), deleted.is_none(), "{plan}");
+        }
+    }
 }

@@ -444,7 +444,7 @@ pub fn plan_volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeCla
     plan
 }
 
-/// Removes the finalizer of a deleted VolumeAttributesClass once no PVC or volume refers to it.
+/// Keeps a finalizer on a VolumeAttributesClass until it is deleted and no PVC or volume refers to it.
 /// Source: `pkg/controller/volume/vacprotection`.
 #[must_use]
 pub fn plan_attributes(
@@ -452,6 +452,13 @@ pub fn plan_attributes(
     claims: &[Arc<PersistentVolumeClaim>],
     volumes: &[Arc<PersistentVolume>],
 ) -> Plan {
+    if !class.is_deleting() && !has_finalizer(&class.metadata, ATTRIBUTES_PROTECTION) {
+        // The controller's role allows no patch.
+        let mut protected = class.clone();
+        protected.metadata.finalizers.get_or_insert_default().push(ATTRIBUTES_PROTECTION.to_owned());
+        return Plan::from(vec![Action::update(&protected)]);
+    }
+
     let name = Some(class.name());
     let by_claim = |claim: &Arc<PersistentVolumeClaim>| {
         let status = claim.status.as_ref();
@@ -776,5 +783,13 @@ mod tests {
             read::<PersistentVolumeClaim>(json!({"metadata": {"name": "c", "ownerReferences": owners}}))
         };
         assert!(uses(&pod, &claim(json!([]))) && !uses(&pod, &claim(json!([controller_ref(&*pod)]))));
+    }
+
+    #[test]
+    fn an_attributes_class_gets_its_finalizer_back() {
+        let plan = plan_attributes(&VolumeAttributesClass::default(), &[], &[]);
+        let [Action::Update { object, .. }] = plan.actions() else { panic!("{plan}") };
+        assert_eq!(object["metadata"]["finalizers"], json!([ATTRIBUTES_PROTECTION]));
+        assert!(plan_attributes(&VolumeAttributesClass::from_value(object).expect("class"), &[], &[]).is_empty());
     }
 }

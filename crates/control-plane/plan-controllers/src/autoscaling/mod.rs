@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api_meta::{Gate, KubeVersion};
+use coracle_api_meta::{Gate, KubeVersion, LabelSelector};
 
 use coracle_json::json;
 use coracle_plan_core::time::seconds;
@@ -253,9 +253,14 @@ impl<'a> Reconciler<'a> {
 
     /// Returns the highest proposed replica count, the reason and the metric statuses; on failure, only the statuses.
     fn by_metrics(&mut self, scale: &Scale) -> Result<(i32, String, Vec<MetricStatus>), Vec<MetricStatus>> {
-        if let Err((reason, event, message)) = self.check_selector(scale) {
-            self.set("ScalingActive", "False", reason, &message);
-            self.warn(event, &message);
+        if let Err((reason, message)) = self.check_selector(scale) {
+            if scale.selector.is_empty() {
+                self.set("ScalingActive", "False", reason, "the HPA target's scale is missing a selector");
+                self.warn("SelectorRequired", &message);
+            } else {
+                self.set("ScalingActive", "False", reason, &message);
+                self.warn(reason, &message);
+            }
             self.warn("FailedComputeMetricsReplicas", &message);
             return Err(Vec::new());
         }
@@ -307,17 +312,20 @@ impl<'a> Reconciler<'a> {
         }
     }
 
-    /// Fails with the condition reason, the event reason and the message.
-    fn check_selector(&self, scale: &Scale) -> Result<(), (&'static str, &'static str, String)> {
+    /// Fails with a reason and a message.
+    fn check_selector(&self, scale: &Scale) -> Result<(), (&'static str, String)> {
         if scale.selector.is_empty() {
-            let message = "the HPA target's scale is missing a selector".to_owned();
-            return Err(("InvalidSelector", "SelectorRequired", message));
+            return Err(("InvalidSelector", "selector is required".to_owned()));
+        }
+        if let Err(error) = LabelSelector::parse(&scale.selector) {
+            let message = format!("couldn't convert selector into a corresponding internal selector object: {error}");
+            return Err(("InvalidSelector", message));
         }
         if self.view.overlapping.len() > 1 {
             let overlapping = self.view.overlapping.join(" ");
             let message =
                 format!("pods by selector {} are controlled by multiple HPAs: [{overlapping}]", scale.selector);
-            return Err(("AmbiguousSelector", "AmbiguousSelector", message));
+            return Err(("AmbiguousSelector", message));
         }
         Ok(())
     }
@@ -698,5 +706,38 @@ mod tests {
         let pods = pods(1);
         let text = plan_refusal(&view(&scaler, &pods, &[10], ScaleHistory::default()), "denied", now()).0.to_string();
         assert!(text.contains("FailedUpdateScale") && text.lines().count() == 1, "{text}");
+    }
+
+    fn planned_for(selector: &str, metric: &coracle_json::Value) -> String {
+        let scaler = json!({"metadata": {"name": "h"}, "spec": {"maxReplicas": 9, "metrics": [metric],
+        "scaleTargetRef": {"kind": "Deployment", "name": "d"}}});
+        let target = Target::named::<Pod>("ns", "d");
+        let view = View {
+            scaler: &coracle_json::from_value(scaler).expect("autoscaler"),
+            scale: Ok(Scale { target, desired: 1, actual: 1, selector: selector.to_owned() }),
+            pods: &[],
+            usage: Ok(Vec::new()),
+            samples: BTreeMap::from([(0, Ok(Sample::Value(3000)))]),
+            overlapping: Vec::new(),
+            history: ScaleHistory::default(),
+            steady: Timestamp::UNIX_EPOCH,
+            settings: Settings::default(),
+            version: KubeVersion::default(),
+        };
+        plan(&view, Timestamp::UNIX_EPOCH).0.to_string()
+    }
+
+    #[test]
+    fn an_external_target_is_read_whatever_its_type_but_needs_a_valid_selector() {
+        let target = json!({"type": "Value", "averageValue": "1"});
+        let metric = json!({"type": "External", "external": {"metric": {"name": "m"}, "target": target}});
+        for (selector, expected) in [
+            ("app=x", "New size: 3"),
+            ("app in (", "Warning InvalidSelector"),
+            ("", "SelectorRequired: selector is required"),
+        ] {
+            let text = planned_for(selector, &metric);
+            assert!(text.contains(expected), "{text}");
+        }
     }
 }

@@ -83,7 +83,7 @@ fn by_value(
     current: i32,
 ) -> Result<(i32, MetricValueStatus), String> {
     let tolerance = Tolerance::of(view);
-    if let Some(per_pod) = target.average_value.as_ref().filter(|_| target.type_ != "Value") {
+    if let Some(per_pod) = target.average_value.as_ref().filter(|_| target.type_ != "Value" || target.value.is_none()) {
         let per_pod = milli(per_pod).max(1) as f64;
         let pods = view.scale.as_ref().map_or(current, |scale| scale.actual);
         let within_tolerance = tolerance.contains(value as f64 / (per_pod * f64::from(pods)));

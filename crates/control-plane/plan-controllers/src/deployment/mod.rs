@@ -163,3 +163,48 @@ fn fenceposts(spec: &DeploymentSpec, replicas: i32) -> (i32, i32) {
     let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
     (surge, if replicas == 0 { 0 } else { unavailable.min(replicas) })
 }
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_refused_replica_set_is_reported_until_it_exists() {
+        let deployment = json!({"metadata": {"name": "d", "uid": "d"}, "spec": {"progressDeadlineSeconds": 600,
+        "selector": {"matchLabels": {"app": "x"}}, "template": {"metadata": {"labels": {"app": "x"}}}}});
+        let deployment = Deployment::from_value(&deployment).expect("deployment");
+        let failure = Some(CreateFailure { message: "denied".to_owned(), name_taken: false });
+        let refused = plan(&View { deployment: &deployment, sets: &[], pods: &[], failure }, Timestamp::UNIX_EPOCH);
+        let [Action::Update { object, .. }, Action::Event(_), Action::Create { object: set, .. }, ..] =
+            refused.actions()
+        else {
+            panic!("{refused}")
+        };
+        assert!(object.to_string().contains("ReplicaSetCreateError"), "{refused}");
+
+        let deployment = Deployment::from_value(object).expect("deployment");
+        let sets = [Arc::new(ReplicaSet::from_value(set).expect("set"))];
+        let created =
+            plan(&View { deployment: &deployment, sets: &sets, pods: &[], failure: None }, Timestamp::UNIX_EPOCH);
+        assert!(created.to_string().contains("NewReplicaSetCreated"), "{created}");
+    }
+
+    #[test]
+    fn recreate_waits_while_an_old_replica_set_counts_pods() {
+        let labels = json!({"app": "x"});
+        let deployment = json!({"metadata": {"name": "d", "uid": "d"}, "spec": {"strategy": {"type": "Recreate"},
+        "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}}}});
+        let deployment = Deployment::from_value(&deployment).expect("deployment");
+        let owner = owner::controller_ref(&deployment);
+        for counted in [0, 1] {
+            let set = json!({"metadata": {"labels": labels, "ownerReferences": [owner]},
+            "spec": {"replicas": 0, "selector": {}}, "status": {"replicas": counted}});
+            let sets = [Arc::new(ReplicaSet::from_value(&set).expect("set"))];
+            let plan =
+                plan(&View { deployment: &deployment, sets: &sets, pods: &[], failure: None }, Timestamp::UNIX_EPOCH);
+            assert_eq!(matches!(plan.actions().first(), Some(Action::Create { .. })), counted == 0, "{plan}");
+        }
+    }
+}

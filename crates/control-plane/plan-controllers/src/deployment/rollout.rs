@@ -106,7 +106,9 @@ impl Rollout<'_> {
         let running = |set: &ReplicaSet| {
             view.pods.iter().any(|pod| !pod::is_finished(pod) && is_controlled_by(&pod.metadata, set.uid()))
         };
-        self.old.iter().any(|set| running(set))
+        // The cache of pods may lack one that its ReplicaSet has counted.
+        let counts_pods = |set: &ReplicaSet| set.status.as_ref().is_some_and(|status| status.replicas > 0);
+        self.old.iter().any(|set| counts_pods(set) || running(set))
     }
 
     /// Scales the ReplicaSets to the Deployment's size, proportionally if several are active.

@@ -134,6 +134,11 @@ impl Rollout<'_> {
             set_condition(&mut deployment, "Progressing", "True", "FoundNewReplicaSet", &message, self.now);
             changed = true;
         }
+        let reported = condition_of(self.deployment, "Progressing").and_then(|condition| condition.message.as_deref());
+        if reported.is_some_and(|message| message.starts_with(&creation_failed(set.name()))) {
+            mark_created(&mut deployment, set.name(), self.now);
+            changed = true;
+        }
         if changed {
             plan.push(Action::update_status(&deployment));
         }
@@ -156,31 +161,32 @@ impl Rollout<'_> {
         let mut revised = deployment.clone();
         let mut changed = set_revision(&mut revised, &self.new_revision().to_string());
         plan.because(format!("create replica set {}", set.name()), "no replica set has the current template");
-        plan.push(Action::create(&set));
+        let mut creation = Plan::from(vec![Action::create(&set)]);
         if size > 0 {
             let message = format!("Scaled up replica set {} from 0 to {size}", set.name());
-            plan.push(Action::event(self.deployment, EventKind::Normal, "ScalingReplicaSet", message));
+            creation.push(Action::event(self.deployment, EventKind::Normal, "ScalingReplicaSet", message));
         }
         if self.has_deadline() {
-            let message = format!("Created new replica set {:?}", set.name());
-            set_condition(&mut revised, "Progressing", "True", "NewReplicaSetCreated", &message, self.now);
+            mark_created(&mut revised, set.name(), self.now);
             changed = true;
         }
+        // After the report of a failure this write would conflict, so the next reconcile makes it.
         if changed && failure.is_none() {
-            plan.push(Action::update_status(&revised));
+            creation.push(Action::update_status(&revised));
         }
+        plan.join(creation);
     }
 
     fn report_failure(&self, deployment: &mut Deployment, failure: &CreateFailure, plan: &mut Plan) {
         let name = self.new_set(deployment).name().to_owned();
-        let message = format!("Failed to create new replica set {name:?}: {}", failure.message);
+        let message = creation_failed(&name) + &failure.message;
         if self.has_deadline() {
             set_condition(deployment, "Progressing", "False", "ReplicaSetCreateError", &message, self.now);
             if deployment.status != self.deployment.status {
                 plan.push(Action::update_status(deployment));
             }
         }
-        plan.push(Action::event(self.deployment, EventKind::Warning, "ReplicaSetCreateError", message));
+        plan.push_independent(Action::event(self.deployment, EventKind::Warning, "ReplicaSetCreateError", message));
     }
 
     fn new_set(&self, deployment: &Deployment) -> ReplicaSet {
@@ -255,6 +261,16 @@ impl Rollout<'_> {
             }
         }
     }
+}
+
+/// Returns how the message about a refused ReplicaSet begins.
+fn creation_failed(name: &str) -> String {
+    format!("Failed to create new replica set {name:?}: ")
+}
+
+fn mark_created(deployment: &mut Deployment, name: &str, now: Timestamp) {
+    let message = format!("Created new replica set {name:?}");
+    set_condition(deployment, "Progressing", "True", "NewReplicaSetCreated", &message, now);
 }
 
 fn set_revision(deployment: &mut Deployment, revision: &str) -> bool {
