@@ -181,7 +181,7 @@ impl Api {
             return Err(Rejected::Refused);
         }
 
-        let kept = if subresource == "status" { "spec" } else { "status" };
+        let kept = if ["status", "approval"].contains(&subresource) { "spec" } else { "status" };
         if let Some(value) = old.get(kept) {
             new[kept] = value.clone();
         }

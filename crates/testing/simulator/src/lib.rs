@@ -8,8 +8,8 @@
 //! The last two faults outlast the others, and all work that does not depend on them must get done. Then they end too,
 //! and everything must converge.
 //!
-//! Controllers reconcile at random moments, so their event handlers and timers are not under test. Neither is what has no
-//! planner: signing certificates and tokens.
+//! Controllers reconcile at random moments, so their event handlers and timers are not under test. Neither is the
+//! cryptography of certificates and tokens.
 
 mod api;
 mod cache;

@@ -12,7 +12,7 @@ use coracle_plan_controllers::{
     aggregation, attach_detach, autoscaling, bootstrap_tokens, certificates, cronjob, daemonset, deployment,
     device_taint_rules, device_taints, disruption, endpoints, endpointslice, expand, job, legacy_tokens, migration,
     namespace, node_ipam, node_lifecycle, node_ttl, pod_certificates, pod_gc, quota, replicaset, resource_claim,
-    root_ca, serviceaccount, statefulset, trust_bundle, ttl, unused_claims, volumes,
+    root_ca, serviceaccount, statefulset, token_secrets, trust_bundle, ttl, unused_claims, volumes,
 };
 use coracle_plan_core::pod::node_name;
 use coracle_plan_core::{Action, ObjectRef, Plan, Target, owner};
@@ -20,6 +20,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, Secret, ServiceAccount,
 };
@@ -100,6 +101,13 @@ pub const CONTROLLERS: &[Controller] = &[
             legacy_tokens::is_unused(&secret, &*ctx.get(legacy_tokens::account_of(&secret)?)?, YEAR, ctx.now);
         is_unused.then(|| legacy_tokens::plan(&secret, &ctx.list(), "2000-01-01", YEAR, ctx.now))
     }),
+    ("token secrets", &["secrets"], |ctx| {
+        let secret = ctx.own::<Secret>()?;
+        let account = ctx.live(secret.annotation(token_secrets::ACCOUNT_NAME)?);
+        Some(token_secrets::plan(account.as_deref(), &secret, "ca", &|_| Some("token".to_owned())))
+    }),
+    ("CSR approver", &["certificatesigningrequests"], plan_approval),
+    ("CSR signer", &["certificatesigningrequests"], plan_signature),
     ("CSR cleaner", &["certificatesigningrequests"], |ctx| {
         Some(certificates::plan_cleanup(&*ctx.own()?, None, ctx.now))
     }),
@@ -197,7 +205,8 @@ impl Context<'_> {
 
 fn plan_deployment(ctx: &mut Context<'_>) -> Option<Plan> {
     let name_taken = ctx.failure == Some(Rejected::AlreadyExists);
-    let failure = name_taken.then(|| deployment::CreateFailure { message: "exists".to_owned(), name_taken });
+    let has_failed = name_taken || ctx.failure == Some(Rejected::Refused);
+    let failure = has_failed.then(|| deployment::CreateFailure { message: "failed".to_owned(), name_taken });
     let view = deployment::View { deployment: &*ctx.own()?, sets: &ctx.list(), pods: &ctx.list(), failure };
     Some(deployment::plan(&view, ctx.now))
 }
@@ -426,6 +435,29 @@ fn plan_namespace(ctx: &mut Context<'_>) -> Option<Plan> {
     }
     deletions.join(namespace::mark(&latest).unwrap_or_else(|| namespace::plan(&latest, &content, ctx.now)));
     Some(deletions)
+}
+
+/// There is no cryptography, so every CSR counts as that of a node.
+fn csr_info() -> certificates::CsrInfo {
+    let organizations = vec!["system:nodes".to_owned()];
+    certificates::CsrInfo { common_name: "system:node:node-0".to_owned(), organizations, ..Default::default() }
+}
+
+/// Every requester is authorized.
+fn plan_approval(ctx: &mut Context<'_>) -> Option<Plan> {
+    let request = ctx.own()?;
+    let approval = *certificates::approvals(&request, &csr_info()).first()?;
+    let object = certificates::approved(&request, approval, ctx.now).to_value();
+    Some(Plan::from(vec![Action::Update { gvr: gvr::<CertificateSigningRequest>(), subresource: "approval", object }]))
+}
+
+fn plan_signature(ctx: &mut Context<'_>) -> Option<Plan> {
+    let request = ctx.own()?;
+    let updated = match certificates::to_sign(&request, &csr_info(), 3600)? {
+        Ok(_) => certificates::signed(&request, "certificate".to_owned()),
+        Err(why) => certificates::failed(&request, &why, ctx.now),
+    };
+    Some(Plan::from(vec![Action::update_status(&updated)]))
 }
 
 /// There are no objects to rewrite.

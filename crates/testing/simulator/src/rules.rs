@@ -250,15 +250,32 @@ const HOUSEKEEPING: &[Rule] = &[
     ("Secret", "is invalidated if it is unused", &["write secrets"], |api, secret| {
         secret.name() != "legacy"
             || secret.is_deleting()
-            || named(api, "serviceaccounts", "robot").is_none()
+            || named(api, "serviceaccounts", "robot").is_none_or(|robot| !is_token_of(secret, robot.uid()))
             || !secret["metadata"]["labels"].is_null()
     }),
     ("Pod", "is no longer a target of disruption if it was spared", &["write pods/status"], |_, pod| {
         pod.name() != "spared" || pod.is_deleting() || !is_true(pod, "DisruptionTarget")
     }),
-    ("CertificateSigningRequest", "is deleted", &["delete certificatesigningrequests"], |_, request| {
-        request.is_deleting()
+    ("Secret", "has a token if its account exists", &["write secrets"], |api, secret| {
+        secret.name() != "legacy"
+            || secret.is_deleting()
+            || named(api, "serviceaccounts", "robot").is_none_or(|robot| !is_token_of(secret, robot.uid()))
+            || !secret["data"]["token"].is_null()
     }),
+    ("Secret", "is deleted after its account", &["delete secrets"], |api, secret| {
+        secret.name() != "legacy"
+            || secret.is_deleting()
+            || named(api, "serviceaccounts", "robot").is_some_and(|robot| is_token_of(secret, robot.uid()))
+    }),
+    ("CertificateSigningRequest", "is deleted if it is old", &["delete certificatesigningrequests"], |_, request| {
+        request.name() != "old" || request.is_deleting()
+    }),
+    (
+        "CertificateSigningRequest",
+        "is approved and signed if it is a kubelet's",
+        &["write certificatesigningrequests/approval", "write certificatesigningrequests/status"],
+        |_, request| request.name() != "kubelet" || !request["status"]["certificate"].is_null(),
+    ),
     ("PodCertificateRequest", "is deleted", &["delete podcertificaterequests"], |_, request| request.is_deleting()),
     (
         "ClusterTrustBundle",
@@ -271,7 +288,7 @@ const HOUSEKEEPING: &[Rule] = &[
     }),
     ("Pod", "has a claim from its template", &["create resourceclaims"], |api, pod| {
         let needs_one = is_active(pod)
-            && !pod["spec"]["resourceClaims"].is_null()
+            && pod["spec"]["resourceClaims"].items().iter().any(|entry| entry["resourceClaimTemplateName"] == "gpu")
             && named(api, "resourceclaimtemplates", "gpu").is_some();
         !needs_one || owned(api, pod, "resourceclaims").next().is_some()
     }),
@@ -422,6 +439,10 @@ fn number(value: &Value) -> usize {
 
 fn phase(object: &Value) -> &str {
     object.str_at(&["status", "phase"])
+}
+
+fn is_token_of(secret: &Value, account_uid: &str) -> bool {
+    secret["metadata"]["annotations"]["kubernetes.io/service-account.uid"].as_str().is_none_or(|uid| uid == account_uid)
 }
 
 fn is_true(object: &Value, condition: &str) -> bool {

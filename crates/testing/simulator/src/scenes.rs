@@ -154,6 +154,8 @@ fn housekeeping(rng: &mut Rng) -> Vec<Manifest> {
     let token = json!({"type": "bootstrap.kubernetes.io/token",
         "data": {"token-id": "YWJjZGVm", "token-secret": "YWJjZGVm", "usage-bootstrap-signing": "dHJ1ZQ=="}});
     let legacy = with(old.clone(), &json!({"annotations": {"kubernetes.io/service-account.name": "robot"}}));
+    let kubelet = json!({"signerName": "kubernetes.io/kube-apiserver-client-kubelet",
+        "usages": ["client auth", "digital signature"]});
     let bundle = json!({"signerName": "kubernetes.io/kube-apiserver-serving", "trustBundle": "old"});
     let claims =
         json!([{"name": "own", "resourceClaimTemplateName": "gpu"}, {"name": "shared", "resourceClaimName": "gpu"}]);
@@ -171,6 +173,7 @@ fn housekeeping(rng: &mut Rng) -> Vec<Manifest> {
         manifest::<ServiceAccount>("robot", json!({"secrets": [{"name": "legacy"}]})),
         manifest::<Secret>("legacy", json!({"metadata": legacy, "type": "kubernetes.io/service-account-token"})),
         manifest::<CertificateSigningRequest>("old", json!({"metadata": old, "spec": {}})),
+        manifest::<CertificateSigningRequest>("kubelet", json!({"spec": kubelet})),
         manifest::<PodCertificateRequest>("old", json!({"metadata": old})),
         manifest::<ClusterTrustBundle>("old", json!({"spec": bundle})),
         manifest::<StorageVersionMigration>("secrets", json!({"spec": {"resource": {"resource": "secrets"}}})),
@@ -183,6 +186,11 @@ fn housekeeping(rng: &mut Rng) -> Vec<Manifest> {
         manifest::<Pod>(
             "trainer",
             template("trainer", "app", &json!({"nodeName": "node-0", "resourceClaims": claims})),
+        ),
+        // This one waits for no generated claim, so it often holds the device when a taint arrives.
+        manifest::<Pod>(
+            "server",
+            template("server", "app", &json!({"nodeName": "node-1", "resourceClaims": [claims[1]]})),
         ),
         manifest::<DeviceTaintRule>(
             "broken",
