@@ -25,7 +25,7 @@ use rustix::fs::Access;
 use crate::{Context, Error, Result};
 
 pub use io::{IoLimit, IoLimitKind};
-pub use limits::{DeviceRule, Limits};
+pub use limits::{DeviceRule, Limits, WeightScale};
 pub use nested::usable_mounts;
 pub use usage::Usage;
 

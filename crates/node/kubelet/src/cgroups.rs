@@ -4,7 +4,7 @@ mod systemd;
 
 use coracle_cri::{CgroupDriver, LinuxContainerResources};
 use coracle_host::Result;
-use coracle_host::cgroup::{Cgroups, Limits};
+use coracle_host::cgroup::{Cgroups, Limits, WeightScale};
 use coracle_plan_pods::cgroups::CgroupPolicy;
 use coracle_plan_pods::qos::QosClass;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -44,7 +44,7 @@ impl CgroupTree {
         let groups = Cgroups::discover()?;
         let group = groups.group(path)?;
         group.create()?;
-        group.set(limits)?;
+        group.set(&Limits { weight_scale: WeightScale::Pod, ..limits.clone() })?;
         if self.driver == CgroupDriver::Cgroupfs {
             return Ok(());
         }
@@ -52,6 +52,17 @@ impl CgroupTree {
         let file = group.procs_files().first().map(|procs| procs.with_file_name("cpu.weight"));
         let weight = file.and_then(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
         systemd::set_slice(slice_of(path), &systemd::properties(limits, groups.is_v2(), weight))
+    }
+
+    /// Gives a pod's cgroup the CPU weight of `cpu_shares`, if the cgroup exists and has another weight.
+    pub(crate) fn correct_weight(&self, path: &str, cpu_shares: u64) -> Result<()> {
+        let groups = Cgroups::discover()?;
+        let scale = WeightScale::Pod;
+        let current = groups.group(path)?.limits_on_scale(scale).cpu_shares;
+        if !groups.is_v2() || current == 0 || scale.weight(current) == scale.weight(cpu_shares) {
+            return Ok(());
+        }
+        self.apply(path, &Limits { cpu_shares, ..Limits::default() })
     }
 
     /// Returns whether the pod has a cgroup in this tree.

@@ -57,7 +57,7 @@ pub fn container_resources(pod: &Pod, container: &Container, node: &NodeInfo) ->
         0 => value(limits(pod_level), "memory"),
         bytes => bytes,
     };
-    let shares_from = milli(requests(declared), "cpu").or_else(|| milli(limits(declared), "cpu")).unwrap_or(0);
+    let shares_from = milli(requests(declared), "cpu").unwrap_or(cpu_limit);
     LinuxContainerResources {
         cpu_period: node.cgroups.cpu_period,
         cpu_quota: node.cgroups.cpu_quota(cpu_limit),

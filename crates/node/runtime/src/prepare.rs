@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 use coracle_cri as cri;
 use coracle_cri::{ContainerConfig, Error, NamespaceMode, PodSandboxConfig, Result};
 use coracle_host::caps::Caps;
-use coracle_host::cgroup::{DeviceRule, Limits};
+use coracle_host::cgroup::{DeviceRule, Limits, WeightScale};
 use coracle_host::userns::{IdMap, IdRange};
 use coracle_host::{Context, fs as host_fs, rootless};
 use coracle_image::{ImageConfig, ImageRecord, ImageStore};
@@ -417,6 +417,7 @@ fn find_devices(dir: &Path, found: &mut Vec<DeviceSpec>) {
 pub(crate) fn limits(resources: &cri::LinuxContainerResources) -> Limits {
     Limits {
         cpu_shares: resources.cpu_shares,
+        weight_scale: WeightScale::Container,
         cpu_quota: resources.cpu_quota,
         cpu_period: resources.cpu_period,
         memory: resources.memory_limit,

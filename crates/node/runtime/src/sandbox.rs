@@ -7,6 +7,7 @@ use std::sync::Arc;
 use coracle_cri::{
     Error, NamespaceMode, PodNetworkRequest, PodSandboxConfig, PodSandboxStatus, Result, RuntimeEvent, SandboxState,
 };
+use coracle_host::cgroup::{Limits, WeightScale};
 use coracle_host::{Context, fs as host_fs, info, mount, netns, rootless, unix};
 use tokio::sync::mpsc;
 
@@ -129,7 +130,7 @@ impl Runtime {
         let own = self.cgroups.group(&record.cgroup()).map_err(internal)?;
         own.create().map_err(internal)?;
         if let (Some(resources), false) = (&config.linux.resources, config.linux.external_cgroup) {
-            parent.set(&prepare::limits(resources)).map_err(internal)?;
+            parent.set(&Limits { weight_scale: WeightScale::Pod, ..prepare::limits(resources) }).map_err(internal)?;
         }
         let shims = self.cgroups.group(&self.config.shim_cgroup).map_err(internal)?;
         shims.create().map_err(internal)?;

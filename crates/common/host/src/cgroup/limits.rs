@@ -12,6 +12,9 @@ use crate::{Error, Result};
 pub struct Limits {
     /// 2 to 262144, on the cgroup v1 scale.
     pub cpu_shares: u64,
+    /// How `cpu_shares` become a v2 weight.
+    #[serde(default)]
+    pub weight_scale: WeightScale,
     /// Microseconds in each period; -1: no limit.
     pub cpu_quota: i64,
     /// The period of `cpu_quota`, in microseconds.
@@ -28,6 +31,42 @@ pub struct Limits {
     pub hugepages: Vec<(String, u64)>,
     /// v2 files and their content.
     pub unified: Vec<(String, String)>,
+}
+
+/// A conversion of v1 CPU shares to v2 weights.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WeightScale {
+    /// That of container runtimes, a curve on which the default shares become the default weight.
+    #[default]
+    Container,
+    /// That of the kubelet for pods and QoS classes, which keeps the proportions of their requests.
+    Pod,
+}
+
+impl WeightScale {
+    /// Converts shares (2 to 262144) to a weight (1 to 10000).
+    #[must_use]
+    pub fn weight(self, shares: u64) -> u64 {
+        match self {
+            Self::Container => weight_of_shares(shares),
+            // Source: kubelet `getCPUWeight`.
+            Self::Pod => 1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142,
+        }
+    }
+
+    /// Returns the lowest shares that convert to `weight`, or 0 for 0.
+    fn shares(self, weight: u64) -> u64 {
+        if weight == 0 {
+            return 0;
+        }
+        let mut low = 2_u64;
+        let mut high = 262_144;
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.weight(middle) < weight { low = middle + 1 } else { high = middle }
+        }
+        low
+    }
 }
 
 /// Allows access to devices. A major or minor number of `None` matches any.
@@ -178,7 +217,7 @@ impl Cgroup<'_> {
         let Some(dir) = self.controller_dir("cpu") else { return Ok(()) };
         if self.all.is_v2() {
             if limits.cpu_shares > 0 {
-                write(&dir.join("cpu.weight"), &weight_of_shares(limits.cpu_shares).to_string())?;
+                write(&dir.join("cpu.weight"), &limits.weight_scale.weight(limits.cpu_shares).to_string())?;
             }
             if limits.cpu_quota != 0 || limits.cpu_period > 0 {
                 let quota = if limits.cpu_quota > 0 { limits.cpu_quota.to_string() } else { "max".to_owned() };
@@ -292,15 +331,22 @@ impl Cgroup<'_> {
         limits
     }
 
-    /// Reads the current limits. Fields without a limit are zero or empty.
+    /// Reads the current limits of a container. Fields without a limit are zero or empty.
     #[must_use]
     pub fn limits(&self) -> Limits {
+        self.limits_on_scale(WeightScale::Container)
+    }
+
+    /// Like [`Self::limits`], for a cgroup whose CPU weight is on `weight_scale`.
+    #[must_use]
+    pub fn limits_on_scale(&self, weight_scale: WeightScale) -> Limits {
         let text = |controller: &str, file: &str| {
             let dir = self.dir_of(controller);
             dir.and_then(|dir| read(&dir.join(file)).ok()).unwrap_or_default().trim().to_owned()
         };
         let number = |controller: &str, file: &str| text(controller, file).parse::<i64>().unwrap_or(0);
         let mut limits = Limits {
+            weight_scale,
             pids: number("pids", "pids.max"),
             cpuset_cpus: text("cpuset", "cpuset.cpus"),
             cpuset_mems: text("cpuset", "cpuset.mems"),
@@ -308,7 +354,7 @@ impl Cgroup<'_> {
         };
         if self.all.is_v2() {
             limits.memory = number("memory", "memory.max");
-            limits.cpu_shares = shares_of_weight(text("cpu", "cpu.weight").parse().unwrap_or(0));
+            limits.cpu_shares = weight_scale.shares(text("cpu", "cpu.weight").parse().unwrap_or(0));
             let max = text("cpu", "cpu.max");
             let (quota, period) = max.split_once(' ').unwrap_or_default();
             limits.cpu_quota = quota.parse().unwrap_or(0);
@@ -345,19 +391,6 @@ fn weight_of_shares(shares: u64) -> u64 {
     }
 }
 
-/// Returns the lowest shares that convert to `weight`, or 0 for 0.
-fn shares_of_weight(weight: u64) -> u64 {
-    if weight == 0 {
-        return 0;
-    }
-    let (mut low, mut high) = (2_u64, 262_144_u64);
-    while low < high {
-        let middle = low.midpoint(high);
-        if weight_of_shares(middle) < weight { low = middle + 1 } else { high = middle }
-    }
-    low
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -366,8 +399,12 @@ mod tests {
     fn shares_and_weights_convert() {
         let weights = [2, 3, 102, 512, 1024, 2048, 262_144].map(weight_of_shares);
         assert_eq!(weights, [1, 2, 17, 59, 100, 174, 10_000]);
-        for shares in [2, 1000, 1024, 262_144] {
-            assert_eq!(weight_of_shares(shares_of_weight(weight_of_shares(shares))), weight_of_shares(shares));
+        assert_eq!([0, 51, 716, 2048, 262_144].map(|shares| WeightScale::Pod.weight(shares)), [1, 2, 28, 79, 10_000]);
+
+        for scale in [WeightScale::Container, WeightScale::Pod] {
+            for weight in [2, 1000, 1024, 262_144].map(|shares| scale.weight(shares)) {
+                assert_eq!(scale.weight(scale.shares(weight)), weight);
+            }
         }
     }
 

@@ -268,7 +268,7 @@ fn oom_scores_and_cpu_weights_follow_qos(cluster: &GuestCluster) {
     // QoS cgroups are weighted by the requests of their pods.
     wait_for("the weights of the QoS cgroups", TIMEOUT, || {
         let text = cluster.ok("cd /sys/fs/cgroup/kubepods; cat besteffort/cpu.weight burstable/cpu.weight");
-        (text == "1\n63").then_some(())
+        (text == "1\n22").then_some(())
     });
     let open_files: u64 = cluster.in_container("guaranteed", "ulimit -Hn").parse().expect("a number");
     assert!(open_files >= 524_288, "{open_files}");

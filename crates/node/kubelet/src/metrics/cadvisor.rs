@@ -10,7 +10,7 @@ use std::time::Duration;
 use coracle_client::metrics::Text;
 use coracle_cri::{ContainerStats, ContainerStatus, InterfaceStats, PodSandboxStats, RuntimeService};
 use coracle_host::cgroup::stats::{IoStats, Stats};
-use coracle_host::cgroup::{Cgroups, Limits};
+use coracle_host::cgroup::{Cgroups, Limits, WeightScale};
 use coracle_host::info::{self, FsStat};
 use coracle_plan_pods::qos::QosClass;
 
@@ -189,7 +189,10 @@ fn read_subjects(ctx: &Context, cgroups: &Cgroups, workloads: &Workloads) -> Vec
         Some(Subject {
             labels: identify(id, pod, container),
             stats: cgroup.stats(),
-            limits: Some(cgroup.limits_with_shares(container.map_or(0, |container| container.resources.cpu_shares))),
+            limits: Some(match container {
+                Some(container) => cgroup.limits_with_shares(container.resources.cpu_shares),
+                None => cgroup.limits_on_scale(WeightScale::Pod),
+            }),
             processes: container.map(|_| cgroup.pids().len() as u64),
             started_at: container.map(|container| container.started_at),
             ..Subject::default()
