@@ -19,6 +19,7 @@ pub mod publish;
 mod refused_files;
 mod scope;
 mod secure_port;
+mod service_manager;
 pub mod standalone;
 mod worker;
 
@@ -37,4 +38,5 @@ pub use options::api::{ApiOptions, AuditWebhookOptions, OidcOptions};
 pub use options::history::HistoryOptions;
 pub use options::outgoing::OutgoingFiles;
 pub use options::tls::{CertificateOptions, NamedFiles};
+pub use service_manager::is_service;
 pub use worker::{Worker, WorkerConfig};

@@ -55,6 +55,14 @@ pub fn enter_if_requested() -> Result<()> {
     Err(this_binary()?.arg(GUARD_COMMAND).arg(&dir.0).args(arguments()?).exec()).context("start the upgrade's guard")
 }
 
+/// Returns the ID of this process's parent, if that is a guard.
+#[must_use]
+pub fn parent_if_guard() -> Option<u32> {
+    let parent = std::os::unix::process::parent_id();
+    let line = std::fs::read(format!("/proc/{parent}/cmdline")).ok()?;
+    (line.split(|byte| *byte == 0).nth(1)? == GUARD_COMMAND.as_bytes()).then_some(parent)
+}
+
 /// Returns `None` unless the command line is that of a guard or of its child.
 #[must_use]
 pub fn main(arguments: &[String]) -> Option<ExitCode> {

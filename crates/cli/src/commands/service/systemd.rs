@@ -64,7 +64,7 @@ fn journalctl(arguments: &[&str]) -> Option<String> {
 
 /// Returns whether a service manager waits for this process's readiness.
 pub fn is_supervised() -> bool {
-    std::env::var_os("NOTIFY_SOCKET").is_some()
+    coracle_supervisor::is_service()
 }
 
 /// Reports readiness to the service manager, if there is one, and from then on feeds its watchdog. Source: sd_notify(3).

@@ -58,7 +58,7 @@ pub(super) fn around(
 /// Returns whether the node may write to the machine's CNI directories unasked.
 fn owns_machine(config: &AgentConfig, names: &Names) -> bool {
     let is_worker = config.api.is_none();
-    let is_server = config.settings.init.is_some() || is_worker || std::env::var_os("NOTIFY_SOCKET").is_some();
+    let is_server = config.settings.init.is_some() || is_worker || crate::is_service();
 
     // An ordinary user's node and those of `--nodes` share the machine's files, but not its network.
     let conf_dir = &config.options.cni.conf_dir;
