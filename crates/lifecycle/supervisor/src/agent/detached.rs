@@ -31,6 +31,7 @@ use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::process::{Child, ChildStderr, Command};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
@@ -172,12 +173,36 @@ impl Spawned {
     }
 }
 
-/// Waits before a process is started again, and returns the delay, which grows while processes fail early.
-pub(crate) async fn back_off(spawned_at: Instant, last_delay: Option<Duration>) -> Duration {
-    let last_delay = last_delay.filter(|_| spawned_at.elapsed() <= RESTART.max);
-    let delay = last_delay.map_or(RESTART.first, |delay| RESTART.after(delay));
-    tokio::time::sleep(delay).await;
-    delay
+/// Decides when a process that has ended is started again.
+pub(crate) struct Restarts {
+    last_delay: Option<Duration>,
+    /// `None` if the signal cannot be observed.
+    terminate: Option<tokio::signal::unix::Signal>,
+}
+
+impl Restarts {
+    /// Call it before the first process starts.
+    pub fn new() -> Self {
+        Self { last_delay: None, terminate: signal(SignalKind::terminate()).ok() }
+    }
+
+    /// Waits for a delay that grows while processes fail early. Never returns once Coracle has got SIGTERM.
+    ///
+    /// At a logout or a shutdown, systemd signals all processes together, and would wait 90 s for one that starts later.
+    pub async fn wait(&mut self, spawned_at: Instant) {
+        let delay = match self.last_delay {
+            Some(delay) if spawned_at.elapsed() <= RESTART.max => RESTART.after(delay),
+            _ => RESTART.first,
+        };
+        self.last_delay = Some(delay);
+
+        let terminated = async { self.terminate.as_mut()?.recv().await };
+        tokio::select! {
+            biased;
+            Some(()) = terminated => std::future::pending().await,
+            () = tokio::time::sleep(delay) => {}
+        }
+    }
 }
 
 /// Returns the sockets of the previous process, if one runs in this network namespace. Kills one that hangs, because
@@ -287,5 +312,21 @@ async fn relay_log(stderr: ChildStderr, log: fn(&str, &str)) {
             Some((level @ ("DEBUG" | "INFO" | "WARN"), text)) => log(level, text),
             _ => log("WARN", line.trim_start()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn nothing_is_restarted_after_sigterm() {
+        let mut restarts = Restarts::new();
+        restarts.wait(Instant::now()).await;
+
+        let mut observer = signal(SignalKind::terminate()).expect("a handler");
+        rustix::process::kill_process(rustix::process::getpid(), Signal::TERM).expect("a signal");
+        observer.recv().await;
+        assert!(tokio::time::timeout(10 * RESTART.max, restarts.wait(Instant::now())).await.is_err());
     }
 }

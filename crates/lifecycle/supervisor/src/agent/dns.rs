@@ -137,7 +137,7 @@ async fn bind(address: SocketAddr) -> Result<Sockets> {
 impl Supervisor {
     async fn supervise(self, started: oneshot::Sender<Result<()>>) {
         let mut started = Some(started);
-        let mut delay = None;
+        let mut restarts = detached::Restarts::new();
         loop {
             let spawned_at = tokio::time::Instant::now();
             let Err(error) = self.run_process(&mut started).await;
@@ -147,7 +147,7 @@ impl Supervisor {
                 return;
             }
             tracing::warn!(error = format!("{error:#}"), "restarting the DNS server");
-            delay = Some(detached::back_off(spawned_at, delay).await);
+            restarts.wait(spawned_at).await;
         }
     }
 

@@ -105,7 +105,7 @@ impl Supervisor {
     }
 
     async fn keep_running(&self) {
-        let mut delay = None;
+        let mut restarts = detached::Restarts::new();
         loop {
             let spawned_at = Instant::now();
             let is_host_guarded = self.is_host_guarded();
@@ -120,7 +120,7 @@ impl Supervisor {
                 () = firewall_changed => continue,
             };
             warn_limited!(error = format!("{error:#}"), "restarting the Ingress proxy");
-            delay = Some(detached::back_off(spawned_at, delay).await);
+            restarts.wait(spawned_at).await;
         }
     }
 
