@@ -20,7 +20,7 @@ use crate::{log, record, signals};
 /// The flags of `up` for one start.
 #[derive(Debug)]
 pub struct Start {
-    /// Those that `cluster start` repeats. Their paths are absolute.
+    /// Those that `cluster start` repeats. Their paths are absolute, as are those of `once`.
     pub lasting: Vec<String>,
     /// The others, such as `--from`.
     pub once: Vec<String>,
@@ -92,6 +92,17 @@ fn prepare(cluster: &Cluster, start: &Start) -> Result<Command> {
 
     let mut up = crate::coracle()?;
     up.args(["up", "--data-dir"]).arg(cluster.data_dir.root()).args(&start.lasting).args(&start.once);
+    match record::directory(&cluster.record())? {
+        Some(directory) if directory.join(".").is_dir() => drop(up.current_dir(directory)),
+        Some(directory) => {
+            let gone = directory.display();
+            crate::complain(&format!(
+                "{gone}, where {name} first started, is gone: a relative hostPath now starts at /"
+            ));
+            up.current_dir("/");
+        }
+        None => {}
+    }
     Ok(up)
 }
 

@@ -342,6 +342,10 @@ async fn set_up_one(
         return Ok(PreparedVolume::Directory { path, readonly: false });
     }
     if let Some(source) = &volume.host_path {
+        if source.path.starts_with('~') {
+            let message = format!("hostPath {:?} is not in a home directory: write an absolute path", source.path);
+            ctx.warning(pod, None, "HostPathNotExpanded", &message);
+        }
         let path = ctx.config.host_path(Path::new(&source.path));
         let kind = source.type_.clone().unwrap_or_default();
         let root_dir = ctx.config.root_dir.clone();

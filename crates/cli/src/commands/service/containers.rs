@@ -33,11 +33,16 @@ pub async fn restore_containers_during<T>(data_dir: &DataDir, waiting: impl Futu
 
 /// Starts the containers of a node's data directory in the background, if it has any. Only the first call does so.
 pub fn restore_containers(data_dir: &DataDir) {
-    if !has_engine(data_dir) {
+    // A named cluster shares the user's engine, unless a flag has put containers into its own directory.
+    let engines = [coracle_location::engine_of(data_dir, !coracle_rootless::is_inside()), data_dir.clone()];
+    let mut roots = Vec::from_iter(engines.iter().filter(|dir| has_engine(dir)).map(|dir| dir.root().to_owned()));
+    roots.dedup();
+    if roots.is_empty() {
         return;
     }
-    let root = data_dir.root().to_owned();
-    if let Err(error) = coracle_tasks::spawn_request_thread("restore", move || RESTORED.call_once(|| restore(&root))) {
+
+    let restore_all = move || RESTORED.call_once(|| roots.iter().for_each(|root| restore(root)));
+    if let Err(error) = coracle_tasks::spawn_request_thread("restore", restore_all) {
         tracing::warn!(%error, "failed to restart the containers");
     }
 }

@@ -90,6 +90,10 @@ impl Command {
             // A child in the background has another standard input. In a user namespace it may not open this one.
             match self.detach && Location::is_dash(backup) && coracle_instance::is_root() {
                 true => format!("--from=/proc/{}/fd/0", std::process::id()),
+                // The cluster may run in another directory.
+                false if backup.exists() && !Location::is_dash(backup) => {
+                    format!("--from={}", std::path::absolute(backup).unwrap_or_else(|_| backup.clone()).display())
+                }
                 false => format!("--from={}", backup.display()),
             }
         }));

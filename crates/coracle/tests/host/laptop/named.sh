@@ -75,8 +75,9 @@ coracle cluster rm "$two"
 [[ $(find "$home/$two" -type f) == */data/notes ]]
 
 coracle cluster stop --now "$one"
-coracle up --name "$one" --no-node >foreground.log 2>&1 &
+(cd / && exec coracle up --name "$one" --no-node) >foreground.log 2>&1 &
 eventually grep 'Ready after' foreground.log
+[[ /proc/$!/cwd -ef . ]]
 grep -e --no-node "$home/$one/start.json"
 eventually exits 1 'not found' kubectl get configmap -n kube-public local-registry-hosting
 says pvc- coracle cluster rm "$one"
