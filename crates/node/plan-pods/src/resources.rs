@@ -289,6 +289,17 @@ mod tests {
     }
 
     #[test]
+    fn a_container_without_a_request_gets_the_shares_of_its_pods_limit() {
+        let containers = coracle_json::json!([{"name": "a"}, {"name": "b", "resources": {"requests": {"cpu": "40m"}}}]);
+        let spec = coracle_json::json!({"containers": containers, "resources": {"limits": {"cpu": "1"}}});
+        let pod: Pod = coracle_json::from_value(coracle_json::json!({"spec": spec})).expect("pod");
+
+        let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+        let shares = containers.map(|container| container_resources(&pod, container, &NodeInfo::default()).cpu_shares);
+        assert_eq!(Vec::from_iter(shares), [1024, 40]);
+    }
+
+    #[test]
     fn memory_limits_compare_within_a_page() {
         let with = |memory_limit| LinuxContainerResources { memory_limit, ..LinuxContainerResources::default() };
         let check = |actual, desired| differs(&with(actual), &with(desired));
