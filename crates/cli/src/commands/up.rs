@@ -151,7 +151,9 @@ fn announce(
 ) {
     let (context, path) = crate::flags::kubeconfigs::write(cluster, kubeconfigs, data_dir);
     crate::commands::service::notify_ready();
-    crate::commands::service::restore_containers(data_dir);
+    if !options.is_for_run {
+        crate::commands::service::restore_containers(data_dir);
+    }
     say!("Ready after {} ms. The context `{context}` is in {}.", started_at.elapsed().as_millis(), path.display());
     say!();
 
