@@ -3,7 +3,7 @@
 use coracle_api_types::Object;
 use coracle_client::{Api, Client, DeleteParams, EventRecorder, Patch, PatchParams, Result, reference_to};
 use coracle_json::{Value, json};
-use coracle_plan_core::pod::condition;
+use coracle_plan_core::pod::{condition, node_name};
 use coracle_plan_core::time::seconds;
 use coracle_plan_scheduler::{Failure, Nomination, PodInfo, Write};
 use coracle_tasks::warn_limited;
@@ -11,6 +11,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::devices;
+
+const PATCH_ATTEMPTS_MAX: u32 = 5;
 
 /// Returns whether the writes and evictions that the pod waits for succeeded.
 pub async fn report(client: &Client, recorder: &EventRecorder, failure: &Failure) -> bool {
@@ -80,7 +82,32 @@ async fn set_unscheduled(
     if let Some(node) = new_nomination {
         status["nominatedNodeName"] = if node.is_empty() { Value::Null } else { Value::from(node) };
     }
-    patch_status(client, pod, status).await
+    patch_while_unbound(client, pod, status).await
+}
+
+/// A later attempt may have bound the pod meanwhile, and `PodScheduled=False` would then stay.
+async fn patch_while_unbound(client: &Client, pod: &Pod, status: Value) -> Result<()> {
+    let api = Api::<Pod>::namespaced(client, pod.namespace());
+    let mut version = pod.resource_version().to_owned();
+    let mut attempts = 1;
+    loop {
+        let patch =
+            Patch::Strategic(json!({"metadata": {"uid": pod.uid(), "resourceVersion": &version}, "status": &status}));
+        match api.patch_status(pod.name(), &patch, &PatchParams::default()).await {
+            Err(error) if error.is_conflict() && attempts < PATCH_ATTEMPTS_MAX => attempts += 1,
+            Err(error) if !error.is_not_found() => return Err(error),
+            _ => return Ok(()),
+        }
+
+        let current = match api.get(pod.name()).await {
+            Err(error) if error.is_not_found() => return Ok(()),
+            current => current?,
+        };
+        if current.uid() != pod.uid() || !node_name(&current).is_empty() {
+            return Ok(());
+        }
+        current.resource_version().clone_into(&mut version);
+    }
 }
 
 async fn patch_status(client: &Client, pod: &Pod, status: Value) -> Result<()> {

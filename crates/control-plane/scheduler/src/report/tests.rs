@@ -74,3 +74,20 @@ async fn a_victim_is_marked_only_once() {
     evict(&server.client(), &recorder, "test", &Pod::default(), "a", &victim).await.expect("evicted");
     assert_eq!(server.calls(), [DELETE]);
 }
+
+#[tokio::test]
+async fn a_pod_that_was_bound_meanwhile_is_not_marked_as_unschedulable() {
+    for (node, patches) in [("", 2), ("a", 1)] {
+        let metadata = json!({"namespace": "ns", "name": "p", "uid": "u", "resourceVersion": "2"});
+        let current = json!({"metadata": metadata, "spec": {"containers": [], "nodeName": node}});
+        let server = Script::default();
+        server.fail(PATCH, 409, "Conflict");
+        server.respond(PATCH, current.clone()).respond("GET /api/v1/namespaces/ns/pods/p", current);
+        set_unscheduled(&server.client(), &pod(json!({})), "Unschedulable", "", &Nomination::Keep)
+            .await
+            .expect("a report");
+        let bodies = server.bodies(PATCH);
+        assert_eq!(bodies.len(), patches, "{node:?}");
+        assert!(bodies[1..].iter().all(|patch| patch["metadata"]["resourceVersion"] == "2"));
+    }
+}
