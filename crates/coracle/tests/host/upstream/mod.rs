@@ -47,6 +47,35 @@ fn fresh_writes_have_the_results_of_kube_apiserver() {
     run_with("oracle/run.sh", &arguments, 7000);
 }
 
+#[test]
+fn controllers_end_stories_as_upstreams_do() {
+    run_with("stories/controllers.sh", &["--short", "--count", "10", "--seed", "0"], SECONDS_MAX);
+}
+
+#[test]
+#[ignore = "slow: scripts/test-slow runs it"]
+fn controllers_end_fresh_stories_as_upstreams_do() {
+    tell_fresh_stories("stories/controllers.sh", "200");
+}
+
+#[test]
+#[ignore = "slow: scripts/test-slow runs it"]
+fn pods_end_fresh_stories_as_under_upstreams_kubelet() {
+    tell_fresh_stories("stories/kubelets.sh", "40");
+}
+
+/// `CORACLE_STORIES` replaces the count, or the whole run with stories such as `job-17`.
+fn tell_fresh_stories(script: &str, count: &str) {
+    let stories = std::env::var("CORACLE_STORIES").unwrap_or_else(|_| count.to_owned());
+    let mut arguments = match stories.parse::<u32>() {
+        Ok(_) => vec!["--examples", "--count", &stories],
+        Err(_) => stories.split(',').collect(),
+    };
+    let seed = std::env::var("CORACLE_TEST_SEED");
+    arguments.extend(seed.iter().flat_map(|seed| ["--seed", seed]));
+    run_with(script, &arguments, 7000);
+}
+
 fn run(script: &str) {
     run_with(script, &[], SECONDS_MAX);
 }

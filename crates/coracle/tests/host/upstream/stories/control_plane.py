@@ -1,0 +1,171 @@
+"""Runs upstream's control plane or Coracle's, and keeps a view of each story in it."""
+
+import itertools
+import json
+import os
+import queue
+import tempfile
+import threading
+import time
+from collections import defaultdict
+from pathlib import Path
+
+from api import Api, Object, path, timestamp, wait_until
+from judge import Process, in_background
+from scripted import Kubelet, metrics_server
+from view import View
+
+WATCHED = """Pod Service Endpoints EndpointSlice ConfigMap ResourceQuota PersistentVolumeClaim PersistentVolume Event
+    Node Deployment ReplicaSet StatefulSet DaemonSet ControllerRevision Job CronJob PodDisruptionBudget
+    HorizontalPodAutoscaler""".split()
+PRIORITIES = 60
+KUBELET_THREADS = 4
+SERVER_FLAGS = """--token-auth-file=tokens.csv --service-cluster-ip-range=10.96.0.0/16 --enable-aggregator-routing=true
+    --tls-cert-file=serving.crt --tls-private-key-file=serving.key --client-ca-file=serving.crt
+    --service-account-issuer=https://stories --service-account-key-file=serving.key
+    --service-account-signing-key-file=serving.key --enable-priority-and-fairness=false
+    --default-not-ready-toleration-seconds=36000 --default-unreachable-toleration-seconds=36000""".split()
+# Nodes send no heartbeats. Those of one story must not change the evictions of another, or the TTL on its nodes.
+MANAGER_FLAGS = """--node-monitor-grace-period=10h --node-eviction-rate=1000 --secondary-node-eviction-rate=1000
+    --large-cluster-size-threshold=0 --horizontal-pod-autoscaler-sync-period=2s
+    --horizontal-pod-autoscaler-downscale-stabilization=1s --controllers=*,-ttl-controller""".split()
+# Upstream polls for these, where Coracle follows its watches.
+POLLING_FLAGS = ["--node-monitor-period=1s", "--pvclaimbinder-sync-period=2s"]
+
+
+class ControlPlane:
+    def __init__(self, is_upstream: bool) -> None:
+        self.name = "upstream" if is_upstream else "ours"
+        self.api = Api(6444 if is_upstream else 6443)
+        self.kubelet = Kubelet(self.api)
+        self.views: dict[str, View] = defaultdict(View)
+        self.unsynced: queue.Queue[tuple[View, str]] = queue.Queue()
+        self.is_over = threading.Event()
+        # The controllers have worked, and the views are current, up to this time.
+        self.awake = 0.0
+        self.data = tempfile.TemporaryDirectory(dir="/run")
+        self.controllers: list[Process] = []
+
+        flags = [*SERVER_FLAGS, f"--secure-port={self.api.port}"]
+        if is_upstream:
+            etcd = Process("etcd", "etcd", f"--data-dir={self.data.name}", "--unsafe-no-fsync")
+            self.servers = [self.run("apiserver", *flags, "--etcd-servers=http://127.0.0.1:2379"), etcd]
+        else:
+            self.servers = [self.run("apiserver", *flags, "--emulated-version=1.34", f"--data-dir={self.data.name}")]
+
+    def run(self, component: str, *flags: str) -> Process:
+        program = [f"kube-{component}"] if self.name == "upstream" else [os.environ["CORACLE"], component]
+        return Process(f"{self.name}-{component}", *program, *flags)
+
+    def start_controllers(self) -> None:
+        wait_until(f"{self.name} is ready", lambda: self.api.call("GET", "/readyz").code == 200)
+        wait_until("`default` exists", lambda: self.api.call("GET", path("Namespace", name="default")).code == 200)
+        self.api.install_refusals(["*", "pods/binding"], "namespaceSelector", "namespaceObject.metadata.labels")
+        for level in range(PRIORITIES):
+            self.api.create("PriorityClass", f"level-{level}", value=level)
+        # Nothing is evicted while all nodes have failed.
+        self.api.create("Node", "healthy", status={"conditions": [ready_condition("True")]})
+        self.metrics = metrics_server(self.api, self.views)
+        in_background(self.metrics.serve_forever)
+
+        client = ["--leader-elect=false", "--secure-port=0"]
+        manager = [*client, *MANAGER_FLAGS, f"--kubeconfig={self.write_kubeconfig()}"]
+        if self.name == "upstream":
+            manager += [*POLLING_FLAGS, "--kube-api-qps=1000", "--kube-api-burst=1000", "--flex-volume-plugin-dir=flex"]
+        scheduler = [*client, f"--config={self.write_scheduler_configuration()}"]
+        self.controllers = [self.run("controller-manager", *manager), self.run("scheduler", *scheduler)]
+
+        for kind in WATCHED:
+            in_background(self.watch, kind)
+        for _ in range(KUBELET_THREADS):
+            in_background(self.sync_pods)
+        in_background(self.feel_pulse)
+
+    def stop(self) -> None:
+        self.is_over.set()
+        for process in self.controllers + self.servers:
+            process.kill()
+        self.metrics.shutdown()
+        self.data.cleanup()
+
+    def wait_for_controllers(self) -> None:
+        since = time.monotonic()
+        wait_until(f"the controllers of {self.name} work", lambda: self.awake > since)
+
+    def set_ready(self, node: str, status: str) -> None:
+        self.api.call(
+            "PATCH", path("Node", name=node) + "/status", {"status": {"conditions": [ready_condition(status)]}}
+        )
+
+    def write_kubeconfig(self) -> str:
+        cluster = {"server": f"https://127.0.0.1:{self.api.port}", "insecure-skip-tls-verify": True}
+        config = {
+            "clusters": [{"name": "a", "cluster": cluster}],
+            "users": [{"name": "a", "user": {"token": "controllers"}}],
+            "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+            "current-context": "a",
+        }
+        return write_json(f"{self.name}.conf", config)
+
+    def write_scheduler_configuration(self) -> str:
+        config = {
+            "apiVersion": "kubescheduler.config.k8s.io/v1",
+            "kind": "KubeSchedulerConfiguration",
+            "clientConnection": {"kubeconfig": f"{self.name}.conf", "qps": 1000, "burst": 1000},
+            "podMaxBackoffSeconds": 1,
+            # This score has changed since 1.34.
+            "profiles": [{"plugins": {"multiPoint": {"disabled": [{"name": "NodeResourcesBalancedAllocation"}]}}}],
+        }
+        return write_json(f"{self.name}-scheduler.json", config)
+
+    def watch(self, kind: str) -> None:
+        for change, item in self.api.watch(path(kind), self.is_over):
+            # A cluster-scoped object is named STORY.NAME.
+            named = item.get("involvedObject", item["metadata"])
+            if named["name"] == "kube-root-ca.crt":
+                continue
+            view = self.views[named.get("namespace") or named["name"].partition(".")[0]]
+            view.observe(kind, change, item)
+            if kind == "Pod":
+                self.unsynced.put((view, named["name"]))
+
+    def sync_pods(self) -> None:
+        while not self.is_over.is_set():
+            view, name = self.unsynced.get()
+            if pod := view.objects.get(("Pod", name)):
+                self.kubelet.sync(view, pod)
+
+    def feel_pulse(self) -> None:
+        """Times the answers to changes, so that a starved cluster does not pass for one at rest."""
+        view = self.views["default"]
+        spec = {"containers": [{"name": "c", "image": "i"}], "schedulerName": "none"}
+        template = {"metadata": {"labels": {"a": "a"}}, "spec": spec}
+        replica_set = {"selector": {"matchLabels": {"a": "a"}}, "template": template}
+        self.api.create("ReplicaSet", "pulse", "default", spec=replica_set)
+        wait_until("there is a pod", lambda: view.all("Pod"))
+        pod = view.all("Pod")[0]["metadata"]["name"]
+
+        for beat in itertools.count(2):
+            sent = time.monotonic()
+            self.api.call("PATCH", path("Pod", "default", pod), {"metadata": {"annotations": {"beat": str(beat)}}})
+            self.api.call("PATCH", path("ReplicaSet", "default", "pulse"), {"spec": {"minReadySeconds": beat}})
+            while not self.is_over.wait(0.5) and not (has_answered(view, beat) and self.unsynced.empty()):
+                pass
+            if self.is_over.is_set():
+                return
+            self.awake = sent
+
+
+def has_answered(view: View, beat: int) -> bool:
+    replica_sets = [it["status"].get("observedGeneration") for it in view.all("ReplicaSet")]
+    pods = [it["metadata"].get("annotations", {}).get("beat") for it in view.all("Pod")]
+    return replica_sets == [beat] and pods == [str(beat)]
+
+
+def ready_condition(status: str) -> Object:
+    return {"type": "Ready", "status": status, "lastHeartbeatTime": timestamp(), "lastTransitionTime": timestamp()}
+
+
+def write_json(name: str, content: Object) -> str:
+    Path(name).write_text(json.dumps(content))
+    return name

@@ -1,0 +1,64 @@
+# The differences from the controllers and the kubelet of Kubernetes 1.34 that Coracle keeps. Each pattern must match the
+# whole of its part of a report:
+#
+#   story           The kind of story. Those of the kubelets are of the kind `pod`
+#   steps           The steps so far, one on each line
+#   difference      A field, an Event, or what else differs
+#   upstream, ours  The value, in JSON unless it is a text. Of a list, only the members that the other lacks
+#
+# The gate tells the story that each `example` names, and fails if an entry matches nothing.
+
+# Changed since 1.34.
+
+- reason: From 1.36, a Job that is suspended loses its start time
+  example: job-6
+  difference: Job\.status\.startTime
+  upstream: \*
+  ours: 'null'
+
+- reason: From 1.37, the current revision of a StatefulSet with OnDelete advances once all pods are updated
+  example: statefulset-10
+  steps: .*OnDelete.*
+  difference: StatefulSet\.status\.(currentRevision|currentReplicas)
+
+# Listed in docs/concepts/controllers.md.
+
+- reason: Coracle reports no Events about the pods that a PDB selects
+  example: deployment-20
+  difference: Event PodDisruptionBudget \w+ (NoPods|NotDeleted|UnmanagedPods)
+
+# Upstream's oddities.
+
+- reason: Upstream creates the revision of a StatefulSet again after the garbage collector has deleted it
+  example: statefulset-20
+  story: statefulset
+  steps: .*DELETE \S+/statefulsets/app \S+ "Foreground".*
+  difference: ControllerRevision exists
+  upstream: 'true'
+
+- reason: Upstream deletes no old revisions of a DaemonSet while it cannot create a pod
+  example: daemonset-24
+  story: daemonset
+  steps: .*(-refused|"pods.CREATE").*
+  difference: ControllerRevision exists
+  upstream: 'true'
+
+- reason: After a restart, upstream's kubelet gives a pod that had succeeded the reason DeadlineExceeded
+  example: pod-9
+  steps: .*activeDeadlineSeconds.*kubelet is down.*
+  difference: reason
+  upstream: DeadlineExceeded
+  ours: 'null'
+
+- reason: When a pod ends, upstream's kubelet writes back a DisruptionTarget that it has read earlier
+  example: pod-17
+  steps: .*DisruptionTarget.*\n(evict|delete|exit|patch [^\n]*activeDeadlineSeconds).*
+  difference: condition DisruptionTarget
+  upstream: (False|True Tester).*
+  ours: True EvictionByEvictionAPI|False
+
+# Left to chance by upstream.
+
+- reason: An update has a trigger time only if a pod or the Service has changed since the last sync, which depends on timing
+  example: deployment-1
+  difference: Endpoint(s|Slice)\.metadata\.annotations\.endpoints\.kubernetes\.io/last-change-trigger-time
