@@ -119,12 +119,12 @@ pub fn prepare_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> 
         && let Some(translated) = components::translate(command, flags)
     {
         let translated = translated?;
-        translated.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+        translated.warnings.iter().for_each(|warning| complain!("coracle: warning: {warning}"));
         arguments.splice(2.., translated.arguments);
         return Ok(arguments);
     }
     if arguments.get(1).is_some_and(|command| command == "reset") {
-        config::strip_from_reset(&mut arguments).iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+        config::strip_from_reset(&mut arguments).iter().for_each(|warning| complain!("coracle: warning: {warning}"));
     }
     let (kind, first_flag) = match arguments.as_slice() {
         [_, command, ..] if command == "up" => (Kind::Up, 2),
@@ -145,7 +145,7 @@ pub fn prepare_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> 
     let mut resolved = resolved.map_err(|error| format!("{error:#}"))?;
     resolved.add_restored().map_err(|error| format!("{error:#}"))?;
     resolved.continue_last_start();
-    resolved.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+    resolved.warnings.iter().for_each(|warning| complain!("coracle: warning: {warning}"));
     if resolved.kind == Kind::JoinControlPlane {
         join_control_plane::COMMAND.clone_into(&mut arguments[1]);
     }
@@ -157,11 +157,11 @@ pub fn prepare_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> 
 /// Prints help or a parse error.
 pub fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
     if let Some(message) = coracle_engine_cli::unsupported_flag_message(arguments, error) {
-        eprintln!("coracle: {message}");
+        complain!("coracle: {message}");
         return ExitCode::from(2);
     }
     for file in config::files() {
-        eprintln!("coracle: the flags include the settings of {}", file.display());
+        complain!("coracle: the flags include the settings of {}", file.display());
     }
     // Grouping is left until help is wanted, so that other commands do not pay for it.
     let words = arguments.get(1..).unwrap_or_default();

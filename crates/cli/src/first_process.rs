@@ -19,7 +19,7 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
     let code = prepare().context("prepare the container").and_then(|()| {
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(supervise(&arguments[1..]))
     });
-    Some(code.inspect_err(|error| eprintln!("coracle: {error:#}")).unwrap_or(ExitCode::FAILURE))
+    Some(code.inspect_err(|error| complain!("coracle: {error:#}")).unwrap_or(ExitCode::FAILURE))
 }
 
 fn prepare() -> Result<()> {

@@ -3,11 +3,22 @@
 //! The runtime executes the same binary as a pod's shim and as a container's first process. Those modes are dispatched first,
 //! so that they skip the initialization that only the server needs.
 
+// These panic on a closed pipe.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 /// Like `println!`, but ignores a closed standard output instead of panicking.
 macro_rules! say {
     ($($text:tt)*) => {{
         use std::io::Write as _;
         let _ = writeln!(std::io::stdout(), $($text)*);
+    }};
+}
+
+/// Like `eprintln!`, but ignores a closed standard error instead of panicking.
+macro_rules! complain {
+    ($($text:tt)*) => {{
+        use std::io::Write as _;
+        let _ = writeln!(std::io::stderr(), $($text)*);
     }};
 }
 
@@ -81,7 +92,7 @@ pub fn main(commit: &str) -> ExitCode {
     let arguments = match node::enter_if_local_node(arguments).and_then(prepare_flags) {
         Ok(arguments) => arguments,
         Err(error) => {
-            eprintln!("coracle: {error}");
+            complain!("coracle: {error}");
             return ExitCode::from(2);
         }
     };
@@ -99,7 +110,7 @@ pub fn main(commit: &str) -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             let is_kubectl_error = speaks_as_kubectl || error.is::<coracle_kubectl::ServerError>();
-            eprintln!("{}{error:#}", if is_kubectl_error { "" } else { "coracle: " });
+            complain!("{}{error:#}", if is_kubectl_error { "" } else { "coracle: " });
             ExitCode::FAILURE
         }
     }

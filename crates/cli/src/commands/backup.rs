@@ -103,7 +103,7 @@ fn verify(backup: &Backup, options: &Options) -> Result<()> {
         && let Some(file) = local_encryption_config(options)
         && backup.verify(Some(&file)).is_ok()
     {
-        eprintln!("coracle: warning: a restore also needs {}, which the backup does not hold", file.display());
+        complain!("coracle: warning: a restore also needs {}, which the backup does not hold", file.display());
         return Ok(());
     }
     result
@@ -120,7 +120,7 @@ fn exit_code(summary: &Summary) -> ExitCode {
     if summary.is_complete() {
         return ExitCode::SUCCESS;
     }
-    eprintln!("error: the backup is incomplete: it restores all but what is listed as failed");
+    complain!("error: the backup is incomplete: it restores all but what is listed as failed");
     ExitCode::from(INCOMPLETE)
 }
 
@@ -156,7 +156,7 @@ fn write_file(options: Options, data_dir: &DataDir) -> Result<ExitCode> {
     }
     text += "`coracle up --from` brings the cluster back from it, and `coracle restore --namespace` one namespace.";
     if Location::is_dash(&options.target) {
-        eprintln!("{text}");
+        complain!("{text}");
     } else {
         say!("{text}");
     }
@@ -175,15 +175,15 @@ async fn write_directory(data_dir: &DataDir, target: &Path) -> Result<()> {
     let copy = coracle_bootstrap::copy_settings(data_dir, draft.path())?;
     coracle_storage::copy_store(data_dir, &copy).await.context("copy the store")?;
     for file in coracle_backup::SavedStart::copy(data_dir, &copy)? {
-        eprintln!("coracle: warning: left out a file of the settings, {file}");
+        complain!("coracle: warning: left out a file of the settings, {file}");
     }
     draft.finish()?;
 
-    println!("Copied the cluster in {} to {}.", data_dir.root().display(), target.display());
-    println!("`coracle up --data-dir` can start from this directory. It contains no images, logs or volumes.");
-    println!("On this host, stop the original first and free its networks with `coracle reset --keep-data`.");
+    say!("Copied the cluster in {} to {}.", data_dir.root().display(), target.display());
+    say!("`coracle up --data-dir` can start from this directory. It contains no images, logs or volumes.");
+    say!("On this host, stop the original first and free its networks with `coracle reset --keep-data`.");
     if coracle_bootstrap::EtcdLocation::load(data_dir)?.is_some() {
-        println!("`coracle restore` writes it back to etcd.");
+        say!("`coracle restore` writes it back to etcd.");
     }
     Ok(())
 }

@@ -74,7 +74,7 @@ fn settings(all: bool, data_dir: Option<PathBuf>, mut line: Vec<String>) -> Resu
         return show::render_running(&record, &data_dir, all);
     }
 
-    resolved.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+    resolved.warnings.iter().for_each(|warning| complain!("coracle: warning: {warning}"));
     let record = resolved.record();
     if resolved.kind != Kind::Join {
         resolved.install();

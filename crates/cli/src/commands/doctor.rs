@@ -107,7 +107,7 @@ pub fn preflight(data_dir: &Path, ignored: &[Ignored]) -> Result<()> {
         if severity == Severity::Error {
             failed.push(problem.check.name());
         }
-        eprintln!("{}", Finding { severity, ..problem });
+        complain!("{}", Finding { severity, ..problem });
     }
     failed.dedup();
     if failed.contains(&Check::Privileges.name()) {

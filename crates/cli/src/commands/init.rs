@@ -108,7 +108,7 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     options.up.read_kubelet_config(matches)?;
     options.init.validate()?;
     if options.init.upload_certs && !options.init.stacked_etcd && !options.up.uses_etcd()? {
-        eprintln!(
+        complain!(
             "coracle: warning: --upload-certs has no effect: further control planes need etcd: add --stacked-etcd or --etcd-servers, now or later"
         );
         options.init.upload_certs = false;
@@ -121,13 +121,13 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
         ha::check_virtual_ip_is_unused(ip, &options.up.data_dir()?).await?;
     }
     if let Some(warning) = options.init.advertise_warning() {
-        eprintln!("coracle: {warning}");
+        complain!("coracle: {warning}");
     }
     if let Some(Requested(Err(error))) = options.up.kubernetes_version.take_if(|requested| requested.0.is_err()) {
-        eprintln!("coracle: warning: --kubernetes-version has no effect: {error}");
+        complain!("coracle: warning: --kubernetes-version has no effect: {error}");
     }
     for warning in options.init.kubeadm_warnings() {
-        eprintln!("coracle: warning: {warning}");
+        complain!("coracle: warning: {warning}");
     }
     if options.init.foreground || options.up.config.dry_run || !crate::commands::service::should_install() {
         return crate::commands::up::run_with(options.up, Some(&options.init)).await;

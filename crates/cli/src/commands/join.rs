@@ -162,7 +162,7 @@ impl Options {
         if let Some(discovery) = discovery.filter(|_| !is_member) {
             let node = self.agent.options(data_dir, None)?.node;
             for warning in coracle_join::check_join(discovery, &self.node_name()?, &node).await? {
-                eprintln!("coracle: warning: {warning}");
+                complain!("coracle: warning: {warning}");
             }
         }
         if is_member {
@@ -272,7 +272,7 @@ fn tolerate_stale_file<T: Default>(result: Result<T>) -> Result<T> {
 /// Removes what a first join has stored, and returns `result`.
 fn undo(lock: Option<DataDirLock>, result: Result<ExitCode>) -> Result<ExitCode> {
     if let Some(Err(error)) = lock.map(DataDirLock::undo_first_start) {
-        eprintln!("coracle: failed to clean up after the failed start: {error}");
+        complain!("coracle: failed to clean up after the failed start: {error}");
     }
     result
 }
@@ -292,10 +292,10 @@ async fn install(
     if installed.is_err() && is_first {
         let _lock = data_dir.lock().context("clean up after the failed start")?;
         if let Err(error) = coracle_reset::leave(data_dir).await {
-            eprintln!("coracle: {error:#}");
+            complain!("coracle: {error:#}");
         }
         for leftover in coracle_reset::reset(data_dir, coracle_reset::Keep::Workloads).await? {
-            eprintln!("coracle: failed to remove {leftover}");
+            complain!("coracle: failed to remove {leftover}");
         }
     }
     say!("{} coracle.service. This machine is a node of the cluster and starts at boot.", installed?);
@@ -338,7 +338,7 @@ async fn run_worker(
         && let Err(error) =
             crate::flags::values::absolute(path).and_then(|path| coracle_join::write_node_kubeconfig(data_dir, &path))
     {
-        eprintln!("coracle: the context is not in {}: {error:#}", path.display());
+        complain!("coracle: the context is not in {}: {error:#}", path.display());
     }
     crate::commands::service::notify_ready();
     crate::commands::service::restore_containers(data_dir);
@@ -365,7 +365,7 @@ async fn run_worker(
         never = say_ready_later => never,
         _ = signals.received() => Some(ExitCode::SUCCESS),
         reason = worker.failed() => {
-            eprintln!("coracle: {reason}");
+            complain!("coracle: {reason}");
             Some(ExitCode::FAILURE)
         }
         () = worker.needs_restart() => None,

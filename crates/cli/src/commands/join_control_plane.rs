@@ -120,7 +120,7 @@ async fn enroll(options: &Options, data_dir: &DataDir) -> Result<Option<ExitCode
     if !matches!(enrolled, Ok(None))
         && let Err(error) = lock.undo_first_start()
     {
-        eprintln!("coracle: failed to clean up after the failed join: {error}");
+        complain!("coracle: failed to clean up after the failed join: {error}");
     }
     enrolled
 }
@@ -130,11 +130,11 @@ async fn undo(data_dir: &DataDir) {
     // Another process may be starting it.
     let Ok(_lock) = data_dir.lock() else { return };
     if let Err(error) = coracle_reset::leave(data_dir).await {
-        eprintln!("coracle: {error:#}");
+        complain!("coracle: {error:#}");
     }
     // The volumes may be from before a `coracle reset --keep-volumes`.
     let leftovers = coracle_reset::reset(data_dir, coracle_reset::Keep::Workloads).await;
     for leftover in leftovers.unwrap_or_else(|error| vec![format!("{error:#}")]) {
-        eprintln!("coracle: failed to remove {leftover}");
+        complain!("coracle: failed to remove {leftover}");
     }
 }

@@ -62,9 +62,9 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     );
     // Unlike `say!`, this reports a full disk.
     std::io::Write::write_all(&mut std::io::stdout(), coracle_kubectl::to_yaml(&created.document).as_bytes())?;
-    eprintln!("coracle: the certificate of {user} expires at {}", created.expires);
+    complain!("coracle: the certificate of {user} expires at {}", created.expires);
     if created.is_local_only && options.server.is_none() {
-        eprintln!(
+        complain!(
             "coracle: warning: only this machine reaches the API server: forward its port with `ssh -L`, or start the cluster with `coracle init`"
         );
     }

@@ -163,7 +163,7 @@ async fn stop_pods(data_dir: &DataDir, name: &str) -> Result<()> {
     let nodes = match control::call(data_dir, &Request::StopAgent { name: name.to_owned() }).await {
         // Release 0.5.0 sends only this text.
         Err(error) if error.to_string().contains("unknown variant") => {
-            eprintln!("coracle: warning: the cluster runs an earlier release, which kills the pods at once");
+            complain!("coracle: warning: the cluster runs an earlier release, which kills the pods at once");
             return Ok(());
         }
         nodes => nodes?,

@@ -75,7 +75,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     if !options.yes {
         preview(&target, keep)?;
         if !confirm(&target.describe())? {
-            println!("Nothing was changed.");
+            say!("Nothing was changed.");
             return Ok(ExitCode::FAILURE);
         }
     }
@@ -95,10 +95,10 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         engine.print_note();
     } else if options.keep_volumes && volumes.iter().any(|dir| dir.exists()) {
         for dir in volumes.iter().filter(|dir| dir.exists()) {
-            println!("The volumes were kept in {}.", dir.display());
+            say!("The volumes were kept in {}.", dir.display());
         }
     } else if code == ExitCode::SUCCESS && data_dir.root().exists() {
-        println!("The directory was kept because it contains other files.");
+        say!("The directory was kept because it contains other files.");
     }
     Ok(code)
 }
@@ -117,7 +117,7 @@ async fn stop_gracefully(target: &Target, data_dir: &DataDir) -> Result<Vec<std:
         let (containers, _damaged) = engine.containers()?;
         let count = containers.iter().filter(|container| container.status.phase.is_active()).count();
         if count > 0 {
-            eprintln!("Waiting for containers to stop: {count} running");
+            complain!("Waiting for containers to stop: {count} running");
         }
         engine.terminate_all(&containers)
     };
@@ -144,7 +144,7 @@ async fn release(data_dir: &DataDir, options: &Options) -> Result<ExitCode> {
     let settings = coracle_bootstrap::load_settings(data_dir)?;
     let description = format!("the pods and networks of the cluster in {}", data_dir.root().display());
     if options.dry_run {
-        println!("Would remove {description}.");
+        say!("Would remove {description}.");
         return Ok(ExitCode::SUCCESS);
     }
 
@@ -159,24 +159,24 @@ async fn reset_all(options: &Options) -> Result<ExitCode> {
     ensure!(is_root(), "finding every cluster of this host needs root");
     let (running, traces): (Vec<_>, Vec<_>) = find_on_host().await?.into_iter().partition(HostCluster::is_running);
     for trace in &running {
-        println!("Skipped {}, which is running.", trace.instance);
+        say!("Skipped {}, which is running.", trace.instance);
     }
     if traces.is_empty() {
-        println!("There is nothing to remove.");
+        say!("There is nothing to remove.");
         return Ok(ExitCode::SUCCESS);
     }
 
     let targets: Vec<_> = traces.into_iter().map(Target::of_trace).collect();
     for target in targets.iter().filter(|_| options.dry_run || !options.yes) {
         if let Err(error) = preview(target, Keep::Nothing) {
-            println!("Cannot remove {} now: {error:#}", target.describe());
+            say!("Cannot remove {} now: {error:#}", target.describe());
         }
     }
     if options.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
     if !options.yes && !confirm(&targets.iter().map(Target::describe).collect::<Vec<_>>().join(", "))? {
-        println!("Nothing was changed.");
+        say!("Nothing was changed.");
         return Ok(ExitCode::FAILURE);
     }
 
@@ -187,7 +187,7 @@ async fn reset_all(options: &Options) -> Result<ExitCode> {
             Err(error) => Err(error),
         };
         // Continue with the other clusters.
-        let removed = removed.inspect_err(|error| println!("Kept {}: {error:#}", target.describe()));
+        let removed = removed.inspect_err(|error| say!("Kept {}: {error:#}", target.describe()));
         all_removed &= removed.is_ok_and(|code| code == ExitCode::SUCCESS);
     }
     Ok(if all_removed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -195,7 +195,7 @@ async fn reset_all(options: &Options) -> Result<ExitCode> {
 
 fn preview(target: &Target, keep: Keep) -> Result<()> {
     let plan = target.plan(keep)?;
-    println!("Would remove {}.", target.describe());
+    say!("Would remove {}.", target.describe());
 
     let Some(plan) = plan else { return Ok(()) };
     print_list("Would delete these volumes and backups:", plan.losses()?.iter().map(with_size).collect());
@@ -215,7 +215,7 @@ async fn remove(target: &Target, keep: Keep) -> Result<ExitCode> {
     // The next kubectl command may reach a cluster that matters more.
     for file in kubeconfigs {
         if let Some((name, _)) = file.current_context() {
-            println!("The current context in {} is now `{}`.", file.path.display(), name.escape_debug());
+            say!("The current context in {} is now `{}`.", file.path.display(), name.escape_debug());
         }
     }
     Ok(code)
@@ -227,21 +227,21 @@ fn with_size((path, bytes): &(std::path::PathBuf, u64)) -> String {
 
 fn print_list(heading: &str, lines: Vec<String>) {
     if !lines.is_empty() {
-        println!("{heading}");
+        say!("{heading}");
     }
     for line in lines {
-        println!("  {line}");
+        say!("  {line}");
     }
 }
 
 fn report(description: &str, leftovers: &[String]) -> ExitCode {
     if leftovers.is_empty() {
-        println!("Removed {description}.");
+        say!("Removed {description}.");
         return ExitCode::SUCCESS;
     }
-    println!("Removed {description}, except:");
+    say!("Removed {description}, except:");
     for description in leftovers {
-        println!("  {description}");
+        say!("  {description}");
     }
     ExitCode::FAILURE
 }
@@ -250,7 +250,7 @@ fn confirm(description: &str) -> Result<bool> {
     if !std::io::stdin().is_terminal() {
         bail!("reset stops every pod and container and deletes {description}: pass --yes to confirm");
     }
-    print!("Stop every pod and container and delete {description}? [y/N] ");
+    write!(std::io::stdout(), "Stop every pod and container and delete {description}? [y/N] ")?;
     std::io::stdout().flush()?;
     let mut input = String::new();
     std::io::stdin().lock().read_line(&mut input)?;

@@ -176,7 +176,7 @@ fn conclude(report: &Report, is_dry_run: bool) -> Result<ExitCode> {
     report.notes.iter().for_each(|note| say!("  {note}"));
     if !report.losses.is_empty() {
         let verb = if is_dry_run { "would not be" } else { "are not" };
-        eprintln!("error: these {verb} as in the backup:\n  {}", report.losses.join("\n  "));
+        complain!("error: these {verb} as in the backup:\n  {}", report.losses.join("\n  "));
     }
 
     let verb = if is_dry_run { "would not be" } else { "were not" };

@@ -73,7 +73,7 @@ pub async fn run(command: Command) -> Result<ExitCode> {
                     Some(_) => "add local nodes with `coracle node add`",
                     None => "start the cluster with `coracle init` first",
                 };
-                eprintln!(
+                complain!(
                     "coracle: other machines cannot join, because only this one reaches the API server: {remedy}"
                 );
             }

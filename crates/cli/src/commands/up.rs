@@ -102,7 +102,7 @@ pub async fn run_with(mut options: Options, init: Option<&InitFlags>) -> Result<
             crate::config::undo_record(last_start, &data_dir);
             failed_init::undo(before, &data_dir);
             if let Err(error) = lock.undo_first_start() {
-                eprintln!("coracle: failed to clean up after the failed start: {error}");
+                complain!("coracle: failed to clean up after the failed start: {error}");
             }
             if failed.is_err() {
                 super::service::restore_containers_without_node(&data_dir).await;
@@ -134,7 +134,7 @@ pub async fn run_with(mut options: Options, init: Option<&InitFlags>) -> Result<
         _ = signals.received() => Ok(ExitCode::SUCCESS),
         reason = started.failed() => Err(anyhow::anyhow!(reason)),
     };
-    let code = result.inspect_err(|error| eprintln!("coracle: {error:#}")).unwrap_or(ExitCode::FAILURE);
+    let code = result.inspect_err(|error| complain!("coracle: {error:#}")).unwrap_or(ExitCode::FAILURE);
     started.stop().await;
     drop(lock);
     Ok(code)
@@ -186,7 +186,7 @@ async fn finish_start(
     if let Some(init) = init.filter(|_| !crate::commands::service::is_supervised())
         && let Err(error) = init.print_join_command(&cluster.admin(), data_dir).await
     {
-        eprintln!("coracle: no join command: {error:#}");
+        complain!("coracle: no join command: {error:#}");
     }
     if options.demo {
         crate::commands::demo::run(cluster).await?;

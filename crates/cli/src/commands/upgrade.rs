@@ -149,7 +149,7 @@ fn conclude(plan: &Plan, options: &Options) -> ExitCode {
 
     let manual = names(plan, |action| matches!(action, Action::Manual(_)));
     if !manual.is_empty() {
-        eprintln!("coracle: these nodes still need their manual step: {manual}");
+        complain!("coracle: these nodes still need their manual step: {manual}");
         return ExitCode::from(INCOMPLETE);
     }
     match (plan.work().next(), options.rollback) {

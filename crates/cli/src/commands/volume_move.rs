@@ -86,7 +86,7 @@ pub async fn drain(options: &DrainOptions) -> Result<()> {
         if options.move_volumes {
             block_in_place(|| check(&planned, name, to.as_deref(), eviction, &mut warned))?;
         } else {
-            eprintln!(
+            complain!(
                 "coracle: warning: {} stays, so its pods can run nowhere else: see --move-volumes",
                 planned.label()
             );
@@ -118,7 +118,7 @@ pub async fn drain(options: &DrainOptions) -> Result<()> {
     if result.is_err() && !was_cordoned {
         match set_cordon(&nodes, name, false).await {
             Ok(_) => say!("Node {name} is uncordoned again."),
-            Err(error) => eprintln!("coracle: warning: node {name} stays cordoned: {error:#}"),
+            Err(error) => complain!("coracle: warning: node {name} stays cordoned: {error:#}"),
         }
     }
     block_in_place(|| warn_of_leftovers(&moves));
@@ -138,7 +138,7 @@ async fn set_cordon(nodes: &DynamicApi, name: &str, is_cordoned: bool) -> Result
 
 fn warn_of_leftovers(moves: &[Move]) {
     for warning in coracle_volume_move::wait_for_removals(moves) {
-        eprintln!("coracle: warning: {warning}");
+        complain!("coracle: warning: {warning}");
     }
 }
 
@@ -168,7 +168,7 @@ fn check(
     let (node, warnings) = planned.target(source, wanted, settings(flags)?)?;
     losses(flags).check(&planned.evicted_for(&node))?;
     for warning in warnings.into_iter().filter(|warning| warned.insert(warning.clone())) {
-        eprintln!("coracle: warning: {warning}");
+        complain!("coracle: warning: {warning}");
     }
     if flags.dry_run {
         say!("Would move {} to node {node}.", planned.label());

@@ -267,12 +267,12 @@ pub fn compare_with_last_start(data_dir: &DataDir) -> Option<RunningFlags> {
         let path = data_dir.root().join("flags.json");
         if path.exists() {
             let path = path.display();
-            eprintln!("coracle: warning: {path} is unreadable: check that this start has the last one's protections");
+            complain!("coracle: warning: {path} is unreadable: check that this start has the last one's protections");
         }
         return None;
     };
     for warning in protections::dropped(&Settings::given(&last), &settings()) {
-        eprintln!("coracle: warning: {warning}");
+        complain!("coracle: warning: {warning}");
     }
     Some(last)
 }

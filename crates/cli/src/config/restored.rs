@@ -124,7 +124,7 @@ pub fn adopt(data_dir: &DataDir) -> Result<Option<Vec<String>>> {
     if !resolved.add_restored_of(data_dir)? {
         return Ok(None);
     }
-    resolved.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+    resolved.warnings.iter().for_each(|warning| complain!("coracle: warning: {warning}"));
 
     let resolved = RESTORED.get_or_init(|| resolved);
     Ok(Some([&["coracle", resolved.kind.name()].map(str::to_owned), resolved.arguments.as_slice()].concat()))

@@ -45,7 +45,7 @@ pub struct AgentFlags {
 impl AgentFlags {
     /// Adds the fields of `--kubelet-config` to the flags, which were parsed from `matches`.
     pub fn read_kubelet_config(&mut self, matches: &ArgMatches) -> Result<()> {
-        self.kubelet.read_file(matches)?.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+        self.kubelet.read_file(matches)?.iter().for_each(|warning| complain!("coracle: warning: {warning}"));
         Ok(())
     }
 

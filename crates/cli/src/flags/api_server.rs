@@ -29,7 +29,7 @@ impl ApiServerFlags {
     /// Returns the options of `coracle apiserver`, whose clients may all be other programs.
     pub fn standalone_options(&self) -> Result<ApiOptions> {
         if let Err(error) = self.tls.check_own_clients() {
-            eprintln!("coracle: warning: {error}");
+            complain!("coracle: warning: {error}");
         }
         self.read()
     }

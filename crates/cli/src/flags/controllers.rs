@@ -152,7 +152,7 @@ impl ControllerFlags {
         }
         for choice in &controllers {
             if let ControllerChoice::Other(Some(warning)) = choice {
-                eprintln!("coracle: warning: {warning}");
+                complain!("coracle: warning: {warning}");
             }
         }
 

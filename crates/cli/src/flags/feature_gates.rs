@@ -34,7 +34,7 @@ fn check_gate(name: &str, requested: bool, version: KubeVersion) -> Result<(), S
         }
         (Some(is_on), Support::Either) if is_on != requested => {
             let remedy = "if the feature has a setting of its own, use that";
-            eprintln!("coracle: warning: --feature-gates {name}={requested} has no effect: {remedy}");
+            complain!("coracle: warning: --feature-gates {name}={requested} has no effect: {remedy}");
             Ok(())
         }
         _ => Ok(()),

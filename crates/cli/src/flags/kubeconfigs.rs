@@ -81,7 +81,7 @@ impl Options {
             Some(key) => match User::find(key) {
                 // The service must start even if the user was deleted or the directory server is down.
                 None if crate::commands::service::is_supervised() => {
-                    eprintln!("coracle: not writing a kubeconfig for {key}: no such user");
+                    complain!("coracle: not writing a kubeconfig for {key}: no such user");
                     None
                 }
                 user => Some(user.with_context(|| format!("--kubeconfig-user {key:?}: no such user"))?),
@@ -112,14 +112,14 @@ pub fn write(cluster: &Cluster, targets: &[KubeconfigTarget], data_dir: &DataDir
     for target in targets {
         match cluster.write_kubeconfigs(target) {
             Ok(name) => written = (name, target.path.clone()),
-            Err(error) => eprintln!("coracle: the context is not in {}: {error:#}", target.path.display()),
+            Err(error) => complain!("coracle: the context is not in {}: {error:#}", target.path.display()),
         }
     }
 
     if let Some(path) = admin_conf().filter(|_| cluster.is_joinable())
         && let Err(error) = write_admin_conf(cluster, &path, data_dir)
     {
-        eprintln!("coracle: the context is not in {}: {error:#}", path.display());
+        complain!("coracle: the context is not in {}: {error:#}", path.display());
     }
     written
 }

@@ -27,7 +27,7 @@ impl ProxyModeFlags {
     /// Drops the scheduler of IPVS in another mode, with a warning. Installers write it for kube-proxy in every mode.
     pub fn without_idle_scheduler(mut self) -> Self {
         if self.proxy_mode != ProxyMode::Ipvs && self.ipvs_scheduler.take().is_some() {
-            eprintln!("coracle: warning: the scheduler of IPVS has no effect: the mode is not ipvs");
+            complain!("coracle: warning: the scheduler of IPVS has no effect: the mode is not ipvs");
         }
         self
     }

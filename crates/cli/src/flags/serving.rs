@@ -115,7 +115,7 @@ impl ServingFlags {
             bail!("--max-requests-inflight and --max-mutating-requests-inflight can not both be 0");
         }
         if self.endpoint_reconciler_type.as_deref() == Some("master-count") {
-            eprintln!(
+            complain!(
                 "coracle: warning: --endpoint-reconciler-type=master-count is taken for lease: the servers find each other"
             );
         }

@@ -2,6 +2,17 @@
 //!
 //! Those for containers and volumes run on the calling thread without an async runtime: they start faster, and some of them fork.
 
+// These panic on a closed pipe.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+/// Like `eprintln!`, but ignores a closed standard error instead of panicking.
+macro_rules! complain {
+    ($($text:tt)*) => {{
+        use std::io::Write as _;
+        let _ = writeln!(std::io::stderr(), $($text)*);
+    }};
+}
+
 mod booleans;
 mod compose;
 mod events;

@@ -126,7 +126,7 @@ impl Update {
         ensure!(is_given, "nothing to update: pass a limit or --restart");
         self.targets.apply(|engine, container| {
             if let Some(warning) = engine.limits_warning(&resources)? {
-                eprintln!("coracle: warning: {warning}");
+                complain!("coracle: warning: {warning}");
             }
             engine.update(container, resources.clone(), self.restart)
         })

@@ -215,7 +215,7 @@ impl Create {
             ..NetworkConfig::default()
         };
         if let Some(warning) = config.warning() {
-            eprintln!("coracle: warning: {warning}");
+            complain!("coracle: warning: {warning}");
         }
         print(&format!("{}\n", open(&self.location)?.create_network(config)?.id))
     }

@@ -139,7 +139,7 @@ fn create_container(options: Create, adjust: impl FnOnce(&mut Config) -> Result<
     let image = find_image(&options.location, &images, &config.image, platform.as_ref(), options.pull, options.quiet)?;
     if let Some(reason) = Platform::native().mismatch(&config.image, &images.image_config(&image.id)?) {
         anyhow::ensure!(platform.is_none(), "{reason}");
-        eprintln!("coracle: warning: {reason}");
+        complain!("coracle: warning: {reason}");
     }
     engine.check_startable(&config)?;
     let id_file =
@@ -151,7 +151,7 @@ fn create_container(options: Create, adjust: impl FnOnce(&mut Config) -> Result<
     }
     let container = created?;
     for warning in engine.warnings(container.config())? {
-        eprintln!("coracle: warning: {warning}");
+        complain!("coracle: warning: {warning}");
     }
     if let Some(mut file) = id_file {
         file.write_all(container.id().as_bytes()).context("write --cidfile")?;
@@ -176,7 +176,7 @@ fn find_image(
         (Ok(local), Pull::Missing) if platform.is_some_and(|platform| !images.suits(&local, platform)) => {}
         (Err(coracle_image::Error::NotFound(_)), Pull::Missing) if is_quiet => {}
         (Err(coracle_image::Error::NotFound(_)), Pull::Missing) => {
-            eprintln!("Unable to find image '{}' locally", coracle_image::Reference::parse(name)?.familiar());
+            complain!("Unable to find image '{}' locally", coracle_image::Reference::parse(name)?.familiar());
         }
         (found, _) => return Ok(found?),
     }

@@ -58,7 +58,7 @@ impl Service {
         if let Some(is_allowed) = self.ip_forward_no_drop {
             engine.set_forwards_between_links(is_allowed)?;
         }
-        eprintln!("Serving the Docker API. Use it with: export DOCKER_HOST={}", socket.docker_host());
+        complain!("Serving the Docker API. Use it with: export DOCKER_HOST={}", socket.docker_host());
         coracle_engine_api::serve(socket, data_dir.root(), idle_time)?;
         Ok(ExitCode::SUCCESS)
     }

@@ -196,7 +196,8 @@ fn parse_each(text: &str, origin: &str) -> Vec<Result<Document>> {
     if let Some(cause) = yaml::misplaced_no_break_space(text)
         && values.iter().any(has_no_break_space_in_key)
     {
-        eprintln!("Warning: {origin}: {cause}");
+        // `up --apply` and the dashboard get here too, and must not panic on a closed pipe.
+        std::io::Write::write_all(&mut std::io::stderr(), format!("Warning: {origin}: {cause}\n").as_bytes()).ok();
     }
 
     let mut objects = Vec::new();

@@ -39,9 +39,9 @@ impl Engine {
 
     pub fn print_note(&self) {
         let root = crate::commands::up::shell_word(&self.data_dir.root().to_string_lossy());
-        println!("The containers, volumes and images that were stored in it were kept.");
-        println!("  To use them, add --data-dir {root} to a command such as `coracle volume ls`.");
-        println!("  To remove them, run `coracle reset --yes --data-dir {root}`.");
+        say!("The containers, volumes and images that were stored in it were kept.");
+        say!("  To use them, add --data-dir {root} to a command such as `coracle volume ls`.");
+        say!("  To remove them, run `coracle reset --yes --data-dir {root}`.");
     }
 }
 

@@ -107,7 +107,7 @@ impl Target {
                 if data_dir.exists()
                     && let Err(error) = coracle_reset::leave(data_dir).await
                 {
-                    eprintln!("coracle: {error:#}");
+                    complain!("coracle: {error:#}");
                 }
                 coracle_reset::reset(data_dir, keep).await
             }
@@ -139,7 +139,7 @@ async fn stop_containers(root: &Path) -> Result<()> {
     let leftovers = if is_root() { coracle_engine::reset(root).await } else { Vec::new() };
     ensure!(leftovers.is_empty(), "failed to remove the containers: {}", leftovers.join("; "));
     if let Err(error) = crate::commands::service::remove_restarts_of(root) {
-        eprintln!("coracle: {error:#}: run `coracle service uninstall-restarts`");
+        complain!("coracle: {error:#}: run `coracle service uninstall-restarts`");
     }
     Ok(())
 }

@@ -104,7 +104,7 @@ pub fn activate(subcommand: &str, flags: &[String], data_dir: &DataDir, uses_s3:
         dropped.retain(|flag| !crate::config::is_from_file(flag.trim_start_matches('-')));
         dropped.extend(replaced::dropped_variables(&previous.environment, &files.environment));
         for setting in dropped {
-            eprintln!("coracle: warning: the installed service has {setting}, which this command omits and removes");
+            complain!("coracle: warning: the installed service has {setting}, which this command omits and removes");
         }
     }
 

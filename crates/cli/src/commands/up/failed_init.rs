@@ -12,7 +12,7 @@ pub fn settings_before(data_dir: &DataDir) -> Option<ClusterSettings> {
 /// Restores what the failed start has changed in `before`.
 pub fn undo(before: Option<ClusterSettings>, data_dir: &DataDir) {
     if let Some(Err(error)) = before.map(|before| restore(before, data_dir)) {
-        eprintln!("coracle: failed to restore the settings after the failed start: {error:#}");
+        complain!("coracle: failed to restore the settings after the failed start: {error:#}");
     }
 }
 

@@ -24,7 +24,7 @@ pub async fn choose_families(options: &mut Options, init: Option<&InitFlags>) ->
     }
 
     let announce = |wait| {
-        eprintln!(
+        complain!(
             "coracle: this host has IPv6 and no IPv4. Waiting {wait:?} for a DHCP lease; --ip-families skips that"
         )
     };
@@ -41,7 +41,7 @@ pub async fn choose_families(options: &mut Options, init: Option<&InitFlags>) ->
         ),
         _ => return Ok(None),
     };
-    eprintln!("coracle: this host has no IPv4 address, so {outcome}. That is final; --ip-families chooses otherwise");
+    complain!("coracle: this host has no IPv4 address, so {outcome}. That is final; --ip-families chooses otherwise");
     options.ip_families = chosen;
     Ok(Some(flag))
 }
@@ -94,7 +94,7 @@ pub(super) async fn secondary_ranges(
 pub async fn warn_of_ranges(has_node: bool, settings: &ClusterSettings) -> Result<()> {
     if has_node {
         for warning in host_network::range_warnings(settings).await? {
-            eprintln!("coracle: warning: {warning}");
+            complain!("coracle: warning: {warning}");
         }
     }
     Ok(())

@@ -36,7 +36,7 @@ impl Options {
         let shared = ["cluster_domain", "cloud_provider"];
         if self.no_node {
             for flag in crate::commands::service::flags_of::<crate::flags::agent::AgentFlags>(matches, &shared)? {
-                eprintln!(
+                complain!(
                     "coracle: warning: --{} has no effect with --no-node",
                     crate::flags::agent_kubelet::name_of(&flag)
                 );
@@ -116,7 +116,7 @@ impl Options {
         if !backups.interval.is_zero()
             && let Err(error) = backups.destination.location().and(backups.destination.key())
         {
-            eprintln!("coracle: warning: automatic backups will fail: {error:#}");
+            complain!("coracle: warning: automatic backups will fail: {error:#}");
         }
         crate::config::finish_dry_run(&data_dir)
     }

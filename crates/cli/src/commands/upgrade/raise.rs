@@ -24,7 +24,7 @@ pub(super) async fn run(
         && lock.is_some()
         && let Err(error) = cluster.record_intent(None)
     {
-        eprintln!("coracle: warning: --rollback would take back the upgrade before this command: {error:#}");
+        complain!("coracle: warning: --rollback would take back the upgrade before this command: {error:#}");
     }
     result
 }

@@ -154,7 +154,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
     };
     drop(guard);
     tokio::time::timeout(CANCEL_TIMEOUT, work).await.ok();
-    eprintln!("coracle: build canceled");
+    complain!("coracle: build canceled");
     std::process::exit(128 + kind.as_raw_value());
 }
 
@@ -181,7 +181,7 @@ fn build(mut options: Options, cancel: &Cancel) -> Result<()> {
 }
 
 fn warn(text: &str) {
-    eprintln!("coracle: warning: {text}");
+    complain!("coracle: warning: {text}");
 }
 
 impl Options {
@@ -404,10 +404,10 @@ fn report(options: &Options, store: &Store, image: &ImageRecord, tags: &[Referen
     if let Some((tag, worker)) = tags.first().zip(worker).filter(|_| is_for_pods) {
         let command =
             format!("coracle image fetch --id {} {} {}", short_id(&image.id), worker.node_name, tag.familiar());
-        eprintln!("Note: this node is a worker. For pods on other nodes, run `{command}` on a control plane.");
+        complain!("Note: this node is a worker. For pods on other nodes, run `{command}` on a control plane.");
     }
     if let Some(tag) = tags.first().filter(|_| is_for_pods && tags.iter().all(|it| it.target() == "latest")) {
-        eprintln!(
+        complain!(
             "Note: pods always pull a :latest image from its registry. To run {} as built here, set \
              imagePullPolicy: IfNotPresent or use another tag.",
             tag.familiar()
@@ -417,7 +417,7 @@ fn report(options: &Options, store: &Store, image: &ImageRecord, tags: &[Referen
         let stale = notes::stale_workloads(&cluster, &options.registries.location, image, tags);
         let other = notes::other_cluster(&store.data_dir).or_else(|| notes::other_owner(&store.data_dir, &cluster));
         let notes = other.into_iter().chain(Handle::current().block_on(stale));
-        notes.for_each(|note| eprintln!("Note: {note}"));
+        notes.for_each(|note| complain!("Note: {note}"));
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! `login` and `logout`.
 
 use std::io::IsTerminal as _;
+use std::io::Write as _;
 
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -46,7 +47,7 @@ pub(super) async fn login(options: LoginOptions) -> Result<()> {
     let username = options.username.map_or_else(|| prompt("Username", true), Ok)?;
     let password = match options.password {
         Some(password) => {
-            eprintln!("WARNING! Using --password via the CLI is insecure. Use --password-stdin.");
+            complain!("WARNING! Using --password via the CLI is insecure. Use --password-stdin.");
             password
         }
         None if options.password_stdin => read_password()?,
@@ -56,7 +57,7 @@ pub(super) async fn login(options: LoginOptions) -> Result<()> {
     let credentials = Credentials::basic(&username, &password);
     options.registries.config()?.login(registry, &credentials).await?;
     if config.store(registry, &credentials)? {
-        eprintln!("WARNING! Your password is stored unencrypted in {}.", config.path.display());
+        complain!("WARNING! Your password is stored unencrypted in {}.", config.path.display());
     }
     output!("Login Succeeded\n");
     Ok(())
@@ -78,7 +79,7 @@ fn prompt(label: &str, echoes: bool) -> Result<String> {
     settings.local_modes.set(LocalModes::ECHO, echoes);
     settings.local_modes.insert(LocalModes::ECHONL);
     tcsetattr(&stdin, OptionalActions::Now, &settings)?;
-    eprint!("{label}: ");
+    write!(std::io::stderr(), "{label}: ")?;
     let mut line = String::new();
     let result = stdin.read_line(&mut line);
     tcsetattr(&stdin, OptionalActions::Now, &original)?;

@@ -145,7 +145,7 @@ fn for_each(images: &[String], mut action: impl FnMut(&str) -> Result<()>) -> Ex
     let mut code = ExitCode::SUCCESS;
     for image in images {
         if let Err(error) = action(image) {
-            eprintln!("coracle: {error:#}");
+            complain!("coracle: {error:#}");
             code = ExitCode::FAILURE;
         }
     }

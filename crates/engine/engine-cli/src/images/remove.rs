@@ -1,5 +1,6 @@
 //! `rmi`, `image prune` and `builder prune`.
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -56,7 +57,7 @@ pub(super) fn remove(options: &RemoveOptions) -> Result<ExitCode> {
     let code = for_each(&options.images, |name| {
         match images.remove(name, options.force) {
             Err(Error::Image(coracle_image::Error::NotFound(message))) if options.force => {
-                eprintln!("coracle: {message}");
+                complain!("coracle: {message}");
             }
             removed => print(&removed?, ["Untagged", "Deleted"]),
         }
@@ -103,7 +104,7 @@ pub(super) fn prune_cache(options: &PruneCacheOptions) -> Result<()> {
 }
 
 fn confirm(subject: &str) -> Result<bool> {
-    eprint!("WARNING! This will remove {subject}.\nAre you sure you want to continue? [y/N] ");
+    write!(std::io::stderr(), "WARNING! This will remove {subject}.\nAre you sure you want to continue? [y/N] ")?;
     let mut response = String::new();
     std::io::stdin().read_line(&mut response)?;
     Ok(["y", "yes"].contains(&response.trim().to_ascii_lowercase().as_str()))

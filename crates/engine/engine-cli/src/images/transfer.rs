@@ -84,7 +84,7 @@ impl Login {
         }
         let (found, errors) = docker_config::files().lookup_with_errors(image).await;
         for error in errors {
-            eprintln!("coracle: warning: {error}");
+            complain!("coracle: warning: {error}");
         }
         Ok(found)
     }
