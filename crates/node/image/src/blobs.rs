@@ -2,7 +2,7 @@
 //! asked.
 
 use std::fs::File;
-use std::ops::Range;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -17,7 +17,8 @@ use hyper::body::{Body as _, Incoming};
 use crate::http::next_chunk;
 use crate::manifest::{Descriptor, Document};
 use crate::pull::Content;
-use crate::ranges::{self, Body};
+use crate::range_parts::Body;
+use crate::ranges;
 use crate::registry::Repository;
 use crate::session::Session;
 use crate::store::DOCUMENT_BYTES_MAX;
@@ -52,15 +53,42 @@ pub(crate) enum Supplier<'a> {
 }
 
 /// The requests of one download over further connections.
-#[derive(Default)]
-pub(crate) struct RangeRequests {
+pub(crate) struct RangeRequests<'a> {
+    /// Where parts wait for their turn.
+    dir: &'a Path,
+    first_requests: &'a FirstRequests,
     were_sent: AtomicBool,
     is_stopped: AtomicBool,
 }
 
+/// Which layers of a pull may still need their own request.
+///
+/// A registry may limit the number of requests, so further connections get only what those leave.
+pub(crate) struct FirstRequests(Vec<AtomicBool>);
+
+impl FirstRequests {
+    pub fn new(layers: usize) -> Self {
+        Self((0..layers).map(|_| AtomicBool::new(false)).collect())
+    }
+
+    /// Records that a layer has its response, or needs none.
+    pub fn settle(&self, index: usize) {
+        self.0[index].store(true, Ordering::Relaxed);
+    }
+
+    fn are_settled(&self) -> bool {
+        self.0.iter().all(|is_settled| is_settled.load(Ordering::Relaxed))
+    }
+}
+
 impl<'a> Supplier<'a> {
     /// Starts to download a layer at `offset`. Returns the offset at which the chunks do begin. They may end early.
-    pub async fn layer(self, layer: &Descriptor, offset: u64, ranges: &'a RangeRequests) -> Result<(u64, Body<'a>)> {
+    pub async fn layer(
+        self,
+        layer: &Descriptor,
+        offset: u64,
+        ranges: &'a RangeRequests<'a>,
+    ) -> Result<(u64, Body<'a>)> {
         let (session, response) = match self {
             Self::Peer(source) => return Ok((offset, unless_stalled(source.open(&layer.digest, offset).await?))),
             Self::Registry(repository) => repository.layer(layer, offset).await?,
@@ -74,15 +102,19 @@ impl<'a> Supplier<'a> {
         // Parts come from the same URL, which spares the registry a redirect for each.
         match response.extensions().get::<Uri>().cloned() {
             Some(uri) if has_ranges && has_rest => {
-                let open = move |range| ranges.open(session, uri.clone(), range);
-                Ok((start, ranges::accelerated(chunks_of(response), start..layer.size, Box::new(open))))
+                let open = move |start| ranges.open(session, uri.clone(), start);
+                Ok((start, ranges::accelerated(chunks_of(response), start..layer.size, ranges.dir, Box::new(open))))
             }
             _ => Ok((start, chunks_of(response))),
         }
     }
 }
 
-impl RangeRequests {
+impl<'a> RangeRequests<'a> {
+    pub fn new(dir: &'a Path, first_requests: &'a FirstRequests) -> Self {
+        Self { dir, first_requests, were_sent: false.into(), is_stopped: false.into() }
+    }
+
     pub fn were_sent(&self) -> bool {
         self.were_sent.load(Ordering::Relaxed)
     }
@@ -92,22 +124,22 @@ impl RangeRequests {
         self.is_stopped.store(true, Ordering::Relaxed);
     }
 
-    /// A request that fails is not repeated, and is the last. The download then resumes as after any interruption.
-    fn open<'a>(&'a self, session: &'a Session<'a>, uri: Uri, range: Range<u64>) -> Option<Body<'a>> {
-        if self.is_stopped.load(Ordering::Relaxed) || session.is_rate_limited() {
+    /// A request that does not get its range is not repeated, and is the last.
+    fn open(&'a self, session: &'a Session<'a>, uri: Uri, start: u64) -> Option<Body<'a>> {
+        if self.is_stopped.load(Ordering::Relaxed) || session.is_rate_limited() || !self.first_requests.are_settled() {
             return None;
         }
-        self.were_sent.store(true, Ordering::Relaxed);
 
         let request = async move {
-            let response = session.request_range(uri, &range).await?;
+            self.were_sent.store(true, Ordering::Relaxed);
+            let response = session.request_range(uri, start).await?;
             let status = response.status();
-            if status != StatusCode::PARTIAL_CONTENT || start_of(&response) != Some(range.start) {
+            if status != StatusCode::PARTIAL_CONTENT || start_of(&response) != Some(start) {
                 return Err(Error::Registry(format!("the registry did not send the requested range: {status}")));
             }
             Ok(chunks_of(response))
         };
-        Some(futures::stream::once(request).try_flatten().inspect_err(|_| self.stop()).boxed())
+        Some(futures::stream::once(request).inspect_err(|_| self.stop()).try_flatten().boxed())
     }
 }
 

@@ -5,18 +5,22 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use coracle_files::disk::Usage;
 use coracle_host::{Context, fs as host_fs};
 use futures::TryStreamExt;
 
 use crate::arrival::{Announcer, Arrived};
-use crate::blobs::{RangeRequests, Supplier};
+use crate::blobs::{FirstRequests, RangeRequests, Supplier};
 use crate::digest::{Hasher, Hashing};
 use crate::manifest::Descriptor;
 use crate::progress::{Progress, Transfer};
-use crate::ranges::Body;
+use crate::range_parts::Body;
 use crate::retry::Backoff;
 use crate::sharing::SharedLayer;
 use crate::{Digest, Error, LayerState, Result, blocking};
+
+/// The types of Btrfs, ZFS, bcachefs and F2FS, on which a file may take less than its size.
+const COMPRESSING_FILE_SYSTEMS: [u32; 4] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e, 0xf2f5_2010];
 
 /// The first failure among the layers of a pull. It stops the other downloads.
 #[derive(Default)]
@@ -38,6 +42,9 @@ pub(crate) struct Download<'a> {
     /// The other nodes, which are asked before the supplier.
     pub shared: Option<SharedLayer>,
     pub layer: &'a Descriptor,
+    /// The layer's place in the image.
+    pub index: usize,
+    pub first_requests: &'a FirstRequests,
     pub first_error: &'a FirstError,
     pub progress: &'a Progress,
 }
@@ -62,6 +69,7 @@ impl Download<'_> {
     async fn fill(&self, partial: &mut Partial) -> Result<()> {
         let digest = &self.layer.digest;
         let resumed_at = partial.length;
+        partial.check_room(self.layer)?;
         if let Some(shared) = &self.shared {
             let chunks = shared.pull.clone().read(shared.index, resumed_at..self.layer.size);
             match self.append(partial, (resumed_at, chunks)).await {
@@ -70,11 +78,12 @@ impl Download<'_> {
             }
         }
         let unproven = partial.length;
-        let ranges = RangeRequests::default();
+        let dir = partial.path.with_file_name("");
+        let ranges = RangeRequests::new(&dir, self.first_requests);
         self.complete(partial, &ranges).await?;
 
         // The supplier gets a second chance unless it has sent the whole layer over one connection.
-        let has_other_cause = ranges.were_sent() || (self.shared.is_some() && unproven > 0);
+        let has_other_cause = ranges.were_sent() || unproven > 0;
         if has_other_cause && !partial.matches(digest) {
             if let Some(shared) = &self.shared
                 && unproven > resumed_at
@@ -92,17 +101,21 @@ impl Download<'_> {
     }
 
     /// Gets the rest from the supplier.
-    async fn complete(&self, partial: &mut Partial, ranges: &RangeRequests) -> Result<()> {
+    async fn complete(&self, partial: &mut Partial, ranges: &RangeRequests<'_>) -> Result<()> {
         let mut backoff = Backoff::default();
         let mut furthest = partial.length;
         while partial.length < self.layer.size || partial.length == 0 {
             self.first_error.check()?;
             let response = self.supplier.layer(self.layer, partial.length, ranges).await?;
+            self.first_requests.settle(self.index);
             let reason = match self.append(partial, response).await {
                 Err(Error::Registry(reason)) => reason,
                 result => return result,
             };
             tracing::debug!(layer = %self.layer.digest, reason, "resuming an interrupted download");
+            if ranges.were_sent() {
+                ranges.stop();
+            }
             if partial.length > furthest {
                 (backoff, furthest) = (Backoff::default(), partial.length);
             } else if !backoff.wait(None).await {
@@ -161,6 +174,24 @@ impl Partial {
             Ok(Self { path, file: Arc::new(file), length, hasher, is_resumed: length > 0, announcer: Some(announcer) })
         })
         .await
+    }
+
+    /// Fails if the rest of the archive surely does not fit, even with the space that is reserved for root.
+    fn check_room(&self, layer: &Descriptor) -> Result<()> {
+        let needed = layer.size.saturating_sub(self.length);
+        let Some(free) = Usage::of_file(&self.file).ok().and_then(Usage::free_for_root) else { return Ok(()) };
+        let may_shrink = || {
+            let is_compressed = ["gzip", "zstd"].iter().any(|suffix| layer.media_type.ends_with(suffix));
+            let kind = rustix::fs::fstatfs(&self.file).map(|stat| stat.f_type as u32);
+            !is_compressed && kind.ok().is_none_or(|kind| COMPRESSING_FILE_SYSTEMS.contains(&kind))
+        };
+        if needed <= free || may_shrink() {
+            return Ok(());
+        }
+
+        let dir = self.path.parent().unwrap_or(&self.path).display();
+        let action = format!("download layer {}, which needs {needed} bytes where {dir} has {free}", layer.digest);
+        Err(coracle_host::Error::new(action, nix::libc::ENOSPC).into())
     }
 
     fn write(&mut self, chunk: &[u8]) -> Result<()> {

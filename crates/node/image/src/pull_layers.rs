@@ -15,7 +15,7 @@ use futures::{FutureExt, StreamExt};
 use tokio::sync::{Semaphore, watch};
 
 use crate::arrival::Arrival;
-use crate::blobs::Supplier;
+use crate::blobs::{FirstRequests, Supplier};
 use crate::download::{Download, FirstError};
 use crate::layer::Need;
 use crate::locks::{Key, Locks};
@@ -49,6 +49,7 @@ struct Running<'a> {
     downloads: Semaphore,
     /// How many layers, from the lowest, are unpacked or have failed.
     finished: watch::Sender<usize>,
+    first_requests: FirstRequests,
     first_error: Arc<FirstError>,
 }
 
@@ -62,7 +63,8 @@ impl LayerPull<'_> {
     pub async fn run(self, layers: &[&Descriptor]) -> Result<()> {
         let downloads = Semaphore::new(DOWNLOADS_MAX);
         let finished = watch::Sender::new(0);
-        let running = Running { pull: self, downloads, finished, first_error: Arc::default() };
+        let first_requests = FirstRequests::new(layers.len());
+        let running = Running { pull: self, downloads, finished, first_requests, first_error: Arc::default() };
         let mut tasks = Vec::new();
         for (index, layer) in layers.iter().enumerate() {
             tasks.push(running.run(index, layer).boxed());
@@ -95,7 +97,7 @@ impl Running<'_> {
         let needs_blob = !has_layer || options.keep || downloads_all;
         let has_blob = needs_blob && !downloads_all && is_blob_present && allow_reuse(of_blob.as_ref()).await;
         if has_blob || !needs_blob {
-            self.report(index, LayerState::Skipped);
+            self.skip_download(index);
         }
         if has_layer && (has_blob || !needs_blob) {
             if has_blob {
@@ -153,12 +155,17 @@ impl Running<'_> {
         let key = Key::Download(self.pull.chain.ids[index].hex());
         if !locks.try_lock(key)? {
             // That pull may be waiting for a node which waits for this one.
-            self.report(index, LayerState::Skipped);
+            self.skip_download(index);
             while !locks.try_lock(key)? {
                 tokio::time::sleep(LOCK_POLL_INTERVAL).await;
             }
         }
         Ok(locks)
+    }
+
+    fn skip_download(&self, index: usize) {
+        self.first_requests.settle(index);
+        self.report(index, LayerState::Skipped);
     }
 
     fn report(&self, index: usize, state: LayerState) {
@@ -182,8 +189,15 @@ impl Running<'_> {
         }
         let path = store.partial_path(&key);
         let shared = self.pull.shared.clone().map(|pull| SharedLayer { pull, index });
-        let download =
-            Download { supplier, shared, layer, first_error: &self.first_error, progress: &options.progress };
+        let download = Download {
+            supplier,
+            shared,
+            layer,
+            index,
+            first_requests: &self.first_requests,
+            first_error: &self.first_error,
+            progress: &options.progress,
+        };
         let mut result = self.download_and_unpack(index, &download, &path, has_layer).await?;
         match result {
             // Another layer was interrupted. The next attempt of the pull will use this download.
@@ -215,6 +229,7 @@ impl Running<'_> {
             let _permit = self.downloads.acquire().await;
             // At once, because this layer's unpacker may be waiting for the download of a lower one.
             download.run(path, announcer).await.inspect_err(|error| self.first_error.record(error.clone()))?;
+            self.first_requests.settle(index);
             if !has_layer {
                 download.progress.report(&layer.digest, Transfer::Extracting);
             }

@@ -4,7 +4,6 @@
 //! name it, never those of the registry.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
@@ -174,10 +173,9 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Requests a range, which must not be empty, from a URL that has responded before. Makes only one attempt.
-    pub async fn request_range(&self, mut uri: Uri, range: &Range<u64>) -> Result<Response<Incoming>> {
-        let mut headers =
-            HeaderMap::from_iter([(RANGE, header_value(&format!("bytes={}-{}", range.start, range.end - 1))?)]);
+    /// Requests all from `start` on, from a URL that has responded before. Makes only one attempt.
+    pub async fn request_range(&self, mut uri: Uri, start: u64) -> Result<Response<Incoming>> {
+        let mut headers = HeaderMap::from_iter([(RANGE, header_value(&format!("bytes={start}-"))?)]);
         let authorization = self.authorizations.lock().await.get(&Origin::of(&uri)).cloned();
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
 

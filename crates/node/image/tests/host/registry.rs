@@ -200,10 +200,8 @@ async fn resumes_interrupted_downloads() {
     store.remove(&name).unwrap();
     store.collect(Default::default).unwrap();
     std::fs::write(&partial, vec![0; content.len() / 2]).unwrap();
-    let error = store.pull(&name, &Credentials::default()).await.unwrap_err().to_string();
-    assert!(error.contains("does not match its digest"), "{error}");
-    // The corrupt download was removed, so the next attempt succeeds.
     store.pull(&name, &Credentials::default()).await.unwrap();
+    check_content(&store, &name);
 }
 
 #[test]

@@ -131,10 +131,10 @@ impl Mock {
         mock
     }
 
-    /// Serves `image`, with a thread for each connection. `send_layer` responds to the requests for the blob `layer`.
+    /// Serves `image`, with a thread for each connection. `send_layer` responds to the requests for `layers`.
     pub fn streaming(
         image: Image,
-        layer: String,
+        layers: Vec<String>,
         send_layer: impl Fn(&Request, &TcpStream) + Send + Sync + 'static,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -142,7 +142,7 @@ impl Mock {
         let requests = mock.requests.clone();
         let serve = Arc::new(move |stream: TcpStream| {
             let Some(request) = read_request(&stream) else { return };
-            if request.path().ends_with(&layer) {
+            if layers.iter().any(|layer| request.path().ends_with(layer)) {
                 requests.lock().unwrap().push(request.clone());
                 send_layer(&request, &stream);
             } else {

@@ -38,7 +38,11 @@ fn layer_with(content: &[u8]) -> Vec<u8> {
 
 /// Serves an image of one layer, whose manifest lists `archive`.
 fn registry(layer: &[u8], archive: &[u8], send: impl Fn(&Request, &TcpStream) + Send + Sync + 'static) -> Mock {
-    Mock::streaming(Image::with_archives(&[layer.to_vec()], &[archive.to_vec()]), Digest::of(archive).to_string(), send)
+    Mock::streaming(
+        Image::with_archives(&[layer.to_vec()], &[archive.to_vec()]),
+        vec![Digest::of(archive).to_string()],
+        send,
+    )
 }
 
 /// Sends the head of the response to a request for a blob of `size` bytes, and returns the range that must follow.
@@ -293,6 +297,88 @@ async fn a_slow_download_tries_a_second_connection_and_goes_on_if_that_fails() {
         assert_has(&store, &pull(&store, &registry).await.expect(case), &content);
         let ranges = ranges.load(Ordering::Relaxed);
         assert!(ranges == 1 || (ranges > 1 && ["range", "wrong bytes"].contains(&case)), "{case}: {ranges}");
+    }
+}
+
+#[tokio::test]
+async fn a_registry_that_limits_each_connection_and_the_number_of_requests_does_not_fail_a_pull() {
+    let content = noise(24 * MIB);
+    let layer = layer_with(&content);
+    let blob = layer.clone();
+    let requests = AtomicUsize::new(0);
+    let registry = registry(&layer, &layer, move |request, mut stream| {
+        if requests.fetch_add(1, Ordering::Relaxed) >= 4 {
+            stream.write_all(b"HTTP/1.1 429 Slow down\r\nretry-after: 120\r\ncontent-length: 0\r\n\r\n").ok();
+            return;
+        }
+        for chunk in blob[send_head(request, stream, blob.len())].chunks(64 << 10) {
+            let Ok(()) = stream.write_all(chunk) else { return };
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    });
+
+    let (_dir, store) = roomy_store();
+    assert_has(&store, &pull(&store, &registry).await.unwrap(), &content);
+}
+
+/// The last layer waits for a free download while the others are slow enough for a second connection.
+#[tokio::test]
+async fn further_connections_do_not_use_up_the_requests_that_other_layers_need() {
+    let large = layer_with(&noise(9 * MIB));
+    let layers: Vec<_> = (1..=4).map(|index| [large.clone(), vec![0; 512 * index]].concat()).collect();
+    let blobs: Vec<_> = layers.iter().map(|layer| (Digest::of(layer).to_string(), layer.clone())).collect();
+    let names = blobs.iter().map(|(digest, _)| digest.clone()).collect();
+    let requests = AtomicUsize::new(0);
+    let registry = Mock::streaming(Image::with_archives(&layers, &layers), names, move |request, mut stream| {
+        if requests.fetch_add(1, Ordering::Relaxed) >= blobs.len() {
+            stream.write_all(b"HTTP/1.1 429 Slow down\r\nretry-after: 120\r\ncontent-length: 0\r\n\r\n").ok();
+            return;
+        }
+        let (_, blob) = blobs.iter().find(|(digest, _)| request.path().ends_with(digest)).unwrap();
+        for (index, chunk) in blob[send_head(request, stream, blob.len())].chunks(4096).enumerate() {
+            stream.write_all(chunk).ok();
+            if index < 50 {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        }
+    });
+
+    let (_dir, store) = roomy_store();
+    assert_eq!(pull(&store, &registry).await.unwrap().layers.len(), 4);
+}
+
+#[tokio::test]
+async fn an_archive_that_is_larger_than_the_free_space_is_not_requested() {
+    let layer = layer_with(&noise(2 * MIB));
+    let registry = registry(&layer, &layer, paused(layer.clone(), 0).1);
+    let (_dir, store) = store_on_tmpfs("size=2m");
+
+    let error = pull(&store, &registry).await.unwrap_err().to_string();
+    assert!(error.contains(&format!("needs {} bytes", layer.len())) && error.contains("no space left"), "{error}");
+    assert!(registry.take_requests().is_empty());
+    assert_is_empty(&store, "a refused layer");
+}
+
+#[tokio::test]
+async fn a_damaged_download_of_an_earlier_pull_starts_again_once() {
+    let content = noise(MIB);
+    let layer = layer_with(&content);
+    let wrong = vec![1; layer.len()];
+    for (length, sent) in [(MIB / 2, &layer), (layer.len(), &layer), (2 * MIB, &layer), (MIB / 2, &wrong)] {
+        let (_dir, store) = roomy_store();
+        let partial = store.dir().join(format!("tmp/{}.partial", Digest::of(&layer).hex()));
+        std::fs::write(partial, vec![1; length]).unwrap();
+        let registry = registry(&layer, &layer, paused(sent.clone(), 0).1);
+
+        let result = pull(&store, &registry).await;
+        if *sent == layer {
+            assert_has(&store, &result.unwrap(), &content);
+        } else {
+            assert!(result.unwrap_err().to_string().contains("does not match its digest"));
+            assert_is_empty(&store, "a wrong layer");
+        }
+        let requests = registry.take_requests();
+        assert_eq!(requests.iter().filter(|request| request.header("range").is_none()).count(), 1);
     }
 }
 
