@@ -31,7 +31,8 @@ pub fn unsupported_flag_message(arguments: &[String], error: &clap::Error) -> Op
 
 /// Adds a tip to the error of a command that names no container, if a command for clusters has the same verb.
 pub(crate) fn with_tip_for_clusters(arguments: &[String], mut error: clap::Error) -> clap::Error {
-    if let [_, verb] = arguments
+    if let [_, verb, ..] = arguments
+        && error.kind() == ErrorKind::MissingRequiredArgument
         && ["start", "stop", "logs", "rm"].contains(&verb.as_str())
     {
         let tip = format!("this command is for containers. For a named cluster, run `coracle cluster {verb} NAME`");

@@ -30,7 +30,7 @@ impl Engine {
         }
     }
 
-    /// Makes room for the engine's socket in a read-only mount of the host's `/run`, if the container needs it there.
+    /// Makes room for the engine's socket in a mount of the host's `/run`, if the container needs it there.
     ///
     /// The host's directory has no mount point for the socket. So the container gets a directory of symlinks into it.
     pub(crate) fn add_api_socket(&self, container: &Container, mounts: &mut Vec<standalone::Mount>) -> Result<()> {
@@ -94,26 +94,31 @@ pub(crate) fn implied_socket_dir(mounts: &[Mount]) -> Option<&Mount> {
 
 /// Returns the mount of `/run` if the mounts are those of cAdvisor's quick start, which expects Docker's socket in it.
 fn run_dir_of_cadvisor(mounts: &[Mount]) -> Option<&Mount> {
-    let has = |source: &str, target: &str| {
-        mounts.iter().any(|mount| mount.source == MountSource::Bind(source.into()) && mount.target == Path::new(target))
-    };
     let has_socket = mounts.iter().any(|mount| crate::is_dockers_socket(&mount.target));
-    if has_socket || !has("/", "/rootfs") || !has(DOCKER_DIR, DOCKER_DIR) {
+    if has_socket || !are_of_cadvisor(mounts) {
         return None;
     }
-    mounts.iter().find(|mount| is_read_only_run_dir(mount))
+    mounts.iter().find(|mount| is_run_dir(mount))
 }
 
-/// Returns the read-only mount of `/run` in which the user has also mounted the engine's socket.
+/// Returns the mount of `/run` in which the user has also mounted the engine's socket, unless the container may need to
+/// create files in it.
 fn run_dir_below_socket(mounts: &[Mount]) -> Option<&Mount> {
     let has_socket =
         |dir: &Mount| mounts.iter().any(|it| it.options.is_api_socket && it.target == dir.target.join(SOCKET_NAME));
-    mounts.iter().find(|mount| is_read_only_run_dir(mount) && has_socket(mount))
+    mounts.iter().find(|mount| is_run_dir(mount) && has_socket(mount) && (mount.read_only || are_of_cadvisor(mounts)))
 }
 
-fn is_read_only_run_dir(mount: &Mount) -> bool {
-    let is_run_dir = |path: &Path| RUN_DIRS.iter().any(|dir| path == Path::new(dir));
-    mount.read_only && is_run_dir(&mount.target) && matches!(&mount.source, MountSource::Bind(path) if is_run_dir(path))
+fn are_of_cadvisor(mounts: &[Mount]) -> bool {
+    let has = |source: &str, target: &str| {
+        mounts.iter().any(|mount| mount.source == MountSource::Bind(source.into()) && mount.target == Path::new(target))
+    };
+    has("/", "/rootfs") && has(DOCKER_DIR, DOCKER_DIR)
+}
+
+fn is_run_dir(mount: &Mount) -> bool {
+    let is_run = |path: &Path| RUN_DIRS.iter().any(|dir| path == Path::new(dir));
+    is_run(&mount.target) && matches!(&mount.source, MountSource::Bind(path) if is_run(path))
 }
 
 /// Returns whether `mount` leads to the engine's containers, and its mount point is its own path on the host. That is so
@@ -190,6 +195,7 @@ mod tests {
             ("/var/run:/var/run:ro /:/rootfs:ro", (None, false)),
             ("/var/run:/var/run:ro /var/lib/docker:/var/lib/docker:ro", (None, false)),
             ("/var/run:/var/run:ro /:/rootfs:ro /var/lib/docker/:/var/lib/docker:ro", (None, true)),
+            ("/var/run:/var/run:rw /:/rootfs:ro /var/lib/docker/:/var/lib/docker:ro", (None, true)),
             ("/var/run:/var/run", (None, false)),
             ("/run:/host/run:ro", (None, false)),
         ] {
