@@ -192,7 +192,10 @@ impl Kubeconfig {
                 coracle_json::from_value(coracle_json::Value::Object(fields)).ok()
             });
             // The parser's own message quotes the text, which holds credentials.
-            lenient.ok_or_else(|| invalid(&error.redacted()))
+            lenient.ok_or_else(|| match yaml::misplaced_no_break_space(&text) {
+                Some(cause) => invalid(&format_args!("{}; {cause}", error.redacted())),
+                None => invalid(&error.redacted()),
+            })
         })?;
         let is_other_field = |key: &String| !matches!(key.as_str(), "preferences" | "extensions");
         let has_entries = [&config.clusters, &config.contexts, &config.users].iter().any(|list| !list.is_empty());
@@ -338,6 +341,7 @@ mod tests {
             ("users:\n- name: a\n  user:\n    token: made-up\n\tkind: Config\n", "not valid YAML"),
             ("users:\n- name: a\n  user: {token: *made-up}\n", "line 3"),
             ("users:\n- token:made-up\n", "wrong type"),
+            ("users:\n- token:\u{a0}made-up\n", "line 2 has a no-break space"),
             ("users:\n- name: a\n  user: {client-key: LS0tLS1CRUdJTmade-up}\n", "client-key-data"),
         ] {
             let user = Kubeconfig::parse(text.into(), "config").and_then(|config| config.user("a", Path::new("/")));
