@@ -21,12 +21,6 @@
   steps: .*OnDelete.*
   difference: StatefulSet\.status\.(currentRevision|currentReplicas)
 
-# Listed in docs/concepts/controllers.md.
-
-- reason: Coracle reports no Events about the pods that a PDB selects
-  example: deployment-20
-  difference: Event PodDisruptionBudget \w+ (NoPods|NotDeleted|UnmanagedPods)
-
 # Upstream's oddities.
 
 - reason: Upstream creates the revision of a StatefulSet again after the garbage collector has deleted it
