@@ -33,6 +33,8 @@ pub(super) struct Owners {
     watch: Option<Watch>,
     /// The key of the Service that has each value.
     by_claim: HashMap<Claim, Arc<str>>,
+    /// The further Services that have a value. Release 0.7.0 and earlier let a Service take the node port of another.
+    shared: Vec<(Claim, Arc<str>)>,
 }
 
 impl AllocationIndex {
@@ -113,20 +115,42 @@ impl Owners {
         // Relist on first use and after compaction. Events that the list already reflects replay to the same result.
         self.watch = store.watch(SERVICES, "", store.local_revision()).ok();
         self.by_claim.clear();
+        self.shared.clear();
         for entry in store.local_range(SERVICES, "") {
             self.replace(&entry.name().into(), None, Some(&entry));
+        }
+        for (claim, other) in &self.shared {
+            if let (Claim::Port(port), Some(service)) = (claim, self.by_claim.get(claim)) {
+                tracing::warn!(port, %service, %other, "two Services have one node port: give one of them another port");
+            }
         }
     }
 
     fn replace(&mut self, service: &Arc<str>, old: Option<&Entry>, new: Option<&Entry>) {
         let [old, new] =
             [old, new].map(|entry| entry.map(|entry| EntryCache::derived(entry, claims)).unwrap_or_default());
-        for claim in old.iter() {
-            if self.by_claim.get(claim) == Some(service) {
-                self.by_claim.remove(claim);
-            }
+        old.iter().for_each(|claim| self.release(*claim, service));
+        new.iter().for_each(|claim| self.hold(*claim, service));
+    }
+
+    fn hold(&mut self, claim: Claim, service: &Arc<str>) {
+        let holder = (claim, Arc::clone(service));
+        if self.by_claim.entry(claim).or_insert_with(|| Arc::clone(service)) != service
+            && !self.shared.contains(&holder)
+        {
+            self.shared.push(holder);
         }
-        self.by_claim.extend(new.iter().map(|claim| (*claim, Arc::clone(service))));
+    }
+
+    /// The value stays taken while another Service has it.
+    fn release(&mut self, claim: Claim, service: &Arc<str>) {
+        self.shared.retain(|(shared, holder)| *shared != claim || holder != service);
+        if self.by_claim.get(&claim) == Some(service) {
+            match self.shared.iter().position(|(shared, _)| *shared == claim) {
+                Some(index) => self.by_claim.insert(claim, self.shared.swap_remove(index).1),
+                None => self.by_claim.remove(&claim),
+            };
+        }
     }
 }
 
@@ -137,4 +161,25 @@ fn tenant(service: &str) -> Option<&str> {
 
 fn claims(service: &Value) -> Vec<Claim> {
     addresses(service).into_iter().map(Claim::Address).chain(node_ports(service).into_iter().map(Claim::Port)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_that_two_services_have_is_free_only_when_both_have_released_it() {
+        let port = Claim::Port(30080);
+        let services: [Arc<str>; 2] = ["shop/a".into(), "blog/b".into()];
+        for (first, last) in [(0, 1), (1, 0)] {
+            let mut owners = Owners::default();
+            // A Service names its port once for each protocol.
+            services.iter().chain(&services).for_each(|service| owners.hold(port, service));
+
+            owners.release(port, &services[first]);
+            assert_eq!(owners.by_claim.get(&port), Some(&services[last]));
+            owners.release(port, &services[last]);
+            assert_eq!(owners.by_claim.get(&port), None);
+        }
+    }
 }
