@@ -21,6 +21,9 @@ use crate::queue::{BACKOFF, namespace_of};
 use crate::set_aside::RETRY_AFTER;
 use crate::{Failure, PlanExecutor, Queue};
 
+/// The reason of a write that has lost against another.
+const CONFLICT: &str = "Conflict";
+
 /// Input of one reconcile.
 #[derive(Debug, Clone)]
 pub struct Request<K> {
@@ -160,6 +163,7 @@ impl<K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static> Worker<K> {
     async fn attempt(&self, key: K) {
         let failures = || self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         let (failure, since) = failures().remove(&key).unzip();
+        let was_conflict = failure.as_ref().is_some_and(|failure| failure.reason == CONFLICT);
         let clock = self.queue.clock();
         let started = Instant::now();
         let request = Request { key: key.clone(), now: clock.now(), steady: clock.steady(), failure };
@@ -172,7 +176,9 @@ impl<K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static> Worker<K> {
             }
             Err(failure) => {
                 let controller = self.reconciler.name();
-                let since = since.unwrap_or(started);
+                // A first conflict means that the earlier obstacle is gone, so its age must not delay the retry.
+                let is_progress = failure.reason == CONFLICT && !was_conflict;
+                let since = if is_progress { started } else { since.unwrap_or(started) };
                 if since.elapsed() >= QUIET_PERIOD && self.warning.failed() {
                     let failing_keys = failures().len() + 1;
                     tracing::warn!(controller, %key, %failure, failing_keys, "reconcile keeps failing; retrying");
@@ -302,5 +308,41 @@ mod tests {
             stop.cancel();
             running.await.expect("no panic");
         }
+    }
+
+    /// Is refused for a minute, and then has one conflict.
+    struct Lifted(Instant, mpsc::UnboundedSender<Instant>);
+
+    #[async_trait]
+    impl Reconcile for Lifted {
+        type Key = &'static str;
+
+        fn name(&self) -> &str {
+            "lifted"
+        }
+
+        async fn reconcile(&self, request: Request<&'static str>) -> Result<Option<Duration>, Failure> {
+            let refusal = Failure::read("pods", &coracle_client::Error::Config(String::new()));
+            if self.0.elapsed() < Duration::from_secs(60) {
+                return Err(refusal);
+            }
+            self.1.send(Instant::now()).expect("the test is running");
+            if request.failure == Some(refusal.clone()) {
+                Err(Failure { reason: CONFLICT.to_owned(), ..refusal })
+            } else {
+                Ok(None)
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_conflict_after_a_long_refusal_is_retried_at_once() {
+        let queue = Queue::with_clock(Clock::simulated(Timestamp::UNIX_EPOCH));
+        let (sender, mut attempts) = mpsc::unbounded_channel();
+        tokio::spawn(run(Lifted(Instant::now(), sender), queue.clone(), 1, CancellationToken::new()));
+        queue.add("a");
+
+        let conflict = attempts.recv().await.expect("an attempt");
+        assert!(attempts.recv().await.expect("a retry") - conflict < Duration::from_secs(1));
     }
 }
