@@ -51,9 +51,15 @@ impl Maintenance {
         };
         let [mut follow, mut defragment, mut renew] =
             [MEMBERS_INTERVAL, DEFRAGMENT_INTERVAL, RENEWAL_INTERVAL].map(every);
+        let mut sources = address::Sources::default();
         loop {
             let result = tokio::select! {
-                _ = follow.tick() => self.follow_address().and(self.follow_members(&members).await),
+                _ = follow.tick() => {
+                    if sources.has_lost_one(&self.member) {
+                        self.process.reconnect();
+                    }
+                    self.follow_address().and(self.follow_members(&members).await)
+                }
                 _ = defragment.tick() => free_space(&self.data_dir, &members, &self.member).await,
                 // etcd and the store read the files for each connection.
                 _ = renew.tick() => {

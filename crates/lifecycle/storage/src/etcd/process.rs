@@ -88,6 +88,11 @@ impl Process {
         self.member.send_if_modified(|current| std::mem::replace(current, member.clone()).address != member.address);
     }
 
+    /// Restarts etcd, so that it opens its connections again.
+    pub(super) fn reconnect(&self) {
+        self.member.send_modify(|_| {});
+    }
+
     /// Waits until etcd has exited and is not restarted.
     pub(super) async fn exited(&self) -> anyhow::Error {
         let reason = self.ended.clone().wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
@@ -210,7 +215,7 @@ impl Launcher {
                     Ok(()) = self.member.changed() => {
                         terminate(child).await;
                         delay = RESTART.first;
-                        "it moves to this machine's new address".to_owned()
+                        "an address of this machine has changed".to_owned()
                     }
                 },
                 Err(error) => format!("{error:#}"),
@@ -330,6 +335,14 @@ fn arguments(data_dir: &DataDir, member: &StackedMember, mode: &Mode, version: V
             format!("--{side}client-cert-auth"),
         ]);
     }
+    // etcd cannot choose its source address, which in IPv6 is often a temporary one. A peer compares the source with the
+    // SANs of the certificate, unless that has none. Source: etcd's `checkCertSAN`.
+    if member.address.is_ipv6() {
+        flags.extend([
+            format!("--peer-client-cert-file={}", file("etcd-client.crt")),
+            format!("--peer-client-key-file={}", file("etcd-client.key")),
+        ]);
+    }
     flags
 }
 
@@ -363,6 +376,21 @@ mod tests {
         assert!(has(&[], "--initial-cluster-state=new") && has(&[], "--initial-cluster=a=https://192.0.2.1:2380"));
         assert!(has(&["https://192.0.2.2:2379"], "--initial-cluster-state=existing"));
         assert!(has(&[], "--client-cert-auth") && has(&[], "--peer-client-cert-auth"));
+    }
+
+    #[test]
+    fn an_ipv6_member_calls_its_peers_with_a_certificate_for_any_address() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let data_dir = DataDir::new(dir.path());
+        let member = StackedMember { address: "2001:db8::1".parse().expect("an address"), ..member(&[]) };
+        std::fs::create_dir_all(data_dir.pki("")).expect("a directory");
+        coracle_bootstrap::prepare_etcd(&data_dir, &member, jiff::Timestamp::now()).expect("certificates");
+
+        let flags = arguments(&data_dir, &member, &Mode::Own, Version(3, 5, 0));
+        let path = flags.iter().find_map(|flag| flag.strip_prefix("--peer-client-cert-file=")).expect("the flag");
+        let pem = std::fs::read_to_string(path).expect("a certificate");
+        let info = coracle_pki::certificate_info(&pem).expect("a certificate");
+        assert!(info.client_auth && info.ip_addresses.is_empty() && info.dns_names.is_empty());
     }
 
     #[test]
