@@ -68,8 +68,8 @@ pub(crate) async fn read(route: &Route) -> Result<Host> {
         }
     }
 
-    let answered = neighbors.iter().filter(|neighbor| neighbor.mac.is_some() && !own.contains(&neighbor.link));
-    host.neighbors.extend(answered.map(|neighbor| neighbor.ip).filter(is_global_unicast));
+    let known = neighbors.iter().filter(|it| it.mac.is_some() && !own.contains(&it.link) && is_global_unicast(&it.ip));
+    host.neighbors.extend(known.map(|it| plan::Neighbor { ip: it.ip, is_noarp: it.is_noarp }));
     Ok(host)
 }
 

@@ -24,8 +24,8 @@ pub struct Host {
     pub rules: Vec<Rule>,
     /// The servers of the host's resolver.
     pub name_servers: Vec<IpAddr>,
-    /// The machines that have lately answered ARP or NDP.
-    pub neighbors: Vec<IpAddr>,
+    /// The entries of ARP and NDP that have a MAC address.
+    pub neighbors: Vec<Neighbor>,
     /// The networks that Coracle has routed, each with its link. New ranges avoid them, and nothing else depends on them.
     pub own_ranges: Vec<(IpNet, String)>,
 }
@@ -72,6 +72,15 @@ pub struct Address {
     pub is_deprecated: bool,
     /// Whether duplicate address detection has not passed it, so that it does not work yet.
     pub is_tentative: bool,
+}
+
+/// An entry of ARP or NDP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Neighbor {
+    /// The address that the host has sent to.
+    pub ip: IpAddr,
+    /// Whether the kernel has made it without asking any machine, as it does for the host's own IPv6 addresses.
+    pub is_noarp: bool,
 }
 
 /// A route.

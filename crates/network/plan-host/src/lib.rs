@@ -21,4 +21,4 @@ pub mod mtu;
 pub mod ranges;
 
 pub use coracle_nft::Family;
-pub use host::{Action, Address, Host, Link, LinkKind, MAIN_TABLE, Route, Rule, is_global_unicast};
+pub use host::{Action, Address, Host, Link, LinkKind, MAIN_TABLE, Neighbor, Route, Rule, is_global_unicast};

@@ -17,9 +17,12 @@ const LOCAL_NODE_CANDIDATES_MAX: u8 = 40;
 const CATCH_ALL_PREFIX_LENS: (u8, u8) = (12, 32);
 /// A route that is wider than this stands for the outside, in any table.
 const NETWORK_PREFIX_LEN_MIN: u8 = 7;
-/// The engine's subnets come from the second only on a host that needs all of the first.
-const ENGINE_BLOCKS: [Ipv4Net; 2] =
-    [Ipv4Net::new_assert(Ipv4Addr::new(172, 24, 0, 0), 13), Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 128, 0), 17)];
+/// The engine's subnets come from the first block that has room. No default range of a cluster is in any of them.
+const ENGINE_BLOCKS: [Ipv4Net; 3] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(172, 24, 0, 0), 13),
+    Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 128, 0), 17),
+    Ipv4Net::new_assert(Ipv4Addr::new(10, 72, 0, 0), 13),
+];
 const ENGINE_DEFAULT_PREFIX_LEN: u8 = 20;
 /// Engines start their search for the default subnet at one of the first few, far from what Compose files tend to name.
 const ENGINE_DEFAULT_STARTS: usize = 16;
@@ -67,7 +70,7 @@ impl Taken {
         self.needs.extend(host.name_servers.iter().map(|ip| single("name server", *ip)));
         self.needs.extend(host.routes.iter().filter_map(|route| Some(single("gateway", route.gateway?))));
         self.needs.extend(host.addresses.iter().map(|address| single("address", address.net.addr())));
-        self.needs.extend(host.neighbors.iter().map(|ip| single("neighbor", *ip)));
+        self.needs.extend(host.neighbors.iter().filter(|it| !it.is_noarp).map(|it| single("neighbor", it.ip)));
 
         for address in &host.addresses {
             if host.link(&address.link).is_some_and(|link| link.kind != LinkKind::PointToPoint) {
@@ -143,7 +146,8 @@ impl Taken {
     pub fn engine_default_subnet(&self, hash: u32) -> Option<IpNet> {
         let mut candidates = engine_subnets(ENGINE_BLOCKS[0], ENGINE_DEFAULT_PREFIX_LEN);
         candidates.rotate_left(hash as usize % ENGINE_DEFAULT_STARTS);
-        candidates.extend(engine_subnets(ENGINE_BLOCKS[1], ENGINE_DEFAULT_PREFIX_LEN));
+        candidates
+            .extend(ENGINE_BLOCKS[1..].iter().flat_map(|block| engine_subnets(*block, ENGINE_DEFAULT_PREFIX_LEN)));
         candidates.into_iter().find(|net| self.is_free(net))
     }
 
@@ -228,6 +232,8 @@ mod tests {
             ("route 172.24.0.0/16 br0; dns 172.25.1.1", "172.25.16.0/20"),
             ("own 172.24.4.0/22", "172.24.16.0/20"),
             ("eth0 172.16.0.2/12", "192.168.128.0/20"),
+            ("eth0 172.16.0.3/12; eth0 192.168.0.3/16", "10.72.0.0/20"),
+            ("eth0 172.16.0.3/12; eth0 192.168.0.3/16; dns 10.72.0.53", "10.72.16.0/20"),
         ] {
             assert_eq!(text(Taken::of(&host(description)).engine_default_subnet(0)), expected, "{description}");
         }

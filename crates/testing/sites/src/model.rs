@@ -7,7 +7,7 @@ use coracle_plan_host::address::{self, Choice, History};
 use coracle_plan_host::forwarding::ClosedPaths;
 use coracle_plan_host::mtu::{self, Mtu, Underlay};
 use coracle_plan_host::ranges::Taken;
-use coracle_plan_host::{Address, Family, Host, Link, MAIN_TABLE};
+use coracle_plan_host::{Address, Family, Host, Link, MAIN_TABLE, Neighbor};
 use ipnet::IpNet;
 
 use crate::{CONTROL_PLANE, Change, Event, LAN, Story};
@@ -23,6 +23,8 @@ pub enum Sabotage {
     IgnoreNameServers,
     /// A node does not remember its address.
     ForgetChoices,
+    /// The snapshot does not say which neighbor entries the kernel has made up.
+    IgnoreNoarp,
 }
 
 /// A broken rule, with the story that led to it.
@@ -89,6 +91,7 @@ fn play(story: &Story, seed: u64, sabotage: Option<Sabotage>) -> Result<(), Stri
         node.observe();
         ensure!(node.published == *expected, "a node starts at {:?} instead of {expected:?}", node.published);
     }
+    check_no_warning(&nodes[CONTROL_PLANE], pods)?;
     let Some(pod_mtu) = story.pod_mtu else {
         ensure!(nodes[CONTROL_PLANE].mtu.is_ipv6_underlay_too_small, "the small MTU is not noticed");
         return Ok(());
@@ -152,6 +155,20 @@ fn check_ranges(story: &Story, host: &Host, families: &[Family], seed: u64) -> R
         ensure!(route.is_none(), "{route:?} takes the traffic of {range}");
     }
     taken.pod_range(families[0], true).ok_or_else(|| "no range for pods".to_owned())
+}
+
+/// Checks that a running cluster does not warn of the range that it has chosen.
+fn check_no_warning(node: &Node<'_>, pods: IpNet) -> Result<(), String> {
+    let mut host = node.host.clone();
+    host.own_ranges.push((pods, BRIDGE.to_owned()));
+    // An IPv6 host that sends to an address of its own gets an entry for it on the loopback link.
+    if pods.addr().is_ipv6() {
+        let is_noarp = node.sabotage != Some(Sabotage::IgnoreNoarp);
+        host.neighbors.push(Neighbor { ip: node.gateway.addr(), is_noarp });
+    }
+
+    let taken = Taken::of(&host);
+    taken.conflict(pods).map_or(Ok(()), |need| Err(format!("the cluster warns that {pods} overlaps {need}")))
 }
 
 /// Checks that the engine's table closes the paths between the host's links, and no others.

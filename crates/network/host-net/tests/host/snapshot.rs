@@ -3,6 +3,7 @@
 use coracle_host_net::lab::Namespace;
 use coracle_host_net::{BridgeSpec, HostNet as _, Kernel};
 use coracle_plan_host::address::{History, choose};
+use coracle_plan_host::ranges::Taken;
 use coracle_plan_host::{Family, Host, mtu};
 
 use crate::floating::sh;
@@ -48,6 +49,17 @@ fn has_the_rules_of_a_vpn_and_all_next_hops() {
     assert_eq!(targets.map(|target| chosen(&host, Family::Ip, target)), ["192.0.2.6", "192.0.2.5", "10.2.0.2"]);
     assert_eq!(host.routes.iter().filter(|route| route.gateway.is_some()).count(), 2);
     assert_eq!(mtu::plan(&host, &mtu::Request::default()).map(|mtu| mtu.pods), Some(1420));
+}
+
+#[test]
+fn an_entry_that_nobody_has_answered_is_no_neighbor() {
+    let taken = Taken::of(&snapshot(&[
+        "ip link set lo up; ip neighbor add fd00:1::1 dev lo lladdr 00:00:00:00:00:00 nud noarp",
+        "ip neighbor add fd00:2::1 dev eth0 lladdr 02:00:00:00:00:01 nud stale",
+    ]));
+    let conflict = |range: &str| taken.conflict(range.parse().expect("a range")).map(ToString::to_string);
+    assert_eq!(conflict("fd00:1::/48"), None);
+    assert_eq!(conflict("fd00:2::/48").as_deref(), Some("the host's neighbor fd00:2::1"));
 }
 
 #[test]

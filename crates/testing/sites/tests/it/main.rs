@@ -23,6 +23,7 @@ fn planted_bugs_are_found() {
         (Sabotage::ReadOwnLinks, "changes although the host does not"),
         (Sabotage::IgnoreNameServers, "no longer reaches"),
         (Sabotage::ForgetChoices, "has left"),
+        (Sabotage::IgnoreNoarp, "the cluster warns"),
     ] {
         let mut violations = (0..200).filter_map(|seed| judge(seed, Some(sabotage)).err());
         assert!(violations.any(|violation| violation.rule.contains(rule)), "{sabotage:?}");

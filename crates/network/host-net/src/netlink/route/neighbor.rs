@@ -18,6 +18,7 @@ pub(crate) struct Neighbor {
     pub mac: Option<Mac>,
     pub is_permanent: bool,
     pub is_reachable: bool,
+    pub is_noarp: bool,
 }
 
 impl Route {
@@ -94,5 +95,6 @@ fn decode(payload: &[u8]) -> Option<Neighbor> {
         mac: attrs.get_lladdr().ok().and_then(|mac| mac.try_into().ok()),
         is_permanent: header.ndm_state & NUD_PERMANENT != 0,
         is_reachable: header.ndm_state & NUD_REACHABLE != 0,
+        is_noarp: header.ndm_state & NUD_NOARP != 0,
     })
 }
