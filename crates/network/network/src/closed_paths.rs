@@ -3,6 +3,7 @@
 //! The links are recorded in the journal of sysctls, so the table comes back after a flush, and goes when the sysctls are
 //! restored. All engines of a host share it.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use coracle_host_net::{HostNet, Kernel};
@@ -15,6 +16,15 @@ use crate::{Error, forwarding};
 /// The name of the table, in each family.
 pub const TABLE: &str = "coracle-forwarding";
 
+/// The links that the host had when the engine turned forwarding on.
+#[derive(Debug, Default)]
+pub struct Status {
+    /// Those between which the table drops packets.
+    pub closed: BTreeSet<String>,
+    /// Those between which the host routes because another program has removed the table's rules.
+    pub exposed: BTreeSet<String>,
+}
+
 /// Call it before forwarding is turned on. It records the host's links if forwarding is off, and then acts as [`update`].
 #[coracle_tasks::boxed]
 pub async fn prepare(host: &Kernel, family: Family, state_dir: &Path, is_wanted: bool) -> Result<(), Error> {
@@ -25,13 +35,13 @@ pub async fn prepare(host: &Kernel, family: Family, state_dir: &Path, is_wanted:
         remove(host, family).await?;
         journal.set_closed_paths(key, present_paths(host, family).await?)?;
     }
-    apply(host, family, &journal, is_wanted).await
+    apply(host, family, &mut journal, is_wanted).await
 }
 
 /// Creates or repairs the table for the recorded links, if there are any. Deletes it unless it `is_wanted`.
 #[coracle_tasks::boxed]
 pub async fn update(host: &Kernel, family: Family, state_dir: &Path, is_wanted: bool) -> Result<(), Error> {
-    apply(host, family, &Journal::open_if_present(Some(state_dir)).await?, is_wanted).await
+    apply(host, family, &mut Journal::open_if_present(Some(state_dir)).await?, is_wanted).await
 }
 
 /// Returns whether another program has removed rules of the table.
@@ -42,18 +52,20 @@ pub async fn lacks_rules(host: &Kernel, family: Family, state_dir: &Path) -> Res
     }
 }
 
-/// Returns the links between which the table now drops packets, in either family.
-pub async fn links(host: &Kernel, state_dir: &Path) -> Result<Vec<String>, Error> {
+/// Returns the state of the recorded paths, in both families.
+pub async fn status(host: &Kernel, state_dir: &Path) -> Result<Status, Error> {
     let journal = Journal::peek(state_dir);
-    let mut links = Vec::new();
+    let mut status = Status::default();
     for family in [Family::Ip, Family::Ip6] {
-        if host.has_table(family, TABLE).await? {
-            links.extend(journal.closed_paths(forwarding::sysctl(family)).into_iter().flat_map(|paths| paths.to));
+        let key = forwarding::sysctl(family);
+        let Some(paths) = journal.closed_paths(key) else { continue };
+        if !host.lacks_rules(family, TABLE, &paths.table()).await? {
+            status.closed.extend(paths.to);
+        } else if !journal.is_no_drop(key) && host.sysctl(key).await?.as_deref() == Some("1") {
+            status.exposed.extend(paths.to);
         }
     }
-    links.sort();
-    links.dedup();
-    Ok(links)
+    Ok(status)
 }
 
 pub(crate) async fn remove(host: &dyn HostNet, family: Family) -> coracle_host_net::Result<()> {
@@ -63,7 +75,8 @@ pub(crate) async fn remove(host: &dyn HostNet, family: Family) -> coracle_host_n
     Ok(())
 }
 
-async fn apply(host: &Kernel, family: Family, journal: &Journal, is_wanted: bool) -> Result<(), Error> {
+async fn apply(host: &Kernel, family: Family, journal: &mut Journal, is_wanted: bool) -> Result<(), Error> {
+    journal.set_no_drop(forwarding::sysctl(family), !is_wanted)?;
     if !is_wanted {
         return Ok(remove(host, family).await?);
     }

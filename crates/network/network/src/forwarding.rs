@@ -4,8 +4,8 @@ use std::path::Path;
 
 use coracle_host_net::HostNet;
 use coracle_nft::Family;
-use coracle_plan_host::LinkKind;
 use coracle_plan_host::address::links_with_ipv6;
+use coracle_plan_host::{Link, LinkKind};
 
 use crate::Error;
 use crate::journal::Journal;
@@ -78,21 +78,57 @@ pub(crate) fn depends_on(key: &str) -> bool {
     [Family::Ip, Family::Ip6].map(sysctl).contains(&key) || key.ends_with("/accept_ra")
 }
 
+/// Returns the step in which a sysctl is restored. A family's switch overwrites the settings of all links, and turning on a
+/// link's IPv6 forwarding deletes the advertised default routes of the links whose `accept_ra` is not 2.
+pub(crate) fn restore_step(key: &str) -> u8 {
+    if [Family::Ip, Family::Ip6].map(sysctl).contains(&key) {
+        0
+    } else if key.ends_with("forwarding") {
+        1
+    } else {
+        2
+    }
+}
+
 /// Deals with the side effects of turning forwarding on. Source: the kernel's `ip-sysctl.rst`.
 async fn prepare(host: &dyn HostNet, family: Family, journal: &mut Journal) -> Result<(), Error> {
+    let links = host.snapshot().await?.links;
+    remember_forwarding_links(host, family, &links, journal).await?;
     if family == Family::Ip {
         // The kernel overwrites it whenever `ip_forward` changes.
         return journal.remember(host, "net/ipv4/conf/all/accept_redirects").await;
     }
     // A forwarding host ignores router advertisements, and loses its default route, unless `accept_ra` is 2.
     // `default` is for the links that appear later.
-    let links = host.snapshot().await?.links;
     for link in
         links.iter().filter(|link| link.kind != LinkKind::Loopback).map(|it| it.name.as_str()).chain(["default"])
     {
         let key = format!("net/ipv6/conf/{link}/accept_ra");
         if host.sysctl(&key).await?.as_deref() == Some("1") {
             journal.set(host, &key, "2").await?;
+        }
+    }
+    Ok(())
+}
+
+/// A link can forward although the host as a whole does not. Turning the family's switch off again ends that.
+async fn remember_forwarding_links(
+    host: &dyn HostNet,
+    family: Family,
+    links: &[Link],
+    journal: &mut Journal,
+) -> Result<(), Error> {
+    let (dir, settings) = if family == Family::Ip {
+        ("ipv4", &["forwarding"][..])
+    } else {
+        ("ipv6", &["forwarding", "force_forwarding"][..])
+    };
+    for link in links.iter().map(|link| link.name.as_str()).chain(["default"]) {
+        for setting in settings {
+            let key = format!("net/{dir}/conf/{link}/{setting}");
+            if host.sysctl(&key).await?.is_some_and(|value| value != "0") {
+                journal.remember(host, &key).await?;
+            }
         }
     }
     Ok(())

@@ -28,6 +28,9 @@ struct Links {
     from: Vec<String>,
     to: Vec<String>,
     bridges: Vec<String>,
+    /// Whether a setting has removed their table.
+    #[serde(default, rename = "noDrop")]
+    no_drop: bool,
 }
 
 /// The journal, locked: no other cluster changes or restores the host's sysctls meanwhile.
@@ -67,7 +70,7 @@ impl Journal {
 
     /// Returns the paths that were closed before the engine turned on this sysctl, if it has.
     pub(crate) fn closed_paths(&self, key: &str) -> Option<ClosedPaths> {
-        let Links { from, to, bridges } = self.record.closed_paths.get(key)?.clone();
+        let Links { from, to, bridges, .. } = self.record.closed_paths.get(key)?.clone();
         Some(ClosedPaths { from, to, bridges })
     }
 
@@ -76,8 +79,18 @@ impl Journal {
         key: &str,
         ClosedPaths { from, to, bridges }: ClosedPaths,
     ) -> Result<(), Error> {
-        self.record.closed_paths.insert(key.to_owned(), Links { from, to, bridges });
+        self.record.closed_paths.insert(key.to_owned(), Links { from, to, bridges, no_drop: false });
         self.save()
+    }
+
+    /// Returns whether a setting has opened the closed paths of this sysctl.
+    pub(crate) fn is_no_drop(&self, key: &str) -> bool {
+        self.record.closed_paths.get(key).is_some_and(|links| links.no_drop)
+    }
+
+    pub(crate) fn set_no_drop(&mut self, key: &str, no_drop: bool) -> Result<(), Error> {
+        let Some(links) = self.record.closed_paths.get_mut(key) else { return Ok(()) };
+        if std::mem::replace(&mut links.no_drop, no_drop) == no_drop { Ok(()) } else { self.save() }
     }
 
     /// Like [`Self::open`], but needs no right to write if nothing was recorded.

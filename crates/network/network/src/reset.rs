@@ -76,8 +76,9 @@ async fn restore_sysctls(config: &Config, host: &dyn HostNet, leftovers: &mut Ve
     let other_user = routes.iter().map(|route| &route.device).find(|device| bridges::is_of_other_program(device));
 
     let before = leftovers.len();
-    // In reverse order `ip_forward` precedes `conf/all/accept_redirects`, which it overwrites.
-    for (key, value) in journal.sysctls().iter().rev() {
+    let mut sysctls = Vec::from_iter(journal.sysctls().iter().rev());
+    sysctls.sort_by_key(|(key, _)| crate::forwarding::restore_step(key));
+    for (key, value) in sysctls {
         // A program that started after Coracle found forwarding on, and will not turn it on again.
         if let Some(bridge) = other_user
             && crate::forwarding::depends_on(key)

@@ -49,11 +49,23 @@ async fn check_forwarding() -> Option<Finding> {
         return None;
     }
 
-    let links = coracle_engine::Engine::closed_links().await.ok().filter(|links| !links.is_empty())?;
+    let links = coracle_engine::Engine::closed_links().await.ok()?;
+    if !links.exposed.is_empty() {
+        let text = format!(
+            "the engine has turned IP forwarding on, and another program has removed the rules of the table coracle-forwarding, \
+             so the host routes between {}: start any container on a bridge network, which restores them",
+            Vec::from_iter(links.exposed).join(", ")
+        );
+        return Some(Check::Firewall.finding(Severity::Warning, text));
+    }
+    if links.closed.is_empty() {
+        return None;
+    }
+
     let text = format!(
         "the engine has turned IP forwarding on, and the table coracle-forwarding keeps the host from routing between {}: \
          to allow that, pass --ip-forward-no-drop to `coracle system service`, or --docker-ip-forward-no-drop to `coracle up`",
-        links.join(", ")
+        Vec::from_iter(links.closed).join(", ")
     );
     Some(Check::Firewall.finding(Severity::Note, text))
 }

@@ -25,9 +25,17 @@ nft flush ruleset
 eventually coracle-forwarding nft list tables
 prints no reaches public 198.51.100.2
 
+# Without a container, nothing repairs the table.
+c rm -f idle > /dev/null
+nft flush ruleset
+eventually 'warning.*routes between eth0, private, public: start any container' c doctor
+c run --rm busybox true
+prints no reaches public 198.51.100.2
+
 configure --ip-forward-no-drop
 c run --rm busybox true
 eventually yes reaches public 198.51.100.2
+prints '' sed -n /coracle-forwarding/p <(c doctor || true)
 configure --ip-forward-no-drop=false
 prints no reaches public 198.51.100.2
 

@@ -31,9 +31,9 @@ impl Engine {
         })
     }
 
-    /// Returns the links between which the host now drops packets because an engine has turned forwarding on.
-    pub async fn closed_links() -> Result<Vec<String>> {
-        closed_paths::links(&Kernel::new()?, Path::new(STATE_DIR)).await.map_err(failed)
+    /// Returns the links between which the host must drop packets because an engine has turned forwarding on.
+    pub async fn closed_links() -> Result<closed_paths::Status> {
+        closed_paths::status(&Kernel::new()?, Path::new(STATE_DIR)).await.map_err(failed)
     }
 
     fn forwards_between_links(&self) -> bool {

@@ -437,11 +437,13 @@ fn a_bridge_without_marks_reaches_what_firewalld_opens(lab: &Lab) {
 
 #[test]
 fn reset_restores_the_side_effects_of_forwarding() {
-    const SYSCTLS: &str = "cd /proc/sys/net; grep . ipv4/ip_forward ipv4/conf/all/*_redirects ipv6/conf/*/accept_ra";
+    const SYSCTLS: &str = "cd /proc/sys/net; grep . ipv4/ip_forward ipv4/conf/all/*_redirects ipv6/conf/*/accept_ra \
+                           ipv?/conf/*/*forwarding";
     let mut lab = Lab::new();
     lab.sh("ip link add unplugged up type veth peer name socket");
     lab.sh("sysctl -w net.ipv4.ip_forward=0 net.ipv4.conf.all.accept_redirects=0 net.ipv6.conf.all.forwarding=0 \
             net.ipv6.conf.uplink.accept_ra=1");
+    lab.sh("cd /proc/sys/net; echo 1 | tee ipv4/conf/uplink/forwarding ipv6/conf/socket/f*rwarding");
     let before = lab.sh(SYSCTLS);
     lab.start();
     for link in ["uplink", "unplugged", "default"] {
