@@ -42,10 +42,8 @@ pub(super) fn prepare(
             runtime.share_mounts(Path::new(&each.mount.host_path))?;
         }
         if let Err(error) = prepare_sub_path(Path::new(&each.mount.host_path), &path, target) {
-            // The cause goes only to the log, because it reveals paths of the node.
             tracing::warn!(%error, pod, container, volume, "failed to prepare subPath");
-            let message = format!("failed to prepare subPath for volumeMount {volume:?} of container {container:?}");
-            return Err(Error::message(message));
+            return Err(sub_path_error(Path::new(&each.mount.host_path), volume, container));
         }
         each.mount.host_path = target.to_string_lossy().into_owned();
     }
@@ -66,6 +64,12 @@ pub(super) fn prepare(
         }
     }
     Ok(planned.into_iter().map(|each| each.mount).collect())
+}
+
+/// Names no cause but a missing volume, because the others reveal the node's files. Source: kubelet `makeMounts`.
+fn sub_path_error(dir: &Path, volume: &str, container: &str) -> Error {
+    let cause = if matches!(dir.try_exists(), Ok(false)) { ": the volume's directory does not exist" } else { "" };
+    Error::message(format!("failed to prepare subPath for volumeMount {volume:?} of container {container:?}{cause}"))
 }
 
 /// Returns the mounts whose mount point is in the mount `outer` itself, with their paths relative to it.
@@ -93,6 +97,15 @@ fn clean(path: &str) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_sub_path_names_only_a_missing_volume() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let message = |dir: &Path| sub_path_error(dir, "data", "app").to_string();
+        let plain = r#"failed to prepare subPath for volumeMount "data" of container "app""#;
+        assert_eq!(message(dir.path()), plain);
+        assert_eq!(message(&dir.path().join("gone")), format!("{plain}: the volume's directory does not exist"));
+    }
 
     #[test]
     fn finds_the_mounts_directly_below_another() {
