@@ -277,6 +277,11 @@ pub(crate) async fn follow_node(ctx: crate::context::Ctx) {
     }
 }
 
+/// Returns `pod` with the resources of `allocated`. It is copied only if they differ.
+pub(crate) fn with_allocation(pod: &Arc<Pod>, allocated: &Pod) -> Arc<Pod> {
+    if same_resources(pod, allocated) { pod.clone() } else { Arc::new(with_resources_of(pod, allocated)) }
+}
+
 /// Returns the termination reason of a preempted pod.
 fn preempted() -> Ended {
     Ended {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
 use coracle_plan_pods::admission::Rejection;
+use coracle_plan_pods::resize::with_reported_resources;
 use coracle_plan_pods::termination::{Step, Termination, deadline_cause};
 use coracle_plan_pods::{
     Backoff, Ended, Records, Resize, RuntimePod, View, due_probes, is_terminal, plan, pod_status, rejected_status,
@@ -19,6 +20,7 @@ use coracle_plan_pods::{
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use tokio::sync::oneshot;
 
+use crate::admission::with_allocation;
 use crate::clock::{instant_of, now, sleep_until};
 use crate::context::Ctx;
 use crate::execute::{Interrupted, PullFailures};
@@ -129,8 +131,8 @@ impl Worker {
             suspension: None,
             retry_at: None,
             pending_since,
-            desired_pod: pod.clone(),
-            pod,
+            pod: with_allocation(&pod, &with_reported_resources(&pod)),
+            desired_pod: pod,
         }
     }
 

@@ -97,26 +97,22 @@ fn resizable(pod: &Pod) -> impl Iterator<Item = &Container> {
     spec.into_iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()))
 }
 
-/// Returns whether two pods have the same resources, both for each container and at pod level.
+/// Returns whether two versions of a pod have the same resources, both for each container and at pod level.
 #[must_use]
 pub fn same_resources(a: &Pod, b: &Pod) -> bool {
     let level = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.resources.clone());
-    let of = |pod: &Pod, name: &str| {
-        resizable(pod).find(|container| container.name == name).and_then(|container| container.resources.clone())
-    };
-    level(a) == level(b) && resizable(a).all(|container| of(b, &container.name) == container.resources)
+    level(a) == level(b) && resizable(a).zip(resizable(b)).all(|(a, b)| a.resources == b.resources)
 }
 
-/// Returns `pod` with the resources of `allocated`.
+/// Returns `pod` with the resources of `allocated`, which is another version of it.
 #[must_use]
 pub fn with_resources_of(pod: &Pod, allocated: &Pod) -> Pod {
     let mut pod = pod.clone();
     let Some(spec) = &mut pod.spec else { return pod };
     spec.resources = allocated.spec.as_ref().and_then(|spec| spec.resources.clone());
-    for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
-        if let Some(source) = resizable(allocated).find(|source| source.name == container.name) {
-            container.resources.clone_from(&source.resources);
-        }
+    let containers = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());
+    for (container, source) in containers.zip(resizable(allocated)) {
+        container.resources.clone_from(&source.resources);
     }
     pod
 }

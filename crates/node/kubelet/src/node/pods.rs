@@ -9,6 +9,7 @@ use coracle_api_types::Object;
 use coracle_client::{Api, Change, Informer, ListParams};
 use coracle_cri::{ContainerState, RuntimeEvent};
 use coracle_plan_pods::admission::{is_static, matches_labels};
+use coracle_plan_pods::resize::same_resources;
 use coracle_plan_pods::termination::grace_of;
 use coracle_plan_pods::{MINIMUM_GRACE_SECONDS, is_terminal};
 use coracle_tasks::{Task, Watchdog, warn_limited};
@@ -207,7 +208,8 @@ impl PodManager {
     fn start_static_worker(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>) {
         let has_listed = self.ctx.workers.is_complete() && !self.ctx.config.is_standalone;
         let reporter = has_listed.then(|| Reporter::for_mirror(&self.ctx.client, &self.ctx.events, &pod));
-        self.start_worker(inbox, pod, reporter, None);
+        let worker = self.admit(inbox, pod, reporter, None);
+        self.spawn(worker);
     }
 
     /// Terminates the static pods whose manifest is gone. The pods of an API server stay, and with them all files, because
@@ -232,8 +234,6 @@ impl PodManager {
         // Admit running pods first, then the rest from oldest to newest.
         let runs = |pod: &Arc<Pod>| self.found.contains_key(pod.uid());
         all.sort_by_key(|pod| (!runs(pod), pod.metadata.creation_timestamp.as_ref().map(|time| time.0)));
-        // The first worker may ask for a resize, which must fit beside all pods that run.
-        all.iter().filter(|pod| runs(pod)).for_each(|pod| self.ctx.admission.adopt(pod));
 
         // Orphans come first, because a new pod must find them on its volumes.
         let is_listed = |uid: &str| all.iter().any(|pod| pod.uid() == uid);
@@ -248,9 +248,9 @@ impl PodManager {
 
         self.saved = results::load(&self.ctx, all.iter().map(|pod| pod.uid().to_owned()).collect()).await;
         let node = self.fetch_node_for(&all).await;
-        for pod in all {
-            self.open(pod, node.as_ref());
-        }
+        // No worker starts before all are admitted, because its resize must fit beside the other pods.
+        let workers = Vec::from_iter(all.into_iter().filter_map(|pod| self.new_worker(pod, node.as_ref())));
+        workers.into_iter().for_each(|worker| self.spawn(worker));
         self.post_mirrors(&pods.list());
         self.ctx.workers.set_complete();
     }
@@ -284,10 +284,11 @@ impl PodManager {
 
         inbox.post_removal(found.is_dropped);
         post_runtime_ids(&inbox, found);
-        self.spawn(uid, Worker::new(self.ctx.clone(), inbox, pod, None));
+        self.spawn(Worker::new(self.ctx.clone(), inbox, pod, None));
     }
 
-    fn spawn(&mut self, uid: String, worker: Worker) {
+    fn spawn(&mut self, worker: Worker) {
+        let uid = worker.pod.uid().to_owned();
         let stop = self.ctx.stop.clone();
         let pause = async move {
             let _ = stop.run_until_cancelled(tokio::time::sleep(REPLACE_WAIT)).await;
@@ -392,33 +393,42 @@ impl PodManager {
     }
 
     fn open(&mut self, pod: Arc<Pod>, node: Option<&Node>) {
-        let Some(inbox) = self.ctx.workers.open(pod.uid()) else { return };
-        let reporter = Reporter::start(&self.ctx.client, &self.ctx.events, &pod);
-        self.start_worker(&inbox, pod, Some(reporter), node);
+        if let Some(worker) = self.new_worker(pod, node) {
+            self.spawn(worker);
+        }
     }
 
-    /// Runs admission and starts a worker. A rejected pod also gets one, to report its status.
-    fn start_worker(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>, reporter: Option<Reporter>, node: Option<&Node>) {
+    /// Returns the worker for a pod of the API, unless it has one.
+    fn new_worker(&mut self, pod: Arc<Pod>, node: Option<&Node>) -> Option<Worker> {
+        let inbox = self.ctx.workers.open(pod.uid())?;
+        let reporter = Reporter::start(&self.ctx.client, &self.ctx.events, &pod);
+        Some(self.admit(&inbox, pod, Some(reporter), node))
+    }
+
+    /// Runs admission and returns the pod's worker. A rejected pod also gets one, to report its status.
+    fn admit(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>, reporter: Option<Reporter>, node: Option<&Node>) -> Worker {
         let ctx = self.ctx.clone();
         let found = self.found.remove(pod.uid());
         let saved = self.saved.remove(pod.uid());
         let is_terminal = pod.status.as_ref().is_some_and(is_terminal);
         let runs = found.is_some();
-        let uid = pod.uid().to_owned();
+        let mut worker = Worker::new(ctx.clone(), inbox.clone(), pod.clone(), reporter);
         let admission = match &found {
             Some(_) => {
                 ctx.admission.adopt(&pod);
                 Ok(())
             }
             None if is_terminal || saved.is_some() || pod.is_deleting() => Ok(()),
-            None => ctx.admission.admit(&pod, node),
+            // After a reboot, a pod needs room only for what it had. Source: kubelet `allocation.Manager.AddPod`.
+            None => ctx.admission.admit(&worker.pod, node),
         };
         if let Some(found) = found {
             post_runtime_ids(inbox, found);
-            // Its spec may have a resize that was never allocated.
+        }
+        if !same_resources(&pod, &worker.pod) {
+            // Its spec has a resize that was never allocated.
             inbox.post(|updates| updates.resources_freed = true);
         }
-        let mut worker = Worker::new(ctx, inbox.clone(), pod, reporter);
         if let Some(saved) = saved {
             worker.restore(saved);
         }
@@ -427,7 +437,7 @@ impl PodManager {
         } else if is_terminal && !runs {
             worker.stay_rejected();
         }
-        self.spawn(uid, worker);
+        worker
     }
 
     /// Tells every worker what the runtime has.

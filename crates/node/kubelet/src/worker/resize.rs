@@ -5,13 +5,14 @@ use coracle_plan_pods::Resize;
 use coracle_plan_pods::resize::{InProgress, Pending, is_in_progress, summary};
 
 use super::Worker;
-use crate::admission::Resized;
+use crate::admission::{Resized, with_allocation};
 
 impl Worker {
     /// Requests an allocation for the pod's desired resources, and updates the resize state.
     pub(super) fn allocate_resources(&mut self) {
-        if self.termination.has_ended() || self.desired_pod.is_deleting() {
-            self.pod = self.desired_pod.clone();
+        // A pod that ends keeps what it has.
+        if self.termination.has_ended() || self.desired_pod.is_deleting() || !self.ctx.admission.holds(self.pod.uid()) {
+            self.pod = with_allocation(&self.desired_pod, &self.pod);
             return;
         }
         let (allocated, resized) = self.ctx.admission.resize(&self.desired_pod);

@@ -38,8 +38,8 @@ async fn a_crash_loop_keeps_its_delay() {
     node.wait_for_event("Back-off restarting failed container app").await;
 }
 
-#[tokio::test]
-async fn a_resize_that_does_not_fit_stays_pending() {
+/// Returns a node with a stopped kubelet, and two pods of 100m. [`POD`] asks for all CPUs.
+async fn node_with_oversized_resize() -> TestNode {
     let mut node = TestNode::start().await;
     let cpus = |count: &str| json!({"name": "app", "image": "a", "resources": {"requests": {"cpu": count}}});
     node.create_pod(json!({"containers": [cpus("100m")]})).await;
@@ -52,9 +52,43 @@ async fn a_resize_that_does_not_fit_stays_pending() {
     node.stop_kubelet().await;
     let all = coracle_host::info::machine().cpus.to_string();
     node.patch(&format!("{POD}/resize"), &json!({"spec": {"containers": [cpus(&all)]}})).await;
-    node.start_kubelet().await;
-    node.wait_until(POD, "the condition", |pod| pod["status"].to_string().contains("PodResizePending")).await;
-    assert!(node.runtime.state().containers.values().all(|container| container.resources.cpu_shares == 102));
+    node
+}
+
+#[tokio::test]
+async fn a_resize_that_does_not_fit_stays_pending() {
+    for is_reboot in [false, true] {
+        let mut node = node_with_oversized_resize().await;
+        if is_reboot {
+            node.runtime.state().containers.clear();
+            node.runtime.state().sandboxes.clear();
+        }
+        node.start_kubelet().await;
+        node.wait_until(POD, "the condition", |pod| pod["status"].to_string().contains("PodResizePending")).await;
+        node.wait_running("app").await;
+        node.wait_running("other").await;
+        assert!(node.runtime.state().containers.values().all(|container| container.resources.cpu_shares == 102));
+    }
+}
+
+#[tokio::test]
+async fn a_deleted_pod_does_not_get_its_pending_resize() {
+    for is_kubelet_running in [false, true] {
+        let mut node = node_with_oversized_resize().await;
+        node.patch(POD, &json!({"metadata": {"finalizers": ["example.com/keep"]}})).await;
+        if is_kubelet_running {
+            node.start_kubelet().await;
+            node.wait_for_event("ResizeDeferred").await;
+        }
+        node.call(Method::DELETE, POD, &json!({})).await;
+        if !is_kubelet_running {
+            node.start_kubelet().await;
+        }
+
+        node.wait_for_status("/phase", json!("Succeeded")).await;
+        let pod = node.client.get_json(POD).await.expect("the pod");
+        assert_eq!(pod["status"]["allocatedResources"], json!({"cpu": "100m"}));
+    }
 }
 
 #[tokio::test]
