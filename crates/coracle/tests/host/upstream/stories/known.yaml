@@ -30,6 +30,18 @@
   difference: ControllerRevision exists
   upstream: 'true'
 
+- reason: The status of that StatefulSet then names the revision, which only upstream has created
+  example: statefulset-395105112
+  story: statefulset
+  steps: .*DELETE \S+/statefulsets/app \S+ "Foreground".*
+  difference: StatefulSet\.status\.updateRevision
+  ours: app-\*
+
+- reason: Upstream reports that it cancels the eviction of a pod that has been deleted meanwhile
+  example: job-395105114
+  steps: .*\nfail .*
+  difference: Event Pod Normal TaintManagerEviction Cancelling
+
 - reason: Upstream deletes no old revisions of a DaemonSet while it cannot create a pod
   example: daemonset-24
   story: daemonset

@@ -42,6 +42,8 @@ class View:
     def observe(self, kind: str, change: str, item: Object) -> None:
         if kind == "Event":
             event = f"{item['involvedObject'].get('kind')} {item.get('type')} {item.get('reason')}"
+            if item.get("message", "").startswith("Cancelling"):
+                event += " Cancelling"
             self.events.add(event)
             # A scheduler drops Events while the pending pods of many stories flood it.
             if item.get("reportingComponent") != "default-scheduler" and not RACE.search(item.get("message", "")):
