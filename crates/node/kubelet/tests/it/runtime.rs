@@ -134,7 +134,7 @@ impl FakeRuntime {
         let _ = self.events.send(RuntimeEvent::ContainerExited { container_id, sandbox_id, pod_uid });
     }
 
-    /// Ends a sandbox and its containers.
+    /// Ends a sandbox and its containers. As in real runtimes, one that has never started stays `Created`.
     pub fn kill_sandbox(&self, id: &str) {
         let Some(pod_uid) = self.state().sandboxes.get_mut(id).map(|sandbox| {
             sandbox.state = SandboxState::NotReady;
@@ -143,7 +143,7 @@ impl FakeRuntime {
             return;
         };
         let containers: Vec<_> = self.state().containers.values().filter(|it| it.sandbox_id == id).cloned().collect();
-        for container in containers {
+        for container in containers.iter().filter(|it| it.state != ContainerState::Created) {
             self.exit(&container.id, KILLED);
         }
         let _ = self.events.send(RuntimeEvent::SandboxStopped { sandbox_id: id.to_owned(), pod_uid });
