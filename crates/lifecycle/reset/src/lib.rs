@@ -60,7 +60,7 @@ pub async fn reset(data_dir: &DataDir, keep: Keep) -> Result<Vec<String>> {
     let cluster = HostCluster { instance, data_dir: Some(data_dir.root().to_owned()) };
     let mut leftovers = match &settings {
         Some(settings) => reset_host(data_dir, settings).await?,
-        None if is_root() => remove_host_resources(&cluster).await?,
+        None if may_change_host() => remove_host_resources(&cluster).await?,
         None => Vec::new(),
     };
     if !leftovers.is_empty() {
@@ -157,6 +157,14 @@ fn remove_contexts(data_dir: &DataDir) -> Vec<String> {
         Some(format!("the context in {}: {error:#}", record.path.display()))
     });
     failures.collect()
+}
+
+/// Returns whether this process can read and change the host's network. Root in a container without privileges cannot, so
+/// it has left nothing there either.
+#[must_use]
+pub fn may_change_host() -> bool {
+    let needed = coracle_host::caps::Caps::from_name("NET_ADMIN").unwrap_or_default();
+    is_root() && coracle_host::caps::effective().is_ok_and(|caps| caps.contains(needed))
 }
 
 async fn reset_host(data_dir: &DataDir, settings: &ClusterSettings) -> Result<Vec<String>> {

@@ -220,7 +220,9 @@ mod tests {
     #[test]
     fn trial_mount_leaves_nothing_behind() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let refusal = (!rustix::process::geteuid().is_root()).then_some("operation not permitted");
+        let needed = coracle_host::caps::Caps::from_name("SYS_ADMIN").expect("a capability");
+        let may_mount = coracle_host::caps::effective().expect("capabilities").contains(needed);
+        let refusal = (!may_mount).then_some("operation not permitted");
         assert_eq!(try_overlay(dir.path()).as_deref(), refusal);
         assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 0);
     }

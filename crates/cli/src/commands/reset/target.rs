@@ -35,7 +35,7 @@ impl Target {
             return Err(error).with_context(|| format!("read {}", root.display()));
         }
         let instance = coracle_instance::instance_name(root);
-        let traces = if is_root() { find_on_host().await? } else { Vec::new() };
+        let traces = if coracle_reset::may_change_host() { find_on_host().await? } else { Vec::new() };
         let trace = traces.into_iter().find(|trace| trace.instance == instance);
         if trace.is_none() && !data_dir.is_recognized() {
             bail!("there is no cluster in {}: pass its data directory with --data-dir", root.display());
@@ -136,7 +136,8 @@ pub(super) async fn find_on_host() -> Result<Vec<HostCluster>> {
 
 /// Kills the containers of `coracle run`, whose files go with the data directory.
 async fn stop_containers(root: &Path) -> Result<()> {
-    let leftovers = if is_root() { coracle_engine::reset(root).await } else { Vec::new() };
+    let may_have_containers = coracle_reset::may_change_host() || (is_root() && root.join("engine").exists());
+    let leftovers = if may_have_containers { coracle_engine::reset(root).await } else { Vec::new() };
     ensure!(leftovers.is_empty(), "failed to remove the containers: {}", leftovers.join("; "));
     if let Err(error) = crate::commands::service::remove_restarts_of(root) {
         complain!("coracle: {error:#}: run `coracle service uninstall-restarts`");
