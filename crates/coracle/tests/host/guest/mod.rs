@@ -263,7 +263,7 @@ fn oom_scores_and_cpu_weights_follow_qos(cluster: &GuestCluster) {
     assert_eq!(cluster.ok(own), "-999\n-998");
     let burstable: i32 = cluster.in_container("burstable", score).parse().expect("a number");
     assert!((2..1000).contains(&burstable), "{burstable}");
-    assert_eq!(cluster.cgroup_file("burstable", "cpu.weight"), "59");
+    assert_eq!(cluster.cgroup_file("burstable", "cpu.weight"), "20");
     assert_eq!(cluster.cgroup_file("besteffort", "cpu.weight"), "1");
     // QoS cgroups are weighted by the requests of their pods.
     wait_for("the weights of the QoS cgroups", TIMEOUT, || {
