@@ -1,5 +1,7 @@
 //! `coracle restore`, and the restore of `up --from`.
 
+mod namespace;
+
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -29,8 +31,9 @@ pub struct Options {
     /// automatic backups, of which the newest is taken. It is not changed.
     #[arg(value_name = "BACKUP")]
     backup: PathBuf,
-    /// Restores only this namespace, into the running cluster. Objects and PVCs that exist stay as they are.
-    #[arg(long, short, value_name = "NAME", conflicts_with_all = ["replace", "etcd_servers"])]
+    /// Restores only this namespace, into the running cluster. Objects and PVCs that exist stay as they are. With
+    /// --replace, its pods stop, and its objects and volumes go back to the backup.
+    #[arg(long, short, value_name = "NAME", conflicts_with = "etcd_servers")]
     namespace: Option<String>,
     /// With --namespace or --volumes, gives a PVC without data the backup's, even if its volume was retained or its
     /// application has newer data. With =NAMESPACE/NAME,..., only these PVCs. A retained volume stays.
@@ -41,7 +44,7 @@ pub struct Options {
     #[arg(long, conflicts_with_all = ["namespace", "replace", "etcd_servers"])]
     volumes: bool,
     /// Loads the backup's images on this machine. A name that exists keeps its image.
-    #[arg(long, conflicts_with_all = ["replace", "etcd_servers"])]
+    #[arg(long, conflicts_with = "etcd_servers")]
     images: bool,
     /// Prints the plan, and changes nothing. The exit code is the one that the plan predicts.
     #[arg(long)]
@@ -58,7 +61,12 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     let stored = EtcdLocation::load(&data_dir)?;
     let uses_etcd = stored.is_some() || !storage.servers.is_empty();
     let encryption = encryption.or(stored.and_then(|location| location.encryption_provider_config));
-    if options.namespace.is_some() || options.volumes || options.images {
+    let is_whole = options.namespace.is_none();
+    ensure!(
+        !(replace && is_whole && options.images),
+        "--replace leaves images alone: pass --images in another command"
+    );
+    if !is_whole || options.volumes || options.images {
         return blocking(|| restore_parts(&options, &data_dir, encryption.as_deref()));
     }
 
@@ -128,6 +136,11 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
 
     let mut report = Report::default();
     let mut restore = || {
+        if let Some(name) = options.namespace.as_deref()
+            && options.import.replace
+        {
+            return namespace::replace(&mut backup, name, options, data_dir, encryption_config, &mut report);
+        }
         if options.dry_run {
             let mut lines = if options.images { backup.describe_images() } else { Vec::new() };
             if let Some(part) = part {
@@ -144,6 +157,7 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
         }
         let Some(part) = part else { return Ok(()) };
         let (client, plan) = plan(&mut backup, part)?;
+        let is_idle = plan.steps.is_empty() && plan.report.failures.is_empty();
         backup.execute(&client, plan, &mut report)?;
 
         let created = counted(report.created, "object");
@@ -154,6 +168,9 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
             Part::Namespace(name) => {
                 say!("Namespace {name}: created {created} and restored {volumes}; {existing} existed.")
             }
+        }
+        if is_idle && !options.images {
+            namespace::advise(options);
         }
         anyhow::Ok(())
     };

@@ -1,6 +1,6 @@
 //! `coracle upgrade`: its flags and its output.
 
-mod backup;
+pub(super) mod backup;
 mod health;
 mod raise;
 mod restart;

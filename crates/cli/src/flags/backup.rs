@@ -42,6 +42,10 @@ impl AccessFlags {
         self.backup_key_file.as_deref().map(Key::read).transpose()
     }
 
+    pub fn key_file(&self) -> Option<&Path> {
+        self.backup_key_file.as_deref()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.backup_key_file.is_none() && self.s3().is_ok_and(|options| options == S3Options::default())
     }

@@ -14,6 +14,7 @@ mod metrics;
 mod no_node;
 mod protections;
 mod recreate;
+mod restore_namespace;
 mod signals;
 mod simulated;
 mod startup_errors;

@@ -42,7 +42,7 @@ pub use freeze::{Container, ListContainers, THAW_COMMAND, thaw_main};
 pub use location::{Location, S3Options};
 pub use node::{NodeData, remote};
 pub use report::{LastBackup, Status};
-pub use restore::{Part, PlanOptions, Target};
+pub use restore::{NamespaceTarget, Part, PlanOptions, Target};
 pub use schedule::{Destination, Schedule};
 pub use start::SavedStart;
 pub use volumes::{LocalVolume, claim_dirs, claims_of, group, move_to};

@@ -1,12 +1,13 @@
 //! Restores a [`Backup`]: as a new cluster, in place of a cluster's objects, as one namespace, or as lost volumes.
 //!
-//! `coracle-plan-restore` decides. For a running cluster, `observe` reads its input and `execute` runs its steps. `replace`
-//! writes a new store. `cluster` makes a new data directory, as `succession` and `relocate` decide.
+//! `coracle-plan-restore` decides. For a running cluster, `observe` reads its input and `execute` runs its steps. `namespace`
+//! does that once for each stage of a namespace's replacement. `replace` writes a new store. `cluster` makes a new data directory, as `succession` and `relocate` decide.
 
 mod cluster;
 mod execute;
 mod images;
 mod journal;
+mod namespace;
 mod observe;
 mod relocate;
 mod replace;
@@ -24,6 +25,7 @@ use coracle_plan_restore::Item;
 use coracle_storage::objects::{Keys, Object};
 
 pub use self::cluster::Target;
+pub use self::namespace::NamespaceTarget;
 pub use self::observe::{Part, PlanOptions};
 use crate::Backup;
 

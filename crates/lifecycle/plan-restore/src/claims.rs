@@ -30,6 +30,19 @@ impl Saved {
     pub fn copy_prefix(&self) -> String {
         format!("pvc-{:08x}-", fnv::hash32(&[&self.taken.as_nanosecond().to_le_bytes(), self.claim.uid().as_bytes()]))
     }
+
+    /// Returns the name of such a PV. Nodes recognize a volume's directory by the form `pvc-UUID`.
+    pub fn copy_name(&self, seed: u64) -> String {
+        let seed = seed.to_le_bytes();
+        let parts = [&seed, self.claim.uid().as_bytes()];
+        let digits = format!("{:016x}{:08x}", fnv::hash64(&parts), fnv::hash32(&parts));
+        format!("{}{}-{}-{}-{}", self.copy_prefix(), &digits[..4], &digits[4..8], &digits[8..12], &digits[12..])
+    }
+
+    /// Returns the name of the PV that the PVC gets when its namespace is replaced.
+    pub fn replacement_name(&self, seed: u64) -> String {
+        if self.has_data { self.copy_name(seed) } else { self.volume.name().to_owned() }
+    }
 }
 
 /// The volumes that a node has.
@@ -191,6 +204,24 @@ impl<'s> Indexed<'s> {
             }
             None => self.decide_missing(saved),
         }
+    }
+
+    /// Like [`Self::decide`], for a PVC that must not get the data that it had until its namespace was replaced.
+    pub(crate) fn decide_replaced(&self, saved: &Saved, seed: u64) -> Origin<'_> {
+        match self.replacement(saved, seed) {
+            _ if self.claims.contains_key(&saved.key()) => self.decide(saved, false),
+            Some(volume) => Origin::Rebind(volume),
+            None if saved.has_data => Origin::Unpack,
+            None => self.decide_missing(saved),
+        }
+    }
+
+    /// Returns the PV of [`Saved::replacement_name`], if it waits for its PVC.
+    pub(crate) fn replacement(&self, saved: &Saved, seed: u64) -> Option<&Value> {
+        let volume = self.volume(&saved.replacement_name(seed))?;
+        let is_waiting = is_retained(volume) || volume["spec"]["claimRef"]["uid"].is_null();
+        let has_data = saved.has_data || !(self.has_lost_directory(volume) || self.has_lost_node(volume));
+        (is_waiting && has_data && is_reserved_for(volume, &saved.claim) && !volume.is_deleting()).then_some(volume)
     }
 
     pub(crate) fn disk(&self, node: &str) -> Result<&Disk, &str> {

@@ -90,7 +90,9 @@ impl Item {
         crate::Applications::RESOURCES.contains(&resource) || self.collection == VOLUMES || self.is_custom()
     }
 
-    pub(crate) fn is_custom(&self) -> bool {
+    /// Returns whether a CRD defines its kind.
+    #[must_use]
+    pub fn is_custom(&self) -> bool {
         coracle_plan_recreate::is_custom(&self.collection)
     }
 }
@@ -125,6 +127,21 @@ pub fn is_managed(pod: &Value) -> bool {
 #[must_use]
 pub fn has_finished(pod: &Value) -> bool {
     matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
+}
+
+/// Returns the finalizers of Kubernetes and Coracle that an object has, if it has others too.
+#[must_use]
+pub fn without_operators_finalizers(object: &Value) -> Option<Vec<Value>> {
+    let is_built_in = |finalizer: &&Value| {
+        let name = finalizer.as_str().unwrap_or_default();
+        let domain = name.split_once('/').map_or(name, |(domain, _)| domain);
+        let is_known = ["orphan", "foregroundDeletion", "kubernetes.io", "coracle.local"].contains(&domain);
+        is_known || domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io")
+    };
+
+    let all = object["metadata"]["finalizers"].items();
+    let kept = Vec::from_iter(all.iter().filter(is_built_in).cloned());
+    (kept.len() < all.len()).then_some(kept)
 }
 
 pub(crate) fn of_collection<'a>(items: &'a [Item], collection: &'a str) -> impl Iterator<Item = &'a Item> {

@@ -3,6 +3,7 @@
 //! | Command | Planner | Result |
 //! | --- | --- | --- |
 //! | `restore --namespace` | [`namespace::plan`] | A [`Plan`] of requests to the running cluster |
+//! | `restore --namespace --replace` | [`namespace::replace`], and then [`namespace::plan`] | The same |
 //! | `restore --volumes` | [`volumes::plan`] | The same |
 //! | `restore --replace`, `--from` | [`replace::plan`], [`replace::plan_without_present`] | A [`replace::Replacement`], which changes the objects before a server sees them |
 //!
@@ -33,5 +34,6 @@ pub mod volumes;
 pub use self::application::{Application, Applications, ordinals};
 pub use self::claims::{Disk, Leftover, Storage};
 pub use self::item::Item;
-pub use self::plan::{Action, Gate, Plan, Report, Step, Transfer};
-pub use self::selection::Selection;
+pub use self::needs::{CRDS, is_derived};
+pub use self::plan::{Action, Dependent, Gate, Plan, Report, Step, Transfer};
+pub use self::selection::{Scope, Selection};

@@ -2,9 +2,12 @@
 //! user has made. A plan that is made after an attempt has failed finishes that attempt's work.
 
 mod check;
+mod outside;
+pub mod replace;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::object::ObjectExt as _;
@@ -12,15 +15,16 @@ use coracle_json::{Value, json};
 use coracle_plan_recreate::service::AddressesInUse;
 use coracle_plan_recreate::{content, owners, prepare, remove};
 
+pub use self::outside::awaits_objects;
 use crate::claims::Indexed;
 use crate::item::{CLAIMS, Key, LEASES, PODS, SERVICES, full_name, owner_uids};
 use crate::local_volume::claims_of;
-use crate::needs::{self, BINDINGS, CRDS};
+use crate::needs::{self, CRDS};
 use crate::products::{self, Roles};
 use crate::selection::{self, QUOTAS};
 use crate::snapshots::{self, CONTENTS, ContentIndex, Import, SNAPSHOTS};
 use crate::volumes::{self, Bindings, Options};
-use crate::{Action, Gate, Item, Plan, Selection, Step, Storage, locks};
+use crate::{Action, Dependent, Gate, Item, Plan, Selection, Step, Storage, locks};
 
 const SOURCE_FIELDS: [&str; 2] = ["dataSource", "dataSourceRef"];
 
@@ -33,6 +37,8 @@ pub struct Present {
     pub lists: BTreeMap<String, Vec<Value>>,
     /// The last versions of those of [`Selection::state`] that were deleted since the backup, if the history has them.
     pub deleted: BTreeMap<Key, Value>,
+    /// Whether a replacement of the namespace keeps its pods from starting.
+    pub is_fenced: bool,
     /// It is needed only if [`Selection::needs_storage`].
     pub storage: Storage,
 }
@@ -56,6 +62,12 @@ struct Planner<'a> {
     expected: BTreeSet<String>,
     /// The objects that get their owners later, by the UID of an owner that is still to be created.
     awaiting: BTreeMap<String, Vec<Item>>,
+    /// The UIDs of the dependents that a restore has created, or has taken from their owner.
+    removable: BTreeSet<String>,
+    /// The UIDs of all objects of the namespace that own others.
+    owners: BTreeSet<&'a str>,
+    /// The CRDs that are marked until their objects are back.
+    marked_crds: Vec<Item>,
     /// The names of the CRDs that this restore creates, and whose resources may not be served yet.
     new_crds: BTreeSet<String>,
     /// For each missing VolumeSnapshot, by its UID in the backup.
@@ -69,7 +81,7 @@ struct Planner<'a> {
     bindings: Bindings,
 }
 
-/// Plans to create the objects of a namespace that the cluster lacks, with the cluster-wide objects and the volumes that
+/// Plans to create the objects of a namespace that the cluster lacks, with the objects outside of it and the volumes that
 /// they need.
 #[must_use]
 pub fn plan(selection: &Selection<'_>, present: &Present, options: Options<'_>) -> Plan {
@@ -84,6 +96,9 @@ pub fn plan(selection: &Selection<'_>, present: &Present, options: Options<'_>) 
         missing: BTreeSet::new(),
         expected: BTreeSet::new(),
         awaiting: BTreeMap::new(),
+        removable: BTreeSet::new(),
+        owners: selection.items.iter().flat_map(|item| owner_uids(&item.value)).collect(),
+        marked_crds: Vec::new(),
         new_crds: BTreeSet::new(),
         imports: BTreeMap::new(),
         without_source: BTreeSet::new(),
@@ -96,15 +111,19 @@ pub fn plan(selection: &Selection<'_>, present: &Present, options: Options<'_>) 
     if planner.is_missing(selection.namespace) {
         planner.create(selection.namespace.clone(), |step| step.closes.push(Gate::All));
     }
-    selection.needed.iter().for_each(|item| planner.add_global(item, None));
+    selection.needs.before.iter().for_each(|item| planner.add_outside(item));
     planner.add_volumes();
     planner.protect_newer_volumes();
 
     selection.restored().for_each(|item| planner.resume(item));
-    selection.items.iter().for_each(|item| planner.add(item));
-    // Without their pods, these would make the API server reject requests.
-    selection.served.iter().for_each(|item| planner.add_global(item, Some(Gate::Webhooks)));
+    let (passive, active) = selection.items.split_at(selection.items.partition_point(|it| !may_start_pods(it)));
+    passive.iter().for_each(|item| planner.add(item));
+    planner.lift_fence();
+    active.iter().for_each(|item| planner.add(item));
+    selection.needs.after.iter().for_each(|item| planner.add_outside(item));
+    planner.unmark_crds();
 
+    planner.name_outside();
     planner.retain_volumes();
     planner.name_skipped();
     planner.plan
@@ -140,6 +159,7 @@ impl<'a> Planner<'a> {
 
         for item in self.selection.restored() {
             match self.present.objects.get(&item.key()) {
+                None if !self.has_namespace_of(item) => self.skip_outside(item),
                 None => _ = self.missing.insert(item.value.uid()),
                 Some(Ok(current)) if current.is_deleting() => {
                     self.postpone(item, " is being deleted: wait until it is gone")
@@ -169,20 +189,16 @@ impl<'a> Planner<'a> {
             return;
         }
 
-        if collection == BINDINGS {
-            let is_bound = |subject: &Value| current["subjects"].items().iter().any(|bound| bound == subject);
-            if current["roleRef"] != value["roleRef"] || !value["subjects"].items().iter().all(is_bound) {
-                let role = value.str_at(&["roleRef", "name"]);
-                self.plan.report.fail(format!("{label} exists, but does not give {role} to {}", value["subjects"]));
-            }
-        } else if differs {
+        if needs::is_binding(item) && value.namespace() != self.selection.name() {
+            self.compare_binding(item, current);
+        } else if differs && !outside::awaits_objects(current) {
             self.plan.report.note(format!("{label} differs from the backup, and stays as it is"));
         }
         self.plan.report.existing += 1;
     }
 
     fn decide_imports(&mut self) {
-        let contents = ContentIndex::new(&self.selection.global, self.present.list(CONTENTS));
+        let contents = ContentIndex::new(&self.selection.contents.items, self.present.list(CONTENTS));
         for &item in self.selection.items.iter().filter(|item| item.collection == SNAPSHOTS) {
             if !self.is_missing(item) {
                 continue;
@@ -195,30 +211,6 @@ impl<'a> Planner<'a> {
             }
             self.imports.insert(item.value.uid(), import);
         }
-    }
-
-    fn add_global(&mut self, saved: &Item, gate: Option<Gate>) {
-        if !self.is_missing(saved) {
-            return;
-        }
-        let mut item = saved.clone();
-        let label = item.label();
-
-        // Each driver has a default VolumeSnapshotClass of its own.
-        let is_rival = |other: &Value| needs::is_default(other) && other["driver"] == saved.value["driver"];
-        if needs::is_default(&item.value) && self.present.list(&item.collection).iter().any(is_rival) {
-            needs::clear_default(&mut item.value);
-            self.plan.report.note(format!("{label} is no longer the default, because the cluster has another"));
-        }
-        if item.collection == CRDS {
-            self.new_crds.insert(item.value.name().to_owned());
-        }
-
-        let scope = if item.collection == BINDINGS { ", for this namespace's accounts" } else { "" };
-        self.create(item, |step| {
-            step.note = Some(format!("Created {label}{scope}"));
-            step.waits_for.extend(gate);
-        });
     }
 
     fn add_volumes(&mut self) {
@@ -288,7 +280,15 @@ impl<'a> Planner<'a> {
             && owner_uids(current).next().is_none()
             && owner_uids(&saved.value).any(|uid| self.missing.contains(uid));
 
-        if is_orphan || owners::is_awaiting(current) {
+        let is_present = |uid: &str| owner_uids(current).any(|it| self.plan.uids.get(uid).is_some_and(|now| now == it));
+        let is_expected = |uid: &str| self.missing.contains(uid) || self.plan.uids.contains_key(uid);
+        let lacks_owner =
+            self.options.is_replacing() && owner_uids(&saved.value).any(|it| is_expected(it) && !is_present(it));
+
+        if lacks_owner || owners::is_awaiting(current) {
+            self.removable.insert(saved.value.uid().to_owned());
+        }
+        if is_orphan || lacks_owner || owners::is_awaiting(current) {
             self.set_owners(saved.clone());
         }
     }
@@ -302,8 +302,7 @@ impl<'a> Planner<'a> {
                 SERVICES => self.with_address(saved),
                 _ => self.with_latest_state(saved),
             };
-            let may_start_pods = selection::rank(&saved.collection) >= selection::rank(PODS);
-            self.create(item, |step| step.waits_for.extend(may_start_pods.then_some(Gate::Workloads)));
+            self.create(item, |step| step.waits_for.extend(may_start_pods(saved).then_some(Gate::Workloads)));
         }
 
         let is_counted = |quota: &Value| !quota["status"]["hard"].is_null();
@@ -401,7 +400,7 @@ impl<'a> Planner<'a> {
     fn await_resource(&mut self, uid: &str, item: &Item) {
         let name = needs::crd_name(&item.collection);
         if self.new_crds.remove(&name) {
-            let crd = self.selection.needed.iter().find(|it| it.collection == CRDS && it.value.name() == name);
+            let crd = self.selection.needs.before.iter().find(|it| it.collection == CRDS && it.value.name() == name);
             let step = self.plan.push(uid, Action::AwaitResource(item.clone()));
             step.waits_for.extend(crd.map(|crd| Gate::Object(crd.value.uid().to_owned())));
         }
@@ -420,11 +419,8 @@ impl<'a> Planner<'a> {
             self.plan.report.lose(format!("{} has lost its owner, {owner}", saved.label()));
         }
 
-        let mut overwrite = content(&saved.collection, &saved.value);
-        if let Some(name) = saved.value["spec"].get("volumeName") {
-            // This is rejected if the PVC was bound to an empty volume meanwhile.
-            overwrite["spec"]["volumeName"] = name.clone();
-        }
+        let overwrite = overwrite_of(&saved);
+        let is_custom = saved.is_custom();
         let item = Item::new(&saved.collection, prepare(&saved.collection, &saved.value));
         let copy = self.bindings.copies.get(&saved.key().name).filter(|_| saved.collection == CLAIMS).cloned();
         let step = self.plan.push(&uid, Action::Create { item, uid: uid.clone(), overwrite: Some(overwrite), copy });
@@ -432,15 +428,38 @@ impl<'a> Planner<'a> {
         adjust(step);
 
         if owner_uids(&saved.value).any(|owner| self.missing.contains(owner)) {
+            self.removable.insert(uid.clone());
             self.set_owners(saved);
         }
         self.missing.remove(uid.as_str());
         let mut dependents = self.awaiting.remove(&uid).unwrap_or_default();
+        if is_custom {
+            self.offer_to_remove(&uid, &dependents);
+        }
         self.expected.insert(uid);
 
         // An operator that sees none of its PVCs takes its data for lost, and one that sees only a replica promotes it.
         dependents.sort_by_key(|item| (item.collection != CLAIMS, !products::ALL.iter().any(|it| it.is_primary(item))));
         dependents.into_iter().for_each(|item| self.set_owners(item));
+    }
+
+    /// An operator's webhook may refuse a custom resource while objects that it would create exist without an owner.
+    fn offer_to_remove(&mut self, owner: &str, dependents: &[Item]) {
+        let can_return = |item: &&Item| {
+            // Built-in controllers adopt their orphans again.
+            let has_orphans = item.is_custom() && self.owners.contains(item.value.uid());
+            let has_data = [CLAIMS, SNAPSHOTS].contains(&item.collection.as_str());
+            self.removable.contains(item.value.uid()) && !has_orphans && !has_data
+        };
+        let mut removable = Vec::from_iter(dependents.iter().filter(can_return));
+        removable.sort_by_key(|item| (Reverse(selection::rank(&item.collection)), &item.collection));
+
+        let dependent = |saved: &Item| Dependent {
+            item: Item::new(&saved.collection, prepare(&saved.collection, &saved.value)),
+            uid: saved.value.uid().to_owned(),
+            overwrite: overwrite_of(saved),
+        };
+        self.plan.dependents.insert(owner.to_owned(), removable.into_iter().map(dependent).collect());
     }
 
     /// Adds the step that sets the owners of an object, as soon as they all have theirs.
@@ -454,6 +473,20 @@ impl<'a> Planner<'a> {
         let uid = item.value.uid().to_owned();
         self.plan.push(&uid, Action::SetOwners(item)).waits_for.extend(owners.into_iter().map(Gate::Object));
     }
+}
+
+fn may_start_pods(item: &Item) -> bool {
+    selection::rank(&item.collection) >= selection::rank(PODS)
+}
+
+/// Returns the merge patch for an object that a controller has created first.
+fn overwrite_of(saved: &Item) -> Value {
+    let mut overwrite = content(&saved.collection, &saved.value);
+    if let Some(name) = saved.value["spec"].get("volumeName") {
+        // This is rejected if the PVC was bound to an empty volume meanwhile.
+        overwrite["spec"]["volumeName"] = name.clone();
+    }
+    overwrite
 }
 
 /// Returns the gates that are closed if an object cannot be created.

@@ -13,7 +13,7 @@ use crate::local_volume::claims_of;
 use crate::{Item, products};
 
 /// Owner references can form a cycle.
-const OWNER_DEPTH_MAX: usize = 16;
+pub(crate) const OWNER_DEPTH_MAX: usize = 16;
 
 /// Pods with PVCs, and the objects that hold their operator's state.
 pub(crate) struct Workload<'a> {

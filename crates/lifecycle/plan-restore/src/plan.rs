@@ -8,6 +8,7 @@ use coracle_plan_recreate::owners::Uids;
 
 use crate::Item;
 use crate::local_volume::LocalVolume;
+use crate::needs::RBAC;
 
 /// The requests that restore a namespace or lost volumes, in their order.
 #[derive(Debug, Default)]
@@ -18,8 +19,21 @@ pub struct Plan {
     pub closed: BTreeMap<Gate, String>,
     /// For the objects that exist. Each [`Action::Create`] adds one.
     pub uids: Uids,
+    /// By the UID in the backup of a custom resource: the dependents that make way if admission refuses it, in that order.
+    pub dependents: BTreeMap<String, Vec<Dependent>>,
     /// What is known before the first step.
     pub report: Report,
+}
+
+/// An object that was restored before its owner, and can be deleted and created again after that owner.
+#[derive(Debug)]
+pub struct Dependent {
+    /// In the form in which it is sent.
+    pub item: Item,
+    /// Its UID in the backup.
+    pub uid: String,
+    /// The merge patch for an object that the owner's controller has created first.
+    pub overwrite: Value,
 }
 
 /// An action, and how it depends on the others.
@@ -82,6 +96,24 @@ pub enum Action {
     },
     /// Deletes a pod, and waits until it has stopped.
     Stop(Item),
+    /// Deletes the pods of a namespace together, and waits until all have stopped.
+    StopAll(Vec<Item>),
+    /// Deletes an object, and waits until it is gone. Only the finalizers of Kubernetes run, so no operator deletes anything.
+    Remove {
+        /// The present object.
+        item: Item,
+        /// Whether its dependents stay.
+        orphans: bool,
+    },
+    /// Gives an existing object the content that it has in the backup.
+    Revert {
+        /// That content, in the form in which it would be created.
+        item: Item,
+        /// The merge patch.
+        patch: Value,
+        /// The [`Self::Remove`] that runs if the update is refused, and a new object would be accepted.
+        otherwise: Option<Box<Self>>,
+    },
     /// Deletes an object of a node that is gone, without its grace period and finalizers.
     Purge(Item),
     /// Waits until the new CRD of this object is served.
@@ -176,14 +208,23 @@ impl Action {
     #[must_use]
     pub fn subject(&self) -> String {
         match self {
+            // These may be in another namespace.
+            Self::Create { item, .. } | Self::Remove { item, .. } | Self::Revert { item, .. }
+                if item.collection.starts_with(RBAC) =>
+            {
+                item.full_label()
+            }
             Self::Create { item, .. }
             | Self::SetOwners(item)
             | Self::Patch { item, .. }
             | Self::SetPrimary { item, .. }
             | Self::Stop(item)
+            | Self::Remove { item, .. }
+            | Self::Revert { item, .. }
             | Self::Purge(item)
             | Self::AwaitResource(item)
             | Self::AwaitQuota(item) => item.label(),
+            Self::StopAll(pods) => Vec::from_iter(pods.iter().map(Item::label)).join(", "),
             Self::Send(Transfer::Claim { to, .. }) => format!("the volume of PVC {}", to.claim),
             Self::Send(Transfer::Container { name, .. }) => format!("the container volume {name}"),
         }
@@ -209,7 +250,9 @@ impl fmt::Display for Action {
             Self::SetOwners(_) => write!(f, "set the owners of {subject}"),
             Self::Patch { purpose, .. } => write!(f, "{purpose} {subject}"),
             Self::SetPrimary { .. } => write!(f, "give {subject} the primary that it has in the backup"),
-            Self::Stop(_) => write!(f, "stop {subject}"),
+            Self::Stop(_) | Self::StopAll(_) => write!(f, "stop {subject}"),
+            Self::Remove { .. } => write!(f, "delete {subject}"),
+            Self::Revert { .. } => write!(f, "revert {subject}"),
             Self::Purge(item) => write!(f, "delete {}, whose node is gone", item.full_label()),
             Self::AwaitResource(_) => write!(f, "wait for the CRD of {subject}"),
             Self::AwaitQuota(_) => write!(f, "wait until {subject} is enforced"),

@@ -8,13 +8,16 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
 use coracle_plan_recreate::{has_ended, is_custom, service};
 
-use crate::item::{CLAIMS, Key, NAMESPACES, PODS, SERVICES, has_finished, is_managed, owner_uids};
-use crate::operators::{Index, Workload};
+use crate::item::{CLAIMS, JOBS, Key, NAMESPACES, PODS, SERVICES, has_finished, is_managed, of_collection, owner_uids};
+use crate::needs::Needs;
+use crate::operators::{Index, OWNER_DEPTH_MAX, Workload};
 use crate::snapshots::{CONTENTS, GROUP_SNAPSHOTS, SNAPSHOTS};
 use crate::volumes::Contents;
 use crate::{Item, needs, rules};
 
 pub(crate) const QUOTAS: &str = "resourcequotas";
+/// The name of the ResourceQuota that keeps pods from starting while their namespace is replaced.
+pub(crate) const FENCE: &str = "coracle-restore";
 /// Stands for the built-in collections that [`ORDER`] does not name.
 const OTHERS: &str = "*";
 /// What others depend on comes first, and what an owner would otherwise create anew comes before that owner. Limits come
@@ -41,16 +44,20 @@ const ORDER: [&str; 19] = [
     "autoscaling/horizontalpodautoscalers",
 ];
 
+/// What a [`Selection`] takes beyond the usual.
+#[derive(Debug, Default)]
+pub struct Scope {
+    /// The names of the CRDs that the cluster lacks, or whose objects an earlier attempt was about to create.
+    pub absent_crds: BTreeSet<String>,
+    /// Whether Jobs that have ended come back, with their status.
+    pub has_ended_jobs: bool,
+}
+
 /// The part of a backup that belongs with one namespace.
 pub struct Selection<'a> {
     pub(crate) contents: &'a Contents,
     pub(crate) namespace: &'a Item,
-    /// All cluster-wide objects of the backup.
-    pub(crate) global: Vec<Item>,
-    /// Those that the namespace needs.
-    pub(crate) needed: Vec<Item>,
-    /// Those that make the API server call its Services.
-    pub(crate) served: Vec<Item>,
+    pub(crate) needs: Needs<'a>,
     /// Its own objects, in the order of creation.
     pub(crate) items: Vec<&'a Item>,
     /// Those that are not restored, and will not come back by themselves either.
@@ -62,14 +69,19 @@ impl<'a> Selection<'a> {
     /// Returns `None` if the backup has no namespace of this name.
     #[must_use]
     pub fn new(contents: &'a Contents, name: &str) -> Option<Self> {
+        Self::with_scope(contents, name, &Scope::default())
+    }
+
+    /// Like [`Self::new`], with more objects.
+    #[must_use]
+    pub fn with_scope(contents: &'a Contents, name: &str, scope: &Scope) -> Option<Self> {
         let index = Index::new(&contents.items);
         let namespace = index.get(NAMESPACES, name)?;
         let applications = index.operated().into_values().filter(|it| it.root.value.namespace() == name).collect();
 
-        let own = contents.items.iter().filter(|item| item.value.namespace() == name);
-        let (mut items, mut missed): (Vec<_>, Vec<_>) =
-            own.partition(|item| is_restored(&item.collection, &item.value));
-        missed.retain(|item| is_missed(&item.collection, &item.value));
+        let (mut items, mut missed) = partition(&contents.items, name, scope.has_ended_jobs);
+        let restored = BTreeSet::from_iter(items.iter().map(|item| item.value.uid()));
+        missed.retain(|item| is_missed(&item.collection, &item.value, &restored));
 
         // A Service without an address could be given that of a later one. Custom resources can own each other.
         let order = |item: &&Item| {
@@ -77,10 +89,14 @@ impl<'a> Selection<'a> {
         };
         items.sort_by_cached_key(order);
 
-        let global = Vec::from_iter(contents.items.iter().filter(|item| item.value.namespace().is_empty()).cloned());
-        let served = Vec::from_iter(global.iter().filter(|item| needs::is_served_by(name, item)).cloned());
-        let needed = needs::needed(name, &Vec::from_iter(items.iter().copied().chain(&served)), &global);
-        Some(Self { contents, namespace, global, needed, served, items, missed, applications })
+        let needs = needs::find(name, &items, &contents.items, &scope.absent_crds);
+        Some(Self { contents, namespace, needs, items, missed, applications })
+    }
+
+    /// Returns the name of the namespace.
+    #[must_use]
+    pub fn name(&self) -> &'a str {
+        self.namespace.value.name()
     }
 
     /// Returns the objects whose counterparts in the cluster the plan depends on.
@@ -89,7 +105,11 @@ impl<'a> Selection<'a> {
         let owner_uids = BTreeSet::from_iter(self.restored().flat_map(|item| owner_uids(&item.value)));
         let owners = self.contents.items.iter().filter(|item| owner_uids.contains(item.value.uid()));
 
-        let all = self.restored().chain(self.missed.iter().copied()).chain(owners);
+        let named = self.needs.named.iter().map(|(item, _)| *item);
+        let names = BTreeSet::from_iter(self.restored().chain(named.clone()).map(|item| item.value.namespace()));
+        let namespaces = of_collection(&self.contents.items, NAMESPACES).filter(|it| names.contains(it.value.name()));
+
+        let all = self.restored().chain(self.missed.iter().copied()).chain(owners).chain(named).chain(namespaces);
         BTreeMap::from_iter(all.map(|item| (item.key(), item))).into_values().collect()
     }
 
@@ -117,7 +137,8 @@ impl<'a> Selection<'a> {
     }
 
     pub(crate) fn restored(&self) -> impl Iterator<Item = &Item> {
-        std::iter::once(self.namespace).chain(&self.needed).chain(self.items.iter().copied()).chain(&self.served)
+        let Needs { before, after, .. } = &self.needs;
+        std::iter::once(self.namespace).chain(before).chain(self.items.iter().copied()).chain(after)
     }
 }
 
@@ -127,15 +148,40 @@ pub(crate) fn rank(collection: &str) -> usize {
     position(collection).or(position(OTHERS)).filter(|_| !is_custom(collection)).unwrap_or(ORDER.len())
 }
 
-/// Returns whether an object that is not restored will not come back by itself either.
-fn is_missed(collection: &str, object: &Value) -> bool {
+/// Splits the objects of a namespace into those that a restore creates and the others.
+pub(crate) fn partition<'a>(all: &'a [Item], namespace: &str, has_ended_jobs: bool) -> (Vec<&'a Item>, Vec<&'a Item>) {
+    let is_wanted = |item: &&Item| match item.collection.as_str() {
+        JOBS if has_ended_jobs => !item.value.is_deleting(),
+        collection => is_restored(collection, &item.value),
+    };
+    let (mut items, mut skipped): (Vec<_>, Vec<_>) =
+        all.iter().filter(|item| item.value.namespace() == namespace).partition(is_wanted);
+
+    // A report about a pod or a finished Job goes with its subject. Data and passwords outlive an owner.
+    for _ in 0..OWNER_DEPTH_MAX {
+        let gone = BTreeSet::from_iter(skipped.iter().filter(|it| !it.value.is_deleting()).map(|it| it.value.uid()));
+        let follows = |item: &mut &Item| {
+            let mut owners = owner_uids(&item.value).peekable();
+            let is_data = [CLAIMS, "secrets", "configmaps"].contains(&item.collection.as_str());
+            !is_data && owners.peek().is_some() && owners.all(|uid| gone.contains(uid))
+        };
+        let count = skipped.len();
+        skipped.extend(items.extract_if(.., follows));
+        if skipped.len() == count {
+            break;
+        }
+    }
+    (items, skipped)
+}
+
+/// Returns whether an object that is not restored will not come back by itself either. `restored` are the UIDs of the others.
+fn is_missed(collection: &str, object: &Value, restored: &BTreeSet<&str>) -> bool {
     match collection {
-        CLAIMS => true,
         _ if object.is_deleting() => false,
         GROUP_SNAPSHOTS => true,
         PODS | "batch/jobs" => !is_managed(object),
         "resource.k8s.io/resourceclaims" | "coordination.k8s.io/leases" => false,
-        _ => is_for_pod(object),
+        _ => is_for_pod(object) && owner_uids(object).any(|uid| restored.contains(uid)),
     }
 }
 
@@ -172,6 +218,7 @@ fn is_restored(collection: &str, object: &Value) -> bool {
         // It would take new snapshots. Its members come back on their own.
         GROUP_SNAPSHOTS => true,
         "configmaps" => object.name() == "kube-root-ca.crt",
+        QUOTAS => object.name() == FENCE,
         "endpoints" => labels.get("endpoints.kubernetes.io/managed-by").is_some(),
         "discovery.k8s.io/endpointslices" => {
             labels.str_at(&["endpointslice.kubernetes.io/managed-by"]).ends_with("-controller.k8s.io")
@@ -199,6 +246,7 @@ mod tests {
     use coracle_json::json;
 
     use super::*;
+    use crate::fixtures::object;
 
     #[test]
     fn work_that_has_ended_does_not_run_again() {
@@ -245,9 +293,22 @@ mod tests {
     }
 
     #[test]
-    fn what_belonged_to_a_pod_is_missed_unless_it_comes_back() {
-        let object = json!({"metadata": {"ownerReferences": [{"kind": "Pod"}]}});
-        assert!(is_missed("secrets", &object) && is_missed(CLAIMS, &object));
-        assert!(!is_missed("resource.k8s.io/resourceclaims", &object) && !is_missed("configmaps", &json!({})));
+    fn what_belonged_to_a_pod_is_missed_only_if_the_pod_comes_back() {
+        let items = vec![
+            object("Namespace shop", "", json!({})),
+            object("Pod bare", "", json!({})),
+            object("Secret of-bare", "Pod bare", json!({})),
+            object("Pod managed", "ReplicaSet web", json!({})),
+            object("PersistentVolumeClaim scratch", "Pod managed", json!({})),
+            object("Cluster report", "Pod managed", json!({})),
+            object("Cluster summary", "Cluster report", json!({})),
+        ];
+        let contents = Contents { items, ..Contents::default() };
+
+        let selection = Selection::new(&contents, "shop").expect("the namespace");
+
+        let labels = |items: &[&Item]| Vec::from_iter(items.iter().map(|item| item.label()));
+        assert_eq!(labels(&selection.items), ["Pod bare"]);
+        assert_eq!(labels(&selection.missed), ["Secret of-bare"]);
     }
 }

@@ -40,10 +40,10 @@ pub(crate) struct ContentIndex<'a> {
 }
 
 impl<'a> ContentIndex<'a> {
-    /// `global` are the cluster-wide objects of the backup, and `current` the cluster's VolumeSnapshotContents.
-    pub(crate) fn new(global: &'a [Item], current: &'a [Value]) -> Self {
+    /// `saved` are the objects of the backup, and `current` the cluster's VolumeSnapshotContents.
+    pub(crate) fn new(saved: &'a [Item], current: &'a [Value]) -> Self {
         let mut index = Self { saved: BTreeMap::new(), current: BTreeMap::new() };
-        for item in of_collection(global, CONTENTS) {
+        for item in of_collection(saved, CONTENTS) {
             index.saved.entry(owner(&item.value).str_at(&["uid"])).or_insert(item);
         }
         for content in current {

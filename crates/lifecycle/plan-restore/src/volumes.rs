@@ -7,7 +7,6 @@ mod replicas;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_api_meta::fnv;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
 use coracle_plan_recreate::owners;
@@ -32,7 +31,7 @@ const WORKLOADS: [&str; 7] =
 pub struct Contents {
     /// When it was begun.
     pub taken: Timestamp,
-    /// Its objects. Those of other namespaces than the one to restore may be left out.
+    /// Its objects. For one namespace, the [derived](crate::is_derived) objects of other namespaces may be left out.
     pub items: Vec<Item>,
     /// The names of the PVs whose files it has.
     pub volumes: BTreeSet<String>,
@@ -51,11 +50,22 @@ pub struct Options<'a> {
     pub now: Timestamp,
     /// Makes the names of new PVs unique.
     pub seed: u64,
+    /// Given if the namespace is being replaced: its PVCs that keep their present data. All others go back.
+    pub kept_claims: Option<&'a BTreeSet<String>>,
 }
 
 impl Options<'_> {
+    pub(crate) fn is_replacing(&self) -> bool {
+        self.kept_claims.is_some()
+    }
+
+    fn goes_back(&self, claim: &str) -> bool {
+        self.kept_claims.is_some_and(|kept| !kept.contains(claim))
+    }
+
     fn prefers_backup(&self, saved: &Saved) -> bool {
-        self.prefer_backup.is_some_and(|claims| claims.is_empty() || claims.contains(&saved.key()))
+        self.is_replacing()
+            || self.prefer_backup.is_some_and(|claims| claims.is_empty() || claims.contains(&saved.key()))
     }
 }
 
@@ -139,7 +149,7 @@ pub(crate) fn plan_claims(
 }
 
 /// Returns those PVCs that were bound, each with its PV.
-fn with_volumes(contents: &Contents, claims: Vec<Value>) -> Vec<Saved> {
+pub(crate) fn with_volumes(contents: &Contents, claims: Vec<Value>) -> Vec<Saved> {
     let by_name = BTreeMap::from_iter(of_collection(&contents.items, VOLUMES).map(|it| (it.value.name(), &it.value)));
     let with_volume = |claim: Value| {
         let volume = *by_name.get(claim.str_at(&["spec", "volumeName"]))?;
@@ -180,14 +190,19 @@ impl<'a> Planner<'a> {
 
     fn add_claims(&mut self, saved: &[Saved]) {
         let storage = self.storage;
-        let mut origins =
-            Vec::from_iter(saved.iter().map(|it| (it, storage.decide(it, self.options.prefers_backup(it)))));
+        let options = self.options;
+        let decide = |saved: &Saved| match options.goes_back(&saved.key()) {
+            true => storage.decide_replaced(saved, options.seed),
+            false => storage.decide(saved, options.prefers_backup(saved)),
+        };
+        let mut origins = Vec::from_iter(saved.iter().map(|it| (it, decide(it))));
         let workloads = Vec::from_iter(Index::new(&self.contents.items).workloads().into_values());
         for Workload { root, claims, .. } in &workloads {
             self.roots.extend(claims.values().map(|claim| (claim.value.uid(), *root)));
         }
 
         self.find_survivors(&origins);
+        self.bindings.survivors.retain(|claim| !options.goes_back(claim));
         origins.retain(|(saved, origin)| self.check_survivors(saved, origin));
         if self.purpose == Purpose::LostVolumes {
             self.mark_claims(&origins);
@@ -241,7 +256,7 @@ impl<'a> Planner<'a> {
                 return Ok(());
             }
             Origin::Superseded => {
-                let remedy = "to get the old data, delete it and its workload";
+                let remedy = "--namespace with --replace brings the old data back";
                 return Err(format!("it was created again after the backup: {remedy}"));
             }
             Origin::Empty => {
@@ -261,7 +276,7 @@ impl<'a> Planner<'a> {
             Origin::Adopt => self.create(saved, &saved.volume, None),
             Origin::Unpack => {
                 // The old PV and its directory may still exist.
-                let volume = self.relocated(saved, &saved.volume, &self.new_name(saved))?;
+                let volume = self.relocated(saved, &saved.volume, &saved.copy_name(self.options.seed))?;
                 let volume = self.create(saved, &volume, None);
                 self.bindings.copies.insert(saved.key(), Item::new(VOLUMES, volume.clone()));
                 volume
@@ -289,7 +304,8 @@ impl<'a> Planner<'a> {
         let note = match missing {
             Some(local) if saved.has_data => {
                 let is_reachable = self.storage.disk(&local.node).is_ok();
-                if is_reachable && matches!(origin, Origin::Keep(_)) && !self.stopped.contains(&saved.key()) {
+                let is_stopped = self.options.is_replacing() || self.stopped.contains(&saved.key());
+                if is_reachable && matches!(origin, Origin::Keep(_)) && !is_stopped {
                     let remedy = "delete its pods that are running, which still have the lost one mounted";
                     self.plan.report.note(format!("{label} has lost its directory: afterwards, {remedy}"));
                 }
@@ -300,6 +316,7 @@ impl<'a> Planner<'a> {
                     .send(saved.claim.uid(), Transfer::Claim { from: saved.volume.name().to_owned(), to: local });
             }
             Some(local) => format!("{label}: its data is not in the backup, so its pods wait for node {}", local.node),
+            None if saved.has_data && self.options.is_replacing() => return,
             None if self.storage.claims.contains_key(&saved.key()) => {
                 format!("{label} exists, so it keeps its present data")
             }
@@ -336,7 +353,8 @@ impl<'a> Planner<'a> {
         };
 
         let text = format!("{}: its data is not in the backup, so it gets {volume}", self.label(saved));
-        if self.contents.has_only_objects { self.plan.report.note(text) } else { self.plan.report.fail(text) }
+        let is_expected = self.contents.has_only_objects && source.kind() == "VolumeSnapshot";
+        if is_expected { self.plan.report.note(text) } else { self.plan.report.lose(text) }
     }
 
     /// The move's other copy may be on a node that is down.
@@ -399,14 +417,6 @@ impl<'a> Planner<'a> {
         volume.set_meta("name", name);
         local_volume::move_to(&mut volume, &path, node);
         Ok(volume)
-    }
-
-    /// Nodes recognize a volume's directory by the form `pvc-UUID`.
-    fn new_name(&self, saved: &Saved) -> String {
-        let seed = self.options.seed.to_le_bytes();
-        let parts = [&seed, saved.claim.uid().as_bytes()];
-        let digits = format!("{:016x}{:08x}", fnv::hash64(&parts), fnv::hash32(&parts));
-        format!("{}{}-{}-{}-{}", saved.copy_prefix(), &digits[..4], &digits[4..8], &digits[8..12], &digits[12..])
     }
 
     fn create(&mut self, saved: &Saved, model: &Value, claim_uid: Option<&str>) -> Value {

@@ -31,7 +31,14 @@ const LAYOUT: [(&str, &[&str]); 13] = [
     ("audit", &["audit.log", "audit-#-#-#T*.log"]),
     (
         "backups",
-        &["status.json", "*.#.#T#Z.backup", ".coracle-*.partial", "replaced-store-#", "coracle-upgrade-#.backup"],
+        &[
+            "status.json",
+            "*.#.#T#Z.backup",
+            ".coracle-*.partial",
+            "replaced",
+            "replaced-store-#",
+            "coracle-upgrade-#.backup",
+        ],
     ),
     (
         "engine",

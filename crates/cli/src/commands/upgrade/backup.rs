@@ -48,9 +48,14 @@ fn directory(data_dir: &DataDir) -> Result<PathBuf> {
 
 /// Returns the key of the automatic backups, so that this one is as well protected.
 fn key(data_dir: &DataDir) -> Result<Option<Key>> {
+    key_file(data_dir)?.as_deref().map(Key::read).transpose()
+}
+
+/// Returns the `--backup-key-file` of the running cluster.
+pub(in crate::commands) fn key_file(data_dir: &DataDir) -> Result<Option<PathBuf>> {
     let flags = RunningFlags::last(data_dir).context("the cluster's flags are not recorded: restart Coracle first")?;
     let Some((_, file)) = flags.pairs().into_iter().rfind(|(key, _)| key == "backup-key-file") else { return Ok(None) };
 
     // The path may be relative.
-    Key::read(&Path::new(&format!("/proc/{}/cwd", flags.pid)).join(file)).map(Some)
+    Ok(Some(Path::new(&format!("/proc/{}/cwd", flags.pid)).join(file)))
 }

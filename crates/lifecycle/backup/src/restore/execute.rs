@@ -1,5 +1,7 @@
 //! Runs the steps of a [`Plan`] against a running cluster.
 
+mod existing;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -56,7 +58,12 @@ impl Executor<'_> {
                     continue;
                 }
                 Action::Create { item, uid, overwrite, copy } => {
-                    let created = self.create(item, uid, overwrite.as_ref());
+                    let created = match self.create(item, uid, overwrite.as_ref()) {
+                        Err(error) if existing::was_refused(&error) => {
+                            self.create_before_dependents(item, uid, overwrite.as_ref(), error)
+                        }
+                        created => created,
+                    };
                     let unused = copy.as_ref().filter(|_| created.is_err());
                     created.and(unused.map_or(Ok(()), |copy| self.discard(copy, item)))
                 }
@@ -64,6 +71,9 @@ impl Executor<'_> {
                 Action::Patch { item, patch, .. } => self.patch(item, patch.clone()).map_err(Into::into),
                 Action::SetPrimary { item, patch } => self.patch_status(item, patch.clone()),
                 Action::Stop(pod) => self.stop(pod),
+                Action::StopAll(pods) => self.stop_all(pods),
+                Action::Remove { item, orphans } => self.remove(item, *orphans),
+                Action::Revert { item, patch, otherwise } => self.revert(item, patch, otherwise.as_deref()),
                 Action::Purge(item) => self.delete(item, true),
                 Action::AwaitResource(item) => {
                     let params = ListParams { limit: 1, ..ListParams::default() };
@@ -188,10 +198,14 @@ fn delivery_of(transfer: &Transfer) -> Delivery {
     }
 }
 
-fn wait_until(mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+fn wait_until(is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+    wait_for(WAIT_TIME_MAX, is_done)
+}
+
+fn wait_for(time_max: Duration, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
     let start = Instant::now();
     while !is_done()? {
-        ensure!(start.elapsed() < WAIT_TIME_MAX, "timed out");
+        ensure!(start.elapsed() < time_max, "timed out");
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())

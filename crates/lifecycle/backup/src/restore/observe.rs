@@ -13,7 +13,8 @@ use coracle_plan_recreate::last_version;
 use coracle_plan_restore::item::{CLAIMS, NAMESPACES, NODES, PODS, VOLUMES, full_name};
 use coracle_plan_restore::namespace::{self, Present};
 use coracle_plan_restore::volumes::{self, Contents, Options};
-use coracle_plan_restore::{Disk, Item, Plan, Selection, Storage};
+use coracle_plan_restore::{CRDS, Disk, Item, Plan, Scope, Selection, Storage, is_derived};
+use coracle_storage::objects::Object;
 use coracle_volumes::VolumeId;
 use jiff::Timestamp;
 
@@ -47,18 +48,14 @@ impl Backup {
     /// Compares the backup with a running cluster, and returns the steps for [`Self::execute`].
     pub fn plan(&mut self, client: &Client, options: PlanOptions<'_>) -> Result<Plan> {
         let PlanOptions { part, prefer_backup, encryption_config } = options;
-        let contents = self.take_contents(part, encryption_config)?;
-        let options = Options { prefer_backup, now: Timestamp::now(), seed: uuid::Uuid::new_v4().as_u64_pair().1 };
+        let contents = self.take_contents(part, prefer_backup, encryption_config)?;
+        let seed = uuid::Uuid::new_v4().as_u64_pair().1;
+        let options = Options { prefer_backup, now: Timestamp::now(), seed, kept_claims: None };
         let location = &self.location;
-        for name in prefer_backup.into_iter().flatten() {
-            let is_known = contents.items.iter().any(|item| item.collection == CLAIMS && item.key().name == *name);
-            ensure!(is_known, "--prefer-backup: this restore has no PVC {name}: name one as NAMESPACE/NAME");
-        }
 
         match part {
             Part::Namespace(name) => {
-                let selection = Selection::new(&contents, name);
-                let selection = selection.with_context(|| format!("{location} has no namespace {name}"))?;
+                let selection = self.select(client, &contents, name, false)?;
                 Ok(namespace::plan(&selection, &read_present(client, &selection, &contents)?, options))
             }
             Part::Volumes => {
@@ -75,10 +72,41 @@ impl Backup {
         }
     }
 
-    fn take_contents(&mut self, part: Part<'_>, encryption_config: Option<&Path>) -> Result<Contents> {
+    /// Selects what belongs with a namespace, which depends on the CRDs that the cluster lacks.
+    pub(super) fn select<'a>(
+        &self,
+        client: &Client,
+        contents: &'a Contents,
+        namespace: &str,
+        has_ended_jobs: bool,
+    ) -> Result<Selection<'a>> {
+        let mut scope = Scope { has_ended_jobs, ..Scope::default() };
+        for crd in contents.items.iter().filter(|item| item.collection == CRDS) {
+            if current(client, crd)?.is_none_or(|found| namespace::awaits_objects(&found)) {
+                scope.absent_crds.insert(crd.value.name().to_owned());
+            }
+        }
+
+        let selection = Selection::with_scope(contents, namespace, &scope);
+        selection.with_context(|| format!("{} has no namespace {namespace}", self.location))
+    }
+
+    pub(super) fn take_contents(
+        &mut self,
+        part: Part<'_>,
+        prefer_backup: Option<&[String]>,
+        encryption_config: Option<&Path>,
+    ) -> Result<Contents> {
         let (_, mut objects) = self.take_objects(encryption_config)?;
+        let mut prefix = String::new();
         if let Part::Namespace(name) = part {
-            objects.retain(|object| object.name.split_once('/').is_none_or(|(namespace, _)| namespace == name));
+            objects.retain(|object| is_related(object, name));
+            prefix = format!("{name}/");
+        }
+        for name in prefer_backup.into_iter().flatten() {
+            let is_known =
+                name.starts_with(&prefix) && objects.iter().any(|it| it.collection == CLAIMS && it.name == *name);
+            ensure!(is_known, "--prefer-backup: this restore has no PVC {name}: name one as NAMESPACE/NAME");
         }
 
         let summary = &self.summary;
@@ -90,6 +118,11 @@ impl Backup {
             has_only_objects: summary.volumes.is_empty() && summary.omitted.is_empty() && summary.is_complete(),
         })
     }
+}
+
+/// Returns whether the restore of a namespace may need to read an object.
+pub(super) fn is_related(object: &Object, namespace: &str) -> bool {
+    object.name.split_once('/').is_none_or(|(own, _)| own == namespace || !is_derived(&object.collection))
 }
 
 pub(super) fn api_of(client: &Client, item: &Item) -> DynamicApi {
@@ -124,7 +157,7 @@ pub(super) fn read_disk(client: &Client, route: &str, name: &str, volumes: &[Loc
     Ok(disk)
 }
 
-fn read_present(client: &Client, selection: &Selection<'_>, contents: &Contents) -> Result<Present> {
+pub(super) fn read_present(client: &Client, selection: &Selection<'_>, contents: &Contents) -> Result<Present> {
     let mut present = Present::default();
     for item in selection.lookups() {
         let found = match current(client, item) {
@@ -141,6 +174,7 @@ fn read_present(client: &Client, selection: &Selection<'_>, contents: &Contents)
     for item in selection.state().into_iter().filter(|item| !present.objects.contains_key(&item.key())) {
         present.deleted.extend(read_deleted(client, item)?.map(|last| (item.key(), last)));
     }
+    present.is_fenced = current(client, &namespace::replace::fence(selection.name()))?.is_some();
     if selection.needs_storage() {
         present.storage = read_storage(client, contents)?;
     }

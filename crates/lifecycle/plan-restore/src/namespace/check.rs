@@ -42,15 +42,7 @@ impl Planner<'_> {
             }
         }
 
-        let patches = self.storage.volumes.iter().filter(|volume| needs_retention(volume)).map(|volume| {
-            let patch = json!({"metadata": {"uid": volume.uid()}, "spec": {RECLAIM_POLICY: "Retain"}});
-            Step {
-                action: Action::Patch { item: Item::new(VOLUMES, volume.clone()), patch, purpose: "retain" },
-                waits_for: Vec::new(),
-                closes: vec![Gate::Workloads],
-                note: Some(rules::describe_retained(volume, &reason)),
-            }
-        });
+        let patches = self.storage.volumes.iter().filter(|it| needs_retention(it)).map(|it| retain(it, &reason));
         self.plan.steps.splice(..0, patches);
     }
 
@@ -65,5 +57,16 @@ impl Planner<'_> {
             (item, if item.value.is_deleting() { "they were being deleted" } else { "controllers manage them" })
         });
         rules::name_all(skipped, &mut self.plan.report);
+    }
+}
+
+/// Returns the step that keeps a PV's data when its PVC is deleted.
+pub(super) fn retain(volume: &Value, reason: &str) -> Step {
+    let patch = json!({"metadata": {"uid": volume.uid()}, "spec": {RECLAIM_POLICY: "Retain"}});
+    Step {
+        action: Action::Patch { item: Item::new(VOLUMES, volume.clone()), patch, purpose: "retain" },
+        waits_for: Vec::new(),
+        closes: vec![Gate::Workloads],
+        note: Some(rules::describe_retained(volume, reason)),
     }
 }

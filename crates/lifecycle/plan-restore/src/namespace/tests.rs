@@ -9,13 +9,13 @@ use crate::item::{VOLUMES, of_collection};
 use crate::local_volume::{LocalVolume, move_to};
 use crate::volumes::Contents;
 
-fn backup(items: Vec<Item>) -> Contents {
+pub(super) fn backup(items: Vec<Item>) -> Contents {
     let volumes = of_collection(&items, VOLUMES).map(|item| item.value.name().to_owned()).collect();
     Contents { items, volumes, ..Contents::default() }
 }
 
 /// Returns a cluster with these objects, whose node `one` has the directories of its PVs.
-fn cluster(items: &[Item]) -> Present {
+pub(super) fn cluster(items: &[Item]) -> Present {
     let values = |collection| Vec::from_iter(of_collection(items, collection).map(|item| item.value.clone()));
     let local = Vec::from_iter(values(VOLUMES).iter().filter_map(LocalVolume::of));
     let dirs = local.into_iter().filter(|it| it.node == "one").map(|it| (it.dir, None)).collect();
@@ -38,7 +38,7 @@ fn plan_for(contents: &Contents, present: &Present) -> Plan {
     plan(&Selection::new(contents, "shop").expect("the namespace"), present, Options::default())
 }
 
-fn check(mut plan: Plan, expected: &Expect) {
+pub(super) fn check(mut plan: Plan, expected: &Expect) {
     let lines = [plan.describe(), plan.report.notes, plan.report.losses, plan.report.failures];
     expected.assert_eq(&lines.concat().join("\n"));
 }
@@ -307,4 +307,37 @@ fn no_workload_starts_on_an_empty_volume_beside_a_survivor() {
 
     assert_eq!(steps("shop/other"), [""; 0]);
     assert_eq!(steps("shop/db-0"), ["create PersistentVolumeClaim db-0", "create StatefulSet db"]);
+}
+
+#[test]
+fn a_volume_that_starts_empty_is_a_loss() {
+    let contents = Contents { items: operator_database(&["db-1"]), has_only_objects: true, ..Contents::default() };
+
+    let report = plan_for(&contents, &cluster(&[])).report;
+
+    assert_eq!(report.losses, ["PVC db-1: its data is not in the backup, so it gets an empty volume"]);
+}
+
+#[test]
+fn a_second_attempt_creates_the_objects_of_a_crd_that_the_first_has_created() {
+    let global = |collection: &str, kind: &str, name: &str| {
+        Item::new(collection, json!({"kind": kind, "metadata": {"name": name, "uid": name}}))
+    };
+    let items = vec![
+        object("Namespace shop", "", json!({})),
+        object("ConfigMap a", "", json!({"rules": [{"apiGroups": ["example.com"], "resources": ["guards"]}]})),
+        global(CRDS, "CustomResourceDefinition", "guards.example.com"),
+        global("example.com/guards", "Guard", "strict"),
+    ];
+    let contents = backup(items);
+    let scope = crate::Scope { absent_crds: ["guards.example.com".to_owned()].into(), has_ended_jobs: false };
+    let selection = Selection::with_scope(&contents, "shop", &scope).expect("the namespace");
+    let first = plan(&selection, &cluster(&contents.items[..2]), Options::default());
+    let Action::Create { item: crd, .. } = &first.steps[0].action else { panic!("the CRD comes first") };
+    assert!(awaits_objects(&crd.value));
+
+    let present = cluster(&[&contents.items[..2], std::slice::from_ref(crd)].concat());
+    let second = plan(&selection, &present, Options::default()).describe();
+
+    assert_eq!(second, ["create Guard strict", "unmark CustomResourceDefinition guards.example.com"]);
 }

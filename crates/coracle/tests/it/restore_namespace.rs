@@ -1,0 +1,71 @@
+//! `restore --namespace` on a control plane without a node. The host test `backup::round_trip` has pods and volumes.
+
+use coracle_json::json;
+use coracle_testkit::wait_for;
+
+use crate::backup::{TIMEOUT, apply};
+use crate::no_node::TestDir;
+
+const RESTORE: &str = "restore saved --namespace shop --data-dir data";
+
+#[test]
+fn a_namespace_comes_back_with_what_it_needs_and_goes_back_in_time() {
+    let dir = TestDir::new();
+    let _running = dir.start(&dir.path("data"));
+    apply(&dir, include_str!("restore_namespace.yaml"));
+    add_autoscaler(&dir);
+    dir.succeeds("backup --data-dir data --file saved");
+
+    dir.succeeds("kubectl delete namespace/shop role/engine rolebinding/engine crd/guards.example.test");
+    let output = dir.succeeds(RESTORE);
+    assert!(
+        output.contains("Created Guard strict") && output.contains("Created RoleBinding default/engine"),
+        "{output}"
+    );
+    assert_eq!(get(&dir, "hpa/web", ".metadata.ownerReferences[*].uid"), get(&dir, "scaler/web", ".metadata.uid"));
+    assert_eq!(get(&dir, "crd/guards.example.test", ".metadata.annotations.coracle\\.local/awaits-restore"), "");
+
+    a_replacement_can_be_taken_back(&dir);
+}
+
+fn add_autoscaler(dir: &TestDir) {
+    let uid = get(dir, "scaler/web", ".metadata.uid");
+    let owner = json!({"apiVersion": "example.test/v1", "kind": "Scaler", "name": "web", "uid": uid});
+    let metadata = json!({"name": "web", "namespace": "shop", "ownerReferences": [owner]});
+    let spec =
+        json!({"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}, "maxReplicas": 2});
+    let autoscaler =
+        json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": metadata, "spec": spec});
+    apply(dir, &autoscaler.to_string());
+
+    let second = json!({"apiVersion": "example.test/v1", "kind": "Scaler", "metadata": {"name": "second"}});
+    std::fs::write(dir.path("second.json"), second.to_string()).expect("written");
+    let refusal = || dir.coracle("kubectl -n shop create --dry-run=server -f second.json").1.find("another HPA");
+    wait_for("the policy", TIMEOUT, refusal);
+}
+
+fn a_replacement_can_be_taken_back(dir: &TestDir) {
+    let replace = format!("{RESTORE} --replace");
+    assert!(dir.succeeds(&replace).contains("Nothing was changed"));
+
+    dir.succeeds(r#"kubectl -n shop patch configmap settings -p {"data":{"version":"new"}}"#);
+    dir.succeeds("kubectl -n shop create job migrate --image none");
+    wait_for("the Job's pod", TIMEOUT, || get(dir, "job/migrate", ".status.active") == "1");
+    dir.succeeds(r#"kubectl -n shop patch job migrate -p {"spec":{"activeDeadlineSeconds":1}}"#);
+    let failure = || get(dir, "job/migrate", r#".status.conditions[?(@.type=="Failed")].reason"#);
+    wait_for("the Job's end", TIMEOUT, || failure() == "DeadlineExceeded");
+    assert!(dir.succeeds(RESTORE).contains("coracle restore saved --namespace shop --replace"));
+
+    let output = dir.succeeds(&replace);
+    assert_eq!(get(dir, "configmap/settings", ".data.version"), "old");
+    assert_eq!(get(dir, "jobs,quota", ".items[*].metadata.name"), "");
+
+    let way_back = output.lines().find_map(|line| line.strip_prefix("  coracle ")).expect("a command");
+    dir.succeeds(way_back);
+    assert_eq!(get(dir, "configmap/settings", ".data.version"), "new");
+    assert_eq!(failure(), "DeadlineExceeded");
+}
+
+fn get(dir: &TestDir, object: &str, path: &str) -> String {
+    dir.succeeds(&format!("kubectl -n shop get {object} -o jsonpath={{{path}}}"))
+}

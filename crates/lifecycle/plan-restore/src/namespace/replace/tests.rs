@@ -1,0 +1,144 @@
+//! The plans that take an operator's database back to its backup.
+
+use expect_test::{Expect, expect};
+
+use super::*;
+use crate::fixtures::{object, operator_database, patroni_database, replica};
+use crate::namespace::tests::{backup, check, cluster};
+use crate::volumes::Contents;
+
+fn preview(contents: &Contents, items: &[Item]) -> Plan {
+    let node = object("Node one", "", json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
+    let items = [&[node], items].concat();
+    let selection = Selection::new(contents, "shop").expect("the namespace");
+    let replacement = Replacement::new(&selection, &items, 0);
+    let present = cluster(&items);
+    let kept = replacement.kept_claims(&present.storage);
+    replacement.preview(present, Options { kept_claims: Some(&kept), ..Options::default() })
+}
+
+fn check_refusal(contents: &Contents, items: &[Item], expected: &Expect) {
+    expected.assert_eq(&preview(contents, items).report.failures.join("\n"));
+}
+
+fn edit(items: &mut [Item], label: &str, change: impl Fn(&mut Value)) {
+    change(&mut items.iter_mut().find(|item| item.label() == label).expect("it exists").value);
+}
+
+#[test]
+fn pods_stop_before_anything_goes_back_and_start_after_all_has() {
+    let contents = backup(operator_database(&["db-1"]));
+    let mut items = operator_database(&["db-1", "db-2"]);
+    items.push(object("Secret revision-2", "", json!({"metadata": {"finalizers": ["example.com/clean-up"]}})));
+    edit(&mut items, "Secret password", |secret| secret["data"] = json!({"new": ""}));
+    edit(&mut items, "PersistentVolume pv-db-1", |volume| volume["spec"][RECLAIM_POLICY] = json!("Delete"));
+
+    check(
+        preview(&contents, &items),
+        &expect![[r#"
+        create ResourceQuota coracle-restore
+        wait until ResourceQuota coracle-restore is enforced
+        retain PersistentVolume pv-db-1
+        delete Cluster db
+        stop Pod db-1, Pod db-2
+        delete PersistentVolumeClaim db-1
+        delete PersistentVolumeClaim db-2
+        delete Secret revision-2
+        revert Secret password
+        create PersistentVolume pvc-b9b23b2a-1f71-6b9c-2ff0-3b0a188305ca
+        send the volume of PVC shop/db-1 to node one
+        create PersistentVolumeClaim db-1
+        delete ResourceQuota coracle-restore
+        create Cluster db
+        set the owners of PersistentVolumeClaim db-1
+        set the owners of Secret password
+        set the owners of Lease db
+        Not restored, because controllers manage them: Pod shop/db-1"#]],
+    );
+}
+
+#[test]
+fn the_backup_from_before_gets_the_retained_volume_and_its_own_state() {
+    let before = Contents { items: operator_database(&["db-1"]), has_only_objects: true, ..Contents::default() };
+    let mut items = operator_database(&["db-1"]);
+    edit(&mut items, "PersistentVolume pv-db-1", |volume| volume["spec"][RECLAIM_POLICY] = json!("Retain"));
+    edit(&mut items, "PersistentVolumeClaim db-1", |claim| claim["spec"]["volumeName"] = json!("copy"));
+    edit(&mut items, "Cluster db", |database| database["status"]["primary"] = json!("later"));
+
+    let plan = preview(&before, &items);
+
+    let is_as_before =
+        |it: &Step| matches!(&it.action, Action::Create { item, .. } if item.value["status"]["primary"] == "db-1");
+    assert!(plan.steps.iter().any(is_as_before));
+    check(
+        plan,
+        &expect![[r#"
+        create ResourceQuota coracle-restore
+        wait until ResourceQuota coracle-restore is enforced
+        delete Cluster db
+        stop Pod db-1
+        delete PersistentVolumeClaim db-1
+        rebind PersistentVolume pv-db-1
+        create PersistentVolumeClaim db-1
+        delete ResourceQuota coracle-restore
+        create Cluster db
+        set the owners of PersistentVolumeClaim db-1
+        set the owners of Secret password
+        set the owners of Lease db
+        PVC db-1 gets the data that has survived in PersistentVolume pv-db-1
+        Not restored, because controllers manage them: Pod shop/db-1"#]],
+    );
+}
+
+#[test]
+fn volumes_that_the_backup_lacks_keep_their_data_and_their_operators_state() {
+    let contents = Contents { items: patroni_database("db-0"), has_only_objects: true, ..Contents::default() };
+
+    check(
+        preview(&contents, &patroni_database("db-1")),
+        &expect![[r#"
+        create ResourceQuota coracle-restore
+        wait until ResourceQuota coracle-restore is enforced
+        delete StatefulSet db
+        stop Pod db-0, Pod db-1
+        revert ConfigMap settings
+        delete ResourceQuota coracle-restore
+        create StatefulSet db
+        ConfigMap db-leader differs from the backup, and stays as it is
+        ConfigMap db-config differs from the backup, and stays as it is
+        Not restored, because controllers manage them: Pod shop/db-0, Pod shop/db-1
+        PVC shop/db-0 keeps its present data, because the backup lacks its volume
+        PVC shop/db-1 keeps its present data, because the backup lacks its volume"#]],
+    );
+}
+
+#[test]
+fn a_namespace_that_is_as_in_the_backup_keeps_its_pods() {
+    let items = vec![object("Namespace shop", "", json!({})), object("Deployment web", "", json!({}))];
+
+    assert!(preview(&backup(items.clone()), &items).steps.is_empty());
+}
+
+#[test]
+fn it_does_not_begin_if_a_pod_would_see_both_times() {
+    let mut items = patroni_database("db-0");
+    let mut partial = backup(items.clone());
+    partial.volumes.remove("pv-db-1");
+    check_refusal(
+        &partial,
+        &items,
+        &expect![
+            "PVC shop/db-0 would be older than PVC shop/db-1 of the same application, whose data the backup lacks: pass --prefer-backup to accept that"
+        ],
+    );
+
+    let contents = backup(items.clone());
+    items.extend(replica("far", ""));
+    items.push(object("Node down", "", json!({})));
+    edit(&mut items, "Pod far", |pod| pod["spec"]["nodeName"] = json!("down"));
+    check_refusal(
+        &contents,
+        &items,
+        &expect!["Pod far cannot stop, because Node down is not Ready: start it, or delete its Node if it is lost"],
+    );
+}
