@@ -8,6 +8,7 @@ mod moves;
 mod one_machine;
 mod replicas;
 mod restic;
+mod round_trip;
 mod s3;
 mod stops;
 
