@@ -56,6 +56,7 @@ fn a_replacement_can_be_taken_back(dir: &TestDir) {
     wait_for("the Job's end", TIMEOUT, || failure() == "DeadlineExceeded");
     assert!(dir.succeeds(RESTORE).contains("coracle restore saved --namespace shop --replace"));
 
+    a_refused_revert_keeps_the_pods_from_starting(dir, &replace);
     let output = dir.succeeds(&replace);
     assert_eq!(get(dir, "configmap/settings", ".data.version"), "old");
     assert_eq!(get(dir, "jobs,quota", ".items[*].metadata.name"), "");
@@ -64,6 +65,19 @@ fn a_replacement_can_be_taken_back(dir: &TestDir) {
     dir.succeeds(way_back);
     assert_eq!(get(dir, "configmap/settings", ".data.version"), "new");
     assert_eq!(failure(), "DeadlineExceeded");
+}
+
+fn a_refused_revert_keeps_the_pods_from_starting(dir: &TestDir, replace: &str) {
+    let edit = r#"kubectl -n shop patch configmap settings --dry-run=server -p {"data":{"version":"old"}}"#;
+    apply(dir, include_str!("restore_namespace_frozen.yaml"));
+    wait_for("the policy", TIMEOUT, || !dir.coracle(edit).0);
+
+    let (is_success, output) = dir.coracle(replace);
+    assert!(!is_success && output.contains("revert ConfigMap settings: "), "{output}");
+    assert!(dir.coracle("kubectl -n shop run early --image none").1.contains("coracle-restore"));
+
+    dir.succeeds("kubectl delete validatingadmissionpolicybinding frozen");
+    wait_for("the policy's end", TIMEOUT, || dir.coracle(edit).0);
 }
 
 fn get(dir: &TestDir, object: &str, path: &str) -> String {

@@ -67,7 +67,7 @@ impl Backup {
     pub fn preview_namespace(&mut self, target: NamespaceTarget<'_>) -> Result<Plan> {
         let contents = self.contents_for(target)?;
         let selection = self.select(target.client, &contents, target.name, true)?;
-        Ok(Attempt::begin(target, &contents, &selection)?.1)
+        Ok(Attempt::begin(self, target, &contents, &selection)?.1)
     }
 
     /// Takes a namespace back to the backup. Before its first change, it passes `announce` the backup that leads back, which
@@ -84,7 +84,7 @@ impl Backup {
         let directory = Directory::new(target.data_dir, target.name);
         let _lock = directory.lock()?;
 
-        let (mut attempt, preview) = Attempt::begin(target, &contents, &selection)?;
+        let (mut attempt, preview) = Attempt::begin(self, target, &contents, &selection)?;
         match attempt.stage {
             Stage::NoNamespace => return self.execute(target.client, preview, report).map(|()| None),
             Stage::New if preview.steps.is_empty() || !preview.report.failures.is_empty() => {
@@ -128,13 +128,19 @@ impl Backup {
 
 impl<'a> Attempt<'a> {
     /// Finds out how far earlier attempts have come, and returns the steps that are left. It changes nothing.
-    fn begin(target: NamespaceTarget<'a>, contents: &Contents, selection: &'a Selection<'a>) -> Result<(Self, Plan)> {
+    fn begin(
+        backup: &Backup,
+        target: NamespaceTarget<'a>,
+        contents: &Contents,
+        selection: &'a Selection<'a>,
+    ) -> Result<(Self, Plan)> {
         let present = read_present(target.client, selection, contents)?;
         let objects = read_objects(target)?;
         let namespace = objects.iter().find(|it| it.collection == NAMESPACES && it.value.name() == target.name);
         let uid = namespace.map_or("", |item| item.value.uid());
 
-        let earlier = Directory::new(target.data_dir, target.name).read()?.filter(|it| it.namespace_uid == uid);
+        let directory = Directory::new(target.data_dir, target.name);
+        let earlier = directory.read()?.filter(|it| it.namespace_uid == uid);
         let is_same_backup = earlier.as_ref().is_some_and(|record| record.taken == contents.taken);
         let stage = match &earlier {
             _ if namespace.is_none() => Stage::NoNamespace,
@@ -147,7 +153,8 @@ impl<'a> Attempt<'a> {
             Some(record) if is_same_backup && stage != Stage::New => record,
             earlier => {
                 let record = Record::new(uid, contents.taken, earlier.map_or(0, |record| record.before));
-                let kept_claims = Replacement::new(selection, &objects, record.seed).kept_claims(&present.storage);
+                let replacement = Replacement::new(selection, &objects, record.seed);
+                let kept_claims = replacement.kept_claims(&present.storage, directory.contains(&backup.location));
                 Record { kept_claims, ..record }
             }
         };

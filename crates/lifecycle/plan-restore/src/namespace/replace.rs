@@ -65,14 +65,15 @@ impl<'a> Replacement<'a> {
         }
     }
 
-    /// Returns the PVCs that keep their present data: the backup lacks theirs, and no other PV has kept it.
+    /// Returns the PVCs that keep their present data, because the backup lacks theirs. If the backup `leads_back` to the state
+    /// before a replacement, the PVs that were retained then have its data.
     #[must_use]
-    pub fn kept_claims(&self, storage: &Storage) -> BTreeSet<String> {
+    pub fn kept_claims(&self, storage: &Storage, leads_back: bool) -> BTreeSet<String> {
         let indexed = Indexed::new(storage);
         let is_kept = |(name, saved): &(&String, &Saved)| {
             let bound = storage.claims.get(*name).map_or("", |claim| claim.str_at(&["spec", "volumeName"]));
             let has_other = bound != saved.volume.name() && indexed.replacement(saved, self.seed).is_some();
-            !saved.has_data && !bound.is_empty() && !has_other
+            !saved.has_data && !bound.is_empty() && !(leads_back && has_other)
         };
         self.claims.iter().filter(is_kept).map(|(name, _)| name.clone()).collect()
     }

@@ -194,6 +194,8 @@ class Judge:
         process.kill()
         output = process.communicate()[0]
         print(f"$ coracle {arguments}  # killed\n{output}", flush=True)
+        if process.returncode >= 0:
+            self.settle()
         return output
 
     def replace(self) -> None:
@@ -207,7 +209,7 @@ class Judge:
         known = {file.name: len(file.read_text().splitlines()) for file in Path("reports").iterdir()}
         directories = self.volumes()
 
-        output = self.kill_midway(command) if self.choice.random() < 0.7 else ""
+        output = self.kill_midway(command)
         self.compare_with_backup(self.restore(command))
         assert all(f" {self.version}\n" not in text for text in self.read_rows().values()), "a volume has newer rows"
 

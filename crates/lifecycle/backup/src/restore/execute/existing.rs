@@ -67,6 +67,8 @@ impl Executor<'_> {
         let is_valid = || wait(coracle_recreate::create(&api, &wanted, true)).is_err_and(|it| it.is_already_exists());
         match otherwise {
             Some(Action::Remove { item, orphans }) if is_valid() => self.remove(item, *orphans),
+            // The pods must not start with it.
+            Some(_) if !item.value.namespace().is_empty() => Err(refusal.into()),
             _ => {
                 self.plan.report.lose(format!("{} stays as it is: {refusal}", item.label()));
                 Ok(())

@@ -90,6 +90,12 @@ impl Directory {
         self.0.join(format!("{number}.backup"))
     }
 
+    /// Returns whether a backup is one of this directory's.
+    pub fn contains(&self, backup: &Location) -> bool {
+        let parent = backup.path().and_then(|path| path.parent()?.canonicalize().ok());
+        parent.is_some() && parent == self.0.canonicalize().ok()
+    }
+
     /// Backs up the cluster's objects, and returns the number of the file. Removes the oldest files.
     pub fn take_backup(&self, data_dir: &DataDir, key: Option<&Key>) -> Result<u32> {
         let entries = self.0.read_dir().with_context(|| format!("open {}", self.0.display()))?;

@@ -13,7 +13,7 @@ fn preview(contents: &Contents, items: &[Item]) -> Plan {
     let selection = Selection::new(contents, "shop").expect("the namespace");
     let replacement = Replacement::new(&selection, &items, 0);
     let present = cluster(&items);
-    let kept = replacement.kept_claims(&present.storage);
+    let kept = replacement.kept_claims(&present.storage, true);
     replacement.preview(present, Options { kept_claims: Some(&kept), ..Options::default() })
 }
 
@@ -64,6 +64,10 @@ fn the_backup_from_before_gets_the_retained_volume_and_its_own_state() {
     edit(&mut items, "PersistentVolume pv-db-1", |volume| volume["spec"][RECLAIM_POLICY] = json!("Retain"));
     edit(&mut items, "PersistentVolumeClaim db-1", |claim| claim["spec"]["volumeName"] = json!("copy"));
     edit(&mut items, "Cluster db", |database| database["status"]["primary"] = json!("later"));
+
+    let selection = Selection::new(&before, "shop").expect("the namespace");
+    let kept = Replacement::new(&selection, &items, 0).kept_claims(&cluster(&items).storage, false);
+    assert_eq!(kept, ["shop/db-1".to_owned()].into(), "for any other backup, that volume's data is of another time");
 
     let plan = preview(&before, &items);
 
