@@ -22,7 +22,7 @@ pub struct KubeletSettingsFlags {
     /// Resolver configuration that pods inherit, and that names the upstream servers of cluster DNS; "" for none.
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath, default_value = HOST_RESOLV_CONF)]
     resolv_conf: String,
-    /// Maximum number of processes and threads per pod; -1 for 90% of the host's limit.
+    /// Maximum number of processes and threads per pod; -1 for at most 90% of the node's limit.
     #[arg(long, value_name = "NUMBER", default_value_t = -1, allow_negative_numbers = true)]
     #[arg(in_backup = InBackup::Restored)]
     pod_max_pids: i64,

@@ -9,6 +9,7 @@
 //! In a user namespace only writable hierarchies count, and limits without a controller are skipped: callers report
 //! [`Cgroups::unenforced`]. With no such hierarchy, `tracked` stands in for one.
 
+mod ceiling;
 mod io;
 mod limits;
 mod nested;
@@ -24,6 +25,7 @@ use rustix::fs::Access;
 
 use crate::{Context, Error, Result};
 
+pub use ceiling::{Allowance, Ceiling, CpuQuota};
 pub use io::{IoLimit, IoLimitKind};
 pub use limits::{DeviceRule, Limits, WeightScale};
 pub use nested::usable_mounts;

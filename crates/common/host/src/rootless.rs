@@ -7,6 +7,11 @@ use std::sync::OnceLock;
 
 use crate::userns::{IdMap, IdRange};
 
+/// In a user's namespaces, a symlink to their cgroup in a read-only mount that also shows the cgroups above it.
+pub const OUTER_CGROUP: &str = "/run/coracle-rootless/cgroup";
+/// In a user's namespaces, a mount of their cgroup namespace.
+pub const CGROUP_NAMESPACE: &str = "/run/coracle-rootless/cgroup-namespace";
+
 /// The user namespace that this process runs in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rootless {
@@ -42,6 +47,16 @@ pub fn detect() {
 #[must_use]
 pub fn is_active() -> bool {
     current().is_some()
+}
+
+/// Enters the user's cgroup namespace, if there is one. A command that stays in the cgroup of its systemd unit is outside of
+/// that namespace, so its children call this once they are in a cgroup of the namespace.
+pub fn enter_cgroup_namespace() -> crate::Result<()> {
+    if !is_active() {
+        return Ok(());
+    }
+    let Ok(namespace) = std::fs::File::open(CGROUP_NAMESPACE) else { return Ok(()) };
+    crate::process::enter(namespace, crate::process::Namespace::Cgroup)
 }
 
 /// Fails unless the users and groups exist for this process.

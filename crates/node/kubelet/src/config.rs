@@ -102,7 +102,7 @@ pub struct Config {
     pub pull_verification: crate::PullVerification,
     /// Grace periods at a shutdown of the node, by the lowest pod priority that they apply to. See [`crate::Shutdown`].
     pub shutdown_periods: BTreeMap<i32, Duration>,
-    /// The limit of processes and threads per pod. If `None`, it is 90% of the host's limit, so that a fork bomb leaves
+    /// The limit of processes and threads per pod. If `None`, it is at most 90% of the node's limit, so that a fork bomb leaves
     /// PIDs for other pods. Source: `podPidsLimit`.
     pub pod_pids_max: Option<u64>,
     /// How many images are pulled at once.

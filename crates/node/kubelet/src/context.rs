@@ -43,7 +43,9 @@ pub(crate) struct Context {
     pub(crate) node: NodeInfo,
     /// Current addresses of the node, the primary one first.
     pub(crate) node_ips: watch::Sender<Vec<IpAddr>>,
+    /// Its memory is the node's, which a cgroup may limit.
     pub(crate) machine: coracle_host::info::Machine,
+    pub(crate) ceiling: coracle_host::cgroup::Ceiling,
     pub(crate) workers: Workers,
     pub(crate) admission: Admission,
     pub(crate) devices: coracle_devices::Devices,

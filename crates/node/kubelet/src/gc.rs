@@ -124,7 +124,7 @@ pub(crate) async fn describe_kept_data(ctx: &Context) -> Problem {
     if bytes >> 20 > 0 {
         holders =
             format!("images that were built or loaded here ({} MiB when compressed), and by {holders}", bytes >> 20);
-        remedy += ", and `coracle image prune --all` removes the unused images";
+        remedy += ", and `coracle image prune --all && coracle builder prune` frees the unused images";
     }
     let cause = format!("the disk is low after garbage collection: the space is held by {holders}");
     Code::DiskFailing.because(cause).with_remedy(remedy).warning_unless(false)

@@ -3,6 +3,7 @@
 pub(crate) mod demands;
 mod host_events;
 mod lease;
+pub(crate) mod limits;
 mod pod_cidr;
 mod pods;
 pub(crate) mod readiness;

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{ContainerPort, Pod, PodSpec};
 
 use crate::cgroups::{CgroupTree, pod_limits};
 use crate::context::Context;
+use crate::node::limits;
 use crate::{Error, Result, dns, hosts, security};
 
 pub(crate) const LABEL_POD_NAME: &str = "io.kubernetes.pod.name";
@@ -77,7 +78,7 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<(PodS
 
 /// Returns the pod's PID limit. It is 0, meaning unlimited, only if the host's limit is unknown.
 fn pids_max(ctx: &Context) -> i64 {
-    let machine_default = || coracle_host::info::pid_usage().map(|(_, max)| max / 10 * 9);
+    let machine_default = || limits::pids(&ctx.ceiling).map(|pids| limits::pids_for_pods(pids.limit));
     ctx.config.pod_pids_max.or_else(machine_default).and_then(|max| i64::try_from(max).ok()).unwrap_or_default()
 }
 

@@ -61,7 +61,7 @@ impl Cgroup<'_> {
 }
 
 /// Returns the value of `key` from lines of the form `key number`.
-fn field(text: &str, key: &str) -> u64 {
+pub(super) fn field(text: &str, key: &str) -> u64 {
     let mut lines = text.lines().filter_map(|line| line.split_once(' '));
     lines.find(|(name, _)| *name == key).and_then(|(_, number)| number.trim().parse().ok()).unwrap_or(0)
 }

@@ -6,10 +6,12 @@ docker load -i ../coracle-test-image-*.tar
 exits 1 'privileged container' docker run --rm coracle:test doctor
 says default docker run --rm coracle:test cluster run --no-node -- coracle kubectl get namespaces
 
-docker run -d --name box --privileged -m 2g -p 127.0.0.1:7443:6443 -p 127.0.0.1:8080:80 coracle:test up --listen 0.0.0.0:6443 --demo
+docker run -d --name box --privileged -m 2g --cpus 1.5 --pids-limit 1000 -p 127.0.0.1:7443:6443 -p 127.0.0.1:8080:80 coracle:test up --listen 0.0.0.0:6443 --demo
 eventually says 'answers: Hello from' docker logs box
 docker exec box coracle doctor
 docker exec box coracle kubeconfig --server 127.0.0.1:7443 >kubeconfig
+says '1500m 2Gi' kubectl --kubeconfig kubeconfig get nodes -o jsonpath='{..capacity.cpu} {..capacity.memory}'
+says 744 find /sys/fs/cgroup -path "*$(docker inspect -f '{{.Id}}' box)*/kubepods/pids.max" -exec cat {} +
 kubectl --kubeconfig kubeconfig create ingress demo --rule 'demo.localhost/*=demo:80'
 eventually says 'Hello from demo-' curl -sS -m 5 demo.localhost:8080
 

@@ -22,7 +22,7 @@ pub(super) async fn serve(ctx: &Ctx, path: &[&str]) -> Response<Body> {
         }
         ["resource"] => {
             let workloads = Workloads::list(&*ctx.runtime).await;
-            coracle_tasks::spawn_blocking(move || resource::render(&workloads)).await
+            coracle_tasks::spawn_blocking(move || resource::render(&workloads, &ctx.ceiling)).await
         }
         ["probes"] => Ok(ctx.metrics.render_probes()),
         ["slis"] => Ok(metrics::render_slis()),

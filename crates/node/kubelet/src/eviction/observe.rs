@@ -9,12 +9,13 @@ use coracle_plan_pods::qos::QosClass;
 
 use crate::cgroups::CgroupTree;
 use crate::context::{Context, Ctx, blocking};
+use crate::node::limits;
 
 /// Returns the signals that can be measured.
 pub(super) async fn observe(ctx: &Ctx) -> Observations {
     let (ctx, images) = (ctx.clone(), ctx.images.fs_path().await);
     blocking(move || {
-        let memory = Observation { available: info::memory_available(), capacity: ctx.machine.memory };
+        let memory = Observation { available: limits::memory_available(&ctx.ceiling), capacity: ctx.machine.memory };
         let mut found = Observations::from([(Signal::MemoryAvailable, memory)]);
         found.extend(allocatable_memory(&ctx).map(|memory| (Signal::AllocatableMemoryAvailable, memory)));
         add_disk(&mut found, &ctx.config.root_dir, &[(Signal::NodeFsAvailable, Signal::NodeFsInodesFree)]);
@@ -26,8 +27,8 @@ pub(super) async fn observe(ctx: &Ctx) -> Observations {
                 &[image, (Signal::ContainerFsAvailable, Signal::ContainerFsInodesFree)],
             );
         }
-        if let Some((used, max)) = info::pid_usage() {
-            found.insert(Signal::PidAvailable, Observation { available: max.saturating_sub(used), capacity: max });
+        if let Some(pids) = limits::pids(&ctx.ceiling) {
+            found.insert(Signal::PidAvailable, Observation { available: pids.available, capacity: pids.limit });
         }
         found
     })

@@ -21,13 +21,13 @@ struct Sample<'a> {
 }
 
 /// Renders the endpoint. Blocks on file system calls.
-pub(crate) fn render(workloads: &Workloads) -> String {
+pub(crate) fn render(workloads: &Workloads, ceiling: &coracle_host::cgroup::Ceiling) -> String {
     let mut out = Text::default();
     let node = Sample {
         labels: String::new(),
         timestamp: info::now_nanos(),
-        cpu_nanos: info::cpu_usage_nanos(),
-        working_set: crate::api::node_working_set(),
+        cpu_nanos: crate::node::limits::cpu_usage_nanos(ceiling),
+        working_set: crate::api::node_working_set(ceiling),
         cgroup: "",
     };
     let node_families = ["node_cpu_usage_seconds_total", "node_memory_working_set_bytes", "node_swap_usage_bytes"];

@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_backoff::Backoff;
 use coracle_client::{Api, Patch, PatchParams};
+use coracle_host::cgroup::Ceiling;
 use coracle_host::info::Machine;
 use coracle_tasks::{Warning, warn_failing};
 use coracle_well_known::names;
@@ -135,7 +136,7 @@ fn warn_about_missing_taints(config: &Config, node: &Node) {
 }
 
 /// Builds a Node from local information, for admitting pods before the API server is reachable.
-pub(super) fn placeholder_node(config: &Config, machine: &Machine) -> Node {
+pub(super) fn placeholder_node(config: &Config, machine: &Machine, ceiling: &Ceiling) -> Node {
     Node {
         metadata: ObjectMeta {
             name: Some(config.node_name.clone()),
@@ -144,7 +145,7 @@ pub(super) fn placeholder_node(config: &Config, machine: &Machine) -> Node {
         },
         spec: None,
         status: Some(NodeStatus {
-            allocatable: Some(Capacity::read(&config.root_dir, machine).allocatable(config)),
+            allocatable: Some(Capacity::read(&config.root_dir, machine, ceiling).allocatable(config)),
             ..NodeStatus::default()
         }),
     }

@@ -2,23 +2,26 @@
 //! `GetNodeAllocatableReservation`.
 
 use coracle_api_meta::Quantity;
-use coracle_host::cgroup::Limits;
+use coracle_host::cgroup::{Ceiling, Limits};
 use coracle_host::info::Machine;
 use coracle_plan_pods::resources::{ResourceList, cpu_shares};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
+use super::limits;
 use crate::context::{Context, blocking};
 use crate::{Config, Reserved, Signal};
 
 const HUGE_PAGES_DIR: &str = "/sys/kernel/mm/hugepages";
 
-/// What the machine has, in the units of [`Reserved`].
+/// What the machine has and its cgroups allow, in the units of [`Reserved`].
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Capacity {
     cpu_millis: u64,
     memory: u64,
     ephemeral_storage: u64,
     pids: u64,
+    /// Whether a cgroup limits the processes of the pods together with those of Coracle.
+    shares_pids: bool,
     /// Page size and total size of each pool, in bytes.
     huge_pages: Vec<(u64, u64)>,
 }
@@ -28,16 +31,18 @@ impl Capacity {
     pub(crate) async fn of(ctx: &Context) -> Self {
         let root_dir = ctx.config.root_dir.clone();
         let machine = ctx.machine.clone();
-        blocking(move || Self::read(&root_dir, &machine)).await
+        let ceiling = ctx.ceiling.clone();
+        blocking(move || Self::read(&root_dir, &machine, &ceiling)).await
     }
 
     /// Blocks.
-    pub(crate) fn read(root_dir: &std::path::Path, machine: &Machine) -> Self {
+    pub(crate) fn read(root_dir: &std::path::Path, machine: &Machine, ceiling: &Ceiling) -> Self {
         Self {
-            cpu_millis: machine.cpus as u64 * 1000,
+            cpu_millis: (machine.cpus as u64 * 1000).min(ceiling.cpu().map_or(u64::MAX, |quota| quota.millis)),
             memory: machine.memory,
             ephemeral_storage: coracle_host::info::statfs(root_dir).map_or(0, |stat| stat.capacity),
-            pids: coracle_host::info::pid_usage().map_or(u64::MAX, |(_, max)| max),
+            pids: limits::pids(ceiling).map_or(u64::MAX, |pids| pids.limit),
+            shares_pids: ceiling.pids().is_some(),
             huge_pages: read_huge_pages(HUGE_PAGES_DIR.as_ref()),
         }
     }
@@ -96,12 +101,14 @@ impl Capacity {
             0 => -1,
             _ => signed(capacity.saturating_sub(reservation)).max(1),
         };
+        // Several pods that leak processes must leave room too.
+        let spare_pids = if self.shares_pids { self.pids.saturating_sub(limits::pids_for_pods(self.pids)) } else { 0 };
         // One OOM kill must not take down every pod.
         let oom_group = (reserved.memory > 0).then(|| ("memory.oom.group".to_owned(), "0".to_owned()));
         Limits {
             cpu_shares: cpu_shares(signed(self.cpu_millis.saturating_sub(reserved.cpu_millis))),
             memory: limit(self.memory, reserved.memory),
-            pids: limit(self.pids, reserved.pids),
+            pids: limit(self.pids, reserved.pids.max(spare_pids)),
             unified: oom_group.into_iter().collect(),
             ..Limits::default()
         }
@@ -139,7 +146,7 @@ mod tests {
     use super::*;
 
     fn machine() -> Capacity {
-        Capacity { cpu_millis: 4000, memory: 8 << 30, ephemeral_storage: 10_240, pids: 1000, huge_pages: Vec::new() }
+        Capacity { cpu_millis: 4000, memory: 8 << 30, ephemeral_storage: 10_240, pids: 1000, ..Capacity::default() }
     }
 
     fn text(list: &ResourceList) -> String {
@@ -175,6 +182,13 @@ mod tests {
         assert_eq!(limits(Reserved::default()), (4096, -1, -1));
         let reserved = Reserved { cpu_millis: 1000, memory: 1 << 30, ephemeral_storage: 0, pids: 100 };
         assert_eq!(limits(reserved), (3072, 7 << 30, 900));
+    }
+
+    #[test]
+    fn all_pods_together_stay_below_a_limit_that_they_share_with_coracle() {
+        let capacity = Capacity { shares_pids: true, ..machine() };
+        let limits = [0, 500].map(|pids| capacity.pod_cgroup_limits(&Reserved { pids, ..Reserved::default() }).pids);
+        assert_eq!(limits, [744, 500]);
     }
 
     #[test]

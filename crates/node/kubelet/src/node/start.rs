@@ -196,14 +196,15 @@ impl InProcessConnector {
 /// Checks the configuration and creates the directories. Blocks.
 fn prepare(config: &Config) -> Result<()> {
     config.validate().map_err(|error| crate::Error::message(error.to_string()))?;
-    let machine = coracle_host::info::machine();
+    let ceiling = super::limits::ceiling(config);
+    let machine = super::limits::machine(&ceiling);
     config.host_demands.check(machine.swap)?;
 
     for dir in ["pods", "plugins", "plugins_registry"].map(|name| config.root_dir.join(name)) {
         create_private_dir(&dir).context(|| format!("create {}", dir.display()))?;
     }
     config.logs.prepare().context(|| format!("create {}", config.logs.pods.display()))?;
-    Capacity::read(&config.root_dir, &machine).validate(&config.reserved)
+    Capacity::read(&config.root_dir, &machine, &ceiling).validate(&config.reserved)
 }
 
 /// Creates a directory, or closes an existing one, so that the host's users cannot reach the volumes and sockets in it.
@@ -215,7 +216,8 @@ fn create_private_dir(dir: &Path) -> std::io::Result<()> {
 
 async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result<Ctx> {
     let version = deps.runtime.version().await?;
-    let machine = coracle_host::info::machine();
+    let ceiling = super::limits::ceiling(&config);
+    let machine = super::limits::machine(&ceiling);
     let node_info = NodeInfo {
         ips: Vec::new(),
         runtime_name: config.container_id_prefix.clone().unwrap_or_else(|| version.runtime_name.clone()),
@@ -255,7 +257,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         node_ips: watch::Sender::new(config.node_ips.clone()),
         admission: Admission::new(
             node,
-            register::placeholder_node(&config, &machine),
+            register::placeholder_node(&config, &machine, &ceiling),
             workers.clone(),
             &config,
             devices.clone(),
@@ -271,6 +273,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         clock_offset: crate::clock::offset(&config.clock),
         workers,
         machine,
+        ceiling,
         client,
         config,
         stop,

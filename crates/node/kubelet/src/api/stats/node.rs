@@ -3,12 +3,14 @@
 use std::path::Path;
 
 use coracle_cri::{FsUsage, InterfaceStats};
+use coracle_host::cgroup::Ceiling;
 use coracle_host::info;
 use coracle_json::{Value, json};
 use coracle_plan_pods::qos::QosClass;
 
 use super::{Summary, file_system, memory, network, time};
 use crate::cgroups::CgroupTree;
+use crate::node::limits;
 
 /// `USER_HZ` is 100 on every supported architecture.
 const TICK_NANOS: u64 = 10_000_000;
@@ -22,12 +24,12 @@ impl Summary<'_> {
         let vmstat = read("/proc/vmstat");
         let bytes = |key: &str| field(&meminfo, key) << 10;
         let booted = field(&read("/proc/stat"), "btime").cast_signed() * 1_000_000_000;
-        let working_set = working_set(&meminfo);
+        let working_set = node_working_set(&ctx.ceiling);
         let mut node = json!({
             "nodeName": ctx.config.node_name,
             "startTime": time(booted),
             "systemContainers": self.system_containers(booted),
-            "cpu": self.cpu("node", booted, self.now, info::cpu_usage_nanos()),
+            "cpu": self.cpu("node", booted, self.now, limits::cpu_usage_nanos(&ctx.ceiling)),
             "memory": {
                 "time": at,
                 "availableBytes": ctx.machine.memory.saturating_sub(working_set),
@@ -54,8 +56,8 @@ impl Summary<'_> {
             let usage = file_system(&at, disk, Some((images.used_bytes, images.inodes_used)));
             node["runtime"] = json!({"imageFs": usage.clone(), "containerFs": usage});
         }
-        if let Some((used, max)) = info::pid_usage() {
-            node["rlimit"] = json!({"time": at, "maxpid": max, "curproc": used});
+        if let Some(pids) = limits::pids(&ctx.ceiling) {
+            node["rlimit"] = json!({"time": at, "maxpid": pids.limit, "curproc": pids.used});
         }
         node
     }
@@ -121,9 +123,9 @@ impl Summary<'_> {
     }
 }
 
-/// Returns the node's working set in bytes.
-pub(crate) fn node_working_set() -> u64 {
-    working_set(&read("/proc/meminfo"))
+/// Returns the node's working set in bytes. Under a limit of memory, it is the working set of the limited cgroup.
+pub(crate) fn node_working_set(ceiling: &Ceiling) -> u64 {
+    ceiling.memory().map_or_else(|| working_set(&read("/proc/meminfo")), |allowed| allowed.used)
 }
 
 /// Anonymous memory and the page cache without its inactive part, which is what cAdvisor reads from the root cgroup.
