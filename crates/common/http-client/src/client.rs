@@ -34,6 +34,7 @@ pub struct Client {
     pool: Option<Box<Pool>>,
     dial_timeout: Duration,
     uses_host_network: bool,
+    is_proxy_on_host_network: bool,
     verified: OnceCell<Arc<ClientConfig>>,
     unverified: OnceCell<Arc<ClientConfig>>,
 }
@@ -48,6 +49,7 @@ impl Client {
             pool: None,
             dial_timeout: DIAL_TIMEOUT,
             uses_host_network: false,
+            is_proxy_on_host_network: false,
             verified: OnceCell::new(),
             unverified: OnceCell::new(),
         }
@@ -62,7 +64,13 @@ impl Client {
     /// Also reaches what only the host's network has, if the process has called [`crate::set_host_dialer`].
     #[must_use]
     pub fn with_host_network(self) -> Self {
-        Self { uses_host_network: true, ..self }
+        Self { uses_host_network: true, ..self.with_proxy_on_host_network() }
+    }
+
+    /// Like [`Self::with_host_network`], but only for the connection to a proxy. It suits URLs that tenants choose.
+    #[must_use]
+    pub fn with_proxy_on_host_network(self) -> Self {
+        Self { is_proxy_on_host_network: true, ..self }
     }
 
     /// Verifies servers with this configuration, in place of the system's roots and the options' files.
@@ -185,7 +193,7 @@ impl Client {
 
     /// Connects to the proxy, and opens a tunnel if the server speaks TLS.
     async fn connect_through(&self, proxy: &Proxy, origin: &Origin) -> Result<Box<dyn Stream>> {
-        let stream = self.connect_directly(&proxy.origin).await;
+        let stream = self.open(&proxy.origin, self.is_proxy_on_host_network).await;
         let mut stream = stream.map_err(|error| error.prefixed("proxyconnect tcp"))?;
         if !origin.tls {
             return Ok(stream);
@@ -204,7 +212,11 @@ impl Client {
 
     /// Connects without a proxy, for a caller that writes the request itself.
     pub async fn connect_directly(&self, origin: &Origin) -> Result<Box<dyn Stream>> {
-        let stream = Box::new(match self.uses_host_network {
+        self.open(origin, self.uses_host_network).await
+    }
+
+    async fn open(&self, origin: &Origin, uses_host_network: bool) -> Result<Box<dyn Stream>> {
+        let stream = Box::new(match uses_host_network {
             true => Box::pin(crate::host_network::dial(&origin.host, origin.port, self.dial_timeout)).await?,
             false => dial(&origin.host, origin.port, self.dial_timeout).await?,
         });

@@ -13,7 +13,7 @@ pub(crate) struct HostDialer(pub Proxies);
 #[async_trait]
 impl Dial for HostDialer {
     async fn dial(&self, host: &str, port: u16) -> io::Result<Box<dyn ByteStream>> {
-        let client = Client::new(TlsOptions::default(), self.0.clone());
+        let client = Client::new(TlsOptions::default(), self.0.clone()).with_proxy_on_host_network();
         Ok(Box::new(client.dial_https(host, port).await.map_err(io::Error::other)?))
     }
 }
