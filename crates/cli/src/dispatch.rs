@@ -30,7 +30,8 @@ pub fn run(arguments: Arguments, matches: &ArgMatches, commit: &str) -> anyhow::
         coracle_host::Allocator::start_counting();
     }
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let runtime = builder.worker_threads(threads).on_thread_park(memory::join_release).enable_all().build()?;
+    builder.worker_threads(threads).on_thread_park(memory::join_release).enable_all();
+    let runtime = coracle_tasks::start_runtime(&mut builder)?;
     let result = runtime.block_on(async {
         coracle_tasks::Task::finite("huge pages", allow_huge_pages_while_large()).spawn();
         match arguments.command {

@@ -3,24 +3,8 @@
 //! The runtime executes the same binary as a pod's shim and as a container's first process. Those modes are dispatched first,
 //! so that they skip the initialization that only the server needs.
 
-// These panic on a closed pipe.
-#![deny(clippy::print_stdout, clippy::print_stderr)]
-
-/// Like `println!`, but ignores a closed standard output instead of panicking.
-macro_rules! say {
-    ($($text:tt)*) => {{
-        use std::io::Write as _;
-        let _ = writeln!(std::io::stdout(), $($text)*);
-    }};
-}
-
-/// Like `eprintln!`, but ignores a closed standard error instead of panicking.
-macro_rules! complain {
-    ($($text:tt)*) => {{
-        use std::io::Write as _;
-        let _ = writeln!(std::io::stderr(), $($text)*);
-    }};
-}
+#[macro_use(complain, say)]
+extern crate coracle_tasks;
 
 mod arguments;
 mod commands;
@@ -48,6 +32,7 @@ pub use crate::config::internals;
 /// Does what the process's name and arguments ask for, and returns its exit code. Call it before any thread is started.
 /// `commit` is the one that the binary was built from.
 pub fn main(commit: &str) -> ExitCode {
+    coracle_tasks::report_lack_of_threads();
     coracle_tasks::supervise();
     coracle_host::process::restore_sigchld();
     let mut arguments: Vec<String> =

@@ -21,7 +21,11 @@ pub fn stop_supervising() {
 }
 
 pub(crate) fn panicked(name: &str, panic: Box<dyn Any + Send>) -> ! {
-    fail(name, &format!("panicked: {}", message(&*panic)));
+    if crate::shortage::is_lack_of_threads(&*panic) {
+        fail(name, "lacks a thread");
+    } else {
+        fail(name, &format!("panicked: {}", message(&*panic)));
+    }
     std::panic::resume_unwind(panic)
 }
 
@@ -45,7 +49,7 @@ fn fail(name: &str, what: &str) {
     }
 }
 
-fn message(panic: &(dyn Any + Send)) -> &str {
+pub(crate) fn message(panic: &(dyn Any + Send)) -> &str {
     let owned = || panic.downcast_ref::<String>().map(String::as_str);
     panic.downcast_ref::<&str>().copied().or_else(owned).unwrap_or("no message")
 }

@@ -17,6 +17,8 @@ pub mod broadcast;
 mod clock;
 mod failure;
 mod inject;
+mod output;
+mod shortage;
 mod task;
 mod thread;
 mod warning;
@@ -31,6 +33,7 @@ pub use async_recursion::async_recursion as boxed;
 pub use blocking::{blocking, spawn_blocking};
 pub use clock::Clock;
 pub use failure::{FAILURE_EXIT_CODE, stop_supervising, supervise};
+pub use shortage::{report_lack_of_threads, start_runtime};
 pub use task::Task;
 pub use thread::{spawn_request_thread, spawn_thread};
 #[doc(hidden)]

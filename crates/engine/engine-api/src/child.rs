@@ -95,5 +95,5 @@ fn socket_on_stdin(is_owned: bool) -> Result<Socket, ServeError> {
 }
 
 fn exit_code(result: Result<(), ServeError>) -> i32 {
-    i32::from(result.inspect_err(|error| eprintln!("coracle: {error}")).is_err())
+    i32::from(result.inspect_err(|error| coracle_tasks::complain!("coracle: {error}")).is_err())
 }

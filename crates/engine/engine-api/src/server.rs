@@ -69,8 +69,8 @@ pub(crate) fn serve_engine(
     let service = Arc::new(Service { engine, data_dir: data_dir.to_owned(), execs, sessions, watches });
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     // Each connection may occupy a thread, and pulls need some more.
-    let runtime = builder.worker_threads(1).enable_all().max_blocking_threads(2 * CONNECTIONS_MAX).build();
-    let runtime = runtime.context(|| "start the runtime".to_owned())?;
+    builder.worker_threads(1).enable_all().max_blocking_threads(2 * CONNECTIONS_MAX);
+    let runtime = coracle_tasks::start_runtime(&mut builder).context(|| "start the runtime".to_owned())?;
     let result = runtime.block_on(accept(&socket, &service, idle_time, stop));
     drop(socket);
     coracle_tasks::stop_supervising();

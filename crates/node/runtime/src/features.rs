@@ -47,11 +47,11 @@ fn probe_recursive_read_only(dir: &Path) -> Result<()> {
 /// Runs [`PROBE_COMMAND`] and returns its exit code. It writes no files and mounts only in its own namespace.
 pub(crate) fn probe_main(arguments: &[String]) -> i32 {
     let [images, empty, scratch] = arguments else {
-        eprintln!("usage: {PROBE_COMMAND} IMAGE_DIR EMPTY_DIR SCRATCH_DIR");
+        coracle_tasks::complain!("usage: {PROBE_COMMAND} IMAGE_DIR EMPTY_DIR SCRATCH_DIR");
         return 2;
     };
     let result = probe_user_namespaces(&[images.into(), empty.into()], Path::new(scratch), Path::new(empty));
-    i32::from(result.inspect_err(|error| eprintln!("{error}")).is_err())
+    i32::from(result.inspect_err(|error| coracle_tasks::complain!("{error}")).is_err())
 }
 
 fn probe_user_namespaces(layers: &[PathBuf], scratch: &Path, target: &Path) -> Result<()> {

@@ -29,8 +29,8 @@ pub(crate) fn main() -> i32 {
     });
     match remaining {
         Ok(0) => return 0,
-        Ok(count) => eprintln!("{count} pods did not terminate within {SHUTDOWN_WAIT_MAX:?}"),
-        Err(error) => eprintln!("failed to terminate pods: {error}"),
+        Ok(count) => coracle_tasks::complain!("{count} pods did not terminate within {SHUTDOWN_WAIT_MAX:?}"),
+        Err(error) => coracle_tasks::complain!("failed to terminate pods: {error}"),
     }
     1
 }

@@ -90,15 +90,15 @@ type Failure = Box<dyn std::error::Error>;
 /// or with 1, the reason on stderr and its [`Cause`] as JSON on stdout.
 pub(crate) fn main(arguments: &[String]) -> i32 {
     let [dir] = arguments else {
-        eprintln!("usage: shim DIR");
+        coracle_tasks::complain!("usage: shim DIR");
         return 2;
     };
     let started = process::close_inherited().map_err(Failure::from);
     match started.and_then(|()| start(Path::new(dir), None)) {
         Ok(()) => 0,
         Err(error) => {
-            eprintln!("{error}");
-            println!("{}", coracle_json::to_string(&cause_of(&*error)).unwrap_or_default());
+            coracle_tasks::complain!("{error}");
+            coracle_tasks::say!("{}", coracle_json::to_string(&cause_of(&*error)).unwrap_or_default());
             1
         }
     }
@@ -177,6 +177,7 @@ fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
     if let Some(group) = &spec.tracked_group {
         coracle_host::cgroup::Cgroups::discover()?.group(group)?.add(0)?;
     }
+    coracle_host::rootless::enter_cgroup_namespace()?;
     // Without CAP_SYS_RESOURCE the score cannot be lowered, and the shim is as likely to be killed as the runtime.
     for score in ["-998", "0"] {
         if std::fs::write("/proc/self/oom_score_adj", score).is_ok() {

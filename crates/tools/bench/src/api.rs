@@ -55,11 +55,11 @@ pub(crate) async fn run(options: Options, client: &Client, bench_namespace: &Ben
     let api = |client: &Client, resource| DynamicApi::namespaced(client, &Gvr::new("", "v1", resource), &namespace);
     let run = Arc::new(Run { pods: api(client, "pods"), config_maps: api(client, "configmaps"), options });
     bench_namespace.delete_objects().await?;
-    println!("{HEADER}");
+    say!("{HEADER}");
     run.measure().await?;
     bench_namespace.delete_objects().await?;
     if let Some(bytes) = process::resident_bytes(&run.options.target.server_pids).filter(|bytes| *bytes > 0) {
-        println!("server resident memory {:.1} MiB", bytes_to_mib(bytes));
+        say!("server resident memory {:.1} MiB", bytes_to_mib(bytes));
     }
     Ok(())
 }
@@ -190,7 +190,7 @@ impl Run {
     fn report(&self, name: &str, mut stats: Stats, cpu_before: Option<f64>) -> Result<()> {
         let after = process::cpu_seconds(&self.options.target.server_pids)?;
         stats.server_cpu = after.zip(cpu_before).map(|(after, before)| after - before);
-        println!("{}", stats.line(name));
+        say!("{}", stats.line(name));
         Ok(())
     }
 
@@ -219,7 +219,7 @@ impl Run {
             sampler.abort();
             result?;
             let peak = PEAK.load(std::sync::atomic::Ordering::Relaxed);
-            println!(
+            say!(
                 "  server resident memory {:.1} MiB before, {:.1} MiB at most",
                 bytes_to_mib(before),
                 bytes_to_mib(peak)

@@ -46,7 +46,7 @@ pub(crate) async fn run(options: Options, client: &Client) -> Result<()> {
     roll_out(&options, &deployments).await.context("roll out a Deployment")?;
     latencies(&options, client).await.context("measure API calls")?;
     if let Some(bytes) = process::resident_bytes(&options.target.server_pids).filter(|bytes| *bytes > 0) {
-        println!("server memory {} MiB", bytes >> 20);
+        say!("server memory {} MiB", bytes >> 20);
     }
     Ok(())
 }
@@ -73,7 +73,7 @@ async fn report(options: &Options, name: &str, pods: usize, work: impl Future<Ou
     let rate = pods as f64 / begin.elapsed().as_secs_f64();
     let cpu = process::cpu_seconds(&options.target.server_pids)?.zip(before);
     let cpu = cpu.map(|(after, before)| format!(", {:.3} cpu ms/pod", (after - before) * 1e3 / pods as f64));
-    println!("{name} {pods} pods, {rate:.0} pods/s{}", cpu.unwrap_or_default());
+    say!("{name} {pods} pods, {rate:.0} pods/s{}", cpu.unwrap_or_default());
     Ok(())
 }
 
@@ -135,9 +135,9 @@ async fn latencies(options: &Options, client: &Client) -> Result<()> {
         timed(3, &mut Box::pin(pods.delete(&name, &delete))).await?;
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
-    println!("{HEADER}");
+    say!("{HEADER}");
     for (name, stats) in ["create pod", "get pod", "patch pod", "delete pod"].iter().zip(&mut stats) {
-        println!("{}", stats.line(name));
+        say!("{}", stats.line(name));
     }
     Ok(())
 }

@@ -6,6 +6,9 @@
 //! at the client. Given the server's PID, CPU time per operation is also read from its CPU clock, which is more stable
 //! than wall time on a shared machine. The benchmark never deletes objects that it did not create.
 
+#[macro_use(say)]
+extern crate coracle_tasks;
+
 pub mod api;
 pub mod cluster;
 mod in_flight;

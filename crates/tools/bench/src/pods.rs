@@ -58,7 +58,7 @@ pub(crate) async fn run(options: Options, client: &Client) -> Result<()> {
     stats.wall = begin.elapsed();
     let after = process::cpu_seconds(&options.target.server_pids)?;
     stats.server_cpu = after.zip(cpu).map(|(after, before)| after - before);
-    println!("{HEADER}\n{}", stats.line("pod to Running"));
+    say!("{HEADER}\n{}", stats.line("pod to Running"));
     Ok(())
 }
 

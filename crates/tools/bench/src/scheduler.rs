@@ -50,12 +50,12 @@ pub(crate) async fn run(options: Options, client: &Client) -> Result<()> {
     let id = format!("bench-{}", std::process::id());
     let run = Run { options: &options, client, pods, hosts: hosts.collect(), id };
     ensure!(!run.hosts.is_empty(), "no node takes pods: start the cluster with `coracle up --simulated-nodes NUMBER`");
-    println!("workload                    pods    pods/s  cpu ms/pod");
+    say!("workload                    pods    pods/s  cpu ms/pod");
     let all = if options.workloads.is_empty() { Workload::value_variants() } else { &options.workloads };
     let has_zones = nodes.iter().any(|node| node["metadata"]["labels"].get(ZONE).is_some());
     for (index, workload) in all.iter().enumerate() {
         if !has_zones && matches!(workload, Workload::Spread | Workload::Affinity) {
-            println!("{:<24}skipped: no node has the label {ZONE}", workload.name());
+            say!("{:<24}skipped: no node has the label {ZONE}", workload.name());
             continue;
         }
         run.measure(*workload, &format!("{}-{index}", run.id)).await.with_context(|| workload.name())?;
@@ -106,7 +106,7 @@ impl Run<'_> {
         let cpu = process::cpu_seconds(&self.options.target.server_pids)?.zip(cpu_before);
         let cpu = cpu
             .map_or_else(|| "-".to_owned(), |(after, before)| format!("{:.4}", (after - before) * 1e3 / count as f64));
-        println!("{:<24}{count:>8}{rate:>10.0}{cpu:>12}", workload.name());
+        say!("{:<24}{count:>8}{rate:>10.0}{cpu:>12}", workload.name());
         // Leaves the cluster as large as it was, for the next workload.
         let own = ListParams::default().labels(&format!("app=bench-pods,run={}", self.id));
         self.pods.delete_collection(&DeleteParams::default().grace(0), &own).await?;

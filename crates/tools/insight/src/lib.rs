@@ -7,6 +7,7 @@ mod undo;
 mod what_if;
 mod why;
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
@@ -159,9 +160,9 @@ async fn discover(client: &coracle_client::Client, flags: &Flags) -> Result<Disc
 /// Prints JSON, or text whose control characters cannot act on the terminal.
 fn print(as_json: bool, value: &impl serde::Serialize, text: &str) -> Result<()> {
     if as_json {
-        println!("{}", coracle_json::to_string_pretty(value)?);
+        writeln!(std::io::stdout(), "{}", coracle_json::to_string_pretty(value)?)?;
     } else {
-        print!("{}", printable(text));
+        write!(std::io::stdout(), "{}", printable(text))?;
     }
     Ok(())
 }

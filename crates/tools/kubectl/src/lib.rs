@@ -20,6 +20,20 @@ macro_rules! println {
     };
 }
 
+/// Like the standard macro, but ignores an output that cannot be written.
+macro_rules! eprint {
+    ($($text:tt)*) => {
+        drop(std::io::Write::write_fmt(&mut std::io::stderr(), format_args!($($text)*)))
+    };
+}
+
+/// Like `eprint`.
+macro_rules! eprintln {
+    ($($text:tt)*) => {
+        coracle_tasks::complain!($($text)*)
+    };
+}
+
 mod apply;
 mod arguments;
 mod attach;

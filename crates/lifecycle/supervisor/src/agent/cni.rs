@@ -41,7 +41,7 @@ pub fn cni_plugin_main() -> ExitCode {
         output.map_or(Ok(()), |output| writeln!(std::io::stdout(), "{output}")).map(|()| code)
     };
     run().unwrap_or_else(|error| {
-        eprintln!("coracle: CNI plugin: {error}");
+        coracle_tasks::complain!("coracle: CNI plugin: {error}");
         ExitCode::FAILURE
     })
 }
