@@ -191,6 +191,19 @@ pub fn is_from_file(key: &str) -> bool {
     current().is_some_and(|current| current.is_from_file(key))
 }
 
+/// Returns whether a start that omits a setting has the value of the last start.
+pub fn is_kept(key: &str) -> bool {
+    current().is_some_and(|current| {
+        matches!(keys::Keys::of(current.kind).declaration(key).lifetime, Lifetime::Kept(_) | Lifetime::Fixed(_))
+    })
+}
+
+/// Returns whether the configuration file of a running process is as it was at the start.
+pub fn has_same_file(running: &RunningFlags) -> bool {
+    let is_same = |path| file::read(path).is_ok_and(|text| file::hash(text.as_deref()) == running.file_hash);
+    running.file.as_deref().is_none_or(is_same)
+}
+
 /// Returns whether a setting that `flags.json` keeps is as in the last start, or absent from both.
 pub fn is_unchanged(key: &str) -> bool {
     current().is_some_and(|current| current.unchanged.iter().any(|it| it == key))

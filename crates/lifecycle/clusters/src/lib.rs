@@ -10,7 +10,9 @@ mod descendants;
 mod ingress;
 mod launch;
 mod log;
+mod logout;
 mod plan;
+mod port;
 mod record;
 mod run;
 mod signals;
@@ -22,7 +24,7 @@ use anyhow::{Context as _, Result};
 use clap::Subcommand;
 
 pub use crate::cluster::Cluster;
-use crate::cluster::Removal;
+use crate::cluster::{Locked, Removal};
 pub use crate::ingress::record_ingress;
 pub use crate::launch::{Start, leave_terminal, remember, report_ready};
 pub use crate::log::limit_log;
@@ -109,8 +111,15 @@ pub async fn up(cluster: &Cluster, start: &Start, detach: bool) -> Result<()> {
     if !detach {
         return launch::in_foreground(&locked, start);
     }
+    start_in_background(&locked, start).await
+}
+
+async fn start_in_background(locked: &Locked<'_>, start: &Start) -> Result<()> {
     let mut signals = Signals::new()?;
-    say(&launch::in_background(&locked, start, signals.received()).await?);
+    say(&launch::in_background(locked, start, signals.received()).await?);
+    if let Some(warning) = locked.cluster.data_dir.lock_holder().and_then(logout::warning) {
+        complain(&format!("warning: {warning}"));
+    }
     Ok(())
 }
 
@@ -118,14 +127,21 @@ async fn start(cluster: &Cluster) -> Result<()> {
     let locked = cluster.lock()?;
     if cluster.state() == State::Running {
         say(&format!("The cluster {} is running already.\n", cluster.name));
+        for target in coracle_bootstrap::lost_contexts(&cluster.data_dir)? {
+            let context = coracle_bootstrap::restore_context(&cluster.data_dir, &target)?;
+            say(&format!("The context `{context}` is in {} again.\n", target.path.display()));
+        }
         return Ok(());
     }
 
     let remedy = || format!("the cluster's flags are lost: give them to `coracle up --detach --name {}`", cluster.name);
     let start = Start { lasting: record::load(&cluster.record())?.with_context(remedy)?, once: Vec::new() };
-    let mut signals = Signals::new()?;
-    say(&launch::in_background(&locked, &start, signals.received()).await?);
-    Ok(())
+    // Checked first, because the port of a failed start may stay open for a moment.
+    let port_advice = port::advice(cluster, &start.lasting);
+    start_in_background(&locked, &start).await.map_err(|error| match port_advice {
+        Some(advice) => anyhow::anyhow!("{error:#}\n{advice}"),
+        None => error,
+    })
 }
 
 /// A script's clean-up may run twice, or before its first start.

@@ -40,6 +40,39 @@ pub fn add_context(target: &KubeconfigTarget, access: &KubeconfigContext<'_>) ->
     Ok((name, record))
 }
 
+/// Returns the kubeconfigs that the cluster has written its context to, and that no longer have it.
+pub fn lost_contexts(data_dir: &DataDir) -> Result<Vec<KubeconfigTarget>> {
+    let mut lost = Vec::new();
+    for KubeconfigRecord { path, owner, .. } in crate::recorded_kubeconfigs(data_dir)? {
+        let config = as_owner(owner, &path, load)?.unwrap_or_default();
+        if !crate::data_dirs(&config).contains(data_dir.root()) {
+            lost.push(KubeconfigTarget { path, owner, keep_current_context: false });
+        }
+    }
+    Ok(lost)
+}
+
+/// Copies the context of the data directory's own kubeconfig to `target`, and returns its name there.
+pub fn restore_context(data_dir: &DataDir, target: &KubeconfigTarget) -> Result<String> {
+    let path = data_dir.admin_kubeconfig();
+    let own = load(&path)?.unwrap_or_default().client_config(None, data_dir.root());
+    let own = own.map_err(|error| Error::Kubeconfig(format!("kubeconfig {}: {error}", path.display())))?;
+    let text = |pem: &Option<Vec<u8>>| String::from_utf8_lossy(pem.as_deref().unwrap_or_default()).into_owned();
+
+    let access = KubeconfigContext {
+        name: FIRST,
+        server: &own.server,
+        ca_cert_pem: &text(&own.ca_pem),
+        server_name: own.tls_server_name.as_deref(),
+        client_cert_pem: &text(&own.client_cert_pem),
+        client_key_pem: &text(&own.client_key_pem),
+        data_dir: data_dir.root(),
+    };
+    let (name, record) = add_context(target, &access)?;
+    crate::record_kubeconfig(data_dir, record, &name)?;
+    Ok(name)
+}
+
 /// Keeps other clusters from changing a kubeconfig. The file is replaced, so the lock is on its directory. Any user who
 /// can read that can hold it, so the caller proceeds without it in the end.
 pub(crate) fn lock(owner: Option<Owner>, path: &Path) -> Option<File> {

@@ -11,7 +11,7 @@ use coracle_bootstrap::DataDir;
 use coracle_files::{Durability, Replace};
 
 use super::systemd::{self, systemctl};
-use super::{UNIT, replaced, unit};
+use super::{UNIT, replaced, running, unit};
 use crate::commands::up::Options;
 use crate::settings::Repeater;
 
@@ -86,7 +86,7 @@ pub fn install_cluster(subcommand: &str, options: &Options, flags: Vec<String>) 
     Ok(())
 }
 
-/// Makes the service run a subcommand. If it does not start, the previous configuration is restored. Returns the verb that
+/// Makes the service run a subcommand, unless it does so already. If it does not start, the previous configuration is restored. Returns the verb that
 /// describes the change. AWS's variables are stored only with `uses_s3`.
 pub fn activate(subcommand: &str, flags: &[String], data_dir: &DataDir, uses_s3: bool) -> Result<&'static str> {
     let files = Files {
@@ -95,6 +95,13 @@ pub fn activate(subcommand: &str, flags: &[String], data_dir: &DataDir, uses_s3:
     };
     let previous = Files::read()?;
     if let Some(previous) = &previous {
+        let is_same = previous.environment == files.environment
+            && replaced::has_same_effect(&previous.unit, &files.unit, crate::config::is_kept);
+        if is_same && running::is_current(data_dir, &binary_path()?) {
+            systemctl(&["enable", UNIT])?;
+            return Ok("Nothing has changed in");
+        }
+
         let names_data_dir = flags.iter().any(|flag| flag.starts_with("--data-dir="));
         if !names_data_dir && !crate::config::is_from_file("data-dir") {
             replaced::check_same_data_dir(&previous.unit, &files.unit)?;

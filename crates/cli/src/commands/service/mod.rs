@@ -4,6 +4,7 @@ mod containers;
 mod flags;
 mod install;
 mod replaced;
+mod running;
 mod systemd;
 mod unit;
 

@@ -23,6 +23,16 @@ pub fn dropped_flags<'a>(old: &'a str, new: &str) -> Vec<&'a str> {
     names.into_iter().filter(|name| !kept.contains(name)).collect()
 }
 
+/// Returns whether the units are the same, apart from flags that `new` omits and whose value the cluster keeps.
+pub fn has_same_effect(old: &str, new: &str, is_kept: impl Fn(&str) -> bool) -> bool {
+    let mut idle = dropped_flags(old, new);
+    idle.retain(|flag| is_kept(flag.trim_start_matches('-')));
+
+    let is_idle = |line: &&str| idle.contains(&name(line.trim_start_matches([' ', '"'])));
+    let [old, new] = [old, new].map(|unit| unit.lines().map(|line| line.trim_end_matches(" \\")));
+    old.filter(|line| !is_idle(line)).eq(new)
+}
+
 /// Returns the variables of the `old` environment file that the `new` one lacks.
 pub fn dropped_variables<'a>(old: &'a str, new: &str) -> Vec<&'a str> {
     let kept: BTreeSet<_> = new.lines().map(name).collect();
@@ -71,6 +81,20 @@ mod tests {
         let old = unit(&["--max-pods=5", "--node-labels=a=b c", "--demo", "--log=info"], "/d");
         assert_eq!(dropped_flags(&old, &unit(&["--log=warn"], "/d")), ["--demo", "--max-pods", "--node-labels"]);
         assert_eq!(dropped_variables("HTTPS_PROXY=\"u:p@h\"\nNO_PROXY=\"a\"\n", "NO_PROXY=\"b\"\n"), ["HTTPS_PROXY"]);
+    }
+
+    #[test]
+    fn only_the_omission_of_a_kept_flag_has_no_effect() {
+        let old = unit(&["--max-pods=5", "--etcd-binary=/a b"], "/d");
+        for (flags, is_same) in [
+            (&["--max-pods=5", "--etcd-binary=/a b"][..], true),
+            (&["--max-pods=5"], true),
+            (&["--max-pods=5", "--etcd-binary=/c"], false),
+            (&["--max-pods=6"], false),
+            (&[], false),
+        ] {
+            assert_eq!(has_same_effect(&old, &unit(flags, "/d"), |key| key == "etcd-binary"), is_same, "{flags:?}");
+        }
     }
 
     #[test]

@@ -50,6 +50,10 @@ fn scenario(first: &Host, worker: &mut Host) -> Result<()> {
     let init = format!("coracle init --data-dir data --resolv-conf= --pod-network-cidr 10.250.0.0/23 --token {TOKEN}");
     let join = host::join_arguments(&first.sh(&init)?)?;
     first.sh("grep -q 'coracle init' /etc/systemd/system/coracle.service; ! grep abcdef /etc/systemd/system/coracle.service coracle.log")?;
+    ensure!(
+        first.sh(&init)?.contains("Nothing has changed in coracle.service"),
+        "a repeated init restarts the service"
+    );
     first.fails(&format!("coracle {join} --data-dir data"), "holds a control plane")?;
     first.fails("coracle node add --data-dir data", "to add a machine, run `coracle token create")?;
 
@@ -65,7 +69,11 @@ fn scenario(first: &Host, worker: &mut Host) -> Result<()> {
     first.machine.connect()?;
 
     worker.sh(FAKE_SYSTEMD)?;
-    worker.sh(&format!("coracle {join} --data-dir data --resolv-conf= --node-labels disk=ssd"))?;
+    let command = format!("coracle {join} --data-dir data --resolv-conf= --node-labels disk=ssd");
+    for outcome in ["Installed coracle.service", "Nothing has changed in coracle.service"] {
+        let output = worker.sh(&command)?;
+        ensure!(output.contains(outcome), "{output}");
+    }
     worker.sh("grep -q 'coracle join' /etc/systemd/system/coracle.service; ! grep -r 0123456789abcdef /etc/systemd/system/coracle.* data/cluster.json")?;
     first.prints("kubectl get nodes -l disk=ssd -o jsonpath='{.items[*].spec.podCIDR}'", "10.250.1.0/24")?;
     worker.fails("coracle backup --data-dir data copy", "belongs to a worker")
