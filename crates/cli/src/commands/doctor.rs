@@ -1,5 +1,6 @@
 //! `coracle doctor`, and the preflight checks of `up`.
 
+mod clusters;
 mod neighbors;
 mod network;
 mod security;
@@ -58,16 +59,20 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     }
     let data_dir = options.data_dir()?;
     let ports = ports(&options, &data_dir);
+    let others = clusters::others(&data_dir);
     let mut findings = coracle_doctor::examine(&Request {
         data_dir: data_dir.root(),
         node: !options.no_node,
         ports: &ports,
         running_pid: data_dir.lock_holder(),
+        neighbors: &Vec::from_iter(others.iter().map(clusters::describe)),
         thorough: true,
     });
     rootless::amend(&mut findings);
     // The first port is the API's, which an ordinary user needs outside the namespaces too.
     if let Some(api) = ports.first().filter(|_| data_dir.lock_holder().is_none())
+        && (api.usage.severity == Severity::Error
+            || !others.iter().any(|other| clusters::serves_api(other, api.address)))
         && let Err(error) = rootless::forward_api(api.address)
     {
         findings.retain(|finding| finding.check != Check::Ports || finding.severity != Severity::Ok);
@@ -76,7 +81,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     if !options.no_node && coracle_instance::is_root() {
         findings.extend(check_firewall().await);
         findings.extend(network::check(&data_dir).await);
-        findings.extend(neighbors::check(&data_dir).await);
+        findings.extend(neighbors::check(&data_dir, &others).await);
     }
     if !options.no_node {
         let missing = coracle_engine::dockerd::missing_protections(data_dir.root(), None);
@@ -96,7 +101,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
 /// Prints the warnings about a host that is to run pods, and fails on errors other than those of the `ignored` checks.
 /// Ports and firewalls are left to the components, which report their own conflicts.
 pub fn preflight(data_dir: &Path, ignored: &[Ignored]) -> Result<()> {
-    let request = Request { data_dir, node: true, ports: &[], running_pid: None, thorough: false };
+    let request = Request { data_dir, node: true, ports: &[], running_pid: None, neighbors: &[], thorough: false };
     let mut problems = coracle_doctor::examine(&request);
     rootless::amend(&mut problems);
     problems.retain(|finding| finding.severity >= Severity::Warning);

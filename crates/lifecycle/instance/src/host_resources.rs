@@ -57,7 +57,8 @@ pub fn recorded_data_dir(instance: &str) -> Option<PathBuf> {
 }
 
 /// Returns the data directories of the clusters that have run a node since boot.
-pub(crate) fn recorded_data_dirs() -> Vec<PathBuf> {
+#[must_use]
+pub fn recorded_data_dirs() -> Vec<PathBuf> {
     let entries = std::fs::read_dir("/run").into_iter().flatten().flatten();
     entries.filter_map(|entry| recorded_data_dir(&instance_of(entry.file_name().to_str()?)?)).collect()
 }

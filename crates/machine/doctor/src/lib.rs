@@ -22,7 +22,7 @@ mod sysctls;
 use std::path::Path;
 
 pub use finding::{Check, Finding, Ignored, Severity, UnknownCheck};
-pub use ports::{Port, PortUse, Protocol};
+pub use ports::{Neighbor, Port, PortUse, Protocol};
 
 /// The cluster that the host should be able to run.
 #[derive(Debug, Clone, Copy)]
@@ -35,6 +35,8 @@ pub struct Request<'a> {
     pub ports: &'a [Port],
     /// Process ID of the cluster if it is running; its ports are no conflict.
     pub running_pid: Option<u32>,
+    /// The user's other clusters.
+    pub neighbors: &'a [Neighbor],
     /// Tries an overlay mount even on a file system that is known to support it, which takes some milliseconds.
     pub thorough: bool,
 }
@@ -53,7 +55,12 @@ pub fn examine(request: &Request<'_>) -> Vec<Finding> {
     }
     findings.extend(data_dir::check(&data_dir::probe(request), request.node));
     if !request.ports.is_empty() {
-        findings.extend(ports::check(request.ports, &ports::probe(request.ports), request.running_pid));
+        findings.extend(ports::check(
+            request.ports,
+            &ports::probe(request.ports),
+            request.running_pid,
+            request.neighbors,
+        ));
     }
     findings.push(clock::check(&clock::probe(request.data_dir)));
     findings

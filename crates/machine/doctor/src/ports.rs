@@ -1,5 +1,6 @@
 //! Ports that other programs listen on. Reads the kernel's socket tables and binds nothing.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use coracle_host::socket_table::{self, TCP_LISTENING, UDP_UNCONNECTED};
@@ -43,6 +44,15 @@ pub struct Port {
     pub address: SocketAddr,
     /// What the port is for.
     pub usage: PortUse,
+}
+
+/// Another cluster of the same user. A new cluster takes other ports by itself, unless it was given one.
+#[derive(Debug, Clone)]
+pub struct Neighbor {
+    /// What follows "your cluster".
+    pub name: String,
+    /// Its processes.
+    pub pids: Vec<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,19 +106,31 @@ fn find_processes(listeners: &mut [Listener]) {
     }
 }
 
-pub(crate) fn check(ports: &[Port], listeners: &[Listener], running_pid: Option<u32>) -> Vec<Finding> {
+pub(crate) fn check(
+    ports: &[Port],
+    listeners: &[Listener],
+    running_pid: Option<u32>,
+    neighbors: &[Neighbor],
+) -> Vec<Finding> {
     let is_own = |listener: &Listener| listener.processes.iter().any(|(pid, _)| Some(*pid) == running_pid);
     let mut findings = Vec::new();
+    let mut shared = BTreeSet::new();
     for port in ports {
         let conflicts: Vec<&Listener> = listeners.iter().filter(|listener| listener.conflicts_with(port)).collect();
         let Some(listener) = conflicts.first().filter(|_| !conflicts.iter().any(|listener| is_own(listener))) else {
             continue;
         };
-        let owner = match listener.processes.first() {
-            Some((pid, name)) => format!("{name} (pid {pid})"),
-            None => "another program".to_owned(),
-        };
         let PortUse { component, severity, remedy } = port.usage;
+        let neighbor = neighbors.iter().find(|it| listener.processes.iter().any(|(pid, _)| it.pids.contains(pid)));
+        let owner = match (neighbor, listener.processes.first()) {
+            (Some(neighbor), _) if severity < Severity::Error => {
+                shared.insert(&neighbor.name);
+                continue;
+            }
+            (Some(neighbor), _) => format!("your cluster {}", neighbor.name),
+            (None, Some((pid, name))) => format!("{name} (pid {pid})"),
+            (None, None) => "another program".to_owned(),
+        };
         let protocol = if port.protocol == Protocol::Tcp { "TCP" } else { "UDP" };
         let message = format!("{owner} listens on {protocol} {}, the port of {component}: {remedy}", listener.address);
         findings.push(Check::Ports.finding(severity, message));
@@ -118,6 +140,8 @@ pub(crate) fn check(ports: &[Port], listeners: &[Listener], running_pid: Option<
         numbers.dedup();
         findings.push(Check::Ports.ok(format!("no other program uses {}", numbers.join(", "))));
     }
+    findings
+        .extend(shared.iter().map(|name| Check::Ports.ok(format!("a new cluster can run beside your cluster {name}"))));
     findings
 }
 
@@ -138,7 +162,7 @@ mod tests {
         let check = |taken: &str, needed: &str, running_pid| {
             let address = taken.parse().expect("address");
             let listener = Listener { protocol: Protocol::Tcp, address, inode: 1, processes: vec![(7, "k3s".into())] };
-            check(&[port(needed.parse().expect("address"))], &[listener], running_pid)
+            check(&[port(needed.parse().expect("address"))], &[listener], running_pid, &[])
         };
         let findings = [
             check("[::]:6443", "127.0.0.1:6443", None),
@@ -155,6 +179,21 @@ mod tests {
             ok      ports      no other program uses 6443
         "#]]
         .assert_eq(&lines(findings.concat()));
+    }
+
+    #[test]
+    fn another_cluster_of_the_user_is_a_conflict_only_for_a_port_that_was_given() {
+        let given = port("127.0.0.1:6443".parse().expect("address"));
+        let default = Port { usage: PortUse { severity: Severity::Warning, ..given.usage }, ..given };
+        let processes = vec![(7, "coracle".into())];
+        let listeners = [Listener { protocol: Protocol::Tcp, address: given.address, inode: 1, processes }];
+        let neighbors = [Neighbor { name: "dev".into(), pids: vec![7] }];
+        expect![[r#"
+            ok      ports      no other program uses 6443
+            ok      ports      a new cluster can run beside your cluster dev
+            error   ports      your cluster dev listens on TCP 127.0.0.1:6443, the port of the API server: stop it
+        "#]]
+        .assert_eq(&lines([default, given].map(|port| check(&[port], &listeners, None, &neighbors)).concat()));
     }
 
     #[test]

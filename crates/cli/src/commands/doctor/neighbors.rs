@@ -6,12 +6,14 @@ use coracle_bootstrap::DataDir;
 use coracle_doctor::{Check, Finding, Severity};
 use coracle_host_net::{HostNet as _, Kernel};
 
-pub(super) async fn check(data_dir: &DataDir) -> Vec<Finding> {
+pub(super) async fn check(data_dir: &DataDir, other_clusters: &[DataDir]) -> Vec<Finding> {
     let mut findings = Vec::from_iter(check_mirror(data_dir));
     // An existing node has its port and its networks, and may run CNI plugins itself.
     if !data_dir.exists() {
-        let kubelet = coracle_instance::reservations::other_kubelet();
-        findings.extend(kubelet.map(|message| Check::Ports.finding(Severity::Warning, message)));
+        if !other_clusters.iter().any(super::clusters::has_kubelet_root) {
+            let kubelet = coracle_instance::reservations::other_kubelet();
+            findings.extend(kubelet.map(|message| Check::Ports.finding(Severity::Warning, message)));
+        }
         findings
             .extend(check_links().await.into_iter().map(|message| Check::Network.finding(Severity::Warning, message)));
     }
