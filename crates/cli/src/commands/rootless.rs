@@ -27,6 +27,15 @@ pub fn enter(command: &Command, matches: &ArgMatches) -> Result<()> {
         return Ok(());
     }
     let location = ClusterLocation::of_command(matches);
+    enter_if_needed(command, &location)?;
+    match command {
+        // Its other paths describe the node, whose `/run` and `/var` are those of the namespaces.
+        Command::Up(_) => location.kubeconfig.as_deref().map_or(Ok(()), coracle_rootless::check_host_path),
+        _ => coracle_location::check_paths(matches),
+    }
+}
+
+fn enter_if_needed(command: &Command, location: &ClusterLocation) -> Result<()> {
     // What `up --no-node` has made needs no namespaces, which the host may forbid.
     let has_node = || {
         let has_files =
@@ -67,7 +76,8 @@ fn enter_for(data_dir: &DataDir) -> Result<()> {
         "running pods in {} needs root: use sudo, or another --data-dir",
         root.display()
     );
-    coracle_rootless::enter(Reach::All)
+    coracle_rootless::enter(Reach::All)?;
+    coracle_rootless::check_host_path(root)
 }
 
 /// Returns when the start of a cluster began, which for an ordinary user includes the namespaces.

@@ -90,7 +90,7 @@ impl Import {
         match source {
             "-" => drop(io::copy(&mut io::stdin().lock(), &mut archive).context("copy standard input")?),
             url if url.starts_with("http://") || url.starts_with("https://") => {
-                tokio::runtime::Runtime::new()?.block_on(store.download(url, None, None, archive.try_clone()?))?;
+                crate::runtime()?.block_on(store.download(url, None, None, archive.try_clone()?))?;
             }
             path => {
                 let mut file = File::open(path).with_context(|| format!("open {path}"))?;

@@ -33,9 +33,13 @@ impl Cp {
         let options = CopyOptions { keep_owners: self.archive, to_user: self.archive, follow_link: self.follow_link };
         match (in_container(&self.source), in_container(&self.destination)) {
             (Some((name, path)), None) => {
+                coracle_rootless::check_host_path(self.destination.as_ref())?;
                 engine.copy_out(&engine.container(name)?, path, &self.destination, options)?
             }
-            (None, Some((name, path))) => engine.copy_in(&engine.container(name)?, &self.source, path, options)?,
+            (None, Some((name, path))) => {
+                coracle_rootless::check_host_path(self.source.as_ref())?;
+                engine.copy_in(&engine.container(name)?, &self.source, path, options)?
+            }
             _ => bail!("exactly one of the source and the destination must be CONTAINER:PATH"),
         }
         Ok(ExitCode::SUCCESS)

@@ -2,16 +2,8 @@
 //!
 //! Those for containers and volumes run on the calling thread without an async runtime: they start faster, and some of them fork.
 
-// These panic on a closed pipe.
-#![deny(clippy::print_stdout, clippy::print_stderr)]
-
-/// Like `eprintln!`, but ignores a closed standard error instead of panicking.
-macro_rules! complain {
-    ($($text:tt)*) => {{
-        use std::io::Write as _;
-        let _ = writeln!(std::io::stderr(), $($text)*);
-    }};
-}
+#[macro_use(complain)]
+extern crate coracle_tasks;
 
 mod booleans;
 mod compose;
@@ -42,7 +34,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::error::ErrorKind;
-use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use coracle_engine::{Container, Engine};
 use coracle_location::ClusterLocation;
 
@@ -185,12 +177,13 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
     let is_network_verb = arguments.get(2).is_some_and(|verb| NetworkCommand::has_subcommand(verb));
     arguments.get(1).filter(|name| Command::has_subcommand(name) || (*name == "network" && is_network_verb))?;
     let parsed = parse(arguments.to_vec());
-    if let Ok((selected, location)) = &parsed
-        && let Err(error) = enter_namespaces(selected, location)
+    if let Ok((selected, matches)) = &parsed
+        && let Err(error) = enter_namespaces(selected, matches)
     {
         report(&error);
         return Some(ExitCode::from(ENGINE_ERROR_CODE));
     }
+    let parsed = parsed.map(|(selected, matches)| (selected, ClusterLocation::of_command(&matches)));
     if let Ok((Selected::Own(command), location)) = &parsed
         && matches!(
             **command,
@@ -228,13 +221,14 @@ impl Command {
 }
 
 /// Makes an ordinary user root in that user's namespaces.
-fn enter_namespaces(selected: &Selected, location: &ClusterLocation) -> Result<()> {
+fn enter_namespaces(selected: &Selected, matches: &ArgMatches) -> Result<()> {
     let command = if let Selected::Own(command) = selected { Some(&**command) } else { None };
     let uses_service = matches!(command, Some(Command::Compose(compose)) if compose.may_use_service());
     if rustix::process::geteuid().is_root() || uses_service {
         return Ok(());
     }
-    location.enter_engine_namespaces(coracle_rootless::Reach::Containers)?;
+    ClusterLocation::of_command(matches).enter_engine_namespaces(coracle_rootless::Reach::Containers)?;
+    coracle_location::check_paths(matches)?;
     if matches!(command, Some(Command::Run(_) | Command::Create(_))) {
         warn_of_lacks();
     }
@@ -259,7 +253,7 @@ pub fn warn_of_lacks() {
     }
 }
 
-fn parse(mut arguments: Vec<String>) -> Result<(Selected, ClusterLocation), clap::Error> {
+fn parse(mut arguments: Vec<String>) -> Result<(Selected, ArgMatches), clap::Error> {
     if let [_, group, verb, ..] = arguments.as_mut_slice()
         && group == "container"
     {
@@ -275,7 +269,7 @@ fn parse(mut arguments: Vec<String>) -> Result<(Selected, ClusterLocation), clap
     let try_parse = |arguments: &[String]| {
         let matches = Arguments::command().try_get_matches_from(arguments);
         let matches = matches.or_else(|error| retry_with_boolean_values(Arguments::command(), arguments, error))?;
-        Arguments::from_arg_matches(&matches).map(|parsed| (parsed.command, ClusterLocation::of_command(&matches)))
+        Arguments::from_arg_matches(&matches).map(|parsed| (parsed.command, matches))
     };
     try_parse(&arguments).or_else(|error| {
         // A bare `--userns` is told from `--userns MODE` only by what follows it.
@@ -334,6 +328,10 @@ fn dispatch(command: Command) -> Result<ExitCode> {
         Command::Volume(command) => command.run(),
         Command::Container(ContainerCommand::Prune(options)) => options.run(),
     }
+}
+
+fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    coracle_tasks::start_runtime(tokio::runtime::Builder::new_multi_thread().enable_all())
 }
 
 fn open(location: &ClusterLocation) -> Result<Engine> {

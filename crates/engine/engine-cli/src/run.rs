@@ -180,7 +180,7 @@ fn find_image(
         }
         (found, _) => return Ok(found?),
     }
-    tokio::runtime::Runtime::new()?.block_on(crate::images::pull(location, name, platform, is_quiet))
+    crate::runtime()?.block_on(crate::images::pull(location, name, platform, is_quiet))
 }
 
 pub(crate) fn start(options: &Start) -> Result<ExitCode> {

@@ -115,6 +115,7 @@ impl Engine {
         }
         self.resolve_references(&mut config)?;
         validate::config(&config, &info::machine())?;
+        validate::bind_sources(&config)?;
         mounts::create_host_dirs(&config)?;
         validate::host_paths(&config)?;
         if config.security.privileged && config.security.host_cgroups.is_none() {

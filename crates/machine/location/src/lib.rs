@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
+use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
 use coracle_bootstrap::{DataDir, data_dir_of, data_dirs, named};
 use coracle_client::Kubeconfig;
@@ -46,23 +47,36 @@ pub fn engine_of(cluster: &DataDir, is_root: bool) -> DataDir {
     if named::name_of(cluster.root()).is_some() && is_usable() { DataDir::new(&shared) } else { cluster.clone() }
 }
 
+/// In a user's namespaces, fails if a path on the command line does not lead to the host's file.
+pub fn check_paths(matches: &ArgMatches) -> Result<()> {
+    let matches = innermost(matches);
+    let is_given = |id: &&str| matches.value_source(id) == Some(ValueSource::CommandLine);
+    // A socket in `/run` is moved to the user's runtime directory.
+    let ids = matches.ids().map(clap::Id::as_str).filter(is_given).filter(|id| *id != "socket");
+    let mut paths = ids.filter_map(|id| matches.try_get_many::<PathBuf>(id).ok().flatten()).flatten();
+    paths.try_for_each(|path| coracle_rootless::check_host_path(path))
+}
+
 impl ClusterLocation {
     /// Returns the location that the innermost subcommand of a command line has.
     #[must_use]
-    pub fn of_command(mut matches: &ArgMatches) -> Self {
-        while let Some((_, inner)) = matches.subcommand() {
-            matches = inner;
-        }
+    pub fn of_command(matches: &ArgMatches) -> Self {
+        let matches = innermost(matches);
         let path = |id| matches.try_get_one::<PathBuf>(id).ok().flatten().cloned();
         let context = matches.try_get_one::<String>("context").ok().flatten().cloned();
         Self { data_dir: path("data_dir"), kubeconfig: path("kubeconfig"), context }
     }
 
+    /// Returns whether a flag has selected the cluster.
+    #[must_use]
+    pub fn is_explicit(&self) -> bool {
+        self.data_dir.is_some() || self.kubeconfig.is_some() || self.context.is_some()
+    }
+
     /// Returns the data directory for containers, their volumes and images. Only a flag selects that of a named cluster.
     pub fn engine_dir(&self, is_root: bool) -> Result<DataDir> {
         let cluster = self.data_dir(is_root)?;
-        let is_explicit = self.data_dir.is_some() || self.kubeconfig.is_some() || self.context.is_some();
-        Ok(if is_explicit { cluster } else { engine_of(&cluster, is_root) })
+        Ok(if self.is_explicit() { cluster } else { engine_of(&cluster, is_root) })
     }
 
     /// Records that the user goes on with the engine, as a start does for a cluster. An earlier reset of a named cluster
@@ -120,6 +134,10 @@ impl ClusterLocation {
             None => Ok(DataDir::new(&std::path::absolute(default_data_dir(is_root))?)),
         }
     }
+}
+
+fn innermost(matches: &ArgMatches) -> &ArgMatches {
+    matches.subcommand().map_or(matches, |(_, inner)| innermost(inner))
 }
 
 fn enter_if_own(data_dir: Result<DataDir>, reach: Reach) -> Result<()> {

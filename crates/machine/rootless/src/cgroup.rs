@@ -29,10 +29,8 @@ pub(crate) struct Delegated {
 impl Delegated {
     /// Moves this process to the root of a new cgroup tree, or takes the scope that it was started in.
     pub fn claim(state: &StateDir, is_in_scope: bool) -> Option<Self> {
-        let own = read("/proc/self/cgroup");
-        let own = Path::new(MOUNT_POINT).join(own.lines().find_map(|line| line.strip_prefix("0::/"))?);
-        let is_ours = |dir: &&Path| rustix::fs::access(dir.join("cgroup.procs"), rustix::fs::Access::WRITE_OK).is_ok();
-        let highest = own.ancestors().take_while(is_ours).last().filter(|_| host() != CgroupHost::Legacy)?;
+        let own = own_dir()?;
+        let highest = own.ancestors().take_while(|dir| is_ours(dir)).last().filter(|_| host() != CgroupHost::Legacy)?;
         if is_in_scope {
             return Some(Self { unit: Some(own.file_name()?.to_str()?.to_owned()), dir: own });
         }
@@ -42,6 +40,26 @@ impl Delegated {
         std::fs::create_dir_all(&dir).and_then(|()| move_to(&dir, "0")).ok()?;
         pass_controllers_on(highest);
         Some(Self { dir, unit: None })
+    }
+
+    /// Returns the cgroup's path in the host's hierarchy, without a leading slash.
+    pub fn path(&self) -> &Path {
+        self.dir.strip_prefix(MOUNT_POINT).unwrap_or(&self.dir)
+    }
+
+    /// Has systemd stop the containers in order when it ends the scope. After a failure, all their processes get SIGTERM.
+    pub fn prepare_logout(&self) {
+        if let Some(unit) = &self.unit {
+            let _ = crate::logout::prepare(unit, &self.dir);
+        }
+    }
+
+    /// Returns whether this process is the main one of a service, and can move its children from there into the cgroup. It
+    /// should then stay, because systemd assigns processes and log lines to a unit by their cgroup.
+    pub fn is_reachable_from_own_service(&self) -> bool {
+        let is_main = std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string());
+        let can_move = |own: PathBuf| own.ancestors().find(|dir| self.dir.starts_with(dir)).is_some_and(is_ours);
+        is_main && own_dir().is_some_and(can_move)
     }
 
     /// Moves this process into the cgroup. Call it outside the namespaces.
@@ -90,6 +108,14 @@ pub(crate) fn move_to(dir: &Path, pid: &str) -> std::io::Result<()> {
     std::fs::write(dir.join("cgroup.procs"), pid)
 }
 
+fn own_dir() -> Option<PathBuf> {
+    Some(Path::new(MOUNT_POINT).join(read("/proc/self/cgroup").lines().find_map(|line| line.strip_prefix("0::/"))?))
+}
+
+fn is_ours(dir: &Path) -> bool {
+    rustix::fs::access(dir.join("cgroup.procs"), rustix::fs::Access::WRITE_OK).is_ok()
+}
+
 fn host() -> CgroupHost {
     match (Path::new(MOUNT_POINT).join("cgroup.controllers").exists(), Path::new("/run/systemd/system").is_dir()) {
         (false, _) => CgroupHost::Legacy,
@@ -98,7 +124,7 @@ fn host() -> CgroupHost {
     }
 }
 
-fn user_bus_command(program: &str) -> Option<Command> {
+pub(crate) fn user_bus_command(program: &str) -> Option<Command> {
     let dir = runtime_dir().filter(|dir| dir.join("bus").exists())?;
     let mut command = Command::new(program);
     // After `su`, the variables may name another user's bus.

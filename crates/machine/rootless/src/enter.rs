@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use coracle_host::process::{self, Namespace};
 use tokio::io::unix::AsyncFd;
 
+use crate::host_files::HostFiles;
 use crate::protocol::{self, NAMESPACES, Request, Response};
 use crate::state::StateDir;
 use crate::{Lack, Topic, advice, cgroup, forward, ids, keeper};
@@ -32,6 +33,7 @@ struct Session {
     reach: Reach,
     lacks: Vec<Lack>,
     unprivileged_start: u16,
+    host_files: Option<HostFiles>,
 }
 
 /// Makes this process, which must have one thread, root in the user's namespaces. If the host forbids them, the error names
@@ -54,7 +56,7 @@ pub fn enter(reach: Reach) -> Result<()> {
     };
     let (response, namespaces) = protocol::call(&connection, &Request::Join { network: reach != Reach::Files })?;
     drop(lock);
-    let Response::Joined { cgroup, mut lacks } = response else {
+    let Response::Joined { cgroup, mut lacks, has_mounted_cgroups } = response else {
         bail!("unexpected response of the namespaces' keeper")
     };
     // The user may have followed the advice since the keeper started.
@@ -62,15 +64,25 @@ pub fn enter(reach: Reach) -> Result<()> {
         *lack = ids::find().err().unwrap_or_else(Lack::late_ids);
     }
     lacks.extend(cgroup::lack(cgroup.as_ref()));
-    if let Some(cgroup) = cgroup.as_ref().filter(|_| reach != Reach::Files) {
-        cgroup.join()?;
+    let mut has_joined = false;
+    if let Some(cgroup) = &cgroup {
+        if is_new {
+            cgroup.prepare_logout();
+        }
+        let stays = reach == Reach::Files || (has_mounted_cgroups && cgroup.is_reachable_from_own_service());
+        if !stays {
+            cgroup.join()?;
+            has_joined = true;
+        }
     }
+    let host_files = HostFiles::open();
     let unprivileged_start = forward::unprivileged_start();
     let dir_path = std::env::current_dir();
     let dir = std::fs::File::open(".");
     for (kind, namespace) in NAMESPACES.into_iter().zip(namespaces) {
         let is_needed = match kind {
-            Namespace::Cgroup => reach != Reach::Files && cgroup.is_some(),
+            // A process outside of the cgroup could move no child into it from within its namespace.
+            Namespace::Cgroup => has_joined,
             Namespace::Network => reach == Reach::All,
             _ => true,
         };
@@ -84,7 +96,7 @@ pub fn enter(reach: Reach) -> Result<()> {
     {
         rustix::process::fchdir(dir).context("return to the working directory")?;
     }
-    SESSION.get_or_init(|| Session { connection, reach, lacks, unprivileged_start });
+    SESSION.get_or_init(|| Session { connection, reach, lacks, unprivileged_start, host_files });
     Ok(())
 }
 
@@ -135,6 +147,10 @@ pub fn may_own(data_dir: &Path) -> bool {
         Ok(metadata) => metadata.uid() == rustix::process::geteuid().as_raw() || is_writable(data_dir),
         Err(_) => data_dir.ancestors().find(|dir| dir.exists()).is_some_and(is_writable),
     }
+}
+
+pub(crate) fn host_files() -> Option<&'static HostFiles> {
+    SESSION.get()?.host_files.as_ref()
 }
 
 pub(crate) fn has_kept_host_network() -> bool {

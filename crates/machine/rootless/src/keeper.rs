@@ -3,6 +3,7 @@
 //! It is in all of them but the network namespace, so it can open sockets on both sides.
 
 mod mounts;
+mod pasta;
 mod processes;
 mod server;
 mod uplink;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use self::processes::UserNamespace;
 use crate::cgroup::Delegated;
 use crate::state::{NETNS, RUN_DIR, STATE_LINK, StateDir};
-use crate::{Lack, ids, read};
+use crate::{Lack, ids, logout, read};
 
 /// The hidden subcommand of the keeper.
 pub(crate) const COMMAND: &str = "rootless-keeper";
@@ -49,10 +50,15 @@ struct Record {
 pub fn run_internal_command(arguments: &[String]) -> Option<ExitCode> {
     let result = match arguments {
         [_, command, mode] if command == COMMAND => run(mode == IN_SCOPE),
-        [_, command, program] if command == uplink::COMMAND => Err(uplink::exec_pasta(program)),
+        [_, command, program] if command == pasta::COMMAND => pasta::run(program),
+        [_, command] if command == logout::COMMAND => logout::stop(),
         _ => return None,
     };
-    Some(result.inspect_err(|error| eprintln!("{error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
+    Some(
+        result
+            .inspect_err(|error| coracle_tasks::complain!("{error:#}"))
+            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS),
+    )
 }
 
 fn run(is_in_scope: bool) -> Result<()> {
@@ -93,7 +99,7 @@ fn create(state: &StateDir, is_in_scope: bool) -> Result<Option<Record>> {
     std::fs::create_dir(RUN_DIR).with_context(|| format!("create {RUN_DIR}"))?;
     netns::create_at(Path::new(NETNS))?;
     netns::run_in(Path::new(NETNS), netns::set_loopback_up)??;
-    mounts::mount_sys(cgroup.is_some())?;
+    mounts::mount_sys(cgroup.as_ref())?;
     mounts::share_all()?;
     let random = || read("/proc/sys/kernel/random/uuid");
     let record = Record {

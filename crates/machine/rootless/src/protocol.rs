@@ -42,6 +42,9 @@ pub(crate) enum Response {
     Joined {
         cgroup: Option<Delegated>,
         lacks: Vec<Lack>,
+        /// Whether a process can enter the cgroup namespace later, through a mount. False before release 0.8.0.
+        #[serde(default)]
+        has_mounted_cgroups: bool,
     },
     /// For each forward, its address on the host or why it has none.
     Bound(Vec<Result<SocketAddr, String>>),

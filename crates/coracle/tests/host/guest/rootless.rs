@@ -25,6 +25,8 @@ fn a_delegated_cgroup_enforces_the_limits_of_its_controllers() -> Result<()> {
         "echo ada:x:1234:1234::/home/ada:/bin/sh >>/etc/passwd
         mkdir -p /home/ada /var/lib /var/log /sys/fs/cgroup/ada
         echo +memory +pids >/sys/fs/cgroup/cgroup.subtree_control
+        echo 250 >/sys/fs/cgroup/ada/pids.max
+        mount -o remount,nsdelegate /sys/fs/cgroup
         chown -R 1234:1234 /home/ada /sys/fs/cgroup/ada /busybox
         echo 8192 >/proc/sys/net/core/wmem_max
         sh -c 'echo $$ >/sys/fs/cgroup/ada/cgroup.procs; exec su - ada -c \"sh -ex /rootless.sh {IMAGE}\"' >/dev/console 2>&1 ||

@@ -20,9 +20,11 @@ coracle rm -f app
 coracle run --name greedy -m 16m "$1" dd if=/dev/zero of=/dev/null bs=64M count=1 || true
 [ "$(coracle inspect -f '{{.State.OOMKilled}}' greedy)" = true ]
 
-coracle up >up.log 2>&1 &
+# As the main process of a service, it stays in its cgroup.
+sh -c 'SYSTEMD_EXEC_PID=$$ exec coracle up' >up.log 2>&1 &
 up=$!
 eventually "grep 'Ready after' up.log && kubectl get serviceaccount default"
+grep -x 0::/ada/others /proc/$up/cgroup
 kubectl apply -f - <<END
 kind: Pod
 apiVersion: v1
@@ -44,6 +46,13 @@ echo "{kind: Service, apiVersion: v1, metadata: {name: web}, spec: {selector: {a
 kubectl apply -f service.yaml
 eventually "kubectl exec web -c main -- timeout 20 sh -c 'wget -qO- web.default:8001/group && wget -qO- web.default:8060/group'"
 grep 'changing nftables in several steps' up.log
+
+# A pod that leaks processes stops below the user's limit, so it can be deleted.
+kubectl run leak --image "$1" -- sh -c 'trap exit TERM; mkfifo /never
+  while :; do command eval "sleep 9999 &" 2>/dev/null || read -t 1 <>/never; done'
+eventually "grep -v 'max 0' \$(find /sys/fs/cgroup/ada -name pids.events)"
+[ "$(cat /sys/fs/cgroup/ada/pids.current)" -lt 240 ]
+kubectl delete pod leak
 
 kill $up
 wait $up || true

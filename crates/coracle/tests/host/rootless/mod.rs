@@ -1,5 +1,6 @@
 //! An ordinary user's cluster and containers, on a machine of its own.
 
+mod host;
 mod inside;
 
 use std::time::Duration;
@@ -94,7 +95,7 @@ fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
     // Nothing that is written there would outlast the namespaces.
     for command in ["run --rm -v /var/lib/data:/data web:1 true", "save -o /var/lib/web.tar web:1"] {
         let refused = user.sh(&format!("! coracle {command}"))?;
-        ensure!(refused.to_lowercase().contains("read-only file system"), "{refused}");
+        ensure!(refused.contains("does not see the host's /var/lib/"), "{refused}");
     }
 
     let mut up = user.up(&["--nodes=2"])?;

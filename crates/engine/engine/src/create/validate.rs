@@ -212,6 +212,16 @@ fn is_cpuset(text: &str) -> bool {
     })
 }
 
+/// Checks that an ordinary user's mounts lead to the host's files.
+pub(super) fn bind_sources(config: &Config) -> Result<()> {
+    for mount in config.mounts.iter().filter(|mount| !mount.options.is_redirected()) {
+        if let MountSource::Bind(path) = &mount.source {
+            coracle_rootless::check_mount_source(path).map_err(|error| crate::Error::Invalid(error.to_string()))?;
+        }
+    }
+    Ok(())
+}
+
 /// Checks that the files and disks of the host exist.
 pub(super) fn host_paths(config: &Config) -> Result<()> {
     for mount in config.mounts.iter().filter(|mount| !mount.options.is_redirected()) {

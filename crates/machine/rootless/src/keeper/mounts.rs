@@ -1,35 +1,39 @@
 //! The mounts that make the directories of a node writable without changing the host's.
 
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use coracle_host::mount::{self, Attributes, BindOptions, Flags, Propagation};
 use coracle_host::netns;
+use coracle_host::rootless::{CGROUP_NAMESPACE, OUTER_CGROUP};
 
-use crate::cgroup;
+use crate::cgroup::{self, Delegated};
 use crate::state::{NETNS, StateDir};
 
 /// Where a covered directory stays reachable.
 const ORIGINAL: &str = ".host";
+const MEDIA: &str = "/run/media";
+/// Where the host's cgroups are mounted, read-only.
+const HOST_CGROUPS: &str = "/run/coracle-rootless/host-cgroups";
 const RECURSIVE: BindOptions = BindOptions { readonly: false, recursive_readonly: false, recursive: true };
 
 /// Covers `/run`, `/var/lib` and `/var/log`.
 pub(super) fn make_private_dirs(state: &StateDir) -> Result<()> {
-    // Real paths below these must stay the same, since they may lead to a data directory.
     let home = state.0.canonicalize()?;
-    let is_kept =
-        |path: &Path| home.starts_with(path) || path == Path::new("/run/user") || path == Path::new("/run/media");
-    let is_of_nodes =
-        |name: &str| name.starts_with("coracle") || ["netns", "cni", "systemd", "xtables.lock"].contains(&name);
-    cover(Path::new("/run"), is_of_nodes, is_kept)?;
+    cover(Path::new("/run"))?;
+    // The host creates it for the first disk, perhaps while a cluster runs.
+    symlink(Path::new("/run").join(ORIGINAL).join("media"), MEDIA)?;
+    bring_back(Path::new("/run"), is_of_nodes, &home)?;
     // The host's service manager takes no orders from here, but its resolver's files are needed.
     std::fs::create_dir("/run/systemd")?;
     link_entries(&Path::new("/run").join(ORIGINAL).join("systemd"), Path::new("/run/systemd"), |name| {
         ["system", "private"].contains(&name)
     })?;
     if Path::new("/var/lib").is_dir() {
-        cover(Path::new("/var/lib"), |name| ["kubelet", "cni"].contains(&name), is_kept)?;
+        cover(Path::new("/var/lib"))?;
+        bring_back(Path::new("/var/lib"), |name| ["kubelet", "cni"].contains(&name), &home)?;
         seal_var_lib()?;
     }
     if Path::new("/var/log").is_dir() {
@@ -40,6 +44,15 @@ pub(super) fn make_private_dirs(state: &StateDir) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Adds the entries that the host's `/run` has gained since it was covered.
+pub(super) fn follow_run(state: &StateDir) -> Result<()> {
+    bring_back(Path::new("/run"), is_of_nodes, &state.0.canonicalize()?)
+}
+
+fn is_of_nodes(name: &str) -> bool {
+    name.starts_with("coracle") || ["netns", "cni", "systemd", "xtables.lock"].contains(&name)
 }
 
 /// Makes the cover of `/var/lib` read-only, because a volume or a file that is created in it would be lost with the namespaces.
@@ -53,16 +66,17 @@ fn seal_var_lib() -> Result<()> {
     Ok(mount::set_attributes(cover, Attributes { readonly: true, ..Attributes::default() })?)
 }
 
-/// Mounts a `/sys` that shows the namespace's links. With `is_delegated`, `/sys/fs/cgroup` shows this process's cgroup
+/// Mounts a `/sys` that shows the namespace's links. With a `delegated` cgroup, `/sys/fs/cgroup` shows this process's cgroup
 /// namespace.
-pub(super) fn mount_sys(is_delegated: bool) -> Result<()> {
+pub(super) fn mount_sys(delegated: Option<&Delegated>) -> Result<()> {
     let flags = Flags::NOSUID | Flags::NODEV | Flags::NOEXEC;
     let cgroups = Path::new(cgroup::MOUNT_POINT);
     let of_host = mount::clone_tree(cgroups, true);
     // The kernel refuses it where parts of `/sys` are hidden, as in a container. The host's serves then.
     let is_new =
         netns::run_in(Path::new(NETNS), || mount::mount("sysfs", Path::new("/sys"), "sysfs", flags, ""))?.is_ok();
-    if is_delegated {
+    if let Some(delegated) = delegated {
+        expose_cgroups(of_host?, delegated)?;
         if !is_new {
             // A file system cannot be mounted directly over itself.
             mount::tmpfs(cgroups, 0, 0o755)?;
@@ -76,22 +90,41 @@ pub(super) fn mount_sys(is_delegated: bool) -> Result<()> {
     Ok(())
 }
 
+/// Lets a node read the limits of the cgroups above the namespace, and lets a shim enter the namespace.
+fn expose_cgroups(of_host: OwnedFd, delegated: &Delegated) -> Result<()> {
+    mount::set_attributes(&of_host, Attributes { readonly: true, recursive: true, propagation: None })?;
+    std::fs::create_dir(HOST_CGROUPS)?;
+    mount::attach_at(of_host, Path::new(HOST_CGROUPS))?;
+    symlink(Path::new(HOST_CGROUPS).join(delegated.path()), OUTER_CGROUP)?;
+
+    std::fs::write(CGROUP_NAMESPACE, "")?;
+    Ok(mount::bind(Path::new("/proc/self/ns/cgroup"), Path::new(CGROUP_NAMESPACE), BindOptions::default())?)
+}
+
 /// Lets mounts propagate to pods, as on a host with systemd. None reaches the host, whose mounts are slaves here.
 pub(super) fn share_all() -> Result<()> {
     Ok(mount::set_propagation(Path::new("/"), Propagation::Shared, true)?)
 }
 
-/// Mounts a tmpfs on `dir` and brings the entries back: as symlinks, or as mounts if they are to keep their real path.
-fn cover(dir: &Path, is_hidden: impl Fn(&str) -> bool, is_kept: impl Fn(&Path) -> bool) -> Result<()> {
+/// Mounts a tmpfs on `dir`.
+fn cover(dir: &Path) -> Result<()> {
     let tree = mount::clone_tree(dir, true)?;
     let original = dir.join(ORIGINAL);
     mount::tmpfs(dir, 0, 0o755)?;
     std::fs::create_dir(&original).with_context(|| format!("create {}", original.display()))?;
-    mount::attach_at(tree, &original)?;
+    Ok(mount::attach_at(tree, &original)?)
+}
+
+/// Adds the missing entries to the cover of `dir`: as symlinks, or as mounts if they are to keep their real path.
+fn bring_back(dir: &Path, is_hidden: impl Fn(&str) -> bool, home: &Path) -> Result<()> {
+    // These may lead to a data directory.
+    let is_kept = |path: &Path| home.starts_with(path) || path == Path::new("/run/user") || path == Path::new(MEDIA);
+    let original = dir.join(ORIGINAL);
     link_entries(&original, dir, is_hidden)?;
     for entry in std::fs::read_dir(&original)?.flatten() {
         let path = dir.join(entry.file_name());
-        if is_kept(&path) && entry.file_type()?.is_dir() {
+        let is_new = path.is_symlink() || !path.exists();
+        if is_kept(&path) && is_new && entry.file_type()?.is_dir() {
             coracle_host::fs::remove_all(&path)?;
             std::fs::create_dir(&path)?;
             mount::bind(&entry.path(), &path, RECURSIVE)?;
@@ -103,7 +136,7 @@ fn cover(dir: &Path, is_hidden: impl Fn(&str) -> bool, is_kept: impl Fn(&Path) -
 fn link_entries(from: &Path, to: &Path, is_hidden: impl Fn(&str) -> bool) -> Result<()> {
     for entry in std::fs::read_dir(from).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        if name != ORIGINAL && !is_hidden(&name.to_string_lossy()) {
+        if name != ORIGINAL && !is_hidden(&name.to_string_lossy()) && to.join(&name).symlink_metadata().is_err() {
             // A relative symlink leads elsewhere from the original's new place.
             let target = std::fs::read_link(entry.path()).unwrap_or_else(|_| entry.path());
             symlink(target, to.join(&name)).with_context(|| format!("link {}", entry.path().display()))?;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use coracle_host::process::{self, Namespace};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, getpgid};
 use serde::{Deserialize, Serialize};
 
 const EXIT_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
@@ -18,13 +18,14 @@ pub(super) fn namespace(pid: i32, kind: Namespace) -> Option<PathBuf> {
     std::fs::read_link(format!("/proc/{pid}/ns/{}", kind.name())).ok()
 }
 
-/// Returns whether this user namespace has a process besides this one and `ignored`.
-pub(super) fn has_others(ignored: &[Option<i32>]) -> bool {
+/// Returns whether this user namespace has a process besides this one, the one that is `leaving`, and a process `group`.
+pub(super) fn has_others(leaving: Option<i32>, group: Option<i32>) -> bool {
     let own = std::process::id().cast_signed();
     let user = namespace(own, Namespace::User);
     // A zombie has no mount namespace.
     let is_member = |pid| namespace(pid, Namespace::User) == user && namespace(pid, Namespace::Mount).is_some();
-    all().any(|pid| pid != own && !ignored.contains(&Some(pid)) && is_member(pid))
+    let is_in_group = |pid| getpgid(Pid::from_raw(pid)).is_ok_and(|found| Some(found.as_raw_nonzero().get()) == group);
+    all().any(|pid| pid != own && Some(pid) != leaving && is_member(pid) && !is_in_group(pid))
 }
 
 /// Identifies a user namespace after its keeper has gone. Its ID alone is reused, so its map of project IDs, which nothing

@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use super::uplink::Uplink;
-use super::{Record, processes};
+use super::{Record, mounts, processes};
 use crate::forward::{host_port, unprivileged_start};
 use crate::protocol::{NAMESPACES, Request, Response};
 use crate::relay::{Relay, Side};
@@ -72,7 +72,8 @@ pub(super) async fn serve(listener: OwnedFd, state: StateDir, record: Record) ->
                 delay = CHECK_DELAY_MAX.min(delay * 2);
                 let mut keeper = keeper.lock().await;
                 keeper.end_if_alone(None);
-                if keeper.uplink.lack.is_some() || keeper.uplink.pid().is_some() {
+                let _ = mounts::follow_run(&keeper.state);
+                if keeper.uplink.lack.is_some() || keeper.uplink.group().is_some() {
                     let _ = keeper.connect().await;
                 }
             }
@@ -156,6 +157,8 @@ async fn receive(connection: &AsyncFd<OwnedFd>) -> Option<Vec<u8>> {
 
 impl Keeper {
     async fn join(&mut self, network: bool, descriptors: &mut Vec<OwnedFd>) -> Result<Response> {
+        // A path that is still missing fails the command that names it.
+        let _ = mounts::follow_run(&self.state);
         if network {
             self.connect().await?;
         }
@@ -165,8 +168,9 @@ impl Keeper {
                 _ => process::namespace_of(std::process::id().cast_signed(), kind)?,
             });
         }
+        let has_mounted_cgroups = Path::new(coracle_host::rootless::CGROUP_NAMESPACE).exists();
         let lacks = self.record.single_id.iter().chain(&self.uplink.lack).cloned().collect();
-        Ok(Response::Joined { cgroup: self.record.cgroup.clone(), lacks })
+        Ok(Response::Joined { cgroup: self.record.cgroup.clone(), lacks, has_mounted_cgroups })
     }
 
     /// Brings the link up, and follows the host's address and resolver configuration.
@@ -212,7 +216,7 @@ impl Keeper {
     fn end_if_alone(&mut self, leaving: Option<i32>) {
         self.drop_orphans();
         let is_alone =
-            self.clients == usize::from(leaving.is_some()) && !processes::has_others(&[self.uplink.pid(), leaving]);
+            self.clients == usize::from(leaving.is_some()) && !processes::has_others(leaving, self.uplink.group());
         if is_alone && self.state.remove() {
             self.uplink.stop();
             process::exit_now(0);

@@ -2,32 +2,23 @@
 //! default route, which Services need.
 
 use std::io::Read as _;
-use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use coracle_host::mount::{self, BindOptions, Propagation};
 use coracle_host::netns;
-use coracle_host::process::{self, Namespace};
 use coracle_host_net::{BridgeSpec, HostNet as _, Kernel};
 use ipnet::{IpNet, Ipv4Net};
 use rustix::pipe::{PipeFlags, pipe_with};
 
+use super::pasta::{COMMAND, GATEWAY, PREFIX_LENGTH, TAP};
 use crate::advice::install;
 use crate::state::NETNS;
 use crate::{Lack, NODE_IP, find_program};
 
-/// The hidden subcommand that becomes pasta.
-pub(super) const COMMAND: &str = "rootless-pasta";
-/// pasta's AppArmor profile lets it open a network namespace only where Podman keeps them.
-const PASTA_NETNS: &str = "/run/user/0/netns/coracle";
-const TAP: &str = "tap0";
 const STAND_IN: &str = "offline0";
-const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 254, 254, 1);
-const PREFIX_LENGTH: u8 = 30;
 const MTU: u32 = 1500;
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -49,7 +40,8 @@ struct Pasta {
 }
 
 impl Uplink {
-    pub fn pid(&self) -> Option<i32> {
+    /// Returns the process group of pasta and its parents.
+    pub fn group(&self) -> Option<i32> {
         self.pasta.as_ref().map(|pasta| pasta.child.id().cast_signed())
     }
 
@@ -116,7 +108,8 @@ impl Pasta {
     fn spawn(program: &Path) -> std::io::Result<Self> {
         let (errors, writer) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("coracle").arg(COMMAND).arg(program).stdin(Stdio::null()).stdout(Stdio::null()).stderr(writer);
+        command.arg0("coracle").arg(COMMAND).arg(program).process_group(0);
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(writer);
         Ok(Self { child: command.spawn()?, errors: errors.into(), started_at: Instant::now() })
     }
 
@@ -126,8 +119,8 @@ impl Pasta {
 
     /// Returns what pasta has said last.
     fn stop(&mut self) -> Lack {
-        // It may have ended, and the pipe may be empty.
-        let _ = self.child.kill().and_then(|()| self.child.wait());
+        // This closes the child's standard input first, which ends it.
+        let _ = self.child.wait();
         let mut bytes = Vec::new();
         let _ = self.errors.read_to_end(&mut bytes);
         let text = String::from_utf8_lossy(&bytes);
@@ -138,37 +131,6 @@ impl Pasta {
 fn failure(message: &str) -> Lack {
     let remedy = "it needs an IPv4 default route, and is tried again every minute";
     Lack::network(&format!("pasta has failed ({message})"), remedy)
-}
-
-/// Replaces this process by a pasta that ends with the keeper.
-pub(super) fn exec_pasta(program: &str) -> anyhow::Error {
-    if let Err(error) = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL)) {
-        return error.into();
-    }
-    if let Err(error) = expose_netns() {
-        return error;
-    }
-
-    let mut command = Command::new(program);
-    command.args(["--foreground", "--quiet", "--ipv4-only", "--no-dhcp", "--dns", "none", "--ns-ifname", TAP]);
-    // By default, pasta leads the gateway's address and the namespace's loopback ports to the host's loopback.
-    command.args(["--no-map-gw", "--tcp-ns", "none", "--udp-ns", "none", "--tcp-ports", "none", "--udp-ports", "none"]);
-    command.args(["--address", &NODE_IP.to_string(), "--netmask", &PREFIX_LENGTH.to_string()]);
-    command.args(["--gateway", &GATEWAY.to_string(), "--no-netns-quit", "--netns", PASTA_NETNS]);
-    anyhow::Error::from(command.exec()).context(format!("run {program}"))
-}
-
-/// Mounts the network namespace at [`PASTA_NETNS`], for this process only.
-fn expose_netns() -> Result<()> {
-    process::unshare(&[Namespace::Mount])?;
-    mount::set_propagation(Path::new("/"), Propagation::Slave, true)?;
-    std::fs::create_dir_all("/run/user")?;
-    mount::tmpfs(Path::new("/run/user"), 0, 0o755)?;
-
-    let path = Path::new(PASTA_NETNS);
-    std::fs::create_dir_all(path.parent().unwrap_or(path))?;
-    std::fs::write(path, "")?;
-    Ok(mount::bind(Path::new(NETNS), path, BindOptions::default())?)
 }
 
 /// Gives `link` the address and the default route.

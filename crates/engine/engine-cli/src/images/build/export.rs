@@ -75,6 +75,9 @@ impl Export {
 
     /// Fails if the destination cannot take the result, before the build has cost anything.
     pub fn check(&self) -> Result<()> {
+        if let Self::Dir(path) | Self::Tar(path) | Self::Image { file: Some(path), .. } = self {
+            coracle_rootless::check_host_path(path)?;
+        }
         let (path, checked) = match self {
             _ if self.uses_stdout() => {
                 ensure!(!std::io::stdout().is_terminal(), "refusing to write an archive to a terminal: use dest=FILE");
