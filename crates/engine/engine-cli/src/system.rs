@@ -131,7 +131,7 @@ impl PruneAll {
             print(&deleted("Volumes", &names))?;
             bytes += freed;
         }
-        let (removed, freed) = images.prune(&image_filters)?;
+        let (removed, freed) = crate::images::nodes::prune(&self.options.location, &images, &image_filters)?;
         bytes += freed + images.prune_build_cache(&cache_filters, Default::default())?.1;
         let lines = removed.into_iter().map(|removed| match removed {
             Removed::Untagged(name) => format!("untagged: {name}"),

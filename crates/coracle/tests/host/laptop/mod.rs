@@ -108,6 +108,13 @@ fn all_clusters_of_a_user_share_one_engine() -> Result<()> {
 }
 
 #[test]
+fn a_named_cluster_is_known_to_prune_doctor_and_its_next_start() -> Result<()> {
+    let user = laptop(&Lab::new()?)?;
+    run(&user, "./as-ada", include_str!("one_store.sh"))?;
+    user.has_left_nothing()
+}
+
+#[test]
 #[ignore = "slow: CI runs this script as an ordinary user"]
 fn root_publishes_the_ports_of_several_clusters() -> Result<()> {
     run(&laptop(&Lab::new()?)?, "env", include_str!("publish.sh"))

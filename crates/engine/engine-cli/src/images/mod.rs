@@ -18,6 +18,7 @@ mod fetch;
 mod image;
 mod list;
 mod login;
+pub(crate) mod nodes;
 mod progress;
 mod remove;
 mod store;

@@ -85,7 +85,7 @@ pub(super) fn prune(options: &PruneOptions) -> Result<()> {
     if !options.force && !confirm(subject)? {
         return Ok(());
     }
-    let (removed, freed) = images.prune(&filters)?;
+    let (removed, freed) = super::nodes::prune(&options.location, &images, &filters)?;
     if !removed.is_empty() {
         output!("Deleted Images:\n");
         print(&removed, ["untagged", "deleted"]);

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
+use coracle_bootstrap::DataDir;
 use coracle_engine::Engine;
 use coracle_engine::images::{LocalImages, familiar};
 use coracle_format::human_size;
@@ -12,6 +13,7 @@ use coracle_host::fs::disk_usage;
 use coracle_json::{Value, json};
 use coracle_location::ClusterLocation;
 
+use crate::images::nodes::Node;
 use crate::{open, print, short_id};
 
 const TABLE: &str = r"table {{.Type}}\t{{.TotalCount}}\t{{.Active}}\t{{.Size}}\t{{.Reclaimable}}";
@@ -48,6 +50,13 @@ impl Object {
     fn whole(name: String, is_active: bool, bytes: u64) -> Self {
         Self { parts: vec![(name.clone(), bytes)], name, is_active }
     }
+
+    /// Marks an object of another store, with which it shares nothing.
+    fn on(self, node: &Node) -> Self {
+        let qualify = |name: String| format!("{name} ({})", node.name);
+        let parts = self.parts.into_iter().map(|(name, bytes)| (qualify(name), bytes)).collect();
+        Self { name: qualify(self.name), parts, ..self }
+    }
 }
 
 impl Df {
@@ -59,12 +68,24 @@ impl Df {
             Object::whole(container.record.config.name, container.status.phase.is_active(), bytes)
         });
         let cache = local.store.build_cache_usage()?.into_iter().map(|(name, bytes)| Object::whole(name, false, bytes));
-        let kinds = [
-            ("Images", images(&local)?),
+        let nodes = Node::all(&self.location)?;
+        let mut all_images = images(&local, false)?;
+        let mut claimed = persistent_volumes(&self.location.engine_dir(true)?);
+        for node in &nodes {
+            let copies = node.images().map(|local| images(&local, !node.is_running)).transpose()?;
+            all_images.extend(copies.into_iter().flatten().map(|image| image.on(node)));
+            claimed.extend(persistent_volumes(&node.data_dir).into_iter().map(|volume| volume.on(node)));
+        }
+
+        let mut kinds = vec![
+            ("Images", all_images),
             ("Containers", containers.collect()),
             ("Local Volumes", volumes(&engine)?),
             ("Build Cache", cache.collect()),
         ];
+        if !claimed.is_empty() {
+            kinds.push(("Cluster Volumes", claimed));
+        }
         let mut rows = Vec::new();
         for (kind, objects) in &kinds {
             if self.verbose {
@@ -80,11 +101,11 @@ impl Df {
     }
 }
 
-fn images(local: &LocalImages) -> Result<Vec<Object>> {
+fn images(local: &LocalImages, keeps_tags: bool) -> Result<Vec<Object>> {
     let users = local.users()?;
     let images = local.store.list().into_iter().map(|image| Object {
         name: image.tags.first().map_or_else(|| short_id(image.id.hex()).to_owned(), |tag| familiar(tag)),
-        is_active: users.iter().any(|(id, _)| id == image.id.as_str()),
+        is_active: (keeps_tags && !image.tags.is_empty()) || users.iter().any(|(id, _)| id == image.id.as_str()),
         parts: image.layers.iter().map(ToString::to_string).zip(local.store.layer_sizes(&image)).collect(),
     });
     Ok(images.collect())
@@ -98,6 +119,13 @@ fn volumes(engine: &Engine) -> Result<Vec<Object>> {
         Object::whole(volume.name, is_active, bytes)
     });
     Ok(volumes.collect())
+}
+
+/// No prune removes them, so all count as active.
+fn persistent_volumes(data_dir: &DataDir) -> Vec<Object> {
+    let entries = data_dir.volumes().read_dir().into_iter().flatten().flatten();
+    let dirs = entries.filter(|entry| entry.path().is_dir() && !entry.file_name().as_encoded_bytes().starts_with(b"."));
+    dirs.map(|dir| Object::whole(dir.file_name().display().to_string(), true, disk_usage(&dir.path()).0)).collect()
 }
 
 /// Counts shared parts once.

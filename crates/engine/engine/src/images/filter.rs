@@ -7,7 +7,7 @@ use super::created_time;
 use crate::{Error, Result};
 
 /// A condition on an image.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub enum ImageFilter {
     /// Whether it must have no tag.
     Dangling(bool),

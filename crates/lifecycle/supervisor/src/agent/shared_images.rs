@@ -45,6 +45,9 @@ pub(super) fn new(context: &AgentContext<'_>) -> Result<Arc<dyn SharedImages>> {
         exchange
     });
     let engine = if has_others { None } else { engine_images(context) };
+    if copier.is_some() || engine.is_some() {
+        context.scope.spawn("old image copies", super::old_copies::remove_periodically(runtime.clone()));
+    }
     let server = Server::new(images.clone(), (!is_worker).then_some(client), exchange).with_engine(engine.clone());
     Ok(Arc::new(Peers { server, copier, engine }))
 }

@@ -1,0 +1,59 @@
+# shellcheck shell=bash
+# The commands for disk space, `doctor` and `cluster start` know the user's named cluster.
+cluster=(--context coracle-dev)
+# usage: deploy TEXT
+deploy() {
+  echo -e "FROM busybox:1\nRUN echo $1 >/text" | coracle build -q -t app:dev -
+  kubectl run "$1" --image app:dev --restart Never -- cat /text
+  eventually says "$1" kubectl logs "$1"
+}
+copies() { [[ $(coracle images "${cluster[@]}" --all --quiet | wc -l) == "$1" ]]; }
+
+coracle load -i ../busybox
+/bin/busybox nc -l -p 3128 >proxied &
+HTTPS_PROXY=http://127.0.0.1:3128 coracle up --name dev --detach
+report=$(coracle doctor)
+[[ $report == *'beside your cluster dev'* && $report != *'warning ports'* ]]
+
+rm ~/.kube/config
+says 'is in' coracle cluster start dev
+eventually kubectl get serviceaccount default
+
+# An old build goes with its last pod.
+deploy one
+deploy two
+copies 2
+kubectl delete pod one
+eventually copies 1
+says 'app:dev (dev)' coracle system df --verbose
+kubectl delete pod two
+
+# A webhook is reached through a proxy on the host's loopback, but not on that loopback itself.
+# usage: calls URL
+calls() {
+  kubectl apply -f - <<<"{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: a},
+    webhooks: [{name: a.example.test, admissionReviewVersions: [v1], sideEffects: None, timeoutSeconds: 2, clientConfig: {url: '$1'},
+      rules: [{apiGroups: [''], apiVersions: [v1], operations: [CREATE], resources: [secrets]}]}]}"
+  eventually exits 1 "$1" kubectl create secret generic a --dry-run=server
+}
+calls https://127.0.0.1:3128/
+[[ ! -s proxied ]]
+calls https://hook.example.test/
+says 'CONNECT hook.example.test:443' cat proxied
+kubectl delete validatingwebhookconfiguration a
+
+# Only a running cluster shows which tags its pods need.
+coracle cluster stop --now dev
+coracle image prune --all --force
+copies 1
+/bin/busybox httpd -f -p 127.0.0.1:6443 &
+eventually curl -s localhost:6443
+remedy=$(coracle cluster start dev 2>&1 | tail -n 1) || true
+[[ $remedy == *'coracle up --name dev'* ]]
+eval "$remedy"
+kill $!
+coracle system prune --all --force
+copies 0
+
+coracle cluster rm dev
+coracle reset --yes
