@@ -13,6 +13,7 @@ mod dispatch;
 mod first_process;
 mod flags;
 mod help;
+mod log;
 #[cfg(test)]
 mod manual;
 #[cfg(test)]

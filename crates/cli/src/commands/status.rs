@@ -81,13 +81,23 @@ fn render(status: &Status) -> String {
         findings("PROBLEMS", status, Severity::Error),
     ];
 
-    let summary = match status.verdict {
-        Verdict::Healthy => "The cluster is healthy.",
-        Verdict::Unknown if !status.healthy => "The state of the cluster is unknown. See NOT CHECKED.",
-        Verdict::Unknown => "The cluster is healthy as far as it was checked. See NOT CHECKED for the rest.",
-        Verdict::Broken => "",
+    tables.concat() + &summary(status)
+}
+
+fn summary(status: &Status) -> String {
+    let warnings = match status.findings_of(Severity::Warning).count() {
+        0 => String::new(),
+        1 => ", but has 1 warning".to_owned(),
+        count => format!(", but has {count} warnings"),
     };
-    tables.concat() + summary
+    match status.verdict {
+        Verdict::Healthy => format!("The cluster is healthy{warnings}."),
+        Verdict::Unknown if !status.healthy => "The state of the cluster is unknown. See NOT CHECKED.".to_owned(),
+        Verdict::Unknown => {
+            format!("The cluster is healthy as far as it was checked{warnings}. See NOT CHECKED for the rest.")
+        }
+        Verdict::Broken => String::new(),
+    }
 }
 
 /// Lists the causes. Those that follow each other with the same code and remedy share the line with these.
@@ -98,7 +108,10 @@ fn findings(title: &str, status: &Status, severity: Severity) -> String {
     let mut lines = Vec::new();
     for group in all.chunk_by(|one, other| one.code == other.code && one.remedy == other.remedy) {
         lines.extend(group.iter().map(|finding| [finding.to_string()]));
-        lines.extend(group.first().map(|finding| [format!("    {}: {}", finding.code, finding.remedy)]));
+        lines.extend(group.first().map(|finding| match finding.remedy.as_str() {
+            "" => [format!("    {}", finding.code)],
+            remedy => [format!("    {}: {remedy}", finding.code)],
+        }));
     }
     table([title], lines.into_iter())
 }

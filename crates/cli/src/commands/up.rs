@@ -9,11 +9,10 @@ pub mod network;
 mod options;
 mod resolve;
 
-use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use clap::ArgMatches;
 use coracle_bootstrap::{DataDir, KubeconfigTarget};
 use coracle_instance::Step;
@@ -32,13 +31,7 @@ const OOM_SCORE: i32 = -999;
 
 /// Sets up logging, and the limits that a process with a `node` passes on to its pods.
 pub fn prepare_process(log: &str, node: bool) -> Result<()> {
-    tracing_subscriber::fmt()
-        .with_env_filter(tracing_subscriber::EnvFilter::try_new(log).context("--log")?)
-        .with_writer(std::io::stderr)
-        // Otherwise a log file on a full disk makes the task that logs panic.
-        .log_internal_errors(false)
-        .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
-        .init();
+    crate::log::init(log)?;
     let open_files = coracle_host::process::raise_open_files();
     tracing::debug!(open_files, "limit of open files");
     if node {

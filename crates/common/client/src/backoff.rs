@@ -50,6 +50,8 @@ impl WatchFailures {
         if self.should_warn(error) {
             self.has_warned = true;
             tracing::warn!(kind, error = %error.with_causes(), "failed to list and watch; retrying");
+        } else if !error.is_expired() && !error.is_not_found() {
+            tracing::debug!(repeated = true, kind, error = %error.with_causes(), "failed to list and watch; retrying");
         } else {
             tracing::debug!(kind, %error, "failed to list and watch");
         }

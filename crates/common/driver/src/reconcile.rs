@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_budget::{Cost, Fault};
 use coracle_plan_core::Plan;
-use coracle_tasks::{Task, Warning, Watchdog};
+use coracle_tasks::{Task, Warning, Watchdog, warn_failing};
 use futures::FutureExt as _;
 use jiff::Timestamp;
 use tokio::task::JoinSet;
@@ -23,6 +23,9 @@ use crate::{Failure, PlanExecutor, Queue};
 
 /// The reason of a write that has lost against another.
 const CONFLICT: &str = "Conflict";
+/// The reasons that blame the server, and not the object. The reason is empty if the server was not reached.
+const SERVER_FAILURES: [&str; 6] =
+    ["", "InternalError", "ServerTimeout", "ServiceUnavailable", "Timeout", "Unauthorized"];
 
 /// Input of one reconcile.
 #[derive(Debug, Clone)]
@@ -179,7 +182,11 @@ impl<K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static> Worker<K> {
                 // A first conflict means that the earlier obstacle is gone, so its age must not delay the retry.
                 let is_progress = failure.reason == CONFLICT && !was_conflict;
                 let since = if is_progress { started } else { since.unwrap_or(started) };
-                if since.elapsed() >= QUIET_PERIOD && self.warning.failed() {
+                let is_lasting = since.elapsed() >= QUIET_PERIOD;
+                if is_lasting && SERVER_FAILURES.contains(&failure.reason.as_str()) {
+                    // Without the field `key`, `coracle status` does not take this for the mistake of one object.
+                    warn_failing!(self.warning, example = %key, %failure, "reconcile keeps failing in {controller}; retrying");
+                } else if is_lasting && self.warning.failed() {
                     let failing_keys = failures().len() + 1;
                     tracing::warn!(controller, %key, %failure, failing_keys, "reconcile keeps failing; retrying");
                 } else {

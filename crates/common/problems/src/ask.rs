@@ -12,7 +12,8 @@ pub const CONTROL_PLANE_PATH: &str = "/coracle/problems";
 /// Where release 0.6.0 serves the problems that it knows.
 const BUILT_INS_PATH: &str = "/coracle/built-in-objects";
 const LIVENESS_TIME_MAX: Duration = Duration::from_secs(10);
-/// Each probe takes at most ten seconds.
+const SILENT_TIME_MAX: Duration = Duration::from_secs(2);
+/// The probes of a process take at most twenty seconds.
 const PROBES_TIME_MAX: Duration = Duration::from_secs(25);
 
 enum Failure {
@@ -30,7 +31,7 @@ pub async fn ask_node(client: &Client, node: &str) -> Vec<Problem> {
     let explain = |failure| match failure {
         Failure::Refused(reason) => Code::NotChecked.because(format!("{UNCHECKED} were not checked: {reason}")),
         Failure::Unsupported => older_release(UNCHECKED),
-        Failure::Silent(reason) => Code::NodeUnreachable.because(format!("the kubelet does not respond: {reason}")),
+        Failure::Silent(reason) => unreachable(&reason),
     };
 
     // This runs no probe, so it finds a dead node sooner. Older releases report their stuck loops only here.
@@ -49,6 +50,13 @@ pub async fn ask_node(client: &Client, node: &str) -> Vec<Problem> {
 
     problems.iter_mut().for_each(|problem| node.clone_into(&mut problem.node));
     problems
+}
+
+/// Returns why the kubelet of a node that is not Ready does not respond, if that is known within a moment.
+#[coracle_tasks::boxed]
+pub async fn ask_silent_node(client: &Client, node: &str) -> Option<Problem> {
+    let error = tokio::time::timeout(SILENT_TIME_MAX, client.stuck_on_node(node)).await.ok()?.err()?;
+    error.status().is_some_and(|status| status.code >= 500).then(|| unreachable(&error.with_causes()))
 }
 
 /// Has the client's API server run its probes, and returns the problems of its control plane.
@@ -71,6 +79,19 @@ pub async fn ask_control_plane(client: &Client) -> Vec<Problem> {
         Err(Failure::Unsupported) => older_release(UNCHECKED),
         Err(Failure::Silent(reason)) => Code::ApiServerDown.because(format!("its problems cannot be read: {reason}")),
     }]
+}
+
+/// The API server passes on the error of its TLS handshake only as text.
+fn unreachable(reason: &str) -> Problem {
+    let problem = Code::NodeUnreachable.because(format!("the kubelet does not respond: {reason}"));
+    let words = reason.to_lowercase().replace(' ', "");
+    if words.contains("certificate") && ["expired", "notvalidyet", "notyetvalid"].iter().any(|it| words.contains(it)) {
+        return problem.with_remedy(
+            "correct the clock that is wrong; if both are right, run `coracle token create --print-join-command` on a \
+             control plane, and the printed command on that node",
+        );
+    }
+    problem
 }
 
 async fn read(client: &Client, path: &str) -> coracle_client::Result<Findings> {

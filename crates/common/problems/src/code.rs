@@ -10,9 +10,9 @@ use crate::Problem;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Severity {
-    /// The cluster is not healthy.
+    /// New pods cannot be made, placed, started or connected, or acknowledged data is at risk.
     Error,
-    /// A risk, or a failure that may concern only one application.
+    /// Any other failure or risk.
     Warning,
     /// Something was not checked. A severity of a later release is read as this too.
     #[serde(other)]
@@ -33,6 +33,7 @@ struct Declaration {
     /// Empty if a reader finds the problem.
     parts: &'static [Part],
     severity: Severity,
+    /// Empty where a remedy would only guess.
     remedy: &'static str,
 }
 
@@ -67,64 +68,83 @@ codes! {
     LoopStuck [Node, ControlPlane] Error
         "Coracle replaces a DNS server or an Ingress proxy that hangs for 30 s; otherwise restart Coracle there",
 
-    /// A query from the node gets no address.
-    DnsFailing [Node] Error "check the node's firewall, and run `coracle why -n kube-system service/kube-dns`",
+    /// The log keeps repeating a warning that is not about one object.
+    WorkFailing [Node, ControlPlane] Warning "",
+
+    /// A query from a pod gets no address.
+    DnsFailing [Node] Error "",
+    /// The name servers to which cluster DNS forwards do not respond.
+    DnsUpstreamFailing [Node] Warning "",
     /// The node cannot write to one of its directories. As a warning: garbage collection cannot free enough space.
-    DiskFailing [Node] Error "free some space, or look for disk errors in `dmesg`",
+    DiskFailing [Node] Error "",
+    /// A key or the settings in the data directory are gone or damaged, so the next start would fail.
+    DataAtRisk [Node] Error "put the file back before Coracle stops",
     /// The node's own Ingress proxy does not respond.
-    IngressFailing [Node] Error "check the node's firewall and its log",
+    IngressFailing [Node] Error "",
     /// The Ingress proxy cannot listen on the port that is the subject.
     IngressPortUnavailable [Node] Error "stop the program that has the port",
     /// The host's firewall drops connections to the port that is the subject.
     IngressPortBlocked [Node] Warning "open the port in the node's firewall",
     /// A pod gets no sandbox, and neither does a plain pod of the node itself.
     SandboxesFailing [Node] Error "repair what the error names; the node retries by itself",
+    /// A pod does not start, and neither does a plain pod of the node itself. Or pods can start no more processes.
+    PodsFailing [Node] Error "repair what the error names; the node retries by itself",
+    /// A new pod cannot be reached from its own node, or from another pod there.
+    PodTrafficFailing [Node] Error "",
     /// The pods of another node cannot be reached.
-    PodNetworkDown [Node] Error "run `coracle net status` on that node, and check the firewalls between the nodes",
+    PodNetworkDown [Node] Error "",
     /// The network between nodes has a fault that need not stop any traffic.
-    PodNetworkDegraded [Node] Warning "run `coracle net status` on that node",
+    PodNetworkDegraded [Node] Warning "",
+    /// The host has lost its default route, or another program's route or limit is in the way of pods.
+    HostNetworkDegraded [Node] Warning "",
     /// The kernel does not have the present rules of Services.
-    ServiceRulesFailing [Node] Error "run `coracle doctor` on that node",
+    ServiceRulesFailing [Node] Error "",
     /// The kernel does not have the present rules of NetworkPolicies.
-    PolicyRulesFailing [Node] Error "run `coracle doctor` on that node",
+    PolicyRulesFailing [Node] Error "",
 
     /// The API server cannot write to its store.
     StoreFailing [ControlPlane] Error "repair the disk, the etcd or the KMS plugin that the error names",
     /// A built-in object, a Node or a Lease cannot be written.
-    WriteRefused [ControlPlane] Error "repair that webhook or policy, or exempt Coracle's own writes from it",
-    /// A webhook that fails closed accepts no connection.
+    WriteRefused [ControlPlane] Warning "repair that webhook or policy, or exempt Coracle's own writes from it",
+    /// A webhook that fails closed does not respond, or its calls fail.
     WebhookDown [ControlPlane] Error "repair the webhook's server, or delete its configuration",
     /// An aggregated API is unavailable, which also stops the deletion of namespaces.
-    ApiServiceDown [ControlPlane] Error "repair the server of the APIService, or delete the APIService",
+    ApiServiceDown [ControlPlane] Warning "repair the server of the APIService, or delete the APIService",
+    /// No cluster IP is left for a new Service.
+    ServiceRangeFull [ControlPlane] Warning "delete Services, or add a range with a ServiceCIDR",
     /// A manifest of `--apply` is not applied.
-    ManifestNotApplied [ControlPlane] Error "correct the file, which is applied again when it changes",
+    ManifestNotApplied [ControlPlane] Warning "correct the file, which is applied again when it changes",
     /// A configuration file has changed, and is invalid.
     ConfigRejected [ControlPlane] Warning "correct the file, or the next start fails",
     /// Configuration has no effect.
     ConfigIgnored [ControlPlane] Warning "correct or remove that configuration",
-    /// The latest automatic backup has failed.
-    BackupFailing [ControlPlane] Warning "check the destination and the key file of the backups",
+    /// The latest automatic or manual backup has failed.
+    BackupFailing [ControlPlane] Warning "repair what the error names",
 
-    /// A Node is not Ready.
-    NodeNotReady [] Error "run `coracle why node/NAME` for the cause",
+    /// A Node is not Ready. As a warning: it is cordoned too.
+    NodeNotReady [] Error "",
     /// The kubelet of a Ready node does not respond.
-    NodeUnreachable [] Error "check that Coracle runs there, and that the control planes reach the kubelet's port",
+    NodeUnreachable [] Error "",
+    /// A Node has a condition that keeps new pods away, such as MemoryPressure.
+    NodePressure [] Warning "",
+    /// Every Node keeps a pod without tolerations away.
+    NoSchedulableNode [] Error "",
     /// An API server does not respond, or is not ready.
-    ApiServerDown [] Error "check that Coracle runs there, and read its log",
+    ApiServerDown [] Error "",
     /// The Lease of a component has no holder that renews it.
-    NoLeader [] Error "check that the component runs, and read its log",
+    NoLeader [] Error "",
     /// The API servers serve different versions of Kubernetes.
-    VersionsDiffer [] Error "upgrade Coracle on the control planes with the lower version",
+    VersionsDiffer [] Warning "upgrade Coracle on the control planes with the lower version",
     /// The control planes differ in a setting that they must share.
     SettingsDiffer [] Warning "start all control planes with the same value",
     /// A member of etcd is down or has an alarm, or etcd has no quorum.
     EtcdFailing [] Error "repair etcd before you stop another control plane",
     /// etcd would not survive another failure, or its members differ in version.
     EtcdAtRisk [] Warning "keep three members of one version running",
-    /// A certificate in the data directory has expired or is damaged.
-    CertificateExpired [] Error "check the clock, and restart Coracle, which issues its certificates again",
+    /// A certificate has expired, or two machines disagree on that. As a warning: its file is damaged.
+    CertificateExpired [] Error "if the clock is right, restart Coracle, which issues its certificates again",
     /// A release without codes has reported the problem.
-    Unclassified [] Error "read the log of that machine",
+    Unclassified [] Error "",
     /// A check could not be made.
     NotChecked [] Unknown "run the command as root on a control plane",
 }
@@ -158,7 +178,7 @@ impl Code {
     /// How long a problem must last before it shows. These are retried, and one failure is no outage.
     pub(crate) fn delay(self) -> Duration {
         match self {
-            Self::SandboxesFailing => Duration::from_secs(20),
+            Self::SandboxesFailing | Self::DnsUpstreamFailing => Duration::from_secs(20),
             Self::PodNetworkDown | Self::PodNetworkDegraded | Self::ServiceRulesFailing | Self::PolicyRulesFailing => {
                 Duration::from_secs(10)
             }
@@ -168,6 +188,10 @@ impl Code {
 
     /// How many problems are listed. The sandboxes of all pods tend to fail alike.
     pub(crate) fn listed_max(self) -> usize {
-        if self == Self::SandboxesFailing { 1 } else { 48 }
+        match self {
+            Self::SandboxesFailing => 1,
+            Self::WorkFailing => 16,
+            _ => 48,
+        }
     }
 }

@@ -8,16 +8,19 @@
 //!
 //! Each kind of problem is declared once, as a [`Code`]. The list is in the memory of each process, because a problem
 //! must be readable while the store or admission refuses writes. The kubelet serves the problems of its [`Part`], and so
-//! does the API server. What only a probe can find is probed for each reader, and after [`next_scrape`].
+//! does the API server. What only a probe can find is probed for each reader, and after [`next_scrape`]. A warning that
+//! the log keeps repeating is a problem too ([`record_warning`]).
 
 mod ask;
 mod code;
 mod list;
 mod metric;
 mod problem;
+mod repeated;
 
-pub use ask::{CONTROL_PLANE_PATH, ask_control_plane, ask_node};
+pub use ask::{CONTROL_PLANE_PATH, ask_control_plane, ask_node, ask_silent_node};
 pub use code::{Code, Part, Severity};
 pub use list::{Source, current, undelayed};
 pub use metric::{next_scrape, write_metric};
 pub use problem::{Findings, Problem};
+pub use repeated::record_warning;

@@ -94,6 +94,7 @@ pub fn undelayed(part: Part) -> Vec<Problem> {
 fn list(part: Part, delay: fn(Code) -> Duration) -> Vec<Problem> {
     // A loop that is stuck cannot publish that.
     let mut problems = Vec::from_iter(coracle_tasks::stuck_loops().map(|stuck| Code::LoopStuck.because(stuck)));
+    problems.extend(crate::repeated::problems().into_iter().take(Code::WorkFailing.listed_max()));
 
     let now = Instant::now();
     let published = locked(&PUBLISHED);

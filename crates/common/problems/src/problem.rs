@@ -26,7 +26,7 @@ pub struct Problem {
     pub subject: String,
     /// What was seen.
     pub cause: String,
-    /// What to do.
+    /// What to do. Empty if only the cause is known.
     pub remedy: String,
 }
 

@@ -62,13 +62,15 @@ impl Warning {
 }
 
 /// Records a failure in a [`Warning`], and logs the other arguments as a warning if one is due, else at the debug level.
+///
+/// `coracle status` reports the warnings that keep coming. The field `repeated` makes a debug event count as one.
 #[macro_export]
 macro_rules! warn_failing {
     ($warning:expr, $($event:tt)+) => {
         if $warning.failed() {
             $crate::tracing::warn!($($event)+)
         } else {
-            $crate::tracing::debug!($($event)+)
+            $crate::tracing::debug!(repeated = true, $($event)+)
         }
     };
 }

@@ -55,7 +55,7 @@ pub enum StoreError {
         detail: String,
     },
     /// The files are corrupt or lack acknowledged writes. Nothing was modified.
-    #[error("{} is damaged: {reason}. Put a backup in its place with `coracle restore DATA-DIR/backups --replace`, or start once with --accept-data-loss to continue with the readable data", path.display())]
+    #[error("{} is damaged: {reason}. Put a backup in its place with `coracle restore BACKUPS --replace`, where BACKUPS is the value of --backup-to or else DATA-DIR/backups, or start once with --accept-data-loss to continue with the readable data", path.display())]
     Damaged {
         /// The file or directory concerned.
         path: PathBuf,

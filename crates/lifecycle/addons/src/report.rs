@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use coracle_plan_addons::Plan;
-use coracle_problems::{Code, Findings, Part, Source};
+use coracle_problems::{Code, Part, Source};
 use coracle_tasks::locked;
 use serde::Serialize;
 
@@ -44,9 +44,11 @@ impl Reporter {
     /// Returns the current report.
     #[must_use]
     pub fn report(&self) -> Report {
-        let mut own = coracle_problems::current(Part::ControlPlane);
-        own.retain(|problem| problem.is(Code::WriteRefused) || problem.is(Code::ConfigIgnored));
-        let Findings { problems, warnings, .. } = Findings::new(own);
+        let all = coracle_problems::current(Part::ControlPlane);
+        let causes =
+            |code| all.iter().filter(|problem| problem.is(code)).map(|problem| problem.cause.clone()).collect();
+        let problems = causes(Code::WriteRefused);
+        let warnings = causes(Code::ConfigIgnored);
         Report { objects: locked(&self.0).objects.clone(), problems, warnings }
     }
 

@@ -74,11 +74,16 @@ impl Status {
         coracle_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Returns the failure of the latest automatic backup.
+    /// Returns the failures of the latest automatic and of the latest manual backup.
     #[must_use]
-    pub fn problem(&self) -> Option<Problem> {
-        let error = self.error.as_ref()?;
-        Some(Code::BackupFailing.because(format!("the latest automatic backup failed: {error}")))
+    pub fn problems(&self) -> Vec<Problem> {
+        let automatic = self.error.iter().map(|error| format!("the latest automatic backup failed: {error}"));
+        let mut problems = Vec::from_iter(automatic.map(|cause| Code::BackupFailing.because(cause)));
+        if self.manual.is_failing {
+            let cause = self.manual.describe("the latest `coracle backup` failed or is incomplete");
+            problems.push(Code::BackupFailing.because(cause).about("manual").with_remedy("take that backup again"));
+        }
+        problems
     }
 
     /// Changes the state, which the control plane and the command share, and returns it.
@@ -87,7 +92,7 @@ impl Status {
         let before = Self::read(data_dir);
         let mut status = before.clone();
         change(&mut status);
-        PROBLEMS.set(status.problem());
+        PROBLEMS.set(status.problems());
 
         if status != before {
             let text = coracle_json::to_vec(&status).expect("plain data");

@@ -9,9 +9,14 @@ use tokio::net::UdpSocket;
 /// Resolves `name` to its first address of the DNS server's own family (RFC 1035, RFC 3596), with retries.
 #[coracle_tasks::boxed]
 pub async fn resolve(server: SocketAddr, name: &str) -> Result<IpAddr> {
+    resolve_from(&UdpSocket::bind(if server.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" }).await?, server, name).await
+}
+
+/// Like [`resolve`], from a socket that may belong to another network namespace.
+#[coracle_tasks::boxed]
+pub async fn resolve_from(socket: &UdpSocket, server: SocketAddr, name: &str) -> Result<IpAddr> {
     const TRIES: usize = 100;
-    let (local, record_type) = if server.is_ipv6() { ("[::]:0", AAAA) } else { ("0.0.0.0:0", A) };
-    let socket = UdpSocket::bind(local).await?;
+    let record_type = if server.is_ipv6() { AAAA } else { A };
     let query = query(name, record_type);
     let mut buffer = [0; 512];
     for _ in 0..TRIES {

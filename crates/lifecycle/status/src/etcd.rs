@@ -161,7 +161,7 @@ mod tests {
             ready: true,
             control_plane: true,
             address: None,
-            coracle_version: None,
+            ..NodeStatus::default()
         };
         let nodes = ["c0", "c1", "c9"].map(node);
         let found = problems(&members("rdd"), &nodes, true);

@@ -6,7 +6,7 @@ use crate::Status;
 
 /// With one of these, stopping another node may cost the quorum, or the last replica of an application.
 const ALWAYS: [Code; 4] = [Code::NodeNotReady, Code::ApiServerDown, Code::StoreFailing, Code::EtcdFailing];
-/// These come from what users have installed, or are expected while releases are mixed.
+/// These come from what users have installed, or are expected while releases are mixed. A trial checks the webhooks.
 const NEVER: [Code; 5] =
     [Code::WriteRefused, Code::WebhookDown, Code::ApiServiceDown, Code::ManifestNotApplied, Code::VersionsDiffer];
 
@@ -24,7 +24,9 @@ impl Baseline {
     /// Returns the problems of `status` that forbid the next step.
     #[must_use]
     pub fn obstacles(&self, status: &Status) -> Vec<String> {
-        status.findings_of(Severity::Error).filter(|problem| self.forbids(problem)).map(Problem::to_string).collect()
+        // A drained node that is off is only a warning, but it cannot be upgraded.
+        let serious = status.findings.iter().filter(|it| it.severity == Severity::Error || it.is(Code::NodeNotReady));
+        serious.filter(|problem| self.forbids(problem)).map(Problem::to_string).collect()
     }
 
     fn forbids(&self, problem: &Problem) -> bool {

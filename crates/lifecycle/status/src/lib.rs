@@ -6,6 +6,7 @@
 mod etcd;
 mod gate;
 mod leaders;
+mod nodes;
 #[cfg(test)]
 mod outages;
 mod processes;
@@ -48,7 +49,7 @@ pub struct Status {
 }
 
 /// The state of a Node.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
     /// The Node's name.
@@ -61,6 +62,12 @@ pub struct NodeStatus {
     pub address: Option<std::net::IpAddr>,
     /// `None` for another kubelet.
     pub coracle_version: Option<String>,
+    /// Whether it is marked unschedulable, as by `kubectl drain`.
+    pub cordoned: bool,
+    /// Those of its conditions that are true and keep new pods away, such as `MemoryPressure`.
+    pub pressures: Vec<String>,
+    /// The keys of its other taints that keep new pods away.
+    pub taints: Vec<String>,
 }
 
 /// The state of an API server.

@@ -31,6 +31,11 @@ type Row = (fn(&mut Cluster), Verdict, Code, &'static str);
 
 const ROWS: &[Row] = &[
     (|it| it.status.nodes[0].ready = false, Broken, Code::NodeNotReady, "node c1 is not Ready"),
+    (|it| it.status.nodes[0].cordoned = true, Broken, Code::NoSchedulableNode, "c1 is cordoned"),
+    (|it| it.status.nodes[0].pressures = vec!["PIDPressure".into()], Broken, Code::NodePressure, "c1 has PIDPressure"),
+    (Cluster::switch_off_drained_node, Healthy, Code::NodeUnreachable, "on node w1"),
+    (Cluster::lose_certificate, Broken, Code::NodeUnreachable, "certificate expired"),
+    (|it| it.status.certificates[0].expires = None, Healthy, Code::CertificateExpired, "ca is damaged"),
     (|it| it.respond(LOOPS, 503, "refused"), Broken, Code::NodeUnreachable, "on node c1, the kubelet does not"),
     (|it| it.respond(LOOPS, HANGS, ""), Broken, Code::NodeUnreachable, "timed out"),
     (|it| it.respond(NODE, HANGS, ""), Broken, Code::NodeUnreachable, "timed out"),
@@ -44,7 +49,7 @@ const ROWS: &[Row] = &[
     (|it| it.respond("/readyz", HANGS, ""), Broken, Code::ApiServerDown, "https://a is not ready"),
     (|it| it.respond(PLANE, HANGS, ""), Broken, Code::ApiServerDown, "timed out"),
     (|it| it.respond(PLANE, 404, ""), Unknown, Code::NotChecked, "on API server https://a"),
-    (|it| it.respond("/version", 200, r#"{"minor": "37"}"#), Broken, Code::VersionsDiffer, "1.37 at https://a"),
+    (|it| it.respond("/version", 200, r#"{"minor": "37"}"#), Healthy, Code::VersionsDiffer, "1.37 at https://a"),
     (|it| it.leases = vec![lease("")], Broken, Code::NoLeader, "kube-scheduler has no leader"),
     (|it| it.leases = vec![lease("next_1")], Broken, Code::NoLeader, "next does not renew"),
     (|it| it.leases.clear(), Unknown, Code::NotChecked, "kube-scheduler was not seen to run"),
@@ -119,6 +124,16 @@ impl Cluster {
         self.respond(LOOPS, HANGS, "");
     }
 
+    fn switch_off_drained_node(&mut self) {
+        self.status.nodes.push(NodeStatus { control_plane: false, cordoned: true, ..node("w1") });
+        self.respond("/api/v1/nodes/w1/proxy/healthz/syncloop", HANGS, "");
+    }
+
+    fn lose_certificate(&mut self) {
+        self.status.nodes[0].ready = false;
+        self.respond(LOOPS, 503, "invalid peer certificate: certificate expired");
+    }
+
     async fn status(self) -> Status {
         let [first, second] = [self.responses, Self::healthy().responses].map(|it| Client::new(Arc::new(it), "test"));
         let mut status = self.status;
@@ -132,13 +147,14 @@ impl Cluster {
             status.api_servers.push(server);
             status.findings.extend(problems);
         }
-        status.judge(true, Timestamp::UNIX_EPOCH)
+        status.findings.extend(read::certificate_problems(&status.certificates, false, Timestamp::UNIX_EPOCH));
+        status.judge(true)
     }
 }
 
 fn node(name: &str) -> NodeStatus {
     let coracle_version = Some("0.6.0".to_owned());
-    NodeStatus { name: name.to_owned(), ready: true, control_plane: true, address: None, coracle_version }
+    NodeStatus { name: name.to_owned(), ready: true, control_plane: true, coracle_version, ..NodeStatus::default() }
 }
 
 fn lease(identity: &str) -> Lease {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_bootstrap::control;
 use coracle_client::Client;
-use coracle_problems::{Code, Problem, ask_control_plane, ask_node};
+use coracle_problems::{Code, Problem, ask_control_plane, ask_node, ask_silent_node};
 use futures::StreamExt as _;
 use tokio::time::timeout;
 
@@ -18,11 +18,11 @@ const PARALLEL_MAX: usize = 64;
 const ALL_NODES_TIME_MAX: Duration = Duration::from_secs(40);
 const SERVER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Asks the Ready nodes.
+/// Asks the Ready nodes for their problems, and the others for why they are silent.
 pub(crate) async fn ask_nodes(client: &Client, nodes: &[NodeStatus]) -> Vec<Problem> {
-    let (own, foreign): (Vec<_>, Vec<_>) =
-        nodes.iter().filter(|it| it.ready).partition(|it| it.coracle_version.is_some());
-    let requests = own.iter().map(|node| async move { (&node.name, ask_node(client, &node.name).await) });
+    let (own, mut foreign): (Vec<_>, Vec<_>) = nodes.iter().partition(|it| it.coracle_version.is_some());
+    foreign.retain(|node| node.ready);
+    let requests = own.iter().map(|node| async move { (&node.name, ask(client, node).await) });
     let responses = futures::stream::iter(requests).buffer_unordered(PARALLEL_MAX);
     let responses: BTreeMap<_, _> = responses.take_until(tokio::time::sleep(ALL_NODES_TIME_MAX)).collect().await;
 
@@ -35,6 +35,21 @@ pub(crate) async fn ask_nodes(client: &Client, nodes: &[NodeStatus]) -> Vec<Prob
         }
     }
     problems
+}
+
+async fn ask(client: &Client, node: &NodeStatus) -> Vec<Problem> {
+    let problems = if node.ready {
+        ask_node(client, &node.name).await
+    } else {
+        Vec::from_iter(ask_silent_node(client, &node.name).await.map(|it| Problem { node: node.name.clone(), ..it }))
+    };
+
+    // A drained node stays Ready for a while after it was switched off.
+    let is_planned = |problem: &Problem| node.cordoned && problem.is(Code::NodeUnreachable);
+    problems
+        .into_iter()
+        .map(|problem| if is_planned(&problem) { problem.warning_unless(false) } else { problem })
+        .collect()
 }
 
 /// Asks the node of this machine through its control socket, because a worker has no right to ask a kubelet.

@@ -1,25 +1,26 @@
 //! Reads the state of a cluster from its API, from etcd and from the data directory.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::coordination::v1::Lease;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::{DataDir, StackedMember};
-use coracle_client::{Api, Client, ClientConfig, ListParams};
-use coracle_ha::{ROLE_LABEL, admin_config};
-use coracle_instance::nodes::{AGENT_ANNOTATION, is_ready};
+use coracle_client::{Api, Client, ClientConfig, Kubeconfig, ListParams};
+use coracle_ha::admin_config;
 use coracle_join::{Membership, api_servers};
 use coracle_problems::{Code, Problem};
 use coracle_storage::etcd::{REMOVED, is_removed};
 use futures::future::join_all;
 use jiff::Timestamp;
 
-use crate::{Certificate, NodeStatus, Status, etcd, leaders, processes};
+use crate::{Certificate, Status, etcd, leaders, nodes, processes};
 
 /// Each of three lists may wait five seconds for a slow store.
 const READ_TIME_MAX: Duration = Duration::from_secs(20);
+const JOIN_REMEDY: &str = "if the clock is right, stop Coracle here, run `coracle token create --print-join-command` on a \
+                           control plane, and the printed command here";
 const DENIED_REMEDY: &str = "use a kubeconfig that may list Nodes, Leases and EndpointSlices";
 
 impl Status {
@@ -38,7 +39,8 @@ impl Status {
         }
 
         let api = async {
-            let config = if is_worker { Membership::load(data_dir)?.client_config()? } else { admin_config(data_dir)? };
+            let config =
+                if is_worker { Membership::load(data_dir)?.client_config()? } else { status.admin_config(data_dir)? };
             let config = ClientConfig { fallback_servers: api_servers::fallbacks(data_dir), ..config };
             status.read_api(config, is_worker, excluded).await
         };
@@ -50,7 +52,9 @@ impl Status {
         }
 
         status.read_files(data_dir)?;
-        Ok(status.judge(matches!(StackedMember::load(data_dir), Ok(Some(_))), Timestamp::now()))
+        let now = Timestamp::now();
+        status.findings.extend(certificate_problems(&status.certificates, is_worker, now));
+        Ok(status.judge(matches!(StackedMember::load(data_dir), Ok(Some(_)))))
     }
 
     /// Reads what the API shows, for a user who cannot read the data directory. That is given if it is on this machine.
@@ -74,9 +78,26 @@ impl Status {
 
         let cause = "etcd and the certificates were not checked: that takes root on a control plane";
         self.findings.push(Code::NotChecked.because(cause));
-        let mut status = self.judge(false, Timestamp::now());
+        let mut status = self.judge(false);
         status.healthy &= error.is_none();
         status
+    }
+
+    /// The cluster works without its own kubeconfig, so one that was written for a user may stand in.
+    fn admin_config(&mut self, data_dir: &DataDir) -> Result<ClientConfig> {
+        admin_config(data_dir).or_else(|error| {
+            let of_user = |path: &Path| {
+                let file = Kubeconfig::load(path).ok()?;
+                let is_ours = coracle_bootstrap::data_dir_of(&file, None)? == data_dir.root();
+                if is_ours { file.client_config(None, path.parent()?).ok() } else { None }
+            };
+            let records = coracle_bootstrap::recorded_kubeconfigs(data_dir)?;
+            let Some(config) = records.iter().find_map(|record| of_user(&record.path)) else { return Err(error) };
+
+            let problem = Code::ConfigRejected.because(format!("the cluster's own kubeconfig is unusable: {error:#}"));
+            self.findings.push(problem.with_remedy("restart Coracle, which writes it again"));
+            Ok(config)
+        })
     }
 
     /// Backups and manifests leave their problems in files too, which show while the control plane is stopped.
@@ -86,7 +107,7 @@ impl Status {
         self.findings.extend(is_removed(data_dir).then(|| Code::EtcdFailing.because(REMOVED)));
 
         let backups = coracle_backup::Status::read(data_dir);
-        self.findings.extend(backups.problem());
+        self.findings.extend(backups.problems());
         self.last_backup = backups.last;
 
         let applied = coracle_apply::Status::load(data_dir);
@@ -103,7 +124,7 @@ impl Status {
         let mut leases = Vec::new();
         let read = async {
             let nodes = Api::<Node>::all(&client).list(&cached(ListParams::default())).await?.items;
-            self.nodes = nodes.iter().map(node_status).filter(|node| !excluded.contains(&node.name)).collect();
+            self.nodes = nodes.iter().map(nodes::status_of).filter(|node| !excluded.contains(&node.name)).collect();
             if !is_worker {
                 let api = Api::<Lease>::namespaced(&client, "kube-system");
                 leases = api.list(&cached(ListParams::default())).await?.items;
@@ -168,21 +189,26 @@ fn is_forwarded(url: &str) -> bool {
     !coracle_instance::is_root() && coracle_instance::Endpoint::parse(url).is_ok_and(|server| is_loopback(&server.host))
 }
 
+/// A running process does not read a damaged file, and the next start replaces it. A damaged CA is `DataAtRisk`.
+pub(crate) fn certificate_problems(certificates: &[Certificate], is_worker: bool, now: Timestamp) -> Vec<Problem> {
+    let problem = |Certificate { name, expires }: &Certificate| {
+        let problem = match expires {
+            Some(time) if *time > now => return None,
+            Some(time) => Code::CertificateExpired.because(format!("certificate {name} has expired at {time:.0}")),
+            None => {
+                Code::CertificateExpired.because(format!("certificate {name} is damaged")).warning_unless(is_worker)
+            }
+        };
+        Some(if is_worker { problem.about(name).with_remedy(JOIN_REMEDY) } else { problem.about(name) })
+    };
+    certificates.iter().filter_map(problem).collect()
+}
+
 pub(crate) fn settings_problems(compared: Result<Vec<String>>) -> Vec<Problem> {
     match compared {
         Ok(differences) => differences.into_iter().map(|cause| Code::SettingsDiffer.because(cause)).collect(),
         Err(error) => {
             vec![Code::NotChecked.because(format!("the control planes' settings were not compared: {error:#}"))]
         }
-    }
-}
-
-fn node_status(node: &Node) -> NodeStatus {
-    NodeStatus {
-        name: node.name().to_owned(),
-        ready: is_ready(node),
-        control_plane: node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ROLE_LABEL)),
-        address: coracle_instance::nodes::addresses_of(node).next(),
-        coracle_version: node.annotation(AGENT_ANNOTATION).map(str::to_owned),
     }
 }

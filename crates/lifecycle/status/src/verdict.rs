@@ -3,16 +3,15 @@
 use std::collections::BTreeSet;
 
 use coracle_problems::{Code, Problem, Severity};
-use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::{Status, etcd};
+use crate::{Status, etcd, nodes};
 
 /// The result in one word.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Verdict {
-    /// Everything was checked, and works.
+    /// Everything was checked, and new pods work. There may be warnings.
     Healthy,
     /// Something does not work, or does not respond.
     Broken,
@@ -33,9 +32,9 @@ impl Status {
     }
 
     /// Adds the problems that the state shows, and sets the verdict.
-    pub(crate) fn judge(mut self, is_etcd_stacked: bool, now: Timestamp) -> Self {
+    pub(crate) fn judge(mut self, is_etcd_stacked: bool) -> Self {
         self.mark_lost_control_planes();
-        self.findings.extend(self.find_problems(now));
+        self.findings.extend(self.find_problems());
         let failures = etcd::problems(&self.etcd_members, &self.nodes, is_etcd_stacked);
         self.findings.extend(failures.into_iter().map(|cause| Code::EtcdFailing.because(cause)));
         self.findings.extend(etcd::warnings(&self.etcd_members).into_iter().map(|it| Code::EtcdAtRisk.because(it)));
@@ -43,6 +42,10 @@ impl Status {
         // All control planes write the same objects, and call the same webhooks.
         let mut seen = BTreeSet::new();
         self.findings.retain(|finding| seen.insert(finding.to_string()));
+        // A control plane and its node are one process, with one log.
+        let of_nodes = self.findings.iter().filter(|it| it.is(Code::WorkFailing) && !it.node.is_empty());
+        let of_nodes = BTreeSet::from_iter(of_nodes.map(|finding| finding.subject.clone()));
+        self.findings.retain(|it| !(it.is(Code::WorkFailing) && it.node.is_empty() && of_nodes.contains(&it.subject)));
 
         let has = |severity| self.findings_of(severity).next().is_some();
         self.verdict = match (has(Severity::Error), has(Severity::Unknown)) {
@@ -72,21 +75,13 @@ impl Status {
         }
     }
 
-    fn find_problems(&self, now: Timestamp) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        for name in self.nodes.iter().filter(|node| !node.ready).map(|node| &node.name) {
-            let problem = Code::NodeNotReady.because(format!("node {name} is not Ready")).about(name);
-            problems.push(problem.with_remedy(format!("run `coracle why node/{name}` for the cause")));
-        }
+    fn find_problems(&self) -> Vec<Problem> {
+        let mut problems = nodes::problems(&self.nodes);
         for url in self.api_servers.iter().filter(|server| !server.ready).map(|server| &server.url) {
             problems.push(Code::ApiServerDown.because(format!("API server {url} is not ready")).about(url));
         }
         for lease in self.leaders.iter().filter(|leader| leader.holder.is_empty()).map(|leader| &leader.lease) {
             problems.push(Code::NoLeader.because(format!("{lease} has no leader")).about(lease));
-        }
-        for name in self.certificates.iter().filter(|it| it.expires.is_none_or(|at| at <= now)).map(|it| &it.name) {
-            let cause = format!("certificate {name} has expired or is damaged");
-            problems.push(Code::CertificateExpired.because(cause).about(name));
         }
 
         let versions = Vec::from_iter(self.api_servers.iter().filter_map(|it| Some((it.version.as_ref()?, &it.url))));

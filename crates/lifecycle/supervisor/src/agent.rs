@@ -246,6 +246,8 @@ impl Agent {
             network_policy::hand_over(&names.host).await?;
             host.network.clone()
         };
+        // A CNI plugin may reject a pod that is not in the API.
+        let probed_network = names.cni_cidrs.is_none().then(|| pod_network.clone());
         let pod_network = match host.offline.as_ref().filter(|_| names.cni_cidrs.is_none()) {
             Some(cache) => cache.pod_network(pod_network, &names.pod_cidrs()),
             None => pod_network,
@@ -264,7 +266,7 @@ impl Agent {
             cni::serve_plugin(&names.host, pod_network, scope).await?;
             cri::install_plugin(&config.options.cni, shim, data_dir, &names.host)?;
         }
-        let self_test = &self_test::SelfTest::start(config, names, host.ips[0], &host.reservations.logs.pods, scope);
+        let self_test = &self_test::SelfTest::start(config, names, host, probed_network, scope).await;
         let context = AgentContext {
             config,
             names,
@@ -277,6 +279,7 @@ impl Agent {
         };
         let upgrade = upgrade::Route::new(&context, &runtime);
         let kubelet = start_kubelet(&context, &runtime, tls, upgrade.clone()).await?;
+        self_test.watch_pods(&context, &runtime, &kubelet);
         start_components(&context, pods_outside.subscribe()).await?;
         host_guard::mark_guarded(&names.host);
         Ok(Self { runtime, kubelet, upgrade })

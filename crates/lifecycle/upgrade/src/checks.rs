@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_api_meta::{Gvr, Value};
-use coracle_client::{Client, DynamicApi, ListParams};
+use coracle_client::{Client, DynamicApi, ListParams, WriteParams};
 use coracle_problems::{Code, Part, Problem, Severity};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
@@ -23,11 +23,17 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
 const LIST_TIME_MAX: Duration = Duration::from_secs(30);
 /// A Service may have good and bad endpoints. Before a trial all tries must pass, and during it one.
 const TRIES: usize = 3;
+/// The name of the check.
+const ADMISSION: &str = "the admission of a pod";
+/// Recorded beside the names of the checks that have passed. Release 0.7.0 and earlier did not try admission.
+const ADMISSION_WAS_TRIED: &str = "an attempt at the admission of a pod";
 
 /// What a node needs to check itself.
 pub struct Checks {
     /// A client with the node's rights.
     pub client: Client,
+    /// On a control plane, a client that may create pods.
+    pub pod_creator: Option<Client>,
     /// The name of its Node.
     pub node_name: String,
     /// Its primary address.
@@ -42,6 +48,7 @@ pub struct Checks {
 
 enum Check {
     Api,
+    Admission(Client),
     Dns,
     Loops,
     NoProblem { cause: Option<String> },
@@ -60,7 +67,9 @@ impl Checks {
             Some(name)
         };
         let results = futures::stream::iter(self.all(with_workloads).await?).map(passes).buffer_unordered(PARALLEL_MAX);
-        Ok(results.filter_map(std::future::ready).collect().await)
+        let mut passed: BTreeSet<String> = results.filter_map(std::future::ready).collect().await;
+        passed.insert(ADMISSION_WAS_TRIED.to_owned());
+        Ok(passed)
     }
 
     /// Fails with those of the `passed` checks that fail now.
@@ -73,7 +82,7 @@ impl Checks {
             let cause = if let Check::Ingress { object, .. } = &check { self.why_closed(object).await } else { None };
             Some(format!("{name}: {error:#}{}", cause.map(|cause| format!(" ({cause})")).unwrap_or_default()))
         };
-        let checks = self.all(with_workloads).await?.into_iter().filter(|(name, _)| passed.contains(name));
+        let checks = self.all(with_workloads).await?.into_iter().filter(|(name, _)| must_pass(name, passed));
         let results = futures::stream::iter(checks).map(fails).buffered(PARALLEL_MAX);
 
         let failures: Vec<String> = results.filter_map(std::future::ready).collect().await;
@@ -87,6 +96,8 @@ impl Checks {
         if !with_workloads {
             return Ok(checks);
         }
+
+        checks.extend(self.pod_creator.clone().map(|client| (ADMISSION.to_owned(), Check::Admission(client))));
 
         // A trial can end sooner than `status` shows a problem. A transient problem only delays the confirmation.
         (self.probe)().await;
@@ -113,6 +124,7 @@ impl Checks {
         let request = async {
             match check {
                 Check::Api => drop(self.client.get("/readyz").await?),
+                Check::Admission(client) => admit_pod(client).await?,
                 Check::Dns => {
                     let name = format!("kubernetes.default.svc.{}", self.domain);
                     coracle_instance::dns_probe::resolve(self.dns, &name).await?;
@@ -148,6 +160,24 @@ impl Checks {
         // The proxy responds with 404 if it lacks the route, and with 5xx if it cannot reach the pods.
         ensure!(!matches!(line, [.., b'4', b'0', b'4'] | [.., b'5', _, _]), "{}", line.escape_ascii());
         Ok(())
+    }
+}
+
+/// What the former binary has not tried is taken to have worked, or the upgrade could stop all new pods unnoticed.
+fn must_pass(name: &str, passed: &BTreeSet<String>) -> bool {
+    passed.contains(name) || (name == ADMISSION && !passed.contains(ADMISSION_WAS_TRIED))
+}
+
+/// Creates a pod as a dry run. A policy or a webhook that rejects the pod has worked, and one that cannot be called has not.
+async fn admit_pod(client: &Client) -> Result<()> {
+    let pod = coracle_json::json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"generateName": "coracle-upgrade-"},
+        "spec": {"containers": [{"name": "trial", "image": "localhost/coracle-upgrade:trial"}]},
+    });
+    let api = DynamicApi::namespaced(client, &Gvr::new("", "v1", "pods"), "default");
+    match api.create(pod.to_string().into_bytes(), &WriteParams { dry_run: true, ..WriteParams::default() }).await {
+        Err(error) if error.status().is_none_or(|status| status.code >= 500) => Err(error.into()),
+        _ => Ok(()),
     }
 }
 
@@ -197,6 +227,13 @@ mod tests {
     use coracle_json::json;
 
     use super::*;
+
+    #[test]
+    fn admission_must_work_unless_it_failed_before() {
+        let must = |passed: &[&str]| must_pass(ADMISSION, &passed.iter().map(|name| (*name).to_owned()).collect());
+        assert!(must(&[]) && must(&[ADMISSION_WAS_TRIED, ADMISSION]));
+        assert!(!must(&[ADMISSION_WAS_TRIED]));
+    }
 
     #[test]
     fn a_closed_ingress_has_its_cause() {

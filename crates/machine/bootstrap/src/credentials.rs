@@ -83,6 +83,26 @@ pub fn prepare(
     })
 }
 
+/// Reads the keys that a start cannot issue again, as a start of a cluster with data would, and returns the encryption key.
+/// It writes nothing.
+pub fn check_keys(data_dir: &DataDir) -> Result<String> {
+    // Without a store, the functions below would create what is missing.
+    if !data_dir.store().exists() {
+        return Err(Error::Damaged { path: data_dir.store(), reason: "it is gone".to_owned() });
+    }
+
+    authority(data_dir, Timestamp::now())?;
+    if let Some(issued) = read_pair(data_dir, "front-proxy-ca")? {
+        let damaged = |error: coracle_pki::Error| Error::Damaged {
+            path: data_dir.pki("front-proxy-ca.key"),
+            reason: format!("{error}: put it and front-proxy-ca.crt back, or delete both"),
+        };
+        Authority::load(&issued.cert_pem, &issued.key_pem).map_err(damaged)?;
+    }
+    service_account_key(data_dir)?;
+    encryption_key(data_dir, false)
+}
+
 /// Loads or creates only the encryption key, for an API server whose certificates come from elsewhere.
 pub fn prepare_encryption_key(data_dir: &DataDir, accept_data_loss: bool) -> Result<String> {
     create_dir(&data_dir.pki(""))?;

@@ -86,7 +86,7 @@ pub enum Error {
     #[error("data directory {} is a file: pass a directory with --data-dir", .0.display())]
     NotADirectory(PathBuf),
     /// The cluster has stored data before, but its store is missing.
-    #[error("the cluster in {} has lost its data: {} is gone. Put it back from a copy, run `coracle restore DATA-DIR/backups --replace`, or remove the rest of the cluster, with its volumes, by `coracle reset`", root.display(), store.display())]
+    #[error("the cluster in {} has lost its data: {} is gone. Put it back from a copy, run `coracle restore BACKUPS --replace`, where BACKUPS is the value of --backup-to or else DATA-DIR/backups, or remove the rest of the cluster, with its volumes, by `coracle reset`", root.display(), store.display())]
     Lost {
         /// The data directory.
         root: PathBuf,

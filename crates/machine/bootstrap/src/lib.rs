@@ -33,7 +33,7 @@ pub use backup::copy_settings;
 pub use certificate_key::{CertificateKey, InvalidCertificateKey};
 pub use context::{add_context, context_name, lost_contexts, restore_context};
 pub use credentials::{
-    Credentials, fingerprint, is_renewal_due, issue_unprivileged, issue_user, prepare, prepare_admin,
+    Credentials, check_keys, fingerprint, is_renewal_due, issue_unprivileged, issue_user, prepare, prepare_admin,
     prepare_encryption_key, prepare_etcd,
 };
 pub use data_dir::{DataDir, DataDirLock};

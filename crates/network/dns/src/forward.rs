@@ -10,6 +10,7 @@ use hickory_proto::op::Message;
 use tokio::sync::watch;
 
 use crate::cache::{Cache, Question};
+use crate::failures::Failures;
 use crate::message::{Code, Sections};
 use crate::overrides::Overrides;
 use crate::resolv::UpstreamConfig;
@@ -28,6 +29,7 @@ pub(crate) struct Forwarder {
     /// Responses, and the configuration under which they were received.
     cache: Mutex<(Cache, Arc<ResolvConf>)>,
     in_flight: Mutex<HashMap<Question, watch::Receiver<Outcome>>>,
+    pub(crate) failures: Failures,
 }
 
 #[derive(Debug, Clone)]
@@ -40,7 +42,7 @@ enum Outcome {
 impl Forwarder {
     pub(crate) fn new(config: UpstreamConfig) -> Forwarder {
         let (overrides, resolver, cache, in_flight) = Default::default();
-        Forwarder { config, overrides, resolver, cache, in_flight }
+        Forwarder { config, overrides, resolver, cache, in_flight, failures: Failures::default() }
     }
 
     pub(crate) fn set_overrides(&self, overrides: Overrides) {
@@ -130,6 +132,7 @@ impl Forwarder {
         query.checking_disabled = question.checking_disabled;
         let name = &question.name;
         let response = self.resolver.query(&conf, &query).await;
+        self.failures.record(&conf, response.is_ok(), Instant::now());
         let response =
             response.inspect_err(|error| tracing::debug!(%name, %error, "no upstream server responded")).ok()?;
         let message = Message::from_vec(response.as_bytes());

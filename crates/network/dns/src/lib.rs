@@ -21,6 +21,7 @@ mod batch;
 mod cache;
 mod config;
 mod error;
+mod failures;
 mod feed;
 mod forward;
 mod host;

@@ -101,6 +101,16 @@ impl Server {
         self.complete.load(Ordering::Acquire)
     }
 
+    /// Returns the addresses of the upstream servers that have stopped responding.
+    pub fn failing_upstreams(&self) -> Vec<String> {
+        self.forwarder.failures.servers(Instant::now())
+    }
+
+    /// Waits until no upstream server has responded to a query.
+    pub async fn next_upstream_failure(&self) {
+        self.forwarder.failures.next().await;
+    }
+
     /// Renders the metrics in Prometheus text format.
     pub fn metrics(&self) -> String {
         self.metrics.render(self.forwarder.cache_entries())

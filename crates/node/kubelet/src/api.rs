@@ -10,6 +10,7 @@ mod logs;
 mod metrics;
 mod node_logs;
 mod run_once;
+mod start_failures;
 mod stats;
 
 use std::net::SocketAddr;

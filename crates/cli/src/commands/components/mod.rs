@@ -14,11 +14,10 @@ pub mod tables;
 #[cfg(test)]
 mod tests;
 
-use std::io::IsTerminal as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Subcommand;
 use coracle_supervisor::standalone::{self, Component};
 
@@ -124,13 +123,7 @@ pub fn strip_agent_kubelet_flags(arguments: &mut Vec<String>) -> Result<Vec<Stri
 }
 
 pub async fn run(command: Command) -> Result<ExitCode> {
-    tracing_subscriber::fmt()
-        .with_env_filter(tracing_subscriber::EnvFilter::try_new(command.log().filter()).context("--log")?)
-        .with_writer(std::io::stderr)
-        // Otherwise a log file on a full disk makes the task that logs panic.
-        .log_internal_errors(false)
-        .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
-        .init();
+    crate::log::init(command.log().filter())?;
     let mut signals = crate::signals::Signals::new()?;
     coracle_host::process::raise_open_files();
     if matches!(command, Command::Kubelet(_) | Command::Runtime(_) | Command::Proxy(_) | Command::Network(_)) {

@@ -5,6 +5,7 @@
 mod api_service;
 mod attempt;
 pub(crate) mod built_ins;
+mod call_failures;
 mod certificates;
 mod chain;
 mod devices;

@@ -1,4 +1,6 @@
-//! Finds the webhooks that fail closed and accept no connection. No webhook gets a request.
+//! Finds the webhooks that fail closed, and do not respond or fail their calls.
+//!
+//! A webhook for ordinary pods gets the review of a pod as a dry run. Any other gets a GET, because it may not expect a pod.
 
 use std::time::Duration;
 
@@ -14,9 +16,22 @@ use crate::config::access::WebhookCredentials;
 use crate::outgoing::Hook;
 
 const PROBED_MAX: usize = 256;
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+/// The default timeout of a call.
+const RESPONSE_SECONDS_MAX: u64 = 10;
+/// How long failed calls are a warning, if the probe finds nothing.
+const CALL_LIFETIME: Duration = Duration::from_secs(60);
+/// Of the probe's pod and its namespace, which no match condition knows.
+const NAME: &str = "coracle-probe";
 
-/// Makes a TLS handshake with each such webhook, as a call would.
+/// What a webhook does with a probe.
+enum Outcome {
+    Responds,
+    /// It may have failed only because the probe is not a real request.
+    Fails,
+    Silent(String),
+}
+
+/// Probes each such webhook.
 pub(crate) async fn problems(chain: &Chain) -> Vec<Problem> {
     let admission = &chain.config.access.admission;
     let sources = [
@@ -45,20 +60,68 @@ pub(crate) async fn problems(chain: &Chain) -> Vec<Problem> {
 }
 
 async fn probe(chain: &Chain, configuration: &Value, hook: &Value, users: &WebhookCredentials) -> Option<Problem> {
+    let mut outcome = try_once(chain, hook, users).await;
     // During a rollout, one connection may reach a pod that has just stopped.
-    connect(chain, hook, users).await.err()?;
-    let error = connect(chain, hook, users).await.err()?;
+    if !matches!(outcome, Outcome::Responds) {
+        outcome = try_once(chain, hook, users).await;
+    }
+
+    let name = hook.str_at(&["name"]);
+    let gates_pods = gates_ordinary_pods(hook);
+    let (what, error, stops_pods) = match (outcome, chain.webhooks.failures.lasting(name)) {
+        (Outcome::Silent(error), _) => ("cannot be reached", error, gates_pods),
+        (Outcome::Fails, Some(calls)) if gates_pods => ("fails each call", calls.error, true),
+        (_, Some(calls)) if calls.last.elapsed() < CALL_LIFETIME => ("has failed its latest calls", calls.error, false),
+        _ => return None,
+    };
 
     let subject = format!("{}/{}", configuration.kind().to_lowercase(), configuration.name());
-    let name = hook.str_at(&["name"]);
-    let cause = format!("webhook {name} of {subject} cannot be reached, so the requests that it covers fail: {error}");
-    Some(Code::WebhookDown.because(cause).about(subject).warning_unless(gates_ordinary_pods(hook)))
+    let cause = format!("webhook {name} of {subject} {what}, so the requests that it covers fail: {error}");
+    let remedy = format!("repair the webhook's server, or run `kubectl delete {subject}`");
+    let problem = Code::WebhookDown.because(cause).about(subject).warning_unless(stops_pods);
+    // A configuration from a manifest is not in the API.
+    Some(if configuration.uid().is_empty() { problem } else { problem.with_remedy(remedy) })
 }
 
-async fn connect(chain: &Chain, hook: &Value, users: &WebhookCredentials) -> Result<(), String> {
-    let hook = Hook::read(&hook["clientConfig"])?.with_credentials(users);
-    let connected = tokio::time::timeout(CONNECT_TIME_MAX, chain.storage.outgoing.connect(hook.destination())).await;
-    connected.map_err(|_| format!("no response within {CONNECT_TIME_MAX:?}"))?.map(drop)
+async fn try_once(chain: &Chain, hook: &Value, users: &WebhookCredentials) -> Outcome {
+    let outgoing = &chain.storage.outgoing;
+    let client = match Hook::read(&hook["clientConfig"]) {
+        Ok(client) => client.with_credentials(users),
+        Err(error) => return Outcome::Silent(error),
+    };
+    let seconds = hook["timeoutSeconds"].as_u64().unwrap_or(RESPONSE_SECONDS_MAX);
+    let time_max = Duration::from_secs(seconds.clamp(1, RESPONSE_SECONDS_MAX));
+
+    let exchange = async {
+        // This tells a server that cannot be reached from one that closes the connection after a request.
+        drop(outgoing.connect(client.destination()).await?);
+        if !gates_ordinary_pods(hook) {
+            return Ok(outgoing.greet_hook(&client).await.is_ok());
+        }
+        let response = outgoing.call_hook(&client, &pod_review(hook), time_max * 2, false).await;
+        Ok(response.is_ok_and(|review| review["response"].is_object()))
+    };
+    match tokio::time::timeout(time_max, exchange).await {
+        Ok(Ok(true)) => Outcome::Responds,
+        Ok(Ok(false)) => Outcome::Fails,
+        Ok(Err(error)) => Outcome::Silent(error),
+        Err(_) => Outcome::Silent(format!("no response within {time_max:?}")),
+    }
+}
+
+fn pod_review(hook: &Value) -> Value {
+    let is_v1 = hook["admissionReviewVersions"].items().iter().any(|version| version == "v1");
+    let kind = json!({"group": "", "version": "v1", "kind": "Pod"});
+    let resource = json!({"group": "", "version": "v1", "resource": "pods"});
+    json!({
+        "apiVersion": if is_v1 { "admission.k8s.io/v1" } else { "admission.k8s.io/v1beta1" }, "kind": "AdmissionReview",
+        "request": {
+            "uid": crate::time::uid(), "kind": kind.clone(), "requestKind": kind, "resource": resource.clone(),
+            "requestResource": resource, "name": NAME, "namespace": NAME, "operation": "CREATE", "userInfo": creator(),
+            "object": ordinary_pod(), "oldObject": null, "dryRun": true,
+            "options": {"apiVersion": "meta.k8s.io/v1", "kind": "CreateOptions", "dryRun": ["All"]},
+        },
+    })
 }
 
 fn fails_closed(hook: &Value) -> bool {
@@ -85,11 +148,8 @@ fn selects_ordinary_pods(hook: &Value) -> bool {
         && !needs_label(&hook["objectSelector"])
 }
 
-/// Evaluates match conditions for a pod of a ReplicaSet, with names that no condition knows.
-/// A condition that fails rejects the pod too.
-fn skips_ordinary_pods(conditions: &Value) -> bool {
-    const NAME: &str = "coracle-probe";
-    let kind = Gvk::new("", "v1", "Pod");
+/// Returns a pod of a ReplicaSet.
+fn ordinary_pod() -> Value {
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {
@@ -98,8 +158,18 @@ fn skips_ordinary_pods(conditions: &Value) -> bool {
         },
         "spec": {"serviceAccountName": "default", "volumes": [], "containers": [{"name": NAME, "image": NAME}]},
     });
-    coracle_api_rules::strategy(&kind).default(&mut pod);
+    coracle_api_rules::strategy(&Gvk::new("", "v1", "Pod")).default(&mut pod);
+    pod
+}
 
+fn creator() -> UserInfo {
+    UserInfo::service_account("kube-system", "replicaset-controller", "")
+}
+
+/// Evaluates match conditions for an ordinary pod. A condition that fails rejects the pod too.
+fn skips_ordinary_pods(conditions: &Value) -> bool {
+    let kind = Gvk::new("", "v1", "Pod");
+    let pod = ordinary_pod();
     let deny = |_: &AuthorizerQuery| AuthorizerDecision::default();
     let request = Request {
         operation: "CREATE",
@@ -114,7 +184,7 @@ fn skips_ordinary_pods(conditions: &Value) -> bool {
         namespace_object: None,
         options: None,
         dry_run: false,
-        user: &UserInfo::service_account("kube-system", "replicaset-controller", ""),
+        user: &creator(),
         authorize: Some(&deny),
     };
     Conditions::compile(conditions).is_ok_and(|conditions| conditions.evaluate(&request) == MatchResult::Skip)

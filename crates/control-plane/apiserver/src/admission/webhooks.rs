@@ -14,6 +14,7 @@ use coracle_api_policy::{AuthorizerQuery, Conditions, MatchResult, Request as Po
 use coracle_json::json;
 use futures::future::join_all;
 
+use super::call_failures::CallFailures;
 use super::policies::PolicyInput;
 use super::{Attempt, Reinvocation, View, manifests, options, with_request};
 use crate::derived::Derived;
@@ -59,6 +60,7 @@ struct CompiledHook {
 pub(crate) struct Webhooks {
     pub(super) mutating: Derived<Configurations>,
     pub(super) validating: Derived<Configurations>,
+    pub(super) failures: CallFailures,
 }
 
 impl Webhooks {
@@ -66,7 +68,7 @@ impl Webhooks {
         let all = |collection: &'static str| {
             Derived::new(&[collection], move |store| Configurations::of(stored(store, collection)))
         };
-        Self { mutating: all(MUTATING), validating: all(VALIDATING) }
+        Self { mutating: all(MUTATING), validating: all(VALIDATING), failures: CallFailures::default() }
     }
 }
 
@@ -215,6 +217,8 @@ async fn call_and_record(
 ) -> Result<webhook::ReviewResponse, Failure> {
     let started = std::time::Instant::now();
     let response = call(attempt, hook, resource, object, mutating).await;
+    let error = if let Err(Failure::Call(error)) = &response { Some(error.as_str()) } else { None };
+    attempt.chain.webhooks.failures.record(hook.name(), error, std::time::Instant::now());
     record_call(
         attempt,
         hook,

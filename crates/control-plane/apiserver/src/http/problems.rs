@@ -1,4 +1,4 @@
-//! Probes the store, the webhooks and the aggregated APIs, and serves the problems of the control plane.
+//! Probes the store, the webhooks, the Service ranges and the aggregated APIs, and serves the problems of the control plane.
 
 use std::sync::Weak;
 
@@ -35,6 +35,9 @@ async fn probe(server: &Server) {
     let failures = server.store.write_error().map(|error| error.to_string()).into_iter().chain(encryption);
     problems.extend(failures.map(|error| Code::StoreFailing.because(format!("the store takes no write: {error}"))));
 
+    let full = server.registry.services.full_ranges(&*server.store).into_iter();
+    problems.extend(full.map(|range| Code::ServiceRangeFull.because(format!("the Service range {range} is full"))));
+
     let services = server.storage.api_services();
     let down = services.all().iter().filter(|service| service.destination.is_some() && !service.available);
     problems.extend(down.filter_map(|service| unavailable(server, &service.name)));
@@ -48,5 +51,6 @@ fn unavailable(server: &Server, name: &str) -> Option<Problem> {
     let reason = condition.map_or("it has not responded yet", |condition| condition.str_at(&["message"]));
 
     let problem = Code::ApiServiceDown.because(format!("APIService {name} is not available: {reason}"));
-    Some(problem.about(format!("apiservice/{name}")))
+    let remedy = format!("repair its server, or run `kubectl delete apiservice/{name}`");
+    Some(problem.about(format!("apiservice/{name}")).with_remedy(remedy))
 }

@@ -134,6 +134,13 @@ impl Outgoing {
         }
     }
 
+    /// Sends a GET, which holds no review, and waits for the head of any response.
+    pub(crate) async fn greet_hook(&self, hook: &Hook) -> Result<(), String> {
+        let request = http::Request::get(&hook.url).header(header::USER_AGENT, "coracle-status");
+        let request = request.body(full_body(Bytes::new())).map_err(|error| error.to_string())?;
+        self.send(&hook.to, request).await.map(drop)
+    }
+
     async fn exchange(&self, hook: &Hook, url: &str, review: &Value) -> Result<(StatusCode, Bytes), String> {
         let review = Bytes::from(review.to_string());
         let mut call = Call::new(url, review.clone())?;

@@ -936,3 +936,29 @@ async fn manifests_come_first_guard_the_configuration_and_are_reloaded() {
     let error = Server::new(older, Arc::new(store)).await.err().map(|error| error.to_string()).unwrap_or_default();
     assert!(error.contains("requires the ManifestBasedAdmissionControlConfig feature gate"), "{error}");
 }
+
+#[tokio::test]
+async fn a_webhook_that_connects_and_never_responds_is_a_problem() {
+    let cluster = Cluster::start().await;
+    let hooks = Hooks::start().await;
+    let for_pods = |name: &str, path: &str| {
+        let mut hook = hook(name, json!(["CREATE"]), hooks.url(path));
+        hook["namespaceSelector"] = json!({});
+        hook["rules"][0]["resources"] = json!(["pods"]);
+        hook
+    };
+    let for_maps = hook("probed-maps", json!(["CREATE"]), hooks.url("/hang"));
+    let all = json!([for_pods("probed-pods", "/hang"), for_pods("probed-strict", "/deny"), for_maps]);
+    register(&cluster.admin(), "Validating", "probed", all).await;
+
+    let found = cluster.admin().get_json("/coracle/problems").await.expect("the problems");
+    // The list is that of the process, which other tests share.
+    let ours = found["all"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|it| it["subject"] == "validatingwebhookconfiguration/probed");
+    let [error, warning] = Vec::from_iter(ours.map(Value::to_string)).try_into().expect("two problems");
+    assert!(error.contains(r#""error""#) && error.contains("probed-pods") && error.contains("no response"), "{error}");
+    assert!(warning.contains(r#""warning""#) && warning.contains("probed-maps"), "{warning}");
+}

@@ -140,7 +140,7 @@ fn error_names_missing_or_empty_file() {
     "#]]
     .assert_eq(&texts);
     let text = open(&without(image, LOG), options()).expect_err("the log is gone");
-    expect!["log-2 is damaged: it is missing: writes up to revision 36 were acknowledged, but those after 19 are lost. Put a backup in its place with `coracle restore DATA-DIR/backups --replace`, or start once with --accept-data-loss to continue with the readable data"].assert_eq(&text);
+    expect!["log-2 is damaged: it is missing: writes up to revision 36 were acknowledged, but those after 19 are lost. Put a backup in its place with `coracle restore BACKUPS --replace`, where BACKUPS is the value of --backup-to or else DATA-DIR/backups, or start once with --accept-data-loss to continue with the readable data"].assert_eq(&text);
 }
 
 #[test]

@@ -131,7 +131,10 @@ fn while_every_write_is_refused(full: &FullCluster, hosts: &mut [Host; 3], join:
     for problem in
         ["cannot delete StorageClass local-path", "cannot write Node east", "cannot write Lease kube-node-lease/east"]
     {
-        main.prints(&format!("(! coracle status 2>&1) | grep -c '{problem}: .*failed calling webhook'"), "1")?;
+        main.prints(
+            &format!("{{ coracle status 2>&1 || true; }} | grep -c '{problem}: .*failed calling webhook'"),
+            "1",
+        )?;
     }
 
     full.admit_again(&main.machine)?;

@@ -15,7 +15,8 @@ use host::{Host, IMAGE};
 use load::Load;
 
 const VIRTUAL_IP: &str = "192.0.2.100";
-const HEALTHY: &str = "coracle status --data-dir data | tail -1";
+/// The warnings about a fault outlast it for a while.
+const HEALTHY: &str = "coracle status --data-dir data | tail -1 | sed 's/, but has .* warnings*//'";
 /// Flags of every control plane. The audit log shows when its controllers and its scheduler act.
 const CONTROL_PLANE: &str = "--foreground --audit-policy-file audit.json";
 

@@ -34,7 +34,7 @@ cat first.log second.log
 says 1 sh -c "cat first.log second.log | grep -c 'The context .coracle-$one'"
 grep -E 'in use by another command|running already' first.log second.log
 kubectl get order first -n shop
-exits 1 broken.yaml coracle status
+says broken.yaml coracle status
 
 rm manifests/a.yaml
 coracle load -i ../busybox
@@ -46,7 +46,7 @@ cat >manifests/broken.yaml <<END
 END
 eventually kubectl exec app -- sh -c 'echo kept >/data/file'
 says kept cat "$home/$one"/data/node/kubelet/pods/*/volumes/kubernetes.io~local-volume/pvc-*/file
-eventually coracle status
+eventually exits 1 '' bash -c 'coracle status | grep broken.yaml'
 kubectl get order first -n shop
 eventually kubectl exec app -- wget -qO- host.coracle.internal:10256/healthz
 

@@ -28,11 +28,22 @@ alerts() {
 # `status`, `why` and the metric name a problem. usage: reports CODE CAUSE [TEXT OF WHY]
 reports() {
   shows status.txt "$2" status
-  holds status.txt "    $1: "
+  holds status.txt "    $1"
   echo "$1 after $((SECONDS - healthy_at)) s"
   shows why.txt "${3:-$2}" why
   shows alerts.txt "\"$1\"" alerts
 }
+
+# Runs the command that the remedy of a code quotes, and sees the problem go. usage: apply_remedy CODE
+apply_remedy() {
+  local command
+  # shellcheck disable=SC2016 # the remedy has these quotes
+  command=$(sed -n "s/^    $1: "'.*`\(.*\)`.*/\1/p' status.txt | head -1)
+  eval "${command:?}"
+  eventually lacks "$command"
+}
+
+lacks() { status >status.txt || true; holds status.txt NODE && ! holds status.txt "$1"; }
 
 is_clean() { status >status.txt && ! grep -E '^(WARNINGS|NOT CHECKED)' status.txt && echo clean; }
 
@@ -61,7 +72,7 @@ END
 }
 
 start() {
-  coracle up --data-dir data --nodes 2 --node-name first --resolv-conf= --config config/coracle.yaml --apply manifests \
+  coracle up --data-dir data --nodes 2 --node-name first --service-cidr 10.96.0.0/28 --resolv-conf= --config config/coracle.yaml --apply manifests \
     --encryption-provider-config config/encryption.yaml --kubelet-config-dir config/kubelet --backup-interval 10s \
     --backup-to "$PWD/backups" --cni-chain=true --cni-conf-dir "$PWD/cni" --cni-bin-dir "$PWD/plugins" >../coracle.log 2>&1 &
   server=$!
@@ -105,6 +116,14 @@ kubectl -n kube-system create configmap coredns-custom
 providers '{aescbc: {keys: [{name: a, secret: c2hvcnQ=}]}}, '
 chmod 666 config/*.yaml config/kubelet/*
 mount -t tmpfs -o ro tmpfs backups
+exits 1 'no backup was written' coracle backup --file --data-dir data backups/manual
+kubectl -n kube-system create configmap kube-dns --from-literal 'stubDomains={"shop.test": ["127.0.0.1:1"]}'
+while sleep 1; do busybox nslookup -type=a "pay$RANDOM.shop.test." 10.96.0.10 || true; done &>/dev/null &
+lookups=$!
+ip route add 10.96.0.4/32 dev eth0
+gateway=$(ip route show default)
+ip route del default
+for number in {1..13}; do kubectl create service clusterip "filler-$number" --tcp 80 2>/dev/null || break; done
 nft 'add table inet test; add chain inet test user; add chain inet test input { type filter hook input priority 0; policy drop; }
   add rule inet test input iif lo accept; add rule inet test input ct state established accept
   add rule inet test input jump user; add rule inet test user tcp dport { 22, 8000-8080 } accept'
@@ -119,21 +138,53 @@ reports WebhookDown 'webhook pods.shop.test'
 reports ConfigIgnored 'coredns-custom has no effect'
 reports ConfigRejected 'keeping the previous configuration'
 reports BackupFailing 'the latest automatic backup failed'
+holds status.txt 'coracle backup` failed or is incomplete'
+reports WorkFailing 'the log repeats: an automatic backup failed'
+reports DnsUpstreamFailing 'these name servers do not respond: 127.0.0.1'
+reports HostNetworkDegraded 'the host has lost its default route'
+reports HostNetworkDegraded 'the route to 10.96.0.4/32 through eth0'
+reports ServiceRangeFull 'the Service range 10.96.0.0/28 is full'
 reports IngressPortBlocked 'drops connections from other machines to port 80'
 says 'fail fail fail fail' benchmark '1.1.1|1.1.21|1.2.27|4.1.9'
 eventually status
+says 'The cluster is healthy, but has' status
 # The firewall of the first node is no outage for the pods of the second.
 second=$PWD/data/local-nodes/node-2
 says 'yes, ' nsenter -t "$(cat "$second/lock")" -n -m coracle net status --data-dir "$second"
 
-kubectl delete validatingwebhookconfiguration/{databases,pods}
-kubectl -n kube-system delete configmap coredns-custom
+apply_remedy WebhookDown
+apply_remedy WebhookDown
+apply_remedy HostNetworkDegraded
+xargs ip route add <<<"$gateway"
+kubectl get services -o name | grep filler | xargs coracle kubectl delete
+kill "$lookups"
+kubectl -n kube-system delete configmap coredns-custom kube-dns
 providers "{aescbc: {keys: [{name: a, secret: $(head -c 32 /dev/urandom | base64)}]}}, "
 umount -l backups
+coracle backup --file --data-dir data manual.backup
 nft add rule inet test user tcp dport 80 accept
 recovers
 says pass benchmark 1.2.27
 nft delete table inet test
+
+: No node takes pods, a key is gone, a firewall drops what pods send each other, and the node can store no image.
+kubectl cordon first node-2
+mv data/pki/encryption.key .
+nft 'add table inet test; add chain inet test forward { type filter hook forward priority 0; }
+  add rule inet test forward meta l4proto tcp drop'
+mount --bind -o ro data/node/images data/node/images
+kubectl run absent --image absent --image-pull-policy Never --overrides '{"spec": {"nodeName": "first"}}'
+reports DataAtRisk 'the key that its secrets are encrypted with is gone'
+reports PodTrafficFailing 'a new pod cannot connect to another'
+nft delete table inet test
+reports PodsFailing 'Read-only file system'
+holds status.txt 'no node takes new pods: first is cordoned, node-2 is cordoned'
+apply_remedy NoSchedulableNode
+kubectl uncordon node-2
+mv encryption.key data/pki
+umount -l data/node/images
+recovers
+kubectl delete pod absent
 
 : The node is cut off, its disk is full, and other programs have its port, its tables and its CNI configuration.
 echo '{"cniVersion": "1.0.0", "name": "stale", "type": "multus-shim"}' >cni/00-multus.conf
@@ -184,7 +235,8 @@ rm cni/00-multus.conf manifests/broken.yaml
 ip rule del priority 7
 nft delete table inet test
 umount -l data/volumes
-kubectl delete apiservice/v1.away.test validatingwebhookconfiguration/{pods,storageclasses}
+apply_remedy ApiServiceDown
+kubectl delete validatingwebhookconfiguration/{pods,storageclasses}
 recovers
 
 : The test sandboxes leave nothing behind.

@@ -9,6 +9,10 @@ use super::BROKEN_SOURCE;
 use crate::cluster::host::{Host, TIMEOUT, with_logs};
 
 const GOOD_FILES: &str = "echo 'max-pods: 50' >config.yaml; echo token,jane,1 >tokens";
+const DEAD_WEBHOOK: &str = r#"{"apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration",
+    "metadata": {"name": "dead"}, "webhooks": [{"name": "pods.shop.test", "sideEffects": "None",
+    "admissionReviewVersions": ["v1"], "clientConfig": {"url": "https://127.0.0.1:1"},
+    "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"], "operations": ["CREATE"]}]}]}"#;
 
 #[test]
 fn an_upgrade_that_fails_leaves_the_release_that_ran() -> Result<()> {
@@ -86,8 +90,10 @@ fn a_trial_waits_for_new_problems_only(host: &mut Host) -> Result<()> {
     host.process()?.wait_for_log("restarting to try", TIMEOUT)?;
     host.sh("mount -t tmpfs -o nr_inodes=1 tmpfs data/volumes")?;
     command.wait_for_log("the absence of DiskFailing: the disk takes no write", TIMEOUT)?;
+    host.sh(&format!("echo '{DEAD_WEBHOOK}' | kubectl create -f -"))?;
+    command.wait_for_log("the admission of a pod: ", TIMEOUT)?;
 
-    host.sh("umount -l data/volumes")?;
+    host.sh("umount -l data/volumes; kubectl delete validatingwebhookconfiguration dead")?;
     ensure!(command.wait(TIMEOUT)?.success(), "the upgrade has failed:\n{}", command.log());
     host.sh("kubectl delete ingress web").map(drop)
 }

@@ -38,6 +38,12 @@ impl Clients {
         clients
     }
 
+    /// Returns a client as the ReplicaSet controller, if the API server of this process has one.
+    pub fn replica_sets(&self, user_agent: &str) -> Option<Client> {
+        let Self::InProcess { server, .. } = self else { return None };
+        Some(Client::new(Arc::new(server.in_process(system_account("replicaset-controller"))), user_agent))
+    }
+
     pub fn client(&self, identity: Identity, user_agent: &str) -> Client {
         match self {
             Self::InProcess { server, pool, node_name } => {

@@ -6,11 +6,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, ensure};
 use coracle_dns::{Feed, HostAddress, Sockets};
 use coracle_host::cgroup::Cgroups;
 use coracle_instance::{HostNames, Scope};
-use tokio::io::AsyncReadExt as _;
+use coracle_problems::{Code, Source};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
 
@@ -23,6 +24,7 @@ pub const DNS_SERVER_COMMAND: &str = "dns-server";
 /// A process that was just killed may still hold the port.
 const BIND_ATTEMPTS: u32 = 50;
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(100);
+const REPORT_BYTES_MAX: u64 = 16 << 10;
 
 /// What the DNS process is started with.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
@@ -164,15 +166,31 @@ impl Supervisor {
             if let Some(started) = started.take() {
                 let _ = started.send(Ok(()));
             }
-            // Fails when the process exits.
-            anyhow::Ok(reader.read_u8().await?)
+            publish_upstreams(reader).await
         };
         let cause = tokio::select! {
             Err(error) = self.feed.write_to(writer) => error.into(),
             Err(error) = process.probe("DNS server") => error,
-            result = serving => result.err().unwrap_or_else(|| anyhow!("unexpected message")),
+            Err(error) = serving => error,
         };
         process.end(cause).await
+    }
+}
+
+/// Publishes the upstream servers that the process reports as failing. Fails when the process exits.
+async fn publish_upstreams(reader: impl AsyncRead + Unpin) -> Result<std::convert::Infallible> {
+    let problems = Source::default();
+    let mut reader = BufReader::with_capacity(256, reader);
+    loop {
+        let mut line = String::new();
+        if (&mut reader).take(REPORT_BYTES_MAX).read_line(&mut line).await? == 0 {
+            return Err(std::io::Error::from(std::io::ErrorKind::UnexpectedEof).into());
+        }
+        ensure!(line.ends_with('\n'), "unexpected message");
+
+        let servers = line.trim();
+        let cause = format!("pods cannot resolve outside names, because these name servers do not respond: {servers}");
+        problems.set((!servers.is_empty()).then(|| Code::DnsUpstreamFailing.because(cause)));
     }
 }
 

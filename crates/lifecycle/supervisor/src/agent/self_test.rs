@@ -1,68 +1,68 @@
-//! Tries what pods need of this node, when its problems are read: a DNS query, a call of the Ingress proxy, and a write.
+//! Tries what a new pod needs of this node, when the node's problems are read. Each probe takes the way of a pod.
 
-use std::collections::BTreeMap;
-use std::io::{ErrorKind, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+mod files;
+mod host_network;
+mod ingress;
+mod pod_network;
+mod pod_start;
+mod slow;
+
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::Result;
 use async_trait::async_trait;
-use coracle_bootstrap::Addon;
-use coracle_host_net::{Kernel, PortAccess, PortFinding};
+use coracle_cri::PodNetwork;
 use coracle_instance::Scope;
 use coracle_instance::cluster_network::effective_cluster_cidr;
-use coracle_instance::nodes::DNS_PORT;
-use coracle_problems::{Code, Findings, Part, Problem, Source};
+use coracle_kubelet::Kubelet;
+use coracle_problems::{Findings, Part, Source};
 use ipnet::IpNet;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 
-use super::{AgentConfig, Names, cluster_dns};
+pub(crate) use self::ingress::IngressPorts;
+use super::cri::NodeRuntime;
+use super::{AgentConfig, AgentContext, Names, NodeHost};
 
 const CHECK_TIME_MAX: Duration = Duration::from_secs(10);
-/// Each has another source port, so together they find one dead endpoint among a few.
-const QUERIES: usize = 16;
-const PORTS_MAX: usize = 8;
-const WEB_PORTS: [u16; 2] = [80, 443];
 /// Limits the probes however often the metrics are scraped.
 const SCRAPE_PAUSE: Duration = Duration::from_secs(25);
-/// No request in any protocol, so the proxy rejects it by itself and no application sees it.
-const NOT_A_REQUEST: &[u8] = b"\0coracle status\0\r\n\r\n";
-
-/// The ports of the Ingress proxy, each with its address or the reason why it has none.
-pub(crate) type IngressPorts = BTreeMap<u16, Result<SocketAddr, String>>;
+/// How long a probe that creates pods or links is not repeated after it has passed.
+const READER_RESULT_LIFETIME: Duration = Duration::from_secs(5);
+/// The same for the metric, because the kernel logs each new link.
+const SCRAPE_RESULT_LIFETIME: Duration = Duration::from_secs(300);
 
 /// What the checks need. Nothing runs between two requests or scrapes.
 pub(crate) struct SelfTest {
-    name_server: SocketAddr,
-    name: String,
-    /// Otherwise it may not be installed yet, or a NetworkPolicy may close it to the node.
-    is_dns_built_in: bool,
     address: IpAddr,
     /// Of all nodes.
     pod_cidrs: Vec<IpNet>,
-    dirs: [PathBuf; 3],
+    files: files::Probe,
+    host_network: host_network::Probe,
+    pod_network: Arc<pod_network::Probe>,
+    pod_start: OnceLock<Arc<pod_start::Probe>>,
     problems: Source,
-    /// Held by the thread that writes, so that a disk which hangs costs only one.
-    writer: Arc<Semaphore>,
     /// Set once the Ingress proxy is supervised.
     pub ingress_ports: OnceLock<Box<dyn Fn() -> IngressPorts + Send + Sync>>,
 }
 
 impl SelfTest {
-    pub fn start(config: &AgentConfig, names: &Names, address: IpAddr, pod_logs: &Path, scope: &Scope) -> Arc<Self> {
+    /// `network` connects the namespaces of the network's probe. Without it, DNS queries start on the host.
+    pub async fn start(
+        config: &AgentConfig,
+        names: &Names,
+        host: &NodeHost,
+        network: Option<Arc<dyn PodNetwork>>,
+        scope: &Scope,
+    ) -> Arc<Self> {
         let test = Arc::new(Self {
-            name_server: SocketAddr::new(cluster_dns(config, names)[0], DNS_PORT),
-            name: format!("kubernetes.default.svc.{}", config.settings.cluster_domain),
-            is_dns_built_in: config.settings.runs(Addon::Dns) && config.settings.runs(Addon::Proxy),
-            address,
+            address: host.ips[0],
             pod_cidrs: names.pod_cidrs().into_iter().chain(effective_cluster_cidr(&config.settings).ok()).collect(),
-            dirs: [config.data_dir.node(), config.data_dir.volumes(), pod_logs.to_owned()],
+            files: files::Probe::new(config, &host.reservations.logs.pods),
+            host_network: host_network::Probe::new(host.network.clone()).await,
+            pod_network: Arc::new(pod_network::Probe::new(config, names, network)),
+            pod_start: OnceLock::new(),
             problems: Source::default(),
-            writer: Arc::new(Semaphore::new(1)),
             ingress_ports: OnceLock::new(),
         });
 
@@ -70,81 +70,41 @@ impl SelfTest {
         scope.spawn("node probes", async move {
             loop {
                 coracle_problems::next_scrape(Part::Node).await;
-                Box::pin(for_scrapes.run()).await;
+                Box::pin(for_scrapes.probe(SCRAPE_RESULT_LIFETIME)).await;
                 tokio::time::sleep(SCRAPE_PAUSE).await;
             }
         });
         test
     }
 
+    /// From now on, a pod that does not start is compared with one of the node's own.
+    pub fn watch_pods(&self, context: &AgentContext<'_>, runtime: &NodeRuntime, kubelet: &Kubelet) {
+        self.pod_start.get_or_init(|| Arc::new(pod_start::Probe::new(context, runtime, kubelet)));
+    }
+
     /// Runs the probes, and returns all problems of the node.
     pub async fn run(&self) -> Findings {
-        let ports = self.ingress_ports.get().map(|ports| ports()).unwrap_or_default();
-        // A helper that is known to hang would only make the reader wait.
-        let stuck = coracle_tasks::stuck_loops().unwrap_or_default();
-        let resolve = async {
-            ensure!(!stuck.contains("\"DNS server\""), "its process hangs");
-            self.resolve().await
-        };
-        let call = async {
-            ensure!(!stuck.contains("\"Ingress proxy\""), "its process hangs");
-            call_ingress(&ports).await
-        };
-        let (dns, ingress, disk, mut problems) = tokio::join!(
-            failure(format!("cluster DNS at {} does not resolve {}", self.name_server.ip(), self.name), resolve),
-            failure("the Ingress proxy does not answer".to_owned(), call),
-            failure("the disk takes no write".to_owned(), self.write()),
-            self.blocked_ports(&ports),
-        );
-
-        problems.extend(unavailable_ports(&ports));
-        problems.extend(dns.map(|cause| Code::DnsFailing.because(cause).warning_unless(self.is_dns_built_in)));
-        problems.extend(ingress.map(|cause| Code::IngressFailing.because(cause)));
-        problems.extend(disk.map(|cause| Code::DiskFailing.because(cause)));
-        self.problems.set(problems);
+        Box::pin(self.probe(READER_RESULT_LIFETIME)).await;
         Findings::new(coracle_problems::current(Part::Node))
     }
 
-    async fn resolve(&self) -> Result<()> {
-        for _ in 0..QUERIES {
-            coracle_instance::dns_probe::resolve(self.name_server, &self.name).await.ok().context("no address")?;
-        }
-        Ok(())
-    }
-
-    /// The node's own call comes from loopback, which firewalls accept.
-    async fn blocked_ports(&self, ports: &IngressPorts) -> Vec<Problem> {
-        let public = Vec::from_iter(ports.values().flatten().filter(|it| !it.ip().is_loopback()).take(PORTS_MAX));
-        let Some(first) = public.first() else { return Vec::new() };
-        let address = if first.ip().is_unspecified() { self.address } else { first.ip() };
-        let numbers = Vec::from_iter(public.iter().map(|address| address.port()));
-
-        let read = async { Kernel::new()?.port_findings(address, &numbers, &self.pod_cidrs).await };
-        let reason = match tokio::time::timeout(CHECK_TIME_MAX, read).await {
-            Ok(Ok(findings)) => return findings.into_iter().map(firewall_problem).collect(),
-            Ok(Err(error)) => error.chain(),
-            Err(_) => format!("its rules were not listed within {CHECK_TIME_MAX:?}"),
-        };
-        let problem = Code::IngressPortBlocked.because(format!("the firewall was not checked: {reason}"));
-        vec![problem.with_remedy("run `coracle doctor` on that node").undecided()]
-    }
-
-    async fn write(&self) -> Result<()> {
-        let permit = self.writer.clone().acquire_owned().await?;
-        let dirs = self.dirs.clone();
-        let write = move || {
-            let _permit = permit;
-            // A file without a name leaves nothing behind.
-            for dir in dirs.iter().filter(|dir| dir.try_exists().unwrap_or(true)) {
-                let written = tempfile::tempfile_in(dir).and_then(|mut file| {
-                    file.write_all(&[1; 4096])?;
-                    file.sync_data()
-                });
-                written.with_context(|| dir.display().to_string())?;
+    async fn probe(&self, result_lifetime: Duration) {
+        let ports = self.ingress_ports.get().map(|ports| ports()).unwrap_or_default();
+        let pod_start = async {
+            match self.pod_start.get() {
+                Some(probe) => probe.problems(result_lifetime).await,
+                None => Vec::new(),
             }
-            Ok(())
         };
-        coracle_tasks::spawn_blocking(write).await?
+
+        let problems = tokio::join!(
+            self.files.problems(),
+            self.host_network.problems(),
+            self.pod_network.problems(result_lifetime),
+            pod_start,
+            ingress::problems(&ports, self.address, &self.pod_cidrs),
+        );
+        self.problems.set(<[_; 5]>::from(problems).concat());
     }
 }
 
@@ -161,58 +121,14 @@ impl coracle_kubelet::SelfTest for SelfTest {
     }
 }
 
-async fn failure(summary: String, check: impl Future<Output = Result<()>>) -> Option<String> {
+async fn failure(summary: &str, check: impl Future<Output = Result<()>>) -> Option<String> {
     match tokio::time::timeout(CHECK_TIME_MAX, check).await {
         Ok(result) => result.err().map(|error| format!("{summary}: {error:#}")),
         Err(_) => Some(format!("{summary} within {CHECK_TIME_MAX:?}")),
     }
 }
 
-/// A tenant's Gateway can ask for any port, so only those of HTTP and HTTPS count against the cluster.
-fn unavailable_ports(ports: &IngressPorts) -> Vec<Problem> {
-    let mut failures = Vec::from_iter(ports.iter().filter_map(|(port, it)| Some((port, it.as_ref().err()?))));
-    failures.sort_by_key(|(port, _)| !WEB_PORTS.contains(port));
-
-    let problem = |(port, reason): (&u16, &String)| {
-        let cause = format!("the Ingress proxy does not serve port {port}: {reason}");
-        Code::IngressPortUnavailable.because(cause).about(port).warning_unless(WEB_PORTS.contains(port))
-    };
-    failures.into_iter().take(PORTS_MAX).map(problem).collect()
-}
-
-fn firewall_problem(PortFinding { port, access, firewall }: PortFinding) -> Problem {
-    if access != PortAccess::Blocked {
-        let cause = format!("port {port} was not checked: the firewall ({firewall}) has rules that may close it");
-        let remedy = "connect to the port from another machine, or open it with a rule that comes first";
-        return Code::IngressPortBlocked.because(cause).about(port).with_remedy(remedy).undecided();
-    }
-
-    let cause = format!("the firewall ({firewall}) drops connections from other machines to port {port}");
-    let remedy =
-        format!("open the port, for example with `ufw allow {port}/tcp` or `firewall-cmd --add-port={port}/tcp`");
-    Code::IngressPortBlocked.because(cause).about(port).with_remedy(remedy)
-}
-
-async fn call_ingress(ports: &IngressPorts) -> Result<()> {
-    for address in ports.values().flatten().take(PORTS_MAX) {
-        let ip = match address.ip() {
-            IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
-            IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
-            ip => ip,
-        };
-        let mut stream =
-            TcpStream::connect((ip, address.port())).await.with_context(|| format!("port {}", address.port()))?;
-
-        // The kernel accepts connections for a process that hangs too. Only the process responds or closes.
-        let exchange = async {
-            stream.write_all(NOT_A_REQUEST).await?;
-            stream.read_u8().await
-        };
-        if let Err(error) = exchange.await {
-            let is_closed =
-                [ErrorKind::UnexpectedEof, ErrorKind::ConnectionReset, ErrorKind::BrokenPipe].contains(&error.kind());
-            ensure!(is_closed, "port {}: {error}", address.port());
-        }
-    }
-    Ok(())
+/// A helper that is known to hang would only make the reader wait.
+fn is_stuck(helper: &str) -> bool {
+    coracle_tasks::stuck_loops().is_some_and(|stuck| stuck.contains(&format!("\"{helper}\"")))
 }

@@ -1,4 +1,4 @@
-//! The pod with which an upgrade proves that the node can start one. It mounts this binary, so it needs no registry.
+//! The pod with which an upgrade or `coracle status` proves that the node can start one. It mounts this binary, so it needs no registry.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,12 +18,14 @@ use super::AgentContext;
 use super::clients::Identity;
 use super::cri::NodeRuntime;
 
-const NAME: &str = "coracle-upgrade";
+/// Of the files that it needs in the image store.
+const FILE_NAME: &str = "coracle-trial";
 const NAMESPACE: &str = "kube-system";
-const IMAGE: &str = "localhost/coracle-upgrade:trial";
-const TIME_MAX: Duration = Duration::from_secs(60);
+const LIST_TIME_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct TrialPod {
+    /// Of the pod and its image.
+    name: &'static str,
     node_name: String,
     binary: PathBuf,
     has_cni_network: bool,
@@ -38,12 +40,13 @@ pub(super) struct TrialPod {
 }
 
 impl TrialPod {
-    pub fn new(context: &AgentContext<'_>, runtime: &NodeRuntime) -> Self {
+    pub fn new(name: &'static str, context: &AgentContext<'_>, runtime: &NodeRuntime) -> Self {
         let options = &context.config.options;
         Self {
+            name,
             node_name: context.config.settings.node_name.clone(),
             binary: options.shim.clone(),
-            client: context.clients.client(Identity::Agent, NAME),
+            client: context.clients.client(Identity::Agent, name),
             has_cni_network: context.names.cni_cidrs.is_some(),
             cni_conf_dir: context.runs_cni_plugins.then(|| options.cni.conf_dir.clone()),
             has_remote_runtime: options.runtime.remote.is_some(),
@@ -54,21 +57,22 @@ impl TrialPod {
     }
 
     /// Runs the pod to its end, and removes it. Blocks.
-    pub fn run(&self, pods: &Pods) -> Result<()> {
+    pub fn run(&self, pods: &Pods, time_max: Duration) -> Result<()> {
         let _context = self.runtime.enter();
         let (mut files, env) = coracle_demo::image::contents(&self.binary)?;
         let _copies = self.copy_for_selinux(&mut files)?;
-        let run = |image: &str| self.runtime.block_on(pods.run_once(self.manifest(image, &files, &env), TIME_MAX));
+        let run = |image: &str| self.runtime.block_on(pods.run_once(self.manifest(image, &files, &env), time_max));
         if self.has_remote_runtime {
             return Ok(run(&self.present_image(files.len() == 1)?)?);
         }
 
         let store = &self.store;
-        let content = NewFile { path: NAME.to_owned(), mode: 0o755, content: NewContent::Folder };
-        let image = store.import_single_layer(IMAGE, &[content], ProcessConfig::default()).context("make its image")?;
-        let result = run(IMAGE);
+        let name = format!("localhost/{}:trial", self.name);
+        let content = NewFile { path: FILE_NAME.to_owned(), mode: 0o755, content: NewContent::Folder };
+        let image = store.import_single_layer(&name, &[content], ProcessConfig::default()).context("make its image")?;
+        let result = run(&name);
         if let Err(error) = store.remove(&image.id.to_string()) {
-            tracing::warn!(%error, "failed to remove the image {IMAGE}");
+            tracing::warn!(%error, "failed to remove the image {name}");
         }
         Ok(result?)
     }
@@ -81,7 +85,7 @@ impl TrialPod {
         let mut copies = Vec::new();
         for file in files {
             let NewContent::CopyOf(source) = &mut file.content else { continue };
-            let copy = self.store.temporary(NAME);
+            let copy = self.store.temporary(FILE_NAME);
             std::fs::copy(&*source, copy.path()).with_context(|| format!("copy {}", source.display()))?;
             coracle_selinux::files::set_label(copy.path(), &labels.shared_file())?;
             *source = std::path::absolute(copy.path())?;
@@ -102,7 +106,7 @@ impl TrialPod {
     fn needs_host_network(&self) -> bool {
         let policies = Gvr::new("networking.k8s.io", "v1", "networkpolicies");
         let api = DynamicApi::namespaced(&self.client, &policies, NAMESPACE);
-        let listed = async { tokio::time::timeout(TIME_MAX, api.list(&ListParams::default())).await };
+        let listed = async { tokio::time::timeout(LIST_TIME_MAX, api.list(&ListParams::default())).await };
         self.has_cni_network
             || self.cni_conf_dir.as_deref().is_some_and(coracle_network::cni::chain::has_add_ons)
             || !matches!(self.runtime.block_on(listed), Ok(Ok(policies)) if policies.is_empty())
@@ -128,7 +132,7 @@ impl TrialPod {
         });
         json!({
             "apiVersion": "v1", "kind": "Pod",
-            "metadata": {"name": NAME, "namespace": NAMESPACE, "uid": uuid::Uuid::new_v4().to_string()},
+            "metadata": {"name": self.name, "namespace": NAMESPACE, "uid": uuid::Uuid::new_v4().to_string()},
             "spec": {
                 "nodeName": self.node_name.as_str(), "hostNetwork": self.needs_host_network(), "restartPolicy": "Never",
                 "terminationGracePeriodSeconds": 1, "containers": [container], "volumes": volumes,

@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_instance::nodes::DNS_PORT;
 use coracle_kubelet::{Exporter, Pods};
@@ -12,6 +13,8 @@ use super::clients::Identity;
 use super::cri::NodeRuntime;
 use super::trial_pod::TrialPod;
 use super::{AgentContext, cluster_dns};
+
+const POD_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The kubelet's route `/upgrade`.
 pub(crate) struct Route {
@@ -36,6 +39,7 @@ impl Route {
         let self_test = context.self_test.clone();
         let checks = Checks {
             client: clients.client(Identity::Agent, "coracle-upgrade"),
+            pod_creator: clients.replica_sets("coracle-upgrade"),
             node_name: config.settings.node_name.clone(),
             address: host.ips[0],
             dns: SocketAddr::new(cluster_dns(config, names)[0], DNS_PORT),
@@ -45,7 +49,10 @@ impl Route {
                 Box::pin(async move { drop(self_test.run().await) })
             }),
         };
-        Arc::new(Self { upgrader: Upgrader::new(&config.data_dir, role, checks), pod: TrialPod::new(context, runtime) })
+        Arc::new(Self {
+            upgrader: Upgrader::new(&config.data_dir, role, checks),
+            pod: TrialPod::new("coracle-upgrade", context, runtime),
+        })
     }
 
     /// Call it when the start of the whole process is complete.
@@ -62,6 +69,6 @@ impl std::fmt::Debug for Route {
 
 impl Exporter for Route {
     fn export(&self, request: &[u8], pods: &Pods, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(&self.upgrader.respond(request, &|| self.pod.run(pods))?)
+        out.write_all(&self.upgrader.respond(request, &|| self.pod.run(pods, POD_TIME_MAX))?)
     }
 }

@@ -149,7 +149,7 @@ pub(super) async fn reach(gateway: IpAddr, mtu: u32) -> Result<Duration, String>
         // The node's firewall may refuse the datagram although it passes the traffic of pods. Coracle makes it accept ICMP.
         Err(error) => {
             return ping(gateway).await.ok_or_else(|| match error.kind() {
-                ErrorKind::TimedOut => "no reply; check the node and the firewalls on the way".to_owned(),
+                ErrorKind::TimedOut => "no reply".to_owned(),
                 _ => error.to_string(),
             });
         }

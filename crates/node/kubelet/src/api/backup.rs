@@ -67,7 +67,7 @@ pub trait Exporter: std::fmt::Debug + Send + Sync {
 
 /// The kubelet's pods, as an [`Exporter`] needs them.
 #[derive(Clone)]
-pub struct Pods(pub(super) Ctx, Handle);
+pub struct Pods(pub(crate) Ctx, pub(crate) Handle);
 
 /// A pod that uses a PVC.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -90,6 +90,13 @@ impl Kubelet {
         self.updater.clone()
     }
 
+    /// Returns access to the pods that does not keep the kubelet alive. Call the function within the runtime.
+    #[must_use]
+    pub fn pods(&self) -> Box<dyn Fn() -> Option<crate::Pods> + Send + Sync> {
+        let ctx = Arc::downgrade(&self.ctx);
+        Box::new(move || Some(crate::Pods(ctx.upgrade()?, tokio::runtime::Handle::current())))
+    }
+
     /// Returns a handle that terminates the pods before the host shuts down.
     #[must_use]
     pub fn shutdown(&self) -> crate::Shutdown {

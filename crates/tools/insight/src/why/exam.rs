@@ -80,7 +80,7 @@ impl Fault {
     }
 
     pub fn remedies(mut self, remedies: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        self.remedies.extend(remedies.into_iter().map(Into::into));
+        self.remedies.extend(remedies.into_iter().map(Into::into).filter(|remedy: &String| !remedy.is_empty()));
         self
     }
 

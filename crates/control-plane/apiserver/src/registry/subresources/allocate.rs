@@ -91,6 +91,13 @@ impl Allocator {
         stored.held(namespace) == stored.total() || stored.leaves_room(namespace, count as u64, capacity)
     }
 
+    /// Returns the configured ranges whose IP family has no free address, also in the ranges of ServiceCIDRs.
+    pub(crate) fn full_ranges(&self, store: &dyn Store) -> Vec<IpNet> {
+        let taken = Taken { addresses: self.addresses(store), ..Taken::default() };
+        let has_room = |range: &IpNet| free_address(range, &|claim| taken.contains(claim), first_address(&self.range));
+        self.ranges().filter(|range| usable_ranges(store, range).iter().find_map(has_room).is_none()).collect()
+    }
+
     /// Returns the addresses that are allocated or reserved.
     pub(crate) fn addresses(&self, store: &dyn Store) -> HashSet<IpAddr> {
         let held = self.held.lock().unwrap_or_else(PoisonError::into_inner);

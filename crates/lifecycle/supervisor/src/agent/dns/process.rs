@@ -2,6 +2,7 @@
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle_dns::{FeedReader, Server, Sockets};
@@ -12,6 +13,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::Setup;
 use crate::agent::detached;
+
+/// How often the upstream servers are looked at while some fail.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs the DNS process until SIGTERM. Standard input is a socket that carries the setup, the feed and the sockets. No
 /// thread may have been started and no file opened before.
@@ -39,6 +43,7 @@ async fn serve(setup: Setup, feed: std::os::unix::net::UnixStream, sockets: Sock
         let result = tokio::select! {
             _ = terminate.recv() => Ok(()),
             result = follow(feed, &server) => result,
+            result = report_upstreams(writer, &server) => result,
             result = detached::hand_over(listener, &duplicates) => result,
         };
         stop.cancel();
@@ -53,5 +58,23 @@ async fn follow(mut feed: FeedReader<tokio::net::unix::OwnedReadHalf>, server: &
     match feed.follow(server).await {
         Err(error) if error.kind() != std::io::ErrorKind::ConnectionReset => Err(error).context("read the feed"),
         _ => std::future::pending().await,
+    }
+}
+
+/// Sends a line with the failing upstream servers whenever these change. It never returns.
+async fn report_upstreams(mut writer: tokio::net::unix::OwnedWriteHalf, server: &Server) -> Result<()> {
+    let mut reported = String::new();
+    loop {
+        if reported.is_empty() {
+            server.next_upstream_failure().await;
+        }
+        tokio::time::sleep(REPORT_INTERVAL).await;
+
+        let failing = server.failing_upstreams().join(", ");
+        if failing != reported {
+            // Coracle may have stopped.
+            let _ = writer.write_all(format!("{failing}\n").as_bytes()).await;
+            reported = failing;
+        }
     }
 }

@@ -344,9 +344,7 @@ fn reports_a_blocked_port_and_an_mtu_black_hole() {
     switch.sh("nft add table netdev path
                nft add chain netdev path in '{ type filter hook ingress device port1 priority 0; }'
                nft add rule netdev path in udp dport 8472 drop");
-    cluster.wait_event(
-        "node2 failed: no reply; check the node and the firewalls on the way. The path must pass UDP port 8472",
-    );
+    cluster.wait_event("node2 failed: no reply. The path must pass UDP port 8472");
     switch.sh("nft flush ruleset; ip link set port2 mtu 1300");
     // The switch may fragment what it sends to that port, but not what it receives on it.
     cluster.wait_event("node1 failed: packets of 1430 bytes are lost");

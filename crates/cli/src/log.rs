@@ -1,0 +1,60 @@
+//! The log of a process that runs components, whose repeated warnings are also problems for `coracle status`.
+
+use std::fmt::{Debug, Write as _};
+use std::io::IsTerminal as _;
+
+use anyhow::{Context as _, Result};
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer};
+
+/// Marks a debug event that stands for a warning. See [`coracle_tasks::warn_failing`].
+const REPEATED: &str = "repeated";
+
+/// Logs to standard error what `filter` selects. The filter does not hide a problem.
+pub fn init(filter: &str) -> Result<()> {
+    let output = tracing_subscriber::fmt::layer()
+        .with_writer(std::io::stderr)
+        // Otherwise a log file on a full disk makes the task that logs panic.
+        .log_internal_errors(false)
+        .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
+        .with_filter(EnvFilter::try_new(filter).context("--log")?);
+    let warnings = tracing_subscriber::filter::filter_fn(is_warning).with_max_level_hint(Level::DEBUG);
+
+    tracing_subscriber::registry().with(output).with(Problems.with_filter(warnings)).init();
+    Ok(())
+}
+
+fn is_warning(metadata: &Metadata<'_>) -> bool {
+    let is_severe = *metadata.level() <= Level::WARN || metadata.fields().field(REPEATED).is_some();
+    is_severe && metadata.is_event() && metadata.target().starts_with("coracle")
+}
+
+struct Problems;
+
+impl<S: Subscriber> Layer<S> for Problems {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let mut text = Text::default();
+        event.record(&mut text);
+        coracle_problems::record_warning(&text.message, &text.fields);
+    }
+}
+
+#[derive(Default)]
+struct Text {
+    message: String,
+    fields: String,
+}
+
+impl Visit for Text {
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        // A String takes every write.
+        let _ = match field.name() {
+            REPEATED => Ok(()),
+            "message" => write!(self.message, "{value:?}"),
+            name => write!(self.fields, " {name}={value:?}"),
+        };
+    }
+}

@@ -1,0 +1,115 @@
+//! Reads the Nodes, and judges whether a new pod can be placed on one.
+
+use coracle_api_types::Object as _;
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_ha::ROLE_LABEL;
+use coracle_instance::nodes::{AGENT_ANNOTATION, is_ready};
+use coracle_problems::{Code, Problem};
+
+use crate::NodeStatus;
+
+/// Source: `nodeConditionToTaintKeyStatusMap` of the node lifecycle controller.
+const PRESSURES: [&str; 4] = ["MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable"];
+/// These taints only repeat a condition or a cordon.
+const CONDITION_TAINTS: &str = "node.kubernetes.io/";
+const NAMED_MAX: usize = 5;
+
+pub(crate) fn status_of(node: &Node) -> NodeStatus {
+    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let pressures = conditions.filter(|it| it.status == "True" && PRESSURES.contains(&it.type_.as_str()));
+    let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    let taints = taints.filter(|it| it.effect != "PreferNoSchedule" && !it.key.starts_with(CONDITION_TAINTS));
+    NodeStatus {
+        name: node.name().to_owned(),
+        ready: is_ready(node),
+        control_plane: node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ROLE_LABEL)),
+        address: coracle_instance::nodes::addresses_of(node).next(),
+        coracle_version: node.annotation(AGENT_ANNOTATION).map(str::to_owned),
+        cordoned: node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true)),
+        pressures: pressures.map(|condition| condition.type_.clone()).collect(),
+        taints: taints.map(|taint| taint.key.clone()).collect(),
+    }
+}
+
+/// A cordoned node may be switched off on purpose, and the scheduler avoids a node under pressure.
+pub(crate) fn problems(nodes: &[NodeStatus]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for NodeStatus { name, ready, cordoned, pressures, .. } in nodes {
+        let problem = if !ready {
+            Code::NodeNotReady.because(format!("node {name} is not Ready")).warning_unless(!cordoned)
+        } else if !pressures.is_empty() {
+            Code::NodePressure.because(format!("node {name} has {}", pressures.join(" and ")))
+        } else {
+            continue;
+        };
+        problems.push(problem.about(name).with_remedy(format!("run `coracle why node/{name}` for the cause")));
+    }
+
+    problems.extend(no_place(nodes));
+    problems
+}
+
+/// A cluster without Nodes may be meant to have none.
+fn no_place(nodes: &[NodeStatus]) -> Option<Problem> {
+    let reasons = nodes.iter().map(obstacle).collect::<Option<Vec<_>>>()?;
+    let named = reasons.get(..reasons.len().clamp(1, NAMED_MAX))?.join(", ");
+    let problem = Code::NoSchedulableNode.because(format!("no node takes new pods: {named}"));
+
+    let is_only_cordoned = |it: &&NodeStatus| it.ready && it.pressures.is_empty() && it.taints.is_empty();
+    if let Some(node) = nodes.iter().find(is_only_cordoned) {
+        return Some(problem.with_remedy(format!("run `kubectl uncordon {}`", node.name)));
+    }
+
+    // Control planes that wait for their first worker.
+    let is_reserved = |it: &NodeStatus| it.ready && it.pressures.is_empty() && it.taints == [ROLE_LABEL];
+    Some(problem.warning_unless(!nodes.iter().all(is_reserved)))
+}
+
+fn obstacle(node: &NodeStatus) -> Option<String> {
+    let name = &node.name;
+    if !node.ready {
+        Some(format!("{name} is not Ready"))
+    } else if let Some(pressure) = node.pressures.first() {
+        Some(format!("{name} has {pressure}"))
+    } else if node.cordoned {
+        Some(format!("{name} is cordoned"))
+    } else {
+        node.taints.first().map(|key| format!("{name} has the taint {key}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+    use coracle_problems::Severity;
+
+    use super::*;
+
+    fn node(state: &str) -> NodeStatus {
+        let condition = |name: &str, is_true| json!({"type": name, "status": if is_true { "True" } else { "False" }});
+        let conditions = [condition("Ready", !state.contains("off")), condition("DiskPressure", state == "full")];
+        let taints = Vec::from_iter(state.split_once('=').map(|(key, effect)| json!({"key": key, "effect": effect})));
+        let spec = json!({"unschedulable": state.contains("drained"), "taints": taints});
+        let node = json!({"metadata": {"name": "a"}, "spec": spec, "status": {"conditions": conditions.to_vec()}});
+        status_of(&Node::from_value(&node).expect("a Node"))
+    }
+
+    #[test]
+    fn only_what_keeps_pods_from_all_nodes_or_was_not_planned_is_an_error() {
+        for (states, expected) in [
+            (&[][..], ""),
+            (&["good", "drained", "gpu=NoSchedule"], ""),
+            (&["gpu=PreferNoSchedule"], ""),
+            (&["good", "full"], "NodePressure"),
+            (&["good", "drained and off"], "NodeNotReady"),
+            (&["good", "off"], "NodeNotReady!"),
+            (&["full"], "NodePressure NoSchedulableNode!"),
+            (&["drained", "gpu=NoExecute"], "NoSchedulableNode!"),
+            (&["node-role.kubernetes.io/control-plane=NoSchedule"], "NoSchedulableNode"),
+        ] {
+            let problems = problems(&Vec::from_iter(states.iter().copied().map(node)));
+            let mark = |it: &Problem| format!("{}{}", it.code, if it.severity == Severity::Error { "!" } else { "" });
+            assert_eq!(Vec::from_iter(problems.iter().map(mark)).join(" "), expected, "{states:?}");
+        }
+    }
+}
