@@ -24,6 +24,7 @@ mod flags;
 mod full;
 mod guest;
 mod ha;
+mod health;
 mod images;
 mod ingress;
 mod insight;

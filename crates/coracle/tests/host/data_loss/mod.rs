@@ -87,7 +87,7 @@ fn run(default_seeds: &str, goals: impl Fn(&mut World) -> Vec<&'static Command>)
     Ok(())
 }
 
-fn seeds(text: &str) -> Option<Range<u64>> {
+pub fn seeds(text: &str) -> Option<Range<u64>> {
     if text == "fresh" {
         let seed = RandomState::new().hash_one(()) >> 32;
         return Some(seed..seed + 1);

@@ -1,0 +1,61 @@
+"""Uses a cluster as a user does."""
+
+import base64
+import http.client
+import itertools
+
+from cluster import Cluster, Failure, Object, exchange, within
+
+IMAGE = "busybox:1"
+PORT = 8080
+
+
+def pod(script: str, claim: str | None = None) -> Object:
+    volume = {"persistentVolumeClaim": {"claimName": claim}} if claim else {"emptyDir": {}}
+    container = {
+        "name": "web",
+        "image": IMAGE,
+        "command": ["sh", "-c", f"{script}; exec httpd -f -p {PORT} -h /www"],
+        "volumeMounts": [{"name": "www", "mountPath": "/www"}],
+    }
+    return {"spec": {"containers": [container], "volumes": [{"name": "www", **volume}]}}
+
+
+class Canary:
+    def __init__(self, cluster: Cluster, address: str) -> None:
+        self.cluster = cluster
+        self.address = address
+        self.numbers = itertools.count()
+
+    def try_application(self, seconds_max: float) -> None:
+        """A new pod with a PVC fetches a word from another by its Service's name, and serves it through the Ingress."""
+        word = f"canary-{next(self.numbers)}"
+        back, front = f"{word}-back", f"{word}-front"
+        # If this fails, the image may still be there.
+        self.cluster.run("load", "-i", "busybox")
+
+        create = self.cluster.create
+        for name in (back, front):
+            create("services", name, {"spec": {"selector": {"app": name}, "ports": [{"port": PORT}]}})
+        claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}
+        create("persistentvolumeclaims", front, {"spec": claim})
+        create("pods", back, pod(f"echo {word} >/www/index.html"))
+        fetch = f"timeout 3 wget -qO /www/index.html http://{back}.default.svc.cluster.local.:{PORT}"
+        create("pods", front, pod(f"until {fetch}; do sleep 1; done", front))
+        path = {"path": "/", "pathType": "Prefix", "backend": {"service": {"name": front, "port": {"number": PORT}}}}
+        create("ingresses", front, {"spec": {"rules": [{"host": f"{word}.test", "http": {"paths": [path]}}]}})
+
+        def visit() -> None:
+            connection = http.client.HTTPConnection(self.address, timeout=5)
+            if (text := exchange(connection, "GET", "/", None, f"{word}.test")).strip() != word:
+                raise Failure(f"the Ingress serves {text!r}")
+
+        within(seconds_max, visit)
+
+    def try_restart(self) -> None:
+        """A Secret that was acknowledged is there after a crash."""
+        data = {"word": base64.b64encode(b"kept").decode()}
+        self.cluster.create("secrets", "canary", {"data": data})
+        self.cluster.restart()
+        if self.cluster.call("GET", "/api/v1/namespaces/default/secrets/canary").get("data") != data:
+            raise Failure("the Secret has changed")
