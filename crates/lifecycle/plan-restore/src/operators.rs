@@ -10,6 +10,7 @@ use coracle_plan_recreate::owners;
 
 use crate::item::{CLAIMS, Key, NODES, PODS, VOLUMES, has_finished};
 use crate::local_volume::claims_of;
+use crate::selection::is_for_pod;
 use crate::{Item, products};
 
 /// Owner references can form a cycle.
@@ -32,7 +33,9 @@ pub(crate) struct Workload<'a> {
 impl<'a> Workload<'a> {
     /// Returns the objects that hold its state.
     pub fn state(&self) -> impl Iterator<Item = &'a Item> {
-        let custom = std::iter::once(self.root).chain(self.parts.iter().copied()).filter(|item| item.is_custom());
+        // A report about a pod controls nothing.
+        let is_state = |item: &&Item| item.is_custom() && !is_for_pod(&item.value);
+        let custom = std::iter::once(self.root).chain(self.parts.iter().copied()).filter(is_state);
         custom.chain(self.records.values().copied())
     }
 

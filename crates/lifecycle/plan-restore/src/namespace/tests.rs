@@ -341,3 +341,13 @@ fn a_second_attempt_creates_the_objects_of_a_crd_that_the_first_has_created() {
 
     assert_eq!(second, ["create Guard strict", "unmark CustomResourceDefinition guards.example.com"]);
 }
+
+#[test]
+fn a_report_about_a_pod_is_no_operators_state() {
+    let mut items = vec![object("Namespace shop", "", json!({})), object("StatefulSet db", "", json!({}))];
+    items.extend(replica("db-0", "StatefulSet db"));
+    items.push(object("Cluster report", "Pod db-0", json!({})));
+    let contents = backup(items);
+
+    assert!(Selection::new(&contents, "shop").expect("the namespace").state().is_empty());
+}

@@ -32,6 +32,9 @@ def essence(item: Object, objects: Objects) -> Object:
     fields["metadata"] = {key: metadata.get(key) for key in ["labels", "annotations", "finalizers"]}
     uids = {other["metadata"]["uid"] for other in objects.values()} if "ownerReferences" in metadata else set()
     fields["owners"] = [(it["kind"], it["name"], it["uid"] in uids) for it in metadata.get("ownerReferences", [])]
+    if item["kind"] == "Deployment":
+        # Its controller counts a return to the older template as a new revision.
+        fields["metadata"]["annotations"] = metadata.get("annotations", {}) | {"deployment.kubernetes.io/revision": ""}
     if item["kind"] == "PersistentVolumeClaim":
         fields["metadata"]["annotations"] = None
         fields["spec"] = item["spec"] | {"volumeName": None}
@@ -45,12 +48,13 @@ def essences(objects: Objects) -> Objects:
     return {path: essence(item, objects) for path, item in objects.items() if not is_derived(item)}
 
 
-def differences(saved: Objects, now: Objects, excuses: str) -> list[str]:
+def differences(saved: Objects, now: Objects, excuses: str, keeps_volumes: bool = False) -> list[str]:
     then, found = essences(saved), essences(now)
     problems = [f"{path} is newer than the backup" for path in found if path not in then and "/shop/" in path]
     for path, wanted in then.items():
         name = "/".join(filter(None, (saved[path]["metadata"].get(key) for key in ["namespace", "name"])))
-        is_named = "/shop/" not in path and re.search(rf"\b{wanted['kind']} {re.escape(name)}\b", excuses)
+        may_differ = keeps_volumes or "/shop/" not in path
+        is_named = may_differ and re.search(rf"\b{wanted['kind']} {re.escape(name)}\b", excuses)
         if found.get(path) != wanted and not is_named:
             changed = {key: (value, found[path].get(key)) for key, value in wanted.items()} if path in found else {}
             problems.append(f"{path} is gone, or differs: {[it for it in changed.values() if it[0] != it[1]]}")
@@ -282,12 +286,19 @@ class Judge:
         self.upgrade()
         self.restart_neighbor()
         self.cluster.stop()
-        excuses = self.restore(f"restore {self.file} --replace")
-        if self.choice.random() < 0.5:
-            excuses += self.restore(f"restore {self.file} --replace")
+        outputs = ""
+        for _ in range(self.choice.randint(1, 2)):
+            self.restore(f"restore {self.file} --replace")
+            outputs += self.output
         self.cluster.start("")
         self.version = version
-        self.compare_with_backup(excuses)
+        self.settle()
+
+        # The volumes do not go back, so what describes them may stay, if it is named.
+        def problems() -> list[str]:
+            return differences(self.saved, self.cluster.read_all(), outputs, keeps_volumes=True)
+
+        wait_for("the cluster is not as in the backup", problems)
 
     def lose_control_plane(self) -> None:
         self.restart_neighbor()
