@@ -4,6 +4,7 @@ use coracle_api_meta::Quantity;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
 use crate::is_sidecar;
+use crate::resources::container_memory_requests;
 
 type List = std::collections::BTreeMap<String, k8s_openapi::apimachinery::pkg::api::resource::Quantity>;
 
@@ -138,14 +139,34 @@ fn burstable_score(pod: &Pod, container: &Container, capacity: i64) -> i64 {
     score.clamp(1000 + GUARANTEED_SCORE, BEST_EFFORT_SCORE - 1)
 }
 
-/// Returns each container's equal share of the pod-level memory request that no container requests. Source: KEP-2837.
+/// Returns each container's equal share of the pod-level memory request that no container requests. Init containers
+/// count too. Source: kubelet `remainingPodMemReqPerContainer`.
 fn unassigned_share(pod: &Pod) -> i64 {
     let Some(spec) = &pod.spec else { return 0 };
     let requests = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
     let Some(pod_request) = amount(requests, "memory") else { return 0 };
-    let sidecars = spec.init_containers.as_deref().unwrap_or_default().iter().filter(|container| is_sidecar(container));
-    let all: Vec<&Container> = spec.containers.iter().chain(sidecars).collect();
-    let assigned: i64 = all.iter().map(|container| memory_request(container)).sum();
-    let count = i64::try_from(all.len()).unwrap_or(1).max(1);
-    (pod_request.value() - assigned).max(0) / count
+    let count = spec.containers.len() + spec.init_containers.as_ref().map_or(0, Vec::len);
+    (pod_request.value() - container_memory_requests(spec)).max(0) / i64::try_from(count).unwrap_or(1).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    #[test]
+    fn init_containers_share_in_the_memory_request_of_their_pod() {
+        let requests = |memory: &str| json!({"requests": {"memory": memory}});
+        for (init_memory, restart_policy, score) in
+            [("50", None, 700), ("300", None, 800), ("300", Some("Always"), 850)]
+        {
+            let init = json!({"name": "init", "restartPolicy": restart_policy, "resources": requests(init_memory)});
+            let main = json!({"name": "main", "resources": requests("100")});
+            let spec = json!({"resources": requests("500"), "initContainers": [init], "containers": [&main]});
+            let pod = coracle_json::from_value(json!({"spec": spec})).expect("a pod");
+            let main = coracle_json::from_value(main).expect("a container");
+            assert_eq!(oom_score_adj(&pod, &main, 1000), score, "{init_memory} {restart_policy:?}");
+        }
+    }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::Quantity;
 use coracle_cri::LinuxContainerResources;
-use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use crate::cgroups::{CgroupPolicy, SWAP_MAX};
@@ -151,7 +151,8 @@ pub fn pod_cpu_limit(pod: &Pod) -> i64 {
     pod_limits(pod).cpu.map_or(0, |limit| limit.milli_value())
 }
 
-/// The limits of a pod. A limit is `None` if some container is unlimited.
+/// The limits of a pod. A limit is `None` if some container is unlimited, unless that is an init container after a limited
+/// sidecar. Source: kubelet `ResourceConfigForPod`, `AggregateContainerLimits`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct PodLimits {
     cpu: Option<Quantity>,
@@ -167,7 +168,11 @@ fn pod_limits(pod: &Pod) -> PodLimits {
         let mut sidecars = Quantity::ZERO;
         let mut init_max = Quantity::ZERO;
         for container in init {
-            let with_sidecars = sidecars.plus(&limit_of(limits(container.resources.as_ref()), name)?);
+            let own = limit_of(limits(container.resources.as_ref()), name).unwrap_or(Quantity::ZERO);
+            let with_sidecars = sidecars.plus(&own);
+            if with_sidecars.is_zero() {
+                return None;
+            }
             init_max = init_max.max(with_sidecars);
             if is_sidecar(container) {
                 sidecars = with_sidecars;
@@ -191,6 +196,22 @@ fn pod_limits(pod: &Pod) -> PodLimits {
 #[must_use]
 pub fn pod_requests(pod: &Pod) -> ResourceList {
     let Some(spec) = &pod.spec else { return ResourceList::new() };
+    let mut total = container_requests(spec);
+    for (name, amount) in requests(spec.resources.as_ref()).into_iter().flatten() {
+        if let Ok(quantity) = Quantity::parse(&amount.0) {
+            total.0.insert(name.clone(), quantity);
+        }
+    }
+    total.add(spec.overhead.as_ref());
+    total.0.into_iter().map(|(name, quantity)| (name, ApiQuantity(quantity.to_string()))).collect()
+}
+
+/// Returns the bytes of memory that the containers of a pod request at their peak.
+pub(crate) fn container_memory_requests(spec: &PodSpec) -> i64 {
+    container_requests(spec).0.get("memory").map_or(0, Quantity::value)
+}
+
+fn container_requests(spec: &PodSpec) -> Sums {
     let mut running = Sums::default();
     for container in &spec.containers {
         running.add(requests(container.resources.as_ref()));
@@ -211,13 +232,7 @@ pub fn pod_requests(pod: &Pod) -> ResourceList {
         }
     }
     running.max(&init_max);
-    for (name, amount) in requests(spec.resources.as_ref()).into_iter().flatten() {
-        if let Ok(quantity) = Quantity::parse(&amount.0) {
-            running.0.insert(name.clone(), quantity);
-        }
-    }
-    running.add(spec.overhead.as_ref());
-    running.0.into_iter().map(|(name, quantity)| (name, ApiQuantity(quantity.to_string()))).collect()
+    running
 }
 
 #[derive(Clone, Default)]
@@ -330,7 +345,13 @@ mod tests {
             ],
             "containers": [{"name": "app", "resources": limit("100m")}],
         });
-        assert_eq!(quota(with_sidecar), 120_000);
+        assert_eq!(quota(with_sidecar.clone()), 120_000);
+
+        for (unlimited, expected) in [(0, 0), (1, 30_000)] {
+            let mut spec = with_sidecar.clone();
+            spec["initContainers"][unlimited]["resources"] = coracle_json::json!({});
+            assert_eq!(quota(spec), expected, "init container {unlimited} has no limit");
+        }
     }
 
     #[test]
