@@ -3,7 +3,6 @@
 //! BestEffort gets the minimum, and Burstable gets the sum of its pods' requests. Source: kubelet
 //! `qosContainerManagerImpl`.
 
-use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use coracle_host::cgroup::Limits;
@@ -32,19 +31,8 @@ pub(crate) async fn run(ctx: Ctx) {
     }
 
     let mut applied = None;
-    let mut checked = HashSet::new();
     loop {
-        let snapshots = ctx.workers.snapshots();
-        checked.retain(|uid| snapshots.contains_key(uid));
-        for (uid, snapshot) in &snapshots {
-            if let Some(pod) = &snapshot.pod
-                && checked.insert(uid.clone())
-            {
-                correct_weight(&ctx, pod).await;
-            }
-        }
-
-        let desired = burstable_shares(snapshots.values());
+        let desired = burstable_shares(ctx.workers.snapshots().values());
         if applied != Some(desired) {
             let tree = CgroupTree::of(&ctx.config);
             let started = Instant::now();
@@ -62,7 +50,9 @@ pub(crate) async fn run(ctx: Ctx) {
 }
 
 /// Release 0.7.0 and earlier gave pods the weights of containers, with which a large pod gets less CPU than it requests.
-async fn correct_weight(ctx: &Context, pod: &Pod) {
+///
+/// Only the pod's worker may call this, or it could undo a resize.
+pub(crate) async fn correct_weight(ctx: &Context, pod: &Pod) {
     let tree = CgroupTree::of(&ctx.config);
     let path = crate::sandbox::cgroup_parent(ctx, pod);
     let shares = pod_resources(pod, &ctx.node.cgroups).cpu_shares;
