@@ -159,7 +159,7 @@ fn copy(source: &Path, target: &Path, may_link: bool) -> Result<()> {
     run(Command::new("cp").arg("-a").arg(source).arg(target))
 }
 
-fn run(command: &mut Command) -> Result<()> {
+pub(crate) fn run(command: &mut Command) -> Result<()> {
     let output = command.output().with_context(|| format!("{command:?}: run scripts/setup"))?;
     ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())

@@ -17,6 +17,7 @@ mod disk;
 mod kernel;
 mod machine;
 mod qemu;
+pub mod worker;
 
 pub use agent::Outcome;
 pub use disk::File;

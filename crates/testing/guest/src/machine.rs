@@ -84,8 +84,8 @@ pub struct Options {
     pub ports: Vec<u16>,
     /// TCP ports of the host's loopback interface that the guest reaches at [`HOST_ADDRESS`].
     pub host_ports: Vec<u16>,
-    /// A TAP device that takes the place of the closed network. It is created in the test's network namespace, which must
-    /// be private. Such a guest can be told over that network to reboot, but not with [`Guest::reboot`].
+    /// A TAP device that takes the place of the closed network. It is created in the caller's network namespace, so a test
+    /// needs a private one. Such a guest can be told over that network to reboot, but not with [`Guest::reboot`].
     pub tap: Option<&'static str>,
     /// Appended to the kernel command line.
     pub kernel_arguments: String,
