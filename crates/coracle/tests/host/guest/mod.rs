@@ -4,8 +4,10 @@
 //! OOM-kills, resizes and removes pods there, driven by a stock kubectl on the host.
 
 mod arm64;
+mod cgroups;
 mod growth;
 mod laptop;
+mod one_pod;
 mod power_cuts;
 mod rootless;
 pub mod selinux;
@@ -175,7 +177,7 @@ spec:
 const SLEEP: &str = "exec sleep 100000";
 
 #[test]
-#[ignore = "slow: CI runs the cgroup tests of the crate `host` in a guest"]
+#[ignore = "slow: CI runs one pod in a guest"]
 fn pods_are_limited_by_cgroup_v2() {
     let cluster = GuestCluster::start();
     start_limited_pods(&cluster);
