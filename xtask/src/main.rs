@@ -62,7 +62,9 @@ enum Task {
     },
     /// Builds the manual as a site with search, in target/manual/site. Needs mdbook.
     Manual,
-    /// Writes the result of a full run of `conformance` or `critest` into the manual.
+    /// Runs the node tests of Kubernetes' `e2e.test` on an emulated worker with cgroup v2, in parts. Needs root and kubectl.
+    NodeTests(suites::worker::Options),
+    /// Writes the result of a full run of `conformance`, `critest` or `node-tests` into the manual.
     PublishResult(suites::publish::Options),
 }
 
@@ -79,6 +81,7 @@ fn main() -> anyhow::Result<()> {
         Task::Gate(options) => gate::run(&options),
         Task::GenSchema { inputs, against, out } => gen_schema::run(&inputs, against.as_deref(), &out),
         Task::Manual => manual::build(&dist::workspace()),
+        Task::NodeTests(options) => suites::worker::run(&options),
         Task::PublishResult(options) => suites::publish::run(&options),
     }
 }

@@ -32,7 +32,7 @@ mod tests {
 
     #[test]
     fn each_command_has_a_block_of_its_own() {
-        let commands = ["conformance", "conformance --further", "critest", "gate"];
+        let commands = ["conformance", "conformance --further", "critest", "node-tests", "gate"];
         let mut page = read().expect("the page");
         for command in commands {
             page = replace(&page, command, command).expect("a block");

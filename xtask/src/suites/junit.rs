@@ -17,7 +17,8 @@ pub struct Report {
 }
 
 /// How a test ended.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum State {
     Passed,
     Failed,
@@ -31,6 +32,13 @@ impl Report {
     /// Reads a file. Fails for a run that was cut short, or whose passes prove nothing.
     pub fn read(path: &Path) -> Result<Self> {
         Self::parse(&super::read(path)?).with_context(|| path.display().to_string())
+    }
+
+    /// Reads the names of all tests in the program, from the file of any run.
+    pub fn read_names(path: &Path) -> Result<Vec<String>> {
+        let suite =
+            instant_xml::from_str::<Document>(&super::read(path)?).with_context(|| path.display().to_string())?.suite;
+        Ok(suite.cases.iter().filter_map(|case| case.name.strip_prefix("[It] ")).map(str::to_owned).collect())
     }
 
     /// Returns whether a test has failed.

@@ -3,10 +3,12 @@
 mod further;
 mod junit;
 mod outcome;
+mod parts;
 mod process;
 mod progress;
 pub mod publish;
 mod server;
+pub mod worker;
 
 use std::fs;
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -21,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use self::further::FURTHER;
 use self::junit::Report;
 use self::outcome::{Outcome, escape};
+use self::parts::Attempts;
 use self::process::{Interrupt, Process};
 use self::progress::Progress;
 use self::server::Server;
@@ -71,26 +74,33 @@ pub enum Suite {
     /// The tests of `e2e.test` that [`FURTHER`] selects.
     Further,
     Critest,
+    /// The tests of `e2e.test` that [`parts`] selects, on an emulated worker.
+    Worker,
 }
 
-/// What the JUnit file does not say about a run. Only a full run that has ended has a record.
+/// What the JUnit file does not say about a run. Only a full run that has ended has a record, or a run in parts.
 #[derive(Serialize, Deserialize)]
 struct Record {
     suite: Suite,
     version: String,
     commit: String,
     parallel: NonZeroU16,
+    /// The results of a run in parts, which keeps no JUnit file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    attempts: Option<Attempts>,
 }
 
 /// Starts Coracle, runs the suite, and removes what it started. Fails if a test has not passed.
 pub fn run(suite: Suite, options: &Options) -> Result<()> {
-    check_host(suite, options)?;
+    check_host(suite, options.parallel)?;
     let version = version_of(&options.coracle)?;
-    let record = Record { suite, version, commit: commit_of(&options.coracle)?, parallel: options.parallel };
+    let commit = commit_of(&options.coracle)?;
+    let record = Record { suite, version, commit, parallel: options.parallel, attempts: None };
     let out = create_out(suite, options)?;
 
     let interrupt = Interrupt::catch()?;
-    let mut server = Server::start(suite, options, &out.join("coracle.log"))?;
+    let mirror = options.registry_mirror.as_deref();
+    let mut server = Server::start(suite, &options.coracle, mirror, &out.join("coracle.log"))?;
     let result = server.wait_until_ready(&interrupt).and_then(|()| {
         let outcome = Run { suite, options, server: &server, interrupt: &interrupt }.with_repetition(&out)?;
         if options.is_full() {
@@ -118,23 +128,25 @@ impl Suite {
             Self::Conformance => "conformance",
             Self::Further => "conformance --further",
             Self::Critest => "critest",
+            Self::Worker => "node-tests",
         }
     }
 
     /// Returns the name under which the suite reports.
     fn title(self) -> &'static str {
         match self {
-            Self::Conformance | Self::Further => "Kubernetes e2e suite",
+            Self::Conformance | Self::Further | Self::Worker => "Kubernetes e2e suite",
             Self::Critest => "CRI validation",
         }
     }
 
-    /// Returns the regular expression that selects a full run. critest leaves out its benchmarks by itself.
+    /// Returns the regular expression that selects a full run. critest leaves out its benchmarks by itself, and
+    /// a run in parts names each test.
     fn focus(self) -> String {
         match self {
             Self::Conformance => escape("[Conformance]"),
             Self::Further => Vec::from_iter(FURTHER.include.iter().map(|part| escape(part))).join("|"),
-            Self::Critest => ".".to_owned(),
+            Self::Critest | Self::Worker => ".".to_owned(),
         }
     }
 
@@ -144,6 +156,7 @@ impl Suite {
             Self::Conformance => test.contains("[Conformance]"),
             Self::Further => FURTHER.includes(test),
             Self::Critest => !test.contains("benchmark"),
+            Self::Worker => parts::group_of(test).is_some(),
         }
     }
 }
@@ -180,7 +193,7 @@ impl Run<'_> {
         self.server.set_environment(&mut command);
         match self.suite {
             // Source: `test/conformance/image/go-runner` of Kubernetes.
-            Suite::Conformance | Suite::Further => {
+            Suite::Conformance | Suite::Further | Suite::Worker => {
                 command.args(["--provider=skeleton", "--disable-log-dump"]);
                 command.arg(format!("--kubeconfig={}", self.server.kubeconfig().display()));
                 command.arg(format!("--report-dir={}", dir.display()));
@@ -247,7 +260,7 @@ impl Run<'_> {
     }
 }
 
-fn check_host(suite: Suite, options: &Options) -> Result<()> {
+fn check_host(suite: Suite, parallel: NonZeroU16) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "{} needs root", suite.name());
     if suite == Suite::Further {
         // An invalid list must not panic while a cluster runs.
@@ -256,7 +269,7 @@ fn check_host(suite: Suite, options: &Options) -> Result<()> {
     if suite != Suite::Critest {
         output(Command::new("kubectl").args(["version", "--client"])).context("the suite needs kubectl on the PATH")?;
     }
-    if options.parallel.get() > 1 {
+    if parallel.get() > 1 {
         output(Command::new("ginkgo").arg("version")).context("--parallel needs ginkgo on the PATH")?;
     }
     Ok(())

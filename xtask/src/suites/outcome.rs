@@ -39,8 +39,8 @@ impl Outcome {
 
         let mut outcome = Self::of_any_run(suite, report)?;
         outcome.skipped.retain(|name| suite.includes(name));
-        // Conformance has no optional tests.
-        if suite == Suite::Conformance {
+        // Conformance has no optional tests, and the worker is there for those that would skip themselves.
+        if matches!(suite, Suite::Conformance | Suite::Worker) {
             outcome.failed.append(&mut outcome.skipped);
         }
         Ok(outcome)
@@ -76,12 +76,7 @@ impl Outcome {
 
     /// Returns Ginkgo's `--focus` for the failed tests.
     pub fn focus_on_failed(&self) -> String {
-        // A JUnit file may append a test's labels to its name, and `--focus` does not see labels.
-        let patterns = self.failed.iter().map(|name| match name.rfind(" [").filter(|_| name.ends_with(']')) {
-            Some(labels) => format!("{}({})?$", escape(&name[..labels]), escape(&name[labels..])),
-            None => format!("{}$", escape(name)),
-        });
-        Vec::from_iter(patterns).join("|")
+        Vec::from_iter(self.failed.iter().map(|name| focus_on(name))).join("|")
     }
 
     /// Counts the failed tests that have passed in `report`.
@@ -128,6 +123,15 @@ impl fmt::Display for Outcome {
             names.iter().try_for_each(|name| writeln!(f, "- `{}`", name.replace('`', "'")))?;
         }
         Ok(())
+    }
+}
+
+/// Returns Ginkgo's `--focus` for one test.
+pub fn focus_on(name: &str) -> String {
+    // A JUnit file may append a test's labels to its name, and `--focus` does not see labels.
+    match name.rfind(" [") {
+        Some(labels) if name.ends_with(']') => format!("{}({})?$", escape(&name[..labels]), escape(&name[labels..])),
+        _ => format!("{}$", escape(name)),
     }
 }
 

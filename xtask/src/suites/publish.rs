@@ -1,7 +1,7 @@
-//! Generates the manual's result of a suite from the JUnit files of one run.
+//! Generates the manual's result of a suite from the files of one run.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use clap::builder::NonEmptyStringValueParser;
@@ -36,16 +36,24 @@ struct TestList {
 pub fn run(options: &Options) -> Result<()> {
     let record = read(&options.dir.join(RECORD_FILE)).context("only a full run that has ended can be published")?;
     let record: Record = coracle_json::from_str(&record).context(RECORD_FILE)?;
-    let mut outcome = Outcome::of_full_run(record.suite, &Report::read(&options.dir.join(JUNIT_FILE))?)?;
-    let repeated = options.dir.join(REPEATED_DIR);
-    if repeated.exists() {
-        outcome.add_repetition(&Report::read(&repeated.join(JUNIT_FILE))?);
-    }
+    let outcome = match &record.attempts {
+        Some(attempts) => attempts.outcome()?,
+        None => read_outcome(record.suite, &options.dir)?,
+    };
     if record.suite == Suite::Conformance {
         check_names(&outcome, &listed_tests()?)?;
     }
 
     results_page::write(record.suite.name(), &block(&record, &outcome, options))
+}
+
+fn read_outcome(suite: Suite, dir: &Path) -> Result<Outcome> {
+    let mut outcome = Outcome::of_full_run(suite, &Report::read(&dir.join(JUNIT_FILE))?)?;
+    let repeated = dir.join(REPEATED_DIR);
+    if repeated.exists() {
+        outcome.add_repetition(&Report::read(&repeated.join(JUNIT_FILE))?);
+    }
+    Ok(outcome)
 }
 
 fn listed_tests() -> Result<BTreeSet<String>> {

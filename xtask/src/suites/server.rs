@@ -1,4 +1,4 @@
-//! The Coracle that a suite tests: a cluster of three nodes, or the container runtime alone.
+//! The Coracle that a suite tests: a cluster of three nodes, the control plane of an emulated worker, or the runtime alone.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
+use super::Suite;
 use super::process::{Interrupt, Process};
-use super::{Options, Suite};
 use crate::dist::output;
 
 const NODES: usize = 3;
@@ -29,19 +29,20 @@ pub struct Server {
 
 impl Server {
     /// Starts what `suite` tests, with its output in the file `log`.
-    pub fn start(suite: Suite, options: &Options, log: &Path) -> Result<Self> {
+    pub fn start(suite: Suite, binary: &Path, mirror: Option<&str>, log: &Path) -> Result<Self> {
         // /tmp may be in memory. Pods in user namespaces must be able to pass through the directory.
         let dir = tempfile::TempDir::with_prefix_in("coracle-suite-", "/var/tmp")?;
         fs::set_permissions(&dir, Permissions::from_mode(0o711))?;
-        let mut server = Self { suite, binary: options.coracle.clone(), dir: dir.path().to_owned(), process: None };
+        let mut server = Self { suite, binary: binary.to_owned(), dir: dir.path().to_owned(), process: None };
 
         let mut command = server.coracle();
         match suite {
             Suite::Conformance | Suite::Further => command.args(["up", "--nodes", &NODES.to_string()]),
+            Suite::Worker => command.arg("up").args(coracle_guest::worker::UP_FLAGS),
             Suite::Critest => command.args(["runtime", "--pod-cidr", POD_CIDR, "--listen", &server.cri_endpoint()]),
         };
         command.arg("--data-dir").arg(server.data_dir());
-        command.args(options.registry_mirror.iter().map(|url| format!("--registry-mirror=*={url}")));
+        command.args(mirror.map(|url| format!("--registry-mirror=*={url}")));
         server.process = Some(Process::start(&mut command, log)?);
 
         // From now on the directory may hold mounts of the host's files, so only a reset makes it safe to delete.
@@ -51,13 +52,18 @@ impl Server {
 
     /// Waits until all nodes are Ready, or the runtime accepts connections.
     pub fn wait_until_ready(&mut self, interrupt: &Interrupt) -> Result<()> {
+        self.wait_for_nodes(if self.suite == Suite::Worker { 1 } else { NODES }, interrupt)
+    }
+
+    /// Like [`Self::wait_until_ready`], for a cluster of `count` nodes.
+    pub fn wait_for_nodes(&mut self, count: usize, interrupt: &Interrupt) -> Result<()> {
         let start = Instant::now();
         interrupt.poll(|| {
             if let Some(process) = &mut self.process {
                 ensure!(process.status()?.is_none(), "Coracle has exited: see coracle.log");
             }
             ensure!(start.elapsed() < START_TIMEOUT, "Coracle is not ready after {START_TIMEOUT:?}");
-            Ok(self.is_ready()?.then_some(()))
+            Ok(self.is_ready(count)?.then_some(()))
         })
     }
 
@@ -83,6 +89,13 @@ impl Server {
         }
     }
 
+    /// Returns a command for the binary under test that uses this cluster.
+    pub fn coracle(&self) -> Command {
+        let mut command = Command::new(&self.binary);
+        self.set_environment(&mut command);
+        command
+    }
+
     /// Returns the temporary directory.
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -106,20 +119,15 @@ impl Server {
         self.dir.join("data")
     }
 
-    fn coracle(&self) -> Command {
-        let mut command = Command::new(&self.binary);
-        self.set_environment(&mut command);
-        command
-    }
-
-    fn is_ready(&self) -> Result<bool> {
-        match self.suite {
-            Suite::Conformance | Suite::Further if !self.kubeconfig().exists() => Ok(false),
-            Suite::Conformance | Suite::Further => {
-                let nodes = self.coracle().args(["kubectl", "get", "nodes", "--request-timeout=10s"]).output()?.stdout;
-                Ok(String::from_utf8_lossy(&nodes).matches(" Ready ").count() == NODES)
-            }
-            Suite::Critest => Ok(UnixStream::connect(self.cri_socket()).is_ok()),
+    fn is_ready(&self, count: usize) -> Result<bool> {
+        if self.suite == Suite::Critest {
+            return Ok(UnixStream::connect(self.cri_socket()).is_ok());
         }
+        if !self.kubeconfig().exists() {
+            return Ok(false);
+        }
+
+        let nodes = self.coracle().args(["kubectl", "get", "nodes", "--request-timeout=10s"]).output()?;
+        Ok(nodes.status.success() && String::from_utf8_lossy(&nodes.stdout).matches(" Ready ").count() == count)
     }
 }
