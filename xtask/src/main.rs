@@ -1,5 +1,7 @@
 //! Maintenance tasks of the repository.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 mod architecture;
 mod bench;
 mod code_size;

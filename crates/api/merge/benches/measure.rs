@@ -2,6 +2,8 @@
 //!
 //! `cargo bench --profile fast -p coracle-api-merge --bench measure`
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 use std::hint::black_box;
 use std::time::Instant;
 

@@ -30,6 +30,7 @@ mod tests {
 
     const IS_CHILD: &str = "CORACLE_SIGPIPE_CHILD";
 
+    #[allow(clippy::print_stderr)]
     fn write_to_a_closed_connection_and_a_closed_output() {
         super::exit_when_output_is_closed();
 

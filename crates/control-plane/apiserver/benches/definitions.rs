@@ -1,6 +1,8 @@
 //! Measures the memory cost of CRDs. `definitions 500` creates 500, each with a schema of about 20 KB, and prints
 //! resident memory before, after, and after reading the discovery and OpenAPI documents.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 #[path = "../tests/common/mod.rs"]
 mod common;
 

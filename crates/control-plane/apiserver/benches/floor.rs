@@ -2,6 +2,7 @@
 //! only returns the bytes of a pod. `floor [COUNT]` prints its CPU time per response. 16 clients send requests from
 //! another process, as in `coracle bench api`.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 #![allow(clippy::disallowed_methods)]
 
 use std::convert::Infallible;

@@ -2,6 +2,8 @@
 //! `get`, `patch`, `apply`, `list` or `delete`. Prints the CPU time per operation, including the client's share.
 //! `hot serve` runs only the server until it is killed, and prints the connection details for `coracle bench api`.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 #[path = "../tests/common/mod.rs"]
 mod common;
 

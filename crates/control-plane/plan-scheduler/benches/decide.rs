@@ -4,6 +4,8 @@
 //!
 //! A pod's cost covers its arrival, its decision and the event that confirms its binding. Decoding is not included.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -2,6 +2,7 @@
 //! them. Each client waits for the fsync of its previous write. Prints the write rate, the CPU time and the cost of a
 //! bare one-page fsync.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 #![allow(clippy::disallowed_methods)]
 
 use std::io::Write as _;

@@ -3,6 +3,8 @@
 //! It uses none of the planner's notions: the generator knows which application each volume belongs to, and what that
 //! application's controller would delete. `CORACLE_SEEDS=17..18` replays a seed, and a wider range searches for more.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};

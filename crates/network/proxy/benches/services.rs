@@ -2,6 +2,8 @@
 //!
 //! `cargo bench -p coracle-proxy --bench services -- 5000 2` (needs root; creates its own network namespace)
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 use std::sync::Arc;
 use std::time::Instant;
 

@@ -1,6 +1,8 @@
 //! Runs a shell script in an emulated guest, for manual experiments:
 //! `cargo run -p coracle-guest --example script -- SCRIPT [SOURCE:TARGET]...`
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};

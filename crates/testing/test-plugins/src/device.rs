@@ -3,6 +3,8 @@
 //! Files in the working directory control the plugin. `gpus` lists the devices as `ID=HEALTH`. `gpu-fault` makes
 //! `Allocate` hang if it says `hang`, and answer for no container if it says `nonsense`.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 use std::path::Path;
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! Shared test helpers: images built from the host's busybox, a real registry, a real cluster with stock kubectl,
 //! machines made of namespaces, and polling.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 #![allow(clippy::disallowed_methods)]
 
 mod binary;

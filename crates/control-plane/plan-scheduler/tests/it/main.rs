@@ -1,5 +1,7 @@
 //! Table-style tests of scheduling decisions and failure messages.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 mod config;
 mod devices;
 mod planner;

@@ -1,5 +1,6 @@
 //! Runs the generic store suite on the embedded store, and tests its additional guarantees.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 #![allow(clippy::disallowed_methods)]
 
 mod damage;

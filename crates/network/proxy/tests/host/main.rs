@@ -1,5 +1,7 @@
 //! Real traffic through Services, between real network namespaces, in every proxy mode.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 mod modes;
 
 use std::collections::BTreeSet;

@@ -1,5 +1,7 @@
 //! The lifecycle of pods, on a fake runtime.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 mod admission;
 mod clocks;
 mod containers;

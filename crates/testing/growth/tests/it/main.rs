@@ -10,6 +10,8 @@
 //! | `GROWTH_SIZE` | The items of a list in the small object |
 //! | `GROWTH_WRITTEN=true` | Of all pairs, only those of parts that `seeds.yaml` has |
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 mod footprint;
 mod limits;
 mod products;

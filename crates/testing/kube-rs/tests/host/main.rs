@@ -1,5 +1,6 @@
 //! Uses kube-rs as operators do: a controller with a finalizer, and pod streams. Run `cargo build` first.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 #![allow(clippy::disallowed_methods)]
 
 use std::sync::Arc;
