@@ -15,7 +15,7 @@ use crate::replay::{History, Replay};
 use crate::reserve::Reserve;
 use crate::snapshot::{self, SnapshotJob, SnapshotTask, State};
 use crate::unsynced::Unsynced;
-use crate::{Encryptor, Entry, Key, Limits, Options, Revision, StoreError};
+use crate::{Encryptor, Entry, Key, Limits, Options, Revision, StoreError, jump};
 
 /// Number of revisions that may be issued between two commits. They are skipped after a crash, so none is issued twice.
 const RESERVED_REVISIONS: u64 = 100_000;
@@ -71,7 +71,8 @@ pub(crate) struct Loaded {
 }
 
 impl Disk {
-    pub(crate) fn open(dir: &Path, options: &Options) -> Result<Loaded, StoreError> {
+    /// Opens the store, which then continues above `floor`.
+    pub(crate) fn open(dir: &Path, options: &Options, floor: Revision) -> Result<Loaded, StoreError> {
         let Opened { mut replay, generations, last, raised } = opening::open(dir, options)?;
         let unsynced = Unsynced::new(dir);
         let unsynced_rows = match last {
@@ -84,8 +85,8 @@ impl Disk {
         let recovered = replay.checkpoint();
         let clean = recovered.last || recovered == Checkpoint::default();
         let reached = if clean { recovered.revision } else { recovered.revision.max(recovered.reserved) };
-        let revision = raised.unwrap_or(reached);
-        let (entries, mut history) = replay.finish()?;
+        let (mut entries, mut history) = replay.finish()?;
+        let revision = raised.map_or(reached.max(floor.0), |start| jump::renumber(&mut entries, start).0);
         if raised.is_some() {
             history.events.clear();
             history.floor = Revision(revision);
@@ -99,12 +100,16 @@ impl Disk {
         files::remove_unfinished(dir);
         let newest = generations.keys().next_back().copied().unwrap_or(0);
         // A log that follows a snapshot is never generation 1.
-        let rebuild = last.is_none() && raised.is_some();
+        let rebuild = raised.is_some();
+        let (last, whole_copy) = if rebuild { (None, last) } else { (last, None) };
         let generation = last.map_or(newest.max(rebuild.into()) + 1, |last| last.generation);
         let checkpoint = Checkpoint { revision, reserved: revision, ..Checkpoint::default() };
+        if let Some(copy) = whole_copy {
+            // This empty log continues the copy, which so still opens after a crash. It is replaced below.
+            Log::create(dir, generation, revision, copy.end).map_err(io)?;
+        }
         if rebuild {
-            // Write the snapshot before changing anything else. It holds all surviving data, and until it has a log a
-            // normal start refuses to open the store.
+            // The snapshot holds all surviving data, and until it has a log a normal start refuses to open the store.
             let relaxed = history.floors.iter().map(|(collection, floor)| (Arc::clone(collection), *floor)).collect();
             let dir = dir.to_owned();
             let state = group_by_collection(&entries);
@@ -480,7 +485,7 @@ mod tests {
     fn failed_snapshot_backs_off() {
         let dir = tempfile::tempdir().expect("directory");
         let options = Options { seal: Some(Arc::new(UnavailableKeys)), ..Options::default() };
-        let mut disk = Disk::open(dir.path(), &options).expect("new").disk;
+        let mut disk = Disk::open(dir.path(), &options, Revision(0)).expect("new").disk;
         assert!(disk.can_reclaim_space(0));
         let entry = Arc::new(Entry { name: Some("a".into()), ..Entry::default() });
         disk.begin_snapshot(vec![("pods".into(), vec![entry])]).expect("started");
@@ -495,7 +500,7 @@ mod tests {
     fn keeps_log_superseded_by_corrupt_snapshot() {
         let dir = tempfile::tempdir().expect("directory");
         let options = Options::default();
-        let mut disk = Disk::open(dir.path(), &options).expect("new").disk;
+        let mut disk = Disk::open(dir.path(), &options, Revision(0)).expect("new").disk;
         disk.begin_snapshot(State::new()).expect("started");
         while disk.is_writing_snapshot() {
             disk.prune(&options.limits);
@@ -503,7 +508,7 @@ mod tests {
         }
         drop(disk);
         std::fs::write(files::snapshot(dir.path(), 2), "corrupt").expect("written");
-        let mut disk = Disk::open(dir.path(), &options).expect("the first log is complete").disk;
+        let mut disk = Disk::open(dir.path(), &options, Revision(0)).expect("the first log is complete").disk;
         disk.prune(&Limits { history_disk_bytes_max: 0, ..options.limits });
         assert!(files::log(dir.path(), 1).exists());
     }

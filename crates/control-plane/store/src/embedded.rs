@@ -68,8 +68,9 @@
 //! had not reached the disk either.
 //!
 //! With [`Options::accept_data_loss`], a damaged store is rebuilt as a new snapshot of what is readable. Such a store,
-//! like a backup ([`crate::backup`]), may hold less than clients have seen. It therefore continues at a far higher
-//! revision and without history, so that every older watch fails as compacted and its client lists again.
+//! like a backup ([`crate::backup`]), may hold less than clients have seen. Its first start therefore writes a snapshot in
+//! which all entries have far higher revisions ([`crate::jump`]). It has no history, so every older watch fails as
+//! compacted and its client lists again.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -120,13 +121,33 @@ impl Embedded {
         crate::backup::copy(dir, target)
     }
 
+    /// Returns the entries of a store that no process is using, and changes nothing. Blocks.
+    pub fn read(dir: &Path, options: &Options) -> Result<Export, StoreError> {
+        let replay = crate::opening::open(dir, options)?.replay;
+        let checkpoint = replay.checkpoint();
+        let (entries, _) = replay.finish()?;
+
+        let entries = entries.into_iter().map(|(key, entry)| (key.collection, entry));
+        Ok(Export::sorted(Revision(checkpoint.revision.max(checkpoint.reserved)), entries.collect()))
+    }
+
+    /// Returns the highest revision that the files in `dir` still name, even if the store is damaged. Blocks briefly.
+    #[must_use]
+    pub fn last_known_revision(dir: &Path) -> Revision {
+        crate::opening::last_known_revision(dir)
+    }
+
     /// Opens or creates the store in `dir`, blocking while it loads. Fails with [`StoreError::Damaged`], without
     /// modifying anything, if an acknowledged write is missing.
     pub fn open(dir: &Path, options: Options) -> Result<Self, StoreError> {
+        Self::open_above(dir, options, Revision(0))
+    }
+
+    fn open_above(dir: &Path, options: Options, floor: Revision) -> Result<Self, StoreError> {
         let io = |error: std::io::Error| StoreError::Io { path: dir.to_owned(), detail: error.to_string() };
         std::fs::create_dir_all(dir).map_err(io)?;
         let lock = DirLock::take(dir)?;
-        let Loaded { disk, revision, entries, history } = Disk::open(dir, &options)?;
+        let Loaded { disk, revision, entries, history } = Disk::open(dir, &options, floor)?;
         let expiries: Vec<(u64, Key)> =
             entries.iter().filter_map(|(key, entry)| Some((entry.expires_at?, key.clone()))).collect();
         let memory = Arc::new(Memory::new(options.limits, revision, entries, history));
@@ -160,13 +181,13 @@ impl Embedded {
         Export::of(&self.memory)
     }
 
-    /// Writes `export` to a new store in `dir`. Like a backup, that store starts at a far higher revision. Blocks
-    /// briefly.
+    /// Writes `export` to a new store in `dir`. Like a backup, that store starts with far higher revisions than the
+    /// export's. Blocks briefly.
     #[coracle_tasks::boxed]
     pub async fn import(dir: &Path, options: Options, export: Export) -> Result<(), StoreError> {
         let staging = dir.with_extension("importing");
         let written = async {
-            let store = Self::open(&staging, options)?;
+            let store = Self::open_above(&staging, options, export.revision)?;
             for writes in export.batches() {
                 store.commit(Transaction { writes, ..Transaction::default() }).await?;
             }

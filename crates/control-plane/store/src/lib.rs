@@ -26,6 +26,7 @@ mod files;
 mod frame;
 mod hash;
 mod index;
+mod jump;
 mod lock;
 mod log;
 mod mark;

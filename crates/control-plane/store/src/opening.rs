@@ -1,21 +1,13 @@
 //! Reads a store and verifies that it is complete, without modifying it.
 
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::files::{self, Generations, failure};
 use crate::frame::{End, FORMAT, Header, HeaderError, Kind, Reader};
 use crate::mark::{Mark, MarkState};
 use crate::record::Checkpoint;
 use crate::replay::Replay;
-use crate::{Options, StoreError};
-
-/// Minimum revision jump after a restore or data loss. It exceeds any plausible number of writes between a backup and
-/// its use.
-const REVISION_JUMP_MIN: u64 = 1_000_000_000;
-/// Upper bound on the clock value used as a revision. Clients may parse revisions as floats, which are exact up to
-/// twice this.
-const CLOCK_MICROS_MAX: u64 = 1 << 52;
+use crate::{Options, Revision, StoreError, jump};
 
 /// A store as read from disk.
 pub(crate) struct Opened<'a> {
@@ -23,9 +15,9 @@ pub(crate) struct Opened<'a> {
     pub(crate) generations: Generations,
     /// The log to append to. `None` for a new store and after data loss, when the store is rebuilt from a new snapshot.
     pub(crate) last: Option<LastLog>,
-    /// Set if clients may have seen later revisions than were read. The store continues at this revision with no
-    /// earlier history.
-    pub(crate) raised: Option<u64>,
+    /// Set if clients may have seen later revisions than were read. The store and its entries continue above
+    /// this revision, with no earlier history.
+    pub(crate) raised: Option<Revision>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -37,10 +29,13 @@ pub(crate) struct LastLog {
     pub(crate) start: u64,
 }
 
-/// Returns the time in microseconds, for use as a revision.
-pub(crate) fn clock_revision() -> u64 {
-    let micros = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros());
-    u64::try_from(micros).unwrap_or(0).min(CLOCK_MICROS_MAX)
+/// Returns the highest revision that the mark or a file's header names, however damaged the store is.
+pub(crate) fn last_known_revision(dir: &Path) -> Revision {
+    let generations = files::list(dir).unwrap_or_default();
+    let paths = generations.keys().flat_map(|it| [files::log(dir, *it), files::snapshot(dir, *it)]);
+    let in_headers = paths.filter_map(|path| Reader::open(&path).ok()).map(|(header, _)| header.revision);
+    let in_mark = if let Ok(MarkState::Revision(revision)) = Mark::read(dir) { revision } else { 0 };
+    Revision(in_headers.fold(in_mark, u64::max))
 }
 
 pub(crate) fn exists(dir: &Path) -> bool {
@@ -137,11 +132,9 @@ impl<'a> Loader<'a> {
         Ok(Opened { replay: best, generations: self.generations, last: None, raised })
     }
 
-    /// Returns a revision above any issued by a store with the same history. The time in microseconds qualifies even if
-    /// a backup is restored twice, because no store sustains a million writes per second.
-    fn bumped_revision(&self, checkpoint: Checkpoint) -> u64 {
-        let highest = checkpoint.revision.max(checkpoint.reserved).max(self.acknowledged());
-        clock_revision().max(highest.saturating_add(REVISION_JUMP_MIN))
+    /// Returns a revision above any issued by a store with the same history.
+    fn bumped_revision(&self, checkpoint: Checkpoint) -> Revision {
+        jump::above(Revision(checkpoint.revision.max(checkpoint.reserved)).max(last_known_revision(self.dir)))
     }
 
     /// Returns the generations that replay can start from: those with a snapshot, and the first. If none is complete,

@@ -299,17 +299,15 @@ async fn export_etcd(data_dir: &DataDir, mut options: EtcdOptions) -> Result<cor
 /// Writes the embedded store of `source` to etcd.
 async fn import(source: &DataDir, location: &EtcdLocation, replace: bool) -> Result<usize> {
     let options = offline_options(source, location)?;
-    // Opening a store changes it, so the source is copied first.
+    let embedded = Options { seal: options.seal.clone(), must_exist: true, ..Options::default() };
+    // A copy is read, because the source may be in use.
     let scratch =
         tempfile::Builder::new().prefix("coracle-import-").tempdir().context("create a temporary directory")?;
     let private = scratch.path().join("store");
     std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(&private)?;
     Embedded::copy(&source.store(), &private).context("read the embedded store")?;
-    let store =
-        Embedded::open(&private, Options { seal: options.seal.clone(), must_exist: true, ..Options::default() })
-            .context("read the embedded store; pass --encryption-provider-config if the cluster uses one")?;
-    let export = store.export();
-    store.close().await;
+    let export = Embedded::read(&private, &embedded)
+        .context("read the embedded store; pass --encryption-provider-config if the cluster uses one")?;
     let count = export.count();
     Etcd::import(options, export, replace).await.context("write to etcd")?;
     Ok(count)

@@ -80,14 +80,12 @@ impl Snapshot {
     #[coracle_tasks::boxed]
     pub async fn read(data_dir: &DataDir) -> Result<Self> {
         let Some(location) = EtcdLocation::load(data_dir)? else {
-            // Opening a store changes it. The copy is not in the data directory, whose disk may be full.
+            // The store may be in use. The copy is not in the data directory, whose disk may be full.
             let mode = std::os::unix::fs::PermissionsExt::from_mode(0o700);
             let scratch = tempfile::Builder::new().prefix("coracle-backup-").permissions(mode).tempdir();
             let scratch = scratch.context("create a temporary directory")?;
             Embedded::copy(&data_dir.store(), scratch.path())?;
-            let store = Embedded::open(scratch.path(), Options { must_exist: true, ..Options::default() })?;
-            let export = store.export();
-            store.close().await;
+            let export = Embedded::read(scratch.path(), &Options { must_exist: true, ..Options::default() })?;
             return Ok(Self { export, keys: None });
         };
         let options = crate::offline_options(data_dir, &location)?;
@@ -127,6 +125,12 @@ impl Snapshot {
     fn lasting(&self) -> impl Iterator<Item = &(Arc<str>, Arc<Entry>)> {
         self.export.entries().iter().filter(|(_, entry)| entry.expires_at.is_none())
     }
+}
+
+/// Returns the highest revision that is known of a data directory's embedded store, even of a damaged one.
+#[must_use]
+pub fn last_known_revision(data_dir: &DataDir) -> u64 {
+    Embedded::last_known_revision(&data_dir.store()).0
 }
 
 /// Creates an embedded store in `dir` from decrypted objects of a [`Snapshot`] at `revision`. Blocks.

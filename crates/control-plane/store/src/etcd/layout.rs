@@ -21,12 +21,9 @@ use flate2::bufread::{DeflateDecoder, DeflateEncoder};
 
 use super::{EtcdOptions, fatal};
 use crate::disk::unix_now;
-use crate::opening::clock_revision;
 use crate::{Content, Encryptor, Entry, Key, Opened, Revision, SealError, Sealed, StoreError};
 
 const FORMAT: u64 = 1;
-/// Margin above the highest known revision when the offset is raised, for revisions that only other servers saw.
-const REVISION_JUMP_MIN: u64 = 1_000_000;
 
 const COMPRESSED: &[u8] = b"z";
 /// Limit on a decompressed value, far above what an API server stores.
@@ -72,7 +69,7 @@ impl Header {
 
 /// Returns an offset that puts all later revisions above `highest`.
 pub(super) fn offset_above(highest: Revision) -> u64 {
-    clock_revision().max(highest.0.saturating_add(REVISION_JUMP_MIN))
+    crate::jump::above(highest).0
 }
 
 impl Layout {

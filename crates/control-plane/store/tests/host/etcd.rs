@@ -373,6 +373,7 @@ async fn moves_data_between_engines() {
         assert_eq!(pods.len(), 150);
         assert!(pods.iter().all(|entry| entry.value == format!("x@{}", entry.modified)));
         let revisions = std::collections::BTreeSet::from_iter(pods.iter().map(|entry| entry.modified));
+        assert!(revisions.first() > Some(&above), "a revision has gone back");
         assert_eq!(revisions.len(), pods.len(), "two entries share a revision");
         let event = store.local_get(&key).expect("event");
         assert!(revisions.last() <= Some(&event.modified), "the order between collections is kept");

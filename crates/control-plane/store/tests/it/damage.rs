@@ -1,11 +1,11 @@
 //! After any damage to its files, a store either has every acknowledged write or refuses to open and names the bad
 //! file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use coracle_store::{Durability, Embedded, Key, Limits, Options, Revision, Store, StoreError};
+use coracle_store::{Durability, Embedded, Entry, Export, Key, Limits, Options, Revision, Store, StoreError};
 use expect_test::expect;
 use proptest::prelude::*;
 
@@ -33,8 +33,26 @@ fn files(dir: &Path) -> Files {
 
 fn contents(store: &dyn Store) -> Contents {
     let entries = store.local_range("pods", "");
-    let pair = |entry: &Arc<coracle_store::Entry>| (entry.name().to_owned(), (entry.value.len(), entry.modified.0));
+    let pair = |entry: &Arc<Entry>| (entry.name().to_owned(), (entry.value.len(), entry.modified.0));
     entries.iter().map(pair).collect()
+}
+
+/// Returns the names, the oldest entry first. A restore or a data loss changes the revisions, but not their order.
+fn order(contents: &Contents) -> Vec<String> {
+    let mut names = Vec::from_iter(contents.keys().cloned());
+    names.sort_by_key(|name| contents[name].1);
+    names
+}
+
+/// Asserts that `new` has the values of `old` in the same order, at revisions above all of `old`.
+#[track_caller]
+fn assert_renumbered(new: &Contents, old: &Contents) {
+    assert_eq!(order(new), order(old));
+    let highest = old.values().map(|(_, revision)| *revision).max();
+    let text_bytes = |(bytes, revision): (usize, u64)| bytes - revision.to_string().len();
+    for (name, entry) in new {
+        assert!(Some(entry.1) > highest && text_bytes(*entry) == text_bytes(old[name]), "{name}: {entry:?}");
+    }
 }
 
 fn write(dir: &Path, files: &Files) {
@@ -187,13 +205,13 @@ fn accept_data_loss_opens_remaining_data() {
     let (image, expected) = history.last();
     let accepting = || Options { accept_data_loss: true, ..options() };
     let (_, before) = &history.0[SNAPSHOT_AT];
-    assert_eq!(open(&without(image, LOG), accepting()).as_ref(), Ok(before));
-    assert_eq!(open(&without(image, MARK), accepting()).as_ref(), Ok(expected));
+    assert_renumbered(&open(&without(image, LOG), accepting()).expect("accepted"), before);
+    assert_renumbered(&open(&without(image, MARK), accepting()).expect("accepted"), expected);
     assert_eq!(open(&without(&without(image, OLD_LOG), SNAPSHOT), accepting()), Ok(Contents::new()));
     // A stray file loses no data.
     let with_stray = image.clone().into_iter().chain([("log-7", b"junk".to_vec())]).collect();
     open(&with_stray, options()).expect_err("logs are missing");
-    assert_eq!(open(&with_stray, accepting()).as_ref(), Ok(expected));
+    assert_renumbered(&open(&with_stray, accepting()).expect("accepted"), expected);
     // The recovered store accepts writes and reopens normally.
     let dir = tempfile::tempdir().expect("directory");
     write(dir.path(), &without(image, LOG));
@@ -274,7 +292,8 @@ fn copies_store_in_use() {
     write(&again, &files(&copy));
     let open_existing = |dir: &Path| Embedded::open(dir, Options { must_exist: true, ..options() }).expect("opens");
     let copied = open_existing(&copy);
-    assert_eq!(contents(&copied), expected);
+    assert_renumbered(&contents(&copied), &expected);
+    assert!(contents(&copied)["a"].1 > last.0, "a client may have seen a later version");
     let start = copied.local_revision();
     assert!(start > last && start.0 < 1 << 53, "{start} must be new and exact as a float");
     assert!(is_compacted(&copied, last), "the histories have diverged");
@@ -288,6 +307,68 @@ fn copies_store_in_use() {
     let again = open_existing(&again);
     assert!(again.local_revision() > next && is_compacted(&again, next), "{next}");
     block_on(again.close());
+}
+
+#[test]
+fn a_copy_survives_a_failure_of_its_first_start() {
+    let history = History::new();
+    let (image, expected) = history.last();
+    let dir = tempfile::tempdir().expect("directory");
+    let copy = dir.path().join("copy");
+    write(dir.path(), image);
+    Embedded::copy(dir.path(), &copy).expect("copied");
+
+    let obstacle = copy.join("snapshot-3.new");
+    std::fs::create_dir(&obstacle).expect("made");
+    assert!(Embedded::open(&copy, options()).is_err());
+    std::fs::remove_dir(&obstacle).expect("removed");
+
+    let store = Embedded::open(&copy, options()).expect("opens");
+    let first = contents(&store);
+    assert_renumbered(&first, expected);
+    block_on(store.close());
+    let store = Embedded::open(&copy, options()).expect("reopens");
+    assert_eq!(contents(&store), first);
+    block_on(store.close());
+}
+
+#[test]
+fn each_import_of_one_export_gets_new_revisions_even_if_the_clock_is_behind() {
+    let history = History::new();
+    let dir = tempfile::tempdir().expect("directory");
+    write(dir.path(), &history.last().0);
+    let entries = || {
+        let export = Embedded::read(dir.path(), &options()).expect("read");
+        let copy = |(collection, old): &(Arc<str>, Arc<Entry>)| {
+            let mut entry = Entry::default();
+            entry.value = old.value.clone();
+            entry.modified = old.modified;
+            entry.revision_at = old.revision_at;
+            (Key::new(Arc::clone(collection), old.name()), entry)
+        };
+        Vec::from_iter(export.entries().iter().map(copy))
+    };
+
+    // The second is in the year 2096.
+    for backup_revision in [Revision(36), Revision(4_000_000_000_000_000)] {
+        let mut seen = BTreeSet::new();
+        for attempt in 0..2 {
+            let target = dir.path().join(format!("{backup_revision}-{attempt}"));
+            block_on(Embedded::import(&target, options(), Export::new(backup_revision, entries()))).expect("imported");
+            let store = Embedded::open(&target, options()).expect("opens");
+            assert_renumbered(&contents(&store), &history.last().1);
+
+            for entry in store.local_range("pods", "") {
+                assert!(entry.value.ends_with(format!("@{}", entry.modified).as_bytes()));
+                assert!(entry.modified.0 > backup_revision.0 + 1_000_000_000 && seen.insert(entry.modified));
+            }
+            let last = store.local_revision();
+            block_on(store.close());
+
+            std::fs::remove_file(target.join(MARK)).expect("removed");
+            assert_eq!(Embedded::last_known_revision(&target), last);
+        }
+    }
 }
 
 #[test]
@@ -317,7 +398,10 @@ fn copy_of_damaged_store_matches_open() {
     let mut rejected = 0;
     for (number, image) in corrupt.iter().enumerate() {
         match (open(image, options()), copied(image)) {
-            (Ok(opened), Ok(copied)) => assert_eq!((&opened, &copied), (expected, expected), "{number}"),
+            (Ok(opened), Ok(copied)) => {
+                assert_eq!(&opened, expected, "{number}");
+                assert_renumbered(&copied, expected);
+            }
             (Err(_), Err(_)) => rejected += 1,
             (opened, copied) => panic!("{number}: {opened:?}, but as a copy {copied:?}"),
         }
@@ -362,7 +446,7 @@ fn failed_recovery_modifies_nothing() {
     assert!(files(dir.path()) == remaining, "nothing is changed");
     std::fs::remove_dir(&obstacle).expect("removed");
     let store = Embedded::open(dir.path(), accepting()).expect("accepted");
-    assert_eq!(&contents(&store), expected);
+    assert_renumbered(&contents(&store), expected);
     block_on(store.close());
 }
 

@@ -8,7 +8,7 @@ use coracle_bootstrap::DataDir;
 use coracle_host::fs::{remove_all, sync_dir};
 use coracle_plan_restore::item::Key;
 use coracle_plan_restore::replace::{self, Change, Replacement};
-use coracle_storage::objects::{Keys, Object, Snapshot, replace_in_etcd, write_store};
+use coracle_storage::objects::{Keys, Object, Snapshot, last_known_revision, replace_in_etcd, write_store};
 use jiff::Timestamp;
 
 use super::journal::create_dir;
@@ -144,6 +144,8 @@ impl Backup {
         keys: &Keys,
         report: &mut Report,
     ) -> (Replacement, Vec<Object>) {
+        self.summary.revision = self.summary.revision.max(last_known_revision(place.data_dir));
+
         let saved = items_of(saved);
         match place.has_store.then(|| read_store(place.data_dir, keys)) {
             Some(Ok((revision, present))) => {

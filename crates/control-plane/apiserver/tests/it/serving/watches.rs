@@ -138,9 +138,11 @@ async fn clients_ahead_of_restored_backup_must_relist() {
     assert_eq!((&event["type"], &event["object"]["code"]), (&json!("ERROR"), &json!(410)), "{event}");
     let exact = format!("{MAPS}?resourceVersion={seen}&resourceVersionMatch=Exact");
     assert_eq!(get(&transport, &exact).await.0, 410);
-    // The resource version of an object that still exists, such as a Lease, remains valid for updates.
+    // A client that has seen a later version of an object must not take the restored one for older.
+    let restored: Value = coracle_json::from_str(&get(&transport, &format!("{MAPS}/kept")).await.1).expect("JSON");
+    assert!(version(&restored) > seen, "{restored}");
     let response = send(&transport, Method::PUT, &format!("{MAPS}/kept"), kept.to_string()).await;
-    assert_eq!(response.status(), 200);
+    assert_eq!(response.status(), 409);
     let list: Value = coracle_json::from_str(&get(&transport, MAPS).await.1).expect("JSON");
     assert!(version(&list) > seen && version(&list) < 1 << 53, "{list}");
 }
