@@ -59,7 +59,7 @@ pub struct Created {
     pub summary: Summary,
     /// The size of the file.
     pub bytes: u64,
-    /// The longest time for which the users of a volume were frozen. Nodes of release 0.3.0 do not report it.
+    /// The longest time for which the users of a volume were frozen.
     pub longest_freeze: Duration,
 }
 

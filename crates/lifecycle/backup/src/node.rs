@@ -12,17 +12,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, ensure};
 use coracle_bootstrap::DataDir;
 use coracle_image::{ImageStore, Reference};
 use coracle_kubelet::{BackupHold, ExportStream, Exporter, Pods};
-use coracle_volumes::{Freezer as _, Group, MESSAGE_BYTES_MAX, Server, VolumeId, Volumes};
+use coracle_volumes::{MESSAGE_BYTES_MAX, Server, UNSUPPORTED_RELEASE, VolumeId, Volumes};
 use serde::{Deserialize, Serialize};
 
 pub use self::client::remote;
 pub(crate) use self::client::{DIRECT, call, call_slow, survey};
 use crate::freeze::{ListContainers, Machine, Users};
-use crate::{tree, wire};
+use crate::wire;
 
 /// The size is only an estimate, and the many files of one namespace must not make the whole node seem unresponsive.
 const MEASURE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -33,14 +33,11 @@ const MEASURE_TIME_MAX: Duration = Duration::from_secs(60);
 pub(crate) enum Request {
     /// Responds with a [`Survey`] in JSON.
     Survey { dirs: Vec<String> },
-    /// Responds with one tree for each directory. The pods that use the PVCs are frozen meanwhile. It is sent only
-    /// to and by release 0.3.0.
-    Volumes { dirs: Vec<String>, claims: Vec<String> },
     /// Responds with an archive of the images.
     Images { tags: Vec<String> },
-    /// Responds with the time of the last write to a PVC's directory, as text. Release 0.5.0 does not know it.
+    /// Responds with the time of the last write to a PVC's directory, as text.
     LastWrite { dir: String },
-    /// Responds with the [`postgres::Instance`] in a PVC's directory, in JSON. Release 0.5.0 does not know it.
+    /// Responds with the [`postgres::Instance`] in a PVC's directory, in JSON.
     Postgres { dir: String },
     /// Runs a pod's pre hook. Release 0.6.0 knows neither this request nor the next two.
     Hold(BackupHold),
@@ -50,7 +47,7 @@ pub(crate) enum Request {
     Release { holder: String, uid: String },
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Survey {
     /// The size of the volumes together.
@@ -59,11 +56,18 @@ pub(crate) struct Survey {
     pub missing: BTreeSet<String>,
     /// Those that were built or loaded.
     pub images: Vec<Image>,
-    /// `None` from release 0.3.0, which has no volume layer.
-    pub container_volumes: Option<Result<Vec<ContainerVolume>, String>>,
-    /// Whether it can freeze pods together with other nodes. Release 0.5.0 cannot.
-    #[serde(default)]
-    pub can_pause: bool,
+    pub container_volumes: Result<Vec<ContainerVolume>, String>,
+    /// Every release since 0.6.0 sets it.
+    can_pause: bool,
+}
+
+impl Survey {
+    /// Fails for the response of a node that is too old.
+    pub fn parse(text: &str) -> Result<Self> {
+        let fields: coracle_json::Value = coracle_json::from_str(text)?;
+        ensure!(fields["canPause"] == true, UNSUPPORTED_RELEASE);
+        Ok(coracle_json::from_value(&fields)?)
+    }
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -132,15 +136,6 @@ impl NodeData {
     fn respond(&self, request: &[u8], users: &Users, out: &mut dyn Write) -> Result<()> {
         match coracle_json::from_slice(request).context("the request is of a newer Coracle: upgrade this node")? {
             Request::Survey { dirs } => Ok(out.write_all(&coracle_json::to_vec(&self.survey(dirs)?)?)?),
-            Request::Volumes { dirs, claims } => {
-                let group =
-                    Group { volumes: dirs.into_iter().map(VolumeId::Claim).collect(), claims, ..Group::default() };
-                let mut pack = || group.volumes.iter().try_for_each(|id| tree::pack(&self.volumes.path(id)?, out));
-                match users.while_frozen(&group, &mut pack)? {
-                    Some(user) => bail!("{user} started while its volume was copied: run the backup again"),
-                    None => Ok(()),
-                }
-            }
             Request::LastWrite { dir } => Ok(write!(out, "{}", last_write(&self.volumes, &VolumeId::Claim(dir))?)?),
             Request::Postgres { dir } => {
                 let instance = postgres::Instance::read(&self.volumes.path(&VolumeId::Claim(dir))?)?;
@@ -180,8 +175,13 @@ impl NodeData {
     }
 
     fn survey(&self, dirs: Vec<String>) -> Result<Survey> {
-        let container_volumes = Some(self.container_volumes().map_err(|error| format!("{error:#}")));
-        let mut survey = Survey { container_volumes, can_pause: true, ..Survey::default() };
+        let mut survey = Survey {
+            volume_bytes: 0,
+            missing: BTreeSet::new(),
+            images: Vec::new(),
+            container_volumes: self.container_volumes().map_err(|error| format!("{error:#}")),
+            can_pause: true,
+        };
         let began = Instant::now();
         for dir in dirs {
             let id = VolumeId::Claim(dir.clone());

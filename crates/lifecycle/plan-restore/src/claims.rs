@@ -73,7 +73,7 @@ pub struct Leftover {
     pub node: String,
     /// The name of its directory.
     pub dir: String,
-    /// Its last write, by that node's clock. A node of release 0.5.0 does not report it.
+    /// Its last write, by that node's clock. `None` if it cannot be read.
     pub written: Option<Timestamp>,
 }
 

@@ -47,7 +47,7 @@ pub(crate) fn restore(client: &Client, volume: &Volume) -> Result<bool> {
 }
 
 /// Creates a pod again if it is gone. Returns `false` while it is stopping.
-pub(crate) fn replace(client: &Client, pod: &Value) -> Result<bool> {
+fn replace(client: &Client, pod: &Value) -> Result<bool> {
     if let Some(found) = api::get(client, "pods", pod.namespace(), pod.name())? {
         return Ok(found.uid() != pod.uid() || !found.is_deleting());
     }

@@ -25,8 +25,6 @@ pub(crate) struct Attempt {
     pub target: Place,
     pub path: PathBuf,
     options: Options,
-    /// The source runs release 0.4.0, which may send half of a volume that is being removed.
-    is_source_old: bool,
     /// The target is the original of a move that has turned back, so it is only compared.
     is_original: bool,
     /// Both nodes are known to be newer than release 0.6.0.
@@ -46,7 +44,7 @@ impl Attempt {
         let has_drafts = ends.iter().all(|(node, id)| remote(client, node).probe(id).is_ok_and(|it| it.has_drafts));
 
         let attempt = Self::new(client, volume, record, Place { node: record.to.clone(), dir }, path);
-        Ok(Self { source, is_source_old: outline.needs.is_none(), has_drafts, ..attempt })
+        Ok(Self { source, has_drafts, ..attempt })
     }
 
     /// Prepares the way back to the original of a move that has switched. Fails if its node does not respond.
@@ -65,7 +63,6 @@ impl Attempt {
             target,
             path,
             options: record.options,
-            is_source_old: false,
             is_original: false,
             has_drafts: false,
             handover: None,
@@ -119,8 +116,6 @@ impl Attempt {
         let mut upload = self.take_upload()?;
         if volume.clone_for.is_some() {
             source.download(&self.source.group())?.read(&mut |_, pass| upload.add(&mut self.while_wanted(pass)))?;
-            let is_whole = !self.is_source_old || source_of(&self.client, volume)?.place() == self.source.place();
-            ensure!(is_whole, "the source has moved meanwhile");
             return self.commit(upload, volume).map(|()| true);
         }
 
@@ -151,7 +146,7 @@ impl Attempt {
         let source = source.with_context(|| format!("read the volume of PVC {}", self.source.local.claim))?;
         let copy = copy.join().ok().context("reading the copy has panicked")??;
 
-        let may_round = self.options.leaves_attributes && source.rounded_digest.is_some();
+        let may_round = self.options.leaves_attributes;
         Ok(source.digest == copy.digest || (may_round && source.rounded_digest == copy.rounded_digest))
     }
 

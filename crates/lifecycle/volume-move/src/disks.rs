@@ -57,8 +57,7 @@ impl<'a> Disks<'a> {
         let id = VolumeId::Claim(dir.clone());
         let probe = remote(self.client, node).probe(&id).with_context(|| format!("node {node}"))?;
 
-        let needed =
-            self.needed.entry(probe.pool.clone().unwrap_or_else(|| probe.parent.display().to_string())).or_default();
+        let needed = self.needed.entry(probe.pool.clone()).or_default();
         *needed = needed.saturating_add(outline.bytes);
         if *needed > probe.room_bytes {
             let [room, needed] = [probe.room_bytes, *needed].map(human_size);
@@ -67,7 +66,7 @@ impl<'a> Disks<'a> {
             return Err(Refusal(message).into());
         }
 
-        if let Some(needs) = outline.needs.as_ref().filter(|_| probe.pool.is_some()) {
+        if let Some(needs) = &outline.needs {
             let mut unmet = match remote(self.client, node).try_disk(&id, needs) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotConnected => {
                     return Err(Refusal(format!("node {node} cannot write to {:?}: {error}", probe.parent)).into());

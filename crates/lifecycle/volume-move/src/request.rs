@@ -12,7 +12,7 @@ use crate::controller::MOVES_MAX;
 use crate::layout::{Layout, Unit};
 use crate::plan::{Options, Phase, Record};
 use crate::volume::Volume;
-use crate::{api, bare_pods, leftover, outage, target, workload};
+use crate::{api, leftover, outage, target, workload};
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long requests may fail in a row, as while the API server restarts.
@@ -149,7 +149,7 @@ impl Move {
                 .then(|| Record { options, ..Record::new(node, others) })
         })?;
 
-        for Volume { local, record, .. } in self.follow(&self.evicted_for(node), deadline, report)? {
+        for Volume { local, record, .. } in self.follow(deadline, report)? {
             let is_stranded = record.as_ref().is_some_and(|it| it.is_returning && it.to != local.node);
             let reason = record.map_or("another command has canceled or replaced the move".to_owned(), |it| {
                 it.failure.unwrap_or(it.message)
@@ -172,12 +172,12 @@ impl Move {
     }
 
     /// Returns the volumes once none of them moves.
-    fn follow(&self, evicted: &[Value], deadline: Option<Instant>, report: &dyn Fn(&str)) -> Result<Vec<Volume>> {
+    fn follow(&self, deadline: Option<Instant>, report: &dyn Fn(&str)) -> Result<Vec<Volume>> {
         let mut shown = Vec::new();
         let mut reached_at = Instant::now();
         let mut checked_at = Instant::now();
         loop {
-            let (lines, interval) = match self.poll(evicted) {
+            let (lines, interval) = match self.poll() {
                 Ok(volumes) if volumes.iter().all(has_ended) => return Ok(volumes),
                 Ok(volumes) => {
                     self.check_nodes(&volumes, &mut checked_at)?;
@@ -222,16 +222,11 @@ impl Move {
         Ok(())
     }
 
-    fn poll(&self, evicted: &[Value]) -> Result<Vec<Volume>> {
+    fn poll(&self) -> Result<Vec<Volume>> {
         let mut volumes = Vec::new();
         for known in &self.volumes {
             let volume = Volume::read(&self.client, &known.local.name)?;
             volumes.push(volume.with_context(|| format!("the volume of PVC {} was deleted", known.local.claim))?);
-        }
-
-        // A control plane of release 0.4.0 leaves this to the command.
-        for pod in evicted.iter().filter(|pod| bare_pods::is_bare(pod)) {
-            bare_pods::replace(&self.client, pod)?;
         }
         Ok(volumes)
     }
@@ -245,7 +240,7 @@ pub fn cancel(planned: &Move, deadline: Option<Instant>, report: &dyn Fn(&str)) 
     planned.change_records(&|volume| {
         Some(Record { is_canceled: true, ..volume.record.clone().filter(|it| was_returning || !it.is_returning)? })
     })?;
-    for Volume { local, .. } in planned.follow(&[], deadline, report)? {
+    for Volume { local, .. } in planned.follow(deadline, report)? {
         report(&format!("PVC {} is on node {}.", local.claim, local.node));
     }
     Ok(())

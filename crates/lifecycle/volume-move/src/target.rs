@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
 use coracle_api_meta::ObjectExt as _;
-use coracle_backup::claims_of;
 use coracle_client::Client;
 use coracle_json::{Value, from_value, json};
 use coracle_volumes::tree::Outline;
@@ -40,7 +39,8 @@ pub(crate) fn choose(
     let scores = fit.scores()?;
     candidates.sort_by_key(|node| (avoided.contains(node.name()), Reverse(scores.get(node.name()).copied())));
 
-    let outlines = volumes.iter().map(|volume| Ok((volume, measure(client, volume)?))).collect::<Result<Vec<_>>>()?;
+    let outlines =
+        volumes.iter().map(|volume| Ok((volume, disks::measure(client, volume)?))).collect::<Result<Vec<_>>>()?;
     let warnings = &needs::check_host_paths(&users, options)? | &fit.warnings;
 
     let check = |node: &Value| {
@@ -94,24 +94,6 @@ pub(crate) fn simulate(client: &Client, volumes: &[Volume]) -> Result<(Vec<User>
 
     let fit = Fit::read(client, volumes.iter().map(|volume| volume.object.clone()).collect(), &users)?;
     Ok((users, fit))
-}
-
-fn measure(client: &Client, volume: &Volume) -> Result<Outline> {
-    let outline = disks::measure(client, volume)?;
-    if outline.needs.is_some() {
-        return Ok(outline);
-    }
-
-    // Release 0.4.0 waits for such a pod to stop.
-    let node = volume.local.node.as_str();
-    for pod in api::list(client, "pods", volume.owner().str_at(&["namespace"]))? {
-        ensure!(
-            api::is_active(&pod) || pod["spec"]["nodeName"] != node || !claims_of(&pod).contains(&volume.local.claim),
-            "the finished pod {} holds the volume: delete it, or upgrade node {node}",
-            pod.object_key()
-        );
-    }
-    Ok(outline)
 }
 
 fn check_storage(

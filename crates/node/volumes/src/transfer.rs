@@ -33,6 +33,9 @@ use crate::VolumeId;
 /// How long the users of a volume may stay frozen, unless the client chooses another time.
 pub const FROZEN_TIME_MAX: Duration = Duration::from_secs(600);
 
+/// Says why a node cannot take part in a transfer or a backup.
+pub const UNSUPPORTED_RELEASE: &str = "it runs a Coracle older than 0.6.0: upgrade it";
+
 /// Carries requests to the [`Server`] of one node. It may lose or cut a message, but must change none, which TLS ensures.
 pub trait Transport: Send + Sync {
     /// Returns the response, of which it reads at most [`MESSAGE_BYTES_MAX`]. It must time out, and may be called on any
@@ -57,7 +60,7 @@ pub struct Group {
     pub volumes: Vec<VolumeId>,
     /// Their PVCs, as `NAMESPACE/NAME`.
     pub claims: Vec<String>,
-    /// How long their users may stay frozen. Release 0.4.0 neither sends nor reads it.
+    /// How long their users may stay frozen.
     pub frozen_time_max: Option<Duration>,
     /// Set on the node, for a freeze that is part of a [`Pause`].
     #[serde(skip)]
@@ -94,8 +97,8 @@ pub struct Probe {
     pub parent: PathBuf,
     /// How much can be written there without making the kubelet evict pods.
     pub room_bytes: u64,
-    /// Equal for the places of this node that share that room. `None` from release 0.4.0.
-    pub pool: Option<String>,
+    /// Equal for the places of this node that share that room.
+    pub pool: String,
     /// Whether the files of a removed volume are being deleted there.
     #[serde(default)]
     pub is_freeing: bool,

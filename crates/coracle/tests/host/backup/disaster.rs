@@ -89,15 +89,17 @@ fn a_full_disk_leaves_nothing(first: &Host, worker: &Host) -> Result<()> {
     worker.prints(FROZEN, "0")
 }
 
-/// Asks for the volume as release 0.3.0 does, and reads it so slowly that its pod stays frozen.
-fn begin_slow_copy(first: &Host, worker: &Host) -> Result<Process> {
-    let request =
-        format!(r#"{{"volumes":{{"dirs":["{}"],"claims":["shop/data-db-0"]}}}}"#, worker.sh("ls data/volumes")?);
-    let mut curl = first.machine.command("curl");
-    curl.args("-sS --http1.1 --limit-rate 200k -o /dev/null --cacert data/pki/ca.crt".split(' '));
-    curl.args(["--cert", "data/pki/admin.crt", "--key", "data/pki/admin.key", "-d", &request]);
-    let process = first.machine.spawn("curl", curl.arg("https://127.0.0.1:6443/api/v1/nodes/worker/proxy/backup"))?;
-    worker.prints(FROZEN, "1").map(|()| process)
+/// Begins a backup whose last pass waits for a lease on a file, so that its pod stays frozen. Returns the lease's holder
+/// and the command.
+fn begin_slow_copy(first: &Host, worker: &Host, name: &str) -> Result<[Process; 2]> {
+    const LEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/data_loss/applications/lease.py");
+    let hold = format!("exec python3 {LEASE} $(echo data/volumes/*/db)/leased 3600");
+    let mut holder = worker.machine.spawn(name, worker.machine.command("sh").args(["-c", &hold]))?;
+    holder.wait_for_log("held", host::TIMEOUT)?;
+
+    let command = format!("exec bin/{BACKUP} {name}");
+    let client = first.machine.spawn(name, first.machine.command("sh").args(["-c", &command]))?;
+    worker.prints(FROZEN, "1").map(|()| [holder, client])
 }
 
 fn a_slow_link_freezes_nothing(first: &Host, worker: &Host) -> Result<()> {
@@ -115,21 +117,25 @@ fn a_slow_link_freezes_nothing(first: &Host, worker: &Host) -> Result<()> {
 fn pods_thaw_whatever_is_killed(first: &Host, worker: &mut Host) -> Result<()> {
     worker.sh("cd data/volumes/*/db; head -c 64M /dev/zero >large")?;
     a_slow_link_freezes_nothing(first, worker)?;
-    let mut client = begin_slow_copy(first, worker)?;
+    worker.sh("rm data/volumes/*/db/large")?;
+
+    let [mut holder, mut client] = begin_slow_copy(first, worker, "killed")?;
     let skipped = r#"kubectl get --raw /api/v1/nodes/worker/proxy/metrics/probes | grep -c 'db-0.*"unknown"'"#;
     first.prints(skipped, "1")?;
     let is_ready = "kubectl -n shop get endpointslices -l kubernetes.io/service-name=frozen -o jsonpath='{..ready}'";
     first.sh("kubectl -n shop expose pod db-0 --name frozen --port 5432")?;
     first.prints(is_ready, "false")?;
     client.stop("KILL")?;
+    holder.stop("KILL")?;
     first.prints(is_ready, "true")?;
     first.sh("kubectl -n shop delete service frozen")?;
     worker.prints(FROZEN, "0")?;
     worker.prints("pgrep -cf '[t]haw-after-backup' || true", "0")?;
-    let _client = begin_slow_copy(first, worker)?;
+
+    let _processes = begin_slow_copy(first, worker, "orphaned")?;
     worker.process()?.stop("KILL")?;
     worker.prints(FROZEN, "0")?;
-    worker.sh("rm data/volumes/*/db/large").map(drop)
+    worker.sh("rm data/volumes/*/db/leased").map(drop)
 }
 
 fn a_volume_that_does_not_fit_can_be_left_out(new: &Host) -> Result<()> {

@@ -5,12 +5,12 @@ use std::io::{self, BufReader, ErrorKind, Read};
 use std::time::{Duration, Instant};
 
 use coracle_client::Client;
-use coracle_volumes::{Download, EARLY_PASSES, FROZEN_TIME_MAX, Group, Participant, VolumeId};
+use coracle_volumes::{Download, EARLY_PASSES, FROZEN_TIME_MAX, Group, Participant};
 use indicatif::ProgressBar;
 
 use super::holds::Holds;
 use super::pause::pause;
-use super::plan::{Batch, Item, Plan, Protocol};
+use super::plan::{Batch, Item, Plan};
 use super::rounds::{Round, capture_of_application, capture_of_namespace, rounds};
 use crate::archive::{self, Gaps, Section};
 use crate::moments::Capture;
@@ -105,9 +105,7 @@ impl<'a> Copier<'a, '_> {
     fn copy_round(&mut self, round: &Round<'a>, gaps: &mut Gaps) -> io::Result<()> {
         let mut holds = Holds::new(self.client, self.frozen_time_max, self.deadline);
         let copied = match round.batches[..] {
-            [batch] if round.hooked_pods.is_empty() || batch.protocol != Protocol::Pauses => {
-                holds.begin(&round.hooked_pods, gaps).and_then(|()| self.copy_alone(batch))
-            }
+            [batch] if round.hooked_pods.is_empty() => self.copy_alone(batch),
             _ => self.copy_together(round, &mut holds, gaps),
         };
         holds.end(gaps);
@@ -117,9 +115,6 @@ impl<'a> Copier<'a, '_> {
     fn copy_alone(&mut self, batch: &'a Batch) -> io::Result<()> {
         let mut transfer = Transfer::new(batch);
         self.step(&mut transfer, |this, transfer| {
-            if batch.protocol == Protocol::OnePass {
-                return this.copy_frozen(transfer);
-            }
             let download = node::remote(this.client, &batch.node).download(&this.group(batch))?;
             this.read(transfer, &mut download.until(this.deadline))
         })?;
@@ -237,22 +232,6 @@ impl<'a> Copier<'a, '_> {
         })?;
         self.longest_freeze = self.longest_freeze.max(frozen);
         Ok(())
-    }
-
-    /// A node of release 0.3.0 sends each volume in one pass, and stops at the first failure.
-    fn copy_frozen(&mut self, transfer: &mut Transfer<'_>) -> io::Result<()> {
-        let Group { volumes, claims, .. } = self.group(transfer.batch);
-        let dirs = volumes.into_iter().map(|(VolumeId::Claim(dir) | VolumeId::Container(dir))| dir).collect();
-        let response = node::call(self.client, &transfer.batch.node, &Request::Volumes { dirs, claims })?;
-        let mut input = BufReader::with_capacity(wire::BUFFER_BYTES, self.bar.wrap_read(response));
-
-        for index in 0..transfer.scans.len() {
-            self.add(transfer, index, &mut input)?;
-            if transfer.scans[index].is_err() {
-                return Err(io::Error::other("another volume of its pod cannot be copied"));
-            }
-        }
-        wire::expect_end(&mut input)
     }
 
     /// Checks one pass while it copies it. Fails only if the file cannot be written.

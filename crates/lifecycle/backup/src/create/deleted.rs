@@ -22,7 +22,7 @@ pub(super) fn record(client: &Client, failures: Vec<(&Item, String)>, gaps: &mut
                 Err(error) => error.is_not_found(),
             },
             Section::ContainerVolume { node, name, .. } => {
-                let list = || node::survey(client, node, Vec::new()).ok()?.container_volumes?.ok();
+                let list = || node::survey(client, node, Vec::new()).ok()?.container_volumes.ok();
                 listings
                     .entry(node)
                     .or_insert_with(list)

@@ -42,7 +42,6 @@ pub(super) struct Plan {
 /// Volumes of one node that are copied as of the same moment.
 pub(super) struct Batch {
     pub node: String,
-    pub protocol: Protocol,
     /// `None` for the volumes of containers.
     pub application: Option<Application>,
     pub items: Vec<Item>,
@@ -57,17 +56,6 @@ pub(super) struct HookedPod {
     pub claims: BTreeSet<String>,
     pub application: Application,
     pub hooks: Hooks,
-}
-
-/// How a node sends volumes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Protocol {
-    /// Release 0.3.0 sends each in one pass, while its users are frozen.
-    OnePass,
-    /// Releases 0.4.0 and 0.5.0 freeze the users for the last of several passes.
-    Passes,
-    /// The node can also freeze them together with those of other batches.
-    Pauses,
 }
 
 pub(super) struct Item {
@@ -128,8 +116,8 @@ impl Plan {
             match node::survey(client, &node, volumes.iter().map(|volume| volume.dir.clone()).collect()) {
                 Ok(survey) => {
                     plan.add_claims(&node, &volumes, &survey, &pods);
-                    plan.add_containers(&node, survey.container_volumes.as_ref(), selection);
-                    names.extend(survey.container_volumes.into_iter().flatten().flatten().map(|volume| volume.name));
+                    plan.add_containers(&node, &survey.container_volumes, selection);
+                    names.extend(survey.container_volumes.into_iter().flatten().map(|volume| volume.name));
                     images.extend(selection.images.then_some((node, survey.images)));
                 }
                 Err(error) => {
@@ -190,38 +178,26 @@ impl Plan {
         self.missing.extend(missing.into_iter().map(Item::of));
         self.bytes = self.bytes.saturating_add(survey.volume_bytes);
 
-        let protocol = match survey.container_volumes {
-            None => Protocol::OnePass,
-            Some(_) if survey.can_pause => Protocol::Pauses,
-            Some(_) => Protocol::Passes,
-        };
-
         // A newer PVC may have the same name, and two batches of one pause cannot both freeze its pod.
         let (released, bound): (Vec<_>, Vec<_>) = present.into_iter().partition(|it| self.released.contains(&it.name));
         for volume in released {
             let application = Some(Application { owner: None, ..self.applications.of(volume) });
-            self.batches.push(Batch { node: node.to_owned(), protocol, application, items: vec![Item::of(volume)] });
+            self.batches.push(Batch { node: node.to_owned(), application, items: vec![Item::of(volume)] });
         }
 
         for group in volumes::group(&bound, pods) {
             let application = group.first().map(|volume| self.applications.of(volume));
             let items = group.into_iter().map(Item::of).collect();
-            self.batches.push(Batch { node: node.to_owned(), protocol, application, items });
+            self.batches.push(Batch { node: node.to_owned(), application, items });
         }
     }
 
-    fn add_containers(
-        &mut self,
-        node: &str,
-        listed: Option<&Result<Vec<ContainerVolume>, String>>,
-        selection: &Selection,
-    ) {
+    fn add_containers(&mut self, node: &str, listed: &Result<Vec<ContainerVolume>, String>, selection: &Selection) {
         let Gaps { omitted, failed, .. } = &mut self.gaps;
         let volumes = match listed {
             _ if !selection.volumes => return,
-            None => return omitted.push(format!("any volumes of containers on node {node}: it runs an older Coracle")),
-            Some(Err(error)) => return failed.push(format!("the volumes of containers on node {node}: {error}")),
-            Some(Ok(volumes)) => volumes,
+            Err(error) => return failed.push(format!("the volumes of containers on node {node}: {error}")),
+            Ok(volumes) => volumes,
         };
 
         // Each group has the containers that use any of its volumes.
@@ -257,12 +233,8 @@ impl Plan {
             groups.push((all_users, items));
             self.bytes = self.bytes.saturating_add(*bytes);
         }
-        self.batches.extend(groups.into_iter().map(|(_, items)| Batch {
-            node: node.to_owned(),
-            protocol: Protocol::Passes,
-            application: None,
-            items,
-        }));
+        let batch = |(_, items)| Batch { node: node.to_owned(), application: None, items };
+        self.batches.extend(groups.into_iter().map(batch));
     }
 }
 
@@ -400,15 +372,19 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_an_older_release_sends_its_claims_in_one_pass() -> Result<()> {
-        let survey: Survey = coracle_json::from_str(r#"{"volumeBytes":1,"missing":["pv-b_shop_b"],"images":[]}"#)?;
-        let volumes = ["a", "b"].map(|claim| LocalVolume::of(&volume(claim, "old")).expect("local"));
+    fn a_node_must_run_release_0_6_0_and_reports_missing_volumes() -> Result<()> {
+        let of_0_5_0 = r#""volumeBytes":1,"missing":["pv-b_shop_b"],"images":[],"containerVolumes":{"Ok":[]}"#;
+        let refusal = Survey::parse(&format!("{{{of_0_5_0}}}")).expect_err("too old").to_string();
+        assert_eq!(refusal, "it runs a Coracle older than 0.6.0: upgrade it");
+
+        let survey = Survey::parse(&format!(r#"{{{of_0_5_0},"canPause":true}}"#))?;
+        let volumes = ["a", "b"].map(|claim| LocalVolume::of(&volume(claim, "one")).expect("local"));
         let mut plan = Plan::default();
-        plan.add_claims("old", &volumes, &survey, &[]);
-        assert_eq!(Vec::from_iter(plan.batches.iter().map(|batch| batch.protocol)), [Protocol::OnePass]);
+        plan.add_claims("one", &volumes, &survey, &[]);
+        assert_eq!(plan.batches.len(), 1);
         assert_eq!(
             Vec::from_iter(plan.missing.iter().map(|item| &item.label)),
-            ["volume pv-b of PVC shop/b on node old"]
+            ["volume pv-b of PVC shop/b on node one"]
         );
         Ok(())
     }
@@ -422,7 +398,7 @@ mod tests {
         let volumes = [("a", "1"), ("b", "2"), ("c", ""), ("d", "1 2"), ("a", ""), ("e", "")].map(volume);
         let selection = Selection { volumes: true, excluded_volumes: vec!["e".to_owned()], ..Selection::default() };
         let mut plan = Plan::default();
-        plan.add_containers("one", Some(&Ok(volumes.into())), &selection);
+        plan.add_containers("one", &Ok(volumes.into()), &selection);
         assert_eq!(Vec::from_iter(plan.batches.iter().map(|batch| batch.items.len())), [1, 3]);
         assert_eq!(plan.gaps.omitted, ["container volume e on node one"]);
     }

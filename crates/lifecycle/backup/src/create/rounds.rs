@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::plan::{Batch, HookedPod, Protocol};
+use super::plan::{Batch, HookedPod};
 use crate::moments::Capture;
 
 /// Each batch of a pause has a session, with a thread and buffers at both ends.
@@ -108,9 +108,6 @@ fn obstacle(batches: &[&Batch], pause_time_max: Duration) -> Option<String> {
     if batches.len() > BATCHES_MAX {
         return Some(format!("it has more than {BATCHES_MAX} pods"));
     }
-    if let Some(batch) = batches.iter().find(|batch| batch.protocol != Protocol::Pauses) {
-        return Some(format!("node {} runs an older Coracle", batch.node));
-    }
 
     let volumes_on = |node: &str| batches.iter().filter(|it| it.node == node).map(|it| it.items.len()).sum::<usize>();
     let crowded = batches.iter().find(|batch| volumes_on(&batch.node) > VOLUMES_PER_NODE_MAX)?;
@@ -126,7 +123,6 @@ mod tests {
     fn check(batches: &[(Option<&str>, &str)], seconds_max: u64, expected: &str) {
         let batches = Vec::from_iter(batches.iter().map(|(owner, node)| Batch {
             node: (*node).to_owned(),
-            protocol: if *node == "old" { Protocol::Passes } else { Protocol::Pauses },
             application: Some(Application { namespace: "shop".to_owned(), owner: owner.map(str::to_owned) }),
             items: Vec::new(),
         }));
@@ -142,9 +138,7 @@ mod tests {
         let db = Some("db");
         let web = Some("web");
         check(&[(db, "a"), (web, "a"), (db, "b")], 5, "[3]");
-        check(&[(db, "a"), (web, "old"), (db, "b")], 5, "[2, 1], namespace shop: node old runs an older Coracle");
         check(&[(None, "a"), (None, "b")], 5, "[1, 1]");
-        check(&[(db, "a"), (db, "old")], 5, "[1, 1], db: node old runs an older Coracle");
         check(&[(db, "a"), (db, "a")], 0, "[1, 1], db: --pause-timeout is 0s");
         check(&[[(db, "a"); 40], [(web, "a"); 40]].concat(), 5, "[40, 40], namespace shop: it has more than 64 pods");
     }

@@ -62,7 +62,7 @@ pub(crate) fn call_slow(
 
 pub(crate) fn survey(client: &Client, node: &str, dirs: Vec<String>) -> anyhow::Result<Survey> {
     let response = call_slow(client, node, &Request::Survey { dirs }, SURVEY_TIME_MAX)?;
-    Ok(coracle_json::from_str(&io::read_to_string(response.take(SURVEY_BYTES_MAX))?)?)
+    Survey::parse(&io::read_to_string(response.take(SURVEY_BYTES_MAX))?)
 }
 
 fn path_of(node: &str) -> String {

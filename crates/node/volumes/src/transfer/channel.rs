@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use coracle_backoff::Backoff;
 
 use super::Transport;
-use super::message::{self, Action, CHUNK_BYTES, HEADER_BYTES_MAX, Job, Request, Response, Version};
+use super::message::{self, Action, CHUNK_BYTES, HEADER_BYTES_MAX, Job, Request, Response};
 use crate::wire::{self, invalid};
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
@@ -27,11 +27,9 @@ struct Peer {
     transport: Arc<dyn Transport>,
     session: String,
     deadline: Option<Instant>,
-    version: Version,
 }
 
 struct Reply {
-    version: Version,
     response: Response,
     /// The message without its trailer, positioned at the chunk.
     chunk: Cursor<Vec<u8>>,
@@ -61,19 +59,19 @@ impl Peer {
 
     fn call_once(&self, action: &Action, chunk: &Arc<Vec<u8>>) -> io::Result<Reply> {
         let request = Request { session: self.session.clone(), action: action.clone(), reads_version_2: true };
-        let request = message::encode(self.version, &request, chunk.clone())?;
+        let request = message::encode(&request, chunk.clone())?;
         let received = self.transport.call(&request)?;
-        // That is how release 0.3.0 responds to a request that it does not know.
+        // That is how a node responds to a mark that it does not know.
         if received.starts_with(&wire::FAILURE.to_le_bytes()) {
-            return Err(io::Error::new(ErrorKind::Unsupported, "it runs an older Coracle: upgrade it"));
+            return Err(io::Error::new(ErrorKind::Unsupported, super::UNSUPPORTED_RELEASE));
         }
 
-        let (version, mut chunk) = message::verified(received).ok_or_else(|| invalid("a response is damaged"))?;
+        let mut chunk = message::verified(received).ok_or_else(|| invalid("a response is damaged"))?;
         let response = message::get_json(&mut chunk, HEADER_BYTES_MAX)?;
         if matches!(response, Response::Damaged) {
             return Err(invalid("a request was damaged"));
         }
-        Ok(Reply { version, response, chunk })
+        Ok(Reply { response, chunk })
     }
 
     /// Fails with `NotConnected` if no attempt gets a response.
@@ -129,9 +127,8 @@ pub(super) struct Channel {
 
 impl Channel {
     pub fn open(transport: Arc<dyn Transport>, job: Job) -> io::Result<Self> {
-        let mut peer =
-            Peer { transport, session: uuid::Uuid::new_v4().to_string(), deadline: None, version: Version::One };
-        peer.version = peer.complete(&Action::Open(job), &Arc::default())?.version;
+        let peer = Peer { transport, session: uuid::Uuid::new_v4().to_string(), deadline: None };
+        peer.complete(&Action::Open(job), &Arc::default())?;
 
         let (alive, dropped) = sync_channel(0);
         let kept = peer.clone();

@@ -1,12 +1,13 @@
 //! The requests and responses of a transfer: a mark, a header in JSON, a chunk, and a trailer.
 //!
-//! A session is opened in version 1, which every node reads. A node that knows version 2 responds in that, if the request
-//! allows it, and the client continues in the version of the response.
+//! The trailer is the length of all before it, which shows a cut. TLS has checked each byte already.
+//!
+//! Releases 0.6.0 and 0.7.0 open a session with an older mark and a SHA-256 as the trailer, and continue in the form of
+//! the response. That request is only a header, which shows a cut by itself.
 
 use std::io::{self, Cursor, ErrorKind};
 use std::sync::Arc;
 
-use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,9 @@ pub(super) const CHUNK_BYTES: usize = 2 << 20;
 pub(super) const HEADER_BYTES_MAX: usize = 512 << 10;
 /// The limit of a request or a response.
 pub const MESSAGE_BYTES_MAX: usize = 3 << 20;
-const TRAILER_BYTES: usize = SHA256_OUTPUT_LEN;
+const TRAILER_BYTES: usize = 32;
+const MARK: &[u8] = b"coracle volumes 2\n";
+const OLDER_OPEN_MARK: &[u8] = b"coracle volumes 1\n";
 
 /// In the input of [`Job::Receive`].
 pub(super) const PASS: u8 = 1;
@@ -53,41 +56,9 @@ impl Message {
 pub(super) struct Request {
     pub session: String,
     pub action: Action,
+    /// Without it, a node of release 0.6.0 or 0.7.0 would respond with the older mark.
     #[serde(default, rename = "readsVersion2")]
     pub reads_version_2: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Version {
-    /// That of release 0.4.0. The trailer is the SHA-256 of all before it.
-    One,
-    /// The trailer is the length of all before it, because TLS has checked each byte already.
-    Two,
-}
-
-impl Version {
-    pub fn of(message: &[u8]) -> Option<Self> {
-        [Self::One, Self::Two].into_iter().find(|version| message.starts_with(version.mark()))
-    }
-
-    fn mark(self) -> &'static [u8] {
-        match self {
-            Self::One => b"coracle volumes 1\n",
-            Self::Two => b"coracle volumes 2\n",
-        }
-    }
-
-    fn trailer(self, head: &[u8], chunk: &[u8]) -> Vec<u8> {
-        match self {
-            Self::One => {
-                let mut sum = Context::new(&SHA256);
-                sum.update(head);
-                sum.update(chunk);
-                sum.finish().as_ref().to_vec()
-            }
-            Self::Two => format!("{:0TRAILER_BYTES$}", head.len() + chunk.len()).into_bytes(),
-        }
-    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -109,7 +80,7 @@ pub(super) enum Job {
     Inventory,
     /// Writes passes, each after its volume's index, and then [`DONE`] and the microseconds of the freeze.
     Send(Group),
-    /// Writes the same passes, each when it is asked to. See `pause`. Release 0.5.0 does not know it.
+    /// Writes the same passes, each when it is asked to. See `pause`.
     Participate(Group),
     /// Writes one byte when it is ready. Reads passes and then a `Placement`, and writes a `Received`.
     Receive(VolumeId),
@@ -184,19 +155,33 @@ pub(super) fn get_json<T: DeserializeOwned>(input: &mut dyn io::Read, bytes_max:
         .map_err(|error| invalid(printable(&error.to_string())))
 }
 
-pub(super) fn encode(version: Version, header: &impl Serialize, chunk: Arc<Vec<u8>>) -> io::Result<Message> {
-    let mut head = version.mark().to_vec();
+pub(super) fn encode(header: &impl Serialize, chunk: Arc<Vec<u8>>) -> io::Result<Message> {
+    let mut head = MARK.to_vec();
     put_json(&mut head, header)?;
-    Ok(Message { trailer: version.trailer(&head, &chunk), head, chunk })
+    Ok(Message { trailer: trailer_of(head.len() + chunk.len()), head, chunk })
+}
+
+pub(super) fn has_mark(message: &[u8]) -> bool {
+    message.starts_with(MARK) || message.starts_with(OLDER_OPEN_MARK)
 }
 
 /// Returns the header and the chunk together, or `None` if the message is damaged.
-pub(super) fn verified(mut message: Vec<u8>) -> Option<(Version, Cursor<Vec<u8>>)> {
+pub(super) fn verified(mut message: Vec<u8>) -> Option<Cursor<Vec<u8>>> {
     let (content, trailer) = message.split_last_chunk::<TRAILER_BYTES>()?;
-    let version = Version::of(content).filter(|version| version.trailer(content, &[]) == trailer)?;
+    let is_whole = match content.strip_prefix(OLDER_OPEN_MARK) {
+        Some(mut rest) => get_json::<Request>(&mut rest, HEADER_BYTES_MAX).is_ok() && rest.is_empty(),
+        None => content.starts_with(MARK) && trailer_of(content.len()) == trailer,
+    };
+    if !is_whole {
+        return None;
+    }
 
     message.truncate(message.len() - TRAILER_BYTES);
     let mut content = Cursor::new(message);
-    content.set_position(version.mark().len() as u64);
-    Some((version, content))
+    content.set_position(MARK.len() as u64);
+    Some(content)
+}
+
+fn trailer_of(bytes: usize) -> Vec<u8> {
+    format!("{bytes:0TRAILER_BYTES$}").into_bytes()
 }

@@ -13,7 +13,7 @@ use crate::{Needs, Placement, Received, Sink, Unmet, VolumeId};
 
 const INVENTORY_BYTES_MAX: usize = 16 << 20;
 
-/// The volumes of a node. Calls fail with `Unsupported` if it runs release 0.3.0, and with `NotConnected` if it is down.
+/// The volumes of a node. Calls fail with `Unsupported` if its release is too old, and with `NotConnected` if it is down.
 #[derive(Clone)]
 pub struct Remote(Arc<dyn Transport>);
 
@@ -44,7 +44,7 @@ impl Remote {
         self.ask(Job::Digests(id.clone()))
     }
 
-    /// Tries the disk that the new volume `id` would be on. Only a node whose [`Probe`] has a pool can do that.
+    /// Tries the disk that the new volume `id` would be on.
     pub fn try_disk(&self, id: &VolumeId, needs: &Needs) -> io::Result<Unmet> {
         self.ask(Job::Try(id.clone(), needs.clone()))
     }
@@ -68,7 +68,7 @@ impl Remote {
         Ok(Download { channel: Channel::open(self.0.clone(), Job::Send(group.clone()))?, count: group.volumes.len() })
     }
 
-    /// Begins to read some volumes as of the same moment as others. Fails on a node of release 0.5.0.
+    /// Begins to read some volumes as of the same moment as others.
     pub fn participate(&self, group: &Group) -> io::Result<Participant> {
         let channel = Channel::open(self.0.clone(), Job::Participate(group.clone()))?;
         Ok(Participant(Download { channel, count: group.volumes.len() }))

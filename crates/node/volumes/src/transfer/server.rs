@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_files::disk::{Pool, nearest_existing};
 use coracle_tasks::locked;
 
-use super::message::{self, Action, COMMIT, HEADER_BYTES_MAX, Job, Message, PASS, Request, Response, SYNC, Version};
+use super::message::{self, Action, COMMIT, HEADER_BYTES_MAX, Job, Message, PASS, Request, Response, SYNC};
 use super::session::{JobStream, Session};
 use super::{Freezer, Inventory, Probe, handover, pause, send};
 use crate::tree::Outline;
@@ -38,20 +38,19 @@ impl Server {
     /// Returns whether `request` is one for [`Self::respond`].
     #[must_use]
     pub fn understands(request: &[u8]) -> bool {
-        Version::of(request).is_some()
+        message::has_mark(request)
     }
 
     /// Returns the response to a request of a [`super::Remote`], within seconds.
     pub fn respond(&self, request: Vec<u8>, freezer: Box<dyn Freezer>) -> io::Result<Message> {
-        let Some((_, mut content)) = message::verified(request) else {
-            return message::encode(Version::One, &Response::Damaged, Arc::default());
+        let Some(mut content) = message::verified(request) else {
+            return message::encode(&Response::Damaged, Arc::default());
         };
 
         let request = message::get_json::<Request>(&mut content, HEADER_BYTES_MAX);
-        let version = if request.as_ref().is_ok_and(|it| it.reads_version_2) { Version::Two } else { Version::One };
         match request.and_then(|request| self.act(request, content, freezer)) {
-            Ok((response, chunk)) => message::encode(version, &response, chunk),
-            Err(error) => message::encode(version, &Response::of_error(&error), Arc::default()),
+            Ok((response, chunk)) => message::encode(&response, chunk),
+            Err(error) => message::encode(&Response::of_error(&error), Arc::default()),
         }
     }
 
@@ -146,7 +145,7 @@ fn probe(volumes: &Volumes, id: &VolumeId) -> io::Result<Probe> {
     volumes.check_disk_of(id)?;
     let parent = volumes.parent(id);
     let is_freeing = removal::is_deleting_in(&parent);
-    let pool = Some(Pool::of(nearest_existing(&parent))?.0.to_string());
+    let pool = Pool::of(nearest_existing(&parent))?.0.to_string();
     let space = Space::at(&parent)?;
     let room_bytes = if space.total == 0 { u64::MAX } else { space.free.saturating_sub(space.node_reserve()) };
     Ok(Probe { exists: volumes.exists(id), parent, room_bytes, pool, is_freeing, has_drafts: true })

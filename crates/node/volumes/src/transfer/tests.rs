@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::message::{Action, HEADER_BYTES_MAX, Request, Version};
+use super::message::{HEADER_BYTES_MAX, Response};
 use super::*;
 use crate::removal::tests::wait_for_entries;
 use crate::tree::tests::{noise, packed};
@@ -34,11 +34,7 @@ impl Transport for Node {
     fn call(&self, request: &Message) -> io::Result<Vec<u8>> {
         let pod = Box::new(Pod { log: self.volumes.path(&data())?.join("log"), starts: self.starts });
         let damaged = |mut message: Vec<u8>| {
-            let middle = message.len() / 2;
-            match Version::of(&message) {
-                Some(Version::Two) => message.truncate(middle),
-                _ => message[middle] ^= 1,
-            }
+            message.truncate(message.len() / 2);
             message
         };
         let respond = |request| self.server.respond(request, pod).map(|response| response.to_vec());
@@ -181,26 +177,37 @@ fn a_download_keeps_its_volume_from_being_removed() -> io::Result<()> {
 }
 
 #[test]
-fn version_2_is_used_only_if_both_sides_know_it() -> io::Result<()> {
-    struct Link(Server, Version);
-    impl Transport for Link {
-        fn call(&self, request: &Message) -> io::Result<Vec<u8>> {
-            let (version, mut chunk) = message::verified(request.to_vec()).expect("whole");
-            let mut header: Request = message::get_json(&mut chunk, HEADER_BYTES_MAX)?;
-            assert_eq!(version, if matches!(header.action, Action::Open(_)) { Version::One } else { self.1 });
+fn a_client_of_release_0_7_0_opens_a_session() -> io::Result<()> {
+    let header = br#"{"session":"a","action":{"open":"inventory"},"readsVersion2":true}"#;
+    let request = [b"coracle volumes 1\n", &(header.len() as u32).to_le_bytes()[..], header, &[7; 32]].concat();
+    let dir = tempfile::tempdir()?;
+    let server = Server::new(Volumes::in_data_dir(dir.path()));
 
-            // Release 0.4.0 neither writes nor reads this field.
-            header.reads_version_2 &= self.1 == Version::Two;
-            let pod = Box::new(Pod { log: PathBuf::new(), starts: 0 });
-            Ok(self.0.respond(message::encode(version, &header, Arc::default())?.to_vec(), pod)?.to_vec())
+    for cut_bytes in [1, 40, 0] {
+        let sent = request[..request.len() - cut_bytes].to_vec();
+        assert!(Server::understands(&sent));
+        let response = server.respond(sent, Box::new(Pod { log: PathBuf::new(), starts: 0 }))?;
+
+        let mut content = message::verified(response.to_vec()).expect("whole");
+        match message::get_json(&mut content, HEADER_BYTES_MAX)? {
+            Response::Done => assert_eq!(cut_bytes, 0),
+            other => assert!(matches!(other, Response::Damaged) && cut_bytes > 0, "{other:?}"),
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_node_that_does_not_know_the_mark_is_named_as_too_old() {
+    struct Old;
+    impl Transport for Old {
+        fn call(&self, _: &Message) -> io::Result<Vec<u8>> {
+            let mut response = Vec::new();
+            crate::wire::put_failure(&mut response, "the request is of a newer Coracle").map(|()| response)
         }
     }
 
-    let dir = tempfile::tempdir()?;
-    for version in [Version::One, Version::Two] {
-        Remote::new(Arc::new(Link(Server::new(Volumes::in_data_dir(dir.path())), version))).inventory()?;
-    }
-    Ok(())
+    assert_eq!(Remote::new(Arc::new(Old)).inventory().expect_err("too old").to_string(), UNSUPPORTED_RELEASE);
 }
 
 /// Returns a participant whose early pass is in the new volume.

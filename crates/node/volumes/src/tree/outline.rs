@@ -22,9 +22,9 @@ pub struct Outline {
     pub digest: Vec<u8>,
     /// What the files take on their disk.
     pub bytes: u64,
-    /// The same digest with times in whole seconds. `None` from release 0.4.0.
-    pub rounded_digest: Option<Vec<u8>>,
-    /// `None` from release 0.4.0, and if only the digests were requested.
+    /// The same digest with times in whole seconds.
+    pub rounded_digest: Vec<u8>,
+    /// `None` if only the digests were requested.
     pub needs: Option<Needs>,
 }
 
@@ -48,7 +48,7 @@ impl Outline {
         reader.check()?;
 
         let [digest, rounded] = [sums.exact, sums.rounded].map(|sum| sum.finish().as_ref().to_vec());
-        Ok(Self { digest, bytes, rounded_digest: Some(rounded), needs: sums.needs })
+        Ok(Self { digest, bytes, rounded_digest: rounded, needs: sums.needs })
     }
 }
 
