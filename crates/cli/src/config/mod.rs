@@ -204,6 +204,14 @@ pub fn has_same_file(running: &RunningFlags) -> bool {
     running.file.as_deref().is_none_or(is_same)
 }
 
+/// Returns whether this start's own command line has a flag.
+pub fn is_on_command_line(key: &str) -> bool {
+    current().is_some_and(|current| {
+        let is_flag = current.settings.iter().any(|it| it.key == key && it.source == Source::CommandLine);
+        is_flag && !current.kept.iter().any(|kept| kept == key)
+    })
+}
+
 /// Returns whether a setting that `flags.json` keeps is as in the last start, or absent from both.
 pub fn is_unchanged(key: &str) -> bool {
     current().is_some_and(|current| current.unchanged.iter().any(|it| it == key))

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow};
-use coracle_backup::SavedStart;
+use coracle_backup::{SavedStart, Schedule};
 use coracle_bootstrap::{DataDir, RunningFlags, Setting, Source};
 
 use self::plan::Plan;
@@ -38,7 +38,7 @@ impl Resolved {
         let Some(text) = file::read(&path)? else { return Ok(false) };
         let mut content = file::parse(&text, &path)?;
         // Restored settings become flags, which would override the user's `--kubelet-config`.
-        let overridden = self.keys_of_kubelet_config();
+        let overridden = Vec::from_iter(self.kubelet_flags().iter().map(|flag| own_name(name_of(flag))));
         content.settings.retain(|setting| !overridden.contains(&setting.key));
         self.warnings.extend(content.warnings);
 
@@ -50,15 +50,14 @@ impl Resolved {
         Ok(true)
     }
 
-    /// Returns the keys that `--kubelet-config` and its drop-ins set. The start itself reports an invalid file.
-    fn keys_of_kubelet_config(&self) -> Vec<String> {
+    /// Returns the flags that stand for `--kubelet-config` and its drop-ins. The start itself reports an invalid file.
+    fn kubelet_flags(&self) -> Vec<String> {
         let path_of = |key: &str| self.settings.iter().find(|it| it.key == key)?.values.last().map(PathBuf::from);
         let sources = Sources { file: path_of("kubelet-config"), drop_ins: path_of("kubelet-config-dir") };
         if sources.main().is_none() {
             return Vec::new();
         }
-        let flags = read_agent_kubelet_config(&sources).map(|line| line.arguments).unwrap_or_default();
-        flags.iter().map(|flag| own_name(name_of(flag))).collect()
+        read_agent_kubelet_config(&sources).map(|line| line.arguments).unwrap_or_default()
     }
 
     /// Returns the files that a backup is to hold, by their paths as the settings have them.
@@ -101,11 +100,13 @@ pub fn write(start: Option<&SavedStart>, data_dir: &DataDir) -> Result<Vec<Strin
             .or_else(|| Some(PathBuf::from(value)).filter(|path| path.is_absolute() && path.exists()))
     };
     let original = original_settings(start, &locate)?;
-    let mut plan = Plan::new(&original, &super::settings(), &locate)?;
+    let kubelet_flags = super::current().map(Resolved::kubelet_flags).unwrap_or_default();
+    let mut plan = Plan::new(&original, &super::settings_with(&kubelet_flags, &Stored::default()), &locate)?;
     let unknown = start.settings.keys().filter(|key| original.keys().find(key).is_none());
     plan.notes
         .extend(unknown.map(|key| format!("Not restored: --{}, which this release does not have", key.escape_debug())));
 
+    plan.spared_place.iter().try_for_each(|place| Schedule::spare(place, data_dir))?;
     if !plan.restored.is_empty() {
         let path = dir.join(FILE);
         let lines = plan.restored.iter().map(|(key, value)| format!("{key}: {value}\n"));

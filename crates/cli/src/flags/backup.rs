@@ -174,6 +174,7 @@ impl BackupFlags {
             destination,
             count_max: self.backup_keep.map_or(default.count_max, usize::from),
             bytes_max: self.backup_max_size.map(|size| u64::from(size) << 20),
+            is_destination_confirmed: crate::config::is_on_command_line("backup-to"),
         })
     }
 

@@ -52,6 +52,61 @@ fn a_restored_cluster_keeps_its_protections_and_leaves_the_originals_backups_alo
     Ok(())
 }
 
+#[test]
+fn a_token_that_a_restore_has_replaced_stays_revoked() -> Result<()> {
+    let dir = TestDir::new();
+    let flag = |name: &str, path: &str| format!("--{name}={}", dir.path(path).display());
+    let accepts = |token: &str| {
+        let server = dir.kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]);
+        let anonymous = "--kubeconfig /dev/null --insecure-skip-tls-verify";
+        dir.coracle(&format!("kubectl get --raw /api {anonymous} --server {server} --token {token}")).0
+    };
+
+    std::fs::write(dir.path("tokens.csv"), "leaked,ada,1")?;
+    let original = dir.start_with(&dir.path("data"), &[&flag("token-auth-file", "tokens.csv")]);
+    assert!(accepts("leaked"));
+    dir.succeeds("backup --data-dir data --file saved");
+    drop(original);
+
+    std::fs::write(dir.path("tokens.csv"), "fresh,ada,1")?;
+    std::fs::remove_file(dir.path("kubeconfig"))?;
+    let restored = dir.start_with(&dir.path("copy"), &[&flag("from", "saved"), &flag("token-auth-file", "tokens.csv")]);
+    assert!(accepts("fresh") && !accepts("leaked"));
+    drop(restored);
+
+    let _running = dir.start(&dir.path("copy"));
+    assert!(!accepts("leaked"));
+    Ok(())
+}
+
+#[test]
+fn a_restored_cluster_writes_to_the_originals_place_for_backups_only_after_a_flag_has_named_it() -> Result<()> {
+    let dir = TestDir::new();
+    let flag = |name: &str, path: &str| format!("--{name}={}", dir.path(path).display());
+    std::fs::write(dir.path("config.yaml"), format!("backup-to: {}", dir.path("shared").display()))?;
+    let config = flag("config", "config.yaml");
+    let original = dir.start_with(&dir.path("data"), &[&config]);
+    dir.succeeds("backup --data-dir data --file saved");
+    drop(original);
+    std::fs::remove_file(dir.path("kubeconfig"))?;
+
+    let status = || dir.coracle("status --data-dir copy").1;
+    let from = flag("from", "saved");
+    for flags in [&[config.as_str(), from.as_str(), "--backup-interval=1s"][..], &[&config], &[]] {
+        let running = dir.start_with(&dir.path("copy"), flags);
+        wait_for("the warning", TIMEOUT, || status().find("automatic backups are off"));
+        drop(running);
+        // The next start must find that out again.
+        std::fs::remove_file(dir.path("copy/backups/status.json"))?;
+    }
+    assert!(!dir.path("shared").exists());
+
+    let _running = dir.start_with(&dir.path("copy"), &[&config, &flag("backup-to", "shared")]);
+    wait_for("a backup", TIMEOUT, || status().find("/shared/"));
+    assert!(!status().contains("backups are off") && !dir.path("copy/restored-settings/original-backup-to").exists());
+    Ok(())
+}
+
 /// Components and webhooks make their clients in this way.
 #[tokio::test]
 async fn a_client_acts_as_the_user_that_its_kubeconfig_impersonates() -> anyhow::Result<()> {

@@ -23,6 +23,9 @@ pub struct Status {
     pub last: Option<LastBackup>,
     /// Why the latest automatic attempt failed, if it did.
     pub error: Option<String>,
+    /// The place of the original's backups, while a restored cluster does not write to it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) spared_place: Option<String>,
     pub(crate) automatic: Attempts,
     /// Those of `coracle backup FILE`.
     pub(crate) manual: Attempts,
@@ -74,16 +77,28 @@ impl Status {
         coracle_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Returns the failures of the latest automatic and of the latest manual backup.
+    /// Returns the failures of the latest automatic and of the latest manual backup, and why no automatic one is attempted.
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
-        let automatic = self.error.iter().map(|error| format!("the latest automatic backup failed: {error}"));
-        let mut problems = Vec::from_iter(automatic.map(|cause| Code::BackupFailing.because(cause)));
+        let mut problems = Vec::from_iter(self.automatic_problem());
         if self.manual.is_failing {
             let cause = self.manual.describe("the latest `coracle backup` failed or is incomplete");
             problems.push(Code::BackupFailing.because(cause).about("manual").with_remedy("take that backup again"));
         }
         problems
+    }
+
+    fn automatic_problem(&self) -> Option<Problem> {
+        if let Some(place) = &self.spared_place {
+            let cause =
+                format!("automatic backups are off, because {place} has the backups of this cluster's original");
+            let remedy =
+                format!("choose another backup-to, or start once with --backup-to={place} if the original is gone");
+            return Some(Code::BackupFailing.because(cause).with_remedy(remedy));
+        }
+
+        let error = self.error.as_ref()?;
+        Some(Code::BackupFailing.because(format!("the latest automatic backup failed: {error}")))
     }
 
     /// Changes the state, which the control plane and the command share, and returns it.

@@ -1,7 +1,7 @@
 //! Automatic backups of the objects, inside a control plane.
 
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -18,10 +18,12 @@ use crate::contents::Setup;
 use crate::location::Reserve;
 use crate::report::{self, Events, LastBackup, Status};
 use crate::retention::{self, Stored};
-use crate::{Key, Location, S3Options, Summary, archive};
+use crate::{Key, Location, S3Options, SavedStart, Summary, archive};
 
 /// The longest wait after a start and after a failure.
 const FIRST_DELAY_MAX: Duration = Duration::from_secs(300);
+/// In the data directory. It holds the `--backup-to` of the cluster whose backup this one was restored from.
+const SPARED_FILE: &str = "restored-settings/original-backup-to";
 
 /// When and where a control plane writes backups.
 #[derive(Debug, Clone)]
@@ -34,6 +36,8 @@ pub struct Schedule {
     pub count_max: usize,
     /// The limit of their total size, if the user has set one.
     pub bytes_max: Option<u64>,
+    /// Whether the command line names the destination. Only that says that a restored cluster replaces its original.
+    pub is_destination_confirmed: bool,
 }
 
 /// The place and the key of automatic backups. Each is opened until that succeeds once, so a key file or a file of
@@ -79,11 +83,38 @@ impl Default for Schedule {
             destination: Destination::default(),
             count_max: 24,
             bytes_max: None,
+            is_destination_confirmed: false,
         }
     }
 }
 
 impl Schedule {
+    /// Keeps a restored cluster from writing to the place of its original's backups, until a start confirms that place.
+    /// Otherwise it would add to the original's series, and delete the original's backups as they expire.
+    pub fn spare(place: &str, data_dir: &DataDir) -> Result<()> {
+        SavedStart::write_new(&data_dir.root().join(SPARED_FILE), place.as_bytes())
+    }
+
+    /// Returns the destination, if it is the place that [`Self::spare`] has recorded.
+    fn find_spared_place(&self, data_dir: &DataDir) -> Option<String> {
+        let to = self.destination.to.as_ref()?;
+        let path = data_dir.root().join(SPARED_FILE);
+        match std::fs::read_to_string(&path) {
+            Ok(place) if Path::new(&place) != to => return None,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            // A record that cannot be read may name this place.
+            Ok(_) | Err(_) => {}
+        }
+        if !self.is_destination_confirmed {
+            return Some(to.display().to_string());
+        }
+
+        if let Err(error) = std::fs::remove_file(&path) {
+            tracing::warn!(%error, path = %path.display(), "failed to record that the original's place is confirmed");
+        }
+        None
+    }
+
     /// Writes backups until the future is dropped. `encryption_config` is the file of `--encryption-provider-config`.
     /// `client` records Events on the Node `node_name`.
     pub async fn run(
@@ -97,8 +128,10 @@ impl Schedule {
         report::measure(&data_dir);
         let interval = self.interval;
         let task = Task { schedule: self, data_dir, encryption_config };
-        if interval.is_zero() {
+        let spared_place = if interval.is_zero() { None } else { task.schedule.find_spared_place(&task.data_dir) };
+        if interval.is_zero() || spared_place.is_some() {
             Status::update(&task.data_dir, |status| {
+                status.spared_place = spared_place;
                 status.error = None;
                 status.automatic = Default::default();
             });
@@ -106,6 +139,10 @@ impl Schedule {
         }
 
         let mut status = Status::read(&task.data_dir);
+        if status.spared_place.take().is_some() {
+            Status::update(&task.data_dir, |stored| stored.spared_place = None);
+        }
+
         let mut events = None;
         let mut delay = interval.min(FIRST_DELAY_MAX);
         loop {

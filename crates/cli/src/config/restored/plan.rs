@@ -1,9 +1,9 @@
 //! Decides which settings of a backup apply to the restored cluster, and what the user is told about the others.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result};
 use coracle_bootstrap::Source;
 use coracle_json::{Value, json};
 
@@ -14,16 +14,23 @@ use crate::settings::{Entry, InBackup, Origin, Settings};
 pub(super) struct Plan {
     /// The keys of the configuration file.
     pub restored: BTreeMap<String, Value>,
+    /// The place to which no automatic backups may go yet.
+    pub spared_place: Option<String>,
     pub notes: Vec<String>,
 }
 
 impl Plan {
     /// `given` are the settings of this start, which win. `locate` finds the file that a value of `original` names.
     pub fn new(original: &Settings, given: &Settings, locate: &dyn Fn(&str) -> Option<PathBuf>) -> Result<Self> {
-        check_place_for_backups(original, given)?;
-
         let copy = |path: &str| locate(path).map(|copy| copy.display().to_string()).ok_or(());
-        let mut plan = Self::default();
+        let mut plan = Self { spared_place: shared_place_for_backups(original, given), ..Self::default() };
+        plan.notes.extend(plan.spared_place.iter().map(|place| {
+            format!(
+                "Automatic backups are off, because the configuration file names the original's place for them: choose \
+                 another place there, or start once with --backup-to={place} if this cluster replaces the original"
+            )
+        }));
+
         for entry in original.entries() {
             let key = &entry.key;
             let declaration = original.keys().declaration(key);
@@ -44,17 +51,22 @@ impl Plan {
                 continue;
             }
 
-            if let Some(replacement) = replacement.filter(|it| it.value != entry.value) {
-                plan.notes.push(format!("{} replaces the original's {}", flag(replacement), flag(entry)));
-            }
-            let Some(texts) = texts else {
-                ensure!(
-                    replacement.is_some(),
-                    "the backup lacks the file of {}: give that flag with a file",
+            // What this start overrides is not stored, or a later start without that flag would bring it back. A file may
+            // have other content under the same path.
+            let has_path = |argument| entry.texts.iter().any(|text| !paths::find(argument, text).is_empty());
+            let is_file = original.keys().find_input(key).is_some_and(has_path);
+            let changed = replacement.filter(|it| is_file || it.value != entry.value);
+            if let Some(winner) = changed.or_else(|| find_rival(given, key)) {
+                plan.notes.push(format!(
+                    "{} replaces the original's {}, which is not stored",
+                    flag(winner),
                     flag(entry)
-                );
+                ));
                 continue;
-            };
+            }
+
+            let lacking = || format!("the backup lacks the file of {}: give that flag with a file", flag(entry));
+            let texts = texts.with_context(lacking)?;
             let is_list = original.keys().find(key).is_some_and(keys::is_repeatable);
             plan.restored.insert(key.clone(), if is_list { json!(texts) } else { json!(texts.last()) });
         }
@@ -62,18 +74,20 @@ impl Plan {
     }
 }
 
-/// A copy would add its backups to the original's series, and delete the original's as they expire. A configuration file
-/// that both read is no sign that the original is gone.
-fn check_place_for_backups(original: &Settings, given: &Settings) -> Result<()> {
-    let Some(entry) = given.entry("backup-to") else { return Ok(()) };
-    let place = |settings: &Settings| PathBuf::from(settings.value("backup-to").to_string());
-    ensure!(
-        entry.origin == Origin::Given(Source::CommandLine) || place(original) != place(given),
-        "the configuration file names the original's place for backups: choose another place there, or pass {} if this \
-         cluster replaces the original",
-        flag(entry)
-    );
-    Ok(())
+/// Returns the original's place for backups, if this start has it from a configuration file. A file that both clusters
+/// read is no sign that the original is gone.
+fn shared_place_for_backups(original: &Settings, given: &Settings) -> Option<String> {
+    let entry = given.entry("backup-to")?;
+    let [theirs, ours] = [original, given].map(|settings| settings.value("backup-to").to_string());
+    let is_shared = !ours.is_empty() && Path::new(&theirs) == Path::new(&ours);
+    (is_shared && entry.origin != Origin::Given(Source::CommandLine)).then_some(ours)
+}
+
+/// Returns a setting of the cluster that excludes `key`, as one way to authenticate may exclude another.
+fn find_rival<'a>(given: &'a Settings, key: &str) -> Option<&'a Entry> {
+    let keys = given.keys();
+    let is_of_cluster = |entry: &&Entry| keys.declaration(&entry.key).in_backup() == Some(InBackup::Restored);
+    given.entries().iter().filter(is_of_cluster).find(|entry| keys.conflict(&entry.key, key))
 }
 
 fn flag(entry: &Entry) -> String {
@@ -103,9 +117,9 @@ mod tests {
     fn protections_come_back_and_the_machines_settings_are_listed() -> Result<()> {
         let original = "--audit-policy-file=saved --profiling=false --backup-to=/mnt --node-ip=192.0.2.1 --node-name=a";
         let plan = plan(original, "--profiling=true", &Source::CommandLine)?;
-        assert_eq!(json!(plan.restored), json!({"audit-policy-file": "/copy", "profiling": "false"}));
+        assert_eq!(json!(plan.restored), json!({"audit-policy-file": "/copy"}));
         expect![[r"
-            --profiling=true replaces the original's --profiling=false
+            --profiling=true replaces the original's --profiling=false, which is not stored
             Not restored, as a setting of the old machine: --backup-to=/mnt, so no automatic backup leaves the data directory
             Not restored, as a setting of the old machine: --node-ip=192.0.2.1"]]
         .assert_eq(&plan.notes.join("\n"));
@@ -113,14 +127,31 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_file_or_a_shared_place_for_backups_stops_the_restore() {
+    fn a_missing_file_stops_the_restore_and_a_shared_place_for_backups_is_spared() -> Result<()> {
         let file = Source::File("config.yaml:1".to_owned());
         assert!(plan("--audit-policy-file=lost", "", &file).is_err());
         assert!(plan("--audit-policy-file=lost", "--audit-policy-file=new", &file).is_ok());
 
-        assert!(plan("--backup-to=/mnt", "--backup-to=/mnt/", &file).is_err());
-        assert!(plan("--backup-to=/mnt", "--backup-to=/other", &file).is_ok());
-        assert!(plan("--backup-to=/mnt", "--backup-to=/mnt", &Source::CommandLine).is_ok());
+        for (place, source, is_spared) in
+            [("/mnt/", &file, true), ("/other", &file, false), ("/mnt", &Source::CommandLine, false)]
+        {
+            let plan = plan("--backup-to=/mnt", &format!("--backup-to={place}"), source)?;
+            assert_eq!(plan.spared_place.is_some(), is_spared, "{place}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_setting_that_the_start_overrides_is_not_stored() -> Result<()> {
+        for (original, given, is_stored) in [
+            ("--token-auth-file=saved", "", true),
+            ("--token-auth-file=saved", "--token-auth-file=new", false),
+            ("--token-auth-file=saved", "--token-auth-file=saved", false),
+            ("--anonymous-auth=false", "--anonymous-auth=false", true),
+        ] {
+            assert_eq!(plan(original, given, &Source::CommandLine)?.restored.len(), usize::from(is_stored), "{given}");
+        }
+        Ok(())
     }
 
     #[test]
