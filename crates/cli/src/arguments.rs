@@ -73,6 +73,8 @@ pub enum Command {
     Backup(backup::Options),
     /// Puts one namespace of a backup, or all of its objects, back into a cluster. `up --from` makes a new one.
     Restore(commands::restore::Options),
+    /// Gives the volumes that a restore has retained their reclaim policy back.
+    Unretain(commands::unretain::Options),
     /// Makes a working cluster from the last control plane, when the others are gone. It needs no backup, and pods keep
     /// running. Stop Coracle first.
     Recover(recover::Options),

@@ -55,6 +55,7 @@ pub fn run(arguments: Arguments, matches: &ArgMatches, commit: &str) -> anyhow::
             Command::Upgrade(options) => Box::pin(upgrade::run(options)).await,
             Command::Backup(options) => backup::run(options).await,
             Command::Restore(options) => commands::restore::run(options).await,
+            Command::Unretain(options) => commands::unretain::run(options).await,
             Command::Recover(options) => recover::run(options).await,
             Command::MoveToEtcd(options) => etcd::move_to_etcd(options).await,
             Command::Dashboard(options) => coracle_dashboard::run(options).await,

@@ -17,7 +17,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
         &["build", "images", "pull", "push", "tag", "rmi", "load", "save", "login", "logout", "image", "builder"],
     ),
     ("Add nodes", &["init", "join", "token", "certs", "node"]),
-    ("Back up and move data", &["backup", "restore", "recover", "move-to-etcd"]),
+    ("Back up and move data", &["backup", "restore", "unretain", "recover", "move-to-etcd"]),
     (
         "Run containers without a cluster",
         &[

@@ -59,6 +59,8 @@ documented! {
     "Labels and conditions that Coracle sets" {
         /// Label of the Nodes of `up --simulated-nodes`, which have no network and no kubelet API.
         SIMULATED = "coracle.local/simulated";
+        /// Label of a PV that a restore has retained: the reclaim policy that `coracle unretain` gives back.
+        RETAINED_FROM = "coracle.local/retained-from";
         /// Label of the ConfigMaps in which control planes record the names of their API servers.
         API_SERVER = "coracle.local/api-server";
         /// Label of the records of deleted Nodes, and annotation of one that has come back and is held.

@@ -25,6 +25,7 @@ pub mod rootless;
 pub mod service;
 pub mod status;
 pub mod token;
+pub mod unretain;
 pub mod up;
 pub mod upgrade;
 pub mod volume_move;

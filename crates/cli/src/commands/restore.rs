@@ -39,6 +39,11 @@ pub struct Options {
     /// application has newer data. With =NAMESPACE/NAME,..., only these PVCs. A retained volume stays.
     #[arg(long, value_name = "PVCS", num_args = 0..=1, require_equals = true, value_delimiter = ',', requires = "claims")]
     prefer_backup: Option<Vec<String>>,
+    /// With --namespace or --volumes, gives a PVC that has lost its data a copy of the present volume of another PVC of its
+    /// namespace, such as a replica's. Can be repeated.
+    #[arg(long, value_name = "NAMESPACE/NAME=SOURCE", value_parser = copy_pair, requires = "claims")]
+    #[arg(conflicts_with = "replace")]
+    copy_volume: Vec<(String, String)>,
     /// Sends the volumes that nodes of the running cluster have lost back to them, and those of deleted Nodes to others.
     /// A volume that exists stays as it is.
     #[arg(long, conflicts_with_all = ["namespace", "replace", "etcd_servers"])]
@@ -129,8 +134,15 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
     let part = options.namespace.as_deref().map(Part::Namespace).or(options.volumes.then_some(Part::Volumes));
     let plan = |backup: &mut Backup, part| {
         let client = crate::commands::token::admin_client(data_dir)?;
-        let plan = backup
-            .plan(&client, PlanOptions { part, prefer_backup: options.prefer_backup.as_deref(), encryption_config })?;
+        let plan = backup.plan(
+            &client,
+            PlanOptions {
+                part,
+                prefer_backup: options.prefer_backup.as_deref(),
+                copy_volumes: &options.copy_volume,
+                encryption_config,
+            },
+        )?;
         anyhow::Ok((client, plan))
     };
 
@@ -177,11 +189,22 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
     let restored = restore();
     if report.volumes > 0 {
         report.notes.extend(backup.summary().moment_warnings(options.namespace.as_deref()));
+        report.notes.extend(backup.summary().hook_warnings(options.namespace.as_deref()));
     }
     // The planner does not know how the user has named the backup.
     let command = format!("`coracle restore {} ", options.backup.display());
     report.losses.iter_mut().for_each(|loss| *loss = loss.replace("`coracle restore BACKUP ", &command));
     restored.and(conclude(&report, options.dry_run))
+}
+
+/// The source may repeat the namespace.
+fn copy_pair(text: &str) -> Result<(String, String), String> {
+    let pair = text.split_once('=').and_then(|(claim, source)| {
+        let (namespace, _) = claim.split_once('/')?;
+        let source = source.strip_prefix(&format!("{namespace}/")).unwrap_or(source);
+        (!source.is_empty() && !source.contains('/')).then(|| (claim.to_owned(), source.to_owned()))
+    });
+    pair.ok_or_else(|| "name two PVCs of one namespace, as in shop/data-db-0=data-db-1".to_owned())
 }
 
 fn print_plan(lines: &[String]) {

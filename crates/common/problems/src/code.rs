@@ -118,7 +118,7 @@ codes! {
     ConfigRejected [ControlPlane] Warning "correct the file, or the next start fails",
     /// Configuration has no effect.
     ConfigIgnored [ControlPlane] Warning "correct or remove that configuration",
-    /// The latest automatic or manual backup has failed.
+    /// The latest automatic or manual backup has failed, or a restore has turned automatic backups off.
     BackupFailing [ControlPlane] Warning "repair what the error names",
 
     /// A Node is not Ready. As a warning: it is cordoned too.
@@ -143,6 +143,8 @@ codes! {
     EtcdAtRisk [] Warning "keep three members of one version running",
     /// A certificate has expired, or two machines disagree on that. As a warning: its file is damaged.
     CertificateExpired [] Error "if the clock is right, restart Coracle, which issues its certificates again",
+    /// A restore has changed the reclaim policy of PVs, whose data then outlives their PVCs.
+    VolumesRetained [] Warning "check the applications, and then run `coracle unretain`",
     /// A release without codes has reported the problem.
     Unclassified [] Error "",
     /// A check could not be made.

@@ -160,6 +160,36 @@ fn backups_happen_by_themselves_and_bring_a_lost_store_back() {
     wait_for("the Event", TIMEOUT, || dir.kubectl(&["get", "events"]).find("BackupFailed"));
 }
 
+/// A kubelet ignores a version of a pod that seems older than the one that it has.
+#[test]
+fn a_resource_version_rises_through_every_kind_of_restore() -> std::io::Result<()> {
+    let dir = TestDir::new();
+    let mut seen = 0;
+    let mut check_and_change = || {
+        let version = |text: String| text.parse::<u64>().expect(&text);
+        let output = "-o=jsonpath={.metadata.resourceVersion}";
+        let restored = version(dir.kubectl(&["get", "namespace", "default", output]));
+        assert!(restored > seen, "{restored} comes after {seen}");
+        seen =
+            version(dir.kubectl(&["label", "--overwrite", "namespace", "default", &format!("a={restored}"), output]));
+    };
+
+    let original = dir.start(&dir.path("data"));
+    dir.succeeds("backup --data-dir data --file saved");
+    dir.succeeds("backup --data-dir data directory");
+    check_and_change();
+    drop(original);
+
+    dir.succeeds("restore saved --replace --data-dir data");
+    let from = format!("--from={}", dir.path("saved").display());
+    for (data, flags) in [("data", &[][..]), ("new", &[from.as_str()]), ("directory", &[])] {
+        std::fs::remove_file(dir.path("kubeconfig"))?;
+        let _running = dir.start_with(&dir.path(data), flags);
+        check_and_change();
+    }
+    Ok(())
+}
+
 #[test]
 fn a_failed_backup_directory_leaves_nothing_and_can_be_repeated() -> std::io::Result<()> {
     let dir = TestDir::new();

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::envelope::{self, Key};
-use crate::moments::Capture;
+use crate::moments::{Capture, HookRun};
 use crate::plain;
 use crate::wire::{self, BUFFER_BYTES, Chunks, invalid};
 
@@ -67,6 +67,9 @@ pub(crate) struct Gaps {
     /// One for each application with several pods. `None` if that is not known, as up to release 0.5.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub captures: Option<Vec<Capture>>,
+    /// The pre hooks after which the volumes were captured.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hooks: Vec<HookRun>,
 }
 
 /// Nodes choose much of this text, and must not make the last header too large to read.
@@ -141,6 +144,7 @@ impl<'a> Writer<'a> {
     pub fn finish(mut self, mut gaps: Gaps) -> Result<()> {
         shorten(&mut gaps.omitted);
         shorten(&mut gaps.failed);
+        gaps.hooks.truncate(GAPS_MAX);
         gaps.captures = gaps.captures.and_then(shorten_captures);
         self.add(&Section::End(gaps), &mut |_| Ok(()))?;
         match self {

@@ -13,7 +13,7 @@ use jiff::Timestamp;
 
 use crate::archive::{self, Section};
 use crate::location::Spool;
-use crate::moments::Capture;
+use crate::moments::{Capture, HookRun};
 use crate::stream::Tee;
 use crate::tree::{self, Scan, Usage};
 use crate::wire::{self, printable};
@@ -121,6 +121,7 @@ pub struct Summary {
     /// The images that were copied with a placeholder or a damaged layer.
     pub(crate) bad_images: Vec<String>,
     pub(crate) captures: Option<Vec<Capture>>,
+    pub(crate) hooks: Vec<HookRun>,
 }
 
 impl Summary {
@@ -183,6 +184,7 @@ impl Summary {
                 self.omitted = gaps.omitted;
                 self.failed = gaps.failed;
                 self.captures = gaps.captures;
+                self.hooks = gaps.hooks;
             }
         }
         Ok(())

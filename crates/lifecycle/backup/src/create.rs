@@ -2,6 +2,7 @@
 
 mod copy;
 mod deleted;
+mod file_system_freeze;
 mod holds;
 mod hooks;
 mod overlap;

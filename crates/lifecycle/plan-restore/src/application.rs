@@ -1,10 +1,13 @@
 //! Decides which volumes belong to one application, for backups, restores and moves.
 //!
 //! An application is what owner references, shared PVCs, a Helm release or the label `app.kubernetes.io/instance` connect.
+//! PVCs are also connected if the containers that mount them run images of the same repository.
 //! Coracle's own label takes the place of all but the PVCs, for an object and for what that owns.
 //!
 //! The placement of volumes looks only at owners and PVCs, because the other parts of a release are no replicas. Where no
 //! pod says how volumes must be placed, they stay together if they shared a node, and apart if they did not.
+
+mod images;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +20,7 @@ use crate::item::{full_name, has_finished};
 use crate::local_volume::{LocalVolume, claims_of};
 
 const CLAIM: &str = "PersistentVolumeClaim";
+const IMAGE: &str = "image";
 const NAME_BYTES_MAX: usize = 253;
 
 /// Identifies an application.
@@ -83,6 +87,7 @@ impl Applications {
         let chosen = with_dependents(&labelled, &objects, &known);
 
         let mut graph = Graph::default();
+        let mut claims_by_image = BTreeMap::<Id, BTreeSet<Id>>::new();
         for object in objects {
             let own = id_of(object);
             graph.link_claims(object, &known);
@@ -95,6 +100,19 @@ impl Applications {
             } else {
                 graph.link_owners(object, &|_| true);
                 releases_of(object).for_each(|name| graph.link(&id_beside(object, "release", name), &own));
+                for (repository, claim) in images::mounted_claims(object, &known) {
+                    let image = (IMAGE.to_owned(), format!("{repository} in namespace {}", object.namespace()));
+                    claims_by_image.entry(image).or_default().insert((CLAIM.to_owned(), claim));
+                }
+            }
+        }
+
+        // An image names an application only if nothing else connects its PVCs.
+        let owners = graph.topmost_owners();
+        for (image, mut claims) in claims_by_image {
+            claims.retain(|claim| !chosen.contains(claim));
+            if BTreeSet::from_iter(claims.iter().map(|claim| owners.get(claim))).len() > 1 {
+                claims.iter().for_each(|claim| graph.link(&image, claim));
             }
         }
         Self { owners: graph.topmost_owners() }
@@ -157,10 +175,13 @@ impl Graph {
         }
     }
 
-    /// Names each connected set after one of its objects: of those without an owner, the one that owns most.
+    /// Names each connected set after one of its objects: an image, or else of those without an owner the one that owns
+    /// most.
     fn topmost_owners(&self) -> BTreeMap<Id, String> {
         let mut starts = Vec::from_iter(&self.neighbors);
-        starts.sort_by_key(|(id, neighbors)| (self.owned.contains(*id), std::cmp::Reverse(neighbors.len())));
+        starts.sort_by_key(|(id, neighbors)| {
+            (id.0 != IMAGE, self.owned.contains(*id), std::cmp::Reverse(neighbors.len()))
+        });
 
         let mut owners = BTreeMap::new();
         for (start @ (kind, name), _) in starts {
@@ -246,13 +267,18 @@ pub fn ordinals<'a>(workload: &Value, claims: &'a BTreeSet<String>) -> BTreeSet<
 
 /// Returns the PVCs that come from the templates of a StatefulSet, each with its ordinal.
 fn numbered_claims<'a>(workload: &Value, claims: &'a BTreeSet<String>) -> Vec<(&'a String, &'a str)> {
-    let mut found = Vec::new();
-    for template in BTreeSet::from_iter(workload["spec"]["volumeClaimTemplates"].items().iter().map(Value::name)) {
-        let prefix = format!("{}/{template}-{}-", workload.namespace(), workload.name());
-        let similar = claims.range(prefix.clone()..).map_while(|claim| Some((claim, claim.strip_prefix(&prefix)?)));
-        found.extend(similar.filter(|(_, suffix)| suffix.parse::<u32>().is_ok()));
-    }
-    found
+    let templates = BTreeSet::from_iter(workload["spec"]["volumeClaimTemplates"].items().iter().map(Value::name));
+    templates.into_iter().flat_map(|template| numbered_claims_of(workload, template, claims)).collect()
+}
+
+fn numbered_claims_of<'a>(
+    workload: &Value,
+    template: &str,
+    claims: &'a BTreeSet<String>,
+) -> impl Iterator<Item = (&'a String, &'a str)> + use<'a> {
+    let prefix = format!("{}/{template}-{}-", workload.namespace(), workload.name());
+    let similar = claims.range(prefix.clone()..).map_while(move |claim| Some((claim, claim.strip_prefix(&prefix)?)));
+    similar.filter(|(_, suffix)| suffix.parse::<u32>().is_ok())
 }
 
 #[cfg(test)]
@@ -297,6 +323,42 @@ mod tests {
 
         for (volume, (claim, owner)) in volumes.iter().zip(expected) {
             assert_eq!(applications.of(volume).owner.as_deref(), owner, "{claim}");
+        }
+    }
+
+    #[test]
+    fn the_containers_that_mount_volumes_connect_them_by_their_repository() {
+        let redis = "image redis in namespace shop";
+        let workloads = [
+            ("leader", "containers", "redis:7", "data", redis),
+            ("follower", "containers", "docker.io/library/redis:8", "data", redis),
+            ("uploads", "containers", "nginx", "data", "StatefulSet shop/uploads"),
+            ("prepared", "initContainers", "redis", "data", "StatefulSet shop/prepared"),
+            ("client", "containers", "redis", "config", "StatefulSet shop/client"),
+            ("apart", "containers", "redis", "data", "application shop/cache"),
+        ];
+
+        let mut objects = Vec::new();
+        for (name, list, image, mount, _) in workloads {
+            let mut workload = object(&format!("StatefulSet {name}"), "", "");
+            workload["spec"] = json!({"volumeClaimTemplates": [{"metadata": {"name": "data"}}]});
+            workload["spec"]["template"]["spec"][list] = json!([{"image": image, "volumeMounts": [{"name": mount}]}]);
+            if name == "apart" {
+                workload.set_meta("labels", json!({APPLICATION: "cache"}));
+            }
+            objects.push(workload);
+            objects.extend([0, 1].map(|ordinal| object(&format!("{CLAIM} data-{name}-{ordinal}"), "", "")));
+        }
+
+        let mut pod = object("Pod bare", "", "named");
+        pod["spec"]["volumes"][0]["name"] = json!("disk");
+        pod["spec"]["containers"] = json!([{"image": "redis", "volumeMounts": [{"name": "disk"}]}]);
+        objects.extend([pod, object(&format!("{CLAIM} named"), "", "")]);
+
+        let applications = Applications::connect(&Vec::from_iter(&objects));
+        assert_eq!(applications.of_claim("shop/named"), Some(redis));
+        for (name, .., expected) in workloads {
+            assert_eq!(applications.of_claim(&format!("shop/data-{name}-1")), Some(expected));
         }
     }
 

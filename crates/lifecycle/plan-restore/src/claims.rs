@@ -233,6 +233,13 @@ impl<'s> Indexed<'s> {
         self.disk(&volume.node).is_ok_and(|disk| disk.dirs.contains_key(&volume.dir))
     }
 
+    /// Returns the `local-path` volume that the cluster's PVC `NAMESPACE/NAME` is bound to.
+    pub(crate) fn local_volume_of(&self, name: &str) -> Option<LocalVolume> {
+        let claim = self.claims.get(name)?;
+        let volume = self.volume(claim.str_at(&["spec", "volumeName"]))?;
+        LocalVolume::of(volume).filter(|local| local.claim == name)
+    }
+
     /// Returns whether a PVC has no data unless it gets the backup's.
     pub(crate) fn needs_data(&self, saved: &Saved, origin: &Origin<'_>) -> bool {
         match origin {

@@ -124,7 +124,7 @@ pub enum Action {
     Send(Transfer),
 }
 
-/// A volume of the backup, and where it goes.
+/// A volume, and where it goes.
 #[derive(Debug)]
 pub enum Transfer {
     /// The data of a PVC.
@@ -132,6 +132,13 @@ pub enum Transfer {
         /// The name of its PV in the backup.
         from: String,
         /// Its PV in the cluster.
+        to: LocalVolume,
+    },
+    /// The present data of another PVC, in place of the backup's.
+    Copy {
+        /// The surviving volume.
+        from: LocalVolume,
+        /// The PV that has lost its data.
         to: LocalVolume,
     },
     /// A volume of containers, which returns to its node.
@@ -226,6 +233,7 @@ impl Action {
             | Self::AwaitQuota(item) => item.label(),
             Self::StopAll(pods) => Vec::from_iter(pods.iter().map(Item::label)).join(", "),
             Self::Send(Transfer::Claim { to, .. }) => format!("the volume of PVC {}", to.claim),
+            Self::Send(Transfer::Copy { from, to }) => format!("a copy of PVC {} for PVC {}", from.claim, to.claim),
             Self::Send(Transfer::Container { name, .. }) => format!("the container volume {name}"),
         }
     }
@@ -236,7 +244,7 @@ impl Transfer {
     #[must_use]
     pub fn node(&self) -> &str {
         match self {
-            Self::Claim { to, .. } => &to.node,
+            Self::Claim { to, .. } | Self::Copy { to, .. } => &to.node,
             Self::Container { node, .. } => node,
         }
     }

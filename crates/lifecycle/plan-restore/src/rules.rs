@@ -21,6 +21,8 @@ use crate::local_volume::claims_of;
 use crate::{Applications, Item, Report};
 
 pub(crate) const RECLAIM_POLICY: &str = "persistentVolumeReclaimPolicy";
+/// Only the first message about an application names more survivors, so that the output grows in proportion.
+const REPEATED_SURVIVORS_MAX: usize = 10;
 const TEMPLATE_HASH: &str = "pod-template-hash";
 
 /// Returns whether the controller of an object may delete PVCs when the object's spec goes back. An operator needs no
@@ -57,8 +59,10 @@ pub(crate) fn name_all<'a>(items: impl IntoIterator<Item = (&'a Item, &'a str)>,
 #[derive(Default)]
 pub(crate) struct Survivors {
     pub applications: Applications,
-    /// One such PVC for each application.
-    newer: BTreeMap<String, String>,
+    /// Those PVCs, for each application.
+    newer: BTreeMap<String, Vec<String>>,
+    /// The applications whose survivors a message has named.
+    named: BTreeSet<String>,
     /// The names of the pods of each PVC, except those of Deployments.
     pods: BTreeMap<String, BTreeSet<String>>,
     /// The template hashes of the other pods of each PVC. Their names may change with the restore.
@@ -69,8 +73,12 @@ impl Survivors {
     /// `objects` are those of [`Applications::connect`].
     pub fn new(objects: &[&Value], surviving: &BTreeSet<String>) -> Self {
         let applications = Applications::connect(objects);
-        let newer =
-            surviving.iter().filter_map(|claim| Some((applications.of_claim(claim)?.to_owned(), claim.clone())));
+        let mut newer = BTreeMap::<_, Vec<_>>::new();
+        for claim in surviving {
+            if let Some(application) = applications.of_claim(claim) {
+                newer.entry(application.to_owned()).or_default().push(claim.clone());
+            }
+        }
 
         let mut pods = BTreeMap::<_, BTreeSet<_>>::new();
         let mut hashes = BTreeMap::<_, BTreeSet<_>>::new();
@@ -86,18 +94,36 @@ impl Survivors {
                 }
             }
         }
-        Self { newer: newer.collect(), applications, pods, hashes }
+        Self { newer, named: BTreeSet::new(), applications, pods, hashes }
     }
 
-    /// Returns the application of a PVC and one of its survivors, if it has any.
-    pub fn beside(&self, claim: &str) -> Option<(&String, &String)> {
+    /// Returns the application of a PVC and its survivors, if it has any.
+    pub fn beside(&self, claim: &str) -> Option<(&String, &Vec<String>)> {
         self.newer.get_key_value(self.applications.of_claim(claim)?)
     }
 
-    /// Returns the user's two choices, if a PVC must not get older data. `flags` select the restore that fills it.
-    pub fn objection(&self, claim: &str, flags: &str) -> Option<String> {
-        let (application, survivor) = self.beside(claim)?;
+    /// Names the survivors beside a PVC, and their application.
+    pub fn describe(&mut self, claim: &str) -> Option<String> {
+        let (application, claims) = self.newer.get_key_value(self.applications.of_claim(claim)?)?;
+        let is_first = self.named.insert(application.clone());
+        Some(match &claims[..] {
+            [only] => format!("PVC {only} of {application}"),
+            all if is_first || all.len() <= REPEATED_SURVIVORS_MAX => {
+                format!("the PVCs {} of {application}", all.join(", "))
+            }
+            all => format!("the {} PVCs of {application} that are named above", all.len()),
+        })
+    }
+
+    /// Returns the user's choices, if a PVC must not get older data. `flags` select the restore that fills it.
+    pub fn objection(&mut self, claim: &str, flags: &str) -> Option<String> {
+        let survivors = self.describe(claim)?;
         let (namespace, name) = claim.split_once('/')?;
+        let source = match &self.beside(claim)?.1[..] {
+            [only] => only.split_once('/')?.1,
+            _ => "REPLICA",
+        };
+
         let pods = String::from_iter(self.pods.get(claim).into_iter().flatten().flat_map(|pod| [" pod/", pod]));
         let delete = format!("kubectl -n {namespace} delete --ignore-not-found pvc/{name}{pods}");
         let start_anew = match self.hashes.get(claim) {
@@ -110,9 +136,12 @@ impl Survivors {
         };
 
         Some(format!(
-            "PVC {claim} is left out, because PVC {survivor} of {application} may have newer data. \
-             If that is a replica, make sure that it is the primary, and then delete this PVC and its pod: \
-             {start_anew}. Or start on the backup's data, which a replica may copy: \
+            "PVC {claim} is left out, because {survivors} may have newer data. \
+             To continue with the data of a replica, copy its volume: \
+             `coracle restore BACKUP {flags} --copy-volume={claim}={source}`. \
+             If a replica has become the primary, this pod can start empty instead: {start_anew}. \
+             That is wrong for a fixed primary, whose replicas would copy the empty volume. \
+             Or start on the backup's data, which a replica may copy: \
              `coracle restore BACKUP {flags} --prefer-backup={claim}`"
         ))
     }
@@ -135,7 +164,7 @@ mod tests {
         pod["metadata"] = json!({"namespace": "shop", "name": "web-1-a", "uid": "a", "labels": {TEMPLATE_HASH: "1"}});
         pod.set_meta("ownerReferences", json!([{"kind": "ReplicaSet", "name": "web-1", "uid": "web-1"}]));
 
-        let survivors = Survivors::new(&[&pod, &claims[0], &claims[1]], &["shop/kept".to_owned()].into());
+        let mut survivors = Survivors::new(&[&pod, &claims[0], &claims[1]], &["shop/kept".to_owned()].into());
         let message = survivors.objection("shop/lost", "--volumes").expect("a survivor");
         let command = "pvc/lost --wait=false && kubectl -n shop delete pods -l 'pod-template-hash in (1)'";
         assert!(message.contains(command), "{message}");

@@ -105,6 +105,7 @@ fn no_data_is_deleted(world: &World, outcome: &Outcome) {
             assert!(stays, "{} is deleted\n{}", before.name(), outcome.output);
         } else if policy(before) == "Delete" {
             assert!(outcome.names("PersistentVolume", before.name()), "{} is retained silently", before.name());
+            assert!(crate::Retained::of(&after.value).is_some(), "{} is retained without a mark", before.name());
         }
     }
 }
@@ -205,6 +206,9 @@ impl Outcome {
                     let object = &mut outcome.objects.get_mut(&item.key()).expect("it exists").value;
                     for (field, value) in patch["spec"].as_object().into_iter().flatten() {
                         object["spec"][field.as_str()] = value.clone();
+                    }
+                    for (label, value) in patch["metadata"]["labels"].as_object().into_iter().flatten() {
+                        object["metadata"]["labels"][label.as_str()] = value.clone();
                     }
                 }
                 Action::Stop(pod) => {

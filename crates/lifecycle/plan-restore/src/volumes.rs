@@ -46,6 +46,8 @@ pub struct Contents {
 pub struct Options<'a> {
     /// The PVCs, as `NAMESPACE/NAME`, that get the backup's data even if newer data has survived. An empty list means all.
     pub prefer_backup: Option<&'a [String]>,
+    /// The lost PVCs, as `NAMESPACE/NAME`, that get a copy of another PVC of their namespace, each with that PVC's name.
+    pub copy_volumes: &'a [(String, String)],
     /// The present time.
     pub now: Timestamp,
     /// Makes the names of new PVs unique.
@@ -54,7 +56,11 @@ pub struct Options<'a> {
     pub kept_claims: Option<&'a BTreeSet<String>>,
 }
 
-impl Options<'_> {
+impl<'a> Options<'a> {
+    fn copy_source(&self, saved: &Saved) -> Option<&'a str> {
+        self.copy_volumes.iter().find(|(claim, _)| *claim == saved.key()).map(|(_, source)| source.as_str())
+    }
+
     pub(crate) fn is_replacing(&self) -> bool {
         self.kept_claims.is_some()
     }
@@ -103,6 +109,8 @@ struct Planner<'a> {
     survivors: Survivors,
     /// The PVCs that get no data until the user has chosen.
     withheld: BTreeSet<String>,
+    /// The volume that each of these PVCs gets a copy of, in place of the backup's data.
+    copy_sources: BTreeMap<String, LocalVolume>,
     /// The PVCs whose pods an earlier step stops.
     stopped: BTreeSet<String>,
     /// The UIDs of the pods that an earlier step deletes.
@@ -180,6 +188,7 @@ impl<'a> Planner<'a> {
             roots: BTreeMap::new(),
             survivors: Survivors::default(),
             withheld: BTreeSet::new(),
+            copy_sources: BTreeMap::new(),
             stopped: BTreeSet::new(),
             purged: BTreeSet::new(),
             marked: BTreeMap::new(),
@@ -223,7 +232,9 @@ impl<'a> Planner<'a> {
         for (uid, transfer) in self.transfers {
             let root = self.roots.get(uid.as_str()).map(|root| Gate::Object(root.value.uid().to_owned()));
             let application = match &transfer {
-                Transfer::Claim { to, .. } => self.survivors.applications.of_claim(&to.claim),
+                Transfer::Claim { to, .. } | Transfer::Copy { to, .. } => {
+                    self.survivors.applications.of_claim(&to.claim)
+                }
                 Transfer::Container { .. } => None,
             };
             let step = self.plan.push(&uid, Action::Send(transfer));
@@ -312,8 +323,11 @@ impl<'a> Planner<'a> {
                 if is_reachable && local_volume::has_move(&volume) {
                     self.end_move(saved, volume);
                 }
-                return self
-                    .send(saved.claim.uid(), Transfer::Claim { from: saved.volume.name().to_owned(), to: local });
+                let transfer = match self.copy_sources.get(&saved.key()) {
+                    Some(source) => Transfer::Copy { from: source.clone(), to: local },
+                    None => Transfer::Claim { from: saved.volume.name().to_owned(), to: local },
+                };
+                return self.send(saved.claim.uid(), transfer);
             }
             Some(local) => format!("{label}: its data is not in the backup, so its pods wait for node {}", local.node),
             None if saved.has_data && self.options.is_replacing() => return,

@@ -11,6 +11,7 @@ mod nodes;
 mod outages;
 mod processes;
 mod read;
+mod retained;
 mod verdict;
 
 use coracle_problems::Problem;

@@ -22,6 +22,8 @@ const LOOPS: &str = "/api/v1/nodes/c1/proxy/healthz/syncloop";
 const NODE: &str = "/api/v1/nodes/c1/proxy/healthz/self-test";
 const PLANE: &str = coracle_problems::CONTROL_PLANE_PATH;
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+const VOLUMES: &str = "/api/v1/persistentvolumes";
+const RETAINED: &str = r#"{"metadata": {}, "items": [{"metadata": {"name": "pv-1"}, "spec": {"persistentVolumeReclaimPolicy": "Retain"}}]}"#;
 /// In place of a status code.
 const HANGS: u16 = 0;
 const GOOD: &str = r#"{"problems": [], "warnings": [], "all": []}"#;
@@ -58,6 +60,7 @@ const ROWS: &[Row] = &[
     (|it| it.status.etcd_members.truncate(2), Healthy, Code::EtcdAtRisk, "the next failure"),
     (|it| it.settings = Ok(vec!["--event-ttl".into()]), Healthy, Code::SettingsDiffer, "--event-ttl"),
     (|it| it.settings = Err(anyhow::anyhow!("no response")), Unknown, Code::NotChecked, "not compared"),
+    (|it| it.respond(VOLUMES, 200, RETAINED), Healthy, Code::VolumesRetained, "PersistentVolumes: pv-1"),
     (Cluster::lose_control_plane, Broken, Code::NodeNotReady, "node c1 is not Ready"),
 ];
 
@@ -141,6 +144,7 @@ impl Cluster {
         status.findings = processes::ask_nodes(&first, &status.nodes).await;
         status.findings.extend(leaders::problems(&first, &self.leases).await);
         status.findings.extend(read::settings_problems(self.settings));
+        status.findings.extend(crate::retained::problem(&first).await);
 
         for (client, url) in [(first, "https://a"), (second, "https://b")] {
             let (server, problems) = processes::ask_server(client, url.to_owned(), false).await;

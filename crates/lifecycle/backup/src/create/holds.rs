@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 use super::hooks::Hook;
 use super::plan::HookedPod;
 use crate::archive::Gaps;
+use crate::moments::HookRun;
 use crate::node::{self, Request};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,6 +43,11 @@ impl<'a> Holds<'a> {
             self.renewals.push(self.keep_renewing(node)?);
         }
         self.pods.extend(pods);
+        for pod in pods {
+            let Some(pre) = &pod.hooks.pre else { continue };
+            let post = pod.hooks.post.as_ref().map(|hook| hook.exec.command.as_slice());
+            gaps.hooks.push(HookRun::new(&pod.name, &pre.exec.command, post));
+        }
 
         let time_max = self.time_max;
         let limited = |hook: &Hook| BackupHook { timeout: hook.exec.timeout.min(time_max), ..hook.exec.clone() };

@@ -13,8 +13,8 @@ use coracle_plan_restore::item::{full_name, has_finished};
 use coracle_storage::objects::Snapshot;
 use coracle_volumes::VolumeId;
 
-use super::Selection;
 use super::hooks::Hooks;
+use super::{Selection, file_system_freeze};
 use crate::archive::{Gaps, Section};
 use crate::node::{self, ContainerVolume, Image, Survey};
 use crate::volumes::{self, LocalVolume};
@@ -108,7 +108,8 @@ impl Plan {
         let mut plan = Self { frozen_time_max, pause_time_max, namespace_time_max, applications, ..Self::default() };
         let released = volumes.iter().filter(|volume| volume["status"]["phase"] == "Released");
         plan.released = released.map(|volume| volume.name().to_owned()).collect();
-        plan.add_hooks(&pods, selection);
+        plan.add_hooks(&pods, &volumes, selection);
+        plan.gaps.omitted.extend(describe_host_paths(&pods));
         let mut images = Vec::new();
         let mut names: BTreeSet<String> = volumes.iter().map(|volume| volume.name().to_owned()).collect();
         let mut has_all_names = true;
@@ -138,12 +139,17 @@ impl Plan {
         Ok(Self { images, bytes: plan.bytes.saturating_add(bytes), ..plan })
     }
 
-    fn add_hooks(&mut self, pods: &[Value], selection: &Selection) {
+    fn add_hooks(&mut self, pods: &[Value], volumes: &[Value], selection: &Selection) {
+        let freezable = file_system_freeze::claims_with_own_file_system(volumes);
         for pod in pods.iter().filter(|pod| pod["status"]["phase"] == "Running" && Hooks::are_in(pod)) {
             let name = full_name(&pod["metadata"]);
             let node = pod.str_at(&["spec", "nodeName"]).to_owned();
             let label = format!("the hooks of pod {name}");
-            match Hooks::of(pod) {
+            let hooks = Hooks::of(pod).and_then(|hooks| {
+                hooks.pre.iter().try_for_each(|hook| file_system_freeze::check(&hook.exec, pod, &freezable))?;
+                Ok(hooks)
+            });
+            match hooks {
                 _ if !selection.hooks => self.gaps.omitted.push(format!("{label}: pass --hooks to run them")),
                 _ if selection.excluded_nodes.contains(&node) => self.gaps.omitted.push(label),
                 Err(error) => self.gaps.failed.push(format!("{label}: {error:#}")),
@@ -255,6 +261,29 @@ fn is_abandoned(volume: &Value, node: &str, nodes: &[Value]) -> bool {
     matches!(volume.str_at(&["status", "phase"]), "Released" | "Failed") && !is_kept
 }
 
+fn describe_foreign(volume: &Value) -> String {
+    let reference = &volume["spec"]["claimRef"];
+    let claim = if reference.is_null() { String::new() } else { format!(" of PVC {}", full_name(reference)) };
+    format!("volume {}{claim}: it is not of local-path", volume.name())
+}
+
+/// Names the `hostPath` volumes that may hold data, in one line for each namespace.
+fn describe_host_paths(pods: &[Value]) -> Vec<String> {
+    let mut paths = BTreeMap::<_, BTreeSet<_>>::new();
+    for pod in pods {
+        for source in pod["spec"]["volumes"].items().iter().filter_map(|volume| volume.get("hostPath")) {
+            if !matches!(source.str_at(&["type"]), "Socket" | "CharDevice" | "BlockDevice") {
+                paths.entry(pod.namespace()).or_default().insert(source.str_at(&["path"]));
+            }
+        }
+    }
+
+    let line = |(namespace, paths)| {
+        format!("the hostPath volumes of namespace {namespace}: {}", Vec::<&str>::from_iter(paths).join(", "))
+    };
+    paths.into_iter().map(line).collect()
+}
+
 /// Returns the nodes to ask, each with its volumes, and adds to `omitted` what is left out.
 fn select(
     selection: &Selection,
@@ -266,10 +295,9 @@ fn select(
     let is_agent = |node: &&Value| node.at(&["metadata", "annotations", AGENT_ANNOTATION]).is_some();
     let mut wanted: BTreeMap<_, _> =
         nodes.iter().filter(is_agent).map(|node| (node.name().to_owned(), Vec::new())).collect();
-    let mut foreign = 0;
     for volume in volumes.iter().filter(|_| selection.volumes) {
         match LocalVolume::of(volume) {
-            None => foreign += 1,
+            None => omitted.push(describe_foreign(volume)),
             Some(it) if excluded_volumes.contains(&it.name) || excluded_nodes.contains(&it.node) => {
                 omitted.push(label(&it));
             }
@@ -279,7 +307,6 @@ fn select(
             Some(it) => wanted.entry(it.node.clone()).or_default().push(it),
         }
     }
-    omitted.extend((foreign > 0).then(|| format!("the data of {foreign} volumes that are not of local-path")));
     for name in excluded_nodes {
         let has_volume = volumes.iter().filter_map(LocalVolume::of).any(|volume| volume.node == *name);
         ensure!(has_volume || nodes.iter().any(|node| node.name() == name), "--exclude-nodes: there is no node {name}");
@@ -329,7 +356,8 @@ mod tests {
     fn what_is_left_out_is_recorded_and_a_misspelled_name_is_an_error() -> Result<()> {
         let agent = |name: &str| json!({"metadata": {"name": name, "annotations": {AGENT_ANNOTATION: "1"}}});
         let nodes = [agent("one"), agent("two"), agent("down"), json!({"metadata": {"name": "simulated"}})];
-        let volumes = [volume("a", "one"), volume("b", "one"), volume("c", "down"), json!({"spec": {"csi": {}}})];
+        let foreign = json!({"metadata": {"name": "disk"}, "spec": {"claimRef": {"namespace": "shop", "name": "d"}}});
+        let volumes = [volume("a", "one"), volume("b", "one"), volume("c", "down"), foreign];
         let excluded_nodes = vec!["down".to_owned()];
         let excluded_volumes = vec!["pv-b".to_owned()];
         let selection =
@@ -343,13 +371,20 @@ mod tests {
         let expected = [
             "volume pv-b of PVC shop/b on node one",
             "volume pv-c of PVC shop/c on node down",
-            "the data of 1 volumes that are not of local-path",
+            "volume disk of PVC shop/d: it is not of local-path",
             "the images of node down",
             "any volumes of containers on node down",
         ];
         assert_eq!(omitted, expected);
         assert!(select(&selection, &nodes[..1], &volumes[..1], &mut omitted).is_err());
         Ok(())
+    }
+
+    #[test]
+    fn host_paths_are_named_once_for_each_namespace() {
+        let pod = |path: &str, kind: &str| json!({"metadata": {"namespace": "shop"}, "spec": {"volumes": [{"hostPath": {"path": path, "type": kind}}, {}]}});
+        let pods = [pod("/srv/b", ""), pod("/srv/a", "Directory"), pod("/srv/b", ""), pod("/run/a.sock", "Socket")];
+        assert_eq!(describe_host_paths(&pods), ["the hostPath volumes of namespace shop: /srv/a, /srv/b"]);
     }
 
     #[test]

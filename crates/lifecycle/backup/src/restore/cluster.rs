@@ -99,6 +99,33 @@ impl Arrivals {
     }
 }
 
+/// The name of the PV of each PVC. A released PV still names its PVC, and a newer PVC may have the same name.
+struct Bindings(BTreeMap<String, String>);
+
+impl Bindings {
+    fn of(claims: &[Value]) -> Self {
+        let binding = |claim: &Value| (full_name(&claim["metadata"]), claim.str_at(&["spec", "volumeName"]).to_owned());
+        Self(claims.iter().map(binding).collect())
+    }
+
+    fn has(&self, volume: &LocalVolume) -> bool {
+        self.0.get(&volume.claim) == Some(&volume.name)
+    }
+
+    fn label(&self, volume: &LocalVolume) -> String {
+        if self.has(volume) {
+            format!("PVC {}", volume.claim)
+        } else {
+            format!("The unused PersistentVolume {}", volume.name)
+        }
+    }
+
+    fn describe_missing(&self, volume: &LocalVolume) -> String {
+        let missing = format!("{}: its data is not restored", self.label(volume));
+        if self.has(volume) { format!("{missing}, so its pods wait for node {}", volume.node) } else { missing }
+    }
+}
+
 impl Backup {
     /// Returns the settings of the backup's cluster.
     #[must_use]
@@ -141,6 +168,9 @@ impl Backup {
 
         let mut arrivals = self.find_claims(&objects, &nodes, &succession, data_dir, report)?;
         let objects = arrivals.protect_survivors(objects, &self.summary.setup, data_dir, &succession, report);
+        if !arrivals.deliveries.is_empty() {
+            report.notes.extend(self.summary.hook_warnings(None));
+        }
         arrivals.deliveries.extend(self.find_container_volumes(&succession, data_dir, report));
         let machine = Machine { succession: &succession, has_node: target.has_node, volumes: &arrivals.places };
         let objects =
@@ -198,6 +228,7 @@ impl Backup {
         report: &mut Report,
     ) -> Result<Arrivals> {
         let volumes = Vec::from_iter(parse_all(objects, VOLUMES)?.iter().filter_map(LocalVolume::of));
+        let bindings = Bindings::of(&parse_all(objects, CLAIMS)?);
         let asked = if volumes.is_empty() { &[] } else { nodes };
         let survivors = Survivors::ask(&self.summary.setup, asked, &volumes, succession, report);
         let taken = self.summary.created;
@@ -216,7 +247,6 @@ impl Backup {
 
         let mut arrivals = Arrivals::default();
         for volume in volumes {
-            let claim = &volume.claim;
             let Some(node) = succession.heir_of(&volume.node) else {
                 if survivors.has_lost(&volume) {
                     report_copies(&volume, report);
@@ -234,7 +264,8 @@ impl Backup {
             arrivals.lost.extend((!path.is_dir()).then(|| volume.name.clone()));
             match (path.is_dir(), is_saved) {
                 (true, true) => {
-                    report.note(format!("PVC {claim} keeps the data that has survived in {}", path.display()))
+                    let label = bindings.label(&volume);
+                    report.note(format!("{label} keeps the data that has survived in {}", path.display()));
                 }
                 (true, false) => {}
                 (false, true) => {
@@ -242,10 +273,7 @@ impl Backup {
                     arrivals.deliveries.push(Delivery::of_claim(&volume.name, &moved));
                 }
                 (false, false) => {
-                    report.note(format!(
-                        "PVC {claim}: its data is not restored, so its pods wait for node {}",
-                        volume.node
-                    ));
+                    report.note(bindings.describe_missing(&volume));
                     continue;
                 }
             }
@@ -361,4 +389,24 @@ fn unfit(delivery: &Delivery, reason: &str) -> anyhow::Error {
     let (Source::Claim(name) | Source::Container { name, .. }) = &delivery.source;
     let [label, name] = [&delivery.label, name].map(|text| printable(text));
     anyhow!("unpack {label}: {reason}: to continue without it, pass --exclude-volumes {name}")
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+    use crate::volumes::tests::volume;
+
+    #[test]
+    fn a_released_volume_is_not_taken_for_the_volume_of_a_newer_pvc() {
+        let old = LocalVolume::of(&volume("data", "lost")).expect("local");
+        for (volume_name, expected) in [
+            ("pv-data", "PVC shop/data: its data is not restored, so its pods wait for node lost"),
+            ("pv-newer", "The unused PersistentVolume pv-data: its data is not restored"),
+        ] {
+            let claim = json!({"metadata": {"namespace": "shop", "name": "data"}, "spec": {"volumeName": volume_name}});
+            assert_eq!(Bindings::of(&[claim]).describe_missing(&old), expected);
+        }
+    }
 }

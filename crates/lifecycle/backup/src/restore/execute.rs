@@ -11,10 +11,11 @@ use coracle_client::{Client, DeleteParams, ListParams, Patch, PatchParams};
 use coracle_json::{Value, json};
 use coracle_plan_recreate::owners;
 use coracle_plan_restore::{Action, Item, Plan, Report, Step, Transfer};
+use coracle_volumes::{Group, Placement, Sink as _, VolumeId};
 
 use super::observe::{api_of, current};
 use super::transfer::Delivery;
-use crate::{Backup, remote, wait};
+use crate::{Backup, LocalVolume, remote, wait};
 
 /// How long a controller or a node may take to act on a change.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(120);
@@ -53,10 +54,15 @@ impl Executor<'_> {
             }
 
             let outcome = match &step.action {
-                Action::Send(transfer) => {
-                    transfers.push((step, delivery_of(transfer)));
+                Action::Send(Transfer::Claim { from, to }) => {
+                    transfers.push((step, Delivery::of_claim(from, to)));
                     continue;
                 }
+                Action::Send(Transfer::Container { node, name }) => {
+                    transfers.push((step, Delivery::of_container(node, name, node, name)));
+                    continue;
+                }
+                Action::Send(Transfer::Copy { from, to }) => self.copy(from, to),
                 Action::Create { item, uid, overwrite, copy } => {
                     let created = match self.create(item, uid, overwrite.as_ref()) {
                         Err(error) if existing::was_refused(&error) => {
@@ -170,6 +176,20 @@ impl Executor<'_> {
         }
     }
 
+    /// The pods of `from` keep running, and are frozen for its last changes as in a backup.
+    fn copy(&mut self, from: &LocalVolume, to: &LocalVolume) -> Result<()> {
+        let delivery = Delivery::of_claim(&from.name, to);
+        let mut upload = Box::new(remote(self.client, &to.node).upload(&delivery.id)?);
+        let group = Group::new(vec![VolumeId::Claim(from.dir.clone())], vec![from.claim.clone()]);
+        remote(self.client, &from.node).download(&group)?.read(&mut |_, pass| upload.add(pass))?;
+
+        let received = upload.commit(&Placement { capacity: to.capacity, record: None })?;
+        delivery.losses(&received).into_iter().for_each(|loss| self.plan.report.lose(loss));
+        self.plan.report.note(format!("PVC {} has a copy of the present data of PVC {}", to.claim, from.claim));
+        self.plan.report.volumes += 1;
+        Ok(())
+    }
+
     fn send(&mut self, transfers: Vec<(&Step, Delivery)>) -> Result<()> {
         let steps = BTreeMap::from_iter(transfers.iter().map(|(step, delivery)| (delivery.source.clone(), *step)));
         let deliveries = Vec::from_iter(transfers.into_iter().map(|(_, delivery)| delivery));
@@ -188,13 +208,6 @@ impl Executor<'_> {
                 Ok(())
             },
         )
-    }
-}
-
-fn delivery_of(transfer: &Transfer) -> Delivery {
-    match transfer {
-        Transfer::Claim { from, to } => Delivery::of_claim(from, to),
-        Transfer::Container { node, name } => Delivery::of_container(node, name, node, name),
     }
 }
 

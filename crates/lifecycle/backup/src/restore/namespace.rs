@@ -197,6 +197,7 @@ impl<'a> Attempt<'a> {
 
     fn options(&self) -> Options<'_> {
         Options {
+            copy_volumes: &[],
             prefer_backup: self.target.prefer_backup,
             now: Timestamp::now(),
             seed: self.record.seed,

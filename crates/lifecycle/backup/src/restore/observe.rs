@@ -40,6 +40,8 @@ pub struct PlanOptions<'a> {
     pub part: Part<'a>,
     /// The PVCs, as `NAMESPACE/NAME`, that get the backup's data even if newer data has survived. An empty list means all.
     pub prefer_backup: Option<&'a [String]>,
+    /// The lost PVCs, as `NAMESPACE/NAME`, that get a copy of another PVC of their namespace, each with that PVC's name.
+    pub copy_volumes: &'a [(String, String)],
     /// The file of `--encryption-provider-config`, if the backup's cluster had one.
     pub encryption_config: Option<&'a Path>,
 }
@@ -47,11 +49,19 @@ pub struct PlanOptions<'a> {
 impl Backup {
     /// Compares the backup with a running cluster, and returns the steps for [`Self::execute`].
     pub fn plan(&mut self, client: &Client, options: PlanOptions<'_>) -> Result<Plan> {
-        let PlanOptions { part, prefer_backup, encryption_config } = options;
+        let PlanOptions { part, prefer_backup, copy_volumes, encryption_config } = options;
         let contents = self.take_contents(part, prefer_backup, encryption_config)?;
         let seed = uuid::Uuid::new_v4().as_u64_pair().1;
-        let options = Options { prefer_backup, now: Timestamp::now(), seed, kept_claims: None };
+        let options = Options { prefer_backup, copy_volumes, now: Timestamp::now(), seed, kept_claims: None };
         let location = &self.location;
+        for (name, _) in copy_volumes {
+            let is_selected = match part {
+                Part::Namespace(namespace) => name.split('/').next() == Some(namespace),
+                Part::Volumes => true,
+            };
+            let is_saved = contents.items.iter().any(|item| item.collection == CLAIMS && item.key().name == *name);
+            ensure!(is_selected && is_saved, "--copy-volume: this restore has no PVC {name}");
+        }
 
         match part {
             Part::Namespace(name) => {

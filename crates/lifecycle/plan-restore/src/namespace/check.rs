@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use coracle_api_meta::object::ObjectExt as _;
-use coracle_json::{Value, json};
+use coracle_json::Value;
 
 use super::Planner;
 use crate::item::{CLAIMS, VOLUMES, full_name, of_collection};
-use crate::rules::{self, RECLAIM_POLICY, is_reclaimed, may_delete_claims};
-use crate::{Action, Gate, Item, Step};
+use crate::rules::{self, is_reclaimed, may_delete_claims};
+use crate::{Action, Gate, Item, Step, retention};
 
 impl Planner<'_> {
     /// Rule 1: retains the namespace's present volumes before a step creates an object that may delete their PVCs.
@@ -37,7 +37,8 @@ impl Planner<'_> {
                 && item.collection == VOLUMES
                 && needs_retention(&item.value)
             {
-                item.value["spec"][RECLAIM_POLICY] = json!("Retain");
+                let present = item.value.clone();
+                retention::retain(&mut item.value, &present);
                 self.plan.report.note(rules::describe_retained(&item.value, &reason));
             }
         }
@@ -62,7 +63,7 @@ impl Planner<'_> {
 
 /// Returns the step that keeps a PV's data when its PVC is deleted.
 pub(super) fn retain(volume: &Value, reason: &str) -> Step {
-    let patch = json!({"metadata": {"uid": volume.uid()}, "spec": {RECLAIM_POLICY: "Retain"}});
+    let patch = retention::patch(volume);
     Step {
         action: Action::Patch { item: Item::new(VOLUMES, volume.clone()), patch, purpose: "retain" },
         waits_for: Vec::new(),

@@ -173,7 +173,7 @@ fn a_lost_replica_gets_older_data_than_the_others_only_on_request() {
         volumes::plan(&contents, &storage, Options::default()),
         &expect![[r#"
             PVC shop/db-1 exists, so it keeps its present data
-            PVC shop/db-0 is left out, because PVC shop/db-1 of StatefulSet shop/db may have newer data. If that is a replica, make sure that it is the primary, and then delete this PVC and its pod: `kubectl -n shop delete --ignore-not-found pvc/db-0 pod/db-0`. Or start on the backup's data, which a replica may copy: `coracle restore BACKUP --volumes --prefer-backup=shop/db-0`"#]],
+            PVC shop/db-0 is left out, because PVC shop/db-1 of StatefulSet shop/db may have newer data. To continue with the data of a replica, copy its volume: `coracle restore BACKUP --volumes --copy-volume=shop/db-0=db-1`. If a replica has become the primary, this pod can start empty instead: `kubectl -n shop delete --ignore-not-found pvc/db-0 pod/db-0`. That is wrong for a fixed primary, whose replicas would copy the empty volume. Or start on the backup's data, which a replica may copy: `coracle restore BACKUP --volumes --prefer-backup=shop/db-0`"#]],
     );
     check(
         volumes::plan(&contents, &storage, Options { prefer_backup: Some(&[]), ..Options::default() }),
@@ -185,6 +185,38 @@ fn a_lost_replica_gets_older_data_than_the_others_only_on_request() {
         PVC shop/db-0 moves from node deleted to one
         PVC shop/db-1 exists, so it keeps its present data"#]],
     );
+}
+
+#[test]
+fn every_survivor_is_named_and_a_lost_volume_can_get_a_copy_of_one() {
+    let mut items =
+        Vec::from_iter(["db-0", "db-1", "db-2"].into_iter().flat_map(|name| replica(name, "StatefulSet db")));
+    items.push(object("StatefulSet db", "", json!({})));
+    let storage = storage_with(&items, &["db-2"]);
+    let contents = backup(items.clone());
+    let copy = |storage: &Storage, pairs: &[(&str, &str)]| {
+        let pairs = Vec::from_iter(pairs.iter().map(|(claim, source)| (format!("shop/{claim}"), (*source).to_owned())));
+        volumes::plan(&contents, storage, Options { copy_volumes: &pairs, ..Options::default() })
+    };
+
+    let two_survivors = storage_with(&items, &["db-1", "db-2"]);
+    let message = copy(&two_survivors, &[]).report.losses.concat();
+    assert!(
+        message.contains("the PVCs shop/db-1, shop/db-2 of") && message.contains("=shop/db-0=REPLICA`"),
+        "{message}"
+    );
+
+    let steps = copy(&storage, &[("db-0", "db-2"), ("db-1", "db-2")]).describe();
+    let sent = ["db-0", "db-1"].map(|name| format!("send a copy of PVC shop/db-2 for PVC shop/{name} to node one"));
+    assert_eq!(steps, sent);
+
+    for source in ["db-0", "db-1", "typo"] {
+        let plan = copy(&storage, &[("db-0", source)]);
+        assert!(plan.steps.is_empty() && plan.report.failures.concat().contains("gets no copy"), "{source}");
+    }
+
+    let repeated = copy(&two_survivors, &[("db-1", "db-2")]);
+    assert!(repeated.steps.is_empty() && repeated.report.failures.is_empty(), "a volume that exists stays");
 }
 
 #[test]

@@ -9,11 +9,11 @@ use jiff::Timestamp;
 
 use super::pods::keep_newer_claim;
 use super::{Change, Replacement};
-use crate::Item;
 use crate::item::{CLAIMS, Key, NAMESPACES, NODES, PODS, VOLUMES, full_name, has_finished, owner_uids};
 use crate::operators::Index;
-use crate::rules::{self, RECLAIM_POLICY, Survivors, is_reclaimed, may_delete_claims};
+use crate::rules::{self, Survivors, is_reclaimed, may_delete_claims};
 use crate::selection::is_for_pod;
+use crate::{Item, retention};
 
 /// How much of each pod's UID a Node records.
 const UID_CHARS: usize = 8;
@@ -116,7 +116,7 @@ pub(super) fn withhold_older_data(
 ) {
     let bound = || saved.list(CLAIMS).filter_map(|claim| Some((claim, saved.volume_of(claim)?.value.name())));
     let surviving = bound().filter(|(_, volume)| has_survived(volume)).map(|(claim, _)| claim);
-    let survivors = find_survivors(&[saved], surviving.collect());
+    let mut survivors = find_survivors(&[saved], surviving.collect());
 
     for (claim, volume) in bound().filter(|(_, volume)| unpacked.contains(volume)) {
         if let Some(objection) = survivors.objection(&claim.key().name, "--volumes") {
@@ -163,7 +163,7 @@ pub(super) fn record_pods(saved: &Index<'_>, present: Option<&Index<'_>>, now: T
 /// `now` is the version of the PV whose PVC the user knows.
 fn retain(key: Key, mut volume: Value, now: &Value, reason: &str, plan: &mut Replacement) {
     plan.report.note(rules::describe_retained(now, reason));
-    volume["spec"][RECLAIM_POLICY] = json!("Retain");
+    retention::retain(&mut volume, now);
     plan.edit(key, volume);
 }
 

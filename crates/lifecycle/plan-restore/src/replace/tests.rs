@@ -177,7 +177,7 @@ fn state_that_cannot_be_kept_stops_only_the_pods_that_depend_on_it() {
     assert_eq!(edited(&plan, "configmaps", "shop/db-leader")["metadata"]["annotations"]["leader"], "coracle-restore");
     expect![[r#"
         StatefulSet shop/db gets new pods, because its operator's state is older than its volumes: check which is the primary
-        PVC shop/db-0 is left out, because PVC shop/db-1 of StatefulSet shop/db may have newer data. If that is a replica, make sure that it is the primary, and then delete this PVC and its pod: `kubectl -n shop delete --ignore-not-found pvc/db-0 pod/db-0`. Or start on the backup's data, which a replica may copy: `coracle restore BACKUP --volumes --prefer-backup=shop/db-0`
+        PVC shop/db-0 is left out, because PVC shop/db-1 of StatefulSet shop/db may have newer data. To continue with the data of a replica, copy its volume: `coracle restore BACKUP --volumes --copy-volume=shop/db-0=db-1`. If a replica has become the primary, this pod can start empty instead: `kubectl -n shop delete --ignore-not-found pvc/db-0 pod/db-0`. That is wrong for a fixed primary, whose replicas would copy the empty volume. Or start on the backup's data, which a replica may copy: `coracle restore BACKUP --volumes --prefer-backup=shop/db-0`
         Not restored, because a lock must not return to a former holder: ConfigMap shop/db-leader
         Not restored, because an operator's state must agree with its volumes: Pod shop/db-0, Pod shop/db-1"#]].assert_eq(&plan.report.notes.join("\n"));
 }

@@ -39,6 +39,9 @@ impl Planner<'_> {
 
     /// Rule 3: withholds the backup's data from a PVC beside a survivor. Returns whether the PVC needs any step.
     pub(super) fn check_survivors(&mut self, saved: &Saved, origin: &Origin<'_>) -> bool {
+        if let Some(source) = self.options.copy_source(saved) {
+            return self.check_copy(saved, origin, source);
+        }
         if matches!(origin, Origin::Empty) {
             return self.options.prefers_backup(saved) || self.check_empty_volume(saved);
         }
@@ -68,6 +71,28 @@ impl Planner<'_> {
         true
     }
 
+    /// Records the volume that a PVC gets a copy of. Returns whether the PVC needs any step.
+    fn check_copy(&mut self, saved: &Saved, origin: &Origin<'_>, source: &str) -> bool {
+        let claim = saved.key();
+        let source = format!("{}/{source}", saved.claim.namespace());
+        let volume = self.storage.local_volume_of(&source).filter(|volume| self.storage.has_directory(volume));
+        let reason = match volume {
+            // It has a volume, which an earlier attempt may have sent.
+            _ if saved.has_data && !self.storage.needs_data(saved, origin) => return true,
+            _ if !saved.has_data => "the backup has no volume of it",
+            None => "that PVC has no local-path volume on a Ready node",
+            Some(volume) => {
+                self.copy_sources.insert(claim, volume);
+                return true;
+            }
+        };
+
+        self.plan.report.fail(format!("PVC {claim} gets no copy of PVC {source}: {reason}"));
+        self.plan.close(&[Gate::Workloads], &format!("PVC {claim}"));
+        self.bindings.left_out.insert(claim);
+        false
+    }
+
     /// A survivor need not have a PVC any more.
     fn object_to_older_copy(&self, saved: &Saved, flags: &str) -> Option<String> {
         let volume = self.storage.newer_retained_volume(saved)?.name();
@@ -83,10 +108,10 @@ impl Planner<'_> {
     /// A replica would copy an empty volume like an older one. Returns whether the PVC may be created.
     fn check_empty_volume(&mut self, saved: &Saved) -> bool {
         let claim = saved.key();
-        let Some((application, survivor)) = self.survivors.beside(&claim) else { return true };
+        let Some(survivors) = self.survivors.describe(&claim) else { return true };
         let namespace = saved.claim.namespace();
         self.plan.report.lose(format!(
-            "PVC {claim} is left out, because the backup lacks its data and PVC {survivor} of {application} has survived. \
+            "PVC {claim} is left out, because the backup lacks its data and {survivors} may have newer data. \
              Restore a backup that has its data. Or start on a new volume, which a replica may copy: \
              `coracle restore BACKUP --namespace {namespace} --prefer-backup={claim}`"
         ));
@@ -111,7 +136,9 @@ impl Planner<'_> {
             let Some(claim) = self.storage.claims.get(&saved.key()) else { continue };
             let Some(application) = self.survivors.applications.of_claim(&saved.key()) else { continue };
             let claim = Item::new(CLAIMS, claim.clone());
-            let needs_mark = self.storage.needs_data(saved, origin) && lost[&Some(application)] > 1;
+            // A mark would let the next attempt send the backup's data in place of a copy.
+            let is_copy = self.copy_sources.contains_key(&saved.key());
+            let needs_mark = !is_copy && self.storage.needs_data(saved, origin) && lost[&Some(application)] > 1;
             if needs_mark {
                 self.plan.push(application, mark(claim.clone(), Some(saved.taken)));
             }
@@ -125,7 +152,8 @@ impl Planner<'_> {
     pub(super) fn rewind_state(&mut self, workloads: &[Workload<'_>], origins: &[(&Saved, Origin<'_>)]) {
         let storage = self.storage;
         let lost = origins.iter().filter(|(saved, origin)| storage.needs_data(saved, origin));
-        let lost = BTreeSet::from_iter(lost.map(|(saved, _)| saved.key()));
+        let lost =
+            BTreeSet::from_iter(lost.map(|(saved, _)| saved.key()).filter(|it| !self.copy_sources.contains_key(it)));
         let surviving = by_owner(storage.claims.values().filter(|claim| storage.may_have_data(claim)));
         let pods =
             by_owner(storage.pods.iter().filter(|it| storage.disks.contains_key(it.str_at(&["spec", "nodeName"]))));

@@ -29,15 +29,16 @@ stop() {
 dir_of() { k get pv "$(k get pvc "$1" -o 'jsonpath={.spec.volumeName}')" -o 'jsonpath={.spec.local.path}'; }
 
 # Creates a StatefulSet with a Service and the volume /data. Its programs come from the host, which keeps the image small.
-# usage: workload NAME RELEASE COMMAND
+# usage: workload NAME IMAGE-REPOSITORY COMMAND
 workload() {
+  coracle tag --data-dir data "$image" "$2:1"
   k create -f - <<END
 ---
 {apiVersion: v1, kind: Service, metadata: {name: $1}, spec: {selector: {app: $1}, ports: [{port: 6379}]}}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {name: $1, annotations: {meta.helm.sh/release-name: $2}}
+metadata: {name: $1}
 spec:
   selector: {matchLabels: {app: $1}}
   volumeClaimTemplates: [{metadata: {name: data}, spec: $claim}]
@@ -47,7 +48,7 @@ spec:
       terminationGracePeriodSeconds: 1
       containers:
       - name: main
-        image: $image
+        image: $2:1
         workingDir: /data
         command: [sh, -c, '$3']
         env:

@@ -51,3 +51,12 @@ says order cat "$rows"
 says 30 k get configmap dump -o 'jsonpath={.data.days}'
 eventually k exec db-0 -- test -e /running
 eventually test -e saved/hook
+
+# Only an explicit flag deletes the data of a retained volume.
+eventually says 'coracle unretain' coracle status --data-dir data
+says '--delete-released deletes its data' coracle unretain --data-dir data
+says Delete k get pv "$(k get pvc data-db-0 -o 'jsonpath={.spec.volumeName}')" -o 'jsonpath={.spec.persistentVolumeReclaimPolicy}'
+says order cat "$rows"
+coracle unretain --data-dir data --delete-released
+eventually test ! -e "$rows"
+says 'No volume is retained' coracle unretain --data-dir data
