@@ -43,6 +43,10 @@ impl BlockWriter {
         Ok(Self { file, path: path.to_owned(), is_direct, offset, tail, buffer: Vec::new() })
     }
 
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
     /// Writes `bytes` at the end, followed by at least `padding` zeros, and returns the file length once they are
     /// durable. Does not move the end; see [`Self::advance`].
     pub(crate) fn write(&mut self, bytes: &[u8], padding: usize) -> io::Result<u64> {

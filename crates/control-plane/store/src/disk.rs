@@ -1,12 +1,16 @@
 //! The writer's view of the disk: appends to the log and replaces long logs with a snapshot.
 
+mod repair;
+
 use std::collections::{HashMap, VecDeque};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::files::{self, failure};
 use crate::frame::{End, Frame};
+use crate::lock::DirLock;
 use crate::log::Log;
 use crate::mark::Mark;
 use crate::opening::{self, Opened};
@@ -24,6 +28,10 @@ const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct Disk {
     dir: PathBuf,
+    /// Tells a deleted directory from one that has moved.
+    open_dir: File,
+    /// Taken after the file of the first lock was deleted.
+    renewed_lock: Option<DirLock>,
     log: Log,
     generation: u64,
     frame: Frame,
@@ -129,6 +137,8 @@ impl Disk {
         let is_stale =
             |seal: &dyn Encryptor| entries.iter().any(|(key, entry)| seal.current(&key.collection) != entry.seal);
         let mut disk = Self {
+            open_dir: File::open(dir).map_err(io)?,
+            renewed_lock: None,
             log: log.map_err(io)?,
             generation,
             frame: Frame::default(),
@@ -426,6 +436,11 @@ impl Disk {
         self.retry_with_reserve(|disk| disk.write_frame(checkpoint, |_| {}))?;
         self.unsynced.remove();
         self.mark.sync().map_err(|error| failure(&self.dir, &error))
+    }
+
+    /// Lets another process open the store, once its first lock is released too.
+    pub(crate) fn unlock(&mut self) {
+        self.renewed_lock = None;
     }
 }
 

@@ -50,6 +50,11 @@
 //!    oldest first. Until then they provide history for watches, and a second copy. A change of keys or a full disk
 //!    removes them at once.
 //!
+//! # Lost files
+//!
+//! At most once a second, before a write or while idle, and at a shutdown, the writer checks that the files are still in
+//! place. It replaces lost ones with a snapshot of the memory, and refuses writes while it cannot.
+//!
 //! # A start
 //!
 //! [`crate::opening`] changes nothing while it reads. It replays from the oldest snapshot that has all of its later

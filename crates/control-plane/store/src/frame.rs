@@ -70,6 +70,15 @@ impl Header {
         (bytes, End { bytes: HEADER_BYTES as u64, hash })
     }
 
+    /// Returns whether there is a file at `path` that begins with a valid header.
+    pub(crate) fn begins(path: &Path) -> io::Result<bool> {
+        let mut head = [0; HEADER_BYTES];
+        match File::open(path).and_then(|mut file| file.read_exact(&mut head)) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => Ok(false),
+            read => read.map(|()| Self::decode(&head).is_ok()),
+        }
+    }
+
     fn decode(bytes: &[u8]) -> Result<(Self, u64), HeaderError> {
         let words: Vec<u64> = bytes.as_chunks::<WORD_BYTES>().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
         let [magic, format, prefix_checksum, kind, generation, salt, revision, bytes, hash, checksum] = words[..]

@@ -3,7 +3,7 @@
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Read;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::StoreError;
 
@@ -16,8 +16,12 @@ pub(crate) struct DirLock {
 }
 
 impl DirLock {
+    pub(crate) fn path(dir: &Path) -> PathBuf {
+        dir.join(FILE_NAME)
+    }
+
     pub(crate) fn take(dir: &Path) -> Result<Self, StoreError> {
-        let path = dir.join(FILE_NAME);
+        let path = Self::path(dir);
         let io = |error: std::io::Error| StoreError::Io { path: path.clone(), detail: error.to_string() };
         let mut file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(io)?;

@@ -86,6 +86,10 @@ impl Log {
         &self.path
     }
 
+    pub(crate) fn file(&self) -> &std::fs::File {
+        self.blocks.file()
+    }
+
     pub(crate) fn end(&self) -> End {
         self.end
     }

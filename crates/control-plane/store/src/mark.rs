@@ -71,6 +71,10 @@ impl Mark {
         self.file.write_all_at(&bytes, (self.sequence % SLOTS) * SLOT_BYTES as u64)
     }
 
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.file.sync_all()
     }

@@ -87,6 +87,13 @@ impl Unsynced {
         let _ = std::fs::remove_file(&self.path);
     }
 
+    /// Lets the next write create the file again, if it has been deleted.
+    pub(crate) fn forget_if_deleted(&mut self) {
+        if self.file.is_some() && !self.path.exists() {
+            self.file = None;
+        }
+    }
+
     /// Returns the offset for a key's next record. A key gets new slots if the record does not fit.
     fn next_slot(&mut self, key: &Key, record_bytes: usize) -> io::Result<usize> {
         if let Some(slots) = self.slots.get(key).filter(|slots| slots.bytes >= record_bytes) {

@@ -21,6 +21,8 @@ const BATCH_TRANSACTIONS_MAX: usize = 1024;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(30);
 /// How often a full disk is rechecked.
 const FULL_INTERVAL: Duration = Duration::from_secs(1);
+/// The files are checked before a write if the last check is this old.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a running snapshot is polled for completion.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(500);
 /// How much an update may grow an object on a full disk: enough to mark it as deleted or to remove finalizers.
@@ -72,6 +74,9 @@ pub(crate) struct Writer {
     /// The last commit exceeded [`BLOCKING_TIME_MAX`].
     is_slow: bool,
     is_closed: bool,
+    checked: Instant,
+    /// Why the files cannot be brought back after they were lost. No write is accepted meanwhile.
+    loss: Option<StoreError>,
 }
 
 /// A write that is not yet on disk.
@@ -141,6 +146,8 @@ impl Writer {
             full_since: is_full.then(Instant::now),
             is_slow: false,
             is_closed: false,
+            checked: Instant::now(),
+            loss: None,
         }
     }
 
@@ -151,6 +158,7 @@ impl Writer {
         if !is_plain || self.is_slow || self.is_closed || self.full_since.is_some() {
             return Err(transaction);
         }
+        self.check_files_if_due();
         let (reply, mut response) = Reply::new(&mut transaction);
         let mut batch = CommitBatch { frees_space: true, ..CommitBatch::default() };
         self.check(transaction, reply, &mut batch);
@@ -168,6 +176,9 @@ impl Writer {
     }
 
     fn next_wakeup(&self) -> Duration {
+        if self.loss.is_some() {
+            return CHECK_INTERVAL;
+        }
         let now = Instant::now();
         let flush = self.pending_since.map(|since| (since + self.memory.limits().relaxed_age_max).duration_since(now));
         let expiry =
@@ -205,6 +216,10 @@ impl Writer {
                 }
                 return;
             }
+        }
+        if let Some(error) = &self.loss {
+            reply.send(Err(error.clone()));
+            return;
         }
         let frees_space = transaction.writes.iter().all(|write| self.allowed_when_full(write, batch));
         if let Some(error) = self.memory.write_error().filter(|_| self.full_since.is_some() && !frees_space) {
@@ -436,7 +451,43 @@ impl Writer {
         Ok(())
     }
 
+    fn check_files_if_due(&mut self) {
+        if self.checked.elapsed() >= CHECK_INTERVAL {
+            self.check_files();
+        }
+    }
+
+    /// Writes lost files again. There must be no batch in progress.
+    fn check_files(&mut self) {
+        let loss = self.restore_files().err();
+        self.checked = Instant::now();
+        if let Some(error) = &loss {
+            coracle_tasks::warn_limited!(%error, "failed to write the lost files of the store again");
+        }
+        if loss.is_some() || self.loss.is_some() {
+            self.memory.set_write_error(loss.clone());
+        }
+        self.loss = loss;
+    }
+
+    fn restore_files(&mut self) -> Result<(), StoreError> {
+        if self.disk.check_files()? {
+            let revision = self.memory.read().revision;
+            self.disk.rewrite(self.memory.capture(), self.memory.bytes(), revision)?;
+            self.pending.clear();
+            self.pending_since = None;
+            tracing::warn!("files of the store were deleted or damaged, and have been written again from memory");
+        }
+        if self.full_since.is_none() && matches!(self.disk.allocate_reserve(), Err(StoreError::DiskFull { .. })) {
+            self.full_since = Some(Instant::now());
+        }
+        Ok(())
+    }
+
     fn maintain(&mut self) {
+        if self.loss.is_some() {
+            return;
+        }
         let now = Instant::now();
         let due =
             self.pending_since.is_some_and(|since| now.duration_since(since) >= self.memory.limits().relaxed_age_max);
@@ -495,11 +546,13 @@ impl Writer {
     fn shut_down(&mut self) {
         self.is_closed = true;
         self.disk.cancel_snapshot();
+        self.check_files();
         // Acknowledged writes may use the reserve.
         let result = self.flush_with_reserve(&CommitBatch { frees_space: true, ..CommitBatch::default() });
         if let Err(error) = result.and_then(|()| self.disk.close(self.revision)) {
             tracing::error!(%error, "failed to flush the store on shutdown");
         }
+        self.disk.unlock();
     }
 }
 
@@ -531,6 +584,7 @@ pub(crate) fn run(
         let next_wakeup = writer.lock().ok()?.next_wakeup();
         let first = runtime.block_on(async { tokio::time::timeout(next_wakeup, requests.recv()).await });
         let mut writer = writer.lock().ok()?;
+        progress.during(|| writer.check_files_if_due());
         let mut batch = CommitBatch { frees_space: true, ..CommitBatch::default() };
         match first {
             Ok(None) => break,
@@ -546,7 +600,9 @@ pub(crate) fn run(
             }
             Err(_) => {}
         }
-        writer.expire(&mut batch);
+        if writer.loss.is_none() {
+            writer.expire(&mut batch);
+        }
         progress.during(|| writer.finish(batch));
         progress.during(|| writer.maintain());
     }

@@ -5,6 +5,7 @@
 
 mod damage;
 mod quota;
+mod repair;
 #[path = "../suite/mod.rs"]
 mod suite;
 
