@@ -20,6 +20,7 @@ use std::time::Duration;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{KubeVersion, Status, Value};
 use coracle_json::json;
+use coracle_store::Revision;
 use tokio_util::sync::CancellationToken;
 
 use crate::aggregation;
@@ -41,8 +42,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 pub(crate) async fn run(registry: &Arc<Registry>) -> Result<(), StartError> {
     let ctx = Ctx::internal(Arc::clone(registry));
     // One of each kind is enough to see that it is served.
-    let roles = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"]
-        .map(|kind| json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": kind}));
+    let roles = role_kinds();
     let join_objects = node_join::objects(registry);
     let others = static_objects(registry).into_iter().chain(flow::objects());
     check_served(registry, roles.iter().chain(&join_objects).chain(&others.collect::<Vec<_>>()))?;
@@ -157,7 +157,7 @@ fn check_served<'a>(registry: &Registry, mut objects: impl Iterator<Item = &'a V
 pub(crate) async fn run_reconciler(registry: Weak<Registry>, mut version: KubeVersion, stopping: CancellationToken) {
     let mut identity = identity::Identity::new();
     let mut checked_addresses = 0;
-    let mut own_roles = None;
+    let mut checked_roles = None;
     while let Some(registry) = registry.upgrade() {
         let mut ranges = registry.store.changes(service_ranges::RANGES);
         let mut namespaces = registry.store.changes(crate::storage::version::COLLECTION);
@@ -167,7 +167,7 @@ pub(crate) async fn run_reconciler(registry: Weak<Registry>, mut version: KubeVe
         let results = [
             follow_version(&ctx, &mut version).await,
             repair(&ctx).await,
-            repair_own(&ctx, own_roles.get_or_insert_with(|| roles_of_built_in_parts(&ctx.registry))).await,
+            repair_roles(&ctx, &mut checked_roles).await,
             ip_addresses::remove_orphans(&ctx, &mut checked_addresses).await,
             trust::reconcile(&ctx).await,
             service_cidrs::reconcile(&ctx).await,
@@ -206,22 +206,30 @@ async fn repair(ctx: &Ctx) -> Result<(), Status> {
     ensure_cluster_objects(ctx).await
 }
 
-/// Kubernetes' own default roles come back only at a start, as upstream's do.
-fn roles_of_built_in_parts(registry: &Registry) -> Vec<Value> {
-    let (_, mut roles) = default_roles(registry);
-    roles.retain(|object| object.name().contains("coracle:") || object.name() == "system:coredns");
-    roles.shrink_to_fit();
-    roles
-}
+/// Recreates the default roles and bindings, and the objects that let nodes join. Building the roles takes a while, so
+/// that is skipped while their collections are at the revision `checked`.
+async fn repair_roles(ctx: &Ctx, checked: &mut Option<Revision>) -> Result<(), Status> {
+    let registry = &ctx.registry;
+    let collections = role_kinds().into_iter().filter_map(|kind| target_of(registry, &kind).ok());
+    let revision =
+        collections.map(|target| registry.store.local_collection_revision(&target.resource.collection)).max();
+    if revision != *checked {
+        let (_, roles) = default_roles(registry);
+        let missing = roles.into_iter().filter(|object| is_missing(ctx, object));
+        futures::future::try_join_all(missing.map(|object| policy::ensure(ctx, object))).await?;
+        *checked = revision;
+    }
 
-/// Recreates the roles of the built-in parts, and the objects that let nodes join.
-async fn repair_own(ctx: &Ctx, roles: &[Value]) -> Result<(), Status> {
-    for object in roles.iter().chain(&node_join::objects(&ctx.registry)) {
-        if is_missing(ctx, object) {
-            ensure(ctx, object.clone()).await?;
-        }
+    for object in node_join::objects(registry) {
+        ensure(ctx, object).await?;
     }
     Ok(())
+}
+
+/// Returns an empty object of each kind of RBAC.
+fn role_kinds() -> [Value; 4] {
+    ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"]
+        .map(|kind| json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": kind}))
 }
 
 fn namespace(name: &str) -> Value {

@@ -299,6 +299,9 @@ async fn recreates_required_system_objects() {
         "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication",
         "/apis/apiregistration.k8s.io/v1/apiservices/v1.apps",
         "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas/exempt",
+        "/apis/rbac.authorization.k8s.io/v1/clusterroles/system:kube-scheduler",
+        "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/system:discovery",
+        "/apis/rbac.authorization.k8s.io/v1/namespaces/kube-system/roles/extension-apiserver-authentication-reader",
     ];
     for path in needed {
         assert_eq!(admin.write("DELETE", path, "application/json", json!({})).await.code, 200, "{path}");
