@@ -166,6 +166,15 @@ impl HttpTransport {
         }
     }
 
+    /// Makes the next connection start with the server after this one. A server that has lost etcd closes its connections.
+    fn avoid(&self, server: &Server) {
+        let servers = self.config.fallback_servers.after(&self.server);
+        let index = self.preferred.load(Ordering::Relaxed) % servers.len();
+        if servers[index] == *server {
+            self.preferred.store(index + 1, Ordering::Relaxed);
+        }
+    }
+
     async fn connect_to(&self, server: &Server, alpn: &[&[u8]], dial_time_max: Duration) -> Result<Io, TransportError> {
         let dialed = match &self.config.dialer {
             Some(dialer) => dialer.dial(&server.host, server.port).await.map_err(BoxError::from),
@@ -299,7 +308,12 @@ impl Transport for HttpTransport {
                 }
             };
             match sender.try_send_request(self.prepare(request.clone(), &server, true)?).await {
-                Ok(response) => break (response, running),
+                Ok(response) => {
+                    if response.status() == http::StatusCode::SERVICE_UNAVAILABLE {
+                        self.avoid(&server);
+                    }
+                    break (response, running);
+                }
                 // The server closed the connection before processing the request, so it is safe to retry.
                 Err(error)
                     if attempts < ATTEMPTS_MAX && (error.message().is_some() || is_unprocessed(error.error())) =>

@@ -81,7 +81,7 @@ async fn handler_chain(server: Arc<Server>, request: Request<Body>) -> Reply {
         let result = match ctx.registry.authorizer.authorize(&*ctx.server.store, &ctx).await {
             // 4. Handle.
             Ok(()) => dispatch(&ctx, request, permit.timeout).await,
-            Err(status) => Err(status),
+            Err(status) => Err(freshness::doubt_denial(status, request.extensions())),
         };
         permit.release(&ctx, result.unwrap_or_else(|status| error_response(&ctx, &status)))
     };
@@ -176,16 +176,14 @@ async fn build_context(
     }
     let query = Query::parse(raw_query);
     let info = RequestInfo::parse(&parts.method, parts.uri.path(), &query);
-    if server.store.is_shared()
-        && let Err(stale) = Box::pin(freshness::catch_up(server, &info, &query)).await
-    {
-        parts.extensions.insert(stale);
+    if server.store.is_shared() {
+        Box::pin(freshness::catch_up(server, &info, &query, parts)).await;
     }
     let identified = server.registry.authenticator.authenticate(&server.storage, parts).await;
     server.metrics.record_authentication(identified.is_ok());
     let (user, rejection) = match identified {
         Ok(user) => (user, None),
-        Err(status) => (Default::default(), Some(status)),
+        Err(status) => (Default::default(), Some(freshness::doubt_denial(status, &parts.extensions))),
     };
     let headers = parts.headers.clone();
     let method = parts.method.clone();
@@ -213,7 +211,7 @@ async fn build_context(
             ctx.impersonate(assumed.user, assumed.constraint);
             Ok((Arc::new(ctx), None))
         }
-        Err(status) => Ok((Arc::new(ctx), Some(status))),
+        Err(status) => Ok((Arc::new(ctx), Some(freshness::doubt_denial(status, &parts.extensions)))),
     }
 }
 
@@ -294,7 +292,7 @@ async fn route(ctx: &Arc<Ctx>, mut request: Request<Body>) -> Result<Reply, Stat
     if let Some(service) = ctx.server.storage.api_services().route(&ctx.info.path) {
         return Box::pin(aggregation::proxy(ctx, &service, request)).await;
     }
-    if let Some(Stale(status)) = request.extensions_mut().remove() {
+    if let Some(Stale { refusal: Some(status) }) = request.extensions_mut().remove() {
         return Err(status);
     }
     if peer_proxy::is_candidate(ctx)

@@ -1,7 +1,7 @@
 //! The state of the registry, and the context that its handlers get.
 
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use coracle_api_meta::Status;
 use coracle_node_tunnel::Tunnels;
@@ -44,6 +44,8 @@ pub(crate) struct Registry {
     pub shutting_down: CancellationToken,
     /// Ends watches, tunnels and controllers when the server stops.
     pub stopping: CancellationToken,
+    /// A child of `stopping`, for the present watches of other processes.
+    remote_watches: Mutex<CancellationToken>,
     /// Per-group locks, held while a CRD claims its names.
     pub(super) names: KeyedLocks,
     pub(super) retries: Retries,
@@ -71,6 +73,7 @@ impl Registry {
             authorities: watch::Sender::new(Authorities::of(config)),
             shutting_down: CancellationToken::new(),
             stopping: storage.stopping.clone(),
+            remote_watches: Mutex::new(storage.stopping.child_token()),
             names: KeyedLocks::default(),
             retries: Retries::default(),
             node_tunnels: Tunnels::default(),
@@ -84,6 +87,16 @@ impl Registry {
     /// Returns whether shutdown was requested. The server may still be serving.
     pub(crate) fn is_shutting_down(&self) -> bool {
         self.shutting_down.is_cancelled()
+    }
+
+    /// Returns the token that ends a watch which starts now.
+    pub(super) fn watch_token(&self, is_in_process: bool) -> CancellationToken {
+        if is_in_process { self.stopping.clone() } else { coracle_tasks::locked(&self.remote_watches).clone() }
+    }
+
+    /// Ends the open watches of other processes. A client in this process has no other server to move to.
+    pub(crate) fn end_remote_watches(&self) {
+        std::mem::replace(&mut *coracle_tasks::locked(&self.remote_watches), self.stopping.child_token()).cancel();
     }
 }
 

@@ -211,7 +211,7 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
         initial: start.initial.into_iter(),
         deadline,
         timer: Box::pin(tokio::time::sleep_until(bookmarks.unwrap_or(deadline))),
-        stopping: Box::pin(ctx.registry.stopping.clone().cancelled_owned()),
+        stopping: Box::pin(ctx.registry.watch_token(ctx.peer_address.is_none()).cancelled_owned()),
         columns_sent: false,
         done: false,
         watched: guard,

@@ -3,6 +3,7 @@
 mod broken;
 mod checker;
 mod faults;
+mod outage;
 mod races;
 mod servers;
 mod workload;
