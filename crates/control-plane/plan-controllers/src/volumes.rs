@@ -90,7 +90,6 @@ fn reserved_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Opt
 /// Source: `checkVolumeSatisfyClaim`, `FindMatchingVolume`.
 fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<String> {
     let (Some(volume_spec), Some(claim_spec)) = (&volume.spec, &claim.spec) else { return Some("no spec".to_owned()) };
-    let modes = volume_spec.access_modes.as_deref().unwrap_or_default();
     let desired = storage(claim_spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()));
 
     let attributes = |name: &Option<String>| name.clone().unwrap_or_default();
@@ -106,18 +105,18 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<
         "volumeAttributesClassName does not match"
     } else if !has_same_mode(volume, claim) {
         "incompatible volumeMode"
-    } else if !claim_spec
-        .access_modes
-        .iter()
-        .flatten()
-        .inspect(|_| coracle_budget::spend(modes.len()))
-        .all(|mode| modes.contains(mode))
-    {
+    } else if !has_access_modes(volume, claim) {
         "incompatible accessMode"
     } else {
         return None;
     };
     Some(text.to_owned())
+}
+
+fn has_access_modes(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+    let offered = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
+    let requested = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
+    requested.iter().inspect(|_| coracle_budget::spend(offered.len())).all(|mode| offered.contains(mode))
 }
 
 fn has_same_mode(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
@@ -208,10 +207,10 @@ fn sync_binding(view: &ClaimView<'_>) -> Plan {
 fn choose(view: &ClaimView<'_>) -> Plan {
     let claim = view.claim;
     let reserved = view.volumes.iter().filter_map(|volume| Some((reserved_for(volume, claim)?, volume)));
-    let usable =
-        reserved.filter(
-            |(by_uid, volume)| if *by_uid { has_same_mode(volume, claim) } else { mismatch(volume, claim).is_none() },
-        );
+    let usable = reserved.filter(|(by_uid, volume)| match by_uid {
+        true => has_same_mode(volume, claim) && has_access_modes(volume, claim),
+        false => mismatch(volume, claim).is_none(),
+    });
     if let Some((_, volume)) = usable.max_by_key(|(by_uid, _)| *by_uid) {
         return bind(claim, volume);
     }
@@ -743,6 +742,18 @@ mod tests {
         let metadata = json!({"name": "c", "deletionTimestamp": DELETED, "annotations": {BIND_COMPLETED: "yes"}});
         let plan = plan_binding(json!({"metadata": metadata, "spec": {"volumeName": "v"}}), &[], None, &[]);
         assert!(plan.contains("ClaimLost"), "{plan}");
+    }
+
+    #[test]
+    fn a_volume_that_the_scheduler_has_reserved_still_needs_the_access_modes() {
+        for (mode, binds) in [("ReadWriteOnce", true), ("ReadWriteOncePod", false)] {
+            let claim =
+                json!({"metadata": {"name": "c", "namespace": "d", "uid": "u"}, "spec": {"accessModes": [mode]}});
+            let owner = json!({"name": "c", "namespace": "d", "uid": "u"});
+            let volume =
+                json!({"metadata": {"name": "v"}, "spec": {"accessModes": ["ReadWriteOnce"], "claimRef": owner}});
+            assert_eq!(plan_binding(claim, &[volume], None, &[]).contains("volumeName"), binds, "{mode}");
+        }
     }
 
     #[test]

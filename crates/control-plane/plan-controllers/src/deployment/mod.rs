@@ -79,7 +79,9 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     }
     let rollout = Rollout::new(deployment, spec, owned, now);
     if deployment.is_deleting() {
-        rollout.sync_status(&mut plan);
+        if !rollout.sync_new_set(&mut plan, false, None) {
+            rollout.sync_status(&mut plan);
+        }
         return plan;
     }
     if rollout.sync_paused(&mut plan) || rollout.sync_new_set(&mut plan, false, None) {

@@ -116,11 +116,10 @@ impl Rollout<'_> {
         let mut active: Vec<&Arc<ReplicaSet>> = self.all().filter(|set| replicas(set) > 0).collect();
         if active.len() <= 1 {
             let newest = self.new.as_ref().or(self.old.last());
+            // A stale number of replicas in the annotations would count as a scaling event forever.
             if let Some(set) = active.first().copied().or(newest)
-                && replicas(set) != self.replicas
+                && (replicas(set) != self.replicas || self.is_scaling())
             {
-                self.scale_set(set, self.replicas, plan);
-            } else if let Some(set) = active.first() {
                 self.scale_set(set, self.replicas, plan);
             }
             return;

@@ -102,7 +102,7 @@ impl<'a> Reconciler<'a> {
         surplus
     }
 
-    /// Returns the lowest indexes that have no pod and are not in backoff.
+    /// Returns the lowest `count` indexes that have no pod, but for those in backoff, whose places stay empty.
     fn free_indexes(&self, count: usize, plan: &mut Plan) -> Vec<Option<i32>> {
         let busy: std::collections::BTreeSet<i32> = self
             .pods
@@ -113,8 +113,9 @@ impl<'a> Reconciler<'a> {
             .filter_map(|pod| index_of(pod))
             .collect();
         let mut free = Vec::new();
+        let mut waiting = 0;
         let mut next = 0;
-        while next < self.completions() && free.len() < count {
+        while next < self.completions() && free.len() + waiting < count {
             let index = next;
             let decided = self.succeeded_indexes.end_of_run(index).or_else(|| self.failed_indexes.end_of_run(index));
             next = decided.unwrap_or(index) + 1;
@@ -122,7 +123,10 @@ impl<'a> Reconciler<'a> {
                 continue;
             }
             match self.index_backoff(index) {
-                Some(wait) => plan.requeue(wait),
+                Some(wait) => {
+                    waiting += 1;
+                    plan.requeue(wait);
+                }
                 None => free.push(Some(index)),
             }
         }

@@ -267,6 +267,31 @@ fn a_paused_deployment_scales_but_does_not_roll() {
 }
 
 #[test]
+fn a_new_strategy_leaves_the_replica_set_of_a_paused_deployment_alone() {
+    let mut cluster = deployment(2, &json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1}}));
+    run_until_stable(&mut cluster);
+    let before = cluster.list::<ReplicaSet>();
+    cluster.edit_spec::<Deployment>(&key(), |spec| {
+        spec["paused"] = json!(true);
+        spec["strategy"] = json!({"type": "Recreate"});
+    });
+    run_until_stable(&mut cluster);
+    assert_eq!(cluster.list::<ReplicaSet>(), before);
+}
+
+#[test]
+fn a_deployment_that_a_finalizer_holds_still_annotates_its_replica_set() {
+    let mut cluster = deployment(1, &json!({"type": "RollingUpdate"}));
+    run_until_stable(&mut cluster);
+    cluster.edit::<Deployment>(&key(), |deployment| {
+        deployment["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        deployment["metadata"]["annotations"]["note"] = json!("x");
+    });
+    run_until_stable(&mut cluster);
+    assert_eq!(cluster.list::<ReplicaSet>()[0].annotation("note"), Some("x"));
+}
+
+#[test]
 fn a_replica_set_adopts_and_releases() {
     let mut cluster = FakeCluster::default();
     let pod = |name: &str, app: &str, owner: Option<&str>| {

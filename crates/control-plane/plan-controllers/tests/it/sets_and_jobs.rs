@@ -452,6 +452,21 @@ fn the_backoff_limit_counts_a_failure_before_its_index_is_retried() {
 }
 
 #[test]
+fn an_index_in_backoff_keeps_its_place() {
+    let mut cluster = job_cluster(&json!({"completions": 2, "parallelism": 1, "completionMode": "Indexed",
+        "backoffLimitPerIndex": 1, "backoffLimit": 9}));
+    reconcile_all(&mut cluster);
+    let pods = cluster.list::<Pod>();
+    let ended = json!([{"name": "c", "state": {"terminated": {"exitCode": 1, "finishedAt": now().to_string()}}}]);
+    cluster.edit::<Pod>(&key(pods[0].name()), |pod| {
+        pod["status"] = json!({"phase": "Failed", "containerStatuses": ended})
+    });
+
+    reconcile_all(&mut cluster);
+    assert_eq!(cluster.list::<Pod>().len(), 1);
+}
+
+#[test]
 fn a_pod_that_a_failed_job_stops_does_not_fail_its_index() {
     let mut cluster = job_cluster(&json!({"completions": 1, "parallelism": 1, "completionMode": "Indexed",
         "backoffLimitPerIndex": 0}));
