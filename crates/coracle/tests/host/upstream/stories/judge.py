@@ -1,11 +1,13 @@
 """What the comparisons of controllers and of kubelets share: exemptions, outages, and the verdict.
 
-A story is a kind and a seed. Upstream leaves some decisions to chance, so a story that differs is told once more, and
-fails if a difference comes again at the same step. The summary names the stories that differed only once.
+A story is a kind and a seed. Upstream leaves some decisions to chance, such as a tie between nodes, so a story that
+differs is told again. It fails if the same difference comes at the same step each time, and upstream has never shown
+Coracle's result. The summary names the stories that differed only by chance.
 """
 
 import argparse
 import json
+import math
 import os
 import random
 import re
@@ -24,6 +26,7 @@ import yaml
 from api import Object
 
 T = TypeVar("T")
+TELLINGS_MAX = 4
 PARTS = ("story", "steps", "difference", "upstream", "ours")
 
 
@@ -36,6 +39,7 @@ class Exemption:
     steps: str = ".*"
     upstream: str = ".*"
     ours: str = ".*"
+    ends: bool = False
 
     def matches(self, parts: dict[str, str]) -> bool:
         return all(re.fullmatch(getattr(self, name), parts[name], re.DOTALL) for name in PARTS)
@@ -78,8 +82,12 @@ class Telling:
     def is_new(self, difference: Difference) -> bool:
         return difference.what not in self.unknown and not self.exemption(difference)
 
-    def places(self) -> set[tuple[str, int]]:
-        return {(what, difference["step"]) for what, difference in self.unknown.items()}
+    def repeats(self, earlier: "Telling") -> bool:
+        pairs = [(self.unknown[what], earlier.unknown[what]) for what in self.unknown.keys() & earlier.unknown.keys()]
+        repeated = [(one, other) for one, other in pairs if one["step"] == other["step"]]
+        swapped = [one["step"] for one, other in repeated if one["ours"] == other["upstream"]]
+        swapped += [one["step"] for one, other in repeated if one["upstream"] == other["ours"]]
+        return any(one["step"] < min(swapped, default=math.inf) for one, _ in repeated)
 
     def note(self, difference: Difference) -> None:
         if exemption := self.exemption(difference):
@@ -198,18 +206,22 @@ def judge(kinds: list[str], tell_batch: Callable[[list[Telling]], None], at_once
     sabotaged = Telling(kinds[0], 0, is_short=True, is_sabotaged=True)
     tell_all([*first, sabotaged])
     differing = [telling for telling in first if telling.unknown]
-    second = [Telling(telling.kind, telling.seed, options.short) for telling in differing]
-    tell_all(second)
+    failed = differing
+    later: list[Telling] = []
+    for _ in range(TELLINGS_MAX - 1):
+        again = [Telling(telling.kind, telling.seed, options.short) for telling in failed]
+        tell_all(again)
+        later += again
+        failed = [one for one, other in zip(failed, again, strict=True) if other.repeats(one)]
 
-    failed = [str(one) for one, other in zip(differing, second, strict=True) if one.places() & other.places()]
     used = Counter(reason for telling in first for reason in telling.used)
-    unused = [it.reason for it in exemptions if not any(it.reason in telling.used for telling in first + second)]
+    unused = [it.reason for it in exemptions if not any(it.reason in telling.used for telling in first + later)]
     summary = {
         "first seed": options.seed,
         "stories": len(first),
         "steps": sum(len(telling.steps) for telling in first),
-        "failed": failed,
-        "differed only once": [str(telling) for telling in differing if str(telling) not in failed],
+        "failed": [str(telling) for telling in failed],
+        "differed by chance": [str(telling) for telling in differing if telling not in failed],
         "ended early by an exemption": sum(not it.is_complete and not it.unknown for it in first),
         "exemptions": used,
         "exemptions that match nothing": unused,

@@ -6,6 +6,7 @@
 #   difference      A field, an Event, or what else differs
 #   upstream, ours  The value, in JSON unless it is a text. Of a list, only the members that the other lacks
 #
+# With `ends`, the other differences of the step follow from this one, and the story ends there.
 # The gate tells the story that each `example` names, and fails if an entry matches nothing.
 
 # Changed since 1.34.
@@ -21,7 +22,20 @@
   steps: .*OnDelete.*
   difference: StatefulSet\.status\.(currentRevision|currentReplicas)
 
+- reason: In 1.36, the scheduler leaves a victim alone that is being deleted already
+  example: scheduling-24551285
+  story: scheduling
+  difference: Pod\.status\.conditions\.DisruptionTarget\..*
+  upstream: 'PreemptionByScheduler|default-scheduler: preempting.*|true'
+  ours: (DeletionByTaintManager|Taint manager).*|false|null
+
 # Upstream's oddities.
+
+- reason: Upstream applies a changed retention policy only to the PVCs of a StatefulSet's pods up to the first unready one
+  example: statefulset-24551284
+  story: statefulset
+  steps: .*OrderedReady.*\nPATCH [^\n]*persistentVolumeClaimRetentionPolicy.*
+  difference: PersistentVolumeClaim\.metadata\.ownerReferences
 
 - reason: Upstream creates the revision of a StatefulSet again after the garbage collector has deleted it
   example: statefulset-20
@@ -62,6 +76,14 @@
   difference: condition DisruptionTarget
   upstream: (False|True Tester).*
   ours: True EvictionByEvictionAPI|False
+
+- reason: Upstream gives up a bound PVC whose PV has lost only the UID in `claimRef`, and Coracle binds them again
+  example: volumes-387367761
+  steps: '.*"claimRef": \{"uid": null\}.*'
+  difference: PersistentVolumeClaim\.status\.phase
+  upstream: Lost
+  ours: Bound
+  ends: true
 
 # Left to chance by upstream.
 

@@ -188,7 +188,7 @@ def scheduling(story: Story) -> None:
     for cpu in ("1100m", "1750m", "2900m"):
         story.add_node(cpu, zone=dice.one("a", "b"))
     if dice.one(True, False):
-        story.create("PodDisruptionBudget", rest=0, spec={"selector": SELECTOR, "minAvailable": dice.one(1, 2)})
+        story.create("PodDisruptionBudget", spec={"selector": SELECTOR, "minAvailable": dice.one(1, 2)})
     story.rest += 1
     story.play(
         12,

@@ -124,6 +124,10 @@ class Story:
             for view in self.views:
                 view.pods_created = 0
         for difference in found:
+            if (exemption := self.telling.exemption(difference)) and exemption.ends:
+                self.telling.note(difference)
+                raise Diverged
+        for difference in found:
             self.telling.note(difference)
         if any(DECISIVE.search(it.what) for it in found):
             raise Diverged

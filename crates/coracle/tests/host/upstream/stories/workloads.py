@@ -293,9 +293,7 @@ def roll_out(
         story.create("Service", "web", rest=0, spec={"selector": {"app": "a"}, "ports": [{"port": 80}]} | options)
     if dice.one(True, False):
         budget = {"selector": SELECTOR, dice.one("minAvailable", "maxUnavailable"): dice.one(0, 1, 2, "34%", "100%")}
-        story.create(
-            "PodDisruptionBudget", rest=0, spec=budget | dice.some(unhealthyPodEvictionPolicy=(None, "AlwaysAllow"))
-        )
+        story.create("PodDisruptionBudget", spec=budget | dice.some(unhealthyPodEvictionPolicy=(None, "AlwaysAllow")))
     story.create(kind, spec=spec | {"template": templates[0]})
     story.play(
         9,
