@@ -171,6 +171,7 @@ async fn write_directory(data_dir: &DataDir, target: &Path) -> Result<()> {
         target.display()
     );
 
+    coracle_backup::check_keys(data_dir)?;
     let draft = coracle_backup::NewDirectory::begin(&target)?;
     let copy = coracle_bootstrap::copy_settings(data_dir, draft.path())?;
     coracle_storage::copy_store(data_dir, &copy).await.context("copy the store")?;

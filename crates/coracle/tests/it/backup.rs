@@ -231,6 +231,10 @@ fn a_backup_is_verified_only_with_working_keys() -> std::io::Result<()> {
         std::fs::rename(dir.path("whole"), &path)?;
     }
     dir.succeeds("backup --verify copy");
+    std::fs::write(dir.path("data/pki/ca.key"), "")?;
+    for line in ["backup --data-dir data second", "backup --data-dir data --file second"] {
+        dir.fails(line, "pki/ca.key or pki/ca.crt is damaged");
+    }
     dir.fails("up --no-node --data-dir new --from copy --service-cidr 10.7.0.0/16 --dry-run", "omit the flag");
     Ok(())
 }

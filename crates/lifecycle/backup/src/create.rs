@@ -176,6 +176,7 @@ struct Contents<'a> {
 
 impl<'a> Contents<'a> {
     fn find(data_dir: &DataDir, setup: &'a Setup, nodes: Option<(&'a Client, &Selection)>) -> Result<Self> {
+        crate::keys::check(setup)?;
         let snapshot = wait(Snapshot::read(data_dir)).context("read the store")?;
         let plan = match nodes {
             Some((client, selection)) => Plan::make(client, selection, &snapshot, &setup.settings.node_name)?,

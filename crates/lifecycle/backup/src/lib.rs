@@ -19,6 +19,7 @@ mod freeze;
 mod image_check;
 #[doc(hidden)]
 pub mod internals;
+mod keys;
 mod location;
 mod moments;
 mod node;
@@ -40,6 +41,7 @@ pub use create::{Created, Selection, create, create_unrecorded};
 pub use directory::NewDirectory;
 pub use envelope::Key;
 pub use freeze::{Container, ListContainers, THAW_COMMAND, thaw_main};
+pub use keys::check_keys;
 pub use location::{Location, S3Options};
 pub use node::{NodeData, remote};
 pub use report::{LastBackup, Status};

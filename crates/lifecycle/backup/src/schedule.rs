@@ -194,6 +194,7 @@ impl Task {
     /// Writes a backup unless `last` is there and current. Returns the newest, and whether removing old ones worked.
     fn update(&self, snapshot: &Snapshot, last: Option<LastBackup>) -> Result<(LastBackup, Result<()>)> {
         let setup = Setup::read(&self.data_dir)?;
+        crate::keys::check(&setup)?;
         let dir = self
             .schedule
             .destination
