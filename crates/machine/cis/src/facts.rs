@@ -64,6 +64,10 @@ pub(crate) struct Machine {
     pub etcd_shares_ca: bool,
     /// A file of the kubelet that has changed since the process read it.
     pub changed_kubelet_file: Option<PathBuf>,
+    /// A key of another purpose that also signs tokens.
+    pub reused_signing_key: Option<PathBuf>,
+    /// The user's audit policy.
+    pub audit_policy: Option<Probed<coracle_json::Value>>,
 }
 
 impl Machine {

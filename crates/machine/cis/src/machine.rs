@@ -48,7 +48,35 @@ pub(crate) fn read(request: &Request<'_>) -> Result<Machine> {
         etcd_shares_ca: etcd_ca.is_some_and(|pem| pem.contains(own_ca.trim())),
         etcd,
         changed_kubelet_file,
+        reused_signing_key: reused_signing_key(request),
+        audit_policy: input_file(request, "audit-policy-file").map(read_policy),
     })
+}
+
+fn input_file<'a>(request: &'a Request<'_>, key: &str) -> Option<&'a Path> {
+    request.settings.input_files.iter().find(|(its_key, _)| its_key == key).map(|(_, path)| path.as_path())
+}
+
+fn read_policy(path: &Path) -> Probed<coracle_json::Value> {
+    let text = std::fs::read_to_string(path).map_err(|error| format!("read the audit policy: {error}"))?;
+    let documents = coracle_api_meta::yaml::all(&text).map_err(|error| format!("read the audit policy: {error}"))?;
+    Ok(documents.into_iter().next().unwrap_or_default())
+}
+
+/// Returns the file of a TLS or CA key that is the same as the key that signs tokens.
+fn reused_signing_key(request: &Request<'_>) -> Option<PathBuf> {
+    let own = request.data_dir.pki("sa.key");
+    let read = |path: &Path| std::fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
+    let signing = read(input_file(request, "service-account-signing-key-file").unwrap_or(&own))?;
+
+    let named = request
+        .settings
+        .input_files
+        .iter()
+        .filter(|(key, _)| key.contains("key") && !key.starts_with("service-account"));
+    let has_certificate = |path: &PathBuf| path.with_extension("crt").exists();
+    let others = entries(&request.data_dir.pki("")).into_iter().filter(has_certificate);
+    others.chain(named.map(|(_, path)| path.clone())).find(|path| read(path).as_ref() == Some(&signing))
 }
 
 fn files(data_dir: &DataDir, cni_dir: Option<PathBuf>) -> Files {

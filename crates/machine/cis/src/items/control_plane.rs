@@ -1,5 +1,8 @@
 //! Sections 1.2 to 3: the API server, the controllers, the scheduler, etcd, authentication and the audit log.
 
+use coracle_api_meta::ObjectExt as _;
+use coracle_json::Value;
+
 use super::{Outcome, Outcomes, absent, expect, fail, loopback_only, pass, probed, review};
 use crate::Settings;
 use crate::facts::{Api, Machine};
@@ -9,7 +12,7 @@ pub(super) fn all(machine: &Machine, api: &Api) -> Outcomes {
     [
         access(machine, api),
         admission(machine),
-        audit(settings),
+        audit(machine),
         serving(machine, api),
         components(machine, api),
         etcd(machine),
@@ -116,7 +119,8 @@ fn admission(machine: &Machine) -> Outcomes {
     ]
 }
 
-fn audit(settings: &Settings) -> Outcomes {
+fn audit(machine: &Machine) -> Outcomes {
+    let settings = &machine.settings;
     // 0 is no limit.
     let at_least = |flag: &str, limit: u64, wanted: u64, unit: &str| match limit {
         0 => pass(format!("the audit log has no limit in {unit}")),
@@ -140,7 +144,7 @@ fn audit(settings: &Settings) -> Outcomes {
         ("1.2.17", at_least("audit-log-maxage", settings.audit_days_max, 30, "days")),
         ("1.2.18", at_least("audit-log-maxbackup", settings.audit_files_max, 10, "rotated files")),
         ("1.2.19", at_least("audit-log-maxsize", settings.audit_megabytes_max, 100, "MB a file")),
-        ("3.2.1", pass(format!("requests are audited by {}", policy.unwrap_or("the default policy")))),
+        ("3.2.1", audited(machine)),
         (
             "3.2.2",
             review(format!(
@@ -184,13 +188,7 @@ fn serving(machine: &Machine, api: &Api) -> Outcomes {
             },
         ),
         ("1.2.21", pass("the tokens of deleted service accounts are always rejected")),
-        (
-            "1.2.22",
-            pass(format!(
-                "tokens are signed with a key of their own, {}",
-                settings.signing_key.as_deref().unwrap_or("pki/sa.key")
-            )),
-        ),
+        ("1.2.22", signing_key(machine)),
         ("1.2.24", pass("the API server serves TLS with a certificate that its kubeconfig verifies")),
         ("1.2.25", pass("the API server authenticates the administrator's client certificate")),
         ("1.2.27", encrypted(&|name| name != "identity")),
@@ -252,6 +250,32 @@ fn components(machine: &Machine, api: &Api) -> Outcomes {
         unless("no-scheduler", settings.scheduler_port, scheduler),
     ]
     .concat()
+}
+
+fn audited(machine: &Machine) -> Outcome {
+    let Some(policy) = &machine.audit_policy else { return pass("requests are audited by the default policy") };
+    let path = machine.settings.audit_policy.as_deref().unwrap_or_default();
+    probed(policy, |policy| {
+        // The first rule that matches a request decides.
+        let selectors = ["users", "userGroups", "verbs", "resources", "namespaces", "nonResourceURLs"];
+        let matches_all = |rule: &Value| selectors.iter().all(|field| rule[*field].items().is_empty());
+        let decisive = policy["rules"].items().iter().find(|rule| rule["level"] != "None" || matches_all(rule));
+        expect(
+            decisive.is_some_and(|rule| rule["level"] != "None"),
+            format!("requests are audited by {path}"),
+            format!("{path} logs no request: give a rule another level than None"),
+        )
+    })
+}
+
+fn signing_key(machine: &Machine) -> Outcome {
+    let name = machine.settings.signing_key.as_deref().unwrap_or("pki/sa.key");
+    match &machine.reused_signing_key {
+        None => pass(format!("tokens are signed with a key of their own, {name}")),
+        Some(other) => {
+            fail(format!("tokens are signed with the key in {}: give them a key of their own", other.display()))
+        }
+    }
 }
 
 fn finished_pods(settings: &Settings) -> Outcome {

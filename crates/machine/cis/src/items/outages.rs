@@ -7,14 +7,13 @@ use super::judge;
 use crate::facts::{Api, File, Files, Flags, Kubelet, Machine, Objects};
 use crate::{Item, Settings, Verdict};
 
-const BY_CONSTRUCTION: [(&[&str], &str); 7] = [
+const BY_CONSTRUCTION: [(&[&str], &str); 6] = [
     (&["1.2.21"], "no setting turns off the lookup of service accounts"),
-    (&["1.2.22", "1.3.4"], "the process has one signing key, and does not start without it"),
+    (&["1.3.4"], "the process has one signing key, and does not start without it"),
     (&["1.2.24", "1.2.25"], "there is no report unless the administrator's kubeconfig works"),
     (&["1.2.29", "4.2.12"], "the TLS library has no other versions or ciphers"),
     (&["1.3.2", "1.4.1"], "these ports have no handler for profiles"),
     (&["1.3.6", "4.2.10", "4.2.11"], "no setting turns off the rotation"),
-    (&["3.2.1"], "without a policy of the user's, the default policy applies"),
 ];
 
 fn files(mode: u32, uid: u32) -> Files {
@@ -93,6 +92,8 @@ fn careless_machine() -> Machine {
         listeners: [1, 10255].map(|port| ([0; 4], port).into()).into(),
         etcd: Some(EtcdLocation::default()),
         etcd_flags: Some(Ok(etcd_flags("auto-tls peer-auto-tls"))),
+        reused_signing_key: Some("pki/apiserver.key".into()),
+        audit_policy: Some(Ok(json!({"rules": [{"level": "None"}, {"level": "Metadata"}]}))),
         is_worker: true,
         ..Machine::default()
     }
