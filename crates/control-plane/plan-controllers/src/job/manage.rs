@@ -83,7 +83,8 @@ impl<'a> Reconciler<'a> {
     /// Returns the pods beyond the desired count, and those with an invalid, finished or duplicate index.
     fn surplus(&self, desired: usize) -> Vec<&'a Arc<Pod>> {
         let mut active = self.active.clone();
-        active.sort_by_cached_key(|pod| Reverse(progress(pod)));
+        // Among equals, upstream deletes the lowest index first.
+        active.sort_by_cached_key(|pod| Reverse((progress(pod), index_of(pod))));
 
         let mut surplus: Vec<&Arc<Pod>> = Vec::new();
         let mut kept: Vec<&Arc<Pod>> = Vec::new();

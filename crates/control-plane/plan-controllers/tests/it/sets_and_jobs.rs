@@ -399,7 +399,6 @@ fn a_job_gives_up_at_its_limit() {
 
 #[test]
 fn an_indexed_job_knows_its_indexes() {
-    let index = |pod: &Pod| pod.annotation("batch.kubernetes.io/job-completion-index").map(str::to_owned);
     let mut cluster = job_cluster(&json!({"completions": 4, "parallelism": 4, "completionMode": "Indexed",
         "backoffLimitPerIndex": 0}));
     run_until_stable(&mut cluster, |pod| Some(if index(pod).as_deref() == Some("1") { "Failed" } else { "Succeeded" }));
@@ -467,6 +466,20 @@ fn an_index_in_backoff_keeps_its_place() {
 }
 
 #[test]
+fn less_parallelism_stops_the_lowest_index_among_equal_pods() {
+    let mut cluster = job_cluster(&json!({"completions": 2, "parallelism": 2, "completionMode": "Indexed"}));
+    reconcile_all(&mut cluster);
+    for pod in cluster.list::<Pod>() {
+        cluster.edit::<Pod>(&key(pod.name()), |pod| pod["metadata"]["creationTimestamp"] = json!(now().to_string()));
+    }
+    cluster.edit_spec::<Job>(&key("j"), |spec| spec["parallelism"] = json!(1));
+
+    run_until_stable(&mut cluster, |_| None);
+    let left: Vec<_> = cluster.list::<Pod>().iter().filter(|pod| !pod.is_deleting()).map(|pod| index(pod)).collect();
+    assert_eq!(left, [Some("1".to_owned())]);
+}
+
+#[test]
 fn a_pod_that_a_failed_job_stops_does_not_fail_its_index() {
     let mut cluster = job_cluster(&json!({"completions": 1, "parallelism": 1, "completionMode": "Indexed",
         "backoffLimitPerIndex": 0}));
@@ -480,6 +493,10 @@ fn a_pod_that_a_failed_job_stops_does_not_fail_its_index() {
 
     reconcile_all(&mut cluster);
     assert!(job_summary(&cluster).contains(r#"failed indexes Some("")"#), "{}", job_summary(&cluster));
+}
+
+fn index(pod: &Pod) -> Option<String> {
+    pod.annotation("batch.kubernetes.io/job-completion-index").map(str::to_owned)
 }
 
 fn job_plan(cluster: &FakeCluster) -> String {
