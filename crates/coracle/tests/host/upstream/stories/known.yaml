@@ -56,6 +56,11 @@
   steps: .*\nfail .*
   difference: Event Pod Normal TaintManagerEviction Cancelling
 
+- reason: Upstream deletes a Job again that a finalizer holds, and reports that
+  example: cronjob-387367766
+  steps: .*hold each Job.*
+  difference: Event CronJob Normal SuccessfulDelete
+
 - reason: Upstream deletes no old revisions of a DaemonSet while it cannot create a pod
   example: daemonset-24
   story: daemonset

@@ -292,21 +292,26 @@ class Story:
 
     def recover_nodes(self) -> None:
         """Cordons them meanwhile, because upstream lifts NoSchedule before NoExecute, and would evict new pods."""
+        nodes = sorted(self.views[0].failed_nodes)
 
-        def action(plane: ControlPlane, view: View) -> None:
-            nodes, view.failed_nodes = view.failed_nodes, set()
+        def recover(plane: ControlPlane, view: View) -> None:
+            view.failed_nodes = set()
             for node in nodes:
                 plane.api.call("PATCH", path("Node", name=node), {"spec": {"unschedulable": True}})
                 plane.set_ready(node, "True")
+            wait_until("the nodes are usable", lambda: all(is_usable(view, node) for node in nodes))
             for pod in view.all("Pod"):
                 plane.kubelet.sync(view, pod)
-            wait_until("the nodes are usable", lambda: all(is_usable(view, node) for node in nodes))
+
+        def uncordon(plane: ControlPlane, _: View) -> None:
             for node in nodes:
                 plane.api.call("PATCH", path("Node", name=node), {"spec": {"unschedulable": None}})
 
         # The action waits for the controllers.
         restarts, self.restarts_next = self.restarts_next, False
-        self.do("recover the nodes", action, self.rest + 2)
+        self.do("recover the nodes", recover, self.rest + 2)
+        # A step of its own, so that the pods that were waiting to end have gone before the nodes take new ones.
+        self.do("uncordon the nodes", uncordon)
         self.restarts_next = restarts
 
     def end_faults(self) -> None:
