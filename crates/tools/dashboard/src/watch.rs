@@ -22,6 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const REWATCH_DELAY: Duration = Duration::from_millis(500);
 /// Cells such as `3 (5m ago)` go out of date without an event.
 const TABLE_AGE_MAX: Duration = Duration::from_secs(60);
+const FAILING_UNTIL: &str = "failingUntil";
 const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
 #[derive(serde::Deserialize)]
@@ -112,8 +113,7 @@ impl Follower {
                 let object: Value = coracle_json::from_slice(&bytes)?;
                 params.resource_version = metadata(&object, "resourceVersion");
                 if let Some(kind) = kind {
-                    let objects =
-                        table_rows(&object, &self.fields).unwrap_or_else(|| json!([select(&object, &self.fields)]));
+                    let objects = table_rows(&object, &self.fields).unwrap_or_else(|| json!([self.project(&object)]));
                     self.send(kind, objects).await;
                 }
             }
@@ -130,14 +130,26 @@ impl Follower {
             if page["columnDefinitions"].is_array() {
                 self.send("columns", page["columnDefinitions"].clone()).await;
             }
-            self.send("put", table_rows(&page, &self.fields).unwrap_or_else(|| select(&page["items"], &self.fields)))
-                .await;
+            let objects =
+                || Value::from(page["items"].items().iter().map(|it| self.project(it)).collect::<Vec<Value>>());
+            self.send("put", table_rows(&page, &self.fields).unwrap_or_else(objects)).await;
             params.continue_token = metadata(&page, "continue");
             if params.continue_token.is_empty() {
                 self.send("end", json!(null)).await;
                 return Ok(metadata(&page, "resourceVersion"));
             }
         }
+    }
+
+    /// Returns the wanted fields of an object. `failingUntil` is not the API's: it is the verdict of `why` on a pod's restarts.
+    fn project(&self, object: &Value) -> Value {
+        let mut projected = select(object, &self.fields);
+        if self.fields.get(FAILING_UNTIL).is_some()
+            && let Some(until) = coracle_insight::failing_until(object)
+        {
+            projected[FAILING_UNTIL] = until.to_string().into();
+        }
+        projected
     }
 
     async fn send(&self, kind: &str, data: Value) {

@@ -2,6 +2,7 @@
 
 import { bar } from "./charts.js";
 import { adjust, badge, failure, grid, h, href, note, route, search, section, select, textOf } from "./dom.js";
+import { usageOf } from "./load.js";
 import { FORMATS, KINDS, WORKLOADS, count, duration, sortKey } from "./model.js";
 import { cluster, collection, followTable, resourceOf, rows, rowsWith } from "./store.js";
 
@@ -46,6 +47,13 @@ export const progress = ({ desired, ready, old }) =>
 const NAME = { Name: (row) => h("a", { href: linkTo(row) }, row.name), Namespace: (row) => row.namespace };
 /** @type {Columns} */
 const AGE = { Age: (row) => duration(Date.now() - row.created) };
+/** @type {(key: "cpu" | "memory") => (row: Row) => Child} */
+const used = (key) => (row) => {
+  const amount = usageOf(row);
+  return amount && FORMATS[key](amount[key]);
+};
+/** @type {Columns} */
+const USAGE = { CPU: used("cpu"), Memory: used("memory") };
 
 /** @type {Record<string, Columns>} */
 export const COLUMNS = {
@@ -54,6 +62,7 @@ export const COLUMNS = {
     Status: badge,
     Restarts: (row) => row.restarts,
     Node: (row) => row.node && h("a", { href: linkTo({ resource: "nodes", name: row.node }) }, row.node),
+    ...USAGE,
     Requests: ({ requested }) => `${FORMATS.cpu(requested.cpu)} CPU, ${FORMATS.memory(requested.memory)}`,
     ...AGE,
   },
@@ -168,7 +177,8 @@ export function resourceView(resource = route().resource ?? "services") {
   const hasMore = definitions.some((column) => column.priority > 0);
   const tools = [hasMore && select("Columns", columns, [["", "Main columns"], ["all", "All columns"]], (columns) => adjust({ columns }))];
   const all = resource in KINDS ? rows(name).map(withTone) : rows(name);
-  return list(pluralOf(resource), [name], tableColumns(definitions, Boolean(namespaced) && !cluster.namespace, columns === "all"), all, tools);
+  const shown = tableColumns(definitions, Boolean(namespaced) && !cluster.namespace, columns === "all");
+  return list(pluralOf(resource), [name], ["pods", "nodes"].includes(resource) ? { ...shown, ...USAGE } : shown, all, tools);
 }
 
 /**

@@ -2,11 +2,12 @@
 
 import { remote } from "./api.js";
 import { amount, sum } from "./model.js";
-import { collection } from "./store.js";
+import { cluster, collection } from "./store.js";
 
 /** @typedef {import("./model.js").Amount} Amount */
 /** @typedef {{time: number, used?: Amount, requested?: Amount}} Sample */
 
+const METRICS = "/cluster/apis/metrics.k8s.io/v1beta1";
 const METRICS_EVERY_MS = 5000;
 const LAST_HOUR_EVERY_MS = 30_000;
 const SAMPLE_EVERY_MS = 2000;
@@ -17,9 +18,14 @@ const SERIES_MAX = 50;
 const series = new Map();
 /** @type {WeakMap<object, number>} */
 const arrivals = new WeakMap();
+/** @type {WeakMap<object, Map<string, Amount>>} */
+const indexes = new WeakMap();
+
+/** @type {(item: any) => Amount} */
+const total = (item) => sum((item.containers ?? [item]).map((/** @type {any} */ one) => amount(one.usage)));
 
 /** @param {string} [namespace] */
-const metricsPath = (namespace) => `/cluster/apis/metrics.k8s.io/v1beta1/${namespace ? `namespaces/${encodeURIComponent(namespace)}/pods` : "nodes"}`;
+const metricsPath = (namespace) => `${METRICS}/${namespace ? `namespaces/${encodeURIComponent(namespace)}/pods` : "nodes"}`;
 
 /**
  * Returns what nodes, or the pods of a namespace, use now, by name.
@@ -29,8 +35,22 @@ const metricsPath = (namespace) => `/cluster/apis/metrics.k8s.io/v1beta1/${names
 export function usage(namespace) {
   /** @type {any[]} */
   const items = remote(metricsPath(namespace), METRICS_EVERY_MS).data?.items ?? [];
-  const total = (/** @type {any} */ item) => sum((item.containers ?? [item]).map((/** @type {any} */ one) => amount(one.usage)));
   return new Map(items.map((item) => [item.metadata.name, total(item)]));
+}
+
+/**
+ * Returns what the node or pod of a row uses now, if that is known.
+ * @param {import("./model.js").Row} row
+ * @returns {Amount | undefined}
+ */
+export function usageOf({ resource, namespace, name }) {
+  const path = resource === "pods" && !cluster.namespace ? `${METRICS}/pods` : metricsPath(namespace);
+  /** @type {any[] | undefined} */
+  const items = remote(path, METRICS_EVERY_MS).data?.items;
+  if (!items) return undefined;
+  const index = indexes.get(items) ?? new Map(items.map((item) => [`${item.metadata.namespace ?? ""}/${item.metadata.name}`, total(item)]));
+  indexes.set(items, index);
+  return index.get(`${namespace}/${name}`);
 }
 
 /**

@@ -13,9 +13,9 @@ const SUFFIXES = {
 const STARTING = ["Pending", "ContainerCreating", "PodInitializing"];
 const METADATA = "metadata.{uid,name,namespace,creationTimestamp,deletionTimestamp,generation,ownerReferences.uid}";
 const CONDITIONS = "status.conditions.{type,status,reason}";
-const CONTAINER_STATUS = "{ready,restartCount,state.waiting.reason,state.terminated.reason,state.terminated.exitCode,lastState.terminated.exitCode,lastState.terminated.finishedAt}";
-/** A container that has crashed repeatedly counts as failing for this long, although it runs between its crashes. */
-const CRASH_MS = 300_000;
+const CONTAINER_STATUS = "{ready,restartCount,state.waiting.reason,state.terminated.reason,state.terminated.exitCode}";
+/** A pod counts as waiting for this long after it was last ready or was created, and then as failing. */
+const WAITING_MS_MAX = 120_000;
 const WORKLOAD = ["spec.{replicas,paused,updateStrategy,template.spec.containers.image}", "status"];
 
 export const WORKLOADS = ["deployments.apps", "statefulsets.apps", "daemonsets.apps", "jobs.batch", "cronjobs.batch"];
@@ -31,7 +31,8 @@ export const KINDS = {
       "spec.{nodeName,overhead,resources.requests,containers.name,containers.resources.requests}",
       "spec.initContainers.{name,restartPolicy,resources.requests}",
       "spec.volumes.{persistentVolumeClaim.claimName,configMap.name,secret.secretName}",
-      "status.{phase,reason}",
+      "status.{phase,reason,conditions.lastTransitionTime}",
+      "failingUntil",
       CONDITIONS,
       `status.containerStatuses.${CONTAINER_STATUS}`,
       `status.initContainerStatuses.${CONTAINER_STATUS}`,
@@ -79,8 +80,11 @@ export function toRow(resource, object) {
 }
 
 /** @type {(pod: Row, now: number) => Row} */
-export const withCrashes = (pod, now) =>
-  now - pod.crashed < CRASH_MS && ["Running", "NotReady"].includes(pod.status) ? { ...pod, status: "Restarting", tone: "bad" } : pod;
+export function withTime(pod, now) {
+  if (now < pod.failingUntil && ["Running", "NotReady"].includes(pod.status)) return { ...pod, status: "Restarting", tone: "bad" };
+  const isWaiting = STARTING.includes(pod.status) || pod.status === "NotReady";
+  return isWaiting && now - (pod.unready || pod.created) > WAITING_MS_MAX ? { ...pod, tone: "bad" } : pod;
+}
 
 /**
  * A workload fails if one of its pods does. Pods that have ended do not count: they were replaced, or its status says so.
@@ -128,14 +132,14 @@ function pod(object) {
   const status = state.phase === "Succeeded" ? "Completed" : (reason ?? (state.phase === "Running" ? running : state.phase));
   const isBusy = STARTING.includes(status) || status === "NotReady" || status === "SchedulingGated";
   const isFinished = state.phase === "Succeeded" || state.phase === "Failed";
-  const crashes = all.flatMap(({ restartCount, lastState }) => (restartCount > 1 && lastState?.terminated?.exitCode ? Date.parse(lastState.terminated.finishedAt) : []));
   const names = (/** @type {any[]} */ list = []) => list.map((one) => one.name);
   return {
     status,
     tone: status === "Running" ? "good" : status === "Completed" ? "idle" : isBusy ? "busy" : "bad",
     node: spec.nodeName ?? "",
     restarts: all.reduce((count, one) => count + (one.restartCount ?? 0), 0),
-    crashed: Math.max(0, ...crashes),
+    failingUntil: Date.parse(object.failingUntil),
+    unready: Date.parse(condition(object, "Ready", "False")?.lastTransitionTime),
     finished: isFinished,
     containers: [...names(spec.containers), ...names(spec.initContainers), ...names(spec.ephemeralContainers)],
     mounts: (spec.volumes ?? []).flatMap((/** @type {any} */ volume) => sourceOf(volume)?.join("/") ?? []),
@@ -262,7 +266,8 @@ export function sortKey(heading, text) {
   if (/^(\d+[smhdy])+$/.test(text) && (/age|last|seen|duration|expir/i.test(heading) || !/^\d+m$/.test(text))) {
     return [...text.matchAll(/(\d+)(\w)/g)].reduce((total, [, number, unit]) => total + Number(number) * seconds[unit], 0);
   }
-  return /^-?\d+(\.\d+)?([numk]|[KMGTPE]i?)?$/.test(text) ? quantity(text) : text;
+  const plain = text.replace(/^([\d.,]+) ([KMGTP]i)B$/, (_, number, unit) => number.replaceAll(",", "") + unit);
+  return /^-?\d+(\.\d+)?([numk]|[KMGTPE]i?)?$/.test(plain) ? quantity(plain) : text;
 }
 
 /**

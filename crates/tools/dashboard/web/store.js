@@ -2,7 +2,7 @@
 
 import { keep, readLines, remote, request } from "./api.js";
 import { redraw } from "./dom.js";
-import { KINDS, WORKLOADS, fieldsOf, toRow, withCrashes, withPods } from "./model.js";
+import { KINDS, WORKLOADS, fieldsOf, toRow, withPods, withTime } from "./model.js";
 
 /** @typedef {import("./model.js").Row} Row */
 /** @typedef {{group: string, version: string, plural: string, kind: string, namespaced: boolean, verbs: string[], subresources: string[]}} Resource */
@@ -126,7 +126,7 @@ export const rows = (name) => cached(name, () => [...collection(name).rows.value
 
 /** @type {(row: Row) => Row} */
 export const assessed = (row) =>
-  row.resource === "pods" ? withCrashes(row, Date.now()) : WORKLOADS.includes(row.resource) ? withPods(row, podsOwnedBy(row.uid)) : row;
+  row.resource === "pods" ? withTime(row, Date.now()) : WORKLOADS.includes(row.resource) ? withPods(row, podsOwnedBy(row.uid)) : row;
 
 /** @type {(all: Row[], field: string) => Map<string, Row[]>} */
 function groupBy(all, field) {
