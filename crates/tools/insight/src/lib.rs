@@ -19,7 +19,9 @@ pub use history::{Change, changes, diff};
 pub use listener::{Listener, find_listener};
 pub use undo::run as undo;
 pub use what_if::{Forecast, what_if};
-pub use why::{Finding, Graph, Link, Node, Problem, Report, State, Subject, Survey, Verdict, explain, graph, survey};
+pub use why::{
+    Finding, Graph, Link, Node, Problem, Report, State, Subject, Survey, Verdict, explain, failing_until, graph, survey,
+};
 
 /// The exit code of `why --exit-code` if no fault was found and something that matters was not checked.
 const EXIT_UNKNOWN: u8 = 3;

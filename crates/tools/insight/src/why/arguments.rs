@@ -47,10 +47,14 @@ fn is_defined(spec: &Value, variable: &str) -> bool {
 }
 
 fn unexpanded_fault(spec: &Value, reference: &str, variable: &str, place: &str) -> Fault {
+    let fault = Fault::new(format!("{place} keeps the text {reference}: no shell expands it"));
+    if place.strip_prefix("variable ") == Some(variable) {
+        return fault.remedy(format!("write the whole {variable}: `env` cannot refer to the image's value"));
+    }
+
     let is_missing = !is_defined(spec, variable) && spec["envFrom"].items().is_empty();
     let rest = if is_missing { format!(", and define {variable} in `env`") } else { String::new() };
-    Fault::new(format!("{place} keeps the text {reference}: no shell expands it"))
-        .remedy(format!("write $({variable}), which Kubernetes replaces{rest}"))
+    fault.remedy(format!("write $({variable}), which Kubernetes replaces{rest}"))
 }
 
 /// Returns the items of the command line up to the first interpreter.

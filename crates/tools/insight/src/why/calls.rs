@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value, names};
 
 use super::exam::{Exam, Fault, Reach};
 use super::facts::View;
-use super::fields::{command_line, containers, has_ended, keys, listed, name, protocol, texts};
+use super::fields::{command_line, containers, has_ended, keys, listed, mentions_any, name, protocol, texts};
 use super::{Subject, policy, service};
 
 const CALLS_MAX: usize = 16;
@@ -24,6 +24,11 @@ const UNRESOLVED: &[&str] = &[
     "Could not resolve host: ",
     "UnknownHostException: ",
 ];
+/// What other programs print, without the name.
+const LOOKUP_FAILED: &str = "name or service not known|name does not resolve|failure in name resolution|getaddrinfo";
+/// How Docker, Podman, minikube and k3d name the host.
+const FOREIGN_HOST_NAMES: [&str; 4] =
+    ["host.docker.internal", "host.containers.internal", "host.minikube.internal", "host.k3d.internal"];
 
 /// A host that the pod connects to.
 #[derive(Debug, PartialEq, Eq)]
@@ -50,6 +55,9 @@ pub fn check(exam: &mut Exam<'_>, own: &mut Option<Fault>) -> Vec<Fault> {
     for mut call in calls {
         if seen.len() == CALLS_MAX || seen.contains(&(call.host.clone(), call.port, call.is_lookup)) {
             continue;
+        }
+        if FOREIGN_HOST_NAMES.contains(&call.host.as_str()) && !is_alias(exam.object, &call.host) {
+            foreign_host(exam, &call, &log, own);
         }
         let Some(service) = service_named(exam.view, exam.object, &call.host) else { continue };
         seen.push((call.host.clone(), call.port, call.is_lookup));
@@ -81,6 +89,26 @@ pub fn needed_services(view: &View<'_>, pod: &Value, text: &str) -> Vec<Subject>
         needs_endpoints(&call, view.get(&subject).ok()??).then_some(subject)
     });
     needed.take(CALLS_MAX).collect()
+}
+
+/// Suggests the host's name here. The other name is a fault only if its lookup has failed, because the host's own DNS
+/// server may know it.
+fn foreign_host(exam: &mut Exam<'_>, call: &Call, log: &[String], own: &mut Option<Fault>) {
+    let summary = format!("{} ({}) is no name of this cluster", call.host, call.source);
+    let remedy = format!("write host.coracle.internal instead of {}", call.host);
+    let has_failed = |line: &String| match unresolved(line) {
+        Some(failed) => failed.host == call.host,
+        None => mentions_any(line, LOOKUP_FAILED),
+    };
+    if !log.iter().any(has_failed) {
+        exam.note(format!("may be misconfigured: {summary}; {remedy}"));
+    } else if let Some(fault) = own.take_if(|fault| !fault.remedies.contains(&remedy)) {
+        *own = Some(fault.explained_by(Fault::new(summary).remedy(remedy)));
+    }
+}
+
+fn is_alias(pod: &Value, host: &str) -> bool {
+    pod["spec"]["hostAliases"].items().iter().flat_map(|alias| texts(&alias["hostnames"])).any(|alias| alias == host)
 }
 
 /// A Service with a cluster IP resolves as soon as it exists.
@@ -162,9 +190,8 @@ fn examine(exam: &mut Exam<'_>, call: &Call, subject: Subject) -> Option<Fault> 
 /// Returns the Service that cluster DNS would look for, or `None` if the host is none of the cluster's.
 fn service_named(view: &View<'_>, pod: &Value, host: &str) -> Option<Subject> {
     let spec = &pod["spec"];
-    let mut aliases = spec["hostAliases"].items().iter().flat_map(|alias| texts(&alias["hostnames"]));
     let is_own = ["localhost", pod.name(), spec.str_at(&["hostname"]), spec.str_at(&["nodeName"])].contains(&host);
-    if is_own || aliases.any(|alias| alias == host) || spec["dnsPolicy"] == "None" {
+    if is_own || is_alias(pod, host) || spec["dnsPolicy"] == "None" {
         return None;
     }
     let (name, namespace) = match host.split('.').collect::<Vec<_>>()[..] {

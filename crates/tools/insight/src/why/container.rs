@@ -6,12 +6,9 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault, RECENT_SECONDS, event_line, last_seen};
 use super::facts::{Answer, Known, View, Want};
-use super::fields::{arguments, command_line, condition, controller, message, name, remedy_for, span, texts, time};
+use super::fields::{arguments, command_line, controller, message, name, remedy_for, span, texts, time};
+use super::restart::{self, Evidence, was_lost};
 use super::{environment, image, mounts, probes};
-
-/// For how long a single exit counts, as when a container started before its database.
-const SETTLING_SECONDS: i64 = 60;
-const HOUR_SECONDS: i64 = 3600;
 
 pub const LOG_HEADING: &str = "Last lines of ";
 
@@ -52,7 +49,7 @@ const LOG: &[(&str, &str)] = &[
         "cannot list resource|cannot get resource|cannot create resource|cannot watch resource",
         "bind a Role with that verb and resource to the pod's ServiceAccount",
     ),
-    ("permission denied", "let the container's user use that file; for a volume, set `securityContext.fsGroup`"),
+    ("permission denied", "let the container's user use that file, or set `securityContext.runAsUser` to its owner"),
 ];
 const PREPARATION: &[(&str, &str)] = &[
     ("docker.sock is not a", NO_DOCKER),
@@ -175,16 +172,14 @@ pub fn restarts(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault>
     let ended = container.status["lastState"].get("terminated")?;
     let ago = exam.view.age(&ended["finishedAt"]);
     let count = container.status["restartCount"].as_i64().unwrap_or(0);
-    let ran = exam.view.age(&ended["startedAt"]).zip(ago).map_or(0, |(started, ended)| started - ended);
-    let was_killed = ended["reason"] == "OOMKilled" || probes::killer(exam, container, ended).is_some();
-    let window = match count {
-        _ if was_lost(ended) || (!was_killed && ended_with_its_node(exam, container, ended)) => -1,
-        3.. => (2 * ran).clamp(RECENT_SECONDS, HOUR_SECONDS),
-        _ if was_killed => RECENT_SECONDS,
-        _ => (2 * ran).clamp(SETTLING_SECONDS, RECENT_SECONDS),
+    let sandbox_event = exam.events().into_iter().rfind(|event| event["reason"] == "SandboxChanged");
+    let evidence = Evidence {
+        was_killed: probes::killer(exam, container, ended).is_some(),
+        sandbox_changed: sandbox_event.and_then(|event| time(last_seen(event))),
     };
+    let until = restart::counts_until(exam.object, container.status, evidence);
     let when = ago.map(|ago| format!(" {} ago", span(ago))).unwrap_or_default();
-    if ago.is_some_and(|ago| ago.max(0) <= window) {
+    if until.is_some_and(|until| exam.view.now().as_second() <= until.as_second()) {
         return Some(crash(exam, container, ended).details([format!("It runs again, after it ended{when}.")]));
     }
     let title = container.title();
@@ -192,39 +187,6 @@ pub fn restarts(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault>
     let code = &ended["exitCode"];
     exam.note(format!("had {title} end{when} with {reason}, code {code} (restarts: {count})"));
     None
-}
-
-/// Whether a run was stopped with its node, or has failed in the first minute after that and now does better. After a
-/// reboot all pods start at once, and many exit because what they need is not there yet.
-fn ended_with_its_node(exam: &mut Exam<'_>, container: &Container<'_>, ended: &Value) -> bool {
-    let Some(renewed) = age_of_new_sandbox(exam, ended) else { return false };
-    let times = [&ended["startedAt"], &ended["finishedAt"], &container.status["state"]["running"]["startedAt"]];
-    let [Some(started), Some(finished), Some(running)] = times.map(|time| exam.view.age(time)) else {
-        return false;
-    };
-    finished >= renewed || (renewed - finished <= SETTLING_SECONDS && running > started - finished + 1)
-}
-
-/// Returns the seconds since the pod's sandbox was replaced. A webhook that is down after a reboot refuses the Event, so
-/// the pod's condition counts too.
-fn age_of_new_sandbox(exam: &mut Exam<'_>, ended: &Value) -> Option<i64> {
-    let view = exam.view;
-    let event = exam.events().into_iter().rfind(|event| event["reason"] == "SandboxChanged");
-    let by_event = event.and_then(|event| view.age(last_seen(event)));
-
-    // The first sandbox is older than every run, and about as old as the pod.
-    let pod_age = view.age(&exam.object["status"]["startTime"]);
-    let is_replacement =
-        |age: &i64| view.age(&ended["startedAt"]) > Some(*age + 1) || pod_age > Some(*age + RECENT_SECONDS);
-    let ready = condition(exam.object, "PodReadyToStartContainers", "True");
-    let by_condition = ready.and_then(|ready| view.age(&ready["lastTransitionTime"])).filter(is_replacement);
-
-    by_event.into_iter().chain(by_condition).min()
-}
-
-/// Whether a run has ended with its node or its runtime. The exit code of such a run means nothing.
-fn was_lost(ended: &Value) -> bool {
-    ended["reason"] == "Unknown" || ended["reason"] == "ContainerStatusUnknown"
 }
 
 /// Whether the latest attempt to start the container has failed at its image. The status may show only the run before.

@@ -37,6 +37,7 @@ pub fn explain(exam: &mut Exam<'_>, spec: &Value, fault: Fault) -> Fault {
         .or_else(|| mounts::full_shared_memory(exam.object, spec, quoted))
         .or_else(|| mounts::held_lock(exam, spec, quoted))
         .or_else(|| capabilities::lacking(exam.object, spec, quoted))
+        .or_else(|| mounts::denied_file(exam.object, spec, quoted))
         .or_else(|| secrets::not_encoded(exam, quoted));
     if let Some(cause) = cause {
         return fault.explained_by(cause);

@@ -1,11 +1,14 @@
 //! Explains an image that cannot be pulled.
 
+use std::collections::BTreeSet;
+
 use base64::Engine as _;
 use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::container::Container;
 use super::exam::{Exam, Fault};
-use super::fields::{keys, listed, message, name, remedy_for};
+use super::fields::{keys, listed, message, name, remedy_for, texts};
+use super::stale;
 
 const PULL_FAILED: &str = "Failed to pull";
 const DENIED: &[&str] = &["unauthorized", "denied", "authoriz", "authenticat", "forbidden", "credentials"];
@@ -49,18 +52,42 @@ pub fn examine(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
     let error = said.replace(image, "").to_lowercase();
     let has_host = |first: &&str| first.contains(['.', ':']) || *first == "localhost";
     let registry = image.split_once('/').map(|(first, _)| first).filter(has_host);
-    match reason {
-        "InvalidImageName" => return fault.remedy("write it as HOST/NAME:TAG, in lower case and without a scheme"),
-        "ErrImageNeverPull" => {
-            return fault.remedy("correct the image's name or tag, or build or load the image on the pod's node");
-        }
-        _ if DENIED.iter().any(|phrase| error.contains(phrase)) => fault = denied(exam, fault, registry),
-        _ => fault = fault.remedies(remedy_for(&error, PULL)),
+    if reason == "InvalidImageName" {
+        return fault.remedy("write it as HOST/NAME:TAG, in lower case and without a scheme");
     }
-    let may_be_local = container.spec["imagePullPolicy"] == "Always" && registry.is_none();
-    fault.remedies(
-        may_be_local.then_some("for an image that was built or loaded here, set `imagePullPolicy: IfNotPresent`"),
-    )
+
+    let is_local = error.contains("the image was built on this node")
+        || stale::current_id(exam.view, exam.object, image).is_some();
+    if is_local && container.spec["imagePullPolicy"] == "Always" {
+        return fault.remedy("set `imagePullPolicy: IfNotPresent`: the image was built or loaded here");
+    }
+    fault = fault.remedies(other_tags(exam.view.peek("nodes", ""), image));
+    match reason {
+        "ErrImageNeverPull" => {
+            fault.remedy("correct the image's name or tag, or build or load the image on the pod's node")
+        }
+        _ if DENIED.iter().any(|phrase| error.contains(phrase)) => denied(exam, fault, registry),
+        _ => fault.remedies(remedy_for(&error, PULL)),
+    }
+}
+
+/// Names the tags that the nodes have of an image's repository.
+fn other_tags(nodes: &[Value], image: &str) -> Option<String> {
+    let images = nodes.iter().flat_map(|node| node["status"]["images"].items());
+    let names = images.flat_map(|it| texts(&it["names"])).filter(|it| !it.contains('@')).map(short_name);
+    let wanted = short_name(image);
+    let tags: BTreeSet<&str> = names.filter(|it| repository(it) == repository(wanted) && *it != wanted).collect();
+    (!tags.is_empty()).then(|| format!("use a tag that is here already: {}", listed(tags)))
+}
+
+fn short_name(image: &str) -> &str {
+    let name = image.strip_prefix("docker.io/").unwrap_or(image);
+    name.strip_prefix("library/").unwrap_or(name)
+}
+
+fn repository(image: &str) -> &str {
+    let name = image.split('@').next().unwrap_or(image);
+    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(repository, _)| repository)
 }
 
 fn denied(exam: &mut Exam<'_>, fault: Fault, registry: Option<&str>) -> Fault {
@@ -109,5 +136,19 @@ mod tests {
     fn names_a_mirror_that_lacks_the_image() {
         let error = "mirror a.test: docker.io/library/app:1: not found; registry-1.docker.io: dial tcp: i/o timeout";
         assert!(remedy_for(error, PULL).unwrap().ends_with("a mirror does not have it"));
+    }
+
+    #[test]
+    fn suggests_the_tags_of_the_same_repository() {
+        let names =
+            ["docker.io/library/app:1", "docker.io/library/app@sha256:0", "docker.io/team/app:2", "host:5000/app:3"];
+        let nodes = [coracle_json::json!({"status": {"images": [{"names": names}]}})];
+        let suggested =
+            |image| other_tags(&nodes, image).map(|it| it.rsplit(' ').next().unwrap_or_default().to_owned());
+        for (image, expected) in
+            [("app", Some("app:1")), ("host:5000/app", Some("host:5000/app:3")), ("app:1", None), ("web", None)]
+        {
+            assert_eq!(suggested(image).as_deref(), expected, "{image}");
+        }
     }
 }

@@ -6,7 +6,7 @@ use coracle_plan_routes::class::{DEFAULT_ANNOTATION, NAME};
 use super::exam::{Exam, Fault, RECENT_SECONDS, Reach, unlisted};
 use super::fields::{listed, name, plain, protocol, texts};
 use super::similar::nearest;
-use super::{Subject, backend_tls, built_in, certificate, policy, service};
+use super::{Subject, backend_tls, built_in, certificate, policy, service, shared};
 use crate::counted;
 
 const CLASSES: &str = "ingressclasses.networking.k8s.io";
@@ -107,6 +107,9 @@ pub fn follow(exam: &mut Exam<'_>, route: &str, subject: Subject, port: &Value, 
     let object = subject.seen_from(exam.namespace());
     let sends = format!("sends {route} to {object}");
     exam.link(&subject, route);
+    if let Some(fault) = shared::check(exam, &sends, &subject, is_built_in) {
+        return exam.fault(fault.towards(subject));
+    }
     let found = view.get(&subject).ok().flatten().filter(|service| service["spec"]["type"] != "ExternalName");
     let Some(service) = found else { return exam.fault(Fault::new(sends).if_broken(subject, Reach::Traffic)) };
     let ports = || service["spec"]["ports"].items().iter().filter(|it| protocol(it) == "TCP");

@@ -38,9 +38,11 @@ mod policy;
 mod probes;
 mod references;
 mod report;
+mod restart;
 mod scaling;
 mod secrets;
 mod service;
+mod shared;
 mod similar;
 mod stale;
 mod storage;
@@ -56,6 +58,7 @@ use self::facts::View;
 pub(crate) use self::fetch::Inquiry;
 pub use self::graph::{Graph, Link, Node, State};
 pub use self::report::{Finding, Report, Subject, Verdict};
+pub use self::restart::failing_until;
 pub use self::survey::{Problem, Survey};
 
 /// Explains the state of an object, as far as the client may read the cluster. Fails if the object cannot be read.

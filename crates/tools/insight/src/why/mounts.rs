@@ -74,6 +74,26 @@ pub fn refused_host_path(pod: &Value, spec: &Value, said: &str) -> Option<Fault>
     ))
 }
 
+/// Finds the volume of a file that the container's user may not use.
+pub fn denied_file(pod: &Value, spec: &Value, said: &str) -> Option<Fault> {
+    let lines = said.lines().filter(|line| line.starts_with("| ") && mentions_any(line, "permission denied"));
+    let named: Vec<&str> = lines.filter(|line| !line.contains("exec")).flat_map(paths).collect();
+    let holds_file = |mount: &Value| named.iter().any(|path| Path::new(path).starts_with(mount.str_at(&["mountPath"])));
+    let holders = mounted(pod, spec).filter(|(mount, _)| holds_file(mount));
+    let (_, volume) = holders.max_by_key(|(mount, _)| mount.str_at(&["mountPath"]).len())?;
+
+    let has_group = pod["spec"]["securityContext"].get("fsGroup").is_some();
+    match volume["hostPath"]["path"].as_str() {
+        Some(path) => Some(Fault::new(format!("its user may not use the hostPath {path}")).remedy(format!(
+            "set `securityContext.runAsUser` to the owner of {path} on the node, or give it to the container's user"
+        ))),
+        None if has_group || volume.get("nfs").is_some() || volume.get("persistentVolumeClaim").is_none() => None,
+        None => Some(Fault::new(format!("its user may not use volume {}", name(volume))).remedy(
+            "set `securityContext.fsGroup`; for a PV on NFS or a hostPath, set `runAsUser` to the files' owner",
+        )),
+    }
+}
+
 /// Finds a running pod that shares a volume on which the container could not get a lock.
 pub fn held_lock(exam: &Exam<'_>, spec: &Value, said: &str) -> Option<Fault> {
     let pod = exam.object;

@@ -24,7 +24,7 @@ pub fn check(exam: &mut Exam<'_>) {
 }
 
 /// Asks the pod's node, and then the cluster's first, from which others copy the images that were built there.
-fn current_id<'a>(view: &View<'a>, pod: &Value, image: &str) -> Option<&'a str> {
+pub fn current_id<'a>(view: &View<'a>, pod: &Value, image: &str) -> Option<&'a str> {
     let ask = |node: &Value| match view.answer(Want::ImageId { node: node.name().to_owned(), image: image.to_owned() })
     {
         Ok(Answer::Text(id)) => Some(id.as_str()),

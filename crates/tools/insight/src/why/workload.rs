@@ -5,6 +5,7 @@ use coracle_api_meta::{LabelSelector, ObjectExt as _, Value};
 use super::exam::{Exam, Fault, Reach};
 use super::facts::View;
 use super::fields::{arguments, condition, controller, has_ended, is_ready, label_map, listed, message, remedy_for};
+use super::similar::nearest;
 use super::units;
 
 /// Further pods of a workload are only counted.
@@ -230,13 +231,26 @@ fn outdated_pods(exam: &mut Exam<'_>, pods: &[&Value]) {
     }
 }
 
+/// Some charts name a Service that they never create. That matters if a pod is not ready, or another Service was meant.
+fn may_need_names(exam: &Exam<'_>, named: &str) -> bool {
+    let set = exam.object;
+    let is_meant = |service: &Value| {
+        let selector = &service["spec"]["selector"];
+        let selects = selector.is_object() && label_map(selector).matches(set["spec"]["template"].labels());
+        service["spec"]["clusterIP"] == "None" && (selects || nearest(named, [service.name()]).is_some())
+    };
+    count(set, "readyReplicas") < set["spec"]["replicas"].as_i64().unwrap_or(1)
+        || exam.view.peek("services", exam.namespace()).iter().any(is_meant)
+}
+
 fn governing_service(exam: &mut Exam<'_>) {
     let spec = &exam.object["spec"];
     let service = exam.neighbor("services", exam.object.str_at(&["spec", "serviceName"]));
     let fault = Fault::new(format!("gives its pods no DNS names, which need {} (`serviceName`)", service.object));
     match exam.view.get(&service) {
         _ if service.name.is_empty() => {}
-        Ok(None) => exam.fault(fault.because(service)),
+        Ok(None) if may_need_names(exam, &service.name) => exam.fault(fault.because(service)),
+        Ok(None) => exam.checked("its pods are ready without the Service that `serviceName` names"),
         Ok(Some(found)) if !label_map(&found["spec"]["selector"]).matches(spec["template"].labels()) => {
             exam.fault(fault.remedy(format!("make the selector of {} match the pods' labels", service.object)));
         }
