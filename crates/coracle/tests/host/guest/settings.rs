@@ -102,3 +102,11 @@ fn the_summary_has_swap_and_pressure(cluster: &GuestCluster, share: u64) {
         }
     }
 }
+
+#[test]
+#[ignore = "slow: boots a guest"]
+fn the_commands_that_doctor_prints_repair_the_machine() {
+    let cluster = GuestCluster::start();
+    cluster.stop();
+    let _ = cluster.ok(include_str!("doctor.sh"));
+}

@@ -83,7 +83,8 @@ start() {
 ip link add cni0 up type bridge
 ip address add 10.42.0.1/24 dev cni0
 shows leftover.txt 'warning network' coracle doctor --data-dir data
-ip link del cni0
+sh -e -c "$(sed -n 's/^warning network.* run .\(.*\).$/\1/p' leftover.txt)"
+shows leftover.txt 'ok      network' coracle doctor --data-dir data
 
 mkdir -p config/kubelet manifests backups cni plugins
 providers ''

@@ -91,7 +91,20 @@ fn names_the_cause_of_each_mistake_and_passes_its_twin() -> Result<()> {
     draws_the_broken_link(&asker)?;
     says_what_it_may_not_check(&cluster)?;
     traces_to_the_listener(&cluster)?;
-    copies_files(&cluster)
+    copies_files(&cluster)?;
+    pastes_remedies(&cluster)
+}
+
+/// The twins have the changes that `why` suggests for manifests. This script runs the commands that it suggests.
+fn pastes_remedies(cluster: &Cluster) -> Result<()> {
+    let output = isolated_command(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/why/paste.sh"))
+        .arg(coracle_binary())
+        .arg(IMAGE)
+        .env("KUBECONFIG", cluster.kubeconfig())
+        .current_dir(cluster.scratch())
+        .output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
+    Ok(())
 }
 
 /// Returns the data of TLS Secrets.
