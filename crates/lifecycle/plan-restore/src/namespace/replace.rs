@@ -73,7 +73,8 @@ impl<'a> Replacement<'a> {
         let is_kept = |(name, saved): &(&String, &Saved)| {
             let bound = storage.claims.get(*name).map_or("", |claim| claim.str_at(&["spec", "volumeName"]));
             let has_other = bound != saved.volume.name() && indexed.replacement(saved, self.seed).is_some();
-            !saved.has_data && !bound.is_empty() && !(leads_back && has_other)
+            let has_data = saved.has_data || (leads_back && has_other);
+            !has_data && !bound.is_empty()
         };
         self.claims.iter().filter(is_kept).map(|(name, _)| name.clone()).collect()
     }
