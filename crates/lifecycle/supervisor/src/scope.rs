@@ -1,6 +1,6 @@
 //! The scope of a whole process: its tasks, and the resources that it must close.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use coracle_instance::Scope;
 use coracle_network::Network;
@@ -12,6 +12,7 @@ pub(crate) struct ProcessScope {
     pub storage: Arc<coracle_storage::Opened>,
     pub network: Arc<OnceLock<Arc<Network>>>,
     pub shutdown: Arc<OnceLock<coracle_kubelet::Shutdown>>,
+    pub runtime: Arc<OnceLock<Weak<coracle_runtime::Runtime>>>,
     /// Cancelled at the beginning of an orderly stop, before pods are terminated.
     pub leaving: tokio_util::sync::CancellationToken,
 }

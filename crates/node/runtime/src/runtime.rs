@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_cri::{Error, PodNetwork, Result, RuntimeEvent};
@@ -71,6 +72,8 @@ pub struct Runtime {
     pub(crate) fork_server: tokio::sync::OnceCell<Arc<OwnedFd>>,
     pub(crate) features: tokio::sync::OnceCell<coracle_cri::RuntimeFeatures>,
     pub(crate) readiness: crate::readiness::Readiness,
+    /// See [`Self::refuse_new_sandboxes`].
+    pub(crate) is_stopping: AtomicBool,
     state: Mutex<State>,
     weak_self: std::sync::Weak<Self>,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
@@ -142,12 +145,21 @@ impl Runtime {
             own_caps,
             boot_id: info::boot_id(),
             readiness: Default::default(),
+            is_stopping: AtomicBool::new(false),
             state: Mutex::default(),
             events: broadcast::Sender::new(EVENTS_MAX),
             config,
         });
         runtime.adopt().await?;
         Ok(runtime)
+    }
+
+    /// Starts no further shim, because this process is stopping.
+    ///
+    /// At a logout, systemd signals all processes together. The kubelet would replace the sandboxes that end, and systemd
+    /// would wait 90 s for their shims.
+    pub fn refuse_new_sandboxes(&self) {
+        self.is_stopping.store(true, Ordering::SeqCst);
     }
 
     /// Returns the image store.

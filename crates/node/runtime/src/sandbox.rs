@@ -3,6 +3,7 @@
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use coracle_cri::{
     Error, NamespaceMode, PodNetworkRequest, PodSandboxConfig, PodSandboxStatus, Result, RuntimeEvent, SandboxState,
@@ -164,10 +165,20 @@ impl Runtime {
 
     async fn start_shim(self: &Arc<Self>, record: &SandboxRecord) -> Result<Arc<ShimClient>> {
         let dir = self.dirs.sandbox(&record.id);
+        self.check_not_stopping()?;
         if !self.request_from_fork_server(&dir).await? {
+            // The same signal may have ended the fork server's child.
+            self.check_not_stopping()?;
             self.run_shim(&dir).await?;
         }
         self.connect_shim(&record.id)
+    }
+
+    fn check_not_stopping(&self) -> Result<()> {
+        if self.is_stopping.load(Ordering::SeqCst) {
+            return Err(Error::Unavailable("the runtime is stopping".into()));
+        }
+        Ok(())
     }
 
     pub(crate) fn shim_command(&self) -> tokio::process::Command {

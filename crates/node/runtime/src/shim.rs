@@ -163,6 +163,8 @@ fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
     coracle_host::rootless::detect();
     process::new_session()?;
     process::ignore_termination_signals();
+    // From here on, SIGTERM waits for the event loop.
+    let signals = process::signal_fd()?;
     process::become_subreaper()?;
     process::set_name(PROCESS_NAME);
     process::change_dir(Path::new("/"))?;
@@ -185,7 +187,6 @@ fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
         }
     }
     let users = enter_pod(&spec)?;
-    let signals = process::signal_fd()?;
     let pod_pid = if spec.shared_pid { Some(start_pause_process(&spec)?) } else { None };
     let listener = coracle_host::unix::listen(&spec.socket)?;
     // The runtime may have been killed, and its successor may have renamed the socket's directory before this shim was

@@ -18,6 +18,7 @@ use coracle_instance::{HostNames, NoNetwork, Scope};
 use coracle_runtime::Runtime;
 
 pub(crate) use self::cni::{install_plugin, remove_plugin};
+use crate::scope::ProcessScope;
 
 /// How long a start waits for a runtime in another process, which may be starting too.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -59,7 +60,7 @@ pub(crate) struct NodeRuntime {
 impl NodeRuntime {
     /// Starts the runtime or connects to it. Pods that the node ran on another runtime are removed there, so that none
     /// runs twice.
-    pub async fn start(setup: RuntimeSetup<'_>, scope: &Scope) -> Result<Self> {
+    pub async fn start(setup: RuntimeSetup<'_>, scope: &ProcessScope) -> Result<Self> {
         let RuntimeSetup { options, data_dir, shim, names, images, network } = setup;
         // First, so that a mistyped endpoint costs no pod.
         let remote = match &options.remote {
@@ -84,6 +85,7 @@ impl NodeRuntime {
         let is_idle = remote.is_some() && coracle_runtime::pod_containers(&settings.data_dir)?.is_empty();
         let network: Arc<dyn PodNetwork> = if is_idle { Arc::new(NoNetwork) } else { network };
         let builtin = Runtime::start(settings, images, network).await.context("start the runtime")?;
+        let _ = scope.runtime.set(Arc::downgrade(&builtin));
         if let (Some(socket), Some((runtime, _))) = (socket, &remote) {
             for sandbox in builtin.list_pod_sandboxes().await? {
                 builtin.remove_pod_sandbox(&sandbox.id).await.context("remove a pod from the built-in runtime")?;

@@ -1,11 +1,17 @@
 //! Graceful node shutdown: when systemd stops Coracle because the host shuts down, the kubelet first terminates its pods.
 
+use std::sync::Weak;
+
 use crate::scope::ProcessScope;
 
-/// Withdraws the addresses of load balancers. Pods are stopped only if the host is shutting down, and then only those
-/// with CSI volumes unless a shutdown grace period is set.
+/// Withdraws the addresses of load balancers, and starts no further pod. Pods are stopped only if the host is shutting down,
+/// and then only those with CSI volumes unless a shutdown grace period is set.
 pub(crate) async fn terminate_pods(scope: &ProcessScope) {
     scope.leaving.cancel();
+    if let Some(runtime) = scope.runtime.get().and_then(Weak::upgrade) {
+        runtime.refuse_new_sandboxes();
+    }
+
     let Some(shutdown) = scope.shutdown.get() else {
         return;
     };

@@ -9,13 +9,14 @@ use async_trait::async_trait;
 use coracle_bootstrap::{DataDir, DataDirLock};
 use coracle_cri::{Error, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus};
 use coracle_host_net::Kernel;
-use coracle_instance::{HostNames, Registries, Scope, instance_name};
+use coracle_instance::{HostNames, Registries, instance_name};
 use coracle_network::Network;
 use ipnet::IpNet;
 
 use crate::RuntimeOptions;
 use crate::agent::cri::{NodeRuntime, RuntimeSetup};
 use crate::agent::network_socket::{self, RemoteNetwork};
+use crate::scope::ProcessScope;
 
 /// Configuration of `coracle runtime`.
 pub struct RuntimeServerConfig {
@@ -43,7 +44,7 @@ pub enum RuntimeNetwork {
     External,
 }
 
-pub(super) async fn start(config: RuntimeServerConfig, scope: &Scope) -> Result<DataDirLock> {
+pub(super) async fn start(config: RuntimeServerConfig, scope: &ProcessScope) -> Result<DataDirLock> {
     coracle_host::cgroup::Cgroups::discover()?;
     let lock = config.data_dir.lock()?;
     let instance = instance_name(config.data_dir.root());

@@ -49,6 +49,19 @@ async fn killed_shim_stops_its_pod() {
     fixture.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_runtime_starts_no_shim() {
+    let fixture = Fixture::new().await;
+    let pod = fixture.pod("earlier").await;
+    fixture.runtime.refuse_new_sandboxes();
+
+    let error = fixture.runtime.run_pod_sandbox(&fixture.pod_config("later"), "").await.unwrap_err();
+    assert_eq!(error.to_string(), "the runtime is stopping");
+    assert_eq!(pids_named(&fixture, "coracle-shim").len(), 1);
+    assert_eq!(fixture.runtime.pod_sandbox_status(&pod.id).await.unwrap().state, SandboxState::Ready);
+    fixture.end().await;
+}
+
 /// Nothing else would kill the pause process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_shim_leaves_no_pause_process() {
