@@ -69,7 +69,7 @@ pub(super) fn kubelet(machine: &Machine, kubelet: &Kubelet) -> Outcomes {
             "4.2.13",
             match machine.settings.pod_pids_max {
                 Some(limit) => pass(format!("a pod may have {limit} processes")),
-                None => fail("a pod may have 90% of the host's processes: set --pod-max-pids"),
+                None => fail("a pod may have up to 90% of the node's processes: set --pod-max-pids"),
             },
         ),
         (
