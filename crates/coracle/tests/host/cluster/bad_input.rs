@@ -19,7 +19,7 @@ cat >bin/systemctl <<'END'
 [ "$1" = restart ] || exit 0
 command=$(sed -n '/^ExecStart=/,/[^\\]$/p' /etc/systemd/system/coracle.service | sed 's/^ExecStart=//; s/\\$//')
 : >"$HOME/coracle.log"
-NOTIFY_SOCKET=/run/none $command >"$HOME/coracle.log" 2>&1 &
+NOTIFY_SOCKET=/run/none bash -c 'SYSTEMD_EXEC_PID=$$ exec "$@"' service $command >"$HOME/coracle.log" 2>&1 &
 until grep -q '^Ready after' "$HOME/coracle.log"; do kill -0 $! || exit 1; sleep 0.1; done
 END
 printf '#!/bin/sh\ncat "$HOME/coracle.log"\n' >bin/journalctl
@@ -48,7 +48,9 @@ fn scenario(first: &Host, worker: &mut Host) -> Result<()> {
     }
     first.sh(FAKE_SYSTEMD)?;
     let init = format!("coracle init --data-dir data --resolv-conf= --pod-network-cidr 10.250.0.0/23 --token {TOKEN}");
-    let join = host::join_arguments(&first.sh(&init)?)?;
+    // The script of another service, such as cloud-init, inherits that service's variables.
+    let inherited = "NOTIFY_SOCKET=/run/none SYSTEMD_EXEC_PID=$$";
+    let join = host::join_arguments(&first.sh(&format!("{inherited} timeout --foreground 300 {init}"))?)?;
     first.sh("grep -q 'coracle init' /etc/systemd/system/coracle.service; ! grep abcdef /etc/systemd/system/coracle.service coracle.log")?;
     ensure!(
         first.sh(&init)?.contains("Nothing has changed in coracle.service"),

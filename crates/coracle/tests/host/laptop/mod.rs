@@ -110,6 +110,8 @@ fn all_clusters_of_a_user_share_one_engine() -> Result<()> {
 #[test]
 fn a_named_cluster_is_known_to_prune_doctor_and_its_next_start() -> Result<()> {
     let user = laptop(&Lab::new()?)?;
+    user.sh("coracle load -i ../busybox; coracle run -d --name cache --restart always busybox:1 sleep 999")?;
+    user.reboot()?;
     run(&user, "./as-ada", include_str!("one_store.sh"))?;
     user.has_left_nothing()
 }

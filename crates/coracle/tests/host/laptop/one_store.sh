@@ -1,5 +1,6 @@
 # shellcheck shell=bash
 # The commands for disk space, `doctor` and `cluster start` know the user's named cluster.
+# The machine has rebooted while the container `cache` ran with `--restart always`.
 cluster=(--context coracle-dev)
 # usage: deploy TEXT
 deploy() {
@@ -9,9 +10,11 @@ deploy() {
 }
 copies() { [[ $(coracle images "${cluster[@]}" --all --quiet | wc -l) == "$1" ]]; }
 
-coracle load -i ../busybox
+says Exited coracle ps --all
 /bin/busybox nc -l -p 3128 >proxied &
 HTTPS_PROXY=http://127.0.0.1:3128 coracle up --name dev --detach
+eventually coracle exec cache true
+coracle rm --force cache
 report=$(coracle doctor)
 [[ $report == *'beside your cluster dev'* && $report != *'warning ports'* ]]
 
@@ -27,6 +30,12 @@ kubectl delete pod one
 eventually copies 1
 says 'app:dev (dev)' coracle system df --verbose
 kubectl delete pod two
+
+# Only a shell knows what ~ means.
+kubectl apply -f - <<<"{apiVersion: v1, kind: Pod, metadata: {name: home}, spec: {volumes: [{name: a, hostPath: {path: '~/data', type: Directory}}],
+  containers: [{name: a, image: 'app:dev', volumeMounts: [{name: a, mountPath: /a}]}]}}"
+eventually says HostPathNotExpanded kubectl get events
+kubectl delete pod home
 
 # A webhook is reached through a proxy on the host's loopback, but not on that loopback itself.
 # usage: calls URL

@@ -10,8 +10,7 @@ use coracle_testkit::{BUSYBOX, Lab, Machine, Process, coracle_binary, try_wait_f
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// What the user's commands must not change.
-const HOST_STATE: &str =
-    "ip -o link | cut -d: -f2; nft list ruleset; ls -A /run /var/lib /var/log; grep -c $PWD /proc/self/mountinfo";
+const HOST_STATE: &str = "ip -o link | cut -d: -f2 | cut -d@ -f1; nft list ruleset; ls -A /run /var/lib /var/log; grep -c $PWD /proc/self/mountinfo";
 const DOCKERFILE: &str = r#"FROM scratch
 COPY busybox /bin/
 RUN ["/bin/busybox", "--install", "-s", "/bin"]
@@ -22,18 +21,25 @@ CMD ["httpd", "-f", "-p", "8080", "-h", "/www"]
 
 pub struct User {
     pub machine: Machine,
+    /// The script that makes the user's mounts at each boot.
+    setup: String,
     host_state: String,
 }
 
 impl User {
     pub fn new(lab: &Lab, subordinate: &str, path: &str) -> Result<Self> {
         let machine = lab.machine("laptop")?;
-        machine.sh(&format!(
-            "coracle='{}' subordinate='{subordinate}' path='{path}'\n{}",
-            coracle_binary(),
-            include_str!("user.sh")
-        ))?;
-        Ok(Self { host_state: machine.sh(HOST_STATE)?, machine })
+        let variables = format!("coracle='{}' subordinate='{subordinate}' path='{path}'", coracle_binary());
+        let setup = format!("{variables}\n{}", include_str!("user.sh"));
+        machine.sh(&setup)?;
+        Ok(Self { host_state: machine.sh(HOST_STATE)?, setup, machine })
+    }
+
+    /// Cuts the machine's power, and boots it again.
+    pub fn reboot(&self) -> Result<()> {
+        self.machine.power_off()?;
+        self.machine.power_on()?;
+        self.machine.sh(&self.setup).map(drop)
     }
 
     /// Runs a script as the user, and returns both of its outputs.

@@ -3,7 +3,7 @@
 # Variables: `coracle`, the binary; `subordinate`, the content of /etc/subuid and /etc/subgid; `path`, ada's further PATH.
 # shellcheck disable=SC2154
 chmod 755 .
-mkdir bin home etc
+mkdir -p bin home etc
 chown 1234:1234 home
 touch bin/coracle
 mount --bind "$coracle" bin/coracle
