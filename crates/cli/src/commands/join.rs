@@ -167,6 +167,8 @@ impl Options {
         }
         if is_member {
             self.worker_config(data_dir)?.check_restart(discovery.is_some())?;
+            let client = || coracle_join::Membership::load(data_dir)?.client();
+            coracle_supervisor::release_steps::check(data_dir, true, &client).await?;
         }
         crate::config::finish_dry_run(data_dir)
     }

@@ -17,6 +17,7 @@ mod memory;
 mod options;
 pub mod publish;
 mod refused_files;
+pub mod release_steps;
 mod scope;
 mod secure_port;
 mod service_manager;

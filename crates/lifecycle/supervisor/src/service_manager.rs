@@ -5,9 +5,17 @@
 /// `NOTIFY_SOCKET` alone does not say so, because each child of a service inherits it. Source: systemd.exec(5).
 #[must_use]
 pub fn is_service() -> bool {
-    let main_pid = std::env::var("SYSTEMD_EXEC_PID").ok().and_then(|pid| pid.parse().ok());
     std::env::var_os("NOTIFY_SOCKET").is_some()
-        && is_main_process(main_pid, std::process::id(), coracle_upgrade::guard::parent_if_guard)
+        && is_main_process(main_pid(), std::process::id(), coracle_upgrade::guard::parent_if_guard)
+}
+
+/// Returns whether a process with this one's environment belongs to a service, and is not its main process.
+pub(crate) fn runs_in_script_of_service(pid: u32) -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some() && !is_main_process(main_pid(), pid, || None)
+}
+
+fn main_pid() -> Option<u32> {
+    std::env::var("SYSTEMD_EXEC_PID").ok()?.parse().ok()
 }
 
 /// During an upgrade, the main process is the `guard`, and the node is its child.

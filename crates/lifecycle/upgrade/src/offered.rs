@@ -28,6 +28,11 @@ pub fn is_this_process(data_dir: &DataDir) -> bool {
     dir.received().is_some_and(|(digest, _)| dir.incoming(&digest).is_ok_and(|path| binary::is_running(&path)))
 }
 
+/// Returns whether an upgrade has ever restarted the node.
+pub fn follows_an_upgrade(data_dir: &DataDir) -> Result<bool> {
+    Ok(Dir::of(data_dir).load()?.attempt.is_some())
+}
+
 /// Fails if this release would close a route or a listener that the cluster serves.
 #[coracle_tasks::boxed(?Send)]
 pub async fn check_routes(client: &Client) -> Result<()> {

@@ -106,9 +106,11 @@ impl Options {
         let forward = if data_dir.lock_holder().is_none() { rootless::forward_api(listen)? } else { None };
         let listen = forward.as_ref().map_or(listen, |held| held.address);
         cluster_config(self, init, &data_dir, settings, listen)?.check_start().await?;
+        let admin = || crate::commands::token::admin_client(&data_dir);
+        coracle_supervisor::release_steps::check(&data_dir, init.is_some(), &admin).await?;
         let serves_routes = !self.disable.has_ingress();
         if serves_routes && coracle_upgrade::offered::is_this_process(&data_dir) {
-            coracle_upgrade::offered::check_routes(&crate::commands::token::admin_client(&data_dir)?).await?;
+            coracle_upgrade::offered::check_routes(&admin()?).await?;
         }
 
         // A start logs this warning, but a dry run has no log.
