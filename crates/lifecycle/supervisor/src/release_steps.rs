@@ -5,11 +5,11 @@
 
 use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::Quantity;
+use coracle_api_types::k8s_openapi::api::core::v1::{Node, Pod};
 use coracle_bootstrap::DataDir;
 use coracle_client::{Api, Client, ListParams};
 use coracle_instance::HostNames;
 use coracle_plan_pods::resources::{pod_requests, quantity};
-use k8s_openapi::api::core::v1::{Node, Pod};
 
 /// Fails if this process is the dry run of an upgrade, and the owner of this machine must do something first.
 ///

@@ -5,6 +5,25 @@ offered=data/node/upgrade/incoming-0
 ln good "$offered"
 dry_run() { "$@" --data-dir data --resolv-conf= --dry-run 2>&1; }
 
+# The inner shell stands for a node in a unit whose main process has this ID.
+in_unit() {
+  NOTIFY_SOCKET=/run/absent sh -c "SYSTEMD_EXEC_PID=$1"' "$@"; exit' node "$offered" init --data-dir data --resolv-conf= --dry-run 2>&1
+}
+(! in_unit 1) | grep 'put .exec. before the command'
+in_unit '$$'
+
+# The running release has not seen this limit, like one that offers the whole machine.
+kubectl run large --image absent --image-pull-policy Never --overrides '{"spec": {"resources": {"requests": {"memory": "2Gi"}}}}'
+kubectl wait pod/large --for condition=PodScheduled
+instance=$(sed -n 's/.*"instance": *"\([^"]*\)".*/\1/p' data/cluster.json)
+limit=/sys/fs/cgroup/${instance:?}/memory.max
+[ -e "$limit" ] || limit=/sys/fs/cgroup/memory/$instance/memory.limit_in_bytes
+echo 1G >"$limit"
+(! dry_run "$offered" up) | grep 'its pods would then lack .*Mi of memory'
+kubectl delete pod large
+dry_run "$offered" up
+echo 1T >"$limit"
+
 cat >hook <<END
 current-context: a
 contexts: [{name: a, context: {cluster: a, user: a}}]
