@@ -43,7 +43,9 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         let claim = format!("{namespace}/{}", volume.str_at(&["spec", "claimRef", "name"]));
         let label = format!("PersistentVolume {name} of PVC {}", claim.escape_debug());
         if is_released && !options.delete_released {
-            say!("{label} stays retained, because that PVC is gone: --delete-released deletes its data.");
+            say!(
+                "{label} stays retained, because no PVC uses it: --delete-released deletes its data, and so the way back to it."
+            );
             continue;
         }
 

@@ -145,6 +145,8 @@ codes! {
     CertificateExpired [] Error "if the clock is right, restart Coracle, which issues its certificates again",
     /// A restore has changed the reclaim policy of PVs, whose data then outlives their PVCs.
     VolumesRetained [] Warning "check the applications, and then run `coracle unretain`",
+    /// A restore with `--replace` keeps the pods of a namespace from starting.
+    RestoreUnfinished [] Warning "unless that restore still runs, repeat it, or run the command that it printed for the way back",
     /// A release without codes has reported the problem.
     Unclassified [] Error "",
     /// A check could not be made.

@@ -75,9 +75,51 @@ fn a_refused_revert_keeps_the_pods_from_starting(dir: &TestDir, replace: &str) {
     let (is_success, output) = dir.coracle(replace);
     assert!(!is_success && output.contains("revert ConfigMap settings: "), "{output}");
     assert!(dir.coracle("kubectl -n shop run early --image none").1.contains("coracle-restore"));
+    assert!(dir.coracle("status --data-dir data -o json").1.contains("RestoreUnfinished"));
 
     dir.succeeds("kubectl delete validatingadmissionpolicybinding frozen");
     wait_for("the policy's end", TIMEOUT, || dir.coracle(edit).0);
+}
+
+#[test]
+fn a_replacement_deletes_nothing_that_admission_keeps_out_and_outlives_its_record() {
+    let dir = TestDir::new();
+    let _running = dir.start(&dir.path("data"));
+    let replace = format!("{RESTORE} --replace");
+    let create = "kubectl -n shop create deployment web --image none --replicas 0";
+    let set = |version: &str| {
+        dir.succeeds(&format!(r#"kubectl -n shop patch configmap settings -p {{"data":{{"version":"{version}"}}}}"#))
+    };
+    let fails = |command: &str, message: &str| {
+        let (is_success, output) = dir.coracle(command);
+        assert!(!is_success && output.contains(message), "{output}");
+    };
+    dir.succeeds("kubectl create namespace shop");
+    dir.succeeds("kubectl -n shop create configmap settings --from-literal version=old");
+    dir.succeeds(create);
+    dir.succeeds("backup --data-dir data --file saved");
+
+    let policy = include_str!("restore_namespace_frozen.yaml").replace(r#"[""]"#, "[apps]");
+    let policy = policy.replace("[configmaps], resourceNames: [settings]", "[deployments]").replace(", UPDATE", "");
+    apply(&dir, &policy.replace("object.data.version != 'old'", "false"));
+    let is_refused = || dir.coracle(&format!("{create} --dry-run=server")).1.contains("frozen");
+    wait_for("the policy", TIMEOUT, is_refused);
+    set("new");
+    let uid = get(&dir, "deployment/web", ".metadata.uid");
+    for flags in ["--dry-run", ""] {
+        fails(format!("{replace} {flags}").trim_end(), "Deployment web cannot be created");
+    }
+    assert_eq!(get(&dir, "deployment/web", ".metadata.uid"), uid);
+
+    // This attempt fails after it has let the pods start, and the user finishes it.
+    dir.succeeds("kubectl -n shop delete deployment web");
+    fails(&replace, "create Deployment web");
+    dir.succeeds("kubectl delete validatingadmissionpolicybinding frozen");
+    wait_for("the policy's end", TIMEOUT, || !is_refused());
+    dir.succeeds(RESTORE);
+    set("later");
+    dir.succeeds(&replace);
+    assert_eq!(get(&dir, "configmap/settings", ".data.version"), "old");
 }
 
 fn get(dir: &TestDir, object: &str, path: &str) -> String {

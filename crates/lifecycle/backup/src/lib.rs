@@ -35,7 +35,7 @@ mod volumes;
 use coracle_volumes::{tree, wire};
 
 pub use contents::{Backup, Summary};
-pub use coracle_plan_restore::{Application, Applications, Report, Retained, ordinals, placement};
+pub use coracle_plan_restore::{Application, Applications, FENCE, Report, Retained, ordinals, placement};
 pub use coracle_well_known::names::RETAINED_FROM;
 pub use create::{Created, Selection, create, create_unrecorded};
 pub use directory::NewDirectory;

@@ -108,6 +108,27 @@ pub(crate) fn is_only_for(namespace: &str, item: &Item) -> bool {
     is_writable(item) && (is_own_binding || is_installed_with(namespace, item) || is_served_by(namespace, item))
 }
 
+/// Returns those of `objects` that one of `users` refers to or is an instance of, each with one such user.
+pub(crate) fn users_of<'a>(objects: &[&Item], users: &[&'a Item]) -> BTreeMap<Key, &'a Item> {
+    let mut by_name = BTreeMap::<&str, Vec<&Item>>::new();
+    objects.iter().for_each(|item| by_name.entry(item.value.name()).or_default().push(item));
+
+    let mut used = BTreeMap::new();
+    for &user in users {
+        for reference in references::of(&user.value) {
+            let namespaces = [reference.namespace.unwrap_or(user.value.namespace()), ""];
+            let is_meant = |it: &&&Item| reference.is_to(it.value.kind()) && namespaces.contains(&it.value.namespace());
+            for target in by_name.get(reference.name).into_iter().flatten().filter(is_meant) {
+                used.entry(target.key()).or_insert(user);
+            }
+        }
+        if user.is_custom() {
+            used.entry(Key::new(CRDS, &crd_name(&user.collection))).or_insert(user);
+        }
+    }
+    used
+}
+
 /// Returns the collection and the full name of the role that an object binds.
 pub(crate) fn role_of(item: &Item) -> Option<Key> {
     let name = item.value["roleRef"]["name"].as_str()?;
@@ -286,7 +307,7 @@ fn id_of(item: &Item) -> [&str; 3] {
     [&item.collection, item.value.namespace(), item.value.name()]
 }
 
-fn has_owner(item: &Item) -> bool {
+pub(crate) fn has_owner(item: &Item) -> bool {
     owners::references(&item.value).next().is_some()
 }
 
@@ -302,7 +323,8 @@ fn is_writable(item: &Item) -> bool {
     item.value.namespace().is_empty() || item.collection.starts_with(RBAC)
 }
 
-fn is_installed_with(namespace: &str, item: &Item) -> bool {
+/// Returns whether an object is part of a Helm release of the namespace.
+pub(crate) fn is_installed_with(namespace: &str, item: &Item) -> bool {
     item.value.annotation("meta.helm.sh/release-namespace") == Some(namespace)
 }
 

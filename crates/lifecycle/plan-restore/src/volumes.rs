@@ -54,6 +54,8 @@ pub struct Options<'a> {
     pub seed: u64,
     /// Given if the namespace is being replaced: its PVCs that keep their present data. All others go back.
     pub kept_claims: Option<&'a BTreeSet<String>>,
+    /// Whether the backup is one that a replacement took of the state before. It has no volumes.
+    pub leads_back: bool,
 }
 
 impl<'a> Options<'a> {

@@ -11,7 +11,7 @@ mod nodes;
 mod outages;
 mod processes;
 mod read;
-mod retained;
+mod restores;
 mod verdict;
 
 use coracle_problems::Problem;

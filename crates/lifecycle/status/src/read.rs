@@ -130,7 +130,7 @@ impl Status {
                 leases = api.list(&cached(ListParams::default())).await?.items;
                 self.leaders = leases.iter().filter_map(leaders::leader).collect();
                 self.findings.extend(settings_problems(coracle_addons::agreement::disagreements(&client).await));
-                self.findings.extend(crate::retained::problem(&client).await);
+                self.findings.extend(crate::restores::problems(&client).await);
             }
             anyhow::Ok(slices.list(&cached(params)).await?.items.iter().flat_map(api_servers::urls).collect::<Vec<_>>())
         };

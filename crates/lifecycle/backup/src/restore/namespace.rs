@@ -10,8 +10,9 @@ use anyhow::{Context as _, Result};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_bootstrap::DataDir;
 use coracle_client::Client;
+use coracle_plan_recreate::owners;
 use coracle_plan_restore::item::NAMESPACES;
-use coracle_plan_restore::namespace::replace::Replacement;
+use coracle_plan_restore::namespace::replace::{Replacement, creations_to_try};
 use coracle_plan_restore::namespace::{self, Present};
 use coracle_plan_restore::volumes::{Contents, Options};
 use coracle_plan_restore::{Item, Plan, Report, Selection};
@@ -20,12 +21,13 @@ use jiff::Timestamp;
 
 use self::record::{Directory, Record};
 use super::items_of;
-use super::observe::{Part, is_related, read_present};
+use super::observe::{Part, api_of, is_related, read_present};
 use crate::contents::Setup;
 use crate::{Backup, Key, wait};
 
 /// The second finds the pods that were created just before the quota, and the workloads that an operator made meanwhile.
 const STOP_PASSES: usize = 2;
+const RESUMED: &str = "This finishes an earlier attempt, whose pods have started. What has changed since stays, unless you run the command once more";
 
 /// The namespace that is taken back to a backup.
 #[derive(Clone, Copy)]
@@ -48,6 +50,8 @@ struct Attempt<'a> {
     selection: &'a Selection<'a>,
     record: Record,
     stage: Stage,
+    /// Whether the backup is one that an earlier replacement took.
+    leads_back: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -89,6 +93,7 @@ impl Backup {
             Stage::NoNamespace => return self.execute(target.client, preview, report).map(|()| None),
             Stage::New if preview.steps.is_empty() || !preview.report.failures.is_empty() => {
                 if preview.steps.is_empty() {
+                    directory.finish()?;
                     report.append(preview.report);
                 } else {
                     report.failures.extend(preview.report.failures);
@@ -100,7 +105,8 @@ impl Backup {
                 attempt.record.before =
                     taken.context("nothing was changed, because the present objects cannot be kept")?;
             }
-            Stage::Fenced | Stage::Started => {}
+            Stage::Started => report.note(RESUMED),
+            Stage::Fenced => {}
         }
         directory.write(&attempt.record)?;
         let before = directory.backup(attempt.record.before);
@@ -142,36 +148,47 @@ impl<'a> Attempt<'a> {
         let directory = Directory::new(target.data_dir, target.name);
         let earlier = directory.read()?.filter(|it| it.namespace_uid == uid);
         let is_same_backup = earlier.as_ref().is_some_and(|record| record.taken == contents.taken);
+        let leads_back = directory.contains(&backup.location);
+        let attempt = |record, stage| Self { target, selection, record, stage, leads_back };
+
+        // With nothing left to create, that attempt was finished in another way, and the user asks for a new one.
+        if let Some(record) = earlier.clone().filter(|it| it.is_cleared && is_same_backup && !present.is_fenced) {
+            let resumed = attempt(record, Stage::Started);
+            let mut rest = namespace::plan(selection, &present, resumed.options());
+            if !rest.steps.is_empty() || !rest.report.failures.is_empty() {
+                rest.report.note(RESUMED);
+                return Ok((resumed, rest));
+            }
+        }
+
         let stage = match &earlier {
             _ if namespace.is_none() => Stage::NoNamespace,
             Some(_) if present.is_fenced => Stage::Fenced,
-            Some(record) if record.is_cleared && is_same_backup => Stage::Started,
             _ => Stage::New,
         };
-
         let record = match earlier {
             Some(record) if is_same_backup && stage != Stage::New => record,
             earlier => {
                 let record = Record::new(uid, contents.taken, earlier.map_or(0, |record| record.before));
                 let replacement = Replacement::new(selection, &objects, record.seed);
-                let kept_claims = replacement.kept_claims(&present.storage, directory.contains(&backup.location));
-                Record { kept_claims, ..record }
+                Record { kept_claims: replacement.kept_claims(&present.storage, leads_back), ..record }
             }
         };
-        let attempt = Self { target, selection, record, stage };
-        let preview = attempt.preview(&objects, present);
+
+        let attempt = attempt(record, stage);
+        let mut preview = attempt.preview(&objects, present);
+        if stage == Stage::New {
+            try_creations(target, &mut preview);
+        }
         Ok((attempt, preview))
     }
 
     fn preview(&self, objects: &[Item], present: Present) -> Plan {
-        match self.stage {
-            Stage::New | Stage::Fenced => self.replacement(objects).preview(present, self.options()),
-            Stage::Started => namespace::plan(self.selection, &present, self.options()),
-            Stage::NoNamespace => {
-                let options = Options { prefer_backup: Some(&[]), kept_claims: None, ..self.options() };
-                namespace::plan(self.selection, &present, options)
-            }
+        if self.stage == Stage::NoNamespace {
+            let options = Options { prefer_backup: Some(&[]), kept_claims: None, ..self.options() };
+            return namespace::plan(self.selection, &present, options);
         }
+        self.replacement(objects).preview(present, self.options())
     }
 
     /// Stops the pods, and then reverts or deletes what differs. It ends at the first stage with a failure.
@@ -202,8 +219,27 @@ impl<'a> Attempt<'a> {
             now: Timestamp::now(),
             seed: self.record.seed,
             kept_claims: Some(&self.record.kept_claims),
+            leads_back: self.leads_back,
         }
     }
+}
+
+/// Reports each object that admission would not let back in once it is deleted.
+fn try_creations(target: NamespaceTarget<'_>, plan: &mut Plan) {
+    let fence = namespace::replace::fence(target.name).key();
+    let refusal = |item: &Item| {
+        let mut wanted = item.value.clone();
+        owners::forget(&mut wanted, &|_| true);
+        // The server finds that the name is taken only after admission and validation.
+        let error = wait(coracle_recreate::create(&api_of(target.client, item), &wanted, true)).err()?;
+        // A quota still counts the object that this one replaces.
+        let is_counted_twice = item.key() != fence && error.to_string().contains("exceeded quota");
+        (!error.is_already_exists() && !is_counted_twice)
+            .then(|| format!("{} cannot be created: {error}", item.label()))
+    };
+
+    let refusals = Vec::from_iter(creations_to_try(target.name, plan).into_iter().filter_map(refusal));
+    refusals.into_iter().for_each(|text| plan.report.fail(text));
 }
 
 /// Reads the cluster's objects as a backup does: at one moment, and without a webhook that may be down.

@@ -52,7 +52,7 @@ impl Backup {
         let PlanOptions { part, prefer_backup, copy_volumes, encryption_config } = options;
         let contents = self.take_contents(part, prefer_backup, encryption_config)?;
         let seed = uuid::Uuid::new_v4().as_u64_pair().1;
-        let options = Options { prefer_backup, copy_volumes, now: Timestamp::now(), seed, kept_claims: None };
+        let options = Options { prefer_backup, copy_volumes, now: Timestamp::now(), seed, ..Options::default() };
         let location = &self.location;
         for (name, _) in copy_volumes {
             let is_selected = match part {

@@ -9,15 +9,18 @@
 //! Each stage is planned from the state that the one before has left, so each can be repeated.
 
 mod clear;
+mod shared;
 mod stop;
 #[cfg(test)]
 mod tests;
+mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
 
+pub use self::trial::creations_to_try;
 use super::{Planner, Present};
 use crate::claims::{Indexed, Saved};
 use crate::item::{CLAIMS, Key, PODS, VOLUMES, full_name, of_collection};
@@ -143,7 +146,13 @@ impl Planner<'_> {
     /// Lets the pods of a namespace that is being replaced start, and names the data that has not gone back.
     pub(super) fn lift_fence(&mut self) {
         for claim in self.options.kept_claims.into_iter().flatten() {
-            self.plan.report.lose(format!("PVC {claim} keeps its present data, because the backup lacks its volume"));
+            if self.options.leads_back {
+                self.plan.report.note(format!("PVC {claim} keeps its volume, which was not replaced"));
+            } else {
+                self.plan
+                    .report
+                    .lose(format!("PVC {claim} keeps its present data, because the backup lacks its volume"));
+            }
         }
 
         let item = fence(self.selection.name());

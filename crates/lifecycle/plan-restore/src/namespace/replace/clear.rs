@@ -11,7 +11,7 @@ use coracle_plan_recreate::{content, owners, prepare, remove};
 
 use super::{Replacement, step};
 use crate::item::{CLAIMS, Key, LEASES, NAMESPACES, SERVICES, owner_uids, without_operators_finalizers};
-use crate::needs::{self, CRDS};
+use crate::needs::CRDS;
 use crate::{Action, Item, Plan, selection};
 
 struct Clearing<'a> {
@@ -40,7 +40,8 @@ impl<'a> Replacement<'a> {
         let saved = BTreeMap::from_iter(self.selection.restored().map(|item| (item.key(), item)));
         let state = self.state_of(kept);
         let namespace = self.now.get(NAMESPACES, self.namespace);
-        for current in namespace.into_iter().chain(self.outside(&saved)).chain(own) {
+        let outside = self.outside(&saved, &mut clearing.plan.report);
+        for current in namespace.into_iter().chain(outside).chain(own) {
             let key = current.key();
             let is_snapshot =
                 key.collection.contains("snapshot.storage.k8s.io/") && !current.value.namespace().is_empty();
@@ -56,6 +57,17 @@ impl<'a> Replacement<'a> {
                 Some(_) if is_snapshot => {}
                 Some(saved) if key.collection != CLAIMS => clearing.revert(saved, current),
                 _ => clearing.delete(current),
+            }
+        }
+
+        for step in &mut clearing.plan.steps {
+            let (verb, item) = match &step.action {
+                Action::Remove { item, .. } => ("Deleted", item),
+                Action::Revert { item, .. } => ("Took back", item),
+                _ => continue,
+            };
+            if item.value.namespace() != self.namespace && item.collection != NAMESPACES {
+                step.note.get_or_insert_with(|| format!("{verb} {}, outside of the namespace", item.full_label()));
             }
         }
 
@@ -81,27 +93,6 @@ impl<'a> Replacement<'a> {
         let applications = self.selection.applications.iter();
         let newer = applications.filter(|it| it.claims.keys().any(|claim| kept.contains(&claim.name)));
         newer.flat_map(|application| application.records.keys().cloned()).collect()
-    }
-
-    /// Returns the present objects outside of the namespace that go back with it, because no other namespace uses them.
-    fn outside(&self, saved: &BTreeMap<Key, &Item>) -> Vec<&'a Item> {
-        let others = Vec::from_iter(self.present.iter().filter(|item| item.value.namespace() != self.namespace));
-        let is_own = |item: &Item| needs::is_only_for(self.namespace, item) && !needs::is_built_in(item);
-        let shared_roles =
-            BTreeSet::from_iter(others.iter().filter(|it| !is_own(it)).filter_map(|it| needs::role_of(it)));
-        let own_roles = BTreeSet::from_iter(others.iter().filter(|it| is_own(it)).filter_map(|it| needs::role_of(it)));
-        let in_use = others.iter().filter(|item| item.is_custom() && !item.value.namespace().is_empty());
-        let shared_crds = BTreeSet::from_iter(in_use.map(|item| needs::crd_name(&item.collection)));
-
-        let goes_back = |item: &&Item| {
-            let key = item.key();
-            let is_own_role = own_roles.contains(&key) && !shared_roles.contains(&key) && saved.contains_key(&key);
-            let is_shared_crd = key.collection == CRDS && shared_crds.contains(&key.name);
-            let is_managed =
-                needs::is_derived(&key.collection) || key.collection == NAMESPACES || needs::is_built_in(item);
-            (is_own(item) || is_own_role) && !is_shared_crd && !is_managed
-        };
-        others.into_iter().filter(goes_back).collect()
     }
 }
 

@@ -37,7 +37,7 @@ impl<'a> Replacement<'a> {
         for item in self.present.iter().filter(|item| needs::is_served_by(self.namespace, item)) {
             if restored.contains(&item.key()) || !self.then.by_key.contains_key(&item.key()) {
                 let removal = plan.steps.push_mut(step(Action::Remove { item: item.clone(), orphans: false }));
-                removal.note = Some(format!("{} was off while the namespace had no pods", item.label()));
+                removal.note = Some(format!("{} is off until the namespace is back", item.label()));
             }
         }
 

@@ -146,3 +146,72 @@ fn it_does_not_begin_if_a_pod_would_see_both_times() {
         &expect!["Pod far cannot stop, because Node down is not Ready: start it, or delete its Node if it is lost"],
     );
 }
+
+/// Returns an object outside of `shop`. With `is_released`, it is part of a Helm release of `shop`.
+fn outside(collection: &str, id: &str, is_released: bool, value: Value) -> Item {
+    let (kind, name) = id.split_once(' ').expect("a kind and a name");
+    let (namespace, name) = name.split_once('/').unwrap_or(("", name));
+    let mut value = object(&format!("{kind} {name}"), "", value).value;
+    value.set_meta("namespace", namespace);
+    if is_released {
+        value.set_meta("annotations", json!({"meta.helm.sh/release-namespace": "shop"}));
+    }
+    Item::new(collection, value)
+}
+
+#[test]
+fn what_others_use_stays_and_all_outside_of_the_namespace_is_named() {
+    let crd = |fields: &str| {
+        let id = "CustomResourceDefinition issuers.example.test";
+        outside(crate::CRDS, id, true, json!({"spec": {"fields": fields}}))
+    };
+    let board = |name: &str, text: &str| outside("configmaps", name, true, json!({"data": {"board": text}}));
+    let class = |name: &str| outside("scheduling.k8s.io/priorityclasses", name, true, json!({}));
+    let namespace = object("Namespace shop", "", json!({}));
+    let before = backup(vec![namespace.clone(), crd("a"), board("ConfigMap charts/old", "1")]);
+    let items = [
+        namespace,
+        crd("a, b"),
+        outside("example.test/issuers", "Issuer main", false, json!({})),
+        board("ConfigMap charts/old", "2"),
+        board("ConfigMap charts/new", "2"),
+        class("PriorityClass high"),
+        class("PriorityClass unused"),
+        outside("apps/deployments", "Deployment other/web", false, json!({"spec": {"priorityClassName": "high"}})),
+    ];
+
+    let plan = preview(&before, &items);
+
+    let notes = Vec::from_iter(plan.steps.iter().filter_map(|step| step.note.as_deref()));
+    assert_eq!(notes, ["Deleted PriorityClass unused, outside of the namespace"]);
+    check(
+        plan,
+        &expect![[r#"
+        create ResourceQuota coracle-restore
+        wait until ResourceQuota coracle-restore is enforced
+        delete PriorityClass unused
+        delete ResourceQuota coracle-restore
+        PriorityClass high is newer than the backup, and stays: Deployment other/web uses it
+        CustomResourceDefinition issuers.example.test differs from the backup, and stays as it is
+        ConfigMap charts/old differs from the backup, and stays: it belongs to a Helm release of this namespace, but is in another
+        ConfigMap charts/new is newer than the backup, and stays: it belongs to a Helm release of this namespace, but is in another"#]],
+    );
+}
+
+#[test]
+fn what_is_deleted_and_created_again_is_tried_first_unless_admission_changes() {
+    let contents = backup(patroni_database("db-0"));
+    let tried = |items: &[Item]| {
+        let plan = preview(&contents, items);
+        Vec::from_iter(creations_to_try("shop", &plan).into_iter().map(Item::label)).join(", ")
+    };
+    let mut items = patroni_database("db-1");
+    assert_eq!(
+        tried(&items),
+        "ResourceQuota coracle-restore, PersistentVolumeClaim db-0, PersistentVolumeClaim db-1, StatefulSet db"
+    );
+
+    let policies = "admissionregistration.k8s.io/validatingadmissionpolicybindings";
+    items.push(outside(policies, "ValidatingAdmissionPolicyBinding newer", true, json!({})));
+    assert_eq!(tried(&items), "");
+}
