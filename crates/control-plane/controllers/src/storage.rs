@@ -13,7 +13,7 @@ use coracle_plan_controllers::attach_detach::has_terminated;
 use coracle_plan_controllers::{expand, lookup, unused_claims, volumes};
 use coracle_plan_core::Plan;
 use coracle_plan_core::pod::node_name;
-use coracle_plan_core::volume::class_of_claim;
+use coracle_plan_core::volume::{class_of_claim, class_of_volume};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
 use crate::indexes::pods_with_pvc;
@@ -58,13 +58,26 @@ fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound")
 }
 
-/// The claim that a volume names, and the claims that wait for one.
+/// Returns whether the change of a PV can concern an unbound PVC that the PV does not name.
+///
+/// Each sync of such a PVC writes an Event, and needless ones would use up the PVC's rate limit of Events.
+fn may_get(claim: &PersistentVolumeClaim, change: &Change<PersistentVolume>) -> bool {
+    match claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default() {
+        "" => change.new.as_ref().is_some_and(|volume| {
+            let is_free = volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none());
+            is_free && class_of_volume(volume) == class_of_claim(claim).unwrap_or_default()
+        }),
+        name => name == change.key.name,
+    }
+}
+
+/// Returns the PVC that a PV names, and the PVCs that wait for such a PV.
 fn claims_for(informers: &Informers, change: &Change<PersistentVolume>) -> Vec<ObjectKey> {
     let named = change.old.iter().chain(&change.new).filter_map(|volume| {
         let owner = volume.spec.as_ref()?.claim_ref.as_ref()?;
         Some(ObjectKey::new(owner.namespace.as_deref()?, owner.name.as_deref()?))
     });
-    let waiting = informers.claims.list().into_iter().filter(|claim| !is_bound(claim));
+    let waiting = informers.claims.list().into_iter().filter(|claim| !is_bound(claim) && may_get(claim, change));
     named.chain(waiting.map(|claim| key_of(&claim))).collect()
 }
 
@@ -94,7 +107,12 @@ fn start_claims(context: &Context) {
     });
     enqueue_mapped(&context.tasks, &context.stop, &informers.classes, &queue, {
         let claims = informers.claims.clone();
-        move |_| claims.list().iter().filter(|claim| !is_bound(claim)).map(|claim| key_of(claim)).collect()
+        move |change| {
+            // Any class may have become the default.
+            let waiting = claims.list().into_iter().filter(|claim| !is_bound(claim));
+            let concerned = waiting.filter(|claim| class_of_claim(claim).is_none_or(|name| name == change.key.name));
+            concerned.map(|claim| key_of(&claim)).collect()
+        }
     });
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let claims = informers.claims.clone();
@@ -373,6 +391,25 @@ mod tests {
             claims_of(&change, |namespace| vec![ObjectKey::new(namespace, "c")]).len()
         };
         assert_eq!([freed(&None, &None), freed(&None, &pod), freed(&pod, &pod)], [1, 0, 0]);
+    }
+
+    #[test]
+    fn a_volume_wakes_only_the_claims_that_could_get_it() {
+        use coracle_json::{from_value, json};
+
+        for (claim, volume, expected) in [
+            (json!({"storageClassName": "a"}), json!({"storageClassName": "a"}), true),
+            (json!({}), json!({}), true),
+            (json!({"storageClassName": "a"}), json!({"storageClassName": "b"}), false),
+            (json!({}), json!({"claimRef": {"name": "other"}}), false),
+            (json!({"volumeName": "v"}), json!({"claimRef": {"name": "other"}}), true),
+            (json!({"volumeName": "w"}), json!({}), false),
+        ] {
+            let new = Some(Arc::new(from_value(&json!({"spec": volume})).expect("a PV")));
+            let change = Change { key: ObjectKey::new("", "v"), old: None, new };
+            let wanted = from_value(&json!({"spec": claim})).expect("a PVC");
+            assert_eq!(may_get(&wanted, &change), expected, "{claim} {volume}");
+        }
     }
 
     #[tokio::test]
