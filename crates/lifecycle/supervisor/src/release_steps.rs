@@ -64,8 +64,8 @@ async fn check_capacity(data_dir: &DataDir, client: &dyn Fn() -> Result<Client>)
     for (resource, limit) in cpu.into_iter().chain(memory) {
         if let Some(lack) = shortfall(&node, &pods.items, resource, limit) {
             bail!(
-                "the node's capacity would become that of its cgroup, and its pods would then lack {} of {resource} at \
-                 their next start: raise the limit of that cgroup, or lower their requests",
+                "the node's capacity would become that of its cgroup, and its pods and reservations would then lack {} of \
+                 {resource} at their next start: raise the limit of that cgroup, or lower the requests or reservations",
                 describe(resource, lack)
             );
         }
@@ -73,7 +73,7 @@ async fn check_capacity(data_dir: &DataDir, client: &dyn Fn() -> Result<Client>)
     Ok(())
 }
 
-/// Returns by how much the pods' requests exceed what is allocatable once the capacity has fallen to `limit`. Amounts
+/// Returns by how much the requests and reservations exceed the capacity once that has fallen to `limit`. Amounts
 /// are in thousandths.
 fn shortfall(node: &Node, pods: &[Pod], resource: &str, limit: i64) -> Option<i64> {
     let status = node.status.as_ref()?;
@@ -83,7 +83,7 @@ fn shortfall(node: &Node, pods: &[Pod], resource: &str, limit: i64) -> Option<i6
     let requested = requests.fold(0, |sum: i64, amount| sum.saturating_add(amount.milli_value()));
 
     let lost = capacity.saturating_sub(limit);
-    let lack = requested.saturating_sub(allocatable.saturating_sub(lost).max(0));
+    let lack = requested.saturating_sub(allocatable.saturating_sub(lost));
     (lost > 0 && lack > 0).then_some(lack)
 }
 
@@ -105,7 +105,7 @@ mod tests {
         let pod = br#"{"spec": {"containers": [{"name": "a", "resources": {"requests": {"cpu": "1"}}}]}}"#;
         let pod: Pod = coracle_json::from_slice(pod)?;
 
-        for (pods, limit, expected) in [(2, 2500, None), (2, 2000, Some(500)), (0, 100, None), (9, 8000, None)] {
+        for (pods, limit, expected) in [(2, 2500, None), (2, 2000, Some(500)), (0, 100, Some(400)), (9, 8000, None)] {
             assert_eq!(shortfall(&node, &vec![pod.clone(); pods], "cpu", limit), expected, "{pods} in {limit}");
         }
         assert_eq!([describe("cpu", 500), describe("memory", 1000)], ["500m", "1Mi"]);
