@@ -19,14 +19,14 @@ const OBJECTS_MAX: usize = 100;
 const PARALLEL_MAX: usize = 32;
 /// Short, because a NetworkPolicy drops many of these connections.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
+pub(crate) const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
 const LIST_TIME_MAX: Duration = Duration::from_secs(30);
 /// A Service may have good and bad endpoints. Before a trial all tries must pass, and during it one.
 const TRIES: usize = 3;
 /// The name of the check.
 const ADMISSION: &str = "the admission of a pod";
 /// Recorded beside the names of the checks that have passed. Release 0.7.0 and earlier did not try admission.
-const ADMISSION_WAS_TRIED: &str = "an attempt at the admission of a pod";
+pub(crate) const ADMISSION_WAS_TRIED: &str = "an attempt at the admission of a pod";
 
 /// What a node needs to check itself.
 pub struct Checks {
@@ -169,7 +169,7 @@ fn must_pass(name: &str, passed: &BTreeSet<String>) -> bool {
 }
 
 /// Creates a pod as a dry run. A policy or a webhook that rejects the pod has worked, and one that cannot be called has not.
-async fn admit_pod(client: &Client) -> Result<()> {
+pub(crate) async fn admit_pod(client: &Client) -> Result<()> {
     let pod = coracle_json::json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"generateName": "coracle-upgrade-"},
         "spec": {"containers": [{"name": "trial", "image": "localhost/coracle-upgrade:trial"}]},

@@ -13,6 +13,7 @@ use coracle_json::Value;
 use coracle_well_known::thresholds::IMAGE_FS_AVAILABLE;
 use tokio::runtime::Handle;
 
+use crate::checks::ADMISSION_WAS_TRIED;
 use crate::protocol::{Attempt, Binary, Phase, Report, Request, Role};
 use crate::record::{Dir, Record};
 use crate::signature::Signed;
@@ -145,7 +146,11 @@ impl Upgrader {
         }
 
         let with_workloads = attempt.is_some_and(|attempt| attempt.checks_workloads);
-        self.runtime.block_on(self.checks.repeat(&record.passed, with_workloads))
+        let mut passed = record.passed.clone();
+        if self.dir.admission_mark().exists() {
+            passed.insert(ADMISSION_WAS_TRIED.to_owned());
+        }
+        self.runtime.block_on(self.checks.repeat(&passed, with_workloads))
     }
 
     fn begin_trial(&self, attempt: Attempt, running: &Binary, run_pod: RunPod<'_>) -> Result<()> {

@@ -11,6 +11,7 @@ use futures::StreamExt as _;
 use http::{HeaderMap, Request, header};
 
 use crate::binary;
+use crate::checks::{REQUEST_TIME_MAX, admit_pod};
 use crate::protocol::printable;
 use crate::record::Dir;
 
@@ -31,6 +32,17 @@ pub fn is_this_process(data_dir: &DataDir) -> bool {
 /// Returns whether an upgrade has ever restarted the node.
 pub fn follows_an_upgrade(data_dir: &DataDir) -> Result<bool> {
     Ok(Dir::of(data_dir).load()?.attempt.is_some())
+}
+
+/// Records whether a webhook keeps pods out already, which the trial must then not blame on this binary. Release 0.7.0 does not
+/// try that itself.
+#[coracle_tasks::boxed(?Send)]
+pub async fn try_admission(data_dir: &DataDir, client: &Client) -> Result<()> {
+    let mark = Dir::of(data_dir).admission_mark();
+    match tokio::time::timeout(REQUEST_TIME_MAX, admit_pod(client)).await {
+        Ok(Ok(())) => Ok(coracle_host::fs::remove_all(&mark)?),
+        _ => Ok(coracle_bootstrap::write_private(&mark, b"")?),
+    }
 }
 
 /// Fails if this release would close a route or a listener that the cluster serves.

@@ -108,9 +108,12 @@ impl Options {
         cluster_config(self, init, &data_dir, settings, listen)?.check_start().await?;
         let admin = || crate::commands::token::admin_client(&data_dir);
         coracle_supervisor::release_steps::check(&data_dir, init.is_some(), &admin).await?;
-        let serves_routes = !self.disable.has_ingress();
-        if serves_routes && coracle_upgrade::offered::is_this_process(&data_dir) {
-            coracle_upgrade::offered::check_routes(&admin()?).await?;
+        if coracle_upgrade::offered::is_this_process(&data_dir) {
+            coracle_upgrade::offered::try_admission(&data_dir, &admin()?).await?;
+            let serves_routes = !self.disable.has_ingress();
+            if serves_routes {
+                coracle_upgrade::offered::check_routes(&admin()?).await?;
+            }
         }
 
         // A start logs this warning, but a dry run has no log.

@@ -19,10 +19,18 @@ instance=$(sed -n 's/.*"instance": *"\([^"]*\)".*/\1/p' data/cluster.json)
 limit=/sys/fs/cgroup/${instance:?}/memory.max
 [ -e "$limit" ] || limit=/sys/fs/cgroup/memory/$instance/memory.limit_in_bytes
 echo 1G >"$limit"
-(! dry_run "$offered" up) | grep 'its pods would then lack .*Mi of memory'
+(! dry_run "$offered" up) | grep 'would then lack .*Mi of memory'
 kubectl delete pod large
 dry_run "$offered" up
 echo 1T >"$limit"
+
+# A trial does not blame the new binary for a webhook that was down before.
+kubectl create -f dead-webhook.json
+for _ in $(seq 300); do kubectl run early --image absent --dry-run=server >/dev/null 2>&1 || break; sleep 0.1; done
+dry_run "$offered" up
+test -e data/node/upgrade/admission-failed
+kubectl delete -f dead-webhook.json
+rm data/node/upgrade/admission-failed
 
 cat >hook <<END
 current-context: a
