@@ -12,6 +12,11 @@ pub fn facts(output: &str, pods: &[Value]) -> String {
     let is_pending = pods.iter().any(|pod| has_condition(pod, "PodResizePending"));
     let mut facts = BTreeSet::new();
     for (cgroup, fact) in output.lines().filter_map(|line| line.split_once(' ')) {
+        // This default shows only that the controller is enabled, which systemd undoes after the last pod.
+        if pods.is_empty() && fact == "cpuset.cpus.partition member" {
+            continue;
+        }
+
         let name = name_of(cgroup, pods);
         let is_class_weight = name == "burstable" && fact.starts_with("cpu.weight");
         let note = if is_pending && is_class_weight { ", with a pending resize" } else { "" };
