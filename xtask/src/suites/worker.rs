@@ -82,9 +82,8 @@ impl Part<'_> {
         let worker = Worker::boot(&self.options.coracle, Vec::new())?;
         let mut server = Server::start(Suite::Worker, &self.options.coracle, None, &dir.join("coracle.log"))?;
 
-        let result = self.join(&worker, &mut server).and_then(|()| self.run_tests(&mut server, &dir));
-        let journal = worker.journal().unwrap_or_else(|error| format!("{error:#}"));
-        let written = fs::write(dir.join("worker.log"), journal).context("write worker.log");
+        let result = self.join(&worker, &mut server).and_then(|()| self.run_tests(&worker, &mut server, &dir));
+        let written = write_journal(&worker, &dir.join("worker.log"));
         let removal = server.remove();
         result.and(written).and(removal)
     }
@@ -96,7 +95,7 @@ impl Part<'_> {
         worker.join(&token, &format!("'--registry-mirror=*={mirror}'"))
     }
 
-    fn run_tests(&mut self, server: &mut Server, dir: &Path) -> Result<()> {
+    fn run_tests(&mut self, worker: &Worker, server: &mut Server, dir: &Path) -> Result<()> {
         for number in 1.. {
             let Some(test) = self.attempts()?.left().first().map(|&test| test.to_owned()) else { break };
             // Without its worker, every further test would be recorded as failed.
@@ -113,6 +112,10 @@ impl Part<'_> {
             self.attempts()?.add(&test, ended);
             write_record(&self.record, &self.options.out)?;
             say(&format!("{ended:?} in {} s ({number}.log): {test}", start.elapsed().as_secs()))?;
+            if ended == State::Failed {
+                // Ctrl-C also ends the emulator, so the end of the part may be too late.
+                write_journal(worker, &dir.join(format!("{number}-worker.log")))?;
+            }
             if state.is_none() {
                 // The test had no time to clean up, so the next one needs a new cluster.
                 break;
@@ -168,6 +171,12 @@ fn write_record(record: &Record, out: &Path) -> Result<()> {
     let new = out.join(RECORD_FILE).with_extension("new");
     fs::write(&new, coracle_json::to_string(record)?).with_context(|| format!("write {}", new.display()))?;
     Ok(fs::rename(new, out.join(RECORD_FILE))?)
+}
+
+/// Writes the journal of the worker's service, or the reason why it cannot be read.
+fn write_journal(worker: &Worker, path: &Path) -> Result<()> {
+    let journal = worker.journal().unwrap_or_else(|error| format!("{error:#}"));
+    fs::write(path, journal).with_context(|| format!("write {}", path.display()))
 }
 
 fn suite_command(options: &Options, report_dir: &Path) -> Command {
