@@ -140,7 +140,7 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     }
     // The service would say these things only in its log.
     flags.extend(network::choose_families(&mut options.up, Some(&options.init)).await?.map(str::to_owned));
-    crate::commands::service::install_cluster("init", &options.up, flags)?;
+    crate::commands::service::install_cluster("init", &options.up, flags).await?;
     let data_dir = options.up.data_dir()?;
     network::warn_of_ranges(options.up.has_node(), &coracle_bootstrap::load_settings(&data_dir)?).await?;
     options.init.print_join_command(&crate::commands::token::admin_client(&data_dir)?, &data_dir).await?;

@@ -290,7 +290,7 @@ async fn install(
         return undo(lock, Err(error));
     }
     drop(lock);
-    let installed = crate::commands::service::activate("join", &member_flags(matches)?, data_dir, false);
+    let installed = crate::commands::service::activate("join", &member_flags(matches)?, data_dir, false, true).await;
     if installed.is_err() && is_first {
         let _lock = data_dir.lock().context("clean up after the failed start")?;
         if let Err(error) = coracle_reset::leave(data_dir).await {

@@ -69,7 +69,7 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     let result = if options.foreground || !crate::commands::service::should_install() {
         crate::commands::up::run_with(options.up, None).await
     } else {
-        crate::commands::service::install_cluster("init", &options.up, flags).map(|()| ExitCode::SUCCESS)
+        crate::commands::service::install_cluster("init", &options.up, flags).await.map(|()| ExitCode::SUCCESS)
     };
     if ha::is_joining(&data_dir) {
         undo(&data_dir).await;

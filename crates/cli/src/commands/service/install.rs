@@ -52,7 +52,7 @@ impl Files {
 }
 
 /// Installs or updates the service of a control plane, which runs `up` or `init`.
-pub fn install_cluster(subcommand: &str, options: &Options, flags: Vec<String>) -> Result<()> {
+pub async fn install_cluster(subcommand: &str, options: &Options, flags: Vec<String>) -> Result<()> {
     ensure!(
         !options.accept_data_loss,
         "--accept-data-loss must not apply to every start: run `coracle up --accept-data-loss` once instead"
@@ -70,7 +70,7 @@ pub fn install_cluster(subcommand: &str, options: &Options, flags: Vec<String>) 
     let mut flags = crate::config::for_later_starts(flags, Repeater::Service);
     flags.extend((subcommand == "init").then(|| "--foreground".to_owned()));
     flags.extend(options.kubeconfigs.flags_from_environment()?);
-    let verb = activate(subcommand, &flags, &data_dir, options.backups.uses_s3())?;
+    let verb = activate(subcommand, &flags, &data_dir, options.backups.uses_s3(), options.has_node()).await?;
     say!("{verb} {UNIT}. The cluster in {} is ready and starts at boot.", data_dir.root().display());
     let written = coracle_bootstrap::recorded_kubeconfigs(&data_dir)?;
     for target in &kubeconfigs {
@@ -86,9 +86,15 @@ pub fn install_cluster(subcommand: &str, options: &Options, flags: Vec<String>) 
     Ok(())
 }
 
-/// Makes the service run a subcommand, unless it does so already. If it does not start, the previous configuration is restored. Returns the verb that
-/// describes the change. AWS's variables are stored only with `uses_s3`.
-pub fn activate(subcommand: &str, flags: &[String], data_dir: &DataDir, uses_s3: bool) -> Result<&'static str> {
+/// Makes the service run a subcommand, unless it does so already. If it does not start, the previous configuration is
+/// restored. Returns the verb that describes the change. AWS's variables are stored only with `uses_s3`.
+pub async fn activate(
+    subcommand: &str,
+    flags: &[String],
+    data_dir: &DataDir,
+    uses_s3: bool,
+    has_node: bool,
+) -> Result<&'static str> {
     let files = Files {
         unit: unit::unit(&binary_path()?, subcommand, flags, data_dir.root())?,
         environment: environment(uses_s3, |name| std::env::var(name).ok())?,
@@ -97,7 +103,8 @@ pub fn activate(subcommand: &str, flags: &[String], data_dir: &DataDir, uses_s3:
     if let Some(previous) = &previous {
         let is_same = previous.environment == files.environment
             && replaced::has_same_effect(&previous.unit, &files.unit, crate::config::is_kept);
-        if is_same && running::is_current(data_dir, &binary_path()?) {
+        let is_current = is_same && running::is_current(data_dir, &binary_path()?);
+        if is_current && (!has_node || running::is_registered(data_dir).await?) {
             systemctl(&["enable", UNIT])?;
             return Ok("Nothing has changed in");
         }

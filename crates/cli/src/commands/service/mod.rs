@@ -45,7 +45,7 @@ pub async fn run(command: Command, matches: &ArgMatches) -> Result<ExitCode> {
             if options.config.dry_run {
                 return options.dry_run(None).await;
             }
-            install_cluster("up", &options, flags_of::<crate::commands::up::Options>(matches, &[])?)?;
+            install_cluster("up", &options, flags_of::<crate::commands::up::Options>(matches, &[])?).await?;
         }
         Command::Uninstall => install::uninstall()?,
         Command::InstallRestarts(location) => containers::install_unit(&location.engine_dir(true)?)?,

@@ -18,8 +18,13 @@ cat >bin/systemctl <<'END'
 #!/bin/bash
 [ "$1" = restart ] || exit 0
 command=$(sed -n '/^ExecStart=/,/[^\\]$/p' /etc/systemd/system/coracle.service | sed 's/^ExecStart=//; s/\\$//')
+pid=$(cat "$HOME/coracle.pid" 2>/dev/null || echo none)
+is_running() { grep -qsa coracle "/proc/$pid/cmdline"; }
+if is_running; then kill "$pid"; fi
+while is_running; do sleep 0.1; done
 : >"$HOME/coracle.log"
 NOTIFY_SOCKET=/run/none bash -c 'SYSTEMD_EXEC_PID=$$ exec "$@"' service $command >"$HOME/coracle.log" 2>&1 &
+echo $! >"$HOME/coracle.pid"
 until grep -q '^Ready after' "$HOME/coracle.log"; do kill -0 $! || exit 1; sleep 0.1; done
 END
 printf '#!/bin/sh\ncat "$HOME/coracle.log"\n' >bin/journalctl
@@ -78,7 +83,17 @@ fn scenario(first: &Host, worker: &mut Host) -> Result<()> {
     }
     worker.sh("grep -q 'coracle join' /etc/systemd/system/coracle.service; ! grep -r 0123456789abcdef /etc/systemd/system/coracle.* data/cluster.json")?;
     first.prints("kubectl get nodes -l disk=ssd -o jsonpath='{.items[*].spec.podCIDR}'", "10.250.1.0/24")?;
-    worker.fails("coracle backup --data-dir data copy", "belongs to a worker")
+    worker.fails("coracle backup --data-dir data copy", "belongs to a worker")?;
+
+    // Only a start registers a deleted Node again.
+    for (host, name, command) in [(&*worker, "worker", &command), (first, "first", &init)] {
+        first.sh(&format!("kubectl delete node {name}"))?;
+        let output = host.sh(command)?;
+        ensure!(output.contains("Updated coracle.service"), "{output}");
+        first.prints(&format!("kubectl get node {name} -o name"), &format!("node/{name}"))?;
+    }
+    first.machine.disconnect()?;
+    worker.fails("coracle join --data-dir data --resolv-conf= --node-labels disk=ssd", "is unreachable")
 }
 
 fn assert_rejected(first: &Host, worker: &Host, arguments: &str, message: &str) -> Result<()> {
