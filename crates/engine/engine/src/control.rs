@@ -58,6 +58,25 @@ impl Engine {
             container.require_running()?;
         }
 
+        let started = self.start_monitor(container, attach, terminal_size);
+        // A monitor removes the container itself, unless the monitor has failed to start.
+        if started.is_err()
+            && container.config().auto_remove
+            && let Ok(current) = self.load(container.id())
+            && current.status.phase == Phase::Created
+            && let Err(error) = self.remove(&current, true)
+        {
+            self.log_error(&format!("container {:.12}: failed to remove it: {error}", container.id()));
+        }
+        started
+    }
+
+    fn start_monitor(
+        &self,
+        container: &Container,
+        attach: [bool; 3],
+        terminal_size: Option<(u16, u16)>,
+    ) -> Result<Option<Started>> {
         let _transition = self.lock_transition(container.id())?;
         let (socket, monitor_end) = unix::pair()?;
         let (streams, container_ends) = Streams::pipes(attach)?;

@@ -155,3 +155,16 @@ fn no_volume_is_created_below_a_missing_disk() {
     assert!(error.to_string().contains("is not mounted"), "{error}");
     assert!(!engine.volume_path("db").exists());
 }
+
+#[test]
+fn a_monitor_that_never_starts_leaves_no_container_of_run_rm() {
+    let (_dir, engine) = engine();
+    for (id, auto_remove) in [("aa11", true), ("bb22", false)] {
+        add(&engine, id, &format!("name-{id}"), Config { auto_remove, ..Config::default() });
+        let container = engine.container(id).expect("the container");
+
+        // This test binary takes the monitor's arguments for filters, and exits.
+        engine.start(&container, [false; 3], None).expect_err("there is no monitor");
+        assert_eq!(engine.container(id).is_ok(), !auto_remove, "{id}");
+    }
+}
