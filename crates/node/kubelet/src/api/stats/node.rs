@@ -24,21 +24,12 @@ impl Summary<'_> {
         let vmstat = read("/proc/vmstat");
         let bytes = |key: &str| field(&meminfo, key) << 10;
         let booted = field(&read("/proc/stat"), "btime").cast_signed() * 1_000_000_000;
-        let working_set = node_working_set(&ctx.ceiling);
         let mut node = json!({
             "nodeName": ctx.config.node_name,
             "startTime": time(booted),
             "systemContainers": self.system_containers(booted),
             "cpu": self.cpu("node", booted, self.now, limits::cpu_usage_nanos(&ctx.ceiling)),
-            "memory": {
-                "time": at,
-                "availableBytes": ctx.machine.memory.saturating_sub(working_set),
-                "usageBytes": working_set + bytes("Inactive(file):"),
-                "workingSetBytes": working_set,
-                "rssBytes": bytes("AnonPages:"),
-                "pageFaults": field(&vmstat, "pgfault"),
-                "majorPageFaults": field(&vmstat, "pgmajfault"),
-            },
+            "memory": node_memory(&at, ctx.machine.memory, ctx.ceiling.memory().map(|it| it.used), &meminfo, &vmstat),
             "swap": {"time": at, "swapAvailableBytes": bytes("SwapFree:"), "swapUsageBytes": info::swap_used()},
         });
         for resource in ["cpu", "memory", "io"].into_iter().filter(|resource| self.is_full || *resource != "io") {
@@ -128,6 +119,19 @@ pub(crate) fn node_working_set(ceiling: &Ceiling) -> u64 {
     ceiling.memory().map_or_else(|| working_set(&read("/proc/meminfo")), |allowed| allowed.used)
 }
 
+/// `limited` is the working set of a cgroup that limits the node. The machine's other figures do not describe such a node.
+fn node_memory(at: &str, capacity: u64, limited: Option<u64>, meminfo: &str, vmstat: &str) -> Value {
+    let used = limited.unwrap_or_else(|| working_set(meminfo));
+    let mut memory = json!({"time": at, "availableBytes": capacity.saturating_sub(used), "workingSetBytes": used});
+    if limited.is_none() {
+        memory["usageBytes"] = json!(used + (field(meminfo, "Inactive(file):") << 10));
+        memory["rssBytes"] = json!(field(meminfo, "AnonPages:") << 10);
+        memory["pageFaults"] = json!(field(vmstat, "pgfault"));
+        memory["majorPageFaults"] = json!(field(vmstat, "pgmajfault"));
+    }
+    memory
+}
+
 /// Anonymous memory and the page cache without its inactive part, which is what cAdvisor reads from the root cgroup.
 fn working_set(meminfo: &str) -> u64 {
     let lists = ["Active(anon):", "Inactive(anon):", "Active(file):", "Unevictable:"];
@@ -189,5 +193,12 @@ mod tests {
     fn the_working_set_includes_the_active_page_cache() {
         let meminfo = "Active(anon): 1 kB\nInactive(anon): 2 kB\nActive(file): 4 kB\nInactive(file): 8 kB\n";
         assert_eq!(working_set(meminfo), 7 << 10);
+    }
+
+    #[test]
+    fn a_node_in_a_limited_cgroup_reports_no_memory_of_the_machine() {
+        let memory = |limited| node_memory("now", 700, limited, "AnonPages: 4 kB\n", "");
+        assert_eq!(memory(Some(100)), json!({"time": "now", "availableBytes": 600, "workingSetBytes": 100}));
+        assert_eq!(memory(None)["rssBytes"].as_u64(), Some(4096));
     }
 }
