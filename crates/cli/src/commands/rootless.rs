@@ -1,6 +1,7 @@
 //! What the commands do differently for an ordinary user: they enter the user's namespaces, and `up` forwards its ports.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Instant;
 
@@ -10,7 +11,7 @@ use coracle_bootstrap::DataDir;
 use coracle_doctor::{Check, Finding, Severity};
 use coracle_engine_cli::images;
 use coracle_location::ClusterLocation;
-use coracle_rootless::{Forward, Held, Protocol, Reach, Topic};
+use coracle_rootless::{Forward, Held, MountUser, Protocol, Reach, Topic};
 use coracle_supervisor::Cluster;
 use coracle_supervisor::publish::Published;
 
@@ -30,8 +31,26 @@ pub fn enter(command: &Command, matches: &ArgMatches) -> Result<()> {
     enter_if_needed(command, &location)?;
     match command {
         // Its other paths describe the node, whose `/run` and `/var` are those of the namespaces.
-        Command::Up(_) => location.kubeconfig.as_deref().map_or(Ok(()), coracle_rootless::check_host_path),
+        Command::Up(_) => {
+            warn_of_private_outputs(matches);
+            location.kubeconfig.as_deref().map_or(Ok(()), coracle_rootless::check_host_path)
+        }
         _ => coracle_location::check_paths(matches),
+    }
+}
+
+/// Returns the path that a pod mounts for a `hostPath`, and a warning if that does not have the host's files.
+pub fn locate_host_path(path: &Path) -> (PathBuf, Option<String>) {
+    let source = coracle_rootless::mount_source(path, MountUser::Node);
+    (source.path, source.warning)
+}
+
+/// Says where the files are that `up` writes to the node's own directories.
+fn warn_of_private_outputs(matches: &ArgMatches) {
+    let Some((_, matches)) = matches.subcommand() else { return };
+    let values = ["audit_log_path", "backup_to"].into_iter().filter_map(|id| matches.try_get_raw(id).ok().flatten());
+    for warning in values.flatten().filter_map(|path| locate_host_path(Path::new(path)).1) {
+        complain!("coracle: warning: {warning}");
     }
 }
 

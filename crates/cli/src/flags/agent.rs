@@ -61,9 +61,13 @@ impl AgentFlags {
         let external = self.node_external_ip.as_deref().unwrap_or_default();
         node.external_ips = super::node::external_ips(external, &node.cloud).context("--node-external-ip")?;
         node.pod_mtu = self.mtu.pod_mtu;
+        let host_paths = coracle_kubelet::HostPaths {
+            base: coracle_clusters::first_directory(data_dir)?,
+            locate: Some(crate::commands::rootless::locate_host_path),
+        };
         Ok(AgentOptions {
             node,
-            kubelet: self.kubelet.resolve(pod_cidr)?,
+            kubelet: coracle_kubelet::Config { host_paths, ..self.kubelet.resolve(pod_cidr)? },
             kubelet_addresses: self.kubelet.addresses(),
             runtime: kubelet.runtime.options()?,
             shim: std::env::current_exe().context("find this binary")?,

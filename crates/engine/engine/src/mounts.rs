@@ -59,8 +59,8 @@ impl Engine {
         }
         match &mount.source {
             MountSource::Bind(_) if mount.options.is_api_socket => Source::Path(self.api_socket_path()),
-            MountSource::Bind(path) if mount.options.no_submounts => Source::SingleMount(path.clone()),
-            MountSource::Bind(path) => Source::Path(path.clone()),
+            MountSource::Bind(path) if mount.options.no_submounts => Source::SingleMount(host_path(path)),
+            MountSource::Bind(path) => Source::Path(host_path(path)),
             MountSource::Volume { name, .. } => match mount.options.sub_path.clone() {
                 Some(path) => Source::Beneath { dir: self.volume_source(name), path },
                 None => Source::Path(self.volume_source(name)),
@@ -81,6 +81,11 @@ impl Engine {
     }
 }
 
+/// Returns where this process finds a path of the host. Only an ordinary user's namespaces have it elsewhere.
+pub(crate) fn host_path(path: &Path) -> PathBuf {
+    coracle_rootless::mount_source(path, coracle_rootless::MountUser::Container).path
+}
+
 /// Creates the missing paths of the host that `--volume` names.
 pub(crate) fn create_host_dirs(config: &Config) -> Result<()> {
     for mount in &config.mounts {
@@ -91,9 +96,9 @@ pub(crate) fn create_host_dirs(config: &Config) -> Result<()> {
         };
         if let MountSource::Bind(path) = &mount.source
             && is_created
-            && path.symlink_metadata().is_err()
+            && host_path(path).symlink_metadata().is_err()
         {
-            std::fs::create_dir_all(path).context(|| format!("create {}", path.display()))?;
+            std::fs::create_dir_all(host_path(path)).context(|| format!("create {}", path.display()))?;
         }
     }
     Ok(())

@@ -95,7 +95,7 @@ impl Engine {
     pub(crate) fn volume_source(&self, name: &str) -> PathBuf {
         match self.volume(name) {
             Ok(volume) if volume.file_system().is_some() => SharedMount::of_volume(self, name).path(),
-            Ok(volume) if !volume.options.is_empty() => volume.option("device").into(),
+            Ok(volume) if !volume.options.is_empty() => crate::mounts::host_path(volume.option("device").as_ref()),
             _ => self.volume_path(name),
         }
     }

@@ -26,6 +26,13 @@ impl Engine {
         let tmpfs = config.mounts.iter().flat_map(|mount| &mount.options.tmpfs);
         let idle = tmpfs.filter(|option| IDLE_TMPFS_OPTIONS.contains(&option.as_str()));
         warnings.extend(idle.map(|option| format!("the option {option} has no effect on a tmpfs")));
+        for mount in config.mounts.iter().filter(|mount| !mount.options.is_redirected()) {
+            if let crate::MountSource::Bind(path) = &mount.source
+                && !self.is_api_socket(path)
+            {
+                warnings.extend(coracle_rootless::mount_source(path, coracle_rootless::MountUser::Container).warning);
+            }
+        }
         warnings.extend(log::warning(&config.log));
         warnings.extend(self.limits_warning(&config.resources)?);
         if let Seccomp::File(path) = &security.seccomp {

@@ -97,7 +97,8 @@ fn prepare(cluster: &Cluster, start: &Start) -> Result<Command> {
         Some(directory) => {
             let gone = directory.display();
             crate::complain(&format!(
-                "{gone}, where {name} first started, is gone: a relative hostPath now starts at /"
+                "{gone}, where {name} first started, is gone: pods with a relative hostPath wait until it is back. If it has \
+                 moved, run `ln -s NEW_DIRECTORY {gone}`"
             ));
             up.current_dir("/");
         }

@@ -30,7 +30,7 @@ pub use crate::launch::{Start, leave_terminal, remember, report_ready};
 pub use crate::log::limit_log;
 pub use crate::plan::Name;
 use crate::plan::State;
-pub use crate::record::flags_of_next_start;
+pub use crate::record::{first_directory, flags_of_next_start};
 use crate::signals::Signals;
 
 /// The subcommands of `coracle cluster`.

@@ -26,6 +26,12 @@ pub fn flags_of_next_start(data_dir: &DataDir) -> Result<Option<Vec<String>>> {
     load(&path(data_dir))
 }
 
+/// Returns the directory of the first start, if `data_dir` is that of a named cluster or of one of its local nodes.
+pub fn first_directory(data_dir: &DataDir) -> Result<Option<PathBuf>> {
+    let cluster = data_dir.root().ancestors().find(|dir| coracle_bootstrap::named::name_of(dir).is_some());
+    cluster.map_or(Ok(None), |cluster| directory(&path(&DataDir::new(cluster))))
+}
+
 pub(crate) fn path(data_dir: &DataDir) -> PathBuf {
     data_dir.root().with_file_name("start.json")
 }

@@ -6,7 +6,7 @@
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow};
 use rustix::fs::{Mode, OFlags, ResolveFlags, Stat};
 use rustix::io::Errno;
 
@@ -33,13 +33,13 @@ pub fn check_host_path(path: &Path) -> Result<()> {
     crate::enter::host_files().map_or(Ok(()), |host| host.check(path))
 }
 
-/// Like [`check_host_path`], for a mount. A container may also get what only the namespaces have, such as the logs of pods.
-pub fn check_mount_source(path: &Path) -> Result<()> {
-    let Some(host) = crate::enter::host_files() else { return Ok(()) };
-    // These two describe the network and the cgroups in which the container runs.
-    let is_own =
-        |real: PathBuf| real == Path::new("/run") || real.starts_with("/sys") || host.find(path) == Found::Nothing;
-    if path.canonicalize().is_ok_and(is_own) { Ok(()) } else { host.check(path) }
+/// Returns the error for a path that does not lead to the host's file.
+pub(crate) fn unseen(path: &Path) -> anyhow::Error {
+    anyhow!(
+        "without root, Coracle does not see the host's {}: it has its own /run, /var/lib and /var/log, and may lack disks \
+         that were mounted while it ran. Use another path",
+        path.display()
+    )
 }
 
 impl HostFiles {
@@ -56,13 +56,7 @@ impl HostFiles {
             Some((Found::Unknown, _) | (_, Found::Unknown)) | None => true,
             Some((inside, outside)) => inside == outside,
         };
-        ensure!(
-            is_the_hosts,
-            "without root, Coracle does not see the host's {}: it has its own /run, /var/lib and /var/log, and may lack \
-             disks that were mounted while it ran. Use another path",
-            path.display()
-        );
-        Ok(())
+        if is_the_hosts { Ok(()) } else { Err(unseen(path)) }
     }
 
     fn find(&self, path: &Path) -> Found {

@@ -96,7 +96,7 @@ fn create(state: &StateDir, is_in_scope: bool) -> Result<Option<Record>> {
     // Before the first thread: one that was just joined may still count, which makes this fail.
     process::unshare(if cgroup.is_some() { &[Namespace::Mount, Namespace::Cgroup] } else { &[Namespace::Mount] })?;
     mounts::make_private_dirs(state)?;
-    std::fs::create_dir(RUN_DIR).with_context(|| format!("create {RUN_DIR}"))?;
+    std::fs::create_dir_all(RUN_DIR).with_context(|| format!("create {RUN_DIR}"))?;
     netns::create_at(Path::new(NETNS))?;
     netns::run_in(Path::new(NETNS), netns::set_loopback_up)??;
     mounts::mount_sys(cgroup.as_ref())?;

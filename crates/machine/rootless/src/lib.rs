@@ -17,6 +17,7 @@ mod host_files;
 mod ids;
 mod keeper;
 mod logout;
+mod mount_source;
 mod protocol;
 mod relay;
 mod services;
@@ -29,8 +30,9 @@ pub use advice::{Lack, Topic};
 pub use enter::{Reach, enter, has_namespaces, keeper_ended, lacks, leave, localhost_port, may_own};
 pub use forward::{Forward, Held, Protocol, Publisher, hold};
 pub use host::{dial_from_host, host_address, host_address_file, host_snapshot};
-pub use host_files::{check_host_path, check_mount_source};
+pub use host_files::check_host_path;
 pub use keeper::run_internal_command;
+pub use mount_source::{MountSource, MountUser, check_mount_source, mount_source};
 pub use relay::{Listener, Relay};
 pub use services::{admits, internal_ips, publish_services};
 

@@ -14,6 +14,8 @@ pub(crate) const RUN_DIR: &str = "/run/coracle-rootless";
 pub(crate) const STATE_LINK: &str = "/run/coracle-rootless/state";
 /// The network namespace.
 pub(crate) const NETNS: &str = "/run/coracle-rootless/net";
+/// The host's `/var/log`.
+pub(crate) const HOST_LOGS: &str = "/run/coracle-rootless/host-logs";
 const MACHINE_ID_CHARACTERS: usize = 8;
 
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use coracle_client::Client;
 use coracle_cri::{ImageService, RuntimeService};
 use k8s_openapi::api::core::v1::Taint;
 
-use crate::{ContainerGcPolicy, EvictionPolicy, ImageGcPolicy, LogDirs, PolicyError};
+use crate::{ContainerGcPolicy, EvictionPolicy, HostPaths, ImageGcPolicy, LogDirs, PolicyError};
 
 /// The kubelet's root as the manifests of plugins know it.
 const STANDARD_ROOT: &str = "/var/lib/kubelet";
@@ -28,6 +28,8 @@ pub struct Config {
     pub root_dir: PathBuf,
     /// Where containers' logs are written and linked.
     pub logs: LogDirs,
+    /// Where the paths of `hostPath` volumes lead.
+    pub host_paths: HostPaths,
     /// The directory of static pod manifests.
     pub static_pod_dir: Option<PathBuf>,
     /// Socket of the kubelet API. `None`: the API is served in-process only.
@@ -144,6 +146,7 @@ impl Default for Config {
             external_ips: Vec::new(),
             root_dir: PathBuf::from(STANDARD_ROOT),
             logs: LogDirs::standard("coracle"),
+            host_paths: HostPaths::default(),
             static_pod_dir: None,
             listener: None,
             host_sockets: Vec::new(),

@@ -83,6 +83,7 @@ pub use pull_records::is_image_public;
 pub use shutdown::Shutdown;
 pub use stand_in::StandIn;
 pub use stop_plan::stop_pods;
+pub use volumes::host_path::HostPaths;
 
 /// What tests use beside the public items.
 #[doc(hidden)]

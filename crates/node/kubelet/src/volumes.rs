@@ -7,7 +7,7 @@ pub(crate) mod csi;
 pub(crate) mod device;
 pub(crate) mod empty_dir;
 pub(crate) mod events;
-mod host_path;
+pub(crate) mod host_path;
 pub(crate) mod in_use;
 pub(crate) mod local;
 pub(crate) mod mount_options;
@@ -342,14 +342,8 @@ async fn set_up_one(
         return Ok(PreparedVolume::Directory { path, readonly: false });
     }
     if let Some(source) = &volume.host_path {
-        if source.path.starts_with('~') {
-            let message = format!("hostPath {:?} is not in a home directory: write an absolute path", source.path);
-            ctx.warning(pod, None, "HostPathNotExpanded", &message);
-        }
         let path = ctx.config.host_path(Path::new(&source.path));
-        let kind = source.type_.clone().unwrap_or_default();
-        let root_dir = ctx.config.root_dir.clone();
-        let path = blocking(move || host_path::prepare(path, &kind, &root_dir)).await?;
+        let path = host_path::set_up(ctx, pod, path, source.type_.clone().unwrap_or_default()).await?;
         return Ok(PreparedVolume::Directory { path, readonly: false });
     }
     if let Some(source) = &volume.csi {

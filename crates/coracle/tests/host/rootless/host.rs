@@ -30,7 +30,6 @@ fn a_named_file_is_the_hosts_or_the_command_fails() -> Result<()> {
         "cp app:/bin/busybox /run/busybox",
         "build -o /run/files ../busybox",
         "run --rm -v /run/data:/data busybox:1 true",
-        "run --rm -v /var/log:/logs busybox:1 true",
     ] {
         let refused = user.sh(&format!("! coracle {command}"))?;
         ensure!(refused.contains("does not see the host's"), "{command}: {refused}");
@@ -39,6 +38,24 @@ fn a_named_file_is_the_hosts_or_the_command_fails() -> Result<()> {
         "coracle save -o /dev/stdout busybox:1 | wc -c; coracle run --rm -v /var/run:/a -v /sys:/b busybox:1 true",
     )?;
     user.sh("coracle reset --yes").map(drop)
+}
+
+#[test]
+fn a_mount_has_the_hosts_files_or_a_warning() -> Result<()> {
+    let lab = Lab::new()?;
+    let user = User::new(&lab, "", ":/usr/bin:/bin")?;
+    write_layout(&user.machine.dir().join("busybox"), "busybox:1", &busybox_files()?)?;
+    user.machine
+        .sh("chmod -R a+rX busybox; for dir in /var/lib /var/log; do mount -t tmpfs -o mode=755 none $dir; done
+        install -d -o 1234 /var/log/app; ln -s ../lib/late /var/log/link")?;
+    user.sh("coracle load -i ../busybox")?;
+    let started = user.sh("echo '{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: None}]}' >policy
+        coracle up --name dev --detach --docker-socket=$PWD/api --audit-policy-file policy --audit-log-path /var/log/app/audit")?;
+    ensure!(started.contains("/var/log/app/audit is not the host's: its files are in /"), "{started}");
+
+    user.machine.sh("install -d -o 1234 /var/lib/late")?;
+    user.sh(concat!(include_str!("../laptop/prelude.sh"), include_str!("mounts.sh")))?;
+    user.sh("coracle cluster stop --now dev; coracle cluster rm dev; coracle reset --yes").map(drop)
 }
 
 #[test]

@@ -226,7 +226,7 @@ pub(super) fn bind_sources(config: &Config) -> Result<()> {
 pub(super) fn host_paths(config: &Config) -> Result<()> {
     for mount in config.mounts.iter().filter(|mount| !mount.options.is_redirected()) {
         if let MountSource::Bind(path) = &mount.source {
-            reject(&[(!path.exists(), &format!("the bind source {path:?} does not exist"))])?;
+            reject(&[(!crate::mounts::host_path(path).exists(), &format!("the bind source {path:?} does not exist"))])?;
         }
     }
     for path in config.resources.io_rates.iter().map(|rate| &rate.device) {

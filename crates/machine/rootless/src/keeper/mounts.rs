@@ -10,7 +10,7 @@ use coracle_host::netns;
 use coracle_host::rootless::{CGROUP_NAMESPACE, OUTER_CGROUP};
 
 use crate::cgroup::{self, Delegated};
-use crate::state::{NETNS, StateDir};
+use crate::state::{HOST_LOGS, NETNS, StateDir};
 
 /// Where a covered directory stays reachable.
 const ORIGINAL: &str = ".host";
@@ -37,6 +37,8 @@ pub(super) fn make_private_dirs(state: &StateDir) -> Result<()> {
         seal_var_lib()?;
     }
     if Path::new("/var/log").is_dir() {
+        std::fs::create_dir_all(HOST_LOGS)?;
+        mount::bind(Path::new("/var/log"), Path::new(HOST_LOGS), RECURSIVE)?;
         match std::fs::create_dir_all(state.logs()) {
             Ok(()) => mount::bind(&state.logs(), Path::new("/var/log"), RECURSIVE)?,
             // `reset` must work on a full disk.

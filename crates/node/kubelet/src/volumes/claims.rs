@@ -71,15 +71,15 @@ pub(super) async fn set_up(
         if !mount_options.is_empty() {
             return Err(Error::message("mount options are not supported for this volume type"));
         }
-        let kind = source.type_.unwrap_or_default();
-        let root_dir = ctx.config.root_dir.clone();
-        let path = blocking(move || host_path::prepare(source.path.into(), &kind, &root_dir)).await?;
+        let path = host_path::set_up(ctx, pod, source.path.into(), source.type_.unwrap_or_default()).await?;
         return Ok(Some(PreparedVolume::Directory { path, readonly }));
     }
-    let Some(source) = spec.local.clone() else {
+    let Some(mut source) = spec.local.clone() else {
         return Err(unsupported(&spec, &["capacity", "claimRef", "nodeAffinity"]));
     };
     info.plugin = local::PLUGIN;
+    let absolute = coracle_tasks::blocking(|| ctx.config.host_paths.absolute(Path::new(&source.path)))?;
+    source.path = absolute.to_string_lossy().into_owned();
     if is_device {
         let path = PathBuf::from(&source.path);
         blocking(move || host_path::check(Path::new(&source.path), "BlockDevice")).await?;

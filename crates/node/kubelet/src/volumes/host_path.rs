@@ -1,17 +1,78 @@
-//! Checks the type of `hostPath` volumes. Source: `HostPathVolumeSource.type`.
+//! Finds the path of a `hostPath` volume, and checks its type. Source: `HostPathVolumeSource.type`.
 
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::context::Ctx;
 use crate::error::IoContext;
 use crate::{Error, Result};
 
 /// Below the kubelet's root directory.
 const STAND_INS: &str = "host-paths";
 
+/// Returns the path to mount for an absolute one, and a warning if that does not have the host's files. Blocks.
+type Locate = fn(&Path) -> (PathBuf, Option<String>);
+
+/// Where the paths of `hostPath` volumes lead.
+#[derive(Debug, Clone, Default)]
+pub struct HostPaths {
+    /// The directory of a named cluster's first start, at which a relative path starts. By default, the working directory.
+    pub base: Option<PathBuf>,
+    /// For a node whose directories may differ from the host's, as those of an ordinary user's node do.
+    pub locate: Option<Locate>,
+}
+
+impl HostPaths {
+    /// Fails if `path` is relative and the directory at which it starts is gone. Blocks.
+    pub(crate) fn absolute(&self, path: &Path) -> Result<PathBuf> {
+        if path.is_absolute() {
+            return Ok(path.to_owned());
+        }
+        match &self.base {
+            Some(base) if base.is_dir() => Ok(base.join(path).components().collect()),
+            Some(base) => Err(Error::message(format!(
+                "the path {path:?} starts at {0}, where the cluster first started, and that directory is gone: if it has \
+                 moved, run `ln -s NEW_DIRECTORY {0}`",
+                base.display()
+            ))),
+            None => std::path::absolute(path).context(|| format!("find the directory at which {path:?} starts")),
+        }
+    }
+}
+
+/// Returns the path that a volume mounts, and gives the pod an Event if that may not be what its author means.
+pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, path: PathBuf, kind: String) -> Result<PathBuf> {
+    if path.to_string_lossy().starts_with('~') {
+        let message = format!("hostPath {path:?} is not in a home directory: write an absolute path");
+        ctx.warning(pod, None, "HostPathNotExpanded", &message);
+    }
+
+    let paths = ctx.config.host_paths.clone();
+    let root_dir = ctx.config.root_dir.clone();
+    let (path, warning) = super::blocking(move || {
+        let path = paths.absolute(&path)?;
+        let (located, warning) = paths.locate.map_or_else(|| (path.clone(), None), |locate| locate(&path));
+        let prepared = prepare(located.clone(), &kind, &root_dir)?;
+        if prepared == located {
+            return Ok((prepared, warning));
+        }
+        let warning =
+            format!("without root, {} cannot be created: its files are in {}", path.display(), prepared.display());
+        Ok((prepared, Some(warning)))
+    })
+    .await?;
+
+    if let Some(warning) = warning {
+        ctx.warning(pod, None, "HostPathNotOnHost", &warning);
+    }
+    Ok(path)
+}
+
 /// Returns the path that a volume mounts, after [`check`]. An ordinary user cannot create a path such as `/mnt/data`, so
 /// the node keeps it below its `root_dir`.
-pub(crate) fn prepare(path: PathBuf, kind: &str, root_dir: &Path) -> Result<PathBuf> {
+fn prepare(path: PathBuf, kind: &str, root_dir: &Path) -> Result<PathBuf> {
     let is_writable = |dir: &Path| rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_ok();
     let stand_in = coracle_host::rootless::is_active().then(|| stand_in(&path, kind, root_dir, is_writable)).flatten();
     if let Some(parent) = stand_in.as_ref().and_then(|path| path.parent()) {
@@ -82,5 +143,19 @@ mod tests {
         assert_eq!(find(&missing, "", true), None);
         assert_eq!(find(&missing, "Socket", false), None);
         assert_eq!(find(host.path(), "", false), None);
+    }
+
+    #[test]
+    fn a_relative_path_fails_while_the_directory_of_the_first_start_is_gone() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let base = dir.path().join("project");
+        let paths = HostPaths { base: Some(base.clone()), locate: None };
+
+        let error = paths.absolute(Path::new(".")).expect_err("no directory").to_string();
+        assert!(error.contains(&format!("ln -s NEW_DIRECTORY {}", base.display())), "{error}");
+        assert_eq!(paths.absolute(Path::new("/data")).ok(), Some("/data".into()));
+
+        std::os::unix::fs::symlink(dir.path(), &base).expect("create symlink");
+        assert_eq!(paths.absolute(Path::new("./data")).ok(), Some(base.join("data")));
     }
 }
