@@ -69,7 +69,7 @@ pub(crate) fn prune(service: &Service, request: &mut Request, _: &str) -> Result
     // Here `dangling=false` adds the images with tags.
     let is_all = filters.extract_if(.., |filter| matches!(filter, ImageFilter::Dangling(false))).count() > 0;
     filters.extend((!is_all).then_some(ImageFilter::Dangling(true)));
-    let (removed, freed) = images.prune(&filters)?;
+    let (removed, freed) = images.prune(&filters, &coracle_engine::images::needed_by(&images.clusters()?))?;
     Ok(Response::json(200, &json!({"ImagesDeleted": report_removed(service, &removed), "SpaceReclaimed": freed})))
 }
 

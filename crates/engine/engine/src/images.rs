@@ -1,16 +1,20 @@
 //! The image store with Docker's rules: what may be removed, and what a name stands for.
 
 mod build_cache;
+mod clusters;
 mod describe;
 mod filter;
+mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use coracle_bootstrap::DataDir;
 use coracle_image::{Digest, ImageRecord, ImageStore, Reference};
 use coracle_runtime::pod_containers;
 
 pub use self::build_cache::{CacheFilter, CacheLimits};
+pub use self::clusters::{Cluster, Node, needed_by};
 pub use self::describe::{created_time, image_history, inspect_image};
 pub use self::filter::ImageFilter;
 use crate::{Engine, Error, Result};
@@ -20,6 +24,7 @@ use crate::{Engine, Error, Result};
 pub struct LocalImages {
     /// Holds the images.
     pub store: ImageStore,
+    data_dir: DataDir,
     runtime_dir: PathBuf,
     engine: Engine,
 }
@@ -48,7 +53,12 @@ impl LocalImages {
     /// `store` must be that of `data_dir`.
     #[must_use]
     pub fn new(store: ImageStore, data_dir: &Path) -> Self {
-        Self { store, runtime_dir: data_dir.join("node/runtime"), engine: Engine::at(data_dir) }
+        Self {
+            store,
+            data_dir: DataDir::new(data_dir),
+            runtime_dir: data_dir.join("node/runtime"),
+            engine: Engine::at(data_dir),
+        }
     }
 
     /// Adds a name to an image, and keeps the image from the kubelet's garbage collection. Returns its new record.
@@ -156,14 +166,16 @@ impl LocalImages {
         Err(Error::Conflict(format!("conflict: unable to delete {name} (must be forced) - {problem}")))
     }
 
-    /// Removes the images that pass all filters and that no container or pod uses. Returns the bytes freed too.
-    pub fn prune(&self, filters: &[ImageFilter]) -> Result<(Vec<Removed>, u64)> {
+    /// Removes the images that pass all filters and that no container or pod uses, apart from those `needed` by
+    /// [`Self::clusters`]. Returns the bytes freed too.
+    pub fn prune(&self, filters: &[ImageFilter], needed: &BTreeSet<Digest>) -> Result<(Vec<Removed>, u64)> {
         let users = self.users()?;
         let mut removed = Vec::new();
         for image in self.store.list() {
             let config = self.store.image_config(&image.id).unwrap_or_default();
             let name = image.tags.first().map(|tag| familiar(tag)).unwrap_or_default();
-            if users.iter().all(|(id, _)| id != image.id.as_str())
+            if !needed.contains(&image.id)
+                && users.iter().all(|(id, _)| id != image.id.as_str())
                 && filters.iter().all(|filter| filter.matches(&image, &config, &name))
             {
                 removed.extend(self.delete(&image)?);

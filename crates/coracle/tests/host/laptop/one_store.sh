@@ -12,7 +12,9 @@ copies() { [[ $(coracle images "${cluster[@]}" --all --quiet | wc -l) == "$1" ]]
 
 says Exited coracle ps --all
 /bin/busybox nc -l -p 3128 >proxied &
-HTTPS_PROXY=http://127.0.0.1:3128 coracle up --name dev --detach
+project=$PWD/project
+mkdir "$project"
+(cd "$project" && HTTPS_PROXY=http://127.0.0.1:3128 coracle up --name dev --detach)
 eventually coracle exec cache true
 coracle rm --force cache
 report=$(coracle doctor)
@@ -37,6 +39,21 @@ kubectl apply -f - <<<"{apiVersion: v1, kind: Pod, metadata: {name: home}, spec:
 eventually says HostPathNotExpanded kubectl get events
 kubectl delete pod home
 
+# Prune keeps what a pod template names, here by an ID whose tag has moved, and the original of what a pod runs.
+old=$(coracle image inspect --format '{{.Id}}' app:dev)
+kubectl apply -f - <<<"{apiVersion: apps/v1, kind: Deployment, metadata: {name: old}, spec: {replicas: 0, selector: {matchLabels: {a: b}},
+  template: {metadata: {labels: {a: b}}, spec: {terminationGracePeriodSeconds: 0, containers: [{name: a, image: '$old', command: [sleep, '999']}]}}}}"
+echo -e 'FROM busybox:1\nRUN touch /new' | coracle build -q -t app:dev -
+mkdir "$project/data"
+kubectl apply -f - <<<'{apiVersion: v1, kind: Pod, metadata: {name: app}, spec: {terminationGracePeriodSeconds: 0,
+  containers: [{name: a, image: "app:dev", command: [sleep, "999"], volumeMounts: [{name: a, mountPath: /project}]}],
+  volumes: [{name: a, hostPath: {path: .}}]}}'
+eventually kubectl exec app -- ls /project/data
+coracle image prune --all --force
+coracle image inspect "$old" app:dev >/dev/null
+kubectl scale deployment old --replicas 1
+kubectl rollout status deployment old --timeout 180s
+
 # A webhook is reached through a proxy on the host's loopback, but not on that loopback itself.
 # usage: calls URL
 calls() {
@@ -51,18 +68,27 @@ calls https://hook.example.test/
 says 'CONNECT hook.example.test:443' cat proxied
 kubectl delete validatingwebhookconfiguration a
 
-# Only a running cluster shows which tags its pods need.
+# Only a running cluster shows which images its pods need.
 coracle cluster stop --now dev
-coracle image prune --all --force
-copies 1
+says 'the images of the cluster dev stay' coracle image prune --all --force
+copies 2
+coracle image inspect "$old" app:dev >/dev/null
+mv "$project" moved
 /bin/busybox httpd -f -p 127.0.0.1:6443 &
 eventually curl -s localhost:6443
 remedy=$(coracle cluster start dev 2>&1 | tail -n 1) || true
 [[ $remedy == *'coracle up --name dev'* ]]
 eval "$remedy"
 kill $!
-coracle system prune --all --force
-copies 0
+
+# A relative hostPath leads nowhere else while its directory is gone.
+eventually says "ln -s NEW_DIRECTORY $project" kubectl get events --field-selector reason=FailedMount
+ln -s moved "$project"
+eventually kubectl exec app -- ls /project/data
+
+kubectl delete deployment/old pod/app --cascade=foreground
+is_pruned() { coracle system prune --all --force && copies 0 && [[ -z $(coracle images --all --quiet) ]]; }
+eventually is_pruned
 
 coracle cluster rm dev
 coracle reset --yes

@@ -1,19 +1,20 @@
 //! `system df`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
 use coracle_bootstrap::DataDir;
 use coracle_engine::Engine;
-use coracle_engine::images::{LocalImages, familiar};
+use coracle_engine::images::{LocalImages, Node, familiar, needed_by};
 use coracle_format::human_size;
 use coracle_host::fs::disk_usage;
+use coracle_image::Digest;
 use coracle_json::{Value, json};
 use coracle_location::ClusterLocation;
 
-use crate::images::nodes::Node;
+use crate::images::nodes;
 use crate::{open, print, short_id};
 
 const TABLE: &str = r"table {{.Type}}\t{{.TotalCount}}\t{{.Active}}\t{{.Size}}\t{{.Reclaimable}}";
@@ -68,13 +69,15 @@ impl Df {
             Object::whole(container.record.config.name, container.status.phase.is_active(), bytes)
         });
         let cache = local.store.build_cache_usage()?.into_iter().map(|(name, bytes)| Object::whole(name, false, bytes));
-        let nodes = Node::all(&self.location)?;
-        let mut all_images = images(&local, false)?;
+        let clusters = local.clusters()?;
+        let mut all_images = images(&local, &needed_by(&clusters))?;
         let mut claimed = persistent_volumes(&self.location.engine_dir(true)?);
-        for node in &nodes {
-            let copies = node.images().map(|local| images(&local, !node.is_running)).transpose()?;
-            all_images.extend(copies.into_iter().flatten().map(|image| image.on(node)));
-            claimed.extend(persistent_volumes(&node.data_dir).into_iter().map(|volume| volume.on(node)));
+        for cluster in nodes::selected(&self.location, &clusters) {
+            for node in &cluster.nodes {
+                let copies = nodes::images_of(node).map(|local| images(local, &cluster.needed)).transpose()?;
+                all_images.extend(copies.into_iter().flatten().map(|image| image.on(node)));
+                claimed.extend(persistent_volumes(&node.data_dir).into_iter().map(|volume| volume.on(node)));
+            }
         }
 
         let mut kinds = vec![
@@ -101,11 +104,11 @@ impl Df {
     }
 }
 
-fn images(local: &LocalImages, keeps_tags: bool) -> Result<Vec<Object>> {
+fn images(local: &LocalImages, needed: &BTreeSet<Digest>) -> Result<Vec<Object>> {
     let users = local.users()?;
     let images = local.store.list().into_iter().map(|image| Object {
         name: image.tags.first().map_or_else(|| short_id(image.id.hex()).to_owned(), |tag| familiar(tag)),
-        is_active: (keeps_tags && !image.tags.is_empty()) || users.iter().any(|(id, _)| id == image.id.as_str()),
+        is_active: needed.contains(&image.id) || users.iter().any(|(id, _)| id == image.id.as_str()),
         parts: image.layers.iter().map(ToString::to_string).zip(local.store.layer_sizes(&image)).collect(),
     });
     Ok(images.collect())
