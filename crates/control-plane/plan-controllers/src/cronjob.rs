@@ -127,7 +127,8 @@ fn update_active(updated: &mut CronJob, jobs: &[&Arc<Job>], plan: &mut Plan) {
         if active.iter().any(|existing| existing.uid.as_deref() == Some(job.uid())) {
             continue;
         }
-        if job.annotation(SCHEDULED).is_some() {
+        // A Job that has been replaced stays out of the list, also while a finalizer holds it.
+        if job.annotation(SCHEDULED).is_some() && !job.is_deleting() {
             active.push(reference(job));
         } else {
             // A manually created Job neither blocks scheduled ones nor is replaced by them.
@@ -345,6 +346,19 @@ mod tests {
                 (text.contains("create jobs"), text.contains("delete jobs")),
                 (policy == "Replace", policy == "Replace")
             );
+        }
+    }
+
+    #[test]
+    fn a_job_that_is_being_deleted_does_not_become_active_again() {
+        for (deleted, is_active) in [(None, true), (Some("2026-01-01T00:00:00Z"), false)] {
+            let job = json!({"metadata": {"name": "j", "uid": "2", "deletionTimestamp": deleted,
+                "annotations": {SCHEDULED: "2026-01-01T00:00:00Z"}}});
+            let job: Arc<Job> = Arc::new(coracle_json::from_value(job).expect("job"));
+            let mut cron_job = CronJob::default();
+
+            update_active(&mut cron_job, &[&job], &mut Plan::nothing());
+            assert_eq!(cron_job.status.and_then(|status| status.active).is_some(), is_active);
         }
     }
 

@@ -298,8 +298,8 @@ impl<'a> Reconciler<'a> {
 
     fn is_complete(&self) -> bool {
         match self.spec.completions {
-            // Without `completions`, the Job is complete once one pod has succeeded and none is active.
-            None => self.succeeded() > 0 && self.active.is_empty(),
+            // Without `completions`, the Job is complete once one pod has succeeded and none is active, or none may be.
+            None => self.succeeded() > 0 && (self.active.is_empty() || self.is_suspended() && !self.job.is_deleting()),
             Some(desired) => self.succeeded() >= desired,
         }
     }

@@ -519,6 +519,19 @@ fn pods_of_a_suspended_job_do_not_count_as_failed() {
 }
 
 #[test]
+fn suspending_a_work_queue_after_its_first_success_completes_it() {
+    let mut cluster = job_cluster(&json!({"parallelism": 2}));
+    reconcile_all(&mut cluster);
+    let pods = cluster.list::<Pod>();
+    cluster.edit::<Pod>(&key(pods[0].name()), |pod| pod["status"] = json!({"phase": "Succeeded"}));
+    cluster.edit_spec::<Job>(&key("j"), |spec| spec["suspend"] = json!(true));
+
+    reconcile_all(&mut cluster);
+    let summary = job_summary(&cluster);
+    assert!(summary.contains("SuccessCriteriaMet") && !summary.contains("Suspended"), "{summary}");
+}
+
+#[test]
 fn succeeded_pods_are_not_replaced() {
     let mut cluster = job_cluster(&json!({"completions": 600, "parallelism": 600}));
     reconcile_all(&mut cluster);
