@@ -77,7 +77,7 @@ codes! {
     DnsUpstreamFailing [Node] Warning "",
     /// The node cannot write to one of its directories. As a warning: garbage collection cannot free enough space.
     DiskFailing [Node] Error "",
-    /// A key or the settings in the data directory are gone or damaged, so the next start would fail.
+    /// The next start would fail, as when a key is gone. As a warning: the directory of a volume in use is gone.
     DataAtRisk [Node] Error "put the file back before Coracle stops",
     /// The node's own Ingress proxy does not respond.
     IngressFailing [Node] Error "",
@@ -108,10 +108,12 @@ codes! {
     WriteRefused [ControlPlane] Warning "repair that webhook or policy, or exempt Coracle's own writes from it",
     /// A webhook that fails closed does not respond, or its calls fail.
     WebhookDown [ControlPlane] Error "repair the webhook's server, or delete its configuration",
+    /// An admission policy for all pods has lost its parameters.
+    PolicyBroken [ControlPlane] Error "create its parameters, or delete its binding",
     /// An aggregated API is unavailable, which also stops the deletion of namespaces.
     ApiServiceDown [ControlPlane] Warning "repair the server of the APIService, or delete the APIService",
-    /// No cluster IP is left for a new Service.
-    ServiceRangeFull [ControlPlane] Warning "delete Services, or add a range with a ServiceCIDR",
+    /// No cluster IP is left for a new Service. As a warning: only in the second IP family.
+    ServiceRangeFull [ControlPlane] Error "delete Services, or add a range with a ServiceCIDR",
     /// A manifest of `--apply` is not applied.
     ManifestNotApplied [ControlPlane] Warning "correct the file, which is applied again when it changes",
     /// A configuration file has changed, and is invalid.

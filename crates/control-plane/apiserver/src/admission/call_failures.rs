@@ -22,11 +22,13 @@ pub(super) struct Failing {
     since: Instant,
     pub last: Instant,
     pub error: String,
+    /// Whether the latest call was about a pod, or about the EndpointSlice that lists it.
+    pub is_about_pod: bool,
 }
 
 impl CallFailures {
     /// Records a call, with its error if it has failed.
-    pub fn record(&self, webhook: &str, error: Option<&str>, now: Instant) {
+    pub fn record(&self, webhook: &str, is_about_pod: bool, error: Option<&str>, now: Instant) {
         let mut all = locked(&self.0);
         let earlier = all.remove(webhook);
         let Some(error) = error else { return };
@@ -34,7 +36,8 @@ impl CallFailures {
         all.retain(|_, failing| now.saturating_duration_since(failing.last) < FAILURE_LIFETIME);
         if all.len() < WEBHOOKS_MAX {
             let since = earlier.map_or(now, |failing| failing.since);
-            all.insert(webhook.to_owned(), Failing { since, last: now, error: format!("{error:.ERROR_CHARS_MAX$}") });
+            let error = format!("{error:.ERROR_CHARS_MAX$}");
+            all.insert(webhook.to_owned(), Failing { since, last: now, error, is_about_pod });
         }
     }
 
@@ -55,7 +58,7 @@ mod tests {
         for (seconds, error, is_lasting) in
             [(0, Some("a"), false), (10, Some("b"), true), (11, None, false), (30, Some("c"), false)]
         {
-            failures.record("policy", error, start + Duration::from_secs(seconds));
+            failures.record("policy", true, error, start + Duration::from_secs(seconds));
             assert_eq!(failures.lasting("policy").is_some(), is_lasting, "{seconds}");
         }
     }

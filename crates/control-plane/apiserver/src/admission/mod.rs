@@ -14,7 +14,7 @@ mod image_policy;
 mod manifests;
 pub(crate) mod node_isolation;
 mod params;
-mod policies;
+pub(crate) mod policies;
 pub(crate) mod quota;
 mod rbac;
 pub(crate) mod reachability;

@@ -2,6 +2,8 @@
 //! request, and applies the decisions of `api-policy`.
 //! Source: `k8s.io/apiserver/pkg/admission/plugin/policy`.
 
+pub(crate) mod lost_parameters;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,7 +22,7 @@ use coracle_store::{Entry, Store};
 use sha2::{Digest, Sha256};
 
 use super::webhooks::{converted, equivalents};
-use super::{Attempt, Operation, Reinvocation, View, entries, options};
+use super::{Attempt, Chain, Operation, Reinvocation, View, entries, options};
 use crate::authz::Verdict;
 use crate::cache::Cache;
 use crate::derived::Derived;
@@ -300,13 +302,10 @@ impl Equivalents {
 
 /// Converts parameters in advance if their CRD uses a conversion webhook.
 async fn warm_parameters(attempt: &Attempt<'_>, policy: &Value) -> Result<(), Status> {
-    let kind = &policy["spec"]["paramKind"];
-    let Some(version) = GroupVersion::parse(kind.str_at(&["apiVersion"])) else { return Ok(()) };
     let chain = &attempt.chain;
-    let gvk = Gvk::new(version.group, version.version, kind.str_at(&["kind"]));
     let is_converted =
         |resource: &Arc<Resource>| resource.custom.as_ref().is_some_and(|custom| custom.crd.webhook.is_some());
-    let Some(resource) = chain.storage.resources().find_kind(&gvk).filter(is_converted) else { return Ok(()) };
+    let Some(resource) = parameter_resource(chain, policy).filter(is_converted) else { return Ok(()) };
     let entries = chain.store.local_range(&resource.collection, "");
     conversion::warm(&chain.storage, &resource, &entries).await
 }
@@ -323,7 +322,7 @@ async fn has_parameters(attempt: &Attempt<'_>, policy: &Value) -> Result<bool, S
 }
 
 /// Returns the parameters to evaluate a binding with. A policy without `paramKind` runs once, with none.
-fn parameters(attempt: &Attempt<'_>, policy: &Value, binding: &Value) -> Result<Vec<Option<Value>>, String> {
+fn parameters(chain: &Chain, namespace: &str, policy: &Value, binding: &Value) -> Result<Vec<Option<Value>>, String> {
     let kind = &policy["spec"]["paramKind"];
     let reference = &binding["spec"]["paramRef"];
     if !kind.is_object() {
@@ -334,13 +333,10 @@ fn parameters(attempt: &Attempt<'_>, policy: &Value, binding: &Value) -> Result<
     }
     let api_version = kind.str_at(&["apiVersion"]);
     let name = kind.str_at(&["kind"]);
-    let version = GroupVersion::parse(api_version);
-    let resource =
-        version.and_then(|gv| attempt.chain.storage.resources().find_kind(&Gvk::new(gv.group, gv.version, name)));
     let missing = || format!("failed to find resource referenced by paramKind: '{api_version}, Kind={name}'");
-    let resource = resource.ok_or_else(missing)?;
+    let resource = parameter_resource(chain, policy).ok_or_else(missing)?;
     let param_namespace = reference.str_at(&["namespace"]);
-    let namespace = match (resource.namespaced, param_namespace, namespace_of(attempt)) {
+    let namespace = match (resource.namespaced, param_namespace, namespace) {
         (false, "", _) => "",
         (false, ..) => {
             return Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`".to_owned());
@@ -357,12 +353,12 @@ fn parameters(attempt: &Attempt<'_>, policy: &Value, binding: &Value) -> Result<
     let read = |entry: &Arc<Entry>| storage::object(&resource, entry).map_err(|error| error.message);
     let found = match reference["name"].as_str().filter(|name| !name.is_empty()) {
         Some(name) => {
-            let entry = attempt.chain.store.local_get(&storage::key(&resource, &object_key(namespace, name)));
+            let entry = chain.store.local_get(&storage::key(&resource, &object_key(namespace, name)));
             entry.iter().map(read).collect::<Result<Vec<_>, _>>()?
         }
         None => {
             let selector = LabelSelector::from_value(&reference["selector"]).map_err(|error| error.to_string())?;
-            let all = entries(attempt.chain, &resource, namespace);
+            let all = entries(chain, &resource, namespace);
             let mut all = all.iter().map(read).collect::<Result<Vec<_>, _>>()?;
             all.retain(|object| selector.matches(object.labels()));
             all
@@ -372,6 +368,12 @@ fn parameters(attempt: &Attempt<'_>, policy: &Value, binding: &Value) -> Result<
         return Err("no params found for policy binding with `Deny` parameterNotFoundAction".to_owned());
     }
     Ok(found.into_iter().map(Some).collect())
+}
+
+fn parameter_resource(chain: &Chain, policy: &Value) -> Option<Arc<Resource>> {
+    let kind = &policy["spec"]["paramKind"];
+    let version = GroupVersion::parse(kind.str_at(&["apiVersion"]))?;
+    chain.storage.resources().find_kind(&Gvk::new(version.group, version.version, kind.str_at(&["kind"])))
 }
 
 /// Returns the Status for a denied request.
@@ -445,7 +447,7 @@ fn validate_with_policy(
         Err(denial_status(attempt, message, &decision.reason))
     };
     for binding in bindings {
-        let found = match parameters(attempt, &bound.policy, binding) {
+        let found = match parameters(attempt.chain, namespace_of(attempt), &bound.policy, binding) {
             Ok(found) => found,
             Err(_) if bound.policy["spec"]["failurePolicy"] == "Ignore" => continue,
             // Deny regardless of the binding's `validationActions`.
@@ -662,7 +664,7 @@ fn mutate_with_binding(
         // The message and reason come from the policy, but the code is always 403.
         Err(Status { code: 403, message: message.clone(), ..denial_status(attempt, message, reason) })
     };
-    let found = match parameters(attempt, policy, binding) {
+    let found = match parameters(attempt.chain, namespace_of(attempt), policy, binding) {
         Ok(found) => found,
         Err(error) => return failed(format!("failed to configure binding: {error}"), "Forbidden").map(|()| false),
     };

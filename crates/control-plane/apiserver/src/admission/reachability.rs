@@ -12,6 +12,7 @@ use coracle_problems::{Code, Problem};
 use futures::future::join_all;
 
 use super::Chain;
+use super::call_failures::Failing;
 use crate::config::access::WebhookCredentials;
 use crate::outgoing::Hook;
 
@@ -48,7 +49,7 @@ pub(crate) async fn problems(chain: &Chain) -> Vec<Problem> {
             hooks.extend(closed.map(|hook| (configuration, hook, *users)));
         }
     }
-    hooks.sort_by_key(|(_, hook, _)| !selects_ordinary_pods(hook));
+    hooks.sort_by_key(|(_, hook, _)| !is_for_ordinary_pods(hook));
     let unchecked = (hooks.len() > PROBED_MAX).then(|| {
         let cause = format!("only {PROBED_MAX} of {} webhooks were checked", hooks.len());
         Code::WebhookDown.because(cause).with_remedy("delete the configurations that are not in use").undecided()
@@ -67,20 +68,30 @@ async fn probe(chain: &Chain, configuration: &Value, hook: &Value, users: &Webho
     }
 
     let name = hook.str_at(&["name"]);
-    let gates_pods = gates_ordinary_pods(hook);
-    let (what, error, stops_pods) = match (outcome, chain.webhooks.failures.lasting(name)) {
-        (Outcome::Silent(error), _) => ("cannot be reached", error, gates_pods),
-        (Outcome::Fails, Some(calls)) if gates_pods => ("fails each call", calls.error, true),
-        (_, Some(calls)) if calls.last.elapsed() < CALL_LIFETIME => ("has failed its latest calls", calls.error, false),
-        _ => return None,
-    };
-
+    let (what, error, stops_pods) = judge(hook, outcome, chain.webhooks.failures.lasting(name))?;
     let subject = format!("{}/{}", configuration.kind().to_lowercase(), configuration.name());
     let cause = format!("webhook {name} of {subject} {what}, so the requests that it covers fail: {error}");
     let remedy = format!("repair the webhook's server, or run `kubectl delete {subject}`");
     let problem = Code::WebhookDown.because(cause).about(subject).warning_unless(stops_pods);
     // A configuration from a manifest is not in the API.
     Some(if configuration.uid().is_empty() { problem } else { problem.with_remedy(remedy) })
+}
+
+/// Returns what the webhook does, its error, and whether that stops ordinary pods.
+fn judge(hook: &Value, outcome: Outcome, calls: Option<Failing>) -> Option<(&'static str, String, bool)> {
+    let gates_creation = gates_ordinary_pods(hook);
+    let gates_start = gates_start_of_pods(hook);
+    match (outcome, calls) {
+        (Outcome::Silent(error), _) => Some(("cannot be reached", error, gates_creation || gates_start)),
+        (Outcome::Fails, Some(calls)) if gates_creation => Some(("fails each call", calls.error, true)),
+        (_, Some(calls)) if calls.last.elapsed() < CALL_LIFETIME => {
+            // Only a probe that was as good as a real call shows that the fault lies with certain pods.
+            let is_cleared = gates_creation && hook["sideEffects"] != "NoneOnDryRun";
+            let stops_pods = calls.is_about_pod && (gates_creation || gates_start) && !is_cleared;
+            Some(("has failed its latest calls", calls.error, stops_pods))
+        }
+        _ => None,
+    }
 }
 
 async fn try_once(chain: &Chain, hook: &Value, users: &WebhookCredentials) -> Outcome {
@@ -130,22 +141,39 @@ fn fails_closed(hook: &Value) -> bool {
 
 /// A webhook for other resources, or one that namespaces or pods must opt in to, may belong to one application.
 fn gates_ordinary_pods(hook: &Value) -> bool {
-    selects_ordinary_pods(hook) && !skips_ordinary_pods(&hook["matchConditions"])
+    is_for_ordinary_pods(hook) && !skips_ordinary_pods(&hook["matchConditions"])
 }
 
-fn selects_ordinary_pods(hook: &Value) -> bool {
-    let has =
-        |field: &Value, wanted: &str| field.items().iter().any(|item| item == wanted || item == "*" || item == "*/*");
+/// Returns whether each pod needs the webhook to be placed, to become Ready, or to be reached through a Service.
+fn gates_start_of_pods(hook: &Value) -> bool {
+    let binding = ["pods/binding", "pods/*", "*/binding", "*/*"];
+    let status = ["pods/status", "pods/*", "*/status", "*/*"];
+    let is_needed = selects(hook, "", "CREATE", &binding)
+        || selects(hook, "", "UPDATE", &status)
+        || selects(hook, "discovery.k8s.io", "CREATE", &["endpointslices", "*", "*/*"]);
+    is_needed && hook["matchConditions"].items().is_empty()
+}
+
+pub(super) fn is_for_ordinary_pods(hook: &Value) -> bool {
+    selects(hook, "", "CREATE", &["pods", "*", "*/*"])
+}
+
+/// Returns whether a rule has the operation and one of `resources`, also for objects without labels.
+fn selects(hook: &Value, group: &str, operation: &str, resources: &[&str]) -> bool {
+    let has = |field: &Value, wanted: &[&str]| field.items().iter().any(|item| wanted.iter().any(|it| item == *it));
     let covers = |rule: &Value| {
-        has(&rule["apiGroups"], "") && has(&rule["resources"], "pods") && has(&rule["operations"], "CREATE")
-    };
-    let needs_label = |selector: &Value| {
-        selector["matchLabels"].as_object().is_some_and(|labels| !labels.is_empty())
-            || selector["matchExpressions"].items().iter().any(|it| matches!(it.str_at(&["operator"]), "In" | "Exists"))
+        has(&rule["apiGroups"], &[group, "*"])
+            && has(&rule["resources"], resources)
+            && has(&rule["operations"], &[operation, "*"])
     };
     hook["rules"].items().iter().any(covers)
         && !needs_label(&hook["namespaceSelector"])
         && !needs_label(&hook["objectSelector"])
+}
+
+pub(super) fn needs_label(selector: &Value) -> bool {
+    selector["matchLabels"].as_object().is_some_and(|labels| !labels.is_empty())
+        || selector["matchExpressions"].items().iter().any(|it| matches!(it.str_at(&["operator"]), "In" | "Exists"))
 }
 
 /// Returns a pod of a ReplicaSet.
@@ -188,4 +216,35 @@ fn skips_ordinary_pods(conditions: &Value) -> bool {
         authorize: Some(&deny),
     };
     Conditions::compile(conditions).is_ok_and(|conditions| conditions.evaluate(&request) == MatchResult::Skip)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+    use crate::admission::call_failures::CallFailures;
+
+    #[test]
+    fn failing_calls_stop_pods_unless_a_probe_shows_otherwise() {
+        for (operation, resource, side_effects, is_about_pod, expected) in [
+            ("CREATE", "pods", "None", true, false),
+            ("CREATE", "pods", "NoneOnDryRun", true, true),
+            ("CREATE", "*", "NoneOnDryRun", false, false),
+            ("CREATE", "pods/binding", "None", true, true),
+            ("UPDATE", "pods/status", "None", true, true),
+            ("CREATE", "endpointslices", "None", true, true),
+            ("CREATE", "pods/eviction", "None", true, false),
+        ] {
+            let rule = json!({"apiGroups": ["*"], "operations": [operation], "resources": [resource]});
+            let hook = json!({"rules": [rule], "sideEffects": side_effects});
+            let failures = CallFailures::default();
+            for seconds in [0, 10] {
+                failures.record("a", is_about_pod, Some("500"), Instant::now() + Duration::from_secs(seconds));
+            }
+
+            let (_, _, stops_pods) = judge(&hook, Outcome::Responds, failures.lasting("a")).expect("a problem");
+            assert_eq!(stops_pods, expected, "{hook}");
+        }
+    }
 }

@@ -218,7 +218,8 @@ async fn call_and_record(
     let started = std::time::Instant::now();
     let response = call(attempt, hook, resource, object, mutating).await;
     let error = if let Err(Failure::Call(error)) = &response { Some(error.as_str()) } else { None };
-    attempt.chain.webhooks.failures.record(hook.name(), error, std::time::Instant::now());
+    let is_about_pod = matches!(&*attempt.target.resource.plural, "pods" | "endpointslices");
+    attempt.chain.webhooks.failures.record(hook.name(), is_about_pod, error, std::time::Instant::now());
     record_call(
         attempt,
         hook,

@@ -1,4 +1,4 @@
-//! Probes the store, the webhooks, the Service ranges and the aggregated APIs, and serves the problems of the control plane.
+//! Probes the store, admission, the Service ranges and the aggregated APIs, and serves the problems of the control plane.
 
 use std::sync::Weak;
 
@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::health;
 use super::server::Server;
+use crate::admission::policies::lost_parameters;
 use crate::admission::reachability;
 use crate::request::{Reply, reply};
 use crate::storage;
@@ -35,8 +36,13 @@ async fn probe(server: &Server) {
     let failures = server.store.write_error().map(|error| error.to_string()).into_iter().chain(encryption);
     problems.extend(failures.map(|error| Code::StoreFailing.because(format!("the store takes no write: {error}"))));
 
-    let full = server.registry.services.full_ranges(&*server.store).into_iter();
-    problems.extend(full.map(|range| Code::ServiceRangeFull.because(format!("the Service range {range} is full"))));
+    problems.extend(lost_parameters::problems(&server.registry.admission));
+
+    for range in server.registry.services.full_ranges(&*server.store) {
+        let cause = format!("the Service range {range} is full, or its ServiceCIDR is being deleted");
+        let is_primary = range.trunc() == server.registry.config.service_cidr.trunc();
+        problems.push(Code::ServiceRangeFull.because(cause).warning_unless(is_primary));
+    }
 
     let services = server.storage.api_services();
     let down = services.all().iter().filter(|service| service.destination.is_some() && !service.available);
