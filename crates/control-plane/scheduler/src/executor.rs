@@ -1,14 +1,14 @@
 //! Carries out scheduling decisions in background tasks.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coracle_api_types::Object;
 use coracle_client::{Api, Client, EventRecorder, reference_to};
 use coracle_json::json;
 use coracle_plan_scheduler::{Binding, Failure, Write};
-use coracle_tasks::Task;
+use coracle_tasks::{Task, locked, warn_limited};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -49,6 +49,22 @@ struct Shared {
     slots: Arc<Semaphore>,
     inputs: mpsc::Sender<Input>,
     stop: CancellationToken,
+    rejections: Rejections,
+}
+
+/// The UID of the first pod whose Binding was rejected, since the last that was accepted.
+#[derive(Default)]
+struct Rejections(Mutex<Option<String>>);
+
+impl Rejections {
+    /// Returns whether the Bindings of more than one pod are being rejected.
+    fn add(&self, uid: &str) -> bool {
+        locked(&self.0).get_or_insert_with(|| uid.to_owned()) != uid
+    }
+
+    fn clear(&self) {
+        *locked(&self.0) = None;
+    }
 }
 
 impl Executor {
@@ -67,7 +83,16 @@ impl Executor {
         let profiles = profiles.collect();
         let slots = Arc::new(Semaphore::new(CALLS_MAX));
         Self {
-            shared: Arc::new(Shared { client, profiles, binder, metrics: config.metrics.clone(), slots, inputs, stop }),
+            shared: Arc::new(Shared {
+                client,
+                profiles,
+                binder,
+                metrics: config.metrics.clone(),
+                slots,
+                inputs,
+                stop,
+                rejections: Rejections::default(),
+            }),
             tasks,
             waiters: Waiters::default(),
         }
@@ -165,9 +190,18 @@ impl Shared {
         });
         let api = Api::<Pod>::namespaced(&self.client, pod.namespace());
         match api.dynamic().create_subresource(pod.name(), "binding", body.to_string().into_bytes()).await {
-            Ok(_) => Ok(()),
+            Ok(_) => {
+                self.rejections.clear();
+                Ok(())
+            }
             Err(error) if error.is_not_found() => Err(BindError::Abandoned),
-            Err(error) => Err(BindError::Failed(format!("binding rejected: {error}"))),
+            Err(error) => {
+                if self.rejections.add(pod.uid()) {
+                    // Without the field `pod`, `coracle status` does not take this for the mistake of one pod.
+                    warn_limited!(%error, "the API server rejects the bindings of pods; retrying");
+                }
+                Err(BindError::Failed(format!("binding rejected: {error}")))
+            }
         }
     }
 
@@ -230,6 +264,14 @@ mod tests {
     use http::{Request, Response};
 
     use super::*;
+
+    #[test]
+    fn one_rejected_pod_is_no_news() {
+        let rejections = Rejections::default();
+        assert_eq!(["a", "a", "b"].map(|uid| rejections.add(uid)), [false, false, true]);
+        rejections.clear();
+        assert!(!rejections.add("b"));
+    }
 
     /// A transport on which no PVC is ever bound.
     struct NoVolumes;

@@ -13,6 +13,8 @@ use tokio::sync::Semaphore;
 
 use crate::pull_records::{Access, Credential, PullRecords};
 
+const DEFAULT_REGISTRY: &str = "docker.io";
+
 /// Concurrent requests for the same image and credentials share one pull.
 pub(crate) struct ImagePuller {
     service: Arc<dyn ImageService>,
@@ -121,7 +123,9 @@ impl ImagePuller {
         let task = Task::finite("image pull", async move {
             let permit = permits.acquire_owned().await;
             // Without the list, the pull only restricts more.
-            let preloaded = service.list_images().await.map_or_else(|_| Vec::new(), |all| records.preloaded(all));
+            let present = service.list_images().await.unwrap_or_default();
+            let registry = registry_in_use(&key.0, &present);
+            let preloaded = records.preloaded(present);
             let pending_records = records.clone();
             let image = key.0.clone();
             let _ = coracle_tasks::spawn_blocking(move || pending_records.begin(&image)).await;
@@ -129,6 +133,11 @@ impl ImagePuller {
             let result = service.pull_image(&key.0, credential.as_ref().map(|credential| &credential.auth)).await;
             let took = started.elapsed();
             drop(permit);
+            if let (Err(error @ coracle_cri::Error::Unavailable(_)), Some(registry)) = (&result, registry) {
+                // Without the field `image`, `coracle status` does not take this for the mistake of one pod.
+                coracle_tasks::warn_limited!(%error, "failed to pull from the registry {registry}");
+            }
+
             let image = key.0.clone();
             let id = result.as_ref().ok().filter(|id| !preloaded.contains(id)).cloned();
             let source = credential.and_then(|credential| credential.source);
@@ -144,6 +153,21 @@ impl ImagePuller {
     }
 }
 
+/// Returns the registry of an image if it is the default one or has served this node. Any other may be a typing error.
+fn registry_in_use(image: &str, present: &[Image]) -> Option<String> {
+    let registry = split_registry(image).0.unwrap_or(DEFAULT_REGISTRY);
+    let mut pulled = present.iter().flat_map(|image| &image.repo_digests);
+    let is_in_use = registry == DEFAULT_REGISTRY || pulled.any(|name| split_registry(name).0 == Some(registry));
+    is_in_use.then(|| registry.to_owned())
+}
+
+fn split_registry(name: &str) -> (Option<&str>, &str) {
+    match name.split_once('/') {
+        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (Some(host), path),
+        _ => (None, name),
+    }
+}
+
 /// Returns the reference with the default tag applied, or why it is invalid. Source: distribution reference grammar.
 pub(crate) fn with_default_tag(image: &str) -> Result<String, String> {
     let invalid = || format!("couldn't parse image name {image:?}: invalid reference format");
@@ -156,10 +180,7 @@ pub(crate) fn with_default_tag(image: &str) -> Result<String, String> {
         Some(at) => (&rest[..slash + at], Some(&rest[slash + at + 1..])),
         None => (rest, None),
     };
-    let (host, path) = match name.split_once('/') {
-        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (Some(host), path),
-        _ => (None, name),
-    };
+    let (host, path) = split_registry(name);
     let is_valid_component = |part: &str| {
         let inside = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c);
         let edge = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
@@ -190,6 +211,18 @@ pub(crate) fn with_default_tag(image: &str) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_registry_that_is_in_use_concerns_the_node() {
+        let present = [Image { repo_digests: vec!["shop.test:5000/db@sha256:0".to_owned()], ..Image::default() }];
+        for (image, expected) in [
+            ("team/web:1", Some("docker.io")),
+            ("shop.test:5000/web:1", Some("shop.test:5000")),
+            ("shpo.test/web:1", None),
+        ] {
+            assert_eq!(registry_in_use(image, &present).as_deref(), expected, "{image}");
+        }
+    }
 
     #[test]
     fn adds_the_default_tag() {

@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_cri::Result;
 use coracle_host::cgroup::Cgroups;
 use coracle_host::{fs as host_fs, mount, netns};
+use coracle_tasks::Task;
 use tokio::sync::mpsc;
 
 use crate::client::ShimClient;
@@ -18,6 +20,8 @@ use crate::{apparmor, propagation};
 
 /// Suffix of the run directory of an abandoned sandbox.
 const ABANDONED: &str = ".gone";
+/// How long one shim that hangs delays the start of the node.
+const ADOPTION_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// Lists the network namespaces that have the `netns_prefix` of a [`crate::Config`].
 fn netns_of(prefix: &str) -> impl Iterator<Item = PathBuf> + use<> {
@@ -99,7 +103,13 @@ impl Runtime {
         let sandbox = Sandbox { record, shim: shim.clone(), lifecycle_lock: Arc::default() };
         self.state().sandboxes.insert(id.clone(), sandbox);
         match shim {
-            Some(shim) if was_ready => self.sync_states(&id, &shim).await,
+            Some(shim) if was_ready => {
+                let runtime = self.clone();
+                let sync = Task::finite("shim adoption", async move { runtime.sync_states(&id, &shim).await }).spawn();
+                if tokio::time::timeout(ADOPTION_WAIT_MAX, sync).await.is_err() {
+                    tracing::warn!("starting without the states of a shim that does not respond");
+                }
+            }
             _ => {
                 if let Err(error) = self.stop_sandbox(&id).await {
                     tracing::warn!(sandbox = id, %error, "failed to stop sandbox without a shim");

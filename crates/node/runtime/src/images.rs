@@ -55,14 +55,12 @@ impl ImageService for Runtime {
             let error = match images.image_config(&record.id) {
                 Err(error @ coracle_image::Error::Corrupt(_)) => error.to_string(),
                 Err(coracle_image::Error::Host(error)) if error.is_not_found() => error.to_string(),
+                _ if !record.layers.iter().all(|layer| images.has_layer(layer)) => "a layer is gone".to_owned(),
                 _ => return Ok(Some(image(&record, images.kept_images()(&record)))),
             };
-            // It counts as absent, so that the kubelet pulls it, which repairs it.
-            coracle_tasks::warn_limited!(
-                error,
-                image = name,
-                "the image is damaged and must be pulled or loaded again"
-            );
+            // It counts as absent, so that the kubelet pulls it, which repairs it. The damage is the node's, so the
+            // warning has no field `image`, which would hide it from `coracle status`.
+            coracle_tasks::warn_limited!(error, "the image {name} is damaged and must be pulled or loaded again");
             Ok(None)
         })
         .await

@@ -180,7 +180,8 @@ impl Shared {
             verb: "read",
             resource: owner.kind.clone(),
             message: format!("no resource serves owners of kind {} in {}", owner.kind, owner.api_version),
-            reason: String::new(),
+            // The dependent is at fault, and not the server.
+            reason: "NotFound".to_owned(),
             requeue_after: None,
         })
     }
