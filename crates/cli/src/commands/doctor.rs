@@ -132,7 +132,9 @@ pub fn preflight(data_dir: &Path, ignored: &[Ignored]) -> Result<()> {
 async fn check_firewall() -> Vec<Finding> {
     let finding = |severity, message: String| Check::Firewall.finding(severity, message);
     match async { coracle_host_net::Kernel::new()?.firewall_findings().await }.await {
-        Ok(rules) if rules.is_empty() => vec![finding(Severity::Ok, "no firewall blocks pods".to_owned())],
+        Ok(rules) if rules.is_empty() => {
+            vec![finding(Severity::Ok, "no firewall drops the traffic of pods by default".to_owned())]
+        }
         Ok(rules) => rules
             .iter()
             .map(|rule| finding(if rule.handled { Severity::Ok } else { Severity::Warning }, rule.to_string()))

@@ -49,6 +49,16 @@ pub(crate) fn problems(nodes: &[NodeStatus]) -> Vec<Problem> {
     problems
 }
 
+/// Returns the problem of a kubelet that runs although its Node is gone.
+pub(crate) fn unregistered(name: &str, nodes: &[NodeStatus]) -> Option<Problem> {
+    if nodes.iter().any(|node| node.name == name) {
+        return None;
+    }
+
+    let problem = Code::NodeNotReady.because(format!("node {name} runs on this machine, but has no Node in the API"));
+    Some(problem.about(name).with_remedy("restart Coracle, which registers it").warning_unless(nodes.is_empty()))
+}
+
 /// A cluster without Nodes may be meant to have none.
 fn no_place(nodes: &[NodeStatus]) -> Option<Problem> {
     let reasons = nodes.iter().map(obstacle).collect::<Option<Vec<_>>>()?;
@@ -92,6 +102,14 @@ mod tests {
         let spec = json!({"unschedulable": state.contains("drained"), "taints": taints});
         let node = json!({"metadata": {"name": "a"}, "spec": spec, "status": {"conditions": conditions.to_vec()}});
         status_of(&Node::from_value(&node).expect("a Node"))
+    }
+
+    #[test]
+    fn a_deleted_node_is_an_error_if_it_was_the_last() {
+        let severity = |name, nodes: &[NodeStatus]| unregistered(name, nodes).map(|problem| problem.severity);
+        assert_eq!(severity("a", &[node("good")]), None);
+        assert_eq!(severity("b", &[node("good")]), Some(Severity::Warning));
+        assert_eq!(severity("b", &[]), Some(Severity::Error));
     }
 
     #[test]

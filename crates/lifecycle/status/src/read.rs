@@ -1,5 +1,6 @@
 //! Reads the state of a cluster from its API, from etcd and from the data directory.
 
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ use crate::{Certificate, Status, etcd, leaders, nodes, processes};
 
 /// Each of three lists may wait five seconds for a slow store.
 const READ_TIME_MAX: Duration = Duration::from_secs(20);
-const JOIN_REMEDY: &str = "if the clock is right, stop Coracle here, run `coracle token create --print-join-command` on a \
-                           control plane, and the printed command here";
+const JOIN_REMEDY: &str = "if the clock is right, run `coracle token create --print-join-command` on a control plane, \
+                           and the printed command here";
 const DENIED_REMEDY: &str = "use a kubeconfig that may list Nodes, Leases and EndpointSlices";
 
 impl Status {
@@ -31,9 +32,9 @@ impl Status {
         let settings = coracle_bootstrap::load_settings(data_dir)?;
         let is_worker = settings.server.is_some();
         let mut status = Self::default();
+        let socket = coracle_bootstrap::control::socket_path(&settings.instance);
         if is_worker {
-            let socket = coracle_bootstrap::control::socket_path(&settings.instance);
-            status.findings = processes::ask_local_node(socket, &settings.node_name).await;
+            status.findings = processes::ask_local_node(socket.clone(), &settings.node_name).await;
             let cause = "the other nodes and the control plane were not checked: a worker has no right to ask them";
             status.findings.push(Code::NotChecked.because(cause));
         }
@@ -45,13 +46,16 @@ impl Status {
             status.read_api(config, is_worker, excluded).await
         };
         let (api, members) = tokio::join!(api, etcd::read(data_dir));
+        if api.is_ok() && !excluded.contains(&settings.node_name) && UnixStream::connect(&socket).is_ok() {
+            status.findings.extend(nodes::unregistered(&settings.node_name, &status.nodes));
+        }
         status.findings.extend(api.err().map(|error| unreadable_api(&error, (!is_worker).then_some(data_dir))));
         match members.context("cannot read etcd's members") {
             Ok(members) => status.etcd_members = members,
             Err(error) => status.findings.push(Code::EtcdFailing.because(format!("{error:#}"))),
         }
 
-        status.read_files(data_dir)?;
+        status.read_files(data_dir);
         let now = Timestamp::now();
         status.findings.extend(certificate_problems(&status.certificates, is_worker, now));
         Ok(status.judge(matches!(StackedMember::load(data_dir), Ok(Some(_)))))
@@ -101,9 +105,16 @@ impl Status {
     }
 
     /// Backups and manifests leave their problems in files too, which show while the control plane is stopped.
-    fn read_files(&mut self, data_dir: &DataDir) -> Result<()> {
-        let certificates = coracle_bootstrap::expiration_times(data_dir)?.into_iter();
-        self.certificates = certificates.map(|(name, expires)| Certificate { name, expires }).collect();
+    fn read_files(&mut self, data_dir: &DataDir) {
+        match coracle_bootstrap::expiration_times(data_dir) {
+            Ok(times) => {
+                self.certificates.extend(times.into_iter().map(|(name, expires)| Certificate { name, expires }))
+            }
+            Err(error) => {
+                let cause = format!("the certificates are unreadable: {:#}", anyhow::Error::new(error));
+                self.findings.push(Code::DataAtRisk.because(cause).with_remedy(""));
+            }
+        }
         self.findings.extend(is_removed(data_dir).then(|| Code::EtcdFailing.because(REMOVED)));
 
         let backups = coracle_backup::Status::read(data_dir);
@@ -113,7 +124,6 @@ impl Status {
         let applied = coracle_apply::Status::load(data_dir);
         let causes = applied.map_or_else(|error| vec![format!("{error:#}")], |applied| applied.problems());
         self.findings.extend(causes.into_iter().map(|cause| Code::ManifestNotApplied.because(cause)));
-        Ok(())
     }
 
     async fn read_api(&mut self, config: ClientConfig, is_worker: bool, excluded: &[String]) -> Result<()> {

@@ -21,7 +21,12 @@ static RECORDING: Mutex<()> = Mutex::new(());
 /// Fails if `claims_dir`, which is directly in a data directory, has a disk of its own that is not mounted. Records the
 /// disk if it is.
 pub fn check_disk(claims_dir: &Path) -> io::Result<()> {
-    check(claims_dir, RECORD_FILE)
+    check(claims_dir, RECORD_FILE, true)
+}
+
+/// Like [`check_disk`], but records nothing.
+pub fn probe_disk(claims_dir: &Path) -> io::Result<()> {
+    check(claims_dir, RECORD_FILE, false)
 }
 
 /// Like [`check_disk`], for the disk of the volume whose directory is `name`. A disk that a StorageClass names must exist.
@@ -31,7 +36,7 @@ pub fn check_disk_of(claims_dir: &Path, name: &str) -> io::Result<()> {
     if !dir.is_dir() {
         return Err(io::Error::other(format!("the node has no disk {disk}: mount or link it at {}", dir.display())));
     }
-    check(&dir, &format!(".{disk}.mount"))
+    check(&dir, &format!(".{disk}.mount"), true)
 }
 
 /// Fails if the volume whose directory is `name` would be created on a disk that other users can enter. Every user can write
@@ -59,11 +64,11 @@ pub fn check_disk_is_private(claims_dir: &Path, name: &str) -> io::Result<()> {
 
 /// Like [`check_disk`], for the volumes of containers.
 pub(crate) fn check_containers_disk(containers_dir: &Path) -> io::Result<()> {
-    check(containers_dir, ENGINE_RECORD_FILE)
+    check(containers_dir, ENGINE_RECORD_FILE, true)
 }
 
 /// `record` is relative to the parent of `volumes_dir`.
-fn check(volumes_dir: &Path, record: &str) -> io::Result<()> {
+fn check(volumes_dir: &Path, record: &str, may_record: bool) -> io::Result<()> {
     let Some(root) = volumes_dir.parent().filter(|root| root.exists()) else { return Ok(()) };
     let root = root.canonicalize()?;
     let dir = match volumes_dir.canonicalize() {
@@ -90,7 +95,7 @@ fn check(volumes_dir: &Path, record: &str) -> io::Result<()> {
     };
     match (recorded.as_deref(), own) {
         (Some(recorded), _) if is_missing(recorded, own) => not_mounted(recorded, format!("delete {}", file.display())),
-        (recorded, Some(own)) if recorded != Some(own) && file.parent().is_some_and(Path::exists) => {
+        (recorded, Some(own)) if may_record && recorded != Some(own) && file.parent().is_some_and(Path::exists) => {
             let path = own.strip_prefix(&root).unwrap_or(own);
             coracle_host::fs::replace(&file, path.as_os_str().as_bytes(), true).map_err(io::Error::other)
         }

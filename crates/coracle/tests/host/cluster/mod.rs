@@ -183,8 +183,12 @@ fn node_recovers_from_expired_certificates(first: &Host, worker: &mut Host) -> R
     worker.fails("coracle certs check-expiration --data-dir data", "<expired>")?;
     worker.start("join --foreground", "Started after")?;
     worker.process()?.wait_for_log("has expired or is damaged: run `coracle token create", TIMEOUT)?;
+    let remedies =
+        "{ coracle status --data-dir data || true; } | { grep -c 'CertificateExpired: .*token create' || true; }";
+    worker.prints(remedies, "1")?;
     let join = host::join_arguments(&first.sh("coracle token create --print-join-command")?)?;
     worker.prints(&format!("coracle {join} --data-dir data"), "Renewed the certificate of the running node.")?;
     worker.prints(COUNT_FRESH, "2")?;
+    worker.prints(remedies, "0")?;
     wait_until_served(first, worker)
 }

@@ -22,9 +22,8 @@ def pod(script: str, claim: str | None = None) -> Object:
 
 
 class Canary:
-    def __init__(self, cluster: Cluster, address: str) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.address = address
         self.numbers = itertools.count()
 
     def try_application(self, seconds_max: float) -> None:
@@ -46,7 +45,11 @@ class Canary:
         create("ingresses", front, {"spec": {"rules": [{"host": f"{word}.test", "http": {"paths": [path]}}]}})
 
         def visit() -> None:
-            connection = http.client.HTTPConnection(self.address, timeout=5)
+            ingress = self.cluster.call("GET", f"/apis/networking.k8s.io/v1/namespaces/default/ingresses/{front}")
+            if not (addresses := ingress["status"]["loadBalancer"].get("ingress")):
+                raise Failure("the Ingress has no address")
+
+            connection = http.client.HTTPConnection(addresses[0]["ip"], timeout=5)
             if (text := exchange(connection, "GET", "/", None, f"{word}.test")).strip() != word:
                 raise Failure(f"the Ingress serves {text!r}")
 

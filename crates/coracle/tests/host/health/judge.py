@@ -1,6 +1,6 @@
 """Breaks one thing of a cluster, and compares `coracle status` with what a canary finds.
 
-- If the canary fails for a minute, or what it wrote does not survive a restart, `status` must not call all well.
+- If the canary fails for a minute, or what it wrote does not survive a restart, the verdict must not be `healthy`.
 - If the canary works and nothing is lost, `status` must exit with 0.
 
 It prints the story, and the verdict in the last line.
@@ -23,24 +23,22 @@ SETTLE_SECONDS = 15
 
 
 def status(cluster: Cluster, sabotage: str | None) -> str:
-    """Returns `error`, `warning` or `nothing`."""
+    """Returns `broken` if the command fails, and else its verdict."""
     if sabotage:
-        return {"blind": "nothing", "alarmed": "error"}[sabotage]
+        return {"blind": "healthy", "alarmed": "broken"}[sabotage]
 
     done = cluster.run("status", "-o", "json")
-    findings = json.loads(done.stdout)["findings"] if done.stdout else []
+    report = json.loads(done.stdout or "{}")
     print(f"status exits with {done.returncode} {done.stderr.strip()}")
-    for finding in findings:
+    for finding in report.get("findings", []):
         print(f"  {finding['severity']} {finding['code']}: {finding['cause']:.300}")
 
-    if done.returncode:
-        return "error"
-    return "warning" if any(finding["severity"] == "warning" for finding in findings) else "nothing"
+    return "broken" if done.returncode else report["verdict"]
 
 
-def works(canary: Canary, seconds: float) -> bool:
+def works(canary: Canary, seconds: float, round_seconds: float) -> bool:
     try:
-        within(seconds, lambda: canary.try_application(ROUND_SECONDS))
+        within(seconds, lambda: canary.try_application(round_seconds))
     except Failure as failure:
         print(f"the canary fails: {failure}")
         return False
@@ -48,33 +46,32 @@ def works(canary: Canary, seconds: float) -> bool:
     return True
 
 
-def judge(canary: Canary, sabotage: str | None) -> str:
+def judge(canary: Canary, patience: float, sabotage: str | None) -> str:
+    """A canary that takes `patience` seconds is more than slow."""
     time.sleep(SETTLE_SECONDS)
-    if not works(canary, MINUTE - SETTLE_SECONDS):
-        if (said := status(canary.cluster, sabotage)) != "nothing":
-            return f"right: an outage, with {'exit code 1' if said == 'error' else 'a warning'}"
-        # On a busy machine, the canary may only have been slow.
-        if not works(canary, 0):
+    if not works(canary, MINUTE - SETTLE_SECONDS, patience):
+        if (said := status(canary.cluster, sabotage)) != "healthy":
+            return f"right: an outage, called {said}"
+        if not works(canary, 0, patience):
             return "SILENT OUTAGE"
 
     deadline = time.monotonic() + MINUTE
-    while (said := status(canary.cluster, sabotage)) == "error" and time.monotonic() < deadline:
+    while (said := status(canary.cluster, sabotage)) == "broken" and time.monotonic() < deadline:
         time.sleep(20)
-    if said == "error" and not works(canary, ROUND_SECONDS):
-        return "right: an outage, with exit code 1"
+    if said == "broken" and not works(canary, 0, patience):
+        return "right: an outage, called broken"
 
     try:
         canary.try_restart()
     except Failure as failure:
         print(f"the restart fails: {failure}")
-        return "right: data at risk, with exit code 1" if said == "error" else "SILENT RISK TO DATA"
-    return "FALSE ALARM" if said == "error" else "right: no outage"
+        return "right: data at risk, called broken" if said == "broken" else "SILENT RISK TO DATA"
+    return "FALSE ALARM" if said == "broken" else "right: no outage"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("binary")
-    parser.add_argument("address")
     parser.add_argument("seed", type=int)
     parser.add_argument("--sabotage", choices=["blind", "alarmed"], help="replaces the result of `status`")
     parser.add_argument("--outside", action="append", required=True, help="a namespace of the caller")
@@ -84,15 +81,18 @@ def main() -> None:
         if not outside or os.readlink(f"/proc/self/ns/{kind}") in outside:
             parser.error(f"it breaks its machine, so it needs a {kind} namespace of its own")
 
+    began = time.monotonic()
     cluster = Cluster(options.binary)
-    canary = Canary(cluster, options.address)
+    canary = Canary(cluster)
     within(MINUTE, lambda: canary.try_application(2 * MINUTE))
+    # This grows with the load of the machine.
+    patience = min(max(ROUND_SECONDS, 3 * (time.monotonic() - began)), 2 * MINUTE)
 
     if options.sabotage == "blind":
         cluster.process.kill()
     elif not options.sabotage:
         print("fault:", faults.break_something(Random(options.seed), cluster), flush=True)
-    print(judge(canary, options.sabotage))
+    print(judge(canary, patience, options.sabotage))
 
 
 main()

@@ -69,7 +69,7 @@ fn judge(seed: u64, arguments: &[&str]) -> Result<String> {
     write_layout(&machine.dir().join("busybox"), "busybox:1", &busybox_files()?)?;
 
     let mut command = machine.command("python3");
-    command.args(["-B", JUDGE, coracle_binary(), &machine.address().to_string(), &seed.to_string()]).args(arguments);
+    command.args(["-B", JUDGE, coracle_binary(), &seed.to_string()]).args(arguments);
     for kind in ["net", "mnt", "pid"] {
         command.arg("--outside").arg(std::fs::read_link(format!("/proc/self/ns/{kind}"))?);
     }

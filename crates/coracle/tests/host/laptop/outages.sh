@@ -121,10 +121,13 @@ exits 1 'no backup was written' coracle backup --file --data-dir data backups/ma
 kubectl -n kube-system create configmap kube-dns --from-literal 'stubDomains={"shop.test": ["127.0.0.1:1"]}'
 while sleep 1; do busybox nslookup -type=a "pay$RANDOM.shop.test." 10.96.0.10 || true; done &>/dev/null &
 lookups=$!
+kubectl run remote --image absent --overrides '{"spec": {"nodeName": "first"}}'
+# Only the host's own namespace can lower this limit, so files stand in for the kernel's.
+conntrack=/proc/sys/net/netfilter/nf_conntrack
+for name in count max; do echo 1000 >$name && mount --bind $name ${conntrack}_$name; done
 ip route add 10.96.0.4/32 dev eth0
 gateway=$(ip route show default)
 ip route del default
-for number in {1..13}; do kubectl create service clusterip "filler-$number" --tcp 80 2>/dev/null || break; done
 nft 'add table inet test; add chain inet test user; add chain inet test input { type filter hook input priority 0; policy drop; }
   add rule inet test input iif lo accept; add rule inet test input ct state established accept
   add rule inet test input jump user; add rule inet test user tcp dport { 22, 8000-8080 } accept'
@@ -134,6 +137,8 @@ kubectl create -f - <<END
 END
 reports PodNetworkDegraded 'of node twin: it overlaps'
 kubectl delete node twin
+reports WorkFailing 'failed to pull from the registry docker.io'
+kubectl delete pod remote
 reports WebhookDown 'webhook databases.shop.test'
 reports WebhookDown 'webhook pods.shop.test'
 reports ConfigIgnored 'coredns-custom has no effect'
@@ -144,7 +149,7 @@ reports WorkFailing 'the log repeats: an automatic backup failed'
 reports DnsUpstreamFailing 'these name servers do not respond: 127.0.0.1'
 reports HostNetworkDegraded 'the host has lost its default route'
 reports HostNetworkDegraded 'the route to 10.96.0.4/32 through eth0'
-reports ServiceRangeFull 'the Service range 10.96.0.0/28 is full'
+reports HostNetworkDegraded 'the conntrack table is full'
 reports IngressPortBlocked 'drops connections from other machines to port 80'
 says 'fail fail fail fail' benchmark '1.1.1|1.1.21|1.2.27|4.1.9'
 eventually status
@@ -156,8 +161,9 @@ says 'yes, ' nsenter -t "$(cat "$second/lock")" -n -m coracle net status --data-
 apply_remedy WebhookDown
 apply_remedy WebhookDown
 apply_remedy HostNetworkDegraded
+apply_remedy HostNetworkDegraded
+umount ${conntrack}_{count,max}
 xargs ip route add <<<"$gateway"
-kubectl get services -o name | grep filler | xargs coracle kubectl delete
 kill "$lookups"
 kubectl -n kube-system delete configmap coredns-custom kube-dns
 providers "{aescbc: {keys: [{name: a, secret: $(head -c 32 /dev/urandom | base64)}]}}, "
@@ -172,11 +178,16 @@ nft delete table inet test
 kubectl cordon first node-2
 mv data/pki/encryption.key .
 nft 'add table inet test; add chain inet test forward { type filter hook forward priority 0; }
-  add rule inet test forward meta l4proto tcp drop'
+  add rule inet test forward tcp dport 1024-32767 drop'
 mount --bind -o ro data/node/images data/node/images
 kubectl run absent --image absent --image-pull-policy Never --overrides '{"spec": {"nodeName": "first"}}'
 reports DataAtRisk 'the key that its secrets are encrypted with is gone'
 reports PodTrafficFailing 'a new pod cannot connect to another'
+nft 'flush table inet test; add rule inet test forward ct status dnat drop
+  add chain inet test input { type filter hook input priority 0; }
+  add rule inet test input ip daddr != 127.0.0.1 tcp dport 80 reject with tcp reset'
+reports PodTrafficFailing 'through DNAT'
+reports IngressFailing ':80: Connection refused'
 nft delete table inet test
 reports PodsFailing 'Read-only file system'
 holds status.txt 'no node takes new pods: first is cordoned, node-2 is cordoned'
@@ -186,6 +197,50 @@ mv encryption.key data/pki
 umount -l data/node/images
 recovers
 kubectl delete pod absent
+
+: Pods cannot reach the API, processes and Service addresses are used up, a policy has no parameters, and volumes are gone.
+kubectl create -f - <<END
+{apiVersion: v1, kind: List, items: [
+  {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: files},
+    spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}},
+  {apiVersion: v1, kind: Pod, metadata: {name: files}, spec: {nodeSelector: {kubernetes.io/hostname: first},
+    terminationGracePeriodSeconds: 0, volumes: [{name: v, persistentVolumeClaim: {claimName: files}}],
+    containers: [{name: a, image: 'busybox:1', command: [sleep, '9999'], volumeMounts: [{name: v, mountPath: /v}]}]}}]}
+END
+kubectl wait --for condition=Ready pod/files --timeout 180s
+rmdir data/volumes/pvc-*
+echo volumes >data/node/volumes-disk
+mount --bind -o ro data/lock data/lock
+kubectl create -f - <<END
+{apiVersion: v1, kind: List, items: [
+  {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: limits},
+    spec: {paramKind: {apiVersion: v1, kind: ConfigMap}, validations: [{expression: 'true'}],
+      matchConstraints: {resourceRules: [{apiGroups: [''], apiVersions: [v1], resources: [pods], operations: [CREATE]}]}}},
+  {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: limits},
+    spec: {policyName: limits, validationActions: [Deny], paramRef: {namespace: default, name: gone, parameterNotFoundAction: Deny}}}]}
+END
+for number in {1..13}; do kubectl create service clusterip "filler-$number" --tcp 80 2>/dev/null || break; done
+nft 'add table inet test; add chain inet test input { type filter hook input priority 0; }
+  add rule inet test input iifname "cor*" tcp dport 6443 reject with tcp reset'
+reports PodTrafficFailing 'a new pod cannot connect to the API'
+nft delete table inet test
+instance=$(sed -n 's/.*"instance": *"\([^"]*\)".*/\1/p' data/cluster.json)
+limit=$(find /sys/fs/cgroup/{,pids/}"${instance:?}" -path '*/kubepods/pids.max' 2>/dev/null || true)
+usual=$(cat "$limit")
+echo 1 >"$limit"
+reports PodsFailing 'have reached their limit of 1 processes'
+echo "$usual" >"$limit"
+reports ServiceRangeFull 'the Service range 10.96.0.0/28 is full'
+reports DataAtRisk 'was deleted while a pod uses it'
+reports DataAtRisk 'data/lock: Read-only file system'
+reports DiskFailing "the volumes' disk is not mounted"
+reports PolicyBroken 'limits rejects every new pod'
+apply_remedy PolicyBroken
+rm data/node/volumes-disk
+umount data/lock
+kubectl delete pod/files pvc/files
+kubectl get services -o name | grep filler | xargs coracle kubectl delete
+rm ./*.txt
 
 : The node is cut off, its disk is full, and other programs have its port, its tables and its CNI configuration.
 echo '{"cniVersion": "1.0.0", "name": "stale", "type": "multus-shim"}' >cni/00-multus.conf

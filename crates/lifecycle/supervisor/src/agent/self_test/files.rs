@@ -1,19 +1,25 @@
 //! Writes to each disk of the node, and reads the files without which the next start would fail.
 
+use std::fs::DirEntry;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use coracle_bootstrap::DataDir;
+use coracle_host::mount::MountInfo;
 use coracle_problems::{Code, Problem};
 use coracle_well_known::volume_dirs::DISKS_DIR;
+use rustix::fs::Access;
+use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
 use super::CHECK_TIME_MAX;
 use crate::agent::AgentConfig;
 
 const DISKS_MAX: usize = 32;
+/// In the data directory.
+const KUBELET_DIR: &str = "node/kubelet";
 /// `ENFILE` and `EMFILE`, which have no `ErrorKind`.
 const NO_FILE_DESCRIPTORS: [i32; 2] = [23, 24];
 
@@ -74,8 +80,15 @@ impl Probe {
             problems.push(disk_problem(dir, &error));
         }
 
-        let risk = self.read_for_start().err().map(|error| format!("the next start would fail: {error:#}"));
-        problems.extend(risk.map(|cause| Code::DataAtRisk.because(cause)));
+        let missing_disk = coracle_volumes::probe_disk(&self.data_dir.volumes()).err();
+        problems.extend(missing_disk.map(|error| Code::DiskFailing.because(error.to_string())));
+
+        let risk = |error: anyhow::Error| Code::DataAtRisk.because(format!("the next start would fail: {error:#}"));
+        problems.extend(self.read_for_start().err().map(risk));
+        if let Ok(root) = self.data_dir.root().canonicalize() {
+            problems.extend(check_write_access(&root).err().map(|error| risk(error).with_remedy("make it writable")));
+            problems.extend(deleted_volumes(&root));
+        }
         problems
     }
 
@@ -87,6 +100,45 @@ impl Probe {
         }
         Ok(())
     }
+}
+
+/// A start opens again what this process has open for writing, and prepares the directories of the kubelet. It goes on
+/// without the history.
+fn check_write_access(root: &Path) -> Result<()> {
+    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    // The link of a descriptor has the permissions with which it was opened.
+    let is_for_writing = |link: &DirEntry| link.metadata().is_ok_and(|metadata| !metadata.permissions().readonly());
+    let open =
+        entries(Path::new("/proc/self/fd")).filter(is_for_writing).filter_map(|link| link.path().read_link().ok());
+    let prepared = entries(&root.join(KUBELET_DIR)).map(|entry| entry.path()).filter(|path| path.is_dir());
+
+    let history = DataDir::new(root).history();
+    let needed = open.filter(|path| path.starts_with(root) && !path.starts_with(&history));
+
+    // Opening a file and closing it again would release this process's locks on it.
+    for path in needed.chain(prepared) {
+        if let Err(error @ (Errno::ROFS | Errno::PERM)) = rustix::fs::access(&path, Access::WRITE_OK) {
+            bail!("{}: {error}", path.display());
+        }
+    }
+    Ok(())
+}
+
+/// The kernel marks the mounts of a deleted directory. Only the pods of that volume fail, so this is a warning.
+fn deleted_volumes(root: &Path) -> Vec<Problem> {
+    let kubelet_dir = root.join(KUBELET_DIR);
+    let mounts = coracle_host::mount::mounts().into_iter().flatten();
+    let is_deleted = |mount: &MountInfo| {
+        mount.root.to_string_lossy().ends_with("//deleted")
+            && mount.target.starts_with(&kubelet_dir)
+            && mount.target.parent().is_some_and(|plugin| plugin.ends_with("kubernetes.io~local-volume"))
+    };
+    let problem = |mount: MountInfo| {
+        let name = mount.target.file_name().unwrap_or_default().to_string_lossy();
+        let cause = format!("the directory of PersistentVolume {name} was deleted while a pod uses it");
+        Code::DataAtRisk.because(cause).about(name).with_remedy("").warning_unless(false)
+    };
+    mounts.filter(is_deleted).take(DISKS_MAX).map(problem).collect()
 }
 
 /// A file without a name leaves nothing behind.

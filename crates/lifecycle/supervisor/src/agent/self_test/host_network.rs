@@ -9,6 +9,8 @@ use ipnet::IpNet;
 
 const CONNTRACK: &str = "net.netfilter.nf_conntrack";
 const ROUTES_MAX: usize = 4;
+/// `RT_TABLE_MAIN`.
+const MAIN_TABLE: u32 = 254;
 
 pub(super) struct Probe {
     network: Arc<Network>,
@@ -41,7 +43,9 @@ impl Probe {
 
 async fn routes() -> Option<Vec<Route>> {
     let host = Kernel::new().ok()?.snapshot().await.ok()?;
-    Some(host.routes.into_iter().map(|route| (route.net, route.link)).collect())
+    // Another table counts only through a rule, and the local one has the addresses that IPVS serves.
+    let routes = host.routes.into_iter().filter(|route| route.table == MAIN_TABLE || route.net.prefix_len() == 0);
+    Some(routes.map(|route| (route.net, route.link)).collect())
 }
 
 fn has_default(routes: &[Route]) -> bool {
@@ -51,8 +55,13 @@ fn has_default(routes: &[Route]) -> bool {
 fn route_problems(routes: &[Route], ours: &[IpNet], had_default_route: bool) -> Vec<Problem> {
     let overlap = |(net, link): &Route| {
         let cidr = ours.iter().find(|cidr| cidr.contains(net) && !link.is_empty())?;
-        let cause = format!("the route to {net} through {link} lies in {cidr}, which the cluster uses");
-        Some(Code::HostNetworkDegraded.because(cause).with_remedy(format!("run `ip route del {net} dev {link}`")))
+        let route = format!("the route to {net} through {link}");
+        let problem = if *net == cidr.trunc() {
+            Code::DataAtRisk.because(format!("the next start would fail: {route} has taken a range of the cluster"))
+        } else {
+            Code::HostNetworkDegraded.because(format!("{route} lies in {cidr}, which the cluster uses"))
+        };
+        Some(problem.with_remedy(format!("run `ip route del {net} dev {link}`")))
     };
     let mut problems = Vec::from_iter(routes.iter().filter_map(overlap).take(ROUTES_MAX));
 
@@ -85,6 +94,13 @@ mod tests {
             let routes = Vec::from_iter(routes.iter().map(|text| (net(text), "tun0".to_owned())));
             assert_eq!(route_problems(&routes, &[net("10.96.0.0/12")], had_default_route).len(), count, "{routes:?}");
         }
+    }
+
+    #[test]
+    fn a_route_that_would_stop_a_start_is_an_error() {
+        let range: IpNet = "10.96.0.0/12".parse().expect("a CIDR");
+        let problems = route_problems(&[(range, "tun0".to_owned())], &[range], false);
+        assert!(matches!(&problems[..], [only] if only.is(Code::DataAtRisk)), "{problems:?}");
     }
 
     #[test]

@@ -25,7 +25,8 @@ pub(crate) type IngressPorts = BTreeMap<u16, Result<SocketAddr, String>>;
 pub(super) async fn problems(ports: &IngressPorts, address: IpAddr, pod_cidrs: &[IpNet]) -> Vec<Problem> {
     let call = async {
         ensure!(!is_stuck("Ingress proxy"), "its process hangs");
-        call_ingress(ports).await
+        call_ingress(ports).await?;
+        connect_as_a_visitor(ports, address).await
     };
     let (silence, mut problems) =
         tokio::join!(failure("the Ingress proxy does not answer", call), blocked_ports(ports, address, pod_cidrs));
@@ -72,9 +73,7 @@ fn firewall_problem(PortFinding { port, access, firewall }: PortFinding) -> Prob
     }
 
     let cause = format!("the firewall ({firewall}) drops connections from other machines to port {port}");
-    let remedy =
-        format!("open the port, for example with `ufw allow {port}/tcp` or `firewall-cmd --add-port={port}/tcp`");
-    Code::IngressPortBlocked.because(cause).about(port).with_remedy(remedy)
+    Code::IngressPortBlocked.because(cause).about(port)
 }
 
 async fn call_ingress(ports: &IngressPorts) -> Result<()> {
@@ -97,6 +96,21 @@ async fn call_ingress(ports: &IngressPorts) -> Result<()> {
                 [ErrorKind::UnexpectedEof, ErrorKind::ConnectionReset, ErrorKind::BrokenPipe].contains(&error.kind());
             ensure!(is_closed, "port {}: {error}", address.port());
         }
+    }
+    Ok(())
+}
+
+/// Visitors use the node's address, which a firewall may treat otherwise than loopback. It sends nothing, because a
+/// Service or a host port may have taken the port there.
+async fn connect_as_a_visitor(ports: &IngressPorts, address: IpAddr) -> Result<()> {
+    // The host may have got another address since the start.
+    if std::net::UdpSocket::bind((address, 0)).is_err() {
+        return Ok(());
+    }
+
+    let public = ports.values().flatten().filter(|it| it.ip().is_unspecified() && WEB_PORTS.contains(&it.port()));
+    for target in public.map(|it| SocketAddr::new(address, it.port())) {
+        TcpStream::connect(target).await.with_context(|| target.to_string())?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_bootstrap::Addon;
-use coracle_cri::{PodNetwork, PodNetworkRequest};
+use coracle_cri::{PodNetwork, PodNetworkRequest, PortMapping, Protocol};
 use coracle_host::netns;
 use coracle_instance::dns_probe;
 use coracle_instance::nodes::DNS_PORT;
@@ -33,10 +33,19 @@ const QUICK_QUERY_TIME_MAX: Duration = Duration::from_secs(1);
 const NAMESPACE: &str = "coracle-probe.invalid";
 /// The port of many applications, which a firewall that passes only some ports is likely to pass.
 const PORT: u16 = 8080;
+/// A host port on the bridge's address, which stands for a Service. It is above the node ports and the ephemeral ports.
+const TRANSLATED_PORT: u16 = 61_808;
+/// Of the Service `kubernetes`.
+const API_PORT: u16 = 443;
+/// One of several API servers may be down.
+const API_ATTEMPTS: usize = 8;
+const API_CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
 
 pub(super) struct Probe {
     network: Option<Arc<dyn PodNetwork>>,
     mount_point: PathBuf,
+    /// Leads to the server through DNAT.
+    translated: SocketAddr,
     name_server: SocketAddr,
     name: String,
     /// Otherwise it may not be installed yet, or a NetworkPolicy may close it to the probe.
@@ -55,6 +64,7 @@ impl Probe {
         Self {
             network,
             mount_point: names.host.run_dir.join("probe-netns"),
+            translated: SocketAddr::new(names.gateway, TRANSLATED_PORT),
             name_server: SocketAddr::new(cluster_dns(config, names)[0], DNS_PORT),
             name: format!("kubernetes.default.svc.{}", config.settings.cluster_domain),
             is_dns_built_in: config.settings.runs(Addon::Dns) && config.settings.runs(Addon::Proxy),
@@ -76,7 +86,7 @@ impl Probe {
 
     async fn run(&self, network: &dyn PodNetwork) -> Vec<Problem> {
         let mut pods = Vec::new();
-        let setup = timeout(SETUP_TIME_MAX, add_pods(network, &self.mount_point, &mut pods)).await;
+        let setup = timeout(SETUP_TIME_MAX, add_pods(network, &self.mount_point, self.translated, &mut pods)).await;
         let mut problems = Vec::from_iter(match setup {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(setup_problem(&error)),
@@ -87,8 +97,13 @@ impl Probe {
         });
 
         if let ([client, server], true) = (&pods[..], problems.is_empty()) {
-            let (dns, traffic) = tokio::join!(self.dns_problem(Some(client)), connect(client, server));
+            let (dns, traffic, api) = tokio::join!(
+                self.dns_problem(Some(client)),
+                connect(client, server, self.translated),
+                self.api_problem(client)
+            );
             problems.extend(dns);
+            problems.extend(api);
             problems.extend(traffic.err().map(|error| Code::PodTrafficFailing.because(format!("{error:#}"))));
         } else {
             problems.extend(self.dns_problem(None).await);
@@ -100,6 +115,18 @@ impl Probe {
             }
         }
         problems
+    }
+
+    /// A warning, because most pods do not need the API. If the host does not reach it either, `status` says that.
+    async fn api_problem(&self, pod: &TestPod) -> Option<Problem> {
+        let ip = timeout(QUICK_QUERY_TIME_MAX, dns_probe::resolve(self.name_server, &self.name)).await.ok()?.ok()?;
+        let address = SocketAddr::new(ip, API_PORT);
+        let (from_pod, from_host) = tokio::join!(reach_api(Some(pod), address), reach_api(None, address));
+        from_host.ok()?;
+
+        let cause =
+            format!("a new pod cannot connect to the API at {address}, although the node can: {:#}", from_pod.err()?);
+        Some(Code::PodTrafficFailing.because(cause).about(address).warning_unless(false))
     }
 
     /// Asks from the host if there is no `pod`.
@@ -123,8 +150,19 @@ impl Probe {
 }
 
 /// A pod is in `pods` before its setup begins, so that an interrupted setup is undone too.
-async fn add_pods(network: &dyn PodNetwork, mount_point: &Path, pods: &mut Vec<TestPod>) -> Result<()> {
-    for name in ["probe-client", "probe-server"] {
+async fn add_pods(
+    network: &dyn PodNetwork,
+    mount_point: &Path,
+    translated: SocketAddr,
+    pods: &mut Vec<TestPod>,
+) -> Result<()> {
+    let mapping = PortMapping {
+        protocol: Protocol::Tcp,
+        container_port: PORT,
+        host_port: translated.port(),
+        host_ip: translated.ip().to_string(),
+    };
+    for (name, port_mappings) in [("probe-client", Vec::new()), ("probe-server", vec![mapping])] {
         let namespace = coracle_tasks::blocking(|| new_namespace(mount_point))?;
         let id = uuid::Uuid::new_v4().simple().to_string();
         let request = PodNetworkRequest {
@@ -133,6 +171,7 @@ async fn add_pods(network: &dyn PodNetwork, mount_point: &Path, pods: &mut Vec<T
             pod_namespace: NAMESPACE.to_owned(),
             pod_uid: id,
             netns_path: format!("/proc/self/fd/{}", namespace.as_raw_fd()),
+            port_mappings,
             ..PodNetworkRequest::default()
         };
 
@@ -160,21 +199,21 @@ fn setup_problem(error: &anyhow::Error) -> Problem {
 }
 
 /// Connects to each address of `server` from `client`, and from the host as the kubelet and the Ingress proxy do.
-async fn connect(client: &TestPod, server: &TestPod) -> Result<()> {
+async fn connect(client: &TestPod, server: &TestPod, translated: SocketAddr) -> Result<()> {
     let to_address = async |ip: &String| {
         let address = SocketAddr::new(ip.parse::<IpAddr>()?, PORT);
-        let new_socket = || if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() };
-        let socket = within(Some(server), new_socket)??;
+        let socket = tcp_socket(Some(server), address)?;
         socket.bind(address)?;
-        let _listener = socket.listen(2)?;
+        let _listener = socket.listen(3)?;
 
-        let from = async |pod: Option<&TestPod>| {
-            let connected = timeout(CONNECT_TIME_MAX, within(pod, new_socket)??.connect(address)).await;
-            anyhow::Ok(connected.ok().with_context(|| format!("no response within {CONNECT_TIME_MAX:?}"))??)
-        };
+        let from = |pod| connect_from(pod, address, CONNECT_TIME_MAX);
         let (from_pod, from_host) = tokio::join!(from(Some(client)), from(None));
         from_host.context("the node cannot connect to a new pod")?;
         from_pod.context("a new pod cannot connect to another, although the node can")?;
+        if translated.is_ipv6() == address.is_ipv6() {
+            let connected = connect_from(Some(client), translated, CONNECT_TIME_MAX).await;
+            connected.context("a new pod cannot connect to another through DNAT, as a Service needs")?;
+        }
         anyhow::Ok(())
     };
 
@@ -182,6 +221,25 @@ async fn connect(client: &TestPod, server: &TestPod) -> Result<()> {
         to_address(ip).await?;
     }
     Ok(())
+}
+
+async fn reach_api(pod: Option<&TestPod>, address: SocketAddr) -> Result<()> {
+    for _ in 1..API_ATTEMPTS {
+        if connect_from(pod, address, API_CONNECT_TIME_MAX).await.is_ok() {
+            return Ok(());
+        }
+    }
+    connect_from(pod, address, API_CONNECT_TIME_MAX).await
+}
+
+async fn connect_from(pod: Option<&TestPod>, address: SocketAddr, time_max: Duration) -> Result<()> {
+    let connected = timeout(time_max, tcp_socket(pod, address)?.connect(address)).await;
+    connected.ok().with_context(|| format!("no response within {time_max:?}"))??;
+    Ok(())
+}
+
+fn tcp_socket(pod: Option<&TestPod>, address: SocketAddr) -> Result<TcpSocket> {
+    Ok(within(pod, || if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() })??)
 }
 
 /// Creates sockets in the namespace of a pod, or else of the host.
