@@ -91,12 +91,18 @@ fn names_the_cause_of_each_mistake_and_passes_its_twin() -> Result<()> {
     draws_the_broken_link(&asker)?;
     says_what_it_may_not_check(&cluster)?;
     traces_to_the_listener(&cluster)?;
-    copies_files(&cluster)?;
-    pastes_remedies(&cluster)
+    copies_files(&cluster)
 }
 
 /// The twins have the changes that `why` suggests for manifests. This script runs the commands that it suggests.
-fn pastes_remedies(cluster: &Cluster) -> Result<()> {
+#[test]
+fn each_command_that_it_suggests_ends_the_problem() -> Result<()> {
+    coracle_testkit::enter_private_host();
+    let cluster = Cluster::start(Options { binary: coracle_binary().into(), ..Options::default() })?;
+    let layout = cluster.scratch().join("busybox");
+    write_layout(&layout, IMAGE, &busybox_files()?)?;
+    cluster.load_image(&layout)?;
+
     let output = isolated_command(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/why/paste.sh"))
         .arg(coracle_binary())
         .arg(IMAGE)

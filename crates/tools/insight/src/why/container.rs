@@ -250,7 +250,12 @@ fn cannot_start(exam: &mut Exam<'_>, container: &Container<'_>, said: &str) -> F
     }
 
     let is_not_executable = said.contains("exec") && said.to_lowercase().contains("permission denied");
-    let general = remedy_for(said, START).or(is_not_executable.then_some(NOT_EXECUTABLE));
+    // The creation of a container opens files of the node, and runs no command yet.
+    let lacks_node_file = container.status["state"]["waiting"]["reason"] == "CreateContainerError"
+        && !said.contains("exec")
+        && said.contains("no such file");
+    let general =
+        if lacks_node_file { None } else { remedy_for(said, START).or(is_not_executable.then_some(NOT_EXECUTABLE)) };
     let command = texts(&container.spec["command"]).next();
     let first_argument = texts(&container.spec["args"]).next();
     let fault = match command.or(first_argument).filter(|program| program.contains(' ') && said.contains(*program)) {

@@ -36,9 +36,12 @@ pub fn missing(view: &View<'_>, subject: &Subject) -> Fault {
             .details([
                 "The built-in controller reads ingress-nginx's annotations, so one IngressClass is enough.".to_owned()
             ])
+            // Older versions of kubectl take all input that begins with a brace for JSON.
             .remedy(format!(
-                "echo '{{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {{name: nginx}}, \
-                 spec: {{controller: {}}}}}' | kubectl apply -f -",
+                concat!(
+                    r#"echo '{{"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass", "#,
+                    r#""metadata": {{"name": "nginx"}}, "spec": {{"controller": "{}"}}}}' | kubectl apply -f -"#
+                ),
                 class::CONTROLLER
             ))
             .remedy(format!("or use an existing class: {}", listed(neighbors()))),
