@@ -184,11 +184,15 @@ fn has_node_ports(service: &Value) -> bool {
 
 /// Returns the node ports that a Service holds, including the health check port.
 pub(super) fn node_ports(service: &Value) -> Vec<u16> {
+    node_ports_with(service, service.at(&["spec", "healthCheckNodePort"]))
+}
+
+/// Returns the node ports that a Service holds for `spec.ports`, and `health`.
+fn node_ports_with(service: &Value, health: Option<&Value>) -> Vec<u16> {
     if !has_node_ports(service) {
         return Vec::new();
     }
     let list = service.at(&["spec", "ports"]).and_then(Value::as_array).into_iter().flatten();
-    let health = service.at(&["spec", "healthCheckNodePort"]);
     let numbers = list.filter_map(|port| port.get("nodePort")).chain(health).filter_map(Value::as_u64);
     numbers.filter_map(|number| u16::try_from(number).ok()).filter(|port| *port > 0).collect()
 }
@@ -270,7 +274,7 @@ fn choose(ctx: &Ctx, target: &Target, service: &mut Value, old: Option<&Value>) 
     if old_primary.is_empty() || old_primary == service.str_at(&["spec", "clusterIP"]) {
         allocation.address(service).map_err(|error| error.status(&invalid))?;
     }
-    allocation.node_ports(service, old.is_none()).map_err(|error| error.status(&invalid))?;
+    allocation.node_ports(service, old).map_err(|error| error.status(&invalid))?;
     allocation.health_port(service, old).map_err(|error| error.status(&invalid))?;
     let Allocation { chosen, previous, ranges, .. } = allocation;
     if !chosen.addresses.iter().all(|address| stored.has_address_for(&key, &pool_of(*address, &ranges))) {
@@ -496,10 +500,12 @@ impl Allocation<'_> {
 
     /// Allocates node ports. In a new Service, ports that differ only by protocol share one.
     /// Source: `initNodePorts`, `updateNodePorts`.
-    fn node_ports(&mut self, service: &mut Value, is_new: bool) -> Result<(), AllocationError> {
+    fn node_ports(&mut self, service: &mut Value, old: Option<&Value>) -> Result<(), AllocationError> {
         if !has_node_ports(service) {
             return Ok(());
         }
+        let is_new = old.is_none();
+        let kept: HashSet<i64> = old.into_iter().flat_map(|old| node_ports_with(old, None)).map(i64::from).collect();
         let automatic = service.at(&["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool).unwrap_or(true);
         let fills = automatic || service.str_at(&["spec", "type"]) == "NodePort";
         let claimed: HashSet<u16> = node_ports(service).into_iter().collect();
@@ -511,7 +517,7 @@ impl Allocation<'_> {
         for (index, port) in list.iter_mut().enumerate() {
             let port_number = number(port, "port");
             let mut desired = number(port, "nodePort");
-            if desired == 0 && !fills {
+            if (desired == 0 && !fills) || kept.contains(&desired) {
                 continue;
             }
             let common = shared.get(&port_number).copied().unwrap_or_default();
@@ -564,14 +570,15 @@ impl Allocation<'_> {
     fn port(&mut self, requested: i64, again: bool) -> Result<(), String> {
         let range = &self.allocator.ports;
         let port = u16::try_from(requested).unwrap_or_default();
-        if self.previous.ports.contains(&port) || (again && self.chosen.ports.contains(&port)) {
+        if again && self.chosen.ports.contains(&port) {
             return Ok(());
         }
         if !range.contains(&port) {
             let valid = format!("{}-{}", range.start(), range.end());
             return Err(format!("provided port is not in the valid range. The range of valid ports is {valid}"));
         }
-        if (self.is_taken)(Claim::Port(port)) || !self.chosen.ports.insert(port) {
+        if self.previous.ports.contains(&port) || (self.is_taken)(Claim::Port(port)) || !self.chosen.ports.insert(port)
+        {
             return Err("provided port is already allocated".to_owned());
         }
         Ok(())
@@ -651,7 +658,7 @@ mod tests {
         let mut allocation =
             Allocation { allocator: &allocator, ranges: Vec::new(), is_taken, previous, chosen: Taken::default() };
         let mut service = json!({"spec": {"type": "NodePort", "ports": ports}});
-        match allocation.node_ports(&mut service, old.is_none()) {
+        match allocation.node_ports(&mut service, old) {
             Ok(()) => Ok(node_ports(&service)),
             Err(AllocationError::Field(error)) => Err(error.to_string()),
             Err(AllocationError::Other(cause)) => Err(cause),
@@ -674,6 +681,16 @@ mod tests {
         let all: Vec<u16> = (30000..=30009).collect();
         let full = node_ports_of(json!([port("TCP", 53, 0)]), None, &all);
         assert_eq!(full, Err("failed to allocate a nodePort: range is full".to_owned()));
+    }
+
+    #[test]
+    fn a_health_check_port_does_not_become_a_node_port() {
+        let ports = |node_port: u16| json!([{"port": 80, "nodePort": node_port}]);
+        let old = |node_port| json!({"spec": {"type": "LoadBalancer", "ports": ports(node_port), "healthCheckNodePort": 30001}});
+
+        let refused = node_ports_of(ports(30001), Some(&old(30002)), &[]).expect_err("it has a purpose");
+        assert!(refused.ends_with("provided port is already allocated"), "{refused}");
+        assert_eq!(node_ports_of(ports(30001), Some(&old(30001)), &[]), Ok(vec![30001]), "stored by an older release");
     }
 
     /// Allocates the addresses of a Service in a dual-stack cluster, and returns its spec.
