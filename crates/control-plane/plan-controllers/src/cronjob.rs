@@ -245,7 +245,10 @@ fn schedule(
             plan.push(Action::event(cron_job, EventKind::Normal, "JobAlreadyActive", message));
             return;
         }
-        Some("Replace") => plan.join(Plan::independent(active.iter().map(|job| delete(cron_job, job)))),
+        Some("Replace") => {
+            plan.join(Plan::independent(active.iter().map(|job| delete(cron_job, job))));
+            updated.status.get_or_insert_default().active = None;
+        }
         _ => {}
     }
     create(cron_job, spec, &name, time, &zone, plan);
@@ -360,6 +363,19 @@ mod tests {
             update_active(&mut cron_job, &[&job], &mut Plan::nothing());
             assert_eq!(cron_job.status.and_then(|status| status.active).is_some(), is_active);
         }
+    }
+
+    #[test]
+    fn a_replaced_job_leaves_the_active_list_before_it_is_gone() {
+        let cron_job = json!({"spec": {"schedule": "0 * * * *", "concurrencyPolicy": "Replace", "jobTemplate": {}},
+            "status": {"lastScheduleTime": "2026-01-01T00:00:00Z", "active": [{"name": "j", "uid": "2"}]}});
+        let cron_job: CronJob = coracle_json::from_value(cron_job).expect("cron job");
+        let job = Arc::new(coracle_json::from_value(json!({"metadata": {"name": "j", "uid": "2"}})).expect("job"));
+        let now = "2026-01-01T01:00:01Z".parse().expect("time");
+        let mut updated = cron_job.clone();
+
+        schedule(&cron_job, &cron_job.spec, &[&job], now, &mut updated, &mut Plan::nothing());
+        assert_eq!(updated.status.and_then(|status| status.active), None);
     }
 
     #[test]
