@@ -11,7 +11,9 @@ eventually says 'answers: Hello from' docker logs box
 docker exec box coracle doctor
 docker exec box coracle kubeconfig --server 127.0.0.1:7443 >kubeconfig
 says '1500m 2Gi' kubectl --kubeconfig kubeconfig get nodes -o jsonpath='{..capacity.cpu} {..capacity.memory}'
-says 744 find /sys/fs/cgroup -path "*$(docker inspect -f '{{.Id}}' box)*/kubepods/pids.max" -exec cat {} +
+# The cgroups of other tests vanish during the search, which fails it.
+limit=$(find /sys/fs/cgroup -path "*$(docker inspect -f '{{.Id}}' box)*/kubepods/pids.max" 2>/dev/null || true)
+says 744 cat "$limit"
 kubectl --kubeconfig kubeconfig create ingress demo --rule 'demo.localhost/*=demo:80'
 eventually says 'Hello from demo-' curl -sS -m 5 demo.localhost:8080
 

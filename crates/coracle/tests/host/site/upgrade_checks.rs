@@ -94,7 +94,7 @@ fn a_trial_waits_for_new_problems_only(host: &mut Host) -> Result<()> {
     host.sh(&format!("echo '{DEAD_WEBHOOK}' | kubectl create -f -"))?;
     command.wait_for_log("the admission of a pod: ", TIMEOUT)?;
 
-    host.sh("umount -l data/volumes; kubectl delete validatingwebhookconfiguration dead")?;
+    host.sh("mount -o remount,nr_inodes=100 data/volumes; kubectl delete validatingwebhookconfiguration dead")?;
     ensure!(command.wait(TIMEOUT)?.success(), "the upgrade has failed:\n{}", command.log());
     host.sh("kubectl delete ingress web").map(drop)
 }
