@@ -25,9 +25,27 @@
 - reason: In 1.36, the scheduler leaves a victim alone that is being deleted already
   example: scheduling-24551285
   story: scheduling
-  difference: Pod\.status\.conditions\.DisruptionTarget\..*
-  upstream: 'PreemptionByScheduler|default-scheduler: preempting.*|true'
-  ours: (DeletionByTaintManager|Taint manager).*|false|null
+  difference: Pod\.status\.conditions\.DisruptionTarget\.reason
+  upstream: PreemptionByScheduler
+  ours: DeletionByTaintManager|null
+  ends: true
+
+# Listed in docs/concepts/controllers.md.
+
+- reason: A terminating pod keeps the reason of its DisruptionTarget when its node gets a NoExecute taint
+  example: scheduling-808351344
+  difference: Pod\.status\.conditions\.DisruptionTarget\.reason
+  upstream: DeletionByTaintManager
+  ours: PreemptionByScheduler|EvictionByEvictionAPI
+  ends: true
+
+- reason: A Parallel StatefulSet goes on with the next ordinals while a pod's name is taken
+  example: statefulset-808351323
+  story: statefulset
+  steps: .*"Parallel".*DELETE \S+/statefulsets/app .*POST \S+/statefulsets .*
+  difference: Pod exists
+  upstream: 'false'
+  ends: true
 
 # Upstream's oddities.
 
@@ -90,7 +108,22 @@
   ours: Bound
   ends: true
 
+- reason: Upstream keeps the reason DeploymentResumed if its write of NewReplicaSetCreated meets a conflict
+  example: deployment-808351306
+  steps: '.*"paused": false.*'
+  difference: Deployment\.status\.conditions\.Progressing\.reason
+  upstream: DeploymentResumed
+  ours: NewReplicaSetCreated
+  ends: true
+
 # Left to chance by upstream.
+
+- reason: Upstream creates the pods of a batch at once, so any of their indexes may get the rest of a quota
+  example: job-808351307
+  story: job
+  steps: .*POST \S+/resourcequotas .*"Indexed".*
+  difference: Pod exists
+  ends: true
 
 - reason: An update has a trigger time only if a pod or the Service has changed since the last sync, which depends on timing
   example: deployment-1

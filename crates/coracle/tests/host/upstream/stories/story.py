@@ -117,7 +117,10 @@ class Story:
             if not may_pass or idle > rest + PATIENCE_SECONDS:
                 break
             if not has_resynced and idle > rest + REST_SECONDS:
-                self.resync_upstream()
+                self.resync(0, RESYNCED)
+                if any(it.what == "PodDisruptionBudget.status.expectedPods" for it in found):
+                    # In both clusters, a budget reads the replicas of its workloads only when it or a pod changes.
+                    self.resync(1, ("PodDisruptionBudget",))
                 has_resynced = True
 
         if self.compares:
@@ -132,11 +135,11 @@ class Story:
         if any(DECISIVE.search(it.what) for it in found):
             raise Diverged
 
-    def resync_upstream(self) -> None:
+    def resync(self, side: int, kinds: tuple[str, ...]) -> None:
         label = {"metadata": {"labels": {RESYNC_LABEL: str(len(self.telling.steps))}}}
-        for kind in RESYNCED:
-            for item in self.views[0].all(kind):
-                self.planes[0].api.call("PATCH", path(kind, self.name, item["metadata"]["name"]), label)
+        for kind in kinds:
+            for item in self.views[side].all(kind):
+                self.planes[side].api.call("PATCH", path(kind, self.name, item["metadata"]["name"]), label)
 
     def differences(self) -> list[Difference]:
         upstream, ours = (view.state() for view in self.views)
