@@ -208,14 +208,20 @@ def judge(kinds: list[str], tell_batch: Callable[[list[Telling]], None], at_once
     differing = [telling for telling in first if telling.unknown]
     failed = differing
     later: list[Telling] = []
+
+    def unused() -> list[Exemption]:
+        return [it for it in exemptions if not any(it.reason in telling.used for telling in first + later)]
+
     for _ in range(TELLINGS_MAX - 1):
         again = [Telling(telling.kind, telling.seed, options.short) for telling in failed]
-        tell_all(again)
-        later += again
+        # What upstream leaves to chance does not show in every telling of its example.
+        missed = {it.example for it in unused()} - {str(it) for it in again}
+        examples = [Telling(it.kind, it.seed, options.short) for it in first if str(it) in missed]
+        tell_all(again + examples)
+        later += again + examples
         failed = [one for one, other in zip(failed, again, strict=True) if other.repeats(one)]
 
     used = Counter(reason for telling in first for reason in telling.used)
-    unused = [it.reason for it in exemptions if not any(it.reason in telling.used for telling in first + later)]
     summary = {
         "first seed": options.seed,
         "stories": len(first),
@@ -224,8 +230,8 @@ def judge(kinds: list[str], tell_batch: Callable[[list[Telling]], None], at_once
         "differed by chance": [str(telling) for telling in differing if telling not in failed],
         "ended early by an exemption": sum(not it.is_complete and not it.unknown for it in first),
         "exemptions": used,
-        "exemptions that match nothing": unused,
+        "exemptions that match nothing": [it.reason for it in unused()],
         "found the sabotage": bool(sabotaged.unknown),
     }
     print(json.dumps(summary))
-    sys.exit(bool(failed or unused or not sabotaged.unknown))
+    sys.exit(bool(failed or unused() or not sabotaged.unknown))

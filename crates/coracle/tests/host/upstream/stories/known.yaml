@@ -47,6 +47,13 @@
   upstream: 'false'
   ends: true
 
+- reason: A stopped pod that a finalizer holds does not protect a deleted PVC that it owns
+  example: statefulset-650333751
+  story: statefulset
+  steps: '(?=.*"whenScaled": "Delete")(?=.*hold each Pod)(?=.*delete PersistentVolumeClaim).*'
+  difference: PersistentVolumeClaim exists
+  upstream: 'true'
+
 # Upstream's oddities.
 
 - reason: Upstream applies a changed retention policy only to the PVCs of a StatefulSet's pods up to the first unready one
@@ -116,7 +123,35 @@
   ours: NewReplicaSetCreated
   ends: true
 
+- reason: Upstream leaves the status of a StatefulSet outdated while it is being deleted and its revisions are orphans
+  example: statefulset-650333729
+  story: statefulset
+  steps: .*hold each StatefulSet.*DELETE \S+/statefulsets/app \S+ "Orphan".*
+  difference: StatefulSet\.status\..*
+
 # Left to chance by upstream.
+
+- reason: Upstream can place a waiting pod before one of a higher priority, which then preempts it
+  example: scheduling-650333742
+  steps: .*\nuncordon the nodes
+  difference: Pod\.status\.nominatedNodeName
+  ours: 'null'
+  ends: true
+
+- reason: Upstream looks at a Job's deleted pod after a second, and counts it as succeeded if it has exited with 0 by then
+  example: job-650333718
+  story: job
+  steps: .*-ready-clean".*\n(delete|evict) Pod [^\n]*
+  difference: Job\.status\.succeeded
+  ends: true
+
+- reason: A foreground deletion does not wait for a dependent that does not block it, which may then keep its reference
+  example: garbage-650333714
+  story: garbage
+  steps: .*"Foreground".*
+  difference: ConfigMap\.metadata\.ownerReferences
+  upstream: '\["[^"]*blockOwnerDeletion=False[^"]*"\]'
+  ours: '\[\]|null'
 
 - reason: Upstream creates the pods of a batch at once, so any of their indexes may get the rest of a quota
   example: job-808351307

@@ -23,8 +23,8 @@ RESTLESS_SECONDS = 120
 SHORT_STEPS = 3
 # After such a difference, the same step would not do the same in both clusters.
 DECISIVE = re.compile(r" exists|^Response|^Pod\.(spec.nodeName|status.phase)|deletionTimestamp|ownerRef|spec\.replicas")
-# Upstream leaves the status of these outdated after some changes, until their next sync.
-RESYNCED = ("DaemonSet", "StatefulSet", "ReplicaSet", "Job", "CronJob", "PodDisruptionBudget")
+# Upstream leaves the status or the endpoints of these outdated after some changes, until their next sync.
+RESYNCED = ("DaemonSet", "StatefulSet", "ReplicaSet", "Job", "CronJob", "PodDisruptionBudget", "Service")
 FINALIZER = "example.com/hold"
 FAILURE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 ZONE = "topology.kubernetes.io/zone"
