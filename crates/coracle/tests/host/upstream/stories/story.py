@@ -79,6 +79,8 @@ class Story:
         def act() -> None:
             answers.extend(action(plane, view) for plane, view in zip(self.planes, self.views, strict=True))
 
+        when = None
+        earlier_events = set(self.views[0].certain_events)
         if self.restarts_next and rest != 0 and self.restart:
             when = self.dice.one("before", "during", "during")
             text += f", {when} a restart of the controllers"
@@ -95,12 +97,15 @@ class Story:
             raise Diverged
         if rest != 0:
             self.settle(max(rest or 0, self.rest))
+        if when == "before":
+            # A controller can be killed between a write and its Event.
+            self.views[0].certain_events = earlier_events
 
     def settle(self, rest: float) -> None:
         started = time.monotonic()
         found: list[Difference] = []
         compared = 0.0
-        has_resynced = False
+        resynced: set[int] = set()
         while True:
             time.sleep(0.5)
             changed = max(started, *(view.changed for view in self.views))
@@ -116,12 +121,15 @@ class Story:
             may_pass = any(self.telling.is_new(it) or DECISIVE.search(it.what) for it in found)
             if not may_pass or idle > rest + PATIENCE_SECONDS:
                 break
-            if not has_resynced and idle > rest + REST_SECONDS:
+            if idle <= rest + REST_SECONDS:
+                continue
+            if 0 not in resynced:
                 self.resync(0, RESYNCED)
-                if any(it.what == "PodDisruptionBudget.status.expectedPods" for it in found):
-                    # In both clusters, a budget reads the replicas of its workloads only when it or a pod changes.
-                    self.resync(1, ("PodDisruptionBudget",))
-                has_resynced = True
+                resynced.add(0)
+            if 1 not in resynced and any(it.what == "PodDisruptionBudget.status.expectedPods" for it in found):
+                # In both clusters, a budget reads the replicas of its workloads only when it or a pod changes.
+                self.resync(1, ("PodDisruptionBudget",))
+                resynced.add(1)
 
         if self.compares:
             for view in self.views:
