@@ -131,17 +131,12 @@
 
 - reason: Upstream overlooks the anti-affinity of a nominated pod if the new pod has no rules of its own
   example: scheduling-650333759
-  steps: '.*"podAntiAffinity": \{"required.*'
+  steps: '.*"podAntiAffinity": \{"required.*\nPOST \S+/pods [^\n]*'
   difference: Pod\.status\.nominatedNodeName
   ours: 'null'
   ends: true
 
 # Left to chance by upstream.
-
-- reason: Upstream can report a Job as missing that it has just deleted for the history limit
-  example: cronjob-650333738
-  steps: '.*JobsHistoryLimit": 0.*'
-  difference: Event CronJob Normal MissingJob
 
 - reason: Upstream can place a waiting pod before one of a higher priority, which then preempts it
   example: scheduling-650333742
