@@ -108,7 +108,8 @@ fn describe(link: &Link) -> plan::Link {
         LinkKind::Ethernet
     };
     let is_internal = bridges::is_internal(&link.name);
-    plan::Link { name: link.name.clone(), kind, mtu: link.mtu, is_up: link.is_up, is_internal }
+    let lacks_carrier = !has(libc::IFF_LOWER_UP);
+    plan::Link { name: link.name.clone(), kind, mtu: link.mtu, is_up: link.is_up, lacks_carrier, is_internal }
 }
 
 fn name_servers() -> Vec<IpAddr> {

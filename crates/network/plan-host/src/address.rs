@@ -70,7 +70,14 @@ fn choose_one(host: &Host, family: Family, target: Option<IpAddr>, history: &mut
         let is_up = host.link(&address.link).is_some_and(|link| link.is_up);
         Family::of(ip) == family && is_global_unicast(&ip) && !address.is_tentative && is_up
     };
-    let usable = Usable { host, addresses: host.addresses.iter().filter(is_usable).collect() };
+    let mut usable = Usable { host, addresses: host.addresses.iter().filter(is_usable).collect() };
+
+    // While the routes still lead through a link without a carrier, no other address would reach the other nodes either.
+    let has_carrier = |address: &Address| host.link(&address.link).is_some_and(|link| !link.lacks_carrier);
+    if usable.by_route(family, target).is_some_and(has_carrier) {
+        usable.addresses.retain(|address| has_carrier(address));
+    }
+
     let mut earlier: Vec<Choice> = history.0.extract_if(.., |choice| Family::of(choice.ip) == family).collect();
 
     let chosen = if let Some((index, address)) = usable.find_earlier(&earlier) {
@@ -224,6 +231,21 @@ mod tests {
             assert_eq!(chosen(text, Family::Ip, "", history), expected, "{text}");
         }
         assert_eq!(history.0, [Choice { ip: [192, 0, 2, 5].into(), link: "br0".to_owned() }]);
+    }
+
+    #[test]
+    fn a_node_leaves_an_unplugged_link_only_if_the_routes_do() {
+        for (target, text, expected) in [
+            ("", format!("{NAT}; {LAN}; unplugged eth0"), "10.0.2.15"),
+            ("", format!("{LAN}; {NAT}; unplugged eth0"), "192.0.2.5"),
+            ("", "eth0 192.0.2.5/24; eth1 198.51.100.5/24; unplugged eth0".to_owned(), "192.0.2.5"),
+            ("192.0.2.9", format!("{NAT}; {LAN}; unplugged eth0"), "192.0.2.5"),
+        ] {
+            let history = &mut History::default();
+            assert_eq!(chosen(LAN, Family::Ip, target, history), "192.0.2.5");
+            assert_eq!(chosen(&text, Family::Ip, target, history), expected, "{text}");
+            assert_eq!(chosen(&format!("{NAT}; {LAN}"), Family::Ip, target, history), "192.0.2.5", "after {text}");
+        }
     }
 
     #[test]

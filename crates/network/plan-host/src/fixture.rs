@@ -8,7 +8,7 @@ use crate::{Address, Host, Link, LinkKind, MAIN_TABLE, Route, Rule};
 
 /// Parses items that are separated by semicolons:
 ///
-/// - `LINK ADDRESS/LEN [temporary|deprecated]`, `mtu LINK BYTES`, `dns ADDRESS`, `own RANGE`
+/// - `LINK ADDRESS/LEN [temporary|deprecated]`, `mtu LINK BYTES`, `unplugged LINK`, `dns ADDRESS`, `own RANGE`
 /// - `default LINK GATEWAY [mtu=BYTES]`, `route RANGE LINK [table=NUMBER]`, `rule TABLE [suppress]`
 pub(crate) fn host(text: &str) -> Host {
     let mut host = Host::default();
@@ -20,6 +20,7 @@ pub(crate) fn host(text: &str) -> Host {
             ["dns", ip] => host.name_servers.push(ip.parse().expect("an address")),
             ["own", range] => host.own_ranges.push((net(range), "coracle0".to_owned())),
             ["mtu", name, bytes] => link(&mut host, name).mtu = bytes.parse().expect("a number"),
+            ["unplugged", name] => link(&mut host, name).lacks_carrier = true,
             ["rule", table, ..] => {
                 let rule = Rule::new(net("0.0.0.0/0"), table.parse().expect("a number"));
                 host.rules.push(Rule { suppressed_prefix_len: words.contains(&"suppress").then_some(0), ..rule });
@@ -59,7 +60,15 @@ fn link<'a>(host: &'a mut Host, name: &str) -> &'a mut Link {
             "wg0" => LinkKind::PointToPoint,
             _ => LinkKind::Ethernet,
         };
-        host.links.push(Link { name: name.to_owned(), kind, mtu: 1500, is_up: true, is_internal: name == "docker0" });
+        let is_internal = name == "docker0";
+        host.links.push(Link {
+            name: name.to_owned(),
+            kind,
+            mtu: 1500,
+            is_up: true,
+            lacks_carrier: false,
+            is_internal,
+        });
     }
     host.links.iter_mut().find(|link| link.name == name).expect("it was added")
 }

@@ -39,8 +39,10 @@ pub struct Link {
     pub kind: LinkKind,
     /// In bytes.
     pub mtu: u32,
-    /// Whether it is set up. It may lack a carrier.
+    /// Whether it is set up.
     pub is_up: bool,
+    /// Whether nothing is connected to it, as when its cable is unplugged.
+    pub lacks_carrier: bool,
     /// Whether it is a bridge for the containers or virtual machines of another program, which other hosts do not reach.
     pub is_internal: bool,
 }

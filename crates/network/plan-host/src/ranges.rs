@@ -137,8 +137,11 @@ impl Taken {
     pub fn local_node_ranges(&self) -> Option<[IpNet; 2]> {
         let usual =
             (0..LOCAL_NODE_CANDIDATES_MAX).map(|index| [ipv4(10, 243, index, 24), ipv4(10, 200 + index, 0, 16)]);
-        let mut pairs = usual.chain([[ipv4(172, 18, 243, 24), ipv4(172, 19, 0, 16)]]);
-        pairs.find(|pair| pair.iter().all(|net| self.is_free(net)))
+        // Docker numbers its networks upwards from 172.17.0.0/16, and never takes 172.16.0.0/16.
+        let others = [(172, 18, 243), (192, 168, 127)]
+            .into_iter()
+            .flat_map(|(a, b, c)| [19, 16].map(|second| [ipv4(a, b, c, 24), ipv4(172, second, 0, 16)]));
+        usual.chain(others).find(|pair| pair.iter().all(|net| self.is_free(net)))
     }
 
     /// Returns the subnet of an engine's default network. `hash` spreads the engines of a host.
@@ -222,7 +225,11 @@ mod tests {
         let first = |description| Taken::of(&host(description)).local_node_ranges().map(|pair| format!("{pair:?}"));
         assert_eq!(first("route 10.0.0.0/8 wg0").as_deref(), Some("[10.243.0.0/24, 10.200.0.0/16]"));
         assert_eq!(first("dns 10.201.7.1; own 10.243.0.0/24").as_deref(), Some("[10.243.2.0/24, 10.202.0.0/16]"));
-        assert_eq!(first("own 10.192.0.0/10; docker0 172.18.0.1/16"), None);
+        assert_eq!(first("eth0 10.1.2.3/8").as_deref(), Some("[172.18.243.0/24, 172.19.0.0/16]"));
+
+        let with_docker = "eth0 10.1.2.3/8; docker0 172.17.0.1/16; br0 172.18.0.1/16; br1 172.19.0.1/16";
+        assert_eq!(first(with_docker).as_deref(), Some("[192.168.127.0/24, 172.16.0.0/16]"));
+        assert_eq!(first("own 10.192.0.0/10; eth0 172.16.0.2/12"), None);
     }
 
     #[test]
