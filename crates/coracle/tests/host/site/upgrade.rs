@@ -8,6 +8,7 @@ use coracle_testkit::{Lab, coracle_binary, isolated_command};
 use super::shop::{self, Traffic};
 use super::{BROKEN_SOURCE, machines, restart, start_cluster};
 use crate::cluster::host::{Host, TIMEOUT, join_arguments, with_logs};
+use crate::machines::packages::previous_binary;
 
 #[test]
 #[ignore = "slow: CI upgrades one machine in `upgrade_checks`, and two in `full`"]
@@ -39,9 +40,11 @@ fn a_cluster_in_the_background_comes_back_and_encrypts_its_backup() -> Result<()
 
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
-fn three_control_planes_with_stacked_etcd_are_upgraded() -> Result<()> {
+fn three_control_planes_with_stacked_etcd_go_up_from_the_latest_release_and_back() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let old = stripped(dir.path())?;
+    let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
+    std::fs::copy(previous_binary()?, &old)?;
+    std::fs::copy(coracle_binary(), &new)?;
     let lab = Lab::new()?;
     let mut hosts = machines(&lab, dir.path(), &old)?;
 
@@ -52,7 +55,7 @@ fn three_control_planes_with_stacked_etcd_are_upgraded() -> Result<()> {
             host.start(&format!("{} {flags}", join_arguments(&output)?), "Ready after")?;
         }
 
-        hosts[0].sh("cp bin/coracle new; echo >>new")?;
+        hosts[0].sh(&format!("ln -s {} new", new.display()))?;
         let etcd = hosts[2].sh("pgrep -P $(cat data/lock) -x etcd")?;
         hosts[2].sh(&format!("kill -STOP {etcd}"))?;
         hosts[0].fails("coracle upgrade new --dry-run", "etcd member west")?;
@@ -61,8 +64,11 @@ fn three_control_planes_with_stacked_etcd_are_upgraded() -> Result<()> {
 
         hosts[0].sh("coracle upgrade new")?;
         hosts[0].prints("coracle status >/dev/null", "")?;
-        let new = hosts[0].machine.dir().join("new");
-        assert_runs(&mut hosts, [new.as_path(); 3])
+        assert_runs(&mut hosts, [new.as_path(); 3])?;
+
+        hosts[0].sh("coracle upgrade --rollback")?;
+        hosts[0].prints("coracle status >/dev/null", "")?;
+        assert_runs(&mut hosts, [old.as_path(); 3])
     };
     let result = run();
     with_logs(result, &hosts)
