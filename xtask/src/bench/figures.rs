@@ -12,6 +12,8 @@ use super::peer::{self, Clock};
 const SAMPLES_MIN: usize = 3;
 /// In place of the ratio of two figures whose ranges overlap.
 const NO_DIFFERENCE: &str = "no difference";
+/// A release may be worse than the previous one by this factor.
+const LOSS_MAX: f64 = 1.1;
 
 #[derive(Debug, Default)]
 struct Figure<'a> {
@@ -43,6 +45,21 @@ pub fn table(samples: &str, almost_empty: Option<&str>, targets: &BTreeMap<Strin
         writeln!(table, "| {} |", row.with_context(|| format!("figure \"{}\"", figure.name))?.join(" | "))?;
     }
     Ok(table.replace("|  |", "| |").replace("|  |", "| |"))
+}
+
+/// Returns a table of Coracle's own figures in two releases. It marks each median that is worse by more than a tenth.
+pub fn comparison(samples: &str, previous_samples: &str) -> Result<String> {
+    let previous = parse(previous_samples)?;
+    let mut table = "| What | This release | Previous release | Ratio |\n| --- | --- | --- | --- |\n".to_owned();
+    for Figure { name, unit, ours, .. } in parse(samples)? {
+        let same = previous.iter().find(|figure| figure.name == name);
+        let before = Summary::of_enough(&same.with_context(|| format!("the previous release lacks \"{name}\""))?.ours)?;
+        let now = Summary::of_enough(&ours)?;
+        let ratio = now.times_better_than(before, unit);
+        let verdict = if ratio * LOSS_MAX < 1.0 { ", **a loss**" } else { "" };
+        writeln!(table, "| {name} | {} | {} | {ratio:.2}{verdict} |", now.text(unit), before.text(unit))?;
+    }
+    Ok(table)
 }
 
 /// Returns a table for the manual, which gives the figures and not our targets.
@@ -107,11 +124,7 @@ impl Figure<'_> {
         let ours = Summary::of_enough(&self.ours)?;
         let theirs = (!self.theirs.is_empty()).then(|| Summary::of_enough(&self.theirs)).transpose()?;
         let is_same = theirs.is_some_and(|theirs| ours.low <= theirs.high && theirs.low <= ours.high);
-        let ratio = theirs.map(|theirs| match is_same {
-            true => 1.0,
-            false if self.unit.ends_with("/s") => ours.median / theirs.median,
-            false => theirs.median / ours.median,
-        });
+        let ratio = theirs.map(|theirs| if is_same { 1.0 } else { ours.times_better_than(theirs, self.unit) });
 
         let aim = match (target.ratio, target.max) {
             (Some(aim), _) => mark(number(aim), ratio.context("a target ratio needs a peer")? >= aim),
@@ -164,6 +177,11 @@ impl Summary {
         Self { low: self.low / other.high, median: self.median / other.median, high: self.high / other.low }
     }
 
+    /// Compares the medians. More is better for a rate, and less for any other unit.
+    fn times_better_than(self, other: Self, unit: &str) -> f64 {
+        if unit.ends_with("/s") { self.median / other.median } else { other.median / self.median }
+    }
+
     /// There must be a sample.
     fn of(samples: &[f64]) -> Self {
         let mut sorted = samples.to_vec();
@@ -200,6 +218,19 @@ pub fn number(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_loss_of_more_than_a_tenth_against_the_previous_release_is_marked() {
+        let samples =
+            |cpu: u32, rate: u32| format!("CPU\t{cpu}\tms\nCPU\t1\tms\tpeer\nRate\t{rate}\tpods/s\n").repeat(3);
+        let ratios = |cpu, rate| {
+            let table = comparison(&samples(cpu, rate), &samples(100, 100)).expect("a table");
+            Vec::from_iter(table.lines().skip(2).filter_map(|row| Some(row.split('|').nth(4)?.trim().to_owned())))
+        };
+        assert_eq!(ratios(109, 200), ["0.92", "2.00"]);
+        assert_eq!(ratios(125, 80), ["0.80, **a loss**", "0.80, **a loss**"]);
+        assert!(comparison(&samples(1, 1), "").is_err());
+    }
 
     fn targets(text: &str) -> BTreeMap<String, Target> {
         toml::from_str(text).expect("targets")

@@ -27,6 +27,12 @@ pub struct Options {
     /// Measures this binary of a package instead of building it, and rewrites the tables.
     #[arg(long, value_name = "FILE", conflicts_with = "binary")]
     packaged: Option<PathBuf>,
+    /// Measures this binary of `cargo build --release`, and rewrites the tables.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["binary", "packaged"])]
+    release: Option<PathBuf>,
+    /// Also runs this binary of an earlier release, in turns, and prints how the two compare. Build it in the same way.
+    #[arg(long, value_name = "FILE")]
+    previous: Option<PathBuf>,
 }
 
 /// Runs the benchmarks. One that fails keeps its earlier table, and does not stop the others.
@@ -35,20 +41,23 @@ pub fn run(options: &Options) -> Result<()> {
     let catalog = Catalog::parse(&fs::read_to_string(root.join("scripts/bench/benchmarks.toml"))?)?;
     let chosen = catalog.choose(&options.names)?;
     let publishes = options.binary.is_none();
-    let given = options.binary.clone().or_else(|| options.packaged.clone());
+    let given = [&options.binary, &options.packaged, &options.release].into_iter().find_map(Clone::clone);
     let binary = std::path::absolute(given.map_or_else(crate::dist::training::build, Ok)?)?;
+    let previous = options.previous.as_ref().map(fs::canonicalize).transpose().context("--previous")?;
+    let kind = if options.release.is_some() { "`--release` build" } else { "package" };
     let commit = publishes.then(|| crate::dist::commit_of(&binary)).transpose()?;
+    let build = commit.map(|commit| format!("the {kind} of commit {}", &commit[..8]));
 
     let mut failed = Vec::new();
     for benchmark in chosen {
         eprintln!("== {}", benchmark.name);
-        let published = measure(benchmark, &root, &binary, publishes).and_then(|table| {
+        let published = measure(benchmark, &root, &binary, previous.as_deref(), publishes).and_then(|table| {
             println!("{table}");
             ensure!(
                 !table.contains(peer::UNEXPLAINED),
                 "a peer mostly waits: remove the cause, or name it in `waits_for`"
             );
-            commit.as_deref().map_or(Ok(()), |commit| publish(&root, &catalog, benchmark, commit, &table))
+            build.as_deref().map_or(Ok(()), |build| publish(&root, &catalog, benchmark, build, &table))
         });
         if let Err(error) = published {
             eprintln!("{}: {error:#}", benchmark.name);
@@ -59,9 +68,15 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Returns the table of a benchmark's runs.
-fn measure(benchmark: &Benchmark, root: &Path, binary: &Path, needs_quiet: bool) -> Result<String> {
-    let run = |input: &Input| {
+/// Returns the table of a benchmark's runs, and prints the comparison with `previous`.
+fn measure(
+    benchmark: &Benchmark,
+    root: &Path,
+    binary: &Path,
+    previous: Option<&Path>,
+    needs_quiet: bool,
+) -> Result<String> {
+    let run = |binary: &Path, input: &Input| {
         let others = needs_quiet.then(quiet::wait).transpose()?;
         let dir = tempfile::tempdir()?;
         let mut script = Command::new(root.join("scripts/bench").join(&benchmark.script));
@@ -73,19 +88,29 @@ fn measure(benchmark: &Benchmark, root: &Path, binary: &Path, needs_quiet: bool)
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     };
 
-    let almost_empty = benchmark.almost_empty.as_ref().map(run).transpose()?;
+    let almost_empty = benchmark.almost_empty.as_ref().map(|input| run(binary, input)).transpose()?;
     let full = Input { arguments: benchmark.arguments.clone(), ..Input::default() };
-    let samples = (0..benchmark.runs).map(|_| run(&full)).collect::<Result<String>>()?;
+    let mut samples = String::new();
+    let mut previous_samples = String::new();
+    for _ in 0..benchmark.runs {
+        if let Some(previous) = previous {
+            previous_samples += &run(previous, &full)?;
+        }
+        samples += &run(binary, &full)?;
+    }
+
+    if previous.is_some() {
+        println!("{}", figures::comparison(&samples, &previous_samples)?);
+    }
     figures::table(&samples, almost_empty.as_deref(), &benchmark.targets)
 }
 
-fn publish(root: &Path, catalog: &Catalog, benchmark: &Benchmark, commit: &str, table: &str) -> Result<()> {
+fn publish(root: &Path, catalog: &Catalog, benchmark: &Benchmark, build: &str, table: &str) -> Result<()> {
     let cpus = fs::read_to_string("/proc/cpuinfo")?;
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ")).map(|(_, model)| model);
     let source = format!(
-        "`{}`, with the package of commit {}, on {} cores of {}.",
+        "`{}`, with {build}, on {} cores of {}.",
         benchmark.command_line(),
-        &commit[..8],
         std::thread::available_parallelism()?,
         model.unwrap_or(std::env::consts::ARCH)
     );
