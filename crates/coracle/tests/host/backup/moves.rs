@@ -277,7 +277,8 @@ fn a_clone_gets_the_data_of_another_node(first: &Host, worker: &Host) -> Result<
     first.sh("coracle backup --data-dir data --volumes saved; kubectl delete pod/reader pvc/clone")?;
     worker.prints(COPIES, "2")?;
     first.prints("kubectl get pv -o name | wc -l", "2")?;
-    first.sh("coracle restore --data-dir data saved --namespace default")?;
+    // The pods of the surviving volumes run the same image, so the restore takes them for replicas.
+    first.sh("coracle restore --data-dir data saved --namespace default --prefer-backup=default/clone")?;
     first.prints("kubectl logs reader", &rows)?;
     worker.prints("cat ssd/*_clone*/rows", &rows)
 }

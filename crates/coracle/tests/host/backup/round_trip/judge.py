@@ -215,7 +215,9 @@ class Judge:
 
         output = self.kill_midway(command)
         self.compare_with_backup(self.restore(command))
-        assert all(f" {self.version}\n" not in text for text in self.read_rows().values()), "a volume has newer rows"
+        # The backup itself has rows of this version if an earlier restore took back only the objects.
+        added = [text.removeprefix(self.rows[name]) for name, text in self.read_rows().items()]
+        assert all(f" {self.version}\n" not in text for text in added), "a volume has newer rows"
 
         way_back = re.findall(r"coracle (restore \S+ --namespace shop --replace.*)", output + self.output)[0]
         last_rows = {name: (directory / "rows").read_text() for name, directory in directories.items()}

@@ -118,7 +118,7 @@ fn lose_primary(site: &mut Site<'_>) -> Result<()> {
     let volume = site.sh(&format!("$K get pvc data-{pod} -o jsonpath='{{.spec.volumeName}}'"))?;
     site.sh(&format!("mv $($K get pv {volume} -o jsonpath='{{.spec.local.path}}') lost; $K delete pod {pod}"))?;
 
-    site.first.fails(&format!("{RESTORE} --volumes"), "delete this PVC and its pod")?;
+    site.first.fails(&format!("{RESTORE} --volumes"), "this pod can start empty instead")?;
     site.sh(&format!("$K delete pvc/data-{pod} pod/{pod} --timeout=180s")).map(drop)
 }
 
