@@ -12,7 +12,7 @@
 
 - reason: Upstream gives ownership of any field through `resize` and `ephemeralcontainers`, though it ignores the values
   request: Pod \w+/(resize|ephemeralcontainers)
-  difference: owners .*|we accept 409/200|code 409/422|we omit \S+ conflict with .*
+  difference: owners .*|we accept 409/200|code 409/(422|500)|we omit \S+ conflict with .*
   example:
     v1 Pod:
     - &pod [apply a, {spec: &containers {containers: [{name: a, image: a}]}}]
@@ -116,6 +116,14 @@
     v1 Service:
     - [create a, {spec: {type: NodePort, ports: [&port {port: 80, nodePort: 30001}]}}]
     - [merge a, {spec: {ports: [*port, *port]}}]
+
+- reason: Upstream responds with 500 to a pod whose RuntimeClass has an empty name
+  request: Pod \w+
+  difference: code 500/403
+  upstream: resource name may not be empty
+  ours: .*RuntimeClass "" not found
+  example:
+    v1 Pod: [[create a, {spec: {<<: *containers, runtimeClassName: ""}}]]
 
 - reason: Upstream cannot decode a template generation that is no number
   request: DaemonSet \w+(/status)?
