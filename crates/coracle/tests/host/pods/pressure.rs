@@ -38,7 +38,10 @@ impl SmallDisk<'_> {
 #[test]
 fn a_pod_that_exhausts_the_node_gets_only_itself_evicted() {
     enter_private_host();
-    let options = Options { binary: coracle_binary().into(), ..Options::default() };
+    let installed = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let binary = installed.path().join("coracle");
+    std::fs::copy(coracle_binary(), &binary).expect("copy the binary");
+    let options = Options { binary: binary.clone(), ..Options::default() };
     let mut cluster = Cluster::new(options).expect("a cluster");
     let data = cluster.data_dir();
     let kubectl = cluster.kubectl("default");
@@ -58,6 +61,16 @@ fn a_pod_that_exhausts_the_node_gets_only_itself_evicted() {
     let pods = FILLERS.into_iter().chain([("good", "sleep 999"), ("hog", hog), ("job", "touch /of-job; false")]);
     pods.clone().for_each(|(name, script)| create_waiting_pod(&kubectl, name, script));
     pods.for_each(|(name, _)| wait_ready(&kubectl, name));
+    // As after an upgrade, each pod's sandbox now maps a deleted binary. That must not make idle pods worth evicting.
+    std::fs::remove_file(&binary).expect("remove the binary");
+    std::os::unix::fs::symlink(coracle_binary(), &binary).expect("replace the binary");
+    disk.sh("fallocate -l $(($(stat -f -c '%a * %S' $D) - 4000000)) $D/other");
+    wait_for("a check of the full disk", TIMEOUT, || {
+        assert_eq!(kubectl.value("pods", ".items[*].status.reason"), "");
+        cluster.log().contains("no pod can be evicted")
+    });
+    disk.sh("rm $D/other");
+
     for (name, _) in FILLERS {
         release(&kubectl, name);
         wait_for(&format!("the eviction of {name}"), TIMEOUT, || {

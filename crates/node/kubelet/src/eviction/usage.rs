@@ -72,6 +72,7 @@ pub(super) async fn measure(ctx: &Ctx, pod: &Arc<Pod>, runtime: &RuntimePod, sig
     };
     let ctx = ctx.clone();
     let pod = pod.clone();
+    let sandboxes: Vec<_> = runtime.sandboxes.iter().map(|sandbox| sandbox.id.clone()).collect();
     blocking(move || {
         let counts = |path: &Path| disks.as_ref().is_none_or(|(measured, _)| same_file_system(path, measured));
         let has_layers = disks.as_ref().is_none_or(|(_, layers)| counts(layers));
@@ -84,13 +85,17 @@ pub(super) async fn measure(ctx: &Ctx, pod: &Arc<Pod>, runtime: &RuntimePod, sig
             files = Files { logs: files.logs, ..Files::default() };
         }
         let mut usage = PodUsage { claim_excess, is_partial, ..add_up(&containers, has_layers, files) };
-        let groups = signal.and_then(|_| Cgroups::discover().ok());
+        let Some(groups) = signal.and_then(|_| Cgroups::discover().ok()) else { return usage };
         let path = crate::sandbox::cgroup_parent(&ctx, &pod);
-        let Some(group) = groups.as_ref().and_then(|groups| groups.group(&path).ok()) else { return usage };
+        let Ok(group) = groups.group(&path) else { return usage };
         // Memory-backed volumes stay charged to the pod when the container that wrote them is gone.
         usage.memory = usage.memory.max(group.usage().memory_working_set);
         if let Some((measured, _)) = &disks {
-            let (bytes, inodes) = open_files::deleted_usage(&group.pids(), measured, has_layers);
+            // After an upgrade, the process of every sandbox maps the old binary, which no single eviction frees.
+            let of_sandboxes = sandboxes.iter().filter_map(|id| groups.group(&format!("{path}/{id}")).ok());
+            let of_runtime: Vec<_> = of_sandboxes.flat_map(|sandbox| sandbox.pids()).collect();
+            let pids: Vec<_> = group.pids().into_iter().filter(|pid| !of_runtime.contains(pid)).collect();
+            let (bytes, inodes) = open_files::deleted_usage(&pids, measured, has_layers);
             (usage.disk, usage.inodes) = (usage.disk + bytes, usage.inodes + inodes);
         }
         usage
