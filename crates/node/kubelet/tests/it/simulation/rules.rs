@@ -147,7 +147,10 @@ fn has_true_result(life: &Life) -> Verdict {
     let has_succeeded = pod["status"]["phase"] == "Succeeded";
     let names = Vec::from_iter(life.pod["spec"]["containers"].items().iter().map(name_of));
     for name in &names {
-        let reported = statuses(pod).find(|status| status["name"] == *name).and_then(code_of);
+        let status = statuses(pod).find(|status| status["name"] == *name).unwrap_or(&Value::Null);
+        // As upstream, a container that was created but never started pushes the last run into `lastState`.
+        let is_unstarted = status["containerID"].is_string() && run_of(life, status).is_none();
+        let reported = status[if is_unstarted { "lastState" } else { "state" }]["terminated"]["exitCode"].as_i64();
         let Some(run) = last_run(life, name).filter(|_| !may_restart_all(life)) else { continue };
         let code = run.exit.map(|(_, code)| code.into());
 
