@@ -107,6 +107,20 @@
   upstream: (False|True Tester).*
   ours: True EvictionByEvictionAPI|False
 
+- reason: Upstream's kubelet does not update the reason of Ready when it fails a pod that was stopped while Pending
+  example: pod-1347916995
+  steps: .*\n(evict|delete).*
+  difference: condition (Containers)?Ready
+  upstream: False ContainersNotReady
+  ours: False PodFailed
+
+- reason: Upstream's kubelet does not say why a sidecar that has exited with 0 cannot start again
+  example: pod-1347916997
+  steps: '.*"initContainers": \[\{"name": "s\d", "image": "images.test/missing.*'
+  difference: s\d (state|lastState)
+  upstream: terminated Completed 0|null
+  ours: waiting ErrImageNeverPull|terminated Completed 0
+
 - reason: Upstream gives up a bound PVC whose PV has lost only the UID in `claimRef`, and Coracle binds them again
   example: volumes-387367761
   steps: '.*"claimRef": \{"uid": null\}.*'

@@ -38,6 +38,7 @@ class Cluster:
         flags += " --no-node --node-monitor-grace-period=10h --pod-cidr=10.200.0.0/16"
         self.server = Process("server", coracle, "up", *flags.split())
         self.wait_for_server()
+        wait_until("the kubeconfig is written", lambda: os.path.exists("admin.conf"))
         self.api.install_refusals(["pods/status"], "objectSelector", "object.metadata.labels")
 
         shared = ["--kubeconfig=admin.conf", f"--node-ip={os.environ['ADDRESS']}"]
