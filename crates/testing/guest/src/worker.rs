@@ -16,10 +16,11 @@ use crate::{File, Guest, Options, System};
 pub const HOST_ADDRESS: &str = "10.0.2.2";
 /// The flags of the control plane. An emulated node under load misses the default grace period.
 pub const UP_FLAGS: [&str; 4] =
-    ["--no-node", "--listen=10.0.2.2:6443", "--pod-cidr=10.200.0.0/16", "--node-monitor-grace-period=10m"];
+    ["--no-node", "--listen=10.0.2.2:6443", "--pod-cidr=10.200.0.0/24", "--node-monitor-grace-period=10m"];
 /// The arguments that print the command for [`Worker::join`].
 pub const TOKEN_ARGUMENTS: [&str; 3] = ["token", "create", "--print-join-command"];
 
+/// Workers get their ranges from the /16 around `--pod-cidr`.
 const POD_CIDR: &str = "10.200.0.0/16";
 const TAP: &str = "coracle-guest";
 const JOIN_TIMEOUT: Duration = Duration::from_secs(900);
