@@ -299,7 +299,7 @@ impl Agent {
         let server = SocketAddr::new(names.gateway, DNS_PORT);
         let name = format!("kubernetes.default.svc.{domain}");
         let resolves = async {
-            while let Err(error) = coracle_instance::dns_probe::resolve(server, &name).await {
+            while let Err(error) = coracle_instance::dns_probe::resolve_over_udp_or_tcp(server, &name).await {
                 tracing::warn!("waiting for cluster DNS: {error:#}");
                 tokio::time::sleep(DNS_RETRY_DELAY).await;
             }
