@@ -298,8 +298,15 @@ impl Agent {
         }
         let server = SocketAddr::new(names.gateway, DNS_PORT);
         let name = format!("kubernetes.default.svc.{domain}");
+        // A first start reports a firewall that drops UDP. A later one must not end a cluster over it.
+        let resolve = || async {
+            match config.settings.begun {
+                true => coracle_instance::dns_probe::resolve_over_udp_or_tcp(server, &name).await,
+                false => coracle_instance::dns_probe::resolve(server, &name).await,
+            }
+        };
         let resolves = async {
-            while let Err(error) = coracle_instance::dns_probe::resolve_over_udp_or_tcp(server, &name).await {
+            while let Err(error) = resolve().await {
                 tracing::warn!("waiting for cluster DNS: {error:#}");
                 tokio::time::sleep(DNS_RETRY_DELAY).await;
             }
