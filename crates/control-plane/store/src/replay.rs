@@ -119,7 +119,7 @@ impl<'a> Replay<'a> {
         let revision = entry.modified;
         let entry = Arc::new(entry);
         let prev = self.entries.insert(key.clone(), Arc::clone(&entry));
-        let before = prev.as_ref().map(|prev| (prev.created, prev.version + 1));
+        let before = prev.as_ref().map(|prev| (prev.created, prev.version.saturating_add(1)));
         if before.unwrap_or((revision, 1)) != (entry.created, entry.version) {
             self.raise_floor(&key.collection, revision);
         }
