@@ -107,8 +107,13 @@ fn fill(hosts: &[Host]) -> Result<FullCluster> {
 /// The webhook covers the Leases of the controllers and of the scheduler, which its new pod needs.
 fn the_webhooks_pod_is_replaced_without_a_leader(full: &FullCluster, main: &Host) -> Result<()> {
     main.sh("kubectl -n policy scale deployment webhook --replicas 0")?;
-    let outages: u32 = main.sh("grep -c 'lost the leadership' coracle.log || true")?.parse()?;
-    main.prints(&format!("test $(grep -c 'lost the leadership' coracle.log) -ge {}", outages + 2), "")?;
+    main.prints("kubectl -n policy get pods -o name", "")?;
+
+    // After a reboot they may not have led at all, so only the latest state counts.
+    for lease in ["kube-controller-manager", "kube-scheduler"] {
+        let changes = format!("grep -E 'became the leader|running without the Lease' coracle.log | grep {lease}");
+        main.prints(&format!("{changes} | tail -n 1 | grep -c 'running without'"), "1")?;
+    }
 
     main.sh("kubectl -n policy scale deployment webhook --replicas 1")?;
     full.wait_enforced(&main.machine)
