@@ -76,6 +76,12 @@ class Cluster:
 
         wait_until("both nodes are Ready", lambda: all(map(is_ready, NODES)))
 
+    def stop_nodes(self) -> None:
+        """`coracle reset` refuses to remove a node that still runs."""
+        for process in [*self.kubelets, self.network]:
+            process.child.kill()
+            process.child.wait()
+
     def watch(self) -> None:
         for _, pod in self.api.watch(path("Pod", "default"), threading.Event()):
             self.pods[pod["metadata"]["name"]] = pod
@@ -202,4 +208,8 @@ class Story:
 
 
 if __name__ == "__main__":
-    judge(["pod"], Cluster().tell_batch, at_once=21)
+    cluster = Cluster()
+    try:
+        judge(["pod"], cluster.tell_batch, at_once=21)
+    finally:
+        cluster.stop_nodes()
