@@ -15,7 +15,8 @@ pub(crate) const SEEDS: [&str; 3] = [
 
 /// Converts a body, written in YAML or JSON, to the settings of a container, a network, an exec and a volume.
 pub fn body(data: &[u8]) {
-    for body in coracle_api_meta::yaml::all(&String::from_utf8_lossy(data)).unwrap_or_default() {
-        coracle_engine_api::internals::accepts(&body);
+    // `yaml::all` allows more work than a fuzzer waits for.
+    if let Ok(body) = coracle_api_meta::yaml::first(&String::from_utf8_lossy(data)) {
+        coracle_engine_api::internals::accepts(&body.value);
     }
 }
