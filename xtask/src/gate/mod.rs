@@ -73,10 +73,22 @@ pub fn run(options: &Options) -> Result<()> {
 
     let record = Record::read(&path)?;
     report(&tests, &record, &candidate.commit);
-    results_page::write("gate", &result::block(&tests, &record, &version_of(&candidate.binary)?, &candidate.commit)?)?;
+    result::check_passed(&tests, &record)?;
+
+    let (version, tests_commit) = (version_of(&candidate.binary)?, clean_head(&root)?);
+    let subject = result::Subject { version: &version, commit: &candidate.commit, tests_commit: &tests_commit };
+    results_page::write("gate", &result::block(&tests, &record, &subject))?;
     println!("The gate has passed. Commit its result in {}.", results_page::PATH);
     println!("The packages are in {}.", candidate.packages.display());
     Record { is_finished: true, ..record }.write(&path)
+}
+
+/// Returns the commit that is checked out. Fails if a file differs from it.
+fn clean_head(root: &Path) -> Result<String> {
+    let git = |arguments: &[&str]| output(Command::new("git").current_dir(root).args(arguments));
+    let changes = git(&["status", "--porcelain"])?;
+    ensure!(changes.is_empty(), "commit these changes first, because the result names its commit:\n{changes}");
+    Ok(git(&["rev-parse", "HEAD"])?.trim().to_owned())
 }
 
 /// Prints the results so far.
@@ -96,15 +108,11 @@ fn report(tests: &[Test], record: &Record, commit: &str) {
 impl Candidate {
     /// Builds the packages of the commit that is checked out, unless an earlier run has.
     fn of_checkout(root: &Path, dir: &Path) -> Result<Self> {
-        let git = |arguments: &[&str]| output(Command::new("git").current_dir(root).args(arguments));
-        let changes = git(&["status", "--porcelain"])?;
-        ensure!(changes.is_empty(), "commit these changes first, because the binary names its commit:\n{changes}");
-
-        let head = git(&["rev-parse", "HEAD"])?;
+        let head = clean_head(root)?;
         let packages = dir.join("packages");
         // The checksums are written last.
         let built = packages.join("SHA256SUMS").exists().then(|| Self::unpack(&packages, dir)).transpose()?;
-        if let Some(built) = built.filter(|built| built.commit == head.trim()) {
+        if let Some(built) = built.filter(|built| built.commit == head) {
             return Ok(built);
         }
 

@@ -5,16 +5,31 @@ use anyhow::{Result, ensure};
 use super::plan::{self, Test};
 use super::record::Record;
 
-/// Returns Markdown for the build of `commit`. Fails unless each of `tests` has passed.
-pub(super) fn block(tests: &[Test], record: &Record, version: &str, commit: &str) -> Result<String> {
-    let total = tests.len();
-    let left = plan::left(tests, &record.passed).len();
-    ensure!(left == 0, "{left} of {total} tests have not passed; the same command repeats a failed test once");
+/// What a result is about.
+pub(super) struct Subject<'a> {
+    pub version: &'a str,
+    /// The commit of the packages.
+    pub commit: &'a str,
+    /// Later than `commit` if a test was fixed after the packages were built.
+    pub tests_commit: &'a str,
+}
 
+/// Fails unless each of `tests` has passed.
+pub(super) fn check_passed(tests: &[Test], record: &Record) -> Result<()> {
+    let (left, total) = (plan::left(tests, &record.passed).len(), tests.len());
+    ensure!(left == 0, "{left} of {total} tests have not passed; the same command repeats a failed test once");
+    Ok(())
+}
+
+/// Returns Markdown for a run in which each of `tests` has passed.
+pub(super) fn block(tests: &[Test], record: &Record, subject: &Subject) -> String {
+    let Subject { version, commit, tests_commit } = subject;
+    let repeated = plan::passed_when_repeated(&record.passed, &record.failed);
     let mut lines = vec![
         format!("- Build: Coracle {version}, commit `{commit:.8}`"),
+        format!("- Tests: commit `{tests_commit:.8}`"),
         format!("- Seed: {}", record.seed),
-        format!("- Result: all {total} tests passed"),
+        format!("- Result: all {} tests passed, {} of them only when repeated", tests.len(), repeated.len()),
         "\n| Packages of commit | Tests that passed with them |\n| --- | --- |".to_owned(),
     ];
     for (commit, passed) in &record.passed {
@@ -23,12 +38,11 @@ pub(super) fn block(tests: &[Test], record: &Record, version: &str, commit: &str
         lines.push(format!("| `{commit:.8}` | {count} |"));
     }
 
-    let repeated = plan::passed_when_repeated(&record.passed, &record.failed);
     if !repeated.is_empty() {
         lines.push("\nPassed only when repeated:\n".to_owned());
         lines.extend(repeated.iter().map(|(commit, test)| format!("- `{test}`, on `{commit:.8}`")));
     }
-    Ok(lines.join("\n") + "\n\n")
+    lines.join("\n") + "\n\n"
 }
 
 #[cfg(test)]
@@ -41,12 +55,14 @@ mod tests {
         let mut record = Record { seed: 7, ..Record::default() };
         record.passed.insert("1111".into(), vec!["host a".into(), "host removed".into()]);
         record.failed.insert("2222".into(), vec!["host b".into()]);
-        assert!(block(&tests, &record, "1.2.3", "2222").is_err());
+        assert!(check_passed(&tests, &record).is_err());
 
         record.passed.insert("2222".into(), vec!["host b".into()]);
+        check_passed(&tests, &record).expect("a pass");
         assert_eq!(
-            block(&tests, &record, "1.2.3", "2222").expect("a pass"),
-            "- Build: Coracle 1.2.3, commit `2222`\n- Seed: 7\n- Result: all 2 tests passed\n\n\
+            block(&tests, &record, &Subject { version: "1.2.3", commit: "2222", tests_commit: "3333" }),
+            "- Build: Coracle 1.2.3, commit `2222`\n- Tests: commit `3333`\n- Seed: 7\n\
+             - Result: all 2 tests passed, 1 of them only when repeated\n\n\
              | Packages of commit | Tests that passed with them |\n| --- | --- |\n| `1111` | 1 |\n| `2222` | 1 |\n\n\
              Passed only when repeated:\n\n- `host b`, on `2222`\n\n"
         );
