@@ -75,7 +75,8 @@ pub fn run(options: &Options) -> Result<()> {
     report(&tests, &record, &candidate.commit);
     result::check_passed(&tests, &record)?;
 
-    let (version, tests_commit) = (version_of(&candidate.binary)?, clean_head(&root)?);
+    let version = version_of(&candidate.binary)?;
+    let tests_commit = clean_head(&root)?;
     let subject = result::Subject { version: &version, commit: &candidate.commit, tests_commit: &tests_commit };
     results_page::write("gate", &result::block(&tests, &record, &subject))?;
     println!("The gate has passed. Commit its result in {}.", results_page::PATH);

@@ -16,7 +16,8 @@ pub(super) struct Subject<'a> {
 
 /// Fails unless each of `tests` has passed.
 pub(super) fn check_passed(tests: &[Test], record: &Record) -> Result<()> {
-    let (left, total) = (plan::left(tests, &record.passed).len(), tests.len());
+    let total = tests.len();
+    let left = plan::left(tests, &record.passed).len();
     ensure!(left == 0, "{left} of {total} tests have not passed; the same command repeats a failed test once");
     Ok(())
 }
