@@ -1,5 +1,18 @@
 //! Workloads, operators, builds, containers and nodes come and go in rounds of fixed work, on three machines. The last
 //! round must add nothing, and the control plane's memory must come back.
+//!
+//! The control plane has a disk of 400 MiB, and the test prunes nothing. Each round creates, uses and deletes these four
+//! times, under new names:
+//!
+//! - A namespace with a Deployment, a failing DaemonSet, a Job, a PVC, a Service, a NetworkPolicy, an Ingress and
+//!   160 ConfigMaps.
+//! - Ten CRDs, each with objects, two webhooks, an admission policy, a role, a token and a FlowSchema.
+//! - Three built images, and containers of the engine with a network and a volume.
+//!
+//! In each round the third machine is also drained, reset and joined under a new name. Then another program fills the
+//! small disk: the build cache and the unused images must go, while a pod and a named image stay.
+//!
+//! The first two machines are measured before and after the last round, each time after a rest.
 
 mod usage;
 

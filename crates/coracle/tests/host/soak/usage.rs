@@ -7,7 +7,7 @@ use anyhow::Result;
 use super::SCRIPTS;
 use crate::cluster::host::Host;
 
-/// The functions of `usage.sh`, with the growth that `docs/reference/benchmarks.md` allows.
+/// The functions of `usage.sh`, each with how much the last round may add.
 const RESOURCES: [(&str, usize); 13] = [
     // First, so that both measurements of memory include what a node keeps once its metrics have been read.
     ("series", 0),
