@@ -111,9 +111,16 @@ fn a_pvc_gets_a_node_that_can_serve_it() {
 }
 
 #[test]
+fn a_shared_volume_is_provisioned_like_any_other() {
+    let planned_for =
+        |mode| planned(&node("n1", &[]), Some(claim(Some("n1"), &[("spec accessModes", json!([mode]))])), None);
+    assert_ne!(planned_for("ReadWriteOnce"), "");
+    assert_eq!(["ReadWriteMany", "ReadOnlyMany"].map(planned_for), ["ReadWriteOnce"; 2].map(planned_for));
+}
+
+#[test]
 fn rejects_unsupported_pvcs() {
     for (path, value, reason) in [
-        ("spec accessModes", json!(["ReadWriteMany"]), "only support ReadWriteOnce and ReadWriteOncePod access modes"),
         ("spec volumeMode", json!("Block"), "coracle.local/local-path does not support block volume provisioning"),
         ("spec selector", json!({"matchLabels": {"a": "b"}}), "claim.Spec.Selector is not supported"),
     ] {

@@ -83,7 +83,6 @@ pub(crate) fn unsupported_reason(claim: &PersistentVolumeClaim, class: &StorageC
     }
 
     let spec = claim.spec.as_ref()?;
-    let modes = spec.access_modes.as_deref().unwrap_or_default();
     if spec.selector.is_some() {
         return Some("claim.Spec.Selector is not supported".to_owned());
     }
@@ -92,9 +91,6 @@ pub(crate) fn unsupported_reason(claim: &PersistentVolumeClaim, class: &StorageC
     }
     if (spec.data_source.is_some() || spec.data_source_ref.is_some()) && !is_clone(claim) {
         return Some("a data source other than a PersistentVolumeClaim is not supported".to_owned());
-    }
-    if modes.iter().any(|mode| mode != "ReadWriteOnce" && mode != "ReadWriteOncePod") {
-        return Some("only support ReadWriteOnce and ReadWriteOncePod access modes".to_owned());
     }
     None
 }

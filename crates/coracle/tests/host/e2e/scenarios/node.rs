@@ -606,15 +606,15 @@ spec:
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {{name: shared}}
-spec: {{accessModes: [ReadWriteMany], resources: {{requests: {{storage: 1Gi}}}}}}
+metadata: {{name: block}}
+spec: {{accessModes: [ReadWriteOnce], volumeMode: Block, resources: {{requests: {{storage: 1Gi}}}}}}
 ---
 apiVersion: v1
 kind: Pod
 metadata: {{name: waits}}
 spec:
-  containers: [{{name: main, image: {}, volumeMounts: [{{name: data, mountPath: /data}}]}}]
-  volumes: [{{name: data, persistentVolumeClaim: {{claimName: shared}}}}]
+  containers: [{{name: main, image: {}, volumeDevices: [{{name: data, devicePath: /data}}]}}]
+  volumes: [{{name: data, persistentVolumeClaim: {{claimName: block}}}}]
 ",
         world.image, world.image
     ));
@@ -631,11 +631,11 @@ spec:
         Some("4321")
     );
     let events = wait_for("a rejection", SOON, || {
-        let events = kubectl.ok(&["describe", "pvc", "shared"]);
+        let events = kubectl.ok(&["describe", "pvc", "block"]);
         events.contains("ProvisioningFailed").then_some(events)
     });
-    assert!(events.contains("only support ReadWriteOnce and ReadWriteOncePod access modes"), "{events}");
-    let _ = kubectl.ok(&["delete", "pod/waits", "pvc/shared", "statefulset/db"]);
+    assert!(events.contains("does not support block volume provisioning"), "{events}");
+    let _ = kubectl.ok(&["delete", "pod/waits", "pvc/block", "statefulset/db"]);
     let volume = kubectl.value("pvc/data-db-1", ".spec.volumeName");
     let dir = kubectl.value(&format!("pv/{volume}"), ".spec.local.path");
     assert!(std::path::Path::new(&dir).join("names").exists(), "{dir}");
