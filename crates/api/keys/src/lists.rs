@@ -32,9 +32,19 @@ const DEVICE: Type = Type {
     ..plain(&["cdi.Device"], "name")
 };
 const EDITS: Type = Type {
-    nested: &[("deviceNodes", &DEVICE_NODE), ("hooks", &HOOK), ("mounts", &MOUNT)],
-    ..plain(&["cdi.ContainerEdits"], "env additionalGids intelRdt netDevices")
+    nested: &[
+        ("deviceNodes", &DEVICE_NODE),
+        ("deviceCgroupRules", &DEVICE_CGROUP_RULE),
+        ("netDevices", &NET_DEVICE),
+        ("hooks", &HOOK),
+        ("mounts", &MOUNT),
+        ("intelRdt", &INTEL_RDT),
+    ],
+    ..plain(&["cdi.ContainerEdits"], "env additionalGids")
 };
+const DEVICE_CGROUP_RULE: Type = plain(&["cdi.DeviceCgroupRule"], "type major minor permissions");
+const NET_DEVICE: Type = plain(&["cdi.LinuxNetDevice"], "hostInterfaceName name");
+const INTEL_RDT: Type = plain(&["cdi.IntelRdt"], "closID l3CacheSchema memBwSchema schemata enableMonitoring");
 const DEVICE_NODE: Type = plain(&["cdi.DeviceNode"], "path hostPath type major minor fileMode permissions uid gid");
 const HOOK: Type = plain(&["cdi.Hook"], "hookName path args env timeout");
 const MOUNT: Type = plain(&["cdi.Mount"], "hostPath containerPath options type");

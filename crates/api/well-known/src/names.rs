@@ -78,6 +78,8 @@ documented! {
         /// With `true`, other machines cannot open connections to the node, and API servers reach it through its
         /// tunnel.
         BEHIND_NAT = "coracle.local/behind-nat";
+        /// Why the node's GPUs cannot be used, as a JSON object with a message for each resource. `coracle why` shows it.
+        GPU_PROBLEMS = "coracle.local/gpu-problems";
         /// The time of the latest restore and the pods that it left on the node. Other pods stop gracefully.
         RESTORED_PODS = "coracle.local/restored-pods";
         /// With `false`, the node runs no CNI plugins, because it has started without `--cni-chain`.
@@ -106,6 +108,9 @@ documented! {
         VOLUME_RESULTS = "coracle.local/volume-results";
     }
     "Annotations that Coracle sets on other objects" {
+        /// On a container in the CRI: the NVIDIA GPUs that a device plugin has assigned. If it is empty, the container
+        /// manages devices, and gets those of its own `NVIDIA_VISIBLE_DEVICES`.
+        VISIBLE_GPUS = "coracle.local/visible-gpus";
         /// On a CertificateSigningRequest: the approver first checks that it can connect to the node's kubelet.
         CHECK_KUBELET_PORT = "coracle.local/check-kubelet-port";
         /// On a PV: the state of its move to another node. It is also the PV's finalizer while there is a second copy.

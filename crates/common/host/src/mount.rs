@@ -255,7 +255,9 @@ fn mount_setattr(tree: impl AsFd, attr: &libc::mount_attr, recursive: bool) -> s
 pub fn filesystem(fs_type: &str, options: &[(&str, &str)], attributes: NewAttributes) -> Result<OwnedFd> {
     let operation = || format!("mount {fs_type}");
     let context = fsopen(fs_type, FsOpenFlags::FSOPEN_CLOEXEC).context(operation)?;
-    fsconfig_set_string(&context, "source", fs_type).context(operation)?;
+    if !options.iter().any(|(name, _)| *name == "source") {
+        fsconfig_set_string(&context, "source", fs_type).context(operation)?;
+    }
     for (name, value) in options {
         let result = match *value {
             "" => rustix::mount::fsconfig_set_flag(&context, *name),

@@ -342,20 +342,31 @@ pub fn start_time(pid: i32) -> Option<u64> {
 /// Sets the supplementary groups, the group and the user of the calling thread, in this order. For capabilities see
 /// [`crate::caps`]. The supplementary groups stay in a user namespace that forbids changing them.
 pub fn set_identity(uid: u32, gid: u32, groups: &[u32]) -> Result<()> {
-    use rustix::process::{Gid, Uid};
-    if uid == u32::MAX || gid == u32::MAX {
-        // The kernel treats -1 as "leave unchanged".
-        return Err(Error::new(format!("set UID {uid} and GID {gid}"), libc::EINVAL));
-    }
+    check_ids(uid, gid)?;
     crate::rootless::require_ids(&[uid], &[&[gid], groups].concat())?;
-    let groups = groups.iter().map(|group| Gid::from_raw(*group)).collect::<Vec<_>>();
+    let groups = groups.iter().map(|group| rustix::process::Gid::from_raw(*group)).collect::<Vec<_>>();
     if crate::rootless::current().is_none_or(crate::rootless::Rootless::can_set_groups) {
         rustix::thread::set_thread_groups(&groups).context(|| "set the groups".to_owned())?;
     }
+    set_user(uid, gid)
+}
+
+/// Sets the group and the user of the calling thread, and keeps its supplementary groups.
+pub fn set_user(uid: u32, gid: u32) -> Result<()> {
+    use rustix::process::{Gid, Uid};
+    check_ids(uid, gid)?;
     let gid = Gid::from_raw(gid);
     rustix::thread::set_thread_res_gid(gid, gid, gid).context(|| format!("set the group {gid}"))?;
     let uid = Uid::from_raw(uid);
     rustix::thread::set_thread_res_uid(uid, uid, uid).context(|| format!("set the user {uid}"))
+}
+
+/// The kernel treats -1 as "leave unchanged".
+fn check_ids(uid: u32, gid: u32) -> Result<()> {
+    if uid == u32::MAX || gid == u32::MAX {
+        return Err(Error::new(format!("set UID {uid} and GID {gid}"), libc::EINVAL));
+    }
+    Ok(())
 }
 
 /// Raises the limit of open files for this process and its children to the common value for containers, or else to the

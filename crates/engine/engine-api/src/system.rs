@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_host::fs::disk_usage;
 use coracle_host::info;
-use coracle_json::{Value, json};
+use coracle_json::{Map, Value, json};
 
 use crate::error::Result;
 use crate::http::{JSON, Request, Response};
@@ -58,7 +58,7 @@ pub(crate) fn info(service: &Service, _: &mut Request, _: &str) -> Result<Respon
         "DockerRootDir": std::path::Path::new(info["DockerRootDir"].as_str().unwrap_or_default()).join("engine"),
         // The name of Docker's default stands for the built-in runtime.
         "DefaultRuntime": "runc",
-        "Runtimes": {"runc": {}},
+        "Runtimes": Map::from_iter(coracle_engine::runtimes().into_iter().map(|name| (name.to_owned(), json!({})))),
         "Debug": false,
         "ExperimentalBuild": false,
         "LiveRestoreEnabled": true,

@@ -126,9 +126,12 @@ struct StorageFlags {
     /// Adds a device of the host, all in a directory, or a CDI device such as nvidia.com/gpu=0.
     #[arg(long, value_name = "PATH[:TARGET][:rwm]", value_parser = values::device)]
     device: Vec<values::NamedDevice>,
-    /// Adds GPUs that a CDI spec describes: all, a count, or device=ID.
+    /// Adds GPUs: all, a count, or device=ID.
     #[arg(long, value_name = "REQUEST", value_parser = parse::gpus)]
     gpus: Vec<DeviceRequest>,
+    /// With nvidia, the variable NVIDIA_VISIBLE_DEVICES chooses GPUs. Both that and runc mean the built-in runtime.
+    #[arg(long, value_name = "NAME", value_parser = values::runtime)]
+    runtime: Option<String>,
     /// Allows devices by their numbers, such as "c 189:* rwm".
     #[arg(long, value_name = "RULE")]
     device_cgroup_rule: Vec<String>,
@@ -247,6 +250,7 @@ impl ContainerFlags {
             mounts: [storage.volume, storage.mount, storage.tmpfs].concat(),
             devices,
             device_requests: storage.gpus,
+            runtime: storage.runtime.unwrap_or_default(),
             device_rules: storage.device_cgroup_rule,
             volumes_from: storage.volumes_from,
             network: mode,

@@ -4,7 +4,7 @@ use clap::error::{ContextKind, ErrorKind};
 
 const CONTAINER_FLAGS: &str = "annotation blkio-weight-device cpu-rt-period cpu-rt-runtime \
     disable-content-trust isolation kernel-memory label-file link-local-ip memory-swappiness \
-    oom-kill-disable runtime storage-opt use-api-socket volume-driver";
+    oom-kill-disable storage-opt use-api-socket volume-driver";
 const BUILD_FLAGS: &str = "annotation call cgroup-parent check compress disable-content-trust isolation \
     security-opt squash";
 

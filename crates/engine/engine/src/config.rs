@@ -109,6 +109,9 @@ pub struct Config {
     /// GPUs and other devices that CDI specs describe.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub device_requests: Vec<DeviceRequest>,
+    /// The name that was given for Docker's `--runtime`. With `nvidia`, `NVIDIA_VISIBLE_DEVICES` chooses GPUs.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub runtime: String,
     /// Further devices that it may use, such as `c 189:* rwm`.
     pub device_rules: Vec<String>,
     /// The network namespace to run in.

@@ -61,7 +61,7 @@ impl Engine {
             self.container(reference)?;
         }
         config.networks.iter().try_for_each(|endpoint| self.network(&endpoint.network).map(drop))?;
-        crate::gpus::cdi_devices(&config.device_requests)?;
+        crate::gpus::cdi_devices(config)?;
         crate::monitor::devices::find(&config.devices).map(drop)
     }
 

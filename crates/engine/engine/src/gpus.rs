@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use coracle_cdi::{Host, NVIDIA, VENDORS, VISIBLE_DEVICES};
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Result};
+use crate::{Config, Error, Result};
 
 /// The driver whose IDs are the qualified names of CDI devices.
 const CDI_DRIVER: &str = "cdi";
 const GPU: &str = "gpu";
 /// What NVIDIA's driver offers beside [`GPU`]. Its CDI spec provides all of them.
 const NVIDIA_CAPABILITIES: [&str; 7] = ["nvidia", "compute", "compat32", "graphics", "utility", "video", "display"];
-/// The kinds that a request without a driver prefers, in this order.
-const KNOWN_KINDS: [&str; 2] = ["nvidia.com/gpu", "amd.com/gpu"];
+const NVIDIA_RUNTIME: &str = "nvidia";
 
 /// A request for devices. It is stored, and has the fields of Docker's API.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ impl DeviceRequest {
             // The first part is Docker's, which people search for.
             let lists: Vec<_> = self.capabilities.iter().map(|list| format!("[{}]", list.join(" "))).collect();
             Error::Failed(format!(
-                "could not select device driver {:?} with capabilities: [{}]: no CDI spec in /etc/cdi or /var/run/cdi has such a GPU",
+                "could not select device driver {:?} with capabilities: [{}]: neither a loaded driver nor a CDI spec has such a GPU",
                 self.driver,
                 lists.join(" ")
             ))
@@ -99,17 +99,46 @@ impl DeviceRequest {
         };
 
         let kinds = known.iter().filter_map(|name| Some(name.split_once('=')?.0)).filter(suits);
-        kinds.min_by_key(|kind| KNOWN_KINDS.iter().position(|known| known == kind).unwrap_or(KNOWN_KINDS.len()))
+        kinds.min_by_key(|kind| VENDORS.iter().position(|vendor| vendor.kind == *kind).unwrap_or(VENDORS.len()))
     }
 }
 
-/// Returns the CDI devices that meet the requests. They are looked up at each start, because drivers rewrite their specs.
-pub(crate) fn cdi_devices(requests: &[DeviceRequest]) -> Result<Vec<String>> {
-    if requests.is_empty() {
-        return Ok(Vec::new());
+/// Returns whether a name for Docker's `--runtime` stands for the built-in runtime.
+#[must_use]
+pub fn is_known_runtime(name: &str) -> bool {
+    ["", "runc", "io.containerd.runc.v2", NVIDIA_RUNTIME].contains(&name)
+}
+
+/// Returns the runtimes that `docker info` lists. Tools take `nvidia` there as a sign that they can ask for a GPU.
+#[must_use]
+pub fn runtimes() -> Vec<&'static str> {
+    let has_gpus = Host::real().gpus().iter().any(|gpus| gpus.vendor == NVIDIA && !gpus.devices.is_empty());
+    if has_gpus { vec![NVIDIA_RUNTIME, "runc"] } else { vec!["runc"] }
+}
+
+/// Returns the CDI devices of a container. They are looked up at each start, because drivers and their specs change.
+pub(crate) fn cdi_devices(config: &Config) -> Result<Vec<String>> {
+    if config.device_requests.is_empty() {
+        return Ok(visible_devices(config));
     }
-    let known = coracle_runtime::standalone::cdi_device_names();
-    Ok(requests.iter().map(|request| request.resolve(&known)).collect::<Result<Vec<_>>>()?.concat())
+    let host = Host::real();
+    let known = host.device_names();
+    let resolved: Result<Vec<_>> = config.device_requests.iter().map(|request| request.resolve(&known)).collect();
+    let explain = |error| {
+        let problems =
+            String::from_iter(host.gpus().into_iter().filter_map(|gpus| Some(format!("; {}", gpus.problem?))));
+        Error::Failed(format!("{error}{problems}"))
+    };
+    Ok(resolved.map_err(explain)?.concat())
+}
+
+/// Under NVIDIA's runtime, a variable of the container or of its image chooses the GPUs.
+fn visible_devices(config: &Config) -> Vec<String> {
+    let value = config.environment.iter().find_map(|entry| entry.strip_prefix(VISIBLE_DEVICES)?.strip_prefix('='));
+    match value {
+        Some(value) if config.runtime == NVIDIA_RUNTIME => coracle_cdi::visible_devices(value),
+        _ => Vec::new(),
+    }
 }
 
 /// A spec may name each GPU twice, by its index and by its UUID.
@@ -119,7 +148,7 @@ fn first_devices<'a>(names: &[&'a str], count: usize) -> Result<Vec<&'a str>> {
     let mut single: Vec<_> =
         names.iter().copied().filter(|name| if has_indexes { is_index(name) } else { *name != "all" }).collect();
     if single.len() < count {
-        return Err(Error::Failed(format!("{count} GPUs are requested, and the host's CDI spec has {}", single.len())));
+        return Err(Error::Failed(format!("{count} GPUs are requested, and the host has {}", single.len())));
     }
     single.truncate(count);
     Ok(single)
@@ -159,7 +188,7 @@ mod tests {
     #[test]
     fn a_request_that_cannot_be_met_says_why() {
         for (flag, known, expected) in [
-            ("3", NVIDIA, "3 GPUs are requested, and the host's CDI spec has 2"),
+            ("3", NVIDIA, "3 GPUs are requested, and the host has 2"),
             ("all", "a.io/net=0", "could not select device driver \"\" with capabilities: [[gpu]]"),
             ("driver=amd", NVIDIA, "could not select device driver \"amd\""),
             ("capabilities=tpu", NVIDIA, "[[tpu gpu]]"),
@@ -173,6 +202,16 @@ mod tests {
         ] {
             assert!(devices(flag, known).contains(expected), "{flag}: {}", devices(flag, known));
         }
+    }
+
+    #[test]
+    fn only_nvidias_runtime_reads_its_variable() {
+        let devices = |runtime: &str| {
+            let environment = vec!["NVIDIA_VISIBLE_DEVICES_2=0".to_owned(), "NVIDIA_VISIBLE_DEVICES=all".to_owned()];
+            cdi_devices(&Config { runtime: runtime.to_owned(), environment, ..Config::default() }).unwrap()
+        };
+        assert_eq!(devices("nvidia"), ["nvidia.com/gpu=all"]);
+        assert!(devices("").is_empty());
     }
 
     #[test]

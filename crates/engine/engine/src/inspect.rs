@@ -259,6 +259,7 @@ fn host_config(config: &Config) -> Value {
         "GroupAdd": config.groups,
         "Devices": devices,
         "DeviceRequests": (!config.device_requests.is_empty()).then_some(&config.device_requests),
+        "Runtime": if config.runtime.is_empty() { "runc" } else { &config.runtime },
         "Sysctls": config.sysctls,
         "ShmSize": config.shm_bytes(),
         "DeviceCgroupRules": config.device_rules,

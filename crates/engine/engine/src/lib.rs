@@ -78,7 +78,7 @@ pub use coracle_runtime::standalone::{Exec, Shim, Streams, Ulimit, new_id, signa
 pub use detach_keys::DetachKeys;
 pub use error::{Error, Result};
 pub use events::{Event, EventReader};
-pub use gpus::DeviceRequest;
+pub use gpus::{DeviceRequest, is_known_runtime, runtimes};
 pub use health::{Health, HealthResult, HealthStatus};
 pub use ipnet::IpNet;
 pub use layers::MOUNT_POINTS;

@@ -62,6 +62,7 @@ impl Inputs {
             has_own_user: config.identity != Identity::Administrator,
             runs_local_path: config.settings.runs(Addon::LocalPath),
             runs_ingress: config.ingress,
+            has_nvidia_gpus: self.nodes.list().iter().any(|node| has_nvidia_gpus(node)),
             dns: config.settings.runs(Addon::Dns).then(|| self.dns()),
             workers: self.workers.clone(),
             scheduler_profiles: config.scheduler_profiles.clone(),
@@ -92,7 +93,8 @@ impl Inputs {
             let node = node.as_deref().filter(|node| node.annotation(AGENT_ANNOTATION).is_some())?;
             Some((node.uid(), self.dns_address(node)))
         });
-        old != new
+        let [had_gpus, has_gpus] = [&change.old, &change.new].map(|node| node.as_deref().is_some_and(has_nvidia_gpus));
+        old != new || had_gpus != has_gpus
     }
 
     fn dns(&self) -> Dns {
@@ -139,4 +141,8 @@ impl Inputs {
         let ca_pem = tokio::fs::read_to_string(self.config.data_dir.pki("ca.crt")).await.context("read pki/ca.crt")?;
         Ok(Some(ClusterInfo::object(endpoint, &ca_pem)))
     }
+}
+
+fn has_nvidia_gpus(node: &Node) -> bool {
+    node.label(coracle_cdi::NVIDIA.label) == Some("true")
 }

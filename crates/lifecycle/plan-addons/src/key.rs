@@ -14,6 +14,7 @@ pub(crate) const ENDPOINTS: Resource = v1("", "endpoints", "Endpoints");
 pub(crate) const SERVICE: Resource = v1("", "services", "Service");
 pub(crate) const SLICE: Resource = v1("discovery.k8s.io", "endpointslices", "EndpointSlice");
 pub(crate) const STORAGE_CLASS: Resource = v1("storage.k8s.io", "storageclasses", "StorageClass");
+pub(crate) const RUNTIME_CLASS: Resource = v1("node.k8s.io", "runtimeclasses", "RuntimeClass");
 pub(crate) const CRD: Resource = v1("apiextensions.k8s.io", "customresourcedefinitions", "CustomResourceDefinition");
 pub(crate) const GATEWAY_CLASS: Resource = v1(coracle_plan_routes::GATEWAY_GROUP, "gatewayclasses", "GatewayClass");
 pub(crate) const INGRESS: Resource = v1(NETWORKING, "ingresses", "Ingress");

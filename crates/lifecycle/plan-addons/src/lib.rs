@@ -19,6 +19,7 @@ mod ingress;
 mod key;
 mod monitoring;
 mod rbac;
+mod runtime_classes;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -54,6 +55,8 @@ pub struct Cluster {
     pub runs_local_path: bool,
     /// Whether the built-in Ingress controller is enabled.
     pub runs_ingress: bool,
+    /// Whether a node has a GPU of NVIDIA.
+    pub has_nvidia_gpus: bool,
     /// `None` if the built-in DNS is disabled.
     pub dns: Option<Dns>,
     /// `None` until the cluster may have a worker.
@@ -167,6 +170,7 @@ pub fn plan(cluster: &Cluster, snapshot: &Snapshot, memory: &Memory) -> Plan {
         dns::services,
         dns::coredns_configuration,
         storage::class,
+        runtime_classes::nvidia,
         ingress::ingress_class,
         ingress::gateway_class,
         ingress::removal,

@@ -119,6 +119,7 @@ fn cluster(domain: &str) -> Cluster {
         has_own_user: true,
         runs_local_path: true,
         runs_ingress: true,
+        has_nvidia_gpus: true,
         dns: Some(Dns { cluster_ip, servers }),
         workers: Some(workers),
         scheduler_profiles: Some("[]".to_owned()),

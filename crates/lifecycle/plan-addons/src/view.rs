@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use coracle_api_meta::{ObjectExt as _, Value};
 
 use crate::difference::{merge_patch, without_nulls};
-use crate::key::{CONFIG_MAP, GATEWAY_CLASS, INGRESS_CLASS, SERVICE, STORAGE_CLASS};
+use crate::key::{CONFIG_MAP, GATEWAY_CLASS, INGRESS_CLASS, RUNTIME_CLASS, SERVICE, STORAGE_CLASS};
 use crate::{Action, FIELD_MANAGER, Key, Memory, Plan, Snapshot, Write};
 
 /// The snapshot lacks a key.
@@ -53,7 +53,7 @@ impl<'a> View<'a> {
         self.plan.objects.push(key.clone());
         if current.is_some() {
             // Users replace these by deleting and creating them, because some of their fields are immutable.
-            let replaceable = [CONFIG_MAP, SERVICE, STORAGE_CLASS, INGRESS_CLASS, GATEWAY_CLASS];
+            let replaceable = [CONFIG_MAP, SERVICE, STORAGE_CLASS, INGRESS_CLASS, GATEWAY_CLASS, RUNTIME_CLASS];
             if replaceable.iter().any(|resource| resource.kind == key.resource.kind) {
                 self.plan.memory.seen.insert(key.clone());
             }

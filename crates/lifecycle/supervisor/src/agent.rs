@@ -420,6 +420,7 @@ async fn start_kubelet(
         tls: Some(tls),
         cgroup_root: coracle_instance::pod_cgroups::claim(&names.host, cgroup_root)?,
         cgroup_driver: node_runtime.cgroup_driver(),
+        offers_gpus: !is_added && options.runtime.remote.is_none(),
         node_credentials: options.registries.node_credentials.clone(),
         credential_providers: options.registries.credential_providers.clone(),
         cluster_dns: cluster_dns(config, names),

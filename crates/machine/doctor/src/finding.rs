@@ -36,6 +36,8 @@ pub enum Check {
     Swap,
     /// Kernel settings.
     Sysctls,
+    /// The drivers of GPUs, and CDI specs.
+    Gpus,
     /// The data directory and its file system.
     DataDir,
     /// Whether the cluster's ports are free.
@@ -49,13 +51,14 @@ pub enum Check {
 }
 
 impl Check {
-    pub(crate) const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 12] = [
         Self::Privileges,
         Self::Kernel,
         Self::Features,
         Self::Cgroups,
         Self::Swap,
         Self::Sysctls,
+        Self::Gpus,
         Self::DataDir,
         Self::Ports,
         Self::Network,
@@ -73,6 +76,7 @@ impl Check {
             Self::Cgroups => "cgroups",
             Self::Swap => "swap",
             Self::Sysctls => "sysctls",
+            Self::Gpus => "gpus",
             Self::DataDir => "data-dir",
             Self::Ports => "ports",
             Self::Network => "network",

@@ -11,6 +11,7 @@ mod clock;
 mod data_dir;
 mod features;
 mod finding;
+mod gpus;
 mod kernel;
 #[cfg(test)]
 mod outages;
@@ -52,6 +53,7 @@ pub fn examine(request: &Request<'_>) -> Vec<Finding> {
         findings.extend(features::check(&features::probe()));
         findings.extend(cgroups::check(&cgroups::probe()));
         findings.extend(sysctls::check(&sysctls::probe()));
+        findings.extend(gpus::check(&gpus::probe()));
     }
     findings.extend(data_dir::check(&data_dir::probe(request), request.node));
     if !request.ports.is_empty() {

@@ -3,11 +3,12 @@
 use crate::{Check, Severity};
 
 /// These have the expected output of checks on broken hosts.
-const TESTS: [&str; 9] = [
+const TESTS: [&str; 10] = [
     include_str!("cgroups.rs"),
     include_str!("clock.rs"),
     include_str!("data_dir.rs"),
     include_str!("features.rs"),
+    include_str!("gpus.rs"),
     include_str!("kernel.rs"),
     include_str!("ports.rs"),
     include_str!("sysctls.rs"),

@@ -1,4 +1,4 @@
-//! What a node gives to containers exclusively: devices of device plugins, devices of DRA claims, and CPUs.
+//! What a node gives to containers exclusively: GPUs, devices of device plugins, devices of DRA claims, and CPUs.
 //!
 //! The kubelet calls [`Devices::prepare`] before it creates a pod's sandbox, [`Devices::apply`] for each container, and
 //! [`Devices::release`] once all containers have stopped. Each manager writes its assignments to a checkpoint before
@@ -76,6 +76,8 @@ pub struct Config {
     pub root_dir: PathBuf,
     /// Whether containers can get exclusive CPUs.
     pub cpu: CpuPolicy,
+    /// Whether the host's GPUs are devices of this node without a plugin.
+    pub offers_gpus: bool,
     /// Authenticates as the node.
     pub client: Client,
     /// Reports problems as Events of the Node.
@@ -126,13 +128,27 @@ impl Devices {
     pub fn start(config: Config) -> Result<Self, Error> {
         let shared = Arc::new(Shared { config, changed: watch::Sender::new(()) });
         let cpus = Arc::new(CpuManager::open(shared.clone())?);
-        Ok(Self {
-            plugins: PluginManager::start(shared.clone())?,
-            dra: DraManager::start(shared.clone())?,
-            cpus,
-            requests: Arc::default(),
-            shared,
-        })
+        let dra = DraManager::start(shared.clone())?;
+        let plugins = PluginManager::start(shared.clone(), dra.clone())?;
+        Ok(Self { plugins, dra, cpus, requests: Arc::default(), shared })
+    }
+
+    /// Looks for GPUs again in the background, if a driver or a CDI spec has changed. Call it periodically.
+    pub fn follow_gpus(&self) {
+        self.plugins.follow_gpus();
+    }
+
+    /// Returns the labels that the vendors' charts select, for the GPUs that have a driver.
+    #[must_use]
+    pub fn gpu_labels(&self) -> Vec<&'static str> {
+        self.plugins.gpus().iter().filter(|gpus| !gpus.devices.is_empty()).map(|gpus| gpus.vendor.label).collect()
+    }
+
+    /// Returns why GPUs cannot be used, by the name of their resource.
+    #[must_use]
+    pub fn gpu_problems(&self) -> BTreeMap<&'static str, String> {
+        let unusable = self.plugins.gpus().into_iter().filter(|gpus| !gpus.are_usable());
+        unusable.filter_map(|gpus| Some((gpus.vendor.kind, gpus.problem?.to_string()))).collect()
     }
 
     /// Serves the pod-resources API. `pods` lists the pods that hold resources.
@@ -210,7 +226,7 @@ impl Devices {
         let failed = |reason| move |message| Failure { reason, message };
         self.cpus.allocate(pod).map_err(failed("FailedAllocateCPUs"))?;
         self.plugins.allocate(pod).await.map_err(failed("FailedAllocateDevices"))?;
-        let prepared = self.dra.prepare(pod).await;
+        let prepared = self.dra.prepare(pod, &|driver| self.plugins.check_dra_driver(pod, driver)).await;
         let prepared = prepared.map_err(|error| format!("Failed to prepare dynamic resources: {error}"));
         prepared.map_err(failed("FailedPrepareDynamicResources"))
     }

@@ -88,6 +88,8 @@ pub struct Config {
     pub reserved: Reserved,
     /// Whether containers can get exclusive CPUs.
     pub cpu_policy: crate::CpuPolicy,
+    /// Whether the host's GPUs are devices of this node without a plugin. That needs the built-in runtime.
+    pub offers_gpus: bool,
     /// Whether CPU limits are enforced. Source: `cpuCFSQuota`.
     pub has_cpu_quota: bool,
     /// Source: `cpuCFSQuotaPeriod`.
@@ -176,6 +178,7 @@ impl Default for Config {
             unsafe_sysctls: Vec::new(),
             reserved: Reserved::default(),
             cpu_policy: crate::CpuPolicy::None,
+            offers_gpus: false,
             has_cpu_quota: true,
             cpu_quota_period: Duration::from_millis(100),
             single_process_oom_kill: false,

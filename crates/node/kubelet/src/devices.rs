@@ -54,6 +54,7 @@ pub(crate) fn start(
         node_name: config.node_name.clone(),
         root_dir: config.root_dir.clone(),
         cpu: config.cpu_policy.clone(),
+        offers_gpus: config.offers_gpus,
         client: client.clone(),
         warn: Arc::new(move |reason, message| events.warning(&node, reason, message)),
         stop: stop.clone(),

@@ -1,314 +1,155 @@
-//! The Container Device Interface: resolves device names to the edits that vendors' specs ask for.
-//! Source: `tags.cncf.io/container-device-interface`, `SPEC.md`.
+//! Applies the edits of a container's CDI devices to its spec.
 
 mod mount;
+pub(crate) mod net_devices;
+pub(crate) mod rdt;
 
-use std::collections::BTreeMap;
-use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use coracle_api_keys::{CDI, Case};
-use coracle_api_meta::yaml;
+use coracle_cdi::{DeviceNode, Edits, Host, NVIDIA, VISIBLE_DEVICES};
 use coracle_cri::ContainerConfig;
 use coracle_host::cgroup::DeviceRule;
-use coracle_json::Value;
-use serde::Deserialize;
+use coracle_host::rootless;
+use coracle_well_known::names::VISIBLE_GPUS;
 
-use self::mount::Mount;
 use crate::prepare::Prepared;
-use crate::spec::{DeviceSpec, HookSpec};
+use crate::spec::{ContainerSpec, DeviceSpec, HookSpec};
 
-/// A device in a later directory replaces one of the same name in an earlier one.
-const SPEC_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 /// Older device plugins name their devices in annotations.
 const ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
-const SPEC_BYTES_MAX: u64 = 16 << 20;
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Spec {
-    kind: String,
-    devices: Vec<NamedEdits>,
-    /// For containers with any of the devices.
-    container_edits: Edits,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct NamedEdits {
-    /// YAML makes a number of an unquoted `0`.
-    name: Value,
-    #[serde(default)]
-    container_edits: Edits,
-}
-
-/// Changes to a container.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Edits {
-    env: Option<Vec<String>>,
-    device_nodes: Option<Vec<DeviceNode>>,
-    mounts: Option<Vec<Mount>>,
-    hooks: Option<Vec<Hook>>,
-    additional_gids: Option<Vec<u32>>,
-    intel_rdt: Option<Value>,
-    net_devices: Option<Vec<Value>>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct DeviceNode {
-    path: PathBuf,
-    host_path: Option<PathBuf>,
-    r#type: String,
-    major: u32,
-    minor: u32,
-    file_mode: Option<u32>,
-    permissions: String,
-    uid: Option<u32>,
-    gid: Option<u32>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Hook {
-    hook_name: String,
-    path: PathBuf,
-    args: Vec<String>,
-    env: Vec<String>,
-    timeout: Option<u64>,
-}
-
-impl NamedEdits {
-    fn qualified_name(&self, kind: &str) -> String {
-        format!("{kind}={}", self.name.as_str().map_or_else(|| self.name.to_string(), str::to_owned))
-    }
-}
-
-/// Returns the qualified names of the host's CDI devices, such as `vendor.com/gpu=0`, in the order of their specs. Blocks.
-#[must_use]
-pub fn device_names() -> Vec<String> {
-    let specs = SPEC_DIRS.iter().flat_map(|dir| read_dir(Path::new(dir))).filter_map(|(_, spec)| spec.ok());
-    let mut names = Vec::new();
-    for spec in specs {
-        let of_spec = spec.devices.iter().map(|device| device.qualified_name(&spec.kind));
-        let new: Vec<_> = of_spec.filter(|name| !names.contains(name)).collect();
-        names.extend(new);
-    }
-    names
-}
-
-/// Describes each spec of the host that has a refused key or mount option.
-pub(crate) fn refusals() -> Vec<String> {
-    let check_mounts = |spec: Spec| {
-        let edits = spec.devices.iter().map(|device| &device.container_edits).chain([&spec.container_edits]);
-        edits.flat_map(|edits| edits.mounts.iter().flatten()).try_for_each(Mount::check_options)
-    };
-
-    let mut refusals = Vec::new();
-    for (path, spec) in SPEC_DIRS.iter().flat_map(|dir| read_dir(Path::new(dir))) {
-        // A file that is no YAML object defines no device that a pod could be using.
-        if let Err(reason) = spec.and_then(check_mounts)
-            && read_document(&path).is_ok_and(|document| document.is_object())
-        {
-            refusals.push(format!("CDI spec {}: {reason}", path.display()));
-        }
-    }
-    refusals
-}
-
-/// Applies the edits of the container's devices.
-pub(crate) fn inject(config: &ContainerConfig, prepared: &mut Prepared) -> coracle_cri::Result<()> {
-    let all = resolve(config, &SPEC_DIRS.map(Path::new));
-    let injected = all.and_then(|all| all.iter().try_for_each(|edits| apply(edits, prepared)));
-    injected.map_err(|error| coracle_cri::Error::InvalidArgument(format!("CDI device injection failed: {error}")))
-}
-
-/// Returns the edits for the container's devices. Specs are read only if it has any, since drivers write them just before.
-fn resolve(config: &ContainerConfig, dirs: &[&Path]) -> Result<Vec<Edits>, String> {
-    let annotated = config.annotations.iter().filter(|(key, _)| key.starts_with(ANNOTATION_PREFIX));
+/// Applies the edits of the container's devices. Specs are read only if it has any, since drivers write them just before.
+///
+/// `has_oci_runtime` is whether another program runs the container. That may be NVIDIA's runtime, which reads
+/// [`VISIBLE_DEVICES`] itself.
+pub(crate) fn inject(
+    config: &ContainerConfig,
+    prepared: &mut Prepared,
+    has_oci_runtime: bool,
+) -> coracle_cri::Result<()> {
+    let host = Host::real();
+    let is_cdi = |key: &str| key.starts_with(ANNOTATION_PREFIX);
+    let annotated = config.annotations.iter().filter(|(key, _)| is_cdi(key));
     let annotated = annotated.flat_map(|(_, names)| names.split(',')).filter(|name| !name.is_empty());
-    let names: Vec<&str> = config.cdi_devices.iter().map(String::as_str).chain(annotated).collect();
-    if names.is_empty() {
-        return Ok(Vec::new());
-    }
-    let mut specs = Vec::new();
-    let mut problems = String::new();
-    // The indexes of spec and device by qualified name; `None` if two specs of one directory have that name.
-    let mut index: BTreeMap<String, Option<(usize, usize)>> = BTreeMap::new();
-    for dir in dirs {
-        let mut found = BTreeMap::new();
-        for (path, spec) in read_dir(dir) {
-            let Ok(spec) = spec.map_err(|error| problems += &format!("; {}: {error}", path.display())) else {
-                continue;
-            };
-            for (at, device) in spec.devices.iter().enumerate() {
-                found
-                    .entry(device.qualified_name(&spec.kind))
-                    .and_modify(|twice| *twice = None)
-                    .or_insert(Some((specs.len(), at)));
-            }
-            specs.push(spec);
-        }
-        index.extend(found);
-    }
-    let mut edits = Vec::new();
-    let mut applied = Vec::new();
-    for name in names {
-        let found = index.get(name).ok_or_else(|| format!("unresolvable CDI devices {name}{problems}"))?;
-        let (spec, device) = found.ok_or_else(|| format!("CDI device {name} is defined twice"))?;
-        if !applied.iter().any(|(other, _)| *other == spec) {
-            edits.push(specs[spec].container_edits.clone());
-        }
-        if !applied.contains(&(spec, device)) {
-            edits.push(specs[spec].devices[device].container_edits.clone());
-            applied.push((spec, device));
-        }
-    }
-    Ok(edits)
-}
+    let mut names: Vec<&str> = config.cdi_devices.iter().map(String::as_str).chain(annotated).collect();
+    let visible = if has_oci_runtime { Vec::new() } else { visible_gpus(&host, config, &prepared.spec) };
+    names.extend(visible.iter().map(String::as_str));
 
-/// Applies edits to a container. They win over its own variables, mounts and devices.
-fn apply(edits: &Edits, prepared: &mut Prepared) -> Result<(), String> {
-    if edits.intel_rdt.is_some() || edits.net_devices.iter().flatten().next().is_some() {
-        return Err("intelRdt and netDevices are not supported".to_owned());
-    }
-    let spec = &mut prepared.spec;
-    for entry in edits.env.iter().flatten() {
-        let (name, _) = entry.split_once('=').ok_or_else(|| format!("invalid environment variable {entry:?}"))?;
-        spec.process.environment.retain(|existing| existing.split('=').next() != Some(name));
-        // The default `HOME` stays last, as under runc.
-        let has_home = spec.process.environment.last().is_some_and(|last| last.starts_with("HOME="));
-        spec.process.environment.insert(spec.process.environment.len() - usize::from(has_home), entry.clone());
-    }
-    for node in edits.device_nodes.iter().flatten() {
-        let device = device(node, spec.process.uid, spec.process.gid)?;
-        let access = if node.permissions.is_empty() { "rwm" } else { &node.permissions };
-        if !spec.privileged && access != "none" {
-            let kind = if device.character { 'c' } else { 'b' };
-            let access = access.to_owned();
-            prepared.device_rules.push(DeviceRule {
-                kind,
-                major: Some(device.major),
-                minor: Some(device.minor),
-                access,
-            });
-        }
-        spec.devices.retain(|existing| existing.path != device.path);
-        spec.devices.push(device);
-    }
-    for mount in edits.mounts.iter().flatten() {
-        let mount = mount.spec()?;
-        spec.mounts.retain(|existing| existing.target != mount.target);
-        spec.mounts.push(mount);
-    }
-    for Hook { hook_name, path, args, env, timeout } in edits.hooks.iter().flatten().cloned() {
-        if hook_name != "createContainer" {
-            return Err(format!("{hook_name} hooks are not supported, only createContainer"));
-        }
-        spec.hooks.push(HookSpec { path, arguments: args, environment: env, timeout_seconds: timeout });
-    }
-    for gid in edits.additional_gids.iter().flatten() {
-        if *gid != 0 && !spec.process.groups.contains(gid) {
-            spec.process.groups.push(*gid);
-            prepared.user.groups.push(*gid);
-        }
+    let all = host.resolve(&names).map_err(|problem| problem.to_string());
+    let injected = all.and_then(|all| all.iter().try_for_each(|edits| apply(edits, prepared)));
+    injected.map_err(|error| coracle_cri::Error::InvalidArgument(format!("CDI device injection failed: {error}")))?;
+
+    if prepared.spec.has_hooks() {
+        // An OCI runtime that knows CDI would add the devices again.
+        prepared.spec.annotations = config.annotations.clone();
+        prepared.spec.annotations.retain(|key, _| !is_cdi(key));
     }
     Ok(())
 }
 
-fn read_dir(dir: &Path) -> Vec<(PathBuf, Result<Spec, String>)> {
-    let mut paths: Vec<PathBuf> =
-        std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    paths.retain(|path| path.extension().is_some_and(|suffix| suffix == "json" || suffix == "yaml") && path.is_file());
-    paths.sort();
-    paths.into_iter().map(|path| (path.clone(), read_spec(&path))).collect()
-}
-
-fn read_spec(path: &Path) -> Result<Spec, String> {
-    parse(read_document(path)?)
-}
-
-/// Returns whether `document` is a spec whose mounts are all supported.
-pub fn is_valid_spec(document: Value) -> bool {
-    let Ok(spec) = parse(document) else { return false };
-    let edits = spec.devices.iter().map(|device| &device.container_edits).chain([&spec.container_edits]);
-    edits.flat_map(|edits| edits.mounts.iter().flatten()).all(|mount| mount.spec().is_ok())
-}
-
-/// As upstream, an unknown key makes the whole spec unusable.
-fn parse(mut document: Value) -> Result<Spec, String> {
-    if let Some(key) = CDI.check(&mut document, Case::Any).map_err(|error| error.to_string())?.first() {
-        return Err(format!("unknown key {key}"));
+/// Returns the GPUs that the kubelet has granted with [`VISIBLE_GPUS`]. A container's own variable grants nothing.
+fn visible_gpus(host: &Host, config: &ContainerConfig, spec: &ContainerSpec) -> Vec<String> {
+    let Some(granted) = config.annotations.get(VISIBLE_GPUS) else { return Vec::new() };
+    if !granted.is_empty() {
+        return coracle_cdi::visible_devices(granted);
     }
-    coracle_json::from_value(document).map_err(|error| error.to_string())
+
+    // Many images ask for all GPUs, and must start on a node without any too.
+    let value =
+        spec.process.environment.iter().find_map(|entry| entry.strip_prefix(VISIBLE_DEVICES)?.strip_prefix('='));
+    let wanted = coracle_cdi::visible_devices(value.unwrap_or_default());
+    let has_gpus = || host.gpus().iter().any(|gpus| gpus.vendor == NVIDIA && gpus.are_usable());
+    if !wanted.is_empty() && has_gpus() { wanted } else { Vec::new() }
 }
 
-fn read_document(path: &Path) -> Result<Value, String> {
-    let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(SPEC_BYTES_MAX + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| error.to_string())? as u64 > SPEC_BYTES_MAX {
-        return Err(format!("larger than {SPEC_BYTES_MAX} bytes"));
+/// Applies edits to a container. They win over its own variables, mounts and devices.
+fn apply(edits: &Edits, prepared: &mut Prepared) -> Result<(), String> {
+    add_devices(edits, prepared)?;
+
+    let spec = &mut prepared.spec;
+    for entry in &edits.env {
+        spec.process.environment.retain(|existing| existing.split('=').next() != entry.split('=').next());
+        // The default `HOME` stays last, as under runc.
+        let has_home = spec.process.environment.last().is_some_and(|last| last.starts_with("HOME="));
+        spec.process.environment.insert(spec.process.environment.len() - usize::from(has_home), entry.clone());
     }
-    let document = yaml::first(&yaml::without_empty_documents(&yaml::text(&bytes)?))?;
-    Ok(document.value)
+    for mount in &edits.mounts {
+        let mount = mount::spec(mount)?;
+        spec.mounts.retain(|existing| existing.target != mount.target);
+        spec.mounts.push(mount);
+    }
+    for (stage, hook) in edits.hooks.iter().filter_map(|hook| Some((hook.stage()?, hook.clone()))) {
+        let hook =
+            HookSpec { path: hook.path, arguments: hook.args, environment: hook.env, timeout_seconds: hook.timeout };
+        spec.add_hook(stage, hook);
+    }
+    for gid in &edits.additional_gids {
+        // An ordinary user's namespace may lack the ID. The user's own groups then decide.
+        if *gid != 0 && !spec.process.groups.contains(gid) && rootless::require_ids(&[], &[*gid]).is_ok() {
+            spec.process.groups.push(*gid);
+            prepared.user.groups.push(*gid);
+        }
+    }
+    for device in &edits.net_devices {
+        spec.net_devices.retain(|existing| existing.host_interface_name != device.host_interface_name);
+        spec.net_devices.push(device.clone());
+    }
+    if edits.intel_rdt.is_some() {
+        spec.intel_rdt.clone_from(&edits.intel_rdt);
+    }
+    spec.libraries.extend(edits.libraries.iter().cloned());
+    Ok(())
 }
 
-/// What a spec omits comes from the host's node. A container that is not root owns the device.
-fn device(node: &DeviceNode, uid: u32, gid: u32) -> Result<DeviceSpec, String> {
-    let host_path = node.host_path.as_ref().unwrap_or(&node.path);
-    let host = coracle_host::fs::device_node(host_path);
-    let (character, major, minor) = match (node.r#type.as_str(), &host) {
-        ("c" | "u" | "b", _) if node.major != 0 => (node.r#type != "b", node.major, node.minor),
-        ("" | "c" | "u" | "b", Some(host)) => (host.character, host.major, host.minor),
-        _ => return Err(format!("{} is not a character or block device", host_path.display())),
+fn add_devices(edits: &Edits, Prepared { spec, device_rules, .. }: &mut Prepared) -> Result<(), String> {
+    let access = |permissions: &str| if permissions.is_empty() { "rwm" } else { permissions }.to_owned();
+    let mut rules = Vec::new();
+    for node in &edits.device_nodes {
+        let device = device(node, spec)?;
+        if !device.is_fifo && node.permissions != "none" {
+            let kind = if device.character { 'c' } else { 'b' };
+            let access = access(&node.permissions);
+            rules.push(DeviceRule { kind, major: Some(device.major), minor: Some(device.minor), access });
+        }
+        spec.process.keeps_groups |= needs_users_groups(&device.host_path);
+        spec.devices.retain(|existing| existing.path != device.path);
+        spec.devices.push(device);
+    }
+    for rule in &edits.device_cgroup_rules {
+        let kind = if rule.r#type == "c" { 'c' } else { 'b' };
+        let minor = u32::try_from(rule.minor).ok();
+        rules.push(DeviceRule { kind, major: Some(rule.major), minor, access: access(&rule.permissions) });
+    }
+    if !spec.privileged {
+        device_rules.extend(rules);
+    }
+    Ok(())
+}
+
+/// An ordinary user's container gets the host's node itself. If only a group such as `render` may open that, the container
+/// needs the user's groups, which its namespace cannot name. Source: crun's `run.oci.keep_original_groups`.
+fn needs_users_groups(host_path: &Path) -> bool {
+    rootless::is_active() && coracle_host::fs::device_node(host_path).is_some_and(|node| node.mode & 0o066 == 0o060)
+}
+
+/// What a spec omits comes from the host's node. The container's user owns the device.
+fn device(node: &DeviceNode, spec: &ContainerSpec) -> Result<DeviceSpec, String> {
+    use std::os::unix::fs::FileTypeExt as _;
+
+    let host_path = node.host_path().to_owned();
+    let host = coracle_host::fs::device_node(&host_path);
+    let is_hosts_fifo = || host_path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo());
+    let is_fifo = node.r#type == "p" || (node.r#type.is_empty() && is_hosts_fifo());
+    let (character, major, minor) = match &host {
+        _ if is_fifo || node.is_complete() => (node.r#type != "b", node.major, node.minor),
+        Some(host) => (host.character, host.major, host.minor),
+        None => return Err(format!("{} is not a character or block device", host_path.display())),
     };
     let mode = node.file_mode.or(host.map(|host| host.mode)).unwrap_or(0o666) & 0o777;
     let path = Path::new("/").join(&node.path);
-    let uid = node.uid.unwrap_or(uid);
-    let gid = node.gid.unwrap_or(gid);
-    Ok(DeviceSpec { path, host_path: host_path.clone(), character, major, minor, mode, uid, gid })
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn spec(value: &str) -> String {
-        format!(
-            "cdiVersion: 0.6.0\nkind: x.io/gpu\ncontainerEdits: {{env: [ALL={value}]}}\ndevices:\n- {{name: 0, containerEdits: {{env: [A={value}]}}}}\n- {{name: b, containerEdits: {{env: [B={value}]}}}}\n"
-        )
-    }
-
-    #[test]
-    fn resolves_names_by_directory_priority() {
-        let dirs = [(); 2].map(|()| tempfile::tempdir().expect("directory"));
-        let write =
-            |dir: usize, name: &str, text: &str| std::fs::write(dirs[dir].path().join(name), text).expect("write");
-        let variables = |names: &[&str]| {
-            let cdi_devices = names.iter().map(|name| (*name).to_owned()).collect();
-            let annotations = [("cdi.k8s.io/plugin".to_owned(), "x.io/gpu=b".to_owned())].into();
-            let config = ContainerConfig { cdi_devices, annotations, ..ContainerConfig::default() };
-            let edits = resolve(&config, &[dirs[0].path(), dirs[1].path()])?;
-            Ok::<_, String>(edits.into_iter().flat_map(|edits| edits.env).flatten().collect::<Vec<_>>().join(" "))
-        };
-        write(0, "static.yaml", &spec("static"));
-        write(1, "dynamic.yaml", &spec("dynamic"));
-        write(1, "broken.json", "{");
-        assert_eq!(variables(&["x.io/gpu=0", "x.io/gpu=0"]).as_deref(), Ok("ALL=dynamic A=dynamic B=dynamic"));
-        let error = variables(&["x.io/gpu=9"]).expect_err("unknown");
-        assert!(error.starts_with("unresolvable CDI devices x.io/gpu=9; ") && error.contains("broken.json"), "{error}");
-        write(1, "again.yaml", &spec("again"));
-        assert!(variables(&[]).expect_err("conflict").contains("defined twice"));
-    }
-
-    #[test]
-    fn keys_count_in_any_case_and_unknown_keys_are_refused() {
-        let with = |node: Value| parse(coracle_json::json!({"containerEdits": {"deviceNodes": [node]}}));
-        let spec = with(coracle_json::json!({"Permissions": "r"})).expect("valid");
-        assert_eq!(spec.container_edits.device_nodes.expect("nodes")[0].permissions, "r");
-
-        let error = with(coracle_json::json!({"permission": "r"})).err();
-        assert_eq!(error.as_deref(), Some("unknown key containerEdits.deviceNodes.permission"));
-    }
+    let uid = node.uid.unwrap_or(spec.process.uid);
+    let gid = node.gid.unwrap_or(spec.process.gid);
+    let (uid, gid) = spec.users.as_ref().map_or((uid, gid), |map| (map.uid(uid), map.gid(gid)));
+    Ok(DeviceSpec { path, host_path, character, is_fifo, major, minor, mode, uid, gid })
 }

@@ -66,6 +66,7 @@ impl Runtime {
     ) -> Result<(ContainerRecord, Claim)> {
         let (image, claim) = self.claim_image(&config)?;
         let image_config = self.images.image_config(&image.id).map_err(internal)?;
+        let program = self.sandbox(sandbox_id)?.record.oci_runtime;
         let mut prepared = prepare::container(prepare::Request {
             id,
             sandbox_id,
@@ -77,6 +78,7 @@ impl Runtime {
             images: &self.images,
             own_caps: self.own_caps,
             instance: &self.config.netns_prefix,
+            has_oci_runtime: program.is_some(),
         })?;
         let dir = self.dirs.container(id);
         let anonymous = image_volumes::create(&image_config, &config, &prepared.spec.layers, &dir);
@@ -104,13 +106,13 @@ impl Runtime {
         if let Some(dir) = log_path.as_deref().and_then(Path::parent) {
             std::fs::create_dir_all(dir).context(|| format!("create {}", dir.display())).map_err(internal)?;
         }
-        let program = self.sandbox(sandbox_id)?.record.oci_runtime;
         prepared.spec.oci = program.map(|program| crate::oci::spec(program, &config, &prepared)).transpose()?;
         prepared.spec.cgroup = cgroup.clone();
         prepared.spec.cgroup_procs = group.procs_files();
         prepared.spec.cgroup_namespace = group.create_namespace().map_err(internal)?;
         prepared.spec.hierarchies = self.cgroups.hierarchies();
         prepared.spec.log_path.clone_from(&log_path);
+        crate::hooks::write_bundle(&config, &prepared)?;
         save(&dir.join(SPEC_FILE), &prepared.spec).map_err(internal)?;
         let record = ContainerRecord {
             id: id.to_owned(),
@@ -227,6 +229,9 @@ impl Runtime {
         let Some(container) = state.containers.get_mut(id) else { return };
         if container.run.finished_at != 0 {
             return;
+        }
+        if let Some(error) = &run.poststop_error {
+            tracing::warn!(container = id, error, "failed to clean up after a container's devices");
         }
         container.run = run;
         let sandbox_id = container.record.sandbox_id.clone();

@@ -6,8 +6,8 @@ use coracle_cri::{Error, PodSandboxConfig, Result, RuntimeFeatures, RuntimeHandl
 
 use crate::runtime::Runtime;
 
-/// `runc` means this runtime unless it is configured, because RuntimeClasses written for containerd name it.
-const OWN_NAMES: [&str; 3] = ["", "coracle", "runc"];
+/// `runc` and `nvidia` mean this runtime unless they are configured, because RuntimeClasses written for containerd name them.
+const OWN_NAMES: [&str; 4] = ["", "coracle", "nvidia", "runc"];
 
 impl Runtime {
     /// Returns the handlers, the default one first.

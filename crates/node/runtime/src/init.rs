@@ -5,8 +5,8 @@
 
 mod cgroups;
 mod dev;
-mod hooks;
 mod identity;
+mod libraries;
 mod mount_point;
 mod oci;
 mod reaper;
@@ -17,6 +17,7 @@ use std::io::{Read as _, Write as _};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use coracle_cdi::Stage;
 use coracle_host::caps::{self, Caps};
 use coracle_host::mount::{self, Attributes, Propagation};
 use coracle_host::process::{self, Cloned, Namespace};
@@ -27,6 +28,7 @@ use self::cgroups::CgroupFiles;
 pub(crate) use self::identity::enter_user_namespace;
 pub(crate) use self::rootfs::{enter_files, mount_idmapped_layers};
 use crate::failure::Failure;
+use crate::hooks;
 use crate::shim::Streams;
 use crate::spec::{ContainerSpec, InitMessage, OciSpec, ProcessSpec};
 use crate::ulimits::Ulimit;
@@ -115,14 +117,18 @@ fn start_container(
 ) -> Result<std::convert::Infallible, Failure> {
     process::new_session().map_err(init_failed)?;
     CgroupFiles::open(spec)?.add(0)?;
+    crate::cdi::rdt::join(spec).map_err(init_failed)?;
     enter_cgroup_namespace(spec).map_err(init_failed)?;
     let label = prepare_label(&spec.process).map_err(init_failed)?;
     set_process_attributes(&spec.process).map_err(init_failed)?;
     set_streams(&streams, spec, &spec.process)?;
     drop(streams);
-    rootfs::enter(spec, users, shared_pids.as_ref()).map_err(init_failed)?;
+    rootfs::build(spec, users, shared_pids.as_ref()).map_err(init_failed)?;
+    let host_pid = run_creation_hooks(spec, socket).map_err(init_failed)?;
+    // The profile and the label are set only now, because those hooks are programs of the host.
+    set_apparmor_profile(&spec.process).map_err(init_failed)?;
+    rootfs::enter(spec).map_err(init_failed)?;
     crate::null::reopen_in_container().map_err(init_failed)?;
-    // Only now, because hooks are programs of the host.
     label.map_or(Ok(()), Pending::apply).map_err(init_failed)?;
     let terminal = if spec.process.tty { Some(open_terminal(spec, &spec.process, socket)?) } else { None };
     if let Some(terminal) = &terminal {
@@ -146,11 +152,30 @@ fn start_container(
     if let Some(terminal) = &terminal {
         take_terminal(terminal)?;
     }
+    hooks::run_with(spec, Stage::StartContainer, host_pid, |hook| identity::exec_hook(hook, &spec.process))
+        .map_err(init_failed)?;
     if spec.init {
         let in_use = Vec::from_iter([Some(socket), terminal.as_ref()].into_iter().flatten().map(AsFd::as_fd));
         reaper::fork(&spec.process, &in_use)?;
     }
     identity::exec_program(&spec.process)
+}
+
+/// Has the shim run the `createRuntime` hooks, and then runs the `createContainer` hooks. Returns the PID that they were told.
+fn run_creation_hooks(spec: &ContainerSpec, socket: &OwnedFd) -> Result<i32, Failure> {
+    if !spec.has_hooks() {
+        return Ok(0);
+    }
+    if !spec.other_hooks.is_empty() {
+        unix::send(socket, &coracle_json::to_vec(&InitMessage::Created).map_err(|error| error.to_string())?, &[])?;
+        let response = unix::receive(socket)?.ok_or_else(|| "the shim has exited".to_owned())?;
+        let failure: Option<Failure> = coracle_json::from_slice(&response.bytes).map_err(|error| error.to_string())?;
+        failure.map_or(Ok(()), Err)?;
+    }
+
+    // This is still the host's procfs, so it has the PID as the host sees it.
+    let pid = std::fs::read_link("/proc/self")?.to_string_lossy().parse().unwrap_or(0);
+    hooks::run(spec, Stage::CreateContainer, pid).map(|()| pid)
 }
 
 fn enter_cgroup_namespace(spec: &ContainerSpec) -> coracle_host::Result<()> {
@@ -206,6 +231,8 @@ fn start_command(
     let init_failed = |error: coracle_host::Error| Failure::from(error);
     let cgroups = CgroupFiles::open_for_exec(spec, init_pid)?;
     prepare_label(process)?.map_or(Ok(()), Pending::apply)?;
+    crate::cdi::rdt::join(spec).map_err(init_failed)?;
+    set_apparmor_profile(process).map_err(init_failed)?;
     set_process_attributes(process).map_err(init_failed)?;
     set_streams(&streams, spec, process)?;
     drop(streams);
@@ -277,10 +304,12 @@ fn set_process_attributes(spec: &ProcessSpec) -> coracle_host::Result<()> {
     set_oom_score(spec.oom_score_adj);
     process::reset_resource_limits();
     spec.ulimits.iter().try_for_each(Ulimit::allow)?;
-    if let Some(profile) = &spec.apparmor_profile {
-        lsm::set_apparmor_profile_on_exec(profile)?;
-    }
     process::set_non_dumpable()
+}
+
+/// Sets the profile that the next program gets. It needs the host's `/proc`.
+fn set_apparmor_profile(spec: &ProcessSpec) -> coracle_host::Result<()> {
+    spec.apparmor_profile.as_deref().map_or(Ok(()), lsm::set_apparmor_profile_on_exec)
 }
 
 /// Sets the SELinux label of the program's keyring, and prepares that of the program.

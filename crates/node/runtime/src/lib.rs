@@ -25,6 +25,7 @@ mod container;
 mod failure;
 mod features;
 mod handlers;
+mod hooks;
 mod host_shutdown;
 mod image_users;
 mod image_volumes;
@@ -64,7 +65,8 @@ pub use sandbox::is_netns_name;
 /// What the fuzzer and the tests that need kernel headers use beside the public items.
 #[doc(hidden)]
 pub mod internals {
-    pub use crate::cdi::is_valid_spec as is_valid_cdi_spec;
+    pub use coracle_cdi::is_valid_spec as is_valid_cdi_spec;
+
     pub use crate::seccomp::is_valid_profile as is_valid_seccomp_profile;
     pub use crate::seccomp::numbers::{Abi, X32_BIT};
 }

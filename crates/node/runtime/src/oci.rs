@@ -10,13 +10,14 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use coracle_cri::{ContainerConfig, SecurityProfile};
 use coracle_host::{mount, process, unix};
 use coracle_json::Value;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-pub(crate) use self::config::{container_config, process_config};
+pub(crate) use self::config::{Placement, container_config, process_config};
 use crate::prepare::Prepared;
 use crate::records::load;
 use crate::seccomp;
@@ -24,7 +25,9 @@ use crate::spec::{ContainerSpec, OciSpec, SPEC_FILE};
 
 /// The OCI runtime's state, in a container's directory. That directory is also the bundle.
 const STATE_DIR: &str = "oci";
-const COMMAND_WAIT_MAX: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
+const COMMAND_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The version of the specification that `config.json` and the state of a container follow.
+pub(crate) const VERSION: &str = "1.0.2";
 
 /// The user-facing reason why a command failed.
 type Failure = String;
@@ -89,14 +92,15 @@ impl Cli<'_> {
         let log = Scratch::new(self.bundle, "log");
         let program = self.program.display();
         let mut child = command.arg(self.id).spawn().map_err(|error| format!("run {program}: {error}"))?;
-        let exited = process::pidfd(child.id().cast_signed()).is_ok_and(|pidfd| is_readable_soon(&pidfd));
+        let exited =
+            process::pidfd(child.id().cast_signed()).is_ok_and(|pidfd| is_readable_within(&pidfd, COMMAND_WAIT_MAX));
         if !exited {
             child.kill().ok();
         }
         let status = child.wait().map_err(|error| format!("wait for {program}: {error}"))?;
         match last_message(&std::fs::read_to_string(&log.0).unwrap_or_default()) {
             _ if status.success() => Ok(()),
-            _ if !exited => Err(format!("{program} did not finish within {} s", COMMAND_WAIT_MAX.tv_sec)),
+            _ if !exited => Err(format!("{program} did not finish within {} s", COMMAND_WAIT_MAX.as_secs())),
             Some(message) => Err(format!("{program}: {message}")),
             None => Err(format!("{program} failed with {status}")),
         }
@@ -150,9 +154,10 @@ impl Drop for Scratch {
     }
 }
 
-fn is_readable_soon(file: &impl std::os::fd::AsFd) -> bool {
+pub(crate) fn is_readable_within(file: &impl std::os::fd::AsFd, limit: Duration) -> bool {
+    let limit = Timespec::try_from(limit).ok();
     loop {
-        match poll(&mut [PollFd::new(file, PollFlags::IN)], Some(&COMMAND_WAIT_MAX)) {
+        match poll(&mut [PollFd::new(file, PollFlags::IN)], limit.as_ref()) {
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             result => return result.is_ok_and(|ready| ready > 0),
         }
@@ -162,7 +167,8 @@ fn is_readable_soon(file: &impl std::os::fd::AsFd) -> bool {
 fn receive_terminal(listener: &UnixListener) -> Option<OwnedFd> {
     listener.set_nonblocking(true).ok()?;
     let (stream, _) = listener.accept().ok()?;
-    is_readable_soon(&stream).then(|| unix::receive(&stream).ok()??.descriptors.into_iter().next())?
+    is_readable_within(&stream, COMMAND_WAIT_MAX)
+        .then(|| unix::receive(&stream).ok()??.descriptors.into_iter().next())?
 }
 
 /// Returns the last message of a log that has one JSON object per line.

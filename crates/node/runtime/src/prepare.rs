@@ -37,6 +37,8 @@ pub(crate) struct Request<'a> {
     pub own_caps: Caps,
     /// Prefix of the names that this runtime gives to objects of the host.
     pub instance: &'a str,
+    /// Whether an OCI runtime runs the pod.
+    pub has_oci_runtime: bool,
 }
 
 /// A spec without cgroups and log path, which the caller adds.
@@ -98,7 +100,7 @@ pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
         ..ContainerSpec::default()
     };
     let mut prepared = Prepared { spec, user, device_rules };
-    cdi::inject(request.config, &mut prepared)?;
+    cdi::inject(request.config, &mut prepared, request.has_oci_runtime)?;
     Ok(prepared)
 }
 
@@ -164,6 +166,7 @@ pub(crate) fn process(
         uid: user.uid,
         gid: user.gid,
         groups: user.groups.clone(),
+        keeps_groups: false,
         caps,
         no_new_privs: context.no_new_privs,
         seccomp_logs: filter.as_ref().is_some_and(|filter| filter.logs),
@@ -387,6 +390,7 @@ fn device_spec(host_path: &Path, container_path: &Path) -> Option<DeviceSpec> {
         path: container_path.to_owned(),
         host_path: host_path.to_owned(),
         character: node.character,
+        is_fifo: false,
         major: node.major,
         minor: node.minor,
         mode: node.mode,

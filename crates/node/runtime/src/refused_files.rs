@@ -7,7 +7,7 @@ const DEPTH_MAX: usize = 8;
 /// Describes each CDI spec of the host, and each seccomp profile below `profiles`, whose keys are refused. Blocks.
 #[must_use]
 pub fn refused_files(profiles: &Path) -> Vec<String> {
-    let mut refusals = crate::cdi::refusals();
+    let mut refusals = Vec::from_iter(coracle_cdi::Host::real().invalid_specs(false).iter().map(ToString::to_string));
     add_profiles(profiles, DEPTH_MAX, &mut refusals);
     refusals
 }

@@ -51,6 +51,7 @@
 //! writes no state.
 
 mod children;
+mod devices;
 mod discard;
 mod events;
 pub(crate) mod fork_server;

@@ -2,8 +2,10 @@
 //!
 //! A shim outlives the runtime that started it, so these types may only gain fields, and those need defaults.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use coracle_cdi::{IntelRdt, Library, NetDevice, Stage};
 use coracle_cri::MountPropagation;
 use coracle_host::caps::Caps;
 use coracle_host::seccomp::Instruction;
@@ -133,6 +135,19 @@ pub(crate) struct ContainerSpec {
     /// The `createContainer` hooks of CDI devices.
     #[serde(default)]
     pub hooks: Vec<HookSpec>,
+    /// Their hooks for all other stages.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_hooks: Vec<(Stage, HookSpec)>,
+    /// For the hooks.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
+    /// The libraries of a GPU's driver.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub libraries: Vec<Library>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub net_devices: Vec<NetDevice>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub intel_rdt: Option<IntelRdt>,
     /// Set if an OCI runtime starts the container's processes.
     #[serde(default)]
     pub oci: Option<OciSpec>,
@@ -164,7 +179,7 @@ pub(crate) struct OciSpec {
     pub device_rules: Vec<coracle_host::cgroup::DeviceRule>,
 }
 
-/// A program of the host.
+/// A program that runs at a stage of the container's life.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct HookSpec {
     pub path: PathBuf,
@@ -178,6 +193,24 @@ impl ContainerSpec {
     /// Privileged containers of pods see the host's cgroups. Source: containerd `buildLinuxSpec`.
     pub fn has_cgroup_namespace(&self) -> bool {
         !self.host_cgroups.unwrap_or(self.privileged) || self.users.is_some()
+    }
+
+    pub fn has_hooks(&self) -> bool {
+        !self.hooks.is_empty() || !self.other_hooks.is_empty()
+    }
+
+    pub fn hooks_at(&self, stage: Stage) -> Vec<&HookSpec> {
+        let others = self.other_hooks.iter().map(|(stage, hook)| (*stage, hook));
+        let all = self.hooks.iter().map(|hook| (Stage::CreateContainer, hook)).chain(others);
+        all.filter(|(own, _)| *own == stage).map(|(_, hook)| hook).collect()
+    }
+
+    pub fn add_hook(&mut self, stage: Stage, hook: HookSpec) {
+        if stage == Stage::CreateContainer {
+            self.hooks.push(hook);
+        } else {
+            self.other_hooks.push((stage, hook));
+        }
     }
 
     pub fn has_host_ipc(&self) -> bool {
@@ -210,6 +243,9 @@ pub(crate) struct ProcessSpec {
     pub uid: u32,
     pub gid: u32,
     pub groups: Vec<u32>,
+    /// Keeps the supplementary groups of the ordinary user who runs the container, in place of `groups`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_groups: bool,
     pub caps: Caps,
     pub no_new_privs: bool,
     pub seccomp: Option<Vec<Instruction>>,
@@ -235,7 +271,7 @@ impl ProcessSpec {
     pub fn exact_environment(&self) -> Vec<&[u8]> {
         // By the whole entry, because a CDI device or an exec may have replaced the value.
         let binary = self.binary_environment.iter().map(|bytes| (String::from_utf8_lossy(bytes), bytes.as_slice()));
-        let exact: std::collections::BTreeMap<_, _> = binary.collect();
+        let exact: BTreeMap<_, _> = binary.collect();
         self.environment.iter().map(|entry| exact.get(entry.as_str()).copied().unwrap_or(entry.as_bytes())).collect()
     }
 }
@@ -289,6 +325,11 @@ pub(crate) enum MountSource {
         options: Vec<(String, String)>,
         exec: bool,
     },
+    /// A new file system of another type.
+    FileSystem {
+        kind: String,
+        options: Vec<(String, String)>,
+    },
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -327,6 +368,8 @@ pub(crate) struct DeviceSpec {
     #[serde(default)]
     pub host_path: PathBuf,
     pub character: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_fifo: bool,
     pub major: u32,
     pub minor: u32,
     pub mode: u32,
@@ -351,6 +394,9 @@ pub(crate) struct RunState {
     pub shim_terminated: bool,
     /// The reason why the container failed to start.
     pub error: Option<String>,
+    /// Why a `poststop` hook has failed, which does not change how the container ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub poststop_error: Option<String>,
 }
 
 /// A request from the runtime. Descriptors are passed as ancillary data.
@@ -462,6 +508,8 @@ pub(crate) enum InitMessage {
     Terminal,
     /// The process forked again and continues with this PID.
     Process(i32),
+    /// The container's mounts exist. The shim runs the `createRuntime` hooks, and responds with an `Option<Failure>`.
+    Created,
     Failed(Failure),
 }
 

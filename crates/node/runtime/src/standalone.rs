@@ -19,7 +19,6 @@ use coracle_image::ImageConfig;
 pub use self::client::{Exec, Exit, Shim, Streams};
 pub use self::root::{Mount, MountSource, Root, enter_running};
 pub use crate::apparmor::default_apparmor_profile;
-pub use crate::cdi::device_names as cdi_device_names;
 pub use crate::failure::{Cause, Failure};
 pub use crate::json_log::{JsonLog, JsonLogFiles};
 use crate::prepare::{self, Prepared, ProcessHost};
@@ -179,14 +178,14 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
     };
 
     let mut prepared = Prepared { spec, user, device_rules };
-    crate::cdi::inject(config, &mut prepared)?;
-    let Prepared { mut spec, device_rules, .. } = prepared;
-    spec.mounts.sort_by_key(|mount| mount.target.components().count());
-    group.set_devices(&device_rules).map_err(internal)?;
+    crate::cdi::inject(config, &mut prepared, false)?;
+    prepared.spec.mounts.sort_by_key(|mount| mount.target.components().count());
+    group.set_devices(&prepared.device_rules).map_err(internal)?;
     if let Some(labels) = &container.selinux {
-        crate::selinux::apply(labels, &mut spec, &[])?;
+        crate::selinux::apply(labels, &mut prepared.spec, &[])?;
     }
-    Ok(spec)
+    crate::hooks::write_bundle(config, &prepared)?;
+    Ok(prepared.spec)
 }
 
 fn shim_spec(container: &Container) -> ShimSpec {

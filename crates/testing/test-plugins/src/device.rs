@@ -1,7 +1,8 @@
 //! A device plugin for `example.com/gpu`, and a client of the pod-resources API.
 //!
 //! Files in the working directory control the plugin. `gpus` lists the devices as `ID=HEALTH`. `gpu-fault` makes
-//! `Allocate` hang if it says `hang`, and answer for no container if it says `nonsense`.
+//! `Allocate` hang if it says `hang`, and answer for no container if it says `nonsense`. If `gpu-nvidia` exists, it has
+//! the resource of NVIDIA's plugin, and answers like that one with only a variable.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
@@ -30,7 +31,8 @@ pub async fn run() -> Result<()> {
     let kubelet = Path::new(DIR).join("kubelet.sock");
     let version = VERSION.to_owned();
     let endpoint = "gpu.sock".to_owned();
-    let request = RegisterRequest { version, endpoint, resource_name: "example.com/gpu".to_owned() };
+    let resource_name = if is_nvidias() { "nvidia.com/gpu" } else { "example.com/gpu" }.to_owned();
+    let request = RegisterRequest { version, endpoint, resource_name };
     loop {
         let server = tokio::spawn(service().serve(listen(&socket)?));
         let mut is_registered = false;
@@ -115,7 +117,18 @@ async fn allocate(request: ContainerDevices) -> Result<AllocateResponse, Status>
     }
 }
 
+fn is_nvidias() -> bool {
+    Path::new("gpu-nvidia").exists()
+}
+
 fn edits(devices: &DeviceIds) -> ContainerEdits {
+    if is_nvidias() {
+        let uuids = Vec::from_iter(devices.ids.iter().filter_map(|id| id.split("::").next())).join(",");
+        return ContainerEdits {
+            envs: [("NVIDIA_VISIBLE_DEVICES".to_owned(), uuids)].into(),
+            ..ContainerEdits::default()
+        };
+    }
     let container_path = "/dev/gpu".to_owned();
     let host_path = "/dev/zero".to_owned();
     let node = DeviceNode { container_path, host_path, permissions: "r".to_owned() };

@@ -1,9 +1,10 @@
-//! A device plugin, a DRA driver, the static CPU policy and graceful shutdown, each on a machine of its own.
+//! GPUs, a device plugin, a DRA driver, the static CPU policy and graceful shutdown, each on a machine of its own.
 
 use crate::cluster::host;
 
 mod claims;
 mod cpus;
+mod gpus;
 mod plugin;
 
 use anyhow::{Result, ensure};

@@ -8,7 +8,7 @@ echo library > libgpu.so
 cat > hook <<'END'
 #!/bin/sh
 bundle=$(sed 's/.*"bundle":"\([^"]*\)".*/\1/')
-touch "$(sed 's/.*"path":"\([^"]*\)".*/\1/' "$bundle/config.json")/hooked"
+touch "$(sed 's/.*"root":{"path":"\([^"]*\)".*/\1/' "$bundle/config.json")/hooked"
 END
 chmod +x hook
 cat > /var/run/cdi/nvidia.yaml <<END

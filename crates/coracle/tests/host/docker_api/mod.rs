@@ -39,6 +39,11 @@ fn gives_containers_the_gpus_of_a_cdi_spec() -> Result<()> {
 }
 
 #[test]
+fn gives_containers_the_gpus_of_a_driver_with_compose() -> Result<()> {
+    run(include_str!("driver.sh"))
+}
+
+#[test]
 fn runs_an_application_with_compose() -> Result<()> {
     run(include_str!("compose.sh"))
 }

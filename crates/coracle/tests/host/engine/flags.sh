@@ -9,9 +9,9 @@ prints $'127.0.0.1\touter' c run --rm --network host --add-host outer=host-gatew
 printf 'FROM busybox\nRUN %s\n' "$gateway" | c build --load --add-host outer:host-gateway -t built -
 prints ok c run --rm built echo ok
 
-for flag in --oom-kill-disable --runtime=runc; do
+for flag in --oom-kill-disable --storage-opt=size=1g; do
     exits 125 "^coracle: ${flag%%=*} is not supported by .coracle run" c run "$flag" busybox true
 done
-exits 125 '^coracle: --runtime is not supported' c container create --runtime runc busybox
+exits 125 '^coracle: --isolation is not supported' c container create --isolation default busybox
 exits 2 '^coracle: --squash is not supported' c build --squash .
 exits 2 '^coracle: --builder is not supported' c image build --builder other .

@@ -47,6 +47,7 @@ scripts! {
     does_not_make_its_host_a_router: "forwarding.sh",
     checks_health_and_restores_containers: "supervision.sh",
     exports_propagates_and_prunes: "system.sh",
+    applies_each_kind_of_cdi_edit: "cdi.sh",
     shows_limits_with_lxcfs: "lxcfs.sh",
     mounts_copies_and_commits_files: "files.sh",
     attaches_to_terminals: "terminal.sh",

@@ -19,7 +19,6 @@ const HOST_CONFIG: &[&str] = &[
     "Mounts",
     "OomKillDisable",
     "PortBindings",
-    "Runtime",
     "SecurityOpt",
     "Tmpfs",
     "UsernsMode",
@@ -30,7 +29,7 @@ const HOST_CONFIG: &[&str] = &[
 pub(super) fn settings(body: &Value, image: &ImageConfig) -> Value {
     let mut echoed = json!({
         "Config": {"AttachStdin": false, "AttachStdout": false, "AttachStderr": false, "Volumes": image.config.volumes},
-        "HostConfig": {"Binds": null, "MemorySwappiness": null, "OomKillDisable": null, "Runtime": "runc"},
+        "HostConfig": {"Binds": null, "MemorySwappiness": null, "OomKillDisable": null},
     });
     set_fields(&mut echoed["Config"]["Volumes"], &body["Volumes"]);
 

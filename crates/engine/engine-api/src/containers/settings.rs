@@ -87,6 +87,7 @@ fn host_config(host: HostConfig) -> Result<Config> {
         groups: host.group_add.unwrap_or_default(),
         devices: devices.collect(),
         device_requests: device_requests.chain(named).collect(),
+        runtime: host.runtime.unwrap_or_default(),
         device_rules: host.device_cgroup_rules.unwrap_or_default(),
         ulimits: ulimits.collect(),
         volumes_from: host.volumes_from.unwrap_or_default(),

@@ -26,8 +26,7 @@ pub(super) fn check_supported(host: &HostConfig) -> Result<Vec<&'static str>> {
         ("Cgroup", is_none_of(&host.cgroup, &[""])),
         ("StorageOpt", host.storage_opt.as_ref().is_some_and(|options| !options.is_empty())),
         ("this VolumeDriver", is_none_of(&host.volume_driver, &["", "local"])),
-        // The name of Docker's default stands for the built-in runtime.
-        ("this Runtime", is_none_of(&host.runtime, &["", "runc", "io.containerd.runc.v2"])),
+        ("this Runtime", !coracle_engine::is_known_runtime(host.runtime.as_deref().unwrap_or_default())),
         ("this UsernsMode", is_none_of(&host.userns_mode, &["", "host", "auto", "private"])),
         (
             "this Isolation",

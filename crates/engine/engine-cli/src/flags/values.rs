@@ -51,6 +51,11 @@ pub(super) fn device(text: &str) -> Result<NamedDevice> {
     DeviceRequest::cdi(text).map_or_else(|| device_path(text).map(NamedDevice::Path), |it| Ok(NamedDevice::Cdi(it)))
 }
 
+pub(super) fn runtime(name: &str) -> Result<String> {
+    ensure!(coracle_engine::is_known_runtime(name), "the runtimes are runc and nvidia");
+    Ok(name.to_owned())
+}
+
 fn device_path(text: &str) -> Result<Device> {
     let is_permissions = |part: &str| !part.is_empty() && part.len() <= 3 && part.chars().all(|c| "rwm".contains(c));
     let (source, target, permissions) = match *text.split(':').collect::<Vec<_>>() {

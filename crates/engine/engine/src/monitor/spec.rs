@@ -87,7 +87,7 @@ fn process(engine: &Engine, container: &Container) -> Result<cri::ContainerConfi
         working_dir: config.working_dir.clone(),
         envs: variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         devices: devices::find(&config.devices)?,
-        cdi_devices: crate::gpus::cdi_devices(&config.device_requests)?,
+        cdi_devices: crate::gpus::cdi_devices(config)?,
         log_path: log_path.unwrap_or_default(),
         stdin: config.open_stdin,
         stdin_once: config.stdin_once,

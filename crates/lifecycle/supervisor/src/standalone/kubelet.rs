@@ -92,8 +92,10 @@ pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result
     let runtime = start_runtime(&config, &names, scope).await?;
     let served = serving_tls(&serving, &client_ca);
     let tls = Some(served.clone());
-    let settings =
-        coracle_kubelet::Config { node_ips: node_ips.clone(), tls, cgroup_driver: runtime.cgroup_driver(), ..settings };
+    let cgroup_driver = runtime.cgroup_driver();
+    // Only a runtime in another process has a cgroup driver.
+    let offers_gpus = cgroup_driver.is_none();
+    let settings = coracle_kubelet::Config { node_ips: node_ips.clone(), tls, cgroup_driver, offers_gpus, ..settings };
     let (service, images) = runtime.services(runtime.builtin.clone());
     let deps = Deps { client: client.clone(), runtime: service, images };
     let kubelet = Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")?;

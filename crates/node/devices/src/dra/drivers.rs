@@ -113,6 +113,12 @@ impl DraManager {
         found.ok_or_else(|| format!("DRA driver {name} is not registered"))
     }
 
+    /// Returns whether a driver is registered, or has claims on this node.
+    pub fn has_driver(&self, name: &str) -> bool {
+        let is_registered = locked(&self.0.drivers).get(name).is_some_and(|driver| !driver.endpoints.is_empty());
+        is_registered || self.0.checkpoint.read(|state| state.values().any(|claim| claim.drivers.contains_key(name)))
+    }
+
     /// Returns the health of a device and the driver's message.
     pub(super) fn health_of(&self, name: &str, device: &Device) -> (&'static str, Option<String>) {
         let drivers = locked(&self.0.drivers);

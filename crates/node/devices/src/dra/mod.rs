@@ -76,8 +76,12 @@ impl DraManager {
         self.0.checkpoint.read(count_prepared)
     }
 
-    /// Prepares the pod's claims, after checking that it may use all of them.
-    pub(crate) async fn prepare(&self, pod: &Pod) -> Result<(), String> {
+    /// Prepares the pod's claims, after checking that it may use all of them, and that `check_driver` accepts their drivers.
+    pub(crate) async fn prepare(
+        &self,
+        pod: &Pod,
+        check_driver: &(dyn Fn(&str) -> Result<(), String> + Sync),
+    ) -> Result<(), String> {
         let mut generated = Vec::new();
         for entry in pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten()) {
             generated.extend(claim_name(pod, entry)?.filter(|_| entry.resource_claim_name.is_none()));
@@ -93,6 +97,7 @@ impl DraManager {
                 let uid = claim.uid();
                 return Err(format!("pod {pod_name} ({pod_uid}) is not allowed to use ResourceClaim {name} ({uid})"));
             }
+            allocated_devices(&claim).try_for_each(|result| check_driver(&result.driver))?;
             claims.push(claim);
         }
         for claim in &claims {

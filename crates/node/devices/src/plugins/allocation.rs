@@ -14,7 +14,7 @@ use coracle_plugins::{call, describe};
 use coracle_tasks::locked;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::{Allocation, Endpoint, PluginManager};
+use super::{Allocation, Endpoint, PluginManager, gpus};
 use crate::reuse::{containers, pass_on};
 
 /// Source: `KubeletPreStartContainerRPCTimeoutInSecs`. Upstream has no limit for the other calls.
@@ -23,7 +23,7 @@ const CALL_WAIT_MAX: Duration = Duration::from_secs(30);
 impl PluginManager {
     /// Returns the resources of device plugins that the pod requests.
     pub fn demands(&self, pod: &Pod) -> Vec<String> {
-        let mut known: BTreeSet<String> = locked(&self.0.resources).keys().cloned().collect();
+        let mut known = self.resource_names();
         self.0.checkpoint.read(|state| {
             known.extend(state.pods.get(pod.uid()).into_iter().flatten().map(|allocation| allocation.resource.clone()));
         });
@@ -34,9 +34,13 @@ impl PluginManager {
     pub(crate) async fn allocate(&self, pod: &Pod) -> Result<(), String> {
         for resource in self.demands(pod) {
             let _guard = self.0.locks.lock(&resource).await;
-            self.allocate_resource(pod, &resource)
-                .await
-                .map_err(|error| format!("device plugin {resource}: {error}"))?;
+            let (source, endpoint) = match (self.built_in(&resource), self.endpoint(&resource)) {
+                (Some(gpus), _) if gpus.are_usable() => ("GPUs of", None),
+                (_, Some(endpoint)) => ("device plugin", Some(endpoint)),
+                (_, None) => return Err(self.why_unavailable(&resource)),
+            };
+            let allocated = self.allocate_resource(pod, &resource, endpoint.as_ref()).await;
+            allocated.map_err(|error| format!("{source} {resource}: {error}"))?;
         }
         Ok(())
     }
@@ -61,10 +65,11 @@ impl PluginManager {
     }
 
     /// No container of the pod runs. So the plugin is asked even for devices that the pod holds, since a reboot may
-    /// have undone its work, and devices that became unhealthy are replaced.
-    async fn allocate_resource(&self, pod: &Pod, resource: &str) -> Result<(), String> {
-        let endpoint = self.endpoint(resource).ok_or("not registered")?;
+    /// have undone its work, and devices that became unhealthy are replaced. Without `endpoint`, the devices are built in.
+    async fn allocate_resource(&self, pod: &Pod, resource: &str, endpoint: Option<&Endpoint>) -> Result<(), String> {
+        let is_built_in = endpoint.is_none();
         let mut free = self.healthy(resource);
+        self.exclude_foreign_gpus(pod, resource, is_built_in, &mut free);
         self.0.checkpoint.read(|state| {
             let others = state.pods.iter().filter(|(uid, _)| *uid != pod.uid()).flat_map(|(_, all)| all);
             for id in others.filter(|allocation| allocation.resource == resource).flat_map(|allocation| &allocation.ids)
@@ -80,13 +85,21 @@ impl PluginManager {
             let held: Vec<String> = held.flat_map(|held| held.ids).filter(|id| free.contains(id)).collect();
             let needed = count(container, resource);
             let required: BTreeSet<String> = reusable.iter().cloned().chain(held).take(needed).collect();
-            let ids = choose(&required, &preference(&endpoint, &required, &free, needed).await?, &free, needed)?;
+            let preferred = match endpoint {
+                Some(endpoint) => preference(endpoint, &required, &free, needed).await?,
+                None => Vec::new(),
+            };
+            let ids = choose(&required, &preferred, &free, needed)?;
             free = &free - &ids;
             pass_on(&mut reusable, &ids, is_transient);
-            let edits = edits(&endpoint, &ids).await?;
+            let edits = match endpoint {
+                Some(endpoint) => edits(endpoint, &ids).await?,
+                None => gpus::edits(resource, &ids),
+            };
             let container = container.name.clone();
-            let needs_pre_start = endpoint.options.pre_start_required;
-            allocations.push(Allocation { container, resource: resource.to_owned(), ids, edits, needs_pre_start });
+            let resource = resource.to_owned();
+            let needs_pre_start = endpoint.is_some_and(|endpoint| endpoint.options.pre_start_required);
+            allocations.push(Allocation { container, resource, ids, edits, needs_pre_start, is_built_in });
         }
         let mut is_new = false;
         let stored = self.0.checkpoint.update(|state| {
@@ -101,6 +114,13 @@ impl PluginManager {
             self.0.shared.notify();
         }
         Ok(())
+    }
+
+    fn why_unavailable(&self, resource: &str) -> String {
+        match self.gpus().into_iter().find(|gpus| gpus.vendor.kind == resource).and_then(|gpus| gpus.problem) {
+            Some(problem) => format!("GPUs of {resource}: {problem}"),
+            None => format!("device plugin {resource}: not registered"),
+        }
     }
 
     fn endpoint(&self, resource: &str) -> Option<Endpoint> {

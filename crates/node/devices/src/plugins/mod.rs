@@ -1,6 +1,7 @@
 //! The device plugin manager. Source: kubelet `cm/devicemanager`.
 
 mod allocation;
+mod gpus;
 mod registration;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::checkpoint::Checkpoint;
+use crate::dra::DraManager;
 use crate::locks::Locks;
 use crate::{Error, Shared};
 
@@ -41,6 +43,8 @@ struct Inner {
     resources: Mutex<BTreeMap<String, Resource>>,
     /// By resource name; held from choosing devices until they are in the checkpoint.
     locks: Locks,
+    found: Mutex<gpus::Found>,
+    dra: DraManager,
 }
 
 /// What is known of a resource in this process.
@@ -66,6 +70,9 @@ struct Endpoint {
 pub(crate) struct State {
     /// The IDs that each resource last had.
     devices: BTreeMap<String, BTreeSet<String>>,
+    /// The resources that have had built-in devices.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    gpus: BTreeSet<String>,
     /// By pod UID.
     pods: BTreeMap<String, Vec<Allocation>>,
 }
@@ -79,13 +86,18 @@ struct Allocation {
     edits: ContainerEdits,
     /// Whether the plugin must be called before each start of the container.
     needs_pre_start: bool,
+    /// Whether the IDs are names in a CDI spec, and not those of a plugin.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_built_in: bool,
 }
 
 impl PluginManager {
-    pub fn start(shared: Arc<Shared>) -> Result<Self, Error> {
+    pub fn start(shared: Arc<Shared>, dra: DraManager) -> Result<Self, Error> {
         let checkpoint = Checkpoint::open(shared.config.root_dir.join("device-plugins.json"))?;
-        let manager =
-            Self(Arc::new(Inner { shared, checkpoint, resources: Mutex::default(), locks: Locks::default() }));
+        let (resources, locks, found) = Default::default();
+        let manager = Self(Arc::new(Inner { shared, checkpoint, resources, locks, found, dra }));
+        // Before any pod is admitted, and before the Node would report that it has none.
+        manager.look_for_gpus();
         manager.accept_registrations()?;
         Ok(manager)
     }
@@ -108,7 +120,10 @@ impl PluginManager {
             };
             (name.clone(), count)
         });
-        each.collect()
+        let mut counts = each.collect();
+        drop(resources);
+        self.count_gpus(&mut counts);
+        counts
     }
 
     pub fn holders(&self) -> Vec<String> {
@@ -160,6 +175,7 @@ impl PluginManager {
             }
             config.cdi_devices.extend(edits.cdi_devices.into_iter().map(|device| device.name));
         }
+        self.grant_visible_gpus(pod, container, config);
     }
 
     pub fn health(&self, pod: &Pod, container: &Container) -> Vec<ResourceStatus> {
@@ -187,7 +203,7 @@ impl PluginManager {
 
     /// Lists the healthy devices for the pod-resources API.
     pub fn allocatable(&self) -> Vec<Devices> {
-        let resources: Vec<String> = locked(&self.0.resources).keys().cloned().collect();
+        let resources = self.resource_names();
         let each =
             resources.iter().flat_map(|resource| self.healthy(resource).into_iter().map(move |id| (resource, id)));
         each.map(|(resource, id)| self.listed(resource, &id)).collect()
@@ -205,13 +221,22 @@ impl PluginManager {
         })
     }
 
+    fn resource_names(&self) -> BTreeSet<String> {
+        let mut names = self.gpu_resources();
+        names.extend(locked(&self.0.resources).keys().cloned());
+        names
+    }
+
     fn device(&self, resource: &str, id: &str) -> Option<Device> {
-        locked(&self.0.resources).get(resource)?.devices.as_ref()?.get(id).cloned()
+        match self.built_in_devices(resource) {
+            Some(mut devices) => devices.remove(id),
+            None => locked(&self.0.resources).get(resource)?.devices.as_ref()?.get(id).cloned(),
+        }
     }
 
     fn healthy(&self, resource: &str) -> BTreeSet<String> {
-        let resources = locked(&self.0.resources);
-        let devices = resources.get(resource).and_then(|resource| resource.devices.as_ref()).into_iter().flatten();
-        devices.filter(|(_, device)| device.health == HEALTHY).map(|(id, _)| id.clone()).collect()
+        let of_plugin = || locked(&self.0.resources).get(resource)?.devices.clone();
+        let devices = self.built_in_devices(resource).or_else(of_plugin).into_iter().flatten();
+        devices.filter(|(_, device)| device.health == HEALTHY).map(|(id, _)| id).collect()
     }
 }

@@ -138,7 +138,7 @@ impl PluginManager {
         self.0.shared.notify();
     }
 
-    fn store(&self, change: impl FnOnce(&mut State)) {
+    pub(super) fn store(&self, change: impl FnOnce(&mut State)) {
         let stored = self.0.checkpoint.update(|state| {
             change(state);
             Ok(())

@@ -53,13 +53,20 @@ pub(super) async fn retry_update(ctx: &Context) {
 }
 
 /// Sets the labels of the operating system and the architecture, and the kubelet's annotations, again if they were changed,
-/// for example by the restore of a backup. Source: kubelet `updateNode`.
+/// for example by the restore of a backup. It also publishes what the kubelet knows of GPUs. Source: kubelet `updateNode`.
 pub(super) async fn restore_metadata(ctx: &Context) {
     let Some(node) = ctx.admission.node_informer().get("", &ctx.config.node_name) else { return };
     let mut wanted = labels(&ctx.config, &ctx.machine);
     wanted.retain(|key, _| ["kubernetes.io/os", "kubernetes.io/arch"].contains(&key.as_str()));
-    let lost = ctx.config.annotations.iter().filter(|(key, value)| node.annotation(key) != Some(value));
-    let lost = BTreeMap::from_iter(lost);
+    // Users set another value to keep a vendor's chart off the node.
+    let gpu_labels = ctx.devices.gpu_labels().into_iter().filter(|key| node.label(key).is_none());
+    wanted.extend(gpu_labels.map(|key| (key.to_owned(), "true".to_owned())));
+
+    let problems = ctx.devices.gpu_problems();
+    let problems = if problems.is_empty() { None } else { Some(coracle_json::json!(problems).to_string()) };
+    let own = ctx.config.annotations.iter().map(|(key, value)| (key.as_str(), Some(value.as_str())));
+    let annotations = own.chain([(names::GPU_PROBLEMS, problems.as_deref())]);
+    let lost = BTreeMap::from_iter(annotations.filter(|(key, value)| node.annotation(key) != *value));
     if lost.is_empty() && wanted.iter().all(|(key, value)| node.label(key) == Some(value)) {
         return;
     }

@@ -131,6 +131,7 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
         {
             tracing::debug!(%error, "failed to update allocatable extended resources");
         }
+        ctx.devices.follow_gpus();
         record_cordon(ctx, &mut is_cordoned);
         let is_ready = condition(&reported, "Ready").is_some_and(|condition| condition.status == "True");
         ready.send_replace(if is_ready { Readiness::Ready } else { Readiness::NotReady });

@@ -109,6 +109,9 @@ fn add(root: impl AsFd, device: &DeviceSpec) -> Result<()> {
     let (Some(parent), Some(name)) = (device.path.parent(), device.path.file_name()) else { return Ok(()) };
     let dir = host_fs::mkdir_all_in_root(root, parent, 0o755)?;
     let name = Path::new(name);
+    if device.is_fifo {
+        return add_fifo(&dir, name, device);
+    }
     if rootless::is_active() {
         return bind_node(&dir, name, &device.host_path);
     }
@@ -124,6 +127,17 @@ fn add(root: impl AsFd, device: &DeviceSpec) -> Result<()> {
     let uid = rustix::fs::Uid::from_raw(device.uid);
     let gid = rustix::fs::Gid::from_raw(device.gid);
     rustix::fs::chownat(&node, "", Some(uid), Some(gid), rustix::fs::AtFlags::EMPTY_PATH).context(operation)
+}
+
+fn add_fifo(dir: &OwnedFd, name: &Path, device: &DeviceSpec) -> Result<()> {
+    let operation = || format!("create the FIFO {}", device.path.display());
+    match rustix::fs::mkfifoat(dir, name, Mode::from_raw_mode(device.mode)) {
+        Err(Errno::EXIST) => return Ok(()),
+        other => other.context(operation)?,
+    }
+    let uid = rustix::fs::Uid::from_raw(device.uid);
+    let gid = rustix::fs::Gid::from_raw(device.gid);
+    rustix::fs::chownat(dir, name, Some(uid), Some(gid), rustix::fs::AtFlags::SYMLINK_NOFOLLOW).context(operation)
 }
 
 /// Mounts a node of the host, which keeps its owner and mode: a user namespace cannot create any. Succeeds if the name

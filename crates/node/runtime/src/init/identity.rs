@@ -10,7 +10,7 @@ use coracle_host::{fs as host_fs, process, seccomp};
 
 use super::{Failure, init_failed};
 use crate::failure::Cause;
-use crate::spec::ProcessSpec;
+use crate::spec::{HookSpec, ProcessSpec};
 use crate::ulimits::Ulimit;
 
 /// The search path if the environment has no `PATH`. Source: containerd `defaultUnixEnv`.
@@ -30,10 +30,25 @@ pub(super) fn create_working_dir(process: &ProcessSpec) -> coracle_host::Result<
 
 /// Drops privileges and executes the program.
 pub(super) fn exec_program(process: &ProcessSpec) -> Result<std::convert::Infallible, Failure> {
+    exec_named(process.arguments.first().map(String::as_str).unwrap_or_default(), process)
+}
+
+/// Executes a `startContainer` hook. It is a file of the image, so it gets no more privileges than the container's program.
+pub(super) fn exec_hook(hook: &HookSpec, process: &ProcessSpec) -> Result<std::convert::Infallible, Failure> {
+    let path = hook.path.to_string_lossy().into_owned();
+    let mut process = process.clone();
+    process.arguments = if hook.arguments.is_empty() { vec![path.clone()] } else { hook.arguments.clone() };
+    if !hook.environment.is_empty() {
+        process.environment.clone_from(&hook.environment);
+    }
+    exec_named(&path, &process)
+}
+
+fn exec_named(name: &str, process: &ProcessSpec) -> Result<std::convert::Infallible, Failure> {
     take_identity(process)?;
     // Set this late, because a low limit would keep the container from being set up.
     process.ulimits.iter().try_for_each(Ulimit::apply).map_err(init_failed)?;
-    let program = find_program(process)?;
+    let program = find_program(name, process)?;
     process::close_on_exec_from(3).map_err(init_failed)?;
 
     let exec_failed = |errno: nix::Error| {
@@ -64,7 +79,11 @@ pub(super) fn take_identity(process: &ProcessSpec) -> Result<(), Failure> {
     let early = process::change_dir_inside(Path::new(&process.working_dir));
     caps::set_keep_caps(true).map_err(init_failed)?;
     caps::limit_bounding(process.caps).map_err(init_failed)?;
-    process::set_identity(process.uid, process.gid, &process.groups).map_err(init_failed)?;
+    if process.keeps_groups {
+        process::set_user(process.uid, process.gid).map_err(init_failed)?;
+    } else {
+        process::set_identity(process.uid, process.gid, &process.groups).map_err(init_failed)?;
+    }
     caps::apply(caps_until_filter(process)).map_err(init_failed)?;
     if early.is_err() {
         // Some directories are accessible to their owner but not to root, for example on NFS.
@@ -94,8 +113,7 @@ pub(super) fn install_filter(process: &ProcessSpec) -> Result<(), Failure> {
 }
 
 /// Looks the program up like a shell. The error messages are runc's, which users and tests rely on.
-fn find_program(process: &ProcessSpec) -> Result<PathBuf, Failure> {
-    let name = process.arguments.first().map(String::as_str).unwrap_or_default();
+fn find_program(name: &str, process: &ProcessSpec) -> Result<PathBuf, Failure> {
     let failed =
         |errno, reason: &str| Failure { cause: Cause::Program(errno), message: format!("exec: {name:?}: {reason}") };
     if name.contains('/') {

@@ -9,7 +9,7 @@ use coracle_host::{fs as host_fs, unix};
 use coracle_json::Value;
 
 use super::{Failure, rootfs, set_oom_score, set_streams};
-use crate::oci::{Cli, Scratch, container_config, process_config};
+use crate::oci::{Cli, Placement, Scratch, container_config, process_config};
 use crate::shim::Streams;
 use crate::spec::{ContainerSpec, InitMessage, OciSpec, ProcessSpec};
 
@@ -25,7 +25,8 @@ pub(super) fn start_container(
     let cli = prepare(spec, oci, &spec.process, streams)?;
     let volumes = rootfs::mount_for_oci_runtime(spec)?;
     let rootfs = spec.rootfs.canonicalize().map_err(|error| format!("resolve the root: {error}"))?;
-    write(&cli.bundle.join("config.json"), &container_config(spec, oci, &rootfs, &volumes, (shim_pid, joined_pid)))?;
+    let placement = Placement { volumes: &volumes, shim_pid, joined_pid };
+    write(&cli.bundle.join("config.json"), &container_config(spec, oci, &rootfs, Some(placement)))?;
     // In two steps, so that the shim knows the PID before the program can exit.
     let (pid, terminal) = cli.spawn(&["create"], spec.process.tty)?;
     let started = report(socket, pid, terminal).and_then(|()| Ok(cli.run(&["start"])?));
@@ -61,6 +62,7 @@ fn prepare<'a>(
     streams: Streams,
 ) -> Result<Cli<'a>, Failure> {
     let bundle = spec.rootfs.parent().ok_or_else(|| "the container has no directory".to_owned())?;
+    crate::cdi::rdt::join(spec)?;
     set_oom_score(process.oom_score_adj);
     process::reset_resource_limits();
     set_streams(&streams, spec, process)?;

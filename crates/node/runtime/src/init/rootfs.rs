@@ -13,9 +13,9 @@ use crate::spec::{ContainerSpec, MountSource, MountSpec, PidMode, Propagation};
 
 const RESTRICTED: NewAttributes = NewAttributes { readonly: false, nosuid: true, nodev: true, noexec: true };
 
-/// Builds the root file system in this process's mount namespace and pivots into it. `shared_pids` is the PID namespace
+/// Builds the root file system in this process's mount namespace. `shared_pids` is the PID namespace
 /// that the container will join, or `None` if the process is in its final one.
-pub(super) fn enter(
+pub(super) fn build(
     spec: &ContainerSpec,
     users: Option<&OwnedFd>,
     shared_pids: Option<&SharedPidNamespace>,
@@ -32,6 +32,7 @@ pub(super) fn enter(
     mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true)?;
     let volumes = open_volumes(spec, users, host_trees)?;
     mount_root(spec, users).map_err(|error| Failure::during("mount the root", error))?;
+    super::libraries::add(&spec.rootfs, &spec.libraries)?;
     let root = host_fs::open_dir(&spec.rootfs)?;
     let dev = mount_system_file_systems(&root, spec, shm, &proc)?;
     for (volume, tree) in spec.mounts.iter().zip(volumes) {
@@ -42,6 +43,7 @@ pub(super) fn enter(
                 }
                 MountSource::Image { .. } => "image".to_owned(),
                 MountSource::Tmpfs { .. } => "tmpfs".to_owned(),
+                MountSource::FileSystem { kind, .. } => kind.clone(),
             };
             Failure::during(
                 &format!("error mounting {source:?} to rootfs at {:?}", volume.target.display().to_string()),
@@ -57,8 +59,11 @@ pub(super) fn enter(
     for path in &spec.masked_paths {
         mask(spec, &root, Path::new(path), &dev.null, &mut empty_dir)?;
     }
-    drop(root);
-    super::hooks::run(spec)?;
+    Ok(())
+}
+
+/// Pivots into the root file system that [`build`] has made.
+pub(super) fn enter(spec: &ContainerSpec) -> std::result::Result<(), Failure> {
     process::pivot_root(&spec.rootfs)?;
 
     // Since Linux 6.8, /proc/mounts is in the order of creation, so the volumes would precede the mounts that they cover.
@@ -90,6 +95,7 @@ pub(super) fn mount_for_oci_runtime(spec: &ContainerSpec) -> std::result::Result
     mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true)?;
     let volumes = open_volumes(spec, None, host_trees)?;
     mount_root(spec, None).map_err(|error| Failure::during("mount the root", error))?;
+    super::libraries::add(&spec.rootfs, &spec.libraries)?;
     let attach_all = || {
         std::fs::create_dir_all(&spec.lower).context(|| format!("create {}", spec.lower.display()))?;
         mount::tmpfs(&spec.lower, 0, 0o700)?;
@@ -113,6 +119,14 @@ fn open_host_trees(
             open_host_path(volume, path, users).map(Some)
         }
         MountSource::Tmpfs { options, exec } => open_tmpfs(spec, volume, options, *exec).map(Some),
+        MountSource::FileSystem { kind, options } => {
+            let options = Vec::from_iter(options.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+            Ok(Some(mount::filesystem(
+                kind,
+                &options,
+                NewAttributes { readonly: volume.readonly, ..Default::default() },
+            )?))
+        }
         MountSource::Image { .. } => Ok(None),
     });
     host_trees.collect()

@@ -2,25 +2,41 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle_cdi::Stage;
 use coracle_host::caps::{self, Caps};
-use coracle_json::{Value, json};
+use coracle_json::{Map, Value, json};
 
-use crate::spec::{ContainerSpec, OciSpec, PidMode, ProcessSpec, Propagation};
+use crate::spec::{ContainerSpec, HookSpec, MountSource, MountSpec, OciSpec, PidMode, ProcessSpec, Propagation};
 
-/// `volumes` holds the prepared source of each of the spec's mounts. The pod's namespaces are those of `shim_pid`, and a
-/// shared PID namespace is that of `joined_pid`.
+/// What exists only once the shim starts a container.
+#[derive(Clone, Copy)]
+pub(crate) struct Placement<'a> {
+    /// The prepared source of each of the spec's mounts.
+    pub volumes: &'a [PathBuf],
+    /// The pod's namespaces are those of this process.
+    pub shim_pid: i32,
+    /// A process in the PID namespace that the container shares.
+    pub joined_pid: Option<i32>,
+}
+
+/// Without `placement`, the result only describes the container, as its hooks need.
 pub(crate) fn container_config(
     spec: &ContainerSpec,
     oci: &OciSpec,
     rootfs: &Path,
-    volumes: &[PathBuf],
-    (shim_pid, joined_pid): (i32, Option<i32>),
+    placement: Option<Placement<'_>>,
 ) -> Value {
-    let join = |kind: &str, file: &str, pid: i32| json!({"type": kind, "path": format!("/proc/{pid}/ns/{file}")});
+    let join = |kind: &str, file: &str, pid: Option<i32>| match pid {
+        Some(pid) => json!({"type": kind, "path": format!("/proc/{pid}/ns/{file}")}),
+        None => json!({"type": kind}),
+    };
+    let shim_pid = placement.map(|placement| placement.shim_pid);
     let mut namespaces = vec![json!({"type": "mount"})];
     namespaces
         .extend([("network", "net"), ("ipc", "ipc"), ("uts", "uts")].map(|(kind, file)| join(kind, file, shim_pid)));
-    namespaces.extend(joined_pid.map(|pid| join("pid", "pid", pid)));
+    if !matches!(spec.pid, PidMode::Own | PidMode::Host) {
+        namespaces.push(join("pid", "pid", placement.and_then(|placement| placement.joined_pid)));
+    }
     namespaces.extend((spec.pid == PidMode::Own).then(|| json!({"type": "pid"})));
     namespaces.extend(spec.has_cgroup_namespace().then(|| json!({"type": "cgroup"})));
     let is_shared = spec.mounts.iter().any(|mount| mount.propagation == Propagation::Bidirectional);
@@ -40,14 +56,18 @@ pub(crate) fn container_config(
     if let Some(label) = &spec.mount_label {
         linux["mountLabel"] = json!(label);
     }
-    json!({
-        "ociVersion": "1.0.2",
+    let mut config = json!({
+        "ociVersion": super::VERSION,
         "root": {"path": text(rootfs), "readonly": spec.readonly_rootfs},
         "process": process_config(&spec.process),
-        "mounts": mounts(spec, volumes),
-        "hooks": {"createContainer": hooks(spec)},
+        "mounts": mounts(spec, placement.map_or(&[], |placement| placement.volumes)),
+        "hooks": hooks(spec),
         "linux": linux,
-    })
+    });
+    if !spec.annotations.is_empty() {
+        config["annotations"] = json!(spec.annotations);
+    }
+    config
 }
 
 /// The OOM score and the resource limits are inherited.
@@ -87,7 +107,7 @@ fn mounts(spec: &ContainerSpec, volumes: &[PathBuf]) -> Vec<Value> {
         mount("cgroup", "cgroup", "/sys/fs/cgroup", system),
     ];
     mounts.extend(spec.shm.as_deref().map(|shm| mount("bind", &text(shm), "/dev/shm", "rbind,rprivate")));
-    for (volume, source) in spec.mounts.iter().zip(volumes) {
+    for (index, volume) in spec.mounts.iter().enumerate() {
         let propagation = match volume.propagation {
             Propagation::Private => "rprivate",
             Propagation::HostToContainer => "rslave",
@@ -96,22 +116,42 @@ fn mounts(spec: &ContainerSpec, volumes: &[PathBuf]) -> Vec<Value> {
         let mut options = vec!["rbind", propagation];
         options.extend(volume.readonly.then_some("ro"));
         options.extend(volume.restrictions.iter().map(|restriction| restriction.option()));
-        mounts.push(mount("bind", &text(source), &text(&volume.target), &options.join(",")));
+        mounts.push(mount("bind", &source(volume, volumes.get(index)), &text(&volume.target), &options.join(",")));
     }
     mounts
 }
 
-fn hooks(spec: &ContainerSpec) -> Vec<Value> {
-    let each = spec.hooks.iter().map(|hook| {
-        json!({"path": text(&hook.path), "args": hook.arguments, "env": hook.environment, "timeout": hook.timeout_seconds})
-    });
-    each.collect()
+/// Returns the host's own path where that gives the same mount as the `prepared` one, because runtimes read meaning into it.
+/// NVIDIA's recognizes a request for a GPU by the source `/dev/null`.
+fn source(volume: &MountSpec, prepared: Option<&PathBuf>) -> String {
+    let is_plain = !volume.recursive_readonly && volume.propagation != Propagation::Bidirectional;
+    match (&volume.source, prepared) {
+        (MountSource::Path(path), _) if is_plain => text(path),
+        (_, Some(prepared)) => text(prepared),
+        (MountSource::Path(path) | MountSource::SingleMount(path), None) => text(path),
+        (MountSource::Beneath { dir, path }, None) => text(&dir.join(path)),
+        (MountSource::Image { .. } | MountSource::Tmpfs { .. } | MountSource::FileSystem { .. }, None) => {
+            "none".to_owned()
+        }
+    }
+}
+
+fn hooks(spec: &ContainerSpec) -> Map {
+    let entry = |hook: &HookSpec| json!({"path": text(&hook.path), "args": hook.arguments, "env": hook.environment, "timeout": hook.timeout_seconds});
+    let of_stage = |stage: Stage| Vec::from_iter(spec.hooks_at(stage).into_iter().map(entry));
+    let stages = Stage::ALL.into_iter().map(|stage| (stage, of_stage(stage))).filter(|(_, hooks)| !hooks.is_empty());
+    stages.map(|(stage, hooks)| (stage.name().to_owned(), Value::from(hooks))).collect()
 }
 
 fn devices(spec: &ContainerSpec) -> Vec<Value> {
     let devices = spec.devices.iter().map(|device| {
+        let kind = match device {
+            _ if device.is_fifo => "p",
+            _ if device.character => "c",
+            _ => "b",
+        };
         json!({
-            "path": text(&device.path), "type": if device.character { "c" } else { "b" },
+            "path": text(&device.path), "type": kind,
             "major": device.major, "minor": device.minor,
             "fileMode": device.mode & 0o7777, "uid": device.uid, "gid": device.gid,
         })
@@ -134,4 +174,24 @@ fn device_rules(oci: &OciSpec) -> Vec<Value> {
 
 fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plain_mount_names_the_hosts_path() {
+        let mount = |propagation| MountSpec {
+            source: MountSource::Path("/dev/null".into()),
+            target: "/gpu".into(),
+            readonly: true,
+            recursive_readonly: false,
+            restrictions: Vec::new(),
+            propagation,
+        };
+        let prepared = PathBuf::from("/prepared");
+        assert_eq!(source(&mount(Propagation::Private), Some(&prepared)), "/dev/null");
+        assert_eq!(source(&mount(Propagation::Bidirectional), Some(&prepared)), "/prepared");
+    }
 }

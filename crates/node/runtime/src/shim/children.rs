@@ -1,12 +1,15 @@
 //! Starts containers and execs as children of the shim, and handles their exits.
 
+use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
+use coracle_cdi::Stage;
 use coracle_host::process::{Cloned, Exit, Namespace};
 use coracle_host::{Context, Error, Result, fs as host_fs, info, process, unix};
 use rustix::event::epoll::EventFlags;
 
+use super::devices::Devices;
 use super::events::{Shim, Source};
 use super::io::Sink;
 use super::log::{Lines, Log};
@@ -54,6 +57,7 @@ pub(super) struct Container {
     pub attached: Vec<Attached>,
     /// A second handle to the terminal, for resizing.
     pub terminal: Option<OwnedFd>,
+    pub devices: Option<Box<Devices>>,
 }
 
 /// A running exec.
@@ -82,6 +86,8 @@ pub(super) struct Launch {
     kind: LaunchKind,
     terminal: Option<OwnedFd>,
     failed: Option<Failure>,
+    /// Whether the `createRuntime` hooks have run.
+    is_created: bool,
 }
 
 enum LaunchKind {
@@ -89,7 +95,25 @@ enum LaunchKind {
     Exec,
 }
 
+impl Launch {
+    /// Runs the `createRuntime` hooks of a container whose process waits for their result.
+    fn run_creation_hooks(&mut self, containers: &BTreeMap<String, Container>) {
+        let LaunchKind::Container(id) = &self.kind else { return };
+        // Later, another container of the pod may be able to trace the process and send for it.
+        if std::mem::replace(&mut self.is_created, true) {
+            return;
+        }
+        let result = containers.get(id).map_or(Ok(()), |it| it.run_hooks(&[Stage::Prestart, Stage::CreateRuntime]));
+        // If the process is gone, its exit ends the launch.
+        unix::send(&self.socket, &coracle_json::to_vec(&result.err()).unwrap_or_default(), &[]).ok();
+    }
+}
+
 impl Container {
+    fn run_hooks(&self, stages: &[Stage]) -> std::result::Result<(), Failure> {
+        self.devices.as_ref().map_or(Ok(()), |devices| devices.run_hooks(stages, self.state.pid))
+    }
+
     /// Writes output to the log and to attached clients.
     pub fn emit(&mut self, stream: usize, bytes: &[u8], now: i64) {
         if let Some(Some(output)) = self.outputs.get_mut(stream) {
@@ -181,17 +205,19 @@ impl Shim {
         client: Streams,
         log_driver: Option<OwnedFd>,
         requester: (u64, u64),
-    ) -> Result<()> {
+    ) -> std::result::Result<(), Failure> {
         if self.containers.contains_key(id) {
-            return Err(Error::new(format!("start container {id} again"), libc::EALREADY));
+            return Err(Error::new(format!("start container {id} again"), libc::EALREADY).into());
         }
         if self.termination.is_some() {
-            return Err(Error::new(format!("start container {id} in a terminating pod"), libc::ECANCELED));
+            return Err(Error::new(format!("start container {id} in a terminating pod"), libc::ECANCELED).into());
         }
         // The kernel may have killed it for lack of memory. The container can run without it.
         self.ensure_sandbox_process().ok();
 
         let spec = self.read_spec(id)?;
+        let devices = Devices::of(&spec, self.connections.get(&requester.0))?;
+        devices.as_deref().map_or(Ok(()), Devices::before_start)?;
         let mut container = Container {
             id: id.to_owned(),
             cgroup: spec.cgroup.clone(),
@@ -204,6 +230,7 @@ impl Shim {
             input_ended: false,
             attached: Vec::new(),
             terminal: None,
+            devices,
         };
         let streams = self.streams(&spec, &mut container)?;
         container.attached.extend(self.first_client(id, client)?);
@@ -219,7 +246,7 @@ impl Shim {
         self.save(&container).ok();
         self.containers.insert(id.to_owned(), container);
         let registered = self.await_launch(socket, requester, LaunchKind::Container(id.to_owned()));
-        registered.inspect_err(|_| drop(process::kill(pid, libc::SIGKILL)))
+        Ok(registered.inspect_err(|_| drop(process::kill(pid, libc::SIGKILL)))?)
     }
 
     /// Forks the process that sets up a container, and returns its PID.
@@ -334,7 +361,8 @@ impl Shim {
         set_nonblocking(&socket)?;
         let token = self.token(Source::Launch);
         self.add(&socket, token, EventFlags::IN)?;
-        self.launches.insert(token, Launch { socket, requester, kind, terminal: None, failed: None });
+        self.launches
+            .insert(token, Launch { socket, requester, kind, terminal: None, failed: None, is_created: false });
         Ok(())
     }
 
@@ -434,6 +462,7 @@ impl Shim {
                             }
                         }
                     }
+                    Ok(InitMessage::Created) => launch.run_creation_hooks(&self.containers),
                     Err(_) => {}
                 },
                 Err(error) if error.errno() == libc::EAGAIN => {
@@ -470,8 +499,13 @@ impl Shim {
         // The engine names the container itself.
         let operation = format!("failed to start container {id:?}: unable to start container process");
         let is_in_pod = self.spec.standalone.is_none();
-        let failure =
-            launch.failed.map(|failure| if is_in_pod { Failure::during(&operation, failure) } else { failure });
+        let failed = launch.failed.or_else(|| {
+            let failure = container.run_hooks(&[Stage::Poststart]).err()?;
+            // By its cgroup, because the process may have been reaped already.
+            self.cgroups.group(&container.cgroup).and_then(|group| group.kill()).ok();
+            Some(failure)
+        });
+        let failure = failed.map(|failure| if is_in_pod { Failure::during(&operation, failure) } else { failure });
         container.state.error = failure.as_ref().map(Failure::to_string);
 
         let state = container.state.clone();
@@ -512,6 +546,8 @@ impl Shim {
         let oom_killed = self.oom_killed(id);
         let Some(container) = self.containers.get_mut(id) else { return };
         container.state.finished_at = info::now_nanos();
+        let cleaned = container.devices.take().map_or(Ok(()), |devices| devices.after_exit());
+        container.state.poststop_error = cleaned.err().map(|failure| failure.message);
         container.state.exit_code = if container.state.error.is_some() { START_ERROR_CODE } else { exit.code };
         container.state.signal = if container.state.error.is_some() { 0 } else { exit.signal };
         container.state.oom_killed = oom_killed;
@@ -590,6 +626,7 @@ mod tests {
             input_ended: false,
             attached: Vec::new(),
             terminal: None,
+            devices: None,
         };
         shim.containers.insert("c".into(), container);
         let (ours, theirs) = unix::pair().unwrap();

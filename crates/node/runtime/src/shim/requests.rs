@@ -40,7 +40,7 @@ impl Shim {
                 let streams = take_streams(&mut files, attach);
                 match self.start(&container, streams, files.next(), requester) {
                     Ok(()) => return,
-                    Err(error) => return self.refuse(requester, error.into()),
+                    Err(failure) => return self.refuse(requester, failure),
                 }
             }
             Call::Exec { container, exec, arguments, tty, stdin, stdout, stderr, overrides } => {

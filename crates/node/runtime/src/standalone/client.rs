@@ -245,7 +245,13 @@ impl Shim {
             ShimMessage::Response { response, cause, .. } => {
                 return Ok(Some(Reply { response, cause, descriptors: message.descriptors }));
             }
-            ShimMessage::Exited { state: RunState { exit_code, oom_killed, shim_terminated, .. }, .. } => {
+            ShimMessage::Exited {
+                state: RunState { exit_code, oom_killed, shim_terminated, poststop_error, .. },
+                ..
+            } => {
+                if let Some(error) = poststop_error {
+                    tracing::warn!(error, "failed to clean up after the container's devices");
+                }
                 self.exit = Some(Exit { code: exit_code, oom_killed, shim_terminated });
             }
             ShimMessage::ExecExited { code, .. } => self.exec_code = Some(code),

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_api_meta::quantity::Format;
 use coracle_api_meta::{ObjectExt as _, Quantity, Value};
 use coracle_api_types::Object as _;
-use coracle_plan_scheduler::{ApiObject, Explanation, NodeReport, Reason, Rejection};
+use coracle_plan_scheduler::{ApiObject, Explanation, NodeReport, Reason, Rejection, Shortage};
+use coracle_well_known::names::GPU_PROBLEMS;
 use k8s_openapi::api::core::v1::Node;
 
 use super::exam::Fault;
@@ -75,21 +76,51 @@ pub fn describe(pod: &Value, explanation: &Explanation, objects: &[ApiObject]) -
         ));
         fault.remedies.extend((reasons.len() == fewest).then(|| remedy(pod, nodes, objects)));
     }
+    fault.details.extend(gpu_problems(nodes, objects).take(NAMES_MAX));
+    fault.details.extend(shared_volume_conflict(nodes));
     if let Some(preemption) = &explanation.preemption {
         fault.details.push(format!("It can preempt {} of lower priority.", counted(preemption.victims.len(), "pod")));
     }
     fault
 }
 
+/// Returns what nodes have reported about the GPUs that the pod finds too few of.
+fn gpu_problems<'a>(reports: &'a [NodeReport], objects: &'a [ApiObject]) -> impl Iterator<Item = String> + 'a {
+    nodes(objects).filter_map(move |node| {
+        let problems: Value = coracle_json::from_str(node.annotation(GPU_PROBLEMS)?).ok()?;
+        let report = reports.iter().find(|report| report.name == node.name())?;
+        let problem = shortages(report).find_map(|shortage| problems.get(&*shortage.resource)?.as_str())?;
+        Some(format!("On node {}, {problem}.", node.name()))
+    })
+}
+
+/// Explains a pod that its volume keeps on the nodes from which anti-affinity keeps it away.
+fn shared_volume_conflict(reports: &[NodeReport]) -> Option<String> {
+    let is_rejected_for = |report: &NodeReport, text: &str| {
+        report.rejections.iter().flat_map(Rejection::messages).any(|message| message.contains(text))
+    };
+    let (elsewhere, with_volume): (Vec<_>, Vec<_>) =
+        reports.iter().partition(|report| is_rejected_for(report, "PersistentVolume's node affinity"));
+    let [only] = with_volume.as_slice() else { return None };
+    if elsewhere.is_empty() || !is_rejected_for(only, "anti-affinity") {
+        return None;
+    }
+    Some(format!(
+        "Its volume exists only on node {}, so all pods that share the volume must run there, and anti-affinity forbids that.",
+        only.name
+    ))
+}
+
+fn shortages(node: &NodeReport) -> impl Iterator<Item = &Shortage> {
+    node.rejections
+        .iter()
+        .filter_map(|it| if let Reason::Insufficient(all) = &it.reason { Some(all) } else { None })
+        .flatten()
+}
+
 /// Returns the smallest change that lets the pod onto a node of a group with the same reasons.
 fn remedy(pod: &Value, nodes: &[&NodeReport], objects: &[ApiObject]) -> String {
-    let missing = |node: &NodeReport| -> Vec<i64> {
-        let shortages = node
-            .rejections
-            .iter()
-            .filter_map(|it| if let Reason::Insufficient(all) = &it.reason { Some(all) } else { None });
-        shortages.flatten().map(|shortage| shortage.missing()).collect()
-    };
+    let missing = |node: &NodeReport| Vec::from_iter(shortages(node).map(Shortage::missing));
     let Some(nearest) = nodes.iter().min_by_key(|node| missing(node)) else { return String::new() };
     let least = missing(nearest);
     let helped = nodes.iter().filter(|node| missing(node).iter().zip(&least).all(|(own, least)| own <= least)).count();
