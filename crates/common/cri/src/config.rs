@@ -300,6 +300,9 @@ pub struct Mount {
     /// Gives the files the container's SELinux label, if it has one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub selinux_relabel: bool,
+    /// A missing `host_path` is an error, and is not created. CRI over gRPC has no such field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub must_exist: bool,
 }
 
 /// Source: CRI `Device`.

@@ -253,6 +253,7 @@ fn volume_mount(
         PreparedVolume::Files { path } => (path, true, true),
     };
     cri_mount.readonly |= readonly;
+    cri_mount.must_exist = crate::volumes::presence::is_persistent(inputs.pod, &mount.name);
     // A read-only PVC belongs to the pod that writes it.
     cri_mount.selinux_relabel = inputs.volumes.with_labels.contains(&mount.name) && (holds_files || !readonly);
     cri_mount.host_path = path.to_string_lossy().into_owned();

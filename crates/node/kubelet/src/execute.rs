@@ -314,6 +314,9 @@ impl Worker {
         if let Some(waiting) = mounts.find_map(|mount| image_volumes.failures.get(&mount.name)) {
             return Ok(self.set_waiting(container, waiting.clone(), true));
         }
+        if let Some(waiting) = self.wait_for_lost_volume(container).await? {
+            return Ok(self.set_waiting(container, waiting, false));
+        }
         let start = Start { attempt: self.attempt_of(start, container).await, ..start.clone() };
         let id = match self.create_and_start(container, &start, resolved, &image_volumes.ids).await {
             Ok(id) => id,

@@ -15,6 +15,7 @@ mod nfs;
 mod ownership;
 mod payload;
 pub(crate) mod prepared;
+pub(crate) mod presence;
 mod reservation;
 mod selinux;
 pub(crate) mod shared_level;
@@ -28,6 +29,7 @@ use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
 use coracle_host::info::FsStat;
+use coracle_host::mount::MountInfo;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use serde::{Deserialize, Serialize};
 
@@ -86,6 +88,9 @@ pub(crate) struct Volumes {
     pub(crate) groups: BTreeSet<u32>,
     /// The names of the volumes whose SELinux labels may be changed.
     pub(crate) with_labels: BTreeSet<String>,
+    /// The mount point that held each `hostPath` PV when it was first set up.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) disks: BTreeMap<String, PathBuf>,
     /// What this kubelet has made of each volume.
     #[serde(skip)]
     pub(crate) infos: Vec<VolumeInfo>,
@@ -101,9 +106,17 @@ impl Volumes {
         }
     }
 
+    /// Makes the next [`set_up`] set a volume up again.
+    pub(crate) fn mark_lost(&mut self, name: &str) {
+        self.infos.iter_mut().filter(|info| info.name == name).for_each(|info| info.mounted = false);
+    }
+
     /// Records an attempt to set up a volume.
     fn add(&mut self, mut info: VolumeInfo, prepared: Option<PreparedVolume>) {
         self.groups.extend(info.group);
+        if let Some(disk) = info.disk.take() {
+            self.disks.entry(info.name.clone()).or_insert(disk);
+        }
         if let Some(prepared) = prepared {
             if selinux::is_relabelled(info.plugin, &prepared) {
                 self.with_labels.insert(info.name.clone());
@@ -127,12 +140,15 @@ pub(crate) struct VolumeInfo {
     pub(crate) provisioned: Option<ProvisionedDir>,
     /// From the PV's annotation `pv.beta.kubernetes.io/gid`.
     pub(crate) group: Option<u32>,
+    /// The mount point that holds a `hostPath` PV.
+    pub(crate) disk: Option<PathBuf>,
 }
 
 impl VolumeInfo {
     fn new(volume: &Volume) -> Self {
         let name = volume.name.clone();
-        Self { name, plugin: plugin_name(volume), mounted: false, claim: None, provisioned: None, group: None }
+        let plugin = plugin_name(volume);
+        Self { name, plugin, mounted: false, claim: None, provisioned: None, group: None, disk: None }
     }
 }
 
@@ -179,6 +195,14 @@ pub(crate) struct Failure {
     pub(crate) error: Error,
 }
 
+/// The pod has had a volume before, from this kubelet or an earlier one.
+#[derive(Clone, Copy)]
+struct Repeat<'a> {
+    prepared: &'a PreparedVolume,
+    /// The pod can go on with what it has, so it waits for the API only until then.
+    give_up: Instant,
+}
+
 /// Sets up the volumes that containers use and that the pod did not have `before`, and refreshes those that the kubelet
 /// writes. A volume that fails keeps the files that it has.
 pub(crate) async fn set_up(
@@ -209,8 +233,8 @@ pub(crate) async fn set_up(
         let (prepared, error) = match files_dir {
             Some(path) => set_up_files(ctx, pod, volume, path, downward_values, &mut round, give_up).await,
             None => {
-                let give_up = before.by_name.contains_key(&volume.name).then_some(give_up);
-                let result = set_up_one(ctx, pod, volume, is_device, downward_values, give_up, &mut info).await;
+                let repeat = before.by_name.get(&volume.name).map(|prepared| Repeat { prepared, give_up });
+                let result = set_up_one(ctx, pod, volume, is_device, downward_values, repeat, &mut info).await;
                 result.map_or_else(|error| (None, Some(error)), |prepared| (Some(prepared), None))
             }
         };
@@ -326,7 +350,7 @@ async fn set_up_one(
     volume: &Volume,
     is_device: bool,
     downward_values: &DownwardApiValues,
-    give_up: Option<Instant>,
+    repeat: Option<Repeat<'_>>,
     info: &mut VolumeInfo,
 ) -> Result<PreparedVolume> {
     in_use::take(ctx, pod, &volume.name, in_use::inline_keys(pod, volume)).await?;
@@ -360,7 +384,7 @@ async fn set_up_one(
         let pull_policy = source.pull_policy.clone().unwrap_or_default();
         return Ok(PreparedVolume::Image { reference, pull_policy });
     }
-    if let Some(prepared) = claims::set_up(ctx, pod, volume, is_device, give_up, info).await? {
+    if let Some(prepared) = claims::set_up(ctx, pod, volume, is_device, repeat, info).await? {
         return Ok(prepared);
     }
     Err(unsupported(volume, &[]))
@@ -386,11 +410,13 @@ fn changes_group_on_root_mismatch(pod: &Pod) -> bool {
 
 /// Returns whether `path` is a mount point, without touching the mounted file system, whose server may be gone.
 fn is_mounted(path: &Path) -> Result<bool> {
-    let (Some(Ok(parent)), Some(name)) = (path.parent().map(Path::canonicalize), path.file_name()) else {
-        return Ok(false);
-    };
-    let path = parent.join(name);
-    Ok(coracle_host::mount::mounts()?.iter().any(|mount| mount.target == path))
+    Ok(find_mount(&coracle_host::mount::mounts()?, path).is_some())
+}
+
+/// Returns the topmost mount at `path`, without touching the mounted file system.
+fn find_mount<'a>(table: &'a [MountInfo], path: &Path) -> Option<&'a MountInfo> {
+    let path = path.parent()?.canonicalize().ok()?.join(path.file_name()?);
+    table.iter().rfind(|mount| mount.target == path)
 }
 
 fn volume_dir(ctx: &Context, pod: &Pod, plugin: &str, name: &str) -> PathBuf {
@@ -442,7 +468,7 @@ pub(crate) async fn remove_orphan(ctx: &Context, uid: &str) {
 
 /// Tears down the volumes of a terminated pod. Termination messages are kept, because a restarted kubelet rereads them.
 pub(crate) async fn tear_down_volumes(pod_dir: &Path) -> Result<()> {
-    for dir in ["volume-subpaths", "volumes"] {
+    for dir in ["volume-subpaths", "volumes", by_pv_name::DEVICES_DIR] {
         tear_down(pod_dir.join(dir)).await?;
     }
     Ok(())
@@ -476,7 +502,7 @@ mod tests {
     #[tokio::test]
     async fn termination_messages_outlive_volumes() {
         let dir = tempfile::tempdir().expect("create directory");
-        for name in ["volumes/a", "volume-subpaths/a", "containers/c"] {
+        for name in ["volumes/a", "volume-subpaths/a", "volumeDevices/a", "containers/c"] {
             std::fs::create_dir_all(dir.path().join(name)).expect("create directory");
         }
         tear_down_volumes(dir.path()).await.expect("tear down");

@@ -266,7 +266,7 @@ fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
             }
             MountSource::Image { layers, sub_path: mount.image_sub_path.clone() }
         }
-        None => MountSource::Path(host_source(&mount.host_path)?),
+        None => MountSource::Path(host_source(mount)?),
     };
     let target = Path::new("/").join(&mount.container_path);
     check_target(&target, &source)?;
@@ -339,13 +339,13 @@ pub(crate) fn clean_path(path: &Path) -> PathBuf {
     clean
 }
 
-/// Resolves a host path, creating it as a directory if it is missing.
-fn host_source(path: &str) -> Result<PathBuf> {
-    if path.is_empty() {
+/// Resolves a mount's host path. A missing one is created as a directory, unless it must exist.
+fn host_source(mount: &cri::Mount) -> Result<PathBuf> {
+    if mount.host_path.is_empty() {
         return Err(Error::InvalidArgument("mount without a host path".into()));
     }
-    let path = Path::new(path);
-    if std::fs::symlink_metadata(path).is_err() {
+    let path = Path::new(&mount.host_path);
+    if !mount.must_exist && std::fs::symlink_metadata(path).is_err() {
         std::fs::create_dir_all(path).context(|| format!("failed to mkdir {}", path.display())).map_err(internal)?;
     }
     path.canonicalize().context(|| format!("failed to resolve symlink {}", path.display())).map_err(internal)

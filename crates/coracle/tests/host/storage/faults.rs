@@ -29,11 +29,19 @@ pub fn driver_misbehaves(cluster: &Cluster<'_>) -> Result<()> {
 
 pub fn kubelet_and_driver_disappear(cluster: &mut Cluster<'_>) -> Result<()> {
     cluster.sh("echo hang >csi/faults/Publish-held")?;
-    cluster.apply(&[volume("held", None), vec![pod("held", "first", "held")]].concat())?;
+    for name in ["held", "lost", "adopted"] {
+        cluster.apply(&[volume(name, None), vec![pod(name, "first", name)]].concat())?;
+    }
     wait_calls(cluster, "held", true, "Stage Publish")?;
+    wait_running(cluster, "lost")?;
+    wait_running(cluster, "adopted")?;
     cluster.stop("KILL")?;
-    cluster.sh("rm csi/faults/Publish-held")?;
+    cluster.sh("rm csi/faults/Publish-held; echo hang >csi/faults/Publish-lost")?;
+    cluster.sh("umount /var/lib/kubelet/pods/*/volumes/*csi/lost/mount")?;
     cluster.up(FLAGS)?;
+    // The driver can repair a mount whose server has died.
+    wait_calls(cluster, "adopted", true, "Stage Publish Stage Publish")?;
+    containers_wait_for_unmounted_volumes(cluster)?;
     wait_running(cluster, "held")?;
     cluster.sh("kubectl exec held -- sh -c 'echo kept >/data/file'; kubectl label node first no-driver=yes")?;
     cluster.prints(DRIVER_OF_FIRST, "")?;
@@ -53,6 +61,22 @@ pub fn kubelet_and_driver_disappear(cluster: &mut Cluster<'_>) -> Result<()> {
     wait_calls(cluster, "held", true, "Stage Publish Stage Publish Unpublish Unstage")?;
     cluster.prints("cat csi/volumes/held/file", "kept")?;
     cluster.has_nodes("first=True node-2=True")
+}
+
+/// The volume `lost` was unmounted while the kubelet was down, and its driver hangs.
+fn containers_wait_for_unmounted_volumes(cluster: &Cluster<'_>) -> Result<()> {
+    cluster.sh("echo lie >csi/faults/Publish-adopted; umount /var/lib/kubelet/pods/*/volumes/*csi/adopted/mount")?;
+    for name in ["lost", "adopted"] {
+        cluster.sh(&format!("echo kept >csi/volumes/{name}/file; kubectl exec {name} -- kill 1 || true"))?;
+    }
+    let messages = "kubectl get pods lost adopted -o jsonpath='{..waiting.message}' | grep -o 'publish it again' | wc -l";
+    cluster.prints(messages, "2")?;
+    wait_event(cluster, "published no volume at .*/adopted/mount")?;
+
+    cluster.sh("rm csi/faults/Publish-lost csi/faults/Publish-adopted")?;
+    cluster.prints("for pod in lost adopted; do kubectl exec $pod -- cat /data/file; done", "kept\nkept")?;
+    cluster.sh("kubectl delete pods lost adopted")?;
+    cluster.prints("kubectl get volumeattachments -o jsonpath='{.items[*].spec.source.persistentVolumeName}'", "held")
 }
 
 pub fn node_dies(cluster: &Cluster<'_>) -> Result<()> {

@@ -65,6 +65,8 @@ pub fn inline_and_block_volumes(cluster: &Cluster<'_>) -> Result<()> {
             "cat csi/volumes/csi-*/file; head -c 4 disk; kubectl exec raw -- head -c 3 /dev/local",
             "one\ntwo\ntwo",
         )?;
+        let links = "one/local-nodes/node-2/node/kubelet/pods/*/volumeDevices";
+        cluster.prints(&format!("readlink {links}/*~local-volume/device; test -L {links}/*~csi/block"), &device)?;
         cluster.sh("kubectl delete pod raw; grep -q 'node-2 Publish csi-.*ephemeral\": \"true\"' csi/calls")?;
         wait_calls(cluster, "block", false, "Stage Publish Unpublish Unstage")
     };
@@ -96,9 +98,13 @@ pub fn local_path_grows(cluster: &Cluster<'_>) -> Result<()> {
     };
     cluster.apply(&[claim("1Gi"), pod("local", "node-2", "local")])?;
     wait_running(cluster, "local")?;
-    cluster.sh(
-        "kubectl exec local -- touch /data/file; ls one/local-nodes/node-2/volumes/*/file; kubectl delete pod local",
-    )?;
+    cluster.sh("kubectl exec local -- touch /data/file; ls one/local-nodes/node-2/volumes/*/file")?;
+
+    // A container restarts with its files when their path is gone, as it is once their disk is unmounted.
+    cluster.sh("mv one/local-nodes/node-2/volumes/pvc-* .; kubectl exec local -- kill 1 || true")?;
+    cluster.prints("kubectl get pod local -o jsonpath='{..restartCount}'", "1")?;
+    cluster.prints("kubectl exec local -- ls /data/file; ls one/local-nodes/node-2/volumes", "/data/file")?;
+    cluster.sh("mv pvc-* one/local-nodes/node-2/volumes; kubectl delete pod local")?;
     cluster.apply(&[claim("3Gi")])?;
     cluster.prints("kubectl get pvc local -o jsonpath='{.status.capacity.storage}'", "3Gi")?;
     cluster.sh("kubectl delete pvc local")?;

@@ -145,6 +145,7 @@ pub fn decode_mount(mount: m::Mount) -> Result<Mount> {
         image: mount.image.and_then(|image| non_empty(image.image)),
         image_sub_path: mount.image_sub_path,
         selinux_relabel: mount.selinux_relabel,
+        must_exist: false,
     })
 }
 

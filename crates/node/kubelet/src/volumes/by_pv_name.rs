@@ -1,8 +1,7 @@
-//! Shows a `local` or `nfs` PV at `pods/<uid>/volumes/<plugin>/<PV name>`, where backup tools such as Velero look for it.
-//!
-//! Containers do not depend on this mount, so a running pod can get it after an upgrade.
+//! Shows a PV at `pods/<uid>/volumes/<plugin>/<PV name>`, or a raw block volume in `pods/<uid>/volumeDevices`. Backup tools
+//! such as Velero look for it there.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use coracle_api_types::Object;
 use coracle_host::mount::{self, BindOptions, Propagation};
@@ -13,16 +12,38 @@ use crate::Result;
 use crate::context::Context;
 use crate::error::IoContext;
 
+/// In a pod's directory.
+pub(super) const DEVICES_DIR: &str = "volumeDevices";
+
+/// Returns where the PV of the pod's `volume` is shown, or `None` if another volume of the pod has the PV's name, and would
+/// take that mount for its own.
+pub(super) fn dir(ctx: &Context, pod: &Pod, plugin_dir: &str, volume: &str, pv_name: &str) -> Option<PathBuf> {
+    let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let is_taken = volume != pv_name && volumes.any(|other| other.name == pv_name);
+    (!is_taken).then(|| volume_dir(ctx, pod, plugin_dir, pv_name))
+}
+
+/// Links to the `device` that the pod has from the PV `pv_name`. Source: upstream's `MapBlockVolume`.
+pub(super) async fn link_device(ctx: &Context, pod: &Pod, plugin_dir: &str, pv_name: &str, device: &Path) -> Result<()> {
+    let dir = ctx.pod_dir(pod.uid()).join(DEVICES_DIR).join(plugin_dir);
+    let link = dir.join(pv_name);
+    let device = device.to_owned();
+    blocking(move || {
+        if link.read_link().is_ok_and(|target| target == device) {
+            return Ok(());
+        }
+
+        std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
+        let _ = std::fs::remove_file(&link);
+        std::os::unix::fs::symlink(&device, &link).context(|| format!("create {}", link.display()))
+    })
+    .await
+}
+
 /// Mounts `files`, which the pod's `volume` has from the PV `pv_name`. A failure does not keep the pod from running.
 pub(super) async fn show(ctx: &Context, pod: &Pod, plugin_dir: &str, volume: &str, pv_name: &str, files: &Path) {
-    // That volume would take this mount for its own.
-    let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    if volume != pv_name && volumes.any(|other| other.name == pv_name) {
-        return;
-    }
-
+    let Some(target) = dir(ctx, pod, plugin_dir, volume, pv_name) else { return };
     let files = files.to_owned();
-    let target = volume_dir(ctx, pod, plugin_dir, pv_name);
     if let Err(error) = blocking(move || bind(&files, &target)).await {
         coracle_tasks::warn_limited!(%error, pod = pod.name(), pv_name, "failed to mount a PV for backup tools");
     }

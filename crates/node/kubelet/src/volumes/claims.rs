@@ -6,12 +6,12 @@ use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_client::Api;
 use coracle_plan_pods::selector_matches;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod, Volume};
+use k8s_openapi::api::core::v1::{HostPathVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod, Volume};
 
 use super::mount_options::MountOptions;
 use super::{
-    HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, ProvisionedDir, Usage, VolumeInfo, blocking, by_pv_name, csi,
-    host_path, in_use, local, nfs, sharing, unsupported,
+    HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, ProvisionedDir, Repeat, Usage, VolumeInfo, blocking, by_pv_name, csi,
+    host_path, in_use, local, nfs, presence, sharing, unsupported,
 };
 use crate::context::Ctx;
 use crate::{Error, Result};
@@ -30,7 +30,7 @@ pub(super) async fn set_up(
     pod: &Pod,
     volume: &Volume,
     is_device: bool,
-    give_up: Option<std::time::Instant>,
+    repeat: Option<Repeat<'_>>,
     info: &mut VolumeInfo,
 ) -> Result<Option<PreparedVolume>> {
     let (name, readonly) = match (&volume.persistent_volume_claim, &volume.ephemeral) {
@@ -38,6 +38,7 @@ pub(super) async fn set_up(
         (None, Some(_)) => (format!("{}-{}", pod.name(), volume.name), false),
         (None, None) => return Ok(None),
     };
+    let give_up = repeat.map(|repeat| repeat.give_up);
     let (claim, found) = super::fetch_until(give_up, fetch(ctx, pod, volume, &name)).await?;
     let bound_to = found.name().to_owned();
     if !allows_node(&found, &ctx.admission.node()) && !has_sandbox(ctx, pod) {
@@ -50,7 +51,11 @@ pub(super) async fn set_up(
     let keys = in_use::persistent_keys(&format!("{}/{name}", pod.namespace()), &bound_to, &spec);
     in_use::take(ctx, pod, &volume.name, keys).await?;
     if spec.csi.is_some() {
-        return csi::set_up(ctx, csi::Request::persistent(pod, claim, spec), readonly, info).map(Some);
+        let prepared = csi::set_up(ctx, csi::Request::persistent(pod, claim, spec), readonly, info)?;
+        if let PreparedVolume::Device { path, .. } = &prepared {
+            by_pv_name::link_device(ctx, pod, csi::PLUGIN_DIR, &bound_to, path).await?;
+        }
+        return Ok(Some(prepared));
     }
     let is_exclusive = spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteOncePod");
     // A `local` file system is taken when its ownership is set.
@@ -71,7 +76,7 @@ pub(super) async fn set_up(
         if !mount_options.is_empty() {
             return Err(Error::message("mount options are not supported for this volume type"));
         }
-        let path = host_path::set_up(ctx, pod, source.path.into(), source.type_.unwrap_or_default()).await?;
+        let path = set_up_host_path(ctx, pod, source, repeat, info).await?;
         return Ok(Some(PreparedVolume::Directory { path, readonly }));
     }
     let Some(mut source) = spec.local.clone() else {
@@ -83,16 +88,39 @@ pub(super) async fn set_up(
     if is_device {
         let path = PathBuf::from(&source.path);
         blocking(move || host_path::check(Path::new(&source.path), "BlockDevice")).await?;
+        by_pv_name::link_device(ctx, pod, local::PLUGIN_DIR, &bound_to, &path).await?;
         return Ok(Some(PreparedVolume::Device { path, readonly }));
     }
     let options = MountOptions::parse(mount_options, readonly);
     let readonly = options.is_read_only();
-    let path = local::set_up(ctx, pod, &volume.name, &name, source, options, is_exclusive).await?;
+    let names = local::Names { volume: &volume.name, claim: &name, pv: &bound_to };
+    let path = local::set_up(ctx, pod, names, source, options, is_exclusive).await?;
     by_pv_name::show(ctx, pod, local::PLUGIN_DIR, &volume.name, &bound_to, &path).await;
     let dir = |capacity| ProvisionedDir { volume: bound_to, path: path.clone(), capacity };
     info.provisioned = capacity.filter(|_| !readonly).map(dir);
     info.claim = Some(MountedClaim { namespace: pod.namespace().to_owned(), name, usage: Usage::Of(path.clone()) });
     Ok(Some(PreparedVolume::Directory { path, readonly }))
+}
+
+/// Returns the path of a `hostPath` PV. A missing directory is created only for the pod's first use of the volume.
+async fn set_up_host_path(
+    ctx: &Ctx,
+    pod: &Pod,
+    source: HostPathVolumeSource,
+    repeat: Option<Repeat<'_>>,
+    info: &mut VolumeInfo,
+) -> Result<PathBuf> {
+    let path = match repeat.map(|repeat| repeat.prepared) {
+        Some(PreparedVolume::Directory { path, .. }) => path.clone(),
+        _ => {
+            let path = host_path::set_up(ctx, pod, source.path.into(), source.type_.unwrap_or_default()).await?;
+            blocking(move || host_path::create_if_missing(&path).map(|()| path)).await?
+        }
+    };
+
+    let files = path.clone();
+    info.disk = Some(blocking(move || presence::disk_of(&files)).await?);
+    Ok(path)
 }
 
 /// Returns the PVC `name` and its PV, if they are bound to each other.

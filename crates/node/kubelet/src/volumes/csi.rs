@@ -30,7 +30,7 @@ use tokio::sync::watch;
 
 pub(crate) use driver::Registrar;
 use publication::Publication;
-use record::{Progress, Record};
+use record::{Progress, Record, TargetKind};
 pub(super) use request::Request;
 use staging::Volume;
 
@@ -39,6 +39,7 @@ use crate::context::{Context, Ctx};
 use crate::{Error, Result};
 
 pub(super) const PLUGIN: &str = "kubernetes.io/csi";
+pub(super) const PLUGIN_DIR: &str = "kubernetes.io~csi";
 /// The first and the longest delay before a failed operation is retried. Source: upstream's `exponentialbackoff`.
 const RETRY: coracle_backoff::Backoff =
     coracle_backoff::Backoff::new(Duration::from_millis(500), Duration::from_secs(122));
@@ -164,15 +165,36 @@ pub(super) fn set_up(ctx: &Ctx, request: Request, readonly: bool, info: &mut Vol
     })
 }
 
+/// Fails if the volume that was published at `path` is gone, and has it published again. Returns `None` if `path` is not
+/// the target of one of the pod's CSI volumes. Blocks.
+pub(super) fn check_published(ctx: &Context, uid: &str, path: &Path) -> Option<Result<()>> {
+    let publications = ctx.csi.publications_of(uid);
+    let publication = publications.iter().find(|publication| publication.target(&ctx.config.root_dir) == path)?;
+
+    let is_plain = publication.target_kind() == Some(TargetKind::Plain);
+    let is_published = is_plain || publication.is_ready() && super::is_mounted(path).unwrap_or(false);
+    // A FUSE mount stays in the mount table when its server dies.
+    if is_published && path.exists() {
+        return Some(Ok(()));
+    }
+
+    publication.publish_again();
+    let driver = &publication.record.driver;
+    Some(Err(Error::message(format!("waiting for CSI driver {driver} to publish it again"))))
+}
+
 /// Takes over the volumes of an earlier run. This must precede the start of the pods' workers.
 pub(crate) fn reconstruct(ctx: &Ctx) {
     let staged = record::load_staged(&ctx.config.root_dir);
     for record in &staged {
         ctx.csi.change(|state| state.volume(record, Progress::Uncertain));
     }
-    for (uid, record) in record::load_published(&ctx.config.root_dir, &staged) {
+    for (uid, mut record) in record::load_published(&ctx.config.root_dir, &staged) {
         let is_mounted = super::is_mounted(&ctx.config.root_dir.join(record.target(&uid))).unwrap_or(false);
         let progress = if record.complete && is_mounted { Progress::Done } else { Progress::Uncertain };
+        if progress == Progress::Done {
+            record.target_kind = Some(TargetKind::Mount);
+        }
         publication(ctx, &uid, &record, progress);
     }
 }

@@ -129,11 +129,13 @@ fn mount_shared(device: &Path, target: &Path, fs_type: &str, options: &MountOpti
 }
 
 /// Bind-mounts a directory with the flags of `options`. The rest cannot apply to a file system that is mounted already.
-pub(super) fn bind(dir: &Path, target: &Path, options: &MountOptions) -> Result<()> {
+pub(super) fn bind(dir: &Path, target: &Path, options: &MountOptions, propagates: bool) -> Result<()> {
     mount::bind(dir, target, mount::BindOptions { recursive: true, ..mount::BindOptions::default() })?;
-    // Keeps the final unmount from propagating to mounts below `dir`.
-    mount::set_propagation(target, mount::Propagation::Slave, true)?;
-    remount(target, options.flags | Flags::BIND, "")
+    if !propagates {
+        // A disk below `dir` then stays in the volume when the host unmounts it.
+        mount::set_propagation(target, mount::Propagation::Private, true)?;
+    }
+    if options.changes_directory() { remount(target, options.flags | Flags::BIND, "") } else { Ok(()) }
 }
 
 /// Changes a new mount, and removes it on failure so that a retry does not take it for complete.

@@ -114,6 +114,11 @@ pub(crate) fn check(path: &Path, kind: &str) -> Result<()> {
     }
 }
 
+/// Creates a directory where nothing exists, as a runtime does for a path without a type.
+pub(super) fn create_if_missing(path: &Path) -> Result<()> {
+    if path.symlink_metadata().is_ok() { Ok(()) } else { check(path, "DirectoryOrCreate") }
+}
+
 /// Returns the node's own path for one that the host lacks and does not let it create.
 fn stand_in(path: &Path, kind: &str, root_dir: &Path, is_writable: impl Fn(&Path) -> bool) -> Option<PathBuf> {
     let is_missing = |path: &Path| path.symlink_metadata().is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound);

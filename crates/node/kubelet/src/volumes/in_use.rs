@@ -17,7 +17,7 @@ use crate::{Error, Result};
 /// In a pod's directory. It has one file for each volume, with its keys as an array in JSON.
 const RECORDS_DIR: &str = "volume-keys.v1";
 /// The plugins whose directories are named after PVs.
-const PV_PLUGIN_DIRS: [&str; 3] = [super::local::PLUGIN_DIR, super::nfs::PLUGIN_DIR, "kubernetes.io~csi"];
+const PV_PLUGIN_DIRS: [&str; 3] = [super::local::PLUGIN_DIR, super::nfs::PLUGIN_DIR, super::csi::PLUGIN_DIR];
 /// These hold no data. Storage and network plugins mount them, and a stuck orphan may need such a plugin to stop.
 const SYSTEM_DIRS: [&str; 5] = ["/dev", "/proc", "/sys", "/run", "/var/run"];
 

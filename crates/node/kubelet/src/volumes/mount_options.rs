@@ -54,6 +54,11 @@ impl MountOptions {
         Self { flags, data: data.join(",") }
     }
 
+    /// Returns whether a directory's mount needs flags. Each container's own mount makes it read-only.
+    pub(super) fn changes_directory(&self) -> bool {
+        !(self.flags - Flags::RDONLY).is_empty()
+    }
+
     pub(super) fn is_read_only(&self) -> bool {
         self.flags.contains(Flags::RDONLY)
     }

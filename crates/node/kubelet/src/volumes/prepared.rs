@@ -51,7 +51,9 @@ mod tests {
             r#""c":{"Device":{"path":"/c","readonly":true}},"d":{"Image":{"reference":"d","pull_policy":"Never"}}},"#,
             r#""is_set_up":true,"groups":[77],"with_labels":["a"]}"#,
         );
-        let volumes: Volumes = coracle_json::from_str(text).expect("volumes");
-        assert_eq!(coracle_json::to_string(&volumes).expect("JSON"), text);
+        for text in [text.to_owned(), text.replace("]}", r#"],"disks":{"a":"/"}}"#)] {
+            let volumes: Volumes = coracle_json::from_str(&text).expect("volumes");
+            assert_eq!(coracle_json::to_string(&volumes).expect("JSON"), text);
+        }
     }
 }

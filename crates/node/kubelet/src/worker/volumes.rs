@@ -3,6 +3,8 @@
 use std::time::{Duration, Instant};
 
 use coracle_api_types::Object as _;
+use coracle_plan_pods::Waiting;
+use k8s_openapi::api::core::v1::Container;
 
 use super::{Worker, earliest};
 use crate::clock::now;
@@ -35,7 +37,7 @@ impl Worker {
         let (after, mut failures) =
             self.unless_terminating(volumes::set_up(&ctx, &pod, &downward_values, &before)).await?;
         volumes::events::report_mapped(&ctx, &pod, &before, &after);
-        if after.is_set_up && (!before.is_set_up || after.by_name != before.by_name) {
+        if after.is_set_up && (!before.is_set_up || after.by_name != before.by_name || after.disks != before.disks) {
             volumes::prepared::save(&ctx, &pod, &after).await;
         }
         self.volumes = after;
@@ -57,5 +59,16 @@ impl Worker {
         }
         self.volumes_stale = true;
         Ok(Err(retry))
+    }
+
+    /// Returns why a container must wait, if one of its volumes is gone. The next sync sets that volume up again.
+    pub(crate) async fn wait_for_lost_volume(&mut self, container: &Container) -> Result<Option<Waiting>, Interrupted> {
+        let search = volumes::presence::find_lost(&self.ctx, &self.pod, container, &self.volumes);
+        let Some(volumes::Failure { volume, error }) = self.unless_terminating(search).await? else { return Ok(None) };
+
+        self.volumes.mark_lost(&volume);
+        self.volumes_stale = true;
+        let message = format!("volume {volume:?} is not available: {error}");
+        Ok(Some(Waiting { reason: "CreateContainerConfigError".to_owned(), message }))
     }
 }

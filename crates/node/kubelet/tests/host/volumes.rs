@@ -99,18 +99,93 @@ fn mounts_each_medium_once_with_its_mode() {
     }
 }
 
+/// The directory `disk/data` of a `local` PV, on a disk of its own, and the pod's mount of it.
+struct Directory(tempfile::TempDir);
+
+impl Directory {
+    fn new() -> Self {
+        let dir = Self(tempfile::tempdir().expect("create a directory"));
+        dir.add_disk("disk");
+        dir.write("disk/data", "rows");
+        dir
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn add_disk(&self, name: &str) {
+        std::fs::create_dir_all(self.path(name)).expect("create a directory");
+        mount::tmpfs(&self.path(name), 0, 0o755).expect("mount");
+    }
+
+    fn write(&self, dir: &str, text: &str) {
+        std::fs::create_dir_all(self.path(dir)).expect("create a directory");
+        std::fs::write(self.path(dir).join("file"), text).expect("write");
+    }
+
+    fn read(&self, dir: &str) -> String {
+        std::fs::read_to_string(self.path(dir).join("file")).expect("read")
+    }
+
+    fn mount(&self, option: &str, propagates: bool) -> Result<()> {
+        let source = LocalVolumeSource { path: self.path("disk/data").to_string_lossy().into_owned(), fs_type: None };
+        mount_local(&source, &self.path("pod"), &MountOptions::parse(&[option.to_owned()], false), propagates)
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        let _ = mount::umount_below(self.0.path());
+    }
+}
+
 #[test]
 fn mount_options_apply_to_a_directory() {
-    let dir = tempfile::tempdir().expect("create a directory");
-    let data = dir.path().join("data");
-    let target = dir.path().join("target");
-    std::fs::create_dir(&data).expect("create a directory");
-    let source = LocalVolumeSource { path: data.to_string_lossy().into_owned(), fs_type: None };
-    let mount_with =
-        |option: &str| mount_local(&source, target.clone(), &MountOptions::parse(&[option.to_owned()], false));
-    assert_eq!(mount_with("ro").expect("mount"), data);
-    assert_eq!(mount_with("noexec").expect("mount"), target);
+    let dir = Directory::new();
+    dir.mount("noexec", false).expect("mount");
     let mounts = mount::mounts().expect("read the mount table");
-    mount::umount_detach(&target).expect("unmount");
-    assert!(mounts.iter().any(|mount| mount.target == target && mount.options.contains("noexec")));
+    assert!(mounts.iter().any(|mount| mount.target == dir.path("pod") && mount.options.contains("noexec")));
+}
+
+#[test]
+fn a_pod_keeps_a_directory_whose_disk_is_unmounted() {
+    let dir = Directory::new();
+    dir.mount("", false).expect("mount");
+    mount::umount(&dir.path("disk")).expect("unmount");
+    dir.write("disk/data", "below the mount point");
+    dir.mount("", true).expect("mount again");
+    assert_eq!(dir.read("pod"), "rows");
+}
+
+#[test]
+fn a_deleted_directory_is_mounted_again_only_once_it_is_back() {
+    let dir = Directory::new();
+    dir.mount("", false).expect("mount");
+    std::fs::remove_dir_all(dir.path("disk/data")).expect("remove");
+    let error = dir.mount("", false).expect_err("the directory is gone").to_string();
+    assert!(error.contains("does not exist") && !dir.path("disk/data").exists(), "{error}");
+
+    dir.write("disk/data", "restored");
+    dir.mount("", false).expect("mount again");
+    assert_eq!(dir.read("pod"), "restored");
+}
+
+/// Release 0.8.0 has left such a mount for each running pod.
+#[test]
+fn a_plain_bind_mount_gains_submounts_and_propagation() {
+    let dir = Directory::new();
+    std::fs::create_dir(dir.path("pod")).expect("create a directory");
+    mount::bind(&dir.path("disk/data"), &dir.path("pod"), mount::BindOptions::default()).expect("bind");
+    mount::set_propagation(&dir.path("pod"), mount::Propagation::Private, false).expect("make it private");
+    dir.add_disk("disk/data/inner");
+    dir.write("disk/data/inner", "inner");
+    dir.mount("", false).expect("mount");
+    assert_eq!(dir.read("pod/inner"), "inner");
+
+    mount::make_shared(&dir.path("disk")).expect("share");
+    dir.mount("", true).expect("mount with propagation");
+    dir.add_disk("disk/data/later");
+    dir.write("disk/data/later", "later");
+    assert_eq!(dir.read("pod/later"), "later");
 }

@@ -47,6 +47,25 @@ async fn a_host_path_pv_has_one_pod_and_gives_it_its_group() {
 }
 
 #[tokio::test]
+async fn a_host_path_pv_is_created_for_the_first_start_but_not_for_a_restart() {
+    let mut node = TestNode::start().await;
+    let dir = tempfile::tempdir().expect("directory");
+    let path = dir.path().join("data");
+    create_claim(&node, "ReadWriteOnce", &path).await;
+    node.create_pod(mounting("app", &[json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}})])).await;
+    let id = node.wait_running("app").await;
+    assert!(node.runtime.state().configs[&id].mounts.iter().any(|mount| mount.must_exist));
+
+    node.stop_kubelet().await;
+    std::fs::remove_dir(&path).expect("remove the volume");
+    node.runtime.exit(&id, 1);
+    node.start_kubelet().await;
+    node.wait_for_event("is not available").await;
+    assert_eq!(node.runtime.state().history.iter().filter(|step| *step == "start app").count(), 1);
+    assert!(!path.exists());
+}
+
+#[tokio::test]
 async fn a_running_pod_keeps_an_immutable_config_map() {
     let node = TestNode::start().await;
     let map = |text: &str| json!({"metadata": {"name": "map"}, "immutable": text == "old", "data": {"key": text}});

@@ -44,12 +44,15 @@ async fn applies_user_capabilities_and_masked_paths() {
         fixture.config("main", "touch /x; touch /tmp/x; echo y > /data/x && cat /data/x; cat /masked; ls /hidden");
     config.args[0] += "; touch /sys/x; ls /proc/kcore; echo /sys/kernel/* /sys/class/*";
     let data = fixture.dir.path().join("data");
-    std::fs::create_dir(&data).unwrap();
     config.mounts.push(Mount {
         container_path: "/data".into(),
         host_path: data.to_str().unwrap().into(),
+        must_exist: true,
         ..Mount::default()
     });
+    let error = fixture.runtime.create_container(&pod.id, &config, &pod.config).await.unwrap_err();
+    assert!(error.to_string().contains("No such file") && !data.exists(), "{error}");
+    std::fs::create_dir(&data).unwrap();
     let context = &mut config.linux.security_context;
     context.readonly_rootfs = true;
     context.masked_paths = ["/etc/secret", "/nowhere", "/sys/kernel", "/sys/class"].map(Into::into).to_vec();

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::driver::{self, Driver};
 use super::expansion::Expander;
-use super::record::{self, Progress, Record};
+use super::record::{self, Progress, Record, TargetKind};
 use super::staging::{self, Volume};
 use super::{RETRY, Request, attachment, remove_target};
 use crate::context::Ctx;
@@ -43,12 +43,14 @@ pub(super) struct Publication {
     request: Mutex<Option<Arc<Request>>>,
     requested: Notify,
     ready: AtomicBool,
+    target_kind: Mutex<Option<TargetKind>>,
 }
 
 impl Publication {
     pub(super) fn new(uid: &str, record: Record, volume: Arc<Volume>, progress: Progress) -> Self {
         Self {
             uid: uid.to_owned(),
+            target_kind: Mutex::new(record.target_kind),
             record,
             volume,
             released: CancellationToken::new(),
@@ -79,6 +81,17 @@ impl Publication {
         self.ready.load(Ordering::Acquire)
     }
 
+    /// Stages and publishes a volume again whose target is gone. The delay after a failed mount stays.
+    pub(super) fn publish_again(&self) {
+        if self.ready.swap(false, Ordering::AcqRel) {
+            self.requested.notify_one();
+        }
+    }
+
+    pub(super) fn target_kind(&self) -> Option<TargetKind> {
+        *coracle_tasks::locked(&self.target_kind)
+    }
+
     pub(super) fn target(&self, root: &Path) -> PathBuf {
         root.join(self.record.target(&self.uid))
     }
@@ -90,6 +103,7 @@ pub(super) async fn run(ctx: Ctx, publication: Arc<Publication>, progress: Progr
         ctx: ctx.clone(),
         publication: publication.clone(),
         progress,
+        is_adopted: progress == Progress::Done,
         expander: Expander::default(),
         republish: (Instant::now(), REPUBLISH.first),
         stats_due: Instant::now(),
@@ -110,6 +124,9 @@ struct Task {
     ctx: Ctx,
     publication: Arc<Publication>,
     progress: Progress,
+    /// An earlier kubelet has published the volume. As upstream, this one calls the driver once more, so that the driver can
+    /// repair a dead mount. Containers do not wait for that call.
+    is_adopted: bool,
     expander: Expander,
     /// When to publish again if the driver requires it, and the interval after that.
     republish: (Instant, Duration),
@@ -159,9 +176,18 @@ impl Task {
             Err(_) if publication.is_ready() && !republishes => return Ok(CHECK_INTERVAL),
             result => result.map_err(|error| (SET_UP, error))?,
         };
-        if !publication.is_ready() || republishes && self.republish.0 <= Instant::now() {
+        if !publication.is_ready() && self.progress == Progress::Done {
+            // The target is gone, so the staging mount may be gone too.
+            self.progress = Progress::Uncertain;
+            let mut staged = publication.volume.staged.lock().await;
+            if *staged == Progress::Done {
+                *staged = Progress::Uncertain;
+            }
+        }
+        if !publication.is_ready() || self.is_adopted || republishes && self.republish.0 <= Instant::now() {
             request.check_lifecycle(spec.as_ref()).map_err(|error| (SET_UP, error))?;
             self.mount(request, &driver, &spec.unwrap_or_default()).await?;
+            self.is_adopted = false;
             self.republish = (Instant::now() + self.republish.1, REPUBLISH.after(self.republish.1));
         }
         if self.progress != Progress::Done {
@@ -257,7 +283,7 @@ impl Task {
     /// Checks what the driver has published, applies `fsGroup`, and records that the volume is usable.
     async fn complete(&mut self, request: &Request, group: Option<u32>) -> Result<()> {
         // A driver that publishes again may have written new files.
-        if self.progress == Progress::Done && group.is_none() {
+        if self.progress == Progress::Done && (group.is_none() || self.is_adopted) {
             return Ok(());
         }
         let target = self.publication.target(&self.ctx.config.root_dir);
@@ -265,20 +291,24 @@ impl Task {
         let on_root_mismatch = crate::volumes::changes_group_on_root_mismatch(&request.pod);
         let ctx = self.ctx.clone();
         let pod = request.pod.clone();
-        blocking(move || {
-            // The runtime would create a missing directory, and the pod would write to the node's disk.
-            if !target.exists() || record.block && coracle_host::fs::device_node(&target).is_none() {
+        let was_mount = self.publication.target_kind() == Some(TargetKind::Mount);
+        let kind = blocking(move || {
+            let is_mount = crate::volumes::is_mounted(&target)?;
+            // The pod would write to the node's disk.
+            let is_missing = !target.exists() || was_mount && !is_mount;
+            if is_missing || record.block && coracle_host::fs::device_node(&target).is_none() {
                 let driver = &record.driver;
                 let target = target.display();
                 let hint = "its mounts may lack `mountPropagation: Bidirectional`";
                 return Err(Error::message(format!("CSI driver {driver} published no volume at {target}; {hint}")));
             }
-            if on_root_mismatch && ownership::belongs_to(&target, group) {
-                return Ok(());
+            if !(on_root_mismatch && ownership::belongs_to(&target, group)) {
+                crate::volumes::events::apply_group(&ctx, &pod, &target, group)?;
             }
-            crate::volumes::events::apply_group(&ctx, &pod, &target, group)
+            Ok(if is_mount { TargetKind::Mount } else { TargetKind::Plain })
         })
         .await?;
+        *coracle_tasks::locked(&self.publication.target_kind) = Some(kind);
         if self.progress != Progress::Done {
             self.save(true).await?;
             self.progress = Progress::Done;
@@ -290,7 +320,8 @@ impl Task {
     async fn save(&self, complete: bool) -> Result<()> {
         let publication = &self.publication;
         let root = &self.ctx.config.root_dir;
-        let record = Record { complete, attachable: publication.volume.is_attachable(), ..publication.record.clone() };
+        let attachable = publication.volume.is_attachable();
+        let record = Record { complete, attachable, target_kind: publication.target_kind(), ..publication.record.clone() };
         let dir = root.join(record.pod_dir(&publication.uid));
         let target = publication.target(root);
         blocking(move || record.save(&dir).and_then(|()| target.parent().map_or(Ok(()), record::create_dir))).await

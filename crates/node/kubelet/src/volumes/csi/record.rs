@@ -26,6 +26,15 @@ pub(super) enum Progress {
     Done,
 }
 
+/// What a driver has made at the target path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum TargetKind {
+    Mount,
+    /// A directory that the driver writes files to, a symlink or a device node.
+    Plain,
+}
+
 /// What is needed to unpublish and unstage a volume without the API server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
@@ -43,6 +52,9 @@ pub(super) struct Record {
     /// The volume was published and given to the pod's `fsGroup`.
     #[serde(default, with = "text")]
     pub(super) complete: bool,
+    /// `None` until the volume has been published for the pod.
+    #[serde(default, rename = "targetKind", skip_serializing_if = "Option::is_none")]
+    pub(super) target_kind: Option<TargetKind>,
 }
 
 impl Record {
@@ -180,6 +192,14 @@ mod tests {
         assert_eq!(load_published(root.path(), &[]), expected);
         std::fs::write(root.path().join(record.pod_dir("u")).join(FILE), "{").expect("write");
         assert_eq!(load_published(root.path(), &staged), expected);
+    }
+
+    #[test]
+    fn the_kind_of_the_target_is_stored_as_a_string() {
+        let record = Record { target_kind: Some(TargetKind::Mount), ..Record::default() };
+        let text = coracle_json::to_string(&record).expect("encode");
+        assert!(text.ends_with(r#","targetKind":"mount"}"#), "{text}");
+        assert_eq!(coracle_json::from_str::<Record>(&text).expect("parse"), record);
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub(super) struct Volume {
 impl Volume {
     pub(super) fn new(record: Record, staged: Progress) -> Self {
         let attachable = AtomicBool::new(record.attachable);
-        Self { record: Record { complete: false, ..record }, staged: Mutex::new(staged), attachable }
+        Self { record: Record { complete: false, target_kind: None, ..record }, staged: Mutex::new(staged), attachable }
     }
 
     /// Returns whether the volume belongs in `volumesInUse`.
