@@ -7,7 +7,7 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clap::Args;
+use clap::{ArgAction, Args};
 use coracle_bootstrap::DataDir;
 use coracle_instance::{HostCluster, is_root};
 use coracle_reset::{Keep, Plan};
@@ -16,6 +16,7 @@ use self::engine::Engine;
 use self::target::{Target, find_on_host};
 
 const STOP_REMEDY: &str = "failed to stop gracefully (--now skips that)";
+const ENGINE_REMEDY: &str = "nothing was removed: failed to read the images (--keep-engine=false deletes them, with all containers and their volumes)";
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -27,11 +28,13 @@ pub struct Options {
     /// Stops the pods and frees the cluster's networks, ports and paths for a copy of it. Keeps the data directory.
     #[arg(long, conflicts_with = "all")]
     keep_data: bool,
-    /// Keeps the volumes of PVCs and of containers. Pods find theirs again if the machine joins the same cluster under the same name.
+    /// Keeps the volumes of PVCs, and with --keep-engine=false those of containers. Pods find theirs again if the machine joins the same cluster under the same name.
     #[arg(long, conflicts_with_all = ["all", "keep_data"])]
     keep_volumes: bool,
     /// Keeps the containers, their volumes, and the images that commands have stored in the data directory.
-    #[arg(long, conflicts_with_all = ["all", "keep_data", "keep_volumes"])]
+    /// --keep-engine=false removes them too.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, conflicts_with = "keep_data")]
+    #[arg(default_value = "true", default_missing_value = "true", action = ArgAction::Set)]
     keep_engine: bool,
     /// With --keep-data or --keep-volumes, kills pods and containers without their preStop hooks and grace periods, as a
     /// reset that deletes their volumes always does.
@@ -62,53 +65,61 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     }
 
     let target = Target::of_dir(data_dir.clone()).await?;
-    let engine = if options.keep_engine { Engine::find(&data_dir)? } else { None };
-    let keep = match engine {
-        Some(_) => Keep::Engine,
-        None if options.keep_volumes => Keep::Volumes,
-        None => Keep::Nothing,
-    };
     if options.dry_run {
-        return preview(&target, keep).map(|()| ExitCode::SUCCESS);
+        return preview(&target, &options).map(|()| ExitCode::SUCCESS);
     }
     let _lock = target.lock()?;
     if !options.yes {
-        preview(&target, keep)?;
-        if !confirm(&target.describe())? {
+        preview(&target, &options)?;
+        if !confirm(&target.describe(), &options)? {
             say!("Nothing was changed.");
             return Ok(ExitCode::FAILURE);
         }
     }
 
-    let is_graceful = keep == Keep::Volumes && !options.now && is_root();
-    let _containers = if is_graceful { stop_gracefully(&target, &data_dir).await? } else { Vec::new() };
+    // Only now, because a container may have been created while the prompt waited.
+    let (keep, engine) = choose(&target, &options)?;
+    let is_graceful = options.keep_volumes && !options.now && is_root();
+    let _containers = if is_graceful { stop_gracefully(&target, &data_dir, keep).await? } else { Vec::new() };
 
     let guarded = guard_others(&options, &data_dir)?;
-    let removed = remove(&target, keep).await;
+    let removed = remove(&target, keep, engine.as_ref()).await;
     let next = options.location.data_dir(is_root()).ok();
     guarded.iter().filter(|other| Some(*other) != next.as_ref()).for_each(DataDir::remove_reset_guard);
 
     let code = removed?;
     let volumes = [data_dir.volumes(), data_dir.root().join("engine/volumes")];
-    if let Some(engine) = engine {
-        engine.remove_cluster_images()?;
-        engine.print_note();
-    } else if options.keep_volumes && volumes.iter().any(|dir| dir.exists()) {
+    if options.keep_volumes && volumes.iter().any(|dir| dir.exists()) {
         for dir in volumes.iter().filter(|dir| dir.exists()) {
             say!("The volumes were kept in {}.", dir.display());
         }
-    } else if code == ExitCode::SUCCESS && data_dir.root().exists() {
+    } else if code == ExitCode::SUCCESS && engine.is_none() && data_dir.root().exists() {
         say!("The directory was kept because it contains other files.");
     }
     Ok(code)
 }
 
-/// Stops pods and containers. Returns locks that must be held until the containers are removed.
-async fn stop_gracefully(target: &Target, data_dir: &DataDir) -> Result<Vec<std::fs::File>> {
+/// Returns what stays of the target, and its engine if that stays.
+fn choose(target: &Target, options: &Options) -> Result<(Keep, Option<Engine>)> {
+    let engine = match target {
+        Target::Dir(data_dir) if options.keep_engine => Engine::find(data_dir).context(ENGINE_REMEDY)?,
+        _ => None,
+    };
+    let keep = match (&engine, options.keep_volumes) {
+        (Some(_), true) => Keep::Workloads,
+        (Some(_), false) => Keep::Engine,
+        (None, true) => Keep::Volumes,
+        (None, false) => Keep::Nothing,
+    };
+    Ok((keep, engine))
+}
+
+/// Stops the pods, and the containers that do not stay. Returns locks that must be held until those are removed.
+async fn stop_gracefully(target: &Target, data_dir: &DataDir, keep: Keep) -> Result<Vec<std::fs::File>> {
     // A reset that will be refused must stop nothing.
-    target.plan(Keep::Volumes)?;
+    target.plan(keep)?;
     coracle_reset::stop_pods(data_dir).await.context(STOP_REMEDY)?;
-    if !data_dir.root().join("engine/containers").exists() {
+    if keep.has_engine() || !data_dir.root().join("engine/containers").exists() {
         return Ok(Vec::new());
     }
 
@@ -168,24 +179,26 @@ async fn reset_all(options: &Options) -> Result<ExitCode> {
 
     let targets: Vec<_> = traces.into_iter().map(Target::of_trace).collect();
     for target in targets.iter().filter(|_| options.dry_run || !options.yes) {
-        if let Err(error) = preview(target, Keep::Nothing) {
+        if let Err(error) = preview(target, options) {
             say!("Cannot remove {} now: {error:#}", target.describe());
         }
     }
     if options.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
-    if !options.yes && !confirm(&targets.iter().map(Target::describe).collect::<Vec<_>>().join(", "))? {
+    if !options.yes && !confirm(&targets.iter().map(Target::describe).collect::<Vec<_>>().join(", "), options)? {
         say!("Nothing was changed.");
         return Ok(ExitCode::FAILURE);
     }
 
     let mut all_removed = true;
     for target in &targets {
-        let removed = match target.lock() {
-            Ok(_lock) => remove(target, Keep::Nothing).await,
-            Err(error) => Err(error),
+        let removed = async {
+            let _lock = target.lock()?;
+            let (keep, engine) = choose(target, options)?;
+            remove(target, keep, engine.as_ref()).await
         };
+        let removed = removed.await;
         // Continue with the other clusters.
         let removed = removed.inspect_err(|error| say!("Kept {}: {error:#}", target.describe()));
         all_removed &= removed.is_ok_and(|code| code == ExitCode::SUCCESS);
@@ -193,7 +206,8 @@ async fn reset_all(options: &Options) -> Result<ExitCode> {
     Ok(if all_removed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn preview(target: &Target, keep: Keep) -> Result<()> {
+fn preview(target: &Target, options: &Options) -> Result<()> {
+    let (keep, _) = choose(target, options)?;
     let plan = target.plan(keep)?;
     say!("Would remove {}.", target.describe());
 
@@ -203,7 +217,7 @@ fn preview(target: &Target, keep: Keep) -> Result<()> {
     Ok(())
 }
 
-async fn remove(target: &Target, keep: Keep) -> Result<ExitCode> {
+async fn remove(target: &Target, keep: Keep, engine: Option<&Engine>) -> Result<ExitCode> {
     let description = target.describe();
     let losses = target.plan(keep)?.as_ref().map(Plan::losses).transpose()?;
 
@@ -217,6 +231,11 @@ async fn remove(target: &Target, keep: Keep) -> Result<ExitCode> {
         if let Some((name, _)) = file.current_context() {
             say!("The current context in {} is now `{}`.", file.path.display(), name.escape_debug());
         }
+    }
+
+    if let Some(engine) = engine {
+        engine.remove_cluster_images()?;
+        engine.print_note();
     }
     Ok(code)
 }
@@ -246,11 +265,12 @@ fn report(description: &str, leftovers: &[String]) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn confirm(description: &str) -> Result<bool> {
+fn confirm(description: &str, options: &Options) -> Result<bool> {
+    let stopped = if options.keep_engine { "every pod" } else { "every pod and container" };
     if !std::io::stdin().is_terminal() {
-        bail!("reset stops every pod and container and deletes {description}: pass --yes to confirm");
+        bail!("reset stops {stopped} and deletes {description}: pass --yes to confirm");
     }
-    write!(std::io::stdout(), "Stop every pod and container and delete {description}? [y/N] ")?;
+    write!(std::io::stdout(), "Stop {stopped} and delete {description}? [y/N] ")?;
     std::io::stdout().flush()?;
     let mut input = String::new();
     std::io::stdin().lock().read_line(&mut input)?;

@@ -41,7 +41,7 @@ fn the_tutorial_works_as_written() -> Result<()> {
     }
 
     // Images outlive the cluster, and so does their store.
-    user.sh("coracle reset --yes")?;
+    user.sh("coracle reset --keep-engine=false --yes")?;
     user.has_left_nothing()
 }
 

@@ -134,8 +134,8 @@ impl Locked<'_> {
         // Pods outlive a data directory that was deleted by hand.
         let has_data = data_dir.exists() || data_dir.is_recognized();
         let flags: &[&str] = match removal {
-            Removal::All => &["--yes"],
-            Removal::KeepEngine => &["--yes", "--keep-engine"],
+            Removal::All => &["--yes", "--keep-engine=false"],
+            Removal::KeepEngine => &["--yes"],
         };
         let report = match self.reset(flags, Stdio::piped()).await {
             Err(_) if !has_data => format!("Removed the cluster {name}, which had no data.\n"),

@@ -65,7 +65,7 @@ pub enum Command {
         #[arg(long, short)]
         follow: bool,
     },
-    /// Stops a cluster and deletes it with its PVs and context, as `reset --yes --keep-engine` does. Your images and
+    /// Stops a cluster and deletes it with its PVs and context, as `reset --yes` does. Your images and
     /// containers stay. Succeeds if there is no such cluster.
     #[command(visible_alias = "remove")]
     Rm {

@@ -22,10 +22,22 @@ pub enum Keep {
     Nothing,
     /// The volumes of PVCs and of containers.
     Volumes,
-    /// The volumes, containers and images, which may be older than the failed join that is taken back.
+    /// The volumes of PVCs, and all of [`Self::Engine`].
     Workloads,
     /// The containers, their volumes and the images.
     Engine,
+}
+
+impl Keep {
+    /// Returns whether the containers stay, and so keep running.
+    #[must_use]
+    pub fn has_engine(self) -> bool {
+        matches!(self, Self::Workloads | Self::Engine)
+    }
+
+    fn has_claims(self) -> bool {
+        matches!(self, Self::Volumes | Self::Workloads)
+    }
 }
 
 /// The fate of each entry of a data directory. Paths are relative to it.
@@ -56,7 +68,7 @@ impl Plan {
         let is_kept = |path: &mut PathBuf| match volume_id(path) {
             Some(VolumeId::Claim(_)) if keep == Keep::Engine => has_mount(path),
             Some(_) => keep != Keep::Nothing || has_mount(path),
-            None => keep == Keep::Volumes && DISK_RECORDS.iter().any(|record| path.as_path() == Path::new(record)),
+            None => keep.has_claims() && DISK_RECORDS.iter().any(|record| path.as_path() == Path::new(record)),
         };
         let kept_volumes = rest.own.extract_if(.., is_kept).collect();
 

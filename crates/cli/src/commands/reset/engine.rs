@@ -1,4 +1,4 @@
-//! What `reset --keep-engine` leaves of a data directory: all that commands have stored there, and nothing that pods have.
+//! What `reset` leaves of a data directory: all that commands have stored there, and nothing that pods have.
 
 use anyhow::Result;
 use coracle_bootstrap::DataDir;
@@ -22,7 +22,8 @@ impl Engine {
         // Without its record, an image that needed a pull secret would be open to the next cluster's pods.
         let is_public = |image: &ImageRecord| coracle_kubelet::is_image_public(&kubelet, "", image.id.as_str());
         let images = store.iter().flat_map(ImageStore::list);
-        let (own, of_cluster): (Vec<_>, Vec<_>) = images.partition(|image| is_of_user(image) && is_public(image));
+        let is_named = coracle_bootstrap::named::name_of(data_dir.root()).is_some();
+        let (own, of_cluster): (Vec<_>, Vec<_>) = images.partition(|image| is_of_user(image, is_named) && is_public(image));
 
         let has_entries = |dir| data_dir.root().join(dir).read_dir().is_ok_and(|mut entries| entries.next().is_some());
         let is_used = !own.is_empty() || has_entries("engine/containers") || has_entries("engine/volumes");
@@ -41,12 +42,13 @@ impl Engine {
         let root = crate::commands::up::shell_word(&self.data_dir.root().to_string_lossy());
         say!("The containers, volumes and images that were stored in it were kept.");
         say!("  To use them, add --data-dir {root} to a command such as `coracle volume ls`.");
-        say!("  To remove them, run `coracle reset --yes --data-dir {root}`.");
+        say!("  To remove them, run `coracle reset --yes --keep-engine=false --data-dir {root}`.");
     }
 }
 
-/// What was pushed to the cluster's registry goes with that.
-fn is_of_user(image: &ImageRecord) -> bool {
-    let is_own_name = |name: &String| name != DEMO_IMAGE && !name.starts_with("localhost:");
+/// What was pushed to a named cluster's registry goes with that. Any other data directory is also an engine's, where the
+/// user may have built an image with such a name.
+fn is_of_user(image: &ImageRecord, is_named_cluster: bool) -> bool {
+    let is_own_name = |name: &String| name != DEMO_IMAGE && !(is_named_cluster && name.starts_with("localhost:"));
     image.pinned && !image.copied && image.tags.iter().any(is_own_name)
 }

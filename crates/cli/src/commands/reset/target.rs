@@ -100,7 +100,7 @@ impl Target {
     pub async fn remove(&self, keep: Keep) -> Result<Vec<String>> {
         match self {
             Self::Dir(data_dir) => {
-                if keep != Keep::Engine {
+                if !keep.has_engine() {
                     stop_containers(data_dir.root()).await?;
                 }
                 // The machine is reset even if the rest of its cluster is gone.

@@ -47,7 +47,7 @@ coracle builder prune -f
 
 coracle up >up.log 2>&1 &
 cluster=$!
-trap 'status=$?; [ $status = 0 ] || { kubectl get pods; tail -n 5 up.log; }; kill $cluster; wait $cluster; coracle reset --yes >/dev/null; exit $status' EXIT
+trap 'status=$?; [ $status = 0 ] || { kubectl get pods; tail -n 5 up.log; }; kill $cluster; wait $cluster; coracle reset --keep-engine=false --yes >/dev/null; exit $status' EXIT
 eventually grep -q 'Ready after' up.log
 kubectl create deployment hello --image "$REGISTRY/helloworld@$digest"
 kubectl rollout status deployment/hello --timeout 120s

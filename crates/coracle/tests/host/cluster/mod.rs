@@ -60,7 +60,7 @@ fn scenario(hosts: &mut [Host; 3]) -> Result<()> {
     follows_a_new_address(first, third)?;
     deleted_node_registers_again(first, second)?;
     third.stop()?;
-    let output = third.sh("coracle reset --data-dir data --yes")?;
+    let output = third.sh("coracle reset --keep-engine=false --data-dir data --yes")?;
     ensure!(output.starts_with("Removed the worker node third in "), "{output}");
     third.assert_untouched()?;
     third.sh("test ! -e node.conf")?;

@@ -191,7 +191,7 @@ fn survives_restarts_and_dead_leaders(cluster: &mut Deployment) -> Result<()> {
 
 fn reset_removes_the_node(cluster: &mut Deployment) -> Result<()> {
     NODE_COMPONENTS.iter().try_for_each(|component| cluster.stop(&format!("c/{component}"), "TERM"))?;
-    cluster.sh("c", &format!("{} reset --yes --data-dir DATA", coracle_binary()))?;
+    cluster.sh("c", &format!("{} reset --keep-engine=false --yes --data-dir DATA", coracle_binary()))?;
     let leftovers = "ip -o link | grep -v -e ' lo:' -e ' eth0' || true; nft list tables; pgrep -a httpd || true
         if [ -e DATA ]; then find DATA; fi";
     let leftovers = cluster.sh("c", leftovers)?;

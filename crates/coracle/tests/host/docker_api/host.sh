@@ -42,7 +42,7 @@ mkdir -p "$DOCKER_CONFIG"
 echo '{"proxies": {"default": {"httpProxy": "http://127.0.0.1:3128"}}}' > "$DOCKER_CONFIG/config.json"
 prints 'http://127.0.0.1:3128 own' c run --rm --network none -e http_proxy=own busybox sh -c 'echo $HTTP_PROXY $http_proxy'
 
-c reset --yes
+c reset --keep-engine=false --yes
 prints 0 shared_mounts
 cmp copied share/passwd
 prints br-own grep -o 'br-[a-z]*' /proc/net/dev

@@ -29,5 +29,5 @@ c start first
 prints OK inside first /_ping
 [[ ! -e $SOCKET ]]
 
-c reset --yes
+c reset --keep-engine=false --yes
 eventually '^$' answering

@@ -64,8 +64,17 @@ exits 125 'in use by a Service' c run --rm -p 30080:80 busybox true
 kill -TERM $cluster
 wait $cluster
 
+# By default, a reset removes only the cluster.
+c run --rm --network none -v ledger:/data busybox sh -c 'echo rows >/data/table'
+c tag busybox localhost:5000/built
+exits 0 'were kept.*--keep-engine=false' c reset --yes
+[[ ! -e $DATA/store ]]
+prints "$pid" field web .State.Pid
+prints page get 127.0.0.1:8080
+prints rows c run --rm --network none -v ledger:/data localhost:5000/built cat /data/table
+
 cgroups=$(cgroups)
-c reset --yes
+c reset --keep-engine=false --yes
 eventually 'No such file' ls "/proc/$pid"
 [[ ! -e $DATA ]]
 for cgroup in $cgroups /sys/fs/cgroup/{,*/}"$parent"; do [[ ! -e $cgroup ]] || fail "$cgroup was kept"; done

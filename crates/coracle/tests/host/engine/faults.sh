@@ -58,12 +58,12 @@ prints '' traces
 # `reset` works where no cluster ever ran, even if the data directory is gone.
 c run -d -p 8080:80 --restart always busybox sleep 600 > /dev/null
 cgroups=$(cgroups)
-c reset --yes
+c reset --keep-engine=false --yes
 prints '' ls -A "$DATA"
 load
 c run -d busybox sleep 600 > /dev/null
 umount -l "$DATA"
-c reset --yes
+c reset --keep-engine=false --yes
 for cgroup in $cgroups; do [[ ! -e $cgroup ]] || fail "$cgroup was kept"; done
 prints '' nft list tables
 exits 1 '' grep ceng /proc/net/dev

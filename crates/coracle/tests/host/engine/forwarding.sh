@@ -39,6 +39,6 @@ prints '' sed -n /coracle-forwarding/p <(c doctor || true)
 configure --ip-forward-no-drop=false
 prints no reaches public 198.51.100.2
 
-c reset --yes
+c reset --keep-engine=false --yes
 prints '' nft list tables
 prints 0 cat /proc/sys/net/ipv4/ip_forward

@@ -32,6 +32,6 @@ prints 1 c run --rm --lxcfs --cpuset-cpus 0 busybox grep -c ^processor /proc/cpu
 eventually 'MemTotal: +49152 kB' kubectl exec pod -- cat /proc/meminfo
 kill -TERM $cluster
 wait $cluster
-c reset --yes
+c reset --keep-engine=false --yes
 kill -KILL $lxcfs
 umount -l lxcfs

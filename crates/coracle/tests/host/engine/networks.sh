@@ -159,6 +159,6 @@ c network create front
 c start proxy
 c rm -f proxy app moved db
 c network rm front back
-c reset --yes
+c reset --keep-engine=false --yes
 prints '' nft list tables
 exits 1 '' grep -E 'cnet|ceng|core' /proc/net/dev

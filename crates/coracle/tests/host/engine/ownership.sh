@@ -8,9 +8,12 @@ volume=$(c volume ls -q | grep -vx orders)
 c rm db
 for _ in 1 2; do prints rows c run --rm --network none -v "$volume:/old:ro" busybox cat /old/table; done
 
-exits 0 "Would delete.*[0-9]k?B  $DATA/engine/volumes/orders.Would keep:.  $DATA/disk" c reset --dry-run --yes
-exits 1 'engine/volumes/orders.*pass --yes' c reset
-exits 0 "were kept in $DATA/engine/volumes" c reset --keep-volumes --now --yes
+exits 0 'were kept' c reset --keep-volumes --yes
+prints rows c run --rm --network none -v orders:/orders busybox cat /orders/table
+
+exits 0 "Would delete.*[0-9]k?B  $DATA/engine/volumes/orders.Would keep:.  $DATA/disk" c reset --keep-engine=false --dry-run --yes
+exits 1 'engine/volumes/orders.*pass --yes' c reset --keep-engine=false
+exits 0 "were kept in $DATA/engine/volumes" c reset --keep-engine=false --keep-volumes --now --yes
 load
 prints rows c run --rm --network none -v orders:/orders busybox cat /orders/table
 
@@ -19,7 +22,7 @@ files=$DATA/engine/volumes/$volume/_data
 mount -t tmpfs disk "$files"
 echo mine > "$files/mine"
 exits 1 "remove $volume" c volume rm "$volume"
-exits 0 'Deleted these.*orders' c reset --yes
+exits 0 'Deleted these.*orders' c reset --keep-engine=false --yes
 prints mine cat "$files/mine"
 for dir in volumes node/kubelet disk; do mountpoint "$DATA/$dir"; done
 

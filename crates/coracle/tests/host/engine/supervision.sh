@@ -93,5 +93,5 @@ prints '' traces
 
 # A reset removes the unit of its own data directory.
 PATH=/usr/local/bin:$PATH "$CORACLE" service install-restarts --data-dir "$DATA"
-PATH=/usr/local/bin:$PATH "$CORACLE" reset --yes --data-dir "$DATA"
+PATH=/usr/local/bin:$PATH "$CORACLE" reset --keep-engine=false --yes --data-dir "$DATA"
 [[ ! -e $unit ]]

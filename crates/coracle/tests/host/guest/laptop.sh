@@ -17,7 +17,7 @@ chown -R 1234:1234 /home/ada /busybox
 httpd -p 8080 -h /etc
 su - ada -c "export PATH=/bin:/usr/bin; coracle load -i /busybox &&
   coracle run --rm --add-host laptop:host-gateway $1 timeout 60 wget -qO- laptop:8080/passwd" | grep ada
-su - ada -c 'coracle reset --yes'
+su - ada -c 'coracle reset --keep-engine=false --yes'
 timeout 120 sh -c 'while pgrep "^pas[st][at]"; do sleep 1; done'
 
 # The first process of a container with the host's cgroups makes a cgroup namespace, at whose root the cluster then starts.

@@ -383,7 +383,7 @@ fn deletion_removes_the_pod_cgroup(cluster: &GuestCluster) {
 
 fn reset_removes_everything(cluster: &GuestCluster) {
     cluster.stop();
-    let text = cluster.ok("coracle reset --yes");
+    let text = cluster.ok("coracle reset --keep-engine=false --yes");
     assert!(text.starts_with("Removed the cluster"), "{text}");
     // The shims exit asynchronously.
     wait_for("the last process to exit", TIMEOUT, || {

@@ -56,5 +56,5 @@ kubectl delete pod leak
 
 kill $up
 wait $up || true
-coracle reset --yes
+coracle reset --keep-engine=false --yes
 eventually "! find /sys/fs/cgroup/ada -name 'pod*' | grep ."

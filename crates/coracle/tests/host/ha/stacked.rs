@@ -149,7 +149,7 @@ fn worker_starts_without_the_server_it_joined(site: &mut Site, dead: usize) -> R
 /// Resets the last control plane.
 fn leave(site: &mut Site, index: usize) -> Result<()> {
     site.hosts[index].stop()?;
-    let output = site.hosts[index].sh("coracle reset --data-dir data --yes 2>&1")?;
+    let output = site.hosts[index].sh("coracle reset --keep-engine=false --data-dir data --yes 2>&1")?;
     ensure!(output.starts_with(&format!("Removed the control plane c{index} in ")), "{output}");
     site.hosts[index].assert_untouched()?;
     site.control_planes = index;

@@ -21,7 +21,7 @@ docker stop -t 180 box
 [[ $(docker wait box) == 0 ]]
 docker start box
 eventually says 'Hello from demo-' curl -sS -m 5 demo.localhost:8080
-coracle reset --yes --data-dir ../data
+coracle reset --keep-engine=false --yes --data-dir ../data
 
 # With a volume only for named clusters, each has its own engine.
 mkdir -p lower upper scratch /var/lib/coracle

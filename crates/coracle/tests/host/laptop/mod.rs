@@ -94,9 +94,9 @@ fn an_ordinary_user_pushes_rebuilds_and_reaches_what_runs() -> Result<()> {
         says DENIED setpriv --reuid 1235 curl -s localhost:5001/v2/
         echo 'FROM scratch' >Dockerfile; echo 'COPY Dockerfile /' >>Dockerfile
         says 'build without sudo' env SUDO_UID=1234 coracle build -t app:1 --data-dir ../data .
-        coracle reset --yes --data-dir ../data";
+        coracle reset --keep-engine=false --yes --data-dir ../data";
     run(&user, "env", others)?;
-    user.sh("coracle cluster stop --now dev; coracle cluster rm dev; coracle reset --yes")?;
+    user.sh("coracle cluster stop --now dev; coracle cluster rm dev; coracle reset --keep-engine=false --yes")?;
     user.has_left_nothing()
 }
 

@@ -57,7 +57,7 @@ says "${stored[*]}" coracle cluster rm dev
 says rows coracle exec "${stored[@]}" old cat /data/file
 says own coracle run --rm "${stored[@]}" only-here:1
 [[ -z $(coracle cluster ls -q) && $(coracle images "${stored[@]}") != *localhost:1/app* ]]
-coracle reset --yes "${stored[@]}"
+coracle reset --keep-engine=false --yes "${stored[@]}"
 coracle cluster rm dev
 
 coracle cluster run -- bash -ec 'runs one e ""'
@@ -71,4 +71,4 @@ coracle reset --yes
 exits 1 'another was reset' coracle reset --yes
 coracle cluster rm dev
 says one coracle run --rm app:1
-coracle reset --yes
+coracle reset --keep-engine=false --yes

@@ -91,4 +91,4 @@ is_pruned() { coracle system prune --all --force && copies 0 && [[ -z $(coracle 
 eventually is_pruned
 
 coracle cluster rm dev
-coracle reset --yes
+coracle reset --keep-engine=false --yes

@@ -319,4 +319,4 @@ exits 1 '' grep Unhealthy <(kubectl get componentstatuses)
 kill "$server" && wait "$server"
 exits 1 'is not running' status
 umount data/store
-coracle reset --data-dir data --yes
+coracle reset --keep-engine=false --data-dir data --yes

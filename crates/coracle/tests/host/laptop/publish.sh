@@ -60,4 +60,4 @@ coracle cluster run --publish 5003:5000 -- bash -ec 'deploy third
   kubectl create ingress secure --rule "secure.localhost/*=web:5000,tls" --annotation nginx.ingress.kubernetes.io/force-ssl-redirect=true
   eventually says third curl -sSk -m 5 --connect-to "::${CORACLE_INGRESS_HTTPS_URL#https://}" https://secure.localhost'
 coracle cluster rm "$two"
-coracle reset --yes
+coracle reset --keep-engine=false --yes

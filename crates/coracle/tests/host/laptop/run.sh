@@ -57,4 +57,4 @@ eventually flock --nonblock held true
 eventually has_none
 [[ ! -e ~/.kube ]]
 # The image that was loaded is the user's.
-coracle reset --yes
+coracle reset --keep-engine=false --yes

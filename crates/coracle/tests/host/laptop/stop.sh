@@ -65,7 +65,7 @@ coracle run --data-dir "$data" -d --rm --network none --stop-signal USR1 -v /ano
 started engine
 kill "$(<"$data/lock")"
 eventually says Stopped coracle cluster ls
-coracle reset --yes --keep-volumes --data-dir "$data"
+coracle reset --keep-engine=false --yes --keep-volumes --data-dir "$data"
 has_saved first 'hook db sidecar driver'
 says saved find "$data/engine/volumes" -name dump -exec cat {} +
-coracle reset --yes --data-dir "$data"
+coracle reset --keep-engine=false --yes --data-dir "$data"

@@ -77,7 +77,7 @@ fn scenario([a, b]: &mut [Host; 2]) -> Result<()> {
     admit_only_ipv6(a)?;
 
     b.stop()?;
-    b.sh("coracle reset --data-dir data --yes")?;
+    b.sh("coracle reset --keep-engine=false --data-dir data --yes")?;
     b.assert_untouched()
 }
 

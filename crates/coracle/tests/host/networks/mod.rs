@@ -87,7 +87,7 @@ fn scenario([a, b, c]: &mut [Host; 3], backend: &str, route: &str) -> Result<()>
     reaches(a, "b", "c")?;
 
     c.stop()?;
-    c.sh("coracle reset --data-dir data --yes")?;
+    c.sh("coracle reset --keep-engine=false --data-dir data --yes")?;
     c.assert_untouched()?;
     for host in [&*a, &*b, &*c] {
         host.prints("ip route show 10.244.2.0/24", "")?;

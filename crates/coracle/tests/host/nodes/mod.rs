@@ -75,7 +75,7 @@ fn lifecycle(cluster: &mut Cluster<'_>) -> Result<()> {
 
     restart_keeps_pods(cluster)?;
     ensure!(cluster.stop("TERM")?, "Coracle failed to stop");
-    cluster.sh("coracle reset --data-dir one --yes")?;
+    cluster.sh("coracle reset --keep-engine=false --data-dir one --yes")?;
     cluster.prints(HOST_STATE, &untouched)
 }
 
@@ -155,7 +155,7 @@ fn side_by_side(one: &mut Cluster<'_>, two: &mut Cluster<'_>) -> Result<()> {
     let agent = two.agent("node-2")?;
     two.stop("KILL")?;
     two.prints(&format!("test ! -e /proc/{agent}"), "")?;
-    two.sh("rm two/cluster.json; coracle reset --data-dir two --yes")?;
+    two.sh("rm two/cluster.json; coracle reset --keep-engine=false --data-dir two --yes")?;
     workloads::reach_each_other(one, &NODES[..2])?;
     one.stop("TERM")?;
 
@@ -164,7 +164,7 @@ fn side_by_side(one: &mut Cluster<'_>, two: &mut Cluster<'_>) -> Result<()> {
     one.up("")?;
     workloads::reach_each_other(one, &NODES[..2])?;
     one.stop("TERM")?;
-    one.sh("coracle reset --data-dir one --yes")?;
+    one.sh("coracle reset --keep-engine=false --data-dir one --yes")?;
     one.prints(HOST_STATE, &untouched)
 }
 

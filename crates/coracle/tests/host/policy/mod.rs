@@ -33,7 +33,7 @@ fn scenario([first, second]: &mut [Host; 2]) -> Result<()> {
     let web = pod_ip(first, "web")?;
     second.stop()?;
     expect(first, "far", &[(&format!("{web}:80"), "web"), (&format!("{web}:81"), "-")])?;
-    second.sh("coracle reset --data-dir data --yes")?;
+    second.sh("coracle reset --keep-engine=false --data-dir data --yes")?;
     second.assert_untouched()
 }
 

@@ -37,7 +37,7 @@ fn a_named_file_is_the_hosts_or_the_command_fails() -> Result<()> {
     user.sh(
         "coracle save -o /dev/stdout busybox:1 | wc -c; coracle run --rm -v /var/run:/a -v /sys:/b busybox:1 true",
     )?;
-    user.sh("coracle reset --yes").map(drop)
+    user.sh("coracle reset --keep-engine=false --yes").map(drop)
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn a_mount_has_the_hosts_files_or_a_warning() -> Result<()> {
 
     user.machine.sh("install -d -o 1234 /var/lib/late")?;
     user.sh(concat!(include_str!("../laptop/prelude.sh"), include_str!("mounts.sh")))?;
-    user.sh("coracle cluster stop --now dev; coracle cluster rm dev; coracle reset --yes").map(drop)
+    user.sh("coracle cluster stop --now dev; coracle cluster rm dev; coracle reset --keep-engine=false --yes").map(drop)
 }
 
 #[test]

@@ -87,7 +87,7 @@ fn images_and_pods_work_with_one_id_and_then_with_many() -> Result<()> {
     let up = user.up(&[])?;
     let checked = pods(&user).with_context(|| up.log_tail());
     drop(up);
-    user.sh("coracle reset --yes")?;
+    user.sh("coracle reset --keep-engine=false --yes")?;
     checked.and_then(|()| user.wait_for_sleepers(""))
 }
 

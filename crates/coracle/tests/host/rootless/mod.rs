@@ -64,7 +64,7 @@ impl User {
     }
 
     fn reset_leaves_nothing(&self) -> Result<()> {
-        self.sh("coracle reset --yes")?;
+        self.sh("coracle reset --keep-engine=false --yes")?;
         self.has_left_nothing()
     }
 

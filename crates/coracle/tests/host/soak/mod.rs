@@ -105,7 +105,7 @@ impl Site<'_> {
         let name = format!("third-{}", round - 1);
         self.hosts[0].sh(&format!("kubectl drain {name} --force --ignore-daemonsets --delete-emptydir-data"))?;
         self.hosts[2].stop()?;
-        self.hosts[2].sh("coracle reset --data-dir data --yes")?;
+        self.hosts[2].sh("coracle reset --keep-engine=false --data-dir data --yes")?;
         self.hosts[2].assert_untouched()?;
         self.hosts[0].sh(&format!("kubectl delete node --ignore-not-found {name}"))?;
         self.join(2, &format!("third-{round}"))

@@ -212,7 +212,7 @@ fn reboot_with_another_address(host: &mut Host) {
 fn uninstall_and_reset(host: &mut Host) {
     host.sh("runuser -u ada -- sudo coracle service uninstall");
     assert_eq!(host.sh("find /etc/systemd -name 'coracle*'; pgrep -cf '^httpd'"), "2");
-    host.sh("runuser -u ada -- sudo coracle reset --yes");
+    host.sh("runuser -u ada -- sudo coracle reset --keep-engine=false --yes");
     let leftovers = "ls -A /home/ada/.kube; ls -d /var/lib/coracle /sys/fs/cgroup/coracle 2>/dev/null || true
                      nft list tables; pgrep -f '^httpd' || true; cat /proc/sys/net/ipv4/ip_forward";
     assert_eq!(host.sh(leftovers), "0");

@@ -122,8 +122,10 @@ fn kept_volumes_belong_to_the_next_cluster() -> Result<()> {
 fn the_disks_of_kept_volumes_are_remembered() -> Result<()> {
     let dir = Dir::with_cluster(&[])?;
     dir.write(&DISK_RECORDS)?;
-    dir.reset(Keep::Volumes)?;
-    assert_eq!(dir.existing(&DISK_RECORDS), DISK_RECORDS);
+    for keep in [Keep::Workloads, Keep::Volumes] {
+        dir.reset(keep)?;
+        assert_eq!(dir.existing(&DISK_RECORDS), DISK_RECORDS);
+    }
 
     dir.reset(Keep::Nothing)?;
     assert!(!dir.0.path().exists());

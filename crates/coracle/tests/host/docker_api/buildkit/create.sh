@@ -20,4 +20,4 @@ prints '' c ps -aq
 prints '' c volume ls -q
 
 # Removes the cgroup /docker/buildx, which buildx names as its builders' parent.
-c reset --yes
+c reset --keep-engine=false --yes

@@ -70,4 +70,4 @@ done < "$table"
 remove_all
 kill $service
 wait $service
-[[ $engine == dockerd ]] || "$CORACLE" reset --yes --data-dir "$directory/data"
+[[ $engine == dockerd ]] || "$CORACLE" reset --keep-engine=false --yes --data-dir "$directory/data"

@@ -343,13 +343,13 @@ spec:
         assert!(listed.contains(&format!("the cluster in {dir}")), "{listed}");
         let mut finished = false;
         for _ in 0..4 {
-            let mut reset = self.cluster.command(&["reset", "--yes"]).stdout(Stdio::null()).spawn().expect("run");
+            let mut reset = self.cluster.command(&["reset", "--yes", "--keep-engine=false"]).stdout(Stdio::null()).spawn().expect("run");
             self.random.pause(250);
             finished |= reset.try_wait().expect("waited").is_some();
             let _ = reset.kill();
             let _ = reset.wait();
         }
-        let reset = self.cluster.coracle(&["reset", "--yes"]).expect("run");
+        let reset = self.cluster.coracle(&["reset", "--yes", "--keep-engine=false"]).expect("run");
         let message = String::from_utf8_lossy(&[reset.stdout, reset.stderr].concat()).into_owned();
         assert!(reset.status.success() || finished, "{message}");
         let leftovers = self.pod_leftovers();

@@ -74,7 +74,7 @@ pub fn leaves_nothing(world: &mut World) {
         world.cluster.coracle(&["reset"]).expect("run")
     };
     assert!(!unconfirmed.status.success() && data.exists(), "reset without a terminal must ask for --yes");
-    let reset = world.cluster.coracle(&["reset", "--yes"]).expect("run");
+    let reset = world.cluster.coracle(&["reset", "--yes", "--keep-engine=false"]).expect("run");
     assert!(
         reset.status.success(),
         "{}{}",
