@@ -107,15 +107,15 @@ pub struct ApiFlags {
     #[arg(weakened_by(Change::Removed, "the audit log stays in the data directory"))]
     #[arg(in_backup = InBackup::Listed)]
     audit_log_path: Option<PathBuf>,
-    /// Maximum number of days to keep rotated audit logs.
+    /// Maximum number of days to keep rotated audit logs; 0 for no limit [default: 366 with --audit-log-path, otherwise 0].
     #[arg(long, value_name = "DAYS")]
     #[arg(in_backup = InBackup::Restored)]
     audit_log_maxage: Option<u32>,
-    /// Maximum number of rotated audit logs to keep; 0 for all [default: 2].
+    /// Maximum number of rotated audit logs to keep; 0 for all [default: 100 with --audit-log-path or --audit-log-maxage, otherwise 2].
     #[arg(long, value_name = "COUNT")]
     #[arg(in_backup = InBackup::Restored)]
     audit_log_maxbackup: Option<usize>,
-    /// Size in megabytes at which the audit log is rotated; 0 for no rotation [default: 10].
+    /// Size in megabytes at which the audit log is rotated; 0 for no rotation [default: 100 with --audit-log-path or --audit-log-maxage, otherwise 10].
     #[arg(long, value_name = "MEGABYTES")]
     #[arg(in_backup = InBackup::Restored)]
     audit_log_maxsize: Option<u64>,

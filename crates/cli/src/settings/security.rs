@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use coracle_supervisor::AuditLimits;
+
 use super::layers::path_of_process;
 use super::{Origin, Settings, Value};
 use crate::config::keys::value_name;
@@ -18,7 +20,8 @@ impl Settings {
             |key: &str| self.entry(key).filter(|it| matches!(it.origin, Origin::Given(_)))?.texts.last().cloned();
         let path = |key: &str| Some(path_of_process(pid, &self.value(key).text()?));
         let port = |key: &str, off: &str| self.value(key).integer::<u16>().filter(|_| !self.value(off).is_on());
-        let limit = |key: &str| self.value(key).integer::<u64>().unwrap_or(0);
+        let limit = |key: &str, default: u64| self.value(key).integer().unwrap_or(default);
+        let audit = AuditLimits::defaults(given("audit-log-path").is_some() || self.entry("audit-log-maxage").is_some());
         let proxy_metrics = self.value("metrics-bind-address").to_string().parse::<SocketAddr>();
         coracle_cis::Settings {
             has_node: !self.value("no-node").is_on(),
@@ -45,9 +48,9 @@ impl Settings {
             chosen_request_timeout: given("request-timeout"),
             audit_policy: given("audit-policy-file"),
             audit_log: given("audit-log-path"),
-            audit_days_max: limit("audit-log-maxage"),
-            audit_files_max: limit("audit-log-maxbackup"),
-            audit_megabytes_max: limit("audit-log-maxsize"),
+            audit_days_max: limit("audit-log-maxage", audit.days.into()),
+            audit_files_max: limit("audit-log-maxbackup", audit.files as u64),
+            audit_megabytes_max: limit("audit-log-maxsize", audit.megabytes),
         }
     }
 

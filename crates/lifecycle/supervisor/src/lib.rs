@@ -35,7 +35,7 @@ pub use load_balancer::LoadBalancer;
 pub use options::accounts::ServiceAccountOptions;
 pub use options::admission::AdmissionOptions;
 pub use options::agent::{AgentOptions, HostGuard, KubeletAddresses, ProxyAddresses, ProxyBackend};
-pub use options::api::{ApiOptions, AuditWebhookOptions, OidcOptions};
+pub use options::api::{ApiOptions, AuditLimits, AuditWebhookOptions, OidcOptions};
 pub use options::history::HistoryOptions;
 pub use options::outgoing::OutgoingFiles;
 pub use options::tls::{CertificateOptions, NamedFiles};

@@ -115,6 +115,26 @@ pub struct ApiOptions {
     pub storage: coracle_storage::StorageOptions,
 }
 
+/// How much of the audit log is kept. 0 means no limit.
+#[derive(Debug, Clone, Copy)]
+pub struct AuditLimits {
+    /// `--audit-log-maxage`.
+    pub days: u32,
+    /// `--audit-log-maxbackup`.
+    pub files: usize,
+    /// `--audit-log-maxsize`.
+    pub megabytes: u64,
+}
+
+impl AuditLimits {
+    /// Returns upstream's defaults if the user has chosen the log's path or age, and otherwise small ones, because every
+    /// cluster has that log. Source: the flags of kube-apiserver.
+    #[must_use]
+    pub fn defaults(is_chosen: bool) -> Self {
+        if is_chosen { Self { days: 366, files: 100, megabytes: 100 } } else { Self { days: 0, files: 2, megabytes: 10 } }
+    }
+}
+
 /// Options of the audit webhook backend.
 #[derive(Debug, Clone, Default)]
 pub struct AuditWebhookOptions {
@@ -394,15 +414,21 @@ impl ApiOptions {
             audit.policy = Some(policy.with_context(|| format!("--audit-policy-file {}", path.display()))?);
         }
         // As upstream, 0 means no limit.
-        if let Some(megabytes) = self.audit_log_maxsize {
-            audit.file_bytes_max = if megabytes == 0 { u64::MAX } else { megabytes.saturating_mul(1 << 20) };
-        }
-        if let Some(backups) = self.audit_log_maxbackup {
-            audit.rotated_files_max = if backups == 0 { usize::MAX } else { backups };
-        }
-        audit.age_max = self.audit_log_maxage.filter(|days| *days > 0).map(|days| DAY.saturating_mul(days));
+        let AuditLimits { days, files, megabytes } = self.audit_limits();
+        audit.file_bytes_max = if megabytes == 0 { u64::MAX } else { megabytes.saturating_mul(1 << 20) };
+        audit.rotated_files_max = if files == 0 { usize::MAX } else { files };
+        audit.age_max = (days > 0).then(|| DAY.saturating_mul(days));
         audit.webhook = self.audit_webhook.webhook()?;
         Ok(audit)
+    }
+
+    fn audit_limits(&self) -> AuditLimits {
+        let defaults = AuditLimits::defaults(self.audit_log_path.is_some() || self.audit_log_maxage.is_some());
+        AuditLimits {
+            days: self.audit_log_maxage.unwrap_or(defaults.days),
+            files: self.audit_log_maxbackup.unwrap_or(defaults.files),
+            megabytes: self.audit_log_maxsize.unwrap_or(defaults.megabytes),
+        }
     }
 
     /// Reloads configuration files on change until the cluster stops.
@@ -619,6 +645,21 @@ mod tests {
         assert!(blocking.webhook().is_ok(), "there are no batches");
         let message = own.webhook().err().map(|error| error.to_string());
         assert_eq!(message.as_deref(), Some("--audit-webhook-batch-max-size must be a positive number"));
+    }
+
+    #[test]
+    fn an_audit_log_that_the_user_asks_for_has_upstreams_retention() {
+        let dir = tempfile::tempdir().expect("directory");
+        let limits = |audit_log_path, audit_log_maxage, audit_log_maxbackup| {
+            let options = ApiOptions { audit_log_path, audit_log_maxage, audit_log_maxbackup, ..Default::default() };
+            let audit = options.audit(&DataDir::new(dir.path())).expect("valid");
+            (audit.age_max, audit.rotated_files_max, audit.file_bytes_max >> 20)
+        };
+        let path = || Some(dir.path().join("own.log"));
+        assert_eq!(limits(None, None, None), (None, 2, 10));
+        assert_eq!(limits(path(), None, None), (Some(DAY * 366), 100, 100));
+        assert_eq!(limits(None, Some(30), None), (Some(DAY * 30), 100, 100));
+        assert_eq!(limits(path(), Some(0), Some(5)), (None, 5, 100));
     }
 
     #[test]
