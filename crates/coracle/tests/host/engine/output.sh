@@ -16,7 +16,7 @@ eventually order-17 c exec collector strings /received
 c rm -f early collector
 
 # 80 MB, of which the last 64 to 66 MiB are kept.
-c run -d --name long --log-driver local busybox sh -c 'yes $(printf %09999d 0) | head -n 8000; echo last'
+c run -d --name long --log-driver local --log-opt max-size=16m --log-opt max-file=4 busybox sh -c 'yes $(printf %09999d 0) | head -n 8000; echo last'
 prints 0 c wait long
 (($(du -m "$(field long .LogPath)" | cut -f 1) <= 68)) || fail 'the log was not trimmed'
 c logs long | uniq -c | cut -c -12 > counts

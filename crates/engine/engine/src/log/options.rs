@@ -11,13 +11,12 @@ use crate::{Error, LogConfig, Result, parse};
 
 /// The drivers that do what they do in Docker.
 pub(crate) const DRIVERS: [&str; 5] = ["fluentd", "journald", "json-file", "local", "syslog"];
-/// Docker keeps a local copy of what these send, and that copy is all that the engine has.
-const IDLE_DRIVERS: [&str; 4] = ["awslogs", "gcplogs", "gelf", "splunk"];
-/// The default of `max-size`.
-const BYTES_DEFAULT: u64 = 64 << 20;
-/// The rotation of `json-file` without any option. It is that of Docker's driver `local`.
-const JSON_FILE_BYTES_DEFAULT: u64 = 20 << 20;
-const JSON_FILES_DEFAULT: u64 = 5;
+/// The rotation of Docker's driver `local`, and of the local copy of the drivers that send. `json-file` has it too, unless an
+/// option is given.
+const FILE_BYTES_DEFAULT: u64 = 20 << 20;
+const FILES_DEFAULT: u64 = 5;
+/// The default of `max-size` for `json-file` with `max-file`.
+const JSON_FILE_BYTES_DEFAULT: u64 = 64 << 20;
 
 impl LogConfig {
     pub(crate) fn is_json_file(&self) -> bool {
@@ -42,14 +41,14 @@ impl LogConfig {
     pub(super) fn bytes_max(&self) -> Result<u64> {
         let size = self.file_bytes("cache-max-size")?.or(self.file_bytes("max-size")?);
         let files = self.file_count("cache-max-file")?.or(self.file_count("max-file")?);
-        Ok(size.unwrap_or(BYTES_DEFAULT).saturating_mul(files.unwrap_or(1)))
+        Ok(size.unwrap_or(FILE_BYTES_DEFAULT).saturating_mul(files.unwrap_or(FILES_DEFAULT)))
     }
 
     pub(super) fn rotation(&self) -> Result<JsonLog> {
         let size = self.parsed("max-size", |text| if text == "-1" { Some(u64::MAX) } else { decimal_size(text) })?;
         let (file_bytes_max, files_max) = match (size, self.file_count("max-file")?) {
-            (None, None) => (JSON_FILE_BYTES_DEFAULT, JSON_FILES_DEFAULT),
-            (size, files) => (size.unwrap_or(BYTES_DEFAULT), files.unwrap_or(1)),
+            (None, None) => (FILE_BYTES_DEFAULT, FILES_DEFAULT),
+            (size, files) => (size.unwrap_or(JSON_FILE_BYTES_DEFAULT), files.unwrap_or(1)),
         };
         let compress = self.flag("compress")? && files_max > 1;
         Ok(JsonLog { file_bytes_max, files_max, compress, attributes: BTreeMap::new() })
@@ -70,7 +69,7 @@ impl LogConfig {
 pub(crate) fn validate(config: &LogConfig) -> Result<()> {
     let name = config.driver.as_str();
     config.bytes_max()?;
-    if name == "none" || IDLE_DRIVERS.contains(&name) {
+    if name == "none" {
         return Ok(());
     }
     if !name.is_empty() && !DRIVERS.contains(&name) {
@@ -100,9 +99,6 @@ pub(crate) fn validate(config: &LogConfig) -> Result<()> {
 /// Names what has no effect.
 pub(crate) fn warning(config: &LogConfig) -> Option<String> {
     let idle: &[&str] = match config.driver.as_str() {
-        name if IDLE_DRIVERS.contains(&name) => {
-            return Some(format!("nothing is sent to {name}: the output is kept only in the container's log"));
-        }
         "" | "json-file" if config.rotation().is_ok_and(|it| it.files_max > 1) => &["max-buffer-size", "mode"],
         "" | "json-file" | "local" | "none" => &["compress", "max-buffer-size", "mode"],
         _ if config.text("mode") == Some("non-blocking") => &["cache-compress", "compress"],
@@ -152,11 +148,22 @@ mod tests {
     }
 
     #[test]
+    fn a_sparse_log_keeps_as_much_as_dockers_local_driver() {
+        for (text, mebibytes) in
+            [("local", 100), ("syslog", 100), ("local max-size=1m", 5), ("local max-file=2", 40), ("journald cache-max-file=1", 20)]
+        {
+            assert_eq!(config(text).bytes_max().unwrap(), mebibytes << 20, "{text}");
+        }
+    }
+
+    #[test]
     fn each_driver_takes_only_its_own_options() {
-        for text in ["syslog syslog-address=udp://[::1] syslog-facility=23", "fluentd fluentd-address=:1", "gelf a=b"] {
+        for text in ["syslog syslog-address=udp://[::1] syslog-facility=23", "fluentd fluentd-address=:1"] {
             assert!(validate(&config(text)).is_ok(), "{text}");
         }
         for text in [
+            "gelf gelf-address=udp://host",
+            "awslogs",
             "json-file max-size=0",
             "json-file cache-disabled=true",
             "journald syslog-format=rfc5424",
