@@ -1,4 +1,4 @@
-//! Unpacks the tar stream of a copy. Devices, FIFOs and sockets are not copied.
+//! Unpacks the tar stream of a copy.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read};
@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use coracle_host::info;
+use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use tar::{Archive, Entry, EntryType, Header};
 
 const BLOCK_BYTES: u64 = 512;
@@ -29,7 +30,8 @@ pub(super) struct Unpack {
     pub keep_owners: bool,
     /// The user and group that replace those which would be kept.
     pub owner: Option<(u32, u32)>,
-    /// Nothing may be written outside of the destination, not even through a symlink.
+    /// Nothing may be written outside of the destination, not even through a symlink. No device is created either,
+    /// because a container could choose one that opens the host's disk to its users.
     pub is_confined: bool,
     /// The archive is from [`super::pack::pack`], so its top entry is renamed unless the destination is a directory.
     pub is_single_source: bool,
@@ -40,6 +42,7 @@ impl Unpack {
         let mut archive = Archive::new(io::BufReader::new(input).take(u64::MAX));
         let mut data_end = 0;
         let mut failure = None;
+        let mut first_device = None;
         let mut target: Option<(PathBuf, usize)> = None;
         for entry in archive.entries()? {
             let Ok(mut entry) = entry.map_err(|error| failure = Some(error)) else { break };
@@ -53,8 +56,19 @@ impl Unpack {
             if path == *root && *skipped == 0 && root.is_dir() {
                 continue;
             }
+            let kind = entry.header().entry_type();
+            if self.is_confined && matches!(kind, EntryType::Char | EntryType::Block) {
+                first_device.get_or_insert(name);
+                continue;
+            }
+
             self.check_parent(root, &path)?;
-            self.write(&mut entry, root, &path).map_err(at(&path))?;
+            let mut original = PathBuf::new();
+            if kind.is_hard_link() {
+                original = below(root, &entry.link_name()?.unwrap_or_default(), *skipped)?;
+                self.check_parent(root, &original)?;
+            }
+            self.write(&mut entry, &original, &path).map_err(at(&path))?;
         }
 
         // Go's reader accepts an archive that ends within the padding of its last file.
@@ -66,7 +80,10 @@ impl Unpack {
             return Err(error);
         }
         // The writer fails if the padding is not read.
-        io::copy(&mut rest, &mut io::sink()).map(drop)
+        io::copy(&mut rest, &mut io::sink())?;
+
+        let problem = "devices are not created on the host; all else was copied, and the destination `-` gives a whole archive";
+        first_device.map_or(Ok(()), |name| Err(invalid(&name, problem)))
     }
 
     /// Returns the path that the entries go to, and how many leading components of their names it replaces.
@@ -99,22 +116,22 @@ impl Unpack {
         Err(invalid(path, "a symlink leads out of the destination"))
     }
 
-    fn write(self, entry: &mut Entry<'_, impl Read>, root: &Path, path: &Path) -> io::Result<()> {
+    /// `original` is the file that a hard link stands for.
+    fn write(self, entry: &mut Entry<'_, impl Read>, original: &Path, path: &Path) -> io::Result<()> {
         let kind = entry.header().entry_type();
         let existing = if self.is_confined || !kind.is_dir() { path.symlink_metadata() } else { path.metadata() };
         let conflict = |problem| Err(io::Error::new(ErrorKind::InvalidInput, problem));
         match (kind, existing.ok().map(|metadata| metadata.is_dir())) {
-            (EntryType::XGlobalHeader | EntryType::Char | EntryType::Block | EntryType::Fifo, _) => return Ok(()),
+            (EntryType::XGlobalHeader, _) => return Ok(()),
             (EntryType::Directory, None) => fs::create_dir(path)?,
             (EntryType::Directory, Some(true)) => {}
             (EntryType::Directory, Some(false)) => return conflict("cannot overwrite a file with a directory"),
             (_, Some(true)) => return conflict("cannot overwrite a directory with a file"),
-            (EntryType::Link, _) if self.is_confined => return conflict("unexpected hard link"),
-            (_, None) => return self.create(entry, root, path),
+            (_, None) => return self.create(entry, original, path),
             (_, Some(false)) => {
                 // A copy that fails half way must leave the earlier file.
                 let new = path.with_file_name(format!(".coracle-cp-{}-{}", std::process::id(), info::now_nanos()));
-                let replaced = self.create(entry, root, &new).and_then(|()| fs::rename(&new, path));
+                let replaced = self.create(entry, original, &new).and_then(|()| fs::rename(&new, path));
                 fs::remove_file(&new).ok();
                 return replaced;
             }
@@ -123,9 +140,16 @@ impl Unpack {
     }
 
     /// Creates a file or a link that does not exist yet.
-    fn create(self, entry: &mut Entry<'_, impl Read>, root: &Path, path: &Path) -> io::Result<()> {
+    fn create(self, entry: &mut Entry<'_, impl Read>, original: &Path, path: &Path) -> io::Result<()> {
         match entry.header().entry_type() {
-            EntryType::Link => return fs::hard_link(below(root, &entry.link_name()?.unwrap_or_default(), 0)?, path),
+            EntryType::Link => return fs::hard_link(original, path),
+            EntryType::Fifo => mknodat(CWD, path, FileType::Fifo, Mode::RUSR, 0)?,
+            kind @ (EntryType::Char | EntryType::Block) => {
+                let major = entry.header().device_major()?.unwrap_or_default();
+                let minor = entry.header().device_minor()?.unwrap_or_default();
+                let kind = if kind == EntryType::Char { FileType::CharacterDevice } else { FileType::BlockDevice };
+                mknodat(CWD, path, kind, Mode::RUSR, makedev(major, minor))?;
+            }
             EntryType::Symlink => std::os::unix::fs::symlink(entry.link_name()?.unwrap_or_default(), path)?,
             _ => {
                 let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
@@ -201,6 +225,61 @@ mod tests {
         for (source, destination) in [("source", "renamed"), ("renamed", "missing/"), ("missing", "existing")] {
             assert!(copy(source, destination).is_err(), "{source} to {destination}");
         }
+        Ok(())
+    }
+
+    #[test]
+    fn keeps_hard_links_and_fifos() -> io::Result<()> {
+        use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+
+        let dir = tempfile::tempdir()?;
+        let path = |name: &str| dir.path().join(name);
+        let long = "x".repeat(150);
+        fs::create_dir_all(path("source/sub"))?;
+        fs::create_dir(path("existing"))?;
+        fs::write(path("source").join(&long), "rows")?;
+        fs::hard_link(path("source").join(&long), path("source/sub").join(&long))?;
+        mknodat(CWD, path("source/pipe"), FileType::Fifo, Mode::RUSR, 0)?;
+
+        for (source, destination, top) in
+            [("source", "new", "new"), ("source", "existing", "existing/source"), ("source/.", "new", "new")]
+        {
+            let mut archive = Vec::new();
+            pack(&format!("{}/{source}", dir.path().display()), false, &mut archive)?;
+            ON_HOST.run(archive.as_slice(), &path(destination).to_string_lossy())?;
+
+            let [one, other] = [path(top).join(&long), path(top).join("sub").join(&long)];
+            assert_eq!((one.metadata()?.nlink(), one.metadata()?.ino()), (2, other.metadata()?.ino()), "{top}");
+            assert_eq!(fs::read_to_string(one)?, "rows");
+            assert!(path(top).join("pipe").metadata()?.file_type().is_fifo());
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_device_fails_the_copy_to_the_host() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let mut archive = Vec::new();
+        pack("/dev/null", false, &mut archive)?;
+        let result = ON_HOST.run(archive.as_slice(), &dir.path().to_string_lossy());
+        assert!(result.is_err_and(|error| error.to_string().starts_with("null: devices are not created")));
+        assert_eq!(fs::read_dir(dir.path())?.count(), 0);
+        Ok(())
+    }
+
+    #[test]
+    fn links_to_no_file_outside_of_the_destination() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let outside = tempfile::tempdir()?;
+        fs::write(outside.path().join("file"), "")?;
+        std::os::unix::fs::symlink(outside.path(), dir.path().join("link"))?;
+        let mut builder = Builder::new(Vec::new());
+        let mut header = Header::new_gnu();
+        header.set_entry_type(EntryType::Link);
+        header.set_size(0);
+        builder.append_link(&mut header, "copy", "link/file")?;
+        let result = ON_HOST.run(builder.into_inner()?.as_slice(), &dir.path().to_string_lossy());
+        assert!(result.is_err_and(|error| error.to_string().contains("leads out")));
         Ok(())
     }
 

@@ -1,13 +1,14 @@
-//! Packs the tar stream of a copy. Devices, FIFOs and sockets are left out.
+//! Packs the tar stream of a copy. As in Docker, only sockets are left out.
 //!
 //! Docker's client unpacks a copy beside a new destination, after replacing the first occurrence of the source's base name in
 //! each entry. So every name must start with that base name, even if it is `.` or `/`, or the entry lands among the user's
 //! other files. Source: Docker's `archive.RebaseArchiveEntries`.
 
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Write};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use tar::{Builder, EntryType, Header};
@@ -16,6 +17,9 @@ use super::archive::at;
 
 /// The size of the fields for a name and for a link's target in a tar header.
 const FIELD_BYTES: usize = 100;
+
+/// The first name in the archive of each file that has several, by device and inode.
+type FirstNames = HashMap<(u64, u64), PathBuf>;
 
 /// Writes `source` under its base name. That is `.` if it ends with `/.`, and so means a directory's contents.
 pub(super) fn pack(source: &str, follow_link: bool, output: impl Write) -> io::Result<()> {
@@ -27,8 +31,9 @@ pub(super) fn pack(source: &str, follow_link: bool, output: impl Write) -> io::R
 
     let mut builder = Builder::new(io::BufWriter::new(output));
     let mut pending = vec![(resolved, name)];
+    let mut first_names = FirstNames::new();
     while let Some((path, name)) = pending.pop() {
-        if append(&mut builder, &path, &name).map_err(at(&path))? {
+        if append(&mut builder, &path, &name, &mut first_names).map_err(at(&path))? {
             for entry in fs::read_dir(&path).map_err(at(&path))? {
                 let entry = entry.map_err(at(&path))?;
                 pending.push((entry.path(), name.join(entry.file_name())));
@@ -46,13 +51,30 @@ fn base_name(source: &str) -> io::Result<PathBuf> {
 }
 
 /// Appends one file. Returns whether it is a directory.
-fn append(builder: &mut Builder<impl Write>, path: &Path, name: &Path) -> io::Result<bool> {
+fn append(builder: &mut Builder<impl Write>, path: &Path, name: &Path, first_names: &mut FirstNames) -> io::Result<bool> {
     let metadata = path.symlink_metadata()?;
+    if metadata.file_type().is_socket() {
+        return Ok(false);
+    }
+
     let mut header = Header::new_gnu();
     header.set_metadata(&metadata);
+    let inode = (metadata.dev(), metadata.ino());
     if metadata.is_dir() {
         append_named(builder, header, &name.join(""), io::empty())?;
-    } else if metadata.is_symlink() {
+        return Ok(true);
+    }
+    if metadata.nlink() > 1 {
+        if let Some(first) = first_names.get(&inode) {
+            header.set_entry_type(EntryType::Link);
+            header.set_size(0);
+            header.as_old_mut().linkname = field(builder, EntryType::GNULongLink, first)?;
+            return append_named(builder, header, name, io::empty()).map(|()| false);
+        }
+        first_names.insert(inode, name.to_owned());
+    }
+
+    if metadata.is_symlink() {
         header.as_old_mut().linkname = field(builder, EntryType::GNULongLink, &fs::read_link(path)?)?;
         append_named(builder, header, name, io::empty())?;
     } else if metadata.is_file() {
@@ -62,8 +84,13 @@ fn append(builder: &mut Builder<impl Write>, path: &Path, name: &Path) -> io::Re
             return Err(io::Error::new(ErrorKind::InvalidInput, "the file changed while it was copied"));
         }
         append_named(builder, header, name, file.chain(io::repeat(0)).take(metadata.len()))?;
+    } else {
+        // A FIFO or a device.
+        header.set_device_major(rustix::fs::major(metadata.rdev()))?;
+        header.set_device_minor(rustix::fs::minor(metadata.rdev()))?;
+        append_named(builder, header, name, io::empty())?;
     }
-    Ok(metadata.is_dir())
+    Ok(false)
 }
 
 /// Like [`Builder::append_data`], which would drop a leading `./` and reject a leading `/`.
