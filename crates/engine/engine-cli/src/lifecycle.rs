@@ -125,7 +125,8 @@ impl Update {
         let is_given = self.restart.is_some() || resources != Resources::default();
         ensure!(is_given, "nothing to update: pass a limit or --restart");
         self.targets.apply(|engine, container| {
-            if let Some(warning) = engine.limits_warning(&resources)? {
+            let of_policy = self.restart.and_then(|policy| engine.reboot_warning(policy));
+            for warning in engine.limits_warning(&resources)?.into_iter().chain(of_policy) {
                 complain!("coracle: warning: {warning}");
             }
             engine.update(container, resources.clone(), self.restart)

@@ -1,9 +1,35 @@
 //! Names the settings of a container that are accepted and have no effect, and those of dockerd that it does not get.
 
 use crate::mounts::IDLE_TMPFS_OPTIONS;
-use crate::{Config, Engine, IpcMode, NetworkMode, Result, Seccomp, dockerd, log};
+use crate::{Config, Engine, IpcMode, NetworkMode, RestartPolicy, Result, Seccomp, dockerd, log};
+
+/// The units of `coracle service` that apply restart policies at boot.
+const BOOT_UNITS: [&str; 2] = ["/etc/systemd/system/coracle.service", "/etc/systemd/system/coracle-containers.service"];
 
 impl Engine {
+    /// Returns a warning if `policy` asks for a start after a reboot, and no unit of this data directory would see to it.
+    #[must_use]
+    pub fn reboot_warning(&self, policy: RestartPolicy) -> Option<String> {
+        if !matches!(policy, RestartPolicy::Always | RestartPolicy::UnlessStopped) {
+            return None;
+        }
+
+        let is_own = |line: &str| {
+            let dir = line.strip_prefix("RequiresMountsFor=");
+            dir.is_some_and(|dir| crate::names::canonical(dir.trim_matches('"').as_ref()) == self.data_dir)
+        };
+        let mut units = BOOT_UNITS.iter().filter_map(|file| std::fs::read_to_string(file).ok());
+        if units.any(|unit| unit.lines().any(is_own)) {
+            return None;
+        }
+
+        let mut remedy = "have `coracle system restore` run at boot".to_owned();
+        if !coracle_rootless::is_inside() {
+            remedy = format!("run `coracle service install-restarts --data-dir {}`, or {remedy}", self.data_dir.display());
+        }
+        Some(format!("no unit of Coracle starts the container after a reboot: {remedy}"))
+    }
+
     /// Returns a warning for each setting without effect.
     pub fn warnings(&self, config: &Config) -> Result<Vec<String>> {
         let mut networks = config.networks.iter().map(|endpoint| self.network(&endpoint.network));

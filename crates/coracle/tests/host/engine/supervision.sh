@@ -72,7 +72,10 @@ for dir in /etc/systemd/system /usr/local/bin; do mount -t tmpfs tmpfs $dir; don
 printf '#!/bin/sh\necho "$@" >> %s/calls\n' "$PWD" > /usr/local/bin/systemctl
 chmod +x /usr/local/bin/systemctl
 unit=/etc/systemd/system/coracle-containers.service
+exits 0 'after a reboot.*install-restarts' c create --name warned --restart unless-stopped busybox true
 PATH=/usr/local/bin:$PATH "$CORACLE" service install-restarts --data-dir "$DATA"
+exits 0 '^[0-9a-f]{64}$' c create --name quiet --restart unless-stopped busybox true
+c rm warned quiet
 systemd-analyze verify $unit
 c stop -t 0 always
 sed -i 's/"boot_id":"/&earlier/' "$DATA"/engine/containers/*/status.json
