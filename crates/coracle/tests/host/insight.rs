@@ -113,7 +113,9 @@ fn explains_a_broken_cluster_and_undoes_changes() {
 
     user.expect(r#"kubectl patch pvc data -p {"spec":{"volumeName":"gone"}}"#, true, &[]);
     user.expect("kubectl delete pod/stateful pvc/data", true, &[]);
-    user.expect("undo pvc/data", true, &["restored", "Its PV gone is gone"]);
+    let undone = cluster.coracle(&["undo", "pvc/data"]).expect("run");
+    let text = String::from_utf8_lossy(&undone.stdout);
+    assert!(undone.status.code() == Some(3) && text.contains("Its PV gone is gone"), "{undone:?}");
     user.expect("kubectl scale deployment/web --replicas=2", true, &[]);
     user.expect("history deployment/web", true, &["create by ", "patch scale by ", "-  replicas: 1\n+  replicas: 2"]);
     user.expect("undo deployment/web", true, &["reverted", "+  replicas: 1"]);

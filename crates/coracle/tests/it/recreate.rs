@@ -75,8 +75,8 @@ fn undo_names_lost_data(dir: &TestDir) {
     apply(dir, &claim.to_string());
     delete_task(dir);
 
-    let output = dir.succeeds("undo -n shop task/once");
-    assert!(output.contains("Its PVCs are gone: rows.") && !output.contains("restored"), "{output}");
+    let (is_success, output) = dir.coracle("undo -n shop task/once");
+    assert!(!is_success && output.contains("Its PVCs are gone: rows.") && !output.contains("restored"), "{output}");
 }
 
 fn a_tenant_gets_field_managers_but_no_status(dir: &TestDir) {

@@ -79,7 +79,8 @@ pub(crate) async fn undo(connection: &Connection, request: Undo) -> Result<Strin
     let discovery = Discovery::load(&connection.client).await?;
     let connection = in_namespace(connection, &request.namespace);
     let resource = discovery.find(&request.resource)?;
-    coracle_insight::undo(&connection, resource, &request.name, Some(request.revision), request.dry_run).await
+    let undone = coracle_insight::undo(&connection, resource, &request.name, Some(request.revision), request.dry_run);
+    Ok(undone.await?.text)
 }
 
 #[derive(Deserialize, Default)]

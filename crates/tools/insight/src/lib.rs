@@ -17,7 +17,7 @@ use coracle_kubectl::{Connection, Discovery, Flags, Resource, select, to_yaml};
 
 pub use history::{Change, changes, diff};
 pub use listener::{Listener, find_listener};
-pub use undo::run as undo;
+pub use undo::{Undone, run as undo};
 pub use what_if::{Forecast, what_if};
 pub use why::{
     Finding, Graph, Link, Node, Problem, Report, State, Subject, Survey, Verdict, explain, failing_until, graph, survey,
@@ -25,6 +25,8 @@ pub use why::{
 
 /// The exit code of `why --exit-code` if no fault was found and something that matters was not checked.
 const EXIT_UNKNOWN: u8 = 3;
+/// The exit code of `undo` if the object is back without its data, as that of `restore`.
+const EXIT_INCOMPLETE: u8 = 3;
 
 /// The subcommands of this crate, flattened into those of the binary. It adds `history`, which Docker has too.
 #[derive(Debug, Subcommand)]
@@ -148,7 +150,11 @@ pub async fn run(command: Command) -> Result<ExitCode> {
         Command::WhatIf(options) => what_if::run(&options).await?,
         Command::Undo { object, revision, dry_run } => {
             let Object { connection, resource, name, .. } = object.resolve().await?;
-            print(false, &(), &undo::run(&connection, &resource, &name, revision, dry_run).await?)?;
+            let undone = undo::run(&connection, &resource, &name, revision, dry_run).await?;
+            print(false, &(), &undone.text)?;
+            if undone.lacks_data {
+                return Ok(ExitCode::from(EXIT_INCOMPLETE));
+            }
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -13,14 +13,23 @@ use coracle_kubectl::kubectl_error;
 /// How often an object is read again because it changed before the undo was written.
 const CONFLICTS_MAX: usize = 10;
 
-/// Reverts a change to an object, by default the last. Returns what was done, as text.
+/// The result of an undo.
+#[derive(Debug)]
+pub struct Undone {
+    /// What was done.
+    pub text: String,
+    /// The object is back, but the data of its volumes is not.
+    pub lacks_data: bool,
+}
+
+/// Reverts a change to an object, by default the last.
 pub async fn run(
     connection: &Connection,
     resource: &Resource,
     name: &str,
     revision: Option<u64>,
     dry_run: bool,
-) -> Result<String> {
+) -> Result<Undone> {
     let client = &connection.client;
     let namespace = &connection.namespace;
     let described = resource.qualified_name(name);
@@ -56,12 +65,13 @@ pub async fn run(
     let edit =
         |current: &Value| reverted(current, change, &changes).with_context(|| format!("{described} was not changed"));
     let (current, reverted) = update(&api, current, &params, edit).await?;
-    Ok(format!(
+    let text = format!(
         "{}{described} reverted{suffix}: undid the {} by {}\n",
         diff(Some(&current), Some(&reverted)),
         change.verb,
         change.origin()
-    ))
+    );
+    Ok(Undone { text, lacks_data: false })
 }
 
 /// Writes an edit of the newest version, and returns both. Controllers keep writing the status during a rollout, which is

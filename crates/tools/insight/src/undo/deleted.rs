@@ -9,16 +9,17 @@ use coracle_kubectl::{Connection, Discovery, Resource, kubectl_error};
 use coracle_plan_recreate::owners::{self, Uids};
 use coracle_plan_recreate::{last_version, prepare, remove, service};
 
+use super::Undone;
 use crate::history::{Change, diff};
 
-/// Recreates the `chosen` version of an object. Returns what was done, as text.
+/// Recreates the `chosen` version of an object.
 pub(super) async fn restore(
     connection: &Connection,
     resource: &Resource,
     chosen: &Value,
     changes: &[Change],
     dry_run: bool,
-) -> Result<String> {
+) -> Result<Undone> {
     let versions = changes.iter().flat_map(|change| change.before.iter().chain(&change.after));
     let original = last_version(versions.chain([chosen])).unwrap_or(chosen);
     let path = format!("{}/{}", resource.gvr.group, resource.gvr.resource);
@@ -26,8 +27,16 @@ pub(super) async fn restore(
     let mut object = prepare(collection, original);
 
     let mut notes = link_owners(connection, &mut object).await?;
+    let mut lacks_data = false;
     match collection {
-        "persistentvolumeclaims" => notes.extend(find_volume(connection, &mut object).await),
+        "persistentvolumeclaims" => {
+            if let Some(name) = object["spec"]["volumeName"].as_str().map(str::to_owned) {
+                let volumes = DynamicApi::all(&connection.client, &Gvr::new("", "v1", "persistentvolumes"));
+                let (has_data, note) = rebind(&mut object, &name, &look_up(&volumes, &name).await?);
+                lacks_data = !has_data;
+                notes.push(note);
+            }
+        }
         "services" if service::has_own_address(&object) => notes.extend(keep_address(connection, &mut object).await),
         // Unlike a backup, the history is always of this cluster and its nodes.
         "pods" if original["spec"]["nodeName"].is_string() => {
@@ -41,6 +50,7 @@ pub(super) async fn restore(
     let created = coracle_recreate::create(&api, &object, dry_run).await.map_err(kubectl_error)?;
     notes.extend(created.losses.iter().map(|loss| format!("It {loss}.")));
     if !lost.is_empty() {
+        lacks_data = true;
         notes.push(format!(
             "Its PVCs are gone: {}. To get their data from a backup, delete it again with any new PVCs, and run \
              `coracle restore BACKUP --namespace {}`.",
@@ -49,12 +59,12 @@ pub(super) async fn restore(
         ));
     }
 
-    let outcome = if lost.is_empty() { "restored" } else { "recreated without its data" };
+    let outcome = if lacks_data { "recreated without its data" } else { "restored" };
     let mut text = format!("{} {outcome}", resource.qualified_name(object.name()));
     if dry_run {
         text = format!("{}{text} (dry run)", diff(None, Some(&object)));
     }
-    Ok([vec![text], notes].concat().join("\n") + "\n")
+    Ok(Undone { text: [vec![text], notes].concat().join("\n") + "\n", lacks_data })
 }
 
 /// Keeps the owners that exist, perhaps with a new UID. The garbage collector would delete the object for any other.
@@ -77,16 +87,23 @@ async fn link_owners(connection: &Connection, object: &mut Value) -> Result<Vec<
     Ok(lost.iter().map(|owner| format!("It has lost its owner, {owner}.")).collect())
 }
 
-/// Lets a PVC bind again, to its old PV if that is still there. Returns what the user has to know.
-async fn find_volume(connection: &Connection, claim: &mut Value) -> Option<String> {
-    let volume = claim["spec"]["volumeName"].as_str()?.to_owned();
-    Some(match connection.client.get(&format!("/api/v1/persistentvolumes/{volume}")).await {
-        Err(error) if error.is_not_found() => {
+/// Lets a PVC bind again, to its old PV `name` if that stays. Returns whether its data is known to be there, and what the
+/// user has to know.
+fn rebind(claim: &mut Value, name: &str, volume: &Lookup) -> (bool, String) {
+    let is_being_reclaimed = |volume: &Value| {
+        volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
+            && !volume.str_at(&["spec", "claimRef", "uid"]).is_empty()
+            && volume["status"]["phase"] != "Failed"
+    };
+    let binds = format!("It binds to the PV {name} again once that has no `spec.claimRef.uid`.");
+    match volume {
+        Lookup::Found(volume) if !is_being_reclaimed(volume) => (true, binds),
+        Lookup::Forbidden => (false, format!("You may not read the PV {name}, which may be gone. {binds}")),
+        Lookup::Found(_) | Lookup::Gone => {
             remove(claim, "/spec", &["volumeName"]);
-            format!("Its PV {volume} is gone, so it gets a new, empty volume.")
+            (false, format!("Its PV {name} is gone or being deleted, so it gets a new, empty volume."))
         }
-        _ => format!("It binds to the PV {volume} again once that has no `spec.claimRef.uid`."),
-    })
+    }
 }
 
 async fn keep_address(connection: &Connection, object: &mut Value) -> Option<String> {
@@ -159,4 +176,30 @@ async fn look_up(api: &DynamicApi, name: &str) -> Result<Lookup> {
         found => coracle_json::from_slice(&found.map_err(kubectl_error)?)?,
     };
     Ok(if object.is_deleting() { Lookup::Gone } else { Lookup::Found(object) })
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_pvc_has_its_data_only_if_its_pv_is_known_to_stay() {
+        let found = |policy: &str, phase: &str| {
+            let spec = json!({"persistentVolumeReclaimPolicy": policy, "claimRef": {"uid": "old"}});
+            Lookup::Found(json!({"spec": spec, "status": {"phase": phase}}))
+        };
+        for (volume, has_data, names_the_pv) in [
+            (found("Retain", "Released"), true, true),
+            (found("Delete", "Failed"), true, true),
+            (found("Delete", "Released"), false, false),
+            (Lookup::Gone, false, false),
+            (Lookup::Forbidden, false, true),
+        ] {
+            let mut claim = json!({"spec": {"volumeName": "pv"}});
+            let (result, note) = rebind(&mut claim, "pv", &volume);
+            assert_eq!((result, claim["spec"].get("volumeName").is_some()), (has_data, names_the_pv), "{note}");
+        }
+    }
 }
