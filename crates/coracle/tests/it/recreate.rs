@@ -36,6 +36,7 @@ fn a_recreated_object_behaves_like_the_original() {
     a_dry_run_changes_nothing_and_a_second_attempt_finishes_the_first(&dir);
     undo_names_lost_data(&dir);
     a_tenant_gets_field_managers_but_no_status(&dir);
+    an_editor_reads_only_the_history_of_workloads(&dir);
 
     hold_lease(&dir, "db-2");
     let plan = dir.succeeds("restore saved --replace --dry-run --data-dir data");
@@ -94,6 +95,21 @@ fn a_tenant_gets_field_managers_but_no_status(dir: &TestDir) {
     let history = format!("get --raw {TASKS}/once?history=true&claimsDeletedAfter=0");
     assert_eq!(read(dir, &history)["deletedClaims"][0]["metadata"]["name"], "rows");
     assert!(read(dir, &format!("{history} --kubeconfig tenant"))["deletedClaims"].is_null());
+}
+
+/// Uses the kubeconfig of [`a_tenant_gets_field_managers_but_no_status`].
+fn an_editor_reads_only_the_history_of_workloads(dir: &TestDir) {
+    kubectl(dir, "create secret generic old --from-literal=password=deleted");
+    kubectl(dir, "delete secret old");
+    kubectl(dir, "create deployment web --image=web --replicas=0");
+    kubectl(dir, "create rolebinding editor --clusterrole=edit --serviceaccount=shop:default");
+
+    dir.succeeds("history -n shop deployment/web --kubeconfig tenant");
+    let rule = r#"{apiGroups: [""], resources: ["secrets/history"], verbs: ["get"]}"#;
+    dir.fails("history -n shop secret/old --kubeconfig tenant", rule);
+    let history = format!("get --raw {TASKS}/once?history=true&claimsDeletedAfter=0 --kubeconfig tenant");
+    assert!(read(dir, &history)["deletedClaims"].is_null());
+    kubectl(dir, "delete deployment/web rolebinding/editor");
 }
 
 /// The ConfigMap must have its owner, and its manager must be able to change and remove fields without force.

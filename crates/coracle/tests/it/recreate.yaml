@@ -23,7 +23,7 @@ metadata: {name: once, namespace: shop}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: tenant, namespace: shop}
-rules: [{apiGroups: ["", example.com], resources: [configmaps, tasks], verbs: ["*"]}]
+rules: [{apiGroups: ["", example.com], resources: [configmaps, configmaps/history, tasks, tasks/history], verbs: ["*"]}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -42,7 +42,16 @@ pub struct Change {
 /// Returns the recorded changes of an object, oldest first. Fails if there are none.
 pub async fn changes(client: &Client, resource: &Resource, namespace: &str, name: &str) -> Result<Vec<Change>> {
     let path = format!("{}?history=true", resource.api(client, namespace).path(name, ""));
-    let response = client.get_json(&path).await.map_err(kubectl_error)?;
+    let response = match client.get_json(&path).await {
+        Err(error) if error.status().is_some_and(|status| status.code == 403) => bail!(
+            "{:#}; to allow that, add this rule to a role of the user: \
+             {{apiGroups: [\"{}\"], resources: [\"{}/history\"], verbs: [\"get\"]}}",
+            kubectl_error(error),
+            resource.gvr.group,
+            resource.gvr.resource
+        ),
+        response => response.map_err(kubectl_error)?,
+    };
     let Some(retention) = response["retention"].as_str().filter(|_| response.kind() == "History") else {
         bail!("this API server keeps no history: only Coracle's does");
     };

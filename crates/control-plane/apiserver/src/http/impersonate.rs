@@ -13,7 +13,7 @@ use super::server::Server;
 use crate::authz::{Verdict, forbidden_status};
 use crate::cache::Cache;
 use crate::metrics::Durations;
-use crate::request::attributes::attributes_of;
+use crate::request::attributes::attributes;
 use crate::request::query::decode;
 
 const AUTHENTICATION: &str = "authentication.k8s.io";
@@ -191,7 +191,7 @@ impl Attempt<'_> {
     async fn check(&self) -> Result<UserInfo, Status> {
         if self.mode.is_constrained() {
             let verb = format!("impersonate-on:{}:{}", self.mode.name(), self.ctx.info.verb);
-            let request = attributes_of(&self.ctx.info, &self.ctx.user, self.ctx.selectors.as_ref());
+            let request = attributes(self.ctx);
             self.authorize(&Attributes { verb: &verb, ..request }).await?;
         }
         let mut user = self.requested.clone();

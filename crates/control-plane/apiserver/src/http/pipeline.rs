@@ -190,6 +190,7 @@ async fn build_context(
     let query = (query, parts.uri.clone());
     let mut ctx = RequestCtx::new(user, info, method, query, headers, audit_id.to_owned());
     (ctx.received, ctx.started) = (received, started);
+    ctx.reads_history = reads_history(server, &ctx);
     ctx.peer_address = parts.extensions.get::<PeerAddress>().map(|address| address.0);
     ctx.connection = parts.extensions.remove();
     if let Some(connection) = &ctx.connection {
@@ -213,6 +214,13 @@ async fn build_context(
         }
         Err(status) => Ok((Arc::new(ctx), Some(freshness::doubt_denial(status, &parts.extensions)))),
     }
+}
+
+/// An aggregated server may give the parameter a meaning of its own.
+fn reads_history(server: &Server, ctx: &RequestCtx) -> bool {
+    let info = &ctx.info;
+    let gets_object = info.is_resource && info.verb == "get" && info.subresource.is_empty();
+    gets_object && ctx.query.get("history") == "true" && server.storage.api_services().route(&info.path).is_none()
 }
 
 /// What flow control grants a request. It is held until the handler has returned.

@@ -9,7 +9,7 @@ use crate::storage;
 use crate::storage::resources::{Target, object_key};
 
 pub(crate) async fn get(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
-    if ctx.query.get("history") == "true" && ctx.info.subresource.is_empty() {
+    if ctx.reads_history {
         let claims_after = super::recreate::claims_deleted_after(ctx, target)?;
         return crate::storage::history::get(&ctx.registry.storage, ctx, target, claims_after).await;
     }

@@ -59,7 +59,8 @@ pub(super) fn keep(ctx: &Ctx, resource: &Resource, object: &mut Value, sent: &Va
     objects::validate_update(ctx, resource, "status", &after, &before)
 }
 
-/// Returns the parameter by which `undo` asks the history for the PVCs that went with an object, if its user may list PVCs.
+/// Returns the parameter by which `undo` asks the history for the PVCs that went with an object, if its user may read
+/// the history of all PVCs there.
 pub(super) fn claims_deleted_after(ctx: &Ctx, target: &Target) -> Result<Option<u64>, Status> {
     let text = ctx.query.get("claimsDeletedAfter");
     if text.is_empty() {
@@ -67,7 +68,7 @@ pub(super) fn claims_deleted_after(ctx: &Ctx, target: &Target) -> Result<Option<
     }
     let revision = text.parse().map_err(|_| Status::bad_request("claimsDeletedAfter must be a revision"))?;
 
-    let list = Attributes::resource(&ctx.user, "list", "", "persistentvolumeclaims");
-    let list = Attributes { namespace: &target.namespace, ..list };
-    Ok(ctx.registry.authorizer.allows(&*ctx.registry.store, &list).map(|_| revision))
+    let get = Attributes::resource(&ctx.user, "get", "", "persistentvolumeclaims");
+    let get = Attributes { namespace: &target.namespace, subresource: "history", ..get };
+    Ok(ctx.registry.authorizer.allows(&*ctx.registry.store, &get).map(|_| revision))
 }

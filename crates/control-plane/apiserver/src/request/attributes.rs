@@ -54,7 +54,8 @@ pub(crate) fn label_terms(selector: &LabelSelector) -> Vec<Requirement> {
 
 /// Returns the request's authorization attributes.
 pub(crate) fn attributes(ctx: &RequestCtx) -> Attributes<'_> {
-    attributes_of(&ctx.info, &ctx.user, ctx.selectors.as_ref())
+    let attributes = attributes_of(&ctx.info, &ctx.user, ctx.selectors.as_ref());
+    if ctx.reads_history { Attributes { subresource: "history", ..attributes } } else { attributes }
 }
 
 pub(crate) fn attributes_of<'a>(

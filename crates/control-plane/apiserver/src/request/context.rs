@@ -37,6 +37,9 @@ pub(crate) struct RequestCtx {
     pub connection: Option<Arc<Connection>>,
     /// The server itself acts. No request can claim that, whatever its user is called.
     pub is_internal: bool,
+    /// The request is `GET OBJECT?history=true`, which is authorized as the subresource `history`. [`Self::info`] has no
+    /// subresource, so that an audit policy which keeps the bodies of Secrets out of the log covers their history too.
+    pub reads_history: bool,
     /// The selectors of a list, watch or deletecollection, for authorizers.
     pub selectors: Option<Selectors>,
     /// The authenticated user, if `user` is impersonated.
@@ -72,6 +75,7 @@ impl RequestCtx {
             peer_address: None,
             connection: None,
             is_internal: false,
+            reads_history: false,
             impersonator: None,
             constraint: None,
             user,

@@ -1,4 +1,5 @@
-//! Records who changed which object, and serves that as `GET OBJECT?history=true`, with the rights of a get.
+//! Records who changed which object, and serves that as `GET OBJECT?history=true`, which needs the permission
+//! to get the subresource `history`.
 //!
 //! Changes are queued in memory and written in batches, so a write never waits for its history. A crash loses the
 //! last batch.
@@ -164,10 +165,6 @@ pub(crate) async fn get(
 ) -> Result<Reply, Status> {
     let history = storage.history.get().ok_or_else(|| Status::bad_request("this server keeps no history"))?;
     let is_in = |group: &str| ctx.user.groups.iter().any(|own| own == group);
-    // A node may read what its pods use now, which says nothing about earlier versions.
-    if is_in("system:nodes") {
-        return Err(Status::failure(403, "Forbidden", "nodes may not read history"));
-    }
     // An earlier namespace of the same name may have had another owner.
     let namespace = storage.resources().find("", "v1", "namespaces");
     let namespace =
