@@ -1,10 +1,12 @@
-//! Replaces files atomically, waits for changes to them, and knows what their file systems can do.
+//! Replaces files atomically, waits for changes to them, closes directories, and knows what their file systems can do.
 
 pub mod disk;
 mod kind;
+mod private;
 mod replace;
 mod watch;
 
 pub use kind::check_kind;
+pub use private::make_private;
 pub use replace::{Durability, Replace};
 pub use watch::{WatchFlags, Watcher};

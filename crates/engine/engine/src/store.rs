@@ -45,6 +45,7 @@ impl Engine {
             coracle_selinux::setting::initialize(&self.data_dir, None)?;
         }
         ["containers", "names", "volumes"].iter().try_for_each(|name| create_private_dir(&self.dir().join(name)))?;
+        coracle_bootstrap::DataDir::new(&self.data_dir).close_to_other_users();
         lock_dir(&self.dir())
     }
 

@@ -57,7 +57,9 @@ pub async fn open_images(data_dir: &DataDir, registries: Registries) -> Result<I
         node_credentials: registries.node_credentials,
         reads_config_file: false,
     };
-    let open = move || ImageStore::open(config);
+    let data_dir = data_dir.clone();
+    // On a first start, `node` did not exist yet when the data directory was locked.
+    let open = move || ImageStore::open(config).inspect(|_| data_dir.close_to_other_users());
     Ok(coracle_tasks::spawn_blocking(open).await??)
 }
 

@@ -240,7 +240,7 @@ impl DataDir {
         all.chain(interrupted_writes).chain(Some(self.settings()).filter(|path| path.exists())).collect()
     }
 
-    /// Creates the directory if needed and locks it. Fails if another process holds the lock.
+    /// Creates the directory if needed, locks it, and closes it to other users. Fails if another process holds the lock.
     pub fn lock(&self) -> Result<DataDirLock> {
         if let Some(file) = self.0.ancestors().find(|path| path.exists()).filter(|path| !path.is_dir()) {
             return Err(Error::NotADirectory(file.to_owned()));
@@ -271,6 +271,7 @@ impl DataDir {
 
         // Before the process ID, which marks the directory as used.
         Ownership::claim(self)?;
+        self.close_to_other_users();
         let written = file
             .set_len(0)
             .and_then(|()| file.rewind())

@@ -19,6 +19,7 @@ mod kubeconfig;
 mod layout;
 pub mod named;
 mod ownership;
+mod privacy;
 mod renewal;
 mod reset_guard;
 mod rotation;

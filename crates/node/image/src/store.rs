@@ -94,6 +94,14 @@ pub(crate) fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>> {
 impl ImageStore {
     /// Opens or creates the store, removes temporary files left by a crash, and restores a damaged index.
     pub fn open(config: Config) -> Result<Self> {
+        // Layers may have secrets and setuid programs.
+        let mut builder = std::fs::DirBuilder::new();
+        let created = std::os::unix::fs::DirBuilderExt::mode(builder.recursive(true), 0o700).create(&config.dir);
+        created.context(|| format!("create {}", config.dir.display()))?;
+        if let Err(error) = coracle_files::make_private(&config.dir) {
+            coracle_tasks::warn_limited!(%error, "failed to close the images to other users");
+        }
+
         for name in ["blobs/sha256", "layers", "leases", "tmp"] {
             let path = config.dir.join(name);
             std::fs::create_dir_all(&path).context(|| format!("create {}", path.display()))?;

@@ -83,10 +83,7 @@ impl Reconcile for Directories {
         let error = coracle_tasks::spawn_blocking(move || {
             let path = coracle_well_known::volume_dirs::path(&volumes_dir, &name);
             // Also for a removal, which would seem to succeed.
-            let mut checked = coracle_volumes::check_disk_of(&volumes_dir, &name);
-            if matches!(operation, Operation::Create(_)) {
-                checked = checked.and_then(|()| coracle_volumes::check_disk_is_private(&volumes_dir, &name));
-            }
+            let checked = coracle_volumes::check_disk_of(&volumes_dir, &name);
             checked.and_then(|()| execute(&path, operation)).err().map(|error| (path, error))
         });
         let error = match error.await {

@@ -6,8 +6,8 @@ use std::path::Path;
 
 /// Containers may run as any user.
 const MODE: u32 = 0o777;
-/// Only root may list the volumes.
-const PARENT_MODE: u32 = 0o711;
+/// So only the directory above a volume keeps the host's other users out.
+const PARENT_MODE: u32 = 0o700;
 
 /// Creates the empty directory of a volume, with a quota of `bytes` if the file system has project quotas. Blocks.
 pub fn create_volume_dir(path: &Path, bytes: u64) -> Result<()> {
@@ -20,7 +20,7 @@ pub fn create_volume_dir(path: &Path, bytes: u64) -> Result<()> {
 /// Creates a volume directory, or reuses an existing one.
 fn create(path: &Path) -> Result<()> {
     if let Some(parent) = path.parent() {
-        std::fs::DirBuilder::new().recursive(true).mode(PARENT_MODE).create(parent)?;
+        create_parent(parent)?;
     }
     match std::fs::create_dir(path) {
         // The umask applies to the mode of a new directory.
@@ -28,6 +28,12 @@ fn create(path: &Path) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::AlreadyExists && is_real_dir(path) => Ok(()),
         Err(error) => Err(error),
     }
+}
+
+/// Creates the directory that holds volumes, and closes it to other users. Its disk may have been mounted since the start.
+pub(crate) fn create_parent(parent: &Path) -> Result<()> {
+    std::fs::DirBuilder::new().recursive(true).mode(PARENT_MODE).create(parent)?;
+    coracle_files::make_private(parent)
 }
 
 /// Changes the quota of a volume that has one. 0 removes the limit.
@@ -53,6 +59,15 @@ pub(crate) fn is_real_dir(path: &Path) -> bool {
 mod tests {
     use super::*;
     use crate::remove_volume_dir;
+
+    #[test]
+    fn a_new_volume_closes_its_disk_to_other_users() -> Result<()> {
+        let disk = tempfile::tempdir()?;
+        std::fs::set_permissions(disk.path(), std::fs::Permissions::from_mode(0o755))?;
+        create(&disk.path().join("a"))?;
+        assert_eq!(disk.path().metadata()?.permissions().mode() & 0o777, PARENT_MODE);
+        Ok(())
+    }
 
     #[test]
     fn creates_and_removes_directories_idempotently() {

@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
@@ -37,29 +36,6 @@ pub fn check_disk_of(claims_dir: &Path, name: &str) -> io::Result<()> {
         return Err(io::Error::other(format!("the node has no disk {disk}: mount or link it at {}", dir.display())));
     }
     check(&dir, &format!(".{disk}.mount"), true)
-}
-
-/// Fails if the volume whose directory is `name` would be created on a disk that other users can enter. Every user can write
-/// to a volume, so only the directories above it protect it.
-pub fn check_disk_is_private(claims_dir: &Path, name: &str) -> io::Result<()> {
-    let Some(disk) = volume_dirs::disk_of(name) else { return Ok(()) };
-    let dir = volume_dirs::parent(claims_dir, name).canonicalize()?;
-    // A directory of the data directory is as private as the default one.
-    let root = claims_dir.parent().map(Path::canonicalize).transpose()?;
-    if dir.join(name).exists() || root.is_some_and(|root| dir.starts_with(root)) {
-        return Ok(());
-    }
-
-    for path in dir.ancestors() {
-        // Neither its group nor others may search it.
-        if path.metadata()?.mode() & 0o011 == 0 {
-            return Ok(());
-        }
-    }
-    Err(io::Error::other(format!(
-        "other users could read and change the volumes on the disk {disk}: run `chmod 700 {}`",
-        dir.display()
-    )))
 }
 
 /// Like [`check_disk`], for the volumes of containers.
@@ -130,33 +106,6 @@ mod tests {
         let dir = Path::new("/my data/volumes");
         assert!(lists("UUID=1 / ext4\n/dev/b\t/my\\040data/volumes/ xfs nofail", dir));
         assert!(!lists("UUID=1 / ext4\n#/dev/b /my\\040data/volumes xfs", dir));
-    }
-
-    #[test]
-    fn no_volume_is_created_where_other_users_reach_it() -> io::Result<()> {
-        use std::os::unix::fs::PermissionsExt as _;
-
-        let root = tempfile::tempdir_in("/tmp")?;
-        let at = |path: &str| root.path().join(path);
-        let chmod = |path: &str, mode| std::fs::set_permissions(at(path), std::fs::Permissions::from_mode(mode));
-        std::fs::create_dir_all(at("data/disks"))?;
-        std::fs::create_dir_all(at("mnt/ssd/old@ssd"))?;
-        std::os::unix::fs::symlink(at("mnt/ssd"), at("data/disks/ssd"))?;
-        chmod("", 0o755)?;
-
-        for (parent, disk, is_private) in
-            [(0o755, 0o755, false), (0o755, 0o750, false), (0o755, 0o700, true), (0o700, 0o755, true)]
-        {
-            chmod("mnt", parent)?;
-            chmod("mnt/ssd", disk)?;
-            assert_eq!(
-                check_disk_is_private(&at("data/volumes"), "new@ssd").is_ok(),
-                is_private,
-                "{parent:o} {disk:o}"
-            );
-            check_disk_is_private(&at("data/volumes"), "old@ssd")?;
-        }
-        Ok(())
     }
 
     #[test]

@@ -75,7 +75,7 @@ impl Incoming {
         }
 
         let is_claim = matches!(id, VolumeId::Claim(_));
-        DirBuilder::new().recursive(true).mode(if is_claim { 0o711 } else { 0o700 }).create(parent)?;
+        crate::dirs::create_parent(parent)?;
         remove_abandoned(parent);
 
         let (stage, lock) = create_stage(parent)?;

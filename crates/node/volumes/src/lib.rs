@@ -24,7 +24,7 @@ pub mod tree;
 pub mod wire;
 
 pub use dirs::{create_volume_dir, set_quota};
-pub use disk::{check_disk, check_disk_is_private, check_disk_of, probe_disk};
+pub use disk::{check_disk, check_disk_of, probe_disk};
 pub use incoming::{Incoming, Placement, Received, Sink};
 pub use local::{VolumeId, Volumes};
 pub use needs::{Needs, Unmet};

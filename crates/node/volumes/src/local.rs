@@ -160,9 +160,6 @@ impl Volumes {
     /// Begins a new volume. Fails with `AlreadyExists` if anything has its name, other than a record without files.
     pub fn receive(&self, id: &VolumeId) -> io::Result<Incoming> {
         self.check_disk_of(id)?;
-        if let VolumeId::Claim(name) = id {
-            crate::check_disk_is_private(&self.claims_dir, name)?;
-        }
 
         let has_only_record = self.exists(id) && !self.has_files(id);
         Incoming::begin(id, &self.parent(id), self.dir(id)?, has_only_record)
