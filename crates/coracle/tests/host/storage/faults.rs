@@ -69,7 +69,8 @@ fn containers_wait_for_unmounted_volumes(cluster: &Cluster<'_>) -> Result<()> {
     for name in ["lost", "adopted"] {
         cluster.sh(&format!("echo kept >csi/volumes/{name}/file; kubectl exec {name} -- kill 1 || true"))?;
     }
-    let messages = "kubectl get pods lost adopted -o jsonpath='{..waiting.message}' | grep -o 'publish it again' | wc -l";
+    let messages =
+        "kubectl get pods lost adopted -o jsonpath='{..waiting.message}' | grep -o 'publish it again' | wc -l";
     cluster.prints(messages, "2")?;
     wait_event(cluster, "published no volume at .*/adopted/mount")?;
 

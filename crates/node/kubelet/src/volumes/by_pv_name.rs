@@ -24,7 +24,13 @@ pub(super) fn dir(ctx: &Context, pod: &Pod, plugin_dir: &str, volume: &str, pv_n
 }
 
 /// Links to the `device` that the pod has from the PV `pv_name`. Source: upstream's `MapBlockVolume`.
-pub(super) async fn link_device(ctx: &Context, pod: &Pod, plugin_dir: &str, pv_name: &str, device: &Path) -> Result<()> {
+pub(super) async fn link_device(
+    ctx: &Context,
+    pod: &Pod,
+    plugin_dir: &str,
+    pv_name: &str,
+    device: &Path,
+) -> Result<()> {
     let dir = ctx.pod_dir(pod.uid()).join(DEVICES_DIR).join(plugin_dir);
     let link = dir.join(pv_name);
     let device = device.to_owned();

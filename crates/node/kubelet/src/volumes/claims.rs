@@ -6,12 +6,14 @@ use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_client::Api;
 use coracle_plan_pods::selector_matches;
-use k8s_openapi::api::core::v1::{HostPathVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod, Volume};
+use k8s_openapi::api::core::v1::{
+    HostPathVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod, Volume,
+};
 
 use super::mount_options::MountOptions;
 use super::{
-    HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, ProvisionedDir, Repeat, Usage, VolumeInfo, blocking, by_pv_name, csi,
-    host_path, in_use, local, nfs, presence, sharing, unsupported,
+    HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, ProvisionedDir, Repeat, Usage, VolumeInfo, blocking, by_pv_name,
+    csi, host_path, in_use, local, nfs, presence, sharing, unsupported,
 };
 use crate::context::Ctx;
 use crate::{Error, Result};

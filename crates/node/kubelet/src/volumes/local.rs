@@ -126,7 +126,8 @@ fn is_partial(table: &[MountInfo], mounted: &MountInfo, dir: &Path, propagates: 
 
 /// Returns whether a container mounts the pod's volume `name` with mount propagation.
 fn has_propagation(pod: &Pod, name: &str) -> bool {
-    let containers = pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+    let containers =
+        pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
     let mut mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
     mounts.any(|mount| mount.name == name && mount.mount_propagation.as_deref().is_some_and(|mode| mode != "None"))
 }

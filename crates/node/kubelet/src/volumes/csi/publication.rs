@@ -321,7 +321,8 @@ impl Task {
         let publication = &self.publication;
         let root = &self.ctx.config.root_dir;
         let attachable = publication.volume.is_attachable();
-        let record = Record { complete, attachable, target_kind: publication.target_kind(), ..publication.record.clone() };
+        let record =
+            Record { complete, attachable, target_kind: publication.target_kind(), ..publication.record.clone() };
         let dir = root.join(record.pod_dir(&publication.uid));
         let target = publication.target(root);
         blocking(move || record.save(&dir).and_then(|()| target.parent().map_or(Ok(()), record::create_dir))).await
