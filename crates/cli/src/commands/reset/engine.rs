@@ -23,7 +23,8 @@ impl Engine {
         let is_public = |image: &ImageRecord| coracle_kubelet::is_image_public(&kubelet, "", image.id.as_str());
         let images = store.iter().flat_map(ImageStore::list);
         let is_named = coracle_bootstrap::named::name_of(data_dir.root()).is_some();
-        let (own, of_cluster): (Vec<_>, Vec<_>) = images.partition(|image| is_of_user(image, is_named) && is_public(image));
+        let (own, of_cluster): (Vec<_>, Vec<_>) =
+            images.partition(|image| is_of_user(image, is_named) && is_public(image));
 
         let has_entries = |dir| data_dir.root().join(dir).read_dir().is_ok_and(|mut entries| entries.next().is_some());
         let is_used = !own.is_empty() || has_entries("engine/containers") || has_entries("engine/volumes");

@@ -126,7 +126,9 @@ impl Server {
 
     /// Uninstalls as the manual says, where `remove` removes the package, and checks that the machine is as it was.
     pub fn uninstall(&mut self, remove: &str) -> Result<()> {
-        self.machine.admin(&format!("sudo coracle service uninstall; sudo coracle reset --keep-engine=false --yes; {remove}"))?;
+        self.machine.admin(&format!(
+            "sudo coracle service uninstall; sudo coracle reset --keep-engine=false --yes; {remove}"
+        ))?;
 
         let inventory = self.machine.inventory()?;
         let is_shared = |item: &str| SHARED_DIRECTORIES.iter().any(|suffix| item.ends_with(suffix));

@@ -343,7 +343,12 @@ spec:
         assert!(listed.contains(&format!("the cluster in {dir}")), "{listed}");
         let mut finished = false;
         for _ in 0..4 {
-            let mut reset = self.cluster.command(&["reset", "--yes", "--keep-engine=false"]).stdout(Stdio::null()).spawn().expect("run");
+            let mut reset = self
+                .cluster
+                .command(&["reset", "--yes", "--keep-engine=false"])
+                .stdout(Stdio::null())
+                .spawn()
+                .expect("run");
             self.random.pause(250);
             finished |= reset.try_wait().expect("waited").is_some();
             let _ = reset.kill();
