@@ -21,7 +21,8 @@ impl Settings {
         let path = |key: &str| Some(path_of_process(pid, &self.value(key).text()?));
         let port = |key: &str, off: &str| self.value(key).integer::<u16>().filter(|_| !self.value(off).is_on());
         let limit = |key: &str, default: u64| self.value(key).integer().unwrap_or(default);
-        let audit = AuditLimits::defaults(given("audit-log-path").is_some() || self.entry("audit-log-maxage").is_some());
+        let audit =
+            AuditLimits::defaults(given("audit-log-path").is_some() || self.entry("audit-log-maxage").is_some());
         let proxy_metrics = self.value("metrics-bind-address").to_string().parse::<SocketAddr>();
         coracle_cis::Settings {
             has_node: !self.value("no-node").is_on(),

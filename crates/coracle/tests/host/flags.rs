@@ -142,7 +142,8 @@ fn zero_audit_limits_mean_unlimited() {
     let log = logs.join("audit.log");
     let first = "{\"auditID\":\"first\"}\n";
     std::fs::write(&log, first).expect("written");
-    let flags = ["--audit-log-path", text(&log), "--audit-log-maxsize=0", "--audit-log-maxbackup=0", "--audit-log-maxage=0"];
+    let flags =
+        ["--audit-log-path", text(&log), "--audit-log-maxsize=0", "--audit-log-maxbackup=0", "--audit-log-maxage=0"];
     let mut running = dir.start_with(&dir.path("data"), &flags);
     dir.kubectl(&["get", "namespace", "last"]);
     // The server flushes the log before it exits.

@@ -150,7 +150,9 @@ fn create_container(options: Create, adjust: impl FnOnce(&mut Config) -> Result<
         std::fs::remove_file(path).ok();
     }
     let container = created?;
-    for warning in engine.warnings(container.config())?.into_iter().chain(engine.reboot_warning(container.config().restart)) {
+    for warning in
+        engine.warnings(container.config())?.into_iter().chain(engine.reboot_warning(container.config().restart))
+    {
         complain!("coracle: warning: {warning}");
     }
     if let Some(mut file) = id_file {

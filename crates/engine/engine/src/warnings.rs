@@ -25,7 +25,8 @@ impl Engine {
 
         let mut remedy = "have `coracle system restore` run at boot".to_owned();
         if !coracle_rootless::is_inside() {
-            remedy = format!("run `coracle service install-restarts --data-dir {}`, or {remedy}", self.data_dir.display());
+            remedy =
+                format!("run `coracle service install-restarts --data-dir {}`, or {remedy}", self.data_dir.display());
         }
         Some(format!("no unit of Coracle starts the container after a reboot: {remedy}"))
     }

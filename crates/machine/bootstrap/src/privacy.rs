@@ -60,7 +60,8 @@ mod tests {
             fs::create_dir_all(at(dir))?;
             fs::set_permissions(at(dir), Permissions::from_mode(0o755))?;
         }
-        for (target, link) in [("images", "node/images"), ("pvcs", "volumes"), ("ssd", "disks/ssd"), ("logs", "audit")] {
+        for (target, link) in [("images", "node/images"), ("pvcs", "volumes"), ("ssd", "disks/ssd"), ("logs", "audit")]
+        {
             symlink(at(target), at("data").join(link))?;
         }
 

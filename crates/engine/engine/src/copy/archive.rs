@@ -82,7 +82,8 @@ impl Unpack {
         // The writer fails if the padding is not read.
         io::copy(&mut rest, &mut io::sink())?;
 
-        let problem = "devices are not created on the host; all else was copied, and the destination `-` gives a whole archive";
+        let problem =
+            "devices are not created on the host; all else was copied, and the destination `-` gives a whole archive";
         first_device.map_or(Ok(()), |name| Err(invalid(&name, problem)))
     }
 

@@ -51,7 +51,12 @@ fn base_name(source: &str) -> io::Result<PathBuf> {
 }
 
 /// Appends one file. Returns whether it is a directory.
-fn append(builder: &mut Builder<impl Write>, path: &Path, name: &Path, first_names: &mut FirstNames) -> io::Result<bool> {
+fn append(
+    builder: &mut Builder<impl Write>,
+    path: &Path,
+    name: &Path,
+    first_names: &mut FirstNames,
+) -> io::Result<bool> {
     let metadata = path.symlink_metadata()?;
     if metadata.file_type().is_socket() {
         return Ok(false);

@@ -149,9 +149,13 @@ mod tests {
 
     #[test]
     fn a_sparse_log_keeps_as_much_as_dockers_local_driver() {
-        for (text, mebibytes) in
-            [("local", 100), ("syslog", 100), ("local max-size=1m", 5), ("local max-file=2", 40), ("journald cache-max-file=1", 20)]
-        {
+        for (text, mebibytes) in [
+            ("local", 100),
+            ("syslog", 100),
+            ("local max-size=1m", 5),
+            ("local max-file=2", 40),
+            ("journald cache-max-file=1", 20),
+        ] {
             assert_eq!(config(text).bytes_max().unwrap(), mebibytes << 20, "{text}");
         }
     }

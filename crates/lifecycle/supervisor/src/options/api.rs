@@ -131,7 +131,11 @@ impl AuditLimits {
     /// cluster has that log. Source: the flags of kube-apiserver.
     #[must_use]
     pub fn defaults(is_chosen: bool) -> Self {
-        if is_chosen { Self { days: 366, files: 100, megabytes: 100 } } else { Self { days: 0, files: 2, megabytes: 10 } }
+        if is_chosen {
+            Self { days: 366, files: 100, megabytes: 100 }
+        } else {
+            Self { days: 0, files: 2, megabytes: 10 }
+        }
     }
 }
 
