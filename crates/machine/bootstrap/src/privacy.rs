@@ -7,7 +7,7 @@ use coracle_well_known::volume_dirs::DISKS_DIR;
 
 use crate::DataDir;
 
-/// Each can be a mount point, or a symlink to another disk. The kubelet closes its own root.
+/// Each can be a mount point, or a symlink to another disk. The kubelet closes the directories in its own root.
 const PRIVATE_DIRS: [&str; 13] = [
     DISKS_DIR,
     "engine",
@@ -26,7 +26,7 @@ const PRIVATE_DIRS: [&str; 13] = [
 
 /// A symlink in place of one of these may lead to a directory that other programs use, such as `/var/log`. The files that
 /// Coracle writes there have mode 0600.
-const PRIVATE_UNLESS_LINKED: [&str; 2] = ["audit", "backups"];
+const PRIVATE_UNLESS_LINKED: [&str; 3] = ["audit", "backups", "manifests"];
 
 impl DataDir {
     /// Gives mode 0700 to those of Coracle's directories that exist, and logs where that fails. Blocks.

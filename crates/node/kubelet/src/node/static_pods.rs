@@ -4,6 +4,7 @@
 //! `config/file.go`, `pod/mirror_client.go`.
 
 use std::collections::{BTreeMap, HashSet};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -146,7 +147,8 @@ fn manifest_files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
 fn watcher(dir: &Path) -> Option<Watcher> {
     // A name with an extension may be that of a manifest which is written later.
     if dir.extension().is_none() {
-        let _ = std::fs::create_dir_all(dir);
+        let _ = dir.parent().map(std::fs::create_dir_all);
+        let _ = std::fs::DirBuilder::new().mode(0o700).create(dir);
     }
     let flags = WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_FROM | WatchFlags::MOVED_TO | WatchFlags::DELETE;
     Watcher::new(&[(dir, flags)]).ok()
