@@ -51,7 +51,7 @@ async fn applies_user_capabilities_and_masked_paths() {
         ..Mount::default()
     });
     let error = fixture.runtime.create_container(&pod.id, &config, &pod.config).await.unwrap_err();
-    assert!(error.to_string().contains("No such file") && !data.exists(), "{error}");
+    assert!(error.to_string().contains("no such file") && !data.exists(), "{error}");
     std::fs::create_dir(&data).unwrap();
     let context = &mut config.linux.security_context;
     context.readonly_rootfs = true;
