@@ -126,9 +126,10 @@ impl Embedded {
         crate::backup::copy(dir, target)
     }
 
-    /// Returns the entries of a store that no process is using, and changes nothing. Blocks.
+    /// Returns the entries of the store in `dir`, which another process may be using, with every write that was
+    /// acknowledged before the call. Writes no file. Blocks.
     pub fn read(dir: &Path, options: &Options) -> Result<Export, StoreError> {
-        let replay = crate::opening::open(dir, options)?.replay;
+        let replay = crate::opening::open_in_use(dir, options)?.replay;
         let checkpoint = replay.checkpoint();
         let (entries, _) = replay.finish()?;
 

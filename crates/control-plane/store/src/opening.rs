@@ -9,6 +9,9 @@ use crate::record::Checkpoint;
 use crate::replay::Replay;
 use crate::{Options, Revision, StoreError, jump};
 
+/// A read is retried if the writer removes a file meanwhile.
+const ATTEMPTS_MAX: usize = 5;
+
 /// A store as read from disk.
 pub(crate) struct Opened<'a> {
     pub(crate) replay: Replay<'a>,
@@ -46,13 +49,20 @@ pub(crate) fn exists(dir: &Path) -> bool {
 
 /// Reads the store in `dir` without modifying it.
 pub(crate) fn open<'a>(dir: &'a Path, options: &'a Options) -> Result<Opened<'a>, StoreError> {
-    if let Some(path) = files::old_format(dir) {
-        return Err(StoreError::OldFormat { path });
+    Loader::new(dir, options)?.read()
+}
+
+/// Like [`open`], for a store that another process may be writing. It finds every write acknowledged before the call.
+pub(crate) fn open_in_use<'a>(dir: &'a Path, options: &'a Options) -> Result<Opened<'a>, StoreError> {
+    let mut attempts = 1;
+    loop {
+        let loader = Loader { is_in_use: true, ..Loader::new(dir, options)? };
+        let listed = loader.generations.clone();
+        match loader.read() {
+            Err(_) if attempts < ATTEMPTS_MAX && files::list(dir).is_ok_and(|now| now != listed) => attempts += 1,
+            result => return result,
+        }
     }
-    let io = |error: std::io::Error| failure(dir, &error);
-    let generations = files::list(dir).map_err(io)?;
-    let mark = Mark::read(dir).map_err(io)?;
-    Loader { dir, generations, mark, options }.read()
 }
 
 /// Why reading stopped early.
@@ -76,9 +86,23 @@ struct Loader<'a> {
     generations: Generations,
     mark: MarkState,
     options: &'a Options,
+    /// Whether the last log may grow while it is read. Only the mark then proves that nothing is missing.
+    is_in_use: bool,
 }
 
 impl<'a> Loader<'a> {
+    fn new(dir: &'a Path, options: &'a Options) -> Result<Self, StoreError> {
+        if let Some(path) = files::old_format(dir) {
+            return Err(StoreError::OldFormat { path });
+        }
+
+        // The mark comes first, because a writer may move on to new files.
+        let io = |error: std::io::Error| failure(dir, &error);
+        let mark = Mark::read(dir).map_err(io)?;
+        let generations = files::list(dir).map_err(io)?;
+        Ok(Self { dir, generations, mark, options, is_in_use: false })
+    }
+
     fn acknowledged(&self) -> u64 {
         if let MarkState::Revision(revision) = self.mark { revision } else { 0 }
     }
@@ -96,7 +120,12 @@ impl<'a> Loader<'a> {
         let mut damage = None;
         let mut best = self.replay();
         let mut undecryptable = None;
-        for start in self.start_generations() {
+        let mut starts = self.start_generations();
+        if self.is_in_use {
+            // Such a reader needs no history, and the writer removes the oldest files first.
+            starts.reverse();
+        }
+        for start in starts {
             let mut replay = self.replay();
             match self.read_from(start, &mut replay) {
                 // A later snapshot may be encrypted with keys that are still available.
@@ -236,6 +265,7 @@ impl<'a> Loader<'a> {
         let actual_end = reader.end();
         let is_valid = match end {
             Some(end) => end == actual_end,
+            None if self.is_in_use => true,
             None => !reader.has_later_frames().map_err(|error| failure(&path, &error))?,
         };
         if is_valid {

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use coracle_store::{Durability, Embedded, Entry, Export, Key, Limits, Options, Revision, Store, StoreError};
 use expect_test::expect;
@@ -310,6 +311,29 @@ fn copies_store_in_use() {
 }
 
 #[test]
+fn a_store_is_read_while_it_is_written() {
+    const WRITES: usize = 600;
+    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("directory");
+    let store = Embedded::open(dir.path(), options()).expect("new");
+    let acknowledged = AtomicUsize::new(0);
+
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for index in 0..WRITES {
+                block_on(put(&store, "pods", &index.to_string(), &"x".repeat(4000), Durability::Synced));
+                acknowledged.store(index + 1, Ordering::SeqCst);
+            }
+        });
+        while !writer.is_finished() {
+            let count_min = acknowledged.load(Ordering::SeqCst);
+            assert!(Embedded::read(dir.path(), &options()).expect("read").count() >= count_min);
+        }
+    });
+    assert_eq!(Embedded::read(dir.path(), &options()).expect("read").count(), WRITES);
+    block_on(store.close());
+}
+
+#[test]
 fn a_copy_survives_a_failure_of_its_first_start() {
     let history = History::new();
     let (image, expected) = history.last();
@@ -380,7 +404,10 @@ fn copy_of_damaged_store_matches_open() {
         let original = dir.path().join("own");
         let copy = dir.path().join("copy");
         write(&original, image);
-        Embedded::copy(&original, &copy)?;
+        let read = Embedded::read(&original, &Options { must_exist: true, ..options() }).map(|export| export.count());
+        let outcome = Embedded::copy(&original, &copy);
+        assert_eq!(read.is_ok(), outcome.is_ok(), "{read:?}, but as a copy {outcome:?}");
+        outcome?;
         assert!(&files(&original) == image);
         let store = Embedded::open(&copy, Options { must_exist: true, ..options() })?;
         let expected = contents(&store);
