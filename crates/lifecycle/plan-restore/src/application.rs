@@ -1,7 +1,7 @@
 //! Decides which volumes belong to one application, for backups, restores and moves.
 //!
 //! An application is what owner references, shared PVCs, a Helm release or the label `app.kubernetes.io/instance` connect.
-//! PVCs are also connected if the containers that mount them run images of the same repository.
+//! PVCs of no release or instance are also connected, as a guess, if their containers run images of the same repository.
 //! Coracle's own label takes the place of all but the PVCs, for an object and for what that owns.
 //!
 //! The placement of volumes looks only at owners and PVCs, because the other parts of a release are no replicas. Where no
@@ -21,6 +21,7 @@ use crate::local_volume::{LocalVolume, claims_of};
 
 const CLAIM: &str = "PersistentVolumeClaim";
 const IMAGE: &str = "image";
+const RELEASE: &str = "release";
 const NAME_BYTES_MAX: usize = 253;
 
 /// Identifies an application.
@@ -38,6 +39,8 @@ pub struct Application {
 pub struct Applications {
     /// The topmost owner of each object.
     owners: BTreeMap<Id, String>,
+    /// The same before images have connected any PVCs.
+    certain_owners: BTreeMap<Id, String>,
 }
 
 /// A kind, and `NAMESPACE/NAME`. UIDs would not do, because a restore changes them.
@@ -66,7 +69,7 @@ impl Applications {
             graph.link_owners(object, &|_| true);
             graph.link_claims(object, &known);
         }
-        Self { owners: graph.topmost_owners() }
+        Self { owners: graph.topmost_owners(), certain_owners: BTreeMap::new() }
     }
 
     /// Finds the applications among pods, PVCs, PVs, workloads and custom resources. An object may be given in two versions.
@@ -99,7 +102,7 @@ impl Applications {
                 graph.link_owners(object, &|owner| chosen.contains(owner) && !labelled.contains(&own));
             } else {
                 graph.link_owners(object, &|_| true);
-                releases_of(object).for_each(|name| graph.link(&id_beside(object, "release", name), &own));
+                releases_of(object).for_each(|name| graph.link(&id_beside(object, RELEASE, name), &own));
                 for (repository, claim) in images::mounted_claims(object, &known) {
                     let image = (IMAGE.to_owned(), format!("{repository} in namespace {}", object.namespace()));
                     claims_by_image.entry(image).or_default().insert((CLAIM.to_owned(), claim));
@@ -107,15 +110,19 @@ impl Applications {
             }
         }
 
-        // An image names an application only if nothing else connects its PVCs.
-        let owners = graph.topmost_owners();
+        // Two releases of one chart run the same image, so an image counts only where no release says what a PVC belongs to.
+        let certain_owners = graph.topmost_owners();
+        let releases = certain_owners.iter().filter(|((kind, _), _)| kind == RELEASE);
+        let released = BTreeSet::from_iter(releases.map(|(_, owner)| owner));
+        let is_released = |claim: &Id| certain_owners.get(claim).is_some_and(|owner| released.contains(owner));
         for (image, mut claims) in claims_by_image {
-            claims.retain(|claim| !chosen.contains(claim));
-            if BTreeSet::from_iter(claims.iter().map(|claim| owners.get(claim))).len() > 1 {
+            claims.retain(|claim| !chosen.contains(claim) && !is_released(claim));
+            // An image names an application only if nothing else connects its PVCs.
+            if BTreeSet::from_iter(claims.iter().map(|claim| certain_owners.get(claim))).len() > 1 {
                 claims.iter().for_each(|claim| graph.link(&image, claim));
             }
         }
-        Self { owners: graph.topmost_owners() }
+        Self { owners: graph.topmost_owners(), certain_owners }
     }
 
     /// Returns the application of a volume.
@@ -134,6 +141,11 @@ impl Applications {
     /// Returns the topmost owner of the PVC `NAMESPACE/NAME`.
     pub(crate) fn of_claim(&self, claim: &str) -> Option<&str> {
         self.owners.get(&(CLAIM.to_owned(), claim.to_owned())).map(String::as_str)
+    }
+
+    /// Like [`Self::of_claim`], without the guess that an image connects PVCs.
+    pub(crate) fn certain_owner(&self, claim: &str) -> Option<&str> {
+        self.certain_owners.get(&(CLAIM.to_owned(), claim.to_owned())).map(String::as_str)
     }
 
     /// Returns whether two volumes without a pod may be the data and the log of one future pod.
@@ -336,6 +348,8 @@ mod tests {
             ("prepared", "initContainers", "redis", "data", "StatefulSet shop/prepared"),
             ("client", "containers", "redis", "config", "StatefulSet shop/client"),
             ("apart", "containers", "redis", "data", "application shop/cache"),
+            ("wiki", "containers", "redis", "data", "release shop/wiki"),
+            ("payroll", "containers", "redis", "data", "release shop/payroll"),
         ];
 
         let mut objects = Vec::new();
@@ -343,8 +357,11 @@ mod tests {
             let mut workload = object(&format!("StatefulSet {name}"), "", "");
             workload["spec"] = json!({"volumeClaimTemplates": [{"metadata": {"name": "data"}}]});
             workload["spec"]["template"]["spec"][list] = json!([{"image": image, "volumeMounts": [{"name": mount}]}]);
-            if name == "apart" {
-                workload.set_meta("labels", json!({APPLICATION: "cache"}));
+            match name {
+                "apart" => workload.set_meta("labels", json!({APPLICATION: "cache"})),
+                "wiki" => workload.set_meta("annotations", json!({"meta.helm.sh/release-name": name})),
+                "payroll" => workload.set_meta("labels", json!({"app.kubernetes.io/instance": name})),
+                _ => {}
             }
             objects.push(workload);
             objects.extend([0, 1].map(|ordinal| object(&format!("{CLAIM} data-{name}-{ordinal}"), "", "")));

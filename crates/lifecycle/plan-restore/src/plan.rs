@@ -9,6 +9,7 @@ use coracle_plan_recreate::owners::Uids;
 use crate::Item;
 use crate::local_volume::LocalVolume;
 use crate::needs::RBAC;
+use crate::rules::NAMES_PER_LINE_MAX;
 
 /// The requests that restore a namespace or lost volumes, in their order.
 #[derive(Debug, Default)]
@@ -231,6 +232,7 @@ impl Action {
             | Self::Purge(item)
             | Self::AwaitResource(item)
             | Self::AwaitQuota(item) => item.label(),
+            Self::StopAll(pods) if pods.len() > NAMES_PER_LINE_MAX => format!("{} pods", pods.len()),
             Self::StopAll(pods) => Vec::from_iter(pods.iter().map(Item::label)).join(", "),
             Self::Send(Transfer::Claim { to, .. }) => format!("the volume of PVC {}", to.claim),
             Self::Send(Transfer::Copy { from, to }) => format!("a copy of PVC {} for PVC {}", from.claim, to.claim),

@@ -23,6 +23,9 @@ use crate::{Applications, Item, Report};
 pub(crate) const RECLAIM_POLICY: &str = "persistentVolumeReclaimPolicy";
 /// Only the first message about an application names more survivors, so that the output grows in proportion.
 const REPEATED_SURVIVORS_MAX: usize = 10;
+pub(crate) const GUESS: &str = "That they belong to one application is a guess: only their image connects them.";
+/// How many objects one line of the output names.
+pub(crate) const NAMES_PER_LINE_MAX: usize = 10;
 const TEMPLATE_HASH: &str = "pod-template-hash";
 
 /// Returns whether the controller of an object may delete PVCs when the object's spec goes back. An operator needs no
@@ -43,7 +46,7 @@ pub(crate) fn describe_retained(volume: &Value, reason: &str) -> String {
     format!("PersistentVolume {} of PVC {claim} gets the reclaim policy Retain, because {reason}", volume.name())
 }
 
-/// Names objects that are not as in the backup, in one line for each namespace and reason.
+/// Names objects that are not as in the backup, grouped by namespace and reason.
 pub(crate) fn name_all<'a>(items: impl IntoIterator<Item = (&'a Item, &'a str)>, report: &mut Report) {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for (item, reason) in items {
@@ -51,7 +54,14 @@ pub(crate) fn name_all<'a>(items: impl IntoIterator<Item = (&'a Item, &'a str)>,
     }
 
     for ((_, reason), labels) in groups {
-        report.note(format!("Not restored, because {reason}: {}", labels.join(", ")));
+        name_labels(&labels, reason, report);
+    }
+}
+
+/// Names objects that are not as in the backup for one reason.
+pub(crate) fn name_labels(labels: &[String], reason: &str, report: &mut Report) {
+    for line in labels.chunks(NAMES_PER_LINE_MAX) {
+        report.note(format!("Not restored, because {reason}: {}", line.join(", ")));
     }
 }
 
@@ -59,7 +69,7 @@ pub(crate) fn name_all<'a>(items: impl IntoIterator<Item = (&'a Item, &'a str)>,
 #[derive(Default)]
 pub(crate) struct Survivors {
     pub applications: Applications,
-    /// Those PVCs, for each application.
+    /// Those PVCs, for each application, and for each part of one that only an image connects with the rest.
     newer: BTreeMap<String, Vec<String>>,
     /// The applications whose survivors a message has named.
     named: BTreeSet<String>,
@@ -75,7 +85,8 @@ impl Survivors {
         let applications = Applications::connect(objects);
         let mut newer = BTreeMap::<_, Vec<_>>::new();
         for claim in surviving {
-            if let Some(application) = applications.of_claim(claim) {
+            let names = [applications.certain_owner(claim), applications.of_claim(claim)];
+            for application in BTreeSet::from_iter(names.into_iter().flatten()) {
                 newer.entry(application.to_owned()).or_default().push(claim.clone());
             }
         }
@@ -97,14 +108,21 @@ impl Survivors {
         Self { newer, named: BTreeSet::new(), applications, pods, hashes }
     }
 
-    /// Returns the application of a PVC and its survivors, if it has any.
+    /// Returns the application of a PVC and its survivors, if it has any. Those that are certain hide those of a guess.
     pub fn beside(&self, claim: &str) -> Option<(&String, &Vec<String>)> {
-        self.newer.get_key_value(self.applications.of_claim(claim)?)
+        let names = [self.applications.certain_owner(claim), self.applications.of_claim(claim)];
+        names.into_iter().flatten().find_map(|application| self.newer.get_key_value(application))
+    }
+
+    /// Returns whether only an image connects a PVC with its survivors.
+    pub fn is_guess(&self, claim: &str) -> bool {
+        self.applications.certain_owner(claim).is_none_or(|owner| !self.newer.contains_key(owner))
     }
 
     /// Names the survivors beside a PVC, and their application.
     pub fn describe(&mut self, claim: &str) -> Option<String> {
-        let (application, claims) = self.newer.get_key_value(self.applications.of_claim(claim)?)?;
+        let application = self.beside(claim)?.0.clone();
+        let claims = &self.newer[&application];
         let is_first = self.named.insert(application.clone());
         Some(match &claims[..] {
             [only] => format!("PVC {only} of {application}"),
@@ -135,15 +153,21 @@ impl Survivors {
             None => format!("`{delete}`"),
         };
 
-        Some(format!(
-            "PVC {claim} is left out, because {survivors} may have newer data. \
-             To continue with the data of a replica, copy its volume: \
+        let cause = format!("PVC {claim} is left out, because {survivors} may have newer data.");
+        let from_backup = format!("`coracle restore BACKUP {flags} --prefer-backup={claim}`");
+        let from_replica = format!(
+            "To continue with the data of a replica, copy its volume: \
              `coracle restore BACKUP {flags} --copy-volume={claim}={source}`. \
              If a replica has become the primary, this pod can start empty instead: {start_anew}. \
-             That is wrong for a fixed primary, whose replicas would copy the empty volume. \
-             Or start on the backup's data, which a replica may copy: \
-             `coracle restore BACKUP {flags} --prefer-backup={claim}`"
-        ))
+             That is wrong for a fixed primary, whose replicas would copy the empty volume."
+        );
+        Some(if self.is_guess(claim) {
+            format!(
+                "{cause} {GUESS} If they are not replicas, start on the backup's data: {from_backup}. {from_replica}"
+            )
+        } else {
+            format!("{cause} {from_replica} Or start on the backup's data, which a replica may copy: {from_backup}")
+        })
     }
 }
 
@@ -168,5 +192,27 @@ mod tests {
         let message = survivors.objection("shop/lost", "--volumes").expect("a survivor");
         let command = "pvc/lost --wait=false && kubectl -n shop delete pods -l 'pod-template-hash in (1)'";
         assert!(message.contains(command), "{message}");
+    }
+
+    #[test]
+    fn a_guess_is_called_one_and_offers_the_backup_first() {
+        let pod = |name: &str, owner: &str| {
+            let mut parts = crate::fixtures::replica(name, owner).map(|item| item.value);
+            parts[0]["spec"]["containers"] = json!([{"image": "redis", "volumeMounts": [{"name": "data"}]}]);
+            parts
+        };
+        let objects = [pod("a-0", "StatefulSet a"), pod("a-1", "StatefulSet a"), pod("b-0", "StatefulSet b")].concat();
+        let objection = |surviving: &[&str]| {
+            let surviving = surviving.iter().map(|name| format!("shop/{name}")).collect();
+            let message = Survivors::new(&Vec::from_iter(&objects), &surviving).objection("shop/a-0", "--volumes");
+            let message = message.expect("a survivor");
+            (
+                message.contains(GUESS),
+                message.split('`').nth(1).expect("a command").replace("coracle restore BACKUP ", ""),
+            )
+        };
+
+        assert_eq!(objection(&["b-0"]), (true, "--volumes --prefer-backup=shop/a-0".to_owned()));
+        assert_eq!(objection(&["a-1", "b-0"]), (false, "--volumes --copy-volume=shop/a-0=a-1".to_owned()));
     }
 }

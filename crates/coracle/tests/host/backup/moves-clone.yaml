@@ -9,7 +9,7 @@ spec:
 ---
 apiVersion: v1
 kind: Pod
-metadata: {name: reader}
+metadata: {name: reader, labels: {app.kubernetes.io/instance: reader}}
 spec:
   containers:
   - name: reader

@@ -1,13 +1,14 @@
 //! Checks the steps that restore a namespace against the rules, and corrects them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
+use coracle_plan_recreate::owners;
 
 use super::Planner;
 use crate::item::{CLAIMS, VOLUMES, full_name, of_collection};
-use crate::rules::{self, is_reclaimed, may_delete_claims};
+use crate::rules::{self, NAMES_PER_LINE_MAX, is_reclaimed, may_delete_claims};
 use crate::{Action, Gate, Item, Step, retention};
 
 impl Planner<'_> {
@@ -54,11 +55,28 @@ impl Planner<'_> {
         let known = BTreeSet::from_iter(compared.chain(self.storage.pods.iter().map(Value::uid)));
 
         let own = selection.contents.items.iter().filter(|it| it.value.namespace() == selection.namespace.value.name());
-        let skipped = own.filter(|item| !known.contains(item.value.uid())).map(|item| {
-            (item, if item.value.is_deleting() { "they were being deleted" } else { "controllers manage them" })
-        });
-        rules::name_all(skipped, &mut self.plan.report);
+        let skipped = own.filter(|item| !known.contains(item.value.uid()));
+        let (deleted, managed): (Vec<_>, Vec<_>) = skipped.partition(|item| item.value.is_deleting());
+        rules::name_labels(&labels_by_owner(&managed), "controllers manage them", &mut self.plan.report);
+        rules::name_all(deleted.into_iter().map(|item| (item, "they were being deleted")), &mut self.plan.report);
     }
+}
+
+/// Returns a label for each object, or one for all objects of a kind and an owner if they would fill a line.
+fn labels_by_owner(items: &[&Item]) -> Vec<String> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for item in items {
+        let owner = owners::references(&item.value).next().map(|owner| (owner.kind(), owner.str_at(&["name"])));
+        groups.entry((item.value.kind(), owner)).or_default().push(item.full_label());
+    }
+
+    let labels = groups.into_iter().flat_map(|((kind, owner), labels)| match owner {
+        Some((owner, name)) if labels.len() > NAMES_PER_LINE_MAX => {
+            vec![format!("the {} {kind} objects of {owner} {name}", labels.len())]
+        }
+        _ => labels,
+    });
+    labels.collect()
 }
 
 /// Returns the step that keeps a PV's data when its PVC is deleted.

@@ -13,7 +13,7 @@ use crate::claims::{Origin, Saved};
 use crate::item::{CLAIMS, PODS};
 use crate::local_volume::claims_of;
 use crate::operators::Workload;
-use crate::rules::Survivors;
+use crate::rules::{GUESS, Survivors};
 use crate::selection::is_for_pod;
 use crate::{Action, Gate, Item, products};
 
@@ -110,8 +110,9 @@ impl Planner<'_> {
         let claim = saved.key();
         let Some(survivors) = self.survivors.describe(&claim) else { return true };
         let namespace = saved.claim.namespace();
+        let guess = if self.survivors.is_guess(&claim) { format!(" {GUESS}") } else { String::new() };
         self.plan.report.lose(format!(
-            "PVC {claim} is left out, because the backup lacks its data and {survivors} may have newer data. \
+            "PVC {claim} is left out, because the backup lacks its data and {survivors} may have newer data.{guess} \
              Restore a backup that has its data. Or start on a new volume, which a replica may copy: \
              `coracle restore BACKUP --namespace {namespace} --prefer-backup={claim}`"
         ));
