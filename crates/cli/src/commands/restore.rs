@@ -2,7 +2,6 @@
 
 mod namespace;
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -27,7 +26,7 @@ const VOLUMES_AFTER_REPLACE: &str = "A PVC that was deleted since the backup is 
 #[group(id = "restore")]
 #[command(group = clap::ArgGroup::new("claims").args(["namespace", "volumes"]))]
 pub struct Options {
-    /// File or directory that `coracle backup` wrote, s3://BUCKET/NAME, - for standard input, or a directory of
+    /// File that `coracle backup` wrote, a backup directory, s3://BUCKET/NAME, - for standard input, or a directory of
     /// automatic backups, of which the newest is taken. It is not changed.
     #[arg(value_name = "BACKUP")]
     backup: PathBuf,
@@ -36,7 +35,8 @@ pub struct Options {
     #[arg(long, short, value_name = "NAME", conflicts_with = "etcd_servers")]
     namespace: Option<String>,
     /// With --namespace or --volumes, gives a PVC without data the backup's, even if its volume was retained or its
-    /// application has newer data. With =NAMESPACE/NAME,..., only these PVCs. A retained volume stays.
+    /// application has newer data. With =NAMESPACE/NAME,..., only these PVCs. A retained volume stays. With --replace,
+    /// takes the namespace back even if some of its volumes cannot go back.
     #[arg(long, value_name = "PVCS", num_args = 0..=1, require_equals = true, value_delimiter = ',', requires = "claims")]
     prefer_backup: Option<Vec<String>>,
     /// With --namespace or --volumes, gives a PVC that has lost its data a copy of the present volume of another PVC of its
@@ -87,10 +87,11 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         backup.check_origin(&data_dir)?;
     }
 
+    let age = describe_age(&backup);
     if options.dry_run {
-        print_plan(&blocking(|| {
-            backup.describe_replacement(&data_dir, has_store, encryption.as_deref(), &mut report)
-        })?);
+        let lines = blocking(|| backup.describe_replacement(&data_dir, has_store, encryption.as_deref(), &mut report))?;
+        say!("{age}");
+        print_plan(&lines);
         return conclude(&report, true);
     }
     if !uses_etcd {
@@ -100,14 +101,9 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     let count = if has_store {
         blocking(|| backup.replace_etcd(&data_dir, encryption.as_deref(), &mut report))?
     } else {
-        let scratch = tempfile::Builder::new()
-            .prefix("coracle-restore-")
-            .permissions(std::fs::Permissions::from_mode(0o700))
-            .tempdir()?;
-        let source = DataDir::new(scratch.path());
-        blocking(|| backup.write_directory(&source, &data_dir, encryption.as_deref(), &mut report))?;
-        coracle_storage::restore_to_etcd(&source, &data_dir, &storage, encryption, replace).await?
+        blocking(|| backup.import_to_etcd(&data_dir, &storage, replace, encryption.as_deref(), &mut report))?
     };
+    say!("{age}");
     say!("Restored {count} keys to etcd. Running API servers reload them, and their clients list again.");
     say!("{VOLUMES_AFTER_REPLACE}");
     conclude(&report, false)
@@ -116,8 +112,10 @@ pub async fn run(options: Options) -> Result<ExitCode> {
 fn replace_store(backup: Backup, data_dir: &DataDir, encryption: Option<&Path>) -> Result<ExitCode> {
     let _lock = data_dir.lock().context("the cluster must be stopped for the restore; its pods keep running")?;
     let location = backup.location().clone();
+    let age = describe_age(&backup);
     let mut report = Report::default();
     let kept = backup.replace_store(data_dir, encryption, &mut report)?;
+    say!("{age}");
     say!("Restored the objects of {location}. Volumes and images are unchanged. Start the cluster as before.");
     say!("{VOLUMES_AFTER_REPLACE}");
     if let Some(kept) = kept {
@@ -146,6 +144,7 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
         anyhow::Ok((client, plan))
     };
 
+    let flags = namespace::flags(data_dir, options.access.key_file(), encryption_config);
     let mut report = Report::default();
     let mut restore = || {
         if let Some(name) = options.namespace.as_deref()
@@ -171,18 +170,16 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
         let (client, plan) = plan(&mut backup, part)?;
         let is_idle = plan.steps.is_empty() && plan.report.failures.is_empty();
         backup.execute(&client, plan, &mut report)?;
-
-        let created = counted(report.created, "object");
-        let volumes = counted(report.volumes, "volume");
-        let existing = counted(report.existing, "object");
-        match part {
-            Part::Volumes => say!("Restored {volumes}."),
-            Part::Namespace(name) => {
-                say!("Namespace {name}: created {created} and restored {volumes}; {existing} existed.")
-            }
+        if let Part::Namespace(name) = part
+            && report.failures.is_empty()
+            && report.losses.is_empty()
+        {
+            coracle_backup::mark_finished(&client, name)?;
         }
+
+        print_counts(part, &report);
         if is_idle && !options.images {
-            namespace::advise(options);
+            namespace::advise(options, &flags);
         }
         anyhow::Ok(())
     };
@@ -191,10 +188,24 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
         report.notes.extend(backup.summary().moment_warnings(options.namespace.as_deref()));
         report.notes.extend(backup.summary().hook_warnings(options.namespace.as_deref()));
     }
-    // The planner does not know how the user has named the backup.
-    let command = format!("`coracle restore {} ", options.backup.display());
-    report.losses.iter_mut().for_each(|loss| *loss = loss.replace("`coracle restore BACKUP ", &command));
+    report.losses.iter_mut().for_each(|loss| *loss = namespace::complete(loss, &options.backup, &flags));
     restored.and(conclude(&report, options.dry_run))
+}
+
+fn print_counts(part: Part<'_>, report: &Report) {
+    let created = counted(report.created, "object");
+    let volumes = counted(report.volumes, "volume");
+    let existing = counted(report.existing, "object");
+    match part {
+        Part::Volumes => say!("Restored {volumes}."),
+        Part::Namespace(name) => {
+            say!("Namespace {name}: created {created} and restored {volumes}; {existing} existed.")
+        }
+    }
+}
+
+fn describe_age(backup: &Backup) -> String {
+    format!("The backup was taken at {:.0}.", backup.summary().taken())
 }
 
 /// The source may repeat the namespace.

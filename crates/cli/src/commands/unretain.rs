@@ -1,12 +1,13 @@
 //! `coracle unretain`: gives the volumes that restores have retained their reclaim policy back.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_api_meta::Gvr;
 use coracle_api_meta::object::ObjectExt as _;
-use coracle_backup::Retained;
+use coracle_backup::{Retained, is_unfinished};
 use coracle_client::{DynamicApi, ListParams, Patch, PatchParams};
 use coracle_well_known::names::RETAINED_FROM;
 
@@ -27,10 +28,16 @@ pub struct Options {
 
 pub async fn run(options: Options) -> Result<ExitCode> {
     let data_dir = options.location.data_dir(coracle_instance::is_root())?;
-    let api = DynamicApi::all(&super::token::admin_client(&data_dir)?, &Gvr::new("", "v1", "persistentvolumes"));
+    let client = super::token::admin_client(&data_dir)?;
+    let api = DynamicApi::all(&client, &Gvr::new("", "v1", "persistentvolumes"));
     let volumes = api.list(&ListParams::default().labels(RETAINED_FROM)).await.context("list the PersistentVolumes")?;
+    // These come second, because a replacement marks its namespace before it retains a volume.
+    let namespaces = DynamicApi::all(&client, &Gvr::new("", "v1", "namespaces"));
+    let namespaces = namespaces.list(&ListParams::default()).await.context("list the namespaces")?;
+    let unfinished = BTreeSet::from_iter(namespaces.iter().filter(|it| is_unfinished(it)).map(|it| it.name()));
 
     let mut has_any = false;
+    let mut spared = BTreeSet::new();
     for volume in &volumes {
         let Some(Retained { policy, is_released, patch }) = Retained::of(volume) else { continue };
         let namespace = volume.str_at(&["spec", "claimRef", "namespace"]);
@@ -38,6 +45,10 @@ pub async fn run(options: Options) -> Result<ExitCode> {
             continue;
         }
         has_any = true;
+        if unfinished.contains(namespace) {
+            spared.insert(namespace);
+            continue;
+        }
 
         let name = volume.name();
         let claim = format!("{namespace}/{}", volume.str_at(&["spec", "claimRef", "name"]));
@@ -62,5 +73,11 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     if !has_any {
         say!("No volume is retained because of a restore.");
     }
+    ensure!(
+        spared.is_empty(),
+        "the volumes of these namespaces stay retained, because a restore has not finished replacing them: {}. Repeat that \
+         restore, or run the command that it printed for the way back",
+        Vec::from_iter(spared).join(", ")
+    );
     Ok(ExitCode::SUCCESS)
 }

@@ -46,10 +46,6 @@ impl AccessFlags {
         self.backup_key_file.as_deref()
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.backup_key_file.is_none() && self.s3().is_ok_and(|options| options == S3Options::default())
-    }
-
     pub fn location(&self, text: &Path) -> Result<Location> {
         self.check_used([text])?;
         Location::parse(text, &self.s3()?)

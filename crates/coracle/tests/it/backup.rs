@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_testkit::wait_for;
+use coracle_testkit::{isolated_command, wait_for};
 
 use crate::no_node::TestDir;
 
@@ -13,6 +13,14 @@ const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-1");
 pub fn apply(dir: &TestDir, manifest: &str) {
     std::fs::write(dir.path("manifest.yaml"), manifest).expect("written");
     wait_for("the objects", TIMEOUT, || dir.coracle("kubectl apply -f manifest.yaml").0.then_some(()));
+}
+
+/// Unpacks the backup directory that release 0.8.0 wrote.
+pub fn unpack_directory(dir: &TestDir, name: &str) {
+    std::fs::create_dir(dir.path(name)).expect("created");
+    let mut tar = isolated_command("tar");
+    tar.arg("-xzf").arg(format!("{FIXTURE}/../backup-directory/directory.tar.gz")).arg("-C").arg(dir.path(name));
+    assert!(tar.status().expect("tar").success());
 }
 
 fn secret(dir: &TestDir) -> String {
@@ -63,7 +71,7 @@ fn bad_input_gets_one_message_and_changes_nothing() {
         ("restore whole --namespace missing", "has no namespace missing"),
         (&format!("restore {FIXTURE}/plain.backup --replace"), "a backup of another cluster"),
         ("backup notes", "overwrites nothing"),
-        ("backup --file notes", "overwrites nothing"),
+        ("backup --file --hooks none", "--hooks has no effect"),
         ("backup --file whole", "overwrites nothing"),
         ("backup --file data", "it is a directory"),
         ("backup --backup-key-file short none", "must hold a passphrase"),
@@ -176,13 +184,12 @@ fn a_resource_version_rises_through_every_kind_of_restore() -> std::io::Result<(
 
     let original = dir.start(&dir.path("data"));
     dir.succeeds("backup --data-dir data --file saved");
-    dir.succeeds("backup --data-dir data directory");
     check_and_change();
     drop(original);
 
     dir.succeeds("restore saved --replace --data-dir data");
     let from = format!("--from={}", dir.path("saved").display());
-    for (data, flags) in [("data", &[][..]), ("new", &[from.as_str()]), ("directory", &[])] {
+    for (data, flags) in [("data", &[][..]), ("new", &[from.as_str()])] {
         std::fs::remove_file(dir.path("kubeconfig"))?;
         let _running = dir.start_with(&dir.path(data), flags);
         check_and_change();
@@ -191,35 +198,35 @@ fn a_resource_version_rises_through_every_kind_of_restore() -> std::io::Result<(
 }
 
 #[test]
-fn a_failed_backup_directory_leaves_nothing_and_can_be_repeated() -> std::io::Result<()> {
+fn a_backup_directory_still_restores_in_every_way() {
     let dir = TestDir::new();
-    drop(dir.start(&dir.path("data")));
-    std::fs::create_dir(dir.path("empty"))?;
-    std::fs::write(dir.path("data/store/etcd.json"), "damaged")?;
-    for target in ["new", "empty"] {
-        dir.fails(&format!("backup --data-dir data {target}"), "copy the store");
-    }
-    assert!(!dir.path("new").exists() && dir.path("empty").read_dir()?.next().is_none());
+    unpack_directory(&dir, "directory");
+    let data = dir.path("data");
+    let lose_secret = || dir.succeeds("kubectl -n shop delete secret password");
 
-    std::fs::remove_file(dir.path("data/store/etcd.json"))?;
-    // As after a backup that was killed.
-    std::fs::create_dir_all(dir.path("empty/.coracle-unfinished-backup/pki"))?;
-    dir.succeeds("backup --data-dir data empty");
-    dir.succeeds("backup --verify empty");
-    Ok(())
+    let running = dir.start_with(&data, &[&format!("--from={}", dir.path("directory").display())]);
+    assert_eq!(secret(&dir), "c2VzYW1l");
+    lose_secret();
+    dir.succeeds("restore directory --namespace shop --data-dir data");
+    assert_eq!(secret(&dir), "c2VzYW1l");
+    lose_secret();
+    drop(running);
+
+    assert!(dir.succeeds("restore directory --replace --data-dir data").contains("The backup was taken at 20"));
+    // `protections` starts the directory itself.
+    let _running = dir.start(&data);
+    assert_eq!(secret(&dir), "c2VzYW1l");
 }
 
 #[test]
 fn a_backup_is_verified_only_with_working_keys() -> std::io::Result<()> {
     let dir = TestDir::new();
-    let running = dir.start(&dir.path("data"));
-    dir.succeeds("kubectl create secret generic password --from-literal a=b");
-    drop(running);
-    dir.succeeds("backup --data-dir data copy");
+    drop(dir.start(&dir.path("data")));
+    unpack_directory(&dir, "copy");
 
     let other_key = std::fs::read_to_string(dir.path("copy/pki/front-proxy-ca.key"))?;
     for (name, damaged, message) in [
-        ("encryption.key", "A".repeat(43) + "=", "cannot decrypt secrets default/password"),
+        ("encryption.key", "A".repeat(43) + "=", "cannot decrypt secrets shop/password"),
         ("ca.key", other_key, "is not the key of pki/ca.crt"),
         ("sa.key", String::new(), "pki/sa.key is damaged"),
     ] {

@@ -5,7 +5,7 @@ use std::io::Result;
 use coracle_client::{Client, Kubeconfig};
 use coracle_testkit::wait_for;
 
-use crate::backup::TIMEOUT;
+use crate::backup::{TIMEOUT, unpack_directory};
 use crate::no_node::TestDir;
 
 const ADMISSION: &str = "{apiVersion: apiserver.config.k8s.io/v1, kind: AdmissionConfiguration, plugins: [
@@ -37,7 +37,7 @@ fn a_restored_cluster_keeps_its_protections_and_leaves_the_originals_backups_alo
     );
     check_admission(&dir);
     dir.succeeds("backup --data-dir data --file saved");
-    dir.succeeds("backup --data-dir data directory");
+    unpack_directory(&dir, "directory");
     drop(original);
     std::fs::remove_dir_all(dir.path("etc"))?;
 

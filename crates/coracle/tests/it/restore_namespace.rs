@@ -26,6 +26,7 @@ fn a_namespace_comes_back_with_what_it_needs_and_goes_back_in_time() {
     assert_eq!(get(&dir, "crd/guards.example.test", ".metadata.annotations.coracle\\.local/awaits-restore"), "");
 
     a_replacement_can_be_taken_back(&dir);
+    the_way_back_has_what_was_written_while_the_pods_stopped(&dir);
 }
 
 fn add_autoscaler(dir: &TestDir) {
@@ -65,6 +66,29 @@ fn a_replacement_can_be_taken_back(dir: &TestDir) {
     dir.succeeds(way_back);
     assert_eq!(get(dir, "configmap/settings", ".data.version"), "new");
     assert_eq!(failure(), "DeadlineExceeded");
+}
+
+fn the_way_back_has_what_was_written_while_the_pods_stopped(dir: &TestDir) {
+    // A replacement leaves the finalizers of Kubernetes alone, so it waits for this pod.
+    let slow = "{apiVersion: v1, kind: Pod, spec: {containers: [{name: main, image: none}]},
+        metadata: {name: slow, namespace: shop, finalizers: [test.kubernetes.io/hold]}}";
+    apply(dir, slow);
+    let release = r#"kubectl -n shop patch pod slow -p {"metadata":{"finalizers":null}}"#;
+
+    let output = std::thread::scope(|scope| {
+        let replacement = scope.spawn(|| dir.succeeds(&format!("{RESTORE} --replace")));
+        wait_for("the pod's deletion", TIMEOUT, || !get(dir, "pod/slow", ".metadata.deletionTimestamp").is_empty());
+        dir.succeeds("kubectl -n shop create secret generic rotated --from-literal key=new");
+        dir.succeeds(r#"kubectl -n shop patch configmap settings -p {"data":{"version":"latest"}}"#);
+        dir.succeeds(release);
+        replacement.join().expect("it succeeds")
+    });
+    assert!(output.starts_with("The backup was taken at 20"), "{output}");
+    assert!(!dir.coracle("kubectl -n shop get secret rotated").0);
+
+    dir.succeeds(output.lines().find_map(|line| line.strip_prefix("  coracle ")).expect("a command"));
+    assert_eq!(get(dir, "secret/rotated", ".data.key"), "bmV3");
+    assert_eq!(get(dir, "configmap/settings", ".data.version"), "latest");
 }
 
 fn a_refused_revert_keeps_the_pods_from_starting(dir: &TestDir, replace: &str) {
@@ -114,9 +138,12 @@ fn a_replacement_deletes_nothing_that_admission_keeps_out_and_outlives_its_recor
     // This attempt fails after it has let the pods start, and the user finishes it.
     dir.succeeds("kubectl -n shop delete deployment web");
     fails(&replace, "create Deployment web");
+    let is_unfinished = || dir.coracle("status --data-dir data -o json").1.contains("RestoreUnfinished");
+    wait_for("the finding", TIMEOUT, is_unfinished);
     dir.succeeds("kubectl delete validatingadmissionpolicybinding frozen");
     wait_for("the policy's end", TIMEOUT, || !is_refused());
     dir.succeeds(RESTORE);
+    wait_for("the finding's end", TIMEOUT, || !is_unfinished());
     set("later");
     dir.succeeds(&replace);
     assert_eq!(get(&dir, "configmap/settings", ".data.version"), "old");

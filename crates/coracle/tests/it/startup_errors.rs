@@ -260,14 +260,11 @@ fn starts_from_a_backup() {
     std::fs::write(&manifest, "{apiVersion: v1, kind: Secret, metadata: {name: kept}, stringData: {a: b}}")
         .expect("write");
     assert_eq!(coracle(&["kubectl", "create", "-f", &manifest.display().to_string()]), "secret/kept created\n");
-    let target = copy.display().to_string();
-    let backup = || coracle(&["backup", &target, "--data-dir", &data.display().to_string()]);
-    let text = backup();
-    assert!(text.starts_with(&format!("Copied the cluster in {} to {target}.\n", data.display())), "{text}");
-    let text = backup();
-    assert!(text.contains("is not empty: choose a new directory"), "{text}");
+    let target = dir.path("saved").display().to_string();
+    let text = coracle(&["backup", &target, "--data-dir", &data.display().to_string()]);
+    assert!(text.starts_with(&format!("Wrote and verified {target}: ")), "{text}");
     drop(running);
-    let _restored = dir.start(&copy);
+    let _restored = dir.start_with(&copy, &["--from", &target]);
     let text = coracle(&["kubectl", "get", "secret", "kept", "-o", "jsonpath={.data.a}"]);
     assert_eq!(text, "Yg==");
     let settings = |dir: &Path| std::fs::read_to_string(dir.join("cluster.json")).expect("read");

@@ -80,16 +80,30 @@ impl Setup {
     }
 
     pub fn write(&self, snapshot: &Snapshot, created: Timestamp, out: &mut archive::Writer<'_>) -> Result<()> {
+        self.write_objects(snapshot.revision(), &mut snapshot.objects(), created, out)
+    }
+
+    /// Like [`Self::write`], for objects that are encrypted as at rest.
+    pub fn write_objects(
+        &self,
+        revision: u64,
+        objects: &mut dyn Iterator<Item = Result<Object>>,
+        created: Timestamp,
+        out: &mut archive::Writer<'_>,
+    ) -> Result<()> {
         let release = env!("CARGO_PKG_VERSION").to_owned();
         let start = self.start.clone().map(Box::new);
-        let cluster = Section::Cluster { created, release, revision: snapshot.revision(), start };
+        let cluster = Section::Cluster { created, release, revision, start };
         out.add(&cluster, &mut |body| Ok(body.write_all(&coracle_json::to_vec(&self.settings)?)?))?;
         for File { dir, name, mode, content } in &self.files {
             let section = Section::File { dir: dir.clone(), name: name.clone(), mode: *mode };
             out.add(&section, &mut |body| Ok(body.write_all(content)?))?;
         }
         out.add(&Section::Objects {}, &mut |body| {
-            snapshot.objects().try_for_each(|object| Ok(archive::put_object(body, &object?)?))
+            for object in &mut *objects {
+                archive::put_object(body, &object?)?;
+            }
+            Ok(())
         })
     }
 }
@@ -188,6 +202,12 @@ impl Summary {
             }
         }
         Ok(())
+    }
+
+    /// Returns when the backup was begun.
+    #[must_use]
+    pub fn taken(&self) -> Timestamp {
+        self.created
     }
 
     /// Returns whether everything that was asked for could be copied.

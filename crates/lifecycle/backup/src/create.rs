@@ -39,6 +39,8 @@ pub struct Selection {
     pub volumes: bool,
     /// The images that were built or loaded.
     pub images: bool,
+    /// Whether a cluster that does not respond makes the backup incomplete. Otherwise there is no backup.
+    pub allows_stopped_cluster: bool,
     /// Nodes whose volumes and images are left out.
     pub excluded_nodes: Vec<String>,
     /// PersistentVolumes that are left out.
@@ -64,7 +66,7 @@ pub struct Created {
     pub longest_freeze: Duration,
 }
 
-/// Writes a backup of the cluster in `data_dir` and reads it back. With `nodes`, the cluster must be running, and what a
+/// Writes a backup of the cluster in `data_dir` and reads it back. With `nodes`, what a
 /// node cannot send makes the backup incomplete. After a failure nothing is at `target`, unless the error says so.
 /// Standard output gets a plain stream, which after a failure lacks its end.
 pub fn create(

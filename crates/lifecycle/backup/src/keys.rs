@@ -1,17 +1,11 @@
 //! Checks that the keys of a backup load, as the start after a restore needs.
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_bootstrap::DataDir;
 use coracle_pki::{Authority, TokenKey, key_matches};
 
 use crate::contents::Setup;
 
-/// Fails if no cluster could start from a backup of the data directory, because of its keys.
-pub fn check_keys(data_dir: &DataDir) -> Result<()> {
-    check(&Setup::read(data_dir)?)
-}
-
-/// Like [`check_keys`]. A separate API server keeps its CA elsewhere.
+/// Fails if no cluster could start from a backup, because of its keys. A separate API server keeps its CA elsewhere.
 pub(crate) fn check(setup: &Setup) -> Result<()> {
     if ["ca.crt", "ca.key", "sa.key"].iter().all(|name| setup.pki(name).is_err()) {
         return Ok(());

@@ -13,7 +13,6 @@
 mod archive;
 mod contents;
 mod create;
-mod directory;
 mod envelope;
 mod freeze;
 mod image_check;
@@ -35,17 +34,16 @@ mod volumes;
 use coracle_volumes::{tree, wire};
 
 pub use contents::{Backup, Summary};
-pub use coracle_plan_restore::{Application, Applications, FENCE, Report, Retained, ordinals, placement};
+pub use coracle_plan_restore::namespace::replace::{UNFINISHED, is_unfinished};
+pub use coracle_plan_restore::{Application, Applications, Report, Retained, ordinals, placement};
 pub use coracle_well_known::names::RETAINED_FROM;
 pub use create::{Created, Selection, create, create_unrecorded};
-pub use directory::NewDirectory;
 pub use envelope::Key;
 pub use freeze::{Container, ListContainers, THAW_COMMAND, thaw_main};
-pub use keys::check_keys;
 pub use location::{Location, S3Options};
 pub use node::{NodeData, remote};
 pub use report::{LastBackup, Status};
-pub use restore::{NamespaceTarget, Part, PlanOptions, Target};
+pub use restore::{NamespaceTarget, Part, PlanOptions, Target, mark_finished};
 pub use schedule::{Destination, Schedule};
 pub use start::SavedStart;
 pub use volumes::{LocalVolume, claim_dirs, claims_of, group, move_to};

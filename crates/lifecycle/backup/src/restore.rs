@@ -25,7 +25,7 @@ use coracle_plan_restore::Item;
 use coracle_storage::objects::{Keys, Object};
 
 pub use self::cluster::Target;
-pub use self::namespace::NamespaceTarget;
+pub use self::namespace::{NamespaceTarget, mark_finished};
 pub use self::observe::{Part, PlanOptions};
 use crate::Backup;
 

@@ -59,7 +59,7 @@ impl SavedStart {
         }
     }
 
-    /// Reads what [`Self::copy`] has written, if anything.
+    /// Reads the record in a backup directory, as releases up to 0.8.0 wrote them, if it has one.
     pub fn of_backup_directory(dir: &DataDir) -> Result<Option<Self>> {
         let path = dir.root().join(FILE);
         let context = || format!("read {}", path.display());
@@ -67,13 +67,6 @@ impl SavedStart {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
             bytes => coracle_json::from_slice(&bytes.with_context(context)?).with_context(context),
         }
-    }
-
-    /// Saves the last start of a data directory in a backup directory. Returns the files that could not be read.
-    pub fn copy(from: &DataDir, to: &DataDir) -> Result<Vec<String>> {
-        let Some(start) = Self::read(from)? else { return Ok(Vec::new()) };
-        coracle_bootstrap::write_private(&to.root().join(FILE), &coracle_json::to_vec(&start)?)?;
-        Ok(start.missing)
     }
 
     /// Returns where [`Self::unpack`] puts the file that a setting's value names, if the backup has that file.

@@ -38,4 +38,4 @@ pub use self::item::Item;
 pub use self::needs::{CRDS, is_derived};
 pub use self::plan::{Action, Dependent, Gate, Plan, Report, Step, Transfer};
 pub use self::retention::Retained;
-pub use self::selection::{FENCE, Scope, Selection};
+pub use self::selection::{Scope, Selection};

@@ -17,7 +17,7 @@ use crate::{Item, needs, rules};
 
 pub(crate) const QUOTAS: &str = "resourcequotas";
 /// The name of the ResourceQuota that keeps pods from starting while their namespace is replaced.
-pub const FENCE: &str = "coracle-restore";
+pub(crate) const FENCE: &str = "coracle-restore";
 /// Stands for the built-in collections that [`ORDER`] does not name.
 const OTHERS: &str = "*";
 /// What others depend on comes first, and what an owner would otherwise create anew comes before that owner. Limits come

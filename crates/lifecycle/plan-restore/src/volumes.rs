@@ -67,7 +67,7 @@ impl<'a> Options<'a> {
         self.kept_claims.is_some()
     }
 
-    fn goes_back(&self, claim: &str) -> bool {
+    pub(crate) fn goes_back(&self, claim: &str) -> bool {
         self.kept_claims.is_some_and(|kept| !kept.contains(claim))
     }
 
@@ -335,6 +335,10 @@ impl<'a> Planner<'a> {
             None if saved.has_data && self.options.is_replacing() => return,
             None if self.storage.claims.contains_key(&saved.key()) => {
                 format!("{label} exists, so it keeps its present data")
+            }
+            None if self.options.is_replacing() && volume.name() != saved.volume.name() => {
+                let gone = format!("{label}: its PersistentVolume {} is gone", saved.volume.name());
+                return self.plan.report.lose(format!("{gone}, so it gets the data of {}", volume.name()));
             }
             None => format!("{label} gets the data that has survived in PersistentVolume {}", volume.name()),
         };

@@ -23,8 +23,8 @@ const NODE: &str = "/api/v1/nodes/c1/proxy/healthz/self-test";
 const PLANE: &str = coracle_problems::CONTROL_PLANE_PATH;
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 const VOLUMES: &str = "/api/v1/persistentvolumes";
-const QUOTAS: &str = "/api/v1/resourcequotas";
-const FENCED: &str = r#"{"metadata": {}, "items": [{"metadata": {"name": "coracle-restore", "namespace": "shop"}}]}"#;
+const NAMESPACES: &str = "/api/v1/namespaces";
+const UNFINISHED: &str = r#"{"metadata": {}, "items": [{"metadata": {"name": "shop"}, "status": {"conditions": [{"type": "RestoreUnfinished", "status": "True"}]}}]}"#;
 const RETAINED: &str = r#"{"metadata": {}, "items": [{"metadata": {"name": "pv-1"}, "spec": {"persistentVolumeReclaimPolicy": "Retain"}}]}"#;
 /// In place of a status code.
 const HANGS: u16 = 0;
@@ -62,7 +62,7 @@ const ROWS: &[Row] = &[
     (|it| it.status.etcd_members.truncate(2), Healthy, Code::EtcdAtRisk, "the next failure"),
     (|it| it.settings = Ok(vec!["--event-ttl".into()]), Healthy, Code::SettingsDiffer, "--event-ttl"),
     (|it| it.settings = Err(anyhow::anyhow!("no response")), Unknown, Code::NotChecked, "not compared"),
-    (|it| it.respond(QUOTAS, 200, FENCED), Healthy, Code::RestoreUnfinished, "are off: shop"),
+    (|it| it.respond(NAMESPACES, 200, UNFINISHED), Healthy, Code::RestoreUnfinished, "missing: shop"),
     (|it| it.respond(VOLUMES, 200, RETAINED), Healthy, Code::VolumesRetained, "PersistentVolumes: pv-1"),
     (Cluster::lose_control_plane, Broken, Code::NodeNotReady, "node c1 is not Ready"),
 ];

@@ -3,32 +3,41 @@
 //! These are only reminders. So a user who may not list the objects gets none, and other checks report a server that fails.
 
 use coracle_api_types::Object as _;
-use coracle_api_types::k8s_openapi::api::core::v1::{PersistentVolume, ResourceQuota};
-use coracle_backup::{FENCE, RETAINED_FROM};
+use coracle_api_types::k8s_openapi::api::core::v1::{Namespace, PersistentVolume};
+use coracle_backup::{RETAINED_FROM, UNFINISHED};
 use coracle_client::{Api, Client, ListParams};
 use coracle_problems::{Code, Problem};
 
 const NAMED_MAX: usize = 3;
 
 pub(crate) async fn problems(client: &Client) -> Vec<Problem> {
-    unfinished(client).await.into_iter().chain(retained(client).await).collect()
+    let namespaces = Api::<Namespace>::all(client).list(&cached(ListParams::default())).await;
+    let namespaces = namespaces.map(|list| list.items).unwrap_or_default();
+    let unfinished = Vec::from_iter(namespaces.iter().filter(|it| is_unfinished(it)).map(|it| it.name()));
+
+    let problem = some_of(&unfinished).map(|names| {
+        let effect = "whose workloads may be stopped or missing";
+        Code::RestoreUnfinished
+            .because(format!("a restore has not finished replacing these namespaces, {effect}: {names}"))
+    });
+    problem.into_iter().chain(retained(client, &unfinished).await).collect()
 }
 
-async fn unfinished(client: &Client) -> Option<Problem> {
-    let params = cached(ListParams::default().fields(&format!("metadata.name={FENCE}")));
-    let quotas = Api::<ResourceQuota>::all(client).list(&params).await.ok()?.items;
-
-    let names = some_of(&Vec::from_iter(quotas.iter().map(|quota| quota.namespace())))?;
-    let effect = "no pod starts there, and their webhooks are off";
-    Some(Code::RestoreUnfinished.because(format!("a restore is replacing these namespaces, so {effect}: {names}")))
+fn is_unfinished(namespace: &Namespace) -> bool {
+    let conditions = namespace.status.as_ref().and_then(|status| status.conditions.as_ref());
+    conditions.into_iter().flatten().any(|condition| condition.type_ == UNFINISHED)
 }
 
-async fn retained(client: &Client) -> Option<Problem> {
+/// Leaves out the PVs of the `unfinished` namespaces, which may hold the only copy of their data.
+async fn retained(client: &Client, unfinished: &[&str]) -> Option<Problem> {
     let params = cached(ListParams::default().labels(RETAINED_FROM));
     let mut volumes = Api::<PersistentVolume>::all(client).list(&params).await.ok()?.items;
-    let is_retained = |policy: Option<&str>| policy == Some("Retain");
-    volumes
-        .retain(|it| is_retained(it.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref())));
+    volumes.retain(|volume| {
+        let Some(spec) = &volume.spec else { return false };
+        let namespace = spec.claim_ref.as_ref().and_then(|claim| claim.namespace.as_deref());
+        let is_needed = namespace.is_some_and(|name| unfinished.contains(&name));
+        spec.persistent_volume_reclaim_policy.as_deref() == Some("Retain") && !is_needed
+    });
 
     let names = some_of(&Vec::from_iter(volumes.iter().map(|volume| volume.name())))?;
     let problem = Code::VolumesRetained.because(format!("a restore has retained these PersistentVolumes: {names}"));

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use coracle_bootstrap::{ClusterSettings, DataDir, EtcdLocation};
 use coracle_encryption::{ClusterKey, Encryption};
 use coracle_instance::{STOP_TIMEOUT, Scope};
@@ -216,17 +216,6 @@ fn limits(chosen: Option<u64>, default_bytes_max: u64, memory_bytes: u64) -> Lim
     }
 }
 
-/// Copies a cluster's data, from either kind of store, to an embedded store in `to`. The cluster may be running. Blocks.
-#[coracle_tasks::boxed]
-pub async fn copy_store(from: &DataDir, to: &DataDir) -> Result<()> {
-    let Some(location) = EtcdLocation::load(from)? else { return Ok(Embedded::copy(&from.store(), &to.store())?) };
-    let options =
-        EtcdOptions { must_exist: true, compaction_interval: Duration::ZERO, ..offline_options(from, &location)? };
-    let target = Options { seal: options.seal.clone(), ..Options::default() };
-    let export = export_etcd(from, options).await?;
-    Ok(Embedded::import(&to.store(), target, export).await?)
-}
-
 /// Moves a stopped cluster from the embedded store to etcd. Returns the number of entries and where the old files are.
 /// The caller must hold the data directory's lock. Blocks.
 pub async fn move_to_etcd(
@@ -241,30 +230,6 @@ pub async fn move_to_etcd(
     let count = import(data_dir, &location, replace).await?;
     location.save(data_dir)?;
     Ok((count, coracle_bootstrap::retire_embedded_store(data_dir)?))
-}
-
-/// Writes a backup to the etcd that `storage` names, or else to that of the cluster in `data_dir`. Returns the number of
-/// entries. Blocks.
-#[coracle_tasks::boxed]
-pub async fn restore_to_etcd(
-    backup: &DataDir,
-    data_dir: &DataDir,
-    storage: &StorageOptions,
-    encryption_config: Option<PathBuf>,
-    replace: bool,
-) -> Result<usize> {
-    let Some(mut location) = storage.location(data_dir)? else {
-        bail!(
-            "no cluster in {} uses etcd: pass --etcd-servers, or start the backup with `coracle up --data-dir {}`",
-            data_dir.root().display(),
-            backup.root().display()
-        );
-    };
-    location.encryption_provider_config = encryption_config.or(location.encryption_provider_config);
-    match storage.servers.is_empty() {
-        true => with_local_member(data_dir, import(backup, &location, replace)).await,
-        false => import(backup, &location, replace).await,
-    }
 }
 
 /// Runs `work` while the member of a stacked etcd runs, whether or not the cluster does.
@@ -300,13 +265,7 @@ async fn export_etcd(data_dir: &DataDir, mut options: EtcdOptions) -> Result<cor
 async fn import(source: &DataDir, location: &EtcdLocation, replace: bool) -> Result<usize> {
     let options = offline_options(source, location)?;
     let embedded = Options { seal: options.seal.clone(), must_exist: true, ..Options::default() };
-    // A copy is read, because the source may be in use.
-    let scratch =
-        tempfile::Builder::new().prefix("coracle-import-").tempdir().context("create a temporary directory")?;
-    let private = scratch.path().join("store");
-    std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(&private)?;
-    Embedded::copy(&source.store(), &private).context("read the embedded store")?;
-    let export = Embedded::read(&private, &embedded)
+    let export = Embedded::read(&source.store(), &embedded)
         .context("read the embedded store; pass --encryption-provider-config if the cluster uses one")?;
     let count = export.count();
     Etcd::import(options, export, replace).await.context("write to etcd")?;
@@ -321,11 +280,14 @@ fn read_text(path: &Path) -> Result<String> {
 
 /// Returns the options for a command that is not the server, with the keys in `data_dir`.
 fn offline_options(data_dir: &DataDir, location: &EtcdLocation) -> Result<EtcdOptions> {
-    let key = read_text(&data_dir.pki("encryption.key"))?;
+    options_with_key(&read_text(&data_dir.pki("encryption.key"))?, location)
+}
+
+/// `key` is the content of `pki/encryption.key`.
+fn options_with_key(key: &str, location: &EtcdLocation) -> Result<EtcdOptions> {
     let configuration = location.encryption_provider_config.as_deref().map(read_text).transpose()?;
-    let encryption =
-        Encryption::new(&ClusterKey::parse(&key).context("pki/encryption.key")?, configuration.as_deref())?;
-    Ok(etcd_options(location, &key, Arc::new(encryption)))
+    let encryption = Encryption::new(&ClusterKey::parse(key).context("pki/encryption.key")?, configuration.as_deref())?;
+    Ok(etcd_options(location, key, Arc::new(encryption)))
 }
 
 /// Returns the content of `pki/encryption.key` for API servers that share an etcd and only upstream's files, of which the

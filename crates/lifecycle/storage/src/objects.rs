@@ -8,6 +8,8 @@ use coracle_bootstrap::{DataDir, EtcdLocation};
 use coracle_encryption::{ClusterKey, Encryption};
 use coracle_store::{Embedded, Encryptor, Entry, Etcd, EtcdOptions, Export, Key, Options, Revision, Store};
 
+use crate::StorageOptions;
+
 /// One stored object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Object {
@@ -42,6 +44,16 @@ impl Keys {
         })?;
         if let Some(plain) = opened.value {
             *value = plain;
+        }
+        Ok(())
+    }
+
+    /// Gives an object with a plaintext value the form that it has at rest.
+    pub fn encrypt(&self, object: &mut Object) -> Result<()> {
+        let Object { collection, name, value, .. } = object;
+        let sealed = self.0.seal(&Key::new(collection.as_str(), name.as_str()), value);
+        if let Some(ciphertext) = sealed.with_context(|| format!("encrypt {collection} {name}"))?.value {
+            *value = ciphertext;
         }
         Ok(())
     }
@@ -80,12 +92,7 @@ impl Snapshot {
     #[coracle_tasks::boxed]
     pub async fn read(data_dir: &DataDir) -> Result<Self> {
         let Some(location) = EtcdLocation::load(data_dir)? else {
-            // The store may be in use. The copy is not in the data directory, whose disk may be full.
-            let mode = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-            let scratch = tempfile::Builder::new().prefix("coracle-backup-").permissions(mode).tempdir();
-            let scratch = scratch.context("create a temporary directory")?;
-            Embedded::copy(&data_dir.store(), scratch.path())?;
-            let export = Embedded::read(scratch.path(), &Options { must_exist: true, ..Options::default() })?;
+            let export = Embedded::read(&data_dir.store(), &Options { must_exist: true, ..Options::default() })?;
             return Ok(Self { export, keys: None });
         };
         let options = crate::offline_options(data_dir, &location)?;
@@ -108,16 +115,17 @@ impl Snapshot {
     /// Returns the objects, the oldest first, and encrypted as they are at rest.
     pub fn objects(&self) -> impl Iterator<Item = Result<Object>> {
         self.lasting().map(|(collection, entry)| {
-            let key = Key::new(collection.clone(), entry.name());
-            let sealed = self.keys.as_ref().map(|keys| keys.0.seal(&key, &entry.value)).transpose();
-            let sealed = sealed.with_context(|| format!("encrypt {collection} {}", entry.name()))?;
-            Ok(Object {
+            let mut object = Object {
                 collection: collection.to_string(),
                 name: entry.name().to_owned(),
-                value: sealed.and_then(|sealed| sealed.value).unwrap_or_else(|| entry.value.to_vec()),
+                value: entry.value.to_vec(),
                 revision: entry.modified.0,
                 revision_at: entry.revision_at,
-            })
+            };
+            if let Some(keys) = &self.keys {
+                keys.encrypt(&mut object)?;
+            }
+            Ok(object)
         })
     }
 
@@ -159,6 +167,32 @@ pub async fn replace_in_etcd(
     };
     let replace = async { Etcd::replace(options, Box::new(merge)).await.context("write to etcd") };
     crate::with_local_member(data_dir, replace).await
+}
+
+/// The objects of a backup, for an etcd that may never have held them.
+pub struct Import<'a> {
+    /// The content of the backup's `pki/encryption.key`.
+    pub cluster_key: &'a str,
+    /// The objects get revisions above this one.
+    pub revision: u64,
+    /// Decrypted.
+    pub objects: Vec<Object>,
+    /// The file of `--encryption-provider-config`.
+    pub encryption_config: Option<&'a Path>,
+    /// Whether data under the prefix is discarded. Otherwise it fails the import.
+    pub replace: bool,
+}
+
+/// Writes objects to the etcd that `storage` names, or else to that of the cluster in `data_dir`.
+#[coracle_tasks::boxed]
+pub async fn import_to_etcd<'a>(data_dir: &'a DataDir, storage: &StorageOptions, import: Import<'a>) -> Result<()> {
+    let Import { cluster_key, revision, objects, encryption_config, replace } = import;
+    let mut location = storage.location(data_dir)?.context("the cluster does not use etcd: pass --etcd-servers")?;
+    location.encryption_provider_config = encryption_config.map(Path::to_owned).or(location.encryption_provider_config);
+    let options = crate::options_with_key(cluster_key, &location)?;
+
+    let write = async { Etcd::import(options, export_of(revision, objects), replace).await.context("write to etcd") };
+    if storage.servers.is_empty() { crate::with_local_member(data_dir, write).await } else { write.await }
 }
 
 fn export_of(revision: u64, objects: Vec<Object>) -> Export {

@@ -76,9 +76,6 @@ pub enum Error {
         /// What is wrong with it.
         reason: String,
     },
-    /// A directory that must be new has content.
-    #[error("{} is not empty: choose a new directory", .0.display())]
-    NotEmpty(PathBuf),
     /// A new data directory holds a file of the user that a start would overwrite.
     #[error("{} is no file of a cluster, and would be overwritten: move it away, or choose another --data-dir", .0.display())]
     Foreign(PathBuf),

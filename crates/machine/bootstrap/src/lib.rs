@@ -5,7 +5,6 @@
 //! no component.
 
 mod addon;
-mod backup;
 mod certificate_key;
 mod context;
 pub mod control;
@@ -30,7 +29,6 @@ mod user;
 mod validity;
 
 pub use addon::Addon;
-pub use backup::copy_settings;
 pub use certificate_key::{CertificateKey, InvalidCertificateKey};
 pub use context::{add_context, context_name, lost_contexts, restore_context};
 pub use credentials::{

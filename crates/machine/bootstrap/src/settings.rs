@@ -368,11 +368,11 @@ mod tests {
     #[test]
     fn unstarted_backup_owns_no_host_resources() {
         let scratch = tempfile::tempdir().expect("directory");
-        let first = DataDir::new(&scratch.path().join("first"));
-        std::fs::create_dir(first.root()).expect("directory");
-        load_or_create_settings(&first, fresh()).expect("settings");
-        let copy = crate::copy_settings(&first, &scratch.path().join("copy")).expect("copied");
-        assert!(is_copy(&copy, &load_settings(&copy).expect("settings")));
+        let copy = DataDir::new(scratch.path());
+        assert!(is_copy(
+            &copy,
+            &ClusterSettings { instance: String::new(), begun: true, ..ClusterSettings::default() }
+        ));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use coracle_backup::{Backup, Key, NamespaceTarget, Report};
 use coracle_bootstrap::DataDir;
 use coracle_insight::counted;
 
-use super::{Options, print_plan};
+use super::{Options, describe_age, print_plan};
 
 /// Takes the namespace back to the backup, or prints the plan for that.
 pub(super) fn replace(
@@ -21,9 +21,11 @@ pub(super) fn replace(
     let client = &crate::commands::token::admin_client(data_dir)?;
     let prefer_backup = options.prefer_backup.as_deref();
     let target = NamespaceTarget { name, client, data_dir, prefer_backup, encryption_config };
+    let age = describe_age(backup);
     if options.dry_run {
         let images = if options.images { backup.describe_images() } else { Vec::new() };
         let mut plan = backup.preview_namespace(target)?;
+        say!("{age}");
         print_plan(&[images, plan.describe()].concat());
         *report = plan.report;
         return Ok(());
@@ -34,19 +36,17 @@ pub(super) fn replace(
 
     let key_file = key_file(options, data_dir)?;
     let key = key_file.as_deref().map(Key::read).transpose()?;
-    let files = [
-        ("--data-dir", Some(data_dir.root())),
-        ("--backup-key-file", key_file.as_deref()),
-        ("--encryption-provider-config", encryption_config),
-    ];
-    let flags = files.iter().filter_map(|(flag, path)| Some(format!(" {flag} {}", word((*path)?))));
-    let flags = String::from_iter(flags);
+    let flags = flags(data_dir, key_file.as_deref(), encryption_config);
     let announce = |before: &Path| {
+        say!("{age}");
         say!("The present objects and volumes are kept. To return to them, run:");
         say!("  coracle restore {} --namespace {name} --replace{flags}", word(before));
     };
 
     let is_replaced = backup.replace_namespace(target, key.as_ref(), &announce, report)?.is_some();
+    if !is_replaced {
+        say!("{age}");
+    }
     let volumes = counted(report.volumes, "volume");
     match (report.failures.is_empty(), is_replaced || report.created > 0) {
         (true, true) => say!("Namespace {name}: took its objects back, and restored {volumes}."),
@@ -58,12 +58,31 @@ pub(super) fn replace(
 }
 
 /// Says that a restore has found nothing to do, and which command the user may have meant.
-pub(super) fn advise(options: &Options) {
+pub(super) fn advise(options: &Options, flags: &str) {
     let name = options.namespace.as_deref().unwrap_or("NAME");
     say!(
         "Nothing was changed, because this restores only what is missing. To take a namespace back to the backup, run:"
     );
-    say!("  coracle restore {} --namespace {name} --replace", word(&options.backup));
+    say!("  coracle restore {} --namespace {name} --replace{flags}", word(&options.backup));
+}
+
+/// Returns the flags with which a suggested command reaches the same cluster and can read the backup, each after a space.
+pub(super) fn flags(data_dir: &DataDir, key_file: Option<&Path>, encryption_config: Option<&Path>) -> String {
+    let files = [
+        ("--data-dir", Some(data_dir.root())),
+        ("--backup-key-file", key_file),
+        ("--encryption-provider-config", encryption_config),
+    ];
+    files.iter().filter_map(|(flag, path)| Some(format!(" {flag} {}", word((*path)?)))).collect()
+}
+
+/// Makes the restores that a message suggests ready to run. The planner knows neither the backup's name nor the `flags`.
+pub(super) fn complete(message: &str, backup: &Path, flags: &str) -> String {
+    let parts = message.split('`').map(|part| match part.strip_prefix("coracle restore BACKUP ") {
+        Some(rest) => format!("coracle restore {} {rest}{flags}", word(backup)),
+        None => part.to_owned(),
+    });
+    Vec::from_iter(parts).join("`")
 }
 
 /// Returns the key for the backup that leads back, which must be as well protected as the cluster's other backups.

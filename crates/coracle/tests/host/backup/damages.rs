@@ -108,7 +108,7 @@ fn the_store_is_lost(first: &mut Host, saved: &Saved) -> Result<()> {
 
 fn the_keys_are_lost(first: &mut Host, saved: &Saved) -> Result<()> {
     first.stop()?;
-    first.sh("rm data/pki/*.key; coracle reset --yes --keep-volumes --now --data-dir data")?;
+    first.sh("rm data/pki/*.key; coracle reset --keep-engine=false --yes --keep-volumes --now --data-dir data")?;
     first.start(FROM, READY)?;
     saved.compare(first)?;
     ensure_count(first, "newer", 3)

@@ -40,7 +40,7 @@ fn scenario(host: &mut Host) -> Result<()> {
 
     // This file system has no extended attributes, and reports no size.
     host.stop()?;
-    host.sh("coracle reset --yes --data-dir data; mkdir -p data/volumes; mount -t ramfs disk data/volumes")?;
+    host.sh("coracle reset --keep-engine=false --yes --data-dir data; mkdir -p data/volumes; mount -t ramfs disk data/volumes")?;
     host.fails("coracle up --from all --data-dir data", "pass --skip-refused-xattrs")?;
     let output = host.start("up --from all --skip-refused-xattrs", READY)?;
     ensure!(output.contains("trusted.note"), "{output}");

@@ -111,7 +111,7 @@ fn a_backup_from_before_a_move_costs_no_newer_data() -> Result<()> {
 
         let start_from_backup = |first: &mut Host| {
             first.stop()?;
-            first.sh("coracle reset --data-dir data --keep-volumes --now --yes")?;
+            first.sh("coracle reset --keep-engine=false --data-dir data --keep-volumes --now --yes")?;
             let output = first.start("init --foreground --from saved", STARTED)?;
             first
                 .prints("for it in first worker; do kubectl get --raw /api/v1/nodes/$it/proxy/healthz; done", "okok")?;
@@ -277,8 +277,7 @@ fn a_clone_gets_the_data_of_another_node(first: &Host, worker: &Host) -> Result<
     first.sh("coracle backup --data-dir data --volumes saved; kubectl delete pod/reader pvc/clone")?;
     worker.prints(COPIES, "2")?;
     first.prints("kubectl get pv -o name | wc -l", "2")?;
-    // The pods of the surviving volumes run the same image, so the restore takes them for replicas.
-    first.sh("coracle restore --data-dir data saved --namespace default --prefer-backup=default/clone")?;
+    first.sh("coracle restore --data-dir data saved --namespace default")?;
     first.prints("kubectl logs reader", &rows)?;
     worker.prints("cat ssd/*_clone*/rows", &rows)
 }

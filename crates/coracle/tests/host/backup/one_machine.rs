@@ -24,10 +24,14 @@ fn scenario(host: &mut Host) -> Result<()> {
         create_pod(host, node, node)?;
         host.prints(&format!("coracle kubectl exec {node} -- sh -c 'hostname >/data/file'"), "")?;
     }
-    host.sh("coracle backup --data-dir data --volumes --images all")?;
+    host.sh("coracle backup --data-dir data all")?;
     back_up_a_bad_image(host)?;
     host.stop()?;
-    host.sh("coracle reset --yes --data-dir data")?;
+    host.fails(
+        "coracle backup --data-dir data stopped >&2",
+        "Failed:   all volumes and images need a running cluster",
+    )?;
+    host.sh("coracle reset --yes --keep-engine=false --data-dir data")?;
     restore_without_the_bad_image(host)?;
 
     host.sh("mkdir -p small/node; mount -t tmpfs -o size=256k tmpfs small/node")?;
@@ -102,5 +106,5 @@ fn restore_without_the_bad_image(host: &Host) -> Result<()> {
 
     host.sh(&format!("coracle image inspect --data-dir partial {IMAGE}"))?;
     process.stop("TERM")?;
-    host.sh("coracle reset --yes --data-dir partial").map(drop)
+    host.sh("coracle reset --keep-engine=false --yes --data-dir partial").map(drop)
 }

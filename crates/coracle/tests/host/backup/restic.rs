@@ -47,7 +47,7 @@ fn scenario([one, new]: &mut [Host; 2]) -> Result<()> {
     one.sh(". ./env; restic forget latest")?;
     ensure!(one.sh("ls restic/snapshots")? == snapshots);
 
-    one.sh("coracle backup - >objects; stat -c %a objects | grep -x 600")?;
+    one.sh("coracle backup - --file >objects; stat -c %a objects | grep -x 600")?;
     bad_streams_change_nothing(one)?;
     one.sh("coracle restore <(cat stream) --volumes")?;
     ensure!(one.sh(DIGESTS)? == digests);

@@ -82,7 +82,7 @@ fn a_running_cluster_moves_to_etcd_and_is_restored_there() {
 
     let backup = cluster.scratch().join("backup");
     let backup_path = backup.to_str().expect("path");
-    succeeds(cluster.coracle(&["backup", backup_path]));
+    succeeds(cluster.coracle(&["backup", "--file", backup_path]));
     let _ = kubectl.ok(&["delete", "secret", "password"]);
     fails_with(cluster.coracle(&["restore", backup_path]), "--replace");
     succeeds(cluster.coracle(&["restore", backup_path, "--replace"]));
@@ -91,8 +91,10 @@ fn a_running_cluster_moves_to_etcd_and_is_restored_there() {
     });
     assert_eq!((uids(&kubectl), container()), before);
 
-    let mut embedded = self::cluster(&["--no-node", "--no-controllers"]);
-    copy(&backup, &["."], &embedded);
+    succeeds(cluster.coracle(&["restore", backup_path, &servers, "--etcd-prefix=/second"]));
+    assert!(etcd.ctl(&["get", "/second/data/secrets:default/password"]).expect("get").contains("k8s:enc:"));
+
+    let mut embedded = self::cluster(&["--no-node", "--no-controllers", "--from", backup_path]);
     embedded.up().expect("start the backup without etcd");
     assert_eq!(embedded.kubectl("default").value("secret/password", ".data.value"), "a2VwdC1lbmNyeXB0ZWQ=");
 }

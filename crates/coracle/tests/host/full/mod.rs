@@ -75,7 +75,7 @@ fn a_cluster_is_created_from_a_backup_that_refuses_every_write() -> Result<()> {
             env!("CARGO_MANIFEST_DIR"),
             "/tests/host/full/closed.yaml"
         ))?;
-        old.sh(&format!("coracle backup --data-dir data {}/full.backup", new.machine.dir().display()))?;
+        old.sh(&format!("coracle backup --data-dir data --file {}/full.backup", new.machine.dir().display()))?;
         old.stop()?;
 
         new.start("up --from full.backup", "Ready after")?;

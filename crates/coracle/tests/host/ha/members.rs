@@ -179,7 +179,7 @@ fn recovers_from_the_survivor(site: &mut Site) -> Result<()> {
     survivor.fails("coracle recover --data-dir data", "Coracle must be stopped")?;
     survivor.fails("coracle backup --data-dir data --file none", "stop Coracle on this machine and run this again")?;
     survivor.process()?.stop("KILL")?;
-    survivor.sh("kill -KILL $(cut -d' ' -f2 data/etcd/pid); coracle backup --data-dir data copy")?;
+    survivor.sh("kill -KILL $(cut -d' ' -f2 data/etcd/pid); coracle backup --data-dir data --file copy")?;
     // It is killed while etcd runs on the copy.
     survivor.sh("coracle recover --data-dir data & until pgrep -x etcd -P $! || ! kill -0 $!; do sleep 0.05; done
          kill -KILL $! || true; wait")?;

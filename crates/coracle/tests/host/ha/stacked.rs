@@ -219,7 +219,7 @@ fn member_recovers_lost_data(site: &mut Site) -> Result<()> {
 /// The cluster is stopped, so both commands run etcd themselves.
 fn restores_a_backup(site: &mut Site) -> Result<()> {
     site.hosts[0].stop()?;
-    site.hosts[0].sh("coracle backup --data-dir data copy")?;
+    site.hosts[0].sh("coracle backup --data-dir data --file copy")?;
     site.restart(0)?;
     site.client.prints("kubectl delete service web --ignore-not-found >/dev/null", "")?;
     site.hosts[0].stop()?;

@@ -23,6 +23,7 @@ use crate::wire;
 const PAUSE_TIME_MAX: Duration = Duration::from_secs(5);
 /// It leaves the other namespaces most of a night.
 const NAMESPACE_TIME_MAX: Duration = Duration::from_secs(6 * 3600);
+const MISSING: &str = "its directory is missing: mount its disk, restore it, or name it in --exclude-volumes";
 pub(super) const OUT_OF_TIME: &str = "its namespace has used up its time: see --namespace-timeout";
 
 /// Adds what could not be copied to the plan's gaps. Returns the longest freeze that a node has reported.
@@ -40,7 +41,7 @@ pub(super) fn copy(client: &Client, plan: &mut Plan, out: &mut archive::Writer<'
         lost: BTreeMap::new(),
         pause_time_max,
         deadline: None,
-        failed: plan.missing.iter().map(|item| (item, "its directory is missing".to_owned())).collect(),
+        failed: plan.missing.iter().map(|item| (item, MISSING.to_owned())).collect(),
         captures,
         longest_freeze: Duration::ZERO,
     };

@@ -9,7 +9,7 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_client::{Client, DynamicApi, ListParams};
 use coracle_instance::nodes::AGENT_ANNOTATION;
 use coracle_json::{Value, json};
-use coracle_plan_restore::item::{full_name, has_finished};
+use coracle_plan_restore::item::{NODES, VOLUMES, full_name, has_finished};
 use coracle_storage::objects::Snapshot;
 use coracle_volumes::VolumeId;
 
@@ -87,12 +87,13 @@ impl Plan {
     pub fn make(client: &Client, selection: &Selection, snapshot: &Snapshot, own_node: &str) -> Result<Self> {
         let list = |group: &str, resource: &str| {
             wait(DynamicApi::all(client, &Gvr::new(group, "v1", resource)).list(&ListParams::default())).map_err(
-                |error| {
-                    anyhow!("--volumes and --images need a running cluster: list {resource}: {}", error.with_causes())
-                },
+                |error| anyhow!("volumes and images need a running cluster: list {resource}: {}", error.with_causes()),
             )
         };
-        let nodes = list("", "nodes")?;
+        let nodes = match list("", "nodes") {
+            Err(error) if selection.allows_stopped_cluster => return Ok(Self::without_nodes(snapshot, &error)),
+            nodes => nodes?,
+        };
         let volumes = list("", "persistentvolumes")?;
         let mut objects = Vec::new();
         if selection.volumes {
@@ -137,6 +138,15 @@ impl Plan {
         images.sort_by_key(|(node, _)| node != own_node);
         let (images, bytes) = assign_images(images, &mut plan.gaps.omitted);
         Ok(Self { images, bytes: plan.bytes.saturating_add(bytes), ..plan })
+    }
+
+    /// Takes only the objects. They are all that a cluster without Nodes and PVs has.
+    fn without_nodes(snapshot: &Snapshot, error: &anyhow::Error) -> Self {
+        let mut plan = Self::default();
+        if snapshot.versions().any(|(collection, ..)| [NODES, VOLUMES].contains(&collection)) {
+            plan.gaps.failed.push(format!("all {error:#}: start it, or pass --file for the objects alone"));
+        }
+        plan
     }
 
     fn add_hooks(&mut self, pods: &[Value], volumes: &[Value], selection: &Selection) {

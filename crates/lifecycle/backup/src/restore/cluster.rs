@@ -369,11 +369,11 @@ impl Backup {
     }
 
     /// The settings of a copy that has data, and no resources on any host yet.
-    pub(super) fn unstarted_settings(&self) -> ClusterSettings {
+    fn unstarted_settings(&self) -> ClusterSettings {
         ClusterSettings { instance: String::new(), root: PathBuf::new(), begun: true, ..self.settings().clone() }
     }
 
-    pub(super) fn write_dir(&self, dir: &Path, keys: &Keys, objects: Vec<Object>) -> Result<()> {
+    fn write_dir(&self, dir: &Path, keys: &Keys, objects: Vec<Object>) -> Result<()> {
         create_dir(dir)?;
         for file in &self.summary.setup.files {
             let path = dir.join(&file.dir).join(&file.name);

@@ -1,8 +1,12 @@
 //! `restore --namespace --replace`: runs the stages that `coracle_plan_restore::namespace::replace` plans.
 //!
-//! A backup of the objects comes first. Together with the retained volumes, it leads back to the state before.
+//! Nothing is stopped unless the plan can finish. A backup of the objects comes first. Together with the retained volumes,
+//! it leads back to the state before.
 
+mod condition;
 mod record;
+mod room;
+mod way_back;
 
 use std::path::{Path, PathBuf};
 
@@ -12,14 +16,17 @@ use coracle_bootstrap::DataDir;
 use coracle_client::Client;
 use coracle_plan_recreate::owners;
 use coracle_plan_restore::item::NAMESPACES;
-use coracle_plan_restore::namespace::replace::{Replacement, creations_to_try};
+use coracle_plan_restore::namespace::replace::{Replacement, Unsaved, creations_to_try, is_unfinished};
 use coracle_plan_restore::namespace::{self, Present};
 use coracle_plan_restore::volumes::{Contents, Options};
 use coracle_plan_restore::{Item, Plan, Report, Selection};
 use coracle_storage::objects::{Keys, Object, Snapshot};
 use jiff::Timestamp;
 
+pub use self::condition::mark_finished;
+use self::condition::mark_unfinished;
 use self::record::{Directory, Record};
+use self::way_back::WayBack;
 use super::items_of;
 use super::observe::{Part, api_of, is_related, read_present};
 use crate::contents::Setup;
@@ -38,7 +45,7 @@ pub struct NamespaceTarget<'a> {
     pub client: &'a Client,
     /// The data directory of a control plane of that cluster.
     pub data_dir: &'a DataDir,
-    /// The PVCs that go back even beside a volume that cannot. An empty list means all.
+    /// Given if the user accepts that some volumes cannot go back: the PVCs that go back beside them. An empty list means all.
     pub prefer_backup: Option<&'a [String]>,
     /// The file of `--encryption-provider-config`, if the cluster has one.
     pub encryption_config: Option<&'a Path>,
@@ -48,8 +55,11 @@ pub struct NamespaceTarget<'a> {
 struct Attempt<'a> {
     target: NamespaceTarget<'a>,
     selection: &'a Selection<'a>,
+    directory: Directory,
     record: Record,
     stage: Stage,
+    /// Whether it has found that it cannot finish, or must not begin.
+    is_blocked: bool,
     /// Whether the backup is one that an earlier replacement took.
     leads_back: bool,
 }
@@ -85,46 +95,45 @@ impl Backup {
     ) -> Result<Option<PathBuf>> {
         let contents = self.contents_for(target)?;
         let selection = self.select(target.client, &contents, target.name, true)?;
-        let directory = Directory::new(target.data_dir, target.name);
-        let _lock = directory.lock()?;
+        let _lock = Directory::new(target.data_dir, target.name).lock()?;
 
         let (mut attempt, preview) = Attempt::begin(self, target, &contents, &selection)?;
+        if attempt.is_blocked {
+            report.failures.extend(preview.report.failures);
+            return Ok(None);
+        }
         match attempt.stage {
             Stage::NoNamespace => return self.execute(target.client, preview, report).map(|()| None),
-            Stage::New if preview.steps.is_empty() || !preview.report.failures.is_empty() => {
-                if preview.steps.is_empty() {
-                    directory.finish()?;
-                    report.append(preview.report);
-                } else {
-                    report.failures.extend(preview.report.failures);
-                }
-                return Ok(None);
-            }
-            Stage::New => {
-                let taken = directory.take_backup(target.data_dir, key);
-                attempt.record.before =
-                    taken.context("nothing was changed, because the present objects cannot be kept")?;
+            Stage::New if preview.steps.is_empty() => {
+                report.append(preview.report);
+                return attempt.finish(report).map(|()| None);
             }
             Stage::Started => report.note(RESUMED),
-            Stage::Fenced => {}
+            Stage::New | Stage::Fenced => {}
         }
-        directory.write(&attempt.record)?;
-        let before = directory.backup(attempt.record.before);
-        announce(&before);
+
+        let way_back = attempt.open_way_back(key);
+        let mut way_back = way_back.context("nothing was changed, because the present objects cannot be kept")?;
+        attempt.directory.write(&attempt.record)?;
+        mark_unfinished(target.client, target.name, contents.taken, false)?;
+        announce(way_back.path());
 
         if attempt.stage != Stage::Started {
-            attempt.clear(self, report)?;
+            attempt.clear(self, &mut way_back, report)?;
         }
         if report.failures.is_empty() {
             attempt.record.is_cleared = true;
-            directory.write(&attempt.record)?;
+            attempt.directory.write(&attempt.record)?;
+
             let present = read_present(target.client, &selection, &contents)?;
             self.execute(target.client, namespace::plan(&selection, &present, attempt.options()), report)?;
+            if report.failures.is_empty() {
+                // A PVC can also go back without a transfer, to a retained PV or to the copy of an earlier attempt.
+                report.volumes = attempt.replacement(&[]).count_returning(&present.storage, attempt.options());
+            }
         }
-        if report.failures.is_empty() {
-            directory.finish()?;
-        }
-        Ok(Some(before))
+        attempt.finish(report)?;
+        Ok(Some(way_back.path().to_owned()))
     }
 
     fn contents_for(&mut self, target: NamespaceTarget<'_>) -> Result<Contents> {
@@ -145,18 +154,28 @@ impl<'a> Attempt<'a> {
         let namespace = objects.iter().find(|it| it.collection == NAMESPACES && it.value.name() == target.name);
         let uid = namespace.map_or("", |item| item.value.uid());
 
-        let directory = Directory::new(target.data_dir, target.name);
-        let earlier = directory.read()?.filter(|it| it.namespace_uid == uid);
+        let directory = || Directory::new(target.data_dir, target.name);
+        let earlier = directory().read()?.filter(|it| it.namespace_uid == uid);
         let is_same_backup = earlier.as_ref().is_some_and(|record| record.taken == contents.taken);
-        let leads_back = directory.contains(&backup.location);
-        let attempt = |record, stage| Self { target, selection, record, stage, leads_back };
+        let leads_back = directory().contains(&backup.location);
+        let attempt = |record, stage| Self {
+            target,
+            selection,
+            directory: directory(),
+            record,
+            stage,
+            is_blocked: false,
+            leads_back,
+        };
 
-        // With nothing left to create, that attempt was finished in another way, and the user asks for a new one.
+        // Without the condition and with nothing left to create, that attempt was finished in another way.
         if let Some(record) = earlier.clone().filter(|it| it.is_cleared && is_same_backup && !present.is_fenced) {
-            let resumed = attempt(record, Stage::Started);
+            let mut resumed = attempt(record, Stage::Started);
             let mut rest = namespace::plan(selection, &present, resumed.options());
-            if !rest.steps.is_empty() || !rest.report.failures.is_empty() {
+            let is_marked = namespace.is_some_and(|item| is_unfinished(&item.value));
+            if is_marked || !rest.steps.is_empty() || !rest.report.failures.is_empty() {
                 rest.report.note(RESUMED);
+                resumed.block(&backup.lack_of_room(target.client, &rest), &mut rest);
                 return Ok((resumed, rest));
             }
         }
@@ -166,21 +185,71 @@ impl<'a> Attempt<'a> {
             Some(_) if present.is_fenced => Stage::Fenced,
             _ => Stage::New,
         };
+        let is_resumed = is_same_backup && stage == Stage::Fenced;
         let record = match earlier {
-            Some(record) if is_same_backup && stage != Stage::New => record,
+            Some(record) if is_resumed => record,
             earlier => {
+                let is_only_stopping = earlier.as_ref().is_some_and(|record| record.is_only_stopping);
                 let record = Record::new(uid, contents.taken, earlier.map_or(0, |record| record.before));
                 let replacement = Replacement::new(selection, &objects, record.seed);
-                Record { kept_claims: replacement.kept_claims(&present.storage, leads_back), ..record }
+                Record {
+                    kept_claims: replacement.kept_claims(&present.storage, leads_back),
+                    is_only_stopping,
+                    ..record
+                }
             }
         };
 
-        let attempt = attempt(record, stage);
+        let mut attempt = attempt(record, stage);
+        let missing = attempt.replacement(&objects).missing_volumes(&present.storage, attempt.options());
         let mut preview = attempt.preview(&objects, present);
+        if preview.steps.is_empty() {
+            return Ok((attempt, preview));
+        }
+
+        // The first attempt has asked about the missing volumes, and without a namespace nothing is replaced.
+        if !is_resumed && stage != Stage::NoNamespace {
+            attempt.block(&missing, &mut preview);
+        }
+        attempt.block(&backup.lack_of_room(target.client, &preview), &mut preview);
         if stage == Stage::New {
             try_creations(target, &mut preview);
+            if let Err(error) = mark_unfinished(target.client, target.name, contents.taken, true) {
+                preview.report.fail(format!("{error:#}"));
+            }
+            attempt.is_blocked = !preview.report.failures.is_empty();
         }
         Ok((attempt, preview))
+    }
+
+    fn block(&mut self, reasons: &[String], plan: &mut Plan) {
+        for reason in reasons {
+            plan.report.fail(reason);
+            self.is_blocked = true;
+        }
+    }
+
+    /// Opens the backup from before the first attempt, or takes one.
+    fn open_way_back(&mut self, key: Option<&'a Key>) -> Result<WayBack<'a>> {
+        // The user may have deleted that file, or may use another key now.
+        if self.stage != Stage::New
+            && let Ok(way_back) = WayBack::open(self.target, self.directory.backup(self.record.before), key)
+        {
+            return Ok(way_back);
+        }
+
+        self.record.before = self.directory.take_backup(self.target.data_dir, key, self.record.before)?;
+        self.record.is_only_stopping = true;
+        WayBack::open(self.target, self.directory.backup(self.record.before), key)
+    }
+
+    /// Ends the replacement, unless something has failed.
+    fn finish(&self, report: &Report) -> Result<()> {
+        if report.failures.is_empty() {
+            mark_finished(self.target.client, self.target.name)?;
+            self.directory.finish()?;
+        }
+        Ok(())
     }
 
     fn preview(&self, objects: &[Item], present: Present) -> Plan {
@@ -192,20 +261,56 @@ impl<'a> Attempt<'a> {
     }
 
     /// Stops the pods, and then reverts or deletes what differs. It ends at the first stage with a failure.
-    fn clear(&self, backup: &Backup, report: &mut Report) -> Result<()> {
+    fn clear(&mut self, backup: &Backup, way_back: &mut WayBack<'_>, report: &mut Report) -> Result<()> {
         let mut objects = read_objects(self.target)?;
         for _ in 0..STOP_PASSES {
             let plan = self.replacement(&objects).stop();
             if plan.steps.is_empty() {
                 break;
             }
+            self.save(&plan, &objects, way_back, backup, report)?;
             backup.execute(self.target.client, plan, report)?;
             if !report.failures.is_empty() {
                 return Ok(());
             }
             objects = read_objects(self.target)?;
         }
-        backup.execute(self.target.client, self.replacement(&objects).clear(&self.record.kept_claims), report)
+
+        let plan = self.replacement(&objects).clear(&self.record.kept_claims);
+        self.save(&plan, &objects, way_back, backup, report)?;
+        self.record.is_only_stopping = false;
+        self.directory.write(&self.record)?;
+        backup.execute(self.target.client, plan, report)
+    }
+
+    /// Saves the objects that a plan destroys, and that have been written since the way back was taken.
+    fn save(
+        &self,
+        plan: &Plan,
+        objects: &[Item],
+        way_back: &mut WayBack<'_>,
+        backup: &Backup,
+        report: &mut Report,
+    ) -> Result<()> {
+        let Unsaved { mut created, mut changed } = self.replacement(objects).unsaved(plan, &way_back.items()?);
+        if self.leads_back && backup.summary.created == way_back.taken() {
+            // The user is returning to this very backup, so it must stay as it is.
+            changed.append(&mut created);
+        } else if self.record.is_only_stopping {
+            created.append(&mut changed);
+        }
+        way_back.add(&created)?;
+
+        // An earlier attempt may have written these versions, so they must not replace those of the way back.
+        if let Some(example) = changed.first() {
+            let number = self.directory.take_backup(self.target.data_dir, way_back.key, self.record.before)?;
+            report.note(format!(
+                "Objects such as {} have changed since an earlier attempt began. Their last versions are in {}",
+                example.label(),
+                self.directory.backup(number).display()
+            ));
+        }
+        Ok(())
     }
 
     fn replacement<'b>(&'b self, objects: &'b [Item]) -> Replacement<'b> {
@@ -246,11 +351,15 @@ fn try_creations(target: NamespaceTarget<'_>, plan: &mut Plan) {
 fn read_objects(target: NamespaceTarget<'_>) -> Result<Vec<Item>> {
     let keys = Keys::load(Setup::read(target.data_dir)?.cluster_key()?, target.encryption_config)?;
     let snapshot = wait(Snapshot::read(target.data_dir)).context("read the store")?;
+    related_items(&mut snapshot.objects(), &keys, target.name)
+}
 
-    let mut objects = Vec::<Object>::new();
-    for object in snapshot.objects() {
+/// Decrypts those of a cluster's objects that the restore of a namespace may need.
+fn related_items(all: &mut dyn Iterator<Item = Result<Object>>, keys: &Keys, namespace: &str) -> Result<Vec<Item>> {
+    let mut objects = Vec::new();
+    for object in all {
         let mut object = object?;
-        if is_related(&object, target.name) {
+        if is_related(&object, namespace) {
             keys.decrypt(&mut object)?;
             objects.push(object);
         }

@@ -70,7 +70,7 @@ impl Backup {
             }
             Part::Volumes => {
                 let has_volumes = !contents.volumes.is_empty() || !contents.container_volumes.is_empty();
-                ensure!(has_volumes, "{location} holds no volumes: it takes a backup with --volumes");
+                ensure!(has_volumes, "{location} holds no volumes: use a backup that has them");
 
                 let mut plan = volumes::plan(&contents, &read_storage(client, &contents)?, options);
                 self.summary

@@ -8,7 +8,10 @@ use coracle_bootstrap::DataDir;
 use coracle_host::fs::{remove_all, sync_dir};
 use coracle_plan_restore::item::Key;
 use coracle_plan_restore::replace::{self, Change, Replacement};
-use coracle_storage::objects::{Keys, Object, Snapshot, last_known_revision, replace_in_etcd, write_store};
+use coracle_storage::StorageOptions;
+use coracle_storage::objects::{
+    Import, Keys, Object, Snapshot, import_to_etcd, last_known_revision, replace_in_etcd, write_store,
+};
 use jiff::Timestamp;
 
 use super::journal::create_dir;
@@ -35,18 +38,23 @@ impl Backup {
         Ok(())
     }
 
-    /// Writes the settings, keys and objects to an empty directory, as `coracle backup DIR` would have. They are for an
-    /// etcd that does not hold the present objects of the cluster in `data_dir`.
-    pub fn write_directory(
+    /// Writes the objects to an etcd that does not hold the present objects of the cluster in `data_dir`, and returns their
+    /// number. Without `replace`, its prefix must be empty.
+    pub fn import_to_etcd(
         mut self,
-        dir: &DataDir,
         data_dir: &DataDir,
+        storage: &StorageOptions,
+        replace: bool,
         encryption_config: Option<&Path>,
         report: &mut Report,
-    ) -> Result<()> {
-        let (keys, objects) = self.merge(Place { data_dir, has_store: false }, encryption_config, report)?;
-        self.write_dir(dir.root(), &keys, objects)?;
-        Ok(coracle_bootstrap::save_settings(dir, &self.unstarted_settings())?)
+    ) -> Result<usize> {
+        let (_, objects) = self.merge(Place { data_dir, has_store: false }, encryption_config, report)?;
+        let count = objects.len();
+
+        let cluster_key = self.summary.setup.cluster_key()?;
+        let import = Import { cluster_key, revision: self.summary.revision, objects, encryption_config, replace };
+        wait(import_to_etcd(data_dir, storage, import))?;
+        Ok(count)
     }
 
     /// Replaces the embedded store of the backup's own cluster, whose data directory must be locked. Volumes and images

@@ -14,6 +14,7 @@ mod stop;
 #[cfg(test)]
 mod tests;
 mod trial;
+mod way_back;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,14 +22,20 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
 
 pub use self::trial::creations_to_try;
+pub use self::way_back::Unsaved;
 use super::{Planner, Present};
 use crate::claims::{Indexed, Saved};
 use crate::item::{CLAIMS, Key, PODS, VOLUMES, full_name, of_collection};
 use crate::operators::Index;
-use crate::rules::RECLAIM_POLICY;
+use crate::rules::{GUESS, RECLAIM_POLICY};
 use crate::selection::{FENCE, QUOTAS};
 use crate::volumes::{self, Options};
 use crate::{Action, Applications, Gate, Item, Plan, Selection, Step, Storage};
+
+/// The type of the condition that a Namespace has from before the first change of a replacement until after its last.
+///
+/// A replacement does not take the status back, and no tenant or GitOps controller writes it.
+pub const UNFINISHED: &str = "RestoreUnfinished";
 
 /// A namespace in a backup and in the cluster.
 pub struct Replacement<'a> {
@@ -41,6 +48,12 @@ pub struct Replacement<'a> {
     /// The PVCs of the backup that were bound, by `NAMESPACE/NAME`.
     claims: BTreeMap<String, Saved>,
     seed: u64,
+}
+
+/// Returns whether a Namespace has the condition [`UNFINISHED`].
+#[must_use]
+pub fn is_unfinished(namespace: &Value) -> bool {
+    namespace["status"]["conditions"].items().iter().any(|condition| condition["type"] == UNFINISHED)
 }
 
 /// Returns the ResourceQuota that keeps the pods of a namespace from starting.
@@ -82,6 +95,34 @@ impl<'a> Replacement<'a> {
         self.claims.iter().filter(is_kept).map(|(name, _)| name.clone()).collect()
     }
 
+    /// Returns a reason not to begin for each PVC whose data cannot go back, unless the user has accepted that.
+    #[must_use]
+    pub fn missing_volumes(&self, storage: &Storage, options: Options<'_>) -> Vec<String> {
+        if options.prefer_backup.is_some() {
+            return Vec::new();
+        }
+
+        let indexed = Indexed::new(storage);
+        let missing = self.claims.iter().filter(|(_, saved)| !self.has_data(saved, &indexed, options));
+        let reason = |(claim, saved): (&String, &Saved)| {
+            let cause = if options.leads_back {
+                format!("the data of PersistentVolume {}, which PVC {claim} had, is gone", saved.volume.name())
+            } else {
+                format!("the backup lacks the volume of PVC {claim}")
+            };
+            format!("{cause}, so the objects would not match the data: pass --prefer-backup to accept that")
+        };
+        missing.map(reason).collect()
+    }
+
+    /// Returns how many PVCs get the data that they had at the time of the backup, in place of another volume.
+    #[must_use]
+    pub fn count_returning(&self, storage: &Storage, options: Options<'_>) -> usize {
+        let indexed = Indexed::new(storage);
+        let returning = self.claims.iter().filter(|(claim, _)| options.goes_back(claim));
+        returning.filter(|(_, saved)| self.has_data(saved, &indexed, options)).count()
+    }
+
     /// Returns the steps of all stages as far as they can be foreseen, or no step if the namespace is as in the backup.
     /// Its failures are reasons not to begin.
     #[must_use]
@@ -114,6 +155,18 @@ impl<'a> Replacement<'a> {
         self.present.iter().filter(|item| item.value.namespace() == self.namespace)
     }
 
+    /// Returns whether the data of a PVC is in the backup, or for a way back, still in the PV that the PVC had then.
+    fn has_data(&self, saved: &Saved, storage: &Indexed<'_>, options: Options<'_>) -> bool {
+        let is_unchanged = |claim: &Value| {
+            claim.str_at(&["spec", "volumeName"]) == saved.volume.name() && storage.may_have_data(claim)
+        };
+        let has_volume = || {
+            storage.claims.get(&saved.key()).is_some_and(is_unchanged)
+                || storage.replacement(saved, self.seed).is_some()
+        };
+        saved.has_data || (options.leads_back && has_volume())
+    }
+
     /// Returns whether a PV holds what this replacement has unpacked.
     fn is_copy(&self, volume: &Value) -> bool {
         let saved = self.claims.get(&full_name(&volume["spec"]["claimRef"]));
@@ -133,9 +186,11 @@ impl<'a> Replacement<'a> {
             if let Some(survivor) = survivor
                 && !is_chosen
             {
+                let is_guess = applications.certain_owner(claim) != applications.certain_owner(survivor);
+                let guess = if is_guess { format!(". {GUESS}") } else { String::new() };
                 plan.report.fail(format!(
                     "PVC {claim} would be older than PVC {survivor} of the same application, whose data the backup \
-                     lacks: pass --prefer-backup to accept that"
+                     lacks: pass --prefer-backup to accept that{guess}"
                 ));
             }
         }
@@ -145,8 +200,11 @@ impl<'a> Replacement<'a> {
 impl Planner<'_> {
     /// Lets the pods of a namespace that is being replaced start, and names the data that has not gone back.
     pub(super) fn lift_fence(&mut self) {
+        let saved = self.selection.items.iter().filter(|item| item.collection == CLAIMS);
+        let saved = BTreeMap::from_iter(saved.map(|item| (item.key().name, &item.value["spec"]["volumeName"])));
         for claim in self.options.kept_claims.into_iter().flatten() {
-            if self.options.leads_back {
+            let bound = self.storage.claims.get(claim).map(|present| &present["spec"]["volumeName"]);
+            if self.options.leads_back && bound == saved.get(claim).copied() {
                 self.plan.report.note(format!("PVC {claim} keeps its volume, which was not replaced"));
             } else {
                 self.plan

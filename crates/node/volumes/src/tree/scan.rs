@@ -5,11 +5,16 @@ use std::io::{self, Read};
 use super::{Entry, Kind, Pass, Visitor, pass_after_last, walk};
 use crate::wire::invalid;
 
+/// The unit in which most file systems allocate space.
+const BLOCK_BYTES: u64 = 4096;
+
 /// What a volume holds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Of all files, without their holes. A sparse file that changed between passes may count as more.
     pub bytes: u64,
+    /// An estimate of its size on a disk, where each file and directory takes whole blocks.
+    pub disk_bytes: u64,
     /// How many device files were left out.
     pub devices: u64,
     /// In how many passes it came.
@@ -72,6 +77,7 @@ impl Visitor for Scan {
 
     fn entry(&mut self, entry: Entry) -> io::Result<()> {
         match entry.kind {
+            Kind::Directory => self.usage.disk_bytes += BLOCK_BYTES,
             Kind::Device => self.usage.devices += 1,
             Kind::File(size) => self.open = Some(OpenFile { bytes: 0, size, copy: None }),
             Kind::Copied { size, number } => self.open = Some(OpenFile { bytes: self.take(number)?, size, copy: None }),
@@ -90,7 +96,10 @@ impl Visitor for Scan {
     fn close(&mut self) -> io::Result<()> {
         match self.open.take() {
             Some(OpenFile { copy: Some(index), size, bytes }) => self.copies[index] = Some(bytes.min(size)),
-            Some(OpenFile { copy: None, size, bytes }) => self.usage.bytes += bytes.min(size),
+            Some(OpenFile { copy: None, size, bytes }) => {
+                self.usage.bytes += bytes.min(size);
+                self.usage.disk_bytes += bytes.min(size).next_multiple_of(BLOCK_BYTES);
+            }
             None => {}
         }
         Ok(())

@@ -305,7 +305,7 @@ class Judge:
     def lose_control_plane(self) -> None:
         self.restart_neighbor()
         self.cluster.stop()
-        succeeds("reset --yes --keep-volumes")
+        succeeds("reset --keep-engine=false --yes --keep-volumes")
         print(self.cluster.start(f"--from {self.file}"), flush=True)
         self.compare_with_backup("")
 

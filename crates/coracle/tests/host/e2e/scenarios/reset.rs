@@ -20,7 +20,10 @@ pub fn keep_data_frees_host_for_a_copy(world: &mut World, mut copy: Cluster) {
         let output = world.cluster.coracle(arguments).expect("run");
         assert!(output.status.success(), "{arguments:?}: {output:?}");
     };
-    succeeds(&["backup", &copy.data_dir().to_string_lossy()]);
+    std::fs::create_dir_all(copy.data_dir()).expect("directory");
+    let mut cp = Command::new("cp");
+    cp.args(["-a", "cluster.json", "pki", "store"]).arg(copy.data_dir()).current_dir(world.cluster.data_dir());
+    assert!(cp.status().expect("cp").success());
     let rejected = copy.up().expect_err("the pods of the original run").to_string();
     assert!(rejected.contains("`coracle reset --keep-data --data-dir DIR`"), "{rejected}");
     succeeds(&["reset", "--keep-data", "--now"]);

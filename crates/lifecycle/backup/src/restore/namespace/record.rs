@@ -32,6 +32,9 @@ pub(super) struct Record {
     pub kept_claims: BTreeSet<String>,
     /// Whether nothing newer than the backup is left.
     pub is_cleared: bool,
+    /// Whether no attempt has begun to revert objects, so that a version that differs from `before` is a user's.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_only_stopping: bool,
 }
 
 impl Record {
@@ -44,6 +47,7 @@ impl Record {
             seed: uuid::Uuid::new_v4().as_u64_pair().1,
             kept_claims: BTreeSet::new(),
             is_cleared: false,
+            is_only_stopping: false,
         }
     }
 }
@@ -96,15 +100,15 @@ impl Directory {
         parent.is_some() && parent == self.0.canonicalize().ok()
     }
 
-    /// Backs up the cluster's objects, and returns the number of the file. Removes the oldest files.
-    pub fn take_backup(&self, data_dir: &DataDir, key: Option<&Key>) -> Result<u32> {
+    /// Backs up the cluster's objects, and returns the number of the file. Removes the oldest files, except `spared`.
+    pub fn take_backup(&self, data_dir: &DataDir, key: Option<&Key>, spared: u32) -> Result<u32> {
         let entries = self.0.read_dir().with_context(|| format!("open {}", self.0.display()))?;
         let number_of = |name: &str| name.strip_suffix(".backup")?.parse::<u32>().ok();
         let numbers = BTreeSet::from_iter(entries.flatten().filter_map(|it| number_of(it.file_name().to_str()?)));
 
         let number = numbers.last().map_or(1, |last| last.saturating_add(1));
         crate::create_unrecorded(data_dir, &Location::on_disk(self.backup(number)), key)?;
-        for old in numbers.into_iter().rev().skip(BACKUPS_MAX - 1) {
+        for old in numbers.into_iter().rev().skip(BACKUPS_MAX - 1).filter(|old| *old != spared) {
             coracle_host::fs::remove_all(&self.backup(old))?;
         }
         Ok(number)

@@ -136,7 +136,7 @@ impl Clearing<'_> {
 }
 
 /// Returns the part of an object that goes back.
-fn comparable(item: &Item) -> Value {
+pub(super) fn comparable(item: &Item) -> Value {
     let mut value = content(&item.collection, &item.value);
     if item.collection == SERVICES {
         // With its address and its node ports.

@@ -215,3 +215,83 @@ fn what_is_deleted_and_created_again_is_tried_first_unless_admission_changes() {
     items.push(outside(policies, "ValidatingAdmissionPolicyBinding newer", true, json!({})));
     assert_eq!(tried(&items), "");
 }
+
+#[test]
+fn it_does_not_begin_without_the_data_of_a_pvc() {
+    let before = Contents { items: operator_database(&["db-1"]), has_only_objects: true, ..Contents::default() };
+    let selection = Selection::new(&before, "shop").expect("the namespace");
+    let none = BTreeSet::new();
+    let verdict = |items: &[Item], options: Options<'_>| {
+        let replacement = Replacement::new(&selection, items, 0);
+        let storage = cluster(items).storage;
+        let count = replacement.count_returning(&storage, Options { kept_claims: Some(&none), ..options });
+        (replacement.missing_volumes(&storage, options).concat(), count)
+    };
+    let back = Options { leads_back: true, ..Options::default() };
+
+    let mut items = before.items.clone();
+    assert!(verdict(&items, Options::default()).0.starts_with("the backup lacks the volume of PVC shop/db-1"));
+    assert_eq!(verdict(&items, Options { prefer_backup: Some(&[]), ..Options::default() }), (String::new(), 0));
+    assert_eq!(verdict(&items, back).0, "");
+
+    edit(&mut items, "PersistentVolume pv-db-1", |volume| volume["spec"][RECLAIM_POLICY] = json!("Retain"));
+    edit(&mut items, "PersistentVolumeClaim db-1", |claim| claim["spec"]["volumeName"] = json!("copy"));
+    assert_eq!(verdict(&items, back), (String::new(), 1));
+
+    items.retain(|item| item.collection != VOLUMES);
+    assert!(
+        verdict(&items, back).0.starts_with("the data of PersistentVolume pv-db-1, which PVC shop/db-1 had, is gone")
+    );
+
+    let kept = ["shop/db-1".to_owned()].into();
+    let accepted =
+        Replacement::new(&selection, &items, 0).preview(cluster(&items), Options { kept_claims: Some(&kept), ..back });
+    assert_eq!(accepted.report.losses, ["PVC shop/db-1 keeps its present data, because the backup lacks its volume"]);
+}
+
+#[test]
+fn the_way_back_gets_what_was_written_while_the_pods_stopped() {
+    let contents = backup(operator_database(&["db-1"]));
+    let selection = Selection::new(&contents, "shop").expect("the namespace");
+    let mut before = operator_database(&["db-1"]);
+    before.push(object("Secret unchanged", "", json!({})));
+
+    let mut items = before.clone();
+    items.retain(|item| item.value.kind() != "Cluster");
+    items.push(object("Secret rotated", "", json!({})));
+    items.extend(replica("db-2", ""));
+    edit(&mut items, "Secret password", |secret| {
+        secret["data"] = json!({"new": ""});
+        secret.remove_meta("ownerReferences");
+    });
+
+    let replacement = Replacement::new(&selection, &items, 0);
+    let Unsaved { created, changed } = replacement.unsaved(&replacement.clear(&BTreeSet::new()), &before);
+
+    let labels = |items: &[Item]| Vec::from_iter(items.iter().map(Item::label)).join(", ");
+    assert_eq!(labels(&created), "PersistentVolumeClaim db-2, PersistentVolume pv-db-2, Pod db-2, Secret rotated");
+    assert_eq!(labels(&changed), "Secret password");
+    assert_eq!(changed[0].value["data"], json!({"new": ""}));
+    assert_eq!(changed[0].value["metadata"]["ownerReferences"][0]["uid"], "Cluster db");
+}
+
+#[test]
+fn many_pods_are_counted_and_not_listed() {
+    let mut items = vec![object("Namespace shop", "", json!({})), object("ReplicaSet web", "", json!({}))];
+    items.extend((0..200).map(|index| object(&format!("Pod web-{index}"), "ReplicaSet web", json!({}))));
+    let contents = backup(items.clone());
+    items.push(object("Secret newer", "", json!({})));
+
+    check(
+        preview(&contents, &items),
+        &expect![[r#"
+        create ResourceQuota coracle-restore
+        wait until ResourceQuota coracle-restore is enforced
+        delete ReplicaSet web
+        stop 200 pods
+        delete Secret newer
+        delete ResourceQuota coracle-restore
+        create ReplicaSet web
+        Not restored, because controllers manage them: the 200 Pod objects of ReplicaSet web"#]],
+    );
+}
