@@ -5,6 +5,10 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use coracle_testkit::try_wait_for;
 
+pub use super::releases::{
+    install_releases, interrupt_replacement, lose_directory, lose_release, replace_on_full_disk, restart_container,
+    uninstall_releases, unmount_disk,
+};
 use super::world::{Attempt, Cluster, Holder, World};
 pub use super::writer::{
     break_disk, clone_and_delete_source, fill_disk, move_during_backup, move_twice_at_once, start_writer, stop_writer,
@@ -136,7 +140,7 @@ pub fn backup(world: &mut World, index: usize) -> Result<()> {
     world.sh(index, &format!("$K -n n{id} wait --for=condition=Ready pod/db --timeout=180s"))?;
 
     // A killed backup leaves a whole file or none.
-    let command = format!("$C backup $D {file} --volumes");
+    let command = format!("$C backup $D {file}");
     world.interrupt(index, &command, TRANSFER_MILLIS_MAX)?;
     world.sh(index, &format!("if test -e {file}; then $C backup --verify {file}; else {command}; fi"))?;
     world.clusters[index].saved.push((id, file.clone()));
@@ -288,7 +292,7 @@ fn upgrade_with(world: &mut World, index: usize, target: &str) -> Result<()> {
 }
 
 pub fn dry_run(world: &mut World, index: usize) -> Result<()> {
-    let listed = world.sh(index, "$C reset $D --yes --dry-run")?;
+    let listed = world.sh(index, "$C reset $D --keep-engine=false --yes --dry-run")?;
     for name in volume_names(&world.clusters[index]) {
         ensure!(listed.contains(&format!("volumes/{name}")), "the volume {name} is not listed:\n{listed}");
     }
@@ -297,11 +301,19 @@ pub fn dry_run(world: &mut World, index: usize) -> Result<()> {
 
 pub fn reset(world: &mut World, index: usize) -> Result<()> {
     load_image(world, index)?;
-    reset_with(world, index, "$D", |_| true)
+    reset_with(world, index, "$D --keep-engine=false", |_| true)
+}
+
+/// Without flags, the containers and their volumes stay.
+pub fn reset_keeping_engine(world: &mut World, index: usize) -> Result<()> {
+    let containers = world.clusters[index].containers.clone();
+    reset_with(world, index, "$D", |holder| matches!(holder, Holder::EmptyDir(_) | Holder::Claim(_)))?;
+    world.clusters[index].containers = containers;
+    Ok(())
 }
 
 pub fn reset_keeping_volumes(world: &mut World, index: usize) -> Result<()> {
-    reset_with(world, index, "$D --keep-volumes --now", |holder| {
+    reset_with(world, index, "$D --keep-volumes --keep-engine=false --now", |holder| {
         matches!(holder, Holder::EmptyDir(_) | Holder::WritableLayer(_))
     })
 }
@@ -311,17 +323,21 @@ pub fn reset_twice_by_context(world: &mut World, index: usize) -> Result<()> {
     kill(world, 1 - index)?;
     let context = format!("--context {}", world.sh(index, "$C kubectl config current-context")?.trim());
     let flags = world.pick(&["--kubeconfig .kube/config", context.as_str()]);
-    reset_with(world, index, flags, |_| true)?;
+    let flags = format!("{flags} --keep-engine=false");
+    reset_with(world, index, &flags, |_| true)?;
     world.sh(index, &format!("! $C reset --yes {flags}"))?;
 
     // An attempt that was killed after it had removed the context has left the settings.
-    world.sh(index, "$C reset --yes $D || true").map(drop)
+    world.sh(index, "$C reset --yes $D --keep-engine=false || true").map(drop)
 }
 
 fn reset_with(world: &mut World, index: usize, flags: &str, goes: fn(Holder) -> bool) -> Result<()> {
     kill(world, index)?;
     // The link to the writer's second disk is the test's own.
     world.sh(index, &format!("rm -f data-{index}/local-nodes/other/volumes"))?;
+    if world.clusters[index].has_releases {
+        super::releases::unplug(world, index)?;
+    }
     let attempt = world.pick(&[Attempt::Whole, Attempt::Killed]);
     let released = world.destroy(index, &format!("$C reset --yes {flags}"), attempt, goes)?;
 

@@ -1,5 +1,6 @@
 //! Runs commands in a random order, some of them killed, on two clusters of one machine. After each command, every marked
-//! file must be intact unless the [model](world) allows its loss, and so must every row that a [`writer`] has acknowledged.
+//! file must be intact unless the [model](world) allows its loss, and so must every row that a [`writer`] or one of the [`releases`]
+//! has acknowledged.
 //! And whether or not the command has succeeded, every workload that ran must run again.
 //!
 //! [`database`] does the same for restores and drains under a replicated PostgreSQL, and [`applications`] for
@@ -16,6 +17,7 @@
 mod applications;
 mod commands;
 mod database;
+mod releases;
 mod sequence;
 mod table;
 mod world;
@@ -46,6 +48,12 @@ fn backups_and_moves_lose_no_file() -> Result<()> {
 #[test]
 fn a_writer_loses_no_row_and_runs_again() -> Result<()> {
     run(SEEDS, |world| world.shuffled(table::WRITERS))
+}
+
+#[test]
+#[ignore = "slow: CI runs these restores in a fixed order, in `applications`"]
+fn accidents_and_their_remedies_lose_no_row() -> Result<()> {
+    run(SEEDS, |world| world.shuffled(table::RELEASES))
 }
 
 #[test]

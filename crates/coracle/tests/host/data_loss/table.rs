@@ -48,16 +48,16 @@ pub const CONTAINERS: &[Command] = commands! {
 pub const PODS: &[Command] = commands! {
     up: [STOPPED];
     kill: [POD, RUNNING];
-    create_pod: [NO_WRITER, NO_POD, RUNNING];
+    create_pod: [NO_WRITER, NO_RELEASES, NO_POD, RUNNING];
     backup: [POD, RUNNING];
-    move_clone: [NO_WRITER, POD, RUNNING];
-    delete_pod: [NO_WRITER, POD, RUNNING];
-    restore: [NO_WRITER, BACKUP, NO_POD, RUNNING];
+    move_clone: [NO_WRITER, NO_RELEASES, POD, RUNNING];
+    delete_pod: [NO_WRITER, NO_RELEASES, POD, RUNNING];
+    restore: [NO_WRITER, NO_RELEASES, BACKUP, NO_POD, RUNNING];
 };
 
 /// Moves, clones and backups of a volume that is being written.
 pub const WRITERS: &[Command] = commands! {
-    start_writer: [NO_WRITER, RUNNING];
+    start_writer: [NO_WRITER, NO_RELEASES, RUNNING];
     move_twice_at_once: [WRITER, RUNNING];
     move_during_backup: [WRITER, RUNNING];
     clone_and_delete_source: [WRITER, RUNNING];
@@ -65,23 +65,36 @@ pub const WRITERS: &[Command] = commands! {
     break_disk: [WRITER, RUNNING];
 };
 
+/// Accidents of two releases of one chart, and the restores after them.
+pub const RELEASES: &[Command] = commands! {
+    install_releases: [NO_WRITER, NO_RELEASES, RUNNING];
+    restart_container: [TWO_RELEASES, RUNNING];
+    unmount_disk: [TWO_RELEASES, RUNNING];
+    lose_directory: [TWO_RELEASES, RUNNING];
+    lose_release: [TWO_RELEASES, RUNNING];
+    replace_on_full_disk: [TWO_RELEASES, RUNNING];
+    interrupt_replacement: [TWO_RELEASES, RUNNING];
+};
+
 /// Makes way for the commands that expect one node and one PVC.
 const TRANSITIONS: &[Command] = commands! {
     stop_writer: [WRITER, RUNNING];
+    uninstall_releases: [TWO_RELEASES, RUNNING];
 };
 
 /// The outcomes of `upgrade`.
 pub const UPGRADES: &[Command] = commands! {
-    upgrade: [NO_WRITER, NOT_UPGRADED, POD, CONTAINER, RUNNING];
-    upgrade_to_broken: [NO_WRITER, POD, CONTAINER, RUNNING];
-    roll_back: [NO_WRITER, UPGRADED, POD, CONTAINER, RUNNING];
+    upgrade: [NO_WRITER, NO_RELEASES, NOT_UPGRADED, POD, CONTAINER, RUNNING];
+    upgrade_to_broken: [NO_WRITER, NO_RELEASES, POD, CONTAINER, RUNNING];
+    roll_back: [NO_WRITER, NO_RELEASES, UPGRADED, POD, CONTAINER, RUNNING];
 };
 
 /// The forms of `reset`.
 pub const RESETS: &[Command] = commands! {
     dry_run: [POD, CONTAINER];
     reset: [OTHERS_POD, POD, CONTAINER];
-    reset_keeping_volumes: [NO_WRITER, POD, CONTAINER];
+    reset_keeping_engine: [POD, CONTAINER];
+    reset_keeping_volumes: [NO_WRITER, NO_RELEASES, POD, CONTAINER];
     reset_twice_by_context: [OTHERS_POD, POD, CONTAINER, CURRENT];
 };
 
@@ -93,6 +106,8 @@ const OTHERS_POD: Need = Need { is_of_other: true, ..POD };
 const NO_POD: Need = Need::new("delete_pod", |it| it.namespaces.is_empty());
 const WRITER: Need = Need::new("start_writer", |it| it.has_writer);
 const NO_WRITER: Need = Need::new("stop_writer", |it| !it.has_writer);
+const TWO_RELEASES: Need = Need::new("install_releases", |it| it.has_releases);
+const NO_RELEASES: Need = Need::new("uninstall_releases", |it| !it.has_releases);
 const BACKUP: Need = Need::new("backup", |it| !it.saved.is_empty());
 const CONTAINER: Need = Need::new("run", |it| !it.containers.is_empty());
 const UNUSED_VOLUME: Need = Need::new("remove", Cluster::has_unused_anonymous_volume);
@@ -101,7 +116,7 @@ const NOT_UPGRADED: Need = Need::new("roll_back", |it| !it.is_upgraded);
 
 /// Returns the commands of all groups.
 pub fn all() -> impl Iterator<Item = &'static Command> {
-    [CONTAINERS, PODS, WRITERS, TRANSITIONS, UPGRADES, RESETS].into_iter().flatten()
+    [CONTAINERS, PODS, WRITERS, RELEASES, TRANSITIONS, UPGRADES, RESETS].into_iter().flatten()
 }
 
 /// Returns the command of this name.

@@ -47,6 +47,8 @@ pub struct Cluster {
     pub saved: Vec<(usize, String)>,
     /// Whether it has the workloads of [`super::writer`], and their second node.
     pub has_writer: bool,
+    /// Whether it has the workloads of [`super::releases`], and their disk.
+    pub has_releases: bool,
     pub marks: Vec<Mark>,
 }
 
@@ -195,6 +197,9 @@ impl World {
             }
             if cluster.has_writer {
                 super::writer::check(self, index)?;
+            }
+            if cluster.has_releases {
+                super::releases::check(self, index)?;
             }
         }
         Ok(())

@@ -12,7 +12,7 @@ const TIMEOUT: Duration = Duration::from_secs(1800);
 
 #[test]
 fn replicas_uploads_and_shards_lose_nothing() -> Result<()> {
-    run(&["redis", "uploads", "shards", "neighbors"])
+    run(&["redis", "uploads", "shards", "releases", "neighbors"])
 }
 
 #[test]

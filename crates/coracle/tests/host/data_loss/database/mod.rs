@@ -93,7 +93,7 @@ fn replace(site: &mut Site<'_>, damage: &str, note: &str) -> Result<()> {
 fn lose_control_plane(site: &mut Site<'_>) -> Result<()> {
     let pod = site.sh("$K get pods --field-selector spec.nodeName=first -o jsonpath='{.items[*].metadata.name}'")?;
     site.first.stop()?;
-    site.sh("coracle reset --yes --data-dir data")?;
+    site.sh("coracle reset --keep-engine=false --yes --data-dir data")?;
 
     let output = site.first.start("init --foreground --from saved", READY)?;
     ensure!(output.contains(&format!("PVC shop/data-{pod} is left out")), "{output}");
@@ -131,7 +131,7 @@ fn drain(site: &mut Site<'_>) -> Result<()> {
 fn lose_all_machines(site: &mut Site<'_>) -> Result<()> {
     for host in [&mut *site.worker, &mut *site.first] {
         host.stop()?;
-        host.sh("coracle reset --yes --data-dir data")?;
+        host.sh("coracle reset --keep-engine=false --yes --data-dir data")?;
     }
 
     site.sh("cp saved-rows acknowledged")?;
