@@ -9,8 +9,8 @@ use super::world::World;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/data_loss/releases.sh");
 const NAMES: [&str; 2] = ["wiki", "payroll"];
-/// A replacement takes longer than this to stop the pods and send their volumes.
-const REPLACEMENT_MILLIS_MAX: usize = 4000;
+/// About as long as a replacement takes to stop the pods and send their volumes.
+const REPLACEMENT_MILLIS_MAX: usize = 3000;
 
 /// Fails unless each release runs, and has all its own rows and no others.
 pub fn check(world: &World, index: usize) -> Result<()> {
@@ -58,7 +58,7 @@ pub fn replace_on_full_disk(world: &mut World, index: usize) -> Result<()> {
 
 /// The user then returns to the state before it, perhaps after repeating it.
 pub fn interrupt_replacement(world: &mut World, index: usize) -> Result<()> {
-    let cause = world.pick(&["kill", "fill"]);
+    let cause = world.pick(&["kill", "kill-copy", "fill"]);
     let millis = world.random(REPLACEMENT_MILLIS_MAX);
     let reaction = world.pick(&["repeat", "return"]);
     println!("{cause} after {millis} ms, and {reaction}");

@@ -153,7 +153,8 @@ replace_on_full_disk() {
   rm "$disk/filler"
 }
 
-# The replacement is killed, or its disk fills up. usage: interrupt_replacement kill|fill MILLISECONDS repeat|return
+# The replacement is killed after some time or once it has created a PV, or its disk fills up.
+# usage: interrupt_replacement kill|kill-copy|fill MILLISECONDS repeat|return
 interrupt_replacement() {
   local name findings replacement
   declare -A pods
@@ -164,8 +165,12 @@ interrupt_replacement() {
   "$binary" restore --data-dir "$data" "$clients/backup" --namespace r --replace >>"$clients/replaced" 2>&1 &
   replacement=$!
   eventually way_back_in "$clients/replaced"
-  sleep "$2e-3"
-  if [[ $1 = kill ]]; then kill -KILL $replacement || true; else cat /dev/zero >"$disk/filler" || true; fi
+  if [[ $1 = kill-copy ]]; then
+    while has_volumes 2 && kill -0 $replacement; do :; done
+  else
+    sleep "$2e-3"
+  fi
+  if [[ $1 = fill ]]; then cat /dev/zero >"$disk/filler" || true; else kill -KILL $replacement || true; fi
   wait $replacement || true
   cat "$clients/replaced"
 
@@ -190,8 +195,6 @@ interrupt_replacement() {
   check running
 
   paste_remedies 0 "$(coracle status || true)"
-  # A copy that never got its PVC is left to the user.
-  k get pv | awk '$5 == "Available" {print $1}' | while read -r name; do k delete pv "$name"; done
   eventually has_volumes 2
 }
 

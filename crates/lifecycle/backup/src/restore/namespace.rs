@@ -189,14 +189,17 @@ impl<'a> Attempt<'a> {
         let record = match earlier {
             Some(record) if is_resumed => record,
             earlier => {
-                let is_only_stopping = earlier.as_ref().is_some_and(|record| record.is_only_stopping);
-                let record = Record::new(uid, contents.taken, earlier.map_or(0, |record| record.before));
+                let mut record = Record::new(uid, contents.taken, earlier.as_ref().map_or(0, |record| record.before));
                 let replacement = Replacement::new(selection, &objects, record.seed);
-                Record {
-                    kept_claims: replacement.kept_claims(&present.storage, leads_back),
-                    is_only_stopping,
-                    ..record
+                record.kept_claims = replacement.kept_claims(&present.storage, leads_back);
+                record.copies = replacement.copy_names();
+                if let Some(abandoned) = earlier
+                    && stage == Stage::Fenced
+                {
+                    record.is_only_stopping = abandoned.is_only_stopping;
+                    record.copies.extend(abandoned.copies);
                 }
+                record
             }
         };
 
@@ -213,13 +216,18 @@ impl<'a> Attempt<'a> {
         }
         attempt.block(&backup.lack_of_room(target.client, &preview), &mut preview);
         if stage == Stage::New {
-            try_creations(target, &mut preview);
-            if let Err(error) = mark_unfinished(target.client, target.name, contents.taken, true) {
-                preview.report.fail(format!("{error:#}"));
-            }
-            attempt.is_blocked = !preview.report.failures.is_empty();
+            attempt.try_writes(&mut preview);
         }
         Ok((attempt, preview))
+    }
+
+    /// Sends dry runs of what admission could refuse later. A new replacement begins only without any failure.
+    fn try_writes(&mut self, preview: &mut Plan) {
+        try_creations(self.target, preview);
+        if let Err(error) = mark_unfinished(self.target.client, self.target.name, self.record.taken, true) {
+            preview.report.fail(format!("{error:#}"));
+        }
+        self.is_blocked = !preview.report.failures.is_empty();
     }
 
     fn block(&mut self, reasons: &[String], plan: &mut Plan) {
@@ -280,6 +288,7 @@ impl<'a> Attempt<'a> {
         self.save(&plan, &objects, way_back, backup, report)?;
         self.record.is_only_stopping = false;
         self.directory.write(&self.record)?;
+        backup.execute(self.target.client, self.replacement(&objects).discard(&self.record.copies), report)?;
         backup.execute(self.target.client, plan, report)
     }
 

@@ -35,6 +35,9 @@ pub(super) struct Record {
     /// Whether no attempt has begun to revert objects, so that a version that differs from `before` is a user's.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_only_stopping: bool,
+    /// The PVs that this replacement fills, and those of earlier ones that ended before any pod could start.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub copies: BTreeSet<String>,
 }
 
 impl Record {
@@ -48,6 +51,7 @@ impl Record {
             kept_claims: BTreeSet::new(),
             is_cleared: false,
             is_only_stopping: false,
+            copies: BTreeSet::new(),
         }
     }
 }

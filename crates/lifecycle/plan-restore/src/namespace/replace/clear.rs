@@ -10,8 +10,9 @@ use coracle_json::{Value, json};
 use coracle_plan_recreate::{content, owners, prepare, remove};
 
 use super::{Replacement, step};
-use crate::item::{CLAIMS, Key, LEASES, NAMESPACES, SERVICES, owner_uids, without_operators_finalizers};
+use crate::item::{CLAIMS, Key, LEASES, NAMESPACES, SERVICES, VOLUMES, owner_uids, without_operators_finalizers};
 use crate::needs::CRDS;
+use crate::rules::RECLAIM_POLICY;
 use crate::{Action, Item, Plan, selection};
 
 struct Clearing<'a> {
@@ -74,6 +75,33 @@ impl<'a> Replacement<'a> {
         // A newer object may hold a port, a host name or a part of a quota that an older one needs.
         clearing.plan.steps.sort_by_key(|step| !matches!(step.action, Action::Remove { .. }));
         clearing.plan
+    }
+
+    /// Returns the names of the PVs that this replacement fills from the backup.
+    #[must_use]
+    pub fn copy_names(&self) -> BTreeSet<String> {
+        self.claims.values().filter(|saved| saved.has_data).map(|saved| saved.copy_name(self.seed)).collect()
+    }
+
+    /// Plans to delete those of `copies` that an abandoned replacement has filled, and that never had a PVC. Such a PV
+    /// would wait for the next PVC of that name, and give it old data.
+    #[must_use]
+    pub fn discard(&self, copies: &BTreeSet<String>) -> Plan {
+        let claims = self.own().filter(|item| item.collection == CLAIMS);
+        let in_use = BTreeSet::from_iter(claims.map(|claim| claim.value.str_at(&["spec", "volumeName"])));
+
+        let mut plan = Plan::default();
+        for item in copies.iter().filter_map(|name| self.now.get(VOLUMES, name)) {
+            let volume = &item.value;
+            if self.is_copy(volume) || in_use.contains(volume.name()) || !volume["spec"]["claimRef"]["uid"].is_null() {
+                continue;
+            }
+
+            let patch = json!({"metadata": {"uid": volume.uid()}, "spec": {RECLAIM_POLICY: "Delete"}});
+            plan.push(volume.uid(), Action::Patch { item: item.clone(), patch, purpose: "discard" });
+            plan.push(volume.uid(), Action::Remove { item: item.clone(), orphans: false });
+        }
+        plan
     }
 
     /// Returns whether a PVC stays, because it has the volume that it is to have.

@@ -295,3 +295,21 @@ fn many_pods_are_counted_and_not_listed() {
         Not restored, because controllers manage them: the 200 Pod objects of ReplicaSet web"#]],
     );
 }
+
+#[test]
+fn only_an_abandoned_copy_that_never_had_a_pvc_is_discarded() {
+    let contents = backup(operator_database(&["db-1"]));
+    let selection = Selection::new(&contents, "shop").expect("the namespace");
+    let [abandoned, own] = [1, 0].map(|seed| Replacement::new(&selection, &[], seed).copy_names());
+    let copies = &abandoned | &own;
+    let steps = |name: &BTreeSet<String>, claim_uid: Value| {
+        let mut volume = crate::fixtures::volume("db-1", "one");
+        volume.set_meta("name", name.first().expect("a copy").as_str());
+        volume["spec"]["claimRef"]["uid"] = claim_uid;
+        Replacement::new(&selection, &[Item::new(VOLUMES, volume)], 0).discard(&copies).steps.len()
+    };
+
+    assert_eq!(steps(&abandoned, Value::Null), 2);
+    assert_eq!(steps(&abandoned, json!("deleted")), 0);
+    assert_eq!(steps(&own, Value::Null), 0);
+}
