@@ -42,6 +42,7 @@ END
 eventually k exec later -- true
 
 stop TERM
+exits 3 'Failed:   all volumes and images need a running cluster' backup stopped.backup
 says "$volume of PVC shards/data-db-1 gets the reclaim policy Retain" restore shards.backup --replace
 start
 reconcile
