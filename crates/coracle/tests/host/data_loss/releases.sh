@@ -153,7 +153,7 @@ replace_on_full_disk() {
   rm "$disk/filler"
 }
 
-# The replacement is killed after some time or once it has created a PV, or its disk fills up.
+# The replacement is killed after some time or during its first transfer, or its disk fills up.
 # usage: interrupt_replacement kill|kill-copy|fill MILLISECONDS repeat|return
 interrupt_replacement() {
   local name findings replacement
@@ -166,7 +166,7 @@ interrupt_replacement() {
   replacement=$!
   eventually way_back_in "$clients/replaced"
   if [[ $1 = kill-copy ]]; then
-    while has_volumes 2 && kill -0 $replacement; do :; done
+    until compgen -G "$disk/.incoming-*" || ! kill -0 $replacement; do sleep 0.01; done
   else
     sleep "$2e-3"
   fi

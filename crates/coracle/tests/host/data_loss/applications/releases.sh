@@ -61,10 +61,21 @@ says 'restored 2 volumes' cat replaced.log
 eventually says newer k exec wiki-0 -- cat /data/rows
 says 'it has no directory, and no PVC uses it' backup later.backup
 
+# Nor does a PV that a killed replacement was filling wait for the next PVC of its name.
+coracle restore --data-dir data releases.backup --namespace releases --replace >replaced.log &
+replacement=$!
+until compgen -G "$disk/.incoming-*" || ! kill -0 $replacement; do sleep 0.01; done
+kill -KILL $replacement || true
+eval "$(last_command)"
+eventually says newer k exec wiki-0 -- cat /data/rows
+[[ $(k get pv) != *Available* ]]
+coracle unretain --data-dir data --delete-released
+has_two_volumes() { [[ $(k get pv | grep -c ' releases/') = 2 && $(find $disk -maxdepth 1 -name 'pvc-*' | wc -l) = 2 ]]; }
+eventually has_two_volumes
+
 # No way back pretends to lead to data that is gone.
 replace >replaced.log
 eventually says 'rows of wiki' k exec wiki-0 -- cat /data/rows
 coracle unretain --data-dir data --delete-released
-has_two_volumes() { [[ $(k get pv | grep -c ' releases/') = 2 ]]; }
 eventually has_two_volumes
 exits 1 'which PVC releases/data-wiki-0 had, is gone' eval "$(last_command)"
