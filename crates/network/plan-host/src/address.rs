@@ -1,7 +1,8 @@
 //! Chooses the addresses of a node, and the IP families of a new cluster.
 //!
 //! A first choice is upstream's: an address on the link that leads to the control plane, or else on that of the main table's
-//! default route. Later choices return to it whenever it is usable, because other nodes know the node by it.
+//! default route. Later choices return to it whenever it is usable and its link leads to the control plane, because
+//! other nodes know the node by it.
 //! Source: `ChooseHostInterface` in `apimachinery/pkg/util/net`.
 
 use std::cmp::Reverse;
@@ -77,6 +78,9 @@ fn choose_one(host: &Host, family: Family, target: Option<IpAddr>, history: &mut
     if usable.by_route(family, target).is_some_and(has_carrier) {
         usable.addresses.retain(|address| has_carrier(address));
     }
+    if let Some(target) = target {
+        usable.leave_dead_ends(target);
+    }
 
     let mut earlier: Vec<Choice> = history.0.extract_if(.., |choice| Family::of(choice.ip) == family).collect();
 
@@ -119,6 +123,21 @@ struct Usable<'a> {
 }
 
 impl<'a> Usable<'a> {
+    /// Removes the addresses of the links from which the route to another machine's `target` has moved away.
+    fn leave_dead_ends(&mut self, target: IpAddr) {
+        let host = self.host;
+        let (None, Some(route)) = (host.address(target), host.route_to(target)) else { return };
+        let Some(routed) = self.of_route(route, Some(target)) else { return };
+
+        // A link without a subnet may still be getting its routes.
+        let has_subnet = |link: &str| {
+            let mut own = host.addresses.iter().filter(|it| it.link == link && is_global_unicast(&it.net.addr()));
+            own.any(|it| Family::of(it.net.addr()) == Family::of(target) && host.subnets_of(it).next().is_some())
+        };
+        let is_dead_end = |link: &str| has_subnet(link) && !host.also_leads_to(link, target, route);
+        self.addresses.retain(|address| address.link == routed.link || !is_dead_end(&address.link));
+    }
+
     /// Returns the first earlier choice that is usable or has a successor on its link: its position, and that address.
     fn find_earlier(&self, earlier: &[Choice]) -> Option<(usize, &'a Address)> {
         earlier.iter().enumerate().find_map(|(index, choice)| {
@@ -245,6 +264,26 @@ mod tests {
             assert_eq!(chosen(LAN, Family::Ip, target, history), "192.0.2.5");
             assert_eq!(chosen(&text, Family::Ip, target, history), expected, "{text}");
             assert_eq!(chosen(&format!("{NAT}; {LAN}"), Family::Ip, target, history), "192.0.2.5", "after {text}");
+        }
+    }
+
+    #[test]
+    fn a_worker_leaves_a_link_that_no_longer_leads_to_its_control_plane() {
+        let new = "eth1 198.51.100.2/24; default eth1 198.51.100.1";
+        for (target, text, expected) in [
+            ("192.0.2.9", format!("eth0 192.0.2.5/24; {new}; route 192.0.2.9/32 eth1"), "198.51.100.2"),
+            ("203.0.113.9", format!("eth0 192.0.2.5/24; {new}"), "198.51.100.2"),
+            ("203.0.113.9", format!("{LAN}; wg0 10.2.0.2/32; route 203.0.113.0/24 wg0"), "10.2.0.2"),
+            // The old link still leads there.
+            ("192.0.2.9", format!("eth0 192.0.2.5/24; {new}"), "192.0.2.5"),
+            ("192.0.2.9", format!("eth1 192.0.2.6/24; {LAN}"), "192.0.2.5"),
+            ("203.0.113.9", format!("{new}; {LAN}"), "192.0.2.5"),
+            ("203.0.113.9", format!("{LAN}; wg0 10.2.0.2/32; route 128.0.0.0/1 wg0"), "192.0.2.5"),
+        ] {
+            let history = &mut History::default();
+            assert_eq!(chosen(LAN, Family::Ip, target, history), "192.0.2.5");
+            assert_eq!(chosen(&text, Family::Ip, target, history), expected, "{text}");
+            assert_eq!(chosen(&format!("{LAN}; {new}"), Family::Ip, target, history), "192.0.2.5", "after {text}");
         }
     }
 

@@ -1,6 +1,7 @@
 //! The snapshot of a host's network, and the kernel's choice of a route in it.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use coracle_nft::Family;
@@ -168,6 +169,22 @@ impl Host {
     #[must_use]
     pub fn address(&self, ip: IpAddr) -> Option<&Address> {
         self.addresses.iter().find(|address| address.net.addr() == ip)
+    }
+
+    /// Returns the bridges and tunnels of all of the host's clusters and engines.
+    #[must_use]
+    pub fn own_links(&self) -> BTreeSet<&str> {
+        // The routes to other nodes may use a link of the host.
+        let routed = self.own_ranges.iter().map(|(_, link)| link.as_str());
+        routed.filter(|link| !link.is_empty() && self.link(link).is_none()).collect()
+    }
+
+    /// Returns whether `link` has a route to `target` that is as specific as `best`, so that only a metric or a rule has
+    /// decided between the two.
+    pub(crate) fn also_leads_to(&self, link: &str, target: IpAddr, best: &Route) -> bool {
+        let is_specific = |route: &Route| route.net.prefix_len().max(OUTSIDE_PREFIX_LEN_MAX) >= best.net.prefix_len();
+        let leads_there = |route: &Route| route.action == Action::Send && route.net.contains(&target);
+        self.routes.iter().any(|route| route.link == link && leads_there(route) && is_specific(route))
     }
 
     /// Returns the route that the host's own packets to `target` take.
