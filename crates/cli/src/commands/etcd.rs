@@ -80,6 +80,6 @@ pub async fn move_to_etcd(options: ImportOptions) -> Result<ExitCode> {
     let _lock = data_dir.lock().context("the cluster must be stopped for the move; its pods keep running")?;
     let (count, old) = coracle_storage::move_to_etcd(&data_dir, &storage, encryption, options.replace).await?;
     say!("Moved {count} keys to etcd. Start the cluster as before: it uses etcd from now on.");
-    say!("The embedded store is kept in {}, which you can delete.", old.display());
+    say!("That start deletes the embedded store, which is now in {}.", old.display());
     Ok(ExitCode::SUCCESS)
 }

@@ -229,8 +229,8 @@ async fn move_in(config: &Config<'_>, member: &StackedMember) -> Result<()> {
     let EtcdLocation { servers, ca_file, cert_file, key_file, .. } = location;
     let storage = StorageOptions { servers, ca_file, cert_file, key_file, ..StorageOptions::default() };
     let moved = crate::move_to_etcd(data_dir, &storage, config.encryption_provider_config.clone(), false).await;
-    let (count, old) = moved.context("move the cluster to etcd")?;
-    tracing::warn!("moved {count} keys to etcd; the embedded store is kept in {}, which you can delete", old.display());
+    let (count, _) = moved.context("move the cluster to etcd")?;
+    tracing::warn!("moved {count} keys to etcd");
     Ok(())
 }
 

@@ -158,6 +158,12 @@ pub async fn open(
     options.compaction_interval = storage.compaction_interval.unwrap_or(options.compaction_interval);
     let store = Etcd::open(options).await.context("open the store")?;
     location.save(data_dir)?;
+    // Only then has opening proved that etcd holds this cluster's data.
+    if config.must_exist
+        && let Err(error) = coracle_bootstrap::delete_retired_store(data_dir)
+    {
+        tracing::warn!(%error, "failed to delete the store from before the move to etcd, which has old Secrets");
+    }
     memory_limit::save(data_dir, store.memory_bytes_max());
     if data_dir.exists() {
         // The prefix is tied to this cluster's key, so a failed start must keep the key.

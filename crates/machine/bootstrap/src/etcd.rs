@@ -8,7 +8,7 @@ use crate::files::{create_dir, failed, read, write};
 use crate::{DataDir, Error, Result};
 
 const FILE: &str = "etcd.json";
-/// The subdirectory that keeps the embedded store after a move to etcd.
+/// The subdirectory that keeps the embedded store after a move to etcd, until a start has found the data there.
 const MOVED: &str = "moved-to-etcd";
 
 /// Everything that is needed to read the cluster's data.
@@ -62,4 +62,13 @@ pub fn retire_embedded_store(data_dir: &DataDir) -> Result<PathBuf> {
         }
     }
     Ok(moved)
+}
+
+/// Deletes what [`retire_embedded_store`] has kept. Its Secrets would outlast their deletion and every rotation of keys.
+pub fn delete_retired_store(data_dir: &DataDir) -> Result<()> {
+    let moved = data_dir.store().join(MOVED);
+    match std::fs::remove_dir_all(&moved) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(failed("remove", &moved)(error)),
+        _ => Ok(()),
+    }
 }

@@ -37,7 +37,7 @@ pub use credentials::{
 };
 pub use data_dir::{DataDir, DataDirLock};
 pub use error::{Error, Result};
-pub use etcd::{EtcdLocation, retire_embedded_store};
+pub use etcd::{EtcdLocation, delete_retired_store, retire_embedded_store};
 pub use files::write_private;
 pub use flags::{RunningFlags, Setting, Source};
 pub use kubeconfig::{

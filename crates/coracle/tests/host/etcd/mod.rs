@@ -72,7 +72,10 @@ fn a_running_cluster_moves_to_etcd_and_is_restored_there() {
     let kubeconfig = format!("--kubeconfig={}", cluster.kubeconfig().display());
     fails_with(cluster.coracle(&["up", "--no-node", &kubeconfig, &servers]), "coracle move-to-etcd");
     succeeds(cluster.coracle(&["move-to-etcd", &servers]));
+    let old_store = cluster.data_dir().join("store/moved-to-etcd");
+    assert!(old_store.exists());
     cluster.up().expect("start on etcd");
+    assert!(!old_store.exists(), "the old store keeps Secrets under the old key");
     let _ = kubectl.ok(&["exec", "web", "--", "true"]);
     assert_eq!((uids(&kubectl), container()), before);
     let taken = kubectl.fails(&["create", "service", "nodeport", "other", "--tcp=80", "--node-port=31989"]);
