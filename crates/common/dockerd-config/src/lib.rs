@@ -1,10 +1,11 @@
 //! Reads Docker's `daemon.json`.
 //!
-//! Coracle takes no setting from this file. It reads the file to tell a user who comes from Docker what is missing.
+//! Coracle obeys only `ip`. It reads the rest to tell a user who comes from Docker what is missing.
 
 mod protections;
 
 use std::io::{ErrorKind, Read as _};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use coracle_json::Value;
@@ -66,6 +67,18 @@ impl DaemonConfig {
         &self.path
     }
 
+    /// Returns `ip`: the address for the ports of the default bridge that name none. Fails if it is no address.
+    pub fn port_address(&self) -> Result<Option<IpAddr>, Error> {
+        let mut keys = self.settings.as_object().into_iter().flatten();
+        let Some((_, value)) = keys.find(|(key, _)| key.eq_ignore_ascii_case("ip")) else { return Ok(None) };
+        if value.is_null() || matches!(value.as_str(), Some("" | "0.0.0.0")) {
+            return Ok(None);
+        }
+        let invalid =
+            || Error { path: self.path.clone(), reason: format!("\"ip\" is {value}, which is no IP address") };
+        value.as_str().and_then(|text| text.parse().ok()).map(Some).ok_or_else(invalid)
+    }
+
     /// Returns the URLs of `registry-mirrors`, which are mirrors of Docker Hub.
     #[must_use]
     pub fn registry_mirrors(&self) -> Vec<&str> {
@@ -91,6 +104,15 @@ mod tests {
         let config = parse("\u{feff}{\"registry-mirrors\": [\"https://mirror.example\"]}").unwrap();
         assert_eq!(config.registry_mirrors(), ["https://mirror.example"]);
         assert!(parse(" \n").unwrap().registry_mirrors().is_empty());
+    }
+
+    #[test]
+    fn reads_the_address_of_ports() {
+        let address = |text: &str| parse(text).unwrap().port_address();
+        assert_eq!(address(r#"{"IP": "127.0.0.1"}"#).unwrap(), Some([127, 0, 0, 1].into()));
+        assert_eq!(address(r#"{"ip": "0.0.0.0"}"#).unwrap(), None);
+        assert_eq!(address("{}").unwrap(), None);
+        assert!(address(r#"{"ip": "localhost"}"#).is_err());
     }
 
     #[test]

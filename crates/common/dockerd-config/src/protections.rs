@@ -17,7 +17,11 @@ const PROTECTIONS: [(&str, &[&str], &str); 21] = [
     ("extension-config", &[], PLUGINS),
     ("extension-dirs", &[], PLUGINS),
     ("icc", &["true"], "create a network with -o com.docker.network.bridge.enable_icc=false"),
-    ("ip", &["0.0.0.0"], "name the address of each published port, as in -p 127.0.0.1:8080:80"),
+    (
+        "ip",
+        &["0.0.0.0"],
+        "as in Docker, it covers only the default network, so name the address, as in -p 127.0.0.1:8080:80",
+    ),
     ("ip-forward", &["true"], "a bridge network turns IP forwarding on"),
     ("ip-masq", &["true"], "create a network with --internal"),
     ("ip6tables", &["true"], FIREWALL),

@@ -1,3 +1,5 @@
+# On a host that routes already, the engine leaves the chain FORWARD alone.
+echo 1 > /proc/sys/net/ipv4/ip_forward
 load
 alone() { c run --rm --network none "$@"; }
 
@@ -107,7 +109,12 @@ mkdir -p etc/docker
 cp /etc/{passwd,group,hosts,resolv.conf} etc
 echo '{"ip": "127.0.0.1", "userns-remap": "default"}' > etc/docker/daemon.json
 mount --bind etc /etc
-exits 0 '"ip" in /etc/docker/daemon.json is not in force.*"userns-remap"' c create -p 80:80 busybox true
+c network create other
+exits 0 '"ip" in /etc/docker/daemon.json is not in force.*"userns-remap"' c create --network other -p 80:80 busybox true
+iptables-nft -F DOCKER-USER
+serve
+exits 7 '' from_outside 20
+c rm -f web
 exits 0 '^[0-9a-f]{64}$' c create -p 127.0.0.1:80:80 --userns auto busybox true
 grep 'warning .*"userns-remap"' <<< "$(c doctor || true)"
 umount /etc

@@ -19,7 +19,7 @@ use super::dns::{self, Scope, Zone};
 use super::lease::{Holder, Lease, Pool};
 use super::relay::Relay;
 use super::{Endpoint, Network, Subnet, forwarding, ports, stale, validate_endpoint};
-use crate::{Attachment, Config, Container, Engine, Error, InterfaceAddress, PortBinding, Record, Result};
+use crate::{Attachment, Config, Container, Engine, Error, InterfaceAddress, PortBinding, Record, Result, dockerd};
 
 const LINK_POLL_INTERVAL: Duration = Duration::from_micros(500);
 const RULES_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -67,7 +67,10 @@ impl Links {
     pub fn new(engine: &Engine, netns: PathBuf, config: &Config) -> Result<Self> {
         let mut ports = config.ports.clone();
         for endpoint in config.networks.iter().filter(|_| !config.ports.is_empty()) {
-            let Some(host_ip) = engine.network(&endpoint.network)?.config.host_binding() else { continue };
+            let network = engine.network(&endpoint.network)?;
+            let address =
+                if network.is_predefined() { dockerd::port_address()? } else { network.config.host_binding() };
+            let Some(host_ip) = address else { continue };
             for port in ports.iter_mut().filter(|port| port.is_for_any_address()) {
                 *port = PortBinding { host_ip, dual_stack: Some(false), ..*port };
             }
