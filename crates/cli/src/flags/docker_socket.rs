@@ -20,7 +20,7 @@ pub struct DockerSocketFlags {
     #[arg(long, value_name = "CGROUP", value_parser = cgroup_parent, conflicts_with = "no_node")]
     #[arg(lifetime = Lifetime::Kept(Store::Implied("engine/cgroup-parent")))]
     docker_cgroup_parent: Option<String>,
-    /// Lets the host forward between its own links after a container outside of pods has turned IP forwarding on. It is kept
+    /// Lets the host forward between its own links after `up` or a container has turned IP forwarding on. It is kept
     /// [default: false].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(conflicts_with = "no_node", lifetime = Lifetime::Kept(Store::Implied("engine/ip-forward-no-drop")))]

@@ -19,7 +19,7 @@ pub struct Service {
     /// Default for the --cgroup-parent of containers. It is kept in the data directory, and "" removes it.
     #[arg(long, value_name = "CGROUP")]
     cgroup_parent: Option<String>,
-    /// Lets the host forward between its own links after the engine has turned IP forwarding on. It is kept in the data
+    /// Lets the host forward between its own links after Coracle has turned IP forwarding on. It is kept in the data
     /// directory [default: false].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     ip_forward_no_drop: Option<bool>,

@@ -27,9 +27,20 @@ pub fn runtime_config(data_dir: &DataDir, shim: &Path, names: &HostNames) -> cor
     }
 }
 
+/// Returns whether a cluster that turns forwarding on makes its host drop forwarded packets by default. The nodes of `init`
+/// and `join` leave that to the host's owner, as kubeadm's do, because they run CNI plugins whose links they do not know.
+#[must_use]
+pub fn drops_forwarded(names: &Names, data_dir: &DataDir) -> bool {
+    let engine = coracle_location::engine_of(data_dir, true);
+    names.is_of_up && !engine.root().join("engine/ip-forward-no-drop").exists()
+}
+
 /// Returns the pod network's configuration.
-pub fn network_config(names: &Names) -> coracle_network::Config {
+pub fn network_config(names: &Names, data_dir: &DataDir) -> coracle_network::Config {
     coracle_network::Config {
+        drops_forwarded: drops_forwarded(names, data_dir),
+        is_closed: !names.is_routed,
+        plugin_cidrs: names.cni_cidrs.clone().unwrap_or_default(),
         pod_cidrs: names.bridge_cidrs(),
         service_cidrs: names.service_cidrs(),
         ..names.host.network_config()

@@ -99,6 +99,10 @@ pub struct Names {
     pub dns: IpAddr,
     /// First address of the service CIDR.
     pub kubernetes: IpAddr,
+    /// Whether it is a cluster of `up`, and not a node of `init` or `join`.
+    pub is_of_up: bool,
+    /// Whether other machines must be able to route to the pods.
+    pub is_routed: bool,
     /// Where the kubelet listens, once its port is claimed.
     pub kubelet: Option<SocketAddr>,
 }
@@ -117,6 +121,7 @@ impl Names {
             false => None,
         };
         let bridge_cidr = if cni_cidrs.is_some() { bridge_cidr(&service_cidr) } else { pod_cidr };
+        let is_of_up = settings.init.is_none() && settings.server.is_none();
         Ok(Self {
             secondary,
             cni_cidrs,
@@ -124,6 +129,8 @@ impl Names {
             gateway: gateway_of(&bridge_cidr)?,
             dns: nth(&service_cidr, 10)?,
             kubernetes: nth(&service_cidr, 1)?,
+            is_of_up,
+            is_routed: !is_of_up || needs_routes(settings),
             kubelet: None,
             pod_cidr,
             service_cidr,
@@ -207,6 +214,16 @@ pub fn default_node_name() -> String {
 #[must_use]
 pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
+}
+
+/// Returns whether the user of `up` has asked for routers, or for workers whose pod traffic takes no tunnel of ours. The
+/// pods of a CNI plugin cannot be told from other machines: the plugin chooses their links and addresses.
+fn needs_routes(settings: &ClusterSettings) -> bool {
+    let uses = |backend: Backend| settings.network.backend.as_deref() == Some(backend.name());
+    let takes_workers = settings.listen.parse::<SocketAddr>().is_ok_and(|listen| !listen.ip().is_loopback());
+    uses(Backend::Bgp)
+        || uses(Backend::Cni)
+        || takes_workers && (uses(Backend::HostGw) || settings.network.cross_subnet)
 }
 
 /// Returns the bridge's network under `--network cni`, where the pod CIDR is the plugin's. No pod is attached to the bridge:

@@ -42,7 +42,8 @@ impl Switch {
         let instance = &settings.instance;
         let gateway = gateway_of(&cidr)?;
         let cluster_cidrs = ClusterNetwork::of(settings)?.cluster_cidrs();
-        let pods = [cluster_cidrs.clone(), coracle_instance::Names::of(settings)?.pod_cidrs()].concat();
+        let names = coracle_instance::Names::of(settings)?;
+        let pods = [cluster_cidrs.clone(), names.pod_cidrs()].concat();
         let pod_cidrs = [cidr].into_iter().chain(ipv6_cidr(cidr, &cluster_cidrs)).collect();
         let open_to_pods = if *open == OpenToPods::All { OpenToPods::All } else { OpenToPods::MarkedElsewhere };
         let has_run = !NodeDir::list(data_dir)?.is_empty();
@@ -51,6 +52,7 @@ impl Switch {
             non_masquerade_cidrs: pods,
             open_to_pods,
             has_run,
+            drops_forwarded: coracle_instance::configs::drops_forwarded(&names, data_dir),
             ..network_config(instance)
         };
         let host = Arc::new(Kernel::new().context("open netlink")?);

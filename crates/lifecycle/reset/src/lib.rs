@@ -207,9 +207,9 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
 
     let network = match names.cni_cidrs {
         Some(_) => Ok(recorded_plugins(data_dir)),
-        None => {
-            Network::start(network_config(names), host.clone()).await.map(|it| it as Arc<dyn coracle_cri::PodNetwork>)
-        }
+        None => Network::start(network_config(names, data_dir), host.clone())
+            .await
+            .map(|it| it as Arc<dyn coracle_cri::PodNetwork>),
     };
     match network {
         Ok(_) if !data_dir.node().exists() => {}

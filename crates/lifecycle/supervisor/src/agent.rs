@@ -122,7 +122,7 @@ impl NodeHost {
             mtu: config.options.node.pod_mtu,
             has_run: config.settings.begun && !config.settings.is_joining(),
             nodes_bridge: coracle_local_nodes::Switch::bridge(&config.settings),
-            ..network_config(names)
+            ..network_config(names, &config.data_dir)
         };
         let network = Network::start(network, host).await.context("set up the pod network")?;
         let _ = scope.network.set(network.clone());

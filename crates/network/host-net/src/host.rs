@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 use coracle_nft::{Change, Family, Proto};
 use coracle_plan_host::Host;
+use coracle_plan_host::forwarding::{Chain, Exceptions, Policy};
 use ipnet::IpNet;
 
 use crate::{Opening, Result, RouteEntry, RouteTable, RulesetEvents};
@@ -77,6 +78,12 @@ pub trait HostNet: Send + Sync + 'static {
     /// Allows exactly this traffic for `owner` in the firewalls that drop by default. firewalld does not record
     /// owners, so it needs the `previous` openings.
     async fn set_openings(&self, owner: &str, desired: &[Opening], previous: &[Opening]) -> Result<Admitted>;
+    /// The state of iptables' chain `FORWARD`.
+    async fn forward_chain(&self, family: Family) -> Result<Chain>;
+    /// Makes that chain drop by default, apart from the exceptions and the packets with [`coracle_nft::MARK_SERVED`].
+    async fn drop_forwarded(&self, family: Family, exceptions: &Exceptions) -> Result<()>;
+    /// Undoes [`Self::drop_forwarded`] on a chain that had the policy `found`.
+    async fn restore_forward_policy(&self, family: Family, found: Policy) -> Result<()>;
     /// The UDP flows in conntrack.
     async fn udp_flows(&self, family: Family) -> Result<Vec<Flow>>;
     /// Deletes UDP flows from conntrack, so that their next packet is translated again. Returns how many existed.

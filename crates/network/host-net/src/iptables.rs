@@ -14,6 +14,14 @@ fn find(family: Family, suffix: &str) -> Result<PathBuf> {
     program::find(&format!("{}{suffix}", if family == Family::Ip { "iptables" } else { "ip6tables" }))
 }
 
+/// Returns whether the host's `iptables` is the legacy variant. An ordinary user cannot take that variant's lock.
+#[must_use]
+pub fn is_legacy() -> bool {
+    let program = program::find_in_system("iptables").and_then(|path| path.canonicalize().ok());
+    let is_legacy = |path: PathBuf| path.ends_with("xtables-legacy-multi") || path.ends_with("xtables-multi");
+    program.is_some_and(is_legacy) && !coracle_host::rootless::is_active()
+}
+
 /// Returns the rules of all tables.
 pub async fn save(family: Family) -> Result<String> {
     let output = program::run_with_input(&find(family, "-save")?, &[], "", TIMEOUT).await?;

@@ -21,6 +21,11 @@ pub(crate) fn find(name: &str) -> Result<PathBuf> {
     found.ok_or_else(|| Error::Invalid(format!("{name} is not installed")))
 }
 
+/// Like [`find`], but ignores `PATH`, so that all processes of the host get the same result.
+pub(crate) fn find_in_system(name: &str) -> Option<PathBuf> {
+    SYSTEM_DIRS.iter().map(|dir| Path::new(dir).join(name)).find(|path| path.is_file())
+}
+
 /// Runs a program. A non-zero exit status is an error that quotes the last line of its output.
 pub(crate) async fn run(program: &Path, arguments: &[&str]) -> Result<Output> {
     run_with_input(program, arguments, "", TIMEOUT).await

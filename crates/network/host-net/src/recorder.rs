@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use coracle_nft::{Change, Family, Proto};
 use coracle_plan_host::Host;
+use coracle_plan_host::forwarding::{Chain, Exceptions, Policy};
 use ipnet::IpNet;
 use tokio::sync::mpsc;
 
@@ -26,6 +27,7 @@ struct State {
     ports: BTreeMap<String, BTreeSet<String>>,
     sysctls: BTreeMap<String, String>,
     tables: BTreeSet<String>,
+    forward_chains: BTreeMap<Family, Chain>,
     changes: Vec<(String, Vec<Change>)>,
     flows: Vec<Flow>,
     routes: Vec<DeviceRoute>,
@@ -183,6 +185,22 @@ impl HostNet for Recorder {
     async fn set_openings(&self, owner: &str, desired: &[Opening], _previous: &[Opening]) -> Result<Admitted> {
         self.record(format!("open {desired:?} for {owner}"));
         Ok(Admitted::default())
+    }
+
+    async fn forward_chain(&self, family: Family) -> Result<Chain> {
+        Ok(self.state().forward_chains.get(&family).copied().unwrap_or_default())
+    }
+
+    async fn drop_forwarded(&self, family: Family, _exceptions: &Exceptions) -> Result<()> {
+        self.state().forward_chains.insert(family, Chain { policy: Policy::Drop, has_own_rules: true });
+        self.record(format!("policy {family} FORWARD Drop"));
+        Ok(())
+    }
+
+    async fn restore_forward_policy(&self, family: Family, found: Policy) -> Result<()> {
+        self.state().forward_chains.insert(family, Chain { policy: found, has_own_rules: false });
+        self.record(format!("policy {family} FORWARD {found:?}"));
+        Ok(())
     }
 
     async fn sysctl(&self, key: &str) -> Result<Option<String>> {

@@ -32,6 +32,12 @@ pub struct Config {
     pub open_to_pods: OpenToPods,
     /// The bridge of the nodes that run on this host. They and their pods reach the same ports as this node's pods.
     pub nodes_bridge: Option<String>,
+    /// Whether the host gets the [`crate::forward_policy`] if this network has to turn forwarding on.
+    pub drops_forwarded: bool,
+    /// Whether other machines reach only the host's own addresses, and what those lead to.
+    pub is_closed: bool,
+    /// The networks of the pods that CNI plugins connect, which are not behind the bridge.
+    pub plugin_cidrs: Vec<IpNet>,
     /// The MTU of pods and tunnels. `None` computes it from the host's links.
     pub mtu: Option<u32>,
     /// Whether the node has run with these ranges. A route of the host into a part of one then does not stop the start.
@@ -54,6 +60,9 @@ impl Default for Config {
             redirectable_ports: Vec::new(),
             open_to_pods: OpenToPods::All,
             nodes_bridge: None,
+            drops_forwarded: false,
+            is_closed: false,
+            plugin_cidrs: Vec::new(),
             mtu: None,
             has_run: false,
             state_dir: None,

@@ -7,17 +7,19 @@ use coracle_nft::Family;
 use coracle_plan_host::address::links_with_ipv6;
 use coracle_plan_host::{Link, LinkKind};
 
-use crate::Error;
 use crate::journal::Journal;
+use crate::{Error, forward_policy};
 
 /// Turns on forwarding for an existing bridge. Host-wide settings are journaled in `state_dir`, for [`crate::reset`].
+/// With `drops`, a host that did not forward gets the [`forward_policy`].
 pub async fn enable_forwarding(
     host: &dyn HostNet,
     bridge: &str,
     families: &[Family],
     state_dir: Option<&Path>,
+    drops: bool,
 ) -> Result<(), Error> {
-    enable_on_host(host, families, &mut Journal::open(state_dir).await?).await?;
+    enable_on_host(host, families, &mut Journal::open(state_dir).await?, drops).await?;
     // These belong to the bridge and vanish with it. `route_localnet` allows DNAT from 127.0.0.1 to a pod.
     for (name, value) in [("send_redirects", "0"), ("route_localnet", "1")] {
         host.set_sysctl(&format!("net/ipv4/conf/{bridge}/{name}"), value).await?;
@@ -36,10 +38,13 @@ pub(crate) async fn enable_on_host(
     host: &dyn HostNet,
     families: &[Family],
     journal: &mut Journal,
+    drops: bool,
 ) -> Result<(), Error> {
+    forward_policy::repair(host, journal).await?;
     for family in families {
         if host.sysctl(sysctl(*family)).await?.as_deref() != Some("1") {
             prepare(host, *family, journal).await?;
+            forward_policy::prepare(host, *family, journal, drops).await?;
         }
         journal.set(host, sysctl(*family), "1").await?;
     }
@@ -70,6 +75,14 @@ pub(crate) fn sysctl(family: Family) -> &'static str {
     match family {
         Family::Ip => "net/ipv4/ip_forward",
         Family::Ip6 => "net/ipv6/conf/all/forwarding",
+    }
+}
+
+/// The sysctl with which one link forwards although the host as a whole does not.
+pub(crate) fn sysctl_of_link(family: Family, link: &str) -> String {
+    match family {
+        Family::Ip => format!("net/ipv4/conf/{link}/forwarding"),
+        Family::Ip6 => format!("net/ipv6/conf/{link}/force_forwarding"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Records the original values of the sysctls that were changed.
+//! Records the original values of the sysctls and the forwarding policies that were changed.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -7,30 +7,41 @@ use std::path::{Path, PathBuf};
 
 use coracle_files::{Durability, Replace};
 use coracle_host_net::HostNet;
-use coracle_plan_host::forwarding::ClosedPaths;
+use coracle_nft::Family;
+use coracle_plan_host::forwarding::Policy;
 use serde::{Deserialize, Serialize};
 
-use crate::Error;
 use crate::conntrack::Timeout;
 use crate::state_dir::{self, Lock};
+use crate::{Error, forwarding};
+
+const POLICIES: [(&str, Policy); 3] = [("unset", Policy::Unset), ("accept", Policy::Accept), ("drop", Policy::Drop)];
 
 #[derive(Default, Serialize, Deserialize)]
 struct Record {
     sysctls: BTreeMap<String, String>,
-    /// By the sysctl that the engine has turned on.
-    #[serde(default, rename = "closedPaths", skip_serializing_if = "BTreeMap::is_empty")]
-    closed_paths: BTreeMap<String, Links>,
+    /// By the sysctl that turns forwarding on. Release 0.8.0 has its lists of links under the other name.
+    #[serde(default, rename = "forwardPolicies", alias = "closedPaths", skip_serializing_if = "BTreeMap::is_empty")]
+    policies: BTreeMap<String, StoredDecision>,
 }
 
-/// The fields of [`ClosedPaths`].
-#[derive(Clone, Serialize, Deserialize)]
-struct Links {
-    from: Vec<String>,
-    to: Vec<String>,
-    bridges: Vec<String>,
-    /// Whether a setting has removed their table.
-    #[serde(default, rename = "noDrop")]
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StoredDecision {
+    #[serde(default)]
     no_drop: bool,
+    /// One of [`POLICIES`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    found: Option<String>,
+}
+
+/// What was decided when forwarding was turned on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Decision {
+    /// Whether the host is to drop forwarded packets by default.
+    pub drops: bool,
+    /// The policy before that. `None` until it is replaced.
+    pub found: Option<Policy>,
 }
 
 /// The journal, locked: no other cluster changes or restores the host's sysctls meanwhile.
@@ -68,29 +79,30 @@ impl Journal {
         Journal { record: read(&path(dir)), file: None }
     }
 
-    /// Returns the paths that were closed before the engine turned on this sysctl, if it has.
-    pub(crate) fn closed_paths(&self, key: &str) -> Option<ClosedPaths> {
-        let Links { from, to, bridges, .. } = self.record.closed_paths.get(key)?.clone();
-        Some(ClosedPaths { from, to, bridges })
+    pub(crate) fn decision(&self, family: Family) -> Option<Decision> {
+        let stored = self.record.policies.get(forwarding::sysctl(family))?;
+        let found = POLICIES.iter().find(|(name, _)| stored.found.as_deref() == Some(name));
+        Some(Decision { drops: !stored.no_drop, found: found.map(|(_, policy)| *policy) })
     }
 
-    pub(crate) fn set_closed_paths(
-        &mut self,
-        key: &str,
-        ClosedPaths { from, to, bridges }: ClosedPaths,
-    ) -> Result<(), Error> {
-        self.record.closed_paths.insert(key.to_owned(), Links { from, to, bridges, no_drop: false });
+    pub(crate) fn decide(&mut self, family: Family, decision: Decision) -> Result<(), Error> {
+        if self.decision(family) == Some(decision) {
+            return Ok(());
+        }
+        let found = POLICIES.iter().find(|(_, policy)| decision.found == Some(*policy));
+        let stored = StoredDecision { no_drop: !decision.drops, found: found.map(|(name, _)| (*name).to_owned()) };
+        self.record.policies.insert(forwarding::sysctl(family).to_owned(), stored);
         self.save()
     }
 
-    /// Returns whether a setting has opened the closed paths of this sysctl.
-    pub(crate) fn is_no_drop(&self, key: &str) -> bool {
-        self.record.closed_paths.get(key).is_some_and(|links| links.no_drop)
+    /// Returns whether it was Coracle that turned forwarding on.
+    pub(crate) fn has_turned_on(&self, family: Family) -> bool {
+        self.original(forwarding::sysctl(family)).is_some()
     }
 
-    pub(crate) fn set_no_drop(&mut self, key: &str, no_drop: bool) -> Result<(), Error> {
-        let Some(links) = self.record.closed_paths.get_mut(key) else { return Ok(()) };
-        if std::mem::replace(&mut links.no_drop, no_drop) == no_drop { Ok(()) } else { self.save() }
+    /// Returns the value that a sysctl had, if it was changed.
+    pub(crate) fn original(&self, key: &str) -> Option<&str> {
+        self.record.sysctls.get(key).map(String::as_str)
     }
 
     /// Like [`Self::open`], but needs no right to write if nothing was recorded.

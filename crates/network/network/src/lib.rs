@@ -30,11 +30,12 @@
 //! Only [`overlay`], which connects the nodes, uses the API. This crate knows nothing of Services.
 
 mod bandwidth;
-pub mod closed_paths;
 pub mod cni;
 mod config;
 pub mod conntrack;
 mod error;
+pub mod forward_policy;
+mod forwarded;
 mod forwarding;
 mod host_access;
 mod host_ports;

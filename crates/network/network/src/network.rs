@@ -26,6 +26,7 @@ use crate::pool::Pool;
 use crate::rules::{self, HostPort};
 use crate::{Config, Error, forwarding};
 
+mod closed;
 mod guard;
 mod mtu;
 mod peers;
@@ -74,6 +75,7 @@ struct State {
     spared_sockets: BTreeSet<Listener>,
     /// See [`Network::is_host_guarded`].
     is_host_guarded: bool,
+    links: closed::Links,
     /// Already logged.
     unhandled_firewalls: Vec<FirewallFinding>,
 }
@@ -123,7 +125,9 @@ impl Network {
             conflicts: tokio::sync::Mutex::default(),
         };
         network.prepare_host().await?;
+        network.follow_links().await?;
         if !network.families().is_empty() {
+            network.repair_forward_policy().await?;
             network.admit().await?;
         }
         for family in network.families() {
@@ -206,6 +210,7 @@ impl Network {
         for removed in before.iter().filter(|cidr| !extra.contains(cidr)) {
             self.host.delete_route(*removed, &self.config.bridge).await?;
         }
+        self.update_closed_chains().await?;
         extra.retain(|cidr| !before.contains(cidr));
         self.route_services(&extra).await
     }
@@ -348,6 +353,8 @@ impl Network {
                 self.replace_table(family).await?;
             }
         }
+        self.repair_forward_policy().await?;
+        self.follow_links().await?;
         self.forget_access_tables(ruleset_event).await;
         // Last, as it may run a slow program.
         self.admit().await
@@ -355,8 +362,8 @@ impl Network {
 
     async fn set_sysctls(&self, pools: &[Pool]) -> Result<(), Error> {
         let families: Vec<Family> = pools.iter().map(|pool| Family::of(pool.gateway())).collect();
-        forwarding::enable_forwarding(&*self.host, &self.config.bridge, &families, self.config.state_dir.as_deref())
-            .await
+        let Config { bridge, state_dir, drops_forwarded, .. } = &self.config;
+        forwarding::enable_forwarding(&*self.host, bridge, &families, state_dir.as_deref(), *drops_forwarded).await
     }
 
     fn desired_table(&self, family: Family) -> Parts {
@@ -367,13 +374,15 @@ impl Network {
         let mut sandboxes: Vec<&Sandbox> = state.sandboxes.values().collect();
         sandboxes.sort_by_key(|sandbox| std::cmp::Reverse(sandbox.number));
         let host_ports: Vec<HostPort> = sandboxes.into_iter().flat_map(|sandbox| sandbox.host_ports.clone()).collect();
-        rules::table(&rules::Inputs {
+        let mut parts = rules::table(&rules::Inputs {
             bridge: &self.config.bridge,
             pod_cidr: pool.cidr(),
             non_masquerade_cidrs: &[&self.config.non_masquerade_cidrs[..], &state.peer_cidrs].concat(),
             host_sockets: &Vec::from_iter(self.config.host_sockets.iter().chain(&state.spared_sockets).copied()),
             host_ports: &host_ports,
-        })
+        });
+        self.add_forwarded_chains(&state, family, &mut parts);
+        parts
     }
 
     async fn replace_table(&self, family: Family) -> Result<(), Error> {
@@ -385,7 +394,7 @@ impl Network {
         tables.insert(family, desired);
         let mut journal = Journal::open(self.config.state_dir.as_deref()).await?;
         // While the table was missing, the reset of another cluster may have restored the sysctls.
-        forwarding::enable_on_host(&*self.host, &[family], &mut journal).await?;
+        forwarding::enable_on_host(&*self.host, &[family], &mut journal, self.config.drops_forwarded).await?;
         // The table has loaded conntrack, and with it this setting. A container may not be allowed to change it.
         if let Err(error) = journal.replace_default(&*self.host, &CLOSE_WAIT).await {
             tracing::info!(%error, "failed to raise the conntrack timeout of half-closed connections");
@@ -653,6 +662,9 @@ async fn repair_loop(network: Weak<Network>, mut ruleset_events: RulesetEvents) 
         let Some(ruleset_event) = ruleset_event else {
             if let Err(error) = network.repair_bridge().await {
                 warn_limited!(%error, "failed to repair the bridge");
+            }
+            if let Err(error) = network.follow_links().await {
+                warn_limited!(%error, "failed to let the host's other bridges reach the pods");
             }
             if let Err(error) = network.follow_listeners().await {
                 warn_limited!(%error, "failed to check the host ports against the host's listeners");

@@ -5,7 +5,7 @@ use coracle_nft::{Change, Family};
 
 use crate::journal::Journal;
 use crate::names::VETH_PREFIX;
-use crate::{Config, Error, closed_paths, overlay};
+use crate::{Config, Error, forward_policy, overlay};
 
 /// Something that could not be removed or restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,8 +94,12 @@ async fn restore_sysctls(config: &Config, host: &dyn HostNet, leftovers: &mut Ve
     // Last, so that the host is never a router in between.
     if leftovers.len() == before {
         for family in [Family::Ip, Family::Ip6] {
-            let removed = closed_paths::remove(host, family).await;
-            record_failure(leftovers, format!("nftables table {family} {}", closed_paths::TABLE), removed);
+            if other_user.is_some() && journal.decision(family).is_some_and(|decision| decision.found.is_some()) {
+                tracing::warn!("the policy of the {family} chain FORWARD is not set back, because forwarding stays on");
+                continue;
+            }
+            let restored = forward_policy::restore(host, family, &journal).await;
+            record_failure(leftovers, format!("policy of the {family} chain FORWARD"), restored);
         }
     }
     if leftovers.len() > before { Ok(()) } else { journal.remove() }

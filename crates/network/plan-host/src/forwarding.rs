@@ -1,52 +1,94 @@
-//! Keeps closed the paths between a host's links that forwarding would open.
+//! Decides when the policy of iptables' chain `FORWARD` becomes `DROP`, and what still passes then.
 //!
-//! Docker drops all forwarded packets that it does not know, which also cuts off libvirt and VPNs. These rules name only the
-//! links that existed before, so they affect no link that appears later.
-
-use coracle_nft::{ChainHook, Expr, Hook, Parts, Rule};
+//! Source: Docker's `setupIPv4Forwarding`, which sets that policy when it has to turn forwarding on.
 
 use crate::{Host, LinkKind};
 
-const PRIORITY_FILTER: i32 = 0;
-const FROM_CLOSED: &str = "from-closed";
+/// What the chain `FORWARD` does with a packet that no rule decides on.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Policy {
+    /// The chain does not exist, which accepts the packet.
+    #[default]
+    Unset,
+    /// `ACCEPT`.
+    Accept,
+    /// `DROP`.
+    Drop,
+}
 
-/// The links of a host, as they were before forwarding was turned on.
+/// The state of the chain `FORWARD` in one IP family.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Chain {
+    /// Its policy.
+    pub policy: Policy,
+    /// Whether it has the rules that Coracle adds together with the policy.
+    pub has_own_rules: bool,
+}
+
+/// The links whose traffic the policy must not cut off.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ClosedPaths {
-    /// The links whose packets were not forwarded.
-    pub from: Vec<String>,
-    /// All links.
-    pub to: Vec<String>,
-    /// The bridges among them.
+pub struct Exceptions {
+    /// Coracle's bridges and tunnels. Packets pass from and to them.
+    pub own: Vec<String>,
+    /// The links that forwarded although the host as a whole did not. Packets pass from them.
+    pub forwarding: Vec<String>,
+    /// The host's bridges. Packets pass between the ports of each.
     pub bridges: Vec<String>,
 }
 
-impl ClosedPaths {
-    /// Returns the paths of a host that forwards only the packets that arrive on the links in `forwarding`.
+impl Chain {
+    /// Returns whether a reload of the firewall has undone the policy. `was_dropping` is whether the host had it by
+    /// itself. An owner who has only changed the policy has not removed any rule, and gets their way.
     #[must_use]
-    pub fn of(host: &Host, forwarding: &[String]) -> Self {
-        let links = || host.links.iter().filter(|link| link.kind != LinkKind::Loopback);
-        let to: Vec<String> = links().map(|link| link.name.clone()).collect();
-        let from = to.iter().filter(|name| !forwarding.contains(name)).cloned().collect();
-        let bridges = links().filter(|link| link.kind == LinkKind::Bridge).map(|link| link.name.clone()).collect();
-        Self { from, to, bridges }
+    pub fn needs_repair(self, was_dropping: bool) -> bool {
+        if was_dropping { self.policy == Policy::Unset } else { !self.has_own_rules }
+    }
+}
+
+impl Exceptions {
+    /// Returns the exceptions of a host. `filters_bridges` is whether `br_netfilter` sends bridged frames through the chain.
+    #[must_use]
+    pub fn of(host: &Host, forwards: impl Fn(&str) -> bool, filters_bridges: bool) -> Self {
+        let mut exceptions = Self { own: host.own_links().into_iter().map(str::to_owned).collect(), ..Self::default() };
+        for link in &host.links {
+            if forwards(&link.name) {
+                exceptions.forwarding.push(link.name.clone());
+            }
+            if filters_bridges && link.kind == LinkKind::Bridge {
+                exceptions.bridges.push(link.name.clone());
+            }
+        }
+        exceptions
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::host;
+
+    #[test]
+    fn a_reload_is_repaired_and_the_owners_choice_is_not() {
+        for (policy, has_own_rules, was_dropping, expected) in [
+            (Policy::Unset, false, false, true),
+            (Policy::Unset, false, true, true),
+            (Policy::Accept, false, false, true),
+            (Policy::Drop, false, false, true),
+            (Policy::Drop, true, false, false),
+            (Policy::Drop, false, true, false),
+            (Policy::Accept, true, false, false),
+            (Policy::Accept, false, true, false),
+        ] {
+            let chain = Chain { policy, has_own_rules };
+            assert_eq!(chain.needs_repair(was_dropping), expected, "{chain:?}, {was_dropping}");
+        }
     }
 
-    /// Returns the nftables table that drops the packets on these paths. It is the same in both families.
-    #[must_use]
-    pub fn table(&self) -> Parts {
-        let from = |name: &String| Expr::InInterface { name: name.clone(), not: false };
-        let to = |name: &String| Expr::OutInterface { name: name.clone(), not: false };
-
-        // A node port may lead to a pod on another node, through the link that the client is on.
-        let mut forward = vec![Rule::new(vec![Expr::CtDnat { not: false }, Expr::accept()]).comment("Services")];
-        // With br_netfilter, the frames between the ports of a bridge pass this hook too.
-        forward.extend(self.bridges.iter().map(|name| Rule::new(vec![from(name), to(name), Expr::accept()])));
-        forward.extend(self.from.iter().map(|name| Rule::new(vec![from(name), Expr::jump(FROM_CLOSED)])));
-
-        let mut parts = Parts::default();
-        parts.base_chain("forward", ChainHook::filter(Hook::Forward, PRIORITY_FILTER), forward);
-        parts.chain(FROM_CLOSED, self.to.iter().map(|name| Rule::new(vec![to(name), Expr::drop()])).collect());
-        parts
+    #[test]
+    fn a_route_to_another_node_does_not_open_its_link() {
+        let mut host = host("eth0 192.0.2.5/24; own 10.244.0.0/24");
+        host.own_ranges.push(("10.244.1.0/24".parse().expect("a range"), "eth0".to_owned()));
+        let expected = Exceptions { own: vec!["coracle0".to_owned()], ..Exceptions::default() };
+        assert_eq!(Exceptions::of(&host, |_| false, true), expected);
     }
 }

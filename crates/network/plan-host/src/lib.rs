@@ -8,7 +8,7 @@
 //! | A node's addresses, and the IP families of a new cluster | [`address`] |
 //! | The default ranges of clusters and of the engine | [`ranges`] |
 //! | The MTU of pods and tunnels | [`mtu`] |
-//! | The paths that stay closed when the engine turns forwarding on | [`forwarding`] |
+//! | The forwarding policy of a host on which Coracle turns forwarding on | [`forwarding`] |
 //!
 //! `coracle-sites` judges these choices on generated hosts.
 

@@ -2,9 +2,7 @@
 
 use std::net::IpAddr;
 
-use coracle_nft::{Expr, Parts, Verdict};
 use coracle_plan_host::address::{self, Choice, History};
-use coracle_plan_host::forwarding::ClosedPaths;
 use coracle_plan_host::mtu::{self, Mtu, Underlay};
 use coracle_plan_host::ranges::Taken;
 use coracle_plan_host::{Address, Family, Host, Link, MAIN_TABLE, Neighbor};
@@ -77,7 +75,6 @@ fn play(story: &Story, seed: u64, sabotage: Option<Sabotage>) -> Result<(), Stri
     let families =
         if story.is_dual_stack { &[Family::Ip, Family::Ip6] } else { address::default_families(first, true) };
     let pods = check_ranges(story, first, families, seed)?;
-    check_paths(first)?;
 
     let targets = [story.advertised, Some(story.first_addresses[CONTROL_PLANE][0])];
     let gateway = IpNet::new_assert(pods.hosts().nth(1).unwrap_or(pods.addr()), pods.prefix_len());
@@ -169,41 +166,6 @@ fn check_no_warning(node: &Node<'_>, pods: IpNet) -> Result<(), String> {
 
     let taken = Taken::of(&host);
     taken.conflict(pods).map_or(Ok(()), |need| Err(format!("the cluster warns that {pods} overlaps {need}")))
-}
-
-/// Checks that the engine's table closes the paths between the host's links, and no others.
-fn check_paths(host: &Host) -> Result<(), String> {
-    let table = ClosedPaths::of(host, &[]).table();
-    let names: Vec<&str> = host.links.iter().map(|link| link.name.as_str()).chain([BRIDGE, "virbr0"]).collect();
-    for (from, to) in names.iter().flat_map(|from| names.iter().map(move |to| (*from, *to))) {
-        let was_closed = host.link(from).is_some() && host.link(to).is_some();
-        let is_closed = verdict(&table, "forward", (from, to), false) == Some(Verdict::Drop);
-        ensure!(is_closed == was_closed, "the path from {from} to {to} is closed: {is_closed}");
-        ensure!(
-            verdict(&table, "forward", (from, to), true) != Some(Verdict::Drop),
-            "a Service is cut off from {from}"
-        );
-    }
-    Ok(())
-}
-
-/// Runs a packet through a chain.
-fn verdict(table: &Parts, chain: &str, (from, to): (&str, &str), is_translated: bool) -> Option<Verdict> {
-    table.chains[chain].rules.iter().find_map(|rule| {
-        let (last, conditions) = rule.exprs.split_last()?;
-        let holds = |condition: &Expr| match condition {
-            Expr::InInterface { name, not } => (name == from) != *not,
-            Expr::OutInterface { name, not } => (name == to) != *not,
-            Expr::CtDnat { not } => is_translated != *not,
-            other => panic!("the judge does not know {other:?}"),
-        };
-        match last {
-            _ if !conditions.iter().all(holds) => None,
-            Expr::Verdict(Verdict::Jump(chain)) => verdict(table, chain, (from, to), is_translated),
-            Expr::Verdict(verdict) => Some(verdict.clone()),
-            other => panic!("the judge does not know {other:?}"),
-        }
-    })
 }
 
 impl Node<'_> {

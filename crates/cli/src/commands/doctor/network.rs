@@ -1,9 +1,10 @@
-//! What a node gets from the host's network, and what the engine has closed in it.
+//! What a node gets from the host's network, and what Coracle has closed in it.
 
 use anyhow::Result;
 use coracle_bootstrap::DataDir;
 use coracle_doctor::{Check, Finding, Severity};
 use coracle_instance::host_network;
+use coracle_network::forward_policy::Status;
 use coracle_plan_host::Family;
 
 pub(super) async fn check(data_dir: &DataDir) -> Vec<Finding> {
@@ -13,7 +14,9 @@ pub(super) async fn check(data_dir: &DataDir) -> Vec<Finding> {
                 .finding(Severity::Warning, format!("failed to read the network ({error:#}): try `ip route`")),
         ]
     });
-    findings.extend(check_forwarding().await);
+    for family in [Family::Ip, Family::Ip6] {
+        findings.extend(check_forwarding(family).await);
+    }
     findings
 }
 
@@ -43,29 +46,35 @@ async fn check_ranges(data_dir: &DataDir) -> Result<Vec<Finding>> {
 }
 
 /// Without the right to read the rules, the check of the firewall has a finding.
-async fn check_forwarding() -> Option<Finding> {
+async fn check_forwarding(family: Family) -> Option<Finding> {
     // An ordinary user's engine forwards only in that user's namespaces.
     if coracle_rootless::is_inside() {
         return None;
     }
 
-    let links = coracle_engine::Engine::closed_links().await.ok()?;
-    if !links.exposed.is_empty() {
-        let text = format!(
-            "the engine has turned IP forwarding on, and another program has removed the rules of the table coracle-forwarding, \
-             so the host routes between {}: start any container on a bridge network, which restores them",
-            Vec::from_iter(links.exposed).join(", ")
-        );
-        return Some(Check::Firewall.finding(Severity::Warning, text));
-    }
-    if links.closed.is_empty() {
-        return None;
-    }
-
-    let text = format!(
-        "the engine has turned IP forwarding on, and the table coracle-forwarding keeps the host from routing between {}: \
-         to allow that, pass --ip-forward-no-drop to `coracle system service`, or --docker-ip-forward-no-drop to `coracle up`",
-        Vec::from_iter(links.closed).join(", ")
-    );
-    Some(Check::Firewall.finding(Severity::Note, text))
+    let iptables = if family == Family::Ip { "iptables" } else { "ip6tables" };
+    let (severity, state) = match coracle_engine::Engine::forward_policy(family).await.ok()?? {
+        Status::Dropping => (
+            Severity::Note,
+            format!(
+                "the policy DROP of the chain FORWARD keeps the host from routing between its links: to allow some traffic, \
+                 accept it with `{iptables} -I FORWARD`; to allow all, pass --ip-forward-no-drop to `coracle system service`, \
+                 or --docker-ip-forward-no-drop to `coracle up`"
+            ),
+        ),
+        Status::Changed => (
+            Severity::Note,
+            format!(
+                "the policy of the chain FORWARD was changed to ACCEPT, so the host routes between its links: to end that, \
+                 run `{iptables} -P FORWARD DROP`"
+            ),
+        ),
+        Status::Lost => (
+            Severity::Warning,
+            "another program has removed its rules from the chain FORWARD, so the host may route between its links: start the \
+             cluster or any container on a bridge network, which restores them"
+                .to_owned(),
+        ),
+    };
+    Some(Check::Firewall.finding(severity, format!("Coracle has turned IP forwarding on, and {state}")))
 }

@@ -34,6 +34,25 @@ pod_ip=$(kubectl get pod pod -o 'jsonpath={.status.podIP}')
 eventually '^pod$' c run --rm busybox wget -qO- "http://$pod_ip"
 prints page kubectl exec pod -- wget -qO- "http://$HOST:8080"
 
+# A neighbor with a route reaches only what is published, also if the firewall accepts its packets.
+attach outside 203.0.113
+kubectl apply -f - <<END
+{apiVersion: v1, kind: Service, metadata: {name: lan}, spec: {type: NodePort, ports: [{port: 80, nodePort: 30081}]}}
+---
+{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: lan, labels: {kubernetes.io/service-name: lan}},
+  addressType: IPv4, ports: [{name: "", port: 80}], endpoints: [{addresses: [$NEIGHBOR]}]}
+END
+eventually "^$HOST\$" on outside curl -sS --max-time 2 203.0.113.1:30081/cgi-bin/client
+prints pod on outside curl -sS --max-time 20 203.0.113.1:8081
+iptables -I FORWARD -i outside -j ACCEPT
+for closed in "$pod_ip" "$(kubectl get service lan -o 'jsonpath={.spec.clusterIP}')" "${pod_ip%.*}.1:9153"; do
+    get -o /dev/null "$closed"
+    exits 28 '' on outside curl -sS --max-time 1 "$closed"
+done
+iptables -D FORWARD -i outside -j ACCEPT
+ip link delete outside
+ip netns delete outside
+
 # No socket reserves the cluster's ports.
 exits 125 'in use by the hostPort of a pod' c run --rm -p 8081:80 busybox true
 kubectl create service nodeport closed --tcp 80 --node-port 30080

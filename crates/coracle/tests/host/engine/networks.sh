@@ -93,7 +93,7 @@ nft list tables ip | sed 's/^/flush /' | nft -f -
 eventually "^$before\$" drops
 
 # So does that of one chain.
-rules() { nft list ruleset ip | wc -l; }
+rules() { nft list ruleset ip | grep -cv 'comment "coracle: '; }
 before=$(rules)
 for chain in forward output nat-postrouting; do
     nft list chains ip | awk -v chain=$chain '$1 == "table" {table = $3} $2 == chain {print "flush chain ip", table, chain}' > flush

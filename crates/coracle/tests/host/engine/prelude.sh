@@ -41,6 +41,17 @@ traces() {
     # shellcheck disable=SC2010 # the names are plain
     ls "$DATA/engine/containers" "$DATA/node/images/leases" | grep -E '^[0-9a-f]{64}' || true
 }
+# attach NAME PREFIX: a link to a machine at PREFIX.2, whose router is this host.
+attach() {
+    ip netns add "$1"
+    ip link add "$1" up type veth peer name eth0 netns "$1"
+    ip address add "$2.1/24" dev "$1"
+    ip -n "$1" address add "$2.2/24" dev eth0
+    ip -n "$1" link set eth0 up
+    ip -n "$1" route add default via "$2.1"
+}
+on() { nsenter --net="/run/netns/$1" "${@:2}"; }
+reaches() { if on "$1" busybox ping -c 1 -W 1 "$2" > /dev/null; then echo yes; else echo no; fi; }
 # A first process that exits on SIGTERM.
 IDLE='trap "exit 0" TERM; echo ready; while :; do sleep 600 & wait; done'
 

@@ -12,7 +12,7 @@ use coracle_plan_host::ranges::Taken;
 use ipnet::IpNet;
 
 use super::lease::Pool;
-use super::{Network, Subnet, forwarding, rules, stale, subnets};
+use super::{Network, Subnet, rules, stale, subnets};
 use crate::names::HostNames;
 use crate::{Engine, Error, Result};
 
@@ -112,12 +112,13 @@ pub(super) async fn ensure(engine: &Engine, host: &Kernel, network: &Network) ->
         // The rules come first, so that the network is never open.
         let family = Family::of(subnet.net.addr());
         restore_table(host, family, &pool.table(), &rules::table(network, subnet.net, &bridge, &names.bridge)).await?;
-        forwarding::close_paths(engine, host, family).await?;
         addresses.push(IpNet::new_assert(subnet.gateway_address(), subnet.net.prefix_len()));
         families.push(family);
     }
     host.ensure_bridge(&BridgeSpec { name: bridge.clone(), addresses, mtu: mtu(host, network).await? }).await?;
-    let forwarding = coracle_network::enable_forwarding(host, &bridge, &families, Some(Path::new(STATE_DIR))).await;
+    let drops = !engine.forwards_between_links();
+    let forwarding =
+        coracle_network::enable_forwarding(host, &bridge, &families, Some(Path::new(STATE_DIR)), drops).await;
     forwarding.map_err(|error| failed(&bridge, &error))?;
     // Nothing marks the packets of containers, so the firewall alone decides what they reach on the host.
     let admitted = host.admit(&bridge, HostAccess::Marked).await?;
@@ -135,9 +136,12 @@ pub(super) async fn ensure_default(engine: &Engine, host: &Arc<Kernel>) -> Resul
             "the host needs all default subnets: use --network host or none, or a network with --subnet".to_owned(),
         )
     })?;
-    forwarding::close_paths(engine, host, Family::Ip).await?;
     restore_table(host, Family::Ip, &guard_table(names), &rules::default_guard(&bridge)).await?;
-    let config = coracle_network::Config { pod_cidrs: vec![subnet.net], ..network_config(&Pool::of_default(names)) };
+    let config = coracle_network::Config {
+        pod_cidrs: vec![subnet.net],
+        drops_forwarded: !engine.forwards_between_links(),
+        ..network_config(&Pool::of_default(names))
+    };
     // The start keeps a table that exists, even an empty one.
     if host.has_table(Family::Ip, &config.table).await? {
         restore_table(host, Family::Ip, &config.table, &table_without_pods(&bridge, subnet.net)).await?;
@@ -229,9 +233,12 @@ pub(super) fn guard_table(names: &HostNames) -> String {
 }
 
 fn failed(bridge: &str, error: &coracle_network::Error) -> Error {
+    Error::Failed(format!("set up the bridge {bridge}: {}", with_causes(error)))
+}
+
+pub(super) fn with_causes(error: &coracle_network::Error) -> String {
     let causes = std::iter::successors(Some(error as &dyn std::error::Error), |cause| cause.source());
-    let causes: Vec<_> = causes.map(ToString::to_string).collect();
-    Error::Failed(format!("set up the bridge {bridge}: {}", causes.join(": ")))
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 fn network_config(pool: &Pool) -> coracle_network::Config {

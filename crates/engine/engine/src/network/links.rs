@@ -356,7 +356,7 @@ impl Link {
             let family = Family::of(address.ip);
             let net = IpNet::new_assert(address.ip, address.prefix_len).trunc();
             let lacks_rules = bridge::lacks_rules(&engine.names, host, &self.network, net).await?
-                || forwarding::lacks_rules(engine, host, family).await?;
+                || forwarding::lacks_policy(host, family).await?;
             if lacks_rules && is_connected().await? {
                 let _lock = self.pool.lock()?;
                 prepare(engine, host, &self.network, &self.pool).await?;

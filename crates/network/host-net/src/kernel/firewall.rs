@@ -10,6 +10,7 @@
 mod classify;
 pub(super) mod docker_user;
 mod firewalld;
+pub(super) mod forward_policy;
 mod inbound;
 mod legacy;
 mod nftables;

@@ -24,6 +24,7 @@ use std::sync::{Mutex, PoisonError};
 use async_trait::async_trait;
 use coracle_nft::{Change, Family, Proto};
 use coracle_plan_host::Host;
+use coracle_plan_host::forwarding::{Chain, Exceptions, Policy};
 use coracle_tasks::Task;
 use ipnet::IpNet;
 use nix::sys::socket::{SockProtocol, setsockopt, sockopt};
@@ -256,6 +257,18 @@ impl HostNet for Kernel {
 
     async fn withdraw(&self, interface: &str) -> Result<usize> {
         firewall::withdraw(&self.nftables, interface).await
+    }
+
+    async fn forward_chain(&self, family: Family) -> Result<Chain> {
+        firewall::forward_policy::read(&self.nftables, family).await
+    }
+
+    async fn drop_forwarded(&self, family: Family, exceptions: &Exceptions) -> Result<()> {
+        firewall::forward_policy::set_drop(&self.nftables, family, exceptions).await
+    }
+
+    async fn restore_forward_policy(&self, family: Family, found: Policy) -> Result<()> {
+        firewall::forward_policy::restore(&self.nftables, family, found).await
     }
 
     async fn set_openings(&self, owner: &str, desired: &[Opening], previous: &[Opening]) -> Result<Admitted> {

@@ -123,28 +123,30 @@ impl Nftables {
 
     pub(crate) async fn chains(&self, family: Family, table: &str) -> Result<Vec<ChainInfo>> {
         let listed = self.list_in(libc::NFT_MSG_GETCHAIN, family, table).await?;
-        let chains = listed.iter().map(|attrs| {
-            let hook = wire::attribute(attrs, chain::HOOK).filter(|_| wire::text(attrs, chain::TYPE) == "filter");
-            ChainInfo {
-                name: wire::text(attrs, chain::NAME),
-                filter_hook: hook.and_then(|hook| wire::number(hook, chain::HOOK_NUMBER)),
-                policy_drop: wire::number(attrs, chain::POLICY) == Some(libc::NF_DROP as u32),
-            }
-        });
-        Ok(chains.collect())
+        Ok(listed.iter().map(|attrs| ChainInfo::parse(attrs)).collect())
+    }
+
+    /// Returns one chain with its rules. Unlike a listing, this is quick however many chains the host has.
+    pub(crate) async fn chain(
+        &self,
+        family: Family,
+        table: &str,
+        name: &str,
+    ) -> Result<Option<(ChainInfo, Vec<RuleInfo>)>> {
+        let selector = |attribute| Attrs::new().text(TABLE, table).text(attribute, name);
+        let found = match self.0.request(message(libc::NFT_MSG_GETCHAIN, 0, family, selector(chain::NAME))).await {
+            Err(failure) if failure.is_not_found() => return Ok(None),
+            found => found?,
+        };
+        let Some(attrs) = found.first().and_then(|payload| payload.get(HEADER_BYTES..)) else { return Ok(None) };
+
+        let rules = self.list(libc::NFT_MSG_GETRULE, family, selector(rule::CHAIN)).await?;
+        Ok(Some((ChainInfo::parse(attrs), rules.iter().filter_map(|attrs| RuleInfo::parse(attrs)).collect())))
     }
 
     pub(crate) async fn rules(&self, family: Family, table: &str) -> Result<Vec<RuleInfo>> {
         let listed = self.list_in(libc::NFT_MSG_GETRULE, family, table).await?;
-        let rules = listed.iter().filter_map(|attrs| {
-            Some(RuleInfo {
-                chain: wire::text(attrs, rule::CHAIN),
-                handle: u64::from_be_bytes(*wire::attribute(attrs, rule::HANDLE)?.first_chunk()?),
-                expressions: wire::attribute(attrs, rule::EXPRESSIONS).unwrap_or_default().to_vec(),
-                comment: wire::attribute(attrs, rule::USERDATA).and_then(comment),
-            })
-        });
-        Ok(rules.collect())
+        Ok(listed.iter().filter_map(|attrs| RuleInfo::parse(attrs)).collect())
     }
 
     pub(crate) async fn set_names(&self, family: Family, table: &str) -> Result<Vec<String>> {
@@ -197,6 +199,29 @@ impl Nftables {
     async fn list(&self, kind: i32, family: Family, selector: Attrs) -> Result<Vec<Vec<u8>>> {
         let listed = self.0.request(message(kind, flags::DUMP, family, selector)).await?;
         Ok(listed.into_iter().filter_map(|payload| Some(payload.get(HEADER_BYTES..)?.to_vec())).collect())
+    }
+}
+
+impl ChainInfo {
+    fn parse(attrs: &[u8]) -> Self {
+        let is_filter = wire::text(attrs, chain::TYPE) == "filter";
+        let hook = if is_filter { wire::attribute(attrs, chain::HOOK) } else { None };
+        Self {
+            name: wire::text(attrs, chain::NAME),
+            filter_hook: hook.and_then(|hook| wire::number(hook, chain::HOOK_NUMBER)),
+            policy_drop: wire::number(attrs, chain::POLICY) == Some(libc::NF_DROP as u32),
+        }
+    }
+}
+
+impl RuleInfo {
+    fn parse(attrs: &[u8]) -> Option<Self> {
+        Some(Self {
+            chain: wire::text(attrs, rule::CHAIN),
+            handle: u64::from_be_bytes(*wire::attribute(attrs, rule::HANDLE)?.first_chunk()?),
+            expressions: wire::attribute(attrs, rule::EXPRESSIONS).unwrap_or_default().to_vec(),
+            comment: wire::attribute(attrs, rule::USERDATA).and_then(comment),
+        })
     }
 }
 

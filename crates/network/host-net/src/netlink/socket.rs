@@ -27,6 +27,8 @@ pub(crate) mod flags {
     pub const CREATE: u16 = libc::NLM_F_CREATE as u16;
     pub const EXCLUSIVE: u16 = libc::NLM_F_EXCL as u16;
     pub const REPLACE: u16 = libc::NLM_F_REPLACE as u16;
+    /// Refuses to delete an object that is not empty. Source: `NLM_F_NONREC`.
+    pub const IF_EMPTY: u16 = 0x100;
     pub const APPEND: u16 = libc::NLM_F_APPEND as u16;
 }
 

@@ -1,9 +1,11 @@
 //! Two clusters on one fake host.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use coracle_host_net::{DeviceRoute, HostNet, Recorder};
 use coracle_network::{Config, Network, reset};
+use coracle_nft::{Change, Family};
 use expect_test::expect;
 use tempfile::TempDir;
 
@@ -31,7 +33,7 @@ async fn last_cluster_restores_the_original_sysctls() {
         sysctl net/ipv4/conf/a/route_localnet = 1
         route 10.96.0.0/12 dev a src 10.1.0.1
         admit a
-        21 changes to table ip coracle-a-network"#]]
+        27 changes to table ip coracle-a-network"#]]
     .assert_eq(&host.take().join("\n"));
     let _b = Network::start(b.clone(), host.clone()).await.expect("a network");
     assert_eq!(reset(&a, &*host).await, []);
@@ -51,6 +53,76 @@ async fn a_reset_keeps_the_forwarding_of_a_later_docker() {
 
     assert_eq!(reset(&config, &*host).await, []);
     assert_eq!(host.sysctl("net/ipv4/ip_forward").await.expect("a sysctl").as_deref(), Some("1"));
+}
+
+/// Takes the changes of forwarding and of its policy.
+fn forwarding(host: &Recorder) -> Vec<String> {
+    host.take().into_iter().filter(|line| line.contains("ip_forward") || line.starts_with("policy")).collect()
+}
+
+#[tokio::test]
+async fn only_who_turns_forwarding_on_sets_the_policy() {
+    let on = "sysctl net/ipv4/ip_forward = 1";
+    let off = "sysctl net/ipv4/ip_forward = 0";
+    for (was_on, first_drops, expected) in [
+        (false, true, &["policy ip FORWARD Drop", on, off, "policy ip FORWARD Unset"][..]),
+        (false, false, &[on, off]),
+        (true, true, &[on]),
+    ] {
+        let host = Arc::new(Recorder::new());
+        let dir = TempDir::new().expect("temp dir");
+        if was_on {
+            host.set_sysctl("net/ipv4/ip_forward", "1").await.expect("a sysctl");
+        }
+        let first = Config { drops_forwarded: first_drops, ..config(&dir, "a", "10.1.0.0/24") };
+        let second = Config { drops_forwarded: true, ..config(&dir, "b", "10.2.0.0/24") };
+        for config in [&first, &second] {
+            drop(Network::start(config.clone(), host.clone()).await.expect("a network"));
+        }
+        for config in [&first, &second] {
+            assert_eq!(reset(config, &*host).await, []);
+        }
+        assert_eq!(forwarding(&host), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_host_of_release_0_8_is_upgraded_and_reset() {
+    let sysctls = r#""sysctls":{"net/ipv4/ip_forward":"0"}"#;
+    let of_engine = |no_drop: bool| {
+        let links = format!(r#""from":["eth0"],"to":["eth0"],"bridges":[],"noDrop":{no_drop}"#);
+        format!(r#"{{{sysctls},"closedPaths":{{"net/ipv4/ip_forward":{{{links}}}}}}}"#)
+    };
+    let of_cluster = format!("{{{sysctls}}}");
+    let off = "sysctl net/ipv4/ip_forward = 0";
+    let closed = ["policy ip FORWARD Drop", off, "policy ip FORWARD Unset"];
+    // The second value is `drops_forwarded` of the start before the reset, if there is one.
+    for (journal, start, expected) in [
+        (of_engine(false), Some(false), &closed[..]),
+        (of_engine(false), None, &[off]),
+        (of_engine(true), Some(true), &[off]),
+        (of_cluster.clone(), Some(true), &closed),
+        (of_cluster, Some(false), &[off]),
+    ] {
+        let host = Arc::new(Recorder::new());
+        let dir = TempDir::new().expect("temp dir");
+        let namespace = std::fs::metadata("/proc/thread-self/ns/net").expect("a namespace").ino();
+        std::fs::write(dir.path().join(format!("{namespace}.json")), &journal).expect("write");
+        host.set_sysctl("net/ipv4/ip_forward", "1").await.expect("a sysctl");
+        if journal == of_engine(false) {
+            host.apply(Family::Ip, "coracle-forwarding", &[Change::ReplaceTable]).await.expect("a table");
+        }
+        host.take();
+
+        let config = Config { drops_forwarded: start == Some(true), ..config(&dir, "a", "10.1.0.0/24") };
+        if start.is_some() {
+            drop(Network::start(config.clone(), host.clone()).await.expect("a network"));
+            assert_eq!(host.tables(Family::Ip).await.expect("tables"), ["coracle-a-network"]);
+        }
+        assert_eq!(reset(&config, &*host).await, []);
+        assert_eq!(forwarding(&host), expected, "{journal}");
+        assert_eq!(host.tables(Family::Ip).await.expect("tables"), [""; 0]);
+    }
 }
 
 #[test]

@@ -31,6 +31,10 @@ pub(super) fn loaded_families() -> Vec<Family> {
 }
 
 impl Family {
+    pub(super) fn of(family: coracle_nft::Family) -> Self {
+        FAMILIES[usize::from(family == coracle_nft::Family::Ip6)]
+    }
+
     pub(super) fn describe(self) -> String {
         format!("the filter table of {}-legacy", self.program)
     }
@@ -84,17 +88,36 @@ impl Family {
         for edit in &edits {
             let matches = edit.rule.iptables_matches();
             let comment = edit.rule.comment(owner);
-            let mut rule = vec![WAIT, if edit.delete.is_some() { "-D" } else { "-I" }, edit.chain];
+            let add = if edit.is_last { "-A" } else { "-I" };
+            let mut rule = vec![WAIT, if edit.delete.is_some() { "-D" } else { add }, edit.chain];
             rule.extend(matches.split(' ').chain(["-m", "comment", "--comment", &comment, "-j", "ACCEPT"]));
             program::run(&self.find_program().await?, &rule).await?;
         }
         Ok(edits.len())
     }
 
+    pub(super) async fn run(self, arguments: &[impl AsRef<str>]) -> Result<()> {
+        let arguments: Vec<&str> = [WAIT].into_iter().chain(arguments.iter().map(AsRef::as_ref)).collect();
+        program::run(&self.find_program().await?, &arguments).await.map(drop)
+    }
+
+    /// Deletes the rules of a chain by their comments.
+    pub(super) async fn delete_rules(self, chain: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<()> {
+        for mut words in self.listing().await?.lines().map(split) {
+            let has_comment = words.windows(2).any(|pair| pair[0] == "--comment" && is_obsolete(&pair[1]));
+            if has_comment && words[..2] == ["-A", chain] {
+                "-D".clone_into(&mut words[0]);
+                self.run(&words).await?;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) async fn apply(self, interface: &str, edits: &[Edit<'_>]) -> Result<usize> {
         for edit in edits {
             let (command, chain, side) = match *edit {
                 Edit::Insert { chain, side } => ("-I", chain, side),
+                Edit::Append { chain, side } => ("-A", chain, side),
                 Edit::Delete { chain, side, .. } => ("-D", chain, side),
             };
             let direction = if side.is_out() { "-o" } else { "-i" };

@@ -102,9 +102,10 @@ pub(super) async fn apply(connection: &Nftables, table: &Table, interface: &str,
     let mut transaction = Transaction::new(table.family, &table.name);
     for edit in edits {
         match *edit {
-            Edit::Insert { chain, side } => {
+            Edit::Insert { chain, side } | Edit::Append { chain, side } => {
                 let verdict = side.jump().map_or(Verdict::Accept, |target| Verdict::Jump(target.to_owned()));
-                insert(&mut transaction, chain, interface_matches(interface, side), &verdict, &side.comment(interface));
+                let rule = interface_matches(interface, side).counter().verdict(&verdict);
+                add(&mut transaction, chain, matches!(edit, Edit::Append { .. }), rule, &side.comment(interface));
             }
             Edit::Delete { chain, handle, .. } => transaction.delete_rule(chain, handle),
         }
@@ -125,8 +126,8 @@ pub(super) async fn apply_openings(
         match edit.delete {
             Some(handle) => transaction.delete_rule(edit.chain, handle),
             None => {
-                let matches = edit.rule.nft_matches(table.ip_family());
-                insert(&mut transaction, edit.chain, matches, &Verdict::Accept, &edit.rule.comment(owner));
+                let rule = edit.rule.nft_matches(table.ip_family()).counter().verdict(&Verdict::Accept);
+                add(&mut transaction, edit.chain, edit.is_last, rule, &edit.rule.comment(owner));
             }
         }
     }
@@ -136,14 +137,22 @@ pub(super) async fn apply_openings(
 
 pub(super) fn interface_matches(interface: &str, side: Side) -> Exprs {
     let key = if side.is_out() { NFT_META_OIFNAME } else { NFT_META_IIFNAME };
-    let mut name = interface.as_bytes().to_vec();
-    name.resize((name.len() + 1).min(IFNAMSIZ), 0);
-    let matches = Exprs::new().meta(key).equals(&name);
+    let matches = name_matches(Exprs::new(), key, interface);
     if side == Side::InIfMarked { openings::nft_mark(matches) } else { matches }
 }
 
-/// Inserts a rule at the head of the chain. It has the expressions that iptables-nft writes itself, so that iptables can
-/// still list and save the table.
-fn insert(transaction: &mut Transaction, chain: &str, matches: Exprs, verdict: &Verdict, comment: &str) {
-    transaction.prepend_rule(chain, matches.counter().verdict(verdict), Some(comment));
+/// Appends the match of the input or the output interface's name, as iptables-nft writes it.
+pub(super) fn name_matches(matches: Exprs, key: i32, interface: &str) -> Exprs {
+    let mut name = interface.as_bytes().to_vec();
+    name.resize((name.len() + 1).min(IFNAMSIZ), 0);
+    matches.meta(key).equals(&name)
+}
+
+/// Adds a rule at the head or the end of the chain. It must have the expressions that iptables-nft writes itself, so that
+/// iptables can still list and save the table.
+fn add(transaction: &mut Transaction, chain: &str, is_last: bool, rule: Exprs, comment: &str) {
+    match is_last {
+        true => transaction.append_rule(chain, rule, Some(comment)),
+        false => transaction.prepend_rule(chain, rule, Some(comment)),
+    }
 }

@@ -21,8 +21,10 @@ pub(super) struct Accept {
 pub(super) struct Edit<'a> {
     pub(super) chain: &'a str,
     pub(super) rule: Accept,
-    /// The handle of the rule to delete; `None` inserts it at the head of the chain.
+    /// The handle of the rule to delete; `None` adds it.
     pub(super) delete: Option<u64>,
+    /// Whether it is added at the end of the chain, and not at its head.
+    pub(super) is_last: bool,
 }
 
 /// The edits after which the owner has rules for exactly these openings. `family` is `None` for an `inet` table.
@@ -42,10 +44,11 @@ pub(super) fn plan<'a>(chains: &'a Chains, family: Option<Family>, owner: &str, 
             };
             let effective = first_drop.is_some_and(|(_, first_drop)| position < first_drop);
             if !(effective && missing.remove(&rule)) {
-                edits.push(Edit { chain: name, rule, delete: Some(existing.handle) });
+                edits.push(Edit { chain: name, rule, delete: Some(existing.handle), is_last: false });
             }
         }
-        edits.extend(missing.into_iter().map(|rule| Edit { chain: name, rule, delete: None }));
+        let is_last = first_drop.is_some_and(|(_, first_drop)| chain.takes_rules_last(first_drop));
+        edits.extend(missing.into_iter().map(|rule| Edit { chain: name, rule, delete: None, is_last }));
     }
     edits
 }

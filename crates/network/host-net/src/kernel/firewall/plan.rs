@@ -9,6 +9,8 @@ use crate::HostAccess;
 
 /// The chain that dockerd leaves to the administrator's rules.
 pub(super) const DOCKER_USER: &str = "DOCKER-USER";
+/// The comment of the rule that tells that Coracle has made the chain drop by default.
+pub(super) const OWN_POLICY: &str = "coracle: drops by default";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Hook {
@@ -23,6 +25,17 @@ pub(super) struct Chain {
     pub(super) hook: Option<Hook>,
     pub(super) policy_drop: bool,
     pub(super) rules: Vec<Rule>,
+}
+
+impl Chain {
+    pub(super) fn has_rule(&self, comment: &str) -> bool {
+        self.rules.iter().any(|rule| rule.comment.as_deref() == Some(comment))
+    }
+
+    /// Whether only Coracle's own policy drops. Our rules then go last, so that those of others stay in force.
+    pub(super) fn takes_rules_last(&self, first_drop: usize) -> bool {
+        first_drop == self.rules.len() && self.has_rule(OWN_POLICY)
+    }
 }
 
 /// The chains of one table, by name.
@@ -87,6 +100,11 @@ pub(super) enum Edit<'a> {
         chain: &'a str,
         side: Side,
     },
+    /// Adds a rule at the end of the chain.
+    Append {
+        chain: &'a str,
+        side: Side,
+    },
     Delete {
         chain: &'a str,
         side: Side,
@@ -123,7 +141,10 @@ pub(super) fn admit<'a>(chains: &'a Chains, interface: &str, access: HostAccess)
         for side in sides.iter().copied() {
             if deletions(name, effective, side, interface).is_empty() {
                 edits.extend(deletions(name, shadowed, side, interface));
-                edits.push(Edit::Insert { chain: name, side });
+                edits.push(match chain.takes_rules_last(first_drop) {
+                    true => Edit::Append { chain: name, side },
+                    false => Edit::Insert { chain: name, side },
+                });
             }
         }
     }

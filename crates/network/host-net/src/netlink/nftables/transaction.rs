@@ -4,7 +4,7 @@ use coracle_nft::{ChainHook, ChainType, Hook};
 use nix::libc;
 
 use super::{ANONYMOUS_MAP, Family, LIST_ELEMENT, TABLE, USERDATA_COMMENT, chain, element, message, rule, set};
-use crate::netlink::flags::{APPEND, CREATE, EXCLUSIVE};
+use crate::netlink::flags::{APPEND, CREATE, EXCLUSIVE, IF_EMPTY};
 use crate::netlink::wire::{self, Attrs};
 use crate::netlink::{Exprs, Message};
 
@@ -108,6 +108,29 @@ impl<'a> Transaction<'a> {
     pub(crate) fn add_chain(&mut self, name: &str, hook: Option<ChainHook>) {
         let attrs = hook.map(base_chain).unwrap_or_default().text(chain::NAME, name);
         self.push(libc::NFT_MSG_NEWCHAIN, CREATE | EXCLUSIVE, attrs);
+    }
+
+    /// Creates the table and the base chain, unless they exist.
+    pub(crate) fn ensure_chain(&mut self, name: &str, hook: ChainHook) {
+        self.push(libc::NFT_MSG_NEWTABLE, CREATE, Attrs::new());
+        self.push(libc::NFT_MSG_NEWCHAIN, CREATE, base_chain(hook).text(chain::NAME, name));
+    }
+
+    pub(crate) fn set_policy(&mut self, name: &str, drops: bool) {
+        let verdict = if drops { libc::NF_DROP } else { libc::NF_ACCEPT };
+        self.push(
+            libc::NFT_MSG_NEWCHAIN,
+            0,
+            Attrs::new().text(chain::NAME, name).number(chain::POLICY, verdict as u32),
+        );
+    }
+
+    /// Deletes the chain, or with `None` the table. The transaction fails with `EBUSY` unless that is empty.
+    pub(crate) fn delete_empty(&mut self, chain: Option<&str>) {
+        match chain {
+            Some(name) => self.push(libc::NFT_MSG_DELCHAIN, IF_EMPTY, Attrs::new().text(chain::NAME, name)),
+            None => self.push(libc::NFT_MSG_DELTABLE, IF_EMPTY, Attrs::new()),
+        }
     }
 
     pub(crate) fn flush_chain(&mut self, name: &str) {
