@@ -1,15 +1,16 @@
 //! Generates sites of two machines, and what happens to their network. Coracle must keep three rules on each:
 //!
-//! 1. The host still reaches all that it reached before, and the engine opens no path that was closed.
+//! 1. The host still reaches all that it reached before.
 //! 2. After the events, the nodes reach each other, and a new pod has the right MTU.
 //! 3. Coracle then starts again.
 //!
 //! [`judge`] checks them on the planner alone. The host test `networks::sites` checks them on real namespaces, with the
-//! same [`Story`].
+//! same [`Story`]. With an [`Owner`], it also checks that the engine and `up` open no path that was closed.
 
 mod change;
 mod generate;
 mod model;
+mod owner;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -18,6 +19,7 @@ use std::ops::Range;
 pub use change::Change;
 use ipnet::IpNet;
 pub use model::{Sabotage, Violation, judge};
+pub use owner::Owner;
 
 /// The index of the machine that runs `init`. The other one joins.
 pub const CONTROL_PLANE: usize = 0;

@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_sites::{CONTROL_PLANE, Event, SECOND_LINK, Story, seeds};
+use coracle_sites::{CONTROL_PLANE, Event, Owner, SECOND_LINK, Story, seeds};
 use coracle_testkit::Lab;
 
 use crate::networks::apply;
@@ -32,6 +32,44 @@ fn a_hundred_generated_sites_keep_the_rules() -> Result<()> {
     seeds(100).try_for_each(run)
 }
 
+#[test]
+#[ignore = "slow: CI has the engine's scripts forwarding.sh and cluster.sh"]
+fn generated_laptops_stay_closed_as_under_dockerd() -> Result<()> {
+    for seed in seeds(18) {
+        let story = Story::generate(seed);
+        let owner = Owner::generate(seed);
+        let replay = format!("replay it with CORACLE_SEEDS={seed}..{}", seed + 1);
+        println!("{story}{owner:?}\n{replay}");
+
+        let paths = |program| open_paths(&story, owner, program).with_context(|| format!("{program}: {replay}"));
+        let expected = paths("dockerd")?;
+        println!("open: {expected}");
+        for program in ["engine", "up"] {
+            let found = paths(program)?;
+            ensure!(found == expected, "{program} leaves {found:?} open, and dockerd {expected:?}: {replay}");
+        }
+    }
+    Ok(())
+}
+
+/// Plays the first machine's part of a story with one program, and returns the open paths between the machine's links.
+fn open_paths(story: &Story, owner: Owner, program: &str) -> Result<String> {
+    let lab = Lab::new()?;
+    let hosts = [Host::new(&lab, NAMES[0])?];
+    set_up(&lab, &hosts, story)?;
+
+    let changes = story.events.iter().filter_map(|event| match event {
+        Event::Change(CONTROL_PLANE, change) => Some(format!("{change}\n")),
+        _ => None,
+    });
+    std::fs::write(hosts[0].machine.dir().join("events.sh"), changes.collect::<String>())?;
+    let Owner { routes, firewall, accepts } = owner;
+    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+    let variables = format!("program={program} routes={routes} firewall={firewall} accepts={accepts} image={IMAGE}");
+    let script = format!("{variables} bash {root}/crates/coracle/tests/host/networks/laptop.sh {root}");
+    hosts[0].sh(&format!("{script} >log 2>&1 || {{ tail -n 30 log; exit 1; }}; cat open"))
+}
+
 fn run(seed: u64) -> Result<()> {
     // Printed first, because a test that times out returns no error.
     let story = Story::generate(seed);
@@ -44,7 +82,7 @@ fn run(seed: u64) -> Result<()> {
     host::with_logs(result, &hosts).context(replay)
 }
 
-fn set_up(lab: &Lab, hosts: &[Host; 2], story: &Story) -> Result<()> {
+fn set_up(lab: &Lab, hosts: &[Host], story: &Story) -> Result<()> {
     lab.sh("ip address flush dev switch scope global")?;
     for address in &story.router {
         lab.sh(&format!(
