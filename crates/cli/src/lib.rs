@@ -16,6 +16,7 @@ mod help;
 mod log;
 #[cfg(test)]
 mod manual;
+mod process_list;
 #[cfg(test)]
 mod reference;
 mod settings;
@@ -56,6 +57,7 @@ pub fn main(commit: &str) -> ExitCode {
     {
         return code;
     }
+    process_list::hide_secrets(&arguments);
     if let Some(code) = first_process::main(&arguments) {
         return code;
     }

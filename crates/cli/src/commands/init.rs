@@ -107,6 +107,7 @@ impl VirtualIp {
 pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode> {
     options.up.read_kubelet_config(matches)?;
     options.init.validate()?;
+    crate::config::check_keeps_protections(&options.up.data_dir()?)?;
     if options.init.upload_certs && !options.init.stacked_etcd && !options.up.uses_etcd()? {
         complain!(
             "coracle: warning: --upload-certs has no effect: further control planes need etcd: add --stacked-etcd or --etcd-servers, now or later"

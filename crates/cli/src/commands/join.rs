@@ -232,10 +232,14 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
         );
     }
     crate::commands::doctor::preflight(data_dir.root(), &options.ignore_preflight_errors)?;
+    let as_service = !options.foreground && crate::commands::service::should_install();
+    // Renewing the certificate of a running node changes none of its flags.
+    if is_member && (as_service || data_dir.lock_holder().is_none()) {
+        crate::config::check_keeps_protections(&data_dir)?;
+    }
     if options.config.dry_run {
         return options.dry_run(&data_dir, discovery.as_ref(), is_member).await;
     }
-    let as_service = !options.foreground && crate::commands::service::should_install();
     // A member may be running, and takes up a new certificate by itself.
     let lock = if is_member { None } else { Some(data_dir.lock()?) };
     if let Some(discovery) = &discovery {

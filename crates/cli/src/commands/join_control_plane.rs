@@ -54,6 +54,7 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     let data_dir = options.up.data_dir()?;
     if data_dir.exists() {
         check_is_member(&options, &data_dir)?;
+        crate::config::check_keeps_protections(&data_dir)?;
         if options.up.config.dry_run {
             return options.up.dry_run(None).await;
         }

@@ -127,6 +127,17 @@ impl Keys {
         self.command.get_arguments().find(|argument| key_of(argument) == name || is_alias(argument))
     }
 
+    /// Finds the short flag with a value in a word such as `-p`, `-p80:80` or `-dp`. Returns its key, and the value if
+    /// the word has it.
+    pub fn find_short<'a>(&'a self, word: &'a str) -> Option<(&'a str, Option<&'a str>)> {
+        let letters = word.strip_prefix('-')?;
+        letters.char_indices().find_map(|(index, letter)| {
+            let argument = self.command.get_arguments().find(|it| it.get_short() == Some(letter) && !is_switch(it))?;
+            let rest = &letters[index + letter.len_utf8()..];
+            Some((key_of(argument), (!rest.is_empty()).then(|| rest.strip_prefix('=').unwrap_or(rest))))
+        })
+    }
+
     pub fn is_switch(&self, key: &str) -> bool {
         self.find(key).is_some_and(is_switch)
     }

@@ -47,6 +47,8 @@ pub fn resolve(kind: Option<Kind>, mut flags: Vec<String>, default: Location) ->
     if kind != Kind::Join {
         flags = crate::flags::upstream::strip_with_controllers(&flags).map_err(|error| anyhow!(error))?;
     }
+    let ended = take_ended(&keys, &mut flags);
+    let ended_in_file = ended.iter().filter(|key| own.settings.iter().any(|it| it.key == **key)).cloned().collect();
     let (typed, mut settings) = scan(&keys, flags);
     let theirs = documents.map(|documents| documents.translate(kind, &keys)).transpose()?.unwrap_or_default();
     warnings.extend(theirs.warnings.into_iter().chain(own.warnings));
@@ -57,7 +59,8 @@ pub fn resolve(kind: Option<Kind>, mut flags: Vec<String>, default: Location) ->
             || ["discovery-timeout", "certificate-key"].contains(&key)
     };
     let own = own.settings.into_iter().filter(|setting| !(describes_join && is_for_join(&setting.key))).collect();
-    for layer in [theirs.settings, own] {
+    for mut layer in [theirs.settings, own] {
+        layer.retain(|setting| !ended.contains(&setting.key));
         add_layer(kind, &keys, &mut settings, layer, &mut warnings);
     }
     drop_incomplete(kind, &mut settings, &mut warnings);
@@ -73,6 +76,8 @@ pub fn resolve(kind: Option<Kind>, mut flags: Vec<String>, default: Location) ->
         settings,
         kept: Vec::new(),
         unchanged: Vec::new(),
+        ended,
+        ended_in_file,
         file_hash: file::hash(files.own.as_deref()),
         location: files.location,
         describes_join,
@@ -134,6 +139,18 @@ fn choose_kind(
     Ok(if is_control_plane { Kind::JoinControlPlane } else { Kind::Join })
 }
 
+/// Removes each `--flag=` that gives a protection its default, and returns their keys. Kept settings handle that themselves.
+fn take_ended(keys: &Keys, flags: &mut Vec<String>) -> Vec<String> {
+    let mut ended = Vec::new();
+    flags.retain(|flag| {
+        let argument = flag.strip_prefix("--").and_then(|flag| keys.find(flag.strip_suffix('=')?));
+        let key = argument.map(keys::key_of).filter(|key| keys.declaration(key).is_dropped_by_omission());
+        ended.extend(key.map(str::to_owned));
+        key.is_none()
+    });
+    ended
+}
+
 /// Returns the command line for clap, which does not take `--demo=false`, and what it sets. Mistakes are left to clap.
 pub(super) fn scan(keys: &Keys, flags: Vec<String>) -> (Vec<String>, Vec<Setting>) {
     let mut kept = Vec::new();
@@ -142,7 +159,7 @@ pub(super) fn scan(keys: &Keys, flags: Vec<String>) -> (Vec<String>, Vec<Setting
     while let Some(word) = rest.next() {
         let (name, value) = match word.strip_prefix("--") {
             Some(flag) => flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value))),
-            None => ("endpoint", Some(word.as_str())),
+            None => keys.find_short(&word).unwrap_or(("endpoint", Some(word.as_str()))),
         };
         let Some(argument) = keys.find(name) else {
             kept.push(word);

@@ -11,6 +11,7 @@ mod last_start;
 mod merge;
 pub mod paths;
 pub mod registries;
+mod repeated;
 pub mod restored;
 pub mod schema;
 pub mod show;
@@ -28,13 +29,14 @@ use coracle_http_client::url::hide_userinfo;
 pub use self::keys::Kind;
 pub use self::kubeadm::command_line::strip_from_reset;
 pub use self::merge::resolve;
+pub use self::repeated::check_keeps_protections;
 use crate::flags::agent_kubelet::name_of;
 use crate::settings::{Declare as _, Lifetime, Repeater, Settings, Stored, protections};
 
 const DEFAULT_FILE: &str = "/etc/coracle/config.yaml";
 const VARIABLE: &str = "CORACLE_CONFIG";
 /// The keys whose values are never shown or stored.
-const SECRETS: [&str; 4] = ["token", "discovery-token", "tls-bootstrap-token", "certificate-key"];
+pub const SECRETS: [&str; 4] = ["token", "discovery-token", "tls-bootstrap-token", "certificate-key"];
 const MASK: &str = "<hidden>";
 
 static CURRENT: OnceLock<Resolved> = OnceLock::new();
@@ -121,6 +123,10 @@ pub struct Resolved {
     kept: Vec<String>,
     /// The keys of the settings that `flags.json` keeps, and that have the same value as in the last start.
     unchanged: Vec<String>,
+    /// The keys of the protections that the command line ends with an empty value.
+    ended: Vec<String>,
+    /// Those of them that a file has which each start reads.
+    ended_in_file: Vec<String>,
     location: Location,
     file_hash: String,
     /// Whether the file of `up` or `init` says how to join another cluster.
@@ -166,6 +172,7 @@ impl Resolved {
                 flags.push(format!("--{}=false", setting.key));
             }
         }
+        flags.extend(self.ended_in_file.iter().map(|key| format!("--{key}=")));
         match &self.location {
             Location::Default(_) => {}
             chosen => flags.push(format!("--config={}", chosen.path().unwrap_or(Path::new("")).display())),

@@ -40,6 +40,8 @@ impl Resolved {
         // Restored settings become flags, which would override the user's `--kubelet-config`.
         let overridden = Vec::from_iter(self.kubelet_flags().iter().map(|flag| own_name(name_of(flag))));
         content.settings.retain(|setting| !overridden.contains(&setting.key));
+        let ended = content.settings.extract_if(.., |setting| self.ended.contains(&setting.key));
+        self.ended_in_file.extend(ended.map(|setting| setting.key));
         self.warnings.extend(content.warnings);
 
         let keys = Keys::of(self.kind);

@@ -9,11 +9,15 @@ use coracle_rootless::Protocol;
 use coracle_supervisor::Cluster;
 use coracle_supervisor::publish::{self, Mapping, Published, Sockets};
 
+use crate::settings::{Change, Declare as _, InBackup};
+
 #[derive(Debug, Args)]
 pub struct PublishFlags {
     /// Maps a port of the host to a port of this cluster's Ingress, a LoadBalancer, a node port or a hostPort, such as
     /// 8080:80. The host's port 0 takes a free one. May be repeated.
     #[arg(long, short, value_name = "[IP:]HOST_PORT:PORT[/udp]", conflicts_with = "no_node")]
+    #[arg(weakened_by(Change::LosesAddress, "other machines reach the ports that were published on one address"))]
+    #[arg(in_backup = InBackup::Listed)]
     publish: Vec<Mapping>,
     #[arg(skip)]
     sockets: OnceLock<Sockets>,

@@ -115,6 +115,11 @@ pub struct Declaration {
 }
 
 impl Declaration {
+    /// Returns whether it is a protection that a start loses by not naming it.
+    pub fn is_dropped_by_omission(&self) -> bool {
+        self.protection.is_some() && self.lifetime.store().is_none()
+    }
+
     /// Returns what `--from` does with the setting, or `None` if it is for one run or comes back with the cluster's data.
     /// Unless a flag declares otherwise, the protections and the settings of the whole cluster are restored.
     pub fn in_backup(&self) -> Option<InBackup> {

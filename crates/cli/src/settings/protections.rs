@@ -1,6 +1,8 @@
 //! Finds the protections of the last start that this one lacks.
 //!
-//! Most settings are not kept between starts, so a plain `coracle up` after a start with flags silently loses them.
+//! Most settings are not kept between starts, so a command without the last one's flags loses them.
+
+use std::net::IpAddr;
 
 use super::{Entry, Settings, Value};
 use crate::config::keys::key_of;
@@ -16,6 +18,8 @@ pub enum Change {
     Leaves(&'static str),
     /// The list lacks an item that it had.
     LosesAnItem,
+    /// The list had a mapping of `--publish` for one address of the host, and now has none.
+    LosesAddress,
     /// The list has a new item.
     GainsAnItem,
     /// The list now has this item.
@@ -40,6 +44,11 @@ impl Protection {
 
 /// Returns one sentence for each protection of `last` that `now` lacks.
 pub fn dropped(last: &Settings, now: &Settings) -> Vec<String> {
+    dropped_by_key(last, now).into_iter().map(|(_, sentence)| sentence).collect()
+}
+
+/// Like [`dropped`], with the key of each.
+pub fn dropped_by_key<'a>(last: &Settings, now: &'a Settings) -> Vec<(&'a str, String)> {
     let describe = |key: &str, consequence: &str| {
         let flag = |settings: &Settings| Some(format!("--{key}={}", settings.entry(key)?.texts.join(",")));
         match (flag(last), flag(now)) {
@@ -53,7 +62,7 @@ pub fn dropped(last: &Settings, now: &Settings) -> Vec<String> {
     let in_both = now.keys.arguments().map(key_of).filter(|key| last.keys.find(key).is_some());
     let warning = |key| {
         let Protection { change, consequence } = now.keys.declaration(key).protection.as_ref()?;
-        change.happened(&last.value(key), &now.value(key)).then(|| describe(key, consequence))
+        change.happened(&last.value(key), &now.value(key)).then(|| (key, describe(key, consequence)))
     };
     in_both.filter_map(warning).collect()
 }
@@ -67,8 +76,16 @@ impl Change {
                 Self::Becomes(value) => now == value,
                 Self::Leaves(text) => last.to_string() == *text,
                 Self::LosesAnItem => last.items().iter().any(|item| lacks(now, item)),
+                Self::LosesAddress => {
+                    last.items().iter().any(|it| names_address(it)) && !now.items().iter().any(|it| names_address(it))
+                }
                 Self::GainsAnItem => now.items().iter().any(|item| lacks(last, item)),
                 Self::Gains(item) => lacks(last, item) && !lacks(now, item),
             }
     }
+}
+
+fn names_address(mapping: &str) -> bool {
+    let address = mapping.rsplitn(3, ':').nth(2).and_then(|text| text.trim_matches(['[', ']']).parse::<IpAddr>().ok());
+    address.is_some_and(|address| !address.is_unspecified())
 }

@@ -27,7 +27,8 @@ choose `--pod-network-cidr`. `coracle upgrade` can raise the Kubernetes version.
 const PROTECTIONS: &str = "
 ## Protections
 
-A start prints a warning if it differs from the last start in one of these ways.
+A start prints a warning if it differs from the last start in one of these ways. If the cause is an omitted flag,
+`init`, `join` and `up --name` [stop instead](../guides/configuration.md#a-start-that-drops-a-protection).
 
 | Flag | Change | Consequence |
 | --- | --- | --- |
@@ -82,6 +83,7 @@ fn describe(change: &Change) -> String {
         Change::Becomes(value) => format!("becomes `{value}`"),
         Change::Leaves(value) => format!("is no longer `{value}`"),
         Change::LosesAnItem => "loses an item".to_owned(),
+        Change::LosesAddress => "no longer names an address".to_owned(),
         Change::GainsAnItem => "gains an item".to_owned(),
         Change::Gains(item) => format!("gains `{item}`"),
     }

@@ -53,7 +53,8 @@ impl Settings {
         }
     }
 
-    pub(super) fn kubelet_file(&self) -> Option<String> {
+    /// Returns the file or directory of the kubelet's configuration.
+    pub fn kubelet_file(&self) -> Option<String> {
         self.value("kubelet-config").text().or_else(|| self.value("kubelet-config-dir").text())
     }
 

@@ -83,7 +83,7 @@ impl Shared {
         let settings = coracle_bootstrap::load_settings(data_dir)?;
         let (Some(init), Some(location)) = (settings.init, EtcdLocation::load(data_dir)?) else {
             bail!(
-                "further control planes need etcd: start this one with `coracle init --stacked-etcd` or --etcd-servers"
+                "further control planes need etcd: add --stacked-etcd or --etcd-servers to this one's `coracle init`"
             );
         };
         let member = StackedMember::load(data_dir)?;

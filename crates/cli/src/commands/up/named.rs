@@ -58,7 +58,9 @@ impl Command {
         }
         if let Some(name) = &self.name {
             let home = coracle_bootstrap::named::home(coracle_instance::is_root() && !coracle_rootless::is_inside());
-            self.options.data_dir = Some(coracle_bootstrap::named::data_dir(&home, &name.to_string()).root().into());
+            let data_dir = coracle_bootstrap::named::data_dir(&home, &name.to_string());
+            crate::config::check_keeps_protections(&data_dir)?;
+            self.options.data_dir = Some(data_dir.root().into());
         }
         ensure!(
             !self.in_background || !self.options.backups.from.as_deref().is_some_and(Location::is_dash),
@@ -71,6 +73,10 @@ impl Command {
     }
 
     async fn launch(&self, cluster: &Cluster, matches: &ArgMatches) -> Result<()> {
+        // A cluster that runs is not started again.
+        if cluster.data_dir.lock_holder().is_none() {
+            crate::config::check_keeps_protections(&cluster.data_dir)?;
+        }
         for target in self.options.kubeconfigs.targets()? {
             // A file that cannot be read does not prevent a start.
             if let Err(error @ coracle_bootstrap::Error::Refused(_)) =

@@ -20,7 +20,7 @@ pub fn allow_restart(command: &Command, matches: &ArgMatches) {
 fn restart_arguments(matches: &ArgMatches) -> Vec<String> {
     lasting_arguments(matches).unwrap_or_else(|error| {
         tracing::warn!("restarting with the original command line: {error:#}");
-        std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect()
+        crate::process_list::given_arguments()
     })
 }
 

@@ -39,14 +39,21 @@ fn a_cluster_of_data_format_1_takes_a_worker() -> Result<()> {
 fn grow_format_1([first, worker]: &mut [Host; 2]) -> Result<()> {
     first.sh(concat!("tar --xattrs -xzf ", env!("CARGO_MANIFEST_DIR"), "/tests/format-1/data.tar.gz"))?;
     let join = host::join_arguments(&first.start("init --foreground", "--discovery-token-ca-cert-hash")?)?;
-    worker.start(&format!("{join} --foreground"), "Ready after")?;
+    worker.start(&format!("{join} --foreground --seccomp-default"), "Ready after")?;
+    worker
+        .prints(r"tr '\0' '\n' </proc/$(cat data/lock)/cmdline | grep -A1 -x -e --token | tr -s '*'", "--token\n*")?;
     first.prints("kubectl get nodes -o jsonpath='{.items[*].spec.podCIDR}'", "10.231.0.0/24 10.231.1.0/24")?;
     first.prints("kubectl get pod web -o jsonpath='{.spec.nodeName}'", "node-1")?;
     first.prints("kubectl get service web -o jsonpath='{.spec.clusterIP}' | cut -d. -f1,2", "10.131")?;
     workloads::run_server(first, first)?;
     workloads::run_server(first, worker)?;
     let get = "kubectl exec worker -- timeout 3 wget -qO- http://web.default.svc.cluster.local/cgi-bin/who";
-    first.prints(&format!("{get} | cut -d' ' -f1"), "node-1")
+    first.prints(&format!("{get} | cut -d' ' -f1"), "node-1")?;
+
+    worker.stop()?;
+    let repeated = "coracle join --foreground --data-dir data --resolv-conf=";
+    worker.fails(&format!("timeout 170 {repeated}"), &format!("{repeated} --seccomp-default=true\n"))?;
+    worker.sh(&format!("{repeated} --seccomp-default=false --dry-run")).map(drop)
 }
 
 fn scenario(hosts: &mut [Host; 3]) -> Result<()> {

@@ -12,7 +12,8 @@ use crate::ha::stacked::{CONTAINERS, etcd_flag, has_voters, init, with_etcdctl};
 use crate::ha::{CONTROL_PLANE, HEALTHY, Site, VIRTUAL_IP, join_commands};
 
 const STATUS: &str = "{ coracle status --data-dir data || true; }";
-const START: &str = "timeout 170 coracle init --foreground --data-dir data --resolv-conf=";
+const START: &str =
+    "timeout 170 coracle init --foreground --audit-policy-file audit.json --data-dir data --resolv-conf=";
 const REMOVED: &str = "was removed from the cluster";
 
 #[test]

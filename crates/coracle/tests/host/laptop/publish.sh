@@ -50,6 +50,7 @@ coracle cluster rm "$one"
 eventually kubectl wait service/shared --for 'jsonpath={.status.loadBalancer.ingress[0].ip}' --timeout 0
 
 coracle cluster stop --now "$two"
+exits 1 "coracle up --name $two --detach --publish=127.0.0.1:8082:80 --publish=8442:443" coracle up --name "$two" --detach
 says 'cluster is at 127.0.0.1:8082' coracle cluster start "$two"
 serves second 127.0.0.1:8082
 
