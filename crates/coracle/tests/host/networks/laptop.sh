@@ -10,14 +10,22 @@ export DOCKER_HOST=unix:///run/api.sock
 on() { nsenter --net="/run/netns/$1" "${@:2}"; }
 eventually() { local end=$((SECONDS + 120)); until "$@"; do ((SECONDS < end)) || return; sleep 0.3; done; }
 kubectl() { coracle kubectl --kubeconfig data/admin.kubeconfig "$@"; }
-rules() { nft --stateless list ruleset; if [[ $firewall == legacy ]]; then iptables -S; fi; }
+rules() {
+  # firewalld keeps the chains of each zone that was ever in use, so its settings stand for its table.
+  nft --stateless list ruleset | sed '/^table inet firewalld /,/^}/d'
+  case $firewall in
+    firewalld) firewall-cmd --list-all-zones; firewall-cmd --list-all-policies ;;
+    legacy) iptables -S ;;
+  esac
+}
 
-# attach NAME N: a link to a machine at 198.18.N.2 and fd18:N::2, whose router is the laptop.
+# attach NAME N: a link to a web server at 198.18.N.2 and fd18:N::2, whose router is the laptop.
 attach() {
   ip netns add "$1"
   ip link add "$1" up type veth peer name eth0 netns "$1"
   on "$1" sysctl -qw net.ipv6.conf.eth0.accept_dad=0
   ip -n "$1" link set eth0 up
+  on "$1" busybox httpd -h bin >/dev/null 2>&1
   for prefix in "198.18.$2.@/24" "fd18:$2::@/64"; do
     ip address add "${prefix/@/1}" dev "$1"
     ip -n "$1" address add "${prefix/@/2}" dev eth0
@@ -26,10 +34,12 @@ attach() {
   done
 }
 
-# probe MACHINE>ADDRESS...: prints those that are open.
+# probe MACHINE>ADDRESS...: prints those that are open. It uses TCP, because ufw forwards every ping.
 probe() {
   for path in "$@"; do
-    if on "${path%>*}" busybox ping -c 3 -w 3 "${path#*>}" >/dev/null 2>&1; then echo "$path"; fi &
+    local address=${path#*>}
+    if [[ $address == *:* ]]; then address=[$address]; fi
+    if on "${path%>*}" curl -gs --connect-timeout 3 --max-time 30 -o /dev/null "$address"; then echo "$path"; fi &
   done | sort | xargs
 }
 is_closed() { ! on neighbor curl -sS --max-time 2 -o /dev/null "$1"; }
@@ -143,7 +153,7 @@ eventually on neighbor curl -fsS --max-time 2 198.18.1.1:30080
 eventually "${inside[@]}" ping -c 1 -W 1 198.18.3.2
 : The neighbor reaches nothing else, on old links and on new ones.
 [[ $(probe 'neighbor>198.18.2.2' 'neighbor>fd18:2::2') == "$before" ]]
-[[ $(probe 'neighbor>198.18.3.2' 'neighbor>fd18:3::2') == "$(sed 's/18\([.:]\)2/18\13/g' <<<"$before")" ]]
+[[ $(probe 'neighbor>198.18.3.2' 'neighbor>fd18:3::2') == "$(sed -E 's/18([.:])2/18\13/g' <<<"$before")" ]]
 for address in "${private[@]}"; do
   eventually curl -sS --max-time 2 -o /dev/null "$address"
   is_closed "$address"
@@ -168,7 +178,11 @@ if [[ $program == up ]]; then
   wait "$daemon"
 fi
 coracle reset --data-dir data --yes
-if [[ $accepts == after || $firewall == libvirt ]]; then
+if [[ $firewall == libvirt ]]; then
+  # Forwarding stays on for its bridge, and so does the policy.
+  [[ $(probe 'neighbor>198.18.2.2' 'neighbor>fd18:2::2') == "$before" ]]
+  if rules | grep -i coracle | grep -v 'drops by default'; then false; fi
+elif [[ $accepts == after ]]; then
   if rules | grep -i coracle; then false; fi
 else
   diff <(echo "$found") <(rules; sysctl net.ipv4.ip_forward net.ipv6.conf.all.forwarding)
