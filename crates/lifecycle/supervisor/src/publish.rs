@@ -3,6 +3,8 @@
 //! All clusters of a host share its network namespace, so a port of the node is not one cluster's. The process of `up`
 //! holds each published port, and relays it to an address in the cluster's own networks: a cluster IP, a pod, or the
 //! bridge, on which the Ingress proxy then listens.
+//!
+//! The relay hides its clients. So it checks the source ranges of a LoadBalancer itself, and names each client to the proxy.
 
 mod mapping;
 mod target;
@@ -17,7 +19,7 @@ use anyhow::{Context as _, Result, anyhow};
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use coracle_client::{Api, Informer, ListParams};
 use coracle_http_proxy::PublishedListener;
-use coracle_rootless::{Listener, Protocol, Relay};
+use coracle_rootless::{Listener, Protocol, Relay, Target};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -36,6 +38,8 @@ const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 #[derive(Debug, Clone, Default)]
 pub struct Published {
     mappings: Vec<Mapping>,
+    /// See [`PublishedListener::key`].
+    key: [u8; 16],
     /// The ports for which the Ingress proxy has routes.
     pub(crate) ingress_ports: watch::Sender<BTreeSet<u16>>,
 }
@@ -76,7 +80,8 @@ impl Published {
         let ports: BTreeSet<u16> = self.mappings.iter().map(|it| it.port).collect();
         let listener = |(mapping, own_port): (Mapping, u16)| {
             let Mapping { host, port, is_private, .. } = mapping;
-            (port, PublishedListener { address: SocketAddr::new(bridge, own_port), host_port: host.port(), is_private })
+            let address = SocketAddr::new(bridge, own_port);
+            (port, PublishedListener { address, host_port: host.port(), is_private, key: self.key })
         };
         let mappings = ports.into_iter().filter_map(|port| self.find(Protocol::Tcp, port));
         mappings.zip(PROXY_PORTS_START..).map(listener).collect()
@@ -101,7 +106,9 @@ impl Sockets {
             mapping.host = listener.address()?;
             listeners.push(listener);
         }
-        Ok(Self { listeners, published: Published { mappings, ..Published::default() } })
+
+        let key = uuid::Uuid::new_v4().into_bytes();
+        Ok(Self { listeners, published: Published { mappings, key, ..Published::default() } })
     }
 
     /// Returns what the cluster is to be started with.
@@ -130,7 +137,7 @@ impl Sockets {
         let mut ingress_ports = self.published.ingress_ports.subscribe();
         tokio::join!(services.wait_synced(), pods.wait_synced(), nodes.wait_synced());
 
-        let mut relays: Vec<Option<(SocketAddr, Relay)>> = self.listeners.iter().map(|_| None).collect();
+        let mut relays: Vec<Option<(Target, Relay)>> = self.listeners.iter().map(|_| None).collect();
         loop {
             let mut proxy = self.published.proxy_listeners(cluster.names().gateway);
             let routed = ingress_ports.borrow_and_update().clone();
@@ -139,9 +146,10 @@ impl Sockets {
             let view = View { proxy, services: services.list(), pods: pods.list(), node_ips };
 
             for ((mapping, listener), relay) in self.published.mappings.iter().zip(&self.listeners).zip(&mut relays) {
-                let target = view.target(mapping).unwrap_or(NOWHERE);
+                let target = view.target(mapping).unwrap_or(Target::open(NOWHERE));
                 if relay.as_ref().is_none_or(|(current, _)| *current != target) {
-                    let started = Relay::new(listener, target).with_context(|| format!("relay {}", mapping.host))?;
+                    let started =
+                        Relay::new(listener, target.clone()).with_context(|| format!("relay {}", mapping.host))?;
                     *relay = Some((target, started));
                 }
             }

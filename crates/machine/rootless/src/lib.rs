@@ -33,8 +33,8 @@ pub use host::{dial_from_host, host_address, host_address_file, host_snapshot};
 pub use host_files::check_host_path;
 pub use keeper::run_internal_command;
 pub use mount_source::{MountSource, MountUser, check_mount_source, mount_source};
-pub use relay::{Listener, Relay};
-pub use services::{admits, internal_ips, publish_services};
+pub use relay::{Listener, Relay, Target};
+pub use services::{internal_ips, publish_services, source_ranges};
 
 /// The address of the user's network namespace, at which the keeper reaches what listens on all addresses.
 pub const NODE_IP: Ipv4Addr = Ipv4Addr::new(10, 254, 254, 2);

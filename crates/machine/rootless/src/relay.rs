@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_tasks::Task;
+use ipnet::IpNet;
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
@@ -120,6 +122,31 @@ impl Socket {
     }
 }
 
+/// Where a relay leads. The server sees the relay's address, so the relay must either check its clients or name them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Target {
+    /// Where the relay connects.
+    pub address: SocketAddr,
+    /// The clients that are admitted. `None` admits all.
+    pub source_ranges: Option<Vec<IpNet>>,
+    /// If set, each TCP connection starts with this key and a header of the PROXY protocol that names the client.
+    pub key: Option<[u8; 16]>,
+}
+
+impl Target {
+    /// Returns a target that admits all clients and does not name them.
+    #[must_use]
+    pub fn open(address: SocketAddr) -> Self {
+        Self { address, source_ranges: None, key: None }
+    }
+
+    /// Returns whether the source ranges admit a client.
+    #[must_use]
+    pub fn admits(&self, client: IpAddr) -> bool {
+        self.source_ranges.as_ref().is_none_or(|ranges| ranges.iter().any(|it| it.contains(&client.to_canonical())))
+    }
+}
+
 /// Relays one port. Dropping it ends that, but not its TCP connections.
 #[derive(Debug)]
 pub struct Relay {
@@ -129,7 +156,7 @@ pub struct Relay {
 
 impl Relay {
     /// Relays to `target` in this process's network namespace. The port stays bound for as long as `listener` is kept.
-    pub fn new(listener: &Listener, target: SocketAddr) -> io::Result<Self> {
+    pub fn new(listener: &Listener, target: Target) -> io::Result<Self> {
         Self::spawn(listener, Side::Own, target)
     }
 
@@ -143,20 +170,21 @@ impl Relay {
         }
 
         let to = if from == Side::Own { Side::Inside } else { Side::Own };
-        Self::spawn(&listener, to, target)
+        Self::spawn(&listener, to, Target::open(target))
     }
 
-    fn spawn(listener: &Listener, to: Side, target: SocketAddr) -> io::Result<Self> {
+    fn spawn(listener: &Listener, to: Side, target: Target) -> io::Result<Self> {
+        let target = Arc::new(target);
         let mut task = JoinSet::new();
         for socket in std::iter::once(&listener.socket).chain(&listener.localhost) {
             match socket {
                 Socket::Tcp(listener) => {
                     let listener = TcpListener::from_std(listener.try_clone()?)?;
-                    Task::endless("TCP relay", relay_tcp(listener, to, target)).spawn_in(&mut task);
+                    Task::endless("TCP relay", relay_tcp(listener, to, target.clone())).spawn_in(&mut task);
                 }
                 Socket::Udp(socket) => {
                     let socket = Arc::new(UdpSocket::from_std(socket.try_clone()?)?);
-                    Task::endless("UDP relay", relay_udp(socket, to, target)).spawn_in(&mut task);
+                    Task::endless("UDP relay", relay_udp(socket, to, target.clone())).spawn_in(&mut task);
                 }
             }
         }
@@ -164,16 +192,17 @@ impl Relay {
     }
 }
 
-async fn relay_tcp(listener: TcpListener, to: Side, target: SocketAddr) {
+async fn relay_tcp(listener: TcpListener, to: Side, target: Arc<Target>) {
     let seats = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(seat) = seats.clone().acquire_owned().await {
         let Ok((client, _)) = listener.accept().await else {
             tokio::time::sleep(ERROR_DELAY).await;
             continue;
         };
+        let target = target.clone();
         Task::request("relayed connection", async move {
             let mut client = client;
-            if relay_connection(&mut client, to, target).await.is_err() {
+            if relay_connection(&mut client, to, &target).await.is_err() {
                 // Resets the connection, so that the client does not take a failure for the end of a response.
                 let _ = rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO));
             }
@@ -183,14 +212,29 @@ async fn relay_tcp(listener: TcpListener, to: Side, target: SocketAddr) {
     }
 }
 
-async fn relay_connection(client: &mut TcpStream, to: Side, target: SocketAddr) -> io::Result<()> {
-    let socket = to.open(|| if target.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() })?;
+async fn relay_connection(client: &mut TcpStream, to: Side, target: &Target) -> io::Result<()> {
+    let remote = client.peer_addr()?;
+    if !target.admits(remote.ip()) {
+        return Err(io::ErrorKind::ConnectionRefused.into());
+    }
+
+    let socket = to.open(|| if target.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() })?;
     socket.set_keepalive(true)?;
-    let mut server = tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(target)).await??;
+    let mut server = tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(target.address)).await??;
     server.set_nodelay(true)?;
     client.set_nodelay(true)?;
     rustix::net::sockopt::set_socket_keepalive(&*client, true)?;
+    if let Some(key) = &target.key {
+        server.write_all(&[key, proxy_header(remote, client.local_addr()?).as_bytes()].concat()).await?;
+    }
     tokio::io::copy_bidirectional(client, &mut server).await.map(drop)
+}
+
+/// Source: HAProxy's "The PROXY protocol, versions 1 & 2", section 2.1.
+fn proxy_header(remote: SocketAddr, local: SocketAddr) -> String {
+    let [source, destination] = [remote, local].map(|end| end.ip().to_canonical());
+    let protocol = if source.is_ipv4() { "TCP4" } else { "TCP6" };
+    format!("PROXY {protocol} {source} {destination} {} {}\r\n", remote.port(), local.port())
 }
 
 /// The datagrams of one client.
@@ -201,8 +245,9 @@ struct Flow {
     number: u64,
 }
 
-async fn relay_udp(socket: Arc<UdpSocket>, to: Side, target: SocketAddr) {
-    let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+async fn relay_udp(socket: Arc<UdpSocket>, to: Side, target: Arc<Target>) {
+    let any: IpAddr =
+        if target.address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let mut flows = HashMap::<SocketAddr, Flow>::new();
     let mut tasks = JoinSet::new();
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
@@ -215,8 +260,11 @@ async fn relay_udp(socket: Arc<UdpSocket>, to: Side, target: SocketAddr) {
             flows.retain(|_, flow| !flow.task.is_finished());
         }
         if !flows.contains_key(&client) {
+            if !target.admits(client.ip()) {
+                continue;
+            }
             let Ok(server) = to.bind_udp((any, 0).into()) else { continue };
-            if server.connect(target).await.is_err() {
+            if server.connect(target.address).await.is_err() {
                 continue;
             }
             if flows.len() >= FLOWS_MAX
@@ -258,6 +306,22 @@ async fn relay_replies(server: Arc<UdpSocket>, socket: Arc<UdpSocket>, client: S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn datagrams_of_other_clients_are_dropped() -> io::Result<()> {
+        let server = UdpSocket::bind("127.0.0.1:0").await?;
+        let listener = Listener::bind(Protocol::Udp, (Ipv4Addr::LOCALHOST, 0).into())?;
+        let source_ranges = Some(vec![IpAddr::from([127, 0, 0, 3]).into()]);
+        let relay = Relay::new(&listener, Target { source_ranges, ..Target::open(server.local_addr()?) })?;
+        for last in [2, 3] {
+            UdpSocket::bind((Ipv4Addr::new(127, 0, 0, last), 0)).await?.send_to(&[last], relay.address).await?;
+        }
+
+        let mut first = [0];
+        tokio::time::timeout(CONNECT_TIMEOUT, server.recv(&mut first)).await??;
+        assert_eq!(first, [3]);
+        Ok(())
+    }
 
     #[test]
     fn a_port_of_localhost_is_held_in_both_families_or_not_at_all() -> io::Result<()> {

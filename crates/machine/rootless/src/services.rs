@@ -1,12 +1,13 @@
 //! Forwards the node ports and the LoadBalancers of a cluster from localhost.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, Service, ServicePort};
 use coracle_client::{Api, Client, Informer, ListParams};
+use ipnet::IpNet;
 use tokio_util::sync::CancellationToken;
 
 use crate::{Forward, Protocol, Publisher};
@@ -53,7 +54,10 @@ fn plan(service: &Service, node_ips: &[IpAddr], published: &[(Protocol, u16)]) -
     let cluster_ip: Option<IpAddr> = spec.cluster_ip.as_ref().and_then(|ip| ip.parse().ok());
     let balancer_ip = match ingresses.find_map(|ingress| ingress.ip.as_ref()?.parse::<IpAddr>().ok()) {
         // The relay itself is the load balancer.
-        Some(ip) if ip.is_loopback() => cluster_ip.filter(|_| admits(service, &[Some(ip), node_ip])),
+        Some(ip) if ip.is_loopback() => match source_ranges(service, node_ip.as_slice()) {
+            Some(ranges) if !ranges.iter().any(|range| range.contains(&ip)) => None,
+            _ => cluster_ip,
+        },
         other => other,
     };
 
@@ -89,18 +93,26 @@ fn plan(service: &Service, node_ips: &[IpAddr], published: &[(Protocol, u16)]) -
     forwards
 }
 
-/// Returns whether the source ranges of a Service admit one of the `clients`.
+/// Returns the source ranges of a LoadBalancer, or `None` if it admits all clients. A client on loopback counts as the
+/// node, which has the addresses `node_ips`.
 #[must_use]
-pub fn admits(service: &Service, clients: &[Option<IpAddr>]) -> bool {
+pub fn source_ranges(service: &Service, node_ips: &[IpAddr]) -> Option<Vec<IpNet>> {
     let listed = service.spec.iter().flat_map(|spec| spec.load_balancer_source_ranges.iter().flatten());
     let mut ranges: Vec<&str> = listed.map(String::as_str).collect();
     if ranges.is_empty() {
         let annotated = service.annotation("service.beta.kubernetes.io/load-balancer-source-ranges");
         ranges.extend(annotated.unwrap_or_default().split_terminator(','));
     }
+    if ranges.is_empty() {
+        return None;
+    }
 
-    let mut networks = ranges.iter().filter_map(|range| range.trim().parse::<ipnet::IpNet>().ok());
-    ranges.is_empty() || networks.any(|network| clients.iter().flatten().any(|client| network.contains(client)))
+    let mut networks: Vec<IpNet> = ranges.iter().filter_map(|range| range.trim().parse().ok()).collect();
+    let localhost = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()];
+    if node_ips.iter().chain(&localhost[..1]).any(|ip| networks.iter().any(|network| network.contains(ip))) {
+        networks.extend(localhost.map(IpNet::from));
+    }
+    Some(networks)
 }
 
 #[cfg(test)]

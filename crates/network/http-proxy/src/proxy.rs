@@ -62,6 +62,9 @@ pub struct PublishedListener {
     pub host_port: u16,
     /// Whether the listener leaves its usual port of the host to others.
     pub is_private: bool,
+    /// The relay starts each connection with this secret, and then names its client with the PROXY protocol. Pods and
+    /// other users of the host reach the address too, and must not name a client.
+    pub key: [u8; 16],
 }
 
 impl Config {

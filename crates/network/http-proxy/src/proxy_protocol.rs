@@ -32,6 +32,15 @@ pub(crate) async fn read(stream: &mut TcpStream) -> io::Result<Option<SocketAddr
     parse_line(&header).ok_or_else(invalid)
 }
 
+/// Like [`read`] for the relay of a published port, which sends `key` first and always names a client.
+pub(crate) async fn read_from_relay(stream: &mut TcpStream, key: [u8; 16]) -> io::Result<SocketAddr> {
+    let refused = || io::Error::new(io::ErrorKind::PermissionDenied, "the peer is not the relay of a published port");
+    if stream.read_u128().await? != u128::from_be_bytes(key) {
+        return Err(refused());
+    }
+    read(stream).await?.ok_or_else(refused)
+}
+
 fn parse_line(line: &[u8]) -> Option<Option<SocketAddr>> {
     let fields: Vec<&str> = str::from_utf8(line).ok()?.strip_suffix("\r\n")?.split(' ').collect();
     match fields[..] {

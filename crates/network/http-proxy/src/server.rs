@@ -136,11 +136,13 @@ async fn serve(
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut local = stream.local_addr()?;
-    if let Some(port) = context.shared.config.published_at(local) {
-        local.set_port(port);
+    let mut stream = TcpStream::from_std(stream)?;
+    let config = &context.shared.config;
+    if let Some((port, listener)) = config.published.iter().find(|(_, it)| it.address == local) {
+        local.set_port(*port);
+        remote = Box::pin(proxy_protocol::read_from_relay(&mut stream, listener.key)).await?;
     }
 
-    let mut stream = TcpStream::from_std(stream)?;
     let (is_proxied, is_tls) = {
         let state = context.shared.state();
         let is_proxied = state.settings.proxy_protocol.iter().any(|range| range.contains(remote.ip()));

@@ -42,6 +42,15 @@ shows 127.0.0.1:5002 service web
 kubectl create ingress secure --rule 'secure.localhost/*=web:5000' --annotation nginx.ingress.kubernetes.io/force-ssl-redirect=true
 eventually says https://secure.localhost:8442/ curl -sSi -m 5 -H 'Host: secure.localhost:8082' 127.0.0.1:8082
 
+# Allowlists judge the real client, and not the relay, whose address is private.
+kubectl create ingress office --rule 'office.localhost/*=web:5000' \
+  --annotation nginx.ingress.kubernetes.io/allowlist-source-range=127.0.0.2/32,10.0.0.0/8,192.0.2.0/24
+eventually says second curl -sS -m 5 -H 'Host: office.localhost' --interface 127.0.0.2 127.0.0.1:8082
+says 403 curl -sSi -m 5 -H 'Host: office.localhost' --interface 127.0.0.3 127.0.0.1:8082
+kubectl patch service web -p '{"spec": {"loadBalancerSourceRanges": ["127.0.0.2/32", "10.0.0.0/8", "192.0.2.0/24"]}}'
+eventually exits 56 reset curl -sS -m 5 --interface 127.0.0.3 127.0.0.1:5002
+for client in 127.0.0.1 127.0.0.2; do says second curl -sS -m 5 --interface $client 127.0.0.1:5002; done
+
 # A port that is not published is the first cluster's, until that stops.
 kubectl create service loadbalancer shared --tcp 6000
 eventually says 'used by another cluster' kubectl get events

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{Pod, Service, ServicePort};
 use coracle_http_proxy::PublishedListener;
-use coracle_rootless::Protocol;
+use coracle_rootless::{Protocol, Target};
 
 use super::Mapping;
 
@@ -22,27 +22,29 @@ pub(super) struct View {
 }
 
 impl View {
-    /// Returns the address of the Ingress proxy, a LoadBalancer, a node port or a host port, in that order.
-    pub fn target(&self, mapping: &Mapping) -> Option<SocketAddr> {
-        let proxy = self.proxy.get(&mapping.port).filter(|_| mapping.protocol == Protocol::Tcp);
-        let of_service = || self.load_balancer(mapping).or_else(|| self.node_port(mapping));
-        proxy.map(|it| it.address).or_else(of_service).or_else(|| self.host_port(mapping))
+    /// Returns the Ingress proxy, a LoadBalancer, a node port or a host port, in that order.
+    pub fn target(&self, mapping: &Mapping) -> Option<Target> {
+        if let Some(proxy) = self.proxy.get(&mapping.port)
+            && mapping.protocol == Protocol::Tcp
+        {
+            return Some(Target { key: Some(proxy.key), ..Target::open(proxy.address) });
+        }
+        let of_node = || self.node_port(mapping).or_else(|| self.host_port(mapping));
+        self.load_balancer(mapping).or_else(|| of_node().map(Target::open))
     }
 
-    fn load_balancer(&self, mapping: &Mapping) -> Option<SocketAddr> {
-        // The relay hides its clients, which count as the node or the published address.
-        let clients = Vec::from_iter(self.node_ips.iter().copied().chain([mapping.address().ip()]).map(Some));
+    fn load_balancer(&self, mapping: &Mapping) -> Option<Target> {
         let is_assigned = |service: &Service| {
             let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
             status.and_then(|status| status.ingress.as_ref()).is_some_and(|ingress| !ingress.is_empty())
         };
 
-        let usable = self.services.iter().filter(|it| is_assigned(it) && coracle_rootless::admits(it, &clients));
+        let usable = self.services.iter().filter(|it| is_assigned(it));
         let found = usable.filter_map(|service| Some((service, behind(service, mapping, |port| Some(port.port))?)));
-        let oldest = found.min_by_key(|(service, _)| {
+        let (oldest, address) = found.min_by_key(|(service, _)| {
             (service.metadata.creation_timestamp.as_ref().map(|time| time.0), service.uid().to_owned())
-        });
-        oldest.map(|(_, address)| address)
+        })?;
+        Some(Target { source_ranges: coracle_rootless::source_ranges(oldest, &self.node_ips), ..Target::open(address) })
     }
 
     fn node_port(&self, mapping: &Mapping) -> Option<SocketAddr> {
@@ -83,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_leads_only_to_addresses_of_the_cluster() -> anyhow::Result<()> {
+    fn a_port_leads_only_to_addresses_of_the_cluster_and_keeps_source_ranges() -> anyhow::Result<()> {
         let service = |ip: &str, port: u16, range: &str| {
             Service::from_value(&json!({"apiVersion": "v1", "kind": "Service", "metadata": {},
                 "spec": {"clusterIP": ip, "loadBalancerSourceRanges": [range], "ports": [{"port": port, "nodePort": 30000 + port}]},
@@ -92,27 +94,40 @@ mod tests {
         let pod = Pod::from_value(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {},
             "spec": {"containers": [{"name": "a", "ports": [{"containerPort": 5353, "hostPort": 80, "protocol": "UDP"}]}]},
             "status": {"phase": "Running", "podIP": "10.244.0.7"}}))?;
-        let listener = PublishedListener { address: "10.244.0.1:61000".parse()?, host_port: 1, is_private: true };
+        let listener =
+            PublishedListener { address: "10.244.0.1:61000".parse()?, host_port: 1, is_private: true, key: [7; 16] };
         let view = View {
             proxy: [(80, listener)].into(),
             services: vec![
                 service("10.96.0.8", 81, "0.0.0.0/0")?.into(),
                 service("10.96.0.9", 82, "192.0.2.0/24")?.into(),
+                service("10.96.0.7", 83, "198.51.100.0/24")?.into(),
             ],
             pods: vec![pod.into()],
-            node_ips: Vec::new(),
+            node_ips: vec![[192, 0, 2, 10].into()],
         };
 
         for (mapping, expected) in [
             ("1:80", "10.244.0.1:61000"),
             ("1:80/udp", "10.244.0.7:5353"),
             ("1:81", "10.96.0.8:81"),
-            ("1:82", ""),
+            ("1:82", "10.96.0.9:82"),
             ("1:30082", "10.96.0.9:82"),
             ("1:22", ""),
         ] {
             let target = view.target(&mapping.parse()?);
-            assert_eq!(target.map(|it| it.to_string()).unwrap_or_default(), expected, "{mapping}");
+            assert_eq!(target.map(|it| it.address.to_string()).unwrap_or_default(), expected, "{mapping}");
+        }
+
+        for (mapping, expected) in [
+            ("1:82", [true, true, false, false]),
+            ("1:83", [false, false, true, false]),
+            // As in Kubernetes, the ranges do not apply to a node port.
+            ("1:30083", [true; 4]),
+        ] {
+            let target = view.target(&mapping.parse()?).expect("a target");
+            let clients = ["::1", "192.0.2.7", "::ffff:198.51.100.7", "203.0.113.7"];
+            assert_eq!(clients.map(|client| target.admits(client.parse().expect("an IP"))), expected, "{mapping}");
         }
         Ok(())
     }

@@ -56,6 +56,25 @@ async fn reads_the_proxy_protocol_of_listed_peers() -> Result {
 }
 
 #[tokio::test]
+async fn only_the_relay_of_a_published_port_names_a_client() -> Result {
+    let fixture = Fixture::new().await?;
+    let socket = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let address = socket.local_addr()?;
+    let listener = coracle_http_proxy::PublishedListener { address, host_port: 8080, is_private: true, key: [7; 16] };
+    let config = coracle_http_proxy::Config { published: [(fixture.http.port(), listener)].into(), ..config() };
+    let proxy = coracle_http_proxy::Proxy::new(config, vec![socket])?;
+    proxy.apply(coracle_plan_routes::Model::default().diff(&fixture.model));
+
+    let rest = ["PROXY TCP4 192.0.2.7 192.0.2.1 1000 8080\r\n", &request("GET /", "a.test", "\r\n")].concat();
+    let after = async |key: &[u8]| exchange(address, &[key, rest.as_bytes()].concat()).await;
+    check(&after(&listener.key).await?, 200, &[r#"for": "192.0.2.7""#]);
+    for key in [&[][..], &[8; 16]] {
+        assert_eq!(after(key).await?, "");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn rejects_bad_requests() -> Result {
     let mut fixture = Fixture::new().await?;
     fixture.route("a.test", Route { body_bytes_max: Some(4), ..to("web") });
