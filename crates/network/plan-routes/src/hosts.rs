@@ -6,16 +6,17 @@ use coracle_api_meta::ObjectExt as _;
 
 use crate::compile::{HTTP_PORT, HTTPS_PORT, Problem, shortened};
 use crate::ingress::ACME_PREFIX;
+use crate::ingress::nginx::Written;
 use crate::model::{Certificate, ClientCertificates, Host, Match, PathMatch, Rule, Scope, Tls, TlsRule};
 use crate::objects::{Item, Origin};
 use crate::ownership::{self, ANY_HOST, Claim, SHARE_ANNOTATION};
 use crate::precedence::{self, Nginx, Server};
 use crate::route::{Backend, Canary, Route};
 use crate::shared_map::SharedMap;
-use crate::{aliases, backends, closing};
+use crate::{aliases, backends, closing, guards};
 
 /// One object's rules for one host name.
-#[derive(PartialEq)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct Site {
     pub origin: Arc<Origin>,
     pub host: String,
@@ -36,12 +37,12 @@ pub(crate) struct Site {
     pub canary_paths: Vec<PathMatch>,
     pub nginx: Option<Box<Nginx>>,
     pub server: Option<Arc<Server>>,
-    /// Whether its Ingress has `use-regex` or `rewrite-target`.
-    pub uses_regexes: bool,
-    /// Whether it has a path such as `/a/*`.
-    pub has_star: bool,
-    /// The names that `server-alias` gives its host.
-    pub aliases: Vec<String>,
+    /// Without `nginx`: the paths as written, each with the position of its rule.
+    pub paths: Vec<(usize, Written)>,
+    /// Without `nginx`: the paths under the semantics of ingress-nginx, if the Ingress has a guard.
+    pub guards: Option<Box<Nginx>>,
+    /// Without `nginx`: the host whose `server-alias` it is.
+    pub alias_of: Option<String>,
     /// Whether something is left out that bears on all paths of the host, which then answer 503.
     pub closes_host: bool,
 }
@@ -74,9 +75,9 @@ impl Site {
             canary_paths: Vec::new(),
             nginx: None,
             server: None,
-            uses_regexes: false,
-            has_star: false,
-            aliases: Vec::new(),
+            paths: Vec::new(),
+            guards: None,
+            alias_of: None,
             closes_host: false,
         }
     }
@@ -111,12 +112,16 @@ pub(crate) fn closed_host() -> Host {
 
 /// Takes the admitted sites, oldest first.
 pub(crate) fn merge_host(merge: &mut Merge<'_>, sites: &[&Site], namespaces: Option<Vec<String>>) -> Host {
-    let sites = &aliases::usable(merge, sites)[..];
-    aliases::report_unprotected(merge, sites);
+    let host = merge_sites(merge, sites, namespaces);
+    Host { guards: guards::merge_guards(merge, sites, &host), ..host }
+}
 
+/// Like [`merge_host`], without [`Host::guards`].
+pub(crate) fn merge_sites(merge: &mut Merge<'_>, sites: &[&Site], namespaces: Option<Vec<String>>) -> Host {
+    let sites = &aliases::usable(merge, sites)[..];
     let (server, rules) = precedence::rules(merge, sites);
     let is_nginx = sites.iter().any(|site| site.nginx.is_some());
-    let mut host = Host { server, rules, is_nginx, tls: tls_rules(merge, sites), namespaces };
+    let mut host = Host { server, rules, is_nginx, tls: tls_rules(merge, sites), namespaces, guards: None };
     if let Some(namespaces) = &mut host.namespaces {
         sites.iter().for_each(|site| ownership::add(namespaces, &site.scope.namespace));
     }

@@ -16,6 +16,7 @@ mod compile;
 mod compiler;
 mod diagnose;
 mod gateway;
+mod guards;
 mod header;
 mod hosts;
 mod ingress;

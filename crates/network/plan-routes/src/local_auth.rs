@@ -21,7 +21,7 @@ const REGEX_STEPS: usize = 100_000;
 type Hosts = SharedMap<Arc<Host>>;
 /// By host, each with the position of its rule.
 type Backends = BTreeMap<String, Vec<(usize, Backend)>>;
-/// A rule with its host and its position there.
+/// A rule with its host and its position there, where the rules of [`Host::guards`] come last.
 type Located<'a> = (&'a String, usize, &'a Rule);
 
 /// The backends of authentication, by namespace. The rules of a namespace share one budget, beyond which they keep asking
@@ -63,7 +63,11 @@ impl Shortcuts {
         let namespaces = BTreeSet::from_iter(asking(hosts, name).map(|(_, _, rule)| &rule.scope.namespace));
         for (position, backend) in namespaces.into_iter().filter_map(|it| self.0.get(it)?.backends.get(name)).flatten()
         {
-            let rule = Arc::make_mut(&mut host).rules.get_mut(*position);
+            let host = Arc::make_mut(&mut host);
+            let rule = match position.checked_sub(host.rules.len()) {
+                None => host.rules.get_mut(*position),
+                Some(position) => host.guards.as_mut().and_then(|guards| Arc::make_mut(guards).rules.get_mut(position)),
+            };
             if let Some(auth) = rule.and_then(|rule| Arc::make_mut(&mut rule.route).external_auth.as_mut()) {
                 Arc::make_mut(auth).backend = backend.clone();
             }
@@ -97,7 +101,10 @@ impl OfNamespace {
 
 /// Returns the rules of a host that have an `auth-url`.
 fn asking<'a>(hosts: &'a Hosts, name: &'a String) -> impl Iterator<Item = Located<'a>> {
-    let rules = hosts.get(name).into_iter().flat_map(|host| host.rules.iter().enumerate());
+    let rules = hosts.get(name).into_iter().flat_map(|host| {
+        let guards = host.guards.iter().flat_map(|guards| &guards.rules);
+        host.rules.iter().chain(guards).enumerate()
+    });
     rules.filter(|(_, rule)| rule.route.external_auth.is_some()).map(move |(position, rule)| (name, position, rule))
 }
 

@@ -120,6 +120,9 @@ pub struct Host {
     /// Whether an Ingress with the semantics of ingress-nginx has it.
     #[serde(skip_serializing_if = "is_default")]
     pub is_nginx: bool,
+    /// The same rules under the semantics of ingress-nginx, for the requests that those protect more.
+    #[serde(skip_serializing_if = "is_default")]
+    pub guards: Option<Arc<Host>>,
 }
 
 /// The connections that a rule applies to.

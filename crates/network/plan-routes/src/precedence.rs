@@ -10,9 +10,6 @@ use crate::model::{Match, PathMatch, Rule};
 use crate::objects::Kind;
 use crate::route::{Redirect, Route};
 
-/// The reason for a path that ingress-nginx would protect, and that the Ingress's class does not.
-pub(crate) const NARROW_PROTECTION: &str = "NarrowProtection";
-
 pub(crate) type Ranked = (Rank, Match, Arc<Route>);
 
 /// The greater one comes first.
@@ -35,14 +32,14 @@ pub(crate) enum Tier {
 }
 
 /// Rules in both forms of ingress-nginx, where one Ingress can turn all paths of its host into regular expressions.
-#[derive(Default, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub(crate) struct Locations {
     pub literal: Vec<Ranked>,
     pub regex: Vec<Ranked>,
 }
 
 /// What a site has under the semantics of ingress-nginx.
-#[derive(Default, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub(crate) struct Nginx {
     pub locations: Locations,
     pub asks_for_regexes: bool,
@@ -115,7 +112,6 @@ pub(crate) fn rules(merge: &mut Merge<'_>, sites: &[&Site]) -> (Option<Box<Rule>
 
     report_conflicts(merge, &all);
     crate::closing::close_conflicts(merge, &mut all);
-    report_narrow_protection(merge, &all);
     for site in sites.iter().filter(|_| !has_regexes) {
         if let Some(path) = site.nginx.as_ref().and_then(|nginx| nginx.doubtful_path.as_ref()) {
             merge.report(
@@ -165,7 +161,7 @@ fn slash_redirects(all: &[(&Site, Ranked)]) -> Vec<Rule> {
     let mut taken = HashSet::from_iter(paths.clone().map(|(_, path, _)| path));
 
     let mut rules = Vec::new();
-    for (site, path, route) in paths.filter(|(_, _, route)| route.is_nginx && !route.backends.is_empty()) {
+    for (site, path, route) in paths.filter(|(site, _, route)| site.nginx.is_some() && !route.backends.is_empty()) {
         let Some(bare) = path.strip_suffix('/').filter(|bare| !bare.is_empty() && taken.insert(*bare)) else {
             continue;
         };
@@ -208,36 +204,5 @@ fn report_conflicts(merge: &mut Merge<'_>, all: &[(&Site, Ranked)]) {
             };
             merge.report(site, "Conflict", &format!("{} {what}", older.origin.title));
         }
-    }
-}
-
-/// Warns if, because of another Ingress of the host, ingress-nginx would protect requests that reach an open rule here.
-fn report_narrow_protection(merge: &mut Merge<'_>, all: &[(&Site, Ranked)]) {
-    let ingresses = all.iter().filter(|(site, _)| site.origin.kind == Kind::Ingress);
-    let has_regexes = ingresses.clone().any(|(site, _)| site.uses_regexes);
-    let (protected, open): (Vec<_>, Vec<_>) = ingresses.partition(|(_, (_, _, route))| route.is_protected());
-    let has_open_star = open.iter().any(|(site, _)| site.has_star);
-    let has_open_exact =
-        open.iter().any(|(_, (rank, _, route))| rank.tier == Tier::Exact && !route.backends.is_empty());
-
-    for (site, (_, matches, route)) in
-        protected.into_iter().filter(|(site, _)| site.nginx.is_none() && !open.is_empty())
-    {
-        let why = match &matches.path {
-            _ if route.backends.is_empty() || route.closed.is_some() => continue,
-            PathMatch::Exact(path) | PathMatch::Prefix(path) if has_regexes && !path.is_empty() => {
-                format!("would read {path:?} as a regular expression, because the host has one")
-            }
-            PathMatch::Regex(_) if has_open_exact => {
-                "would not put the host's exact paths before its expressions".to_owned()
-            }
-            _ if has_open_star => "would take the `/*` of another Ingress literally".to_owned(),
-            _ => continue,
-        };
-        merge.report(
-            site,
-            NARROW_PROTECTION,
-            &format!("ingress-nginx could protect more requests for {:?}: it {why}", site.host),
-        );
     }
 }

@@ -2,7 +2,7 @@
 
 pub(crate) mod annotations;
 pub(crate) mod honored;
-mod nginx;
+pub(crate) mod nginx;
 mod options;
 mod paths;
 mod protection;
@@ -28,7 +28,7 @@ use crate::route::{Backend, BackendTls, Redirect, Route, Trust};
 
 /// Where a certificate authority looks for the answer to an HTTP-01 challenge.
 pub(crate) const ACME_PREFIX: &str = "/.well-known/acme-challenge/";
-const REGEX_CHARS: [char; 10] = ['*', '+', '?', '(', '[', '{', '|', '^', '$', '\\'];
+pub(crate) const REGEX_CHARS: [char; 10] = ['*', '+', '?', '(', '[', '{', '|', '^', '$', '\\'];
 
 struct Ingress<'r, 'a> {
     context: &'r mut Context<'a>,
@@ -140,8 +140,8 @@ impl<'a> Ingress<'_, 'a> {
         let mut sites = BTreeMap::new();
         for (host, paths) in &paths {
             let mut site = Site::new(&origin, host, if aliases.contains(host) { &alias_scope } else { &scope });
-            if main == Some(*host) {
-                site.aliases.extend(aliases.iter().copied().map(str::to_owned));
+            if aliases.contains(host) && !self.options.route.is_nginx {
+                site.alias_of = main.map(str::to_owned);
             }
             sites.insert((*host).to_owned(), self.site(site, paths));
         }
@@ -245,7 +245,6 @@ impl<'a> Ingress<'_, 'a> {
         site.nginx = shared.is_nginx.then(Box::default);
         site.closes_host = self.closes_hosts;
         site.server.clone_from(&self.server);
-        site.uses_regexes = self.options.use_regex || self.options.rewrite_target.is_some();
         for path in paths {
             if !self.context.charge(self.item, self.rule_bytes + text(&path["path"]).len()) {
                 break;

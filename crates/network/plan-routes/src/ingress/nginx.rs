@@ -15,48 +15,77 @@ use crate::precedence::{Nginx, Rank};
 use crate::route::Route;
 use crate::{access, path};
 
+/// A path of an Ingress, with what decides its locations.
+#[derive(Clone, PartialEq)]
+pub(crate) struct Written {
+    pub text: String,
+    is_exact: bool,
+    is_prefix: bool,
+    asks_for_regexes: bool,
+}
+
+/// Returns what stands for a text with operators, and may close the route.
+type Expression<'a> = &'a mut dyn FnMut(&str, &mut Arc<Route>) -> Option<PathMatch>;
+
+impl Written {
+    /// On a host with regular expressions, a prefix is two locations: one with a slash and one without.
+    fn is_split(&self) -> bool {
+        self.is_prefix && !self.asks_for_regexes && !self.text.ends_with('/')
+    }
+}
+
+/// Adds a path in both its forms: any Ingress of the host can decide that all are regular expressions.
+pub(crate) fn add_forms(site: &mut Nginx, written: &Written, route: &Arc<Route>, expression: Expression<'_>) {
+    site.asks_for_regexes |= written.asks_for_regexes;
+    if !written.asks_for_regexes
+        && let Some(start) = path::start(&written.text)
+    {
+        let (length, path) = match start {
+            _ if written.is_exact => (start.len(), PathMatch::Exact(start)),
+            _ if start == "/" => (0, PathMatch::Prefix(String::new())),
+            _ if written.is_prefix && !start.ends_with('/') => (start.len() + 1, PathMatch::Prefix(start)),
+            _ => (start.len(), PathMatch::Start(start)),
+        };
+        site.locations.literal.push((Rank::of(length, &path), Match { path, ..Match::default() }, route.clone()));
+    }
+
+    let is_split = written.is_split();
+    for text in [written.text.clone()].into_iter().chain(is_split.then(|| format!("{}/", written.text))) {
+        let mut route = route.clone();
+        let path = match &*text {
+            "/" => Some(PathMatch::Prefix(String::new())),
+            _ if text.contains(REGEX_CHARS) || text.contains('.') => expression(&text, &mut route),
+            _ => path::start(&text).map(PathMatch::Start),
+        };
+        let Some(path) = path else { continue };
+
+        let rank = Rank::of(text.len(), &path);
+        let matches = Match { ignores_case: matches!(path, PathMatch::Start(_)), path, ..Match::default() };
+        site.locations.regex.push((Rank { text, is_written: !is_split, ..rank }, matches, route));
+    }
+}
+
 impl Ingress<'_, '_> {
-    /// Adds a path in both its forms: any Ingress of the host can decide that all are regular expressions.
-    pub(super) fn add_location(&mut self, site: &mut Nginx, kind: &str, written: &str, mut route: Route) {
-        let asks =
-            self.options.use_regex || self.options.rewrite_target.as_ref().is_some_and(|target| target != written);
-        site.asks_for_regexes |= asks;
-        if written.contains(REGEX_CHARS) {
-            site.doubtful_path.get_or_insert_with(|| written.to_owned());
+    pub(super) fn written(&self, kind: &str, text: &str) -> Written {
+        let rewrites = self.options.rewrite_target.as_ref().is_some_and(|target| target != text);
+        let asks_for_regexes = self.options.use_regex || rewrites;
+        Written { text: text.to_owned(), is_exact: kind == "Exact", is_prefix: kind == "Prefix", asks_for_regexes }
+    }
+
+    /// Adds a path under the semantics of ingress-nginx.
+    pub(super) fn add_location(&mut self, site: &mut Nginx, written: &Written, mut route: Route) {
+        if written.text.contains(REGEX_CHARS) {
+            site.doubtful_path.get_or_insert_with(|| written.text.clone());
+        }
+        if written.is_split() && !self.context.charge(self.item, self.rule_bytes) {
+            return;
         }
 
-        let start = path::start(written);
-        let cookie_path = start.as_deref().filter(|start| !asks && !start.contains(';')).unwrap_or("/");
-        self.finish_route(&mut route, written, cookie_path);
-        let route = Arc::new(route);
-        if let Some(start) = start.filter(|_| !asks) {
-            let (length, path) = match kind {
-                "Exact" => (start.len(), PathMatch::Exact(start)),
-                _ if start == "/" => (0, PathMatch::Prefix(String::new())),
-                "Prefix" if !start.ends_with('/') => (start.len() + 1, PathMatch::Prefix(start)),
-                _ => (start.len(), PathMatch::Start(start)),
-            };
-            site.locations.literal.push((Rank::of(length, &path), Match { path, ..Match::default() }, route.clone()));
-        }
-
-        // A prefix has become two locations by then, one with a slash and one without.
-        let is_split =
-            kind == "Prefix" && !asks && !written.ends_with('/') && self.context.charge(self.item, self.rule_bytes);
-        for text in [written.to_owned()].into_iter().chain(is_split.then(|| format!("{written}/"))) {
-            let mut route = route.clone();
-            let path = match &*text {
-                "/" => Some(PathMatch::Prefix(String::new())),
-                _ if text.contains(REGEX_CHARS) || text.contains('.') => {
-                    self.regex_path(&text, Arc::make_mut(&mut route))
-                }
-                _ => path::start(&text).map(PathMatch::Start),
-            };
-            let Some(path) = path else { continue };
-
-            let rank = Rank::of(text.len(), &path);
-            let matches = Match { ignores_case: matches!(path, PathMatch::Start(_)), path, ..Match::default() };
-            site.locations.regex.push((Rank { text, is_written: !is_split, ..rank }, matches, route));
-        }
+        let start = path::start(&written.text);
+        let cookie_path = start.as_deref().filter(|start| !written.asks_for_regexes && !start.contains(';'));
+        self.finish_route(&mut route, &written.text, cookie_path.unwrap_or("/"));
+        let mut expression = |text: &str, route: &mut Arc<Route>| self.regex_path(text, true, Arc::make_mut(route));
+        add_forms(site, written, &Arc::new(route), &mut expression);
     }
 
     /// A host gets the Secret of the entry that lists it, or else the first whose certificate has its name. Without a

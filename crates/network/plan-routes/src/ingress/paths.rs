@@ -12,7 +12,6 @@ use crate::model::{Match, PathMatch};
 use crate::normalize;
 use crate::objects::text;
 use crate::pattern::{is_alternation, widened};
-use crate::precedence::NARROW_PROTECTION;
 use crate::route::Route;
 
 const ACME_SOLVER_PREFIX: &str = "cm-acme-http-solver-";
@@ -36,16 +35,18 @@ impl Ingress<'_, '_> {
             route.redirects.retain(|redirect| !redirect.only_plain);
         }
 
+        let as_written = self.written(kind, written);
         let found = match (normalize(written), &mut site.nginx) {
             (Ok(normal), _) if is_challenge => Some(PathMatch::Exact(normal.into_owned())),
-            (_, Some(nginx)) => return self.add_location(nginx, kind, written, route),
-            _ => self.path_match(kind, written, &mut route),
+            (_, Some(nginx)) => return self.add_location(nginx, &as_written, route),
+            _ => {
+                if route.is_protected() && self.context.charge(self.item, self.rule_bytes) {
+                    self.add_location(site.guards.get_or_insert_default(), &as_written, route.clone());
+                }
+                self.path_match(kind, written, &mut route)
+            }
         };
         let Some(path) = found else { return };
-        site.has_star |= matches!(&path, PathMatch::Prefix(path) if !path.is_empty()) && written.ends_with("/*");
-        if route.is_protected() && route.closed.is_none() {
-            self.warn_if_narrower(kind, written, &path);
-        }
         if self.options.canary.is_some() {
             site.canary_paths.push(PathMatch::Regex([REGEX_OPEN, written, REGEX_CLOSE].concat()));
         }
@@ -57,6 +58,7 @@ impl Ingress<'_, '_> {
         };
         if !is_challenge {
             self.finish_route(&mut route, written, cookie_path);
+            site.paths.push((site.rules.len(), as_written));
         }
         site.rules.push((length, Match { path, ..Match::default() }, Arc::new(route)));
     }
@@ -78,10 +80,10 @@ impl Ingress<'_, '_> {
     }
 
     /// If the expression is not usable, the route is closed for all paths that start as it does.
-    pub(super) fn regex_path(&mut self, written: &str, route: &mut Route) -> Option<PathMatch> {
+    pub(super) fn regex_path(&mut self, written: &str, is_nginx: bool, route: &mut Route) -> Option<PathMatch> {
         (!self.context.output.is_limited).then_some(())?;
         // ingress-nginx anchors only the first alternative.
-        let open = if route.is_nginx && is_alternation(written) { "(?i:^" } else { REGEX_OPEN };
+        let open = if is_nginx && is_alternation(written) { "(?i:^" } else { REGEX_OPEN };
         let why = match self.context.patterns.check(open, written, REGEX_CLOSE) {
             Ok(source) => return self.context.charge_regex(self.item, &source).then_some(PathMatch::Regex(source)),
             Err(why) => why,
@@ -98,7 +100,7 @@ impl Ingress<'_, '_> {
         let is_regex = (self.options.use_regex && (kind != "Exact" || has_operators))
             || (self.options.rewrite_target.is_some() && has_operators);
         if is_regex && written != "/" {
-            return self.regex_path(written, route);
+            return self.regex_path(written, false, route);
         }
 
         // Other controllers read `/*` as all that follows.
@@ -122,22 +124,5 @@ impl Ingress<'_, '_> {
         } else {
             PathMatch::Prefix(path.trim_end_matches('/').to_owned())
         })
-    }
-
-    fn warn_if_narrower(&mut self, kind: &str, written: &str, path: &PathMatch) {
-        let more = match path {
-            PathMatch::Prefix(_) if kind != "Prefix" && !written.ends_with(['/', '*']) => {
-                format!("{written}.php; use the class nginx for that, or else pathType Prefix")
-            }
-            PathMatch::Regex(_) if is_alternation(written) => {
-                "its later alternatives in the middle of a path".to_owned()
-            }
-            _ => return,
-        };
-        self.context.report(
-            self.item,
-            NARROW_PROTECTION,
-            &format!("unlike in ingress-nginx, the path {written:?} does not protect {more}"),
-        );
     }
 }

@@ -10,7 +10,7 @@ use crate::snippet::evaluate::{Evaluation, Means};
 /// Source: nginx's `NGX_HTTP_MAX_URI_CHANGES`.
 const REWRITES_MAX: usize = 10;
 
-type Located<'a> = (&'a Rule, Option<Box<Outcome>>);
+pub(super) type Located<'a> = (&'a Rule, Option<Box<Outcome>>);
 
 impl Index {
     /// To nginx, `;` and `\` are ordinary characters. Of the rules for both readings, the more protective one applies.
@@ -66,10 +66,24 @@ impl Index {
     }
 }
 
+/// Returns whether `guard`, the rule that ingress-nginx would choose, takes the request from the class's `own` rule.
+pub(super) fn overrules(guard: &Located<'_>, own: Option<&Located<'_>>, request: &Request<'_>) -> bool {
+    // A server snippet refuses requests for any rule.
+    let refuses = |(_, outcome): &Located<'_>| {
+        let reply = outcome.as_ref().and_then(|outcome| outcome.reply.as_ref());
+        outcome.as_ref().is_some_and(|it| it.refusal.is_some()) || reply.is_some_and(|(status, _)| *status >= 400)
+    };
+    let Some(own) = own else { return refuses(guard) || guard.0.route.is_protected() };
+
+    let is_other_guard = guard.0.route.protects_more_than(&own.0.route);
+    (refuses(guard) && !refuses(own)) || (is_other_guard && protection(guard, request) >= protection(own, request))
+}
+
 /// Returns whether the request is kept from the backend, and whether it may still be.
 fn protection((rule, outcome): &Located<'_>, request: &Request<'_>) -> (bool, bool) {
     let route = &rule.route;
     let is_answered = outcome.as_ref().is_some_and(|outcome| outcome.refusal.is_some() || outcome.reply.is_some());
     let authenticates = route.basic_auth.is_some() || route.external_auth.is_some();
-    (is_answered || route.closed.is_some() || !route.admits(request.client), authenticates)
+    let is_outside = !route.admits(request.client) && !route.satisfy_any;
+    (is_answered || route.closed.is_some() || is_outside, authenticates)
 }

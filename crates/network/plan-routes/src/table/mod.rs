@@ -51,6 +51,8 @@ struct Index {
     /// No key is longer.
     key_bytes_max: usize,
     regexes: HashMap<String, Arc<Pattern>>,
+    /// See [`Host::guards`].
+    guards: Option<Box<Index>>,
 }
 
 /// Expressions are indexed by at most this much of their start, so that a lookup can fold its case on the stack.
@@ -88,6 +90,7 @@ impl Table {
         sent_target: Option<&[u8]>,
     ) -> Option<Found<'_>> {
         let budget = Budget::default();
+        let budget_of_guards = Budget::default();
         self.find((request.local, request.port).into(), request.host, |index, applies| {
             let means = Means { budget: &budget, request_id, sent_target };
             let own = index.locate(request, applies, means);
@@ -96,7 +99,14 @@ impl Table {
                 None => (index, own),
             };
 
-            let (rule, outcome) = if budget.is_exceeded() { (&*TOO_LONG, None) } else { located? };
+            let means = Means { budget: &budget_of_guards, request_id, sent_target };
+            let (index, located) = match self.locate_guard(index, request, applies, means) {
+                Some((guards, guard)) if locate::overrules(&guard, located.as_ref(), request) => (guards, Some(guard)),
+                _ => (index, located),
+            };
+
+            let is_too_long = budget.is_exceeded() || budget_of_guards.is_exceeded();
+            let (rule, outcome) = if is_too_long { (&*TOO_LONG, None) } else { located? };
             Some(Found { route: &rule.route, outcome, table: self, rule, index })
         })
     }
@@ -115,6 +125,22 @@ impl Table {
         self.find(local, server_name, |index, applies| {
             index.host.tls.iter().find(|rule| applies(&rule.scope)).map(|rule| &rule.tls)
         })
+    }
+
+    /// Returns the rule that ingress-nginx would choose, if the host has guards in a class with other semantics.
+    fn locate_guard<'a>(
+        &'a self,
+        index: &'a Index,
+        request: &Request<'_>,
+        applies: &dyn Fn(&Scope) -> bool,
+        means: Means<'_>,
+    ) -> Option<(&'a Index, locate::Located<'a>)> {
+        let guards = index.guards.as_deref()?;
+        let located = guards.locate(request, applies, means)?;
+        let Some(main) = self.aliased(&located.0.scope) else { return Some((guards, located)) };
+
+        let guards = main.guards.as_deref()?;
+        Some((guards, guards.locate(request, applies, means)?))
     }
 
     /// Returns the host that an alias stands for. A namespace cannot give a name to a host that it may not use.
@@ -165,7 +191,8 @@ pub(crate) fn starts_with(path: &str, start: &str, ignores_case: bool) -> bool {
 impl Index {
     fn new(host: &Arc<Host>, compiled: &mut Compiled) -> Index {
         let (literal, folded, regexes) = Default::default();
-        let mut index = Index { host: host.clone(), literal, folded, key_bytes_max: 0, regexes };
+        let guards = host.guards.as_ref().map(|guards| Box::new(Index::new(guards, compiled)));
+        let mut index = Index { host: host.clone(), literal, folded, key_bytes_max: 0, regexes, guards };
         for (position, rule) in host.rules.iter().enumerate() {
             let (map, key) = match &rule.matches.path {
                 PathMatch::Exact(path) | PathMatch::Prefix(path)

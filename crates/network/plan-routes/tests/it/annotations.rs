@@ -87,7 +87,8 @@ fn a_protected_path_ignores_case_on_a_host_with_expressions() {
         ("a.test/admin", "403"),
         ("a.test/ADMIN/x", "403"),
         ("a.test/metrics", "403"),
-        ("a.test/Metrics/x", "ns/regex"),
+        ("a.test/Metrics/x", "403"),
+        ("a.test/other", "ns/regex"),
         ("b.test/ADMIN", "ns/plain"),
     ]);
 }
@@ -189,7 +190,7 @@ fn authenticates_with_passwords_services_and_certificates() {
         compile("a.test/x", &[("auth-type", "basic"), ("auth-secret", "ns/users"), ("auth-realm", "\"Staff\"")]);
     let auth = basic.route("a.test/x").basic_auth.clone().expect("basic");
     assert_eq!((&*auth.realm, &auth.users[..]), ("Staff", &[("ann".to_owned(), "$apr1$salt$hash".to_owned())][..]));
-    assert_eq!(basic.reasons("Ingress ns/web"), ["InvalidSecret", "NarrowProtection"]);
+    assert_eq!(basic.reasons("Ingress ns/web"), ["InvalidSecret"]);
 
     for (url, endpoints, trust) in [
         ("https://$host/oauth2/auth", "ns/open:web", None),

@@ -11,30 +11,66 @@ fn cluster() -> Fixture {
     cluster
 }
 
-#[test]
-fn what_nginx_protects_is_protected_in_its_class_and_reported_in_ours() {
-    for (kind, guarded, open, regex, request) in [
-        ("ImplementationSpecific", "/admin", "/", "false", "/admin.php"),
-        ("ImplementationSpecific", "/private/.+", "/", "true", "/private/a"),
-        ("Prefix", "/admin", "/", "true", "/Administrator"),
-        ("Exact", "/metrics", "/", "true", "/metrics/a"),
-        ("Prefix", "/", "/open/*", "false", "/open/a"),
-    ] {
-        for (class, expected) in [("nginx", "403"), ("coracle", "ns/open")] {
-            let mut cluster = cluster();
-            let ingress = cluster.ingress("ns/guard", &[&format!("a.test{guarded}")], &[(NGINX.0, class), OFFICE]);
-            ingress["spec"]["rules"][0]["http"]["paths"][0]["pathType"] = kind.into();
-            cluster.ingress("ns/open", &[&format!("a.test{open}")], &[(NGINX.0, class), ("use-regex", regex)]);
+/// Adds an Ingress of `a.test` with one path, which is written as `TYPE PATH`, or as `PATH` alone.
+fn add_path(cluster: &mut Fixture, key: &str, path: &str, annotations: &[(&str, &str)]) {
+    let (kind, path) = path.split_once(' ').unwrap_or(("ImplementationSpecific", path));
+    let ingress = cluster.ingress(key, &[&format!("a.test{path}")], annotations);
+    ingress["spec"]["rules"][0]["http"]["paths"][0]["pathType"] = kind.into();
+}
 
-            let compiled = cluster.compile();
-            compiled.check(&[(&format!("a.test{request}"), expected)]);
-            assert_eq!(
-                compiled.reasons("Ingress ns/guard").contains(&"NarrowProtection"),
-                class == "coracle",
-                "{guarded}"
-            );
+#[test]
+fn what_nginx_protects_is_protected_in_every_class() {
+    for (guarded, open, regex, request) in [
+        ("/admin", "/", "", "/admin.php"),
+        ("/private/.+", "/", "open", "/private/a"),
+        ("Prefix /admin", "/", "open", "/Administrator"),
+        ("Exact /metrics", "/", "open", "/metrics/a"),
+        ("Prefix /", "/open/*", "", "/open/a"),
+        ("/one|/two", "/", "guard", "/a/two"),
+        ("/a/.+", "Exact /a/b", "guard", "/a/b"),
+        ("/admin", "/", "", "/admin;a.php"),
+    ] {
+        for classes in [["nginx", "nginx"], ["coracle", "coracle"], ["nginx", "coracle"], ["coracle", "nginx"]] {
+            let mut cluster = cluster();
+            let use_regex = |name: &str| ("use-regex", if regex == name { "true" } else { "false" });
+            add_path(&mut cluster, "ns/open", open, &[(NGINX.0, classes[0]), use_regex("open")]);
+            add_path(&mut cluster, "ns/guard", guarded, &[(NGINX.0, classes[1]), use_regex("guard"), OFFICE]);
+            assert_eq!(cluster.compile().ask(&format!("a.test{request}")), "403", "{guarded} in {classes:?}");
         }
     }
+}
+
+#[test]
+fn a_guard_leaves_open_what_both_classes_leave_open_and_opens_nothing() {
+    for (guarded, open, regex, request, expected) in [
+        ("Prefix /admin", "/", "false", "/admin.php", "ns/open"),
+        ("/admin", "/admin.css", "false", "/admin.css", "ns/open"),
+        ("/", "/a.js", "true", "/a.js", "ns/open"),
+        ("/", "/open/", "false", "/open", "ns/open"),
+        ("/", "/open", "false", "/opener", "403"),
+        ("/admin", "/open", "false", "/opener", "404"),
+        ("/admin", "/open/*", "false", "/open/a", "ns/open"),
+    ] {
+        let mut cluster = cluster();
+        add_path(&mut cluster, "ns/open", open, &[]);
+        add_path(&mut cluster, "ns/guard", guarded, &[OFFICE]);
+        add_path(&mut cluster, "ns/third", "/third", &[("use-regex", regex)]);
+        assert_eq!(cluster.compile().ask(&format!("a.test{request}")), expected, "{guarded} and {open}");
+    }
+}
+
+#[test]
+fn a_guard_comes_before_wider_hosts_and_keeps_its_options() {
+    let mut cluster = cluster();
+    cluster.ingress("ns/any", &["/"], &[]);
+    cluster.ingress("ns/login", &["a.test/login"], &[]);
+    cluster.ingress("ns/guard", &["a.test/admin"], &[("auth-url", "https://$host/login")]);
+    cluster.ingress("ns/secure", &["a.test/secure"], &[OFFICE, ("kubernetes.io/ingress.allow-http", "false")]);
+
+    let compiled = cluster.compile();
+    compiled.check(&[("a.test/other", "ns/any"), ("https://a.test/secure.php", "403"), ("a.test/secure", "404")]);
+    let route = compiled.route("a.test/admin.php");
+    assert_eq!(route.external_auth.as_ref().expect("the guard").backend.endpoints, "ns/login:web");
 }
 
 #[test]
@@ -164,15 +200,15 @@ fn a_class_can_change_its_defaults() {
 }
 
 #[test]
-fn an_alias_has_the_guards_of_its_host_or_a_warning() {
-    for (class, expected, reasons) in [("nginx", "403", &[][..]), ("coracle", "ns/web", &["NarrowProtection"][..])] {
-        let mut cluster = cluster();
-        cluster.ingress("ns/web", &["a.test/"], &[(NGINX.0, class), ("server-alias", "b.test")]);
-        cluster.ingress("ns/guard", &["a.test/admin/"], &[(NGINX.0, class), OFFICE]);
-
-        let compiled = cluster.compile();
-        compiled.check(&[("b.test/", "ns/web"), ("b.test/admin/", expected)]);
-        assert_eq!(compiled.reasons("Ingress ns/guard"), reasons);
+fn an_alias_has_the_guards_of_its_host() {
+    for class in ["nginx", "coracle"] {
+        for guard in [OFFICE, ("server-snippet", "location /admin { deny all; }")] {
+            let mut cluster = cluster();
+            cluster.ingress("ns/web", &["a.test/"], &[(NGINX.0, class), ("server-alias", "b.test")]);
+            cluster.ingress("ns/guard", &["a.test/admin"], &[(NGINX.0, class), guard]);
+            let compiled = cluster.compile();
+            compiled.check(&[("b.test/", "ns/web"), ("b.test/admin.php", "403")]);
+        }
     }
 }
 

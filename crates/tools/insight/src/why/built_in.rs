@@ -72,9 +72,6 @@ pub fn check(exam: &mut Exam<'_>) {
     others.extend(secrets.into_iter().flatten().cloned());
     let mut problems = diagnose(object, &others, &|kind, _| kind == "Secret" && knows_secrets).problems;
     problems.retain(|(reason, _)| !["InvalidBackend", "InvalidCertificate"].contains(reason));
-    for (_, text) in problems.extract_if(.., |(reason, _)| *reason == "NarrowProtection") {
-        exam.note(format!("may protect less than intended: {text}"));
-    }
     for (reason, text) in &problems {
         let remedy = remedy_for(text, REMEDIES);
         exam.fault(Fault::new(format!("is not served as written ({reason}): {text}")).remedies(remedy));
