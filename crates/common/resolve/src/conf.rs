@@ -33,6 +33,8 @@ pub struct Nameserver {
     pub address: SocketAddr,
     /// The interface of a link-local address, by name or index: `wlan0` of `fe80::1%wlan0`.
     pub zone: Option<String>,
+    /// The local address from which queries are sent. `None` leaves the choice to the kernel.
+    pub source: Option<IpAddr>,
 }
 
 impl ResolvConf {
@@ -106,7 +108,7 @@ impl Nameserver {
         }
         let (address, zone) = text.split_once('%').map_or((text, None), |(address, zone)| (address, Some(zone)));
         let address = IpAddr::from(address.parse::<Ipv6Addr>().ok()?).to_canonical();
-        Some(Nameserver { address: SocketAddr::new(address, DNS_PORT), zone: zone.map(str::to_owned) })
+        Some(Nameserver { address: SocketAddr::new(address, DNS_PORT), zone: zone.map(str::to_owned), source: None })
     }
 
     /// The address with its scope. The interface is looked up on every call, as its index changes when it is recreated.
@@ -124,7 +126,7 @@ impl Nameserver {
 
 impl From<SocketAddr> for Nameserver {
     fn from(address: SocketAddr) -> Nameserver {
-        Nameserver { address, zone: None }
+        Nameserver { address, zone: None, source: None }
     }
 }
 

@@ -18,19 +18,22 @@ pub struct Query {
     pub dnssec_ok: bool,
     /// The CD bit.
     pub checking_disabled: bool,
+    /// The AD bit, which asks whether the server has validated the response. Source: RFC 6840, section 5.7.
+    pub authentic_data: bool,
 }
 
 impl Query {
     /// A query of class IN. Returns `None` when a label is empty or too long, or the name is too long.
     pub fn new<'a>(labels: impl IntoIterator<Item = &'a [u8]>, record_type: RecordType) -> Option<Query> {
         let question = Question::query(Name::from_labels(labels).ok()?, record_type);
-        Some(Query { question, dnssec_ok: false, checking_disabled: false })
+        Some(Query { question, dnssec_ok: false, checking_disabled: false, authentic_data: false })
     }
 
     pub(crate) fn encode(&self, id: u16, edns: bool) -> io::Result<Vec<u8>> {
         let mut message = Message::new(id, MessageType::Query, OpCode::Query);
         message.metadata.recursion_desired = true;
         message.metadata.checking_disabled = self.checking_disabled;
+        message.metadata.authentic_data = self.authentic_data;
         message.add_query(self.question.clone());
         if edns {
             message.edns.insert(Edns::new()).set_max_payload(EDNS_PAYLOAD_BYTES).set_dnssec_ok(self.dnssec_ok);

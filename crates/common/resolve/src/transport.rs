@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use hickory_proto::op::ResponseCode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, UdpSocket};
 
 use crate::{Nameserver, Query, Response};
 
@@ -21,27 +21,29 @@ pub(crate) struct Mode {
 /// Sends the query, and again without EDNS if the server rejects that. The caller sets the timeout.
 pub(crate) async fn exchange(server: &Nameserver, query: &Query, mode: Mode) -> io::Result<Response> {
     let address = server.scoped_address()?;
-    let response = udp_then_tcp(address, query, mode).await?;
+    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let source = SocketAddr::new(server.source.unwrap_or(any), 0);
+
+    let response = udp_then_tcp(source, address, query, mode).await?;
     if mode.edns && matches!(response.code(), ResponseCode::FormErr | ResponseCode::NotImp) {
-        return udp_then_tcp(address, query, Mode { edns: false, ..mode }).await;
+        return udp_then_tcp(source, address, query, Mode { edns: false, ..mode }).await;
     }
     Ok(response)
 }
 
-async fn udp_then_tcp(server: SocketAddr, query: &Query, mode: Mode) -> io::Result<Response> {
+async fn udp_then_tcp(source: SocketAddr, server: SocketAddr, query: &Query, mode: Mode) -> io::Result<Response> {
     if !mode.tcp_only {
-        let response = udp(server, query, mode.edns).await?;
+        let response = udp(source, server, query, mode.edns).await?;
         if !response.is_truncated() {
             return Ok(response);
         }
     }
-    tcp(server, query, mode.edns).await
+    tcp(source, server, query, mode.edns).await
 }
 
 /// Each query has its own connected socket: the random port and the kernel's source check make spoofing hard.
-async fn udp(server: SocketAddr, query: &Query, edns: bool) -> io::Result<Response> {
-    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
+async fn udp(source: SocketAddr, server: SocketAddr, query: &Query, edns: bool) -> io::Result<Response> {
+    let socket = UdpSocket::bind(source).await?;
     socket.connect(server).await?;
     let id = rand::random();
     socket.send(&query.encode(id, edns)?).await?;
@@ -55,8 +57,13 @@ async fn udp(server: SocketAddr, query: &Query, edns: bool) -> io::Result<Respon
     }
 }
 
-async fn tcp(server: SocketAddr, query: &Query, edns: bool) -> io::Result<Response> {
-    let mut stream = TcpStream::connect(server).await?;
+async fn tcp(source: SocketAddr, server: SocketAddr, query: &Query, edns: bool) -> io::Result<Response> {
+    let socket = if server.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if !source.ip().is_unspecified() {
+        socket.bind(source)?;
+    }
+
+    let mut stream = socket.connect(server).await?;
     let id = rand::random();
     let message = query.encode(id, edns)?;
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;

@@ -210,10 +210,12 @@ fn resolv_conf_flag_replaces_the_hosts_file() {
         let mut cluster = Cluster::new(options).expect("cluster");
         let error = cluster.up().expect_err("the file is missing").to_string();
         assert!(error.contains("--resolv-conf /run/other.conf: No such file"), "{error}");
-        sh("echo 'nameserver 192.0.2.53' >/run/other.conf");
+        sh("printf 'nameserver 10.96.0.10\\nnameserver 192.0.2.53\\n' >/run/other.conf");
         let _upstream = Dnsmasq::start(&["192.0.2.53"], "192.0.2.80");
         cluster.up().expect("start");
         wait_resolves(OUTSIDE);
+        let skipped = "10.96.0.10 of resolv.conf is cluster DNS itself";
+        wait_for(skipped, TIMEOUT, || cluster.log().contains(skipped).then_some(()));
     });
 }
 

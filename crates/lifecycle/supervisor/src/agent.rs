@@ -476,7 +476,10 @@ async fn start_proxy(context: &AgentContext<'_>, has_pods_outside: watch::Receiv
 
 async fn start_dns(context: &AgentContext<'_>) -> Result<()> {
     let AgentContext { config, names, clients, scope, .. } = *context;
+    let network = coracle_instance::cluster_network::ClusterNetwork::of(&config.settings)?;
+    let networks = [network.cluster_cidrs(), network.service_cidrs(), names.pod_cidrs()].concat();
     let dns = coracle_dns::Config {
+        cluster_networks: networks.iter().map(|network| (network.addr(), network.prefix_len())).collect(),
         listen: vec![SocketAddr::new(names.gateway, DNS_PORT)],
         upstreams: coracle_dns::Upstreams::ResolvConf(config.options.kubelet.resolv_conf.clone()),
         cluster_domain: config.settings.cluster_domain.clone(),

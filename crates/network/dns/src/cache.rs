@@ -1,17 +1,17 @@
 //! The cache of upstream responses.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Instant;
 
-use hickory_proto::op::ResponseCode;
-use hickory_proto::rr::{Name, RData, Record, RecordType};
+use hickory_proto::rr::{Name, RecordType};
 
-use crate::message::Sections;
+use crate::relayed::Relayed;
 
 /// Maximum number of cached responses.
 const ENTRIES_MAX: usize = 10_000;
-/// Source: CoreDNS' `cache 30` in every kubeadm cluster.
-const TTL_SECONDS_MAX: u32 = 30;
+/// Maximum size of all of them.
+const BYTES_MAX: usize = 16 << 20;
 
 /// The cache key: the parts of a query that affect the response.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -21,17 +21,17 @@ pub(crate) struct Question {
     pub(crate) kind: RecordType,
     pub(crate) dnssec_ok: bool,
     pub(crate) checking_disabled: bool,
+    pub(crate) authentic_data: bool,
 }
+
+/// A response with the rest of its TTL.
+pub(crate) type Answer = (Arc<Relayed>, u32);
 
 #[derive(Default)]
 pub(crate) struct Cache {
-    entries: HashMap<Question, Entry>,
-}
-
-struct Entry {
-    sections: Sections,
-    stored: Instant,
-    expires: Instant,
+    /// Each with the time at which it was received.
+    entries: HashMap<Question, (Arc<Relayed>, Instant)>,
+    bytes: usize,
 }
 
 impl Cache {
@@ -39,63 +39,66 @@ impl Cache {
         self.entries.len()
     }
 
-    /// Returns the cached response, with its TTLs reduced by its age.
-    pub(crate) fn get(&self, question: &Question, now: Instant) -> Option<Sections> {
-        let entry = self.entries.get(question).filter(|entry| entry.expires > now)?;
-        let age = u32::try_from(now.duration_since(entry.stored).as_secs()).unwrap_or(u32::MAX);
-        let mut sections = entry.sections.clone();
-        for record in sections.records_mut() {
-            record.ttl = record.ttl.saturating_sub(age);
-        }
-        Some(sections)
+    pub(crate) fn get(&self, question: &Question, now: Instant) -> Option<Answer> {
+        let (response, received) = self.entries.get(question)?;
+        Some((response.clone(), ttl_left(response, *received, now)?))
     }
 
-    pub(crate) fn put(&mut self, question: Question, sections: &Sections, now: Instant) {
-        let Some(ttl) = ttl(sections) else { return };
-        if self.entries.len() >= ENTRIES_MAX {
+    pub(crate) fn put(&mut self, question: Question, response: &Arc<Relayed>, now: Instant) {
+        if !response.is_cacheable {
+            return;
+        }
+        if self.entries.len() >= ENTRIES_MAX || self.bytes >= BYTES_MAX {
             self.evict(now);
         }
-        let expires = now + Duration::from_secs(ttl.into());
-        self.entries.insert(question, Entry { sections: sections.clone(), stored: now, expires });
-    }
 
-    /// Evicts expired entries, and half of the rest if the cache is still more than half full.
-    fn evict(&mut self, now: Instant) {
-        self.entries.retain(|_, entry| entry.expires > now);
-        if self.entries.len() > ENTRIES_MAX / 2 {
-            let mut keep = false;
-            self.entries.retain(|_, _| {
-                keep = !keep;
-                keep
-            });
+        self.bytes += response.size();
+        if let Some((replaced, _)) = self.entries.insert(question, (response.clone(), now)) {
+            self.bytes -= replaced.size();
         }
     }
-}
 
-/// Returns how long the response may be cached; `None` if it must not be.
-fn ttl(sections: &Sections) -> Option<u32> {
-    let positive = sections.code.0 == ResponseCode::NoError && !sections.answers.is_empty();
-    let negative = matches!(sections.code.0, ResponseCode::NXDomain | ResponseCode::NoError) && !positive;
-    let shortest = if positive {
-        sections.answers.iter().map(|record| record.ttl).min()
-    } else if negative {
-        // RFC 2308 section 5: the smaller of the SOA's TTL and its minimum field.
-        sections.authorities.iter().find_map(negative_ttl)
-    } else {
-        None
-    };
-    shortest.map(|ttl| ttl.min(TTL_SECONDS_MAX)).filter(|ttl| *ttl > 0)
-}
-
-fn negative_ttl(record: &Record) -> Option<u32> {
-    match &record.data {
-        RData::SOA(soa) => Some(record.ttl.min(soa.minimum)),
-        _ => None,
+    /// Evicts expired entries, and as many others as it takes to leave the cache half full.
+    fn evict(&mut self, now: Instant) {
+        let mut count = 0;
+        self.bytes = 0;
+        self.entries.retain(|_, (response, received)| {
+            let has_room = count < ENTRIES_MAX / 2 && self.bytes < BYTES_MAX / 2;
+            let is_kept = has_room && ttl_left(response, *received, now).is_some();
+            if is_kept {
+                count += 1;
+                self.bytes += response.size();
+            }
+            is_kept
+        });
     }
 }
 
-impl Sections {
-    fn records_mut(&mut self) -> impl Iterator<Item = &mut Record> {
-        self.answers.iter_mut().chain(&mut self.authorities).chain(&mut self.additionals)
+/// Returns `None` once the response has expired.
+fn ttl_left(response: &Relayed, received: Instant, now: Instant) -> Option<u32> {
+    let age = u32::try_from(now.duration_since(received).as_secs()).ok()?;
+    (age < response.ttl).then(|| response.ttl - age)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_response_ages_and_expires() {
+        let name = Name::root();
+        let question =
+            Question { name, kind: RecordType::A, dnssec_ok: false, checking_disabled: false, authentic_data: false };
+        let now = Instant::now();
+        for (code, expected) in [(0, [Some(5), Some(1), None]), (2, [None; 3]), (3, [None; 3])] {
+            let response =
+                Relayed::parse(&[0, 0, 0x81, code, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1]).expect("a response");
+            let mut cache = Cache::default();
+            cache.put(question.clone(), &Arc::new(response), now);
+            let ttl_after = |seconds| Some(cache.get(&question, now + Duration::from_secs(seconds))?.1);
+            assert_eq!([0, 4, 5].map(ttl_after), expected, "code {code}");
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Configuration of the DNS server.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,10 @@ pub struct Config {
     /// Without one, the host's name is forwarded like any other.
     #[serde(default)]
     pub host: Option<crate::HostAddress>,
+    /// The networks of pods and Services, each as an address and a prefix length. If the server's own address is in one of
+    /// them, it queries the servers in them from that address, by which NetworkPolicies know it.
+    #[serde(default)]
+    pub cluster_networks: Vec<(IpAddr, u8)>,
 }
 
 /// The servers that resolve names outside the cluster.
@@ -36,9 +40,10 @@ impl Default for Config {
             listen: Vec::new(),
             cluster_domain: "cluster.local".to_owned(),
             upstreams: Upstreams::ResolvConf(PathBuf::from("/etc/resolv.conf")),
-            // Source: default of CoreDNS' kubernetes plugin.
-            ttl_seconds: 5,
+            // Source: `ttl 30` in kubeadm's Corefile.
+            ttl_seconds: 30,
             host: None,
+            cluster_networks: Vec::new(),
         }
     }
 }

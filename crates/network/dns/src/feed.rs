@@ -6,7 +6,7 @@
 use std::io;
 use std::time::Duration;
 
-use coracle_api_types::k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod, Service};
+use coracle_api_types::k8s_openapi::api::core::v1::{ConfigMap, Namespace, Service};
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_client::{Api, Change, Client, EventRecorder, Informer, ListParams, reference_to};
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ use crate::overrides::Entries;
 
 /// The name of the ConfigMap in `kube-system` that has stub domains, upstream servers and hosts entries.
 pub const CONFIG_MAP: &str = "kube-dns";
-/// How long the initial state waits for the ConfigMap and the pods, which the client may not be allowed to read.
+/// How long the initial state waits for the ConfigMap, which the client may not be allowed to read.
 const OPTIONAL_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many invalid entries an event names.
 const ERRORS_NAMED_MAX: usize = 10;
@@ -37,17 +37,14 @@ pub struct Feed {
     services: Informer<Service>,
     slices: Informer<EndpointSlice>,
     namespaces: Informer<Namespace>,
-    /// The pods of this node, for their search paths.
-    pods: Informer<Pod>,
     config_map: Informer<ConfigMap>,
     client: Client,
     node_name: String,
 }
 
 impl Feed {
-    /// Starts informers that run until `stop`.
+    /// Starts informers that run until `stop`. `node_name` is the source of Events.
     pub fn start(client: &Client, node_name: &str, stop: &CancellationToken) -> Feed {
-        let on_node = ListParams::default().fields(&format!("spec.nodeName={node_name}"));
         let by_name = ListParams::default().fields(&format!("metadata.name={CONFIG_MAP}"));
         Feed {
             config_map: Informer::start(Api::namespaced(client, "kube-system"), by_name, stop.clone()),
@@ -56,7 +53,6 @@ impl Feed {
             services: Informer::start(Api::all(client), ListParams::default(), stop.clone()),
             slices: Informer::start(Api::all(client), ListParams::default(), stop.clone()),
             namespaces: Informer::start(Api::all(client), ListParams::default(), stop.clone()),
-            pods: Informer::start(Api::all(client), on_node, stop.clone()),
         }
     }
 
@@ -65,22 +61,17 @@ impl Feed {
         self.services.wait_synced().await;
         self.slices.wait_synced().await;
         self.namespaces.wait_synced().await;
-        let optional = async { tokio::join!(self.config_map.wait_synced(), self.pods.wait_synced()) };
-        let _ = tokio::time::timeout(OPTIONAL_SYNC_TIMEOUT, optional).await;
+        let _ = tokio::time::timeout(OPTIONAL_SYNC_TIMEOUT, self.config_map.wait_synced()).await;
 
         let mut config_map = self.config_map.subscribe();
         let mut events = None;
         let mut services = self.services.subscribe();
         let mut slices = self.slices.subscribe();
         let mut namespaces = self.namespaces.subscribe();
-        let mut pods = self.pods.subscribe();
         let mut writer = BufWriter::new(writer);
         let mut initial = messages(&namespaces.take(), namespace);
         initial.extend(messages(&services.take(), service));
         initial.extend(messages(&slices.take(), slice));
-        // The previous process knows the pods' search paths and reads the same socket. If this one did not, a pod could get
-        // NXDOMAIN for A and an alias without an address for AAAA, at which glibc ends its search.
-        initial.extend(messages(&pods.take(), pod));
         initial.extend(self.overrides(&config_map.take(), &mut events));
         initial.push(Message::Synced);
         write(&mut writer, initial).await?;
@@ -89,7 +80,6 @@ impl Feed {
                 changes = namespaces.next() => messages(&changes, namespace),
                 changes = services.next() => messages(&changes, service),
                 changes = slices.next() => messages(&changes, slice),
-                changes = pods.next() => messages(&changes, pod),
                 changes = config_map.next() => self.overrides(&changes, &mut events).into_iter().collect(),
             };
             write(&mut writer, next).await?;
@@ -135,10 +125,6 @@ fn service(change: &Change<Service>) -> Option<Update> {
 
 fn slice(change: &Change<EndpointSlice>) -> Option<Update> {
     Some(Update::slice(change.old.as_deref(), change.new.as_deref()))
-}
-
-fn pod(change: &Change<Pod>) -> Option<Update> {
-    Update::pod(change.old.as_deref(), change.new.as_deref())
 }
 
 async fn write(writer: &mut (impl AsyncWrite + Unpin), messages: Vec<Message>) -> io::Result<()> {

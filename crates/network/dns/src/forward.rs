@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use coracle_resolve::{Query, ResolvConf, Resolver};
 use coracle_tasks::{Task, locked};
-use hickory_proto::op::Message;
+use hickory_proto::rr::Record;
 use tokio::sync::watch;
 
-use crate::cache::{Cache, Question};
+use crate::cache::{Answer, Cache, Question};
 use crate::failures::Failures;
-use crate::message::{Code, Sections};
 use crate::overrides::Overrides;
+use crate::relayed::Relayed;
 use crate::resolv::UpstreamConfig;
 
 /// The default timeout of a pod's resolver. Source: resolv.conf(5).
@@ -23,7 +23,7 @@ const CLIENT_TIMEOUT_MARGIN: Duration = Duration::from_millis(300);
 const IN_FLIGHT_MAX: usize = 1024;
 
 pub(crate) struct Forwarder {
-    config: UpstreamConfig,
+    pub(crate) config: UpstreamConfig,
     overrides: Mutex<Arc<Overrides>>,
     resolver: Resolver,
     /// Responses, and the configuration under which they were received.
@@ -35,7 +35,7 @@ pub(crate) struct Forwarder {
 #[derive(Debug, Clone)]
 enum Outcome {
     Waiting,
-    Answer(Arc<Sections>),
+    Answer(Arc<Relayed>),
     Failed,
 }
 
@@ -60,11 +60,13 @@ impl Forwarder {
         locked(&self.cache).0.len()
     }
 
-    /// Returns the hosts entry or the cached response. A change of the configuration, as when a VPN connects, empties the cache.
-    pub(crate) fn cached(&self, question: &Question) -> Option<Sections> {
-        if let Some(sections) = locked(&self.overrides).answer(question) {
-            return Some(sections);
-        }
+    /// Returns the answers of the hosts entries.
+    pub(crate) fn hosts(&self, question: &Question) -> Option<Vec<Record>> {
+        locked(&self.overrides).answer(question)
+    }
+
+    /// Returns the cached response. A change of the configuration, as when a VPN connects, empties the cache.
+    pub(crate) fn cached(&self, question: &Question) -> Option<Answer> {
         let conf = self.conf();
         let mut cache = locked(&self.cache);
         if !Arc::ptr_eq(&cache.1, &conf) {
@@ -74,7 +76,7 @@ impl Forwarder {
     }
 
     /// Returns the upstream response; `None` when there is none in time or too many queries are in flight.
-    pub(crate) async fn resolve(self: &Arc<Self>, question: Question) -> Option<Sections> {
+    pub(crate) async fn resolve(self: &Arc<Self>, question: Question) -> Option<Answer> {
         if let Some(cached) = self.cached(&question) {
             return Some(cached);
         }
@@ -82,7 +84,7 @@ impl Forwarder {
         let mut outcome = self.join(question)?;
         let done = outcome.wait_for(|outcome| !matches!(outcome, Outcome::Waiting));
         match &*tokio::time::timeout(limit, done).await.ok()?.ok()? {
-            Outcome::Answer(sections) => Some(Sections::clone(sections)),
+            Outcome::Answer(response) => Some((response.clone(), response.ttl)),
             Outcome::Waiting | Outcome::Failed => None,
         }
     }
@@ -103,12 +105,12 @@ impl Forwarder {
         let forwarder = self.clone();
         Task::request("DNS forward", async move {
             let overrides = locked(&forwarder.overrides).clone();
-            let outcome = match forwarder.query_upstream(&question, &overrides).await {
-                Some(sections) => {
+            let outcome = match forwarder.query_upstream(&question, &overrides).await.map(Arc::new) {
+                Some(response) => {
                     if Arc::ptr_eq(&overrides, &locked(&forwarder.overrides)) {
-                        locked(&forwarder.cache).0.put(question.clone(), &sections, Instant::now());
+                        locked(&forwarder.cache).0.put(question.clone(), &response, Instant::now());
                     }
-                    Outcome::Answer(Arc::new(sections))
+                    Outcome::Answer(response)
                 }
                 None => Outcome::Failed,
             };
@@ -119,31 +121,26 @@ impl Forwarder {
         Some(receiver)
     }
 
-    async fn query_upstream(&self, question: &Question, overrides: &Overrides) -> Option<Sections> {
-        let conf = match overrides.servers(&question.name) {
-            Some(servers) => Arc::new(self.config.with_servers(servers)),
-            None => self.conf(),
-        };
+    async fn query_upstream(&self, question: &Question, overrides: &Overrides) -> Option<Relayed> {
+        let configured = overrides.servers(&question.name).find_map(|servers| self.config.with_servers(servers));
+        let conf = configured.map_or_else(|| self.conf(), Arc::new);
         if conf.nameservers.is_empty() {
             return None;
         }
         let mut query = Query::new(question.name.iter(), question.kind)?;
         query.dnssec_ok = question.dnssec_ok;
         query.checking_disabled = question.checking_disabled;
+        query.authentic_data = question.authentic_data;
+
         let name = &question.name;
         let response = self.resolver.query(&conf, &query).await;
         self.failures.record(&conf, response.is_ok(), Instant::now());
         let response =
             response.inspect_err(|error| tracing::debug!(%name, %error, "no upstream server responded")).ok()?;
-        let message = Message::from_vec(response.as_bytes());
-        let message =
-            message.inspect_err(|error| tracing::debug!(%name, %error, "malformed upstream response")).ok()?;
-        Some(Sections {
-            code: Code(message.metadata.response_code),
-            authoritative: false,
-            answers: message.answers,
-            authorities: message.authorities,
-            additionals: message.additionals,
-        })
+        let relayed = Relayed::parse(response.as_bytes());
+        if relayed.is_none() {
+            tracing::debug!(%name, "malformed upstream response");
+        }
+        relayed
     }
 }

@@ -4,11 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use coracle_api_types::k8s_openapi::api::core::v1::{Pod, Service};
+use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use serde::{Deserialize, Serialize};
-
-use crate::searches::SearchPath;
 
 /// Source: `LabelServiceName` of discovery/v1.
 const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -27,8 +25,6 @@ pub struct Index {
     /// Each endpoint address with its Service and hostname, and the number of slices that contain them. A map for each
     /// address would take a kilobyte.
     by_endpoint: BTreeMap<(IpAddr, (Key, String)), usize>,
-    /// The search path of each pod, by its address.
-    pub(crate) searches: HashMap<IpAddr, SearchPath>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,10 +74,6 @@ pub(crate) enum Update {
         old: Option<(Key, String)>,
         new: Option<Slice>,
     },
-    Pod {
-        old: Option<PodSearchPath>,
-        new: Option<PodSearchPath>,
-    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -93,8 +85,6 @@ pub(crate) struct Slice {
     endpoints: Vec<(IpAddr, String)>,
 }
 
-type PodSearchPath = (Vec<IpAddr>, SearchPath);
-
 impl Update {
     pub(crate) fn service(namespace: &str, name: &str, service: Option<&Service>) -> Update {
         Update::Service { key: (namespace.to_owned(), name.to_owned()), entry: service.and_then(service_entry) }
@@ -102,14 +92,6 @@ impl Update {
 
     pub(crate) fn slice(old: Option<&EndpointSlice>, new: Option<&EndpointSlice>) -> Update {
         Update::Slice { old: old.and_then(owner), new: new.and_then(reduce_slice) }
-    }
-
-    /// Returns `None` when neither the addresses nor the search path have changed.
-    pub(crate) fn pod(old: Option<&Pod>, new: Option<&Pod>) -> Option<Update> {
-        let reduce = |pod: &Pod| Some((addresses(pod), SearchPath::of(pod)?)).filter(|(ips, _)| !ips.is_empty());
-        let old = old.and_then(reduce);
-        let new = new.and_then(reduce);
-        (old != new).then_some(Update::Pod { old, new })
     }
 }
 
@@ -138,19 +120,11 @@ impl Index {
         self.apply(Update::slice(old, new));
     }
 
-    /// Records a change of a pod. A terminated pod has no address.
-    pub fn set_pod(&mut self, old: Option<&Pod>, new: Option<&Pod>) {
-        if let Some(update) = Update::pod(old, new) {
-            self.apply(update);
-        }
-    }
-
     pub(crate) fn apply(&mut self, update: Update) {
         match update {
             Update::Namespace { name, exists } => self.set_namespace(&name, exists),
             Update::Service { key, entry } => self.replace_service(key, entry),
             Update::Slice { old, new } => self.replace_slice(old, new),
-            Update::Pod { old, new } => self.replace_pod(old, new),
         }
     }
 
@@ -200,28 +174,17 @@ impl Index {
         }
     }
 
-    fn replace_pod(&mut self, old: Option<PodSearchPath>, new: Option<PodSearchPath>) {
-        if let Some((ips, searches)) = old {
-            for ip in ips {
-                if self.searches.get(&ip) == Some(&searches) {
-                    self.searches.remove(&ip);
-                }
-            }
-        }
-        if let Some((ips, searches)) = new {
-            self.searches.extend(ips.into_iter().map(|ip| (ip, searches.clone())));
-        }
+    /// The ready endpoints of each slice of a Service. Those of one slice have the same ports.
+    pub(crate) fn slices(&self, key: &Key) -> impl Iterator<Item = &[EndpointEntry]> {
+        self.endpoints.get(key).into_iter().flat_map(BTreeMap::values).map(Vec::as_slice)
     }
 
-    /// The ready endpoints of a Service.
-    pub(crate) fn endpoints(&self, key: &Key) -> impl Iterator<Item = &EndpointEntry> {
-        self.endpoints.get(key).into_iter().flat_map(BTreeMap::values).flatten()
-    }
-
-    /// The ports of a Service's endpoints.
-    pub(crate) fn endpoint_ports(&self, key: &Key) -> impl Iterator<Item = &Port> {
-        let slices = self.endpoints.get(key).into_iter().flat_map(BTreeMap::values);
-        slices.filter_map(|entries| entries.first()).flat_map(|entry| entry.ports.iter())
+    /// The cluster IPs of the Service that leads to cluster DNS.
+    pub(crate) fn dns_addresses(&self) -> &[IpAddr] {
+        match self.services.get(&dns_service()).map(|service| &service.kind) {
+            Some(ServiceKind::ClusterIps(ips)) => ips,
+            _ => &[],
+        }
     }
 
     /// The Services and hostnames of an endpoint address.
@@ -231,12 +194,9 @@ impl Index {
     }
 }
 
-fn addresses(pod: &Pod) -> Vec<IpAddr> {
-    let Some(status) = &pod.status else { return Vec::new() };
-    if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
-        return Vec::new();
-    }
-    status.pod_ips.iter().flatten().filter_map(|pod_ip| pod_ip.ip.parse().ok()).collect()
+/// The Service that leads to cluster DNS.
+pub(crate) fn dns_service() -> Key {
+    ("kube-system".to_owned(), "kube-dns".to_owned())
 }
 
 fn service_entry(service: &Service) -> Option<ServiceEntry> {
@@ -290,7 +250,8 @@ fn hostnames(endpoint: &Endpoint) -> Vec<(IpAddr, String)> {
     addresses.map(|address| (address, named.map_or_else(|| dashed(&address), str::to_ascii_lowercase))).collect()
 }
 
-/// `10-244-0-5`, `fd00--5`
+/// `10-244-0-5`, `fd00--5`, and `fd00--0`, because a host name cannot end in a dash.
 fn dashed(address: &IpAddr) -> String {
-    address.to_string().replace(['.', ':'], "-")
+    let label = address.to_string().replace(['.', ':'], "-");
+    if label.ends_with('-') { label + "0" } else { label }
 }

@@ -1,18 +1,18 @@
 //! Cluster DNS: the names of Services, endpoints and pods, and a forwarder for all other names.
 //!
-//! A [`Feed`] watches Services, EndpointSlices, Namespaces and Pods and streams them to a [`FeedReader`], which fills
+//! A [`Feed`] watches Services, EndpointSlices and Namespaces, and streams them to a [`FeedReader`], which fills
 //! the [`Index`] of a [`Server`]. The server answers on [`Sockets`], and keeps the last state when the feed ends.
 //! [`Config`] sets the domain and the upstream servers.
 //!
-//! The records follow the Kubernetes DNS specification 1.1.0: A and AAAA of Services, with a name per endpoint for
+//! The responses are those of CoreDNS with kubeadm's Corefile: A and AAAA of Services, with a name per endpoint for
 //! headless ones, SRV of named ports, PTR of ClusterIPs and endpoints, CNAME of ExternalName Services, and A of pods by
 //! their dashed address. A missing name gets NXDOMAIN and a missing type an empty response, both with an SOA that
 //! allows negative caching (RFC 2308) for the TTL of records.
 //!
 //! Cluster names are answered from the in-memory index, on the task that read the query. There is no cache for them and
-//! the lock is held for one lookup, so a response is as fresh as the feed. Other names are forwarded upstream and
-//! cached for at most 30 seconds. Identical concurrent queries share one upstream query, which also breaks forwarding
-//! loops. A pod gets an outside name with its first query, without walking its search path.
+//! the lock is held for one lookup, so a response is as fresh as the feed. Other names are forwarded upstream, and the
+//! bytes of the response are cached for at most 30 seconds. Identical concurrent queries share one upstream query, which
+//! also breaks forwarding loops.
 //!
 //! The server listens on an address of the node, the pods' gateway, and the Service rules lead there as for any other
 //! Service. It never resolves recursively and never signs responses.
@@ -30,11 +30,12 @@ mod lookup;
 mod message;
 mod metrics;
 mod overrides;
+mod relayed;
 mod resolv;
-mod searches;
 mod semaphore;
 mod server;
 mod sockets;
+mod writer;
 
 pub use config::{Config, Upstreams};
 pub use error::Error;

@@ -1,4 +1,5 @@
-//! Maps names to records. Source: Kubernetes DNS-Based Service Discovery, schema version 1.1.0.
+//! Maps names to records. Source: Kubernetes DNS-Based Service Discovery, schema version 1.1.0, and CoreDNS's plugin
+//! `kubernetes` for the names and types that the specification leaves open.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -6,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-use crate::index::{EndpointEntry, Index, Key, Port, ServiceEntry, ServiceKind};
+use crate::index::{Index, Key, Port, ServiceKind, dns_service};
 use crate::{Error, HostAddress};
 
 /// The result of a lookup.
@@ -38,8 +39,6 @@ const SCHEMA_VERSION: &str = "1.1.0";
 const SRV_WEIGHT_SUM: usize = 100;
 /// Maximum number of records in a response; more do not fit into a message.
 const RECORDS_MAX: usize = 4096;
-/// The Service whose addresses `ns.dns` has.
-const DNS_SERVICE: (&str, &str) = ("kube-system", "kube-dns");
 
 impl Zone {
     pub(crate) fn new(domain: &str, ttl: u32, host: Option<HostAddress>) -> Result<Zone, Error> {
@@ -61,13 +60,15 @@ impl Zone {
         Record::from_rdata(self.origin.clone(), self.ttl, RData::SOA(soa))
     }
 
-    pub(crate) fn origin(&self) -> &Name {
-        &self.origin
-    }
-
-    /// Returns a CNAME record from `name` to `target`.
-    pub(crate) fn alias(&self, name: &Name, target: &Name) -> Record {
-        self.record(name, RData::CNAME(CNAME(target.clone())))
+    /// Returns whether `name` is the full name of a Service or a pod with one of the node's search domains appended. With
+    /// `ndots:5`, pods try these names first, and must not wait for an upstream server.
+    pub(crate) fn is_extended_name(&self, name: &Name, node_domains: &[String]) -> bool {
+        node_domains.iter().any(|domain| {
+            let mut labels = name.iter().rev();
+            let mut ending = domain.rsplit_terminator('.').map(str::as_bytes).chain(self.origin.iter().rev());
+            ending.all(|expected| labels.next().is_some_and(|label| label.eq_ignore_ascii_case(expected)))
+                && labels.next().is_some_and(|it| it.eq_ignore_ascii_case(b"svc") || it.eq_ignore_ascii_case(b"pod"))
+        })
     }
 
     fn child(&self, labels: &[&str]) -> Name {
@@ -104,13 +105,21 @@ impl Zone {
         let Some(labels) = labels else { return Lookup::NxDomain };
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
         let context = LookupContext { zone: self, index, name, kind };
-        match labels.as_slice() {
-            [] => context.apex(),
-            ["dns-version"] => context.only(RecordType::TXT, || RData::TXT(TXT::new(vec![SCHEMA_VERSION.to_owned()]))),
-            ["dns"] | ["svc"] | ["pod"] => no_data(),
-            ["ns", "dns"] => context.name_server(),
-            [rest @ .., "svc"] => context.service(rest),
-            [rest @ .., "pod"] => context.pod(rest),
+        match (labels.as_slice(), kind) {
+            ([], RecordType::SOA) => records(vec![self.soa()]),
+            ([], RecordType::NS) => context.name_server(),
+            (_, RecordType::SOA) => no_data(),
+            (["dns-version"], RecordType::TXT) => {
+                records(vec![self.record(name, RData::TXT(TXT::new(vec![SCHEMA_VERSION.to_owned()])))])
+            }
+            (["ns", "dns"], RecordType::PTR) => Lookup::NxDomain,
+            (["ns", "dns"], _) => context.addresses(index.dns_addresses().iter().copied()),
+            ([] | ["svc" | "pod"], _) => no_data(),
+            ([namespace, "svc" | "pod"], _) if index.namespaces.contains(*namespace) => no_data(),
+            ([before @ .., name, namespace, "svc"], _) => {
+                context.service(before, &((*namespace).to_owned(), (*name).to_owned()))
+            }
+            ([before @ .., address, namespace, "pod"], _) if before.len() <= 2 => context.pod(address, namespace),
             _ => Lookup::NxDomain,
         }
     }
@@ -118,7 +127,7 @@ impl Zone {
     /// PTR of ClusterIPs and endpoints. Other addresses are forwarded.
     fn reverse(&self, index: &Index, name: &Name, kind: RecordType) -> Lookup {
         let Ok(net) = name.parse_arpa_name() else { return Lookup::External };
-        if net.prefix_len() != net.max_prefix_len() {
+        if net.prefix_len() != net.max_prefix_len() || kind != RecordType::PTR {
             return Lookup::External;
         }
         let address = net.addr();
@@ -128,9 +137,6 @@ impl Zone {
         };
         if targets.is_empty() {
             return Lookup::External;
-        }
-        if !matches!(kind, RecordType::PTR | RecordType::ANY) {
-            return no_data();
         }
         records(targets.into_iter().map(|target| self.record(name, RData::PTR(PTR(target)))).collect())
     }
@@ -152,187 +158,137 @@ struct LookupContext<'a> {
     kind: RecordType,
 }
 
-impl LookupContext<'_> {
-    fn only(&self, kind: RecordType, data: impl FnOnce() -> RData) -> Lookup {
-        if self.kind != kind && self.kind != RecordType::ANY {
-            return no_data();
-        }
-        records(vec![self.zone.record(self.name, data())])
-    }
+/// An address that a name stands for.
+struct Target<'a> {
+    address: IpAddr,
+    /// The label before the Service's name, if the address is an endpoint's.
+    hostname: Option<&'a str>,
+    port: Option<u16>,
+}
 
-    fn apex(&self) -> Lookup {
-        match self.kind {
-            RecordType::SOA | RecordType::ANY => records(vec![self.zone.soa()]),
-            RecordType::NS => {
-                let server = self.zone.child(&["ns", "dns"]);
-                records(vec![self.zone.record(self.name, RData::NS(NS(server)))])
-            }
-            _ => no_data(),
-        }
-    }
-
+impl<'a> LookupContext<'a> {
     fn name_server(&self) -> Lookup {
-        let key = (DNS_SERVICE.0.to_owned(), DNS_SERVICE.1.to_owned());
-        match self.index.services.get(&key).map(|service| &service.kind) {
-            Some(ServiceKind::ClusterIps(ips)) => self.addresses(ips.iter().copied()),
-            _ => no_data(),
-        }
+        let addresses = self.index.dns_addresses();
+        let server =
+            if addresses.is_empty() { self.zone.child(&["ns", "dns"]) } else { self.zone.service_name(&dns_service()) };
+        let additionals = addresses.iter().map(|address| self.zone.record(&server, address_data(*address))).collect();
+        Lookup::Records { answers: vec![self.zone.record(self.name, RData::NS(NS(server)))], additionals }
     }
 
     fn addresses(&self, addresses: impl Iterator<Item = IpAddr>) -> Lookup {
-        let matching = addresses.filter_map(|address| address_data(address, self.kind));
-        records(matching.map(|data| self.zone.record(self.name, data)).collect())
+        let data = addresses.map(address_data).filter(|data| data.record_type() == self.kind);
+        records(data.take(RECORDS_MAX).map(|data| self.zone.record(self.name, data)).collect())
     }
 
-    /// `labels` are those before `svc`.
-    fn service(&self, labels: &[&str]) -> Lookup {
-        match labels {
-            [namespace] => self.namespace(namespace),
-            [name, namespace] => self.service_records(&((*namespace).to_owned(), (*name).to_owned())),
-            [hostname, name, namespace] => {
-                self.endpoint_records(hostname, &((*namespace).to_owned(), (*name).to_owned()))
-            }
-            [port, protocol, name, namespace] => {
-                self.port(port, protocol, &((*namespace).to_owned(), (*name).to_owned()))
-            }
-            _ => Lookup::NxDomain,
-        }
-    }
-
-    fn namespace(&self, namespace: &str) -> Lookup {
-        if self.index.namespaces.contains(namespace) { no_data() } else { Lookup::NxDomain }
-    }
-
-    fn service_records(&self, key: &Key) -> Lookup {
+    /// `before` has the labels before the Service's name: none, a hostname, or a port and a protocol.
+    fn service(&self, before: &[&'a str], key: &Key) -> Lookup {
         let Some(service) = self.index.services.get(key) else { return Lookup::NxDomain };
-        // Section 2.4.1: without ready endpoints the name does not exist.
-        if service.kind == ServiceKind::Headless && self.index.endpoints(key).next().is_none() {
-            return Lookup::NxDomain;
-        }
-        match (&service.kind, self.kind) {
-            (ServiceKind::External(target), _) => self.alias(target),
-            (_, RecordType::SRV) => self.ports(key, service, |_| true),
-            (ServiceKind::ClusterIps(ips), _) => self.addresses(ips.iter().copied()),
-            (ServiceKind::Headless, _) => {
-                let mut addresses: Vec<IpAddr> = self.index.endpoints(key).map(|endpoint| endpoint.address).collect();
-                addresses.sort();
-                addresses.dedup();
-                self.addresses(addresses.into_iter())
+        let bare = |label: &'a str| label.strip_prefix('_').unwrap_or(label);
+        let (hostname, port, protocol) = match *before {
+            [] => (None, "", ""),
+            [hostname] => (Some(hostname), "", ""),
+            [port, protocol] => (None, bare(port), bare(protocol)),
+            _ => return Lookup::NxDomain,
+        };
+
+        let mut targets = Vec::new();
+        match (&service.kind, hostname) {
+            (ServiceKind::External(target), _) if before.is_empty() => return self.alias(target),
+            (ServiceKind::External(_), _) => {}
+            (ServiceKind::ClusterIps(ips), None) => {
+                for port in matching_ports(&service.ports, port, protocol) {
+                    targets.extend(ips.iter().map(|&address| Target { address, hostname: None, port }));
+                }
+            }
+            _ => {
+                for slice in self.index.slices(key) {
+                    let ports =
+                        slice.first().map(|first| matching_ports(&first.ports, port, protocol)).unwrap_or_default();
+                    for endpoint in slice.iter().filter(|it| hostname.is_none_or(|hostname| it.hostname == hostname)) {
+                        let hostname = Some(endpoint.hostname.as_str());
+                        let room = if self.kind == RecordType::SRV { RECORDS_MAX - targets.len() } else { 1 };
+                        let ports = ports.iter().take(room);
+                        targets.extend(ports.map(|&port| Target { address: endpoint.address, hostname, port }));
+                    }
+                }
             }
         }
+
+        self.records_of(&targets, &|hostname| match hostname {
+            Some(hostname) => self.zone.endpoint_name(key, hostname),
+            None => self.zone.service_name(key),
+        })
     }
 
-    /// As in CoreDNS, an `externalName` that is an IP address yields NXDOMAIN.
+    /// An `externalName` that is an IP address yields NXDOMAIN. Only queries for addresses follow the alias.
     fn alias(&self, target: &str) -> Lookup {
         if target.parse::<IpAddr>().is_ok() {
             return Lookup::NxDomain;
         }
         let Ok(mut target) = Name::from_ascii(target) else { return no_data() };
         target.set_fqdn(true);
-        let record = self.zone.alias(self.name, &target);
-        Lookup::Alias(Box::new(record), target)
-    }
 
-    fn endpoint_records(&self, label: &str, key: &Key) -> Lookup {
-        let Some(service) = self.index.services.get(key) else { return Lookup::NxDomain };
-        if let Some(protocol) = label.strip_prefix('_') {
-            let known = self.has_port(key, service, |port| port.protocol == protocol);
-            return if known { no_data() } else { Lookup::NxDomain };
-        }
-        let mut addresses: Vec<IpAddr> =
-            self.index.endpoints(key).filter(|entry| entry.hostname == label).map(|entry| entry.address).collect();
-        addresses.sort();
-        addresses.dedup();
-        if addresses.is_empty() { Lookup::NxDomain } else { self.addresses(addresses.into_iter()) }
-    }
-
-    fn port(&self, port: &str, protocol: &str, key: &Key) -> Lookup {
-        let (Some(port), Some(protocol)) = (port.strip_prefix('_'), protocol.strip_prefix('_')) else {
-            return Lookup::NxDomain;
-        };
-        let Some(service) = self.index.services.get(key) else { return Lookup::NxDomain };
-        let filter = |candidate: &Port| candidate.name == port && candidate.protocol == protocol;
-        if !self.has_port(key, service, filter) {
-            return Lookup::NxDomain;
-        }
+        let record = self.zone.record(self.name, RData::CNAME(CNAME(target.clone())));
         match self.kind {
-            RecordType::SRV | RecordType::ANY => self.ports(key, service, filter),
+            RecordType::A | RecordType::AAAA => Lookup::Alias(Box::new(record), target),
+            RecordType::CNAME => records(vec![record]),
             _ => no_data(),
         }
     }
 
-    fn has_port(&self, key: &Key, service: &ServiceEntry, filter: impl Fn(&Port) -> bool) -> bool {
-        match service.kind {
-            ServiceKind::Headless => self.index.endpoint_ports(key).any(filter),
-            _ => service.ports.iter().any(filter),
+    fn pod(&self, label: &str, namespace: &str) -> Lookup {
+        match undashed(label) {
+            Some(address) if self.index.namespaces.contains(namespace) => {
+                let target = Target { address, hostname: None, port: Some(0) };
+                self.records_of(&[target], &|_| self.zone.child(&[label, namespace, "pod"]))
+            }
+            _ => Lookup::NxDomain,
         }
     }
 
-    /// SRV records of the ports, and the addresses of their targets.
-    fn ports(&self, key: &Key, service: &ServiceEntry, filter: impl Fn(&Port) -> bool) -> Lookup {
-        let mut targets: Vec<(u16, Name, Vec<IpAddr>)> = Vec::new();
-        match &service.kind {
-            ServiceKind::ClusterIps(ips) => {
-                let name = self.zone.service_name(key);
-                let ports = service.ports.iter().filter(|port| filter(port)).take(RECORDS_MAX);
-                targets.extend(ports.map(|port| (port.number, name.clone(), ips.clone())));
-            }
-            ServiceKind::Headless => {
-                let all = self.index.endpoints(key).flat_map(|one| self.endpoint_targets(key, one, &filter));
-                targets.extend(all.take(RECORDS_MAX));
-            }
-            ServiceKind::External(_) => {}
+    /// A name without targets does not exist. `name_of` returns the name of a target, given its hostname.
+    fn records_of(&self, targets: &[Target<'_>], name_of: &dyn Fn(Option<&str>) -> Name) -> Lookup {
+        if targets.is_empty() {
+            return Lookup::NxDomain;
         }
-        self.srv(&targets)
-    }
+        if self.kind != RecordType::SRV {
+            let mut seen = HashSet::new();
+            return self.addresses(targets.iter().map(|target| target.address).filter(|address| seen.insert(*address)));
+        }
 
-    fn endpoint_targets(
-        &self,
-        key: &Key,
-        endpoint: &EndpointEntry,
-        filter: impl Fn(&Port) -> bool,
-    ) -> Vec<(u16, Name, Vec<IpAddr>)> {
-        let name = self.zone.endpoint_name(key, &endpoint.hostname);
-        let ports = endpoint.ports.iter().filter(|port| filter(port)).take(RECORDS_MAX);
-        ports.map(|port| (port.number, name.clone(), vec![endpoint.address])).collect()
-    }
-
-    fn srv(&self, targets: &[(u16, Name, Vec<IpAddr>)]) -> Lookup {
-        let weight = u16::try_from((SRV_WEIGHT_SUM / targets.len().max(1)).max(1)).unwrap_or(1);
+        let weight = u16::try_from((SRV_WEIGHT_SUM / targets.len()).max(1)).unwrap_or(1);
         let mut answers = Vec::new();
         let mut additionals = Vec::new();
-        let mut seen_targets = HashSet::new();
+        let mut seen_ports = HashSet::new();
         let mut seen_addresses = HashSet::new();
-        for (port, target, addresses) in targets {
-            if seen_targets.insert((port, target)) {
-                answers.push(self.zone.record(self.name, RData::SRV(SRV::new(0, weight, *port, target.clone()))));
+        for &Target { address, hostname, port } in targets {
+            let Some(port) = port else { continue };
+            let name = name_of(hostname);
+            if seen_addresses.insert((hostname, address)) {
+                additionals.push(self.zone.record(&name, address_data(address)));
             }
-            for address in addresses.iter().filter(|address| seen_addresses.insert((target, **address))) {
-                additionals.extend(address_data(*address, RecordType::ANY).map(|data| self.zone.record(target, data)));
+            if seen_ports.insert((hostname, port)) {
+                answers.push(self.zone.record(self.name, RData::SRV(SRV::new(0, weight, port, name))));
             }
         }
         Lookup::Records { answers, additionals }
     }
-
-    /// `labels` are those before `pod`: an address with dashes and a namespace.
-    fn pod(&self, labels: &[&str]) -> Lookup {
-        match labels {
-            [namespace] => self.namespace(namespace),
-            [address, namespace] if self.index.namespaces.contains(*namespace) => match undashed(address) {
-                Some(address) => self.addresses(std::iter::once(address)),
-                None => Lookup::NxDomain,
-            },
-            _ => Lookup::NxDomain,
-        }
-    }
 }
 
-/// Returns the address as record data, if it matches the type.
-fn address_data(address: IpAddr, kind: RecordType) -> Option<RData> {
-    match (address, kind) {
-        (IpAddr::V4(v4), RecordType::A | RecordType::ANY) => Some(RData::A(A(v4))),
-        (IpAddr::V6(v6), RecordType::AAAA | RecordType::ANY) => Some(RData::AAAA(AAAA(v6))),
-        _ => None,
+/// Returns the ports with a name and a protocol, where the empty string matches all. `None` stands for an object
+/// without ports, which has addresses but no SRV records.
+fn matching_ports(ports: &[Port], name: &str, protocol: &str) -> Vec<Option<u16>> {
+    if ports.is_empty() && name.is_empty() && protocol.is_empty() {
+        return vec![None];
+    }
+    let matches = |port: &&Port| ["", &port.name].contains(&name) && ["", &port.protocol].contains(&protocol);
+    ports.iter().filter(matches).take(RECORDS_MAX).map(|port| Some(port.number)).collect()
+}
+
+fn address_data(address: IpAddr) -> RData {
+    match address {
+        IpAddr::V4(v4) => RData::A(A(v4)),
+        IpAddr::V6(v6) => RData::AAAA(AAAA(v6)),
     }
 }
 

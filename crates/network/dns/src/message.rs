@@ -1,16 +1,26 @@
-//! Parses queries and encodes responses.
+//! Parses queries and frames responses.
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Record, RecordType};
 
+use crate::writer::{HEADER_BYTES, Writer, encode_name};
+
 /// Maximum size of a UDP response without EDNS (RFC 1035).
 const UDP_BYTES_PLAIN: u16 = 512;
-/// Maximum size of a UDP response with EDNS, which avoids fragmentation on any path (DNS flag day 2020).
-const UDP_BYTES_MAX: u16 = 1232;
-/// The length prefix of a TCP message has 16 bits.
-const TCP_BYTES_MAX: usize = u16::MAX as usize;
-/// The size of a record with the shortest name and no data.
-const RECORD_BYTES_MIN: usize = 11;
+/// The payload of the largest IPv4 datagram.
+const UDP_BYTES_MAX: u16 = 65_507;
+/// The size of an OPT record without options.
+const OPT_BYTES: usize = 11;
+
+// The flags of the header. Source: RFC 6895, section 2.
+const RESPONSE: u16 = 0x8000;
+pub(crate) const AUTHORITATIVE: u16 = 0x0400;
+pub(crate) const TRUNCATED: u16 = 0x0200;
+const RECURSION_DESIRED: u16 = 0x0100;
+pub(crate) const RECURSION_AVAILABLE: u16 = 0x0080;
+pub(crate) const AUTHENTIC_DATA: u16 = 0x0020;
+const CHECKING_DISABLED: u16 = 0x0010;
+pub(crate) const RESPONSE_CODE: u16 = 0x000f;
 
 /// The transport of a query, which limits the size of its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,8 +32,12 @@ pub(crate) enum Transport {
 /// A valid query.
 #[derive(Debug, Clone)]
 pub(crate) struct Request {
-    pub(crate) message: Message,
+    id: u16,
+    flags: u16,
+    edns: Option<Edns>,
     pub(crate) query: Query,
+    /// `query`, encoded.
+    pub(crate) question: Vec<u8>,
     pub(crate) transport: Transport,
 }
 
@@ -39,141 +53,104 @@ pub(crate) enum Parsed {
 
 /// Parses a query, and rejects what the server does not support.
 pub(crate) fn parse(bytes: &[u8], transport: Transport) -> Parsed {
-    let message = match Message::from_vec(bytes) {
-        Ok(message) => message,
-        Err(_) => return malformed(bytes),
+    let Some(&[id_high, id_low, flags_high, flags_low, ..]) = bytes.first_chunk::<HEADER_BYTES>() else {
+        return Parsed::Ignore;
     };
-    if message.metadata.message_type != MessageType::Query {
+    let id = u16::from_be_bytes([id_high, id_low]);
+    let flags = u16::from_be_bytes([flags_high, flags_low]);
+    if flags & RESPONSE != 0 {
         return Parsed::Ignore;
     }
+
+    let Ok(message) = Message::from_vec(bytes) else {
+        return reject(Message::new(id, MessageType::Query, OpCode::Query), ResponseCode::FormErr);
+    };
     if message.metadata.op_code != OpCode::Query {
-        return reject(&message, ResponseCode::NotImp, transport);
+        return reject(message, ResponseCode::NotImp);
     }
     if message.edns.as_ref().is_some_and(|edns| edns.version() != 0) {
-        return reject(&message, ResponseCode::BADVERS, transport);
+        return reject(message, ResponseCode::BADVERS);
     }
-    let [query] = message.queries.as_slice() else { return reject(&message, ResponseCode::FormErr, transport) };
+    let [query] = message.queries.as_slice() else { return reject(message, ResponseCode::FormErr) };
     let transfer = matches!(query.query_type, RecordType::AXFR | RecordType::IXFR);
     if query.query_class != DNSClass::IN || transfer {
-        return reject(&message, ResponseCode::Refused, transport);
+        return reject(message, ResponseCode::Refused);
     }
-    let query = query.clone();
-    Parsed::Request(Box::new(Request { message, query, transport }))
+
+    let mut question = encode_name(&query.name);
+    question.extend([u16::from(query.query_type), query.query_class.into()].map(u16::to_be_bytes).as_flattened());
+    Parsed::Request(Box::new(Request { id, flags, query: query.clone(), question, edns: message.edns, transport }))
 }
 
-/// Responds with FORMERR if the message has a whole header and is a query.
-fn malformed(bytes: &[u8]) -> Parsed {
-    let (Some([a, b]), Some(flags)) = (bytes.first_chunk::<2>(), bytes.get(2)) else { return Parsed::Ignore };
-    const RESPONSE: u8 = 0x80;
-    if bytes.len() < 12 || flags & RESPONSE != 0 {
-        return Parsed::Ignore;
-    }
-    let message = Message::error_msg(u16::from_be_bytes([*a, *b]), OpCode::Query, ResponseCode::FormErr);
-    message.to_vec().map_or(Parsed::Ignore, Parsed::Reject)
-}
-
-fn reject(message: &Message, code: ResponseCode, transport: Transport) -> Parsed {
-    let mut response = empty_response(message);
-    response.metadata.response_code = code;
-    encode(response, message, transport).map_or(Parsed::Ignore, Parsed::Reject)
-}
-
-/// A response without records.
-fn empty_response(request: &Message) -> Message {
-    let mut response = Message::response(request.metadata.id, request.metadata.op_code);
+fn reject(request: Message, code: ResponseCode) -> Parsed {
+    let mut response = Message::error_msg(request.metadata.id, request.metadata.op_code, code);
     response.metadata.recursion_desired = request.metadata.recursion_desired;
     response.metadata.checking_disabled = request.metadata.checking_disabled;
-    response.metadata.recursion_available = true;
-    response.queries = request.queries.clone();
+    response.queries.extend(request.queries.into_iter().take(1));
     if let Some(edns) = &request.edns {
-        let mut own = Edns::new();
-        own.set_max_payload(UDP_BYTES_MAX);
-        own.set_dnssec_ok(edns.flags().dnssec_ok);
-        response.edns = Some(own);
+        response.edns.insert(Edns::new()).set_max_payload(edns.max_payload()).set_dnssec_ok(edns.flags().dnssec_ok);
     }
-    response
-}
-
-/// The sections of a response.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Sections {
-    pub(crate) code: Code,
-    pub(crate) authoritative: bool,
-    pub(crate) answers: Vec<Record>,
-    pub(crate) authorities: Vec<Record>,
-    pub(crate) additionals: Vec<Record>,
-}
-
-/// A response code that defaults to NOERROR.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Code(pub(crate) ResponseCode);
-
-impl Default for Code {
-    fn default() -> Code {
-        Code(ResponseCode::NoError)
-    }
+    response.to_vec().map_or(Parsed::Ignore, Parsed::Reject)
 }
 
 impl Request {
-    /// Encodes the response, truncated to the size that the client accepts. Returns `None` if encoding fails.
-    pub(crate) fn respond(&self, sections: Sections) -> Option<Vec<u8>> {
-        let mut response = empty_response(&self.message);
-        response.metadata.response_code = sections.code.0;
-        response.metadata.authoritative = sections.authoritative;
-        response.answers = sections.answers;
-        response.authorities = sections.authorities;
-        response.additionals = sections.additionals;
-        encode(response, &self.message, self.transport)
+    /// Encodes an authoritative response from its answers, authority records and additional records.
+    pub(crate) fn respond(&self, code: ResponseCode, sections: [&[Record]; 3]) -> Vec<u8> {
+        self.encode(AUTHORITATIVE | u16::from(code), sections)
     }
 
-    pub(crate) fn fail(&self) -> Option<Vec<u8>> {
-        self.respond(Sections { code: Code(ResponseCode::ServFail), ..Sections::default() })
+    /// Encodes SERVFAIL.
+    pub(crate) fn fail(&self) -> Vec<u8> {
+        self.encode(ResponseCode::ServFail.into(), [&[]; 3])
+    }
+
+    fn encode(&self, flags: u16, sections: [&[Record]; 3]) -> Vec<u8> {
+        let writer = Writer::new(&self.query.name, &self.question, self.bytes_max());
+        let (response, written) = writer.finish(sections.into_iter().flatten());
+        self.complete(response, flags, sections.map(<[_]>::len), written)
+    }
+
+    /// Fills in the header of a response, and appends the OPT record. Its sections should have `counts` records, of which
+    /// the first `written` did fit. As in CoreDNS, it is marked as truncated if any record is missing.
+    pub(crate) fn complete(&self, mut response: Vec<u8>, flags: u16, counts: [usize; 3], written: usize) -> Vec<u8> {
+        let mut flags = flags | RESPONSE | (self.flags & (RECURSION_DESIRED | CHECKING_DISABLED));
+        if written < counts.iter().sum() {
+            flags |= TRUNCATED;
+        }
+
+        let answers = counts[0].min(written);
+        let authorities = counts[1].min(written - answers);
+        let additionals = written - answers - authorities + usize::from(self.edns.is_some());
+        // A message has room for fewer than 2^16 records.
+        let header = [self.id, flags, 1, answers as u16, authorities as u16, additionals as u16];
+        response[..HEADER_BYTES].copy_from_slice(header.map(u16::to_be_bytes).as_flattened());
+
+        if let Some(edns) = &self.edns {
+            let [high, low] = edns.max_payload().to_be_bytes();
+            response.extend([0, 0, 41, high, low, 0, 0, u8::from(self.dnssec_ok()) << 7, 0, 0, 0]);
+        }
+        response
+    }
+
+    /// Returns the size that the client accepts, less the OPT record.
+    pub(crate) fn bytes_max(&self) -> usize {
+        let size = match (self.transport, &self.edns) {
+            (Transport::Tcp, _) => u16::MAX,
+            (Transport::Udp, None) => UDP_BYTES_PLAIN,
+            (Transport::Udp, Some(edns)) => edns.max_payload().clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX),
+        };
+        usize::from(size) - if self.edns.is_some() { OPT_BYTES } else { 0 }
     }
 
     pub(crate) fn dnssec_ok(&self) -> bool {
-        self.message.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok)
+        self.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok)
     }
-}
 
-fn bytes_max(request: &Message, transport: Transport) -> usize {
-    match (transport, &request.edns) {
-        (Transport::Tcp, _) => TCP_BYTES_MAX,
-        (Transport::Udp, None) => UDP_BYTES_PLAIN.into(),
-        (Transport::Udp, Some(edns)) => edns.max_payload().clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX).into(),
+    pub(crate) fn checking_disabled(&self) -> bool {
+        self.flags & CHECKING_DISABLED != 0
     }
-}
 
-/// A response that is too long first loses its additional records, which are optional. If that is not enough, it is
-/// marked as truncated and keeps as many answers as fit.
-fn encode(mut response: Message, request: &Message, transport: Transport) -> Option<Vec<u8>> {
-    let bytes_max = bytes_max(request, transport);
-    let encoded = response.to_vec().ok()?;
-    if encoded.len() <= bytes_max {
-        return Some(encoded);
+    pub(crate) fn authentic_data(&self) -> bool {
+        self.flags & AUTHENTIC_DATA != 0
     }
-    response.additionals.clear();
-    let answers = std::mem::take(&mut response.answers);
-    let mut fits = |count: usize, truncated: bool| -> Option<Vec<u8>> {
-        response.answers = answers[..count].to_vec();
-        response.metadata.truncation = truncated;
-        if truncated {
-            response.authorities.clear();
-        }
-        response.to_vec().ok().filter(|bytes| bytes.len() <= bytes_max)
-    };
-    if let Some(all) = fits(answers.len(), false) {
-        return Some(all);
-    }
-    let too_many = answers.len().min(bytes_max / RECORD_BYTES_MIN + 1);
-    let mut fitting = fits(0, true)?;
-    let mut count_fits = 0;
-    let mut count_fails = too_many;
-    while count_fails - count_fits > 1 {
-        let middle = count_fits.midpoint(count_fails);
-        match fits(middle, true) {
-            Some(bytes) => (fitting, count_fits) = (bytes, middle),
-            None => count_fails = middle,
-        }
-    }
-    Some(fitting)
 }

@@ -28,7 +28,6 @@ struct Counts {
     /// By response code.
     responses: BTreeMap<&'static str, u64>,
     durations: Histogram,
-    autopath_successes: u64,
     cache_hits: u64,
     cache_misses: u64,
 }
@@ -38,14 +37,7 @@ impl Default for Metrics {
         let requests = BTreeMap::new();
         let responses = BTreeMap::new();
         let durations = Histogram::new(&SECONDS);
-        Self(Mutex::new(Counts {
-            requests,
-            responses,
-            durations,
-            autopath_successes: 0,
-            cache_hits: 0,
-            cache_misses: 0,
-        }))
+        Self(Mutex::new(Counts { requests, responses, durations, cache_hits: 0, cache_misses: 0 }))
     }
 }
 
@@ -64,11 +56,6 @@ impl Metrics {
         counts.durations.took(elapsed);
     }
 
-    /// Counts a query that was resolved by walking the pod's search path.
-    pub fn record_autopath(&self) {
-        self.counts().autopath_successes += 1;
-    }
-
     pub fn cache(&self, hit: bool) {
         let counts = &mut *self.counts();
         *(if hit { &mut counts.cache_hits } else { &mut counts.cache_misses }) += 1;
@@ -80,12 +67,6 @@ impl Metrics {
         out.family("coredns_build_info", "gauge", "Version of the server.");
         out.sample("coredns_build_info", concat!("version=\"coracle-", env!("CARGO_PKG_VERSION"), "\""), 1);
         for (name, kind, help, value) in [
-            (
-                "coredns_autopath_success_total",
-                "counter",
-                "Queries resolved along the search path.",
-                counts.autopath_successes,
-            ),
             ("coredns_cache_hits_total", "counter", "Cache hits.", counts.cache_hits),
             ("coredns_cache_misses_total", "counter", "Cache misses.", counts.cache_misses),
             ("coredns_cache_entries", "gauge", "Entries in the cache.", cache_entries as u64),

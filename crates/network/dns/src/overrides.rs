@@ -9,7 +9,6 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use serde::{Deserialize, Serialize};
 
 use crate::cache::Question;
-use crate::message::Sections;
 
 /// Maximum number of servers in one list.
 const SERVERS_MAX: usize = 8;
@@ -122,21 +121,21 @@ impl Overrides {
         Overrides { stub_domains, upstreams: entries.upstreams, records }
     }
 
-    /// The response from the hosts entries. Other types of a listed name, such as MX, are left to the upstream servers.
-    pub(crate) fn answer(&self, question: &Question) -> Option<Sections> {
+    /// The answers from the hosts entries. Other types of a listed name, such as MX, are left to the upstream servers.
+    pub(crate) fn answer(&self, question: &Question) -> Option<Vec<Record>> {
         if self.records.is_empty() || !matches!(question.kind, RecordType::A | RecordType::AAAA | RecordType::PTR) {
             return None;
         }
         let of_type = self.records.get(&question.name)?.iter().filter(|data| data.record_type() == question.kind);
         let answers = of_type.map(|data| Record::from_rdata(question.name.clone(), HOSTS_TTL_SECONDS, data.clone()));
-        Some(Sections { authoritative: true, answers: answers.collect(), ..Sections::default() })
+        Some(answers.collect())
     }
 
-    /// The servers of the longest matching stub domain, or else the configured upstream servers, if any.
-    pub(crate) fn servers(&self, name: &Name) -> Option<&[SocketAddr]> {
-        let mut suffixes = (1..=name.iter().count()).rev().map(|labels| name.trim_to(labels));
-        let stub = suffixes.find_map(|suffix| self.stub_domains.get(&suffix));
-        Some(stub.unwrap_or(&self.upstreams).as_slice()).filter(|servers| !servers.is_empty())
+    /// The servers of each matching stub domain from the longest, and then the configured upstream servers.
+    pub(crate) fn servers<'a>(&'a self, name: &'a Name) -> impl Iterator<Item = &'a [SocketAddr]> {
+        let suffixes = (1..=name.iter().count()).rev().map(|labels| name.trim_to(labels));
+        let stubs = suffixes.filter_map(|suffix| self.stub_domains.get(&suffix));
+        stubs.chain([&self.upstreams]).map(Vec::as_slice).filter(|servers| !servers.is_empty())
     }
 }
 
@@ -165,15 +164,15 @@ mod tests {
         let own = ["192.0.2.1", "::1"].map(|ip| ip.parse().expect("an address"));
         assert_eq!(entries.loops(&own), ["stubDomains: 192.0.2.1 is cluster DNS itself"]);
         let overrides = Overrides::new(entries);
-        let servers = |name| overrides.servers(&parse_name(name).expect("a name")).map(<[_]>::len);
+        let servers = |name| overrides.servers(&parse_name(name).expect("a name")).next().map(<[_]>::len);
         assert_eq!(
             ["x.A.example", "a.example", "xa.example", "b.example"].map(servers),
             [Some(2), Some(2), None, None]
         );
         let answers = |name: &str, kind| {
             let name = parse_name(name).expect("a name");
-            let sections = overrides.answer(&Question { name, kind, dnssec_ok: false, checking_disabled: false })?;
-            Some(sections.answers.iter().map(|record| record.data.to_string()).collect::<String>())
+            let question = Question { name, kind, dnssec_ok: false, checking_disabled: false, authentic_data: false };
+            Some(overrides.answer(&question)?.iter().map(|record| record.data.to_string()).collect::<String>())
         };
         assert_eq!(answers("1.2.0.192.in-addr.arpa", RecordType::PTR).as_deref(), Some("a.example."));
         assert_eq!(answers("a.example", RecordType::AAAA).as_deref(), Some(""));

@@ -1,21 +1,24 @@
 //! The upstream configuration, reloaded when the host's `resolv.conf` changes.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use coracle_resolve::ResolvConf;
+use coracle_resolve::{Nameserver, ResolvConf};
+use coracle_tasks::locked;
+use coracle_well_known::ports;
+use ipnet::IpNet;
 
-use crate::Upstreams;
+use crate::{Config, Upstreams};
 
 /// How long a loaded configuration is used before the file is read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct UpstreamConfig {
     upstreams: Upstreams,
-    /// The server's own addresses, which are never queried.
-    own: Vec<SocketAddr>,
+    listen: Vec<SocketAddr>,
+    cluster_networks: Vec<IpNet>,
     state: Mutex<State>,
 }
 
@@ -24,40 +27,80 @@ struct State {
     loaded_at: Option<Instant>,
     unreadable: bool,
     conf: Arc<ResolvConf>,
+    /// Those of the Service `kube-dns`.
+    cluster_ips: Vec<IpAddr>,
+    /// The servers of the file that are cluster DNS itself.
+    skipped: Vec<Nameserver>,
 }
 
 impl UpstreamConfig {
-    pub(crate) fn new(upstreams: Upstreams, own: Vec<SocketAddr>) -> UpstreamConfig {
-        UpstreamConfig { upstreams, own, state: Mutex::default() }
+    pub(crate) fn new(config: &Config) -> UpstreamConfig {
+        let networks = config.cluster_networks.iter().filter_map(|&(ip, length)| IpNet::new(ip, length).ok());
+        UpstreamConfig {
+            upstreams: config.upstreams.clone(),
+            listen: config.listen.clone(),
+            cluster_networks: networks.collect(),
+            state: Mutex::default(),
+        }
     }
 
-    /// Returns the configuration with other servers.
-    pub(crate) fn with_servers(&self, servers: &[SocketAddr]) -> ResolvConf {
-        let others = servers.iter().filter(|server| !self.own.contains(server));
-        ResolvConf {
-            nameservers: others.map(|server| (*server).into()).collect(),
-            ..ResolvConf::clone(&self.current())
+    /// Sets the addresses of the Service that leads to cluster DNS. They are never queried.
+    pub(crate) fn set_cluster_ips(&self, addresses: &[IpAddr]) {
+        let mut state = locked(&self.state);
+        if state.cluster_ips != addresses {
+            state.cluster_ips = addresses.to_vec();
+            self.load(&mut state);
         }
+    }
+
+    /// Returns the configuration with other servers, unless all of them are cluster DNS itself.
+    pub(crate) fn with_servers(&self, servers: &[SocketAddr]) -> Option<ResolvConf> {
+        let (nameservers, _) = self.usable(&locked(&self.state), servers.iter().map(|&it| it.into()).collect());
+        (!nameservers.is_empty()).then(|| ResolvConf { nameservers, ..ResolvConf::clone(&self.current()) })
     }
 
     /// Returns the configuration; the same `Arc` until it changes. An empty server list means that there is no upstream.
     pub(crate) fn current(&self) -> Arc<ResolvConf> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = locked(&self.state);
         if state.loaded_at.is_none_or(|loaded_at| loaded_at.elapsed() >= RELOAD_INTERVAL) {
-            state.loaded_at = Some(Instant::now());
-            let mut conf = match &self.upstreams {
-                Upstreams::ResolvConf(path) => state.read(path),
-                Upstreams::Fixed(servers) => ResolvConf {
-                    nameservers: servers.iter().map(|server| (*server).into()).collect(),
-                    ..ResolvConf::default()
-                },
-            };
-            conf.nameservers.retain(|server| !self.own.contains(&server.address));
-            if conf != *state.conf {
-                state.conf = Arc::new(conf);
-            }
+            self.load(&mut state);
         }
         state.conf.clone()
+    }
+
+    fn load(&self, state: &mut State) {
+        state.loaded_at = Some(Instant::now());
+        let conf = match &self.upstreams {
+            Upstreams::ResolvConf(path) => state.read(path),
+            Upstreams::Fixed(servers) => {
+                ResolvConf { nameservers: servers.iter().map(|&it| it.into()).collect(), ..ResolvConf::default() }
+            }
+        };
+
+        let (nameservers, skipped) = self.usable(state, conf.nameservers);
+        for server in skipped.iter().filter(|server| !state.skipped.contains(server)) {
+            tracing::warn!("the name server {server} of resolv.conf is cluster DNS itself, so it gets no queries");
+        }
+        state.skipped = skipped;
+
+        let conf = ResolvConf { nameservers, ..conf };
+        if conf != *state.conf {
+            state.conf = Arc::new(conf);
+        }
+    }
+
+    /// Returns the servers that can be queried, each with its source address, and those that are cluster DNS itself.
+    fn usable(&self, state: &State, mut servers: Vec<Nameserver>) -> (Vec<Nameserver>, Vec<Nameserver>) {
+        let is_in_cluster = |ip: &IpAddr| self.cluster_networks.iter().any(|network| network.contains(ip));
+        for server in servers.iter_mut().filter(|server| is_in_cluster(&server.address.ip())) {
+            let mut own = self.listen.iter().map(SocketAddr::ip);
+            server.source = own.find(|ip| is_in_cluster(ip) && ip.is_ipv4() == server.address.is_ipv4());
+        }
+
+        servers.into_iter().partition(|Nameserver { address, .. }| {
+            let is_service = address.port() == ports::DNS && state.cluster_ips.contains(&address.ip());
+            !is_service && !self.listen.contains(address)
+        })
     }
 }
 
@@ -80,7 +123,9 @@ mod tests {
     use super::*;
 
     fn servers(upstreams: Upstreams) -> Vec<String> {
-        let config = UpstreamConfig::new(upstreams, vec!["10.0.0.1:53".parse().unwrap()]);
+        let listen = vec!["10.0.0.1:53".parse().unwrap()];
+        let config = UpstreamConfig::new(&Config { upstreams, listen, ..Config::default() });
+        config.set_cluster_ips(&[[10, 96, 0, 10].into()]);
         config.current().nameservers.iter().map(ToString::to_string).collect()
     }
 
@@ -89,7 +134,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
         assert_eq!(servers(Upstreams::ResolvConf(path.clone())), ["127.0.0.1"]);
-        std::fs::write(&path, b"# caf\xe9\nnameserver 10.0.0.1\nnameserver fe80::1%eth0\n").unwrap();
+        std::fs::write(&path, b"# caf\xe9\nnameserver 10.96.0.10\nnameserver 10.0.0.1\nnameserver fe80::1%eth0\n")
+            .unwrap();
         assert_eq!(servers(Upstreams::ResolvConf(path)), ["fe80::1%eth0"]);
     }
 }

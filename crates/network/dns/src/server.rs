@@ -1,30 +1,27 @@
 //! Serves queries over UDP and TCP.
 
-use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
-use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use coracle_tasks::Task;
 use hickory_proto::op::ResponseCode;
-use hickory_proto::rr::{Name, Record, RecordType};
+use hickory_proto::rr::{Name, Record};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::batch::{self, Batch};
-use crate::cache::Question;
+use crate::cache::{Answer, Question};
 use crate::forward::Forwarder;
 use crate::index::Index;
 use crate::lookup::{Lookup, Zone};
-use crate::message::{self, Code, Parsed, Request, Sections, Transport};
+use crate::message::{self, Parsed, Request, Transport};
 use crate::metrics::Metrics;
 use crate::overrides::{Entries, Overrides};
 use crate::resolv::UpstreamConfig;
-use crate::searches::is_extended_cluster_name;
 use crate::semaphore::FairSemaphore;
 use crate::{Config, Error};
 
@@ -34,8 +31,8 @@ const FORWARDED_MAX: usize = 4096;
 const CONNECTIONS_MAX: usize = 1024;
 /// Idle timeout of a TCP connection (RFC 7766 recommends a few seconds).
 const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(10);
-/// CNAMEs followed within the cluster for one query.
-const CNAMES_MAX: usize = 8;
+/// CNAMEs followed within the cluster for one query. Source: `maxCnameChainLength` of CoreDNS.
+const CNAMES_MAX: usize = 11;
 /// Maximum size of a query.
 const QUERY_BYTES_MAX: usize = 4096;
 
@@ -57,22 +54,19 @@ pub struct Server {
 
 /// The next step in answering a query.
 enum Step {
-    Respond(Option<Vec<u8>>),
+    Respond(Vec<u8>),
     /// Forward the question, and append the upstream response to these CNAME records.
     Forward(Vec<Record>, Question),
-    /// Answer with the first of these names that exists. The first one must be forwarded.
-    Search(VecDeque<Name>),
 }
 
 impl Server {
     /// Creates a server without cluster records. It binds no socket, and fails if the cluster domain is invalid.
     pub fn new(config: &Config) -> Result<Arc<Server>, Error> {
-        let upstream = UpstreamConfig::new(config.upstreams.clone(), config.listen.clone());
         Ok(Arc::new(Server {
             zone: Zone::new(&config.cluster_domain, config.ttl_seconds, config.host.clone())?,
             index: RwLock::default(),
             complete: AtomicBool::new(false),
-            forwarder: Arc::new(Forwarder::new(upstream)),
+            forwarder: Arc::new(Forwarder::new(UpstreamConfig::new(config))),
             forwarded: FairSemaphore::new(FORWARDED_MAX),
             connections: FairSemaphore::new(CONNECTIONS_MAX),
             rotation: AtomicUsize::new(0),
@@ -84,7 +78,9 @@ impl Server {
 
     /// Modifies the index.
     pub fn update(&self, change: impl FnOnce(&mut Index)) {
-        change(&mut self.index.write().unwrap_or_else(PoisonError::into_inner));
+        let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
+        change(&mut index);
+        self.forwarder.config.set_cluster_ips(index.dns_addresses());
     }
 
     pub(crate) fn set_overrides(&self, entries: Entries) {
@@ -120,10 +116,10 @@ impl Server {
     #[doc(hidden)]
     pub fn answer_locally(&self, query: &[u8], client: IpAddr) -> Option<Vec<u8>> {
         match message::parse(query, Transport::Udp) {
-            Parsed::Request(request) => {
-                let response = self.try_without_upstream(&request, self.step(&request, client)).break_value();
-                response.filter(|response| !response.is_empty())
-            }
+            Parsed::Request(request) => match self.step(&request, client) {
+                Step::Respond(response) => Some(response),
+                Step::Forward(..) => None,
+            },
             Parsed::Reject(response) => Some(response),
             Parsed::Ignore => None,
         }
@@ -142,158 +138,65 @@ impl Server {
 
     fn lookup(&self, request: &Request, name: &Name) -> Lookup {
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
-        let is_extended = || is_extended_cluster_name(name, self.zone.origin(), &self.forwarder.conf().searches);
+        let is_extended = || self.zone.is_extended_name(name, &self.forwarder.conf().searches);
         match self.zone.lookup(&index, name, request.query.query_type) {
             Lookup::External if is_extended() => Lookup::NxDomain,
             lookup => lookup,
         }
     }
 
+    /// Resolves a query as far as memory allows, following CNAMEs.
     fn step(&self, request: &Request, client: IpAddr) -> Step {
         self.metrics.record_request(request.transport, client, request.query.query_type);
-        let name = &request.query.name;
-        match self.search_candidates(name, client) {
-            Some(names) if self.is_complete() => self.search(request, names),
-            _ => self.follow(request, name.clone(), Vec::new()),
-        }
-    }
-
-    /// Returns the remaining candidates, if the client is a pod and the name ends in its first search domain.
-    fn search_candidates(&self, name: &Name, client: IpAddr) -> Option<VecDeque<Name>> {
-        if !self.zone.origin().zone_of(name) {
-            return None;
-        }
-        let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
-        index.searches.get(&client.to_canonical())?.remaining_candidates(
-            name,
-            self.zone.origin(),
-            &self.forwarder.conf().searches,
-        )
-    }
-
-    fn search(&self, request: &Request, mut names: VecDeque<Name>) -> Step {
-        while let Some(name) = names.pop_front() {
-            match self.lookup(request, &name) {
-                Lookup::NxDomain => {}
-                Lookup::External => {
-                    names.push_front(name);
-                    return Step::Search(names);
-                }
-                _ => {
-                    self.metrics.record_autopath();
-                    let alias = self.zone.alias(&request.query.name, &name);
-                    return self.follow(request, name, vec![alias]);
-                }
-            }
-        }
-        Step::Respond(self.negative(request, ResponseCode::NXDomain, Vec::new()))
-    }
-
-    /// Resolves `name`, following CNAMEs. `aliases` are the CNAME records that led to it.
-    fn follow(&self, request: &Request, mut name: Name, mut aliases: Vec<Record>) -> Step {
-        let kind = request.query.query_type;
+        let negative = |code| Step::Respond(request.respond(code, [&[], &[self.zone.soa()], &[]]));
+        let mut name = request.query.name.clone();
+        let mut aliases = Vec::new();
         for _ in 0..=CNAMES_MAX {
             match self.lookup(request, &name) {
-                Lookup::External => return Step::Forward(aliases, question(request, &name)),
+                Lookup::External => return self.external(request, aliases, question(request, &name)),
                 _ if !self.is_complete() => return Step::Respond(request.fail()),
                 Lookup::Alias(record, target) => {
                     aliases.push(*record);
-                    if kind == RecordType::CNAME {
-                        return Step::Respond(self.respond(request, aliases, Vec::new()));
-                    }
                     name = target;
                 }
-                Lookup::NxDomain => return Step::Respond(self.negative(request, ResponseCode::NXDomain, aliases)),
-                Lookup::Records { answers, .. } if answers.is_empty() => {
-                    return Step::Respond(self.negative(request, ResponseCode::NoError, aliases));
-                }
-                Lookup::Records { mut answers, additionals } => {
+                Lookup::NxDomain if aliases.is_empty() => return negative(ResponseCode::NXDomain),
+                Lookup::Records { mut answers, additionals } if !answers.is_empty() => {
                     self.rotate(&mut answers);
                     aliases.extend(answers);
-                    return Step::Respond(self.respond(request, aliases, additionals));
+                    return Step::Respond(request.respond(ResponseCode::NoError, [&aliases, &[], &additionals]));
                 }
+                Lookup::NxDomain | Lookup::Records { .. } => break,
             }
         }
-        Step::Respond(request.fail())
+        negative(ResponseCode::NoError)
     }
 
     /// Round robin, because clients use the first address.
     fn rotate(&self, answers: &mut [Record]) {
-        if answers.len() > 1 {
+        if answers.len() > 1 && answers[0].record_type().is_ip_addr() {
             let turn = self.rotation.fetch_add(1, Ordering::Relaxed);
             answers.rotate_left(turn % answers.len());
         }
     }
 
-    fn respond(&self, request: &Request, answers: Vec<Record>, additionals: Vec<Record>) -> Option<Vec<u8>> {
-        request.respond(Sections { authoritative: true, answers, additionals, ..Sections::default() })
+    /// Answers for a name outside the cluster from the hosts entries or the cache, if they have it.
+    fn external(&self, request: &Request, mut aliases: Vec<Record>, question: Question) -> Step {
+        if let Some(answers) = self.forwarder.hosts(&question) {
+            aliases.extend(answers);
+            return Step::Respond(request.respond(ResponseCode::NoError, [&aliases, &[], &[]]));
+        }
+
+        let cached = self.forwarder.cached(&question);
+        self.metrics.cache(cached.is_some());
+        if cached.is_some() { Step::Respond(relay(request, aliases, cached)) } else { Step::Forward(aliases, question) }
     }
 
-    fn negative(&self, request: &Request, code: ResponseCode, aliases: Vec<Record>) -> Option<Vec<u8>> {
-        request.respond(Sections {
-            code: Code(code),
-            authoritative: true,
-            answers: aliases,
-            authorities: vec![self.zone.soa()],
-            additionals: Vec::new(),
-        })
-    }
-
-    /// Returns the response if no upstream query is needed, otherwise the pending step.
-    fn try_without_upstream(&self, request: &Request, step: Step) -> ControlFlow<Vec<u8>, Step> {
+    /// Completes the response, with an upstream query if it needs one.
+    async fn finish(&self, request: &Request, step: Step) -> Vec<u8> {
         match step {
-            Step::Respond(response) => ControlFlow::Break(response.unwrap_or_default()),
-            Step::Forward(aliases, question) => match self.forwarder.cached(&question) {
-                Some(sections) => {
-                    self.metrics.cache(true);
-                    ControlFlow::Break(request.respond(prepend_aliases(aliases, sections)).unwrap_or_default())
-                }
-                None => ControlFlow::Continue(Step::Forward(aliases, question)),
-            },
-            Step::Search(names) => {
-                let cached = names.front().and_then(|name| {
-                    let sections = self.forwarder.cached(&question(request, name))?;
-                    self.candidate_response(request, name, sections, names.len() == 1)
-                });
-                cached.map_or(ControlFlow::Continue(Step::Search(names)), ControlFlow::Break)
-            }
+            Step::Respond(response) => response,
+            Step::Forward(aliases, question) => relay(request, aliases, self.forwarder.resolve(question).await),
         }
-    }
-
-    /// Completes the response, with as many upstream queries as it takes.
-    async fn finish(&self, request: &Request, mut step: Step) -> Option<Vec<u8>> {
-        loop {
-            let mut names = match step {
-                Step::Respond(response) => return response,
-                Step::Forward(aliases, question) => {
-                    self.metrics.cache(false);
-                    return match self.forwarder.resolve(question).await {
-                        Some(sections) => request.respond(prepend_aliases(aliases, sections)),
-                        None => request.fail(),
-                    };
-                }
-                Step::Search(names) => names,
-            };
-            let name = names.pop_front()?;
-            // After NXDOMAIN the pod's resolver walks the rest of the search path itself.
-            let Some(sections) = self.forwarder.resolve(question(request, &name)).await else {
-                return self.negative(request, ResponseCode::NXDomain, Vec::new());
-            };
-            if let Some(response) = self.candidate_response(request, &name, sections, names.is_empty()) {
-                return Some(response);
-            }
-            step = self.search(request, names);
-        }
-    }
-
-    /// Returns the response if the candidate exists. Like a resolver, skips a candidate without records unless it is
-    /// the last.
-    fn candidate_response(&self, request: &Request, name: &Name, sections: Sections, last: bool) -> Option<Vec<u8>> {
-        if sections.code.0 != ResponseCode::NoError || (sections.answers.is_empty() && !last) {
-            return None;
-        }
-        self.metrics.record_autopath();
-        request.respond(prepend_aliases(vec![self.zone.alias(&request.query.name, name)], sections))
     }
 
     /// Serves a UDP socket until the server stops.
@@ -325,20 +228,20 @@ impl Server {
             Parsed::Reject(response) => return Some(response),
             Parsed::Ignore => return None,
         };
-        let step = match self.try_without_upstream(&request, self.step(&request, peer.ip())) {
-            ControlFlow::Continue(step) => step,
-            ControlFlow::Break(response) => {
-                self.metrics.record_response(&response, start);
-                return Some(response);
-            }
-        };
-        let Some(permit) = self.forwarded.take(peer.ip()) else { return request.fail() };
+        let step = self.step(&request, peer.ip());
+        if let Step::Respond(response) = step {
+            self.metrics.record_response(&response, start);
+            return Some(response);
+        }
+
+        let Some(permit) = self.forwarded.take(peer.ip()) else { return Some(request.fail()) };
         let server = self.clone();
         let socket = socket.clone();
         Task::request("DNS query", async move {
-            let response = server.finish(&request, step).await.unwrap_or_default();
+            let response = server.finish(&request, step).await;
             server.metrics.record_response(&response, start);
-            send(&socket, &response, peer).await;
+            // The client retries if the response is lost.
+            let _ = socket.send_to(&response, peer).await;
             drop(permit);
         })
         .spawn_tracked(&self.tasks);
@@ -372,10 +275,9 @@ impl Server {
             let start = Instant::now();
             let response = match message::parse(&bytes, Transport::Tcp) {
                 Parsed::Request(request) => self.finish(&request, self.step(&request, client)).await,
-                Parsed::Reject(response) => Some(response),
-                Parsed::Ignore => None,
+                Parsed::Reject(response) => response,
+                Parsed::Ignore => return Ok(()),
             };
-            let Some(response) = response else { return Ok(()) };
             self.metrics.record_response(&response, start);
             let length = u16::try_from(response.len()).map_err(std::io::Error::other)?;
             let mut frame = length.to_be_bytes().to_vec();
@@ -402,26 +304,28 @@ async fn read_frame(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-async fn send(socket: &UdpSocket, response: &[u8], peer: SocketAddr) {
-    if !response.is_empty() {
-        // The client retries if the response is lost.
-        let _ = socket.send_to(response, peer).await;
-    }
-}
-
 fn question(request: &Request, name: &Name) -> Question {
     Question {
         name: name.to_lowercase(),
         kind: request.query.query_type,
         dnssec_ok: request.dnssec_ok(),
-        checking_disabled: request.message.metadata.checking_disabled,
+        checking_disabled: request.checking_disabled(),
+        authentic_data: request.authentic_data(),
     }
 }
 
-fn prepend_aliases(mut aliases: Vec<Record>, mut sections: Sections) -> Sections {
-    if !aliases.is_empty() {
-        aliases.append(&mut sections.answers);
-        sections.answers = aliases;
+/// Builds the response from that of an upstream server. An alias exists whatever became of its target.
+fn relay(request: &Request, mut aliases: Vec<Record>, answer: Option<Answer>) -> Vec<u8> {
+    if aliases.is_empty() {
+        return answer.map_or_else(|| request.fail(), |(response, ttl)| response.respond(request, ttl));
     }
-    sections
+
+    if let Some((response, ttl)) = answer {
+        let answers = response.answers();
+        if !answers.is_empty() {
+            aliases.extend(answers);
+            aliases.iter_mut().for_each(|record| record.ttl = ttl);
+        }
+    }
+    request.respond(ResponseCode::NoError, [&aliases, &[], &[]])
 }

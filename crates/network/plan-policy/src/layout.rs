@@ -382,13 +382,33 @@ impl Builder<'_> {
         rules
     }
 
-    /// Cluster DNS runs on the nodes. Policies written for CoreDNS must work, so its port 53 counts as such a pod's.
-    fn dns_rules(&self, profile: &Profile) -> Vec<Rule> {
+    /// Cluster DNS runs on the nodes. Policies written for CoreDNS must work, so it counts as such a pod.
+    fn dns_pod(&self) -> Endpoint {
         let labels = Labels::from([("k8s-app".to_owned(), "kube-dns".to_owned())]);
-        let pod = Endpoint {
+        Endpoint {
             namespace_labels: self.inputs.system_labels.clone(),
             workload: Arc::new(Workload { namespace: SYSTEM_NAMESPACE.to_owned(), labels, ports: NamedPorts::new() }),
-        };
+        }
+    }
+
+    /// The other nodes' DNS servers query a stub domain's server from their own addresses. An address outside the pod
+    /// CIDRs is a node's, which other traffic has too.
+    fn dns_sources(&mut self, selectors: &Peers) -> Option<String> {
+        let pod = self.dns_pod();
+        if !selectors.iter().any(|peer| peer.selects(&pod)) {
+            return None;
+        }
+
+        let Inputs { dns_servers, peer_cidrs, .. } = self.inputs;
+        spend(peer_cidrs.len());
+        let servers = peer_cidrs.iter().flat_map(|cidr| dns_servers.range(cidr.network()..=cidr.broadcast()));
+        let blocks = Vec::from_iter(servers.map(|server| ranges::of_net(&IpNet::from(*server))));
+        (!blocks.is_empty()).then(|| self.block_set(ranges::merge(blocks)))
+    }
+
+    /// The egress rules for port 53 of cluster DNS.
+    fn dns_rules(&self, profile: &Profile) -> Vec<Rule> {
+        let pod = self.dns_pod();
         let mut rules = Vec::new();
         for (protocol, name) in [(Proto::Udp, "dns"), (Proto::Tcp, "dns-tcp")] {
             let mut by_number = profile.peers_at(protocol, ports::DNS).into_iter().flatten().chain(&profile.any_port);
@@ -434,10 +454,15 @@ impl Builder<'_> {
                 Peer::Block(block) => blocks.extend(block),
             }
         }
+        let dns = if direction == Direction::Ingress { self.dns_sources(&selectors) } else { None };
         let pods = (!selectors.is_empty()).then(|| self.pod_set(PodSet::Addresses(selectors)));
         let blocks = (!blocks.is_empty()).then(|| self.block_set(ranges::merge(blocks)));
-        let mut rules: Vec<Rule> =
-            pods.into_iter().chain(blocks).map(|set| allow_if_in(vec![direction.peer_field()], set)).collect();
+        let mut rules: Vec<Rule> = pods
+            .into_iter()
+            .chain(blocks)
+            .chain(dns)
+            .map(|set| allow_if_in(vec![direction.peer_field()], set))
+            .collect();
         // This node's Ingress controller gets its address only after the filter, and is known by its mark.
         if let Some(own) = self.inputs.own_cidr.filter(|_| direction == Direction::Ingress) {
             rules.iter_mut().for_each(|rule| rule.exprs.insert(0, Expr::marked(MARK_INGRESS, false)));

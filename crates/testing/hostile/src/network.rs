@@ -91,7 +91,9 @@ pub fn tunnel(data: &[u8]) {
 /// Answers a query from the cluster's records.
 pub fn dns(data: &[u8]) {
     let Some(response) = dns_response(data) else { return };
-    assert!((12..=1232).contains(&response.len()), "a response of {} bytes", response.len());
+    // Only an OPT record, which is an additional one, offers more than 512 bytes.
+    let bytes_max = if data[10..12] == [0, 0] { 512 } else { 65_507 };
+    assert!((12..=bytes_max).contains(&response.len()), "a response of {} bytes", response.len());
     assert!(response[..2] == data[..2] && response[2] & 0x80 != 0, "not a response to this query");
     assert_eq!(dns_response(&response), None, "two servers would answer each other for ever");
 }

@@ -17,7 +17,7 @@ const FEED_BUFFER_BYTES: usize = 64 << 10;
 pub struct DnsConfig {
     /// How the API server is reached, and as whom.
     pub connection: Connection,
-    /// The pods of this node get outside names with their first query.
+    /// The source of its Events.
     pub node_name: String,
     /// `None` selects the address of the default route.
     pub address: Option<IpAddr>,

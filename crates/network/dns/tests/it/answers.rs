@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use coracle_api_types::k8s_openapi::api::core::v1::{Pod, Service};
+use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_dns::{Config, Server, Upstreams};
 use coracle_json::json;
@@ -13,6 +13,7 @@ use expect_test::{Expect, expect};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, SOA};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::{BinDecodable as _, BinDecoder};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
@@ -159,6 +160,8 @@ fn upstream_response(bytes: &[u8], udp: bool) -> Option<Vec<u8>> {
     let name = query.queries[0].name.clone();
     let mut response = Message::response(query.metadata.id, OpCode::Query);
     response.queries = query.queries.clone();
+    response.metadata.authentic_data =
+        query.metadata.authentic_data || query.edns.is_some_and(|it| it.flags().dnssec_ok);
     let address = |last: u8| Record::from_rdata(name.clone(), 300, RData::A(A(Ipv4Addr::new(192, 0, 2, last))));
     match name.to_ascii().as_str() {
         "www.example.com." => drop(response.add_answer(address(1))),
@@ -199,7 +202,7 @@ fn text(message: &Message) -> String {
 async fn check(fixture: &Fixture, name: &str, kind: RecordType, expect: Expect) {
     let response = fixture.resolve(name, kind).await;
     assert_eq!(response.metadata.id, 4711);
-    assert!(response.metadata.recursion_available && response.metadata.recursion_desired);
+    assert!(response.metadata.recursion_desired);
     expect.assert_eq(&text(&response));
 }
 
@@ -213,7 +216,7 @@ async fn services_have_addresses() {
         RecordType::A,
         expect![[r#"
         NoError authoritative
-        web.default.svc.cluster.local. 5 A 10.96.0.7"#]],
+        web.default.svc.cluster.local. 30 A 10.96.0.7"#]],
     )
     .await;
     check(
@@ -222,7 +225,7 @@ async fn services_have_addresses() {
         RecordType::AAAA,
         expect![[r#"
         NoError authoritative
-        web.default.svc.cluster.local. 5 AAAA fd00::7"#]],
+        web.default.svc.cluster.local. 30 AAAA fd00::7"#]],
     )
     .await;
     check(
@@ -231,7 +234,7 @@ async fn services_have_addresses() {
         RecordType::A,
         expect![[r#"
         NoError authoritative
-        WEB.Default.svc.Cluster.local. 5 A 10.96.0.7"#]],
+        WEB.Default.svc.Cluster.local. 30 A 10.96.0.7"#]],
     )
     .await;
     check(
@@ -240,7 +243,7 @@ async fn services_have_addresses() {
         RecordType::TXT,
         expect![[r#"
         NoError authoritative
-        authority cluster.local. 5 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5"#]],
+        authority cluster.local. 30 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 30"#]],
     )
     .await;
     check(
@@ -249,8 +252,8 @@ async fn services_have_addresses() {
         RecordType::A,
         expect![[r#"
         NoError authoritative
-        db.default.svc.cluster.local. 5 A 10.244.0.5
-        db.default.svc.cluster.local. 5 A 10.244.0.6"#]],
+        db.default.svc.cluster.local. 30 A 10.244.0.5
+        db.default.svc.cluster.local. 30 A 10.244.0.6"#]],
     )
     .await;
     check(
@@ -259,7 +262,7 @@ async fn services_have_addresses() {
         RecordType::A,
         expect![[r#"
         NXDomain authoritative
-        authority cluster.local. 5 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5"#]],
+        authority cluster.local. 30 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 30"#]],
     )
     .await;
 }
@@ -274,7 +277,7 @@ async fn endpoints_and_pods_have_names() {
         RecordType::A,
         expect![[r#"
         NoError authoritative
-        db-0.db.default.svc.cluster.local. 5 A 10.244.0.5"#]],
+        db-0.db.default.svc.cluster.local. 30 A 10.244.0.5"#]],
     )
     .await;
     check(
@@ -283,7 +286,7 @@ async fn endpoints_and_pods_have_names() {
         RecordType::A,
         expect![[r#"
         NoError authoritative
-        10-244-0-6.db.default.svc.cluster.local. 5 A 10.244.0.6"#]],
+        10-244-0-6.db.default.svc.cluster.local. 30 A 10.244.0.6"#]],
     )
     .await;
     check(
@@ -292,7 +295,7 @@ async fn endpoints_and_pods_have_names() {
         RecordType::A,
         expect![[r#"
         NXDomain authoritative
-        authority cluster.local. 5 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5"#]],
+        authority cluster.local. 30 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 30"#]],
     )
     .await;
     check(
@@ -301,7 +304,7 @@ async fn endpoints_and_pods_have_names() {
         RecordType::A,
         expect![[r#"
         NoError authoritative
-        10-244-0-5.default.pod.cluster.local. 5 A 10.244.0.5"#]],
+        10-244-0-5.default.pod.cluster.local. 30 A 10.244.0.5"#]],
     )
     .await;
     check(
@@ -310,7 +313,7 @@ async fn endpoints_and_pods_have_names() {
         RecordType::AAAA,
         expect![[r#"
         NoError authoritative
-        fd00--5.default.pod.cluster.local. 5 AAAA fd00::5"#]],
+        fd00--5.default.pod.cluster.local. 30 AAAA fd00::5"#]],
     )
     .await;
     check(
@@ -319,7 +322,7 @@ async fn endpoints_and_pods_have_names() {
         RecordType::A,
         expect![[r#"
         NXDomain authoritative
-        authority cluster.local. 5 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5"#]],
+        authority cluster.local. 30 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 30"#]],
     )
     .await;
 }
@@ -333,10 +336,10 @@ async fn named_ports_have_srv_records() {
         "_http._tcp.web.default.svc.cluster.local.",
         RecordType::SRV,
         expect![[r#"
-        NoError authoritative
-        _http._tcp.web.default.svc.cluster.local. 5 SRV 0 100 80 web.default.svc.cluster.local.
-        additional web.default.svc.cluster.local. 5 A 10.96.0.7
-        additional web.default.svc.cluster.local. 5 AAAA fd00::7"#]],
+            NoError authoritative
+            _http._tcp.web.default.svc.cluster.local. 30 SRV 0 50 80 web.default.svc.cluster.local.
+            additional web.default.svc.cluster.local. 30 A 10.96.0.7
+            additional web.default.svc.cluster.local. 30 AAAA fd00::7"#]],
     )
     .await;
     check(
@@ -345,10 +348,10 @@ async fn named_ports_have_srv_records() {
         RecordType::SRV,
         expect![[r#"
         NoError authoritative
-        _http._tcp.db.default.svc.cluster.local. 5 SRV 0 50 8080 10-244-0-6.db.default.svc.cluster.local.
-        _http._tcp.db.default.svc.cluster.local. 5 SRV 0 50 8080 db-0.db.default.svc.cluster.local.
-        additional 10-244-0-6.db.default.svc.cluster.local. 5 A 10.244.0.6
-        additional db-0.db.default.svc.cluster.local. 5 A 10.244.0.5"#]],
+        _http._tcp.db.default.svc.cluster.local. 30 SRV 0 50 8080 10-244-0-6.db.default.svc.cluster.local.
+        _http._tcp.db.default.svc.cluster.local. 30 SRV 0 50 8080 db-0.db.default.svc.cluster.local.
+        additional 10-244-0-6.db.default.svc.cluster.local. 30 A 10.244.0.6
+        additional db-0.db.default.svc.cluster.local. 30 A 10.244.0.5"#]],
     )
     .await;
     check(
@@ -356,11 +359,11 @@ async fn named_ports_have_srv_records() {
         "web.default.svc.cluster.local.",
         RecordType::SRV,
         expect![[r#"
-        NoError authoritative
-        web.default.svc.cluster.local. 5 SRV 0 50 53 web.default.svc.cluster.local.
-        web.default.svc.cluster.local. 5 SRV 0 50 80 web.default.svc.cluster.local.
-        additional web.default.svc.cluster.local. 5 A 10.96.0.7
-        additional web.default.svc.cluster.local. 5 AAAA fd00::7"#]],
+            NoError authoritative
+            web.default.svc.cluster.local. 30 SRV 0 25 53 web.default.svc.cluster.local.
+            web.default.svc.cluster.local. 30 SRV 0 25 80 web.default.svc.cluster.local.
+            additional web.default.svc.cluster.local. 30 A 10.96.0.7
+            additional web.default.svc.cluster.local. 30 AAAA fd00::7"#]],
     )
     .await;
     check(
@@ -369,7 +372,7 @@ async fn named_ports_have_srv_records() {
         RecordType::SRV,
         expect![[r#"
         NXDomain authoritative
-        authority cluster.local. 5 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5"#]],
+        authority cluster.local. 30 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 30"#]],
     )
     .await;
     check(
@@ -377,8 +380,8 @@ async fn named_ports_have_srv_records() {
         "_tcp.web.default.svc.cluster.local.",
         RecordType::SRV,
         expect![[r#"
-        NoError authoritative
-        authority cluster.local. 5 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5"#]],
+            NXDomain authoritative
+            authority cluster.local. 30 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 30"#]],
     )
     .await;
 }
@@ -393,7 +396,7 @@ async fn serves_ptr_records() {
         RecordType::PTR,
         expect![[r#"
         NoError authoritative
-        7.0.96.10.in-addr.arpa. 5 PTR web.default.svc.cluster.local."#]],
+        7.0.96.10.in-addr.arpa. 30 PTR web.default.svc.cluster.local."#]],
     )
     .await;
     check(
@@ -402,21 +405,21 @@ async fn serves_ptr_records() {
         RecordType::PTR,
         expect![[r#"
         NoError authoritative
-        5.0.244.10.in-addr.arpa. 5 PTR 10-244-0-5.web.default.svc.cluster.local.
-        5.0.244.10.in-addr.arpa. 5 PTR db-0.db.default.svc.cluster.local."#]],
+        5.0.244.10.in-addr.arpa. 30 PTR 10-244-0-5.web.default.svc.cluster.local.
+        5.0.244.10.in-addr.arpa. 30 PTR db-0.db.default.svc.cluster.local."#]],
     )
     .await;
     let v6 = "7.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa.";
     check(&fixture, v6, RecordType::PTR, expect![[r#"
         NoError authoritative
-        7.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa. 5 PTR web.default.svc.cluster.local."#]]).await;
+        7.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa. 30 PTR web.default.svc.cluster.local."#]]).await;
     check(
         &fixture,
         "1.2.0.192.in-addr.arpa.",
         RecordType::PTR,
         expect![[r#"
-        NXDomain
-        authority . 900 SOA . . 1 1 1 1 900"#]],
+            NXDomain
+            authority . 30 SOA . . 1 1 1 1 900"#]],
     )
     .await;
 }
@@ -425,14 +428,23 @@ async fn serves_ptr_records() {
 async fn external_names_are_aliases() {
     let fixture = Fixture::new().await;
     fill(&fixture.server);
+    for (name, kind, code) in [
+        ("outside", RecordType::SRV, ResponseCode::NoError),
+        ("outside", RecordType::TXT, ResponseCode::NoError),
+        ("_http._tcp.outside", RecordType::A, ResponseCode::NXDomain),
+    ] {
+        let response = fixture.resolve(&format!("{name}.default.svc.cluster.local."), kind).await;
+        assert_eq!((response.metadata.response_code, response.answers.len()), (code, 0), "{name} {kind}");
+    }
+
     check(
         &fixture,
         "alias.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
         NoError authoritative
-        alias.default.svc.cluster.local. 5 CNAME web.default.svc.cluster.local.
-        web.default.svc.cluster.local. 5 A 10.96.0.7"#]],
+        alias.default.svc.cluster.local. 30 CNAME web.default.svc.cluster.local.
+        web.default.svc.cluster.local. 30 A 10.96.0.7"#]],
     )
     .await;
     check(
@@ -440,9 +452,9 @@ async fn external_names_are_aliases() {
         "outside.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
-        NoError
-        outside.default.svc.cluster.local. 5 CNAME www.example.com.
-        www.example.com. 300 A 192.0.2.1"#]],
+            NoError authoritative
+            outside.default.svc.cluster.local. 30 CNAME www.example.com.
+            www.example.com. 30 A 192.0.2.1"#]],
     )
     .await;
     check(
@@ -451,7 +463,7 @@ async fn external_names_are_aliases() {
         RecordType::CNAME,
         expect![[r#"
         NoError authoritative
-        outside.default.svc.cluster.local. 5 CNAME www.example.com."#]],
+        outside.default.svc.cluster.local. 30 CNAME www.example.com."#]],
     )
     .await;
     check(
@@ -460,7 +472,7 @@ async fn external_names_are_aliases() {
         RecordType::A,
         expect![[r#"
         NXDomain authoritative
-        authority cluster.local. 5 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5"#]],
+        authority cluster.local. 30 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 30"#]],
     )
     .await;
 }
@@ -475,7 +487,7 @@ async fn serves_zone_metadata() {
         RecordType::SOA,
         expect![[r#"
         NoError authoritative
-        cluster.local. 5 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5"#]],
+        cluster.local. 30 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 30"#]],
     )
     .await;
     check(
@@ -484,7 +496,7 @@ async fn serves_zone_metadata() {
         RecordType::NS,
         expect![[r#"
         NoError authoritative
-        cluster.local. 5 NS ns.dns.cluster.local."#]],
+        cluster.local. 30 NS ns.dns.cluster.local."#]],
     )
     .await;
     check(
@@ -493,7 +505,7 @@ async fn serves_zone_metadata() {
         RecordType::TXT,
         expect![[r#"
         NoError authoritative
-        dns-version.cluster.local. 5 TXT 1.1.0"#]],
+        dns-version.cluster.local. 30 TXT 1.1.0"#]],
     )
     .await;
     check(
@@ -502,7 +514,7 @@ async fn serves_zone_metadata() {
         RecordType::A,
         expect![[r#"
         NoError authoritative
-        authority cluster.local. 5 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5"#]],
+        authority cluster.local. 30 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 30"#]],
     )
     .await;
     check(
@@ -511,7 +523,7 @@ async fn serves_zone_metadata() {
         RecordType::A,
         expect![[r#"
         NoError authoritative
-        authority cluster.local. 5 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5"#]],
+        authority cluster.local. 30 SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 30"#]],
     )
     .await;
     for missing in
@@ -536,10 +548,10 @@ async fn index_changes_are_visible_immediately() {
         index.set_service("default", "web", Some(&service("web", json!({"clusterIP": "10.96.0.8"})).1));
     });
     let (after, fixture) = address(fixture).await;
-    assert_eq!(after, "NoError authoritative web.default.svc.cluster.local. 5 A 10.96.0.8");
+    assert_eq!(after, "NoError authoritative web.default.svc.cluster.local. 30 A 10.96.0.8");
     fixture.server.update(|index| index.set_service("default", "web", None));
     let (deleted, fixture) = address(fixture).await;
-    assert!(deleted.starts_with("NXDomain authoritative authority cluster.local. 5 SOA"), "{deleted}");
+    assert!(deleted.starts_with("NXDomain authoritative authority cluster.local. 30 SOA"), "{deleted}");
     let old = fixture.resolve("7.0.96.10.in-addr.arpa.", RecordType::PTR).await;
     assert_eq!(old.metadata.response_code, ResponseCode::NXDomain);
 }
@@ -553,8 +565,8 @@ async fn caches_and_coalesces_forwarded_queries() {
         "www.example.com.",
         RecordType::A,
         expect![[r#"
-        NoError
-        www.example.com. 300 A 192.0.2.1"#]],
+            NoError
+            www.example.com. 30 A 192.0.2.1"#]],
     )
     .await;
     fixture.resolve("WWW.example.com.", RecordType::A).await;
@@ -565,8 +577,8 @@ async fn caches_and_coalesces_forwarded_queries() {
         "missing.example.com.",
         RecordType::A,
         expect![[r#"
-        NXDomain
-        authority . 900 SOA . . 1 1 1 1 900"#]],
+            NXDomain
+            authority . 30 SOA . . 1 1 1 1 900"#]],
     )
     .await;
     assert_eq!(fixture.upstream_queries.load(Ordering::SeqCst), 2, "NXDOMAIN is cached too");
@@ -581,65 +593,63 @@ async fn caches_and_coalesces_forwarded_queries() {
     assert_eq!(fixture.upstream_queries.load(Ordering::SeqCst), 4, "two attempts for all three");
 }
 
-/// A pod with the address that the test's queries come from.
-fn pod(searches: &[&str]) -> Pod {
-    coracle_json::from_value(json!({
-        "metadata": {"name": "client", "namespace": "default"},
-        "spec": {"containers": [], "dnsConfig": {"searches": searches}},
-        "status": {"phase": "Running", "podIPs": [{"ip": "127.0.0.1"}]},
-    }))
-    .expect("a pod")
-}
-
 #[tokio::test]
-async fn autopath_resolves_outside_names_in_one_query() {
+async fn a_name_below_a_search_domain_is_missing_without_an_upstream_query() {
     let fixture = Fixture::new().await;
     fill(&fixture.server);
-    let completed = "www.example.com.default.svc.cluster.local.";
-    assert_eq!(fixture.resolve(completed, RecordType::A).await.metadata.response_code, ResponseCode::NXDomain);
-    assert_eq!(fixture.upstream_queries.load(Ordering::SeqCst), 0, "no search path is known");
-    let client_pod = pod(&["own.test"]);
-    fixture.server.update(|index| index.set_pod(None, Some(&client_pod)));
-    check(
-        &fixture,
-        completed,
-        RecordType::A,
-        expect![[r#"
-        NoError
-        www.example.com. 300 A 192.0.2.1
-        www.example.com.default.svc.cluster.local. 5 CNAME www.example.com."#]],
-    )
-    .await;
-    assert_eq!(fixture.upstream_queries.load(Ordering::SeqCst), 2, "with the pod's own domain, and without");
-    // Candidates within the cluster come first.
-    let other = json!([{"addresses": ["10.244.0.5"], "hostname": "db-0"}]);
-    fixture.server.update(|index| index.set_slice(None, Some(&slice("db", other))));
-    check(
-        &fixture,
-        "db-0.db.default.default.svc.cluster.local.",
-        RecordType::A,
-        expect![[r#"
-        NoError authoritative
-        db-0.db.default.default.svc.cluster.local. 5 CNAME db-0.db.default.svc.cluster.local.
-        db-0.db.default.svc.cluster.local. 5 A 10.244.0.5"#]],
-    )
-    .await;
-    // This may be a host of a Service, so it is not forwarded.
-    let short = fixture.resolve("www.example.default.svc.cluster.local.", RecordType::A).await;
-    assert_eq!(short.metadata.response_code, ResponseCode::NXDomain);
-    let missing = fixture.resolve("not.there.test.default.svc.cluster.local.", RecordType::A).await;
-    assert_eq!(missing.metadata.response_code, ResponseCode::NXDomain);
+    for kind in [RecordType::A, RecordType::CNAME, RecordType::MX] {
+        let response = fixture.resolve("www.example.com.default.svc.cluster.local.", kind).await;
+        assert_eq!((response.metadata.response_code, response.answers.len()), (ResponseCode::NXDomain, 0));
+    }
+    assert_eq!(fixture.upstream_queries.load(Ordering::SeqCst), 0);
+
     let metrics = fixture.server.metrics();
     for line in [
-        r#"coredns_dns_requests_total{server="dns://:53",zone=".",view="",proto="udp",family="1",type="A"} 5"#,
+        r#"coredns_dns_requests_total{server="dns://:53",zone=".",view="",proto="udp",family="1",type="A"} 1"#,
         r#"coredns_dns_responses_total{server="dns://:53",zone=".",view="",rcode="NXDOMAIN"} 3"#,
-        r#"coredns_autopath_success_total{server="dns://:53"} 2"#,
-        r#"coredns_dns_request_duration_seconds_count{server="dns://:53",zone=".",view=""} 5"#,
+        r#"coredns_dns_request_duration_seconds_count{server="dns://:53",zone=".",view=""} 3"#,
     ] {
         assert!(metrics.lines().any(|found| found == line), "{line}\n{metrics}");
     }
-    fixture.server.update(|index| index.set_pod(Some(&client_pod), None));
-    assert_eq!(fixture.resolve(completed, RecordType::A).await.metadata.response_code, ResponseCode::NXDomain);
+}
+
+#[tokio::test]
+async fn a_client_that_asks_learns_that_the_upstream_server_has_validated() {
+    let fixture = Fixture::new().await;
+    for (authentic_data, dnssec_ok) in [(false, false), (true, false), (false, true), (false, false)] {
+        let mut message = query("www.example.com.", RecordType::A);
+        message.metadata.authentic_data = authentic_data;
+        message.edns.insert(Edns::new()).set_dnssec_ok(dnssec_ok);
+        let response = udp_exchange(fixture.address, &message.to_vec().expect("a query")).await;
+        let response = Message::from_vec(&response).expect("a response");
+        assert_eq!(response.metadata.authentic_data, authentic_data || dnssec_ok);
+    }
+}
+
+#[tokio::test]
+async fn srv_records_fill_the_size_that_the_client_accepts() {
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
+    let set_endpoints = |count: u32| {
+        let endpoint = |index: u32| json!({"addresses": [Ipv4Addr::from(0x0af4_0000 + index)]});
+        let endpoints = slice("db", (0..count).map(endpoint).collect());
+        fixture.server.update(|index| index.set_slice(None, Some(&endpoints)));
+    };
+    let mut message = query("_http._tcp.db.default.svc.cluster.local.", RecordType::SRV);
+    let plain = message.to_vec().expect("a query");
+    message.edns.insert(Edns::new()).set_max_payload(8192);
+
+    set_endpoints(80);
+    let response = udp_exchange(fixture.address, &message.to_vec().expect("a query")).await;
+    let response = Message::from_vec(&response).expect("a response");
+    assert_eq!((response.answers.len(), response.additionals.len(), response.metadata.truncation), (80, 80, false));
+
+    set_endpoints(900);
+    let mut stream = TcpStream::connect(fixture.address).await.expect("a connection");
+    let response = tcp_exchange(&mut stream, &plain).await;
+    let mut decoder = BinDecoder::new(&response);
+    assert_eq!(Message::read(&mut decoder).expect("a response").answers.len(), 900);
+    assert!(decoder.is_empty(), "trailing bytes");
 }
 
 #[tokio::test]
@@ -648,10 +658,10 @@ async fn the_full_name_of_a_service_needs_no_upstream_server() {
     std::fs::write(&conf, "search corp.test\n").expect("written");
     let fixture = Fixture::with(Upstreams::ResolvConf(conf.path().into()), Arc::default()).await;
     fill(&fixture.server);
-    fixture.server.update(|index| index.set_pod(None, Some(&pod(&["own.test"]))));
 
     for (name, code) in [
-        ("web.default.svc.cluster.local.default.svc.cluster.local.", ResponseCode::NoError),
+        ("web.default.svc.cluster.local.other.test.", ResponseCode::ServFail),
+        ("web.cluster.local.corp.test.", ResponseCode::ServFail),
         ("web.default.svc.cluster.local.Corp.test.", ResponseCode::NXDomain),
     ] {
         assert_eq!(fixture.resolve(name, RecordType::A).await.metadata.response_code, code, "{name}");
@@ -691,13 +701,13 @@ async fn long_responses_are_truncated_only_over_udp() {
     assert!(bytes.len() <= 512 && response.metadata.truncation && !response.answers.is_empty());
     let mut with_edns = query(name, RecordType::A);
     let mut edns = Edns::new();
-    edns.set_max_payload(4096);
+    edns.set_max_payload(2048);
     with_edns.set_edns(edns);
     let with_edns = with_edns.to_vec().expect("a query");
     let bytes = udp_exchange(fixture.address, &with_edns).await;
     let response = Message::from_vec(&bytes).expect("a response");
-    assert!(bytes.len() <= 1232 && bytes.len() > 1100 && response.metadata.truncation);
-    assert_eq!(response.edns.map(|edns| edns.max_payload()), Some(1232));
+    assert!(bytes.len() <= 2048 && bytes.len() > 2032 && response.metadata.truncation);
+    assert_eq!(response.edns.map(|edns| edns.max_payload()), Some(2048));
     let mut stream = TcpStream::connect(fixture.address).await.expect("a connection");
     for _ in 0..2 {
         let response = Message::from_vec(&tcp_exchange(&mut stream, &plain).await).expect("a response");
@@ -706,6 +716,8 @@ async fn long_responses_are_truncated_only_over_udp() {
     let forwarded = query("many.example.com.", RecordType::A).to_vec().expect("a query");
     let response = Message::from_vec(&tcp_exchange(&mut stream, &forwarded).await).expect("a response");
     assert_eq!(response.answers.len(), 100, "the upstream query was retried over TCP");
+    let response = Message::from_vec(&udp_exchange(fixture.address, &forwarded).await).expect("a response");
+    assert_eq!((response.answers.len(), response.metadata.truncation), (29, true));
 }
 
 /// A user who can create Services must not be able to stall the server.

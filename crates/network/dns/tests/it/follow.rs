@@ -84,30 +84,6 @@ async fn names_follow_their_objects() {
     running.await.expect("no panic").expect("no error");
 }
 
-#[tokio::test]
-async fn a_new_server_knows_the_search_paths_of_pods_before_it_serves() {
-    let api = FakeApi::default();
-    let client = Ipv4Addr::new(10, 244, 0, 5);
-    let metadata = json!({"name": "web", "namespace": "default"});
-    api.put(SERVICES, json!({"metadata": metadata, "spec": {"clusterIP": "10.96.0.1", "clusterIPs": ["10.96.0.1"]}}));
-    api.put(
-        "/api/v1/pods",
-        json!({"metadata": metadata, "spec": {"nodeName": "node-1", "containers": []},
-            "status": {"podIPs": [{"ip": client}]}}),
-    );
-
-    let server = Server::new(&Config { upstreams: Upstreams::Fixed(Vec::new()), ..Config::default() }).expect("server");
-    let (reader, writer) = tokio::io::duplex(64);
-    let feed = Feed::start(&api.client(), "node-1", &CancellationToken::new());
-    tokio::spawn(async move { feed.write_to(writer).await });
-    FeedReader::new(reader).load(&server).await.expect("initial state");
-
-    let query = address_query("web.default.svc.cluster.local.default.svc.cluster.local.");
-    let response = server.answer_locally(&query, client.into()).expect("a local response");
-    let answers = Message::from_vec(&response).expect("a response").answers;
-    assert_eq!(answers.last().map(|record| record.data.to_string()).as_deref(), Some("10.96.0.1"));
-}
-
 /// Starts a server that follows the API and has no upstream servers of its own.
 async fn start_server(api: &FakeApi) -> SocketAddr {
     let sockets = Sockets::bind((Ipv4Addr::LOCALHOST, 0).into()).expect("bind");
@@ -146,4 +122,24 @@ async fn the_config_map_sets_stub_domains_upstreams_and_hosts() {
     wait_for_result(server, "db.corp.example.", "192.0.2.3").await;
     api.delete(CONFIG_MAPS, "kube-system", "kube-dns");
     wait_for_result(server, "db.corp.example.", &format!("{:?}", ResponseCode::ServFail)).await;
+}
+
+#[tokio::test]
+async fn a_server_in_the_cluster_is_queried_from_the_servers_own_address() {
+    let stub = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
+    let sockets = Sockets::bind(([127, 0, 0, 7], 0).into()).expect("bind");
+    let address = sockets.local_addr().expect("local address");
+    let config = Config {
+        listen: vec![address],
+        upstreams: Upstreams::Fixed(vec![stub.local_addr().expect("an address")]),
+        cluster_networks: vec![([127, 0, 0, 0].into(), 8)],
+        ..Config::default()
+    };
+    let server = Server::new(&config).expect("server");
+    tokio::spawn(async move { sockets.serve(&server, &CancellationToken::new()).await });
+
+    let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
+    client.send_to(&address_query("db.corp.example."), address).await.expect("sent");
+    let source = tokio::time::timeout(TIMEOUT, stub.peek_sender()).await.expect("in time").expect("a query");
+    assert_eq!(source.ip(), address.ip());
 }

@@ -214,6 +214,25 @@ fn cluster_dns_counts_as_a_coredns_pod_on_port_53() {
 }
 
 #[test]
+fn the_dns_server_of_another_node_counts_as_a_coredns_pod() {
+    let admits = |app: &str| {
+        let mut fixture = Fixture::with_web();
+        let cidr = |text: &str| text.parse().expect("a CIDR");
+        fixture.planner.set_pod_cidrs(&[cidr("10.244.0.0/24")], &[cidr("10.244.1.0/24")].into());
+        fixture.planner.set_dns_servers(&[ip("10.244.1.1"), ip("192.0.2.9")]);
+        fixture.set_namespace("kube-system", json!({}));
+        let from = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"k8s-app": app}}});
+        fixture.set_policy("x", "p", ingress(json!({"from": [from]})));
+        fixture.plan();
+        ["10.244.1.1", "10.244.1.0", "192.0.2.9"].map(|source| {
+            fixture.kernel.evaluate("filter-forward", &packet(ip(source), ip(WEB), Some(Proto::Udp), 53)).0
+        })
+    };
+    assert_eq!(admits("kube-dns"), [true, false, false], "masqueraded traffic has the other two addresses");
+    assert_eq!(admits("other"), [false; 3]);
+}
+
+#[test]
 fn the_ingress_controller_and_the_load_balancer_are_one_pod_on_every_node() {
     let admits = |from: Value| {
         let mut fixture = Fixture::with_web();

@@ -1,6 +1,7 @@
 //! The DNS process.
 
 use std::os::fd::BorrowedFd;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,9 @@ use crate::agent::detached;
 
 /// How often the upstream servers are looked at while some fail.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Coracle may have exited before it could stop the previous process.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(1);
+const PREDECESSOR_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Runs the DNS process until SIGTERM. Standard input is a socket that carries the setup, the feed and the sockets. No
 /// thread may have been started and no file opened before.
@@ -33,9 +37,10 @@ async fn serve(setup: Setup, feed: std::os::unix::net::UnixStream, sockets: Sock
     let mut feed = FeedReader::new(reader);
     feed.load(&server).await.context("load the cluster state")?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let listener = detached::listen(&setup.handover_socket)?;
     // Coracle may have exited meanwhile. Pods then depend on this process all the more.
     let _ = writer.write_u8(1).await;
+    wait_for_predecessor(&setup.handover_socket).await;
+    let listener = detached::listen(&setup.handover_socket)?;
     detached::release_memory();
     let duplicates = || sockets.as_fds().iter().map(BorrowedFd::try_clone_to_owned).collect();
     let stop = CancellationToken::new();
@@ -51,6 +56,17 @@ async fn serve(setup: Setup, feed: std::os::unix::net::UnixStream, sockets: Sock
     };
     tokio::try_join!(control, async { Ok(sockets.serve(&server, &stop).await?) })?;
     Ok(())
+}
+
+/// Waits until the previous process has stopped reading queries, which is when it closes its handover socket. Two processes
+/// may answer differently, and glibc fails a lookup if it gets NXDOMAIN for A and an alias without an address for AAAA.
+async fn wait_for_predecessor(handover_socket: &Path) {
+    let stopped = async {
+        while !detached::inherit_sockets(handover_socket).await.is_empty() {
+            tokio::time::sleep(PREDECESSOR_POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(PREDECESSOR_TIMEOUT, stopped).await;
 }
 
 /// Applies the feed. Returns only when it is unreadable, so that a running Coracle replaces this process.
