@@ -64,6 +64,17 @@ fn pods_end_fresh_stories_as_under_upstreams_kubelet() {
     tell_fresh_stories("stories/kubelets.sh", "40");
 }
 
+#[test]
+fn names_resolve_as_with_coredns() {
+    run_with("stories/names.sh", &["--short", "--count", "1", "--seed", "0"], SECONDS_MAX);
+}
+
+#[test]
+#[ignore = "slow: scripts/test-slow runs it"]
+fn fresh_names_resolve_as_with_coredns() {
+    tell_fresh_stories("stories/names.sh", "30");
+}
+
 /// `CORACLE_STORIES` replaces the count, or the whole run with stories such as `job-17`.
 fn tell_fresh_stories(script: &str, count: &str) {
     let stories = std::env::var("CORACLE_STORIES").unwrap_or_else(|_| count.to_owned());

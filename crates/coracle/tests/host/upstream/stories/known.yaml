@@ -1,5 +1,5 @@
-# The differences from the controllers and the kubelet of Kubernetes 1.34 that Coracle keeps. Each pattern must match the
-# whole of its part of a report:
+# The differences from the controllers and the kubelet of Kubernetes 1.34, and from CoreDNS 1.8.4, that Coracle keeps. Each
+# pattern must match the whole of its part of a report:
 #
 #   story           The kind of story. Those of the kubelets are of the kind `pod`
 #   steps           The steps so far, one on each line
@@ -184,3 +184,37 @@
 - reason: An update has a trigger time only if a pod or the Service has changed since the last sync, which depends on timing
   example: deployment-1
   difference: Endpoint(s|Slice)\.metadata\.annotations\.endpoints\.kubernetes\.io/last-change-trigger-time
+
+# Changed between CoreDNS 1.8.4 and 1.15.
+
+- reason: In 1.15, a response from the cache is authoritative only if the upstream server's was
+  example: dns-0
+  story: dns
+  difference: '(outside (?!name below)|reverse name of ).*: flag AA'
+  upstream: '\["True"\]'
+
+- reason: In 1.15, only a query with AD or DO gets the AD bit
+  example: dns-0
+  story: dns
+  difference: 'outside signed \w+ without AD and DO: flag AD'
+  upstream: '\["True"\]'
+
+- reason: In 1.15, a response from the cache keeps the AD bit for a query with AD
+  example: dns-0
+  story: dns
+  difference: 'outside signed \w+ with AD alone: flag AD'
+  upstream: '\["False"\]'
+
+- reason: In 1.15, a missing name gets NXDOMAIN for the type TXT too
+  example: dns-0
+  story: dns
+  difference: '.* TXT: code'
+  upstream: '\["NOERROR"\]'
+  ours: '\["NXDOMAIN"\]'
+
+# Listed in docs/concepts/network.md.
+
+- reason: A full cluster name with the node's search domain appended is denied without an upstream query
+  example: dns-0
+  story: dns
+  difference: 'full name below the node.s search domain \w+: (flag AA|flag RA|authority)'

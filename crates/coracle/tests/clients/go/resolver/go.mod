@@ -1,0 +1,3 @@
+module coracle.test/resolver
+
+go 1.26.0
