@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
 use coracle_budget::{Cost, Fault, produce, spend};
-use coracle_nft::{Data, Expr, Field, Key, MARK_INGRESS, Parts, Proto, Rule, Set, Type, Value, Verdict};
+use coracle_nft::{Data, Expr, Field, Key, MARK_EXTERNAL, MARK_INGRESS, Parts, Proto, Rule, Set, Type, Value, Verdict};
 use coracle_well_known::ports;
 use ipnet::IpNet;
 
@@ -363,9 +363,7 @@ impl Builder<'_> {
 
     fn profile_rules(&mut self, profile: &Profile, direction: Direction) -> Vec<Rule> {
         let mut rules = self.peer_rules(&profile.any_port, direction);
-        if direction == Direction::Egress {
-            rules.extend(self.dns_rules(profile));
-        }
+        rules.extend(self.dns_rules(profile, direction));
         if !profile.named_ports.is_empty() {
             let set = self.pod_set(PodSet::NamedPorts(profile.named_ports.clone()));
             rules.push(allow_if_in(vec![Field::Destination, Field::L4Proto, Field::DestinationPort], set));
@@ -382,45 +380,43 @@ impl Builder<'_> {
         rules
     }
 
-    /// Cluster DNS runs on the nodes. Policies written for CoreDNS must work, so it counts as such a pod.
-    fn dns_pod(&self) -> Endpoint {
-        let labels = Labels::from([("k8s-app".to_owned(), "kube-dns".to_owned())]);
-        Endpoint {
-            namespace_labels: self.inputs.system_labels.clone(),
-            workload: Arc::new(Workload { namespace: SYSTEM_NAMESPACE.to_owned(), labels, ports: NamedPorts::new() }),
-        }
-    }
-
-    /// The other nodes' DNS servers query a stub domain's server from their own addresses. An address outside the pod
-    /// CIDRs is a node's, which other traffic has too.
-    fn dns_sources(&mut self, selectors: &Peers) -> Option<String> {
-        let pod = self.dns_pod();
-        if !selectors.iter().any(|peer| peer.selects(&pod)) {
-            return None;
-        }
-
-        let Inputs { dns_servers, peer_cidrs, .. } = self.inputs;
-        spend(peer_cidrs.len());
-        let servers = peer_cidrs.iter().flat_map(|cidr| dns_servers.range(cidr.network()..=cidr.broadcast()));
-        let blocks = Vec::from_iter(servers.map(|server| ranges::of_net(&IpNet::from(*server))));
-        (!blocks.is_empty()).then(|| self.block_set(ranges::merge(blocks)))
-    }
-
-    /// The egress rules for port 53 of cluster DNS.
-    fn dns_rules(&self, profile: &Profile) -> Vec<Rule> {
-        let pod = self.dns_pod();
+    /// Cluster DNS runs on the nodes. Policies written for CoreDNS must work, so it counts as such a pod on port 53.
+    fn dns_rules(&self, profile: &Profile, direction: Direction) -> Vec<Rule> {
+        let pod = self.system_pod(dns_labels());
         let mut rules = Vec::new();
         for (protocol, name) in [(Proto::Udp, "dns"), (Proto::Tcp, "dns-tcp")] {
             let mut by_number = profile.peers_at(protocol, ports::DNS).into_iter().flatten().chain(&profile.any_port);
             let mut by_name = profile.named_ports.get(&(protocol, name.to_owned())).into_iter().flatten();
             if by_name.any(|peer| **peer == Peer::Any || peer.selects(&pod)) || by_number.any(|peer| peer.selects(&pod))
             {
-                let mut rule = allow_if_in(vec![Field::Destination], DNS_SERVERS.to_owned());
+                let mut rule = self.allow_dns(direction);
                 rule.exprs.splice(..0, [Expr::L4Proto(protocol), Expr::DestinationPort(ports::DNS)]);
                 rules.push(rule);
             }
         }
         rules
+    }
+
+    /// Whether a peer selects cluster DNS by its label. Only then does DNS reach other ports than 53, as those of a stub
+    /// domain's server, because all other programs of its node have the same source address.
+    fn names_dns(&self, peers: &Peers) -> bool {
+        let dns = self.system_pod(dns_labels());
+        let other = self.system_pod(Labels::new());
+        peers.iter().any(|peer| peer.selects(&dns) && !peer.selects(&other))
+    }
+
+    fn allow_dns(&self, direction: Direction) -> Rule {
+        let mut rule = allow_if_in(vec![direction.peer_field()], DNS_SERVERS.to_owned());
+        // This node's Ingress controller sends from the address of its DNS server.
+        if direction == Direction::Ingress && self.inputs.own_cidr.is_some() {
+            rule.exprs.insert(0, Expr::marked(MARK_INGRESS | MARK_EXTERNAL, false));
+        }
+        rule
+    }
+
+    fn system_pod(&self, labels: Labels) -> Endpoint {
+        let workload = Workload { namespace: SYSTEM_NAMESPACE.to_owned(), labels, ports: NamedPorts::new() };
+        Endpoint { namespace_labels: self.inputs.system_labels.clone(), workload: Arc::new(workload) }
     }
 
     fn ports_map(&mut self, intervals: Vec<(u16, u16, String)>) -> String {
@@ -454,15 +450,10 @@ impl Builder<'_> {
                 Peer::Block(block) => blocks.extend(block),
             }
         }
-        let dns = if direction == Direction::Ingress { self.dns_sources(&selectors) } else { None };
         let pods = (!selectors.is_empty()).then(|| self.pod_set(PodSet::Addresses(selectors)));
         let blocks = (!blocks.is_empty()).then(|| self.block_set(ranges::merge(blocks)));
-        let mut rules: Vec<Rule> = pods
-            .into_iter()
-            .chain(blocks)
-            .chain(dns)
-            .map(|set| allow_if_in(vec![direction.peer_field()], set))
-            .collect();
+        let mut rules: Vec<Rule> =
+            pods.into_iter().chain(blocks).map(|set| allow_if_in(vec![direction.peer_field()], set)).collect();
         // This node's Ingress controller gets its address only after the filter, and is known by its mark.
         if let Some(own) = self.inputs.own_cidr.filter(|_| direction == Direction::Ingress) {
             rules.iter_mut().for_each(|rule| rule.exprs.insert(0, Expr::marked(MARK_INGRESS, false)));
@@ -470,6 +461,9 @@ impl Builder<'_> {
             if peers.iter().any(|peer| peer.matches(ingress_address(&own), &endpoint)) {
                 rules.push(Rule::new(vec![Expr::marked(MARK_INGRESS, true), Expr::r#return()]));
             }
+        }
+        if direction == Direction::Ingress && self.names_dns(peers) {
+            rules.push(self.allow_dns(direction));
         }
         rules
     }
@@ -501,6 +495,10 @@ impl Builder<'_> {
             }
         })
     }
+}
+
+fn dns_labels() -> Labels {
+    Labels::from([("k8s-app".to_owned(), "kube-dns".to_owned())])
 }
 
 fn peers_size(peers: &Peers) -> usize {

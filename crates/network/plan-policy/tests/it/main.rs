@@ -214,22 +214,26 @@ fn cluster_dns_counts_as_a_coredns_pod_on_port_53() {
 }
 
 #[test]
-fn the_dns_server_of_another_node_counts_as_a_coredns_pod() {
-    let admits = |app: &str| {
+fn the_dns_of_another_node_reaches_a_server_that_admits_coredns() {
+    const SERVER: &str = "10.244.1.1";
+    let accepts = |labels: Value| {
         let mut fixture = Fixture::with_web();
-        let cidr = |text: &str| text.parse().expect("a CIDR");
-        fixture.planner.set_pod_cidrs(&[cidr("10.244.0.0/24")], &[cidr("10.244.1.0/24")].into());
-        fixture.planner.set_dns_servers(&[ip("10.244.1.1"), ip("192.0.2.9")]);
+        fixture.planner.set_pod_cidrs(&["10.244.0.0/24".parse().expect("a CIDR")], &[].into());
+        fixture.planner.set_dns_servers(&[ip("10.244.0.1"), ip(SERVER)]);
         fixture.set_namespace("kube-system", json!({}));
-        let from = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"k8s-app": app}}});
-        fixture.set_policy("x", "p", ingress(json!({"from": [from]})));
+        let from = json!([{"namespaceSelector": {}, "podSelector": {"matchLabels": labels}}]);
+        let ports = json!([{"protocol": "UDP", "port": 53}, {"protocol": "UDP", "port": 8600}]);
+        fixture.set_policy("x", "p", ingress(json!({"from": from, "ports": ports})));
         fixture.plan();
-        ["10.244.1.1", "10.244.1.0", "192.0.2.9"].map(|source| {
-            fixture.kernel.evaluate("filter-forward", &packet(ip(source), ip(WEB), Some(Proto::Udp), 53)).0
-        })
+
+        let own = packet(ip("10.244.0.1"), ip(WEB), Some(Proto::Udp), 8600);
+        let external = Packet { mark: coracle_nft::MARK_EXTERNAL, from_host: true, from_bridge: false, ..own };
+        assert!(!fixture.kernel.evaluate("filter-output", &external).0, "the Ingress proxy is not DNS");
+        [53, 8600, 22].map(|port| fixture.accepts(SERVER, WEB, Proto::Udp, port))
     };
-    assert_eq!(admits("kube-dns"), [true, false, false], "masqueraded traffic has the other two addresses");
-    assert_eq!(admits("other"), [false; 3]);
+    assert_eq!(accepts(json!({"k8s-app": "kube-dns"})), [true, true, false]);
+    assert_eq!(accepts(json!({})), [true, false, false]);
+    assert_eq!(accepts(json!({"k8s-app": "other"})), [false; 3]);
 }
 
 #[test]
