@@ -237,7 +237,7 @@ impl Tracer<'_> {
         let name = node_of(self.source).to_owned();
         let labels = self.node(&name).and_then(|node| node.metadata.labels.as_ref());
         let zone = labels.and_then(|labels| labels.get("topology.kubernetes.io/zone").cloned());
-        let node = coracle_plan_network::Node { name, zone, pod_cidrs: Vec::new() };
+        let node = coracle_plan_network::Node { name, zone, ..Default::default() };
         let mode = Mode::Nftables;
         let family = Family::of(to.ip());
         let mut planner =

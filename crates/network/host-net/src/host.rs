@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use coracle_nft::{Change, Family, Proto};
+use coracle_nft::{Change, Family, Proto, TableNames};
 use coracle_plan_host::Host;
 use coracle_plan_host::forwarding::{Chain, Exceptions, Policy};
 use ipnet::IpNet;
@@ -69,6 +69,8 @@ pub trait HostNet: Send + Sync + 'static {
     async fn has_table(&self, family: Family, table: &str) -> Result<bool> {
         Ok(self.tables(family).await?.iter().any(|existing| existing == table))
     }
+    /// The chains and sets of a table; `None` if it is missing or dormant.
+    async fn table_names(&self, family: Family, table: &str) -> Result<Option<TableNames>>;
     /// Subscribes to the ruleset changes of other programs.
     fn ruleset_events(&self) -> RulesetEvents;
     /// Allows traffic from and to the interface in the firewalls of other programs that drop by default.
@@ -90,6 +92,8 @@ pub trait HostNet: Send + Sync + 'static {
     async fn delete_udp_flows(&self, flows: &[Flow]) -> Result<usize>;
     /// Deletes the TCP flows that were translated to one of `endpoints` and have had no reply. Returns how many existed.
     async fn delete_unanswered_tcp_flows(&self, endpoints: &BTreeSet<IpAddr>) -> Result<usize>;
+    /// Deletes the flows of any protocol that `is_stale` selects. Returns how many existed.
+    async fn delete_flows(&self, family: Family, is_stale: &(dyn Fn(TrackedFlow) -> bool + Sync)) -> Result<usize>;
 }
 
 /// Which of an interface's packets to the host itself a firewall is made to accept.
@@ -232,4 +236,17 @@ pub struct Flow {
     pub destination: SocketAddr,
     /// The destination after DNAT; the original one if there was none.
     pub translated: SocketAddr,
+}
+
+/// The addresses and the state of a flow of any protocol in conntrack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TrackedFlow {
+    /// The client's address, before any SNAT.
+    pub client: IpAddr,
+    /// The server's address, after any DNAT.
+    pub server: IpAddr,
+    /// Whether it has SNAT or DNAT.
+    pub is_translated: bool,
+    /// Whether a reply has been seen.
+    pub is_answered: bool,
 }

@@ -3,7 +3,7 @@
 //! [`HostNet`] is the interface that the network components use. [`Kernel`] implements it in the network namespace of
 //! the thread that created it. [`Recorder`] is a fake that records the calls.
 //!
-//! Coracle's own rules are never read back. The planners keep the desired tables as `coracle_nft` values, and a
+//! Coracle's own rules are never read back, only names. The planners keep the desired tables as `coracle_nft` values, and a
 //! transaction moves a table atomically from one value to the next. Programs are run only for the firewalls that
 //! netlink cannot change: firewalld and legacy iptables, and for the proxy's iptables mode.
 //!
@@ -36,7 +36,7 @@ pub use error::{Error, Result};
 pub use floating::{FloatingAddresses, Interface};
 pub use host::{
     Admitted, BridgeSpec, DeviceRoute, FirewallFinding, Flow, HostAccess, HostNet, PodAttachment, PodInterface, Port,
-    PortAccess, PortFinding, VethSpec,
+    PortAccess, PortFinding, TrackedFlow, VethSpec,
 };
 pub use kernel::Kernel;
 pub use listeners::{Listener, Listeners, listening_sockets};

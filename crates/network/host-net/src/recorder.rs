@@ -6,14 +6,14 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use coracle_nft::{Change, Family, Proto};
+use coracle_nft::{Change, Family, Proto, TableNames};
 use coracle_plan_host::Host;
 use coracle_plan_host::forwarding::{Chain, Exceptions, Policy};
 use ipnet::IpNet;
 use tokio::sync::mpsc;
 
 use crate::host::{Admitted, BridgeSpec, DeviceRoute, Flow, HostNet, PodAttachment, PodInterface, Port, VethSpec};
-use crate::{HostAccess, Opening, Result, RouteEntry, RouteTable, RulesetEvent, RulesetEvents};
+use crate::{HostAccess, Opening, Result, RouteEntry, RouteTable, RulesetEvent, RulesetEvents, TrackedFlow};
 
 /// Succeeds at everything and logs a line for each call that changes something.
 #[derive(Default)]
@@ -234,6 +234,10 @@ impl HostNet for Recorder {
         Ok(state.tables.iter().filter_map(|name| Some(name.strip_prefix(&prefix)?.to_owned())).collect())
     }
 
+    async fn table_names(&self, _family: Family, _table: &str) -> Result<Option<TableNames>> {
+        Ok(None)
+    }
+
     fn ruleset_events(&self) -> RulesetEvents {
         let (sender, ruleset_events) = RulesetEvents::channel();
         self.state().listeners.push(sender);
@@ -256,6 +260,10 @@ impl HostNet for Recorder {
 
     async fn delete_unanswered_tcp_flows(&self, endpoints: &BTreeSet<IpAddr>) -> Result<usize> {
         self.state().lines.push(format!("deleted the unanswered TCP flows to {endpoints:?}"));
+        Ok(0)
+    }
+
+    async fn delete_flows(&self, _family: Family, _is_stale: &(dyn Fn(TrackedFlow) -> bool + Sync)) -> Result<usize> {
         Ok(0)
     }
 

@@ -27,6 +27,7 @@ use crate::rules::{self, HostPort};
 use crate::{Config, Error, forwarding};
 
 mod closed;
+mod flows;
 mod guard;
 mod mtu;
 mod peers;
@@ -351,6 +352,7 @@ impl Network {
             if ours && (ruleset_event.affects(family, table) || !self.host.has_table(family, table).await?) {
                 tracing::warn!(table, "the pod network's rules were changed by another program; rebuilding them");
                 self.replace_table(family).await?;
+                self.delete_untranslated_flows(family).await;
             }
         }
         self.repair_forward_policy().await?;
@@ -547,8 +549,10 @@ impl Network {
         let changing = self.links.read().await;
         self.host.delete_link(&veth_name(sandbox_id)).await?;
         drop(changing);
-        self.host.unbind(&self.config.bridge, &self.ips_of(sandbox_id)).await?;
-        // The address may be reused only after its link is gone.
+        let ips = self.ips_of(sandbox_id);
+        self.host.unbind(&self.config.bridge, &ips).await?;
+        self.delete_flows_of(&ips).await;
+        // The address may be reused only after its link and its flows are gone.
         let host_ports = self.release(sandbox_id);
         if !host_ports.is_empty() {
             self.update_tables().await?;
@@ -576,6 +580,8 @@ impl Network {
         self.find_conflicts().await?;
         for family in self.families() {
             self.replace_table(family).await?;
+            self.delete_flows_of_free_addresses(family).await;
+            self.delete_untranslated_flows(family).await;
         }
         self.apply_mtu_again().await
     }

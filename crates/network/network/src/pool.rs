@@ -78,6 +78,13 @@ impl Pool {
         self.used.entry(address).or_insert_with(|| sandbox.to_owned()) == sandbox
     }
 
+    /// Whether [`Self::allocate`] could return the address.
+    pub(crate) fn is_free(&self, address: IpAddr) -> bool {
+        self.cidr.contains(&address)
+            && (FIRST..self.end()).contains(&self.offset(address))
+            && !self.used.contains_key(&address)
+    }
+
     pub(crate) fn release(&mut self, sandbox: &str) {
         self.used.retain(|_, owner| owner != sandbox);
     }

@@ -41,11 +41,12 @@ pub(crate) fn table(inputs: &Inputs<'_>) -> Parts {
     let family = Family::of(inputs.pod_cidr.addr());
     let mut parts = Parts::default();
     host_ports(inputs, family, &mut parts);
-    parts.base_chain("nat-prerouting", ChainHook::nat(Hook::Prerouting, PRIORITY_HOST_PORTS), to_host_ports());
-    parts.base_chain("nat-output", ChainHook::nat(Hook::Output, PRIORITY_HOST_PORTS), to_host_ports());
+    parts.base_chain("nat-prerouting", ChainHook::nat(Hook::Prerouting, PRIORITY_HOST_PORTS), to_host_ports(family));
+    parts.base_chain("nat-output", ChainHook::nat(Hook::Output, PRIORITY_HOST_PORTS), to_host_ports(family));
     let postrouting = ChainHook::nat(Hook::Postrouting, PRIORITY_SOURCE_NAT);
     parts.base_chain("nat-postrouting", postrouting, masquerade(inputs, family));
-    parts.base_chain("filter-input", ChainHook::filter(Hook::Input, PRIORITY_FILTER), guard_loopback(inputs, family));
+    let input = vec![guard_loopback(inputs.bridge, family)];
+    parts.base_chain("filter-input", ChainHook::filter(Hook::Input, PRIORITY_FILTER), input);
     parts
 }
 
@@ -54,8 +55,11 @@ pub fn table_without_pods(bridge: &str, pod_cidr: IpNet) -> Parts {
     table(&Inputs { bridge, pod_cidr, non_masquerade_cidrs: &[], host_sockets: &[], host_ports: &[] })
 }
 
-fn to_host_ports() -> Vec<Rule> {
-    vec![Rule::new(vec![Expr::DestinationLocal { not: false }, Expr::jump("host-ports")])]
+fn to_host_ports(family: Family) -> Vec<Rule> {
+    let mut exprs = vec![Expr::DestinationLocal { not: false }];
+    exprs.extend(family.untranslatable().into_iter().map(|net| Expr::Destination { net, not: true }));
+    exprs.push(Expr::jump("host-ports"));
+    vec![Rule::new(exprs)]
 }
 
 fn host_ports(inputs: &Inputs<'_>, family: Family, parts: &mut Parts) {
@@ -100,7 +104,7 @@ fn masquerade(inputs: &Inputs<'_>, family: Family) -> Vec<Rule> {
     let mut rules = vec![
         Rule::new(vec![Expr::OutInterface { name: "lo".to_owned(), not: false }, Expr::r#return()]),
         Rule::new(vec![hairpin, Expr::Masquerade]).comment("a pod that calls its own host port"),
-        Rule::new(vec![Expr::Source { net: loopback(family), not: false }, bridge, Expr::Masquerade])
+        Rule::new(vec![Expr::Source { net: family.loopback(), not: false }, bridge, Expr::Masquerade])
             .comment("localhost to a host port or node port"),
         Rule::new(vec![Expr::Source { net: inputs.pod_cidr, not: true }, Expr::r#return()]),
     ];
@@ -112,18 +116,12 @@ fn masquerade(inputs: &Inputs<'_>, family: Family) -> Vec<Rule> {
     rules
 }
 
-/// `route_localnet` would let pods reach services on the host's loopback. Only DNATed connections may (CVE-2020-8558).
-fn guard_loopback(inputs: &Inputs<'_>, family: Family) -> Vec<Rule> {
-    let from_pods = Expr::InInterface { name: inputs.bridge.to_owned(), not: false };
-    let to_loopback = Expr::Destination { net: loopback(family), not: false };
-    vec![Rule::new(vec![from_pods, to_loopback, Expr::CtDnat { not: true }, Expr::drop()])]
-}
-
-fn loopback(family: Family) -> IpNet {
-    match family {
-        Family::Ip => Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8).into(),
-        Family::Ip6 => Ipv6Net::new_assert(Ipv6Addr::LOCALHOST, 128).into(),
-    }
+/// `route_localnet` on the link would let pods reach services on the host's loopback. Only DNATed connections may
+/// (CVE-2020-8558).
+pub(crate) fn guard_loopback(link: &str, family: Family) -> Rule {
+    let from_link = Expr::InInterface { name: link.to_owned(), not: false };
+    let to_loopback = Expr::Destination { net: family.loopback(), not: false };
+    Rule::new(vec![from_link, to_loopback, Expr::CtDnat { not: true }, Expr::drop()])
 }
 
 fn multicast(family: Family) -> IpNet {

@@ -52,7 +52,34 @@ pub enum Change {
     DeleteSet(String),
 }
 
+/// The names of what a table in the kernel has, whoever has filled it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TableNames {
+    /// All chains.
+    pub chains: Vec<String>,
+    /// The sets and maps, without those that are part of a rule.
+    pub sets: Vec<String>,
+}
+
 impl Parts {
+    /// The changes that replace the contents of an existing table with these parts. A dynamic set that the table has
+    /// already is kept, because only the kernel knows its elements.
+    pub fn changes_over(&self, existing: &TableNames) -> Vec<Change> {
+        let mut changes = Vec::from_iter(existing.chains.iter().cloned().map(Change::FlushChain));
+        let mut kept = Parts::default();
+        for name in &existing.sets {
+            match self.sets.get(name) {
+                Some(set) if set.timeout_seconds.is_some() => kept.set(name, set.clone()),
+                _ => changes.push(Change::DeleteSet(name.clone())),
+            }
+        }
+
+        // After the sets, whose verdicts refer to chains.
+        changes.extend(existing.chains.iter().cloned().map(Change::DeleteChain));
+        changes.extend(kept.changes_to(self));
+        changes
+    }
+
     /// The changes that create these parts in an empty table.
     pub fn changes_from_empty(&self) -> Vec<Change> {
         Parts::default().changes_to(self)

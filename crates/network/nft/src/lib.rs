@@ -13,7 +13,7 @@ mod marks;
 mod model;
 mod text;
 
-pub use diff::Change;
+pub use diff::{Change, TableNames};
 pub use marks::{MARK_EXTERNAL, MARK_INGRESS, MARK_IPVS, MARK_MASQUERADE, MARK_SERVED};
 pub use model::{
     Chain, ChainHook, ChainType, Data, Elements, Expr, Family, Field, Hook, Key, Parts, Proto, Rule, Set, SetData,

@@ -1,9 +1,9 @@
 //! The types: tables, chains, rules and sets.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 /// The address family of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -20,6 +20,24 @@ impl Family {
         match address {
             IpAddr::V4(_) => Family::Ip,
             IpAddr::V6(_) => Family::Ip6,
+        }
+    }
+
+    /// The family's loopback addresses.
+    pub fn loopback(self) -> IpNet {
+        match self {
+            Family::Ip => Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8).into(),
+            Family::Ip6 => Ipv6Net::new_assert(Ipv6Addr::LOCALHOST, 128).into(),
+        }
+    }
+
+    /// The addresses of a host at which DNAT cannot work, because the kernel routes no packet from them to another link.
+    /// A connection that is translated there gets no response.
+    pub fn untranslatable(self) -> Vec<IpNet> {
+        let link_local = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10);
+        match self {
+            Family::Ip => Vec::new(),
+            Family::Ip6 => vec![self.loopback(), link_local.into()],
         }
     }
 }

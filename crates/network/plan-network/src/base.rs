@@ -1,6 +1,7 @@
 //! The part of the table that does not depend on any Service.
 
-use coracle_nft::{ChainHook, Expr, Family, Field, Hook, MARK_MASQUERADE, Parts, Rule, Set, Type};
+use coracle_nft::{ChainHook, Expr, Family, Field, Hook, MARK_MASQUERADE, Parts, Proto, Rule, Set, Type};
+use ipnet::IpNet;
 
 use crate::{Mode, Settings, ipvs};
 
@@ -22,6 +23,10 @@ pub const DESTINATION_MAPS: [&str; 6] =
 pub(crate) const CLUSTER_IPS: &str = "cluster-ips";
 /// Pairs of an endpoint's address with itself, to detect hairpin traffic.
 pub(crate) const HAIRPINS: &str = "hairpins";
+/// The address, protocol and port of each program that listens on the number of a node port.
+pub(crate) const HOST_LISTENERS: &str = "host-listeners";
+/// The addresses of the other nodes.
+pub(crate) const OTHER_NODES: &str = "other-nodes";
 pub(crate) const MARK_FOR_MASQUERADE: &str = "mark-for-masquerade";
 pub(crate) const REJECT: &str = "reject-chain";
 
@@ -46,6 +51,8 @@ fn sets(parts: &mut Parts) {
         parts.set(name, Set::verdicts(by_port.clone()));
     }
     parts.set(CLUSTER_IPS, Set::plain(vec![Type::Address]));
+    parts.set(HOST_LISTENERS, Set::plain(by_address));
+    parts.set(OTHER_NODES, Set::plain(vec![Type::Address]));
     parts.set(HAIRPINS, Set::plain(vec![Type::Address, Type::Address]));
 }
 
@@ -54,8 +61,14 @@ pub(crate) fn by_address(map: &str) -> Expr {
     Expr::VerdictMap { fields, map: map.to_owned() }
 }
 
-fn by_port(map: &str) -> Expr {
-    Expr::VerdictMap { fields: vec![Field::L4Proto, Field::DestinationPort], map: map.to_owned() }
+/// Looks up the node port at the host's addresses, except at `excluded` and where a program listens.
+fn by_node_port(map: &str, excluded: Vec<IpNet>) -> Rule {
+    let mut exprs = vec![Expr::DestinationLocal { not: false }];
+    exprs.extend(excluded.into_iter().map(|net| Expr::Destination { net, not: true }));
+    let fields = vec![Field::Destination, Field::L4Proto, Field::DestinationPort];
+    exprs.push(Expr::InSet { fields, set: HOST_LISTENERS.to_owned(), not: true });
+    exprs.push(Expr::VerdictMap { fields: vec![Field::L4Proto, Field::DestinationPort], map: map.to_owned() });
+    Rule::new(exprs)
 }
 
 /// Prepends the rules that exempt the host's own sockets from a Service lookup.
@@ -69,9 +82,8 @@ fn nat_chains(settings: &Settings, parts: &mut Parts) {
     let to_services = || vec![Rule::new(vec![Expr::jump("services")])];
     parts.base_chain("nat-prerouting", ChainHook::nat(Hook::Prerouting, PRIORITY_DESTINATION_NAT), to_services());
     parts.base_chain("nat-output", ChainHook::nat(Hook::Output, PRIORITY_DESTINATION_NAT), to_services());
-    let on_this_host = Expr::DestinationLocal { not: false };
-    let services =
-        vec![Rule::new(vec![by_address(SERVICE_IPS)]), Rule::new(vec![on_this_host, by_port(SERVICE_NODEPORTS)])];
+    let node_ports = by_node_port(SERVICE_NODEPORTS, settings.family.untranslatable());
+    let services = vec![Rule::new(vec![by_address(SERVICE_IPS)]), node_ports];
     parts.chain("services", exempt_host_sockets(settings, services));
     parts.chain(MARK_FOR_MASQUERADE, vec![Rule::new(vec![Expr::MarkOr(MARK_MASQUERADE)])]);
     let unmarked = Expr::Mark { value: 0, mask: MARK_MASQUERADE, not: false };
@@ -103,15 +115,20 @@ fn filter_chains(settings: &Settings, parts: &mut Parts) {
     let input = ["nodeport-endpoints-check", "service-endpoints-check"];
     parts.base_chain("filter-input", after(Hook::Input), new_to(&input));
     let passing = ["service-endpoints-check", "cluster-ips-check"];
-    parts.base_chain("filter-forward", after(Hook::Forward), new_to(&passing));
+    let mut forward = new_to(&passing);
+    for net in settings.checked_networks() {
+        for of_pods in [Expr::Source { net, not: false }, Expr::Destination { net, not: false }] {
+            forward.push(Rule::new(vec![Expr::CtInvalid, Expr::L4Proto(Proto::Tcp), of_pods, Expr::drop()]));
+        }
+    }
+    parts.base_chain("filter-forward", after(Hook::Forward), forward);
     parts.base_chain("filter-output", after(Hook::Output), new_to(&passing));
 
     let firewall = vec![Rule::new(vec![by_address(FIREWALL_IPS)])];
     parts.chain("firewall-check", exempt_host_sockets(settings, firewall));
     let services = vec![Rule::new(vec![by_address(NO_ENDPOINT_SERVICES)])];
     parts.chain("service-endpoints-check", exempt_host_sockets(settings, services));
-    let on_this_host = Expr::DestinationLocal { not: false };
-    let nodeports = vec![Rule::new(vec![on_this_host, by_port(NO_ENDPOINT_NODEPORTS)])];
+    let nodeports = vec![by_node_port(NO_ENDPOINT_NODEPORTS, settings.unfiltered_addresses())];
     parts.chain("nodeport-endpoints-check", exempt_host_sockets(settings, nodeports));
     parts.chain("cluster-ips-check", cluster_ips_check(settings));
     parts.chain(REJECT, vec![Rule::new(vec![Expr::Reject])]);

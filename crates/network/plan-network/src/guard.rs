@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use coracle_nft::Proto;
+use coracle_nft::{Family, Proto};
 use coracle_well_known::ports;
 use ipnet::IpNet;
 
@@ -28,8 +28,10 @@ pub const CLUSTER_PORTS: [(Proto, u16); 6] = [
 pub struct Guard {
     /// The addresses of this node's Node object.
     pub own_node: BTreeSet<IpAddr>,
-    /// The addresses of the host's interfaces, which include those that it holds for the built-in load balancer.
+    /// The addresses of the host's interfaces, which include those that it holds for a load balancer.
     pub interfaces: BTreeSet<IpAddr>,
+    /// The networks to which the kernel routes packets from 127.0.0.1, sorted and without overlaps; `None` for all.
+    pub loopback_networks: Option<Vec<IpNet>>,
     /// The addresses of the other Nodes.
     pub other_nodes: BTreeSet<IpAddr>,
     /// The pod CIDRs of all nodes.
@@ -87,6 +89,7 @@ impl Guard {
         &self,
         service: &ServiceView,
         port: &PortView,
+        endpoints: &[SocketAddr],
         service_cidrs: &[IpNet],
         withheld: &mut Vec<Withheld>,
     ) -> (ServiceView, PortView) {
@@ -98,9 +101,8 @@ impl Guard {
         };
         let mut screened = service.without_ports();
         let mut port = port.clone();
-        let assigned = if service.has_floating_addresses { Origin::Floating } else { Origin::Status };
         for (addresses, origin) in
-            [(&mut screened.external_ips, Origin::Spec), (&mut screened.load_balancer_ips, assigned)]
+            [(&mut screened.external_ips, Origin::Spec), (&mut screened.load_balancer_ips, Origin::Status)]
         {
             addresses.retain(|ip| {
                 let is_internal =
@@ -113,11 +115,37 @@ impl Guard {
                 passes(Some(*ip), port.port, reason)
             });
         }
-        port.node_port = port.node_port.filter(|number| {
-            let is_used = !self.allowed_ports.contains(number) && self.has_listener(None, protocol, *number);
-            passes(None, *number, is_used.then_some(Reason::Listener))
-        });
+        screened.own_external_ips =
+            screened.external_ips.iter().copied().filter(|ip| self.own_node.contains(ip)).collect();
+
+        // A node that has the load balancer's address connects from that address. Source: `allowFromNode` of kube-proxy.
+        if screened.source_ranges.iter().any(|net| self.own_node.iter().any(|ip| net.contains(ip))) {
+            screened.source_ranges.extend(screened.load_balancer_ips.iter().copied().map(IpNet::from));
+        }
+
+        if let Some(number) = port.node_port.filter(|number| !self.allowed_ports.contains(number)) {
+            let family = Family::of(service.cluster_ip);
+            if self.listeners_on(protocol, number).any(|address| address.is_unspecified()) {
+                passes(None, number, Some(Reason::Listener));
+                port.node_port = None;
+            } else {
+                for address in self.listeners_on(protocol, number).filter(|address| Family::of(*address) == family) {
+                    passes(Some(address), number, Some(Reason::Listener));
+                    port.listeners.push(address);
+                }
+            }
+        }
+        port.is_closed_on_loopback =
+            port.node_port.is_some() && endpoints.iter().any(|endpoint| self.is_beyond_loopback(endpoint.ip()));
         (screened, port)
+    }
+
+    /// Whether the kernel would drop a packet from 127.0.0.1 that is translated to the address.
+    fn is_beyond_loopback(&self, address: IpAddr) -> bool {
+        let Some(networks) = &self.loopback_networks else { return false };
+        let candidate = networks.get(networks.partition_point(|net| net.broadcast() < address));
+        let is_routed = candidate.is_some_and(|net| net.contains(&address));
+        address.is_ipv4() && !is_routed && !self.interfaces.contains(&address)
     }
 
     fn check(&self, address: IpAddr, protocol: Proto, port: u16, origin: Origin) -> Option<Reason> {
@@ -128,8 +156,10 @@ impl Guard {
             return Some(Reason::ClusterTraffic);
         }
         let is_cluster_port = CLUSTER_PORTS.contains(&(protocol, port));
-        if self.own_node.contains(&address) || (origin != Origin::Floating && self.interfaces.contains(&address)) {
-            self.has_listener(Some(address), protocol, port).then_some(Reason::Listener)
+        // Any other address in a status is a load balancer's, at which the host's programs are not to be reached.
+        if self.own_node.contains(&address) || (origin == Origin::Spec && self.interfaces.contains(&address)) {
+            let is_used = self.listeners_on(protocol, port).any(|at| at.is_unspecified() || at == address);
+            is_used.then_some(Reason::Listener)
         } else if self.other_nodes.contains(&address) {
             let is_risky = origin == Origin::Spec || is_cluster_port || self.node_ports.contains(&(protocol, port));
             is_risky.then_some(Reason::OtherNode)
@@ -138,12 +168,10 @@ impl Guard {
         }
     }
 
-    /// `None` asks for any address of the host.
-    fn has_listener(&self, address: Option<IpAddr>, protocol: Proto, port: u16) -> bool {
-        self.listeners.iter().any(|(of, socket)| {
-            (*of, socket.port()) == (protocol, port)
-                && (socket.ip().is_unspecified() || address.is_none_or(|address| address == socket.ip()))
-        })
+    /// Returns the addresses at which programs listen on the port.
+    fn listeners_on(&self, protocol: Proto, port: u16) -> impl Iterator<Item = IpAddr> {
+        let on_port = self.listeners.iter().filter(move |(of, socket)| (*of, socket.port()) == (protocol, port));
+        on_port.map(|(_, socket)| socket.ip())
     }
 }
 
@@ -154,6 +182,4 @@ enum Origin {
     Spec,
     /// In its status, which a controller writes.
     Status,
-    /// The same, from the range of the built-in load balancer. The host's programs are not to be reached there.
-    Floating,
 }

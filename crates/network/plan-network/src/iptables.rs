@@ -16,8 +16,9 @@ use crate::name::hash;
 pub const DESTINATION_CHAINS: [&str; 2] = ["KUBE-SERVICES", "KUBE-NODEPORTS"];
 const TABLES: [&str; 2] = ["filter", "nat"];
 /// The names of our chains start with one of these.
-const CHAIN_PREFIXES: [&str; 11] = [
+const CHAIN_PREFIXES: [&str; 12] = [
     "KUBE-SERVICES",
+    "KUBE-FORWARD",
     "KUBE-EXTERNAL-SERVICES",
     "KUBE-PROXY-FIREWALL",
     "KUBE-NODEPORTS",
@@ -30,12 +31,13 @@ const CHAIN_PREFIXES: [&str; 11] = [
     "KUBE-SEP-",
 ];
 /// Table, built-in chain and target.
-const JUMPS: [(&str, &str, &str); 11] = [
+const JUMPS: [(&str, &str, &str); 12] = [
     ("filter", "INPUT", "KUBE-EXTERNAL-SERVICES"),
     ("filter", "INPUT", "KUBE-PROXY-FIREWALL"),
     ("filter", "FORWARD", "KUBE-SERVICES"),
     ("filter", "FORWARD", "KUBE-EXTERNAL-SERVICES"),
     ("filter", "FORWARD", "KUBE-PROXY-FIREWALL"),
+    ("filter", "FORWARD", "KUBE-FORWARD"),
     ("filter", "OUTPUT", "KUBE-SERVICES"),
     ("filter", "OUTPUT", "KUBE-EXTERNAL-SERVICES"),
     ("filter", "OUTPUT", "KUBE-PROXY-FIREWALL"),
@@ -135,7 +137,8 @@ impl Listing {
         for (table, chain, target) in JUMPS {
             let is_jump = |rule: &str| rule.starts_with(&format!("{chain} ")) && rule.ends_with(&format!(" {target}"));
             if !self.jumps.iter().any(|(of, rule)| *of == table && is_jump(rule)) {
-                let new = if table == "filter" { "-m conntrack --ctstate NEW " } else { "" };
+                let is_for_new = table == "filter" && target != "KUBE-FORWARD";
+                let new = if is_for_new { "-m conntrack --ctstate NEW " } else { "" };
                 let comment = "-m comment --comment \"kubernetes service rules\"";
                 missing.push((table, format!("-I {chain} {new}{comment} -j {target}")));
             }

@@ -58,7 +58,8 @@ pub fn virtual_servers(planner: &Planner, host_addresses: &[IpAddr]) -> BTreeMap
     let mut servers = BTreeMap::new();
     for port in planner.ports() {
         let by_address = port.external_addresses().map(|address| SocketAddr::new(address, port.port));
-        let node_ports = node_addresses.iter().filter_map(|address| Some(SocketAddr::new(*address, port.node_port?)));
+        let free = node_addresses.iter().filter(|address| !port.listeners.contains(address));
+        let node_ports = free.filter_map(|address| Some(SocketAddr::new(*address, port.node_port?)));
         let external = by_address.chain(node_ports).map(|address| (address, port.external_local));
         for (address, local) in external.chain([(SocketAddr::new(port.cluster_ip, port.port), port.internal_local)]) {
             if !is_host_socket(port.protocol, address) {

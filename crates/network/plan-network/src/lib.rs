@@ -12,7 +12,7 @@
 //! Each Service owns a part ([`coracle_nft::Parts`]) of the table, so a change of one endpoint is the difference
 //! between two such parts: a few netlink messages, regardless of the table's size. When two Services claim the same
 //! address and port, the first by name wins. The [`Guard`] withholds the addresses and node ports that would take the
-//! cluster's own traffic or a port of the host.
+//! cluster's own traffic or a port of the host, and a node port on 127.0.0.1 whose packets the kernel would drop.
 //!
 //! The other modes start from the same decisions, which [`Planner::ports`] lists. [`iptables`] renders them as rules.
 //! [`ipvs`] turns them into virtual servers, beside a variant of the table that leaves the choice of an endpoint to IPVS.
@@ -43,7 +43,7 @@ pub use ports::ServicePort;
 use std::net::SocketAddr;
 
 use coracle_nft::{Family, Proto};
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 /// The part of the kernel that translates Service addresses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -95,4 +95,30 @@ pub struct Node {
     pub zone: Option<String>,
     /// Traffic to a ClusterIP from outside these networks is masqueraded. If empty, none is.
     pub pod_cidrs: Vec<IpNet>,
+    /// Whether `nf_conntrack_tcp_be_liberal` is set, so that conntrack translates TCP segments outside the window too.
+    pub has_liberal_conntrack: bool,
+}
+
+impl Settings {
+    /// Returns the networks from and to which a TCP segment is dropped if conntrack calls it invalid. Such a segment gets
+    /// no NAT, so its receiver would reset the connection. Source: the chain `KUBE-FORWARD` of kube-proxy.
+    ///
+    /// kube-proxy drops them in all forwarded traffic, which breaks the asymmetric routes of a host that also is a router.
+    pub(crate) fn checked_networks(&self) -> Vec<IpNet> {
+        if self.node.has_liberal_conntrack {
+            return Vec::new();
+        }
+        let pods =
+            Vec::from_iter(self.node.pod_cidrs.iter().copied().filter(|net| Family::of(net.addr()) == self.family));
+        if !pods.is_empty() {
+            return pods;
+        }
+        vec![if self.family == Family::Ip { Ipv4Net::default().into() } else { Ipv6Net::default().into() }]
+    }
+
+    /// Returns the addresses of the host at which no rule refuses or drops connections to a node port. The kernel refuses
+    /// what is not translated there, and no load balancer connects to them.
+    pub(crate) fn unfiltered_addresses(&self) -> Vec<IpNet> {
+        if self.family == Family::Ip { vec![self.family.loopback()] } else { self.family.untranslatable() }
+    }
 }

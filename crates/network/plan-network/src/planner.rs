@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_budget::{Cost, Fault};
-use coracle_nft::{Change, Data, Elements, Key, Parts};
+use coracle_nft::{Change, Data, Elements, Family, Key, Parts, Value};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::base::{CLUSTER_IPS, FIREWALL_IPS, NO_ENDPOINT_SERVICES, SERVICE_IPS, base};
+use crate::base::{CLUSTER_IPS, FIREWALL_IPS, NO_ENDPOINT_SERVICES, OTHER_NODES, SERVICE_IPS, base};
 use crate::ipvs::VIRTUAL_SERVERS;
 use crate::memory::Accounts;
 use crate::ports::{self, ServicePort};
@@ -71,9 +71,22 @@ impl Planner {
         &self.settings
     }
 
-    /// Sets what Services must leave alone. It applies to each Service from its next [`Self::set`].
-    pub fn set_guard(&mut self, guard: Guard) {
+    /// Sets what Services must leave alone. It applies to each Service from its next [`Self::set`]. Returns the changes to
+    /// the part of the table that belongs to no Service.
+    pub fn set_guard(&mut self, guard: Guard) -> Vec<Change> {
+        let before = self.other_nodes_part();
         self.guard = guard;
+        before.changes_to(&self.other_nodes_part())
+    }
+
+    pub(crate) fn other_nodes(&self) -> impl Iterator<Item = IpAddr> {
+        self.guard.other_nodes.iter().copied().filter(|address| Family::of(*address) == self.settings.family)
+    }
+
+    fn other_nodes_part(&self) -> Parts {
+        let mut parts = Parts::default();
+        self.other_nodes().for_each(|address| parts.element(OTHER_NODES, vec![Value::Address(address)], None));
+        parts
     }
 
     /// Sets the nodes whose endpoints are left out, unless a port has no others. It applies to each Service from its next
@@ -219,6 +232,7 @@ impl Planner {
     /// The whole table.
     pub fn full_table(&self) -> Parts {
         let mut table = base(&self.settings);
+        table.extend(self.other_nodes_part());
         for service_rules in self.by_service.values() {
             table.chains.extend(service_rules.parts.chains.clone());
             table.sets.extend(service_rules.parts.sets.clone());

@@ -17,8 +17,13 @@ pub struct ServicePort {
     pub(crate) protocol: Proto,
     pub(crate) port: u16,
     pub(crate) node_port: Option<u16>,
+    /// The addresses at which a program of the host has the node port.
+    pub(crate) listeners: Vec<IpAddr>,
+    pub(crate) is_closed_on_loopback: bool,
     pub(crate) cluster_ip: IpAddr,
     pub(crate) external_ips: Vec<IpAddr>,
+    /// Those of `external_ips` that this node has.
+    pub(crate) own_external_ips: Vec<IpAddr>,
     pub(crate) load_balancer_ips: Vec<IpAddr>,
     /// The clients that may use the load balancer's addresses; empty allows all.
     pub(crate) source_ranges: Vec<IpNet>,
@@ -39,8 +44,11 @@ impl ServicePort {
             protocol: port.protocol,
             port: port.port,
             node_port: port.node_port,
+            listeners: port.listeners.clone(),
+            is_closed_on_loopback: port.is_closed_on_loopback,
             cluster_ip: service.cluster_ip,
             external_ips: service.external_ips.clone(),
+            own_external_ips: service.own_external_ips.clone(),
             load_balancer_ips: service.load_balancer_ips.clone(),
             source_ranges: if allows_all { Vec::new() } else { service.source_ranges.clone() },
             affinity_seconds: service.affinity_seconds,

@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 
 use coracle_nft::{Family, Proto};
-use coracle_well_known::names;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 
@@ -13,8 +12,6 @@ use crate::ServiceName;
 const LABEL_PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 /// The older form of `loadBalancerSourceRanges`. Upstream leaves it to the cloud; the built-in load balancer has no filter.
 const ANNOTATION_SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-/// The type and the reason of the condition with which the built-in load balancer marks addresses of its range.
-const CONDITION_FLOATING: (&str, &str) = (names::LOAD_BALANCER_READY, "AddressFromRange");
 /// Source: `DefaultClientIPServiceAffinitySeconds`.
 const AFFINITY_SECONDS_DEFAULT: u32 = 10_800;
 
@@ -25,7 +22,8 @@ pub(crate) struct ServiceView {
     pub(crate) cluster_ip: IpAddr,
     pub(crate) external_ips: Vec<IpAddr>,
     pub(crate) load_balancer_ips: Vec<IpAddr>,
-    pub(crate) has_floating_addresses: bool,
+    /// Those of `external_ips` that this node has. The guard fills it.
+    pub(crate) own_external_ips: Vec<IpAddr>,
     /// The clients that may use the load balancer's addresses; empty allows all.
     pub(crate) source_ranges: Vec<IpNet>,
     pub(crate) affinity_seconds: Option<u32>,
@@ -41,6 +39,10 @@ pub(crate) struct PortView {
     pub(crate) protocol: Proto,
     pub(crate) port: u16,
     pub(crate) node_port: Option<u16>,
+    /// The addresses at which a program of the host has the node port. The guard fills it.
+    pub(crate) listeners: Vec<IpAddr>,
+    /// Whether the node port is refused on the loopback addresses. The guard sets it.
+    pub(crate) is_closed_on_loopback: bool,
 }
 
 impl ServiceView {
@@ -55,7 +57,6 @@ impl ServiceView {
         }
         let cluster_ip = addresses(cluster_ips(spec), family).first().copied()?;
         let local = |policy: &Option<String>| policy.as_deref() == Some("Local");
-        let mut conditions = service.status.iter().flat_map(|status| status.conditions.iter().flatten());
         Some(ServiceView {
             name: ServiceName {
                 namespace: service.metadata.namespace.clone().unwrap_or_default(),
@@ -64,7 +65,7 @@ impl ServiceView {
             cluster_ip,
             external_ips: addresses(spec.external_ips.iter().flatten(), family),
             load_balancer_ips: load_balancer_ips(service, family),
-            has_floating_addresses: conditions.any(|it| (it.type_.as_str(), it.reason.as_str()) == CONDITION_FLOATING),
+            own_external_ips: Vec::new(),
             source_ranges: source_ranges(service, spec, family),
             affinity_seconds: affinity(spec),
             internal_local: local(&spec.internal_traffic_policy),
@@ -80,6 +81,7 @@ impl ServiceView {
             name: self.name.clone(),
             external_ips: self.external_ips.clone(),
             load_balancer_ips: self.load_balancer_ips.clone(),
+            own_external_ips: self.own_external_ips.clone(),
             source_ranges: self.source_ranges.clone(),
             ports: Vec::new(),
             ..*self
@@ -131,6 +133,8 @@ fn port_view(port: &ServicePort) -> Option<PortView> {
         protocol: Proto::parse(port.protocol.as_deref().unwrap_or("TCP"))?,
         port: port_number(port.port)?,
         node_port: port.node_port.and_then(port_number),
+        listeners: Vec::new(),
+        is_closed_on_loopback: false,
     })
 }
 

@@ -1,17 +1,17 @@
 //! The rules of one Service.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_budget::Fault;
 use coracle_nft::{Data, Expr, Family, Field, Parts, Rule, Set, Type, Value, Verdict};
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::base::{
-    CLUSTER_IPS, FIREWALL_IPS, HAIRPINS, MARK_FOR_MASQUERADE, NO_ENDPOINT_NODEPORTS, NO_ENDPOINT_SERVICES, REJECT,
-    SERVICE_IPS, SERVICE_NODEPORTS,
+    CLUSTER_IPS, FIREWALL_IPS, HAIRPINS, HOST_LISTENERS, MARK_FOR_MASQUERADE, NO_ENDPOINT_NODEPORTS,
+    NO_ENDPOINT_SERVICES, OTHER_NODES, REJECT, SERVICE_IPS, SERVICE_NODEPORTS,
 };
 use crate::endpoints::PortEndpoints;
 use crate::memory::{Room, Usage, port_bytes};
@@ -98,7 +98,8 @@ impl ServiceRules {
 
             local_ready = local_ready.max(selected.local_ready);
             service_rules.reset_udp_targets(service, port);
-            let (service, port) = &guard.screen(service, port, &settings.service_cidrs, &mut service_rules.withheld);
+            let withheld = &mut service_rules.withheld;
+            let (service, port) = &guard.screen(service, port, &selected.cluster, &settings.service_cidrs, withheld);
             service_rules.withheld.truncate(WITHHELD_MAX);
             let builder = Builder { settings, service, port, selected: &selected, uses_ipvs, id: String::new() };
             Builder { id: port_name(&service.name, &port.name, port.protocol), ..builder }.build(&mut service_rules);
@@ -186,6 +187,10 @@ impl Builder<'_> {
             if let Some(node_port) = self.port.node_port {
                 let key = vec![Value::Proto(self.port.protocol), Value::Port(node_port)];
                 self.add_verdict(SERVICE_NODEPORTS, NO_ENDPOINT_NODEPORTS, key, &external, &mut service_rules.parts);
+                for address in &self.port.listeners {
+                    let key = vec![Value::Address(*address), Value::Proto(self.port.protocol), Value::Port(node_port)];
+                    service_rules.parts.element(HOST_LISTENERS, key, None);
+                }
             }
         }
         if self.settings.mode == Mode::Ipvs {
@@ -311,10 +316,15 @@ impl Builder<'_> {
             return Target::Reject;
         }
         let chain = chain_name("external", &self.id);
-        let rules = match self.service.external_local {
+        let mut rules = Vec::new();
+        if self.port.is_closed_on_loopback {
+            let to_loopback = Expr::Destination { net: self.settings.family.loopback(), not: false };
+            rules.push(Rule::new(vec![to_loopback, Expr::accept()]).comment("an endpoint is out of loopback's reach"));
+        }
+        rules.extend(match self.service.external_local {
             true => self.external_local(parts),
             false => self.external_cluster(parts),
-        };
+        });
         parts.chain(chain.clone(), rules);
         if self.service.external_local && self.selected.local.is_empty() {
             // Pods and the host were short-circuited above; external clients are dropped.
@@ -330,7 +340,7 @@ impl Builder<'_> {
             && self.settings.family == Family::Ip
             && let Some(chain) = self.any_endpoint(parts)
         {
-            let net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8).into();
+            let net = Family::Ip.loopback();
             rules.push(Rule::new(vec![Expr::Destination { net, not: false }, Expr::goto(chain)]));
         }
         if let Target::Chain(chain) = self.policy(false, parts) {
@@ -352,10 +362,31 @@ impl Builder<'_> {
             let comment = "masquerade local traffic";
             rules.push(Rule::new(vec![from_host(), Expr::jump(MARK_FOR_MASQUERADE)]).comment(comment));
             let comment = "short-circuit local traffic";
-            rules.push(Rule::new(vec![from_host(), Expr::goto(cluster)]).comment(comment));
+            rules.push(Rule::new(vec![from_host(), Expr::goto(cluster.clone())]).comment(comment));
+            if self.selected.local.is_empty() {
+                rules.extend(self.short_circuit_other_nodes(&cluster));
+            }
         }
         if let Target::Chain(local) = self.policy(true, parts) {
             rules.push(Rule::new(vec![Expr::goto(local)]));
+        }
+        rules
+    }
+
+    /// The other nodes do not translate an external IP that is this node's address. Their pods' connections therefore
+    /// arrive here, and must not be dropped as those of external clients are.
+    fn short_circuit_other_nodes(&self, cluster: &str) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for address in &self.service.own_external_ips {
+            for verdict in [Expr::jump(MARK_FOR_MASQUERADE), Expr::goto(cluster)] {
+                rules.push(Rule::new(vec![
+                    Expr::InSet { fields: vec![Field::Source], set: OTHER_NODES.to_owned(), not: false },
+                    Expr::Destination { net: IpNet::from(*address), not: false },
+                    Expr::L4Proto(self.port.protocol),
+                    Expr::DestinationPort(self.port.port),
+                    verdict,
+                ]));
+            }
         }
         rules
     }
@@ -382,9 +413,7 @@ impl Builder<'_> {
         let chain = chain_name("firewall", &self.id);
         let allow = |net: IpNet| Rule::new(vec![Expr::Source { net, not: false }, Expr::r#return()]);
         let mut rules: Vec<Rule> = ranges.iter().map(|net| allow(*net)).collect();
-        // As upstream does: when a node in a range connects to the address locally, the source is that address.
         for address in &self.service.load_balancer_ips {
-            rules.push(allow(IpNet::from(*address)));
             let verdict = Some(Data::Verdict(Verdict::Goto(chain.clone())));
             parts.element(FIREWALL_IPS, self.key(*address), verdict);
         }
@@ -432,6 +461,8 @@ impl Builder<'_> {
         }
         if let Some(node_port) = self.port.node_port {
             service_rules.udp.insert((None, node_port), targets);
+            let listeners = self.port.listeners.iter().map(|address| (Some(*address), node_port));
+            service_rules.udp.extend(listeners.map(|destination| (destination, Arc::default())));
         }
     }
 }

@@ -7,6 +7,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_host_net::{HostNet, Listener, Listeners};
 use coracle_nft::Proto;
 use coracle_plan_network::{Guard, ServiceName};
+use ipnet::IpNet;
 
 use crate::cluster::Cluster;
 use crate::{Config, Error, Mode};
@@ -92,7 +93,7 @@ impl Exposure {
 
     /// Returns whether the guard has changed.
     pub(crate) async fn update(&mut self, host: &dyn HostNet) -> Result<bool, Error> {
-        let needs_interfaces = self.follows_interfaces || (self.is_stale && self.has_addresses());
+        let needs_interfaces = self.follows_interfaces || (self.is_stale && !self.services.is_empty());
         let interfaces = if needs_interfaces { host.addresses().await? } else { Vec::new() };
         // Each pod's link has one.
         let is_link_local = |address: &IpAddr| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
@@ -105,11 +106,13 @@ impl Exposure {
         let ports = self.services.values().flat_map(|claims| &claims.ports).copied().collect();
         let mut listeners = self.listeners.scan(host, &ports).await?;
         listeners.extend(&self.reserved);
+        let loopback_networks = if self.services.is_empty() { None } else { loopback_networks(host).await? };
         let Cluster { own_node, other_nodes, pod_networks, kubelet_ports, servers } = self.cluster.clone();
         let reserved = self.reserved.iter().map(|(protocol, socket)| (*protocol, socket.port()));
         let guard = Guard {
             own_node,
             interfaces,
+            loopback_networks,
             other_nodes,
             pod_networks,
             node_ports: kubelet_ports.into_iter().map(|port| (Proto::Tcp, port)).chain(reserved).collect(),
@@ -122,4 +125,27 @@ impl Exposure {
         self.guard = guard;
         Ok(has_changed)
     }
+}
+
+/// Returns the networks whose routes use a link with `route_localnet`; `None` if all links have it.
+async fn loopback_networks(host: &dyn HostNet) -> Result<Option<Vec<IpNet>>, Error> {
+    if has_route_localnet(host, "all").await? {
+        return Ok(None);
+    }
+    let mut by_link: BTreeMap<String, Vec<IpNet>> = BTreeMap::new();
+    for route in host.routes().await?.into_iter().filter(|route| route.net.addr().is_ipv4()) {
+        by_link.entry(route.device).or_default().push(route.net);
+    }
+
+    let mut networks = Vec::new();
+    for (link, routed) in by_link {
+        if has_route_localnet(host, &link).await? {
+            networks.extend(routed);
+        }
+    }
+    Ok(Some(IpNet::aggregate(&networks)))
+}
+
+async fn has_route_localnet(host: &dyn HostNet, link: &str) -> Result<bool, Error> {
+    Ok(host.sysctl(&format!("net/ipv4/conf/{link}/route_localnet")).await?.is_some_and(|value| value != "0"))
 }

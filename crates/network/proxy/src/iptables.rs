@@ -61,8 +61,10 @@ impl IptablesRules {
         }
     }
 
-    pub(crate) async fn sync(&mut self, planner: &Planner, host: &dyn HostNet) -> Result<(), Error> {
+    /// Returns whether rules may have been missing from the host.
+    pub(crate) async fn sync(&mut self, planner: &Planner, host: &dyn HostNet) -> Result<bool, Error> {
         let desired = iptables::ruleset(planner, &self.owner);
+        let was_verified = self.verified;
         let input = if self.verified {
             self.written.changes_to(&desired)
         } else {
@@ -74,7 +76,7 @@ impl IptablesRules {
         (self.written, self.verified) = (Ruleset::default(), false);
         programs::restore(self.family, &input).await?;
         (self.written, self.verified) = (desired, true);
-        Ok(())
+        Ok(!was_verified && !input.is_empty())
     }
 }
 

@@ -8,7 +8,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_budget::Fault;
 use coracle_host_net::{Flow, HostNet, RulesetEvent};
-use coracle_nft::{Change, Family};
+use coracle_nft::{Change, Family, Parts};
 use coracle_plan_network::{HealthCheck, Node, Planner, ServiceName, Settings, Withheld, namespace_bytes_max};
 use ipnet::IpNet;
 
@@ -22,6 +22,7 @@ use crate::{Config, Error, Mode, modes};
 const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Source: `IsHeadlessService` of core/v1: slices that no proxy needs.
 const LABEL_HEADLESS: &str = "service.kubernetes.io/headless";
+const TCP_BE_LIBERAL: &str = "net/netfilter/nf_conntrack_tcp_be_liberal";
 
 /// The desired state of the node's table.
 pub struct Rules {
@@ -58,7 +59,10 @@ struct FamilyRules {
     ipvs: Option<VirtualServers>,
     /// Whether the kernel's table matches the planner's state.
     installed: bool,
-    /// The `udp_generation` of the last check for stale flows.
+    /// What a new guard has changed in the table since the last sync.
+    guard_changes: Vec<Change>,
+    /// The `udp_generation` of the last check for stale flows; 0 after the rules were rebuilt, because the flows that
+    /// began without rules are untranslated.
     flows_checked: u64,
 }
 
@@ -72,13 +76,14 @@ impl Rules {
         }
         let service_cidrs: Vec<IpNet> = config.service_cidrs.iter().map(IpNet::trunc).collect();
         let families = families.into_iter().map(|family| {
-            let node = Node { name: config.node_name.clone(), zone: None, pod_cidrs: config.pod_cidrs.clone() };
+            let node = Node { name: config.node_name.clone(), pod_cidrs: config.pod_cidrs.clone(), ..Node::default() };
             let service_cidrs = of_family(&service_cidrs, family);
             let host_sockets = config.host_sockets.clone();
             let settings = Settings { mode: config.mode, family, node, service_cidrs, host_sockets };
             let iptables = (config.mode == Mode::Iptables).then(|| IptablesRules::new(family, &config.table));
             let ipvs = (config.mode == Mode::Ipvs).then(|| VirtualServers::new(family, config));
-            FamilyRules { planner: Planner::new(settings), iptables, ipvs, installed: false, flows_checked: 0 }
+            let planner = Planner::new(settings);
+            FamilyRules { planner, iptables, ipvs, installed: false, guard_changes: Vec::new(), flows_checked: 0 }
         });
         let machine = rustix::system::sysinfo();
         Rules {
@@ -186,7 +191,9 @@ impl Rules {
             self.replan_endpoints_at(&(&before ^ &self.exposure.guard.interfaces));
         }
         if has_changed {
-            self.families.iter_mut().for_each(|family| family.planner.set_guard(self.exposure.guard.clone()));
+            for family in &mut self.families {
+                family.guard_changes.extend(family.planner.set_guard(self.exposure.guard.clone()));
+            }
             self.dirty.extend(self.exposure.services().cloned());
         }
         Ok(has_changed)
@@ -263,9 +270,11 @@ impl Rules {
 
     /// Applies the pending changes to the table, then deletes stale flows.
     pub async fn sync(&mut self) -> Result<(), Error> {
+        let is_liberal = self.host.sysctl(TCP_BE_LIBERAL).await?.is_some_and(|value| value != "0");
+        self.set(|settings| settings.node.has_liberal_conntrack = is_liberal);
         self.update_guard().await?;
         let mut dirty = self.take_dirty();
-        let mut changes = vec![Vec::new(); self.families.len()];
+        let mut changes = Vec::from_iter(self.families.iter_mut().map(|it| std::mem::take(&mut it.guard_changes)));
         self.plan(&dirty, &mut changes);
 
         let mut with_room = BTreeSet::new();
@@ -342,7 +351,10 @@ impl Rules {
     async fn install(&mut self, index: usize, changes: &[Change]) -> Result<(), Error> {
         let Some(family) = self.families.get_mut(index) else { return Ok(()) };
         if let Some(iptables) = &mut family.iptables {
-            return iptables.sync(&family.planner, &*self.host).await;
+            if iptables.sync(&family.planner, &*self.host).await? {
+                family.flows_checked = 0;
+            }
+            return Ok(());
         }
         // The table first: its changes are planned only once, whereas IPVS catches up after a failure.
         family.install_table(&*self.host, &self.table, changes).await?;
@@ -427,12 +439,24 @@ impl FamilyRules {
             tracing::warn!(error = error.chain(), "failed to update the Service rules; rebuilding them");
             self.installed = false;
         }
-        let mut all = vec![Change::ReplaceTable];
-        all.extend(self.planner.full_table().changes_from_empty());
-        host.apply(family, table, &all).await?;
+        replace_table(host, family, table, &self.planner.full_table()).await?;
         self.installed = true;
+        self.flows_checked = 0;
         Ok(())
     }
+}
+
+/// Keeps the sets of session affinity, and so the clients in them.
+async fn replace_table(host: &dyn HostNet, family: Family, table: &str, desired: &Parts) -> Result<(), Error> {
+    let has_affinity = desired.sets.values().any(|set| set.timeout_seconds.is_some());
+    if has_affinity && let Some(existing) = host.table_names(family, table).await? {
+        let Err(error) = host.apply(family, table, &desired.changes_over(&existing)).await else { return Ok(()) };
+        tracing::warn!(error = error.chain(), "failed to keep the clients of session affinity; replacing the table");
+    }
+
+    let mut all = vec![Change::ReplaceTable];
+    all.extend(desired.changes_from_empty());
+    Ok(host.apply(family, table, &all).await?)
 }
 
 fn of_family(cidrs: &[IpNet], family: Family) -> Vec<IpNet> {

@@ -153,7 +153,7 @@ fn addresses_of_a_range(first: &Host, client: &Host) -> Result<()> {
     client.sh("ip address add 192.0.2.99/24 dev eth0")?;
     client.fails(&format!("{CURL} --interface 192.0.2.99 192.0.2.201:8080"), "(28)")?;
     // The kubelet listens on every address of the node that holds this one.
-    client.fails(&format!("{CURL} {FIRST_OF_RANGE}:10250"), "(28)")?;
+    client.fails(&format!("{CURL} {FIRST_OF_RANGE}:10250"), "(7)")?;
     expose(first, "more", 8080, json!({}))?;
     has_event(first, "more", "RangeExhausted")?;
     first.sh("kubectl delete service same --timeout 180s")?;

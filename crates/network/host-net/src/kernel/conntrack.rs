@@ -6,10 +6,13 @@ use std::net::{IpAddr, SocketAddr};
 use coracle_nft::Family;
 use netlink_bindings::conntrack::{IterableTupleAttrs, Nfgenmsg, OpGetDump, Request};
 use netlink_bindings::traits::NetlinkRequest as _;
+use netlink_bindings::utils::NLA_F_NESTED;
 
 use crate::Result;
 use crate::error::Context;
-use crate::host::Flow;
+use crate::host::{Flow, TrackedFlow};
+use crate::netlink::nftables::HEADER_BYTES;
+use crate::netlink::wire::Attrs;
 use crate::netlink::{Connection, Message, existed, wire};
 
 const TCP: u8 = nix::libc::IPPROTO_TCP as u8;
@@ -18,6 +21,11 @@ const UDP: u8 = nix::libc::IPPROTO_UDP as u8;
 const FILTER_BY_PROTOCOL: u32 = 1 << 3;
 /// `IPS_SEEN_REPLY`.
 const STATUS_ANSWERED: u32 = 1 << 1;
+/// `IPS_SRC_NAT` and `IPS_DST_NAT`.
+const STATUS_TRANSLATED: u32 = 1 << 4 | 1 << 5;
+/// `CTA_TUPLE_ORIG` and `CTA_ZONE`, which identify an entry.
+const ORIGINAL_TUPLE: u16 = 1;
+const ZONE: u16 = 18;
 /// `IPCTNL_MSG_CT_DELETE` in its subsystem. The library lacks it, but it has the attributes of a get.
 const MESSAGE_DELETE: u16 = 0x102;
 
@@ -41,6 +49,49 @@ pub(super) async fn delete_unanswered_tcp_flows(
     }
     flows.retain(|flow| flow.translated != flow.destination && endpoints.contains(&flow.translated.ip()));
     delete(connection, TCP, &flows).await
+}
+
+pub(super) async fn delete_flows(
+    connection: &Connection,
+    family: Family,
+    is_stale: &(dyn Fn(TrackedFlow) -> bool + Sync),
+) -> Result<usize> {
+    let dump = Message::of(&Request::new().op_get_dump(&header(family)));
+    let entries = connection.select(dump, &|entry| tracked_flow(entry).is_some_and(is_stale)).await;
+    let entries = entries.context(|| "list the flows in conntrack".to_owned())?;
+
+    let mut deleted = 0;
+    for entry in &entries {
+        let Some(request) = deletion_of(entry) else { continue };
+        let result = existed(connection.change(request).await);
+        deleted += usize::from(result.context(|| "delete a flow from conntrack".to_owned())?);
+    }
+    Ok(deleted)
+}
+
+fn tracked_flow(entry: &[u8]) -> Option<TrackedFlow> {
+    let (_, attrs) = OpGetDump::decode_reply(entry);
+    let source = |tuple: IterableTupleAttrs| {
+        let ips = tuple.get_tuple_ip().ok()?;
+        ips.get_ip_v4_src().map(IpAddr::V4).or_else(|_| ips.get_ip_v6_src().map(IpAddr::V6)).ok()
+    };
+    let status = attrs.get_status().ok()?;
+    Some(TrackedFlow {
+        client: source(attrs.get_tuple_orig().ok()?)?,
+        server: source(attrs.get_tuple_reply().ok()?)?,
+        is_translated: status & STATUS_TRANSLATED != 0,
+        is_answered: status & STATUS_ANSWERED != 0,
+    })
+}
+
+/// Copies the entry's tuple, whose fields depend on the protocol. A request without a tuple would delete all entries.
+fn deletion_of(entry: &[u8]) -> Option<Message> {
+    let (header, attrs) = entry.split_at_checked(HEADER_BYTES)?;
+    let mut key = Attrs::new().bytes(ORIGINAL_TUPLE | NLA_F_NESTED, wire::attribute(attrs, ORIGINAL_TUPLE)?);
+    if let Some(zone) = wire::attribute(attrs, ZONE) {
+        key = key.bytes(ZONE, zone);
+    }
+    Some(Message { kind: MESSAGE_DELETE, flags: 0, payload: [header, &key.finish()].concat() })
 }
 
 /// Lists the flows that have none of the bits of `without_status`.

@@ -22,7 +22,7 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use async_trait::async_trait;
-use coracle_nft::{Change, Family, Proto};
+use coracle_nft::{Change, Family, Proto, TableNames};
 use coracle_plan_host::Host;
 use coracle_plan_host::forwarding::{Chain, Exceptions, Policy};
 use coracle_tasks::Task;
@@ -34,7 +34,7 @@ use crate::host::{
     Admitted, BridgeSpec, DeviceRoute, FirewallFinding, Flow, HostNet, PodAttachment, PodInterface, Port, VethSpec,
 };
 use crate::netlink::{Connection, Nftables, Route, Socket};
-use crate::{Error, HostAccess, Opening, PortFinding, Result, RouteEntry, RouteTable, RulesetEvents};
+use crate::{Error, HostAccess, Opening, PortFinding, Result, RouteEntry, RouteTable, RulesetEvents, TrackedFlow};
 
 /// A transaction is sent as one datagram, so the send buffer must hold all of it.
 const TRANSACTION_BYTES_MAX: usize = 256 << 20;
@@ -236,6 +236,12 @@ impl HostNet for Kernel {
         tables::names(&self.nftables, family).await
     }
 
+    async fn table_names(&self, family: Family, table: &str) -> Result<Option<TableNames>> {
+        tables::names_in(&self.nftables, family, table)
+            .await
+            .context(|| format!("list nftables table {family} {table}"))
+    }
+
     fn ruleset_events(&self) -> RulesetEvents {
         let Some(notifications) = self.notifications.lock().unwrap_or_else(PoisonError::into_inner).take() else {
             return RulesetEvents::never();
@@ -281,6 +287,10 @@ impl HostNet for Kernel {
 
     async fn delete_unanswered_tcp_flows(&self, endpoints: &BTreeSet<IpAddr>) -> Result<usize> {
         conntrack::delete_unanswered_tcp_flows(&self.conntrack, endpoints).await
+    }
+
+    async fn delete_flows(&self, family: Family, is_stale: &(dyn Fn(TrackedFlow) -> bool + Sync)) -> Result<usize> {
+        conntrack::delete_flows(&self.conntrack, family, is_stale).await
     }
 
     async fn delete_udp_flows(&self, flows: &[Flow]) -> Result<usize> {

@@ -1,6 +1,8 @@
 //! Transactions on nftables.
 
-use coracle_nft::{ChainHook, Change, Data, Expr, Family, Hook, Key, Parts, Rule, Set, SetData, Type, Value};
+use coracle_nft::{
+    ChainHook, Change, Data, Expr, Family, Hook, Key, Parts, Rule, Set, SetData, TableNames, Type, Value,
+};
 
 use super::{Kernel, expr};
 use crate::Result;
@@ -109,6 +111,23 @@ pub(super) async fn names(connection: &Nftables, family: Family) -> Result<Vec<S
     let tables =
         connection.tables(family.into()).await.context(|| format!("list nftables tables of family {family}"))?;
     Ok(tables.into_iter().map(|table| table.name).collect())
+}
+
+pub(super) async fn names_in(
+    connection: &Nftables,
+    family: Family,
+    table: &str,
+) -> netlink::Result<Option<TableNames>> {
+    let tables = connection.tables(family.into()).await?;
+    if !tables.iter().any(|existing| existing.name == table && !existing.is_dormant) {
+        return Ok(None);
+    }
+
+    let chains = connection.chains(family.into(), table).await?.into_iter().map(|chain| chain.name).collect();
+    let mut sets = connection.set_names(family.into(), table).await?;
+    // The kernel names anonymous sets in this way, and deletes them with their rules.
+    sets.retain(|name| !name.starts_with("__"));
+    Ok(Some(TableNames { chains, sets }))
 }
 
 fn add(transaction: &mut Transaction, family: Family, change: &Change) {

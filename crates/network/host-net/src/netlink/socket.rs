@@ -32,6 +32,9 @@ pub(crate) mod flags {
     pub const APPEND: u16 = libc::NLM_F_APPEND as u16;
 }
 
+/// Decides by its payload whether a response is kept.
+type Filter<'a> = &'a (dyn Fn(&[u8]) -> bool + Sync);
+
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
 /// Why a netlink request failed.
@@ -116,9 +119,13 @@ impl Socket {
 
     /// Returns the payloads of the responses.
     pub(crate) fn request(&mut self, message: Message) -> Result<Vec<Vec<u8>>> {
+        self.select(message, &|_| true)
+    }
+
+    fn select(&mut self, message: Message, keep: Filter<'_>) -> Result<Vec<Vec<u8>>> {
         let batch = [Message { flags: message.flags | flags::ACK, ..message }];
         for _ in 0..DUMP_ATTEMPTS_MAX {
-            let responses = self.exchange(&batch)?;
+            let responses = self.exchange(&batch, keep)?;
             if !responses.is_interrupted {
                 return Ok(responses.payloads);
             }
@@ -138,7 +145,7 @@ impl Socket {
         }
     }
 
-    fn exchange(&mut self, batch: &[Message]) -> Result<Responses> {
+    fn exchange(&mut self, batch: &[Message], keep: Filter<'_>) -> Result<Responses> {
         let first = self.sequence;
         let mut datagram = Vec::new();
         for message in batch {
@@ -158,11 +165,11 @@ impl Socket {
         }
 
         rustix::net::send(&self.socket, &datagram, SendFlags::empty()).map_err(io::Error::from)?;
-        self.receive(first, batch.len())
+        self.receive(first, batch.len(), keep)
     }
 
     /// Empties the socket, and keeps the responses to the `count` messages from the sequence number `first`.
-    fn receive(&self, first: u32, count: usize) -> Result<Responses> {
+    fn receive(&self, first: u32, count: usize, keep: Filter<'_>) -> Result<Responses> {
         let mut responses = Responses::default();
         let mut datagram = Vec::with_capacity(MESSAGE_BYTES_MAX);
         let mut overflow = None;
@@ -182,7 +189,7 @@ impl Socket {
             for (header, payload) in messages(&datagram) {
                 let index = header.seq.wrapping_sub(first) as usize;
                 if index < count {
-                    responses.add(index, &header, payload);
+                    responses.add(index, &header, payload, keep);
                 }
             }
         }
@@ -214,6 +221,11 @@ impl Connection {
         self.0.lock().await.request(message)
     }
 
+    /// Like [`Self::request`], for a dump that is too large to hold in memory.
+    pub(crate) async fn select(&self, message: Message, keep: Filter<'_>) -> Result<Vec<Vec<u8>>> {
+        self.0.lock().await.select(message, keep)
+    }
+
     /// Makes a request that is only acknowledged.
     pub(crate) async fn change(&self, message: Message) -> Result<()> {
         self.request(message).await.map(drop)
@@ -221,7 +233,7 @@ impl Connection {
 
     /// Sends the messages in one datagram and returns the first error. One of them must ask for an acknowledgement.
     pub(super) async fn batch(&self, batch: &[Message]) -> Result<()> {
-        self.0.lock().await.exchange(batch).map(drop)
+        self.0.lock().await.exchange(batch, &|_| true).map(drop)
     }
 }
 
@@ -245,12 +257,13 @@ struct Responses {
 }
 
 impl Responses {
-    fn add(&mut self, index: usize, header: &Nlmsghdr, payload: &[u8]) {
+    fn add(&mut self, index: usize, header: &Nlmsghdr, payload: &[u8], keep: Filter<'_>) {
         self.is_interrupted |= header.flags & libc::NLM_F_DUMP_INTR as u16 != 0;
         let echoed_bytes = match header.r#type.into() {
             libc::NLMSG_ERROR => Nlmsghdr::len(),
             libc::NLMSG_DONE => 0,
-            _ => return self.payloads.push(payload.to_vec()),
+            _ if keep(payload) => return self.payloads.push(payload.to_vec()),
+            _ => return,
         };
 
         self.is_complete = true;

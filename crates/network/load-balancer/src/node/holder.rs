@@ -259,7 +259,7 @@ fn guard(family: Family, wanted: &BTreeMap<IpAddr, Wanted>) -> Parts {
         let held = Expr::InSet { fields: vec![Field::Destination], set: "addresses".to_owned(), not: false };
         let fields = vec![Field::Destination, Field::L4Proto, Field::DestinationPort];
         let other_port = Expr::InSet { fields, set: "ports".to_owned(), not: true };
-        Rule::new(vec![Expr::CtNew, held, Expr::L4Proto(protocol), other_port, Expr::drop()])
+        Rule::new(vec![Expr::CtNew, held, Expr::L4Proto(protocol), other_port, Expr::Reject])
     };
     let rules = [Proto::Tcp, Proto::Udp, Proto::Sctp].map(rule).into();
     parts.base_chain("guard", ChainHook::filter(Hook::Prerouting, PRIORITY_GUARD), rules);

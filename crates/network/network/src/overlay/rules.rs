@@ -6,6 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 use coracle_host_net::Opening;
 use coracle_nft::{ChainHook, Expr, Family, Field, Hook, Parts, Proto, Rule, Set, Type, Value};
 
+use super::names::Names;
+use crate::rules::guard_loopback;
+
 const NODES: &str = "nodes";
 const ENDPOINTS: &str = "endpoints";
 const PRIORITY_FILTER: i32 = 0;
@@ -15,7 +18,7 @@ const PRIORITY_SOURCE_NAT: i32 = 100;
 /// because the tunnel authenticates its peers and their addresses are unknown.
 pub(super) fn table(
     family: Family,
-    bridge: &str,
+    names: &Names,
     openings: &[Opening],
     sources: &BTreeSet<IpAddr>,
     any_host: bool,
@@ -26,13 +29,16 @@ pub(super) fn table(
         parts.element(NODES, vec![Value::Address(*address)], None);
     }
     let is_node = |field, not| Expr::InSet { fields: vec![field], set: NODES.to_owned(), not };
-    let from_pods = || Expr::InInterface { name: bridge.to_owned(), not: false };
+    let from_pods = || Expr::InInterface { name: names.bridge.clone(), not: false };
     let drop = |conditions: &[Expr], comment| -> Vec<Rule> {
         let rule = |traffic: Vec<Expr>| Rule::new([&traffic[..], conditions, &[Expr::Counter, Expr::drop()]].concat());
         openings.iter().filter_map(matches).map(|traffic| rule(traffic).comment(comment)).collect()
     };
     let mut input = if any_host { Vec::new() } else { drop(&[is_node(Field::Source, true)], "not from a node") };
     input.extend(drop(&[from_pods()], "from a pod"));
+    if family == Family::Ip {
+        input.extend(names.devices().iter().map(|device| guard_loopback(device, family)));
+    }
     parts.base_chain("filter-input", ChainHook::filter(Hook::Input, PRIORITY_FILTER), input);
     // Masquerading would give the packet this node's address.
     let forward = drop(&[from_pods(), is_node(Field::Destination, false)], "from a pod");

@@ -294,7 +294,7 @@ impl Overlay {
         for family in [Family::Ip, Family::Ip6] {
             let mut desired = match openings.is_empty() {
                 true => Parts::default(),
-                false => rules::table(family, &self.names.bridge, &openings, &sources, any_host),
+                false => rules::table(family, &self.names, &openings, &sources, any_host),
             };
             if let Some(source) = own.iter().find(|address| Family::of(**address) == family)
                 && !endpoints.is_empty()
@@ -358,6 +358,8 @@ impl Overlay {
             let mut addresses: Vec<IpAddr> = self.network.pod_cidrs().iter().map(IpNet::network).collect();
             addresses.retain(|address| address.is_ipv4() || !matches!(kind, TunnelKind::Ipip { .. }));
             self.kernel.ensure_tunnel(&TunnelSpec { name: name.clone(), kind: *kind, mtu, addresses }).await?;
+            // For node ports on 127.0.0.1. The table has the guard that this needs.
+            self.kernel.set_sysctl(&format!("net/ipv4/conf/{name}/route_localnet"), "1").await?;
             if let TunnelKind::Vxlan { local, .. } = kind {
                 let none = VxlanPeers::default();
                 self.kernel.set_vxlan_peers(name, vxlan.get(&Family::of(*local)).unwrap_or(&none)).await?;

@@ -179,6 +179,74 @@ fn a_udp_host_port_moves_with_its_pod() {
 }
 
 #[test]
+fn a_released_address_loses_its_flows() {
+    let fixture = Fixture::new();
+    let pods = [Namespace::new(), Namespace::new(), Namespace::new()];
+    let requests = [0, 1, 2].map(|index| request(&format!("pod{index}"), &pods[index], Vec::new()));
+    let mut config = fixture.config();
+    config.pod_cidrs.push("fd00:10:244::/64".parse().expect("a CIDR"));
+    let first_config = config.clone();
+    let live = fixture.host.block_on(async move || {
+        let network = Network::start(first_config, Arc::new(Kernel::new().expect("netlink"))).await.expect("a network");
+        let mut live = Vec::new();
+        for request in requests {
+            live.push(PodNetworkRequest { ips: network.setup(&request).await.expect("set up").ips, ..request });
+        }
+        live
+    });
+    fixture.outside.serve_tcp(80, "outside");
+    for (pod, number) in pods.iter().zip(2..) {
+        pod.serve_udp(53, "pod");
+        assert_eq!(pod.call_tcp(&format!("{OUTSIDE}:80")), format!("outside {HOST}"));
+        assert_eq!(fixture.host.call_udp(&format!("[fd00:10:244::{number}]:53"), 0), "pod fd00:10:244::1");
+        fixture.host.run(move || {
+            let ping = ["ping", "-c", "1", &format!("10.244.0.{number}")];
+            assert!(std::process::Command::new("busybox").args(ping).output().expect("busybox").status.success());
+        });
+    }
+
+    fixture.host.block_on(async move || {
+        let flows = || {
+            let list = |family| std::process::Command::new("conntrack").args(["-L", "-f", family]).output();
+            let listing = ["ipv4", "ipv6"].map(|family| list(family).expect("conntrack").stdout).concat();
+            let listing = String::from_utf8_lossy(&listing);
+            [2, 3, 4].map(|number| {
+                let names = [format!("src=10.244.0.{number} "), format!("src=fd00:10:244::{number} ")];
+                listing.lines().filter(|line| names.iter().any(|name| line.contains(name))).count()
+            })
+        };
+        assert_eq!(flows(), [3, 3, 3]);
+        let network = Network::start(config, Arc::new(Kernel::new().expect("netlink"))).await.expect("a network");
+        network.reconcile(&live[1..]).await.expect("reconcile");
+        assert_eq!(flows(), [0, 3, 3], "the first pod has ended while no process was running");
+        network.teardown(&live[1]).await.expect("tear down");
+        assert_eq!(flows(), [0, 0, 3]);
+    });
+}
+
+#[test]
+fn flows_that_began_without_the_table_are_translated_afterwards() {
+    let fixture = Fixture::new();
+    let a = Namespace::new();
+    let first = request("a", &a, vec![mapping(Protocol::Udp, "", 8080, 80)]);
+    let live = PodNetworkRequest { ips: vec!["10.244.0.2".to_owned()], ..first.clone() };
+    fixture.network(async move |network| network.setup(&first).await.map(drop).expect("set up"));
+    a.serve_udp(80, "a");
+    for chain in [&["flush chain ip coracle-network host-ports"], &["flush chain ip coracle-network nat-postrouting"]] {
+        nft(&fixture.host, chain);
+    }
+    let to_pod = format!("{HOST}:8080");
+    let to_outside = format!("{OUTSIDE}:53");
+    assert_eq!(fixture.outside.call_udp(&to_pod, 5353), "ConnectionRefused");
+    a.run(|| std::net::UdpSocket::bind("0.0.0.0:5353")?.send_to(b"?", (OUTSIDE, 53))).expect("sent");
+
+    fixture.network(async move |network| network.reconcile(&[live]).await.expect("reconcile"));
+    fixture.outside.serve_udp(53, "outside");
+    assert_eq!(fixture.outside.call_udp(&to_pod, 5353), format!("a {OUTSIDE}"));
+    assert_eq!(a.call_udp(&to_outside, 5353), format!("outside {HOST}"));
+}
+
+#[test]
 fn pods_do_not_reach_the_loopback_of_the_host() {
     let fixture = Fixture::new();
     let a = Namespace::new();
@@ -275,6 +343,7 @@ fn dual_stack_pods() {
     assert_eq!(b.call_tcp("[fd00:10:244::2]:80"), "a fd00:10:244::3");
     assert_eq!(b.call_tcp("[fd00:10:244::1]:8080"), "a fd00:10:244::3", "a host port");
     assert_eq!(a.call_tcp("[fd00:10:244::1]:8080"), "a fd00:10:244::1", "its own host port");
+    assert_eq!(fixture.host.call_tcp("[::1]:8080"), "ConnectionRefused");
     assert_eq!(fixture.host.call_tcp("[fd00:10:244::2]:80"), "a fd00:10:244::1");
 }
 

@@ -12,6 +12,9 @@ use crate::{Planner, ServicePort, Settings};
 const SERVICES: &str = "KUBE-SERVICES";
 const EXTERNAL_SERVICES: &str = "KUBE-EXTERNAL-SERVICES";
 const FIREWALL: &str = "KUBE-PROXY-FIREWALL";
+const FORWARD: &str = "KUBE-FORWARD";
+/// Marks the packets of other nodes for masquerading. It exists only while a Service needs it.
+const OTHER_NODES: &str = "KUBE-EXT-NODES";
 const NODE_PORTS: &str = "KUBE-NODEPORTS";
 const POSTROUTING: &str = "KUBE-POSTROUTING";
 const MARK: &str = "KUBE-MARK-MASQ";
@@ -29,12 +32,28 @@ pub fn ruleset(planner: &Planner, owner: &str) -> Ruleset {
     {
         rules.0.insert((table, chain.to_owned()), host_socket_exemptions(settings));
     }
+    for net in settings.family.untranslatable() {
+        rules.nat(NODE_PORTS, format!("-d {net} -j RETURN"));
+    }
+    for net in settings.unfiltered_addresses() {
+        rules.filter(EXTERNAL_SERVICES, format!("-d {net} -j RETURN"));
+    }
+    rules.0.insert(("filter", FORWARD.to_owned()), Vec::new());
+    for net in settings.checked_networks() {
+        for side in ["-s", "-d"] {
+            rules.filter(FORWARD, format!("{side} {net} -p tcp -m conntrack --ctstate INVALID -j DROP"));
+        }
+    }
+
     rules.nat(MARK, format!("-j MARK --or-mark {MARK_MASQUERADE:#x}"));
     rules.nat(POSTROUTING, format!("-m mark ! --mark {MARK_MASQUERADE:#x}/{MARK_MASQUERADE:#x} -j RETURN"));
     rules.nat(POSTROUTING, format!("-j MARK --xor-mark {MARK_MASQUERADE:#x}"));
     rules.nat(POSTROUTING, "-j MASQUERADE --random-fully".to_owned());
     for port in &planner.ports() {
         PortRules { settings, port, rules: &mut rules }.add();
+    }
+    if let Some(chain) = rules.0.get_mut(&("nat", OTHER_NODES.to_owned())) {
+        chain.extend(planner.other_nodes().map(|address| format!("-s {address} -j {MARK}")));
     }
     rules.nat(SERVICES, format!("{TO_HOST} {} -j {NODE_PORTS}", comment("kubernetes service nodeports")));
     for net in of_family(&settings.service_cidrs, settings.family) {
@@ -101,15 +120,23 @@ impl PortRules<'_> {
             self.rules.nat(SERVICES, self.rule(&self.to(Some(*address), port.port), "external IP", &external));
         }
         self.load_balancer(&external);
-        let to_node_port = port.node_port.map(|number| self.to(None, number));
-        if let Some(to) = &to_node_port {
-            self.rules.nat(NODE_PORTS, self.rule(to, "node port", &external));
-        }
-        if port.endpoints(port.external_local).is_empty() {
-            let to_addresses: Vec<String> = port.external_addresses().map(|ip| self.to(Some(ip), port.port)).collect();
-            for to in to_addresses.into_iter().chain(to_node_port.map(|to| format!("{to} {TO_HOST}"))) {
-                self.rules.filter(EXTERNAL_SERVICES, self.refusal(&to));
+        let is_unserved = port.endpoints(port.external_local).is_empty();
+        if is_unserved {
+            for address in port.external_addresses() {
+                self.rules.filter(EXTERNAL_SERVICES, self.refusal(&self.to(Some(address), port.port)));
             }
+        }
+
+        let Some(number) = port.node_port else { return };
+        for address in &port.listeners {
+            let exemption = self.rule(&self.to(Some(*address), number), "is used by the host", "RETURN");
+            self.rules.nat(NODE_PORTS, exemption.clone());
+            self.rules.filter(EXTERNAL_SERVICES, exemption);
+        }
+        let to = self.to(None, number);
+        self.rules.nat(NODE_PORTS, self.rule(&to, "node port", &external));
+        if is_unserved {
+            self.rules.filter(EXTERNAL_SERVICES, self.refusal(&format!("{to} {TO_HOST}")));
         }
     }
 
@@ -176,6 +203,10 @@ impl PortRules<'_> {
 
     fn external_chain(&mut self) -> String {
         let mut rules = Vec::new();
+        if self.port.is_closed_on_loopback {
+            let to_loopback = format!("-d {}", self.settings.family.loopback());
+            rules.push(self.rule(&to_loopback, "has an endpoint that loopback cannot reach", "RETURN"));
+        }
         if let Some(cluster) = self.policy_chain(false) {
             let mut clients = "";
             if self.port.external_local {
@@ -185,6 +216,9 @@ impl PortRules<'_> {
                 clients = "-m addrtype --src-type LOCAL";
             }
             rules.extend([self.rule(clients, "masquerade", MARK), self.rule(clients, "any endpoint", &cluster)]);
+            if self.port.external_local && self.port.local.is_empty() {
+                rules.extend(self.short_circuit_other_nodes(&cluster));
+            }
         }
         if self.port.external_local
             && let Some(local) = self.policy_chain(true)
@@ -196,10 +230,25 @@ impl PortRules<'_> {
         chain
     }
 
-    /// A client outside the source ranges is not translated, and so is dropped by the filter table.
+    /// The other nodes leave an external IP that is this node's address to this node, also for their pods.
+    fn short_circuit_other_nodes(&mut self, cluster: &str) -> Vec<String> {
+        let marked = format!("-m mark --mark {MARK_MASQUERADE:#x}/{MARK_MASQUERADE:#x}");
+        let mut rules = Vec::new();
+        for address in &self.port.own_external_ips {
+            self.rules.0.entry(("nat", OTHER_NODES.to_owned())).or_default();
+            let to = self.to(Some(*address), self.port.port);
+            rules.push(self.rule(&to, "from other nodes", OTHER_NODES));
+            rules.push(self.rule(&format!("{to} {marked}"), "from other nodes", cluster));
+        }
+        rules
+    }
+
+    /// A client outside the source ranges is not translated, and so is dropped by the filter table. Without endpoints no
+    /// client is translated, so all are refused instead, as in kube-proxy.
     fn load_balancer(&mut self, external: &str) {
         let port = self.port;
-        let is_restricted = !port.source_ranges.is_empty() && !port.load_balancer_ips.is_empty();
+        let has_endpoints = !port.cluster.is_empty() || !port.local.is_empty();
+        let is_restricted = has_endpoints && !port.source_ranges.is_empty() && !port.load_balancer_ips.is_empty();
         let target = if is_restricted { self.chain("FW", "") } else { external.to_owned() };
         for address in &port.load_balancer_ips {
             let to = self.to(Some(*address), port.port);
@@ -209,8 +258,7 @@ impl PortRules<'_> {
             }
         }
         if is_restricted {
-            let own = port.load_balancer_ips.iter().map(|address| IpNet::from(*address));
-            for net in port.source_ranges.iter().copied().chain(own) {
+            for net in &port.source_ranges {
                 self.rules.nat(&target, self.rule(&format!("-s {net}"), "source range", external));
             }
         }

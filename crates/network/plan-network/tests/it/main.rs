@@ -19,6 +19,7 @@ fn planner() -> Planner {
             name: "node-1".to_owned(),
             zone: Some("zone-a".to_owned()),
             pod_cidrs: vec!["10.244.0.0/24".parse().expect("a CIDR")],
+            has_liberal_conntrack: false,
         },
         service_cidrs: vec!["10.96.0.0/12".parse().expect("a CIDR")],
         host_sockets: Vec::new(),
@@ -97,11 +98,17 @@ fn the_table_without_services() {
         	set hairpins {
         		type ipv4_addr . ipv4_addr;
         	}
+        	set host-listeners {
+        		type ipv4_addr . inet_proto . inet_service;
+        	}
         	map no-endpoint-nodeports {
         		type inet_proto . inet_service : verdict;
         	}
         	map no-endpoint-services {
         		type ipv4_addr . inet_proto . inet_service : verdict;
+        	}
+        	set other-nodes {
+        		type ipv4_addr;
         	}
         	map service-ips {
         		type ipv4_addr . inet_proto . inet_service : verdict;
@@ -117,6 +124,8 @@ fn the_table_without_services() {
         		type filter hook forward priority 0;
         		ct state new jump service-endpoints-check
         		ct state new jump cluster-ips-check
+        		ct state invalid meta l4proto tcp ip saddr 10.244.0.0/24 drop
+        		ct state invalid meta l4proto tcp ip daddr 10.244.0.0/24 drop
         	}
         	chain filter-input {
         		type filter hook input priority 0;
@@ -158,7 +167,7 @@ fn the_table_without_services() {
         		jump services
         	}
         	chain nodeport-endpoints-check {
-        		fib daddr type local meta l4proto . th dport vmap @no-endpoint-nodeports
+        		fib daddr type local ip daddr != 127.0.0.0/8 ip daddr . meta l4proto . th dport != @host-listeners meta l4proto . th dport vmap @no-endpoint-nodeports
         	}
         	chain reject-chain {
         		reject
@@ -168,7 +177,7 @@ fn the_table_without_services() {
         	}
         	chain services {
         		ip daddr . meta l4proto . th dport vmap @service-ips
-        		fib daddr type local meta l4proto . th dport vmap @service-nodeports
+        		fib daddr type local ip daddr . meta l4proto . th dport != @host-listeners meta l4proto . th dport vmap @service-nodeports
         	}
         }
     "#]]
@@ -369,7 +378,6 @@ fn a_local_load_balancer_with_source_ranges() {
         	}
         	chain firewall-M0HGKM0Q941TF-default/web/tcp/http {
         		ip saddr 198.51.100.0/24 return
-        		ip saddr 203.0.113.1/32 return
         		drop
         	}
         	chain local-M0HGKM0Q941TF-default/web/tcp/http {

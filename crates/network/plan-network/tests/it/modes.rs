@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use coracle_json::json;
 use coracle_nft::Proto;
-use coracle_plan_network::{Guard, Mode, Planner, Settings, iptables, ipvs};
+use coracle_plan_network::{Guard, Mode, Node, Planner, Settings, iptables, ipvs};
 
 use crate::{name, planner, ports, service, service_rules_text, slice};
 
@@ -33,4 +33,19 @@ fn a_listing_of_iptables_gives_the_external_destinations() {
 -A KUBE-NODEPORTS -p udp -m udp --dport 30053 -m comment --comment "default/dns node port" -j KUBE-EXT-C"#;
     let expected = [(Some([192, 0, 2, 1].into()), Proto::Tcp, 80), (None, Proto::Udp, 30053)];
     assert_eq!(iptables::external_destinations(listing), expected);
+}
+
+#[test]
+fn invalid_segments_are_dropped_unless_conntrack_is_liberal() {
+    let drops = |pod_cidrs: &[&str], has_liberal_conntrack| {
+        let pod_cidrs = pod_cidrs.iter().map(|cidr| cidr.parse().expect("a CIDR")).collect();
+        let node = Node { pod_cidrs, has_liberal_conntrack, ..Node::default() };
+        let planner = Planner::new(Settings { node, ..planner().settings().clone() });
+        let input = iptables::Ruleset::default().changes_to(&iptables::ruleset(&planner, "t"));
+        let rules = input.lines().filter(|line| line.ends_with("INVALID -j DROP"));
+        Vec::from_iter(rules.filter_map(|rule| Some(rule.split(' ').nth(3)?.to_owned())))
+    };
+    assert_eq!(drops(&["10.244.0.0/24"], false), ["10.244.0.0/24"; 2]);
+    assert_eq!(drops(&[], false), ["0.0.0.0/0"; 2]);
+    assert_eq!(drops(&["10.244.0.0/24"], true), [""; 0]);
 }

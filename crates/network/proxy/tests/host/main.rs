@@ -2,6 +2,7 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
+mod corners;
 mod modes;
 
 use std::collections::BTreeSet;
@@ -18,6 +19,10 @@ use coracle_json::{Value, json};
 use coracle_network::Network;
 use coracle_nft::{ChainHook, Change, Expr, Family, Hook, Parts, Proto, Rule};
 use coracle_proxy::{Config, Mode, Rules};
+
+use crate::corners::{
+    a_node_port_works_or_refuses_at_once, a_stray_segment_resets_no_connection, udp_flows_are_translated_after_a_repair,
+};
 
 const HOST: &str = "192.0.2.1";
 const OUTSIDE: &str = "192.0.2.2";
@@ -190,6 +195,9 @@ in_every_mode!(
     dual_stack_services,
     a_program_of_the_host_keeps_its_port,
     stale_rules_for_the_clusters_ports_are_removed,
+    a_node_port_works_or_refuses_at_once,
+    a_stray_segment_resets_no_connection,
+    udp_flows_are_translated_after_a_repair,
 );
 
 fn cluster_ip_balances_traffic_from_every_source(fixture: &Fixture) {
@@ -262,6 +270,13 @@ fn load_balancer_source_ranges_are_enforced(fixture: &Fixture) {
     assert_eq!(fixture.outside.call_tcp("203.0.113.9:8000"), "TimedOut");
     fixture.proxy(with_ranges(json!([format!("{OUTSIDE}/32")])));
     assert_eq!(fixture.outside.call_tcp("203.0.113.9:8000"), "pod0 10.244.0.1");
+
+    let mut without_endpoints = with_ranges(json!([format!("{OUTSIDE}/32")]));
+    without_endpoints[0].1.clear();
+    fixture.proxy(without_endpoints);
+    // The redirect to the client's own link would use up the rate limit of ICMP errors.
+    fixture.host.run(|| std::fs::write("/proc/sys/net/ipv4/conf/uplink/send_redirects", "0").expect("a sysctl"));
+    assert_eq!(fixture.outside.call_tcp("203.0.113.9:8000"), "ConnectionRefused");
 }
 
 fn a_load_balancer_on_the_nodes_address(fixture: &Fixture) {
@@ -315,10 +330,18 @@ fn session_affinity_keeps_a_client_at_one_endpoint(fixture: &Fixture) {
     let slices = vec![slice("web", http(), &[0, 1, 2])];
     fixture.proxy_then(
         vec![(service("web", "10.96.0.1", json!({})), slices.clone())],
-        vec![(service("web", "10.96.0.1", spec), slices.clone())],
+        vec![(service("web", "10.96.0.1", spec.clone()), slices.clone())],
     );
     let sticky = fixture.replies(&fixture.host, "10.96.0.1:8000", 20);
     assert_eq!(sticky.len(), 1, "{sticky:?}");
+
+    let clients = [&fixture.host, &fixture.pods[0], &fixture.pods[1], &fixture.pods[2]];
+    let before = clients.map(|client| client.call_tcp("10.96.0.1:8000"));
+    for _ in 0..3 {
+        fixture.proxy(vec![(service("web", "10.96.0.1", spec.clone()), slices.clone())]);
+        assert_eq!(clients.map(|client| client.call_tcp("10.96.0.1:8000")), before, "after a restart");
+    }
+
     fixture.proxy(vec![(service("web", "10.96.0.1", json!({})), slices)]);
     assert_eq!(fixture.replies(&fixture.host, "10.96.0.1:8000", 60).len(), 3);
 }
@@ -394,4 +417,5 @@ fn dual_stack_services(fixture: &Fixture) {
     assert_eq!(fixture.host.call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::1");
     assert_eq!(fixture.pods[0].call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::1", "hairpin");
     assert_eq!(fixture.pods[1].call_tcp("[fd00:10:244::1]:30080"), "pod0 fd00:10:244::1", "the node port");
+    assert_eq!(fixture.host.call_tcp("[::1]:30080"), "ConnectionRefused");
 }

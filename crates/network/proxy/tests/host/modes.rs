@@ -19,7 +19,7 @@ use crate::{Fixture, IN_GUEST, config, http, modes, service, set, slice};
 
 const WEB: &str = "10.96.0.1:8000";
 
-fn sh(script: &str) -> String {
+pub fn sh(script: &str) -> String {
     let output = Command::new("sh").args(["-ec", script]).output().expect("run sh");
     assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()

@@ -57,6 +57,8 @@ fn lifecycle_behind(cluster: &Cluster, pod_mtu: u32, firewalls: [&str; 3]) {
     c.host.netns.serve_tcp(81, "host");
     b.wait_reply(&b.pod, "10.244.3.1:81", "host 10.244.2.2");
 
+    loopback_reaches_pods_through_a_tunnel(&a);
+
     // The pod on `a` predates the tunnel and has the larger MTU.
     transfer(&a, &b, 0);
     let new_pod = Namespace::new();
@@ -100,6 +102,19 @@ fn lifecycle_behind(cluster: &Cluster, pod_mtu: u32, firewalls: [&str; 3]) {
     });
     a.reset();
     assert_eq!(hosts.map(|host| host.dump()).to_vec(), before);
+}
+
+/// As a node port on 127.0.0.1 does. A link that allows this must be guarded, and a plain link must not allow it.
+fn loopback_reaches_pods_through_a_tunnel(node: &Node) {
+    let route = node.host.sh("ip route get 10.244.2.2");
+    let link = route.split(' ').skip_while(|word| *word != "dev").nth(1).expect("a link");
+    let is_tunnel = link != "eth0";
+    let setting = node.host.sh(&format!("cat /proc/sys/net/ipv4/conf/{link}/route_localnet"));
+    assert_eq!(setting == "1\n", is_tunnel, "{link}");
+    if is_tunnel && std::env::var_os(guest::IN_GUEST).is_none() {
+        let rules = node.host.sh("nft list table ip coracle-244-network-overlay");
+        assert!(rules.contains(&format!("iifname \"{link}\" ip daddr 127.0.0.0/8 ct status")), "{rules}");
+    }
 }
 
 /// Sends many full-sized packets to the pod's first or second address.

@@ -1,0 +1,47 @@
+//! Deletes the conntrack entries that outlive a pod, or a gap in the rules.
+
+use std::net::IpAddr;
+
+use coracle_host_net::TrackedFlow;
+use coracle_nft::Family;
+use coracle_tasks::warn_limited;
+
+use super::Network;
+use crate::pool::Pool;
+
+impl Network {
+    /// NetworkPolicies let established flows pass, so the next pod with one of these addresses must inherit none.
+    pub(super) async fn delete_flows_of(&self, addresses: &[IpAddr]) {
+        for &address in addresses {
+            self.delete_flows(Family::of(address), &|flow| flow.client == address || flow.server == address).await;
+        }
+    }
+
+    /// The same for the pods that have ended while no process was running.
+    pub(super) async fn delete_flows_of_free_addresses(&self, family: Family) {
+        let is_stale = |flow: TrackedFlow| {
+            self.state().pools.iter().any(|pool| pool.is_free(flow.client) || pool.is_free(flow.server))
+        };
+        self.delete_flows(family, &is_stale).await;
+    }
+
+    /// A flow that began while the table was missing stays without masquerading, or misses its host port, for as long as
+    /// the client keeps sending. Such a flow has had no reply, so deleting it loses nothing.
+    pub(super) async fn delete_untranslated_flows(&self, family: Family) {
+        let cidrs = Vec::from_iter(self.state().pools.iter().map(Pool::cidr));
+        let has_host_ports = self.state().sandboxes.values().any(|sandbox| !sandbox.host_ports.is_empty());
+        let is_stale = |flow: TrackedFlow| {
+            let may_need_nat = has_host_ports || cidrs.iter().any(|cidr| cidr.contains(&flow.client));
+            may_need_nat && !flow.is_translated && !flow.is_answered
+        };
+        self.delete_flows(family, &is_stale).await;
+    }
+
+    /// A failure is only logged, so that pods can still be deleted on a kernel without conntrack's netlink interface.
+    async fn delete_flows(&self, family: Family, is_stale: &(dyn Fn(TrackedFlow) -> bool + Sync)) {
+        if let Err(error) = self.host.delete_flows(family, is_stale).await {
+            let error = error.chain();
+            warn_limited!(%error, "failed to delete stale conntrack entries, which a new pod may inherit");
+        }
+    }
+}
