@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use coracle_host_net::TrackedFlow;
 use coracle_nft::Family;
 use coracle_tasks::warn_limited;
+use ipnet::IpNet;
 
 use super::Network;
 use crate::pool::Pool;
@@ -26,15 +27,21 @@ impl Network {
     }
 
     /// A flow that began while the table was missing stays without masquerading, or misses its host port, for as long as
-    /// the client keeps sending. Such a flow has had no reply, so deleting it loses nothing.
+    /// the client keeps sending.
     pub(super) async fn delete_untranslated_flows(&self, family: Family) {
-        let cidrs = Vec::from_iter(self.state().pools.iter().map(Pool::cidr));
-        let has_host_ports = self.state().sandboxes.values().any(|sandbox| !sandbox.host_ports.is_empty());
-        let is_stale = |flow: TrackedFlow| {
-            let may_need_nat = has_host_ports || cidrs.iter().any(|cidr| cidr.contains(&flow.client));
-            may_need_nat && !flow.is_translated && !flow.is_answered
+        let own = Vec::from_iter(self.state().pools.iter().map(Pool::cidr));
+        let pods = [&own[..], &self.state().peer_cidrs].concat();
+        let is_in = |cidrs: &[IpNet], address: IpAddr| cidrs.iter().any(|cidr| cidr.contains(&address));
+        let lacks_masquerading = |flow: TrackedFlow| {
+            !flow.is_translated && !flow.is_answered && is_in(&own, flow.client) && !is_in(&pods, flow.server)
         };
-        self.delete_flows(family, &is_stale).await;
+        self.delete_flows(family, &lacks_masquerading).await;
+
+        let mut ports = Vec::from_iter(self.state().sandboxes.values().flat_map(|sandbox| sandbox.host_ports.clone()));
+        ports.retain(|port| Family::of(port.pod_ip) == family);
+        if let Err(error) = self.delete_stale_flows(&ports).await {
+            warn_limited!(%error, "failed to delete the UDP flows that have missed their host port");
+        }
     }
 
     /// A failure is only logged, so that pods can still be deleted on a kernel without conntrack's netlink interface.
