@@ -75,6 +75,17 @@ fn fresh_names_resolve_as_with_coredns() {
     tell_fresh_stories("stories/names.sh", "30");
 }
 
+#[test]
+fn services_answer_as_with_kube_proxy() {
+    run_with("stories/proxies.sh", &["--short", "nftables-1"], SECONDS_MAX);
+}
+
+#[test]
+#[ignore = "slow: scripts/test-slow runs it"]
+fn services_answer_fresh_stories_as_with_kube_proxy() {
+    tell_fresh_stories("stories/proxies.sh", "40");
+}
+
 /// `CORACLE_STORIES` replaces the count, or the whole run with stories such as `job-17`.
 fn tell_fresh_stories(script: &str, count: &str) {
     let stories = std::env::var("CORACLE_STORIES").unwrap_or_else(|_| count.to_owned());

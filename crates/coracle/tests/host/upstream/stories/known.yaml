@@ -1,7 +1,8 @@
-# The differences from the controllers and the kubelet of Kubernetes 1.34, and from CoreDNS 1.8.4, that Coracle keeps. Each
-# pattern must match the whole of its part of a report:
+# The differences from the controllers, the kubelet and kube-proxy of Kubernetes 1.34, and from CoreDNS 1.8.4, that Coracle keeps. Each
+# pattern must
+# match the whole of its part of a report:
 #
-#   story           The kind of story. Those of the kubelets are of the kind `pod`
+#   story           The kind of story. Those of the kubelets are of the kind `pod`, and the proxies' kinds are their modes
 #   steps           The steps so far, one on each line
 #   difference      A field, an Event, or what else differs
 #   upstream, ours  The value, in JSON unless it is a text. Of a list, only the members that the other lacks
@@ -29,6 +30,86 @@
   upstream: PreemptionByScheduler
   ours: DeletionByTaintManager|null
   ends: true
+
+# The service proxy. Listed in docs/concepts/network.md.
+
+- reason: Node ports work on 127.0.0.1 in nftables mode too
+  example: nftables-2
+  story: nftables
+  difference: \w+/IPv4 from node-1 to the node port at loopback .*
+  upstream: '\["refused"\]'
+  ours: '\[("(\w+ sees node-1|an endpoint)",? ?)+\]'
+
+- reason: A node port on 127.0.0.1 is refused if an endpoint is behind an interface of the host
+  example: iptables-5
+  story: iptables
+  difference: \w+/IPv4 from node-1 to the node port at loopback .*'host endpoint'.*
+  upstream: '\[("(\w+ sees node-1|an endpoint)",? ?)+\]'
+  ours: '\["refused"\]'
+
+- reason: Host ports and node ports on ::1 are refused, where upstream's clients hang
+  example: nftables-2
+  story: nftables|iptables
+  difference: \w+/IPv6 from node-. to the (host|node) port at loopback .*
+  upstream: '\["timeout"\]'
+  ours: '\["refused"\]'
+
+- reason: A program of the host keeps the number of a node port at the address on which it listens
+  example: iptables-1
+  story: nftables|iptables
+  difference: TCP/IPv. from \S+ to the node port at \S+ of spread \['listener'\]
+  upstream: '\[("\w+ sees node-1",? ?)+\]'
+  ours: '\["listener"\]'
+
+- reason: Only the node that has an address in externalIPs translates it, so the endpoint sees a node as the client
+  example: nftables-1
+  story: nftables|iptables
+  difference: \S+ from c to the external IP at node-1 .*
+  upstream: '\[("\w+ sees (c|node-2)",? ?)+\]'
+  ours: '\[("\w+ sees node-[12]",? ?)+\]'
+
+- reason: Invalid TCP segments are dropped in nftables mode too
+  example: nftables-2
+  story: nftables
+  steps: .*\nsend a segment beyond the window
+  difference: kept TCP/IPv4 from a to the ClusterIP of spread \[\]
+  upstream: ECONNRESET
+  ours: goes on
+
+- reason: In iptables mode, a ClusterIP without a Service is refused, and is not sent to the default route
+  example: iptables-1
+  story: iptables
+  difference: \S+ from \S+ to the ClusterIP of \S+ \['deleted'.*
+  upstream: '\["timeout"\]'
+  ours: '\["refused"\]'
+
+- reason: In iptables mode, an external address without endpoints refuses the node itself too
+  example: iptables-1
+  story: iptables
+  difference: \S+ from node-1 to the (external IP|load balancer) of \S+ \[('Local', )?('host endpoint', )?'no endpoints'\]
+  upstream: '\["timeout"\]'
+  ours: '\["refused"\]'
+
+- reason: UDP flows end when their Service loses its last endpoint. Those to its addresses do so in later releases too
+  example: nftables-2
+  story: nftables|iptables
+  difference: kept UDP/IPv. from .*, now without endpoints
+  upstream: goes on
+  ours: refused
+
+- reason: UDP flows to a ClusterIP end with its Service
+  example: nftables-2
+  story: nftables|iptables
+  difference: kept UDP/IPv. from \S+ to the ClusterIP of .*, deleted
+  upstream: goes on
+  ours: timeout|refused
+
+- reason: UDP flows to a host port end with its pod, where portmap keeps sending them to the pod's address
+  example: nftables-2
+  story: nftables|iptables
+  difference: kept UDP/IPv. from \S+ to the host port .*, whose pod is gone
+  upstream: timeout
+  ours: refused|moves
 
 # Listed in docs/concepts/controllers.md.
 
