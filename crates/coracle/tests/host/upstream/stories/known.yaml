@@ -1,6 +1,5 @@
-# The differences from the controllers, the kubelet and kube-proxy of Kubernetes 1.34, and from CoreDNS 1.8.4, that Coracle keeps. Each
-# pattern must
-# match the whole of its part of a report:
+# The differences from the controllers, the kubelet and kube-proxy of Kubernetes 1.34, and from CoreDNS 1.8.4, that Coracle keeps.
+# Each pattern must match the whole of its part of a report:
 #
 #   story           The kind of story. Those of the kubelets are of the kind `pod`, and the proxies' kinds are their modes
 #   steps           The steps so far, one on each line
