@@ -25,7 +25,7 @@ pub(super) fn how_to_stop(data_dir: &DataDir, is_in_background: bool) -> String 
         None => format!("reset --data-dir {}", shell_word(&root.to_string_lossy())),
     };
     format!(
-        "Ctrl-C stops Coracle and leaves the pods running; the next start adopts them; `{coracle} {remove}` removes everything."
+        "Ctrl-C stops Coracle and leaves the pods running; the next start adopts them; `{coracle} {remove}` removes the cluster."
     )
 }
 

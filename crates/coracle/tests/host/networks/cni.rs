@@ -86,7 +86,7 @@ fn run_plugins(a: &mut Host) -> Result<()> {
     a.start(&up, "Ready after")?;
     a.prints(&format!("kubectl exec client -- true && {addresses}"), "1")?;
     a.stop()?;
-    a.sh("coracle reset --data-dir data --yes")?;
+    a.sh("coracle reset --keep-engine=false --data-dir data --yes")?;
     a.prints(&format!("ip link show type bridge; {addresses}; {hints}"), "0\n0")
 }
 
@@ -144,7 +144,7 @@ fn calico_skips_the_bridges_of_containers() -> Result<()> {
     }
     a.prints(links, "br- br-ceng cnet")?;
 
-    a.sh("coracle reset --yes --data-dir data")?;
+    a.sh("coracle reset --keep-engine=false --yes --data-dir data")?;
     a.prints("ip link show type bridge; nft list tables", "")
 }
 

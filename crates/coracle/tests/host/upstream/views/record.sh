@@ -20,7 +20,7 @@ note() { tr -d '\r' | sed "s|^|$1: |" >>"$side"; }
 finish() {
   [ "$1" = 0 ] || { tail -n 8 ./*.log | cut -c -400; kubectl get pods,events -A; } || true
   kill "$coracle" && wait "$coracle"
-  "$CORACLE" reset --yes --data-dir data
+  "$CORACLE" reset --keep-engine=false --yes --data-dir data
 }
 
 mkdir view host plugins ours.d theirs.d
