@@ -147,7 +147,7 @@ codes! {
     CertificateExpired [] Error "if the clock is right, restart Coracle, which issues its certificates again",
     /// A restore has changed the reclaim policy of PVs, whose data then outlives their PVCs.
     VolumesRetained [] Warning "check the applications, and then run `coracle unretain`",
-    /// A restore with `--replace` keeps the pods of a namespace from starting.
+    /// A restore has begun to replace a namespace, and has not finished.
     RestoreUnfinished [] Warning "unless that restore still runs, repeat it, or run the command that it printed for the way back",
     /// A release without codes has reported the problem.
     Unclassified [] Error "",
