@@ -66,6 +66,6 @@ load
 c run --rm busybox ping -c 1 -W 20 198.51.100.2
 eventually yes reaches late 198.51.100.2
 prints no reaches public 198.51.100.2
-c reset --yes
+c reset --keep-engine=false --yes
 prints "$before" iptables -S
 prints '' nft list tables

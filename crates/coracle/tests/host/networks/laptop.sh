@@ -177,7 +177,7 @@ if [[ $program == up ]]; then
   kill "$daemon"
   wait "$daemon"
 fi
-coracle reset --data-dir data --yes
+coracle reset --data-dir data --keep-engine=false --yes
 if [[ $firewall == libvirt ]]; then
   # Forwarding stays on for its bridge, and so does the policy.
   [[ $(probe 'neighbor>198.18.2.2' 'neighbor>fd18:2::2') == "$before" ]]
