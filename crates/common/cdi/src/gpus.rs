@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use crate::files::{File, SPEC_DIRS};
-use crate::spec::{DeviceNode, Spec};
-use crate::{Host, Problem, Source, amd, nvidia};
+use crate::spec::Spec;
+use crate::{Host, Problem, Source, amd, file_name, nvidia};
 
 /// A vendor whose GPUs need only the driver.
 #[derive(Debug)]
@@ -63,6 +63,9 @@ pub struct Gpus {
 /// One whole GPU.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gpu {
+    /// The name of its device node, such as `nvidia0`, or else `name`. An index changes when another GPU fails, and each
+    /// spec has names of its own, but this stays for as long as the driver is loaded.
+    pub id: String,
     /// Its name in the spec: its index, if the spec has indexes.
     pub name: String,
     /// Its other names in the spec, such as its UUID. Vendors' device plugins use these.
@@ -108,9 +111,13 @@ impl Host {
         let gpus = self.list(nvidia::GPUS_DIR);
         let mut changing = Vec::from_iter(SPEC_DIRS.map(PathBuf::from).into_iter().chain(self.spec_paths()));
         let mut present = vec![PathBuf::from(amd::CONTROL_NODE)];
+        if self.path(amd::CONTROL_NODE).exists() {
+            changing.push("/dev/dri".into());
+        }
         if !gpus.is_empty() {
             changing.extend(nvidia::watched_paths());
             present.extend(gpus);
+            present.extend(self.list("/dev").into_iter().filter(|path| file_name(path).starts_with("nvidia")));
         }
         Fingerprint(changing.iter().map(modified).chain(present.iter().map(presence)).collect())
     }
@@ -147,7 +154,7 @@ impl Host {
                         reason: format!("another spec in its directory also defines {name}"),
                     }),
                 }
-                let names = || [&gpu.name].into_iter().chain(&gpu.aliases);
+                let names = || [&gpu.id, &gpu.name].into_iter().chain(&gpu.aliases);
                 if !devices.iter().any(|other| names().any(|name| other.has_name(name))) {
                     devices.push(gpu);
                 }
@@ -169,10 +176,10 @@ impl Host {
 }
 
 impl Gpu {
-    /// Returns whether this is its name or one of its aliases.
+    /// Returns whether this is its ID, its name or one of its aliases.
     #[must_use]
     pub fn has_name(&self, name: &str) -> bool {
-        self.name == name || self.aliases.iter().any(|alias| alias == name)
+        self.id == name || self.name == name || self.aliases.iter().any(|alias| alias == name)
     }
 }
 
@@ -186,7 +193,10 @@ fn whole_gpus(spec: &Spec) -> Vec<Gpu> {
     };
     let mut named: Vec<(String, Vec<&Path>)> = Vec::new();
     for device in &spec.devices {
-        named.push((device.name(), device.container_edits.device_nodes.iter().map(DeviceNode::host_path).collect()));
+        named.push((
+            device.name(),
+            device.container_edits.device_nodes.iter().map(|node| node.path.as_path()).collect(),
+        ));
     }
     // Under WSL, `all` is the only device.
     if named.len() > 1 {
@@ -199,9 +209,21 @@ fn whole_gpus(spec: &Spec) -> Vec<Gpu> {
     for (name, nodes) in named {
         match gpus.iter_mut().find(|(_, known)| !nodes.is_empty() && *known == nodes) {
             Some((gpu, _)) if !is_index(&name) => gpu.aliases.push(name),
-            _ if is_index(&name) || !has_indexes => gpus.push((Gpu { name, aliases: Vec::new() }, nodes)),
+            _ if is_index(&name) || !has_indexes => {
+                let id = own_node(&nodes).unwrap_or(&name).to_owned();
+                gpus.push((Gpu { id, name, aliases: Vec::new() }, nodes));
+            }
             _ => {}
         }
     }
     gpus.into_iter().map(|(gpu, _)| gpu).collect()
+}
+
+/// Returns the name of the node that only one GPU has.
+fn own_node<'a>(nodes: &[&'a Path]) -> Option<&'a str> {
+    let numbered = |prefix: &str| {
+        let mut names = nodes.iter().map(|path| file_name(path));
+        names.find(|name| name.strip_prefix(prefix).is_some_and(|number| number.parse::<u32>().is_ok()))
+    };
+    numbered("nvidia").or_else(|| numbered("renderD"))
 }

@@ -69,7 +69,7 @@ impl StandIn {
 
     fn gpus(&self) -> String {
         let describe = |gpus: Gpus| {
-            let names = gpus.devices.iter().map(|gpu| format!("{}{:?}", gpu.name, gpu.aliases));
+            let names = gpus.devices.iter().map(|gpu| format!("{}={}{:?}", gpu.id, gpu.name, gpu.aliases));
             let problem = gpus.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
             format!("{} {}{problem}", gpus.vendor.kind, Vec::from_iter(names).join(" "))
         };
@@ -105,13 +105,13 @@ fn nvidias_driver_is_enough() {
     host.write(&format!("/usr/lib/libnvidia-32.so.{VERSION}"), "\x7fELF\x01");
     host.write("/usr/lib64/libnvidia-old.so.550.1", "\x7fELF\x02");
     host.write(&format!("/lib/firmware/nvidia/{VERSION}/gsp_ga10x.bin"), "");
-    assert_eq!(host.gpus(), r#"nvidia.com/gpu 0["GPU-a"] 1[]"#);
+    assert_eq!(host.gpus(), r#"nvidia.com/gpu nvidia1=0["GPU-a"] nvidia0=1[]"#);
     expect!["NVIDIA_VISIBLE_DEVICES=void /dev/nvidiactl /dev/nvidia-uvm /usr/bin/nvidia-smi /lib/firmware/nvidia/580.126.09/gsp_ga10x.bin /usr/lib64/libcuda.so.580.126.09(libcuda.so,libcuda.so.1) /usr/lib64/libnvidia-ml.so.580.126.09(libnvidia-ml.so.1) /dev/nvidia1"]
         .assert_eq(&host.resolve(&["nvidia.com/gpu=0"]));
     assert!(host.resolve(&["nvidia.com/gpu=all"]).ends_with(") /dev/nvidia1 /dev/nvidia0"));
 
     host.remove("/dev/nvidia1");
-    assert_eq!(host.gpus(), "nvidia.com/gpu 0[]", "as in a container that has one of the GPUs");
+    assert_eq!(host.gpus(), "nvidia.com/gpu nvidia0=0[]", "as in a container that has one of the GPUs");
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn a_vendors_spec_wins_even_if_it_cannot_be_used() {
         host.write("/etc/cdi/nvidia.yaml", &format!("kind: nvidia.com/gpu\n{edits}\ndevices:\n{}", devices.concat()));
     };
     write(&format!("/usr/lib64/libcuda.so.{VERSION}"));
-    assert_eq!(host.gpus(), r#"nvidia.com/gpu 1["GPU-b"]"#);
+    assert_eq!(host.gpus(), r#"nvidia.com/gpu nvidia0=1["GPU-b"]"#);
     assert_eq!(host.resolve(&["nvidia.com/gpu=1"]), "/cuda /dev/nvidia0");
 
     write("/usr/lib64/libcuda.so.550.1");
@@ -185,7 +185,7 @@ fn amds_driver_is_enough() {
     for path in ["/dev/kfd", "/dev/dri/renderD129", "/dev/dri/card2", "/sys/class/drm/renderD129/device/drm/card2"] {
         host.write(path, "");
     }
-    assert_eq!(host.gpus(), r#"amd.com/gpu 0["0000:c3:00.0"]"#);
+    assert_eq!(host.gpus(), r#"amd.com/gpu renderD129=0["0000:c3:00.0"]"#);
     assert_eq!(host.resolve(&["amd.com/gpu=0"]), "/dev/kfd /dev/dri/renderD129 /dev/dri/card2");
 }
 

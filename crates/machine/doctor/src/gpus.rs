@@ -59,7 +59,7 @@ mod tests {
             Some(missing(false)),
             Some(invalid("nvidia.yaml")),
         ];
-        let devices = vec![Gpu { name: "0".to_owned(), aliases: Vec::new() }];
+        let devices = vec![Gpu { id: "nvidia0".to_owned(), name: "0".to_owned(), aliases: Vec::new() }];
         let gpus =
             problems.map(|problem| Gpus { vendor: NVIDIA, devices: devices.clone(), file: None, problem }).into();
         expect![[r#"

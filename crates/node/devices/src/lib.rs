@@ -234,11 +234,11 @@ impl Devices {
     /// Adds a container's devices and CPUs to its configuration, and calls the plugins that want to know of each start.
     ///
     /// # Errors
-    /// If such a call fails, or a claim is not prepared.
+    /// If such a call fails, a GPU is gone, or a claim is not prepared.
     pub async fn apply(&self, pod: &Pod, container: &Container, config: &mut ContainerConfig) -> Result<(), Failure> {
         let failed = |reason| move |message| Failure { reason, message };
         self.plugins.pre_start(pod, container).await.map_err(failed("PreStartHookError"))?;
-        self.plugins.edit(pod, container, config);
+        self.plugins.edit(pod, container, config).map_err(failed("CreateContainerConfigError"))?;
         for claim in self.dra.claims_of(pod, container).map_err(failed("CreateContainerConfigError"))? {
             config.cdi_devices.extend(claim.devices.into_iter().flat_map(|(_, device)| device.cdi_device_ids));
         }

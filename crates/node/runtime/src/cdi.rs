@@ -17,6 +17,8 @@ use crate::spec::{ContainerSpec, DeviceSpec, HookSpec};
 
 /// Older device plugins name their devices in annotations.
 const ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
+const NO_OWN_GROUPS: &str = "without root, a container needs your own groups to open its device, and so cannot have \
+    fsGroup or supplementalGroups: remove them, or give the host's device nodes the mode 666";
 
 /// Applies the edits of the container's devices. Specs are read only if it has any, since drivers write them just before.
 ///
@@ -38,6 +40,10 @@ pub(crate) fn inject(
     let all = host.resolve(&names).map_err(|problem| problem.to_string());
     let injected = all.and_then(|all| all.iter().try_for_each(|edits| apply(edits, prepared)));
     injected.map_err(|error| coracle_cri::Error::InvalidArgument(format!("CDI device injection failed: {error}")))?;
+
+    if prepared.spec.process.keeps_groups && !config.linux.security_context.supplemental_groups.is_empty() {
+        return Err(coracle_cri::Error::InvalidArgument(NO_OWN_GROUPS.to_owned()));
+    }
 
     if prepared.spec.has_hooks() {
         // An OCI runtime that knows CDI would add the devices again.

@@ -47,6 +47,14 @@ fn with_the_driver_alone(host: &mut Host) -> Result<()> {
     create(host, &[cuda_pod("second", 1), cuda_pod("third", 1)])?;
     pod_prints(host, "second", SEE, "gpus /dev/nvidia1")?;
     wait_for_event(host, "third", "Insufficient nvidia.com/gpu")?;
+    host.prints("coracle why pod/third | grep -c 'on 1 node if other pods there freed their nvidia.com/gpu'", "1")?;
+
+    // The GPU that remains gets the index 0, and is still that of the second pod.
+    host.sh("mv /dev/nvidia0 /dev/failed; for pod in first second; do kubectl exec $pod -- kill 1 || true; done")?;
+    wait_for_event(host, "first", "GPU nvidia0 of nvidia.com/gpu is gone")?;
+    wait_for_field(host, "pod/second", "{..restartCount}", "1")?;
+    pod_prints(host, "second", SEE, "gpus /dev/nvidia1")?;
+    host.sh("mv /dev/failed /dev/nvidia0")?;
 
     host.sh("mv driver/lib64/libcuda.so.580.1.2 driver/lib64/libcuda.so.590.3")?;
     wait_for_allocatable(host, "0")?;

@@ -14,7 +14,7 @@ use coracle_plugins::{call, describe};
 use coracle_tasks::locked;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::{Allocation, Endpoint, PluginManager, gpus};
+use super::{Allocation, Endpoint, PluginManager};
 use crate::reuse::{containers, pass_on};
 
 /// Source: `KubeletPreStartContainerRPCTimeoutInSecs`. Upstream has no limit for the other calls.
@@ -94,7 +94,7 @@ impl PluginManager {
             pass_on(&mut reusable, &ids, is_transient);
             let edits = match endpoint {
                 Some(endpoint) => edits(endpoint, &ids).await?,
-                None => gpus::edits(resource, &ids),
+                None => ContainerEdits::default(),
             };
             let container = container.name.clone();
             let resource = resource.to_owned();

@@ -1,6 +1,6 @@
 //! Offers the GPUs of the host's CDI specs as devices, for as long as no program of their vendor offers them.
 //!
-//! A built-in device is named as in its spec, and a vendor's plugin names the same GPU by its UUID or PCI address. So when
+//! A built-in device is named after its device node, and a vendor's plugin names the same GPU by its UUID or PCI address. So when
 //! one takes over from the other, a GPU that a pod still holds is recognized by its aliases.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use std::path::Path;
 use coracle_api_types::Object;
 use coracle_cdi::{Fingerprint, Gpu, Gpus, Host, NVIDIA, VENDORS, VISIBLE_DEVICES, Vendor};
 use coracle_cri::ContainerConfig;
-use coracle_plugins::device::{CdiDevice, ContainerEdits, Device, HEALTHY};
+use coracle_plugins::device::{Device, HEALTHY};
 use coracle_tasks::locked;
 use coracle_well_known::names::VISIBLE_GPUS;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -80,7 +80,7 @@ impl PluginManager {
     pub(super) fn built_in_devices(&self, resource: &str) -> Option<BTreeMap<String, Device>> {
         let gpus = self.built_in(resource)?;
         let health = if gpus.are_usable() { HEALTHY } else { "Unhealthy" };
-        let device = |gpu: Gpu| (gpu.name.clone(), Device { id: gpu.name, health: health.to_owned(), topology: None });
+        let device = |gpu: Gpu| (gpu.id.clone(), Device { id: gpu.id, health: health.to_owned(), topology: None });
         Some(gpus.devices.into_iter().map(device).collect())
     }
 
@@ -137,6 +137,21 @@ impl PluginManager {
         }
     }
 
+    /// Returns the CDI devices of built-in GPUs. Their names may have changed since they were assigned, so it looks again.
+    pub(super) fn cdi_devices(&self, resource: &str, ids: &BTreeSet<String>) -> Result<Vec<String>, String> {
+        coracle_tasks::blocking(|| self.look_for_gpus());
+        let gpus = self.gpus().into_iter().find(|gpus| gpus.vendor.kind == resource);
+        let name_of = |id: &String| match gpus.iter().flat_map(|gpus| &gpus.devices).find(|gpu| gpu.id == *id) {
+            Some(gpu) => Ok(format!("{resource}={}", gpu.name)),
+            None => {
+                let problem = gpus.as_ref().and_then(|gpus| gpus.problem.as_ref()).map(ToString::to_string);
+                let remedy = problem.as_deref().unwrap_or("load its driver again, or recreate the pod");
+                Err(format!("the pod's GPU {id} of {resource} is gone: {remedy}"))
+            }
+        };
+        ids.iter().map(name_of).collect()
+    }
+
     /// Does for the built-in runtime what NVIDIA's device plugin expects of NVIDIA's runtime.
     ///
     /// That plugin names a container's GPUs only in a variable, which the container could set itself. So the runtime is told
@@ -179,12 +194,6 @@ impl PluginManager {
     }
 }
 
-/// Returns what a container needs to use built-in devices.
-pub(super) fn edits(resource: &str, ids: &BTreeSet<String>) -> ContainerEdits {
-    let cdi_devices = ids.iter().map(|id| CdiDevice { name: format!("{resource}={id}") }).collect();
-    ContainerEdits { cdi_devices, ..ContainerEdits::default() }
-}
-
 fn vendor_of(resource: &str) -> Option<&'static Vendor> {
     VENDORS.into_iter().find(|vendor| vendor.resource_prefixes.iter().any(|prefix| resource.starts_with(prefix)))
 }
@@ -221,9 +230,13 @@ mod tests {
 
     #[test]
     fn a_gpu_is_free_only_if_it_is_known_to_be_another() {
-        let gpu = |name: &str, alias: &str| Gpu { name: name.to_owned(), aliases: vec![alias.to_owned()] };
+        let gpu = |name: &str, alias: &str| Gpu {
+            id: format!("nvidia{name}"),
+            name: name.to_owned(),
+            aliases: vec![alias.to_owned()],
+        };
         let gpus = [gpu("0", "GPU-a"), gpu("1", "GPU-b")];
-        let distinct = ["GPU-a", "GPU-a::3", "GPU-b", "GPU-b::0", "MIG-c"].map(|id| are_distinct(&gpus, "0", id));
+        let distinct = ["GPU-a", "GPU-a::3", "GPU-b", "GPU-b::0", "MIG-c"].map(|id| are_distinct(&gpus, "nvidia0", id));
         assert_eq!(distinct, [false, false, true, true, false]);
     }
 

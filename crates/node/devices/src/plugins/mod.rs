@@ -86,7 +86,7 @@ struct Allocation {
     edits: ContainerEdits,
     /// Whether the plugin must be called before each start of the container.
     needs_pre_start: bool,
-    /// Whether the IDs are names in a CDI spec, and not those of a plugin.
+    /// Whether the IDs are those of built-in GPUs, and not of a plugin.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_built_in: bool,
 }
@@ -142,8 +142,11 @@ impl PluginManager {
     }
 
     /// Adds what the plugins returned for a container. The container's own variables and mounts win.
-    pub fn edit(&self, pod: &Pod, container: &Container, config: &mut ContainerConfig) {
-        for Allocation { edits, .. } in self.allocations(pod, container) {
+    pub fn edit(&self, pod: &Pod, container: &Container, config: &mut ContainerConfig) -> Result<(), String> {
+        for Allocation { edits, resource, ids, is_built_in, .. } in self.allocations(pod, container) {
+            if is_built_in {
+                config.cdi_devices.extend(self.cdi_devices(&resource, &ids)?);
+            }
             for (name, value) in edits.envs {
                 if !config.envs.iter().any(|(other, _)| *other == name) {
                     config.envs.push((name, value));
@@ -176,6 +179,7 @@ impl PluginManager {
             config.cdi_devices.extend(edits.cdi_devices.into_iter().map(|device| device.name));
         }
         self.grant_visible_gpus(pod, container, config);
+        Ok(())
     }
 
     pub fn health(&self, pod: &Pod, container: &Container) -> Vec<ResourceStatus> {

@@ -87,11 +87,16 @@ pub fn describe(pod: &Value, explanation: &Explanation, objects: &[ApiObject]) -
 /// Returns what nodes have reported about the GPUs that the pod finds too few of.
 fn gpu_problems<'a>(reports: &'a [NodeReport], objects: &'a [ApiObject]) -> impl Iterator<Item = String> + 'a {
     nodes(objects).filter_map(move |node| {
-        let problems: Value = coracle_json::from_str(node.annotation(GPU_PROBLEMS)?).ok()?;
+        node.annotation(GPU_PROBLEMS)?;
         let report = reports.iter().find(|report| report.name == node.name())?;
-        let problem = shortages(report).find_map(|shortage| problems.get(&*shortage.resource)?.as_str())?;
+        let problem = shortages(report).find_map(|shortage| gpu_problem(node, &shortage.resource))?;
         Some(format!("On node {}, {problem}.", node.name()))
     })
+}
+
+fn gpu_problem(node: &Node, resource: &str) -> Option<String> {
+    let problems: Value = coracle_json::from_str(node.annotation(GPU_PROBLEMS)?).ok()?;
+    Some(problems.get(resource)?.as_str()?.to_owned())
 }
 
 /// Explains a pod that its volume keeps on the nodes from which anti-affinity keeps it away.
@@ -121,9 +126,14 @@ fn shortages(node: &NodeReport) -> impl Iterator<Item = &Shortage> {
 /// Returns the smallest change that lets the pod onto a node of a group with the same reasons.
 fn remedy(pod: &Value, nodes: &[&NodeReport], objects: &[ApiObject]) -> String {
     let missing = |node: &NodeReport| Vec::from_iter(shortages(node).map(Shortage::missing));
-    let Some(nearest) = nodes.iter().min_by_key(|node| missing(node)) else { return String::new() };
+    // A node that has none of a resource is further from fitting than one where other pods use it up.
+    let has_none = |node: &NodeReport| shortages(node).any(|shortage| shortage.allocatable == 0);
+    let Some(nearest) = nodes.iter().min_by_key(|node| (has_none(node), missing(node))) else { return String::new() };
     let least = missing(nearest);
-    let helped = nodes.iter().filter(|node| missing(node).iter().zip(&least).all(|(own, least)| own <= least)).count();
+    let is_helped = |node: &NodeReport| {
+        has_none(node) == has_none(nearest) && missing(node).iter().zip(&least).all(|(own, least)| own <= least)
+    };
+    let helped = nodes.iter().filter(|node| is_helped(node)).count();
     let changes: Vec<String> =
         nearest.rejections.iter().map(|rejection| change(pod, rejection, &nearest.name, objects)).collect();
     format!("it would fit on {} {}", counted(helped, "node"), changes.join(" and "))
@@ -133,6 +143,9 @@ fn change(pod: &Value, rejection: &Rejection, node: &str, objects: &[ApiObject])
     if let Reason::Insufficient(shortages) = &rejection.reason {
         let less = shortages.iter().map(|shortage| match (&*shortage.resource, shortage.missing()) {
             ("pods", missing) => format!("with {missing} fewer pods there"),
+            (name, _) if shortage.allocatable == 0 && nodes(objects).any(|it| gpu_problem(it, name).is_some()) => {
+                format!("if the {name} there could be used, and `coracle doctor` on a node says why they cannot")
+            }
             (name, _) if shortage.allocatable == 0 => format!("if the node had any {name}, as from a device plugin"),
             (name, missing) if missing >= shortage.requested => {
                 format!("if other pods there freed their {name}, or it requested none")
