@@ -8,6 +8,8 @@ use super::{Resolved, merge, paths};
 use crate::commands::up::shell_word;
 use crate::settings::{Origin, Repeater, Settings, protections};
 
+const PUBLISH: &str = "publish";
+
 /// Fails with the command that keeps the last start's protections, unless nobody has typed this one.
 pub fn check_keeps_protections(data_dir: &DataDir) -> Result<()> {
     let typed = crate::process_list::given_arguments();
@@ -27,8 +29,12 @@ impl Resolved {
         let [before, now] = [&last, &self.record()]
             .map(|record| Settings::in_effect(record, data_dir).unwrap_or_else(|_| Settings::given(record)));
 
+        let mappings = self.omitted_mappings(&before, &now);
         let mut lost = protections::dropped_by_key(&before, &now);
         lost.retain(|(key, _)| {
+            if *key == PUBLISH && !mappings.is_empty() {
+                return true;
+            }
             let is_omitted = before.entry(key).is_some_and(|entry| match &entry.origin {
                 Origin::Given(source) => self.omits(key, source, &last),
                 Origin::KubeletFile(_) => now.kubelet_file().is_none() && !self.names(key),
@@ -42,7 +48,7 @@ impl Resolved {
 
         let reasons: Vec<&str> = lost.iter().map(|(_, sentence)| sentence.as_str()).collect();
         let command: Vec<String> =
-            typed.iter().chain(&self.omitted_flags(&last, &keys)).map(|word| quote(word)).collect();
+            typed.iter().chain(&self.omitted_flags(&last, &keys)).chain(&mappings).map(|word| quote(word)).collect();
         let endings: Vec<String> = lost.iter().map(|(key, _)| ending(key, &now)).collect();
         bail!(
             "this command would drop a protection:\n  {}\nTo keep the last start's settings, run:\n  coracle {}\nTo drop it, add: {}",
@@ -50,6 +56,16 @@ impl Resolved {
             command.join(" "),
             endings.join(" ")
         )
+    }
+
+    /// Returns the flags for the mappings that this command line omits, although it has other mappings.
+    fn omitted_mappings(&self, before: &Settings, now: &Settings) -> Vec<String> {
+        let is_typed = self.settings.iter().any(|it| it.key == PUBLISH && matches!(it.source, Source::CommandLine));
+        if !is_typed || self.ended.iter().any(|ended| ended == PUBLISH) {
+            return Vec::new();
+        }
+        let omitted = protections::omitted_mappings(&before.value(PUBLISH), &now.value(PUBLISH));
+        omitted.iter().map(|mapping| format!("--{PUBLISH}={mapping}")).collect()
     }
 
     fn names(&self, key: &str) -> bool {
@@ -167,6 +183,9 @@ mod tests {
             (Kind::Up, "--publish=127.0.0.1:8080:80", "-dp127.0.0.1:8080:80", false),
             (Kind::Up, "--publish=127.0.0.1:8080:80", "--publish=", false),
             (Kind::Up, "--publish=8080:80", "", false),
+            (Kind::Up, "-p 127.0.0.1:8080:80 -p 127.0.0.1:53:53", "-p 127.0.0.1:53:53", true),
+            (Kind::Up, "-p 127.0.0.1:8080:80 -p 127.0.0.1:53:53", "-p 127.0.0.1:53:53 --publish=", false),
+            (Kind::Up, "-p 127.0.0.1:8080:80", "-p 127.0.0.1:8081:80/tcp", false),
         ] {
             assert_eq!(!repeat(kind, last, now).is_empty(), stops, "{last}, then {now}");
         }

@@ -18,7 +18,7 @@ pub enum Change {
     Leaves(&'static str),
     /// The list lacks an item that it had.
     LosesAnItem,
-    /// The list had a mapping of `--publish` for one address of the host, and now has none.
+    /// The list had a mapping of `--publish` for one address of the host, and now has none for that port of the cluster.
     LosesAddress,
     /// The list has a new item.
     GainsAnItem,
@@ -77,12 +77,25 @@ impl Change {
                 Self::Leaves(text) => last.to_string() == *text,
                 Self::LosesAnItem => last.items().iter().any(|item| lacks(now, item)),
                 Self::LosesAddress => {
-                    last.items().iter().any(|it| names_address(it)) && !now.items().iter().any(|it| names_address(it))
+                    let is_kept =
+                        |old: &str| now.items().iter().any(|new| names_address(new) && is_same_port(old, new));
+                    last.items().iter().any(|old| names_address(old) && !is_kept(old))
                 }
                 Self::GainsAnItem => now.items().iter().any(|item| lacks(last, item)),
                 Self::Gains(item) => lacks(last, item) && !lacks(now, item),
             }
     }
+}
+
+/// Returns the mappings of `--publish` that `last` had for one address, and whose port of the cluster `now` does not name.
+pub fn omitted_mappings(last: &Value, now: &Value) -> Vec<String> {
+    let is_omitted = |old: &&String| names_address(old) && !now.items().iter().any(|new| is_same_port(old, new));
+    last.items().iter().filter(is_omitted).cloned().collect()
+}
+
+fn is_same_port(first: &str, second: &str) -> bool {
+    let [first, second] = [first, second].map(|it| it.rsplit(':').next().unwrap_or(it).trim_end_matches("/tcp"));
+    first == second
 }
 
 fn names_address(mapping: &str) -> bool {
