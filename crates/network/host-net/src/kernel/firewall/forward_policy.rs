@@ -57,6 +57,10 @@ pub(in crate::kernel) async fn set_drop(connection: &Nftables, family: Family, e
 /// Undoes [`set_drop`] on a chain that had the policy `found`.
 pub(in crate::kernel) async fn restore(connection: &Nftables, family: Family, found: Policy) -> Result<()> {
     let Some(chain) = read_chain(connection, family).await? else { return Ok(()) };
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let is_ufws = ufw_drops(&chain, &read("/etc/ufw/ufw.conf"), &read("/etc/default/ufw"));
+    let found = if is_ufws { Policy::Drop } else { found };
+
     // A chain that goes on dropping still needs the rules of the bridges.
     let drops = found == Policy::Drop || chain.rules.iter().any(|rule| rule.action == plan::Action::Drop);
     let prefix = if drops { OWN_POLICY } else { "coracle: " };
@@ -93,6 +97,14 @@ pub(in crate::kernel) async fn restore(connection: &Nftables, family: Family, fo
         }
     }
     Ok(())
+}
+
+/// Returns whether ufw wants the policy `DROP` too, as it may have come to since the policy was set. Its chains stay when it
+/// is disabled, so its files decide.
+fn ufw_drops(chain: &plan::Chain, state: &str, defaults: &str) -> bool {
+    let has = |text: &str, line: &str| text.lines().any(|other| other.replace('"', "").trim() == line);
+    let is_ufws = |rule: &plan::Rule| matches!(&rule.action, plan::Action::Jump(target) if target.starts_with("ufw"));
+    chain.rules.iter().any(is_ufws) && has(state, "ENABLED=yes") && !has(defaults, "DEFAULT_FORWARD_POLICY=ACCEPT")
 }
 
 async fn read_chain(connection: &Nftables, family: Family) -> Result<Option<plan::Chain>> {
@@ -145,5 +157,21 @@ impl Accept<'_> {
         words.extend(self.to.into_iter().flat_map(|link| ["-o", link]));
         words.extend(mark.split_whitespace().chain(["-m", "comment", "--comment", &self.comment, "-j", "ACCEPT"]));
         words.into_iter().map(str::to_owned).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_policy_stays_while_ufw_wants_it() {
+        let jump = plan::Rule { handle: 1, action: plan::Action::Jump("ufw-before-forward".to_owned()), comment: None };
+        let chain = plan::Chain { rules: vec![jump], ..plan::Chain::default() };
+        let policy = |name: &str| format!("DEFAULT_FORWARD_POLICY=\"{name}\"\n");
+        assert!(ufw_drops(&chain, "ENABLED=yes\n", &policy("DROP")));
+        assert!(!ufw_drops(&chain, "ENABLED=no\n", &policy("DROP")));
+        assert!(!ufw_drops(&chain, "ENABLED=yes\n", &policy("ACCEPT")));
+        assert!(!ufw_drops(&plan::Chain::default(), "ENABLED=yes\n", &policy("DROP")));
     }
 }
