@@ -104,7 +104,7 @@ impl Plan {
                 // Another cluster may have this directory as its `--backup-to`.
                 (_, Some(writer)) if Some(writer) != cluster.as_deref() => plan.rest.others.push(path),
                 (_, Some(_)) => plan.backups.push(path),
-                _ if text.starts_with("backups/replaced-store-") => plan.backups.push(path),
+                _ if text.starts_with("backups/replaced") => plan.backups.push(path),
                 _ if text.starts_with("backups/coracle-upgrade-") => plan.backups.push(path),
                 _ if path.starts_with("local-nodes") => {
                     // Their images are copies.
