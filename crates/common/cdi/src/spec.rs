@@ -185,7 +185,7 @@ pub fn is_valid_spec(document: Value) -> bool {
 
 impl Spec {
     /// As upstream, an unknown key makes the whole spec unusable.
-    pub fn parse(mut document: Value) -> Result<Self, String> {
+    pub(crate) fn parse(mut document: Value) -> Result<Self, String> {
         if let Some(key) = CDI.check(&mut document, Case::Any).map_err(|error| error.to_string())?.first() {
             return Err(format!("unknown key {key}"));
         }

@@ -62,7 +62,8 @@ fn a_start_that_drops_a_protection_says_so() {
     assert!(!dir.succeeds("up --no-node --data-dir data --dry-run --anonymous-auth=false").contains("last start"));
 
     let init = "init --no-node --data-dir data --dry-run";
-    dir.fails(init, &format!("coracle {init} --anonymous-auth=false"));
+    let kubeconfig = dir.path("kubeconfig");
+    dir.fails(init, &format!("coracle {init} --kubeconfig={} --anonymous-auth=false", kubeconfig.display()));
 
     std::fs::write(dir.path("data/flags.json"), "{").expect("damage the record");
     assert!(dir.succeeds("up --no-node --data-dir data --dry-run").contains("flags.json is unreadable"));

@@ -127,7 +127,7 @@ impl PluginManager {
 
     /// Fails while another pod has a built-in GPU that the DRA driver of this name could give out again. Its names for
     /// devices are its own.
-    pub fn check_dra_driver(&self, pod: &Pod, driver: &str) -> Result<(), String> {
+    pub(crate) fn check_dra_driver(&self, pod: &Pod, driver: &str) -> Result<(), String> {
         match VENDORS.into_iter().find(|vendor| vendor.dra_driver == driver) {
             Some(vendor) if !self.held_gpus(pod, vendor, true).is_empty() => Err(format!(
                 "DRA driver {driver} must wait until the pods have ended that got {} before it was installed",

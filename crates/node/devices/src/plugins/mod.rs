@@ -142,7 +142,7 @@ impl PluginManager {
     }
 
     /// Adds what the plugins returned for a container. The container's own variables and mounts win.
-    pub fn edit(&self, pod: &Pod, container: &Container, config: &mut ContainerConfig) -> Result<(), String> {
+    pub(crate) fn edit(&self, pod: &Pod, container: &Container, config: &mut ContainerConfig) -> Result<(), String> {
         for Allocation { edits, resource, ids, is_built_in, .. } in self.allocations(pod, container) {
             if is_built_in {
                 config.cdi_devices.extend(self.cdi_devices(&resource, &ids)?);
