@@ -64,7 +64,7 @@ exits 0 'ro,nosuid,nodev,noexec' alone --device a.test/b=c busybox grep ' /cdi '
 cdi 'bind, idmap'
 profile '"name": "rmdir"'
 mv profile "$DATA/node/kubelet/seccomp"
-exits 1 'a.yaml: the mount option "idmap".*either name or names' c up --dry-run
+exits 1 'a.yaml cannot be used: the mount option "idmap".*either name or names' c up --dry-run
 rm /var/run/cdi/a.yaml
 
 # Published ports pass DOCKER-USER, in both variants of iptables.
