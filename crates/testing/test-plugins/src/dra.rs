@@ -20,7 +20,7 @@ use crate::device::{changes, control};
 const DRIVER: &str = "dra.example.com";
 const CDI_DIR: &str = "/var/run/cdi";
 /// Finds the container's root as NVIDIA's hooks do, and leaves a file in it.
-const HOOK: &str = r#"cd "$(sed 's/.*"bundle":"\([^"]*\)".*/\1/')" && echo hooked > "$(sed 's/.*"path":"\([^"]*\)".*/\1/' config.json)/hook""#;
+const HOOK: &str = r#"cd "$(sed 's/.*"bundle":"\([^"]*\)".*/\1/')" && echo hooked > "$(sed 's/.*"root":{"path":"\([^"]*\)".*/\1/' config.json)/hook""#;
 
 /// Serves forever.
 #[tokio::main(flavor = "current_thread")]
