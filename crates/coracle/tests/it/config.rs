@@ -63,7 +63,9 @@ fn a_start_that_drops_a_protection_says_so() {
 
     let init = "init --no-node --data-dir data --dry-run";
     let kubeconfig = dir.path("kubeconfig");
-    dir.fails(init, &format!("coracle {init} --kubeconfig={} --anonymous-auth=false", kubeconfig.display()));
+    let remedy = format!("coracle {init} --kubeconfig={} --anonymous-auth=false", kubeconfig.display());
+    let (succeeded, output) = dir.coracle(init);
+    assert!(!succeeded && output.contains(&remedy), "{output}");
 
     std::fs::write(dir.path("data/flags.json"), "{").expect("damage the record");
     assert!(dir.succeeds("up --no-node --data-dir data --dry-run").contains("flags.json is unreadable"));
