@@ -7,7 +7,8 @@ dry_run() { "$@" --data-dir data --resolv-conf= --dry-run 2>&1; }
 
 # The inner shell stands for a node in a unit whose main process has this ID.
 in_unit() {
-  NOTIFY_SOCKET=/run/absent sh -c "SYSTEMD_EXEC_PID=$1"' "$@"; exit' node "$offered" init --data-dir data --resolv-conf= --dry-run 2>&1
+  NOTIFY_SOCKET=/run/absent sh -c "SYSTEMD_EXEC_PID=$1"' "$@"; exit' node "$offered" init --token-auth-file tokens \
+    --data-dir data --resolv-conf= --dry-run 2>&1
 }
 (! in_unit 1) | grep 'put .exec. before the command'
 in_unit '$$'
