@@ -470,7 +470,7 @@ async fn runs_pods_in_user_namespaces() {
     std::fs::create_dir(&data).unwrap();
     std::fs::write(data.join("before"), "x").unwrap();
     let script = "id -u; stat -c '%u %g' /etc/passwd /data/before /tmp /dev/shm /dev/null /; touch /made /data/made && \
-                  stat -c %u /made /data/made; cat /proc/self/uid_map; echo 1 > /proc/sys/kernel/panic; \
+                  stat -c %u /made /data/made; cat /proc/self/uid_map; echo 1 2>&1 > /proc/sys/kernel/panic; \
                   ip link add dummy0 type veth 2>&1; hostname changed && hostname; mount -t tmpfs none /tmp 2>&1; pwd";
     let mut config = fixture.config("main", script);
     config.working_dir = "/new/dir".into();
