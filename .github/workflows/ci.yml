@@ -194,7 +194,7 @@ jobs:
           - suite: critest
             program: critest
     env:
-      KUBERNETES_VERSION: v1.36.2
+      KUBERNETES_VERSION: v1.37.3
       CRI_TOOLS_VERSION: v1.36.0
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0

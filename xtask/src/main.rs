@@ -40,7 +40,7 @@ enum Task {
     Conformance {
         #[command(flatten)]
         options: suites::Options,
-        /// Runs the other tests of sig-api-machinery, sig-apps, sig-auth, sig-cli and sig-node instead.
+        /// Runs the other tests of sig-api-machinery, sig-apps, sig-auth, sig-cli and sig-node instead, with those of DRA.
         #[arg(long)]
         further: bool,
     },
@@ -55,7 +55,7 @@ enum Task {
         /// Directory with the inputs; see `gen_schema` for how to fill it.
         #[arg(long)]
         inputs: PathBuf,
-        /// The table of the default Kubernetes version, to write only the differences from it.
+        /// The table of the built-in kinds, to write only the differences from it.
         #[arg(long, requires = "out")]
         against: Option<PathBuf>,
         /// File to write.

@@ -14,6 +14,8 @@ pub static FURTHER: LazyLock<List> = LazyLock::new(|| {
 pub struct List {
     /// Parts of the names of the tests to run.
     pub include: Vec<String>,
+    /// A test with the label of any other feature does not run.
+    pub features: Vec<String>,
     /// Reasons, by a part of the names of tests.
     pub left_out: BTreeMap<String, String>,
     /// Reasons, by the full name of a test.
@@ -23,7 +25,15 @@ pub struct List {
 impl List {
     /// Returns whether a full run includes a test.
     pub fn includes(&self, test: &str) -> bool {
-        self.include.iter().any(|part| test.contains(part)) && !self.left_out.keys().any(|part| test.contains(part))
+        let mut features = test.split("[Feature:").skip(1).filter_map(|rest| rest.split(']').next());
+        self.include.iter().any(|part| test.contains(part))
+            && features.all(|feature| self.features.iter().any(|allowed| allowed == feature))
+            && !self.left_out.keys().any(|part| test.contains(part))
+    }
+
+    /// Returns the argument of Ginkgo's `--label-filter` that leaves out the other features.
+    pub fn label_filter(&self) -> String {
+        format!("Feature: isSubsetOf {{ {} }}", self.features.join(", "))
     }
 }
 
@@ -34,7 +44,9 @@ mod tests {
     #[test]
     fn selects_the_other_tests_of_its_groups() {
         assert!(FURTHER.includes("[sig-node] a [NodeConformance] [FeatureGate:B]"));
-        for test in ["[sig-node] a [Conformance]", "[sig-apps] a [Feature:B]", "[sig-storage] a"] {
+        assert!(FURTHER.includes("[sig-node] [DRA] kubelet [Feature:DynamicResourceAllocation] a"));
+        let alpha = "[sig-node] [DRA] [Feature:DynamicResourceAllocation] a [Feature:OffByDefault]";
+        for test in [alpha, "[sig-node] a [Conformance]", "[sig-apps] a [Feature:B]", "[sig-storage] a"] {
             assert!(!FURTHER.includes(test), "{test}");
         }
     }

@@ -49,6 +49,10 @@ pub struct Options {
     /// The binary under test. It must name its commit, as the binary of the packages does.
     #[arg(long, value_name = "BINARY", value_parser = existing_file)]
     coracle: PathBuf,
+    /// The cluster's Kubernetes version, which should be the suite's [default: the binary's default]. Only the result of the
+    /// default version can be published.
+    #[arg(long, value_name = "VERSION")]
+    kubernetes_version: Option<String>,
     /// Mirror of all registries. Added nodes cannot reach this host's loopback address.
     #[arg(long, value_name = "URL")]
     registry_mirror: Option<String>,
@@ -92,6 +96,7 @@ struct Record {
 
 /// Starts Coracle, runs the suite, and removes what it started. Fails if a test has not passed.
 pub fn run(suite: Suite, options: &Options) -> Result<()> {
+    ensure!(suite != Suite::Critest || options.kubernetes_version.is_none(), "critest has no Kubernetes version");
     check_host(suite, options.parallel)?;
     let version = version_of(&options.coracle)?;
     let commit = commit_of(&options.coracle)?;
@@ -99,11 +104,10 @@ pub fn run(suite: Suite, options: &Options) -> Result<()> {
     let out = create_out(suite, options)?;
 
     let interrupt = Interrupt::catch()?;
-    let mirror = options.registry_mirror.as_deref();
-    let mut server = Server::start(suite, &options.coracle, mirror, &out.join("coracle.log"))?;
+    let mut server = Server::start(suite, &options.coracle, &options.server_flags(), &out.join("coracle.log"))?;
     let result = server.wait_until_ready(&interrupt).and_then(|()| {
         let outcome = Run { suite, options, server: &server, interrupt: &interrupt }.with_repetition(&out)?;
-        if options.is_full() {
+        if options.is_full() && options.kubernetes_version.is_none() {
             fs::write(out.join(RECORD_FILE), coracle_json::to_string(&record)?)?;
         }
         say(outcome.to_string().trim_end())?;
@@ -119,6 +123,11 @@ pub fn run(suite: Suite, options: &Options) -> Result<()> {
 impl Options {
     fn is_full(&self) -> bool {
         self.focus.is_none() && self.skip.is_empty()
+    }
+
+    fn server_flags(&self) -> Vec<String> {
+        let mirror = self.registry_mirror.iter().map(|url| format!("--registry-mirror=*={url}"));
+        mirror.chain(self.kubernetes_version.iter().map(|version| format!("--kubernetes-version={version}"))).collect()
     }
 }
 
@@ -239,6 +248,7 @@ impl Run<'_> {
         flags.extend(self.options.skip.iter().map(|pattern| format!("skip={pattern}")));
         if self.suite == Suite::Further {
             flags.extend(FURTHER.left_out.keys().map(|part| format!("skip={}", escape(part))));
+            flags.push(format!("label-filter={}", FURTHER.label_filter()));
         }
 
         if parallel.get() == 1 {

@@ -34,7 +34,8 @@ struct TestList {
 
 /// Rewrites the suite's block in the manual. Failed tests are published too, but a partial run is refused.
 pub fn run(options: &Options) -> Result<()> {
-    let record = read(&options.dir.join(RECORD_FILE)).context("only a full run that has ended can be published")?;
+    let record = read(&options.dir.join(RECORD_FILE))
+        .context("only a full run of the default Kubernetes version that has ended can be published")?;
     let record: Record = coracle_json::from_str(&record).context(RECORD_FILE)?;
     let outcome = match &record.attempts {
         Some(attempts) => attempts.outcome()?,

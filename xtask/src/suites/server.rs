@@ -28,8 +28,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts what `suite` tests, with its output in the file `log`.
-    pub fn start(suite: Suite, binary: &Path, mirror: Option<&str>, log: &Path) -> Result<Self> {
+    /// Starts what `suite` tests, with further `flags`, and its output in the file `log`.
+    pub fn start(suite: Suite, binary: &Path, flags: &[String], log: &Path) -> Result<Self> {
         // /tmp may be in memory. Pods in user namespaces must be able to pass through the directory.
         let dir = tempfile::TempDir::with_prefix_in("coracle-suite-", "/var/tmp")?;
         fs::set_permissions(&dir, Permissions::from_mode(0o711))?;
@@ -42,7 +42,7 @@ impl Server {
             Suite::Critest => command.args(["runtime", "--pod-cidr", POD_CIDR, "--listen", &server.cri_endpoint()]),
         };
         command.arg("--data-dir").arg(server.data_dir());
-        command.args(mirror.map(|url| format!("--registry-mirror=*={url}")));
+        command.args(flags);
         server.process = Some(Process::start(&mut command, log)?);
 
         // From now on the directory may hold mounts of the host's files, so only a reset makes it safe to delete.

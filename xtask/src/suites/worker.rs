@@ -80,7 +80,7 @@ impl Part<'_> {
         let dir = create_numbered_dir(&self.options.out)?;
         say(&format!("Booting the worker. This part's logs go to {}.", dir.display()))?;
         let worker = Worker::boot(&self.options.coracle, Vec::new())?;
-        let mut server = Server::start(Suite::Worker, &self.options.coracle, None, &dir.join("coracle.log"))?;
+        let mut server = Server::start(Suite::Worker, &self.options.coracle, &[], &dir.join("coracle.log"))?;
 
         let result = self.join(&worker, &mut server).and_then(|()| self.run_tests(&worker, &mut server, &dir));
         let written = write_journal(&worker, &dir.join("worker.log"));
