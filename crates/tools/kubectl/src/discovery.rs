@@ -126,7 +126,10 @@ impl Discovery {
         let mut candidates = named.chain(abbreviated);
         let found =
             candidates.clone().find(fits).or_else(|| candidates.find(|resource| resource.gvr.group.starts_with(rest)));
-        found.ok_or_else(|| anyhow::anyhow!("error: the server doesn't have a resource type {name:?}"))
+        found.ok_or_else(|| {
+            let in_group = if rest.is_empty() { String::new() } else { format!(" in group {rest:?}") };
+            anyhow::anyhow!("error: the server doesn't have a resource type {name:?}{in_group}")
+        })
     }
 
     /// Returns the resources other than `found` that the short name `arg` stands for.

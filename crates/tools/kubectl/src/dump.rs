@@ -1,7 +1,9 @@
 //! `cluster-info dump`.
 
+use std::fs::{DirBuilder, File, Permissions};
 use std::io::Write;
-use std::path::PathBuf;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
@@ -96,7 +98,34 @@ impl Options {
         let Some(mut path) = self.directory().cloned() else { return Ok(Box::new(std::io::stdout())) };
         ensure!(parents.iter().all(|name| is_path_segment(name)), "invalid name in {parents:?}");
         path.extend(parents);
-        let file = std::fs::create_dir_all(&path).and_then(|()| std::fs::File::create(path.join(name)));
-        Ok(Box::new(file.with_context(|| format!("write to {}", path.display()))?))
+        Ok(Box::new(create_private(&path, name).with_context(|| format!("write to {}", path.display()))?))
+    }
+}
+
+/// Creates a file that only its owner can read, because logs and variables can hold secrets.
+fn create_private(directory: &Path, name: &str) -> std::io::Result<File> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(directory.join(name))?;
+    // The file of an earlier dump keeps its mode.
+    file.set_permissions(Permissions::from_mode(0o600))?;
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_owner_can_read_a_dump() {
+        let root = tempfile::tempdir().expect("a directory");
+        let directory = root.path().join("default/web");
+        let mode = |path: &Path| path.metadata().expect("exists").permissions().mode() & 0o777;
+
+        let earlier = create_private(&directory, "logs.txt").expect("created");
+        earlier.set_permissions(Permissions::from_mode(0o644)).expect("changed");
+        create_private(&directory, "logs.txt").expect("created again");
+
+        assert_eq!(mode(&directory.join("logs.txt")), 0o600);
+        assert_eq!([mode(&directory), mode(&root.path().join("default"))], [0o700; 2]);
     }
 }

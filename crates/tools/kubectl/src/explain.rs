@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use coracle_api_meta::{Value, object::ObjectExt as _};
 
@@ -22,12 +22,16 @@ pub struct Options {
     /// Lists all nested fields, without descriptions.
     #[arg(long, short = 'R')]
     recursive: bool,
+    /// With --recursive, the number of levels to list; 0 for all.
+    #[arg(long, value_name = "LEVELS", default_value_t = 0)]
+    max_depth: usize,
     /// API version to use instead of the preferred one, such as `apps/v1`.
     #[arg(long, default_value = "")]
     api_version: String,
 }
 
 pub async fn run(connection: &Connection, options: &Options) -> Result<()> {
+    ensure!(options.recursive || options.max_depth == 0, "error: --max-depth requires --recursive");
     let discovery = Discovery::load(&connection.client).await?;
     let mut words = options.what.split('.');
     let resource = discovery.find(words.next().unwrap_or_default());
@@ -40,7 +44,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<()> {
     let path = resource.gvr.root_path();
     let document = connection.client.get_json(&format!("/openapi/v3{path}")).await.map_err(kubectl_error)?;
     let schemas = document.pointer("/components/schemas").context("the document has no schemas")?;
-    let mut text = Text { schemas, recursive: options.recursive, out: String::new() };
+    let mut text = Text { schemas, recursive: options.recursive, max_depth: options.max_depth, out: String::new() };
     if !resource.gvr.group.is_empty() {
         text.line(&format!("GROUP:      {}", resource.gvr.group));
     }
@@ -60,6 +64,8 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<()> {
 struct Text<'a> {
     schemas: &'a Value,
     recursive: bool,
+    /// Zero for no limit.
+    max_depth: usize,
     out: String,
 }
 
@@ -142,7 +148,7 @@ impl<'a> Text<'a> {
         for (field, schema) in fields {
             let required = resolved["required"].items().iter().any(|required| required.as_str() == Some(field));
             self.field(field, schema, required, level * 2);
-            if self.recursive {
+            if self.recursive && level != self.max_depth {
                 self.fields(schema, level + 1, ancestors);
             }
         }
@@ -256,5 +262,16 @@ mod tests {
         assert_eq!(wrapped("one two  three\n\nfour ", 8), "one two\nthree\n\nfour ");
         assert_eq!(wrapped("a incomprehensible b", 8), "a\nincomprehensible\nb");
         assert_eq!(indented("a\nb\n", 2), "  a\n  b\n  ");
+    }
+
+    #[test]
+    fn max_depth_limits_the_levels() {
+        let schema = coracle_json::json!({"properties": {"a": {"properties": {"b": {"properties": {"c": {}}}}}}});
+        let levels = [0, 1, 2].map(|max_depth| {
+            let mut text = Text { schemas: &Value::Null, recursive: true, max_depth, out: String::new() };
+            text.fields(&schema, 1, &mut Vec::new());
+            text.out.lines().count()
+        });
+        assert_eq!(levels, [3, 1, 2]);
     }
 }

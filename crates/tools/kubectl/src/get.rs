@@ -151,6 +151,10 @@ impl Options {
             "--show-labels option cannot be used with {format} printer"
         );
         ensure!(
+            self.label_columns.is_empty() || !format.starts_with("custom-columns"),
+            "--label-columns option cannot be used with {format} printer"
+        );
+        ensure!(
             watches || !self.output_watch_events,
             usage("get", "--output-watch-events option can only be used with --watch or --watch-only")
         );

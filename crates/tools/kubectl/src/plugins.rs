@@ -8,6 +8,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 
 const PREFIX: &str = "kubectl-";
+/// The variable that names the program which a plugin can call as kubectl.
+const OWN_PATH: &str = "KUBECTL_PATH";
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -26,7 +28,9 @@ pub fn execute(words: &[String], known: usize) -> Result<()> {
     for count in (known + 1..=parts.len()).rev() {
         let name = format!("{PREFIX}{}", parts[..count].join("-"));
         if let Some(path) = directories().iter().map(|dir| dir.join(&name)).find(|path| is_executable(path)) {
-            let error = std::process::Command::new(&path).args(&words[count..]).exec();
+            let mut plugin = std::process::Command::new(&path);
+            plugin.args(&words[count..]).env_remove(OWN_PATH).envs(own_path().map(|own| (OWN_PATH, own)));
+            let error = plugin.exec();
             return Err(error).with_context(|| format!("run {}", path.display()));
         }
     }
@@ -63,6 +67,15 @@ pub fn run(Command::List { name_only }: &Command) -> Result<()> {
         1 => bail!("one plugin warning was found"),
         _ => bail!("{count} plugin warnings were found"),
     }
+}
+
+/// Returns the link through which this program was started, or else the first kubectl on the PATH. The binary's own path
+/// would not do, because `coracle run` and `coracle exec` are other commands.
+fn own_path() -> Option<PathBuf> {
+    let program = PathBuf::from(std::env::args_os().next()?);
+    let is_link = program.ends_with("kubectl") && program.components().count() > 1;
+    let on_path = || directories().iter().map(|dir| dir.join("kubectl")).find(|path| is_executable(path));
+    std::path::absolute(if is_link { program } else { on_path()? }).ok()
 }
 
 /// Returns the name and the path of each plugin, in the order of the PATH.

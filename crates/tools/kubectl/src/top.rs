@@ -1,8 +1,9 @@
 //! `top`.
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use coracle_api_meta::{Gvr, ObjectExt as _, Quantity, Value};
 use coracle_client::{DynamicApi, ListParams};
@@ -10,6 +11,8 @@ use coracle_client::{DynamicApi, ListParams};
 use super::connection::Connection;
 use super::output::padded;
 use crate::kubectl_error;
+
+const METRICS: &str = "metrics.k8s.io";
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -36,6 +39,9 @@ pub enum Command {
         /// Adds a line with the totals.
         #[arg(long)]
         sum: bool,
+        /// Field selector for the pods, such as `spec.nodeName=node-1`.
+        #[arg(long, value_name = "SELECTOR", default_value = "")]
+        field_selector: String,
     },
 }
 
@@ -74,11 +80,22 @@ async fn load(connection: &Connection, gvr: Gvr, namespace: &str, options: &Opti
     }
 }
 
+/// Returns a resource of the metrics API, in the version that the server prefers.
+async fn metrics_of(connection: &Connection, resource: &str) -> Result<Gvr> {
+    let group = match connection.client.get_json(&format!("/apis/{METRICS}")).await {
+        Err(error) if error.is_not_found() => bail!("error: Metrics API not available"),
+        group => group.map_err(kubectl_error)?,
+    };
+    Ok(Gvr::new(METRICS, group.str_at(&["preferredVersion", "version"]), resource))
+}
+
 pub async fn run(connection: &crate::session::Session, command: &Command) -> Result<()> {
     let (options, (headers, mut rows)) = match command {
         Command::Node { options, show_capacity } => (options, nodes(connection, options, *show_capacity).await?),
-        Command::Pod { options, containers, all_namespaces, .. } => {
-            (options, pods(connection, options, *containers, *all_namespaces).await?)
+        Command::Pod { options, containers, all_namespaces, field_selector, .. } => {
+            let namespace = if *all_namespaces { "" } else { &connection.namespace };
+            let metrics = pod_metrics(connection, namespace, options, field_selector).await?;
+            (options, pods(&metrics, *containers, *all_namespaces))
         }
     };
     if rows.is_empty() {
@@ -103,7 +120,7 @@ pub async fn run(connection: &crate::session::Session, command: &Command) -> Res
 
 async fn nodes(connection: &Connection, options: &Options, of_capacity: bool) -> Result<(String, Vec<Row>)> {
     let limit = if of_capacity { "capacity" } else { "allocatable" };
-    let metrics = load(connection, Gvr::new("metrics.k8s.io", "v1beta1", "nodes"), "", options).await?;
+    let metrics = load(connection, metrics_of(connection, "nodes").await?, "", options).await?;
     let row = |node: Value| {
         let Some(metrics) = metrics.iter().find(|metrics| metrics.name() == node.name()) else {
             return (std::iter::once(node.name()).chain(["<unknown>"; 4]).map(String::from).collect(), [0, 0]);
@@ -118,10 +135,22 @@ async fn nodes(connection: &Connection, options: &Options, of_capacity: bool) ->
     Ok(("NAME CPU(cores) CPU(%) MEMORY(bytes) MEMORY(%)".to_owned(), nodes.into_iter().map(row).collect()))
 }
 
-async fn pods(connection: &Connection, options: &Options, containers: bool, all: bool) -> Result<(String, Vec<Row>)> {
-    let namespace = if all { "" } else { &connection.namespace };
+/// The metrics API cannot select by the fields of pods, so `fields` is applied to the pods themselves.
+async fn pod_metrics(connection: &Connection, namespace: &str, options: &Options, fields: &str) -> Result<Vec<Value>> {
+    let mut metrics = load(connection, metrics_of(connection, "pods").await?, namespace, options).await?;
+    if !fields.is_empty() {
+        let api = DynamicApi::namespaced(&connection.client, &Gvr::new("", "v1", "pods"), namespace);
+        let params = ListParams::default().labels(&options.selector).fields(fields);
+        let pods = api.list(&params).await.map_err(kubectl_error)?;
+        let selected: HashSet<_> = pods.iter().map(|pod| (pod.namespace(), pod.name())).collect();
+        metrics.retain(|pod| selected.contains(&(pod.namespace(), pod.name())));
+    }
+    Ok(metrics)
+}
+
+fn pods(metrics: &[Value], containers: bool, all: bool) -> (String, Vec<Row>) {
     let mut rows = Vec::new();
-    for pod in load(connection, Gvr::new("metrics.k8s.io", "v1beta1", "pods"), namespace, options).await? {
+    for pod in metrics {
         let mut push = |container: Option<&str>, used: [i64; 2]| {
             let names = all.then(|| pod.namespace()).into_iter().chain([pod.name()]).chain(container);
             rows.push((names.map(String::from).chain(cells(used)).collect(), used));
@@ -138,5 +167,5 @@ async fn pods(connection: &Connection, options: &Options, containers: bool, all:
     }
     let first = if all { "NAMESPACE " } else { "" };
     let second = if containers { "POD " } else { "" };
-    Ok((format!("{first}{second}NAME CPU(cores) MEMORY(bytes)"), rows))
+    (format!("{first}{second}NAME CPU(cores) MEMORY(bytes)"), rows)
 }

@@ -17,6 +17,16 @@ use crate::no_node::TestDir;
 /// The newest kubectl, because messages and generated objects differ between releases.
 const STOCK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/debian/usr/bin/kubectl");
 
+/// What `describe statefulset` prints from 1.37 on. The stock kubectl may be older.
+const NEW_IN_1_37: [&str; 6] = [
+    "Service Name:",
+    "Pod Management Policy:",
+    "MaxUnavailable:",
+    "Persistent Volume Claim Retention Policy:",
+    "WhenDeleted:",
+    "WhenScaled:",
+];
+
 const OBJECTS: &str = r#"
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -136,6 +146,7 @@ impl Clients<'_> {
             if line.starts_with("describe cm") {
                 lines.sort();
             }
+            lines.retain(|line| !NEW_IN_1_37.iter().any(|title| line.trim_start().starts_with(title)));
             format!("{}\n{}\n{}", output.status, lines.join("\n"), normalize(&output.stderr))
         };
         // Controllers change objects too. A difference counts if kubectl saw the same before and after Coracle's turn.
@@ -251,6 +262,16 @@ fn output_matches_stock_kubectl() {
         differences.extend(clients.difference(line));
     }
     assert!(differences.is_empty(), "- is stock kubectl, + is ours\n{}", differences.concat());
+
+    let described = String::from_utf8_lossy(&clients.coracle(&["describe", "sts", "ordered"]).stdout).into_owned();
+    assert!(NEW_IN_1_37.iter().all(|title| described.contains(title)), "{described}");
+    for (line, expected) in [
+        ("get things.example.com", r#"resource type "things" in group "example.com""#),
+        ("get pods -L app -o custom-columns=A:.kind", "--label-columns option cannot be used"),
+    ] {
+        let report = clients.coracle(&Vec::from_iter(line.split(' '))).stderr;
+        assert!(String::from_utf8_lossy(&report).contains(expected), "{line}");
+    }
 
     let raw = clients.coracle(&["get", "--raw", "/api/v1/namespaces/default/pods/alone/log?tailLines=-1&limitBytes=0"]);
     let report = String::from_utf8_lossy(&raw.stderr).into_owned();

@@ -49,6 +49,9 @@ pub struct Overrides {
     /// Name to verify the server's certificate against.
     #[arg(long, value_name = "NAME")]
     tls_server_name: Option<String>,
+    /// HTTP proxy through which to reach the API server.
+    #[arg(long, value_name = "URL")]
+    proxy_url: Option<String>,
     /// Does not verify the server's certificate.
     #[arg(long)]
     insecure_skip_tls_verify: bool,
@@ -146,6 +149,7 @@ impl Overrides {
         }
         set_some(cluster, "server", json!(&self.server));
         set_some(cluster, "tls-server-name", json!(&self.tls_server_name));
+        set_some(cluster, "proxy-url", json!(&self.proxy_url));
 
         let mut extra = json!({});
         for pair in &self.as_user_extra {

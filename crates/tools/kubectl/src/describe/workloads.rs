@@ -116,12 +116,21 @@ pub fn stateful_set(text: &mut Text, object: &Value, related: &Related) {
     text.field(0, "Selector", selector(object));
     text.labels("Labels", object.labels());
     text.annotations("Annotations", object.annotations());
+    text.optional(0, "Service Name", object.str_at(&["spec", "serviceName"]));
+    text.optional(0, "Pod Management Policy", object.str_at(&["spec", "podManagementPolicy"]));
     let desired = number(object, &["spec", "replicas"]);
     let total = number(object, &["status", "replicas"]);
     text.field(0, "Replicas", format!("{desired} desired | {total} total"));
     text.field(0, "Update Strategy", object.str_at(&["spec", "updateStrategy", "type"]));
     let partition = scalar_at(object, &["spec", "updateStrategy", "rollingUpdate", "partition"]);
     text.optional(1, "Partition", &partition);
+    let unavailable = scalar_at(object, &["spec", "updateStrategy", "rollingUpdate", "maxUnavailable"]);
+    text.optional(1, "MaxUnavailable", &unavailable);
+    if let Some(retention) = object.at(&["spec", "persistentVolumeClaimRetentionPolicy"]) {
+        text.raw(0, "Persistent Volume Claim Retention Policy:");
+        text.field(1, "WhenDeleted", retention.str_at(&["whenDeleted"]));
+        text.field(1, "WhenScaled", retention.str_at(&["whenScaled"]));
+    }
     pods_status(text, related);
     template(text, template_of(object));
     let claims = list(object, &["spec", "volumeClaimTemplates"]);
