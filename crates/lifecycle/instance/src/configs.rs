@@ -24,6 +24,7 @@ pub fn runtime_config(data_dir: &DataDir, shim: &Path, names: &HostNames) -> cor
         netns_prefix: names.netns_prefix.clone(),
         oci_runtimes: BTreeMap::new(),
         selinux: None,
+        kubelet_root: None,
     }
 }
 

@@ -257,7 +257,16 @@ impl Agent {
         let options = &config.options.runtime;
         let data_dir = &config.data_dir;
         let shim = config.options.shim.as_path();
-        let setup = RuntimeSetup { options, data_dir, shim, names: &names.host, images, network: pod_network.clone() };
+        let kubelet_root = Some(coracle_instance::reservations::kubelet_dir(data_dir));
+        let setup = RuntimeSetup {
+            options,
+            data_dir,
+            shim,
+            names: &names.host,
+            images,
+            kubelet_root,
+            network: pod_network.clone(),
+        };
         let runtime = NodeRuntime::start(setup, scope).await?;
         runtime.serve(&cri::socket_path(&names.host), scope)?;
         if options.remote.is_some() && names.cni_cidrs.is_some() {

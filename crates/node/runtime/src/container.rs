@@ -79,6 +79,7 @@ impl Runtime {
             own_caps: self.own_caps,
             instance: &self.config.netns_prefix,
             has_oci_runtime: program.is_some(),
+            kubelet_root: self.config.kubelet_root.as_deref(),
         })?;
         let dir = self.dirs.container(id);
         let anonymous = image_volumes::create(&image_config, &config, &prepared.spec.layers, &dir);

@@ -39,6 +39,8 @@ pub(crate) struct Request<'a> {
     pub instance: &'a str,
     /// Whether an OCI runtime runs the pod.
     pub has_oci_runtime: bool,
+    /// See [`crate::Config::kubelet_root`].
+    pub kubelet_root: Option<&'a Path>,
 }
 
 /// A spec without cgroups and log path, which the caller adds.
@@ -100,7 +102,7 @@ pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
         ..ContainerSpec::default()
     };
     let mut prepared = Prepared { spec, user, device_rules };
-    cdi::inject(request.config, &mut prepared, request.has_oci_runtime)?;
+    cdi::inject(request.config, &mut prepared, request.has_oci_runtime, request.kubelet_root)?;
     Ok(prepared)
 }
 

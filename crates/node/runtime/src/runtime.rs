@@ -38,6 +38,8 @@ pub struct Config {
     pub oci_runtimes: BTreeMap<String, PathBuf>,
     /// The labels of the host's container policy, if new pods are to be confined by SELinux.
     pub selinux: Option<coracle_selinux::Labels>,
+    /// The directory that the node's pods see as `/var/lib/kubelet`, or `None` if the kubelet is another program.
+    pub kubelet_root: Option<PathBuf>,
 }
 
 impl Config {
@@ -52,6 +54,7 @@ impl Config {
             netns_prefix: "coracle".into(),
             oci_runtimes: BTreeMap::new(),
             selinux: None,
+            kubelet_root: None,
         }
     }
 }

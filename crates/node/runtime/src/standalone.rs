@@ -178,7 +178,7 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
     };
 
     let mut prepared = Prepared { spec, user, device_rules };
-    crate::cdi::inject(config, &mut prepared, false)?;
+    crate::cdi::inject(config, &mut prepared, false, None)?;
     prepared.spec.mounts.sort_by_key(|mount| mount.target.components().count());
     group.set_devices(&prepared.device_rules).map_err(internal)?;
     if let Some(labels) = &container.selinux {

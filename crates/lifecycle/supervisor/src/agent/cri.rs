@@ -46,6 +46,8 @@ pub(crate) struct RuntimeSetup<'a> {
     pub shim: &'a Path,
     pub names: &'a HostNames,
     pub images: ImageStore,
+    /// The kubelet's root directory, if the kubelet is in this process.
+    pub kubelet_root: Option<PathBuf>,
     /// The network of the built-in runtime's pods.
     pub network: Arc<dyn PodNetwork>,
 }
@@ -61,7 +63,7 @@ impl NodeRuntime {
     /// Starts the runtime or connects to it. Pods that the node ran on another runtime are removed there, so that none
     /// runs twice.
     pub async fn start(setup: RuntimeSetup<'_>, scope: &ProcessScope) -> Result<Self> {
-        let RuntimeSetup { options, data_dir, shim, names, images, network } = setup;
+        let RuntimeSetup { options, data_dir, shim, names, images, kubelet_root, network } = setup;
         // First, so that a mistyped endpoint costs no pod.
         let remote = match &options.remote {
             Some(config) => Some(connect(config, options.cgroup_driver).await?),
@@ -78,6 +80,7 @@ impl NodeRuntime {
         let selinux = if remote.is_some() { Ok(None) } else { coracle_selinux::setting::labels_for(data_dir.root()) };
         let settings = coracle_runtime::Config {
             oci_runtimes,
+            kubelet_root,
             selinux: selinux.context("this node confines its containers, unless you pass --selinux=false")?,
             ..coracle_instance::configs::runtime_config(data_dir, shim, names)
         };

@@ -248,7 +248,8 @@ async fn start_runtime(config: &KubeletConfig, names: &HostNames, scope: &Proces
     let options = &config.runtime;
     let data_dir = &config.data_dir;
     let shim = config.shim.as_path();
-    let setup = RuntimeSetup { options, data_dir, shim, names, images, network: network.clone() };
+    let kubelet_root = Some(coracle_instance::reservations::kubelet_dir(data_dir));
+    let setup = RuntimeSetup { options, data_dir, shim, names, images, kubelet_root, network: network.clone() };
     let runtime = NodeRuntime::start(setup, scope).await?;
     // Another runtime reaches the network through its CNI plugin.
     if options.remote.is_none() {

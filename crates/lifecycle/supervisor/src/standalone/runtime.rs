@@ -65,7 +65,7 @@ pub(super) async fn start(config: RuntimeServerConfig, scope: &ProcessScope) -> 
     let data_dir = &config.data_dir;
     let shim = config.shim.as_path();
     let network = Arc::new(network);
-    let setup = RuntimeSetup { options: &options, data_dir, shim, names: &names, images, network };
+    let setup = RuntimeSetup { options: &options, data_dir, shim, names: &names, images, kubelet_root: None, network };
     let runtime = NodeRuntime::start(setup, scope).await?;
     if let Some(remote) = remote {
         scope.spawn("pod network restarts", remote.follow_restarts());
