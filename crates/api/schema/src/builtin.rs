@@ -1,4 +1,4 @@
-//! Schemas of the built-in kinds, parsed from `data/builtin.txt` and, for the other Kubernetes versions, from their
+//! Schemas of the built-in kinds, parsed from `data/builtin.txt`, which has 1.36, and for the other versions from their
 //! differences from it. The files' headers describe the format.
 
 use std::collections::{HashMap, HashSet};
@@ -61,7 +61,8 @@ fn changed_table(differences: &str) -> String {
 /// Returns the Go type of a field as it appears in decoding errors: `v1.PullPolicy`, `[]v1.Container`.
 pub(crate) fn go_type(owner: &str, field: &str) -> Option<String> {
     let owner = owner.strip_prefix(PREFIX)?;
-    let mut lines = TABLE.lines();
+    // A type of the default version replaces the one of the table.
+    let mut lines = DIFFERENCES[KubeVersion::DEFAULT.index()].lines().chain(TABLE.lines());
     lines.find(|line| line.strip_prefix("T ").is_some_and(|rest| rest.split(' ').next() == Some(owner)))?;
     let line = lines.take_while(|line| !line.starts_with("T ")).find(|line| line.split(' ').next() == Some(field))?;
     let go = line.split(' ').find_map(|word| word.strip_prefix("go="));

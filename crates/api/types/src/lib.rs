@@ -7,7 +7,6 @@
 pub mod catalogue;
 pub mod node;
 mod object;
-pub mod promoted;
 
 pub use k8s_openapi;
 pub use object::{AnyObject, EncodedList, Object, ObjectList, UndecodedItem};

@@ -269,10 +269,6 @@ fn clamp_timestamps(value: &mut Value) -> bool {
 }
 
 objects! {
-    crate::promoted::ClusterTrustBundle => false;
-    crate::promoted::DeviceTaintRule => false;
-    crate::promoted::PodCertificateRequest => true;
-    crate::promoted::StorageVersionMigration => false;
     k8s_openapi::api::apps::v1::ControllerRevision => true;
     k8s_openapi::api::apps::v1::DaemonSet => true;
     k8s_openapi::api::apps::v1::Deployment => true;
@@ -282,6 +278,8 @@ objects! {
     k8s_openapi::api::batch::v1::CronJob => true;
     k8s_openapi::api::batch::v1::Job => true;
     k8s_openapi::api::certificates::v1::CertificateSigningRequest => false;
+    k8s_openapi::api::certificates::v1::ClusterTrustBundle => false;
+    k8s_openapi::api::certificates::v1::PodCertificateRequest => true;
     k8s_openapi::api::coordination::v1::Lease => true;
     k8s_openapi::api::core::v1::ConfigMap => true;
     k8s_openapi::api::core::v1::Endpoints => true;
@@ -309,6 +307,7 @@ objects! {
     k8s_openapi::api::rbac::v1::Role => true;
     k8s_openapi::api::rbac::v1::RoleBinding => true;
     k8s_openapi::api::resource::v1::DeviceClass => false;
+    k8s_openapi::api::resource::v1::DeviceTaintRule => false;
     k8s_openapi::api::resource::v1::ResourceClaim => true;
     k8s_openapi::api::resource::v1::ResourceClaimTemplate => true;
     k8s_openapi::api::resource::v1::ResourceSlice => false;
@@ -319,6 +318,7 @@ objects! {
     k8s_openapi::api::storage::v1::StorageClass => false;
     k8s_openapi::api::storage::v1::VolumeAttachment => false;
     k8s_openapi::api::storage::v1::VolumeAttributesClass => false;
+    k8s_openapi::api::storagemigration::v1::StorageVersionMigration => false;
 }
 
 #[cfg(test)]

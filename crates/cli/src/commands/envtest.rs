@@ -34,7 +34,7 @@ pub struct Options {
     /// Where to write the programs [default: a directory in ~/.cache/coracle].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// The Kubernetes version that the API server serves, from 1.34 to 1.37 [default: 1.36].
+    /// The Kubernetes version that the API server serves, from 1.34 to 1.37 [default: 1.37].
     #[arg(long, value_name = "VERSION", value_parser = crate::flags::kubernetes_version::known)]
     kubernetes_version: Option<KubeVersion>,
     #[command(subcommand)]

@@ -4,7 +4,7 @@
 use coracle_api_meta::version::Support;
 use coracle_api_meta::{Gate, KubeVersion};
 
-/// Validates a flag value such as `Name=true,Other=false`. `None` stands for the default version.
+/// Validates a flag value such as `Name=true,Other=false`. `version` is `None` if no flag names one.
 pub fn check(text: &str, version: Option<KubeVersion>) -> Result<(), String> {
     for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let Some((name, value)) = entry.split_once('=') else {
@@ -15,7 +15,18 @@ pub fn check(text: &str, version: Option<KubeVersion>) -> Result<(), String> {
             "0" | "f" | "F" | "false" | "FALSE" | "False" => false,
             other => return Err(format!("--feature-gates: invalid value of {name}={other}, use true or false")),
         };
-        check_gate(name.trim(), requested, version.unwrap_or_default())?;
+        let Err(error) = check_gate(name.trim(), requested, version.unwrap_or_default()) else { continue };
+
+        // The flags are checked before the store is open, and an existing cluster must start with the flags that it has.
+        let earlier = KubeVersion::UNRECORDED;
+        if version.is_some() || check_gate(name.trim(), requested, earlier).is_err() {
+            return Err(error);
+        }
+        let default = KubeVersion::DEFAULT;
+        complain!(
+            "coracle: warning: --feature-gates {entry} holds only for a cluster of Kubernetes {earlier}; \
+             it has no effect on a new cluster, which has {default}"
+        );
     }
     Ok(())
 }
@@ -54,10 +65,10 @@ mod tests {
     #[test]
     fn defaults_may_be_said() {
         let check = |text| check(text, None);
-        assert_eq!(check("InPlacePodVerticalScaling=true, GangScheduling=false,AllAlpha=false"), Ok(()));
+        assert_eq!(check("InPlacePodVerticalScaling=true, EventedPLEG=false,AllAlpha=false"), Ok(()));
         assert_eq!(
-            check("GangScheduling=true"),
-            Err("--feature-gates GangScheduling=true is not supported: the gate is fixed at its 1.36 default, false"
+            check("EventedPLEG=true"),
+            Err("--feature-gates EventedPLEG=true is not supported: the gate is fixed at its 1.37 default, false"
                 .to_owned())
         );
         assert_eq!(check("Nothing=true"), Err("--feature-gates: unrecognized feature gate: Nothing".to_owned()));
@@ -71,5 +82,6 @@ mod tests {
         assert!(accepts("ClusterTrustBundle=true", "1.37") && !accepts("ClusterTrustBundle=true", "1.36"));
         assert!(accepts("ImageVolume=false", "1.34") && !accepts("ImageVolume=false", "1.35"));
         assert!(!accepts("NodeDeclaredFeatures=false", "1.34"));
+        assert!(accepts("HPAScaleToZero=false", "") && !accepts("HPAScaleToZero=false", "1.37"));
     }
 }

@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn takes_kubeadms_forms() {
-        for text in ["1.36", "v1.36.0", "1.36.9", "v1.36.0-rc.1", "stable", "stable-1", "stable-1.36"] {
+        for text in ["1.37", "v1.37.0", "1.37.9", "v1.37.0-rc.1", "stable", "stable-1", "stable-1.37"] {
             assert_eq!(known(text).map(KubeVersion::minor), Ok(36), "{text}");
         }
         assert_eq!(emulated("kube=1.34").map(KubeVersion::minor), Ok(34));

@@ -24,11 +24,12 @@ impl ClusterVersion {
         Self(watch::channel(version).1)
     }
 
-    /// Follows the API server until `stop`. It is the default version until the server has responded.
+    /// Follows the API server until `stop`. Until the server has responded, it is 1.36: what
+    /// [`Self::until_enabled`] starts for a later version could not be stopped again.
     #[coracle_tasks::boxed]
     pub async fn follow(client: &Client, stop: &CancellationToken) -> Self {
         let first = tokio::time::timeout(FIRST_RESPONSE_TIME_MAX, client.kubernetes_version()).await;
-        let (sender, receiver) = watch::channel(first.ok().and_then(Result::ok).unwrap_or_default());
+        let (sender, receiver) = watch::channel(first.ok().and_then(Result::ok).unwrap_or(KubeVersion::UNRECORDED));
 
         let client = client.clone();
         let poll = async move {
@@ -71,15 +72,29 @@ impl Default for ClusterVersion {
 }
 
 impl Client {
-    /// Asks the API server for its version. Any server but Coracle's counts as the default version, since its gates
-    /// are unknown, and one of a later release as the newest that this one has.
+    /// Asks the API server for its version. A later one than this release has counts as the newest.
     pub async fn kubernetes_version(&self) -> Result<KubeVersion> {
-        let response = self.get_json("/version").await?;
-        let release = response.str_at(&["gitVersion"]);
-        Ok(if release.contains("+coracle") {
-            release.parse().unwrap_or(KubeVersion::NEWEST)
-        } else {
-            KubeVersion::DEFAULT
-        })
+        Ok(version_of(self.get_json("/version").await?.str_at(&["gitVersion"])))
+    }
+}
+
+/// Another server's gates are unknown, so an older one counts as 1.36, in which no component needs a resource that it lacks.
+fn version_of(release: &str) -> KubeVersion {
+    if release.contains("+coracle") {
+        return release.parse().unwrap_or(KubeVersion::NEWEST);
+    }
+    let minor: u32 = release.split('.').nth(1).and_then(|minor| minor.parse().ok()).unwrap_or_default();
+    let served = KubeVersion::all().rfind(|version| version.minor() <= minor).unwrap_or(KubeVersion::OLDEST);
+    served.max(KubeVersion::UNRECORDED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_server_is_not_taken_for_newer_than_it_is() {
+        let releases = ["v1.34.3+coracle.0.9.0", "v1.32.1", "v1.34.0", "v1.37.2-eks-1", "v1.40.0+k3s1", ""];
+        assert_eq!(releases.map(|release| version_of(release).minor()), [34, 36, 36, 37, 37, 36]);
     }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_api_meta::{Gate, ObjectKey};
 use coracle_api_types::Object;
-use coracle_api_types::promoted::DeviceTaintRule;
 use coracle_budget::{Cost, limited};
 use coracle_client::Informer;
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
@@ -15,6 +14,7 @@ use coracle_plan_controllers::{device_taint_rules, device_taints};
 use coracle_plan_core::Plan;
 use coracle_plan_core::devices::claim_names;
 use coracle_tasks::locked;
+use k8s_openapi::api::resource::v1::DeviceTaintRule;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
 use crate::devices::{pod_with_claims, pods_of};

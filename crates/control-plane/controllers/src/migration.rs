@@ -7,13 +7,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_api_meta::{Gvk, Gvr, ObjectKey, Value};
 use coracle_api_types::Object;
-use coracle_api_types::promoted::StorageVersionMigration;
 use coracle_client::{DynamicApi, Error, Informer, ListParams, Patch, PatchParams, WriteParams};
 use coracle_driver::{Failure, PlanExecutor, Queue, Reconcile, Request, enqueue_mapped};
 use coracle_json::json;
 use coracle_plan_controllers::migration;
 use coracle_tasks::locked;
 use jiff::Timestamp;
+use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 use serde::Deserialize;
 
 use crate::discovery::{self, Resource};
@@ -176,7 +176,7 @@ impl Migrator {
     async fn discover(&self, current: &StorageVersionMigration, now: Timestamp) -> Result<Resource, Halt> {
         let discovered = discovery::preferred(self.executor.client()).await;
         let (resources, failed) = discovered.map_err(|error| Failure::read("discovery", &error))?;
-        let wanted = &current.spec.resource;
+        let wanted = current.spec.clone().unwrap_or_default().resource;
         let found =
             resources.into_iter().find(|own| own.gvr.group == wanted.group && own.gvr.resource == wanted.resource);
 

@@ -44,9 +44,9 @@ fn scale_of(informers: &Informers, namespace: &str, owner: &OwnerReference) -> O
             if let Some(parent) = controller_of(&set.metadata).filter(|parent| parent.kind == "Deployment") {
                 let deployment =
                     informers.deployments.get(namespace, &parent.name).filter(|own| own.uid() == parent.uid)?;
-                return Some((deployment.uid().to_owned(), desired(deployment.spec.as_ref()?.replicas)));
+                return Some((deployment.uid().to_owned(), desired(deployment.spec.replicas)));
             }
-            Some((set.uid().to_owned(), desired(set.spec.as_ref()?.replicas)))
+            Some((set.uid().to_owned(), desired(set.spec.replicas)))
         }
         "ReplicationController" => {
             let controller =
@@ -55,7 +55,7 @@ fn scale_of(informers: &Informers, namespace: &str, owner: &OwnerReference) -> O
         }
         "StatefulSet" => {
             let set = informers.stateful_sets.get(namespace, &owner.name).filter(|set| set.uid() == owner.uid)?;
-            Some((set.uid().to_owned(), desired(set.spec.as_ref()?.replicas)))
+            Some((set.uid().to_owned(), desired(set.spec.replicas)))
         }
         _ => None,
     }

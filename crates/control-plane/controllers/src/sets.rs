@@ -86,7 +86,7 @@ fn start_daemon_sets(context: &Context) {
         let sets = informers.daemon_sets.clone();
         move |change| {
             owners_of(change, "DaemonSet", |pod: &Pod| {
-                adopters(&sets, pod, |set: &DaemonSet| set.spec.as_ref().map(|spec| spec.selector.clone()))
+                adopters(&sets, pod, |set: &DaemonSet| Some(set.spec.selector.clone()))
             })
         }
     });
@@ -94,7 +94,7 @@ fn start_daemon_sets(context: &Context) {
         let sets = informers.daemon_sets.clone();
         move |change| {
             owners_of(change, "DaemonSet", |revision: &ControllerRevision| {
-                adopters(&sets, revision, |set: &DaemonSet| set.spec.as_ref().map(|spec| spec.selector.clone()))
+                adopters(&sets, revision, |set: &DaemonSet| Some(set.spec.selector.clone()))
             })
         }
     });
@@ -107,7 +107,7 @@ fn start_daemon_sets(context: &Context) {
         };
         let failed_wait = |node: &str, pod: &str| failures.wait(&format!("{}/{node}", set.uid()), pod, request.steady);
         let pods = claimable(&informers.pods, set.namespace(), DaemonSet::KIND, set.name());
-        let pods = times.correct_ready(request, set.spec.as_ref().and_then(|spec| spec.min_ready_seconds), pods);
+        let pods = times.correct_ready(request, set.spec.min_ready_seconds, pods);
         let view = daemonset::View {
             set: &set,
             nodes: &informers.nodes.list(),
@@ -130,7 +130,7 @@ fn start_stateful_sets(context: &Context) {
         let sets = informers.stateful_sets.clone();
         move |change| {
             owners_of(change, "StatefulSet", |pod: &Pod| {
-                adopters(&sets, pod, |set: &StatefulSet| set.spec.as_ref().map(|spec| spec.selector.clone()))
+                adopters(&sets, pod, |set: &StatefulSet| Some(set.spec.selector.clone()))
             })
         }
     });
@@ -138,7 +138,7 @@ fn start_stateful_sets(context: &Context) {
         let sets = informers.stateful_sets.clone();
         move |change| {
             owners_of(change, "StatefulSet", |revision: &ControllerRevision| {
-                adopters(&sets, revision, |set: &StatefulSet| set.spec.as_ref().map(|spec| spec.selector.clone()))
+                adopters(&sets, revision, |set: &StatefulSet| Some(set.spec.selector.clone()))
             })
         }
     });
@@ -162,7 +162,7 @@ fn start_stateful_sets(context: &Context) {
             return Plan::nothing();
         };
         let pods = claimable(&informers.pods, set.namespace(), StatefulSet::KIND, set.name());
-        let pods = times.correct_ready(request, set.spec.as_ref().and_then(|spec| spec.min_ready_seconds), pods);
+        let pods = times.correct_ready(request, set.spec.min_ready_seconds, pods);
         let failed_wait = |name: &str, pod: &str| failures.wait(&format!("{}/{name}", set.uid()), pod, request.steady);
         let view = statefulset::View {
             set: &set,

@@ -144,7 +144,7 @@ async fn a_manager_without_controllers_keeps_running() {
 #[tokio::test(start_paused = true)]
 async fn the_trust_bundle_follows_the_cas_once_the_version_has_it() {
     const BUNDLES: &str = "/apis/certificates.k8s.io/v1/clustertrustbundles";
-    for (version, expected) in [(KubeVersion::DEFAULT, &[][..]), (KubeVersion::NEWEST, &["rotated"])] {
+    for (version, expected) in [(KubeVersion::UNRECORDED, &[][..]), (KubeVersion::NEWEST, &["rotated"])] {
         let api = FakeApi::default();
         let with_roots = |roots: &str| ClusterCa { roots_pem: roots.to_owned(), ..ClusterCa::default() };
         let (ca, changing_ca) = watch::channel(with_roots("first"));

@@ -1,10 +1,10 @@
 //! The publisher of the API server's ClusterTrustBundle, and the cleaner of PodCertificateRequests.
 
 use coracle_api_meta::{Gate, ObjectKey};
-use coracle_api_types::promoted::{ClusterTrustBundle, PodCertificateRequest};
 use coracle_driver::{Planned, Queue, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{pod_certificates, trust_bundle};
 use coracle_plan_core::Plan;
+use k8s_openapi::api::certificates::v1::{ClusterTrustBundle, PodCertificateRequest};
 
 use crate::{Context, Controller};
 

@@ -69,7 +69,7 @@ fn pod_failure(failure: Option<&Failure>) -> Option<String> {
 
 /// Returns the ReplicaSets of the same controller, if this one is scaling down.
 fn siblings_of(informers: &Informers, set: &ReplicaSet) -> Vec<Arc<ReplicaSet>> {
-    let desired = set.spec.as_ref().and_then(|spec| spec.replicas);
+    let desired = set.spec.replicas;
     let shrinks = set.status.as_ref().map(|status| status.replicas) > desired;
     let Some(owner) = controller_of(&set.metadata).filter(|_| shrinks) else { return Vec::new() };
     let mut sets = controlled_by(&informers.replica_sets, set.namespace(), &owner.kind, &owner.name);
@@ -84,7 +84,7 @@ fn start_replica_sets(context: &Context) {
     let sets = informers.replica_sets.clone();
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, move |change| {
         owners_of(change, "ReplicaSet", |pod: &Pod| {
-            adopters(&sets, pod, |set: &ReplicaSet| set.spec.as_ref().map(|spec| spec.selector.clone()))
+            adopters(&sets, pod, |set: &ReplicaSet| Some(set.spec.selector.clone()))
         })
     });
     let times = PodTimesByOwner::default();
@@ -95,10 +95,10 @@ fn start_replica_sets(context: &Context) {
         };
         let siblings = siblings_of(&informers, &set);
         let mut pods = claimable(&informers.pods, set.namespace(), ReplicaSet::KIND, set.name());
-        for spec in siblings.iter().filter_map(|sibling| sibling.spec.as_ref()) {
+        for spec in siblings.iter().map(|sibling| &sibling.spec) {
             pods = merged(pods, selected(&informers.pods, set.namespace(), &compile(&spec.selector)));
         }
-        let pods = times.correct_ready(request, set.spec.as_ref().and_then(|spec| spec.min_ready_seconds), pods);
+        let pods = times.correct_ready(request, set.spec.min_ready_seconds, pods);
         let mut view = replicaset::View::of(&set, &pods, pod_failure(request.failure.as_ref()));
         view.siblings = siblings;
         replicaset::plan(&view, request.now)
@@ -128,7 +128,7 @@ fn start_replication_controllers(context: &Context) {
         };
         let pods = claimable(&informers.pods, controller.namespace(), ReplicationController::KIND, controller.name());
         let set = replicaset::from_controller(&controller);
-        let pods = times.correct_ready(request, set.spec.as_ref().and_then(|spec| spec.min_ready_seconds), pods);
+        let pods = times.correct_ready(request, set.spec.min_ready_seconds, pods);
         let view = replicaset::View {
             set: &set,
             about: ObjectRef::of(&*controller),
@@ -150,9 +150,7 @@ fn start_deployments(context: &Context) {
     let deployments = informers.deployments.clone();
     enqueue_mapped(&context.tasks, &context.stop, &informers.replica_sets, &queue, move |change| {
         owners_of(change, "Deployment", |set: &ReplicaSet| {
-            adopters(&deployments, set, |deployment: &Deployment| {
-                deployment.spec.as_ref().map(|spec| spec.selector.clone())
-            })
+            adopters(&deployments, set, |deployment: &Deployment| Some(deployment.spec.selector.clone()))
         })
     });
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
@@ -176,7 +174,7 @@ fn start_deployments(context: &Context) {
 }
 
 fn is_recreate(deployment: &Deployment) -> bool {
-    let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
+    let strategy = deployment.spec.strategy.as_ref();
     strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("Recreate")
 }
 

@@ -58,7 +58,7 @@ struct Reconciler<'a> {
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
-    let Some(spec) = &view.set.spec else { return plan };
+    let spec = &view.set.spec;
     let selector = compile(&spec.selector);
     if selector.is_everything() {
         let message = "This daemon set is selecting all pods. A non-empty selector is required.";
@@ -209,13 +209,13 @@ impl<'a> Reconciler<'a> {
         plan: &mut Plan,
     ) -> Option<String> {
         let data = history::data(&self.spec.template);
-        let highest = revisions.last().map(|revision| revision.revision).unwrap_or_default();
+        let highest = revisions.last().and_then(|revision| revision.revision).unwrap_or_default();
         let collisions = self.set.status.as_ref().and_then(|status| status.collision_count);
         let current = revisions.iter().rfind(|revision| history::restores(revision, &data));
         if let Some(current) = current {
-            if current.revision < highest {
+            if current.revision.unwrap_or_default() < highest {
                 let mut renumbered = ControllerRevision::clone(current);
-                renumbered.revision = highest + 1;
+                renumbered.revision = Some(highest + 1);
                 plan.push(Action::update(&renumbered));
                 return None;
             }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
-use coracle_api_types::promoted::DeviceTaintRule;
 use coracle_plan_core::devices::{allocated_devices, is_reserved_for};
 use coracle_plan_core::time::{left, seconds};
 use coracle_plan_core::{Action, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::DeviceTaintRule;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
@@ -90,8 +90,7 @@ pub(crate) fn selects(rule: &DeviceTaintRule, driver: &str, pool: &str, device: 
 
 /// Returns the rule's taint as if its effect were `NoExecute`.
 pub(crate) fn taint_of(rule: &DeviceTaintRule) -> DeviceTaint {
-    let taint = rule.spec.taint.clone();
-    DeviceTaint { effect: NO_EXECUTE.to_owned(), key: taint.key, time_added: taint.time_added, value: taint.value }
+    DeviceTaint { effect: NO_EXECUTE.to_owned(), ..rule.spec.taint.clone() }
 }
 
 /// Returns the condition's status, reason and message.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
-use coracle_api_types::promoted::DeviceTaintRule;
 use coracle_json::json;
 use coracle_plan_core::devices::{allocated_devices, is_reserved_for, tolerates};
 use coracle_plan_core::pod::{is_active, node_name};
@@ -12,6 +11,7 @@ use coracle_plan_core::time::{from_seconds, left, seconds};
 use coracle_plan_core::{Action, EventKind, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::DeviceTaintRule;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice};
 
 use crate::device_taint_rules::{evicts, selects, taint_of};

@@ -49,7 +49,7 @@ pub fn data(template: &PodTemplateSpec) -> Value {
 /// The template that a revision restores.
 #[must_use]
 pub fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
-    let mut template = Value::from(revision.data.as_ref()?.0.pointer("/spec/template")?.clone());
+    let mut template = Value::from(revision.data.0.pointer("/spec/template")?.clone());
     template.as_object_mut()?.shift_remove("$patch");
     coracle_json::from_value(template).ok()
 }
@@ -57,10 +57,8 @@ pub fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
 /// Returns whether the revision holds `data`. Empty lists, which earlier versions stored, are ignored.
 #[must_use]
 pub fn restores(revision: &ControllerRevision, data: &Value) -> bool {
-    revision.data.as_ref().is_some_and(|stored| {
-        let stored = Value::from(stored.0.clone());
-        stored == *data || without_empty_lists(&stored) == without_empty_lists(data)
-    })
+    let stored = Value::from(revision.data.0.clone());
+    stored == *data || without_empty_lists(&stored) == without_empty_lists(data)
 }
 
 /// Hashes the data of a revision.
@@ -89,8 +87,8 @@ pub fn revision<K: Object>(
             owner_references: Some(vec![controller_ref(owner)]),
             ..ObjectMeta::default()
         },
-        data: Some(RawExtension(data.into())),
-        revision: number,
+        data: RawExtension(data.into()),
+        revision: Some(number),
     }
 }
 

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use coracle_api_meta::{Gvr, ObjectExt as _, ObjectKey, Value};
 use coracle_api_types::Object;
-use coracle_api_types::promoted::StorageVersionMigration;
 use coracle_json::json;
 use coracle_plan_core::time::{left, seconds};
 use coracle_plan_core::{Action, Plan, PlannedPatch, Target};
 use jiff::Timestamp;
+use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 /// The verbs of a resource that can be migrated.
@@ -38,7 +38,7 @@ pub fn crds() -> Gvr {
 /// Returns `resource.group` or `resource`, which is also the name of the CRD if there is one.
 #[must_use]
 pub fn resource_of(migration: &StorageVersionMigration) -> String {
-    let resource = &migration.spec.resource;
+    let resource = migration.spec.clone().unwrap_or_default().resource;
     Gvr::new(&resource.group, "", &resource.resource).group_resource()
 }
 

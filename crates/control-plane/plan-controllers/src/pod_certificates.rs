@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use coracle_api_types::Object;
-use coracle_api_types::promoted::PodCertificateRequest;
 use coracle_plan_core::time::left;
 use coracle_plan_core::{Action, Plan};
 use jiff::Timestamp;
+use k8s_openapi::api::certificates::v1::PodCertificateRequest;
 
 /// By this age a kubelet has its certificate, or has given up on the request.
 const AGE_MAX: Duration = Duration::from_secs(15 * 60);

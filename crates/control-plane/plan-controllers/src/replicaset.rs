@@ -56,8 +56,7 @@ impl<'a> View<'a> {
 
     /// Source: `getIndirectlyRelatedPods`.
     fn related_pods(&self) -> Vec<&'a Arc<Pod>> {
-        let selectors: Vec<_> =
-            self.siblings.iter().filter_map(|set| Some(compile(&set.spec.as_ref()?.selector))).collect();
+        let selectors: Vec<_> = self.siblings.iter().map(|set| compile(&set.spec.selector)).collect();
         let is_related =
             |pod: &&Arc<Pod>| selectors.iter().any(|selector| select::matches(selector, pod.metadata.labels.as_ref()));
         self.pods.iter().filter(is_related).collect()
@@ -73,17 +72,17 @@ pub fn from_controller(controller: &ReplicationController) -> ReplicaSet {
         last_transition_time: condition.last_transition_time,
         message: condition.message,
         reason: condition.reason,
-        status: condition.status,
-        type_: condition.type_,
+        status: Some(condition.status),
+        type_: Some(condition.type_),
     });
     ReplicaSet {
         metadata: controller.metadata.clone(),
-        spec: Some(ReplicaSetSpec {
+        spec: ReplicaSetSpec {
             min_ready_seconds: spec.min_ready_seconds,
             replicas: spec.replicas,
             selector: LabelSelector { match_labels: spec.selector, match_expressions: None },
             template: spec.template,
-        }),
+        },
         status: Some(ReplicaSetStatus {
             available_replicas: status.available_replicas,
             conditions: Some(conditions.collect::<Vec<_>>()).filter(|conditions| !conditions.is_empty()),
@@ -104,8 +103,8 @@ pub fn controller_status(status: ReplicaSetStatus) -> ReplicationControllerStatu
             last_transition_time: condition.last_transition_time,
             message: condition.message,
             reason: condition.reason,
-            status: condition.status,
-            type_: condition.type_,
+            status: condition.status.unwrap_or_default(),
+            type_: condition.type_.unwrap_or_default(),
         }
     });
     ReplicationControllerStatus {
@@ -148,7 +147,7 @@ pub fn plan_controller(controller: &ReplicationController, view: &View<'_>, now:
 
 /// Adds pod actions to the plan, and returns the status if it changed.
 fn decide(view: &View<'_>, now: Timestamp, plan: &mut Plan) -> Option<ReplicaSetStatus> {
-    let spec = view.set.spec.as_ref()?;
+    let spec = &view.set.spec;
     let mut owned = Vec::new();
     let selector = compile(&spec.selector);
     if selector.is_everything() {
@@ -305,17 +304,17 @@ fn status_of(
     let available = active.iter().filter(|pod| pod::is_available(pod, min_ready_seconds, now)).count();
     let desired = usize::try_from(spec.replicas.unwrap_or(1)).unwrap_or_default();
     let mut conditions = before.conditions.unwrap_or_default();
-    let existing = conditions.iter().any(|condition| condition.type_ == "ReplicaFailure");
+    let existing = conditions.iter().any(|condition| condition.type_.as_deref() == Some("ReplicaFailure"));
     match &view.failure {
         _ if active.len() == desired || view.set.is_deleting() => {
-            conditions.retain(|condition| condition.type_ != "ReplicaFailure");
+            conditions.retain(|condition| condition.type_.as_deref() != Some("ReplicaFailure"));
         }
         Some(message) if !existing => conditions.push(ReplicaSetCondition {
             last_transition_time: Some(seconds(now)),
             message: Some(message.clone()),
             reason: Some(if active.len() < desired { "FailedCreate" } else { "FailedDelete" }.to_owned()),
-            status: "True".to_owned(),
-            type_: "ReplicaFailure".to_owned(),
+            status: Some("True".to_owned()),
+            type_: Some("ReplicaFailure".to_owned()),
         }),
 
         _ => {}

@@ -166,8 +166,9 @@ fn generate(pod: &Pod, entry: &PodResourceClaim, template: &ResourceClaimTemplat
         let shorten = |name: &str| name.get(..name.len() * PREFIX_BYTES_MAX / prefix.len()).unwrap_or(name).to_owned();
         prefix = format!("{}-{}", shorten(pod.name()).trim_end_matches('.'), shorten(&entry.name));
     }
-    let given = template.spec.metadata.clone().unwrap_or_default();
-    let mut claim = ResourceClaim { spec: template.spec.spec.clone(), ..ResourceClaim::default() };
+    let template = template.spec.clone().unwrap_or_default();
+    let given = template.metadata.unwrap_or_default();
+    let mut claim = ResourceClaim { spec: template.spec, ..ResourceClaim::default() };
     let metadata = &mut claim.metadata;
     (metadata.namespace, metadata.generate_name) = (Some(pod.namespace().to_owned()), Some(prefix));
     (metadata.labels, metadata.annotations) = (given.labels, given.annotations);

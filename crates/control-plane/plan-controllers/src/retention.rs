@@ -18,7 +18,7 @@ impl Policy {
     /// Reads the policy. Unset fields mean `Retain`.
     #[must_use]
     pub fn of(set: &StatefulSet) -> Self {
-        let policy = set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
+        let policy = set.spec.persistent_volume_claim_retention_policy.as_ref();
         let deletes = |action: Option<&String>| action.is_some_and(|action| action == "Delete");
         Self {
             when_deleted: deletes(policy.and_then(|policy| policy.when_deleted.as_ref())),

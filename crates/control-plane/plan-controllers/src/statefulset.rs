@@ -54,7 +54,7 @@ fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
-    let Some(spec) = &view.set.spec else { return plan };
+    let spec = &view.set.spec;
     let owner = controller_ref(view.set);
     let selector = compile(&spec.selector);
     let mut pods = Vec::new();
@@ -101,14 +101,14 @@ fn sync_revision<'a>(
     plan: &mut Plan,
 ) -> Option<Cow<'a, ControllerRevision>> {
     let data = history::data(&spec.template);
-    let highest = revisions.last().map(|revision| revision.revision).unwrap_or_default();
+    let highest = revisions.last().and_then(|revision| revision.revision).unwrap_or_default();
     let equal = revisions.iter().rfind(|revision| history::restores(revision, &data)).copied();
     if let Some(equal) = equal {
-        if equal.revision == highest {
+        if equal.revision.unwrap_or_default() == highest {
             return Some(Cow::Borrowed(equal));
         }
         let mut renumbered = equal.clone();
-        renumbered.revision = highest + 1;
+        renumbered.revision = Some(highest + 1);
         plan.push(Action::update(&renumbered));
         return None;
     }

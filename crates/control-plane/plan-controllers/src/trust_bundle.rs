@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use coracle_api_types::Object;
-use coracle_api_types::promoted::ClusterTrustBundle;
 use coracle_plan_core::{Action, Plan};
+use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use sha2::{Digest as _, Sha256};
 
 /// The signer whose bundles the publisher owns.

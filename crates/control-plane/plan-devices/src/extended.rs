@@ -60,7 +60,8 @@ pub(crate) fn claim_on(
     claim.metadata.name = Some(key.name.clone());
     claim.metadata.annotations = Some([(ANNOTATION.to_owned(), "true".to_owned())].into());
     claim.metadata.owner_references = Some(vec![pod_owner(pod)]);
-    claim.spec.devices = Some(DeviceClaim { requests: Some(requests), ..DeviceClaim::default() });
+    claim.spec.get_or_insert_default().devices =
+        Some(DeviceClaim { requests: Some(requests), ..DeviceClaim::default() });
     Some((claim, PodExtendedResourceClaimStatus { request_mappings, resource_claim_name: key.name }))
 }
 

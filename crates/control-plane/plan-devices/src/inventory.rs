@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
-use coracle_api_types::promoted::DeviceTaintRule;
 use coracle_plan_core::devices::{IMPLICIT_RESOURCE_PREFIX, allocated_devices};
+use k8s_openapi::api::resource::v1::DeviceTaintRule;
+use k8s_openapi::api::resource::v1::DeviceTaintSelector;
 use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice,
 };
-use k8s_openapi::api::resource::v1beta2::DeviceTaintSelector;
 
 /// A driver and the name of one of its pools.
 pub(crate) type PoolId = (String, String);
@@ -66,9 +66,7 @@ impl Inventory {
         let old = self.taint_rules.remove(rule.name());
         // A rule without a selector taints nothing.
         if let Some(selector) = rule.spec.device_selector.clone().filter(|_| exists) {
-            let own = rule.spec.taint.clone();
-            let taint = DeviceTaint { effect: own.effect, key: own.key, time_added: own.time_added, value: own.value };
-            self.taint_rules.insert(rule.name().to_owned(), (selector, taint));
+            self.taint_rules.insert(rule.name().to_owned(), (selector, rule.spec.taint.clone()));
         }
         old.as_ref() != self.taint_rules.get(rule.name())
     }
@@ -115,7 +113,9 @@ impl Inventory {
         if let Some(name) = resource.strip_prefix(IMPLICIT_RESOURCE_PREFIX) {
             return self.classes.get(name);
         }
-        let all = self.classes.values().filter(|class| class.spec.extended_resource_name.as_deref() == Some(resource));
+        let all = self.classes.values().filter(|class| {
+            class.spec.as_ref().and_then(|spec| spec.extended_resource_name.as_deref()) == Some(resource)
+        });
         all.min_by_key(|class| Reverse(class.metadata.creation_timestamp.as_ref().map(|time| time.0)))
     }
 

@@ -40,13 +40,14 @@ pub(crate) struct Alternative {
 impl PendingClaim {
     pub fn new(claim: Arc<ResourceClaim>, inventory: &Inventory) -> Result<Self, Refusal> {
         let owner = format!("claim {}", key_of(&claim));
-        let requests = claim.spec.devices.iter().flat_map(|devices| devices.requests.iter().flatten());
+        let requests =
+            claim.spec.iter().flat_map(|spec| &spec.devices).flat_map(|devices| devices.requests.iter().flatten());
         let requests = requests.map(|request| alternatives(request, &owner, inventory)).collect::<Result<_, _>>()?;
         Ok(Self { claim, requests })
     }
 
     pub fn constraints(&self) -> impl Iterator<Item = &DeviceConstraint> {
-        self.claim.spec.devices.iter().flat_map(|devices| devices.constraints.iter().flatten())
+        self.claim.spec.iter().flat_map(|spec| &spec.devices).flat_map(|devices| devices.constraints.iter().flatten())
     }
 }
 
@@ -63,7 +64,8 @@ impl Alternative {
         let missing = || Refusal::Unschedulable(format!("request {name}: device class {class_name} does not exist"));
         let class = inventory.class(class_name).ok_or_else(missing)?.clone();
         let mut selectors =
-            compile_all(&format!("class {class_name}"), class.spec.selectors.as_deref()).map_err(Refusal::Error)?;
+            compile_all(&format!("class {class_name}"), class.spec.as_ref().and_then(|spec| spec.selectors.as_deref()))
+                .map_err(Refusal::Error)?;
         selectors.extend(compile_all(owner, request.selectors.as_deref()).map_err(Refusal::Error)?);
         let count = match request.allocation_mode.as_deref() {
             Some("All") => None,
@@ -94,6 +96,7 @@ fn alternatives(request: &DeviceRequest, owner: &str, inventory: &Inventory) -> 
         allocation_mode: exact.allocation_mode,
         capacity: exact.capacity,
         count: exact.count,
+        derived_attributes: exact.derived_attributes,
         device_class_name: exact.device_class_name,
         name: String::new(),
         selectors: exact.selectors,

@@ -38,6 +38,7 @@ fn result(pick: &Pick<'_>, rng: &mut Rng) -> DeviceRequestAllocationResult {
         binding_failure_conditions: device.binding_failure_conditions.clone(),
         share_id: pick.candidate.is_shareable().then(|| share_id(rng)),
         consumed_capacity: (!pick.consumed.is_empty()).then(|| consumed.collect()),
+        skip_node_operations: None,
     }
 }
 
@@ -66,13 +67,15 @@ fn config(claim: &ResourceClaim, requests: &[&Alternative]) -> Vec<DeviceAllocat
             continue;
         }
         let names: Vec<String> = requests.iter().filter(has_same_class).map(|other| other.name.clone()).collect();
-        all.extend(request.class.spec.config.iter().flatten().map(|config| DeviceAllocationConfiguration {
-            source: "FromClass".to_owned(),
-            requests: Some(names.clone()),
-            opaque: config.opaque.clone(),
+        all.extend(request.class.spec.iter().flat_map(|spec| spec.config.iter().flatten()).map(|config| {
+            DeviceAllocationConfiguration {
+                source: "FromClass".to_owned(),
+                requests: Some(names.clone()),
+                opaque: config.opaque.clone(),
+            }
         }));
     }
-    for config in claim.spec.devices.iter().flat_map(|devices| devices.config.iter().flatten()) {
+    for config in claim.spec.iter().flat_map(|spec| &spec.devices).flat_map(|devices| devices.config.iter().flatten()) {
         let names = config.requests.as_deref().unwrap_or_default();
         if names.is_empty() || requests.iter().any(|request| request.is_in(Some(names))) {
             let requests = config.requests.clone();

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use coracle_api_meta::Gate;
 use coracle_api_types::Object;
-use coracle_api_types::promoted::DeviceTaintRule;
 use coracle_client::{Api, Change, Client, ClusterVersion, Informer, ListParams};
 use coracle_plan_core::pod::node_name;
 use coracle_plan_scheduler::{ApiObject, LoadPod, Source};
 use coracle_tasks::Task;
+use k8s_openapi::api::resource::v1::DeviceTaintRule;
 use k8s_openapi::api::{apps, core, policy, resource, storage};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

@@ -26,7 +26,7 @@ KUBEBUILDER_ASSETS=$assets XDG_CACHE_HOME=$PWD "$2/../../target/clients/envtest"
 
 for name in kube-apiserver kube-controller-manager kube-scheduler kubelet kube-proxy; do
   ln -s "$0" $name
-  [[ $(./$name --version) == 'Kubernetes v1.36.'* && $(./$name --help) == *"Usage: coracle ${name#kube-} "* ]]
+  [[ $(./$name --version) == 'Kubernetes v1.37.'* && $(./$name --help) == *"Usage: coracle ${name#kube-} "* ]]
 done
 serve ./kube-apiserver --data-dir=data/coracle
 "$assets/kubectl" --kubeconfig=kubeconfig get configmap kept

@@ -42,7 +42,7 @@ pub struct Options {
     /// Runs only the control plane, which needs neither root nor user namespaces.
     #[arg(long)]
     no_node: bool,
-    /// The cluster's Kubernetes version, from 1.34 to 1.37 [default: 1.36].
+    /// The cluster's Kubernetes version, from 1.34 to 1.37 [default: 1.37].
     #[arg(long, value_name = "VERSION")]
     kubernetes_version: Option<String>,
     /// Creates the cluster from a backup.

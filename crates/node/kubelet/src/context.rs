@@ -41,6 +41,8 @@ pub(crate) struct Context {
     pub(crate) runtime_version: String,
     /// Node properties that never change. [`Context::node_info`] adds the addresses.
     pub(crate) node: NodeInfo,
+    /// The UID of the Node, once it is registered.
+    pub(crate) node_uid: NodeUid,
     /// Current addresses of the node, the primary one first.
     pub(crate) node_ips: watch::Sender<Vec<IpAddr>>,
     /// Its memory is the node's, which a cgroup may limit.
@@ -72,6 +74,20 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     }
 }
 
+/// The UID with which the Node was last registered.
+pub(crate) type NodeUid = Arc<std::sync::Mutex<Option<String>>>;
+
+/// Returns the Node as the object of an Event. Until the UID is known, the name stands for it, which `kubectl describe node`
+/// looks for too.
+pub(crate) fn node_reference(name: &str, uid: &NodeUid) -> ObjectReference {
+    ObjectReference {
+        kind: Some("Node".to_owned()),
+        name: Some(name.to_owned()),
+        uid: Some(coracle_tasks::locked(uid).clone().unwrap_or_else(|| name.to_owned())),
+        ..ObjectReference::default()
+    }
+}
+
 impl Context {
     /// Returns the directory of a pod's files, other than its logs.
     pub(crate) fn pod_dir(&self, uid: &str) -> PathBuf {
@@ -98,8 +114,7 @@ impl Context {
 
     /// Returns the Node as the object of an event.
     pub(crate) fn node_reference(&self) -> ObjectReference {
-        let name = Some(self.config.node_name.clone());
-        ObjectReference { kind: Some("Node".to_owned()), name: name.clone(), uid: name, ..ObjectReference::default() }
+        node_reference(&self.config.node_name, &self.node_uid)
     }
 
     pub(crate) fn pod_log_dir(&self, pod: &Pod) -> PathBuf {

@@ -10,10 +10,9 @@ use coracle_cri::{ContainerState, LinuxContainerResources};
 use coracle_devices::cpu::CpuSet;
 use coracle_devices::{Devices, Failure};
 use coracle_plan_pods::{Backoff, is_terminal};
-use k8s_openapi::api::core::v1::ObjectReference;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::{Context, Ctx};
+use crate::context::{Context, Ctx, NodeUid, node_reference};
 use crate::execute::Interrupted;
 use crate::sandbox::{LABEL_CONTAINER_NAME, LABEL_POD_UID};
 use crate::source::Snapshot;
@@ -45,18 +44,18 @@ pub(crate) fn start(
     config: &Config,
     client: &Client,
     events: &EventRecorder,
+    node_uid: NodeUid,
     stop: &CancellationToken,
 ) -> crate::Result<Devices> {
-    let name = Some(config.node_name.clone());
+    let name = config.node_name.clone();
     let events = events.clone();
-    let node = ObjectReference { kind: Some("Node".to_owned()), name: name.clone(), uid: name, ..Default::default() };
     let started = Devices::start(coracle_devices::Config {
         node_name: config.node_name.clone(),
         root_dir: config.root_dir.clone(),
         cpu: config.cpu_policy.clone(),
         offers_gpus: config.offers_gpus,
         client: client.clone(),
-        warn: Arc::new(move |reason, message| events.warning(&node, reason, message)),
+        warn: Arc::new(move |reason, message| events.warning(&node_reference(&name, &node_uid), reason, message)),
         stop: stop.clone(),
     });
     started.map_err(|error| Error::message(error.to_string()))

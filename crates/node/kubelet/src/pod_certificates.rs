@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use coracle_api_types::Object as _;
-use coracle_api_types::promoted::PodCertificateRequest;
 use coracle_backoff::Backoff;
 use coracle_client::{Api, Client, EventRecorder, reference_to};
 use coracle_pki::workload::{PodKey, clean_chain};
 use coracle_tasks::{Clock, Task, locked};
 use k8s_openapi::ByteString;
-use k8s_openapi::api::certificates::v1beta1::PodCertificateRequestSpec;
+use k8s_openapi::api::certificates::v1::PodCertificateRequest;
+use k8s_openapi::api::certificates::v1::PodCertificateRequestSpec;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, PodCertificateProjection, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use tokio::sync::watch;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use coracle_api_meta::LabelSelector;
 use coracle_api_types::Object as _;
-use coracle_api_types::promoted::ClusterTrustBundle;
 use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_tasks::{Task, locked};
+use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
 use tokio_util::sync::{CancellationToken, DropGuard};
 

@@ -63,7 +63,10 @@ pub(crate) fn conditions(view: &View<'_>, old: &PodStatus, new: &PodStatus) -> V
         .collect();
     let phase = new.phase.as_deref().unwrap_or_default();
     let spec = view.spec();
-    let start = ConditionValue { status: crate::plan::sandbox_is_ready(view), ..ConditionValue::met() };
+    let start = match crate::plan::sandbox_obstacle(view) {
+        Some(obstacle) => ConditionValue::unmet("PodSandboxNotReady", obstacle.to_owned()),
+        None => ConditionValue::met(),
+    };
     let containers = containers_ready(spec, &statuses, phase);
     let ready = match containers.status {
         true if view.is_frozen => ConditionValue::unmet("Frozen", "its volumes are being copied".to_owned()),

@@ -164,18 +164,26 @@ enum SandboxAction {
 impl SandboxAction {
     fn of(view: &View<'_>) -> Self {
         let Some(latest) = view.runtime.sandboxes.first() else { return Self::New { attempt: 0, existed: false } };
-        let ready = view.runtime.sandboxes.iter().filter(|sandbox| sandbox.state == SandboxState::Ready).count();
-        let without_address = !view.host_network() && latest.ips.is_empty();
-        if ready == 1 && latest.state == SandboxState::Ready && !without_address {
+        if sandbox_obstacle(view).is_none() {
             return Self::Ready;
         }
         Self::New { attempt: latest.metadata.attempt + 1, existed: true }
     }
 }
 
-/// Returns whether the pod has a sandbox in which containers can start.
-pub(crate) fn sandbox_is_ready(view: &View<'_>) -> bool {
-    SandboxAction::of(view) == SandboxAction::Ready
+/// Returns why the pod has no sandbox in which containers can start. Source: `PodSandboxChanged`.
+pub(crate) fn sandbox_obstacle(view: &View<'_>) -> Option<&'static str> {
+    let Some(latest) = view.runtime.sandboxes.first() else { return Some("no pod sandbox exists") };
+    let ready = view.runtime.sandboxes.iter().filter(|sandbox| sandbox.state == SandboxState::Ready).count();
+    if ready > 1 {
+        Some("multiple pod sandboxes are ready and need to be reconciled")
+    } else if latest.state != SandboxState::Ready {
+        Some("pod sandbox is not ready")
+    } else if !view.host_network() && latest.ips.is_empty() {
+        Some("pod sandbox has no IP address")
+    } else {
+        None
+    }
 }
 
 /// Returns whether nothing of the pod can start again: with restart policy `Never`, a sandbox that has had containers is

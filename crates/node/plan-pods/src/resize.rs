@@ -155,7 +155,7 @@ pub fn retry_order(pod: &Pod) -> impl Ord + use<> {
 
 /// Returns whether the pod has a cgroup that may lack the allocated resources. A new sandbox gets them when created.
 pub(crate) fn pod_cgroup_needs_update(view: &View<'_>) -> bool {
-    view.resize.pod_cgroup_stale && crate::plan::sandbox_is_ready(view)
+    view.resize.pod_cgroup_stale && crate::plan::sandbox_obstacle(view).is_none()
 }
 
 /// Returns whether the pod's cgroup or a running container does not have its allocated resources yet.

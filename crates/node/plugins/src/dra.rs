@@ -1,5 +1,5 @@
 //! The API of DRA drivers. Its two versions have the same messages.
-//! Source: `k8s.io/kubelet/pkg/apis/dra/v1/api.proto`, `dra-health/v1alpha1/api.proto`.
+//! Source: `k8s.io/kubelet/pkg/apis/dra/v1/api.proto`, `dra-health/v1/api.proto`.
 //!
 //! The messages that derive `Serialize` are part of a checkpoint's format.
 
@@ -35,8 +35,9 @@ pub const VERSIONS: [Version; 2] = [
     },
 ];
 
-/// Streams a [`HealthList`]. Drivers need not implement it.
-pub const WATCH_HEALTH: &str = "/v1alpha1.DRAResourceHealth/NodeWatchResources";
+/// The versions of the call that streams a [`HealthList`], the newest first. Drivers need not implement any.
+pub const WATCH_HEALTH: [&str; 2] =
+    ["/v1.DRAResourceHealth/NodeWatchResources", "/v1alpha1.DRAResourceHealth/NodeWatchResources"];
 
 /// The claims to prepare or unprepare.
 #[derive(Clone, PartialEq, Message)]

@@ -213,7 +213,7 @@ fn plan_deployment(ctx: &mut Context<'_>) -> Option<Plan> {
 
 fn plan_replica_set(ctx: &mut Context<'_>) -> Option<Plan> {
     let set = ctx.own::<ReplicaSet>()?;
-    let pods = if set.spec.as_ref()?.min_ready_seconds > Some(0) { ctx.pods_since(Since::Ready) } else { ctx.list() };
+    let pods = if set.spec.min_ready_seconds > Some(0) { ctx.pods_since(Since::Ready) } else { ctx.list() };
     let failure = (ctx.failure == Some(Rejected::Refused)).then(|| "refused".to_owned());
     Some(replicaset::plan(&replicaset::View::of(&set, &pods, failure), ctx.now))
 }
@@ -283,9 +283,8 @@ fn plan_quota(ctx: &mut Context<'_>) -> Option<Plan> {
 fn plan_budget(ctx: &mut Context<'_>) -> Option<Plan> {
     let budget = &*ctx.own()?;
     ctx.memory.evictions.observe(budget, ctx.api.steady);
-    let scale_of = |owner: &OwnerReference| {
-        Some((owner.uid.clone(), ctx.live::<ReplicaSet>(&owner.name)?.spec.as_ref()?.replicas?))
-    };
+    let scale_of =
+        |owner: &OwnerReference| Some((owner.uid.clone(), ctx.live::<ReplicaSet>(&owner.name)?.spec.replicas?));
     // As for a custom resource, the scale needs discovery.
     let scale = |owner: &OwnerReference| ctx.once_discovered::<ReplicaSet, _>(scale_of(owner));
     let view = disruption::View { budget, pods: &ctx.list(), scale: &scale, evictions: &ctx.memory.evictions };

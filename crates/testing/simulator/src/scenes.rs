@@ -2,9 +2,6 @@
 
 use coracle_api_meta::{Gvr, Value};
 use coracle_api_types::Object;
-use coracle_api_types::promoted::{
-    ClusterTrustBundle, DeviceTaintRule, PodCertificateRequest, StorageVersionMigration,
-};
 use coracle_json::json;
 use coracle_plan_core::rng::Rng;
 use coracle_well_known::names::LOCAL_PATH_PROVISIONER;
@@ -12,13 +9,16 @@ use k8s_openapi::api::apps::v1::{DaemonSet, StatefulSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use k8s_openapi::api::certificates::v1::{ClusterTrustBundle, PodCertificateRequest};
 use k8s_openapi::api::core::v1::{
     ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, Secret,
     Service, ServiceAccount,
 };
 use k8s_openapi::api::rbac::v1::ClusterRole;
+use k8s_openapi::api::resource::v1::DeviceTaintRule;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
+use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 
 use crate::api::gvr;
 use crate::users::{DOWN, NAMESPACE, NODE_CPUS, NODES};

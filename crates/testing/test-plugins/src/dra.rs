@@ -39,7 +39,7 @@ pub async fn run() -> Result<()> {
         .unary(version.unprepare, |request: Claims| {
             ok(UnprepareResponse { claims: request.claims.iter().map(unprepare).collect() })
         })
-        .stream(WATCH_HEALTH, move |(): ()| changes("dra-health").map(health))
+        .stream(WATCH_HEALTH[0], move |(): ()| changes("dra-health").map(health))
         .serve(listen(socket)?)
         .await;
     Ok(())

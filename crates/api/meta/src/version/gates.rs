@@ -307,7 +307,7 @@ gates! {
     "++++" WatchList,
     "-+++" WatchListClient Absent,
     "...+" WatchListCompression,
-    "...+" WebhookRoundTripLoadBalancing Absent,
+    "...+" WebhookRoundTripLoadBalancing,
     "++++" WinDSR Absent,
     "++++" WinOverlay Absent,
     "----" WindowsCPUAndMemoryAffinity,

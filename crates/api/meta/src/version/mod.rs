@@ -12,7 +12,7 @@ use gates::GATES;
 pub use gates::{Gate, Support};
 
 /// The minor number of each version, and the release that a cluster of it reports.
-const RELEASES: [(u32, &str); 4] = [(34, "v1.34.3"), (35, "v1.35.0"), (36, "v1.36.2"), (37, "v1.37.0")];
+const RELEASES: [(u32, &str); 4] = [(34, "v1.34.3"), (35, "v1.35.0"), (36, "v1.36.2"), (37, "v1.37.3")];
 
 /// A minor version of Kubernetes, such as 1.36. The order serves to keep a cluster's version from going down.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,7 +26,7 @@ impl KubeVersion {
     /// The number of versions.
     pub const COUNT: usize = RELEASES.len();
     /// The version of a new cluster.
-    pub const DEFAULT: Self = Self::of_minor(36);
+    pub const DEFAULT: Self = Self::of_minor(37);
     /// The version of a cluster that has recorded none, and the only one that releases up to 0.4.0 serve.
     pub const UNRECORDED: Self = Self::of_minor(36);
     /// The lowest version.

@@ -208,7 +208,7 @@ fn the_other_fields_tell_whether_an_empty_one_is_a_pointer() {
 fn an_image_volume_of_a_template_needs_its_reference_from_1_37() {
     let volumes = json!({"volumes": [{"name": "a", "image": {}}]});
     let deployment = object("Deployment", &json!({"spec": {"template": {"spec": volumes}}}));
-    let before = KubeVersion::DEFAULT;
+    let before = KubeVersion::UNRECORDED;
     let newest = KubeVersion::NEWEST;
     let errors_in = |version| rules(&deployment, version).validate_create(&created(&deployment, version)).len();
     assert_eq!((errors_in(before), errors_in(newest)), (0, 1));

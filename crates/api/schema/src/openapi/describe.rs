@@ -6,12 +6,12 @@ use schemars::{Schema, SchemaGenerator};
 
 type Describe = fn(&mut SchemaGenerator) -> Schema;
 
-/// Kinds that k8s-openapi's version has only in beta, with the package that takes their descriptions, and the beta one.
-const PROMOTED: [(&str, &str, &str); 4] = [
-    ("ClusterTrustBundle", "io.k8s.api.certificates.v1", "io.k8s.api.certificates.v1beta1"),
-    ("PodCertificateRequest", "io.k8s.api.certificates.v1", "io.k8s.api.certificates.v1beta1"),
-    ("DeviceTaintRule", "io.k8s.api.resource.v1", "io.k8s.api.resource.v1beta2"),
-    ("StorageVersionMigration", "io.k8s.api.storagemigration.v1", "io.k8s.api.storagemigration.v1beta1"),
+/// Kinds that k8s-openapi's version has dropped, with their package, and the package whose descriptions they take.
+const FORMER: [(&str, &str, &str); 4] = [
+    ("ClusterTrustBundle", "io.k8s.api.certificates.v1alpha1", "io.k8s.api.certificates.v1"),
+    ("IPAddress", "io.k8s.api.networking.v1beta1", "io.k8s.api.networking.v1"),
+    ("ServiceCIDR", "io.k8s.api.networking.v1beta1", "io.k8s.api.networking.v1"),
+    ("VolumeAttributesClass", "io.k8s.api.storage.v1beta1", "io.k8s.api.storage.v1"),
 ];
 
 /// Returns descriptions by type name: the type's `description` and those of its `properties`. Includes all types that
@@ -26,9 +26,9 @@ pub(super) fn of(kinds: &[&str]) -> Map {
     let mut described: Map =
         generator.take_definitions(false).into_iter().map(|(name, schema)| (name, schema.into())).collect();
 
-    for (kind, stable, beta) in PROMOTED.iter().filter(|row| kinds.contains(&format!("{}.{}", row.1, row.0).as_str())) {
-        for (name, schema) in of(&[&format!("{beta}.{kind}")]) {
-            described.entry(name.replace(beta, stable)).or_insert(schema);
+    for (kind, former, stable) in FORMER.iter().filter(|row| kinds.contains(&format!("{}.{}", row.1, row.0).as_str())) {
+        for (name, schema) in of(&[&format!("{stable}.{kind}")]) {
+            described.entry(name.replace(stable, former)).or_insert(schema);
         }
     }
     described
@@ -96,7 +96,8 @@ const KINDS: &[(&str, Describe)] = &[
     ("io.k8s.api.batch.v1.CronJob", SchemaGenerator::subschema_for::<k8s::api::batch::v1::CronJob>),
     ("io.k8s.api.batch.v1.Job", SchemaGenerator::subschema_for::<k8s::api::batch::v1::Job>),
     ("io.k8s.api.certificates.v1.CertificateSigningRequest", SchemaGenerator::subschema_for::<k8s::api::certificates::v1::CertificateSigningRequest>),
-    ("io.k8s.api.certificates.v1alpha1.ClusterTrustBundle", SchemaGenerator::subschema_for::<k8s::api::certificates::v1alpha1::ClusterTrustBundle>),
+    ("io.k8s.api.certificates.v1.ClusterTrustBundle", SchemaGenerator::subschema_for::<k8s::api::certificates::v1::ClusterTrustBundle>),
+    ("io.k8s.api.certificates.v1.PodCertificateRequest", SchemaGenerator::subschema_for::<k8s::api::certificates::v1::PodCertificateRequest>),
     ("io.k8s.api.certificates.v1beta1.ClusterTrustBundle", SchemaGenerator::subschema_for::<k8s::api::certificates::v1beta1::ClusterTrustBundle>),
     ("io.k8s.api.certificates.v1beta1.PodCertificateRequest", SchemaGenerator::subschema_for::<k8s::api::certificates::v1beta1::PodCertificateRequest>),
     ("io.k8s.api.coordination.v1.Lease", SchemaGenerator::subschema_for::<k8s::api::coordination::v1::Lease>),
@@ -128,8 +129,6 @@ const KINDS: &[(&str, Describe)] = &[
     ("io.k8s.api.networking.v1.IPAddress", SchemaGenerator::subschema_for::<k8s::api::networking::v1::IPAddress>),
     ("io.k8s.api.networking.v1.NetworkPolicy", SchemaGenerator::subschema_for::<k8s::api::networking::v1::NetworkPolicy>),
     ("io.k8s.api.networking.v1.ServiceCIDR", SchemaGenerator::subschema_for::<k8s::api::networking::v1::ServiceCIDR>),
-    ("io.k8s.api.networking.v1beta1.IPAddress", SchemaGenerator::subschema_for::<k8s::api::networking::v1beta1::IPAddress>),
-    ("io.k8s.api.networking.v1beta1.ServiceCIDR", SchemaGenerator::subschema_for::<k8s::api::networking::v1beta1::ServiceCIDR>),
     ("io.k8s.api.node.v1.RuntimeClass", SchemaGenerator::subschema_for::<k8s::api::node::v1::RuntimeClass>),
     ("io.k8s.api.policy.v1.Eviction", SchemaGenerator::subschema_for::<k8s::api::policy::v1::Eviction>),
     ("io.k8s.api.policy.v1.PodDisruptionBudget", SchemaGenerator::subschema_for::<k8s::api::policy::v1::PodDisruptionBudget>),
@@ -138,6 +137,7 @@ const KINDS: &[(&str, Describe)] = &[
     ("io.k8s.api.rbac.v1.Role", SchemaGenerator::subschema_for::<k8s::api::rbac::v1::Role>),
     ("io.k8s.api.rbac.v1.RoleBinding", SchemaGenerator::subschema_for::<k8s::api::rbac::v1::RoleBinding>),
     ("io.k8s.api.resource.v1.DeviceClass", SchemaGenerator::subschema_for::<k8s::api::resource::v1::DeviceClass>),
+    ("io.k8s.api.resource.v1.DeviceTaintRule", SchemaGenerator::subschema_for::<k8s::api::resource::v1::DeviceTaintRule>),
     ("io.k8s.api.resource.v1.ResourceClaim", SchemaGenerator::subschema_for::<k8s::api::resource::v1::ResourceClaim>),
     ("io.k8s.api.resource.v1.ResourceClaimTemplate", SchemaGenerator::subschema_for::<k8s::api::resource::v1::ResourceClaimTemplate>),
     ("io.k8s.api.resource.v1.ResourceSlice", SchemaGenerator::subschema_for::<k8s::api::resource::v1::ResourceSlice>),
@@ -153,15 +153,13 @@ const KINDS: &[(&str, Describe)] = &[
     ("io.k8s.api.resource.v1beta2.ResourceClaimTemplate", SchemaGenerator::subschema_for::<k8s::api::resource::v1beta2::ResourceClaimTemplate>),
     ("io.k8s.api.resource.v1beta2.ResourceSlice", SchemaGenerator::subschema_for::<k8s::api::resource::v1beta2::ResourceSlice>),
     ("io.k8s.api.scheduling.v1.PriorityClass", SchemaGenerator::subschema_for::<k8s::api::scheduling::v1::PriorityClass>),
-    ("io.k8s.api.scheduling.v1alpha2.PodGroup", SchemaGenerator::subschema_for::<k8s::api::scheduling::v1alpha2::PodGroup>),
-    ("io.k8s.api.scheduling.v1alpha2.Workload", SchemaGenerator::subschema_for::<k8s::api::scheduling::v1alpha2::Workload>),
     ("io.k8s.api.storage.v1.CSIDriver", SchemaGenerator::subschema_for::<k8s::api::storage::v1::CSIDriver>),
     ("io.k8s.api.storage.v1.CSINode", SchemaGenerator::subschema_for::<k8s::api::storage::v1::CSINode>),
     ("io.k8s.api.storage.v1.CSIStorageCapacity", SchemaGenerator::subschema_for::<k8s::api::storage::v1::CSIStorageCapacity>),
     ("io.k8s.api.storage.v1.StorageClass", SchemaGenerator::subschema_for::<k8s::api::storage::v1::StorageClass>),
     ("io.k8s.api.storage.v1.VolumeAttachment", SchemaGenerator::subschema_for::<k8s::api::storage::v1::VolumeAttachment>),
     ("io.k8s.api.storage.v1.VolumeAttributesClass", SchemaGenerator::subschema_for::<k8s::api::storage::v1::VolumeAttributesClass>),
-    ("io.k8s.api.storage.v1beta1.VolumeAttributesClass", SchemaGenerator::subschema_for::<k8s::api::storage::v1beta1::VolumeAttributesClass>),
+    ("io.k8s.api.storagemigration.v1.StorageVersionMigration", SchemaGenerator::subschema_for::<k8s::api::storagemigration::v1::StorageVersionMigration>),
     ("io.k8s.api.storagemigration.v1beta1.StorageVersionMigration", SchemaGenerator::subschema_for::<k8s::api::storagemigration::v1beta1::StorageVersionMigration>),
     ("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition", SchemaGenerator::subschema_for::<k8s::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition>),
     ("io.k8s.apimachinery.pkg.apis.meta.v1.APIGroup", SchemaGenerator::subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::APIGroup>),

@@ -110,7 +110,7 @@ pub struct Options {
     pub(super) agent: crate::flags::agent::AgentFlags,
     #[command(flatten)]
     pub(super) controllers: ControllerFlags,
-    /// The Kubernetes version of a new cluster, from 1.34 to 1.37. `coracle upgrade` raises it later [default: 1.36].
+    /// The Kubernetes version of a new cluster, from 1.34 to 1.37. `coracle upgrade` raises it later [default: 1.37].
     #[arg(long, value_name = "VERSION", value_parser = crate::flags::kubernetes_version::requested)]
     #[arg(lifetime = Lifetime::Fixed(Store::Objects))]
     pub kubernetes_version: Option<crate::flags::kubernetes_version::Requested>,

@@ -34,7 +34,8 @@ const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// Limit on the head of an HTTP/1.1 request.
 const HEAD_BYTES_MAX: usize = 1024 * 1024;
-const HEADERS_MAX: usize = 1000;
+/// A proxy sends one header for each group of the user that it impersonates. Upstream has the same limit.
+const HEADERS_MAX: usize = 16_384;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Idle time before a TCP keep-alive probe. Source: `secure_serving.go`, `defaultKeepAlivePeriod`.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(3 * 60);

@@ -84,6 +84,7 @@ fn render_auxiliary(out: &mut Text, ctx: &Ctx) {
     }
     metrics.pod_security.render(out);
     metrics.csr_durations.render(out);
+    metrics.list_counts.render(out);
     ctx.registry.authenticator.render_metrics(out);
     if let Some(signer) = &ctx.server.config.tokens.signer {
         signer.render_metrics(out);

@@ -36,7 +36,10 @@ pub(super) fn drop_series(server: &Server) {
     let resources = server.storage.resources();
     server.requests.forget_unserved(&resources);
     metrics.retain_deprecated(&|group, version, resource| resources.find(group, version, resource).is_some());
-    metrics.storage.retain(&resources.all().iter().map(|resource| &*resource.collection).collect());
+    let collections: std::collections::BTreeSet<&str> =
+        resources.all().iter().map(|resource| &*resource.collection).collect();
+    metrics.storage.retain(&collections);
+    metrics.list_counts.retain(&|collection| collections.contains(collection));
 
     metrics.retain_webhooks(&server.registry.admission.webhook_names());
     metrics.retain_api_services(&server.storage.api_services().all().iter().map(|it| it.name.clone()).collect());

@@ -2,6 +2,7 @@
 
 mod csr;
 mod list_bytes;
+mod list_counts;
 mod pod_security;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -119,6 +120,7 @@ pub(crate) struct Metrics {
     pub(crate) health_checks: Counters,
     pub(crate) pod_security: pod_security::PodSecurity,
     pub(crate) csr_durations: csr::CsrDurations,
+    pub(crate) list_counts: list_counts::ListCounts,
     /// Label values that the metric filter has replaced.
     pub(crate) replaced_labels: AtomicU64,
     pub(crate) lists: Arc<ListBytes>,
@@ -151,6 +153,7 @@ impl Metrics {
             health_checks: Counters::default(),
             pod_security: pod_security::PodSecurity::new(),
             csr_durations: csr::CsrDurations::default(),
+            list_counts: list_counts::ListCounts::default(),
             replaced_labels: AtomicU64::new(0),
             lists: Arc::default(),
             storage: Durations::default(),

@@ -13,6 +13,7 @@ pub(crate) use connect::dial_error_message;
 pub(crate) use hook::{Hook, parse_response};
 pub(crate) use tls::{ca_bundle_error, handshake_error, verifier};
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -152,7 +153,7 @@ impl Outgoing {
 
     /// Sends a request, whose URI must have an authority and a path.
     pub(crate) fn send(&self, to: &Destination, request: Request<Body>) -> Sending<Response<Incoming>> {
-        let client = self.client(to);
+        let client = self.choose_endpoint(to).and_then(|to| self.client(&to));
         Box::pin(async move { client?.request(request).await.map_err(|error| go_error_message(&error)) })
     }
 
@@ -179,6 +180,14 @@ impl Outgoing {
             let stream = connect::handshake(stream, &to, tls?).await.map_err(|error| error.to_string())?;
             Ok(Box::new(stream) as Box<dyn ByteStream>)
         })
+    }
+
+    /// Replaces a Service by one of its endpoints. With one pool for the whole Service, a single HTTP/2 connection would
+    /// take all requests to one replica. Source: `resolvingRoundTripper`.
+    fn choose_endpoint<'a>(&self, to: &'a Destination) -> Result<Cow<'a, Destination>, String> {
+        let Location::Service { namespace, name, port } = &to.location else { return Ok(Cow::Borrowed(to)) };
+        let location = (self.dialers.services)(namespace, name, *port).map_err(|status| status.message)?;
+        Ok(Cow::Owned(Destination { location, ..to.clone() }))
     }
 
     fn client(&self, to: &Destination) -> Result<Client<Connector, Body>, String> {

@@ -122,6 +122,7 @@ async fn page(ctx: &Ctx, target: &Target, selection: &Selection) -> Result<ListP
         ..selection.range(&target.resource)
     };
     let mut entries = Vec::new();
+    let mut fetched = 0;
     // With a selector, read ever larger parts until the page is full and one more match shows that another follows.
     let (revision, remaining) = loop {
         let mut page = match ctx.registry.store.local_page(&range) {
@@ -129,6 +130,7 @@ async fn page(ctx: &Ctx, target: &Target, selection: &Selection) -> Result<ListP
             Err(StoreError::Compacted { .. }) if plan.after.is_some() => return Err(expired_token(&plan)),
             Err(error) => return Err(storage::error_status(&error)),
         };
+        fetched += page.entries.len();
         conversion::warm(&ctx.registry.storage, &target.resource, &page.entries).await?;
         if everything {
             entries = page.entries;
@@ -145,6 +147,9 @@ async fn page(ctx: &Ctx, target: &Target, selection: &Selection) -> Result<ListP
             break (page.revision, 0);
         }
     };
+    let evaluated = if everything { 0 } else { fetched };
+    ctx.registry.metrics.list_counts.record(&target.resource.collection, fetched, evaluated, entries.len());
+
     let more = if remaining > 0 { entries.last() } else { None };
     let rv = i64::try_from(revision.0).unwrap_or(i64::MAX);
     Ok(ListPage {

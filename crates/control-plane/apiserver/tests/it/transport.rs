@@ -232,7 +232,7 @@ async fn the_newest_version_compresses_watch_lists_and_refuses_unsafe_deletion()
     const WATCH: &str = "/api/v1/namespaces?watch=1&timeoutSeconds=1";
     const LIST: &str = "&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
     const UNSAFE: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
-    for (version, is_newest) in [(KubeVersion::DEFAULT, false), (KubeVersion::NEWEST, true)] {
+    for (version, is_newest) in [(KubeVersion::UNRECORDED, false), (KubeVersion::NEWEST, true)] {
         let choose = |config: &mut Config| config.options.version = VersionChoice::Exactly(version);
         let cluster = Cluster::start_with("127.0.0.1:0", choose).await;
         let transport = transport(&cluster, "test");

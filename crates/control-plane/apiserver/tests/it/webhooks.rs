@@ -394,6 +394,12 @@ async fn resolves_webhook_services_to_endpoints() {
     };
     store.commit(transaction).await.expect("a slice");
     assert!(create(&admin, MAPS, "a").await.expect_err("rejected").contains("denied the request"));
+
+    // Each request chooses an endpoint, although a connection is open.
+    let slice = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/hook-1";
+    call(&admin, Method::DELETE, slice, &json!({})).await.expect("deleted");
+    let rejected = create(&admin, MAPS, "a").await.expect_err("rejected");
+    assert_eq!(rejected, failed("no endpoints available for service \"hook\""));
 }
 
 #[tokio::test]
@@ -838,7 +844,7 @@ async fn webhooks_see_reviews_only_until_they_are_excluded() {
     denying["rules"][0]["apiGroups"] = json!(["authentication.k8s.io"]);
     denying["rules"][0]["resources"] = json!(["*"]);
 
-    for (version, is_allowed) in [(KubeVersion::DEFAULT, false), (KubeVersion::NEWEST, true)] {
+    for (version, is_allowed) in [(KubeVersion::UNRECORDED, false), (KubeVersion::NEWEST, true)] {
         let choose = |config: &mut Config| config.options.version = VersionChoice::Exactly(version);
         let cluster = Cluster::start_with("127.0.0.1:0", choose).await;
         register(&cluster.admin(), "Validating", "deny", json!([denying])).await;

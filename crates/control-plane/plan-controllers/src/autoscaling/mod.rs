@@ -364,6 +364,7 @@ impl<'a> Reconciler<'a> {
             reason: Some(reason.to_owned()),
             message: Some(message.to_owned()),
             last_transition_time: since.or_else(|| Some(seconds(self.now))),
+            observed_generation: None,
         };
         match before {
             Some(before) => *before = condition,
@@ -380,20 +381,18 @@ impl<'a> Reconciler<'a> {
         status.conditions = Some(std::mem::take(&mut self.conditions));
         keep_transition_times(&mut status, self.view.scaler);
         status.observed_generation = generation.or(status.observed_generation);
+        for condition in status.conditions.iter_mut().flatten() {
+            if self.judged.iter().any(|kind| condition.type_ == *kind) {
+                condition.observed_generation = generation;
+            }
+        }
         if self.view.scaler.status.as_ref() == Some(&status) {
             return;
         }
 
         let mut updated = self.view.scaler.clone();
         updated.status = Some(status);
-        let mut update = Action::update_status(&updated);
-        // The typed condition has no `observedGeneration`.
-        if let (Action::Update { object, .. }, Some(generation)) = (&mut update, generation) {
-            let conditions = object["status"]["conditions"].as_array_mut().into_iter().flatten();
-            for condition in conditions.filter(|own| self.judged.iter().any(|kind| own["type"] == *kind)) {
-                condition["observedGeneration"] = generation.into();
-            }
-        }
+        let update = Action::update_status(&updated);
         if goes_first {
             let rest = std::mem::replace(&mut self.plan, Plan::from(vec![update]));
             self.plan.then(rest);

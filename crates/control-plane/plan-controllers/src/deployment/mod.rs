@@ -59,7 +59,7 @@ struct Rollout<'a> {
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let deployment = view.deployment;
-    let Some(spec) = &deployment.spec else { return Plan::nothing() };
+    let spec = &deployment.spec;
     let mut plan = Plan::nothing();
     let selector = compile(&spec.selector);
     if selector.is_everything() {

@@ -45,12 +45,12 @@ impl Rollout<'_> {
             return not_found("Unable to find the revision to rollback to.");
         };
         let name = self.deployment.name();
-        let earlier = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
+        let earlier = set.spec.template.as_ref();
         let Some(earlier) = earlier.filter(|_| !has_template(set, &self.spec.template)) else {
             let message = format!("The rollback revision contains the same template as current deployment {name:?}");
             return (EventKind::Warning, "DeploymentRollbackTemplateUnchanged", message);
         };
-        updated.spec.get_or_insert_default().template = template::without_hash(earlier);
+        updated.spec.template = template::without_hash(earlier);
         let annotations = updated.metadata.annotations.get_or_insert_default();
         annotations.retain(|key, _| !is_copied(key));
         let copied = set.metadata.annotations.iter().flatten().filter(|(key, _)| is_copied(key));

@@ -34,7 +34,7 @@ pub fn is_copied(annotation: &str) -> bool {
 }
 
 pub fn replicas(set: &ReplicaSet) -> i32 {
-    set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
+    set.spec.replicas.unwrap_or(1)
 }
 
 pub fn available(set: &ReplicaSet) -> i32 {
@@ -47,13 +47,13 @@ pub fn age(set: &ReplicaSet) -> (Option<Timestamp>, String) {
 }
 
 pub fn has_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
-    let actual = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
+    let actual = set.spec.template.as_ref();
     actual.is_some_and(|actual| template::equal_but_hash(actual, template))
 }
 
 /// Like [`has_template`], for a ReplicaSet stored by an earlier version.
 pub fn had_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
-    let actual = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
+    let actual = set.spec.template.as_ref();
     actual.is_some_and(|actual| template::equal_but_empty_lists(actual, template))
 }
 
@@ -121,7 +121,7 @@ impl Rollout<'_> {
         let mut updated = ReplicaSet::clone(set);
         let annotated = self.annotate_new(&mut updated, true);
         let min_ready = self.spec.min_ready_seconds.filter(|&seconds| seconds != 0);
-        let spec = updated.spec.get_or_insert_default();
+        let spec = &mut updated.spec;
         if annotated || spec.min_ready_seconds.filter(|&seconds| seconds != 0) != min_ready {
             spec.min_ready_seconds = min_ready;
             plan.push(Action::update(&updated));
@@ -204,12 +204,12 @@ impl Rollout<'_> {
                 owner_references: Some(vec![owner::controller_ref(deployment)]),
                 ..ObjectMeta::default()
             },
-            spec: Some(ReplicaSetSpec {
+            spec: ReplicaSetSpec {
                 min_ready_seconds: self.spec.min_ready_seconds.filter(|&seconds| seconds != 0),
                 replicas: Some(self.new_size(0)),
                 selector,
                 template: Some(template),
-            }),
+            },
             status: None,
         };
         self.annotate_new(&mut set, false);
@@ -234,7 +234,7 @@ impl Rollout<'_> {
         if before == size && !annotated {
             return false;
         }
-        updated.spec.get_or_insert_default().replicas = Some(size);
+        updated.spec.replicas = Some(size);
         plan.push(Action::update(&updated));
         if before == size {
             return false;

@@ -12,7 +12,7 @@ use super::Rollout;
 use super::sets::{available, replicas};
 
 pub fn condition_of<'a>(deployment: &'a Deployment, kind: &str) -> Option<&'a DeploymentCondition> {
-    deployment.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == kind)
+    deployment.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_.as_deref() == Some(kind))
 }
 
 /// Sets a condition unless it has the same status and reason already.
@@ -30,8 +30,8 @@ pub fn set_condition(
 
 fn new_condition(kind: &str, status: &str, reason: &str, message: &str, now: Timestamp) -> DeploymentCondition {
     DeploymentCondition {
-        type_: kind.to_owned(),
-        status: status.to_owned(),
+        type_: Some(kind.to_owned()),
+        status: Some(status.to_owned()),
         reason: Some(reason.to_owned()),
         message: Some(message.to_owned()),
         last_update_time: Some(seconds(now)),
@@ -170,7 +170,7 @@ impl Rollout<'_> {
         let mut status = self.calculate();
         let mut conditions = status.conditions.take().unwrap_or_default();
         if !self.has_deadline() {
-            conditions.retain(|condition| condition.type_ != "Progressing");
+            conditions.retain(|condition| condition.type_.as_deref() != Some("Progressing"));
         }
         let before = condition_of(self.deployment, "Progressing");
         let rolled_out = status.replicas == status.updated_replicas
@@ -206,10 +206,10 @@ impl Rollout<'_> {
         } else if progresses {
             let mut condition = make("True", "ReplicaSetUpdated", "is progressing.");
             if let Some(before) = before {
-                if before.status == "True" {
+                if before.status.as_deref() == Some("True") {
                     condition.last_transition_time = before.last_transition_time.clone();
                 }
-                conditions.retain(|condition| condition.type_ != "Progressing");
+                conditions.retain(|condition| condition.type_.as_deref() != Some("Progressing"));
             }
             put(conditions, condition);
         } else if times_out {
@@ -221,7 +221,7 @@ impl Rollout<'_> {
     fn copy_failures(&self, status: &mut DeploymentStatus) {
         let failure = self.new.iter().chain(&self.old).find_map(|set| {
             let conditions = set.status.as_ref()?.conditions.as_ref()?;
-            conditions.iter().find(|condition| condition.type_ == "ReplicaFailure").cloned()
+            conditions.iter().find(|condition| condition.type_.as_deref() == Some("ReplicaFailure")).cloned()
         });
         let conditions = status.conditions.get_or_insert_default();
         match failure {
@@ -236,7 +236,7 @@ impl Rollout<'_> {
                     last_transition_time: failure.last_transition_time,
                 },
             ),
-            None => conditions.retain(|condition| condition.type_ != "ReplicaFailure"),
+            None => conditions.retain(|condition| condition.type_.as_deref() != Some("ReplicaFailure")),
         }
     }
 
@@ -253,5 +253,5 @@ impl Rollout<'_> {
 }
 
 fn progressing(status: &DeploymentStatus) -> Option<&DeploymentCondition> {
-    status.conditions.as_ref()?.iter().find(|condition| condition.type_ == "Progressing")
+    status.conditions.as_ref()?.iter().find(|condition| condition.type_.as_deref() == Some("Progressing"))
 }

@@ -84,9 +84,8 @@ fn summary(cluster: &FakeCluster) -> String {
     let mut sets = cluster.list::<ReplicaSet>();
     sets.sort_by_key(|set| set.annotation(deployment::REVISION).map(str::to_owned));
     for set in sets {
-        let image =
-            set.spec.as_ref().and_then(|spec| spec.template.as_ref()?.spec.as_ref()?.containers[0].image.clone());
-        let size = set.spec.as_ref().and_then(|spec| spec.replicas);
+        let image = set.spec.template.as_ref().and_then(|template| template.spec.as_ref()?.containers[0].image.clone());
+        let size = set.spec.replicas;
         let revision = set.annotation(deployment::REVISION).unwrap_or_default();
         text.push_str(&format!(
             "set of {} size {} revision {revision}\n",

@@ -37,11 +37,11 @@ impl Workloads {
                 self.set_controller(&**controller, labels.filter(|_| exists).map(select::from_map));
             }
             ApiObject::ReplicaSet(set) => {
-                let spec = set.spec.as_ref().filter(|_| exists);
+                let spec = exists.then_some(&set.spec);
                 self.set_controller(&**set, spec.map(|spec| select::compile(&spec.selector)));
             }
             ApiObject::StatefulSet(set) => {
-                let spec = set.spec.as_ref().filter(|_| exists);
+                let spec = exists.then_some(&set.spec);
                 self.set_controller(&**set, spec.map(|spec| select::compile(&spec.selector)));
             }
             _ => {}

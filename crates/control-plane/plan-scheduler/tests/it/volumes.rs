@@ -184,7 +184,7 @@ fn scores_by_storage_capacity() {
             planner.set_version(version);
             bound(planner.next(at(0))).node
         };
-        assert_eq!(chosen(Config::default(), KubeVersion::DEFAULT, "b"), "a");
+        assert_eq!(chosen(Config::default(), KubeVersion::UNRECORDED, "b"), "a");
         assert_eq!(chosen(Config::default(), KubeVersion::NEWEST, "b"), "b");
 
         let args = json!({"shape": [{"utilization": 0, "score": 0}, {"utilization": 100, "score": 10}]});

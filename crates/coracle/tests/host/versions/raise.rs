@@ -85,7 +85,7 @@ fn start(arguments: &[&str]) -> Cluster {
 #[test]
 #[ignore = "slow: waits ten minutes for the renewal"]
 fn a_pod_certificate_is_renewed_when_its_signer_says() {
-    let cluster = start(&["--kubernetes-version", "1.37"]);
+    let cluster = start(&[]);
     let kubectl = cluster.kubectl("default");
     script(&cluster, PUBLISH).expect("publish a bundle");
     kubectl.apply(&POD.replace("IMAGE", IMAGE));
@@ -100,7 +100,7 @@ fn a_pod_certificate_is_renewed_when_its_signer_says() {
 
 #[test]
 fn raises_a_running_cluster_and_restarts_no_pod() {
-    let mut cluster = start(&[]);
+    let mut cluster = start(&["--kubernetes-version", "1.36"]);
     let kubectl = cluster.kubectl("default");
     kubectl.apply(&SET.replace("IMAGE", IMAGE));
     kubectl.wait("statefulset/old", ".status.readyReplicas", "1", TIMEOUT);
@@ -118,7 +118,7 @@ fn raises_a_running_cluster_and_restarts_no_pod() {
     kubectl.wait(
         "nodes",
         ".items[0].status.nodeInfo['kubeletVersion','runningInUserNamespace']",
-        "v1.37.0 false",
+        "v1.37.3 false",
         TIMEOUT,
     );
 

@@ -139,8 +139,10 @@ impl DraManager {
                     }
                 };
                 let health = async {
-                    while !self.follow_health(&name, &connection).await.is_err_and(is_unimplemented) {
-                        tokio::time::sleep(HEALTH_RETRY).await;
+                    for method in WATCH_HEALTH {
+                        while !self.follow_health(&name, &connection, method).await.is_err_and(is_unimplemented) {
+                            tokio::time::sleep(HEALTH_RETRY).await;
+                        }
                     }
                     std::future::pending().await
                 };
@@ -154,8 +156,8 @@ impl DraManager {
         }
     }
 
-    async fn follow_health(&self, name: &str, connection: &Connection) -> Result<(), Status> {
-        let mut lists = call_stream::<(), HealthList>(connection, WATCH_HEALTH, ()).await?;
+    async fn follow_health(&self, name: &str, connection: &Connection, method: &'static str) -> Result<(), Status> {
+        let mut lists = call_stream::<(), HealthList>(connection, method, ()).await?;
         while let Some(list) = lists.message().await? {
             self.record_health(name, list);
         }

@@ -31,7 +31,10 @@ pub(super) async fn register(ctx: &Context, port: u16, readiness: &watch::Sender
     let warning = Warning::after(super::QUIET_TIME);
     loop {
         match try_register(ctx, port).await {
-            Ok(registered) => return registered,
+            Ok(registered) => {
+                coracle_tasks::locked(&ctx.node_uid).clone_from(&registered.0.metadata.uid);
+                return registered;
+            }
             Err(error) => {
                 warn_failing!(warning, %error, "failed to register the node; retrying");
                 Readiness::note_failure(readiness, &error);

@@ -66,7 +66,7 @@ impl Capacity {
 
     /// Returns `status.capacity`.
     pub(crate) fn total(&self, config: &Config) -> ResourceList {
-        self.list(config, self.cpu_millis, self.memory, format!("{}Ki", self.ephemeral_storage >> 10))
+        self.list(config, self.cpu_millis, self.memory, self.ephemeral_storage)
     }
 
     /// Returns `status.allocatable`: capacity less reservations and eviction thresholds. Huge pages do not count as memory.
@@ -77,15 +77,15 @@ impl Capacity {
         let threshold = config.eviction.withheld(Signal::NodeFsAvailable, self.ephemeral_storage);
         let storage = self.ephemeral_storage.saturating_sub(threshold).saturating_sub(reserved.ephemeral_storage);
         let cpu_millis = self.cpu_millis.saturating_sub(reserved.cpu_millis);
-        self.list(config, cpu_millis, withheld.fold(self.memory, u64::saturating_sub), storage.to_string())
+        self.list(config, cpu_millis, withheld.fold(self.memory, u64::saturating_sub), storage)
     }
 
-    fn list(&self, config: &Config, cpu_millis: u64, memory: u64, storage: String) -> ResourceList {
+    fn list(&self, config: &Config, cpu_millis: u64, memory: u64, storage: u64) -> ResourceList {
         let memory = if memory.is_multiple_of(1024) { format!("{}Ki", memory >> 10) } else { memory.to_string() };
         let fixed = [
             ("cpu", Quantity::from_millis(signed(cpu_millis)).to_string()),
             ("memory", memory),
-            ("ephemeral-storage", storage),
+            ("ephemeral-storage", storage.to_string()),
             ("pods", config.pods_max.to_string()),
         ];
         let pools =
@@ -165,7 +165,7 @@ mod tests {
         let config = Config { reserved, ..Config::default() };
         assert_eq!(
             text(&capacity.total(&config)),
-            "cpu=4 ephemeral-storage=10Ki hugepages-1Gi=0 hugepages-2Mi=1Gi memory=8388608Ki pods=110"
+            "cpu=4 ephemeral-storage=10240 hugepages-1Gi=0 hugepages-2Mi=1Gi memory=8388608Ki pods=110"
         );
         assert_eq!(
             text(&capacity.allocatable(&config)),

@@ -243,10 +243,12 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
     let ages = ImageAges::new(&images, std::time::Instant::now());
     let pulls = blocking(move || PullRecords::open(path, &images)).await;
     let events = EventRecorder::new(&client, "kubelet", &config.node_name);
-    let devices = crate::devices::start(&config, &client, &events, &stop)?;
+    let node_uid = crate::context::NodeUid::default();
+    let devices = crate::devices::start(&config, &client, &events, node_uid.clone(), &stop)?;
     let cluster_version = coracle_client::ClusterVersion::follow(&client, &stop).await;
     Ok(Arc::new(Context {
         events,
+        node_uid,
         images: ImagePuller::new(deps.images.clone(), config.image_pulls_parallel_max, pulls, ages),
         credential_providers: config.credential_providers.iter().cloned().map(coracle_keyring::Provider::new).collect(),
         services,

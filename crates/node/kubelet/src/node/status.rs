@@ -233,11 +233,7 @@ fn without_stale_resources(old: Option<&Value>, new: &Value) -> Value {
     patch
 }
 
-async fn patch_status(ctx: &Context, mut status: Value) -> coracle_client::Result<()> {
-    // The typed Node lacks this field.
-    if ctx.version.has(Gate::KubeletInUserNamespace) {
-        status["nodeInfo"]["runningInUserNamespace"] = coracle_host::rootless::current().is_some().into();
-    }
+async fn patch_status(ctx: &Context, status: Value) -> coracle_client::Result<()> {
     let body = Patch::Strategic(coracle_json::json!({"status": status}));
     let api = Api::<Node>::all(&ctx.client);
     api.patch_status(&ctx.config.node_name, &body, &PatchParams::default()).await.map(drop)
@@ -370,6 +366,8 @@ fn addresses(ctx: &Context) -> Vec<NodeAddress> {
 
 fn node_info(ctx: &Context) -> NodeSystemInfo {
     let machine = &ctx.machine;
+    let in_user_namespace =
+        ctx.version.has(Gate::KubeletInUserNamespace).then(|| coracle_host::rootless::current().is_some());
     NodeSystemInfo {
         architecture: machine.architecture.clone(),
         boot_id: machine.boot_id.clone(),
@@ -380,6 +378,7 @@ fn node_info(ctx: &Context) -> NodeSystemInfo {
         machine_id: machine.machine_id.clone(),
         operating_system: "linux".to_owned(),
         os_image: machine.os_image.clone(),
+        running_in_user_namespace: in_user_namespace,
         system_uuid: machine.system_uuid.clone(),
         swap: (machine.swap > 0).then(|| NodeSwapStatus { capacity: Some(machine.swap.cast_signed()) }),
     }

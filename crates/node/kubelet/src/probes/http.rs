@@ -226,8 +226,8 @@ mod tests {
             let response = get(&target, Duration::from_secs(10)).await.expect("response");
             (response.status, response.body)
         };
-        assert_eq!(fetch("/good").await, (200, "hello kube-probe/1.36".to_owned()));
-        assert_eq!(fetch("/moved").await, (200, "hello kube-probe/1.36".to_owned()));
+        assert_eq!(fetch("/good").await, (200, "hello kube-probe/1.37".to_owned()));
+        assert_eq!(fetch("/moved").await, (200, "hello kube-probe/1.37".to_owned()));
         assert_eq!(fetch("/away").await, (302, String::new()));
         assert_eq!(fetch("/bad").await, (503, "not yet".to_owned()));
         assert_eq!(fetch("/relative").await, (503, "not yet".to_owned()));

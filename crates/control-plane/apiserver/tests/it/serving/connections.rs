@@ -161,7 +161,9 @@ async fn http1_header_size_is_bounded() {
     assert_eq!(http1(&cluster, long.as_bytes()).await, "HTTP/1.1 414 URI Too Long");
     let large = format!("GET /version{end}x: {}\r\n\r\n", "a".repeat(2 << 20));
     assert_eq!(http1(&cluster, large.as_bytes()).await, "HTTP/1.1 431 Request Header Fields Too Large");
-    let many = format!("GET /version{end}{}\r\n", "x: y\r\n".repeat(5000));
+    let groups = format!("GET /version{end}{}\r\n", "x: y\r\n".repeat(5000));
+    assert_eq!(http1(&cluster, groups.as_bytes()).await, "HTTP/1.1 200 OK");
+    let many = format!("GET /version{end}{}\r\n", "x: y\r\n".repeat(17_000));
     assert_eq!(http1(&cluster, many.as_bytes()).await, "HTTP/1.1 431 Request Header Fields Too Large");
     let usual = format!("GET /version{end}\r\n");
     assert_eq!(http1(&cluster, usual.as_bytes()).await, "HTTP/1.1 200 OK");

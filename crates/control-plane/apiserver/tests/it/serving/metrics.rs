@@ -99,6 +99,9 @@ async fn series_go_with_their_objects(admin: &dyn coracle_client::Transport) {
     make(admin, THINGS, json!({"apiVersion": "gone.example.com/v1", "kind": "Thing", "metadata": {"name": "a"}})).await;
 
     let lacks = async |text: &str| !get(admin, "/metrics").await.1.contains(text);
+    assert!(is_served(&format!("{THINGS}?fieldSelector=metadata.name%3Da")).await);
+    let returned = r#"list_returned_objects_total{group="gone.example.com",resource="things",storage="watchcache"} 1"#;
+    assert!(!lacks(returned).await);
     for text in ["name=\"hook.example.com\"", "type=\"gone.example.com", "deprecated_apis{group=\"gone.example.com\""] {
         assert!(!lacks(text).await, "{text}");
     }
@@ -156,7 +159,7 @@ async fn serves_diagnostic_pages() {
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.options = options).await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let (code, status) = get(&admin, "/statusz").await;
-    assert!(code == 200 && status.contains("\nBinary version: 1.36.2\nEmulation version: 1.36\n"), "{status}");
+    assert!(code == 200 && status.contains("\nBinary version: 1.37.3\nEmulation version: 1.37\n"), "{status}");
     let (code, flags) = get(&admin, "/flagz").await;
     assert!(code == 200 && flags.ends_with("\nrequest-timeout: 30s\n"), "{flags}");
     assert_eq!(send(&admin, Method::GET, "/debug/pprof", "").await.headers()["location"], "/debug/pprof/");

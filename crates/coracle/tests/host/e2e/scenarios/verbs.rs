@@ -13,7 +13,7 @@ pub fn discovery(_: &World, kubectl: &Kubectl) {
     }
     assert!(kubectl.ok(&["api-versions"]).contains("networking.k8s.io/v1"));
     assert!(kubectl.ok(&["cluster-info"]).contains("Kubernetes control plane"));
-    assert!(kubectl.ok(&["version"]).contains("Server Version: v1.36"));
+    assert!(kubectl.ok(&["version"]).contains("Server Version: v1.37"));
     assert!(kubectl.ok(&["config", "get-contexts"]).contains("coracle"));
     assert!(kubectl.ok(&["get", "--raw", "/readyz"]).contains("ok"));
     let explained = kubectl.ok(&["explain", "pods.spec.containers.livenessProbe"]);
@@ -21,7 +21,7 @@ pub fn discovery(_: &World, kubectl: &Kubectl) {
         assert!(explained.contains(part), "{part}:\n{explained}");
     }
     let wide = kubectl.ok(&["get", "nodes", "-o", "wide"]);
-    assert!(wide.contains("node-1") && wide.contains("Ready") && wide.contains("v1.36"), "{wide}");
+    assert!(wide.contains("node-1") && wide.contains("Ready") && wide.contains("v1.37"), "{wide}");
 }
 
 pub fn reading(_: &World, kubectl: &Kubectl) {
