@@ -155,7 +155,7 @@ mod tests {
     use coracle_json::json;
 
     fn drop_disabled(kind: &str, new: &mut Value, old: Option<&Value>) {
-        super::drop_disabled(KubeVersion::DEFAULT, kind, new, old);
+        super::drop_disabled(KubeVersion::UNRECORDED, kind, new, old);
     }
 
     fn drop_disabled_status(status: &mut Value, old: &Value) {

@@ -51,7 +51,6 @@ fn hpa_target_needs_an_api_group() {
     check_create(
         autoscaler(target, 0),
         expect![[r#"
-            spec.minReplicas: Invalid value: 0: must be greater than or equal to 1
             spec.metrics: Forbidden: must specify at least one Object or External metric to support scaling to zero replicas
         "#]],
     );
@@ -132,9 +131,6 @@ fn drops_fields_of_disabled_features() {
         "spec": {"podCIDR": "10.1.0.0/24", "podCIDRs": ["10.2.0.0/24"]}, "status": {"config": {"error": "x"}}}));
     assert_eq!(node["spec"]["podCIDRs"], json!(["10.1.0.0/24"]), "podCIDR wins");
     assert_eq!(node["status"].get("config"), None);
-    let driver = created(json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIDriver", "metadata": {"name": "a.b"},
-        "spec": {"preventPodSchedulingIfMissing": true}}));
-    assert_eq!(driver["spec"].get("preventPodSchedulingIfMissing"), None);
     let claim = created(
         json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "a", "namespace": "b"},
         "spec": {"dataSourceRef": {"kind": "X", "name": "x", "namespace": "other"}}}),

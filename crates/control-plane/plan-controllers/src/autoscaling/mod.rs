@@ -496,7 +496,7 @@ mod tests {
             history,
             steady: now(),
             settings: Settings::default(),
-            version: KubeVersion::DEFAULT,
+            version: KubeVersion::UNRECORDED,
         }
     }
 

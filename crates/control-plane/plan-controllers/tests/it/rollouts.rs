@@ -105,7 +105,8 @@ fn summary(cluster: &FakeCluster) -> String {
     ));
     for condition in status.conditions.iter().flatten() {
         let reason = condition.reason.as_deref().unwrap_or_default();
-        text.push_str(&format!("{}={} {reason}\n", condition.type_, condition.status));
+        let kind = condition.type_.as_deref().unwrap_or_default();
+        text.push_str(&format!("{kind}={} {reason}\n", condition.status.as_deref().unwrap_or_default()));
     }
     text
 }
