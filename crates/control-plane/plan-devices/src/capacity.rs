@@ -14,14 +14,25 @@ pub(crate) fn amount(quantity: &ApiQuantity) -> Quantity {
     Quantity::parse(&quantity.0).unwrap_or(Quantity::ZERO)
 }
 
-/// Returns what a request takes of each capacity, or `None` if even an unused device could not satisfy it.
-pub(crate) fn consumption<'a>(device: &'a Device, requested: &BTreeMap<String, ApiQuantity>) -> Option<Amounts<'a>> {
-    let each = device.capacity.iter().flatten().map(|(name, capacity)| {
-        let consumed = rounded(capacity, requested.get(name).map(amount))?;
-        (consumed <= amount(&capacity.value)).then_some((name.as_str(), consumed))
-    });
-    let consumed = each.collect::<Option<Amounts<'a>>>()?;
-    requested.keys().all(|name| consumed.contains_key(name.as_str())).then_some(consumed)
+/// Returns what a request takes of each capacity, or `None` if even an unused device could not satisfy it. Fails with the
+/// name of a capacity of which it would take a negative amount, which would enlarge the device for other claims.
+pub(crate) fn consumption<'a>(
+    device: &'a Device,
+    requested: &BTreeMap<String, ApiQuantity>,
+) -> Result<Option<Amounts<'a>>, &'a str> {
+    let mut consumed = Amounts::new();
+    let mut fits = requested.keys().all(|name| device.capacity.as_ref().is_some_and(|all| all.contains_key(name)));
+    if !fits {
+        return Ok(None);
+    }
+    for (name, capacity) in device.capacity.iter().flatten() {
+        match rounded(capacity, requested.get(name).map(amount)) {
+            Some(taken) if taken.is_negative() => return Err(name),
+            Some(taken) if taken <= amount(&capacity.value) => _ = consumed.insert(name, taken),
+            _ => fits = false,
+        }
+    }
+    Ok(fits.then_some(consumed))
 }
 
 /// Rounds a request up to the next amount that the capacity's policy allows.

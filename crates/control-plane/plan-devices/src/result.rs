@@ -83,6 +83,13 @@ fn config(claim: &ResourceClaim, requests: &[&Alternative]) -> Vec<DeviceAllocat
             all.push(DeviceAllocationConfiguration { source: "FromClaim".to_owned(), requests, opaque });
         }
     }
+
+    // No list stands for all requests.
+    for config in &mut all {
+        if requests.iter().all(|request| request.is_in(config.requests.as_deref())) {
+            config.requests = None;
+        }
+    }
     all
 }
 

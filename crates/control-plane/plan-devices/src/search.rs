@@ -163,10 +163,21 @@ impl<'a> Search<'_, 'a> {
             return Ok(*known);
         }
         let selected = all_match(&goal.request.selectors, &candidate.slice.driver, candidate.device);
-        let matches =
-            selected.map_err(Refusal::Error)? && consumption(candidate.device, &goal.request.capacity).is_some();
+        let matches = selected.map_err(Refusal::Error)? && self.consumption(goal, candidate)?.is_some();
         self.matches.insert(key, matches);
         Ok(matches)
+    }
+
+    fn consumption(&self, goal: Goal<'a>, candidate: &Candidate<'a>) -> Result<Option<Amounts<'a>>, Refusal> {
+        consumption(candidate.device, &goal.request.capacity).map_err(|name| {
+            let claim = key_of(&self.claims[goal.claim].claim);
+            let request = &goal.request.name;
+            let device = &candidate.device.name;
+            Refusal::Error(format!(
+                "claim {claim}, request {request}: checking capacity for device {device}: \
+                 capacity {name:?}: capacity value is negative"
+            ))
+        })
     }
 
     fn picks_of(&self, candidate: &Candidate<'a>) -> impl Iterator<Item = &Pick<'a>> {
@@ -194,7 +205,7 @@ impl<'a> Search<'_, 'a> {
         if self.steps > STEPS_MAX {
             return Err(Refusal::Unschedulable("timed out trying to allocate devices".to_owned()));
         }
-        let consumed = consumption(candidate.device, &goal.request.capacity).filter(|_| candidate.is_shareable());
+        let consumed = if candidate.is_shareable() { self.consumption(goal, candidate)? } else { None };
         let consumed = consumed.unwrap_or_default();
         let fits = self.has_capacity(candidate, &consumed)
             && self.has_counters(candidate)
@@ -210,7 +221,9 @@ impl<'a> Search<'_, 'a> {
             let Some(requested) = consumed.get(name.as_str()) else { return true };
             let held = candidate.holders.iter().filter_map(|(_, result)| result.consumed_capacity.as_ref()?.get(name));
             let picked = self.picks_of(candidate).filter_map(|pick| pick.consumed.get(name.as_str()).copied());
-            held.map(amount).chain(picked).fold(*requested, |sum, more| sum.plus(&more)) <= amount(&capacity.value)
+            // A stored allocation can have a negative amount, which frees nothing.
+            let held = held.map(amount).filter(|held| !held.is_negative());
+            held.chain(picked).fold(*requested, |sum, more| sum.plus(&more)) <= amount(&capacity.value)
         })
     }
 

@@ -149,6 +149,11 @@ impl PodInfo {
         self.spec().and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or(crate::config::DEFAULT_SCHEDULER)
     }
 
+    /// Returns `status.nominatedNodeName`.
+    pub(crate) fn nominated_node(&self) -> Option<&str> {
+        self.pod().status.as_ref()?.nominated_node_name.as_deref().filter(|name| !name.is_empty())
+    }
+
     /// Returns whether the pod has scheduling gates.
     #[must_use]
     pub fn is_gated(&self) -> bool {
@@ -243,7 +248,7 @@ pub struct NodeInfo {
     pub nonzero: Resources,
     /// In insertion order.
     pub pods: Vec<Arc<PodInfo>>,
-    /// Pending pods for which pods of this node were preempted.
+    /// Pending pods for which room is kept here, after a preemption or because their status names this node.
     pub nominated: Vec<Arc<PodInfo>>,
     /// How many PVCs the pods mount; a shared one counts for each pod.
     pub claim_mounts: usize,

@@ -22,7 +22,8 @@
 //! | Images, PVs, storage capacity | Indexed by name, and by the node label that they require |
 //! | Preemption | The victims on a node are cached until the node or a PodDisruptionBudget changes, if only the first row's plugins apply |
 //! | Waiting pods | A cluster event requeues a pod only if it affects a plugin that rejected the pod |
-//! | API calls | At most 128 at once, not counting bindings that wait for volumes |
+//! | Pods that wait for volumes or devices | Checked only when their node or one of their PVCs, PVs or ResourceClaims changes |
+//! | API calls | At most 128 at once |
 //! | Watches | Services and controllers, storage and devices are watched only once a pod needs them |
 //!
 //! Two things still visit every node: a pod that fits nowhere, and the first pod with a topology key after a node was added, removed,
@@ -46,6 +47,7 @@ mod scoring;
 mod simulation;
 pub mod status;
 mod step;
+mod waits;
 
 pub use cluster::{Cluster, NodeId};
 pub use config::Config;
@@ -58,7 +60,7 @@ pub use preemption::{Nomination, Preemption};
 pub use queue::{ClusterEvent, PendingPods, Queue};
 pub use simulation::{Explanation, NodeReport, Placement, Simulation, simulate};
 pub use status::{Reason, Rejection, Shortage};
-pub use step::{Binding, ExtenderVerdict, Failure, Shortlist, Step};
+pub use step::{Binding, ExtenderVerdict, Failure, Shortlist, Step, Waited};
 
 /// Hash tables with a fixed seed, so that runs repeat.
 pub(crate) type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::FixedState>;

@@ -1,5 +1,7 @@
 //! The scheduler as a state machine: changes of objects go in, bindings and failures come out.
 
+mod binding;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -24,8 +26,8 @@ use crate::object::{ApiObject, Source};
 use crate::preemption::{self, Nomination};
 use crate::queue::{ClusterEvent, Queue};
 use crate::scoring;
-use crate::status::Rejection;
-use crate::step::{Binding, ExtenderVerdict, Failure, Shortlist, Step};
+use crate::step::{ExtenderVerdict, Failure, Shortlist, Step};
+use crate::waits::Waits;
 
 /// The cache, the queue and the profiles of one scheduler.
 #[derive(Debug, Clone)]
@@ -33,6 +35,7 @@ pub struct Planner {
     config: Arc<Config>,
     cluster: Cluster,
     queue: Queue,
+    waits: Waits,
     /// One per profile.
     caches: Vec<NodeCache>,
     /// Where in the search order the next cycle starts.
@@ -58,6 +61,7 @@ impl Planner {
         Self {
             cluster: Cluster::default(),
             queue: Queue::new(config.backoff),
+            waits: Waits::default(),
             caches: vec![NodeCache::default(); config.profiles.len()],
             position: 0,
             wanted: BTreeSet::new(),
@@ -120,6 +124,7 @@ impl Planner {
 
     fn apply(&mut self, object: &ApiObject, exists: bool, now: Timestamp) {
         use ApiObject as O;
+        self.waits.notify(object);
         let event = match object {
             O::Pod(pod) => return self.apply_pod(pod, exists, now),
             O::Node(node) if exists => self.cluster.set_node(node).then_some(ClusterEvent::Node),
@@ -157,6 +162,7 @@ impl Planner {
     fn apply_pod(&mut self, pod: &Arc<Pod>, exists: bool, now: Timestamp) {
         let node = node_name(pod);
         if !exists || is_finished(pod) || (node.is_empty() && pod.is_deleting()) {
+            self.end_wait(pod.uid(), now);
             self.queue.remove(pod.uid());
             self.queue.victim_removed(pod.uid(), now);
             if self.cluster.remove_pod(pod.uid(), node) {
@@ -171,17 +177,7 @@ impl Planner {
 
     fn set_pending(&mut self, pod: Arc<PodInfo>, now: Timestamp) {
         let Some(profile) = self.config.profile_of(&pod) else { return };
-        // After the first sight, the cache knows the nomination better than the status does.
-        let nominated = match self.queue.get(pod.uid()) {
-            Some(_) => self.cluster.nominated_node(pod.uid()),
-            None => {
-                let name = pod.pod().status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
-                name.and_then(|name| self.cluster.node_id(name))
-            }
-        };
-        if let Some(node) = nominated {
-            self.cluster.nominate(pod.clone(), node);
-        }
+        self.follow_nomination(&pod, now);
         let profile = &self.config.profiles[profile];
         let awaits_claims =
             pod.awaits_generated_claims() && profile.needs(&pod).any(|source| source == Source::Devices);
@@ -189,7 +185,28 @@ impl Planner {
         self.queue.set(pod, is_gated, now);
     }
 
+    /// Keeps room where the pod's status says, whoever wrote it. Source: `UpdateNominatedPod`.
+    fn follow_nomination(&mut self, pod: &Arc<PodInfo>, now: Timestamp) {
+        // An assumed pod counts on its node already.
+        if self.cluster.is_assumed(pod.uid()) {
+            return;
+        }
+
+        // Until the status changes, the cache is newer: the scheduler's own write may be under way.
+        let is_changed = self.queue.get(pod.uid()).is_none_or(|old| old.nominated_node() != pod.nominated_node());
+        let before = self.cluster.nomination(pod.uid()).map(str::to_owned);
+        let after = if is_changed { pod.nominated_node() } else { before.as_deref() };
+        match after {
+            Some(node) => self.cluster.nominate(pod.clone(), node),
+            None => _ = self.cluster.clear_nomination(pod.uid()),
+        }
+        if before.is_some() && before.as_deref() != after {
+            self.queue.notify(ClusterEvent::PodRemoved, now);
+        }
+    }
+
     fn set_assigned(&mut self, pod: Arc<PodInfo>, node: &str, now: Timestamp) {
+        self.end_wait(pod.uid(), now);
         let was_pending = self.queue.get(pod.uid()).is_some();
         let old = self.cluster.pod(pod.uid());
         let is_relabeled =
@@ -205,31 +222,11 @@ impl Planner {
             self.queue.notify(ClusterEvent::PodRemoved, now);
         }
     }
-
-    /// Frees what a binding reserved and requeues its pod. Returns the failure to record, if the pod is still pending.
-    pub fn binding_failed(&mut self, binding: &Binding, message: String, now: Timestamp) -> Option<Failure> {
-        let uid = binding.pod.uid();
-        if let Some(profile) = self.config.profile_of(&binding.pod) {
-            for plugin in self.config.profiles[profile].reservers().rev() {
-                plugin.unreserve(&mut self.cluster, &binding.pod, &binding.writes);
-            }
-        }
-        if self.cluster.is_assumed(uid) {
-            self.cluster.remove_pod(uid, "");
-        }
-        self.queue.notify(ClusterEvent::PodRemoved, now);
-        if !binding.writes.is_empty() {
-            self.queue.notify(ClusterEvent::Storage, now);
-            self.queue.notify(ClusterEvent::Devices, now);
-        }
-        self.queue.failed(uid, BTreeSet::new(), now);
-        self.queue.get(uid).map(|pod| Failure::new(pod, "SchedulerError", message))
-    }
 }
 
 /// Output.
 impl Planner {
-    /// Schedules the next pod. After `None`, call again once an object changes or [`Queue::next_due`] has come.
+    /// Schedules the next pod. After `None`, call again once an object changes or [`Self::next_due`] has come.
     pub fn next(&mut self, now: Timestamp) -> Option<Step> {
         loop {
             let pod = self.queue.pop(now)?;
@@ -350,10 +347,10 @@ impl Planner {
 
     /// Assumes or nominates the pod.
     fn commit(&mut self, profile: usize, pod: &Arc<PodInfo>, decision: Decision, now: Timestamp) -> Step {
-        let failure = match decision {
+        let mut failure = match decision {
             Decision::Extend(shortlist) => return Step::Extend(shortlist),
             Decision::Fail(failure) => failure,
-            Decision::Node(node) => match self.reserve(profile, pod, node) {
+            Decision::Node(node) => match self.reserve(profile, pod, node, now) {
                 Ok(binding) => return Step::Bind(binding),
                 Err(rejection) => {
                     let reasons = rejection.messages().join(", ");
@@ -362,17 +359,20 @@ impl Planner {
                 }
             },
         };
-        match &failure.nomination {
+        match &mut failure.nomination {
             Nomination::Preempt(preemption) => {
+                // From Kubernetes 1.36, a victim that is still waiting to be bound is not deleted.
+                if self.cluster.version.minor() >= 36 {
+                    let waiting = preemption.victims.extract_if(.., |victim| self.waits.preempt(victim.uid()));
+                    preemption.requeued = waiting.collect();
+                }
                 self.queue
                     .preempts(pod.uid(), preemption.victims.iter().map(|victim| victim.uid().to_owned()).collect());
                 for other in &preemption.displaced {
                     self.cluster.clear_nomination(other.uid());
                     self.queue.displaced(other.uid(), now);
                 }
-                if let Some(node) = self.cluster.node_id(&preemption.node) {
-                    self.cluster.nominate(pod.clone(), node);
-                }
+                self.cluster.nominate(pod.clone(), &preemption.node);
             }
             Nomination::Clear => _ = self.cluster.clear_nomination(pod.uid()),
             Nomination::Keep => {}
@@ -383,22 +383,6 @@ impl Planner {
     /// Retries a pod after its backoff because the writes or evictions of its [`Failure`] did not succeed.
     pub fn retry(&mut self, uid: &str, now: Timestamp) {
         self.queue.displaced(uid, now);
-    }
-
-    fn reserve(&mut self, profile: usize, pod: &Arc<PodInfo>, node: NodeId) -> Result<Binding, Rejection> {
-        let profile = &self.config.profiles[profile];
-        let mut writes = Vec::new();
-        for plugin in profile.reservers() {
-            match plugin.reserve(&mut self.cluster, pod, node) {
-                Ok(own) => writes.extend(own),
-                Err(rejection) => {
-                    profile.reservers().rev().for_each(|plugin| plugin.unreserve(&mut self.cluster, pod, &writes));
-                    return Err(rejection);
-                }
-            }
-        }
-        self.cluster.assume(pod.clone(), node);
-        Ok(Binding { pod: pod.clone(), node: self.cluster[node].name().to_owned(), writes })
     }
 }
 
@@ -451,9 +435,11 @@ fn post_filter(
     }
     if let Some(args) = profile.preemption.filter(|_| failure.writes.is_empty()) {
         let (nomination, note) = preempt(args);
-        match nomination {
-            Nomination::Preempt(_) => notes.clear(),
-            _ => notes.push(format!("preemption: {note}")),
+        if matches!(nomination, Nomination::Preempt(_)) {
+            notes.clear();
+        }
+        if !note.is_empty() {
+            notes.push(format!("preemption: {note}"));
         }
         failure.nomination = nomination;
     }

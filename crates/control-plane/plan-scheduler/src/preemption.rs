@@ -40,6 +40,8 @@ pub struct Preemption {
     pub node: String,
     /// The pods to evict.
     pub victims: Vec<Arc<PodInfo>>,
+    /// The victims that were only waiting for their volumes or devices. They are scheduled again, and not evicted.
+    pub requeued: Vec<Arc<PodInfo>>,
     /// Lower-priority pods that lose their nomination for the node.
     pub displaced: Vec<Arc<PodInfo>>,
 }
@@ -89,7 +91,7 @@ pub fn not_helpful(cluster: &Cluster, pod: &PodInfo) -> (Nomination, String) {
     }
 }
 
-/// Returns the preemption to perform, or a message that explains why none helps.
+/// Returns the change to the nomination, and a note that describes the preemption or explains why none helps.
 pub fn try_preempt(
     cycle: &Cycle<'_>,
     cached: Option<&mut Signature>,
@@ -133,8 +135,13 @@ pub fn try_preempt(
     let Some(best) = best else { return no_candidates(cluster, failures) };
     let node = &cluster[best.node];
     let displaced = node.nominated.iter().filter(|other| other.priority() < pod.priority()).cloned().collect();
-    let preemption = Preemption { node: node.name().to_owned(), victims: best.victims.clone(), displaced };
-    (Nomination::Preempt(preemption), String::new())
+    let node = node.name().to_owned();
+    let victims = best.victims.clone();
+    let note = match cluster.version.minor() {
+        ..37 => String::new(),
+        _ => format!("found a potential placement for pod on node {node}, preempting {} victims", victims.len()),
+    };
+    (Nomination::Preempt(Preemption { node, victims, requeued: Vec::new(), displaced }), note)
 }
 
 fn cached_dry_run(cycle: &Cycle<'_>, cached: Option<&mut Signature>, id: NodeId) -> Result<Arc<Candidate>, Rejection> {

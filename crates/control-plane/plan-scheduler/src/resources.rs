@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_api_meta::Quantity;
-use coracle_api_types::k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+use coracle_api_types::k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use coracle_api_types::k8s_openapi::apimachinery::pkg::api::resource::Quantity as TypedQuantity;
 use coracle_plan_core::pod::condition;
 
@@ -114,61 +114,34 @@ fn requests(container: &Container) -> Option<&Amounts> {
     container.resources.as_ref().and_then(|resources| resources.requests.as_ref())
 }
 
-/// Returns the resource lists whose maximum applies. A resize counts until it completes, unless it is infeasible.
-/// Source: KEP-1287.
-fn effective<'a>(
-    pod: &Pod,
-    desired: Option<&'a Amounts>,
-    actual: Option<&'a ResourceRequirements>,
-    allocated: Option<&'a Amounts>,
-) -> Vec<&'a Amounts> {
-    let Some(actual) = actual else { return desired.into_iter().collect() };
-    let infeasible =
-        condition(pod, "PodResizePending").is_some_and(|pending| pending.reason.as_deref() == Some("Infeasible"));
-    [desired.filter(|_| !infeasible), actual.requests.as_ref(), allocated].into_iter().flatten().collect()
+/// Like [`Resources::of`], with defaults for missing CPU and memory.
+fn nonzero(amounts: Option<&Amounts>) -> Resources {
+    let mut resources = Resources::of(amounts);
+    if amounts.is_none_or(|amounts| !amounts.contains_key("cpu")) {
+        resources.milli_cpu = DEFAULT_MILLI_CPU;
+    }
+    if amounts.is_none_or(|amounts| !amounts.contains_key("memory")) {
+        resources.memory = DEFAULT_MEMORY_BYTES;
+    }
+    resources
 }
 
-fn largest(lists: &[&Amounts]) -> Resources {
-    let mut max = Resources::default();
-    for &list in lists {
-        max.raise_to(&Resources::of(Some(list)));
-    }
-    max
+/// The node will never give the pod what its spec asks for, so the spec does not count. Source: KEP-1287.
+fn is_resize_infeasible(pod: &Pod) -> bool {
+    condition(pod, "PodResizePending").is_some_and(|pending| pending.reason.as_deref() == Some("Infeasible"))
 }
 
-/// Like [`largest`], with defaults for resources that no list contains.
-fn largest_nonzero(lists: &[&Amounts]) -> Resources {
-    let mut max = largest(lists);
-    if !lists.iter().any(|list| list.contains_key("cpu")) {
-        max.milli_cpu = DEFAULT_MILLI_CPU;
-    }
-    if !lists.iter().any(|list| list.contains_key("memory")) {
-        max.memory = DEFAULT_MEMORY_BYTES;
-    }
-    max
-}
-
-fn aggregate(pod: &Pod, measure: impl Fn(&[&Amounts]) -> Resources) -> Resources {
-    let Some(spec) = &pod.spec else { return Resources::default() };
-    let status = pod.status.as_ref();
-    let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
-    let statuses = lists.into_iter().flatten().flatten().flatten();
-    let statuses: BTreeMap<&str, _> = statuses.map(|status| (status.name.as_str(), status)).collect();
-    let running = |container: &Container| {
-        let container_status = statuses.get(container.name.as_str()).copied();
-        let actual = container_status.and_then(|container_status| container_status.resources.as_ref());
-        let allocated = container_status.and_then(|container_status| container_status.allocated_resources.as_ref());
-        measure(&effective(pod, requests(container), actual, allocated))
-    };
+/// Returns what the containers need at their peak.
+fn peak(spec: &PodSpec, measure: &dyn Fn(&Container) -> Resources) -> Resources {
     let mut total = Resources::default();
-    spec.containers.iter().for_each(|container| total.add(&running(container)));
+    spec.containers.iter().for_each(|container| total.add(&measure(container)));
     let mut sidecars = Resources::default();
     let mut init_peak = Resources::default();
     for container in spec.init_containers.iter().flatten() {
+        let mut needed = measure(container);
         if container.restart_policy.as_deref() == Some("Always") {
-            sidecars.add(&running(container));
+            sidecars.add(&needed);
         } else {
-            let mut needed = measure(requests(container).as_slice());
             // For other resources, the sidecars alone never exceed the total.
             needed.add(&sidecars.restricted_to(&needed));
             init_peak.raise_to(&needed);
@@ -179,14 +152,55 @@ fn aggregate(pod: &Pod, measure: impl Fn(&[&Amounts]) -> Resources) -> Resources
     total
 }
 
+/// Returns the largest of three totals: what the spec asks for, what the node has allocated, and what the containers
+/// run with. They are not compared for each container, which would count twice what one container gives to another.
+/// Source: `AggregateContainerRequests`.
+fn aggregate(pod: &Pod, measure: fn(Option<&Amounts>) -> Resources) -> Resources {
+    let Some(spec) = &pod.spec else { return Resources::default() };
+    let lists = pod.status.iter().flat_map(|status| [&status.container_statuses, &status.init_container_statuses]);
+    let statuses: BTreeMap<&str, _> = lists.flatten().flatten().map(|status| (status.name.as_str(), status)).collect();
+    let desired = |container: &Container| measure(requests(container));
+    if statuses.is_empty() {
+        return peak(spec, &desired);
+    }
+
+    let is_infeasible = is_resize_infeasible(pod);
+    let mut total = if is_infeasible { Resources::default() } else { peak(spec, &desired) };
+    for reported in [allocated, actual] {
+        let current = |container: &Container| match statuses.get(container.name.as_str()).copied().and_then(reported) {
+            None if !is_infeasible => desired(container),
+            amounts => measure(amounts),
+        };
+        total.raise_to(&peak(spec, &current));
+    }
+    total
+}
+
+fn allocated(status: &ContainerStatus) -> Option<&Amounts> {
+    status.allocated_resources.as_ref()
+}
+
+fn actual(status: &ContainerStatus) -> Option<&Amounts> {
+    status.resources.as_ref().and_then(|resources| resources.requests.as_ref()).or(allocated(status))
+}
+
+/// Returns the pod-level requests. A resize counts until it completes, unless it is infeasible.
+fn pod_level(pod: &Pod, desired: &Amounts) -> Resources {
+    let resized = pod.status.as_ref().and_then(|status| Some((status.resources.as_ref()?, status)));
+    let Some((actual, status)) = resized else { return Resources::of(Some(desired)) };
+    let mut level = Resources::of(actual.requests.as_ref());
+    level.raise_to(&Resources::of(status.allocated_resources.as_ref()));
+    if !is_resize_infeasible(pod) {
+        level.raise_to(&Resources::of(Some(desired)));
+    }
+    level
+}
+
 /// Applies pod-level `spec.resources`, which override the sum of the containers, and adds the overhead.
 fn with_pod_level(pod: &Pod, mut total: Resources) -> Resources {
     let Some(spec) = &pod.spec else { return total };
     if let Some(requests) = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()) {
-        let status = pod.status.as_ref();
-        let actual = status.and_then(|status| status.resources.as_ref());
-        let allocated = status.and_then(|status| status.allocated_resources.as_ref());
-        let level = largest(&effective(pod, Some(requests), actual, allocated));
+        let level = pod_level(pod, requests);
         if requests.contains_key("cpu") {
             total.milli_cpu = level.milli_cpu;
         }
@@ -206,11 +220,11 @@ fn with_pod_level(pod: &Pod, mut total: Resources) -> Resources {
 /// Returns the pod's effective requests. Source: KEP-753 (sidecars), KEP-2837 (pod level).
 #[must_use]
 pub fn pod_requests(pod: &Pod) -> Resources {
-    with_pod_level(pod, aggregate(pod, largest))
+    with_pod_level(pod, aggregate(pod, Resources::of))
 }
 
 /// Returns the pod's requests for scoring, with defaults for missing CPU and memory.
 #[must_use]
 pub fn pod_nonzero_requests(pod: &Pod) -> Resources {
-    with_pod_level(pod, aggregate(pod, largest_nonzero))
+    with_pod_level(pod, aggregate(pod, nonzero))
 }

@@ -102,8 +102,7 @@ impl Simulation {
     pub fn new(config: &Config, objects: impl IntoIterator<Item = ApiObject>, seed: u64) -> Self {
         let config = Arc::new(Config { extenders: Vec::new(), ..config.clone() });
         let mut simulation = Self { planner: Planner::new(config.clone(), seed), config };
-        let (pods, others): (Vec<_>, Vec<_>) = objects.into_iter().partition(|one| matches!(one, ApiObject::Pod(_)));
-        others.iter().chain(&pods).for_each(|object| simulation.set(object));
+        objects.into_iter().for_each(|object| simulation.set(&object));
         simulation
     }
 

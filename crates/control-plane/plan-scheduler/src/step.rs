@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 
 use crate::explain::Diagnosis;
@@ -22,15 +24,33 @@ pub enum Step {
     Extend(Shortlist),
 }
 
-/// A pod that is assumed on a node. Make the writes, bind it, and call [`crate::Planner::binding_failed`] on an error.
+/// A pod that is assumed on a node. Make the writes, then bind it unless it waits. Call
+/// [`crate::Planner::binding_failed`] on an error.
 #[derive(Debug, Clone)]
 pub struct Binding {
     /// The pod of this cycle.
     pub pod: Arc<PodInfo>,
     /// The name of the node.
     pub node: String,
-    /// The changes to volumes and claims that must precede the binding.
+    /// Whether to write the node to `status.nominatedNodeName` first, so that an autoscaler does not remove it as empty.
+    pub nominates: bool,
+    /// The changes to volumes and claims to make now. Replace the object in a volume's write with the stored version.
     pub writes: Vec<Write>,
+    /// Whether to pass this to [`crate::Planner::wait`] after the writes, instead of binding the pod.
+    pub waits: bool,
+    /// The writes that follow the wait.
+    pub(crate) deferred: Vec<Write>,
+    /// When the node was chosen.
+    pub(crate) decided: Timestamp,
+}
+
+/// The end of a pod's wait for its volumes or devices.
+#[derive(Debug, Clone)]
+pub struct Waited {
+    /// The time since the node was chosen.
+    pub duration: Duration,
+    /// What to do next, as for [`Step::Bind`] or [`Step::Fail`].
+    pub outcome: Result<Binding, Failure>,
 }
 
 /// A pod that went back to the queue. Record the message, make the writes and evict the victims.

@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use coracle_api_types::Object;
 use coracle_client::{Api, Client, EventRecorder, reference_to};
 use coracle_json::json;
+use coracle_plan_scheduler::plugins::volume_binding::failure_message;
 use coracle_plan_scheduler::{Binding, Failure, Write};
 use coracle_tasks::{Task, locked, warn_limited};
 use k8s_openapi::api::core::v1::Pod;
@@ -16,11 +16,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::extenders::Extender;
 use crate::metrics::{Attempt, Metrics};
-use crate::volumes::{self, ClaimWatch, Waiters};
-use crate::{Config, Input, devices, report};
+use crate::{Config, Input, devices, report, volumes};
 
-/// How many decisions can be in API calls at once. The scheduler pauses when all are taken. A binding that waits for
-/// its volumes does not count.
+/// How many decisions can be in API calls at once. The scheduler pauses when all are taken.
 const CALLS_MAX: usize = 128;
 
 /// The right to carry out one decision.
@@ -30,20 +28,12 @@ pub type Slot = OwnedSemaphorePermit;
 pub struct Executor {
     shared: Arc<Shared>,
     tasks: TaskTracker,
-    pub waiters: Waiters,
-}
-
-/// How long a binding waits for drivers.
-#[derive(Clone, Copy)]
-struct Timeouts {
-    volumes: Duration,
-    devices: Duration,
 }
 
 struct Shared {
     client: Client,
-    /// The event recorder and the timeouts of each profile.
-    profiles: HashMap<String, (EventRecorder, Timeouts)>,
+    /// By the name of the profile.
+    recorders: HashMap<String, EventRecorder>,
     binder: Option<Extender>,
     metrics: Arc<Metrics>,
     slots: Arc<Semaphore>,
@@ -75,17 +65,14 @@ impl Executor {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
-        let profiles = config.planner.profiles.iter().map(|profile| {
-            let timeouts = Timeouts { volumes: profile.volume_bind_timeout, devices: profile.device_bind_timeout };
-            (profile.name.clone(), (EventRecorder::new(&client, &profile.name, ""), timeouts))
-        });
+        let names = config.scheduler_names().into_iter();
+        let recorders = names.map(|name| (name.to_owned(), EventRecorder::new(&client, name, ""))).collect();
         let binder = config.extenders.iter().find(|extender| extender.binds()).cloned();
-        let profiles = profiles.collect();
         let slots = Arc::new(Semaphore::new(CALLS_MAX));
         Self {
             shared: Arc::new(Shared {
                 client,
-                profiles,
+                recorders,
                 binder,
                 metrics: config.metrics.clone(),
                 slots,
@@ -94,7 +81,6 @@ impl Executor {
                 rejections: Rejections::default(),
             }),
             tasks,
-            waiters: Waiters::default(),
         }
     }
 
@@ -107,25 +93,25 @@ impl Executor {
         let _ = self.shared.slots.acquire().await;
     }
 
-    pub fn bind(&mut self, binding: Binding, attempt: Attempt, slot: Slot) {
-        let watches = volume_actions(&binding).map(|action| self.waiters.watch(action.claim())).collect();
+    pub fn bind(&self, mut binding: Binding, attempt: Attempt, slot: Slot) {
         let shared = self.shared.clone();
         Task::finite("scheduler binding", async move {
-            let Some((recorder, timeouts)) = shared.profiles.get(binding.pod.scheduler_name()) else { return };
-            match shared.bind(&binding, watches, *timeouts, slot).await {
-                Ok(()) => {
-                    shared.metrics.bound(binding.pod.scheduler_name(), attempt);
-                    let pod = &**binding.pod.pod();
-                    let node = &binding.node;
-                    let message = format!("Successfully assigned {}/{} to {node}", pod.namespace(), pod.name());
-                    recorder.normal(&reference_to(pod), "Scheduled", &message);
-                }
+            let mut result = shared.write(&mut binding).await;
+            if result.is_ok() && !binding.waits {
+                result = shared.bind(&binding).await;
+            }
+            drop(slot);
+
+            let input = match result {
+                Ok(()) if binding.waits => Input::Wait(Box::new(binding)),
+                Ok(()) => return shared.record_bound(&binding, attempt),
                 Err(error) => {
                     shared.metrics.binding_failed(binding.pod.scheduler_name(), attempt);
-                    // The send only fails if the scheduler has stopped.
-                    let _ = shared.inputs.send(Input::BindingFailed(Box::new(binding), error)).await;
+                    Input::BindingFailed(Box::new(binding), error)
                 }
-            }
+            };
+            // The send only fails if the scheduler has stopped.
+            let _ = shared.inputs.send(input).await;
         })
         .spawn_tracked(&self.tasks);
     }
@@ -134,26 +120,17 @@ impl Executor {
     pub fn report(&self, failure: Failure, slot: Option<Slot>) {
         let shared = self.shared.clone();
         Task::finite("scheduler report", async move {
-            let Some((recorder, _)) = shared.profiles.get(failure.pod.scheduler_name()) else { return };
+            let Some(recorder) = shared.recorders.get(failure.pod.scheduler_name()) else { return };
             let _slot = match slot {
                 Some(slot) => Some(slot),
                 None => shared.slots.clone().acquire_owned().await.ok(),
             };
-            if !report::report(&shared.client, recorder, &failure).await {
+            if !report::report(&shared.client, recorder, &shared.metrics, &failure).await {
                 let _ = shared.inputs.send(Input::Retry(failure.pod.uid().to_owned())).await;
             }
         })
         .spawn_tracked(&self.tasks);
     }
-}
-
-fn volume_actions(
-    binding: &Binding,
-) -> impl Iterator<Item = &coracle_plan_scheduler::plugins::volume_binding::VolumeAction> {
-    binding.writes.iter().filter_map(|write| match write {
-        Write::Volume(action) => Some(action),
-        Write::Devices(_) => None,
-    })
 }
 
 /// Why a pod was not bound.
@@ -165,19 +142,28 @@ pub enum BindError {
 }
 
 impl Shared {
-    async fn bind(
-        &self,
-        binding: &Binding,
-        watches: Vec<ClaimWatch>,
-        timeouts: Timeouts,
-        mut slot: Slot,
-    ) -> Result<(), BindError> {
+    /// Makes the writes that precede the binding.
+    async fn write(&self, binding: &mut Binding) -> Result<(), BindError> {
+        let pod = &**binding.pod.pod();
+        if binding.nominates {
+            report::nominate(&self.client, pod, &binding.node).await;
+        }
+        for write in &mut binding.writes {
+            let result = match write {
+                Write::Volume(action) => {
+                    let started = volumes::start(&self.client, action, &binding.node).await;
+                    started.map_err(|error| failure_message(&error.to_string()))
+                }
+                Write::Devices(write) => devices::write(&self.client, &self.metrics, pod, write).await,
+            };
+            result.map_err(BindError::Failed)?;
+        }
+        Ok(())
+    }
+
+    async fn bind(&self, binding: &Binding) -> Result<(), BindError> {
         let pod = &**binding.pod.pod();
         let node = binding.node.as_str();
-        if !watches.is_empty() {
-            slot = self.bind_volumes(binding, watches, timeouts.volumes, slot).await?;
-        }
-        let _slot = self.bind_devices(binding, timeouts.devices, slot).await?;
         if let Some(binder) = self.binder.as_ref().filter(|binder| binder.config.is_interested(&binding.pod)) {
             let bound = self.stop.run_until_cancelled(binder.bind(pod, node)).await.ok_or(BindError::Abandoned)?;
             return bound.map_err(BindError::Failed);
@@ -205,63 +191,22 @@ impl Shared {
         }
     }
 
-    /// Gives up the slot if it has to wait for drivers, and returns a new one.
-    async fn bind_devices(&self, binding: &Binding, timeout: Duration, slot: Slot) -> Result<Slot, BindError> {
+    fn record_bound(&self, binding: &Binding, attempt: Attempt) {
+        let profile = binding.pod.scheduler_name();
+        self.metrics.bound(profile, attempt);
+        let Some(recorder) = self.recorders.get(profile) else { return };
         let pod = &**binding.pod.pod();
-        let mut waiting = Vec::new();
-        for write in &binding.writes {
-            if let Write::Devices(write) = write {
-                devices::write(&self.client, pod, write).await.map_err(BindError::Failed)?;
-                waiting.extend(devices::has_binding_conditions(write).then_some(write));
-            }
-        }
-        if waiting.is_empty() {
-            return Ok(slot);
-        }
-        drop(slot);
-        for write in waiting {
-            let ready = self.stop.run_until_cancelled(devices::wait_ready(&self.client, pod, write, timeout)).await;
-            ready.ok_or(BindError::Abandoned)?.map_err(BindError::Failed)?;
-        }
-        self.slots.clone().acquire_owned().await.map_err(|_| BindError::Abandoned)
-    }
-
-    /// Gives up the slot while it waits, and returns a new one.
-    async fn bind_volumes(
-        &self,
-        binding: &Binding,
-        watches: Vec<ClaimWatch>,
-        timeout: Duration,
-        slot: Slot,
-    ) -> Result<Slot, BindError> {
-        let failed = |reason: String| BindError::Failed(format!("binding volumes: {reason}"));
-        let mut versions = Vec::new();
-        for action in volume_actions(binding) {
-            let started = volumes::start(&self.client, action, &binding.node).await;
-            versions.push(started.map_err(|error| failed(error.to_string()))?);
-        }
-        drop(slot);
-        let waiting: Vec<_> = volume_actions(binding).zip(versions).zip(watches).collect();
-        let wait = async {
-            for ((action, version), changes) in waiting {
-                volumes::wait_bound(action, &binding.node, version, changes).await?;
-            }
-            Ok(())
-        };
-        let bound = self.stop.run_until_cancelled(tokio::time::timeout(timeout, wait)).await;
-        let bound = bound.ok_or(BindError::Abandoned)?;
-        bound.unwrap_or_else(|_| Err("context deadline exceeded".to_owned())).map_err(failed)?;
-        self.slots.clone().acquire_owned().await.map_err(|_| BindError::Abandoned)
+        let message = format!("Successfully assigned {}/{} to {}", pod.namespace(), pod.name(), binding.node);
+        recorder.normal(&reference_to(pod), "Scheduled", &message);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use coracle_client::{Body, Transport, TransportError, full_body};
-    use coracle_plan_scheduler::PodInfo;
+    use coracle_fake_api::Script;
     use coracle_plan_scheduler::plugins::volume_binding::VolumeAction;
-    use http::{Request, Response};
+    use coracle_plan_scheduler::{ApiObject, Planner, Source, Step};
+    use jiff::Timestamp;
 
     use super::*;
 
@@ -273,37 +218,40 @@ mod tests {
         assert!(!rejections.add("b"));
     }
 
-    /// A transport on which no PVC is ever bound.
-    struct NoVolumes;
-
-    #[async_trait::async_trait]
-    impl Transport for NoVolumes {
-        async fn send(&self, _: Request<Bytes>) -> Result<Response<Body>, TransportError> {
-            Ok(Response::new(full_body(r#"{"metadata":{"name":"data","namespace":"x","resourceVersion":"2"}}"#)))
-        }
-    }
-
     #[tokio::test]
-    async fn waiting_for_volumes_holds_up_neither_other_pods_nor_shutdown() {
-        let stop = CancellationToken::new();
-        let tasks = TaskTracker::new();
+    async fn a_pod_that_needs_a_volume_is_nominated_and_goes_back_to_the_planner() {
+        const NOMINATE: &str = "PATCH /api/v1/namespaces/x/pods/p/status";
+        const SELECT: &str = "PATCH /api/v1/namespaces/x/persistentvolumeclaims/data";
+        let objects = [
+            json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}, "status": {"allocatable": {"pods": "1"}}}),
+            json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "late"},
+                "provisioner": "driver", "volumeBindingMode": "WaitForFirstConsumer"}),
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data", "namespace": "x"},
+                "spec": {"storageClassName": "late"}}),
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "x", "uid": "1"},
+                "spec": {"containers": [], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}}),
+        ];
+        let now = Timestamp::UNIX_EPOCH;
+        let mut planner = Planner::new(Arc::default(), 0);
+        Source::ALL.into_iter().for_each(|source| planner.source_synced(source));
+        objects.iter().flat_map(ApiObject::from_value).flatten().for_each(|object| planner.set(&object, now));
+        let Some(Step::Bind(binding)) = planner.next(now) else { panic!("no binding") };
+
+        let server = Script::default();
+        server.respond(NOMINATE, objects[3].clone()).respond(SELECT, json!({"metadata": {"resourceVersion": "7"}}));
         let (sender, mut inputs) = mpsc::channel(1);
-        let client = Client::new(Arc::new(NoVolumes), "test");
-        let mut executor = Executor::new(&Config::default(), client, sender, tasks, stop.clone());
-        let claim = json!({"metadata": {"name": "data", "namespace": "x", "resourceVersion": "1"}});
-        let claim = Arc::new(coracle_json::from_value(claim).expect("PVC"));
-        let writes = vec![Write::Volume(VolumeAction::Provision { claim })];
-        let binding = Binding { pod: Arc::new(PodInfo::new(Arc::default())), node: "a".to_owned(), writes };
-        let attempt = Attempt { started: std::time::Instant::now(), number: 1, waited: Duration::ZERO };
-        let scenario = async {
-            for _ in 0..2 * CALLS_MAX {
-                executor.wait_for_slot().await;
-                executor.bind(binding.clone(), attempt, executor.try_slot().expect("a slot"));
-            }
-            stop.cancel();
-            inputs.recv().await
+        let stop = CancellationToken::new();
+        let executor = Executor::new(&Config::default(), server.client(), sender, TaskTracker::new(), stop);
+        let attempt = Attempt { started: std::time::Instant::now(), number: 1, waited: std::time::Duration::ZERO };
+        executor.bind(binding, attempt, executor.try_slot().expect("a slot"));
+
+        let Some(Input::Wait(binding)) = inputs.recv().await else { panic!("no wait") };
+        let [Write::Volume(VolumeAction::Provision { claim })] = binding.writes.as_slice() else {
+            panic!("{binding:?}")
         };
-        let input = tokio::time::timeout(Duration::from_secs(60), scenario).await.expect("in time");
-        assert!(matches!(input, Some(Input::BindingFailed(_, BindError::Abandoned))));
+        assert_eq!(claim.resource_version(), "7");
+        assert_eq!(server.calls(), [NOMINATE, SELECT]);
+        assert_eq!(server.bodies(NOMINATE)[0]["status"]["nominatedNodeName"], "a");
+        assert_eq!(executor.shared.slots.available_permits(), CALLS_MAX);
     }
 }

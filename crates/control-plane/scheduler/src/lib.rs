@@ -2,6 +2,7 @@
 //!
 //! One task owns the [`Planner`] and sleeps until an input arrives or a backoff ends. Bindings and other API calls run
 //! in a limited number of background tasks; a pod is assumed on its node at once and forgotten if the binding fails.
+//! A pod that waits for its volumes or devices has no task: it goes back to the planner, which sees their changes.
 
 mod devices;
 mod executor;
@@ -20,7 +21,7 @@ use coracle_api_meta::KubeVersion;
 use coracle_client::{Client, ClusterVersion};
 use coracle_json::Value;
 use coracle_monitor::text::Text;
-use coracle_plan_scheduler::{ApiObject, Binding, PendingPods, Planner, PodInfo, Source, Step, config};
+use coracle_plan_scheduler::{ApiObject, Binding, PendingPods, Planner, PodInfo, Source, Step, Waited, config};
 use coracle_tasks::{Clock, Task, Watchdog};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -30,7 +31,7 @@ use tokio_util::task::TaskTracker;
 
 pub use coracle_plan_scheduler::HOST_SOCKETS_ANNOTATION;
 pub use coracle_plan_scheduler::config::{ConfigError, FIELDS as CONFIG_FIELDS};
-use executor::{BindError, Executor};
+use executor::{BindError, Executor, Slot};
 use extenders::Extender;
 use metrics::{Attempt, Metrics};
 use watches::{Update, Watches};
@@ -63,6 +64,10 @@ impl Config {
     /// Reads the profiles, extenders and backoff of a KubeSchedulerConfiguration, and the extenders' certificates.
     pub fn parse(document: &Value) -> Result<Self, ConfigError> {
         let planner = config::Config::parse(document)?;
+        for plugin in planner.profiles.iter().flat_map(|profile| &profile.unknown_disabled) {
+            tracing::warn!("the scheduler's configuration disables {plugin:?}, which is not one of its plugins");
+        }
+
         let connect = |extender: &config::Extender| {
             let field = format!("extender {}", extender.url_prefix);
             Extender::new(extender.clone()).map_err(|problem| ConfigError { field, problem })
@@ -146,6 +151,8 @@ pub fn start(config: Config, client: Client, stop: CancellationToken) -> tokio::
 enum Input {
     Updates(Vec<Update>),
     Synced(Option<Source>),
+    /// The writes of a binding that waits have been made.
+    Wait(Box<Binding>),
     BindingFailed(Box<Binding>, BindError),
     /// What the pod with this UID waits for did not happen.
     Retry(String),
@@ -199,7 +206,7 @@ impl Scheduler {
                 continue;
             }
             drop(busy);
-            let due = self.planner.queue().next_due().filter(|_| pause == Pause::NoPod);
+            let due = self.planner.next_due().filter(|_| pause == Pause::NoPod);
             let timer = async {
                 match due {
                     Some(due) => tokio::time::sleep(coracle_plan_core::time::since(self.clock.steady(), due)).await,
@@ -224,6 +231,11 @@ impl Scheduler {
             let Some(slot) = self.executor.try_slot() else { return Pause::NoSlot };
             let attempt_started = Instant::now();
             let now = self.clock.steady();
+            if let Some(waited) = self.planner.next_waited(now) {
+                self.resume(waited, slot, now);
+                continue;
+            }
+
             let Some(mut step) = self.planner.next(now) else { return Pause::NoPod };
             loop {
                 match step {
@@ -245,10 +257,31 @@ impl Scheduler {
         Pause::TimeUp
     }
 
-    /// Records the decision of an attempt that began at `started`, which is `now` on the planner's clock.
-    fn decided(&self, uid: &str, started: Instant, now: Timestamp) -> Attempt {
-        let (number, first) = self.planner.queue().attempts(uid).unwrap_or((1, now));
-        let attempt = Attempt { started, number, waited: coracle_plan_core::time::since(first, now) };
+    /// Continues the attempt of a pod whose wait has ended.
+    fn resume(&self, Waited { duration, outcome }: Waited, slot: Slot, now: Timestamp) {
+        let started = Instant::now().checked_sub(duration).unwrap_or_else(Instant::now);
+        let decided = now.checked_sub(duration).unwrap_or(now);
+        match outcome {
+            Ok(binding) => {
+                let attempt = self.attempt(binding.pod.uid(), started, decided);
+                self.executor.bind(binding, attempt, slot);
+            }
+            Err(failure) => {
+                self.metrics.failed(&failure, self.attempt(failure.pod.uid(), started, decided));
+                self.executor.report(failure, Some(slot));
+            }
+        }
+    }
+
+    /// Describes a pod's attempt that began at `started`, which is `at` on the planner's clock.
+    fn attempt(&self, uid: &str, started: Instant, at: Timestamp) -> Attempt {
+        let (number, first) = self.planner.queue().attempts(uid).unwrap_or((1, at));
+        Attempt { started, number, waited: coracle_plan_core::time::since(first, at) }
+    }
+
+    /// Like [`Self::attempt`], and records that the attempt has reached its decision.
+    fn decided(&self, uid: &str, started: Instant, at: Timestamp) -> Attempt {
+        let attempt = self.attempt(uid, started, at);
         self.metrics.decided(attempt);
         attempt
     }
@@ -258,9 +291,6 @@ impl Scheduler {
         match input {
             Input::Updates(updates) => {
                 for Update { object, exists, load } in updates {
-                    if let ApiObject::PersistentVolumeClaim(claim) = &object {
-                        self.executor.waiters.notify(claim, exists);
-                    }
                     let applied = coracle_budget::contain(|| match (&object, load) {
                         (ApiObject::Pod(pod), Some(load)) => self.planner.set_loadable(pod, load, now),
                         _ if exists => self.planner.set(&object, now),
@@ -276,6 +306,7 @@ impl Scheduler {
                 self.is_listing.store(false, Ordering::Relaxed);
             }
             Input::Synced(Some(source)) => self.planner.source_synced(source),
+            Input::Wait(binding) => self.planner.wait(*binding, now),
             Input::BindingFailed(binding, BindError::Abandoned) => {
                 self.planner.binding_failed(&binding, String::new(), now);
             }

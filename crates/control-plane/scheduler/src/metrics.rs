@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use coracle_monitor::metrics::{Histograms, exponential_buckets};
+use coracle_monitor::metrics::{Counters, Histograms, exponential_buckets};
 use coracle_monitor::text::{Text, label};
 use coracle_plan_scheduler::{Failure, Nomination, PendingPods};
 use coracle_tasks::locked;
@@ -35,6 +35,8 @@ pub(crate) struct Metrics {
     pod_seconds: Histograms,
     pod_attempts: Histograms,
     victims: Histograms,
+    /// The ResourceClaims for extended resources, by status.
+    claims: Counters,
     pending: Mutex<PendingPods>,
 }
 
@@ -46,6 +48,7 @@ impl Default for Metrics {
             pod_seconds: Histograms::new(&POD_SECONDS),
             pod_attempts: Histograms::new(&ATTEMPTS),
             victims: Histograms::new(&VICTIMS),
+            claims: Counters::new(),
             pending: Mutex::default(),
         }
     }
@@ -72,8 +75,14 @@ impl Metrics {
         let result = if failure.reason == "Unschedulable" { "unschedulable" } else { "error" };
         self.attempts.took(attempt_labels(failure.pod.scheduler_name(), result), attempt.started.elapsed());
         if let Nomination::Preempt(preemption) = &failure.nomination {
-            self.victims.observe("", u32::try_from(preemption.victims.len()).unwrap_or(u32::MAX).into());
+            let victims = preemption.victims.len() + preemption.requeued.len();
+            self.victims.observe("", u32::try_from(victims).unwrap_or(u32::MAX).into());
         }
+    }
+
+    pub fn claim_created(&self, is_success: bool) {
+        let status = if is_success { "success" } else { "failure" };
+        self.claims.add(format!(r#"admin_access="false",owner_api_group="",owner_api_kind="Pod",status="{status}""#));
     }
 
     pub fn set_pending(&self, pending: PendingPods) {
@@ -96,12 +105,16 @@ impl Metrics {
         ] {
             family.render(out, name, help);
         }
+        let help = "Requests to create a ResourceClaim, by status.";
+        self.claims.render(out, "dynamic_resource_allocation_resourceclaim_creates_total", help);
+
         let PendingPods { active, backoff, unschedulable, gated } = *locked(&self.pending);
-        out.family("scheduler_pending_pods", "gauge", "Pods that wait to be scheduled, by queue.");
-        for (queue, count) in
-            [("active", active), ("backoff", backoff), ("gated", gated), ("unschedulable", unschedulable)]
-        {
-            out.sample("scheduler_pending_pods", &format!("queue=\"{queue}\""), count);
+        let queues = [("active", active), ("backoff", backoff), ("gated", gated), ("unschedulable", unschedulable)];
+        for (name, labels) in [("scheduler_pending_pods", ""), ("scheduler_queued_entities", ",type=\"pod\"")] {
+            out.family(name, "gauge", "Pods that wait to be scheduled, by queue.");
+            for (queue, count) in queues {
+                out.sample(name, &format!("queue=\"{queue}\"{labels}"), count);
+            }
         }
     }
 }
@@ -124,6 +137,8 @@ mod tests {
         let metrics = Metrics::default();
         let mut out = Text::default();
         metrics.bound("a", Attempt { started: Instant::now(), number: 20, waited: Duration::from_secs(3000) });
+        metrics.claim_created(true);
+        metrics.set_pending(PendingPods { gated: 2, ..PendingPods::default() });
         metrics.render(&mut out, &["a"]);
         let text = out.finish();
         for line in [
@@ -132,6 +147,8 @@ mod tests {
             r#"scheduler_pod_scheduling_sli_duration_seconds_bucket{attempts="15+",le="2621.44"} 0"#,
             r#"scheduler_pod_scheduling_sli_duration_seconds_count{attempts="15+"} 1"#,
             "scheduler_pod_scheduling_attempts_sum 20",
+            r#"scheduler_queued_entities{queue="gated",type="pod"} 2"#,
+            r#"dynamic_resource_allocation_resourceclaim_creates_total{admin_access="false",owner_api_group="",owner_api_kind="Pod",status="success"} 1"#,
         ] {
             assert!(text.lines().any(|found| found == line), "{line} in\n{text}");
         }

@@ -11,11 +11,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::devices;
+use crate::metrics::Metrics;
 
 const PATCH_ATTEMPTS_MAX: u32 = 5;
 
 /// Returns whether the writes and evictions that the pod waits for succeeded.
-pub async fn report(client: &Client, recorder: &EventRecorder, failure: &Failure) -> bool {
+pub(crate) async fn report(client: &Client, recorder: &EventRecorder, metrics: &Metrics, failure: &Failure) -> bool {
     let pod = &**failure.pod.pod();
     recorder.warning(&reference_to(pod), "FailedScheduling", &failure.message);
     if let Err(error) = set_unscheduled(client, pod, failure.reason, &failure.message, &failure.nomination).await {
@@ -24,7 +25,7 @@ pub async fn report(client: &Client, recorder: &EventRecorder, failure: &Failure
     let mut is_done = true;
     for write in &failure.writes {
         if let Write::Devices(write) = write
-            && let Err(error) = devices::write(client, pod, write).await
+            && let Err(error) = devices::write(client, metrics, pod, write).await
         {
             warn_limited!(%error, pod = pod.name(), "failed to update a ResourceClaim");
             is_done = false;
@@ -37,12 +38,23 @@ pub async fn report(client: &Client, recorder: &EventRecorder, failure: &Failure
             is_done = false;
         }
     }
+    for victim in &preemption.requeued {
+        let message = format!("Preempted by pod {} on node {} (in kube-scheduler memory).", pod.uid(), preemption.node);
+        recorder.normal(&reference_to(&**victim.pod()), "Preempted", &message);
+    }
     for other in &preemption.displaced {
         if let Err(error) = patch_status(client, other.pod(), json!({"nominatedNodeName": null})).await {
             warn_limited!(%error, pod = other.name(), "failed to clear the nominated node");
         }
     }
     is_done
+}
+
+/// Writes the node to which a pod is about to be bound. The binding does not depend on this.
+pub async fn nominate(client: &Client, pod: &Pod, node: &str) {
+    if let Err(error) = patch_while_unbound(client, pod, json!({"nominatedNodeName": node})).await {
+        warn_limited!(%error, pod = pod.name(), "failed to set the nominated node");
+    }
 }
 
 /// Sets the `PodScheduled=False` condition and the nominated node, unless they are up to date.

@@ -47,7 +47,6 @@ impl Watches {
     /// pod needs.
     pub fn start(&self, source: Option<Source>) {
         let feeds = match source {
-            // Nodes precede pods, whose nominations refer to them.
             None => vec![
                 self.all::<core::v1::Namespace>(),
                 self.all::<policy::v1::PodDisruptionBudget>(),

@@ -134,13 +134,13 @@ fn all_needs_every_device_unless_it_is_admin_access() {
 fn the_first_available_subrequest_wins_with_its_configuration() {
     let option = |name: &str, count: i64| json!({"name": name, "deviceClassName": "gpu", "count": count});
     let config = |request: &str| json!({"requests": [request], "opaque": {"driver": "d.io", "parameters": {}}});
-    let devices = json!({"requests": [{"name": "r", "firstAvailable": [option("four", 4), option("two", 2)]}],
+    let devices = json!({"requests": [{"name": "r", "firstAvailable": [option("four", 4), option("two", 2)]}, exactly("s", json!({}))],
         "config": [config("r/four"), config("r/two"), config("r")]});
     let claim = allocate(&mut gpus(), "c", &devices).expect("allocated").to_value();
     let allocation = &claim["status"]["allocation"];
     let configs = allocation["devices"]["config"].as_array().expect("config").iter();
     let configs: Vec<String> = configs.map(|config| format!("{}{}", config["source"], config["requests"])).collect();
-    assert_eq!(configs, [r#""FromClass"["r/two"]"#, r#""FromClaim"["r/two"]"#, r#""FromClaim"["r"]"#]);
+    assert_eq!(configs, [r#""FromClass"null"#, r#""FromClaim"["r/two"]"#, r#""FromClaim"["r"]"#]);
     assert_eq!(allocation["nodeSelector"]["nodeSelectorTerms"][0]["matchFields"][0]["values"], json!(["n1"]));
 }
 
@@ -171,6 +171,22 @@ fn shares_consume_capacity() {
         Unschedulable("cannot allocate all claims")
     "#]];
     check(inventory(&[slice(&json!([nic]))]), &[rate("8"), rate("6"), selecting("true"), rate("2")], &expected);
+}
+
+#[test]
+fn a_negative_amount_does_not_enlarge_a_device() {
+    let nic = json!({"name": "nic", "allowMultipleAllocations": true, "capacity": {"rate": {"value": "10"}}});
+    let rate = |rate: &str| json!({"requests": [exactly("r", json!({"capacity": {"requests": {"rate": rate}}}))]});
+    let mut inventory = inventory(&[slice(&json!([nic]))]);
+    let mut stored = allocate(&mut inventory, "stored", &rate("1")).expect("allocated").to_value();
+    stored["status"]["allocation"]["devices"]["results"][0]["consumedCapacity"]["rate"] = json!("-10");
+    inventory.set_claim(&Arc::new(ResourceClaim::from_value(&stored).expect("claim")), true);
+    let expected = expect![[r#"
+        Error("claim ns/c0, request r: checking capacity for device nic: capacity \"rate\": capacity value is negative")
+        r=nic(8)
+        Unschedulable("cannot allocate all claims")
+    "#]];
+    check(inventory, &[rate("-10"), rate("8"), rate("8")], &expected);
 }
 
 #[test]

@@ -67,8 +67,10 @@ pub struct Cluster {
     pods: PodIndex,
     /// Pods whose node is not in the cache, by node name and UID.
     awaiting_node: HashMap<String, BTreeMap<String, Arc<PodInfo>>>,
-    /// The nominated node of pending pods, by UID.
-    nominations: HashMap<String, NodeId>,
+    /// The name of the nominated node of pending pods, by UID.
+    nominations: HashMap<String, String>,
+    /// Pods whose nominated node is not in the cache, by node name. An autoscaler names a node before it has joined.
+    nominated_awaiting_node: HashMap<String, Vec<Arc<PodInfo>>>,
     /// How many nominated pods have required anti-affinity.
     repelling_nominations: usize,
     /// How many pods on nodes have each priority.
@@ -100,6 +102,11 @@ impl std::ops::Index<NodeId> for Cluster {
 #[must_use]
 pub fn key_of(object: &impl Object) -> ObjectKey {
     ObjectKey::new(object.namespace(), object.name())
+}
+
+/// Returns the resource version as a number, by which a cached object is compared with a write to it.
+pub(crate) fn version_of(object: &impl Object) -> u64 {
+    object.resource_version().parse().unwrap_or_default()
 }
 
 fn zone_of(node: &Node) -> (String, String) {
@@ -172,10 +179,15 @@ impl Cluster {
         self.pods.get(uid).is_some_and(|placed| placed.is_assumed)
     }
 
-    /// Returns the node on which pods were preempted for this pending pod.
+    /// Returns the node on which room is kept for this pending pod.
     #[must_use]
     pub fn nominated_node(&self, uid: &str) -> Option<NodeId> {
-        self.nominations.get(uid).copied()
+        self.node_id(self.nomination(uid)?)
+    }
+
+    /// Returns the name of the pod's nominated node, which need not exist.
+    pub(crate) fn nomination(&self, uid: &str) -> Option<&str> {
+        self.nominations.get(uid).map(String::as_str)
     }
 
     /// Returns whether any nominated pod has required anti-affinity. If none has, that check can be skipped.
@@ -255,6 +267,9 @@ impl Cluster {
         for pod in self.awaiting_node.remove(node.name()).into_iter().flat_map(BTreeMap::into_values) {
             self.place(Placed { pod, node: id, is_assumed: false });
         }
+        if let Some(pods) = self.nominated_awaiting_node.remove(node.name()) {
+            self.node_mut(id).nominated = pods;
+        }
         let features = |node: &Node| node.status.as_ref().and_then(|status| status.declared_features.clone());
         is_moved
             || old.spec != node.spec
@@ -296,7 +311,7 @@ impl Cluster {
         }
     }
 
-    /// Removes a node. Its pods count again if it comes back.
+    /// Removes a node. Its pods and nominations count again if it comes back.
     pub(crate) fn remove_node(&mut self, name: &str) {
         let Some(id) = self.ids.remove(name) else { return };
         for pod in self[id].pods.clone() {
@@ -304,12 +319,12 @@ impl Cluster {
                 self.awaiting_node.entry(name.to_owned()).or_default().insert(pod.uid().to_owned(), pod);
             }
         }
-        for pod in self[id].nominated.clone() {
-            self.clear_nomination(pod.uid());
-        }
         self.leave_zone(id);
         let old = std::mem::take(self.node_mut(id));
         self.replace_images(id, images_of(&old.node), &[]);
+        if !old.nominated.is_empty() {
+            self.nominated_awaiting_node.insert(name.to_owned(), old.nominated);
+        }
         self.free_ids.push(id);
     }
 
@@ -404,18 +419,29 @@ impl Cluster {
     }
 
     /// Keeps room on the node for a pending pod, against pods of the same or lower priority.
-    pub(crate) fn nominate(&mut self, pod: Arc<PodInfo>, node: NodeId) {
+    pub(crate) fn nominate(&mut self, pod: Arc<PodInfo>, node: &str) {
         self.clear_nomination(pod.uid());
-        self.nominations.insert(pod.uid().to_owned(), node);
+        self.nominations.insert(pod.uid().to_owned(), node.to_owned());
         self.repelling_nominations += usize::from(is_repelling(&pod));
-        self.node_mut(node).nominated.push(pod);
+        self.nominated_mut(node).push(pod);
     }
 
     /// Returns whether the pod was nominated.
     pub(crate) fn clear_nomination(&mut self, uid: &str) -> bool {
         let Some(node) = self.nominations.remove(uid) else { return false };
-        let removed = self.node_mut(node).nominated.extract_if(.., |pod| pod.uid() == uid).next();
+        let pods = self.nominated_mut(&node);
+        let removed = pods.extract_if(.., |pod| pod.uid() == uid).next();
+        if pods.is_empty() {
+            self.nominated_awaiting_node.remove(&node);
+        }
         self.repelling_nominations -= usize::from(removed.is_some_and(|pod| is_repelling(&pod)));
         true
+    }
+
+    fn nominated_mut(&mut self, node: &str) -> &mut Vec<Arc<PodInfo>> {
+        match self.node_id(node) {
+            Some(id) => &mut self.node_mut(id).nominated,
+            None => self.nominated_awaiting_node.entry(node.to_owned()).or_default(),
+        }
     }
 }

@@ -100,14 +100,8 @@ pub struct AffinityTerm {
 
 impl AffinityTerm {
     fn new(kind: TermKind, term: &PodAffinityTerm, weight: i32, pod: &Pod) -> Arc<Self> {
-        let mut selector = select::compile_opt(term.label_selector.as_ref());
-        let own = |key: &String| Some((key.clone(), pod.label(key)?.to_owned()));
-        for (key, value) in term.match_label_keys.iter().flatten().filter_map(own) {
-            selector.requirements.push(Requirement::Equals(key, value));
-        }
-        for (key, value) in term.mismatch_label_keys.iter().flatten().filter_map(own) {
-            selector.requirements.push(Requirement::NotIn(key, [value].into()));
-        }
+        // The API server merged `matchLabelKeys` and `mismatchLabelKeys` into it, with the labels at the pod's creation.
+        let selector = select::compile_opt(term.label_selector.as_ref());
         let mut namespaces = term.namespaces.clone().unwrap_or_default();
         namespaces.sort();
         namespaces.dedup();

@@ -127,7 +127,8 @@ pub fn capacity_of(volume: &PersistentVolume) -> i64 {
     volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get("storage")).map_or(0, units)
 }
 
-fn claim_of(volume: &PersistentVolume) -> Option<ObjectKey> {
+/// Returns the PVC that the PV names in its `claimRef`.
+pub(crate) fn claim_of(volume: &PersistentVolume) -> Option<ObjectKey> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
     Some(ObjectKey::new(claim.namespace.as_deref().unwrap_or_default(), claim.name.as_deref().unwrap_or_default()))
 }

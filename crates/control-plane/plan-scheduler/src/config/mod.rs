@@ -55,8 +55,22 @@ fn ensure(holds: bool, field: &str, problem: impl ToString) -> Result<()> {
 }
 
 fn decode<T: DeserializeOwned + Default>(value: &Value, field: &str) -> Result<T> {
-    let decoded: Option<T> = coracle_json::from_value(value.clone()).map_err(|error| invalid(field, error))?;
+    let mut value = value.clone();
+    drop_nulls(&mut value);
+    let decoded: Option<T> = coracle_json::from_value(value).map_err(|error| invalid(field, error))?;
     Ok(decoded.unwrap_or_default())
+}
+
+/// For upstream, a field with `null` is unset, and its `--write-config-to` writes such fields.
+fn drop_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => fields.retain(|_, field| {
+            drop_nulls(field);
+            !field.is_null()
+        }),
+        Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+        _ => {}
+    }
 }
 
 /// How pods are scheduled.
@@ -81,6 +95,8 @@ pub struct Profile {
     pub volume_bind_timeout: Duration,
     /// How long a binding waits for the binding conditions of its devices.
     pub device_bind_timeout: Duration,
+    /// The plugins under `disabled` that do not exist, such as those that upstream has removed.
+    pub unknown_disabled: BTreeSet<String>,
     pub(crate) honors_gates: bool,
     /// The plugins whose PreFilter runs, and whether their Filter does.
     pub(crate) filters: Vec<(Arc<dyn Plugin>, bool)>,

@@ -11,7 +11,7 @@ use crate::plugins::*;
 
 const MULTI_POINT: &str = "multiPoint";
 const POINTS: &str = "preEnqueue queueSort preFilter filter postFilter preScore score reserve permit preBind bind \
-    postBind placementGenerate placementScore";
+    postBind placementGenerate placementScore podGroupPostFilter";
 
 /// The plugins in their default order, with their default weights and extension points.
 const PLUGINS: &[(&str, i32, &str)] = &[
@@ -79,7 +79,7 @@ impl Selection {
             let field = format!("{path}.{point}");
             let is_point = point == MULTI_POINT || POINTS.split(' ').any(|known| known == point);
             ensure(is_point, &field, "is not a supported extension point")?;
-            for PluginRef { name, .. } in set.enabled.iter().chain(set.disabled.iter().filter(|own| own.name != "*")) {
+            for PluginRef { name, .. } in &set.enabled {
                 ensure(is_known(name), &field, format!("the plugin {name:?} is unknown or not supported"))?;
             }
             for (index, PluginRef { name, weight }) in set.enabled.iter().enumerate() {
@@ -133,11 +133,13 @@ impl Selection {
         let only_pre_filters = self.at("preFilter").into_iter().filter(|plugin| !has(&filters, &plugin.name));
         let filters = filters.iter().cloned().map(|own| (own, true)).chain(only_pre_filters.map(|own| (own, false)));
         let weighted = |own: &PluginRef| Some((args.plugin(&own.name)?, own.weight.unwrap_or(1).max(1).into()));
+        let disabled = self.0.values().flat_map(|set| &set.disabled).map(|own| own.name.clone());
         Profile {
             name: DEFAULT_SCHEDULER.to_owned(),
             percentage_of_nodes_to_score: None,
             volume_bind_timeout: args.volume_bind_timeout,
             device_bind_timeout: args.device_bind_timeout,
+            unknown_disabled: disabled.filter(|name| name != "*" && !is_known(name)).collect(),
             honors_gates: has(&self.at("preEnqueue"), SCHEDULING_GATES),
             filters: filters.filter_map(|(own, filters)| Some((args.plugin(&own.name)?, filters))).collect(),
             preemption: has(&post_filters, DEFAULT_PREEMPTION).then_some(args.preemption),
@@ -154,8 +156,7 @@ pub(super) fn default() -> Profile {
 /// `ignored` are the resources that extenders check instead of NodeResourcesFit.
 pub(super) fn build(spec: &ProfileSpec, ignored: &[String], path: &str) -> Result<Profile> {
     let field = format!("{path}.plugins");
-    let sets: BTreeMap<String, Option<PluginSet>> = decode(&spec.plugins, &field)?;
-    let selection = Selection(sets.into_iter().filter_map(|(point, set)| Some((point, set?))).collect());
+    let selection = Selection(decode(&spec.plugins, &field)?);
     selection.validate(&field)?;
     let args = Args::parse(&spec.plugin_config, ignored)
         .map_err(|error| invalid(format!("{path}.{}", error.field), error.problem))?;

@@ -7,11 +7,12 @@ use std::sync::{Arc, OnceLock};
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
-use coracle_plan_devices::{ClaimUse, Inventory, PodClaims, Refusal, claims_to_release};
+use coracle_plan_core::devices::{is_reserved_for, reservations};
+use coracle_plan_devices::{ClaimUse, Inventory, PodClaims, Readiness, Refusal, claims_to_release, readiness};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
 use super::DYNAMIC_RESOURCES;
-use crate::cluster::{Cluster, NodeId, key_of};
+use crate::cluster::{Cluster, NodeId, key_of, version_of};
 use crate::info::PodInfo;
 use crate::object::{ApiObject, Source};
 use crate::plugin::{Filter, NodeView, Plugin, PostFilter, PreFilter, Write, normalize};
@@ -30,6 +31,16 @@ pub enum DeviceWrite {
     Deallocate(Arc<ResourceClaim>),
     /// Deletes the claim for extended resources that a failed binding left behind.
     Delete(Arc<ResourceClaim>),
+}
+
+impl DeviceWrite {
+    /// Returns whether the pod must wait for drivers before it is bound.
+    pub(crate) fn has_binding_conditions(&self) -> bool {
+        let Self::Reserve(planned, _) = self else { return false };
+        let allocation = planned.allocation.as_ref().or_else(|| planned.claim.status.as_ref()?.allocation.as_ref());
+        let results = allocation.and_then(|allocation| allocation.devices.as_ref()?.results.as_ref());
+        results.into_iter().flatten().any(|result| result.binding_conditions.iter().flatten().next().is_some())
+    }
 }
 
 /// The ResourceClaims, ResourceSlices and DeviceClasses.
@@ -69,6 +80,33 @@ impl Devices {
         self.inventory.class_for_resource(resource).is_some()
     }
 
+    /// Returns the claims of `writes` whose devices are not ready yet, or why one will never be.
+    pub(crate) fn unready_claims(&self, pod: &PodInfo, writes: &[Write]) -> Result<Vec<Arc<ResourceClaim>>, String> {
+        let mut unready = Vec::new();
+        for write in writes {
+            let Write::Devices(DeviceWrite::Reserve(planned, written)) = write else { continue };
+            let name = planned.claim.name();
+            let claim = match self.inventory.claim(&key_of(&*planned.claim)) {
+                Some(claim) if written.get().is_some_and(|written| version_of(&**claim) >= *written) => claim,
+                None if planned.extended.is_none() => return Err(format!("resourceclaim {name:?} not found")),
+                // The informer has not delivered the write yet, which creates the claim for extended resources.
+                _ => {
+                    unready.push(planned.claim.clone());
+                    continue;
+                }
+            };
+            if !is_reserved_for(claim, pod.pod()) {
+                return Err(format!("claim {name} is no longer reserved for the pod"));
+            }
+            match readiness(claim) {
+                Readiness::Ready => {}
+                Readiness::Waiting => unready.push(claim.clone()),
+                Readiness::Failed(message) => return Err(message),
+            }
+        }
+        Ok(unready)
+    }
+
     fn has_seen_write(&self, key: &ObjectKey) -> bool {
         let seen = self.inventory.claim(key).and_then(|claim| claim.resource_version().parse::<u64>().ok());
         self.writes.get(key).and_then(|written| written.get()).zip(seen).is_some_and(|(written, seen)| seen >= *written)
@@ -78,6 +116,14 @@ impl Devices {
         self.writes.remove(key);
         self.inventory.forget(key);
     }
+}
+
+/// Returns why a pod's wait for the `unready` claims has failed, and the writes that deallocate those that only it uses.
+pub(crate) fn time_out(pod: &PodInfo, unready: &[Arc<ResourceClaim>]) -> (String, Vec<Write>) {
+    let name = unready.first().map(|claim| claim.name()).unwrap_or_default();
+    let own = unready.iter().filter(|claim| reservations(claim).len() == 1 && is_reserved_for(claim, pod.pod()));
+    let writes = own.map(|claim| Write::Devices(DeviceWrite::Deallocate(claim.clone())));
+    (format!("device binding timeout: claim={name}"), writes.collect())
 }
 
 /// The plugin that filters nodes by whether the pod's ResourceClaims can be allocated there.
@@ -103,17 +149,20 @@ impl Plugin for DynamicResources {
     }
 
     fn post_filter(&self, cluster: &Cluster, pod: &PodInfo) -> PostFilter {
+        // From Kubernetes 1.37, the plugin reports only what it does.
+        let (no_claims, no_help) = match cluster.version.minor() {
+            ..37 => ("no new claims to deallocate", "still not schedulable"),
+            _ => ("", ""),
+        };
         if !may_need_devices(pod) {
-            return PostFilter { message: "no new claims to deallocate".to_owned(), writes: Vec::new() };
+            return PostFilter { message: no_claims.to_owned(), writes: Vec::new() };
         }
         let nodes = cluster.search_order().iter().map(|id| &*cluster[*id].node);
         let (message, write) = match claims_to_release(pod.pod(), &cluster.devices.inventory, nodes) {
             (Some(claim), _) => ("deallocation of ResourceClaim completed", Some(DeviceWrite::Deallocate(claim))),
             (None, Some(claim)) => ("deletion of ResourceClaim completed", Some(DeviceWrite::Delete(claim))),
-            (None, None) if claims_of(cluster, pod).is_ok_and(|claims| claims.is_some()) => {
-                ("still not schedulable", None)
-            }
-            (None, None) => ("no new claims to deallocate", None),
+            (None, None) if claims_of(cluster, pod).is_ok_and(|claims| claims.is_some()) => (no_help, None),
+            (None, None) => (no_claims, None),
         };
         PostFilter { message: message.to_owned(), writes: write.map(Write::Devices).into_iter().collect() }
     }

@@ -1,6 +1,8 @@
 //! VolumeBinding: a pod's PVCs must be bound, or be bindable on the node.
 //! Source: `pkg/scheduler/framework/plugins/volumebinding`.
 
+mod completion;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -23,6 +25,8 @@ use crate::plugin::{Plugin, PreFilter, SCORE_MAX, Write, filter};
 use crate::queue::ClusterEvent;
 use crate::resources::units;
 use crate::status::{Code, Reason, Rejection};
+pub(crate) use completion::are_bound;
+pub use completion::failure_message;
 
 /// Marks a PVC whose binding is complete.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
@@ -154,9 +158,13 @@ fn volume_name(claim: &PersistentVolumeClaim) -> Option<&str> {
 }
 
 /// Returns the name of the PVC's volume once the binding is complete.
-#[must_use]
-pub fn bound_volume(claim: &PersistentVolumeClaim) -> Option<&str> {
+pub(crate) fn bound_volume(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.annotation(BIND_COMPLETED).and(volume_name(claim))
+}
+
+fn missing_volume(claim: &PersistentVolumeClaim) -> String {
+    let volume = volume_name(claim).unwrap_or_default();
+    format!("persistentvolumeclaim {:?} bound to non-existent persistentvolume {volume:?}", claim.name())
 }
 
 fn is_unclaimed(volume: &PersistentVolume) -> bool {
@@ -182,6 +190,9 @@ fn usable_claim<'a>(
             false => format!("persistentvolumeclaim {name:?} not found"),
         }));
     };
+    if claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Lost") {
+        return Err(reject(missing_volume(claim)));
+    }
     if claim.is_deleting() {
         return Err(reject(format!("persistentvolumeclaim {name:?} is being deleted")));
     }
@@ -202,10 +213,7 @@ impl<'a> PodVolumes<'a> {
         for mounted in &pod.claims {
             let claim = usable_claim(storage, pod, mounted)?;
             if let Some(name) = bound_volume(claim) {
-                let claim = claim.name();
-                let missing =
-                    || format!("persistentvolumeclaim {claim:?} bound to non-existent persistentvolume {name:?}");
-                volumes.bound.push(storage.volume(name).ok_or_else(|| reject(missing()))?);
+                volumes.bound.push(storage.volume(name).ok_or_else(|| reject(missing_volume(claim)))?);
             } else if volumes.unbound.iter().all(|known| !Arc::ptr_eq(known.claim, claim)) {
                 let unbound = Unbound::new(cluster, claim);
                 has_immediate |= unbound.is_none();

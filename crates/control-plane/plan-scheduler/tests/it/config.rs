@@ -62,7 +62,7 @@ fn plugins_and_arguments_change_decisions() {
     for (yaml, extra, default, expected) in [
         (with_args("NodeResourcesFit", "{ignoredResourceGroups: [example.com]}"), &gpus, "Insufficient", "bind to b"),
         (without("NodeResourcesFit"), &gpus, "Insufficient", "bind to b"),
-        (without("DefaultPreemption"), &urgent, "[evict web-1 on a]", "no new claims to deallocate$"),
+        (without("DefaultPreemption"), &urgent, "[evict web-1 on a]", "node affinity/selector.$"),
         (without("SchedulingGates"), &gated, "waiting for scheduling gates: [g]", "bind to b"),
         (with_args("NodeAffinity", &added), &on_a, "bind to a", "1 node(s) didn't match scheduler-enforced"),
         (with_args("PodTopologySpread", spread), &on_a, "bind to a", "1 node(s) didn't match pod topology spread"),
@@ -123,7 +123,12 @@ fn rejects_what_is_invalid_or_unsupported() {
 
 #[test]
 fn accepts_the_defaults_that_kube_scheduler_writes() {
-    parse("profiles: [{plugins: {placementGenerate: {}, placementScore: {}}}]").expect("valid");
+    parse("profiles: [{plugins: {placementGenerate: {}, placementScore: {}, podGroupPostFilter: {}}}]").expect("valid");
+    parse("profiles: [{plugins: {score: {enabled: null, disabled: null}, filter: null}}]").expect("valid");
+    parse(&with_args("NodeResourcesFit", "{ignoredResources: null}")).expect("valid");
+
+    let removed = parse("profiles: [{plugins: {filter: {disabled: [{name: EBSLimits}, {name: NodePorts}]}}}]");
+    assert_eq!(Vec::from_iter(&removed.expect("valid").profiles[0].unknown_disabled), ["EBSLimits"]);
 
     let timeout = |args: &str| {
         let config = parse(&with_args("DynamicResources", args)).ok()?;

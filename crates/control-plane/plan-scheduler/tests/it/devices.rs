@@ -6,7 +6,7 @@ use coracle_plan_scheduler::plugins::dynamic_resources::DeviceWrite;
 use super::planner::{bound, failed, planner};
 use super::*;
 
-fn resource(kind: &str, name: &str, spec: &Value) -> ApiObject {
+pub fn resource(kind: &str, name: &str, spec: &Value) -> ApiObject {
     let metadata = json!({"name": name, "namespace": "default", "resourceVersion": "1"});
     object(&json!({"apiVersion": "resource.k8s.io/v1", "kind": kind, "metadata": metadata, "spec": spec}))
 }
@@ -18,7 +18,7 @@ fn with_device(name: &str, attributes: &Value) -> [ApiObject; 2] {
     [node(name, &json!({})).into(), resource("ResourceSlice", name, &slice)]
 }
 
-fn class() -> ApiObject {
+pub fn class() -> ApiObject {
     resource("DeviceClass", "gpu", &json!({"extendedResourceName": "example.com/gpu"}))
 }
 
@@ -27,7 +27,7 @@ fn selecting(expression: &str) -> Value {
 }
 
 /// A pod and its claim.
-fn claiming(name: &str, mut request: Value) -> [ApiObject; 2] {
+pub fn claiming(name: &str, mut request: Value) -> [ApiObject; 2] {
     request["name"] = json!("r");
     let spec = json!({"spec": {"resourceClaims": [{"name": "c", "resourceClaimName": name}]}});
     [resource("ResourceClaim", name, &json!({"devices": {"requests": [request]}})), pod(name, &spec).into()]

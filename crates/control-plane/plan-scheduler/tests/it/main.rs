@@ -7,6 +7,7 @@ mod devices;
 mod planner;
 mod reference;
 mod volumes;
+mod waits;
 
 use std::sync::Arc;
 
@@ -105,14 +106,14 @@ fn failure_messages_match_upstream() {
         &three,
         &pod("p", &cpu("30")),
         &expect![
-            "0/3 nodes are available: 3 Insufficient cpu. no new claims to deallocate, preemption: 0/3 nodes are available: 3 Preemption is not helpful for scheduling."
+            "0/3 nodes are available: 3 Insufficient cpu. preemption: 0/3 nodes are available: 3 Preemption is not helpful for scheduling."
         ],
     );
     check(
         &three,
         &pod("p", &json!({"spec": {"nodeSelector": {"a": "b"}}})),
         &expect![
-            "0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector. no new claims to deallocate, preemption: 0/3 nodes are available: 3 Preemption is not helpful for scheduling."
+            "0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector. preemption: 0/3 nodes are available: 3 Preemption is not helpful for scheduling."
         ],
     );
     let full = cluster(&[node("a", &json!({}))], &[pod("x", &on("a", &cpu("1900m")))]);
@@ -120,7 +121,7 @@ fn failure_messages_match_upstream() {
         &full,
         &pod("p", &cpu("1")),
         &expect![
-            "0/1 nodes are available: 1 Insufficient cpu. no new claims to deallocate, preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod."
+            "0/1 nodes are available: 1 Insufficient cpu. preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod."
         ],
     );
     let mixed = cluster(
@@ -135,7 +136,7 @@ fn failure_messages_match_upstream() {
         &mixed,
         &pod("p", &json!({})),
         &expect![
-            "0/3 nodes are available: 1 Too many pods, 1 node(s) had untolerated taint(s), 1 node(s) were unschedulable. no new claims to deallocate, preemption: 0/3 nodes are available: 1 No preemption victims found for incoming pod, 2 Preemption is not helpful for scheduling."
+            "0/3 nodes are available: 1 Too many pods, 1 node(s) had untolerated taint(s), 1 node(s) were unschedulable. preemption: 0/3 nodes are available: 1 No preemption victims found for incoming pod, 2 Preemption is not helpful for scheduling."
         ],
     );
     let able = node("able", &json!({"status": {"declaredFeatures": ["RestartAllContainersOnContainerExits"]}}));
@@ -146,7 +147,7 @@ fn failure_messages_match_upstream() {
         &three,
         &pod("p", &restarts),
         &expect![
-            "0/3 nodes are available: 3 node(s) didn't match Pod's required features. no new claims to deallocate, preemption: 0/3 nodes are available: 3 Preemption is not helpful for scheduling."
+            "0/3 nodes are available: 3 node(s) didn't match Pod's required features. preemption: 0/3 nodes are available: 3 Preemption is not helpful for scheduling."
         ],
     );
     let claim = json!({"spec": {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}});
@@ -154,7 +155,7 @@ fn failure_messages_match_upstream() {
         &three,
         &pod("p", &claim),
         &expect![[
-            r#"0/3 nodes are available: persistentvolumeclaim "data" not found. no new claims to deallocate, preemption: 0/3 nodes are available: 3 Preemption is not helpful for scheduling."#
+            r#"0/3 nodes are available: persistentvolumeclaim "data" not found. preemption: 0/3 nodes are available: 3 Preemption is not helpful for scheduling."#
         ]],
     );
 }
@@ -175,6 +176,28 @@ fn resize_counts_until_done_unless_infeasible() {
     assert!(!resized("100m", "1900m", "Deferred"));
     assert!(!resized("1900m", "100m", "Deferred"));
     assert!(resized("1900m", "100m", "Infeasible"));
+}
+
+#[test]
+fn cpu_that_one_container_gives_to_another_counts_once() {
+    let container = |name: &str, amount: &str| json!({"name": name, "resources": {"requests": {"cpu": amount}}});
+    let status = |name: &str, amount: &str| {
+        json!({"name": name, "image": "i", "imageID": "i", "ready": true, "restartCount": 0,
+            "allocatedResources": {"cpu": amount}, "resources": {"requests": {"cpu": amount}}})
+    };
+    let swapping = json!({"spec": {"containers": [container("a", "900m"), container("b", "100m")]},
+        "status": {"containerStatuses": [status("a", "100m"), status("b", "900m")]}});
+    assert_eq!(PodInfo::new(pod("x", &swapping)).requests.milli_cpu, 1000);
+}
+
+#[test]
+fn a_new_label_does_not_change_the_terms_of_a_pod() {
+    let merged = json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["blue"]}]});
+    let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": merged, "matchLabelKeys": ["app"]});
+    let apart =
+        json!({"spec": {"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}}});
+    let cluster = cluster(&[node("a", &json!({}))], &[pod("retired", &on("a", &apart))]);
+    assert!(decide(&cluster, &pod("blue", &json!({}))).contains("existing pods anti-affinity rules"));
 }
 
 #[test]
@@ -225,7 +248,7 @@ fn filters_by_ports_taints_and_node_affinity() {
         &labelled,
         &pod("p", &named),
         &expect![
-            "0/2 nodes are available: 2 node(s) didn't satisfy plugin(s) [NodeAffinity]. no new claims to deallocate, preemption: 0/2 nodes are available: 2 Preemption is not helpful for scheduling."
+            "0/2 nodes are available: 2 node(s) didn't satisfy plugin(s) [NodeAffinity]. preemption: 0/2 nodes are available: 2 Preemption is not helpful for scheduling."
         ],
     );
 }
@@ -246,7 +269,7 @@ fn filters_by_pod_affinity_and_spread() {
         &guarded,
         &pod("web-1", &json!({})),
         &expect![
-            "0/1 nodes are available: 1 node(s) didn't satisfy existing pods anti-affinity rules. no new claims to deallocate, preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod."
+            "0/1 nodes are available: 1 node(s) didn't satisfy existing pods anti-affinity rules. preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod."
         ],
     );
     let spread = json!({"spec": {"topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "kubernetes.io/hostname",
@@ -269,7 +292,13 @@ fn preempts_lowest_priority_pods() {
     ];
     let mut cluster = cluster(&[node("a", &json!({})), node("b", &json!({}))], &pods);
     let high = pod("high", &priority(10, &cpu("1")));
-    check(&cluster, &high, &expect!["0/2 nodes are available: 2 Insufficient cpu. [evict low-1 on a]"]);
+    check(
+        &cluster,
+        &high,
+        &expect![
+            "0/2 nodes are available: 2 Insufficient cpu. preemption: found a potential placement for pod on node a, preempting 1 victims [evict low-1 on a]"
+        ],
+    );
     let never = pod(
         "high",
         &priority(
@@ -281,7 +310,7 @@ fn preempts_lowest_priority_pods() {
         &cluster,
         &never,
         &expect![
-            "0/2 nodes are available: 2 Insufficient cpu. no new claims to deallocate, preemption: not eligible due to preemptionPolicy=Never."
+            "0/2 nodes are available: 2 Insufficient cpu. preemption: not eligible due to preemptionPolicy=Never."
         ],
     );
     let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
@@ -289,7 +318,13 @@ fn preempts_lowest_priority_pods() {
         "spec": {"selector": {"matchLabels": {"app": "low"}}}, "status": {"disruptionsAllowed": 0}});
     let budget = Arc::new(PodDisruptionBudget::from_value(&budget).expect("budget"));
     cluster.set(&budget.into());
-    check(&cluster, &high, &expect!["0/2 nodes are available: 2 Insufficient cpu. [evict mid-1 on a]"]);
+    check(
+        &cluster,
+        &high,
+        &expect![
+            "0/2 nodes are available: 2 Insufficient cpu. preemption: found a potential placement for pod on node a, preempting 1 victims [evict mid-1 on a]"
+        ],
+    );
     for (name, value, node) in [("less", 2, "a"), ("more", 20, "a"), ("elsewhere", 2, "b")] {
         let mut extra = priority(value, &cpu("1m"));
         extra["status"] = json!({"nominatedNodeName": node});

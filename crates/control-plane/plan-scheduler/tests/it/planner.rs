@@ -88,6 +88,50 @@ fn unused_nomination_wakes_other_pods() {
 }
 
 #[test]
+fn a_nomination_from_outside_keeps_room_until_it_is_withdrawn() {
+    let queued = |node: Option<&str>| {
+        let mut extra = cpu("2");
+        merge(
+            &mut extra,
+            &json!({"spec": {"schedulingGates": [{"name": "queue"}]}, "status": {"nominatedNodeName": node}}),
+        );
+        ApiObject::from(pod("queued", &extra))
+    };
+    // An autoscaler names a node before it exists.
+    for is_early in [false, true] {
+        let mut changes = [node("a", &json!({})).into(), queued(Some("a"))];
+        if is_early {
+            changes.reverse();
+        }
+        let mut planner = planner(Config::default(), &[&[queued(None)][..], &changes].concat());
+        planner.set(&pod("later", &cpu("1")).into(), at(0));
+        assert!(failed(planner.next(at(0))).message.contains("Insufficient cpu"));
+
+        planner.set(&queued(None), at(5));
+        assert_eq!(bound(planner.next(at(5))).pod.uid(), "later");
+    }
+}
+
+#[test]
+fn messages_follow_the_kubernetes_version() {
+    let message = |version: &str, priority: i32| {
+        let mut extra = cpu("2");
+        extra["spec"]["priority"] = json!(priority);
+        let pods = [pod("low", &on("a", &cpu("1"))), pod("p", &extra)];
+        let mut planner = planner(Config::default(), &objects(&[node("a", &json!({}))], &pods));
+        planner.set_version(version.parse().expect("a version"));
+        failed(planner.next(at(0))).message
+    };
+    assert_eq!(message("1.36", 9), "0/1 nodes are available: 1 Insufficient cpu.");
+    assert!(
+        message("1.37", 9)
+            .ends_with("cpu. preemption: found a potential placement for pod on node a, preempting 1 victims")
+    );
+    assert!(message("1.36", 0).contains("cpu. no new claims to deallocate, preemption: 0/1"));
+    assert!(message("1.37", 0).contains("cpu. preemption: 0/1"));
+}
+
+#[test]
 fn sampling_reaches_all_nodes_and_finds_the_only_one() {
     let one_pod = json!({"status": {"allocatable": {"pods": "1"}}});
     let nodes: Vec<_> = (0..400).map(|index| node(&format!("n{index}"), &one_pod)).collect();

@@ -274,12 +274,11 @@ impl Run {
         let existing = self.plain.pods.values().nth(self.random.below(self.plain.pods.len())).cloned();
         let value = match (self.random.below(12), existing) {
             (0, _) => {
-                self.plain.nominated.retain(|_, (name, _)| *name != node);
                 return self.plain.nodes.remove(&node).into_iter().for_each(|node| self.fast.remove(&node.into()));
             }
             (1, _) => self.random.namespace(namespace),
             (2, _) => self.random.service("service", namespace),
-            (3, _) if self.plain.nodes.contains_key(&node) && self.plain.nominated.len() < 3 => {
+            (3, _) if self.plain.nominated.len() < 3 => {
                 let mut pod = self.replica(&format!("nominated-{step}"));
                 pod["status"] = json!({"nominatedNodeName": node});
                 pod

@@ -6,7 +6,7 @@ use coracle_plan_scheduler::{Binding, Write};
 use super::planner::{bound, failed, planner};
 use super::*;
 
-fn storage(kind: &str, name: &str, extra: &Value) -> ApiObject {
+pub fn storage(kind: &str, name: &str, extra: &Value) -> ApiObject {
     let version = if kind.starts_with("Persistent") { "v1" } else { "storage.k8s.io/v1" };
     let mut value =
         json!({"apiVersion": version, "kind": kind, "metadata": {"name": name, "namespace": "default", "uid": name}});
@@ -14,18 +14,18 @@ fn storage(kind: &str, name: &str, extra: &Value) -> ApiObject {
     object(&value)
 }
 
-fn class(provisioner: &str, extra: &Value) -> ApiObject {
+pub fn class(provisioner: &str, extra: &Value) -> ApiObject {
     let mut class = json!({"provisioner": provisioner, "volumeBindingMode": "WaitForFirstConsumer"});
     merge(&mut class, extra);
     storage("StorageClass", "class", &class)
 }
 
-fn claim(name: &str, size: &str) -> ApiObject {
+pub fn claim(name: &str, size: &str) -> ApiObject {
     let spec = json!({"storageClassName": "class", "resources": {"requests": {"storage": size}}});
     storage("PersistentVolumeClaim", name, &json!({"spec": spec}))
 }
 
-fn local_volume(name: &str, size: &str, node: &str, extra: &Value) -> ApiObject {
+pub fn local_volume(name: &str, size: &str, node: &str, extra: &Value) -> ApiObject {
     let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]});
     let mut volume = json!({"spec": {"storageClassName": "class", "capacity": {"storage": size},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}});
@@ -33,7 +33,7 @@ fn local_volume(name: &str, size: &str, node: &str, extra: &Value) -> ApiObject 
     storage("PersistentVolume", name, &volume)
 }
 
-fn user(name: &str, claim: &str) -> Arc<Pod> {
+pub fn user(name: &str, claim: &str) -> Arc<Pod> {
     pod(name, &json!({"spec": {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]}}))
 }
 
@@ -95,6 +95,20 @@ fn selected_node_holds_while_it_exists() {
     assert_eq!(decide(&cluster, &user("p", "x")), "bind to b");
     cluster.remove(&node("b", &json!({})).into());
     assert_eq!(decide(&cluster, &user("p", "x")), "bind to a");
+}
+
+#[test]
+fn a_lost_claim_keeps_its_pod_pending() {
+    let mut cluster = Simulation::new(&Config::default(), nodes(), 1);
+    cluster.set(&local_volume("disk", "1Gi", "a", &json!({})));
+    for (phase, expected) in [("Bound", "bind to a"), ("Lost", r#""x" bound to non-existent persistentvolume "disk""#)]
+    {
+        let claim = json!({"metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
+            "spec": {"volumeName": "disk"}, "status": {"phase": phase}});
+        cluster.set(&storage("PersistentVolumeClaim", "x", &claim));
+        let text = decide(&cluster, &user("p", "x"));
+        assert!(text.contains(expected), "{text}");
+    }
 }
 
 #[test]
