@@ -12,7 +12,7 @@ use k8s_openapi::jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Client;
-use correlator::PendingEvent;
+use correlator::{Action, PendingEvent};
 use writer::Writer;
 
 /// A `Normal` event is dropped if this many events are queued.
@@ -47,7 +47,25 @@ impl EventRecorder {
 
     /// `type_` is `Normal` or `Warning`.
     pub fn event(&self, object: &ObjectReference, type_: &str, reason: &str, message: &str) {
+        self.record(object, type_, reason, message, None);
+    }
+
+    /// Like [`Self::event`], with the fields that `events.k8s.io` has added: `eventTime`, the `action` that was taken or
+    /// has failed, and a `related` object.
+    pub fn action(
+        &self,
+        (action, related): (&'static str, Option<ObjectReference>),
+        object: &ObjectReference,
+        type_: &str,
+        reason: &str,
+        message: &str,
+    ) {
+        self.record(object, type_, reason, message, Some(Action { name: action, related: related.map(Box::new) }));
+    }
+
+    fn record(&self, object: &ObjectReference, type_: &str, reason: &str, message: &str, action: Option<Action>) {
         let pending = || PendingEvent {
+            action,
             object: object.clone(),
             type_: type_.to_owned(),
             reason: reason.to_owned(),

@@ -197,7 +197,7 @@ impl Shared {
         let Some(recorder) = self.recorders.get(profile) else { return };
         let pod = &**binding.pod.pod();
         let message = format!("Successfully assigned {}/{} to {}", pod.namespace(), pod.name(), binding.node);
-        recorder.normal(&reference_to(pod), "Scheduled", &message);
+        recorder.action(("Binding", None), &reference_to(pod), "Normal", "Scheduled", &message);
     }
 }
 

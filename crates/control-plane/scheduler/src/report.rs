@@ -18,7 +18,7 @@ const PATCH_ATTEMPTS_MAX: u32 = 5;
 /// Returns whether the writes and evictions that the pod waits for succeeded.
 pub(crate) async fn report(client: &Client, recorder: &EventRecorder, metrics: &Metrics, failure: &Failure) -> bool {
     let pod = &**failure.pod.pod();
-    recorder.warning(&reference_to(pod), "FailedScheduling", &failure.message);
+    recorder.action(("Scheduling", None), &reference_to(pod), "Warning", "FailedScheduling", &failure.message);
     if let Err(error) = set_unscheduled(client, pod, failure.reason, &failure.message, &failure.nomination).await {
         warn_limited!(%error, pod = pod.name(), "failed to update the PodScheduled condition");
     }
@@ -39,8 +39,7 @@ pub(crate) async fn report(client: &Client, recorder: &EventRecorder, metrics: &
         }
     }
     for victim in &preemption.requeued {
-        let message = format!("Preempted by pod {} on node {} (in kube-scheduler memory).", pod.uid(), preemption.node);
-        recorder.normal(&reference_to(&**victim.pod()), "Preempted", &message);
+        record_preemption(recorder, pod, victim.pod(), &preemption.node, " (in kube-scheduler memory).");
     }
     for other in &preemption.displaced {
         if let Err(error) = patch_status(client, other.pod(), json!({"nominatedNodeName": null})).await {
@@ -163,9 +162,14 @@ async fn evict(
         Err(error) if !error.is_not_found() && !error.is_conflict() => return Err(error),
         _ => {}
     }
-    let message = format!("Preempted by pod {} on node {node}", preemptor.uid());
-    recorder.normal(&reference_to(&**pod), "Preempted", &message);
+    record_preemption(recorder, preemptor, pod, node, "");
     Ok(())
+}
+
+fn record_preemption(recorder: &EventRecorder, preemptor: &Pod, victim: &Pod, node: &str, suffix: &str) {
+    let message = format!("Preempted by pod {} on node {node}{suffix}", preemptor.uid());
+    let action = ("Preempting", Some(reference_to(preemptor)));
+    recorder.action(action, &reference_to(victim), "Normal", "Preempted", &message);
 }
 
 #[cfg(test)]

@@ -30,6 +30,14 @@ pub(super) struct PendingEvent {
     pub(super) reason: String,
     pub(super) message: String,
     pub(super) at: Timestamp,
+    pub(super) action: Option<Action>,
+}
+
+/// What a component has done to the event's object.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Action {
+    pub(super) name: &'static str,
+    pub(super) related: Option<Box<ObjectReference>>,
 }
 
 /// How to record an event.
@@ -240,6 +248,7 @@ mod tests {
             reason: "BackOff".into(),
             message: message.into(),
             at: Timestamp::from_second(second).expect("time"),
+            action: None,
         }
     }
 

@@ -6,7 +6,7 @@ use coracle_api_types::Object as _;
 use coracle_backoff::Backoff;
 use coracle_tasks::warn_limited;
 use k8s_openapi::api::core::v1::{Event, EventSource};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
@@ -118,7 +118,7 @@ impl Writer {
 
     fn event_of(&self, pending: &PendingEvent, message: &str) -> Event {
         let host = Some(self.host.clone()).filter(|host| !host.is_empty());
-        Event {
+        let mut event = Event {
             metadata: ObjectMeta {
                 name: Some(name_of(pending, pending.at)),
                 namespace: Some(namespace_of(pending).to_owned()),
@@ -135,7 +135,18 @@ impl Writer {
             reporting_instance: Some(self.host.clone()),
             source: Some(EventSource { component: Some(self.component.clone()), host }),
             ..Event::default()
+        };
+
+        if let Some(action) = &pending.action {
+            event.action = Some(action.name.to_owned());
+            event.related = action.related.as_deref().cloned();
+            event.event_time = Some(MicroTime(pending.at));
+            // An Event with `eventTime` must name its instance.
+            if self.host.is_empty() {
+                event.reporting_instance = Some(self.component.clone());
+            }
         }
+        event
     }
 }
 

@@ -91,3 +91,19 @@ async fn a_pod_that_was_bound_meanwhile_is_not_marked_as_unschedulable() {
         assert!(bodies[1..].iter().all(|patch| patch["metadata"]["resourceVersion"] == "2"));
     }
 }
+
+#[tokio::test]
+async fn the_event_of_a_victim_names_the_action_and_the_preemptor() {
+    const EVENTS: &str = "POST /api/v1/namespaces/ns/events";
+    let server = Script::default();
+    server.respond(EVENTS, json!({}));
+    let recorder = EventRecorder::new(&server.client(), "test", "");
+    let preemptor = Pod::from_value(&json!({"metadata": {"namespace": "other", "name": "high"}})).expect("a Pod");
+    record_preemption(&recorder, &preemptor, &pod(json!({})), "a", "");
+    recorder.flush().await;
+
+    let event = &server.bodies(EVENTS)[0];
+    assert_eq!([&event["action"], &event["related"]["name"]], [&json!("Preempting"), &json!("high")]);
+    assert!(event["eventTime"].is_string() && event["lastTimestamp"].is_string(), "{event}");
+    assert_eq!(event["reportingInstance"], "test");
+}
