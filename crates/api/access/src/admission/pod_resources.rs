@@ -65,17 +65,24 @@ pub(super) fn has_pod_level(pod: &Value) -> bool {
 }
 
 fn total(pod: &Value, kind: ResourceField, mode: TotalMode) -> ResourceList {
-    let statuses = match mode {
-        TotalMode::SpecOnly | TotalMode::WithOverhead => HashMap::new(),
-        TotalMode::Effective => statuses(pod),
+    let mut sum = match mode {
+        TotalMode::SpecOnly | TotalMode::WithOverhead => peak(pod, &|container| desired(container, kind)),
+        TotalMode::Effective => effective(pod, kind),
     };
-    let infeasible = list(pod, &["status", "conditions"]).any(|condition| {
-        condition.str_at(&["type"]) == "PodResizePending" && condition.str_at(&["reason"]) == "Infeasible"
-    });
-    let amounts = |container: &Value| {
-        let status = statuses.get(container.str_at(&["name"])).copied();
-        effective(container, status.filter(|status| status.get("resources").is_some()), kind, infeasible)
-    };
+    // LimitRanger ignores pod-level huge pages.
+    let counts = |name: &str| is_pod_level(name) && (mode != TotalMode::SpecOnly || !name.starts_with("hugepages-"));
+    for (name, amount) in ResourceList::at(pod, &["spec", "resources", kind.field()]).filter(counts).iter() {
+        sum.set(name, *amount);
+    }
+    sum
+}
+
+fn desired(container: &Value, kind: ResourceField) -> ResourceList {
+    ResourceList::at(container, &["resources", kind.field()])
+}
+
+/// Returns what the containers need at their peak.
+fn peak(pod: &Value, amounts: &dyn Fn(&Value) -> ResourceList) -> ResourceList {
     let mut sum = ResourceList::default();
     for container in list(pod, &["spec", "containers"]) {
         sum.add(&amounts(container));
@@ -88,18 +95,13 @@ fn total(pod: &Value, kind: ResourceField, mode: TotalMode) -> ResourceList {
             sum.add(&resources);
             restartable.add(&resources);
         } else {
-            let mut resources = ResourceList::at(container, &["resources", kind.field()]);
+            let mut resources = amounts(container);
             resources.add_existing(&restartable);
             init.max_with(&resources);
         }
     }
     // Sidecars only accumulate, so their peak is already part of the sum.
     sum.max_with(&init);
-    // LimitRanger ignores pod-level huge pages.
-    let counts = |name: &str| is_pod_level(name) && (mode != TotalMode::SpecOnly || !name.starts_with("hugepages-"));
-    for (name, amount) in ResourceList::at(pod, &["spec", "resources", kind.field()]).filter(counts).iter() {
-        sum.set(name, *amount);
-    }
     sum
 }
 
@@ -112,16 +114,38 @@ fn statuses(pod: &Value) -> HashMap<&str, &Value> {
         .collect()
 }
 
-/// Source: `determineEffectiveRequests`, `determineEffectiveLimits`.
-fn effective(container: &Value, status: Option<&Value>, kind: ResourceField, infeasible: bool) -> ResourceList {
-    let desired = ResourceList::at(container, &["resources", kind.field()]);
-    let Some(status) = status else { return desired };
-    let mut amounts = if infeasible { ResourceList::default() } else { desired };
-    amounts.max_with(&ResourceList::at(status, &["resources", kind.field()]));
-    if matches!(kind, ResourceField::Requests) {
-        amounts.max_with(&ResourceList::at(status, &["allocatedResources"]));
+/// Returns the largest of the totals in the spec and in the status. They are not compared for each container, which would
+/// count twice what one container gives to another. Source: `AggregateContainerRequests`, `AggregateContainerLimits`.
+fn effective(pod: &Value, kind: ResourceField) -> ResourceList {
+    let statuses = statuses(pod);
+    let desired = |container: &Value| desired(container, kind);
+    if statuses.is_empty() {
+        return peak(pod, &desired);
     }
-    amounts
+
+    let infeasible = list(pod, &["status", "conditions"]).any(|condition| {
+        condition.str_at(&["type"]) == "PodResizePending" && condition.str_at(&["reason"]) == "Infeasible"
+    });
+    let mut sum = if infeasible { ResourceList::default() } else { peak(pod, &desired) };
+    // Each total takes the first of its paths that a container's status has.
+    let totals: &[&[&[&str]]] = match kind {
+        ResourceField::Requests => {
+            &[&[&["allocatedResources"]], &[&["resources", "requests"], &["allocatedResources"]]]
+        }
+        ResourceField::Limits => &[&[&["resources", "limits"]]],
+    };
+    for paths in totals {
+        let reported = |container: &Value| {
+            let status = statuses.get(container.str_at(&["name"])).copied().unwrap_or(&Value::Null);
+            match paths.iter().find(|path| status.at(path).is_some_and(Value::is_object)) {
+                Some(path) => ResourceList::at(status, path),
+                None if infeasible => ResourceList::default(),
+                None => desired(container),
+            }
+        };
+        sum.max_with(&peak(pod, &reported));
+    }
+    sum
 }
 
 #[cfg(test)]
@@ -148,5 +172,14 @@ mod tests {
             "status": {"containerStatuses": [{"name": "a", "resources": {"requests": {"cpu": "2"}}, "allocatedResources": {"cpu": "3"}}]}});
         assert_eq!(pod_requests(&pod, TotalMode::Effective).pretty_print(), "cpu=3");
         assert_eq!(pod_requests(&pod, TotalMode::SpecOnly).pretty_print(), "cpu=1");
+    }
+
+    #[test]
+    fn cpu_that_one_container_gives_to_another_counts_once() {
+        let with = |name: &str, cpu: &str| json!({"name": name, "resources": {"requests": {"cpu": cpu}, "limits": {"cpu": cpu}}});
+        let pod = json!({"spec": {"containers": [with("a", "3"), with("b", "1")]},
+            "status": {"containerStatuses": [with("a", "1"), with("b", "3")]}});
+        assert_eq!(pod_requests(&pod, TotalMode::Effective).pretty_print(), "cpu=4");
+        assert_eq!(pod_limits(&pod, TotalMode::Effective).pretty_print(), "cpu=4");
     }
 }
