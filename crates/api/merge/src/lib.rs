@@ -32,4 +32,4 @@ pub use merge_patch::{create_merge_patch, create_three_way_json_merge_patch, mer
 pub use strategic::{
     ThreeWay, check_preconditions, create_three_way_merge_patch, create_two_way_merge_patch, strategic_merge_patch,
 };
-pub use typed::check_type;
+pub use typed::merge_configuration;

@@ -12,7 +12,6 @@ mod conditions;
 mod expressions;
 mod input;
 pub mod matching;
-mod merge;
 mod mutating;
 mod validating;
 
@@ -46,4 +45,7 @@ pub enum PolicyError {
     /// A mutation could not be computed or applied.
     #[error("{0}")]
     Patch(String),
+    /// A JSON patch has made something that is no object of the kind. This fails the request under any `failurePolicy`.
+    #[error("{0}")]
+    Decode(String),
 }

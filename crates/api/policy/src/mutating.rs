@@ -11,7 +11,6 @@ use coracle_api_schema::{Schemas, TypeId};
 use crate::{
     Conditions, MatchResult, PolicyError, Request,
     input::{Expression, Input, composed, environment, request_value},
-    merge::merge,
 };
 
 /// A compiled policy.
@@ -85,12 +84,15 @@ impl MutatingPolicy {
 
     /// Returns the request's object after the policy's mutations, or `None` if the policy does not apply. With
     /// `failurePolicy: Ignore`, a failed mutation is skipped.
+    ///
+    /// `decode` reads the result of each mutation as an object of the kind, with its defaults, or says why it is none.
     pub fn evaluate(
         &self,
         request: &Request<'_>,
         params: Option<&Value>,
         schemas: &Schemas,
         ty: TypeId,
+        decode: &dyn Fn(Value) -> Result<Value, String>,
     ) -> Result<Option<Value>, PolicyError> {
         if let Some(error) = &self.compile_error {
             return Err(error.clone());
@@ -110,9 +112,13 @@ impl MutatingPolicy {
                 let input = Input::new(&request, &request_json, params, &self.variables);
                 apply(mutation, &input, &current, schemas, ty)
             };
-            match changed {
+            let undecodable = match mutation {
+                Mutation::Apply(_) => PolicyError::Patch,
+                Mutation::JsonPatch(_) => PolicyError::Decode,
+            };
+            match changed.and_then(|changed| decode(changed).map_err(undecodable)) {
                 Ok(changed) => current = changed,
-                Err(error) if self.fail_closed => return Err(error),
+                Err(error) if self.fail_closed || matches!(error, PolicyError::Decode(_)) => return Err(error),
                 Err(_) => {}
             }
         }
@@ -120,8 +126,8 @@ impl MutatingPolicy {
     }
 }
 
-/// Maximum depth of one mutation's result. Each can wrap the previous result, and the object's own depth is checked
-/// only at the end.
+/// Maximum depth of one mutation's result. Each can wrap the previous result, and the depth of a custom resource is
+/// checked only at the end.
 const DEPTH_MAX: usize = 128;
 
 fn apply(
@@ -142,21 +148,21 @@ fn apply(
     {
         return Err(PolicyError::Patch(format!("type mismatch: {detail}")));
     }
-    let value = json;
+    let mut value = json;
     if !value.is_within_depth(DEPTH_MAX) {
         return Err(PolicyError::Patch("exceeded max depth".to_owned()));
     }
     match mutation {
-        Mutation::Apply(_) if !value.is_object() => {
-            Err(PolicyError::Patch("unsupported return type from ApplyConfiguration expression".to_owned()))
-        }
         Mutation::Apply(_) => {
-            let mut merged = object.clone();
-            let applied = coracle_api_merge::check_type(schemas, ty, &value)
-                .map_err(|error| format!("failed to convert patch object to typed object: {error}"))
-                .and_then(|()| merge(schemas, ty, &mut merged, &value));
-            applied.map_err(|error| PolicyError::Patch(format!("error applying patch: {error}")))?;
-            Ok(merged)
+            let Some(fields) = value.as_object_mut() else {
+                return Err(PolicyError::Patch(
+                    "unsupported return type from ApplyConfiguration expression".to_owned(),
+                ));
+            };
+            // A configuration always has the kind of its object.
+            fields.retain(|name, _| name != "apiVersion" && name != "kind");
+            coracle_api_merge::merge_configuration(schemas, ty, object, &value)
+                .map_err(|error| PolicyError::Patch(format!("error applying patch: {error}")))
         }
         Mutation::JsonPatch(_) => match coracle_api_merge::json_patch(object.clone(), &value) {
             // A failed `test` means that the patch does not apply to this object.

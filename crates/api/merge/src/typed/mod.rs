@@ -3,6 +3,7 @@
 //! Source: structured-merge-diff v6 `typed`.
 
 mod compare;
+mod configuration;
 mod created;
 mod fields_of;
 mod items;
@@ -14,6 +15,7 @@ mod shape;
 mod validate;
 
 pub(crate) use compare::{Delta, Form, compare};
+pub use configuration::merge_configuration;
 pub(crate) use created::created;
 pub(crate) use fields_of::fields_of;
 pub(crate) use merge::merge;
@@ -22,15 +24,3 @@ pub(crate) use reconcile::reconcile;
 pub(crate) use remove::remove_items;
 pub(crate) use shape::{Shape, Types};
 pub(crate) use validate::validate;
-
-/// Checks that an object or a partial apply configuration matches a type.
-///
-/// # Errors
-/// Returns upstream's message: `.spec.replicas: expected numeric (int or float), got string`.
-pub fn check_type(
-    schemas: &coracle_api_schema::Schemas,
-    ty: coracle_api_schema::TypeId,
-    value: &coracle_api_meta::Value,
-) -> Result<(), crate::TypeError> {
-    validate(Types { schemas }, Shape::Typed(ty), value).map_err(crate::TypeError)
-}

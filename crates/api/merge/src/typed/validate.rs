@@ -19,8 +19,17 @@ struct ValidationError {
 /// # Errors
 /// Returns all errors in upstream's format: `.spec.replicas: expected numeric (int or float), got string`.
 pub(crate) fn validate(types: Types<'_>, shape: Shape, value: &Value) -> Result<(), String> {
+    run(&Validator { types, is_live: false }, shape, value)
+}
+
+/// Like [`validate`], but allows what a merge keeps: items with equal keys, and fields that are not declared.
+pub(super) fn validate_live(types: Types<'_>, shape: Shape, value: &Value) -> Result<(), String> {
+    run(&Validator { types, is_live: true }, shape, value)
+}
+
+fn run(validator: &Validator<'_>, shape: Shape, value: &Value) -> Result<(), String> {
     let mut errors = Vec::new();
-    Validator { types }.visit(shape, value, &mut errors);
+    validator.visit(shape, value, &mut errors);
     let texts: Vec<String> = errors
         .into_iter()
         .map(|validation_error| match validation_error.path.as_str() {
@@ -37,6 +46,7 @@ pub(crate) fn validate(types: Types<'_>, shape: Shape, value: &Value) -> Result<
 
 struct Validator<'s> {
     types: Types<'s>,
+    is_live: bool,
 }
 
 impl<'s> Validator<'s> {
@@ -86,7 +96,7 @@ impl<'s> Validator<'s> {
                     return;
                 }
             };
-            if seen.contains(&element) && out.len() < ERRORS_MAX {
+            if !self.is_live && seen.contains(&element) && out.len() < ERRORS_MAX {
                 out.push(validation_error(format!("duplicate entries for key {element}")));
             }
             self.visit_child(list.item, item, || element.to_string(), out);
@@ -97,6 +107,9 @@ impl<'s> Validator<'s> {
     fn fields(&self, map: MapAtom<'s>, fields: &coracle_api_meta::Map, out: &mut Vec<ValidationError>) {
         for (key, value) in fields {
             let Some(shape) = map.child(key).1 else {
+                if self.is_live {
+                    continue;
+                }
                 out.push(ValidationError {
                     path: FieldPath::new(&format!(".{key}")),
                     message: "field not declared in schema".to_owned(),

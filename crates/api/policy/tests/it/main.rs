@@ -265,7 +265,7 @@ fn applies_mutations() {
     let fixture = Fixture::deployment(1);
     let changed = |mutations: Value| {
         let policy = json!({ "spec": { "reinvocationPolicy": "IfNeeded", "mutations": mutations } });
-        MutatingPolicy::compile(&policy).evaluate(&fixture.request(), None, builtin(), ty)
+        MutatingPolicy::compile(&policy).evaluate(&fixture.request(), None, builtin(), ty, &Ok)
     };
     let object = changed(json!([
         { "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": "Object{spec: Object.spec{replicas: 1337}}" } },
@@ -283,7 +283,7 @@ fn applies_mutations() {
     assert_eq!(object["metadata"]["labels"], json!({ "x": "1", "a/b": "c" }));
     assert_eq!(
         object["spec"]["template"]["spec"]["containers"],
-        json!([{ "name": "a", "image": "i", "tty": true }, { "name": "b", "image": "j" }])
+        json!([{ "name": "b", "image": "j" }, { "name": "a", "image": "i", "tty": true }])
     );
     let wrapped = format!("{}x{}", "{'a': ".repeat(80), "}".repeat(80));
     let expression = format!("Object{{spec: [1].map(x, {wrapped}).map(x, {wrapped})[0]}}");
@@ -298,6 +298,11 @@ fn applies_mutations() {
             "error applying patch: invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: .spec.selector".into()
         ))
     );
+    let in_new_item = changed(json!([{ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression":
+        "Object{spec: Object.spec{template: Object.spec.template{spec: Object.spec.template.spec{containers: [
+            Object.spec.template.spec.containers{name: 'b', args: ['x']}]}}}}" } }]));
+    let message = in_new_item.expect_err("an atomic list").to_string();
+    assert!(message.ends_with("structs: .spec.template.spec.containers[0].args"), "{message}");
 }
 
 #[test]
@@ -306,7 +311,8 @@ fn type_names_must_match_field_paths() {
     let apply = "Object{spec: Object.metadata{replicas: 3}}";
     let mutation = json!({ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": apply } });
     let policy = json!({ "spec": { "mutations": [mutation] } });
-    let changed = MutatingPolicy::compile(&policy).evaluate(&Fixture::deployment(1).request(), None, builtin(), ty);
+    let changed =
+        MutatingPolicy::compile(&policy).evaluate(&Fixture::deployment(1).request(), None, builtin(), ty, &Ok);
     expect![[r#"type mismatch: unexpected type name "Object.metadata", expected "Object.spec", which matches field name path from root Object type"#]]
         .assert_eq(&changed.expect_err("another name").to_string());
 }
@@ -318,7 +324,7 @@ fn ignores_only_the_failed_mutation() {
     let changed = |mutations: Value| {
         let policy = json!({ "spec": { "failurePolicy": "Ignore", "mutations": mutations } });
         let fixture = Fixture::deployment(1);
-        let changed = MutatingPolicy::compile(&policy).evaluate(&fixture.request(), None, builtin(), ty);
+        let changed = MutatingPolicy::compile(&policy).evaluate(&fixture.request(), None, builtin(), ty, &Ok);
         changed.expect("ignored").expect("applies")["spec"]["replicas"].clone()
     };
     let three = patch("[JSONPatch{op: 'replace', path: '/spec/replicas', value: 3}]");
@@ -336,7 +342,7 @@ fn failed_test_operation_skips_patch() {
         json!({ "spec": { "mutations": [{ "patchType": "JSONPatch", "jsonPatch": { "expression": patch } }] } });
     for (before, after) in [(1, 3), (2, 2)] {
         let fixture = Fixture::deployment(before);
-        let changed = MutatingPolicy::compile(&policy).evaluate(&fixture.request(), None, builtin(), ty);
+        let changed = MutatingPolicy::compile(&policy).evaluate(&fixture.request(), None, builtin(), ty, &Ok);
         assert_eq!(changed.expect("no error").expect("applies")["spec"]["replicas"], after);
     }
 }

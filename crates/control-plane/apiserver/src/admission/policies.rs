@@ -13,10 +13,10 @@ use coracle_api_access::admission::Lookup;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Cause, FieldError, GroupVersion, Gvk, Gvr, LabelSelector, Status, Value};
 use coracle_api_policy::{
-    Action, AuthorizerDecision, AuthorizerQuery, Decision, MutatingPolicy, Outcome, Request, ValidatingPolicy,
-    denial_message as denial_of, device_errors, expression_errors, matching, warning_message,
+    Action, AuthorizerDecision, AuthorizerQuery, Decision, MutatingPolicy, Outcome, PolicyError, Request,
+    ValidatingPolicy, denial_message as denial_of, device_errors, expression_errors, matching, warning_message,
 };
-use coracle_api_schema::{Limits, builtin_of, decode_value};
+use coracle_api_schema::{Limits, Schemas, TypeId, builtin_of, decode_value};
 use coracle_json::json;
 use coracle_store::{Entry, Store};
 use sha2::{Digest, Sha256};
@@ -615,7 +615,6 @@ async fn mutate_with_policy(
         let before = versioned.clone();
         applies = mutate_with_bindings(attempt, &input, (bound, bindings), resource, &mut versioned, reinvocation)?;
         if versioned != before {
-            objects::default(resource, &mut versioned);
             *object = converted(&chain.storage, resource, target, &versioned).await?.into_owned();
         }
     }
@@ -685,7 +684,8 @@ fn mutate_with_binding(
         }
         let ask = |query: &AuthorizerQuery| input.authorize(attempt, query);
         let request = Request { authorize: Some(&ask), ..input.request(attempt, Some(object)) };
-        let changed = compiled.evaluate(&request, params.as_ref(), schemas, ty);
+        let decode = |changed: Value| decode_mutated(attempt, resource, (schemas, ty), object, changed);
+        let changed = compiled.evaluate(&request, params.as_ref(), schemas, ty, &decode);
         if matches!(changed, Ok(Some(_))) {
             applies = true;
             if compiled.reinvoke {
@@ -693,29 +693,45 @@ fn mutate_with_binding(
             }
         }
         match changed {
-            Ok(Some(changed)) if changed.gvk() != object.gvk() => {
-                let kind = |object: &Value| format!("{}, Kind={}", object.api_version(), object.kind());
-                let detail = format!("a policy made {} of {}", kind(&changed), kind(object));
-                return Err(Status::internal(detail));
-            }
-            Ok(Some(mut changed)) if !std::ptr::eq(schemas, built_in) => {
-                if let Some(compiled) = resource.compiled() {
-                    compiled.default(&mut changed);
-                }
-                *object = changed;
-            }
-            Ok(Some(changed)) => {
-                let decoded = decode_value(&changed, Limits::default(), schemas, Some(ty)).map_err(Status::internal)?;
-                if let Some(error) = decoded.strict_error() {
-                    return Err(Status::internal(error));
-                }
-                *object = decoded.value;
-            }
+            Ok(Some(changed)) => *object = changed,
             Ok(None) => {}
+            Err(PolicyError::Decode(detail)) => return Err(Status::internal(detail)),
             Err(error) => failed(error.to_string(), "Invalid")?,
         }
     }
     Ok(applies)
+}
+
+/// Decodes and defaults the result of one mutation of `original`, so that the next one sees it as a client would.
+/// Source: `dispatchOne`.
+fn decode_mutated(
+    attempt: &Attempt<'_>,
+    resource: &Resource,
+    (schemas, ty): (&Schemas, TypeId),
+    original: &Value,
+    mut changed: Value,
+) -> Result<Value, String> {
+    if changed.gvk() != original.gvk() {
+        let kind = |object: &Value| format!("{}, Kind={}", object.api_version(), object.kind());
+        return Err(format!("a policy made {} of {}", kind(&changed), kind(original)));
+    }
+    if !std::ptr::eq(schemas, builtin_of(attempt.chain.storage.version())) {
+        if let Some(compiled) = resource.compiled() {
+            compiled.default(&mut changed);
+        }
+        return Ok(changed);
+    }
+
+    let decoded = decode_value(&changed, Limits::default(), schemas, Some(ty)).map_err(|error| error.to_string())?;
+    if let Some(error) = decoded.strict_error() {
+        return Err(error);
+    }
+    let mut object = decoded.value;
+    // The body of a subresource may be of another kind, to which these defaults do not apply.
+    if object.kind() == resource.kind {
+        objects::default(resource, &mut object);
+    }
+    Ok(object)
 }
 
 #[cfg(test)]

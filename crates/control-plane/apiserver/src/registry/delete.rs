@@ -159,6 +159,9 @@ async fn delete_once(
     let resource = &target.resource;
     let old = storage::object(resource, entry)?;
     check_preconditions(target, options, &old)?;
+    if is_pending(&old, options) {
+        return Ok(AttemptOutcome::Done(Deleted::Marked(storage::served_bytes(resource, entry)?)));
+    }
     let attempt = Attempt {
         ctx,
         chain: &ctx.registry.admission,
@@ -230,20 +233,36 @@ async fn delete_once(
     }
 }
 
+/// Returns the grace period that a deletion asks for, in seconds.
+fn requested_grace(options: &DeleteOptions) -> Option<i64> {
+    options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds })
+}
+
+/// Returns the grace period of an object that is being deleted, in seconds, unless it has none.
+fn current_grace(object: &Value) -> Option<i64> {
+    if object.meta_str("deletionTimestamp").is_empty() {
+        return None;
+    }
+    object.meta()?.get("deletionGracePeriodSeconds")?.as_i64().filter(|seconds| *seconds > 0)
+}
+
+/// A later deletion can only shorten the grace period. One that does not changes nothing, not even the propagation
+/// policy, and admission does not see it. Source: `pendingGraceful` in `Store.Delete`.
+fn is_pending(object: &Value, options: &DeleteOptions) -> bool {
+    current_grace(object).is_some_and(|seconds| requested_grace(options).is_none_or(|requested| requested >= seconds))
+}
+
 /// Returns the object marked for deletion, or `None` if it can be removed immediately.
 fn mark_for_deletion(resource: &Resource, old: &Value, options: &DeleteOptions) -> Option<Value> {
-    let requested = options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
+    let requested = requested_grace(options);
     let deleting = !old.meta_str("deletionTimestamp").is_empty();
-    let seconds = old.meta().and_then(|meta| meta.get("deletionGracePeriodSeconds")).and_then(Value::as_i64);
     let mut new = old.clone();
     if !deleting && &*resource.collection == CRDS {
         crd::mark_deleted(&mut new);
         return Some(new);
     }
     let mut left = 0;
-    if let Some(seconds) = seconds.filter(|seconds| deleting && *seconds > 0) {
-        // A later deletion can only shorten the grace period. If it does not, its propagation policy is ignored too.
-        let Some(requested) = requested.filter(|requested| *requested < seconds) else { return Some(new) };
+    if let (Some(seconds), Some(requested)) = (current_grace(old), requested) {
         shorten(&mut new, seconds, requested);
         left = requested;
     }

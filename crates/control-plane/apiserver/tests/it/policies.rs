@@ -95,6 +95,11 @@ async fn mutating_policies_mutate_created_objects() {
         { "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": "Object{spec: Object.spec{replicas: 1337}}" } },
         { "patchType": "ApplyConfiguration", "applyConfiguration":
             { "expression": "Object{metadata: Object.metadata{annotations: {'mutated-by': 'p'}}}" } },
+        { "patchType": "JSONPatch", "jsonPatch": { "expression":
+            "[JSONPatch{op: 'add', path: '/spec/template/spec/containers/-', value: {'name': 'logs', 'image': 'logs:1'}}]" } },
+        { "patchType": "JSONPatch", "jsonPatch": { "expression":
+            "[JSONPatch{op: 'add', path: '/spec/template/spec/containers/1/resources/limits', value: {'memory': '64Mi'}},
+            JSONPatch{op: 'add', path: '/metadata/annotations/pull', value: object.spec.template.spec.containers[1].imagePullPolicy}]" } },
     ] }),
     );
     post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), created).await.expect("policy");
@@ -103,6 +108,10 @@ async fn mutating_policies_mutate_created_objects() {
     let object = post(&admin, DEPLOYMENTS, deployment("a", 1)).await.expect("created");
     assert_eq!(object["spec"]["replicas"], 1337);
     assert_eq!(object["metadata"]["annotations"]["mutated-by"], "p");
+
+    // Each mutation sees the defaults of the one before it.
+    assert_eq!(object["metadata"]["annotations"]["pull"], "IfNotPresent");
+    assert_eq!(object["spec"]["template"]["spec"]["containers"][1]["resources"]["limits"]["memory"], "64Mi");
 }
 
 #[tokio::test]
@@ -222,6 +231,7 @@ async fn policy_mutations_must_match_kind_and_path() {
             ".spec.replicas: expected numeric (int or float), got string",
         ),
         (apply("Object{spec: Object.spec{nope: 3}}"), 403, ".spec.nope: field not declared in schema"),
+        (apply("Object{spec: Object.spec{replicas: 1.5}}"), 403, "replicas"),
         (patch("[JSONPatch{op: 'replace', path: '/spec/replicas', value: 'x'}]"), 500, "cannot unmarshal string"),
         (patch("[JSONPatch{op: 'add', path: '/nope', value: 1}]"), 500, "unknown field"),
         (
@@ -283,6 +293,8 @@ async fn policies_see_subresource_bodies() {
     admin.call(Method::DELETE, &format!("{pods}/p"), "", Vec::new()).await.expect_err("denied");
     let eviction = json!({ "apiVersion": "policy/v1beta1", "kind": "Eviction", "metadata": { "name": "p" } });
     post(&admin, &format!("{pods}/p/eviction"), eviction).await.expect("evicted, which is no deletion to admission");
+    admin.call(Method::DELETE, &format!("{pods}/p"), "", Vec::new()).await.expect("a repetition changes nothing");
+    admin.call(Method::DELETE, &format!("{pods}/p?gracePeriodSeconds=1"), "", Vec::new()).await.expect_err("denied");
 }
 
 #[tokio::test]
