@@ -136,6 +136,10 @@ fn burst_gets_distinct_volumes(plane: &ControlPlane) {
     }
     let events = plane.dir.kubectl(&["get", "events", "-n", "default", "-o", "json"]);
     assert!(!events.contains("binding volumes"), "{events}");
+    wait_for("an Event with its action", WAIT, || {
+        let actions = plane.dir.kubectl(&["get", "events", "-n", "default", "-o", "jsonpath={.items[*].action}"]);
+        actions.contains("Binding").then_some(())
+    });
 }
 
 fn preemption_evicts_and_binds(plane: &ControlPlane) {

@@ -33,18 +33,24 @@ fn upstream_kubelet_runs_pods_on_our_runtime() {
 fn writes_have_the_results_of_kube_apiserver() {
     let requests = if coracle_testkit::runs_all_modes() { "3000" } else { "1000" };
     run_with("oracle/run.sh", &["--seed", "0", "--requests", requests], SECONDS_MAX);
+    run_with("oracle/run.sh", &["--policies", "--seed", "0", "--requests", "200"], SECONDS_MAX);
 }
 
-/// `CORACLE_ORACLE_REQUESTS` sets the number of requests. The output names the seeds.
+/// `CORACLE_ORACLE_REQUESTS` sets the number of requests. A quarter as many follow under admission policies. The output names the seeds.
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
 fn fresh_writes_have_the_results_of_kube_apiserver() {
-    let requests = std::env::var("CORACLE_ORACLE_REQUESTS").unwrap_or_else(|_| "20000".to_owned());
-    // A rare object with several errors gets one more of them from either server. That must not hold up a release.
-    let mut arguments = vec!["--allow-subset", "--requests", &requests];
+    let requests =
+        std::env::var("CORACLE_ORACLE_REQUESTS").map_or(20_000, |text| text.parse::<u32>().expect("a number"));
     let seed = std::env::var("CORACLE_TEST_SEED");
-    arguments.extend(seed.iter().flat_map(|seed| ["--seed", seed]));
-    run_with("oracle/run.sh", &arguments, 7000);
+    for (requests, pass) in [(requests, None), (requests / 4, Some("--policies"))] {
+        let requests = requests.to_string();
+        // A rare object with several errors gets one more of them from either server. That must not hold up a release.
+        let mut arguments = vec!["--allow-subset", "--requests", &requests];
+        arguments.extend(pass);
+        arguments.extend(seed.iter().flat_map(|seed| ["--seed", seed]));
+        run_with("oracle/run.sh", &arguments, 7000);
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import re
 import ssl
 from dataclasses import dataclass
 
@@ -16,16 +17,23 @@ VERBS = {
     "strategic": ("PATCH", "strategic-merge-patch+json"),
     "apply": ("PATCH", "apply-patch+yaml"),
 }
+VERDICT = re.compile(r"""\w*[Pp]olicy '[\w.-]+' with binding '[\w.-]+'(?: denied request)?: (?:failed expression: )?[^:"\n]*""")
 
 
 @dataclass
 class Answer:
     code: int
     body: Object
+    warnings: str = ""
 
     @property
     def accepted(self) -> bool:
         return self.code < 300
+
+    def verdicts(self) -> list[str]:
+        """Returns what admission policies have denied or warned about, without the details of an error."""
+        texts = f"{self.warnings}\n{'' if self.accepted else self.body.get('message')}"
+        return VERDICT.findall(texts)
 
     def fields(self) -> list[str]:
         """Returns the fields that a refusal names. A field that an apply could not take comes with its manager."""
@@ -57,7 +65,7 @@ class Server:
     def finish(self) -> Answer:
         try:
             response = self.connection.getresponse()
-            return Answer(response.status, json.loads(response.read()))
+            return Answer(response.status, json.loads(response.read()), response.getheader("Warning", ""))
         except (ConnectionError, http.client.HTTPException) as error:
             # Upstream closes the connection when a handler panics.
             self.connection.close()

@@ -24,5 +24,6 @@ class Exemption:
         return all(re.fullmatch(getattr(self, name), parts[name], re.DOTALL) for name in PARTS)
 
 
-def read_exemptions() -> list[Exemption]:
-    return [Exemption(**entry) for entry in yaml.safe_load(Path(__file__).with_name("known.yaml").read_text())]
+def read_exemptions(further: list[Object]) -> list[Exemption]:
+    entries = yaml.safe_load(Path(__file__).with_name("known.yaml").read_text())
+    return [Exemption(**entry) for entry in entries + further]

@@ -1,5 +1,6 @@
 """Judges Coracle by kube-apiserver: both get the same generated writes, and must accept, store and own the same.
 If both refuse a write, the status code and the fields of the causes must be the same.
+With `--policies`, admission policies mutate and judge the writes, and their denials and warnings must agree too.
 
 Both servers listen on 127.0.0.1, have the Service range 10.96.0.0/16, run no controllers, and are thrown away
 afterwards. A seed picks a manifest and a sequence of writes, so `--seed N --requests 1` repeats one sequence.
@@ -22,6 +23,7 @@ from client import Server, send_to_all
 from discovery import compare_discovery
 from known import read_exemptions
 from mutate import Mutator
+from policies import POLICIES, install_policies
 from schema import Schema
 from sequence import Difference, Sequence
 from values import Json, Object, clone
@@ -64,9 +66,9 @@ def manifests_by_kind(schema: Schema) -> dict[str, list[Object]]:
 class Report:
     """Counts the differences, and prints those that are not known as JSON lines, with the requests that led there."""
 
-    def __init__(self, shown_max: int) -> None:
+    def __init__(self, shown_max: int, further_exemptions: list[Object]) -> None:
         self.shown_max = shown_max
-        self.exemptions = read_exemptions()
+        self.exemptions = read_exemptions(further_exemptions)
         self.known: Counter[str] = Counter()
         self.unknown = 0
 
@@ -120,21 +122,28 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=math.inf, help="start no sequence after this time")
     parser.add_argument("--show", type=int, default=SHOWN_MAX, help="print at most this many differences")
     parser.add_argument("--allow-subset", action="store_true", help="a 422 may name only some of the other's fields")
+    parser.add_argument("--policies", action="store_true", help="write only kinds that policies.yaml has policies for")
     options = parser.parse_args()
 
     servers = [Server(port, options.token) for port in options.ports]
     schema = prepare(servers)
     by_kind = manifests_by_kind(schema)
-    kinds = options.kinds.split(",") if options.kinds else sorted(by_kind)
-    weights = [len(by_kind[kind]) for kind in kinds]
     for server in servers:
         server.connection.close()  # It may have been idle for too long.
 
-    report = Report(options.show)
-    for difference in compare_discovery(*servers):
-        report.add(difference)
-    replay_examples(servers, schema, report)
-    unmatched = report.unmatched()
+    report = Report(options.show, POLICIES["known"] if options.policies else [])
+    if options.policies:
+        # The servers have different versions, and the policies would change the examples.
+        kinds = install_policies(servers)
+        unmatched = []
+    else:
+        kinds = sorted(by_kind)
+        for difference in compare_discovery(*servers):
+            report.add(difference)
+        replay_examples(servers, schema, report)
+        unmatched = report.unmatched()
+    kinds = options.kinds.split(",") if options.kinds else kinds
+    weights = [len(by_kind[kind]) for kind in kinds]
 
     end = time.monotonic() + options.seconds
     sent: Counter[str] = Counter()
@@ -145,6 +154,7 @@ def main() -> int:
         for difference in sequence.run():
             report.add(difference, sequence, seed)
         sent.update(key for request in sequence.requests for key in ("requests", request.verb, str(request.code)))
+        sent["verdicts"] += sum(request.verdicts for request in sequence.requests)
         if sent["requests"] >= options.requests or time.monotonic() > end:
             break
 

@@ -10,10 +10,18 @@ openssl ecparam -name prime256v1 -genkey -noout -out accounts.key
 shared=(--token-auth-file tokens.csv --service-cluster-ip-range 10.96.0.0/16 --allow-privileged=true
   --service-account-issuer https://oracle --service-account-{signing-,}key-file=accounts.key)
 
+version=1.34
+gates=()
+if [[ " $* " == *' --policies '* ]]; then
+  # Coracle has mutating policies from 1.36. Upstream gets the gates that this version turns on for the generated kinds.
+  version=1.36
+  gates=(--runtime-config admissionregistration.k8s.io/v1beta1=true --feature-gates MutatingAdmissionPolicy=true)
+fi
+
 start etcd --data-dir /run/etcd --unsafe-no-fsync
-start kube-apiserver "${shared[@]}" --secure-port 6444 --cert-dir /run/upstream --etcd-servers http://127.0.0.1:2379
+start kube-apiserver "${shared[@]}" "${gates[@]}" --secure-port 6444 --cert-dir /run/upstream --etcd-servers http://127.0.0.1:2379
 soon test -s /run/upstream/apiserver.key
-start "$CORACLE" apiserver "${shared[@]}" --emulated-version 1.34 --data-dir /run/coracle \
+start "$CORACLE" apiserver "${shared[@]}" --emulated-version "$version" --data-dir /run/coracle \
   --cert-dir /run/upstream --client-ca-file /run/upstream/apiserver.crt
 for port in 6444 6443; do
   soon curl --fail --silent --insecure --header 'Authorization: Bearer oracle' "https://127.0.0.1:$port/readyz"

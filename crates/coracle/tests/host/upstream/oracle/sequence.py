@@ -13,7 +13,7 @@ from values import ABSENT, Json, Object, clone, unequal
 
 STEPS = 12
 # After a difference of these aspects, both servers still hold the same object.
-REFUSAL_ASPECTS = ("code", "we omit", "we name")
+REFUSAL_ASPECTS = ("code", "we omit", "we name", "verdicts")
 # Stored objects of these kinds would make a server call out, or change its later answers.
 # Coracle's API server also writes the status of a policy by itself.
 DRY_RUN_ONLY = re.compile("Webhook|APIService|CustomResourceDef|ServiceCIDR|FlowSchema|PriorityLevel|AdmissionPolicy$")
@@ -31,6 +31,7 @@ class Request:
     body: Object
     change: str
     code: int = 0
+    verdicts: int = 0
 
 
 @dataclass
@@ -176,12 +177,15 @@ class Sequence:
         messages = [None if answer.accepted else answer.body.get("message") for answer in answers]
         if reference.accepted != ours.accepted:
             return [Difference("we accept" if ours.accepted else "we reject", codes, *messages)]
+        verdicts = [answer.verdicts() for answer in answers]
+        request.verdicts = len(verdicts[0])
+        differences = [Difference("verdicts", "", *verdicts)] if verdicts[0] != verdicts[1] else []
         if not reference.accepted:
-            return [Difference(*place, *messages) for place in self.compare_refusals(reference, ours)]
+            return [Difference(*place, *messages) for place in self.compare_refusals(reference, ours)] or differences
 
         if "/scale?" in request.path:
             answers = send_to_all(self.servers, "get", self.path)
-        differences = list(self.compare_objects(request, answers[0].body, answers[1].body))
+        differences += self.compare_objects(request, answers[0].body, answers[1].body)
         if self.is_dry:
             self.manifest = request.body
         else:
