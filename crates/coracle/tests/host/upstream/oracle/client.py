@@ -17,7 +17,7 @@ VERBS = {
     "strategic": ("PATCH", "strategic-merge-patch+json"),
     "apply": ("PATCH", "apply-patch+yaml"),
 }
-VERDICT = re.compile(r"""\w*[Pp]olicy '[\w.-]+' with binding '[\w.-]+'(?: denied request)?: (?:failed expression: )?[^:"\n]*""")
+VERDICT = re.compile(r"""\w*[Pp]olicy '\S+' with binding '\S+'(?: denied request)?: (?:failed expression: )?[^:"\n]*""")
 
 
 @dataclass

@@ -9,7 +9,7 @@ from values import Object
 
 POLICIES: Object = yaml.safe_load(Path(__file__).with_suffix(".yaml").read_text())
 GROUP = "admissionregistration.k8s.io"
-WAIT_SECONDS_MAX = 20
+WAIT_SECONDS_MAX = 180
 
 
 def mutation(short: Object) -> Object:

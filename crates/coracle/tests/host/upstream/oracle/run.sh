@@ -13,7 +13,7 @@ shared=(--token-auth-file tokens.csv --service-cluster-ip-range 10.96.0.0/16 --a
 version=1.34
 gates=()
 if [[ " $* " == *' --policies '* ]]; then
-  # Coracle has mutating policies from 1.36. Upstream gets the gates that this version turns on for the generated kinds.
+  # Coracle has mutating policies from 1.36, and upstream 1.34 behind a gate.
   version=1.36
   gates=(--runtime-config admissionregistration.k8s.io/v1beta1=true --feature-gates MutatingAdmissionPolicy=true)
 fi
