@@ -136,6 +136,8 @@ def main() -> int:
         # The servers have different versions, and the policies would change the examples.
         kinds = install_policies(servers)
         unmatched = []
+        # No gate lets 1.34 resize what 1.36 can.
+        schema.resources["v1", "Pod"].subresources.remove("resize")
     else:
         kinds = sorted(by_kind)
         for difference in compare_discovery(*servers):

@@ -86,7 +86,7 @@ mutating:
 
 validating:
   pods:
-    rule: {apiGroups: [""], resources: [pods, pods/resize, pods/ephemeralcontainers], operations: [CREATE, UPDATE]}
+    rule: {apiGroups: [""], resources: [pods, pods/ephemeralcontainers], operations: [CREATE, UPDATE]}
     actions: [Warn]
     validations:
     - expression: "object.spec.containers.all(it, has(it.resources.limits) && 'cpu' in it.resources.limits)"

@@ -13,9 +13,14 @@ shared=(--token-auth-file tokens.csv --service-cluster-ip-range 10.96.0.0/16 --a
 version=1.34
 gates=()
 if [[ " $* " == *' --policies '* ]]; then
-  # Coracle has mutating policies from 1.36, and upstream 1.34 behind a gate.
+  # Coracle has mutating policies from 1.36, so upstream gets the gates that 1.36 turns on for the generated kinds.
   version=1.36
-  gates=(--runtime-config admissionregistration.k8s.io/v1beta1=true --feature-gates MutatingAdmissionPolicy=true)
+  gates=(--runtime-config admissionregistration.k8s.io/v1beta1=true)
+  for gate in MutatingAdmissionPolicy ClearingNominatedNodeNameAfterBinding ContainerRestartRules DRAExtendedResource \
+    DeploymentReplicaSetTerminatingReplicas EnvFiles HostnameOverride ImageVolume RelaxedServiceNameValidation \
+    ResourceHealthStatus StrictIPCIDRValidation; do
+    gates+=(--feature-gates "$gate=true")
+  done
 fi
 
 start etcd --data-dir /run/etcd --unsafe-no-fsync
