@@ -109,6 +109,7 @@ const LAYOUT: [(&str, &[&str]); 13] = [
             "registries.json",
             "cluster-mirrors.v1",
             "rootless",
+            "sizes-1",
             "tmp",
         ],
     ),

@@ -179,7 +179,7 @@ impl ImageStore {
         self.expire_cache()?;
         let shared: BTreeSet<Digest> = self.list().iter().flat_map(|image| image.layers.iter().cloned()).collect();
         let step_times = LazyCell::new(|| self.step_times());
-        let size = |id: Digest| self.layer_dirs(&[id]).iter().map(|dir| host_fs::disk_usage(dir).0).sum::<u64>();
+        let size = |id: Digest| self.layer_size(&id);
 
         let mut records = BTreeMap::new();
         for entry in list(&self.dir().join(STEPS_DIR))? {

@@ -23,7 +23,9 @@ impl Tree {
         let mut links = BTreeMap::new();
         if let Some(root) = self.get(Path::new(""))? {
             walk(&root, Path::new(""), &mut |path, node| {
-                let entry = node.entry(path)?;
+                let mut entry = node.entry(path)?;
+                // As in Docker. A fraction of a second would need a PAX header of 1 KiB for each file.
+                entry.metadata.mtime.tv_nsec = 0;
                 let first = node.shared_inode().map(|inode| links.entry(inode).or_insert_with(|| entry.path.clone()));
                 match first.filter(|first| **first != entry.path).cloned() {
                     Some(link_target) => append_entry(
@@ -95,4 +97,25 @@ fn write_node(parent: &OwnedFd, path: &Path, source: &TreeNode, (uid, gid): (u32
         }
     }
     Ok(node.apply(&metadata, &mut BTreeSet::new())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use super::*;
+
+    #[test]
+    fn an_empty_file_takes_one_block_of_an_archive() {
+        let dir = tempfile::tempdir().expect("a directory");
+        for name in ["a", "b", "c"] {
+            let file = std::fs::File::create(dir.path().join(name)).expect("a file");
+            file.set_modified(UNIX_EPOCH + Duration::from_millis(1500)).expect("a time");
+        }
+
+        let mut archive = Vec::new();
+        Tree(vec![dir.path().into()]).write_archive(&mut archive).expect("an archive");
+        // Two blocks end the archive.
+        assert_eq!(archive.len() / 512, 3 + 2);
+    }
 }

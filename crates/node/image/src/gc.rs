@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_host::{Context, fs as host_fs};
-use coracle_tasks::locked;
 
 use crate::index::not_found;
 use crate::locks::{Key, Locks};
@@ -171,7 +170,7 @@ impl ImageStore {
             // Otherwise a power failure could bring content back without its origins.
             ["layers", "blobs/sha256"].iter().try_for_each(|name| host_fs::sync_dir(&self.dir().join(name)))?;
         }
-        self.remove_unused_origins(&locks)
+        self.remove_unused_metadata(&locks)
     }
 
     /// Removes the temporary files of processes that have ended, except resumable downloads.
@@ -189,23 +188,6 @@ impl ImageStore {
             }
         }
         Ok(())
-    }
-
-    /// Returns the bytes and inodes of all content. Layers are immutable, so each is measured once.
-    #[must_use]
-    pub fn usage(&self) -> (u64, u64) {
-        let (mut bytes, mut inodes) = host_fs::disk_usage(&self.dir().join("blobs"));
-        let mut measured = locked(&self.inner.measured);
-        let mut current = BTreeMap::new();
-        for entry in std::fs::read_dir(self.dir().join("layers")).into_iter().flatten().flatten() {
-            let name = entry.file_name();
-            let usage = measured.get(&name).copied().unwrap_or_else(|| host_fs::disk_usage(&entry.path()));
-            bytes += usage.0;
-            inodes += usage.1;
-            current.insert(name, usage);
-        }
-        *measured = current;
-        (bytes, inodes)
     }
 }
 

@@ -54,7 +54,7 @@ impl ImageRecord {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Index {
-    version: u32,
+    pub version: u32,
     pub images: BTreeMap<Digest, ImageRecord>,
 }
 
@@ -123,6 +123,15 @@ impl ImageStore {
             }
             if by_id || (found.tags.is_empty() && found.digests.is_empty()) {
                 index.images.remove(&record.id);
+            }
+        })
+    }
+
+    /// Removes images with all their names, in one write of the index.
+    pub fn remove_all(&self, images: &[ImageRecord]) -> Result<()> {
+        self.update_index(|index| {
+            for image in images {
+                index.images.remove(&image.id);
             }
         })
     }

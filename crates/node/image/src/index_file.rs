@@ -22,21 +22,23 @@ const COPY_FILE: &str = "index.copy";
 const DAMAGED_FILE: &str = "index.damaged";
 
 /// The index as it was last read.
+#[derive(Default)]
 pub(crate) struct CachedIndex {
     pub index: Arc<Index>,
     /// The file and its inode number, which cannot be reused while the file is open.
     file: Option<(File, u64)>,
     is_damaged: bool,
+    was_read: bool,
 }
 
 impl CachedIndex {
     /// Falls back to the copy if the file is damaged. Fails if it is of a later version.
-    pub fn read(dir: &Path) -> Result<Self> {
+    fn read(dir: &Path) -> Result<Self> {
         let path = dir.join(INDEX_FILE);
         let action = || format!("read {}", path.display());
         let mut file = match File::open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Ok(Self { index: Arc::new(read_copy(dir)), file: None, is_damaged: false });
+                return Ok(Self { index: Arc::new(read_copy(dir)), file: None, is_damaged: false, was_read: true });
             }
             result => result.context(action)?,
         };
@@ -51,12 +53,12 @@ impl CachedIndex {
             let restored = index.images.len();
             tracing::warn!(%path, restored, "the image index is damaged; images that its copy lacks must be pulled or loaded again");
         }
-        Ok(Self { index: Arc::new(index), file: Some((file, inode)), is_damaged })
+        Ok(Self { index: Arc::new(index), file: Some((file, inode)), is_damaged, was_read: true })
     }
 
     pub fn refresh(&mut self, dir: &Path) -> Result<()> {
         let current = dir.join(INDEX_FILE).metadata().ok().map(|metadata| metadata.ino());
-        if current != self.file.as_ref().map(|(_, inode)| *inode) {
+        if !self.was_read || current != self.file.as_ref().map(|(_, inode)| *inode) {
             *self = Self::read(dir)?;
         }
         Ok(())
@@ -128,11 +130,13 @@ fn parse(path: &Path, text: &[u8]) -> Result<Option<Index>> {
     struct Version {
         version: u32,
     }
-    if let Ok(Version { version }) = coracle_json::from_slice(text)
+    let index = coracle_json::from_slice::<Index>(text).ok();
+    let version = index.as_ref().map(|index| index.version);
+    if let Some(version) = version.or_else(|| Some(coracle_json::from_slice::<Version>(text).ok()?.version))
         && version > LAYOUT_VERSION
     {
         let path = path.display();
         return Err(Error::Corrupt(format!("{path} is of version {version}, this program reads {LAYOUT_VERSION}")));
     }
-    Ok(coracle_json::from_slice(text).ok())
+    Ok(index)
 }

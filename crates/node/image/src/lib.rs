@@ -62,6 +62,7 @@ mod save;
 mod session;
 mod sharing;
 mod silent_mirrors;
+mod sizes;
 mod stack;
 mod store;
 mod token;

@@ -12,6 +12,7 @@ use coracle_host::{Context, fs as host_fs};
 use crate::gc::list;
 use crate::locks::{Key, Locks};
 use crate::registry::Repository;
+use crate::sizes::SIZES_DIR;
 use crate::{Digest, ImageStore, Result};
 
 /// Created at its first use, so that an older store opens on a full disk.
@@ -84,9 +85,9 @@ impl<'a> Origins<'a> {
 }
 
 impl ImageStore {
-    /// Removes the origins of content that is gone. `locks` holds the index.
-    pub(crate) fn remove_unused_origins(&self, locks: &Locks) -> Result<()> {
-        for entry in list(&self.dir().join(ORIGINS_DIR))? {
+    /// Removes the origins and the sizes of content that is gone. `locks` holds the index.
+    pub(crate) fn remove_unused_metadata(&self, locks: &Locks) -> Result<()> {
+        for entry in list(&self.dir().join(ORIGINS_DIR))?.into_iter().chain(list(&self.dir().join(SIZES_DIR))?) {
             let name = entry.file_name().to_string_lossy().into_owned();
             let exists = || ["layers", "blobs/sha256"].iter().any(|dir| self.dir().join(dir).join(&name).exists());
             // A pull may create it until the lock is held.

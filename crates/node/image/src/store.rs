@@ -1,7 +1,6 @@
 //! The image store: blobs by digest, and one directory per unpacked layer.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::Read;
@@ -11,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use coracle_host::{Context, fs as host_fs};
-use coracle_tasks::locked;
 
 use crate::digest::{Hasher, Hashing};
 use crate::index::{add_names, not_found};
@@ -34,8 +32,8 @@ pub struct ImageStore {
 pub(crate) struct Inner {
     config: Config,
     pub index: Mutex<CachedIndex>,
-    /// Cached bytes and inodes of each layer directory.
-    pub measured: Mutex<BTreeMap<OsString, (u64, u64)>>,
+    /// The bytes and inodes of the layer directories whose size could not be stored, as on a full disk.
+    pub unsaved_sizes: Mutex<BTreeMap<String, (u64, u64)>>,
     pub exchange: Mutex<Option<Weak<dyn LayerExchange>>>,
     /// Part of the name of each temporary file. Process IDs are not unique across PID namespaces.
     owner: String,
@@ -106,23 +104,30 @@ impl ImageStore {
             let path = config.dir.join(name);
             std::fs::create_dir_all(&path).context(|| format!("create {}", path.display()))?;
         }
+        let store = Self::open_existing(config)?;
+        store.current_index()?;
+        store.remove_stale_temporary_files()?;
+        store.repair_index();
+        Ok(store)
+    }
+
+    /// Opens a store that exists, and repairs nothing. The index is read at its first use, so the cost of working with one
+    /// lease does not grow with the number of images.
+    pub fn open_existing(config: Config) -> Result<Self> {
         crate::owner::prepare_store(&config.dir)?;
         let owner = format!("{:016x}", RandomState::new().hash_one(()));
         let owner_lock = Locks::new(&config.dir)?;
         owner_lock.share(Key::Temporary(&owner))?;
         let inner = Inner {
-            index: Mutex::new(CachedIndex::read(&config.dir)?),
+            index: Mutex::default(),
             config,
-            measured: Mutex::default(),
+            unsaved_sizes: Mutex::default(),
             exchange: Mutex::default(),
             owner,
             _owner_lock: owner_lock,
             temporary_count: AtomicU64::new(0),
         };
-        let store = Self { inner: Arc::new(inner) };
-        store.remove_stale_temporary_files()?;
-        store.repair_index();
-        Ok(store)
+        Ok(Self { inner: Arc::new(inner) })
     }
 
     /// Returns the settings that the store was opened with.
@@ -152,15 +157,6 @@ impl ImageStore {
     #[must_use]
     pub fn layer_dirs(&self, layers: &[Digest]) -> Vec<PathBuf> {
         layers.iter().map(|id| self.layer_dir(id)).collect()
-    }
-
-    /// Returns the bytes that the unpacked layers of an image use, the lowest first.
-    #[must_use]
-    pub fn layer_sizes(&self, image: &ImageRecord) -> Vec<u64> {
-        let mut measured = locked(&self.inner.measured);
-        let size =
-            |id: &Digest| measured.entry(id.hex().into()).or_insert_with(|| host_fs::disk_usage(&self.layer_dir(id))).0;
-        image.layers.iter().map(size).collect()
     }
 
     pub(crate) fn manifest(&self, image: &ImageRecord) -> Result<Manifest> {

@@ -60,7 +60,11 @@ impl ImageStore {
             Err(rustix::io::Errno::EXIST) => {}
             result => result.context(|| format!("create {}", destination.display()))?,
         }
-        Ok(host_fs::sync_dir(&self.dir().join("layers"))?)
+        host_fs::sync_dir(&self.dir().join("layers"))?;
+
+        // The inodes are still cached, and the sync has allocated their blocks.
+        self.measure_layer(chain.ids[index].hex());
+        Ok(())
     }
 }
 

@@ -45,6 +45,10 @@ fn imports_finds_and_removes_images() {
     let again = store.import_single_layer("demo:2", &files, config).unwrap();
     assert_eq!(record.id, again.id);
     let layers = store.layer_dirs(&record.layers);
+    // A walk after the import would count this file.
+    let size = coracle_host::fs::disk_usage(&layers[0]).0;
+    std::fs::write(layers[0].join("later"), [1; 10_000]).unwrap();
+    assert_eq!(store.layer_sizes(&record), [size]);
     let usage = store.usage();
     assert!(usage.0 > 0 && usage.1 > 3, "{usage:?}");
     assert_eq!(store.usage(), usage);
