@@ -83,8 +83,12 @@ pub trait RuntimeService: Send + Sync + 'static {
 
     /// Measures the resource usage of one container.
     async fn container_stats(&self, container_id: &str) -> Result<ContainerStats>;
-    /// Measures the resource usage of the running containers.
+    /// Measures the resource usage of the running containers. That of a large writable layer may be from an earlier call.
     async fn list_container_stats(&self) -> Result<Vec<ContainerStats>>;
+    /// Like [`Self::list_container_stats`], for a caller that does not read the usage of the writable layers.
+    async fn list_container_cpu_and_memory(&self) -> Result<Vec<ContainerStats>> {
+        self.list_container_stats().await
+    }
     /// Measures the resource usage of the ready sandboxes, each with its containers.
     async fn list_pod_sandbox_stats(&self) -> Result<Vec<PodSandboxStats>>;
 

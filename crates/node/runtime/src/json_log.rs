@@ -59,6 +59,13 @@ impl JsonLogFiles {
         Ok(current.saturating_sub(oldest)..=current)
     }
 
+    /// Opens the file of a generation. Returns `None` if it does not exist or is compressed.
+    pub fn open_plain(&self, generation: u64) -> io::Result<Option<File>> {
+        let _lock = self.lock_for_reading()?;
+        let Some(age) = self.generation().checked_sub(generation) else { return Ok(None) };
+        if_found(File::open(self.path(age, "")))
+    }
+
     /// Opens the records of a generation. Returns `None` if that file does not exist.
     pub fn open(&self, generation: u64) -> io::Result<Option<Box<dyn Read + Send>>> {
         let _lock = self.lock_for_reading()?;

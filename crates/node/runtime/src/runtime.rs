@@ -77,6 +77,8 @@ pub struct Runtime {
     pub(crate) readiness: crate::readiness::Readiness,
     /// See [`Self::refuse_new_sandboxes`].
     pub(crate) is_stopping: AtomicBool,
+    /// Held while the writable layers are measured for a list of statistics.
+    pub(crate) layer_walk: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<State>,
     weak_self: std::sync::Weak<Self>,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
@@ -106,12 +108,14 @@ pub(crate) struct Container {
     pub exited: watch::Sender<bool>,
     /// Serializes changes to the container.
     pub lifecycle_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The last measurement of its writable layer.
+    pub layer: Arc<Mutex<crate::stats::LayerUsage>>,
 }
 
 impl Container {
     pub fn new(record: ContainerRecord, run: RunState) -> Self {
         let exited = watch::Sender::new(run.finished_at != 0);
-        Self { record: Arc::new(record), run, exited, lifecycle_lock: Arc::default() }
+        Self { record: Arc::new(record), run, exited, lifecycle_lock: Arc::default(), layer: Arc::default() }
     }
 
     pub fn is_running(&self) -> bool {
@@ -149,6 +153,7 @@ impl Runtime {
             boot_id: info::boot_id(),
             readiness: Default::default(),
             is_stopping: AtomicBool::new(false),
+            layer_walk: Arc::default(),
             state: Mutex::default(),
             events: broadcast::Sender::new(EVENTS_MAX),
             config,

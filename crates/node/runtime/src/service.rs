@@ -115,17 +115,21 @@ impl RuntimeService for Runtime {
     async fn container_stats(&self, container_id: &str) -> Result<ContainerStats> {
         let container = self.container(container_id)?;
         let runtime = self.to_arc();
-        blocking(move || Ok(runtime.stats_of(&container))).await
+        blocking(move || {
+            runtime.measure_layer(&container);
+            Ok(runtime.stats_of(&container))
+        })
+        .await
     }
 
     async fn list_container_stats(&self) -> Result<Vec<ContainerStats>> {
+        self.refresh_layers().await;
+        self.list_container_cpu_and_memory().await
+    }
+
+    async fn list_container_cpu_and_memory(&self) -> Result<Vec<ContainerStats>> {
         let runtime = self.to_arc();
-        blocking(move || {
-            let containers = runtime.state().containers.values().cloned().collect::<Vec<_>>();
-            let running = containers.iter().filter(|container| container.is_running());
-            Ok(running.map(|container| runtime.stats_of(container)).collect())
-        })
-        .await
+        blocking(move || Ok(runtime.running_containers().iter().map(|it| runtime.stats_of(it)).collect())).await
     }
 
     async fn list_pod_sandbox_stats(&self) -> Result<Vec<PodSandboxStats>> {

@@ -1,6 +1,8 @@
 //! The methods for resource usage.
 
-use coracle_cri::{ContainerState, Error, Result};
+use std::collections::BTreeMap;
+
+use coracle_cri::{Error, Result};
 
 use super::{Server, encode};
 use crate::convert::stats;
@@ -37,16 +39,13 @@ impl Server {
 
     /// Returns the sandbox ID and usage of each matching container that runs.
     async fn usage_of_containers(&self, filter: &m::ContainerFilter) -> Result<Vec<(String, m::ContainerStats)>> {
-        let mut all = Vec::new();
-        for status in
-            self.find_containers(filter).await?.iter().filter(|status| status.state == ContainerState::Running)
-        {
-            match self.runtime.container_stats(&status.id).await {
-                Err(Error::NotFound(_)) => {}
-                usage => all.push((status.sandbox_id.clone(), stats::encode_container(usage?, status))),
-            }
-        }
-        Ok(all)
+        let statuses = self.find_containers(filter).await?;
+        let listed = self.runtime.list_container_stats().await?;
+        let mut listed = BTreeMap::from_iter(listed.into_iter().map(|usage| (usage.id.clone(), usage)));
+        let all = statuses.iter().filter_map(|status| {
+            Some((status.sandbox_id.clone(), stats::encode_container(listed.remove(&status.id)?, status)))
+        });
+        Ok(all.collect())
     }
 
     async fn usage_of_sandboxes(&self, filter: &m::PodSandboxFilter) -> Result<Vec<m::PodSandboxStats>> {

@@ -17,11 +17,11 @@ pub(super) async fn serve(ctx: &Ctx, path: &[&str]) -> Response<Body> {
     let rendered = match path {
         [] => coracle_tasks::spawn_blocking(move || kubelet::render(&ctx)).await,
         ["cadvisor"] => {
-            let workloads = Workloads::list(&*ctx.runtime).await;
+            let workloads = Workloads::list(&*ctx.runtime, ctx.runtime.list_container_stats().await).await;
             coracle_tasks::spawn_blocking(move || cadvisor::render(&ctx, &workloads)).await
         }
         ["resource"] => {
-            let workloads = Workloads::list(&*ctx.runtime).await;
+            let workloads = Workloads::list(&*ctx.runtime, ctx.runtime.list_container_cpu_and_memory().await).await;
             coracle_tasks::spawn_blocking(move || resource::render(&workloads, &ctx.ceiling)).await
         }
         ["probes"] => Ok(ctx.metrics.render_probes()),

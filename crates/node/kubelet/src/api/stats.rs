@@ -55,7 +55,9 @@ struct Summary<'a> {
 
 pub(super) async fn summary(ctx: &Ctx, query: &str) -> Response<Body> {
     let is_full = !super::query_flag(query, "only_cpu_and_memory");
-    let containers = ctx.runtime.list_container_stats().await.unwrap_or_default();
+    let containers =
+        if is_full { ctx.runtime.list_container_stats() } else { ctx.runtime.list_container_cpu_and_memory() };
+    let containers = containers.await.unwrap_or_default();
     let sandboxes = ctx.runtime.list_pod_sandbox_stats().await.unwrap_or_default();
     let images = if is_full { ctx.images.service().image_fs_info().await.ok() } else { None };
     let ctx = ctx.clone();

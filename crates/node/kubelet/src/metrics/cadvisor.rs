@@ -28,9 +28,12 @@ pub(crate) struct Workloads {
 }
 
 impl Workloads {
-    pub(crate) async fn list(runtime: &dyn RuntimeService) -> Self {
+    /// `container_stats` is the response to the call that has what the endpoint needs.
+    pub(crate) async fn list(
+        runtime: &dyn RuntimeService,
+        container_stats: coracle_cri::Result<Vec<ContainerStats>>,
+    ) -> Self {
         let pods = runtime.list_pod_sandbox_stats().await;
-        let container_stats = runtime.list_container_stats().await;
         let statuses = runtime.list_containers().await;
         let error = pods.as_ref().err().or(container_stats.as_ref().err()).or(statuses.as_ref().err());
         if let Some(error) = error {

@@ -119,6 +119,10 @@ impl RuntimeService for InstrumentedRuntime {
         self.record("list_container_stats", self.inner.list_container_stats()).await
     }
 
+    async fn list_container_cpu_and_memory(&self) -> Result<Vec<ContainerStats>> {
+        self.record("list_container_stats", self.inner.list_container_cpu_and_memory()).await
+    }
+
     async fn list_pod_sandbox_stats(&self) -> Result<Vec<PodSandboxStats>> {
         self.record("list_podsandbox_stats", self.inner.list_pod_sandbox_stats()).await
     }

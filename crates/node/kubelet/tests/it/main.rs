@@ -200,6 +200,10 @@ async fn serves_its_health_statistics_and_terminations() {
     for field in fields.split(' ') {
         assert!(summary["node"].pointer(&format!("/{field}")).and_then(Value::as_u64).is_some(), "{field}: {summary}");
     }
+    for path in ["/stats/summary?only_cpu_and_memory=true", "/metrics/resource"] {
+        node.get_from_kubelet(path).await;
+    }
+    assert_eq!(node.runtime.state().layer_walks, 1, "only the full summary measures the writable layers");
     node.runtime.exit(&id, 3);
     node.wait_for_status("/phase", json!("Failed")).await;
     let line = "kubelet_terminated_containers_total{container_type=\"container\",exit_code=\"3\",reason=\"Error\"} 1\n";

@@ -58,6 +58,8 @@ pub struct State {
     pub stop_timeouts: Vec<Duration>,
     /// How many exec probes have failed.
     pub failed_probes: usize,
+    /// How many lists of statistics had the writable layers.
+    pub layer_walks: usize,
     last_id: u32,
 }
 
@@ -338,6 +340,11 @@ impl RuntimeService for FakeRuntime {
     }
 
     async fn list_container_stats(&self) -> Result<Vec<ContainerStats>> {
+        self.state().layer_walks += 1;
+        Ok(Vec::new())
+    }
+
+    async fn list_container_cpu_and_memory(&self) -> Result<Vec<ContainerStats>> {
         Ok(Vec::new())
     }
 

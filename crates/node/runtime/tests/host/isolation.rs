@@ -121,6 +121,10 @@ async fn enforces_limits_and_reports_oom_kills() {
     fixture.runtime.update_container_resources(&id, &more).await.unwrap();
     let limits = fixture.status(&id).await.resources;
     assert_eq!((limits.cpu_quota, limits.memory_limit, limits.cpu_shares), (50_000, 512 << 20, 512));
+    let inodes = |listed: Vec<coracle_cri::ContainerStats>| listed[0].writable_layer.inodes_used;
+    assert_eq!(inodes(fixture.runtime.list_container_cpu_and_memory().await.unwrap()), 0, "no file was looked at");
+    let measured = async { while inodes(fixture.runtime.list_container_stats().await.unwrap()) == 0 {} };
+    tokio::time::timeout(std::time::Duration::from_secs(60), measured).await.unwrap();
     let stats = fixture.runtime.container_stats(&id).await.unwrap();
     assert!(stats.memory_usage > 0 && stats.pids == 1 && stats.cpu_usage_core_nanos > 0, "{stats:?}");
     let pods = fixture.runtime.list_pod_sandbox_stats().await.unwrap();
