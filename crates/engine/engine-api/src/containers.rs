@@ -12,8 +12,10 @@ mod support;
 mod top_level;
 pub(crate) mod wait;
 
+use std::collections::BTreeMap;
+
 use bollard_stubs::models::HostConfig;
-use coracle_engine::{Container, Engine, signal_number};
+use coracle_engine::{Container, Engine, Network, signal_number};
 use coracle_image::ChangeKind;
 use coracle_json::{Value, json};
 
@@ -29,14 +31,17 @@ pub(crate) fn list(service: &Service, request: &mut Request, _: &str) -> Result<
         ["before", "since"].iter().filter_map(|key| Some(((*key).to_owned(), query.optional(key)?.to_owned()))),
     );
     let limit = query.number::<i64>("limit")?.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit > 0);
-    let mut containers = service.engine.find_containers(query.flag("all") || limit.is_some(), &filters)?;
+    let (all, _) = service.engine.containers()?;
+    let links = service.engine.link_names(&all);
+    let mut containers = service.engine.filter_containers(all, query.flag("all") || limit.is_some(), &filters)?;
     containers.truncate(limit.unwrap_or(usize::MAX));
-    Ok(Response::json(200, &json!(summaries(service, &containers, query.flag("size"))?)))
+    Ok(Response::json(200, &Value::Array(summaries(service, &containers, &links, query.flag("size"))?)))
 }
 
 pub(crate) fn inspect(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
     let container = service.container(name)?;
-    let mut details = describe(&service.engine, &container, request.query.flag("size"))?;
+    let mut details = service.engine.inspect_container(&container, request.query.flag("size"))?;
+    echo::apply(container.config(), &mut details);
     let execs = service.execs.unfinished(&container);
     details["ExecIDs"] = json!((!execs.is_empty()).then_some(execs));
     Ok(Response::json(200, &details))
@@ -141,50 +146,51 @@ pub(crate) fn prune(service: &Service, request: &mut Request, _: &str) -> Result
     Ok(Response::json(200, &json!({"ContainersDeleted": ids, "SpaceReclaimed": freed})))
 }
 
-/// Describes containers as `GET /containers/json` does. Those that are removed meanwhile are left out.
-pub(crate) fn summaries(service: &Service, containers: &[Container], has_size: bool) -> Result<Vec<Value>> {
-    let links = service.engine.link_names()?;
+/// Describes containers as `GET /containers/json` does. `links` are the further names of each ID.
+pub(crate) fn summaries(
+    service: &Service,
+    containers: &[Container],
+    links: &BTreeMap<String, Vec<String>>,
+    has_size: bool,
+) -> Result<Vec<Value>> {
+    let networks = service.engine.networks()?;
     let mut summaries = Vec::new();
     for container in containers {
-        match describe(&service.engine, container, has_size) {
-            Ok(details) => summaries.push(summary(container, &details, &links)),
-            Err(_) if service.container(container.id()).is_err() => {}
-            Err(error) => return Err(error),
+        let links = links.get(container.id()).map(Vec::as_slice).unwrap_or_default();
+        let mut summary = summary(&service.engine, container, &networks, links);
+        if has_size {
+            let (own, total) = match service.engine.sizes(container) {
+                // It was removed meanwhile.
+                Err(_) if service.container(container.id()).is_err() => continue,
+                sizes => sizes?,
+            };
+            summary["SizeRw"] = json!(own);
+            summary["SizeRootFs"] = json!(total);
         }
+        summaries.push(summary);
     }
     Ok(summaries)
 }
 
-/// Adds what the client has sent and expects back unchanged.
-fn describe(engine: &Engine, container: &Container, has_size: bool) -> Result<Value> {
-    let mut details = engine.inspect_container(container, has_size)?;
-    echo::apply(container.config(), &mut details);
-    Ok(details)
-}
-
-fn summary(container: &Container, details: &Value, links: &[(String, String)]) -> Value {
+fn summary(engine: &Engine, container: &Container, networks: &[Network], links: &[String]) -> Value {
     let config = container.config();
-    let mut names = vec![format!("/{}", config.name)];
-    names.extend(links.iter().filter(|(id, _)| id == container.id()).map(|(_, name)| name.clone()));
-    let mut summary = json!({
+    let names = Vec::from_iter([format!("/{}", config.name)].into_iter().chain(links.iter().cloned()));
+    let network = container.network_settings(networks);
+    json!({
         "Id": container.id(),
         "Names": names,
         "Image": config.image,
         "ImageID": container.record.image_id,
         "Command": config.arguments().join(" "),
         "Created": container.record.created_at / 1_000_000_000,
-        "Ports": ports(&details["NetworkSettings"]["Ports"]),
+        "Ports": ports(&network["Ports"]),
         "Labels": config.labels,
         "State": container.status.phase.name(),
         "Status": container.status_text(),
-        "HostConfig": {"NetworkMode": details["HostConfig"]["NetworkMode"]},
-        "NetworkSettings": {"Networks": details["NetworkSettings"]["Networks"]},
-        "Mounts": details["Mounts"],
-    });
-    for field in ["SizeRw", "SizeRootFs"].into_iter().filter(|field| !details[*field].is_null()) {
-        summary[field] = details[field].clone();
-    }
-    summary
+        "HostConfig": {"NetworkMode": config.network_name()},
+        "NetworkSettings": {"Networks": network["Networks"]},
+        "Mounts": echo::mounts(config, &engine.inspect_mounts(container)),
+    })
 }
 
 /// Turns the map of `inspect` into the list of a summary.

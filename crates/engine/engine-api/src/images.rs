@@ -5,11 +5,11 @@ pub(crate) mod platform;
 pub(crate) mod progress;
 pub(crate) mod transfer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bollard_stubs::models::ContainerConfig;
 use coracle_engine::images::{ImageFilter, LocalImages, Removed, created_time, familiar, image_history, inspect_image};
-use coracle_image::{Config, History, ImageStore, ProcessConfig, Proxies, Reference, Temporary};
+use coracle_image::{Config, Digest, History, ImageStore, ProcessConfig, Proxies, Reference, Temporary};
 use coracle_json::{Value, json};
 
 use crate::Service;
@@ -103,6 +103,8 @@ pub(crate) fn summaries(
 ) -> Result<Vec<Value>> {
     let all = images.store.list();
     let users = images.users()?;
+    let containers = counts(users.iter().map(|(id, _)| id));
+    let layer_users = counts(all.iter().flat_map(|image| BTreeSet::from_iter(&image.layers)));
     let mut summaries = Vec::new();
     for image in &all {
         // An image whose configuration is damaged must still be listed, so that it can be removed.
@@ -118,16 +120,16 @@ pub(crate) fn summaries(
             tags.push("<none>:<none>".to_owned());
         }
         let sizes = images.store.layer_sizes(image);
-        let is_shared = |layer| all.iter().any(|other| other.id != image.id && other.layers.contains(layer));
+        let is_shared = |layer: &Digest| layer_users.get(layer).is_some_and(|count| *count > 1);
         let shared =
-            image.layers.iter().zip(&sizes).filter(|(layer, _)| is_shared(*layer)).map(|(_, size)| size.cast_signed());
+            image.layers.iter().zip(&sizes).filter(|(layer, _)| is_shared(layer)).map(|(_, size)| size.cast_signed());
         let size = sizes.iter().sum::<u64>();
         let shared_size = if has_shared_size { shared.sum() } else { -1 };
         summaries.push(json!({
             "Id": image.id, "ParentId": "", "RepoTags": tags, "RepoDigests": digests,
             "Created": created_time(&config.created).as_second(), "Labels": config.config.labels,
             "Size": size, "VirtualSize": size, "SharedSize": shared_size,
-            "Containers": users.iter().filter(|(id, _)| id == image.id.as_str()).count(),
+            "Containers": containers.get(&image.id.to_string()).copied().unwrap_or(0),
         }));
     }
     summaries.sort_by_key(|summary| std::cmp::Reverse(summary["Created"].as_i64()));
@@ -168,7 +170,16 @@ fn filters(store: &ImageStore, query: &Query) -> Result<Vec<ImageFilter>> {
     query.filters()?.iter().map(|(key, value)| Ok(ImageFilter::parse(&format!("{key}={value}"), store)?)).collect()
 }
 
-fn familiar_names(names: &std::collections::BTreeSet<String>) -> Vec<String> {
+/// Returns how often each item occurs.
+fn counts<T: Ord>(items: impl Iterator<Item = T>) -> BTreeMap<T, usize> {
+    let mut counts = BTreeMap::new();
+    for item in items {
+        *counts.entry(item).or_default() += 1;
+    }
+    counts
+}
+
+fn familiar_names(names: &BTreeSet<String>) -> Vec<String> {
     names.iter().map(|name| familiar(name)).collect()
 }
 

@@ -1,5 +1,6 @@
 //! Describes the engine, and streams its events.
 
+use std::collections::BTreeSet;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
@@ -113,21 +114,23 @@ pub(crate) fn disk_usage_report(service: &Service, request: &mut Request, _: &st
             .list()
             .into_iter()
             .flat_map(|image| images.store.layer_sizes(&image).into_iter().zip(image.layers));
-        let layers: std::collections::BTreeSet<_> = layers.collect();
+        let layers: BTreeSet<_> = layers.collect();
         usage["LayersSize"] = json!(layers.iter().map(|(size, _)| size).sum::<u64>());
         usage["Images"] = json!(images::summaries(&images, &[], request.version, true)?);
     }
     if is_wanted("container") {
-        usage["Containers"] = json!(containers::summaries(service, &engine.find_containers(true, &[])?, true)?);
+        let (all, _) = engine.containers()?;
+        usage["Containers"] = Value::Array(containers::summaries(service, &all, &engine.link_names(&all), true)?);
     }
     if is_wanted("volume") {
+        let users = engine.volume_users()?;
         let mut volumes = Vec::new();
         // The files of a volume with options are elsewhere.
         for volume in engine.volumes()?.into_iter().filter(|volume| volume.options.is_empty()) {
             let size = disk_usage(&engine.volume_path(&volume.name)).0;
-            let users = engine.volume_users(&volume.name)?;
+            let count = users.get(&volume.name).map_or(0, BTreeSet::len);
             let mut details = engine.inspect_volume(&volume);
-            details["UsageData"] = json!({"Size": size, "RefCount": users.len()});
+            details["UsageData"] = json!({"Size": size, "RefCount": count});
             volumes.push(details);
         }
         usage["Volumes"] = json!(volumes);

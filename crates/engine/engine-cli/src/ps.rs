@@ -1,5 +1,7 @@
 //! `ps` and `port`.
 
+mod ports;
+
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -119,11 +121,8 @@ fn elapsed(since: i64, now: i64) -> String {
 }
 
 fn ports(container: &Container) -> String {
-    let published = &container.status.ports;
-    let exposed = container.config().exposed_ports.iter().filter(|_| container.status.address.is_some());
-    let unpublished = exposed.filter(|port| !published.iter().any(|binding| binding.exposed_port() == **port));
-    let bindings = published.iter().map(|port| format!("{}->{}", port.host_address(), port.exposed_port()));
-    unpublished.cloned().chain(bindings).collect::<Vec<_>>().join(", ")
+    let exposed = container.status.address.is_some().then_some(&container.config().exposed_ports);
+    ports::join(exposed.into_iter().flatten(), &container.status.ports)
 }
 
 #[derive(Debug, Args)]

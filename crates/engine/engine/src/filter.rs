@@ -40,12 +40,7 @@ pub(crate) fn has_label(labels: &BTreeMap<String, String>, selector: &str) -> bo
 }
 
 impl Engine {
-    /// Returns the containers that match, the newest first; stopped ones only with `all` or a filter on the status.
-    pub fn find_containers(&self, all: bool, filters: &[(String, String)]) -> Result<Vec<Container>> {
-        self.filter_containers(self.containers()?.0, all, filters)
-    }
-
-    /// Like [`Self::find_containers`], among containers that are loaded already.
+    /// Returns those of `containers` that match; stopped ones only with `all` or a filter on the status.
     pub fn filter_containers(
         &self,
         mut containers: Vec<Container>,
@@ -87,10 +82,7 @@ impl Engine {
         // A volume with options takes no space here, and its name would come back as an empty local one.
         volumes.retain(|volume| (all || volume.is_anonymous()) && volume.options.is_empty() && is_unused(volume));
         let selected = select(volumes, &filters, &["label", "label!"], |key, value| self.volume_filter(key, value))?;
-        prune(&selected, |volume| {
-            let bytes = disk_usage(&self.volume_path(&volume.name)).0;
-            self.remove_volume(&volume.name).map(|()| (volume.name.clone(), bytes))
-        })
+        self.remove_unused_volumes(selected)
     }
 
     /// Removes the networks that match and that no container runs on. Returns their names, and 0 bytes.
@@ -164,10 +156,8 @@ impl Engine {
             "driver" => Box::new(move |_| value == "local"),
             _ => {
                 let expected = parse::boolean(value)?;
-                let records = self.records()?;
-                let used = records.iter().flat_map(|record| record.config.volume_names().map(str::to_owned));
-                let used: BTreeSet<String> = used.collect();
-                Box::new(move |volume| used.contains(&volume.name) != expected)
+                let users = self.volume_users()?;
+                Box::new(move |volume| users.contains_key(&volume.name) != expected)
             }
         })
     }
@@ -193,7 +183,7 @@ impl Engine {
             }
             _ => {
                 let expected = parse::boolean(value)?;
-                let running = self.find_containers(false, &[])?;
+                let running = self.filter_containers(self.containers()?.0, false, &[])?;
                 let used: BTreeSet<String> = running.iter().flat_map(|it| it.config().network_names()).collect();
                 Box::new(move |network| (network.is_predefined() || used.contains(&network.config.name)) != expected)
             }

@@ -160,7 +160,7 @@ impl LocalImages {
         let problem = match users.first() {
             Some(user) if !force => format!("image is being used by {user}"),
             None if !force && repositories.len() > 1 => "image is referenced in multiple repositories".to_owned(),
-            _ => return self.delete(&image),
+            _ => return self.delete(&[image]),
         };
         let name = if is_name { name.to_owned() } else { format!("{:.12}", image.id.hex()) };
         Err(Error::Conflict(format!("conflict: unable to delete {name} (must be forced) - {problem}")))
@@ -169,24 +169,20 @@ impl LocalImages {
     /// Removes the images that pass all filters and that no container or pod uses, apart from those `needed` by
     /// [`Self::clusters`]. Returns the bytes freed too.
     pub fn prune(&self, filters: &[ImageFilter], needed: &BTreeSet<Digest>) -> Result<(Vec<Removed>, u64)> {
-        let users = self.users()?;
-        let mut removed = Vec::new();
-        for image in self.store.list() {
+        let used = BTreeSet::from_iter(self.users()?.into_iter().map(|(id, _)| id));
+        let mut unused = self.store.list();
+        unused.retain(|image| !needed.contains(&image.id) && !used.contains(image.id.as_str()));
+        unused.retain(|image| {
             let config = self.store.image_config(&image.id).unwrap_or_default();
             let name = image.tags.first().map(|tag| familiar(tag)).unwrap_or_default();
-            if !needed.contains(&image.id)
-                && users.iter().all(|(id, _)| id != image.id.as_str())
-                && filters.iter().all(|filter| filter.matches(&image, &config, &name))
-            {
-                removed.extend(self.delete(&image)?);
-            }
-        }
-        Ok((removed, self.collect()?))
+            filters.iter().all(|filter| filter.matches(image, &config, &name))
+        });
+        Ok((self.delete(&unused)?, self.collect()?))
     }
 
-    fn delete(&self, image: &ImageRecord) -> Result<Vec<Removed>> {
-        self.store.remove(image.id.as_str())?;
-        Ok(untagged(image).chain([Removed::Deleted(image.id.to_string())]).collect())
+    fn delete(&self, images: &[ImageRecord]) -> Result<Vec<Removed>> {
+        self.store.remove_all(images)?;
+        Ok(images.iter().flat_map(|image| untagged(image).chain([Removed::Deleted(image.id.to_string())])).collect())
     }
 
     /// Returns the ID of a running container that has the image.

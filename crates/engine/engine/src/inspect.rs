@@ -21,7 +21,6 @@ impl Engine {
         let config = container.config();
         let arguments = container.config().arguments();
         let lower: Vec<_> = self.layer_dirs(container)?.iter().rev().map(|dir| dir.display().to_string()).collect();
-        let mounts: Vec<_> = config.mounts.iter().map(|mount| self::mount(self, mount)).collect();
         let layers = json!({"LowerDir": lower.join(":"), "UpperDir": container.upper_dir(), "WorkDir": container.dir.join("work")});
         let mut value = json!({
             "Id": container.id(),
@@ -41,9 +40,9 @@ impl Engine {
             "Platform": "linux",
             "HostConfig": merge([host_config(config), security(&config.security), resources(&config.resources)]),
             "GraphDriver": {"Data": layers, "Name": "overlay2"},
-            "Mounts": mounts,
+            "Mounts": self.inspect_mounts(container),
             "Config": process_config(config),
-            "NetworkSettings": self.network_settings(container)?,
+            "NetworkSettings": container.network_settings(&self.networks()?),
         });
         if let Some(labels) = &container.record.selinux {
             let process = labels.process.as_deref().unwrap_or_default();
@@ -54,6 +53,12 @@ impl Engine {
             value = merge([value, json!({"SizeRw": own, "SizeRootFs": total})]);
         }
         Ok(value)
+    }
+
+    /// Returns the field `Mounts` of a container.
+    #[must_use]
+    pub fn inspect_mounts(&self, container: &Container) -> Vec<Value> {
+        container.config().mounts.iter().map(|it| mount(self, it)).collect()
     }
 
     fn apparmor_profile(&self, security: &Security) -> String {

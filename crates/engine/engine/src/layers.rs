@@ -62,15 +62,16 @@ impl Engine {
 
     /// Returns the directories of the layers of a container's image, the lowest first.
     pub fn layer_dirs(&self, container: &Container) -> Result<Vec<PathBuf>> {
-        let images = self.images()?;
+        let images = self.leased_images()?;
         Ok(images.layer_dirs(&images.leased_image(container.id())?.layers))
     }
 
     /// Returns the bytes of a container's writable layer, and of all its layers.
     pub fn sizes(&self, container: &Container) -> Result<(u64, u64)> {
-        let size = |dir: &PathBuf| coracle_host::fs::disk_usage(dir).0;
-        let own = size(&container.upper_dir());
-        Ok((own, own + self.layer_dirs(container)?.iter().map(size).sum::<u64>()))
+        let images = self.leased_images()?;
+        let of_image = images.layer_sizes(&images.leased_image(container.id())?);
+        let own = coracle_host::fs::disk_usage(&container.upper_dir()).0;
+        Ok((own, own + of_image.iter().sum::<u64>()))
     }
 
     /// Returns the files that differ from the container's image, sorted by path.
@@ -87,7 +88,7 @@ impl Engine {
 
     /// Returns the configuration of the container's image, with the container's own settings applied.
     pub fn image_config(&self, container: &Container) -> Result<ImageConfig> {
-        let images = self.images()?;
+        let images = self.leased_images()?;
         let mut image = ImageConfig::clone(&images.image_config(&images.leased_image(container.id())?.id)?);
         let config = container.config().clone();
         let process = &mut image.config;

@@ -2,6 +2,7 @@
 //!
 //! Source: Docker's manual, "Legacy container links".
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use crate::{Config, Container, DEFAULT_NETWORK, Endpoint, Engine, Result, names};
@@ -14,17 +15,18 @@ impl Config {
 }
 
 impl Engine {
-    /// Returns the name `/container/alias` of each link, after the ID that it leads to.
-    pub fn link_names(&self) -> Result<Vec<(String, String)>> {
-        let mut names = Vec::new();
-        for record in self.records()? {
-            for (target, alias) in record.config.legacy_links() {
+    /// Returns the names `/container/alias` of the links of `containers`, by the ID that they lead to.
+    #[must_use]
+    pub fn link_names(&self, containers: &[Container]) -> BTreeMap<String, Vec<String>> {
+        let mut names = BTreeMap::<_, Vec<_>>::new();
+        for config in containers.iter().map(Container::config) {
+            for (target, alias) in config.legacy_links() {
                 // The target may have been removed.
-                let target = self.linked_container(target).ok();
-                names.extend(target.map(|target| (target.record.id, format!("/{}/{alias}", record.config.name))));
+                let Ok(target) = self.linked_container(target) else { continue };
+                names.entry(target.record.id).or_default().push(format!("/{}/{alias}", config.name));
             }
         }
-        Ok(names)
+        names
     }
 
     /// Resolves `container/alias`.

@@ -114,9 +114,17 @@ impl Engine {
 
     /// Opens the image store that the engine shares with the node.
     pub fn images(&self) -> Result<ImageStore> {
-        let dir = self.data_dir.join("node/images");
         store::create_private_dir(&self.data_dir)?;
-        Ok(ImageStore::open(coracle_image::Config { dir, ..coracle_image::Config::default() })?)
+        Ok(ImageStore::open(self.image_store_config())?)
+    }
+
+    /// Opens the image store for the lease of one container, without reading the list of images.
+    fn leased_images(&self) -> Result<ImageStore> {
+        ImageStore::open_existing(self.image_store_config()).or_else(|_| self.images())
+    }
+
+    fn image_store_config(&self) -> coracle_image::Config {
+        coracle_image::Config { dir: self.data_dir.join("node/images"), ..coracle_image::Config::default() }
     }
 }
 

@@ -11,6 +11,7 @@ mod options;
 mod record;
 mod records;
 mod sparse;
+mod tail;
 
 use std::path::PathBuf;
 

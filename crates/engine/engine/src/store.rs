@@ -247,7 +247,7 @@ impl Engine {
         // It exists only if a monitor was killed while it started the container.
         self.remove_cgroup(id)?;
         SharedMount::of_shm(self, id).remove()?;
-        self.images()?.remove_lease(id)?;
+        self.leased_images()?.remove_lease(id)?;
         host_fs::remove_all(&self.spare_status_path(id))?;
         Ok(host_fs::remove_all(&self.container_dir(id))?)
     }

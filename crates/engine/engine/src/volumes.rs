@@ -1,6 +1,6 @@
 //! Named and anonymous volumes: directories that outlive containers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
@@ -160,10 +160,15 @@ impl Engine {
         Ok(volume)
     }
 
-    /// Returns the IDs of the containers that mount a volume, running or not.
-    pub fn volume_users(&self, name: &str) -> Result<Vec<String>> {
-        let users = self.records()?.into_iter().filter(|record| record.config.volume_names().any(|used| used == name));
-        Ok(users.map(|record| record.id).collect())
+    /// Returns the IDs of the containers that mount each volume, running or not. Unused volumes have no entry.
+    pub fn volume_users(&self) -> Result<BTreeMap<String, BTreeSet<String>>> {
+        let mut users = BTreeMap::<_, BTreeSet<_>>::new();
+        for record in self.records()? {
+            for name in record.config.volume_names() {
+                users.entry(name.to_owned()).or_default().insert(record.id.clone());
+            }
+        }
+        Ok(users)
     }
 
     /// Removes a volume and its files. Fails if a container mounts it, or if a backup keeps reading it.
@@ -172,12 +177,42 @@ impl Engine {
         self.wait_for_readers(name).map_err(|error| Error::Conflict(format!("remove {name}: {error}")))?;
 
         let lock = self.lock()?;
-        let hidden = match self.volume_users(name)?.as_slice() {
-            [] => self.hide_volume(name)?,
-            ids => return Err(Error::Conflict(format!("remove {name}: volume is in use - [{}]", ids.join(", ")))),
-        };
+        if let Some(ids) = self.volume_users()?.remove(name) {
+            let ids = Vec::from_iter(ids).join(", ");
+            return Err(Error::Conflict(format!("remove {name}: volume is in use - [{ids}]")));
+        }
+        let hidden = self.hide_volume(name)?;
         drop(lock);
         delete_hidden(vec![hidden])
+    }
+
+    /// Removes those of the volumes that no container mounts and no backup keeps reading. Returns their names and the
+    /// bytes freed.
+    pub(crate) fn remove_unused_volumes(&self, volumes: Vec<Volume>) -> Result<(Vec<String>, u64)> {
+        let unread = volumes.into_iter().filter(|volume| self.wait_for_readers(&volume.name).is_ok());
+        let measured = Vec::from_iter(unread.map(|it| (host_fs::disk_usage(&self.volume_path(&it.name)).0, it.name)));
+        if measured.is_empty() {
+            return Ok((Vec::new(), 0));
+        }
+
+        // With one lock for all volumes, the containers are read only once.
+        let lock = self.lock()?;
+        let users = self.volume_users()?;
+        let mut unused =
+            measured.into_iter().filter(|(_, name)| !users.contains_key(name) && self.volume(name).is_ok());
+        let mut hidden = Vec::new();
+        let mut names = Vec::new();
+        let mut freed = 0;
+        let outcome = unused.try_for_each(|(bytes, name)| {
+            hidden.push(self.hide_volume(&name)?);
+            names.push(name);
+            freed += bytes;
+            Result::Ok(())
+        });
+        drop(lock);
+
+        outcome.and(delete_hidden(hidden))?;
+        Ok((names, freed))
     }
 
     /// Gives a backup time to finish reading the volumes that were created for a container.
@@ -191,13 +226,13 @@ impl Engine {
     /// Removes the volumes that were created for a container and that no other mounts. The engine must be locked.
     /// Returns their files, for [`delete_hidden`].
     pub(crate) fn remove_anonymous_volumes(&self, container: &Record) -> Result<Vec<Hidden>> {
-        let mut hidden = Vec::new();
-        for name in self.anonymous_volumes(container) {
-            if self.volume_users(name)?.is_empty() {
-                hidden.push(self.hide_volume(name)?);
-            }
+        let names = BTreeSet::from_iter(self.anonymous_volumes(container));
+        if names.is_empty() {
+            return Ok(Vec::new());
         }
-        Ok(hidden)
+
+        let users = self.volume_users()?;
+        names.into_iter().filter(|name| !users.contains_key(*name)).map(|name| self.hide_volume(name)).collect()
     }
 
     fn anonymous_volumes<'a>(&'a self, container: &'a Record) -> impl Iterator<Item = &'a str> {

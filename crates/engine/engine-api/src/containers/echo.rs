@@ -82,9 +82,12 @@ pub(super) fn apply(config: &Config, details: &mut Value) {
         }
     }
 
-    let sent = &config.client_settings["HostConfig"];
-    let mounts: Vec<_> = details["Mounts"].as_array().into_iter().flatten().filter_map(|it| mount(it, sent)).collect();
-    details["Mounts"] = json!(mounts);
+    details["Mounts"] = Value::Array(mounts(config, details["Mounts"].as_array().into_iter().flatten()));
+}
+
+/// Completes the engine's description of a container's mounts.
+pub(super) fn mounts<'a>(config: &Config, described: impl IntoIterator<Item = &'a Value>) -> Vec<Value> {
+    described.into_iter().filter_map(|it| mount(it, &config.client_settings["HostConfig"])).collect()
 }
 
 /// Docker lists no mount of `Tmpfs`, and shows the options of one of `Binds` as its mode.

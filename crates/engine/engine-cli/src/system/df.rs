@@ -105,19 +105,19 @@ impl Df {
 }
 
 fn images(local: &LocalImages, needed: &BTreeSet<Digest>) -> Result<Vec<Object>> {
-    let users = local.users()?;
+    let used = BTreeSet::from_iter(local.users()?.into_iter().map(|(id, _)| id));
     let images = local.store.list().into_iter().map(|image| Object {
         name: image.tags.first().map_or_else(|| short_id(image.id.hex()).to_owned(), |tag| familiar(tag)),
-        is_active: needed.contains(&image.id) || users.iter().any(|(id, _)| id == image.id.as_str()),
+        is_active: needed.contains(&image.id) || used.contains(image.id.as_str()),
         parts: image.layers.iter().map(ToString::to_string).zip(local.store.layer_sizes(&image)).collect(),
     });
     Ok(images.collect())
 }
 
 fn volumes(engine: &Engine) -> Result<Vec<Object>> {
-    let unused = engine.find_volumes(&[("dangling".to_owned(), "true".to_owned())])?;
+    let users = engine.volume_users()?;
     let volumes = engine.volumes()?.into_iter().map(|volume| {
-        let is_active = unused.iter().all(|other| other.name != volume.name);
+        let is_active = users.contains_key(&volume.name);
         let bytes = disk_usage(&engine.volume_path(&volume.name)).0;
         Object::whole(volume.name, is_active, bytes)
     });

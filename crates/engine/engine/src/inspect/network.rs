@@ -49,12 +49,14 @@ impl Engine {
             "Labels": config.labels,
         }))
     }
+}
 
-    /// Returns the field `NetworkSettings` of a container.
-    pub fn network_settings(&self, container: &Container) -> Result<Value> {
-        let config = container.config();
-        let status = &container.status;
-        let known = self.networks()?;
+impl Container {
+    /// Returns the field `NetworkSettings`. `known` are the engine's networks.
+    #[must_use]
+    pub fn network_settings(&self, known: &[Network]) -> Value {
+        let config = self.config();
+        let status = &self.status;
         let mut ports = port_map(&[status.ports.as_slice(), &status.implied_ports].concat());
         for port in config.exposed_ports.iter().filter(|_| status.address.is_some()) {
             ports.entry(port.clone()).or_default();
@@ -66,7 +68,7 @@ impl Engine {
         let attachment = |name: &str| status.attachments.iter().find(|attachment| attachment.network == name);
         let networks = endpoints.iter().map(|it| {
             let network = known.iter().find(|network| network.config.name == it.network);
-            let mut details = merge([endpoint(container, it, network), addresses(attachment(&it.network))]);
+            let mut details = merge([endpoint(self, it, network), addresses(attachment(&it.network))]);
             if let Some(fixed) = it.mac {
                 details["MacAddress"] = json!(mac(fixed));
             }
@@ -79,7 +81,7 @@ impl Engine {
             "Ports": ports,
             "Networks": networks,
         });
-        Ok(merge([addresses(attachment(DEFAULT_NETWORK)), settings]))
+        merge([addresses(attachment(DEFAULT_NETWORK)), settings])
     }
 }
 

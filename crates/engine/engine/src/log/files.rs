@@ -1,11 +1,13 @@
 //! Reads the lines of all files of a log, in order and across rotations.
 
-use std::io::{self, BufRead as _, BufReader, Read};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek as _, SeekFrom};
 use std::path::PathBuf;
 
 use coracle_runtime::standalone::JsonLogFiles;
 
 use super::sparse::SparseReader;
+use super::tail::find_tail;
 use crate::Container;
 
 const BUFFER_BYTES: usize = 32 << 10;
@@ -56,12 +58,8 @@ impl LogFiles {
 
         if let Some(mut wanted) = tail {
             for part in generations.clone().map(Part::Generation).chain([Part::Sparse]).rev() {
-                let Some((mut counted, mut reader)) = files.open_part(part)?.zip(files.open_part(part)?) else {
-                    continue;
-                };
-                let count = counted.skip_lines(usize::MAX)?;
-                if count >= wanted {
-                    reader.skip_lines(count - wanted)?;
+                let Some((reader, count)) = files.open_tail(part, wanted)? else { continue };
+                if count == wanted {
                     return Ok(Self { reader: Some(reader), ..files });
                 }
                 wanted -= count;
@@ -114,37 +112,60 @@ impl LogFiles {
 
     fn open_part(&self, part: Part) -> io::Result<Option<Reader>> {
         match part {
-            Part::Generation(generation) => Ok(self.json.open(generation)?.map(|file| Reader::Json {
-                generation,
-                lines: BufReader::with_capacity(BUFFER_BYTES, file),
-                is_complete: false,
-            })),
-            Part::Sparse => match SparseReader::open(&self.sparse) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-                other => Ok(Some(Reader::Sparse(BufReader::new(other?)))),
-            },
+            Part::Generation(generation) => Ok(self.json.open(generation)?.map(|file| Reader::json(generation, file))),
+            Part::Sparse => Ok(self.open_sparse()?.map(|file| Reader::sparse(file, 0))),
+        }
+    }
+
+    /// Opens a file at its last `wanted` lines. Returns their number too, which is lower if the file has fewer.
+    fn open_tail(&self, part: Part, wanted: usize) -> io::Result<Option<(Reader, usize)>> {
+        let Part::Generation(generation) = part else {
+            let Some(file) = self.open_sparse()? else { return Ok(None) };
+            let (offset, count) = find_tail(&file, wanted)?;
+            return Ok(Some((Reader::sparse(file, offset), count)));
+        };
+        if let Some(mut file) = self.json.open_plain(generation)? {
+            let (offset, count) = find_tail(&file, wanted)?;
+            file.seek(SeekFrom::Start(offset))?;
+            return Ok(Some((Reader::json(generation, Box::new(file)), count)));
+        }
+
+        // A compressed file can only be read from its start.
+        let Some((counted, file)) = self.json.open(generation)?.zip(self.json.open(generation)?) else {
+            return Ok(None);
+        };
+        let count = skip_lines(&mut BufReader::with_capacity(BUFFER_BYTES, counted), usize::MAX)?;
+        let mut lines = BufReader::with_capacity(BUFFER_BYTES, file);
+        skip_lines(&mut lines, count.saturating_sub(wanted))?;
+        Ok(Some((Reader::Json { generation, lines, is_complete: false }, count.min(wanted))))
+    }
+
+    fn open_sparse(&self) -> io::Result<Option<File>> {
+        match File::open(&self.sparse) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            other => other.map(Some),
         }
     }
 }
 
 impl Reader {
-    /// Returns how many lines were skipped.
-    fn skip_lines(&mut self, count_max: usize) -> io::Result<usize> {
-        for count in 0..count_max {
-            let bytes = match self {
-                Self::Json { lines, .. } => lines.skip_until(b'\n')?,
-                Self::Sparse(lines) => {
-                    let bytes = lines.skip_until(b'\n')?;
-                    lines.get_mut().has_skipped = false;
-                    bytes
-                }
-            };
-            if bytes == 0 {
-                return Ok(count);
-            }
-        }
-        Ok(count_max)
+    fn json(generation: u64, file: Box<dyn Read + Send>) -> Self {
+        Self::Json { generation, lines: BufReader::with_capacity(BUFFER_BYTES, file), is_complete: false }
     }
+
+    fn sparse(file: File, offset: u64) -> Self {
+        Self::Sparse(BufReader::new(SparseReader::new(file, offset)))
+    }
+}
+
+/// Returns how many lines were skipped.
+fn skip_lines(lines: &mut impl BufRead, count_max: usize) -> io::Result<usize> {
+    for count in 0..count_max {
+        if lines.skip_until(b'\n')? == 0 {
+            return Ok(count);
+        }
+    }
+    Ok(count_max)
 }
 
 fn read_sparse(lines: &mut BufReader<SparseReader>, line: &mut Vec<u8>) -> io::Result<Found> {

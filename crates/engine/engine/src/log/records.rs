@@ -110,6 +110,7 @@ mod tests {
     use rustix::fs::{FallocateFlags, fallocate};
 
     use super::*;
+    use crate::store::tests::bytes_read_by;
 
     fn container() -> (tempfile::TempDir, Container) {
         let dir = tempfile::tempdir().expect("a directory");
@@ -216,6 +217,23 @@ mod tests {
             let mut records = open(&container, Some(1), follows);
             write_json(&container, "c", false);
             assert_eq!(rest(&mut records), expected);
+        }
+    }
+
+    #[test]
+    fn a_tail_reads_only_the_end_of_a_long_log() {
+        let json = r#"{"log":"a","stream":"stdout","time":"2026-01-02T03:04:05.000000006Z"}"#;
+        for (is_sparse, line) in [(false, json), (true, "1970-01-01T00:00:01Z stdout P a")] {
+            let (_dir, container) = container();
+            let path = if is_sparse { container.sparse_log_path() } else { container.json_log_files().0 };
+            std::fs::write(path, format!("{line}\n").repeat(100_000) + "incomplete").expect("a file");
+
+            // The longest tail takes several blocks.
+            for tail in [0, 1, 2000] {
+                let bytes =
+                    bytes_read_by(|| assert_eq!(rest(&mut open(&container, Some(tail), false)), "a".repeat(tail)));
+                assert!(bytes < 400_000, "{bytes} bytes for {tail} lines");
+            }
         }
     }
 }

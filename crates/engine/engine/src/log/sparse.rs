@@ -5,7 +5,6 @@
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
-use std::path::Path;
 use std::time::Duration;
 
 use coracle_host::Context as _;
@@ -45,9 +44,9 @@ pub(super) struct SparseReader {
 }
 
 impl SparseReader {
-    /// Opens a log at its first remaining record.
-    pub fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self { file: File::open(path)?, offset: 0, has_begun: false, has_skipped: false })
+    /// Starts at the record at `offset`, or at the first remaining one after it.
+    pub fn new(file: File, offset: u64) -> Self {
+        Self { file, offset, has_begun: false, has_skipped: false }
     }
 
     /// Returns where the data at or after the offset begins, or `None` at the end of the file.

@@ -13,6 +13,17 @@ pub(crate) fn engine() -> (tempfile::TempDir, Engine) {
     (dir, engine)
 }
 
+/// Returns the bytes that `work` reads on this thread.
+pub(crate) fn bytes_read_by(work: impl FnOnce()) -> u64 {
+    let count = || {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").expect("the counters");
+        counters.split_whitespace().nth(1).and_then(|rchar| rchar.parse::<u64>().ok()).expect("a number")
+    };
+    let before = count();
+    work();
+    count() - before
+}
+
 fn mounting(volumes: &[&str]) -> Config {
     let mount = |name: &&str| Mount {
         source: MountSource::Volume { name: (*name).to_owned(), populate: false },
@@ -167,4 +178,45 @@ fn a_monitor_that_never_starts_leaves_no_container_of_run_rm() {
         engine.start(&container, [false; 3], None).expect_err("there is no monitor");
         assert_eq!(engine.container(id).is_ok(), !auto_remove, "{id}");
     }
+}
+
+#[test]
+fn pruning_volumes_reads_each_container_a_fixed_number_of_times() {
+    let [few, many] = [4, 40].map(|count| {
+        let (_dir, engine) = engine();
+        for index in 0..count {
+            let used = format!("used{index}");
+            add(&engine, &format!("aa{index}"), &format!("web{index}"), mounting(&[&used]));
+            for name in [used, format!("unused{index}")] {
+                engine.create_volume(&name, BTreeMap::new()).expect("a volume");
+            }
+        }
+
+        let all = [("all".to_owned(), "true".to_owned())];
+        let bytes = bytes_read_by(|| assert_eq!(engine.prune_volumes(&all).expect("pruned").0.len(), count));
+        assert!(engine.volumes().expect("volumes").iter().all(|volume| volume.name.starts_with("used")));
+        bytes
+    });
+    assert!(many <= 12 * few, "{few} and {many} bytes");
+}
+
+#[test]
+fn the_layers_of_a_container_are_found_without_the_list_of_images() {
+    let (_dir, engine) = engine();
+    add(&engine, "aa11", "web", Config::default());
+    let container = engine.container("web").expect("a container");
+    let store = engine.images().expect("a store");
+    let digest = format!("sha256:{}", "0".repeat(64));
+    let lease = coracle_json::json!({
+        "id": &digest, "manifest": &digest, "size": 0, "layers": [&digest], "tags": [], "digests": [],
+    });
+    std::fs::write(store.dir().join("leases/aa11"), lease.to_string()).expect("a lease");
+    let index = format!(r#"{{"version":1,"images":{{}}{}}}"#, " ".repeat(100_000));
+    std::fs::write(store.dir().join("index.json"), index).expect("an index");
+
+    let bytes = bytes_read_by(|| {
+        assert_eq!(engine.layer_dirs(&container).expect("layers").len(), 1);
+        engine.sizes(&container).expect("sizes");
+    });
+    assert!(bytes < 50_000, "{bytes} bytes");
 }
