@@ -77,8 +77,14 @@ fn parse_header(bytes: &[u8]) -> Result<Option<FrameHeader>> {
     Ok(Some(FrameHeader { last: first & 0x80 != 0, opcode, mask, length, size }))
 }
 
+/// Works on 16 bytes at a time, because the compiler does not vectorize a loop that is optimized for size.
 fn apply_mask(bytes: &mut [u8], mask: [u8; 4]) {
-    for (byte, key) in bytes.iter_mut().zip(mask.iter().cycle()) {
+    let wide = u128::from_ne_bytes(std::array::from_fn(|index| mask[index % 4]));
+    let (blocks, rest) = bytes.as_chunks_mut::<16>();
+    for block in blocks {
+        *block = (u128::from_ne_bytes(*block) ^ wide).to_ne_bytes();
+    }
+    for (byte, key) in rest.iter_mut().zip(mask.iter().cycle()) {
         *byte ^= key;
     }
 }
@@ -291,6 +297,16 @@ mod tests {
                 }
                 assert_eq!(decoder.next().expect("message"), Some(Message::Binary(payload.into())));
             }
+        }
+    }
+
+    #[test]
+    fn each_byte_is_masked_with_the_key_of_its_position() {
+        let mask = [0x37, 0xfa, 0x21, 0x3d];
+        for length in 0..50_u8 {
+            let mut bytes = Vec::from_iter(0..length);
+            apply_mask(&mut bytes, mask);
+            assert_eq!(bytes, Vec::from_iter((0..length).map(|index| index ^ mask[usize::from(index % 4)])));
         }
     }
 

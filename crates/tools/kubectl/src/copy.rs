@@ -1,7 +1,7 @@
 //! `cp`, which runs `tar` in the container. Source: `kubectl/pkg/cmd/cp`.
 
 use std::collections::HashMap;
-use std::io::{Read, Write};
+use std::io::{BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
@@ -18,6 +18,8 @@ use super::session::Session;
 use super::stream::{outcome, start_command};
 
 const ERROR_BYTES_MAX: u64 = 4096;
+/// Without a buffer, each header and each padding of an archive would take a system call and a message.
+const BUFFER_BYTES: usize = 128 << 10;
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -93,10 +95,11 @@ impl Container {
         command.extend(["--no-same-permissions", "--no-same-owner"].iter().filter(|_| no_preserve));
         let RemoteClient { stdin, stderr, status, stdout: _stdout, resize: _resize } =
             self.start(&command, true).await?;
-        let (mut archive, blocking_end) = socket_pair()?;
+        let (archive, blocking_end) = socket_pair()?;
+        let mut archive = tokio::io::BufReader::with_capacity(BUFFER_BYTES, archive);
         let packing = coracle_tasks::spawn_blocking(move || pack(&local, &name, blocking_end));
         // If this fails, `tar` has ended and says why.
-        let send = async move { tokio::io::copy(&mut archive, &mut stdin?).await.ok() };
+        let send = async move { tokio::io::copy_buf(&mut archive, &mut stdin?).await.ok() };
         let (sent, finished) = tokio::join!(send, finish(stderr, status));
         let packed = packing.await?;
         if sent.is_some() { packed.and(finished) } else { finished }
@@ -105,12 +108,14 @@ impl Container {
     async fn download(&self, remote: &str, local: PathBuf) -> Result<()> {
         let (directory, name) = split(remote);
         let command = ["tar", "-cf", "-", "-C", directory, &format!("./{name}")];
-        let RemoteClient { mut stdout, stderr, status, resize: _resize, .. } = self.start(&command, false).await?;
+        let RemoteClient { stdout, stderr, status, resize: _resize, .. } = self.start(&command, false).await?;
+        let mut stdout = tokio::io::BufReader::with_capacity(BUFFER_BYTES, stdout);
         let (mut archive, blocking_end) = socket_pair()?;
         let name = PathBuf::from(name);
         let unpacking = coracle_tasks::spawn_blocking(move || unpack(blocking_end, &name, &local));
         // If this fails, unpacking has ended and says why.
-        let receive = async move { tokio::io::copy(&mut stdout, &mut archive).await.or(Ok::<u64, anyhow::Error>(0)) };
+        let receive =
+            async move { tokio::io::copy_buf(&mut stdout, &mut archive).await.or(Ok::<u64, anyhow::Error>(0)) };
         let unpacked = async { unpacking.await? };
         tokio::try_join!(receive, unpacked, async { Ok(finish(stderr, status).await) })?.2
     }
@@ -133,13 +138,13 @@ async fn finish(mut stderr: impl AsyncRead + Unpin, status: tokio::sync::oneshot
 }
 
 fn pack(local: &Path, name: &Path, to: impl Write) -> Result<()> {
-    let mut archive = tar::Builder::new(to);
+    let mut archive = tar::Builder::new(BufWriter::with_capacity(BUFFER_BYTES, to));
     // BusyBox cannot read sparse files.
     archive.sparse(false);
     archive.follow_symlinks(!local.is_dir());
     let packed =
         if local.is_dir() { archive.append_dir_all(name, local) } else { archive.append_path_with_name(local, name) };
-    packed.and_then(|()| archive.finish()).with_context(|| format!("read {}", local.display()))
+    packed.and_then(|()| archive.into_inner()?.flush()).with_context(|| format!("read {}", local.display()))
 }
 
 /// Writes what the archive has under `name` to `local`. The container is not trusted, so symbolic links are left
@@ -147,7 +152,7 @@ fn pack(local: &Path, name: &Path, to: impl Write) -> Result<()> {
 fn unpack(from: impl Read, name: &Path, local: &Path) -> Result<()> {
     let plain = |path: &Path| path.components().filter(|part| *part != Component::CurDir).collect::<PathBuf>();
     let name = plain(name);
-    let mut archive = tar::Archive::new(from);
+    let mut archive = tar::Archive::new(BufReader::with_capacity(BUFFER_BYTES, from));
     let mut written = HashMap::new();
     for entry in archive.entries()? {
         let mut entry = entry.context("read the container's archive")?;
@@ -194,6 +199,44 @@ mod tests {
         let expected = [("/a", "b"), ("/a", "b"), ("/", "a"), (".", "a"), ("/", "."), ("a/..", "."), (".", ".")];
         assert_eq!(paths.map(split), expected);
         assert_eq!(["n/p:/a:b", "./a:b", "a"].map(in_pod), [Some(("n/p", "/a:b")), None, None]);
+    }
+
+    /// Counts the reads and writes of a stream.
+    struct Counted<T>(T, usize);
+
+    impl Write for Counted<Vec<u8>> {
+        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+            self.1 += 1;
+            self.0.write(bytes)
+        }
+
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    impl Read for Counted<&[u8]> {
+        fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+            self.1 += 1;
+            self.0.read(buffer)
+        }
+    }
+
+    #[test]
+    fn small_files_share_their_reads_and_writes() -> Result<()> {
+        let source = tempfile::tempdir()?;
+        for index in 0..100 {
+            std::fs::write(source.path().join(index.to_string()), "text")?;
+        }
+        let mut sent = Counted(Vec::new(), 0);
+        pack(source.path(), Path::new("data"), &mut sent)?;
+
+        let destination = tempfile::tempdir()?;
+        let mut received = Counted(&sent.0[..], 0);
+        unpack(&mut received, Path::new("data"), destination.path())?;
+        assert_eq!(std::fs::read_dir(destination.path())?.count(), 100);
+        assert!(sent.1 < 10 && received.1 < 10, "{} writes and {} reads", sent.1, received.1);
+        Ok(())
     }
 
     #[test]

@@ -24,6 +24,8 @@ use crate::kubectl_error;
 use crate::listing::escape;
 
 const CHUNK_BYTES: usize = 32 << 10;
+/// Each chunk of input wakes another thread.
+const INPUT_CHUNK_BYTES: usize = 256 << 10;
 
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct StreamFlags {
@@ -178,7 +180,7 @@ async fn send_sizes(to: &mpsc::Sender<(u16, u16)>) -> Result<()> {
 }
 
 fn read_input(chunks: &mpsc::Sender<std::io::Result<Vec<u8>>>) {
-    let mut buffer = vec![0; CHUNK_BYTES];
+    let mut buffer = vec![0; INPUT_CHUNK_BYTES];
     loop {
         let chunk = match std::io::stdin().read(&mut buffer) {
             Ok(0) => return,
