@@ -10,16 +10,65 @@ use coracle_plan_controllers::volumes::claims_of;
 use coracle_plan_core::devices::claim_names;
 use coracle_plan_core::owner::controller_of;
 use coracle_plan_core::pod::{is_finished, node_name};
-use coracle_plan_core::select::{LabelSelector, matches};
-use k8s_openapi::api::core::v1::{Pod, Service};
+use coracle_plan_core::select::{LabelSelector, compile, compile_opt, from_map, matches};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{Pod, ReplicationController, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
+/// A controller that adopts the objects that its selector matches.
+pub trait Adopter: Object {
+    /// Returns its selector. One that is missing or invalid matches nothing.
+    fn selector(&self) -> LabelSelector;
+}
+
+impl Adopter for Deployment {
+    fn selector(&self) -> LabelSelector {
+        compile(&self.spec.selector)
+    }
+}
+
+impl Adopter for ReplicaSet {
+    fn selector(&self) -> LabelSelector {
+        compile(&self.spec.selector)
+    }
+}
+
+impl Adopter for DaemonSet {
+    fn selector(&self) -> LabelSelector {
+        compile(&self.spec.selector)
+    }
+}
+
+impl Adopter for StatefulSet {
+    fn selector(&self) -> LabelSelector {
+        compile(&self.spec.selector)
+    }
+}
+
+impl Adopter for Job {
+    fn selector(&self) -> LabelSelector {
+        compile_opt(self.spec.as_ref().and_then(|spec| spec.selector.as_ref()))
+    }
+}
+
+impl Adopter for ReplicationController {
+    fn selector(&self) -> LabelSelector {
+        self.spec.as_ref().and_then(|spec| spec.selector.as_ref()).map_or_else(LabelSelector::nothing, from_map)
+    }
+}
+
+/// An object without a controller is listed under its namespace, and under each of its labels.
 fn by_controller<K: Object>() -> Index<K> {
     Index {
         name: "controller",
         values: |object| match controller_of(object.metadata()) {
             Some(owner) => vec![format!("{}/{}/{}", object.namespace(), owner.kind, owner.name)],
-            None => vec![object.namespace().to_owned()],
+            None => {
+                let mut values = label_values(object.namespace(), object.metadata().labels.as_ref());
+                values.push(object.namespace().to_owned());
+                values
+            }
         },
     }
 }
@@ -32,6 +81,14 @@ fn label_values(namespace: &str, labels: Option<&BTreeMap<String, String>>) -> V
     labels.into_iter().flatten().map(|(key, value)| label_value(namespace, key, value)).collect()
 }
 
+/// Returns the labels that all objects have that a selector matches.
+fn required_labels(namespace: &str, selector: &LabelSelector) -> impl Iterator<Item = String> {
+    selector.requirements.iter().filter_map(move |requirement| match requirement {
+        Requirement::Equals(key, value) => Some(label_value(namespace, key, value)),
+        _ => None,
+    })
+}
+
 fn by_label<K: Object>() -> Index<K> {
     Index { name: "label", values: |object| label_values(object.namespace(), object.metadata().labels.as_ref()) }
 }
@@ -41,9 +98,30 @@ pub fn controlled_by<K: Object>(informer: &Informer<K>, namespace: &str, kind: &
     informer.list_indexed(&by_controller(), &format!("{namespace}/{kind}/{name}"))
 }
 
-/// Returns what a controller may own, adopt or release: its own objects and those without a controller.
-pub fn claimable<K: Object>(informer: &Informer<K>, namespace: &str, kind: &str, name: &str) -> Vec<Arc<K>> {
-    merged(controlled_by(informer, namespace, kind, name), informer.list_indexed(&by_controller(), namespace))
+/// Returns what a controller may own, adopt or release: its own objects, and those without a controller that have the
+/// rarest label of its selector.
+pub fn claimable<K: Object, A: Adopter>(informer: &Informer<K>, owner: &A) -> Vec<Arc<K>> {
+    let namespace = owner.namespace();
+    let selector = owner.selector();
+    let rarest = required_labels(namespace, &selector).min_by_key(|it| informer.count_indexed(&by_controller(), it));
+    let orphans = informer.list_indexed(&by_controller(), rarest.as_deref().unwrap_or(namespace));
+    merged(controlled_by(informer, namespace, A::KIND, owner.name()), orphans)
+}
+
+/// Returns the controllers whose selector starts with one of the orphan's labels, or requires no label: all that may adopt
+/// it, and maybe others.
+pub fn adopters_near<A: Adopter>(informer: &Informer<A>, orphan: &impl Object) -> Vec<Arc<A>> {
+    let namespace = orphan.namespace();
+    let index = Index {
+        name: "selector",
+        values: |owner: &A| {
+            let first = required_labels(owner.namespace(), &owner.selector()).next();
+            vec![first.unwrap_or_else(|| owner.namespace().to_owned())]
+        },
+    };
+    let mut values = label_values(namespace, orphan.metadata().labels.as_ref());
+    values.push(namespace.to_owned());
+    values.iter().flat_map(|value| informer.list_indexed(&index, value)).collect()
 }
 
 /// Returns the union of two lists of one namespace, sorted by name.
@@ -63,10 +141,7 @@ pub fn labeled<K: Object>(informer: &Informer<K>, namespace: &str, key: &str, va
 
 /// Returns the objects of a namespace that match a selector, looking only at those with its rarest label.
 pub fn selected<K: Object>(informer: &Informer<K>, namespace: &str, selector: &LabelSelector) -> Vec<Arc<K>> {
-    let required = selector.requirements.iter().filter_map(|requirement| match requirement {
-        Requirement::Equals(key, value) => Some(label_value(namespace, key, value)),
-        _ => None,
-    });
+    let required = required_labels(namespace, selector);
     let mut objects = match required.min_by_key(|value| informer.count_indexed(&by_label(), value)) {
         Some(rarest) => informer.list_indexed(&by_label(), &rarest),
         None => informer.list_namespace(namespace),

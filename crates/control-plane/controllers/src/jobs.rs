@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::indexes::claimable;
+use crate::indexes::{claimable, controlled_by};
 use crate::pod_times::PodTimesByOwner;
 use crate::workloads::{adopters, owners_of};
 use crate::{Context, Controller, retry};
@@ -35,17 +35,18 @@ fn start_jobs(context: &Context) {
     enqueue_changes(&context.tasks, &context.stop, &informers.jobs, &queue);
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let jobs = informers.jobs.clone();
-        move |change| {
-            owners_of(change, "Job", |pod: &Pod| {
-                adopters(&jobs, pod, |job: &Job| job.spec.as_ref().and_then(|spec| spec.selector.clone()))
-            })
-        }
+        move |change| owners_of(change, "Job", |pod: &Pod| adopters(&jobs, pod))
     });
     let times = PodTimesByOwner::default();
     let records: Mutex<HashMap<ObjectKey, job::Failures>> = Mutex::default();
     let plan = move |request: &Request<ObjectKey>| {
-        let pods = claimable(&informers.pods, &request.key.namespace, Job::KIND, &request.key.name);
-        let current = informers.jobs.get_key(&request.key);
+        let known = informers.jobs.get_key(&request.key);
+        let pods = match &known {
+            Some(job) => claimable(&informers.pods, &**job),
+            None => controlled_by(&informers.pods, &request.key.namespace, Job::KIND, &request.key.name),
+        };
+        // The Job must be at least as new as its pods. One that has appeared meanwhile is queued again.
+        let current = known.and(informers.jobs.get_key(&request.key));
         let is_running = current.as_deref().is_some_and(|job| !job::is_finished(job));
         let pods = times.correct(request, is_running.then_some(Since::Finished), pods);
         let exists = |uid: &str| current.as_ref().is_some_and(|job| job.uid() == uid);

@@ -13,7 +13,7 @@ use coracle_plan_controllers::{daemonset, statefulset};
 use coracle_plan_core::Plan;
 use coracle_plan_core::time::left;
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
+use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 
 use crate::indexes::claimable;
@@ -84,19 +84,11 @@ fn start_daemon_sets(context: &Context) {
     });
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let sets = informers.daemon_sets.clone();
-        move |change| {
-            owners_of(change, "DaemonSet", |pod: &Pod| {
-                adopters(&sets, pod, |set: &DaemonSet| Some(set.spec.selector.clone()))
-            })
-        }
+        move |change| owners_of(change, "DaemonSet", |pod: &Pod| adopters(&sets, pod))
     });
     enqueue_mapped(&context.tasks, &context.stop, &informers.revisions, &queue, {
         let sets = informers.daemon_sets.clone();
-        move |change| {
-            owners_of(change, "DaemonSet", |revision: &ControllerRevision| {
-                adopters(&sets, revision, |set: &DaemonSet| Some(set.spec.selector.clone()))
-            })
-        }
+        move |change| owners_of(change, "DaemonSet", |revision: &ControllerRevision| adopters(&sets, revision))
     });
     let failures = Failures::new(FAILED_PODS);
     let times = PodTimesByOwner::default();
@@ -106,7 +98,7 @@ fn start_daemon_sets(context: &Context) {
             return Plan::nothing();
         };
         let failed_wait = |node: &str, pod: &str| failures.wait(&format!("{}/{node}", set.uid()), pod, request.steady);
-        let pods = claimable(&informers.pods, set.namespace(), DaemonSet::KIND, set.name());
+        let pods = claimable(&informers.pods, &*set);
         let pods = times.correct_ready(request, set.spec.min_ready_seconds, pods);
         let view = daemonset::View {
             set: &set,
@@ -128,19 +120,11 @@ fn start_stateful_sets(context: &Context) {
     enqueue_changes(&context.tasks, &context.stop, &informers.stateful_sets, &queue);
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let sets = informers.stateful_sets.clone();
-        move |change| {
-            owners_of(change, "StatefulSet", |pod: &Pod| {
-                adopters(&sets, pod, |set: &StatefulSet| Some(set.spec.selector.clone()))
-            })
-        }
+        move |change| owners_of(change, "StatefulSet", |pod: &Pod| adopters(&sets, pod))
     });
     enqueue_mapped(&context.tasks, &context.stop, &informers.revisions, &queue, {
         let sets = informers.stateful_sets.clone();
-        move |change| {
-            owners_of(change, "StatefulSet", |revision: &ControllerRevision| {
-                adopters(&sets, revision, |set: &StatefulSet| Some(set.spec.selector.clone()))
-            })
-        }
+        move |change| owners_of(change, "StatefulSet", |revision: &ControllerRevision| adopters(&sets, revision))
     });
     enqueue_mapped(&context.tasks, &context.stop, &informers.claims, &queue, {
         let sets = informers.stateful_sets.clone();
@@ -161,7 +145,7 @@ fn start_stateful_sets(context: &Context) {
             times.forget(&request.key);
             return Plan::nothing();
         };
-        let pods = claimable(&informers.pods, set.namespace(), StatefulSet::KIND, set.name());
+        let pods = claimable(&informers.pods, &*set);
         let pods = times.correct_ready(request, set.spec.min_ready_seconds, pods);
         let failed_wait = |name: &str, pod: &str| failures.wait(&format!("{}/{name}", set.uid()), pod, request.steady);
         let view = statefulset::View {

@@ -8,13 +8,12 @@ use coracle_client::{Change, Informer};
 use coracle_driver::{Failure, Planned, Queue, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{deployment, replicaset};
 use coracle_plan_core::owner::controller_of;
-use coracle_plan_core::select::{compile, compile_opt, matches};
+use coracle_plan_core::select::{compile, matches};
 use coracle_plan_core::{ObjectRef, Plan, owner};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{Pod, ReplicationController};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use k8s_openapi::api::core::v1::Pod;
 
-use crate::indexes::{claimable, controlled_by, merged, selected};
+use crate::indexes::{Adopter, adopters_near, claimable, controlled_by, merged, selected};
 use crate::informers::Informers;
 use crate::pod_times::PodTimesByOwner;
 use crate::{Context, Controller};
@@ -45,19 +44,13 @@ pub fn owners_of<K: Object>(change: &Change<K>, kind: &str, adopters: impl Fn(&K
 }
 
 /// Keys of the objects in the namespace whose selector matches.
-pub fn adopters<K: Object, D: Object>(
-    informer: &Informer<K>,
-    orphan: &D,
-    selector: impl Fn(&K) -> Option<LabelSelector>,
-) -> Vec<ObjectKey> {
-    let candidates = informer.list_namespace(orphan.namespace()).into_iter();
-    candidates
-        .filter(|candidate| {
-            let selector = compile_opt(selector(candidate).as_ref());
-            !selector.is_everything() && matches(&selector, orphan.metadata().labels.as_ref())
-        })
-        .map(|candidate| ObjectKey::new(candidate.namespace(), candidate.name()))
-        .collect()
+pub fn adopters<A: Adopter>(informer: &Informer<A>, orphan: &impl Object) -> Vec<ObjectKey> {
+    let adopts = |candidate: &Arc<A>| {
+        let selector = candidate.selector();
+        !selector.is_everything() && matches(&selector, orphan.metadata().labels.as_ref())
+    };
+    let found = adopters_near(informer, orphan).into_iter().filter(adopts);
+    found.map(|candidate| ObjectKey::new(candidate.namespace(), candidate.name())).collect()
 }
 
 /// Returns the server's message if the last reconcile failed to create or delete pods.
@@ -83,9 +76,7 @@ fn start_replica_sets(context: &Context) {
     enqueue_changes(&context.tasks, &context.stop, &informers.replica_sets, &queue);
     let sets = informers.replica_sets.clone();
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, move |change| {
-        owners_of(change, "ReplicaSet", |pod: &Pod| {
-            adopters(&sets, pod, |set: &ReplicaSet| Some(set.spec.selector.clone()))
-        })
+        owners_of(change, "ReplicaSet", |pod: &Pod| adopters(&sets, pod))
     });
     let times = PodTimesByOwner::default();
     let plan = move |request: &Request<ObjectKey>| {
@@ -94,7 +85,7 @@ fn start_replica_sets(context: &Context) {
             return Plan::nothing();
         };
         let siblings = siblings_of(&informers, &set);
-        let mut pods = claimable(&informers.pods, set.namespace(), ReplicaSet::KIND, set.name());
+        let mut pods = claimable(&informers.pods, &*set);
         for spec in siblings.iter().map(|sibling| &sibling.spec) {
             pods = merged(pods, selected(&informers.pods, set.namespace(), &compile(&spec.selector)));
         }
@@ -113,12 +104,7 @@ fn start_replication_controllers(context: &Context) {
     enqueue_changes(&context.tasks, &context.stop, &informers.replication_controllers, &queue);
     let controllers = informers.replication_controllers.clone();
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, move |change| {
-        owners_of(change, "ReplicationController", |pod: &Pod| {
-            adopters(&controllers, pod, |controller: &ReplicationController| {
-                let labels = controller.spec.as_ref()?.selector.clone();
-                Some(LabelSelector { match_labels: labels, match_expressions: None })
-            })
-        })
+        owners_of(change, "ReplicationController", |pod: &Pod| adopters(&controllers, pod))
     });
     let times = PodTimesByOwner::default();
     let plan = move |request: &Request<ObjectKey>| {
@@ -126,7 +112,7 @@ fn start_replication_controllers(context: &Context) {
             times.forget(&request.key);
             return Plan::nothing();
         };
-        let pods = claimable(&informers.pods, controller.namespace(), ReplicationController::KIND, controller.name());
+        let pods = claimable(&informers.pods, &*controller);
         let set = replicaset::from_controller(&controller);
         let pods = times.correct_ready(request, set.spec.min_ready_seconds, pods);
         let view = replicaset::View {
@@ -149,9 +135,7 @@ fn start_deployments(context: &Context) {
     enqueue_changes(&context.tasks, &context.stop, &informers.deployments, &queue);
     let deployments = informers.deployments.clone();
     enqueue_mapped(&context.tasks, &context.stop, &informers.replica_sets, &queue, move |change| {
-        owners_of(change, "Deployment", |set: &ReplicaSet| {
-            adopters(&deployments, set, |deployment: &Deployment| Some(deployment.spec.selector.clone()))
-        })
+        owners_of(change, "Deployment", |set: &ReplicaSet| adopters(&deployments, set))
     });
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
@@ -159,7 +143,7 @@ fn start_deployments(context: &Context) {
     });
     let plan = move |request: &Request<ObjectKey>| {
         let Some(deployment) = informers.deployments.get_key(&request.key) else { return Plan::nothing() };
-        let sets = claimable(&informers.replica_sets, deployment.namespace(), Deployment::KIND, deployment.name());
+        let sets = claimable(&informers.replica_sets, &*deployment);
         let pods = pods_if_recreate(&informers, &deployment, &sets);
         let view = deployment::View {
             deployment: &deployment,

@@ -211,6 +211,24 @@ impl Plan {
     }
 }
 
+impl Step {
+    /// Returns whether `next` may begin before this step has ended. That holds for workloads of one kind, each of which
+    /// waits for the garbage collector to orphan its dependents.
+    #[must_use]
+    pub fn may_overlap(&self, next: &Self) -> bool {
+        let (Action::Remove { item: first, orphans: true }, Action::Remove { item, orphans: true }) =
+            (&self.action, &next.action)
+        else {
+            return false;
+        };
+
+        // An owner that is still there would create its dependent again.
+        let mut owners = item.value["metadata"]["ownerReferences"].as_array().into_iter().flatten();
+        let is_nested = owners.any(|owner| owner["kind"] == item.value["kind"]);
+        first.collection == item.collection && !is_nested && next.waits_for.is_empty()
+    }
+}
+
 impl Action {
     /// Returns what messages call its object.
     #[must_use]

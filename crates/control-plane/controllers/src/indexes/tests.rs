@@ -25,8 +25,28 @@ async fn a_controller_may_claim_its_own_pods_and_the_orphans_of_its_namespace() 
         with(object("e-elsewhere"), "metadata.namespace", json!("other")),
     ];
     let cached = informers(&pods.map(|pod| (PODS, pod))).await;
-    assert_eq!(names(&claimable(&cached.pods, "ns", "ReplicaSet", "web")), "a-orphan b-own");
+    let set: ReplicaSet = typed(&with(object("web"), "spec.selector", json!({})));
+    assert_eq!(names(&claimable(&cached.pods, &set)), "a-orphan b-own");
     assert_eq!(names(&controlled_by(&cached.pods, "ns", "ReplicaSet", "web")), "b-own");
+}
+
+#[tokio::test]
+async fn an_adoption_looks_at_neither_the_orphans_nor_the_controllers_of_other_applications() {
+    let labels = |name: &str| json!({"app": name, "tier": "front"});
+    let set = |name: &str, selector: Value| with(object(name), "spec.selector", selector);
+    let any = json!({"matchExpressions": [{"key": "app", "operator": "Exists"}]});
+    let mut objects = vec![("/apis/apps/v1/replicasets", set("any", any.clone()))];
+    for name in ["a", "b", "c"] {
+        objects.push((PODS, labeled_pod(name, labels(name))));
+        objects.push(("/apis/apps/v1/replicasets", set(name, json!({"matchLabels": labels(name)}))));
+    }
+    let cached = informers(&objects).await;
+
+    for (selector, expected) in [(json!({"matchLabels": labels("b")}), "b"), (any, "a b c")] {
+        assert_eq!(names(&claimable(&cached.pods, &typed::<ReplicaSet>(&set("new", selector)))), expected);
+    }
+    let orphan: Pod = typed(&labeled_pod("b", labels("b")));
+    assert_eq!(names(&adopters_near(&cached.replica_sets, &orphan)), "b any");
 }
 
 #[tokio::test]

@@ -31,8 +31,7 @@ async fn an_empty_selector_adopts_nothing() {
     let cached =
         informers(&[set("all", json!({})), set("db", json!({"app": "db"})), set("web", json!({"app": "web"}))]).await;
     let orphan: Pod = typed(&with(object("p"), "metadata.labels", json!({"app": "web"})));
-    let selector = |set: &ReplicaSet| Some(set.spec.selector.clone());
-    assert_eq!(names(adopters(&cached.replica_sets, &orphan, selector)), ["web"]);
+    assert_eq!(names(adopters(&cached.replica_sets, &orphan)), ["web"]);
 }
 
 #[tokio::test]

@@ -38,7 +38,7 @@ impl Backup {
         let mut executor = Executor { backup: self, client, plan, stop_times: BTreeMap::new() };
 
         let is_transfer = |step: &Step| matches!(step.action, Action::Send(_));
-        let mut batches = steps.chunk_by(|one, next| is_transfer(one) && is_transfer(next));
+        let mut batches = steps.chunk_by(|one, next| (is_transfer(one) && is_transfer(next)) || one.may_overlap(next));
         let result = batches.try_for_each(|batch| executor.run(batch));
         report.append(executor.plan.report);
         result
@@ -48,6 +48,7 @@ impl Backup {
 impl Executor<'_> {
     fn run(&mut self, steps: &[Step]) -> Result<()> {
         let mut transfers = Vec::new();
+        let mut removals = Vec::new();
         for step in steps {
             if !self.plan.admits(step) {
                 continue;
@@ -78,7 +79,13 @@ impl Executor<'_> {
                 Action::SetPrimary { item, patch } => self.patch_status(item, patch.clone()),
                 Action::Stop(pod) => self.stop(pod),
                 Action::StopAll(pods) => self.stop_all(pods),
-                Action::Remove { item, orphans } => self.remove(item, *orphans),
+                Action::Remove { item, orphans } => match self.begin_removal(item, *orphans) {
+                    Ok(Some(uid)) => {
+                        removals.push((step, item, uid));
+                        continue;
+                    }
+                    outcome => outcome.map(drop),
+                },
                 Action::Revert { item, patch, otherwise } => self.revert(item, patch, otherwise.as_deref()),
                 Action::Purge(item) => self.delete(item, true),
                 Action::AwaitResource(item) => {
@@ -89,13 +96,23 @@ impl Executor<'_> {
                     wait_until(|| Ok(current(self.client, quota)?.is_some_and(|it| !it["status"]["hard"].is_null())))
                 }
             };
+            self.conclude(step, outcome);
+        }
 
-            match outcome {
-                Ok(()) => step.note.iter().for_each(|note| self.plan.report.note(note)),
-                Err(error) => self.plan.fail(step, &format!("{error:#}")),
+        for (step, item, uid) in removals {
+            // After one timeout, the others would each take as long.
+            if self.plan.admits(step) {
+                self.conclude(step, self.await_removal(item, &uid));
             }
         }
         self.send(transfers)
+    }
+
+    fn conclude(&mut self, step: &Step, outcome: Result<()>) {
+        match outcome {
+            Ok(()) => step.note.iter().for_each(|note| self.plan.report.note(note)),
+            Err(error) => self.plan.fail(step, &format!("{error:#}")),
+        }
     }
 
     fn create(&mut self, item: &Item, uid: &str, overwrite: Option<&Value>) -> Result<()> {

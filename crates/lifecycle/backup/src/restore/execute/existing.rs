@@ -42,8 +42,12 @@ impl Executor<'_> {
     }
 
     /// An `item` without a UID stands for any object of its name.
-    pub(super) fn remove(&self, item: &Item, orphans: bool) -> Result<()> {
+    fn remove(&self, item: &Item, orphans: bool) -> Result<()> {
         let Some(uid) = self.begin_removal(item, orphans)? else { return Ok(()) };
+        self.await_removal(item, &uid)
+    }
+
+    pub(super) fn await_removal(&self, item: &Item, uid: &str) -> Result<()> {
         wait_until(|| Ok(current(self.client, item)?.is_none_or(|found| found.uid() != uid)))
     }
 
@@ -113,7 +117,7 @@ impl Executor<'_> {
     }
 
     /// Returns the UID of the object whose deletion has begun, or `None` if it was gone.
-    fn begin_removal(&self, item: &Item, orphans: bool) -> Result<Option<String>> {
+    pub(super) fn begin_removal(&self, item: &Item, orphans: bool) -> Result<Option<String>> {
         for _ in 0..CONFLICTS_MAX {
             let Some(found) = current(self.client, item)? else { return Ok(None) };
             if !["", found.uid()].contains(&item.value.uid()) {

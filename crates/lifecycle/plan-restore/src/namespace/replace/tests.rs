@@ -313,3 +313,20 @@ fn only_an_abandoned_copy_that_never_had_a_pvc_is_discarded() {
     assert_eq!(steps(&abandoned, json!("deleted")), 0);
     assert_eq!(steps(&own, Value::Null), 0);
 }
+
+#[test]
+fn workloads_of_one_kind_are_deleted_together_and_after_their_owners() {
+    let removal = |collection: &str, kind: &str, owner: &str| {
+        let value = json!({"kind": kind, "metadata": {"ownerReferences": [{"kind": owner}]}});
+        super::step(crate::Action::Remove { item: Item::new(collection, value), orphans: true })
+    };
+    let steps = [
+        removal("example.test/trees", "Tree", "Forest"),
+        removal("example.test/trees", "Tree", "Tree"),
+        removal("apps/deployments", "Deployment", "Tree"),
+        removal("apps/deployments", "Deployment", "Tree"),
+        removal("apps/replicasets", "ReplicaSet", "Deployment"),
+        removal("apps/replicasets", "ReplicaSet", "Deployment"),
+    ];
+    assert_eq!(Vec::from_iter(steps.chunk_by(crate::Step::may_overlap).map(<[_]>::len)), [1, 1, 2, 2]);
+}
