@@ -54,6 +54,9 @@ pub async fn find_listener(client: &Client, pod: &Value, address: SocketAddr, pr
         Ok(tables) => return from_sockets(&listening_sockets(&tables, protocol), address),
         Err(error) => brief(&error),
     };
+    if is_simulated(client, pod).await {
+        return Listener::Unknown(SIMULATED.to_owned());
+    }
     if protocol != "TCP" {
         return Listener::Unknown(reason);
     }
@@ -93,6 +96,14 @@ fn from_attempts(direct: Attempt, local: Attempt, knows_address: bool) -> Listen
     }
 }
 
+/// Returns whether the pod's node is known to be simulated. A connection to such a pod would only time out.
+async fn is_simulated(client: &Client, pod: &Value) -> bool {
+    let node = client.get(&format!("/api/v1/nodes/{}", pod.str_at(&["spec", "nodeName"]))).await.ok();
+    let node = node.and_then(|node| coracle_json::from_slice::<Value>(&node).ok());
+    node.is_some_and(|node| node.label(coracle_well_known::names::SIMULATED).is_some())
+}
+
+const SIMULATED: &str = "its node is simulated";
 const NO_RIGHT: &str = "no right to use pods/exec, pods/proxy or pods/portforward";
 
 fn brief(error: &anyhow::Error) -> String {
@@ -162,6 +173,7 @@ async fn dial_address(client: &Client, pod: &Value, port: u16) -> Result<Attempt
 
 /// Returns whether a port of a pod answers a TLS handshake. Fails if the answer shows neither.
 pub(crate) async fn speaks_tls(client: &Client, pod: &Value, port: u16) -> Result<bool> {
+    anyhow::ensure!(!is_simulated(client, pod).await, SIMULATED);
     let answer = timeout(CONNECT_TIMEOUT, proxy(client, pod, "https:", port)).await;
     match answer.map_err(|_| anyhow!("no response"))?? {
         None => Ok(true),
@@ -243,6 +255,23 @@ mod tests {
         ] {
             assert_eq!(from_sockets(&listening_sockets(TABLES, "TCP"), address.parse()?), expected, "{address}");
         }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_simulated_pod_is_not_dialed() -> Result<()> {
+        let api = coracle_fake_api::FakeApi::default();
+        let labels = coracle_json::json!({(coracle_well_known::names::SIMULATED): "true"});
+        api.put("/api/v1/nodes", coracle_json::json!({"metadata": {"name": "sim", "labels": labels}}));
+        api.fail("GET /api/v1/namespaces/ns/pods/", 500);
+        let pod = coracle_json::json!({
+            "metadata": {"namespace": "ns", "name": "web"}, "spec": {"nodeName": "sim"}, "status": {"podIP": "10.0.0.5"},
+        });
+
+        let found = find_listener(&api.client(), &pod, "10.0.0.5:80".parse()?, "TCP").await;
+        assert_eq!(found, Listener::Unknown(SIMULATED.to_owned()));
+        assert!(speaks_tls(&api.client(), &pod, 443).await.is_err());
+        assert_eq!(api.failed_requests(), 0);
         Ok(())
     }
 
