@@ -33,6 +33,9 @@ pub struct Options {
     /// Also runs this binary of an earlier release, in turns, and prints how the two compare. Build it in the same way.
     #[arg(long, value_name = "FILE")]
     previous: Option<PathBuf>,
+    /// Runs nothing, and takes the one benchmark's figures from this file: the output of its script for the given binary.
+    #[arg(long, value_name = "FILE", conflicts_with = "previous")]
+    samples: Option<PathBuf>,
 }
 
 /// Runs the benchmarks. One that fails keeps its earlier table, and does not stop the others.
@@ -42,6 +45,8 @@ pub fn run(options: &Options) -> Result<()> {
     let chosen = catalog.choose(&options.names)?;
     let publishes = options.binary.is_none();
     let given = [&options.binary, &options.packaged, &options.release].into_iter().find_map(Clone::clone);
+    let is_one_run = chosen.len() == 1 && given.is_some();
+    ensure!(options.samples.is_none() || is_one_run, "--samples needs one benchmark, and the binary that was measured");
     let binary = std::path::absolute(given.map_or_else(crate::dist::training::build, Ok)?)?;
     let previous = options.previous.as_ref().map(fs::canonicalize).transpose().context("--previous")?;
     let kind = if options.release.is_some() { "`--release` build" } else { "package" };
@@ -51,7 +56,11 @@ pub fn run(options: &Options) -> Result<()> {
     let mut failed = Vec::new();
     for benchmark in chosen {
         eprintln!("== {}", benchmark.name);
-        let published = measure(benchmark, &root, &binary, previous.as_deref(), publishes).and_then(|table| {
+        let table = match &options.samples {
+            Some(file) => figures::table(&fs::read_to_string(file).context("--samples")?, None, &benchmark.targets),
+            None => measure(benchmark, &root, &binary, previous.as_deref(), publishes),
+        };
+        let published = table.and_then(|table| {
             println!("{table}");
             ensure!(
                 !table.contains(peer::UNEXPLAINED),

@@ -34,6 +34,11 @@ fn serves_the_docker_client() -> Result<()> {
 }
 
 #[test]
+fn lists_grow_with_their_entries_and_the_sweep_forgets_no_command() -> Result<()> {
+    run(include_str!("growth.sh"))
+}
+
+#[test]
 fn gives_containers_the_gpus_of_a_cdi_spec() -> Result<()> {
     run(include_str!("gpus.sh"))
 }
