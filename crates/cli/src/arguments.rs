@@ -37,8 +37,8 @@ pub enum Command {
     /// Makes this machine a further control plane. Give it the API server's flags of the first one.
     #[command(hide = true, override_usage = "coracle join --control-plane [OPTIONS] [HOST:PORT]")]
     JoinControlPlane(Box<join_control_plane::Options>),
-    /// Shows the nodes, API servers, leaders, etcd members and this machine's certificates. Tries DNS, the Ingress and
-    /// each node's disk. Fails if any has a problem.
+    /// Shows the nodes, API servers, leaders, etcd members and this machine's certificates. Tries the way of a new pod,
+    /// and lists the users' failing work. Fails if it finds a problem.
     Status(status::Options),
     /// Drains any node. Lists, adds, stops, starts and removes those that `up --nodes` runs on this machine.
     #[command(subcommand)]

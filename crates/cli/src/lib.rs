@@ -10,6 +10,7 @@ mod arguments;
 mod commands;
 mod config;
 mod dispatch;
+mod failed_start;
 mod first_process;
 mod flags;
 mod help;
@@ -77,16 +78,28 @@ pub fn main(commit: &str) -> ExitCode {
         }
         arguments.splice(..1, ["coracle", command].map(str::to_owned));
     }
-    let arguments = match node::enter_if_local_node(arguments).and_then(prepare_flags) {
-        Ok(arguments) => arguments,
+    run_command(&arguments, commit)
+}
+
+/// Parses the flags and the configuration files of a subcommand, and runs it.
+fn run_command(given: &[String], commit: &str) -> ExitCode {
+    let words = match node::enter_if_local_node(given.to_vec()).and_then(prepare_flags) {
+        Ok(words) => words,
         Err(error) => {
             complain!("coracle: {error}");
+            failed_start::record(given, &error);
             return ExitCode::from(2);
         }
     };
-    let (arguments, matches) = match parse(&arguments) {
+    let (arguments, matches) = match parse(&words) {
         Ok(parsed) => parsed,
-        Err(error) => return report_usage_error(&arguments, &error),
+        Err(error) => {
+            // A user sees a mistake at once, but a service repeats it unseen.
+            if service::is_supervised() {
+                failed_start::record(&words, error.to_string().lines().next().unwrap_or_default());
+            }
+            return report_usage_error(&words, &error);
+        }
     };
     // SIGPIPE is ignored by default, so a closed connection is an error.
     if ends_with_its_output(&arguments.command) {
@@ -99,6 +112,7 @@ pub fn main(commit: &str) -> ExitCode {
         Err(error) => {
             let is_kubectl_error = speaks_as_kubectl || error.is::<coracle_kubectl::ServerError>();
             complain!("{}{error:#}", if is_kubectl_error { "" } else { "coracle: " });
+            failed_start::record(&words, &format!("{error:#}"));
             ExitCode::FAILURE
         }
     }

@@ -12,6 +12,8 @@ use tracing_subscriber::{EnvFilter, Layer};
 
 /// Marks a debug event that stands for a warning. See [`coracle_tasks::warn_failing`].
 const REPEATED: &str = "repeated";
+/// Marks a warning about one object or client, which is no problem of the cluster. `coracle why` explains an object.
+const OBJECT: &str = "object";
 
 /// Logs to standard error what `filter` selects. The filter does not hide a problem.
 pub fn init(filter: &str) -> Result<()> {
@@ -29,7 +31,8 @@ pub fn init(filter: &str) -> Result<()> {
 
 fn is_warning(metadata: &Metadata<'_>) -> bool {
     let is_severe = *metadata.level() <= Level::WARN || metadata.fields().field(REPEATED).is_some();
-    is_severe && metadata.is_event() && metadata.target().starts_with("coracle")
+    let is_about_object = metadata.fields().field(OBJECT).is_some();
+    is_severe && !is_about_object && metadata.is_event() && metadata.target().starts_with("coracle")
 }
 
 struct Problems;
@@ -56,5 +59,34 @@ impl Visit for Text {
             "message" => write!(self.message, "{value:?}"),
             name => write!(self.fields, " {name}={value:?}"),
         };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use super::*;
+
+    struct Messages(Arc<Mutex<String>>);
+
+    impl<S: Subscriber> Layer<S> for Messages {
+        fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+            let mut text = Text::default();
+            event.record(&mut text);
+            coracle_tasks::locked(&self.0).push_str(&text.message);
+        }
+    }
+
+    #[test]
+    fn only_the_field_object_leaves_a_warning_out() {
+        let messages = Arc::<Mutex<String>>::default();
+        let layer = Messages(messages.clone()).with_filter(tracing_subscriber::filter::filter_fn(is_warning));
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
+            tracing::warn!(image = "web", error = "no object=x", "a provider fails");
+            tracing::warn!(object = "web", "a pod fails");
+            tracing::warn!(object = tracing::field::Empty, "a helper's line");
+        });
+        assert_eq!(*coracle_tasks::locked(&messages), "a provider fails");
     }
 }

@@ -346,6 +346,7 @@ async fn run_worker(
     {
         complain!("coracle: the context is not in {}: {error:#}", path.display());
     }
+    data_dir.clear_start_error();
     crate::commands::service::notify_ready();
     crate::commands::service::restore_containers(data_dir);
 

@@ -1,4 +1,4 @@
-//! `coracle status`: the health of a cluster on one page.
+//! `coracle status`: what was tried and found in a cluster, on one page.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -6,9 +6,13 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use coracle_client::Kubeconfig;
+use coracle_insight::{Failing, counted};
 use coracle_location::ClusterLocation;
 use coracle_problems::Severity;
-use coracle_status::{Status, Verdict};
+use coracle_status::{Depth, Status, Verdict};
+
+const CAUSES_SHOWN_MAX: usize = 10;
+const EVIDENCE_CHARS_MAX: usize = 300;
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -41,7 +45,7 @@ async fn read(location: &ClusterLocation) -> Result<Status> {
             return Ok(Status::read_through_api(config, local.as_ref()).await);
         }
     }
-    Status::read(&data_dir?, &[]).await
+    Status::read(&data_dir?, &[], Depth::FailingWork).await
 }
 
 fn render(status: &Status) -> String {
@@ -76,28 +80,56 @@ fn render(status: &Status) -> String {
         table(["ETCD MEMBER", "ID", "URL", "ROLE", "VERSION", "SIZE"], members),
         table(["CERTIFICATE", "EXPIRES", "RESIDUAL TIME"], certificates),
         table(["LAST BACKUP", "TAKEN", "SIZE"], backups),
+        failing_work(&status.failing_work),
         findings("NOT CHECKED", status, Severity::Unknown),
         findings("WARNINGS", status, Severity::Warning),
         findings("PROBLEMS", status, Severity::Error),
     ];
 
-    tables.concat() + &summary(status)
+    let tried = if status.tried.is_empty() { "nothing".to_owned() } else { status.tried.join("; ") };
+    format!("{}Tried: {tried}.\n{}", tables.concat(), summary(status))
 }
 
+/// Says what was found. No check can show that the cluster is healthy, so this never says so.
 fn summary(status: &Status) -> String {
-    let warnings = match status.findings_of(Severity::Warning).count() {
-        0 => String::new(),
-        1 => ", but has 1 warning".to_owned(),
-        count => format!(", but has {count} warnings"),
-    };
+    let count = |severity| status.findings_of(severity).count();
+    let found = nonzero(&[
+        (count(Severity::Error), "problem"),
+        (count(Severity::Warning), "warning"),
+        (status.failing_work.iter().map(Failing::count).sum(), "failing object"),
+    ]);
+    let unchecked = if count(Severity::Unknown) > 0 { " See NOT CHECKED for the rest." } else { "" };
     match status.verdict {
-        Verdict::Healthy => format!("The cluster is healthy{warnings}."),
+        Verdict::Broken => format!("Found {found}.{unchecked}"),
         Verdict::Unknown if !status.healthy => "The state of the cluster is unknown. See NOT CHECKED.".to_owned(),
-        Verdict::Unknown => {
-            format!("The cluster is healthy as far as it was checked{warnings}. See NOT CHECKED for the rest.")
-        }
-        Verdict::Broken => String::new(),
+        _ if found.is_empty() => format!("No problem was found.{unchecked}"),
+        _ => format!("No problem was found, but see the {found} above.{unchecked}"),
     }
+}
+
+/// Lists counts with their nouns, as in `2 pods and 1 PVC`.
+fn nonzero(counts: &[(usize, &str)]) -> String {
+    let phrases = Vec::from_iter(counts.iter().filter(|it| it.0 > 0).map(|(count, noun)| counted(*count, noun)));
+    match phrases.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        _ => phrases.concat(),
+    }
+}
+
+/// Lists the causes that affect the most objects, each with an object that shows it.
+fn failing_work(causes: &[Failing]) -> String {
+    let mut lines = Vec::new();
+    for Failing { pods, workloads, claims, cause, .. } in causes.iter().take(CAUSES_SHOWN_MAX) {
+        let counts = nonzero(&[(*pods, "pod"), (*workloads, "workload"), (*claims, "PVC")]);
+        lines.push([format!("{counts}: {} {}", cause.subject.seen_from(""), cause.summary)]);
+        lines.extend(cause.details.first().map(|evidence| [format!("    {evidence:.EVIDENCE_CHARS_MAX$}")]));
+    }
+
+    let rest = causes.iter().skip(CAUSES_SHOWN_MAX).map(Failing::count).sum();
+    if rest > 0 {
+        lines.push([format!("{} with other causes", counted(rest, "more object"))]);
+    }
+    table(["FAILING WORK (`coracle why -A` has the remedies)"], lines.into_iter())
 }
 
 /// Lists the causes. Those that follow each other with the same code and remedy share the line with these.
@@ -131,4 +163,32 @@ fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; 
         cells.collect::<Vec<_>>().join("   ").trim_end().to_owned() + "\n"
     };
     if rows.len() > 1 { rows.iter().map(line).collect::<String>() + "\n" } else { String::new() }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_problems::Code;
+
+    use super::*;
+
+    #[test]
+    fn the_last_lines_say_what_was_tried_and_found() {
+        let tried = vec!["a pod".to_owned(), "DNS".to_owned()];
+        let mut status = Status { healthy: true, verdict: Verdict::Healthy, tried, ..Status::default() };
+        assert_eq!(render(&status), "Tried: a pod; DNS.\nNo problem was found.");
+
+        status.findings.push(Code::NodePressure.because("full"));
+        status.failing_work.extend((0..12).map(|_| Failing { pods: 2, claims: 1, ..Failing::default() }));
+        let text = render(&status);
+        assert!(text.contains("\n2 pods and 1 PVC: ") && text.contains("\n6 more objects with other causes"), "{text}");
+        assert!(
+            text.ends_with("\nNo problem was found, but see the 1 warning and 36 failing objects above."),
+            "{text}"
+        );
+
+        status.findings.extend([Code::DnsFailing.because("dead"), Code::NotChecked.because("etcd")]);
+        status.verdict = Verdict::Broken;
+        let expected = "Found 1 problem, 1 warning and 36 failing objects. See NOT CHECKED for the rest.";
+        assert_eq!(summary(&status), expected);
+    }
 }

@@ -143,6 +143,7 @@ fn announce(
     started_at: Instant,
 ) {
     let (context, path) = crate::flags::kubeconfigs::write(cluster, kubeconfigs, data_dir);
+    data_dir.clear_start_error();
     crate::commands::service::notify_ready();
     if !options.is_for_run {
         crate::commands::service::restore_containers(data_dir);

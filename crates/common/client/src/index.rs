@@ -53,7 +53,7 @@ impl Buckets {
     fn values_of(&self, object: &Arc<Cached>) -> BTreeSet<String> {
         let values = coracle_budget::run(Cost::OBJECT_MAX, || (self.values)(&*object.object()));
         values.map(BTreeSet::from_iter).unwrap_or_else(|fault| {
-            tracing::error!(index = self.name, key = %object.key, %fault, "an object is left out of an index");
+            tracing::error!(index = self.name, object = %object.key, %fault, "an object is left out of an index");
             BTreeSet::new()
         })
     }

@@ -62,7 +62,9 @@ fn enqueue_boxed<K: Object, Q: Clone + Eq + Hash + Send + Sync + 'static>(
             for change in changes.next().await {
                 match coracle_budget::contain(|| keys(&change)) {
                     Ok(keys) => keys.into_iter().for_each(|key| queue.add(key)),
-                    Err(fault) => tracing::error!(kind = K::KIND, key = %change.key, %fault, "a change is set aside"),
+                    Err(fault) => {
+                        tracing::error!(kind = K::KIND, object = %change.key, %fault, "a change is set aside")
+                    }
                 }
             }
         }

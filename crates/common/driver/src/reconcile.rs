@@ -188,7 +188,7 @@ impl<K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static> Worker<K> {
                     warn_failing!(self.warning, example = %key, %failure, "reconcile keeps failing in {controller}; retrying");
                 } else if is_lasting && self.warning.failed() {
                     let failing_keys = failures().len() + 1;
-                    tracing::warn!(controller, %key, %failure, failing_keys, "reconcile keeps failing; retrying");
+                    tracing::warn!(controller, object = %key, %failure, failing_keys, "reconcile keeps failing; retrying");
                 } else {
                     tracing::debug!(controller, %key, %failure, "reconcile failed; retrying");
                 }

@@ -54,7 +54,7 @@ impl<K: Clone + Eq + Hash> SetAside<K> {
     where
         K: Display,
     {
-        tracing::error!(controller, %key, %fault, "an object is set aside; others are not affected");
+        tracing::error!(controller, object = %key, %fault, "an object is set aside; others are not affected");
         if let (Some(object), Some(client)) = (&object, self.client.get()) {
             let recorder = self.recorder.get_or_init(|| EventRecorder::new(client, controller, ""));
             recorder.warning(object, SET_ASIDE, &format!("{controller} skips this object: {fault}"));

@@ -73,7 +73,7 @@ codes! {
 
     /// A query from a pod gets no address.
     DnsFailing [Node] Error "",
-    /// The name servers to which cluster DNS forwards do not respond.
+    /// The name servers to which cluster DNS forwards fail, or there are none.
     DnsUpstreamFailing [Node] Warning "",
     /// The node cannot write to one of its directories. As a warning: garbage collection cannot free enough space.
     DiskFailing [Node] Error "",
@@ -83,13 +83,14 @@ codes! {
     IngressFailing [Node] Error "",
     /// The Ingress proxy cannot listen on the port that is the subject.
     IngressPortUnavailable [Node] Error "stop the program that has the port",
-    /// The host's firewall drops connections to the port that is the subject.
+    /// The host's firewall drops or redirects connections to the port that is the subject.
     IngressPortBlocked [Node] Warning "open the port in the node's firewall",
     /// A pod gets no sandbox, and neither does a plain pod of the node itself.
     SandboxesFailing [Node] Error "repair what the error names; the node retries by itself",
     /// A pod does not start, and neither does a plain pod of the node itself. Or pods can start no more processes.
     PodsFailing [Node] Error "repair what the error names; the node retries by itself",
-    /// A new pod cannot be reached from its own node, or from another pod there.
+    /// A new pod cannot be reached from its own node, or from another pod there. As a warning: it cannot reach the API, or
+    /// the host's network.
     PodTrafficFailing [Node] Error "",
     /// The pods of another node cannot be reached.
     PodNetworkDown [Node] Error "",
@@ -106,10 +107,8 @@ codes! {
     StoreFailing [ControlPlane] Error "repair the disk, the etcd or the KMS plugin that the error names",
     /// A built-in object, a Node or a Lease cannot be written.
     WriteRefused [ControlPlane] Warning "repair that webhook or policy, or exempt Coracle's own writes from it",
-    /// A webhook that fails closed does not respond, or its calls fail.
+    /// The calls to a webhook or an OIDC issuer fail. As a warning: new pods do not depend on them.
     WebhookDown [ControlPlane] Error "repair the webhook's server, or delete its configuration",
-    /// An admission policy for all pods has lost its parameters.
-    PolicyBroken [ControlPlane] Error "create its parameters, or delete its binding",
     /// An aggregated API is unavailable, which also stops the deletion of namespaces.
     ApiServiceDown [ControlPlane] Warning "repair the server of the APIService, or delete the APIService",
     /// No cluster IP is left for a new Service. As a warning: only in the second IP family.
@@ -129,8 +128,14 @@ codes! {
     NodeUnreachable [] Error "",
     /// A Node has a condition that keeps new pods away, such as MemoryPressure.
     NodePressure [] Warning "",
-    /// Every Node keeps a pod without tolerations away.
+    /// A plain pod fits on no Node.
     NoSchedulableNode [] Error "",
+    /// An admission policy has an error for a plain pod or PVC, as when its parameters are gone.
+    PolicyBroken [] Error "correct the policy or its parameters, or delete its binding",
+    /// Admission has another error for a plain pod or PVC.
+    AdmissionFailing [] Error "repair what the error names",
+    /// A PVC that names no StorageClass gets no volume.
+    DefaultStorageFailing [] Warning "",
     /// An API server does not respond, or is not ready.
     ApiServerDown [] Error "",
     /// The Lease of a component has no holder that renews it.

@@ -11,23 +11,6 @@ use tokio::time::Instant;
 
 use crate::{Code, Problem};
 
-/// A warning with one of these fields is about one object or client, which `coracle why` explains.
-const OBJECT_FIELDS: [&str; 14] = [
-    "account",
-    "client",
-    "container",
-    "id",
-    "image",
-    "key",
-    "name",
-    "namespace",
-    "pod",
-    "sandbox",
-    "secret",
-    "service",
-    "uid",
-    "volume",
-];
 /// Failures within this time count as one round, because one attempt may fail for many items.
 const ROUND_TIME: Duration = Duration::from_secs(10);
 const ROUNDS_MIN: u32 = 3;
@@ -40,7 +23,7 @@ const KEY_CHARS_MAX: usize = 120;
 
 static WARNINGS: Mutex<Warnings> = Mutex::new(Warnings(BTreeMap::new()));
 
-/// Records a warning of this process. `fields` are its `NAME=VALUE` pairs, each after a space.
+/// Records a warning of this process that is not about one object. `fields` are its `NAME=VALUE` pairs, each after a space.
 pub fn record_warning(message: &str, fields: &str) {
     locked(&WARNINGS).record(message, fields, Instant::now());
 }
@@ -64,12 +47,6 @@ struct Failures {
 impl Warnings {
     fn record(&mut self, message: &str, fields: &str, now: Instant) {
         let text = format!("{message}{fields}");
-        // The message of a helper process has its fields in it.
-        let mut names = text.split(' ').filter_map(|word| Some(word.split_once('=')?.0));
-        if names.any(|name| OBJECT_FIELDS.contains(&name)) {
-            return;
-        }
-
         self.0.retain(|_, failures| now - failures.last <= failures.next_within().max(FIRST_PAUSE_MAX));
         let key = String::from_iter(message.chars().filter(|it| !it.is_ascii_digit()).take(KEY_CHARS_MAX));
         if let Some(failures) = self.0.get_mut(&key) {
@@ -132,7 +109,7 @@ mod tests {
 
         assert_eq!(shown("", &[0, 1, 2, 3, 60, 61]), None, "two bursts");
         assert_eq!(shown("", &[0, 100, 200, 300]), None);
-        assert_eq!(shown(" error=full pod=web", &each_second), None, "one tenant's object");
+        assert_eq!(shown(" provider=ecr image=web", &each_second), Some((20, 112)), "no field is special");
     }
 
     #[test]

@@ -83,7 +83,7 @@ impl Response {
 
     /// Whether another server may do better: an error, or an empty response from a server that does not recurse.
     /// Source: glibc `send_dg`.
-    pub(crate) fn is_failure(&self) -> bool {
+    pub fn is_failure(&self) -> bool {
         let header = &self.header;
         match self.code() {
             ResponseCode::NoError => header.counts.answers == 0 && !header.authoritative && !header.recursion_available,

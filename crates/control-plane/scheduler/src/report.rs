@@ -20,21 +20,21 @@ pub(crate) async fn report(client: &Client, recorder: &EventRecorder, metrics: &
     let pod = &**failure.pod.pod();
     recorder.action(("Scheduling", None), &reference_to(pod), "Warning", "FailedScheduling", &failure.message);
     if let Err(error) = set_unscheduled(client, pod, failure.reason, &failure.message, &failure.nomination).await {
-        warn_limited!(%error, pod = pod.name(), "failed to update the PodScheduled condition");
+        warn_limited!(%error, object = pod.name(), "failed to update the PodScheduled condition");
     }
     let mut is_done = true;
     for write in &failure.writes {
         if let Write::Devices(write) = write
             && let Err(error) = devices::write(client, metrics, pod, write).await
         {
-            warn_limited!(%error, pod = pod.name(), "failed to update a ResourceClaim");
+            warn_limited!(%error, object = pod.name(), "failed to update a ResourceClaim");
             is_done = false;
         }
     }
     let Nomination::Preempt(preemption) = &failure.nomination else { return is_done };
     for victim in &preemption.victims {
         if let Err(error) = evict(client, recorder, failure.pod.scheduler_name(), pod, &preemption.node, victim).await {
-            warn_limited!(%error, pod = victim.name(), "failed to preempt pod");
+            warn_limited!(%error, object = victim.name(), "failed to preempt pod");
             is_done = false;
         }
     }
@@ -43,7 +43,7 @@ pub(crate) async fn report(client: &Client, recorder: &EventRecorder, metrics: &
     }
     for other in &preemption.displaced {
         if let Err(error) = patch_status(client, other.pod(), json!({"nominatedNodeName": null})).await {
-            warn_limited!(%error, pod = other.name(), "failed to clear the nominated node");
+            warn_limited!(%error, object = other.name(), "failed to clear the nominated node");
         }
     }
     is_done

@@ -32,6 +32,10 @@ pub(crate) struct Disk {
     open_dir: File,
     /// Taken after the file of the first lock was deleted.
     renewed_lock: Option<DirLock>,
+    /// [`DirLock::changed_at`] when the checksums were last read.
+    checked_at: Option<std::time::SystemTime>,
+    /// A checksum is wrong, and the files have not been written again yet.
+    is_damaged: bool,
     log: Log,
     generation: u64,
     frame: Frame,
@@ -139,6 +143,8 @@ impl Disk {
         let mut disk = Self {
             open_dir: File::open(dir).map_err(io)?,
             renewed_lock: None,
+            checked_at: DirLock::changed_at(dir),
+            is_damaged: false,
             log: log.map_err(io)?,
             generation,
             frame: Frame::default(),

@@ -53,7 +53,8 @@
 //! # Lost files
 //!
 //! At most once a second, before a write or while idle, and at a shutdown, the writer checks that the files are still in
-//! place. It replaces lost ones with a snapshot of the memory, and refuses writes while it cannot.
+//! place. It replaces lost ones with a snapshot of the memory, and refuses writes while it cannot. It also reads all
+//! checksums after [`Embedded::read`] has found damage, which that call signals by changing the time of the lock file.
 //!
 //! # A start
 //!
@@ -127,7 +128,7 @@ impl Embedded {
     }
 
     /// Returns the entries of the store in `dir`, which another process may be using, with every write that was
-    /// acknowledged before the call. Writes no file. Blocks.
+    /// acknowledged before the call. It has that process write damaged files again. Blocks.
     pub fn read(dir: &Path, options: &Options) -> Result<Export, StoreError> {
         let replay = crate::opening::open_in_use(dir, options)?.replay;
         let checkpoint = replay.checkpoint();

@@ -4,6 +4,7 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Read;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use crate::StoreError;
 
@@ -18,6 +19,17 @@ pub(crate) struct DirLock {
 impl DirLock {
     pub(crate) fn path(dir: &Path) -> PathBuf {
         dir.join(FILE_NAME)
+    }
+
+    /// Returns when the lock was taken, or when a reader last asked its holder to verify the files.
+    pub(crate) fn changed_at(dir: &Path) -> Option<SystemTime> {
+        Self::path(dir).metadata().and_then(|metadata| metadata.modified()).ok()
+    }
+
+    /// Asks the holder to verify the store's files, by changing the lock's time. Returns whether there is a holder.
+    pub(crate) fn ask_holder_to_verify(dir: &Path) -> bool {
+        let Ok(file) = File::open(Self::path(dir)) else { return false };
+        matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) && file.set_modified(SystemTime::now()).is_ok()
     }
 
     pub(crate) fn take(dir: &Path) -> Result<Self, StoreError> {

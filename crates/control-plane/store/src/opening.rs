@@ -1,9 +1,11 @@
 //! Reads a store and verifies that it is complete, without modifying it.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use crate::files::{self, Generations, failure};
 use crate::frame::{End, FORMAT, Header, HeaderError, Kind, Reader};
+use crate::lock::DirLock;
 use crate::mark::{Mark, MarkState};
 use crate::record::Checkpoint;
 use crate::replay::Replay;
@@ -11,6 +13,9 @@ use crate::{Options, Revision, StoreError, jump};
 
 /// A read is retried if the writer removes a file meanwhile.
 const ATTEMPTS_MAX: usize = 5;
+/// How long a reader waits until the writer has replaced damaged files.
+const REPAIR_TIME_MAX: Duration = Duration::from_secs(30);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A store as read from disk.
 pub(crate) struct Opened<'a> {
@@ -53,7 +58,25 @@ pub(crate) fn open<'a>(dir: &'a Path, options: &'a Options) -> Result<Opened<'a>
 }
 
 /// Like [`open`], for a store that another process may be writing. It finds every write acknowledged before the call.
+///
+/// That process has all data in memory, so it is asked to write damaged files again.
 pub(crate) fn open_in_use<'a>(dir: &'a Path, options: &'a Options) -> Result<Opened<'a>, StoreError> {
+    let listed = files::list(dir).ok();
+    match read_in_use(dir, options) {
+        Err(StoreError::Damaged { .. } | StoreError::Io { .. }) if DirLock::ask_holder_to_verify(dir) => {}
+        result => return result,
+    }
+
+    // The repair ends by removing the old files.
+    let deadline = Instant::now() + REPAIR_TIME_MAX;
+    let oldest = listed.and_then(|listed| listed.into_keys().next());
+    while Instant::now() < deadline && files::list(dir).is_ok_and(|now| now.into_keys().next() == oldest) {
+        std::thread::sleep(REPAIR_POLL_INTERVAL);
+    }
+    read_in_use(dir, options)
+}
+
+fn read_in_use<'a>(dir: &'a Path, options: &'a Options) -> Result<Opened<'a>, StoreError> {
     let mut attempts = 1;
     loop {
         let loader = Loader { is_in_use: true, ..Loader::new(dir, options)? };

@@ -291,3 +291,32 @@ fn no_controllers_flag_disables_controllers() {
     let accounts = || kubectl(&["get", "serviceaccounts", "-n", "left-alone"]);
     wait_for("the default service account", Duration::from_secs(60), || accounts().contains("default"));
 }
+
+#[test]
+fn commands_print_the_error_of_the_last_start_until_one_succeeds() {
+    let dir = TestDir::new();
+    let data = dir.path("data");
+    let commands = ["status --data-dir data", "why --data-dir data", "kubectl get nodes --data-dir data"];
+    let all_print = |text: &str| {
+        for command in commands {
+            let (succeeded, output) = dir.coracle(command);
+            assert!(!succeeded && output.contains(text), "{command}: {output}");
+        }
+    };
+    drop(dir.start(&data));
+
+    // One start fails before its flags are parsed, and the other one in the store.
+    std::fs::write(dir.path("broken.yaml"), "no-such-key: 1").expect("write");
+    assert!(!dir.up(&data).arg("--config").arg(dir.path("broken.yaml")).output().expect("run").status.success());
+    all_print("no-such-key");
+
+    let log = data.join("store/log-1");
+    let intact = std::fs::read(&log).expect("read");
+    std::fs::write(&log, "damaged").expect("write");
+    failed_start(&dir, &data);
+    all_print("log-1 is damaged");
+
+    std::fs::write(&log, intact).expect("write");
+    drop(dir.start(&data));
+    all_print("is not running: start it");
+}

@@ -7,10 +7,11 @@ use crate::Status;
 /// With one of these, stopping another node may cost the quorum, or the last replica of an application.
 const ALWAYS: [Code; 4] = [Code::NodeNotReady, Code::ApiServerDown, Code::StoreFailing, Code::EtcdFailing];
 /// These come from what users have installed, or are expected while releases are mixed. A trial checks the webhooks.
-const NEVER: [Code; 7] = [
+const NEVER: [Code; 8] = [
     Code::WriteRefused,
     Code::WebhookDown,
     Code::PolicyBroken,
+    Code::AdmissionFailing,
     Code::ServiceRangeFull,
     Code::ApiServiceDown,
     Code::ManifestNotApplied,

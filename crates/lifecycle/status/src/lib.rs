@@ -13,6 +13,7 @@ mod processes;
 mod read;
 mod restores;
 mod verdict;
+mod work;
 
 use coracle_problems::Problem;
 use jiff::Timestamp;
@@ -20,6 +21,7 @@ use serde::Serialize;
 
 pub use gate::Baseline;
 pub use verdict::Verdict;
+pub use work::Depth;
 
 /// What `coracle status` shows.
 #[derive(Debug, Default, Serialize)]
@@ -27,7 +29,7 @@ pub use verdict::Verdict;
 pub struct Status {
     /// Whether there are no `problems`, and the API could be read.
     pub healthy: bool,
-    /// Tells a healthy cluster from one that was not checked in full.
+    /// Tells a cluster without problems from one that was not checked in full.
     pub verdict: Verdict,
     /// All Nodes.
     pub nodes: Vec<NodeStatus>,
@@ -41,6 +43,10 @@ pub struct Status {
     pub certificates: Vec<Certificate>,
     /// The newest automatic backup of this machine.
     pub last_backup: Option<coracle_backup::LastBackup>,
+    /// The checks that were made, one phrase each. The verdict says nothing about anything else.
+    pub tried: Vec<String>,
+    /// The users' pods, workloads and PVCs that fail, by cause. They do not count for the verdict.
+    pub failing_work: Vec<coracle_insight::Failing>,
     /// All that is wrong or was not checked, with codes and remedies.
     pub findings: Vec<Problem>,
     /// The errors among the findings, one sentence each.

@@ -1,4 +1,4 @@
-//! Reads the Nodes, and judges whether a new pod can be placed on one.
+//! Reads the Nodes, and judges their conditions.
 
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
@@ -12,7 +12,6 @@ use crate::NodeStatus;
 const PRESSURES: [&str; 4] = ["MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable"];
 /// These taints only repeat a condition or a cordon.
 const CONDITION_TAINTS: &str = "node.kubernetes.io/";
-const NAMED_MAX: usize = 5;
 
 pub(crate) fn status_of(node: &Node) -> NodeStatus {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -44,8 +43,6 @@ pub(crate) fn problems(nodes: &[NodeStatus]) -> Vec<Problem> {
         };
         problems.push(problem.about(name).with_remedy(format!("run `coracle why node/{name}` for the cause")));
     }
-
-    problems.extend(no_place(nodes));
     problems
 }
 
@@ -57,35 +54,6 @@ pub(crate) fn unregistered(name: &str, nodes: &[NodeStatus]) -> Option<Problem> 
 
     let problem = Code::NodeNotReady.because(format!("node {name} runs on this machine, but has no Node in the API"));
     Some(problem.about(name).with_remedy("restart Coracle, which registers it").warning_unless(nodes.is_empty()))
-}
-
-/// A cluster without Nodes may be meant to have none.
-fn no_place(nodes: &[NodeStatus]) -> Option<Problem> {
-    let reasons = nodes.iter().map(obstacle).collect::<Option<Vec<_>>>()?;
-    let named = reasons.get(..reasons.len().clamp(1, NAMED_MAX))?.join(", ");
-    let problem = Code::NoSchedulableNode.because(format!("no node takes new pods: {named}"));
-
-    let is_only_cordoned = |it: &&NodeStatus| it.ready && it.pressures.is_empty() && it.taints.is_empty();
-    if let Some(node) = nodes.iter().find(is_only_cordoned) {
-        return Some(problem.with_remedy(format!("run `kubectl uncordon {}`", node.name)));
-    }
-
-    // Control planes that wait for their first worker.
-    let is_reserved = |it: &NodeStatus| it.ready && it.pressures.is_empty() && it.taints == [ROLE_LABEL];
-    Some(problem.warning_unless(!nodes.iter().all(is_reserved)))
-}
-
-fn obstacle(node: &NodeStatus) -> Option<String> {
-    let name = &node.name;
-    if !node.ready {
-        Some(format!("{name} is not Ready"))
-    } else if let Some(pressure) = node.pressures.first() {
-        Some(format!("{name} has {pressure}"))
-    } else if node.cordoned {
-        Some(format!("{name} is cordoned"))
-    } else {
-        node.taints.first().map(|key| format!("{name} has the taint {key}"))
-    }
 }
 
 #[cfg(test)]
@@ -113,17 +81,13 @@ mod tests {
     }
 
     #[test]
-    fn only_what_keeps_pods_from_all_nodes_or_was_not_planned_is_an_error() {
+    fn only_a_node_that_is_off_without_a_drain_is_an_error() {
         for (states, expected) in [
             (&[][..], ""),
             (&["good", "drained", "gpu=NoSchedule"], ""),
-            (&["gpu=PreferNoSchedule"], ""),
             (&["good", "full"], "NodePressure"),
             (&["good", "drained and off"], "NodeNotReady"),
             (&["good", "off"], "NodeNotReady!"),
-            (&["full"], "NodePressure NoSchedulableNode!"),
-            (&["drained", "gpu=NoExecute"], "NoSchedulableNode!"),
-            (&["node-role.kubernetes.io/control-plane=NoSchedule"], "NoSchedulableNode"),
         ] {
             let problems = problems(&Vec::from_iter(states.iter().copied().map(node)));
             let mark = |it: &Problem| format!("{}{}", it.code, if it.severity == Severity::Error { "!" } else { "" });

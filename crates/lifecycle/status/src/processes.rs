@@ -37,6 +37,15 @@ pub(crate) async fn ask_nodes(client: &Client, nodes: &[NodeStatus]) -> Vec<Prob
     problems
 }
 
+/// Says how many nodes have run their probes, if any has.
+pub(crate) fn self_tests(nodes: &[NodeStatus], findings: &[Problem]) -> Option<String> {
+    let failed = findings.iter().filter(|it| it.is(Code::NodeUnreachable) || it.is(Code::NotChecked));
+    let silent = std::collections::BTreeSet::from_iter(failed.map(|finding| &finding.node));
+    let count =
+        nodes.iter().filter(|it| it.ready && it.coracle_version.is_some() && !silent.contains(&it.name)).count();
+    (count > 0).then(|| format!("the self-test of {}", coracle_insight::counted(count, "node")))
+}
+
 async fn ask(client: &Client, node: &NodeStatus) -> Vec<Problem> {
     let problems = if node.ready {
         ask_node(client, &node.name).await

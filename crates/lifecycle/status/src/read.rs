@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use coracle_api_types::k8s_openapi::api::coordination::v1::Lease;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_bootstrap::named::why_stopped;
 use coracle_bootstrap::{DataDir, StackedMember};
 use coracle_client::{Api, Client, ClientConfig, Kubeconfig, ListParams};
 use coracle_ha::admin_config;
@@ -16,7 +17,7 @@ use coracle_storage::etcd::{REMOVED, is_removed};
 use futures::future::join_all;
 use jiff::Timestamp;
 
-use crate::{Certificate, Status, etcd, leaders, nodes, processes};
+use crate::{Certificate, Depth, Status, etcd, leaders, nodes, processes, work};
 
 /// Each of three lists may wait five seconds for a slow store.
 const READ_TIME_MAX: Duration = Duration::from_secs(20);
@@ -28,13 +29,14 @@ impl Status {
     /// Leaves out the `excluded` Nodes, whose members of etcd still count. Fails only if the data directory holds no
     /// node or control plane.
     #[coracle_tasks::boxed(?Send)]
-    pub async fn read(data_dir: &DataDir, excluded: &[String]) -> Result<Self> {
+    pub async fn read(data_dir: &DataDir, excluded: &[String], depth: Depth) -> Result<Self> {
         let settings = coracle_bootstrap::load_settings(data_dir)?;
         let is_worker = settings.server.is_some();
         let mut status = Self::default();
         let socket = coracle_bootstrap::control::socket_path(&settings.instance);
         if is_worker {
             status.findings = processes::ask_local_node(socket.clone(), &settings.node_name).await;
+            status.tried.push("the self-test of this node".to_owned());
             let cause = "the other nodes and the control plane were not checked: a worker has no right to ask them";
             status.findings.push(Code::NotChecked.because(cause));
         }
@@ -43,11 +45,15 @@ impl Status {
             let config =
                 if is_worker { Membership::load(data_dir)?.client_config()? } else { status.admin_config(data_dir)? };
             let config = ClientConfig { fallback_servers: api_servers::fallbacks(data_dir), ..config };
-            status.read_api(config, is_worker, excluded).await
+            status.read_api(config, is_worker, excluded, depth).await
         };
         let (api, members) = tokio::join!(api, etcd::read(data_dir));
         if api.is_ok() && !excluded.contains(&settings.node_name) && UnixStream::connect(&socket).is_ok() {
             status.findings.extend(nodes::unregistered(&settings.node_name, &status.nodes));
+        }
+        // On a worker, and beside other control planes, the API responds although this machine fails to start.
+        if (is_worker || api.is_ok()) && data_dir.start_error().is_some() && data_dir.lock_holder().is_none() {
+            status.findings.extend(why_stopped(data_dir).map(|cause| Code::NodeUnreachable.because(cause)));
         }
         status.findings.extend(api.err().map(|error| unreadable_api(&error, (!is_worker).then_some(data_dir))));
         match members.context("cannot read etcd's members") {
@@ -55,6 +61,8 @@ impl Status {
             Err(error) => status.findings.push(Code::EtcdFailing.because(format!("{error:#}"))),
         }
 
+        status.tried.extend((!status.etcd_members.is_empty()).then(|| "the members of etcd".to_owned()));
+        status.tried.push("this machine's certificates".to_owned());
         status.read_files(data_dir);
         let now = Timestamp::now();
         status.findings.extend(certificate_problems(&status.certificates, is_worker, now));
@@ -65,7 +73,7 @@ impl Status {
     #[coracle_tasks::boxed(?Send)]
     pub async fn read_through_api(config: ClientConfig, data_dir: Option<&DataDir>) -> Self {
         let mut status = Self::default();
-        let error = status.read_api(config, false, &[]).await.err();
+        let error = status.read_api(config, false, &[], Depth::FailingWork).await.err();
         status.judge_api_only(error.as_ref(), data_dir)
     }
 
@@ -126,7 +134,13 @@ impl Status {
         self.findings.extend(causes.into_iter().map(|cause| Code::ManifestNotApplied.because(cause)));
     }
 
-    async fn read_api(&mut self, config: ClientConfig, is_worker: bool, excluded: &[String]) -> Result<()> {
+    async fn read_api(
+        &mut self,
+        config: ClientConfig,
+        is_worker: bool,
+        excluded: &[String],
+        depth: Depth,
+    ) -> Result<()> {
         let client = Client::connect(config.clone(), "coracle")?;
         // Without a quorum, a server still lists from memory.
         let cached = |params: ListParams| ListParams { resource_version: "0".to_owned(), ..params };
@@ -156,6 +170,11 @@ impl Status {
             let direct = ClientConfig { server: url.clone(), fallback_servers: Default::default(), ..config.clone() };
             servers.push(processes::ask_server(Client::connect(direct, "coracle")?, url, is_worker));
         }
+        // A call of the trial that succeeds ends the problem of its webhook, so the servers are asked after it.
+        let servers = async {
+            let work = if is_worker { Default::default() } else { work::read(&client, depth).await };
+            (work, join_all(servers).await)
+        };
         let others = async {
             if is_worker {
                 return Vec::new();
@@ -165,8 +184,16 @@ impl Status {
             [of_nodes, of_leaders].concat()
         };
 
-        let (servers, problems) = tokio::join!(join_all(servers), others);
+        let (((trial, failing_work), servers), problems) = tokio::join!(servers, others);
+        self.failing_work = failing_work;
         self.findings.extend(problems);
+        self.tried.push("the API servers".to_owned());
+        if !is_worker {
+            self.tried.push("the scheduler's and the controllers' liveness".to_owned());
+            self.tried.extend(processes::self_tests(&self.nodes, &self.findings));
+        }
+        self.tried.extend(trial.tried);
+        self.findings.extend(trial.findings);
         for (server, problems) in servers {
             self.api_servers.push(server);
             self.findings.extend(problems);
@@ -175,14 +202,12 @@ impl Status {
     }
 }
 
-/// Replaces the error of a refused connection with how to start the control plane in `data_dir`.
+/// Replaces the error of a refused connection with why the control plane in `data_dir` is stopped.
 fn unreadable_api(error: &anyhow::Error, data_dir: Option<&DataDir>) -> Problem {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
     let is_refused = causes.any(|cause| cause.kind() == std::io::ErrorKind::ConnectionRefused);
-    let problem = Code::ApiServerDown.because(match data_dir.filter(|dir| is_refused && dir.lock_holder().is_none()) {
-        Some(dir) => coracle_bootstrap::named::how_to_start(dir.root()),
-        None => format!("{error:#}"),
-    });
+    let stopped = if is_refused { data_dir.and_then(why_stopped) } else { None };
+    let problem = Code::ApiServerDown.because(stopped.unwrap_or_else(|| format!("{error:#}")));
 
     if is_denied(error) { problem.with_remedy(DENIED_REMEDY) } else { problem }
 }

@@ -11,7 +11,7 @@ use crate::{Status, etcd, nodes};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Verdict {
-    /// Everything was checked, and new pods work. There may be warnings.
+    /// All checks were made, and found no problem. There may be warnings and failing work.
     Healthy,
     /// Something does not work, or does not respond.
     Broken,

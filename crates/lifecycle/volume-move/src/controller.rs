@@ -97,7 +97,7 @@ async fn reconcile(mover: Mover, key: ObjectKey, queue: &Queue<ObjectKey>, stop:
         Ok(Some(delay)) => queue.add_after(key.clone(), delay),
         Ok(None) => queue.forget(&key),
         Err(error) => {
-            coracle_tasks::warn_limited!(%error, volume = %key.name, "failed to move a volume");
+            coracle_tasks::warn_limited!(%error, object = %key.name, "failed to move a volume");
             queue.retry(key.clone());
         }
     }

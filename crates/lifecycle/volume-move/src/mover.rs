@@ -165,7 +165,7 @@ impl Mover {
         // A failure must not keep the move from its end.
         let awaited = cordon::readmit(&self.client, &volume.local.node, pods, record.health.running);
         let awaited = awaited.unwrap_or_else(|error| {
-            coracle_tasks::warn_limited!(%error, volume = volume.local.name, "failed to let a pod onto its cordoned node");
+            coracle_tasks::warn_limited!(%error, object = volume.local.name, "failed to let a pod onto its cordoned node");
             Awaited::Successor
         });
         record.has_stopped_pods = awaited != Awaited::Nothing;

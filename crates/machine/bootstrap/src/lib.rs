@@ -25,6 +25,7 @@ mod rotation;
 mod settings;
 mod snapshot;
 mod stacked;
+mod start_error;
 mod user;
 mod validity;
 

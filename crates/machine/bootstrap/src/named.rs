@@ -35,15 +35,26 @@ pub fn name_of(data_dir: &Path) -> Option<&str> {
     dir.file_name()?.to_str().filter(|_| dir.parent().is_some_and(|home| home.ends_with(HOME)))
 }
 
-/// Returns the advice for a user whose cluster in `data_dir`, with or without a name, refuses connections.
+/// Explains why the cluster in `data_dir`, with or without a name, refuses connections: with the error of its last
+/// start, or else with how to start it. Returns `None` if it runs, or is starting.
 #[must_use]
-pub fn how_to_start(data_dir: &Path) -> String {
-    match name_of(data_dir) {
-        Some(name) => format!("the cluster {name} is not running: start it with `coracle cluster start {name}`"),
-        None => format!(
-            "the cluster in {} is not running: start it with `systemctl start coracle` if it is a service, or else with \
-             its `coracle up` or `coracle init` command",
-            data_dir.display()
-        ),
+pub fn why_stopped(data_dir: &DataDir) -> Option<String> {
+    let root = data_dir.root();
+    let cluster = name_of(root).map_or_else(|| format!("in {}", root.display()), str::to_owned);
+    if let Some(error) = data_dir.start_error() {
+        return Some(format!("the cluster {cluster} is not running, because its last start failed: {error}"));
     }
+    if data_dir.lock_holder().is_some() {
+        return None;
+    }
+
+    let is_closed = root.read_dir().is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied);
+    let advice = match name_of(root) {
+        _ if is_closed => "`sudo coracle status` says whether its start has failed, or how to start it".to_owned(),
+        Some(name) => format!("start it with `coracle cluster start {name}`"),
+        None => "start it with `systemctl start coracle` if it is a service, or else with its `coracle up` or \
+                 `coracle init` command"
+            .to_owned(),
+    };
+    Some(format!("the cluster {cluster} is not running: {advice}"))
 }

@@ -1,4 +1,4 @@
-//! Remembers the upstream servers that have stopped responding, for `coracle status`.
+//! Remembers the upstream servers that keep failing, for `coracle status`.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ struct Failing {
 }
 
 impl Failures {
-    /// Records whether any server of `conf` has responded to a query.
+    /// Records whether any server of `conf` has responded to a query without an error. It may have no server.
     pub(crate) fn record(&self, conf: &ResolvConf, has_responded: bool, now: Instant) {
         let mut lists = locked(&self.lists);
         let known = lists.iter().position(|failing| failing.servers == conf.nameservers);
@@ -39,12 +39,12 @@ impl Failures {
         }
     }
 
-    /// Returns the addresses of the servers that do not respond.
-    pub(crate) fn servers(&self, now: Instant) -> Vec<String> {
+    /// Returns the lists of servers that keep failing.
+    pub(crate) fn lasting(&self, now: Instant) -> Vec<Vec<Nameserver>> {
         let mut lists = locked(&self.lists);
         lists.retain(|failing| now.saturating_duration_since(failing.last) < FAILURE_LIFETIME);
         let lasting = lists.iter().filter(|failing| failing.count >= FAILURES_MIN);
-        lasting.flat_map(|failing| &failing.servers).map(ToString::to_string).collect()
+        lasting.map(|failing| failing.servers.clone()).collect()
     }
 
     /// Waits for a failure, or returns at once if there was one since the last call.
@@ -64,14 +64,14 @@ mod tests {
         let failures = Failures::default();
         let now = Instant::now();
         for _ in 0..FAILURES_MIN {
-            assert!(failures.servers(now).is_empty());
+            assert!(failures.lasting(now).is_empty());
             failures.record(&host, false, now);
             failures.record(&domain, false, now);
         }
-        assert_eq!(failures.servers(now).len(), 2);
+        assert_eq!(failures.lasting(now).len(), 2);
 
         failures.record(&host, true, now);
-        assert_eq!(failures.servers(now), ["192.0.2.2"]);
-        assert!(failures.servers(now + FAILURE_LIFETIME).is_empty());
+        assert_eq!(failures.lasting(now), [domain.nameservers]);
+        assert!(failures.lasting(now + FAILURE_LIFETIME).is_empty());
     }
 }

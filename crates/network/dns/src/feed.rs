@@ -108,7 +108,7 @@ impl Feed {
 fn messages<K>(changes: &[Change<K>], convert: fn(&Change<K>) -> Option<Update>) -> Vec<Message> {
     let contained = |change: &Change<K>| {
         coracle_budget::contain(|| convert(change)).unwrap_or_else(|fault| {
-            tracing::error!(key = %change.key, %fault, "DNS sets an object aside");
+            tracing::error!(object = %change.key, %fault, "DNS sets an object aside");
             None
         })
     };

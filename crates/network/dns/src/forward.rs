@@ -125,6 +125,7 @@ impl Forwarder {
         let configured = overrides.servers(&question.name).find_map(|servers| self.config.with_servers(servers));
         let conf = configured.map_or_else(|| self.conf(), Arc::new);
         if conf.nameservers.is_empty() {
+            self.failures.record(&conf, false, Instant::now());
             return None;
         }
         let mut query = Query::new(question.name.iter(), question.kind)?;
@@ -134,7 +135,9 @@ impl Forwarder {
 
         let name = &question.name;
         let response = self.resolver.query(&conf, &query).await;
-        self.failures.record(&conf, response.is_ok(), Instant::now());
+        // A server that forwards back to cluster DNS passes on its SERVFAIL.
+        let is_useful = response.as_ref().is_ok_and(|response| !response.is_failure());
+        self.failures.record(&conf, is_useful, Instant::now());
         let response =
             response.inspect_err(|error| tracing::debug!(%name, %error, "no upstream server responded")).ok()?;
         let relayed = Relayed::parse(response.as_bytes());

@@ -25,7 +25,8 @@ pub(crate) struct UpstreamConfig {
 #[derive(Default)]
 struct State {
     loaded_at: Option<Instant>,
-    unreadable: bool,
+    /// Why the file gives no server, so that localhost stands in.
+    fallback: Option<String>,
     conf: Arc<ResolvConf>,
     /// Those of the Service `kube-dns`.
     cluster_ips: Vec<IpAddr>,
@@ -68,6 +69,19 @@ impl UpstreamConfig {
         state.conf.clone()
     }
 
+    /// Returns why the queries to `servers` fail, or `None` if they failed for lack of a server and there is one now.
+    pub(crate) fn explain_failure(&self, servers: &[Nameserver]) -> Option<String> {
+        let is_current = self.current().nameservers == servers;
+        let state = locked(&self.state);
+        let listed = |servers: &[Nameserver]| Vec::from_iter(servers.iter().map(ToString::to_string)).join(", ");
+        match &state.fallback {
+            Some(fallback) if is_current => Some(format!("{fallback}, and no server on localhost stands in")),
+            _ if !servers.is_empty() => Some(format!("these name servers fail or do not respond: {}", listed(servers))),
+            _ if is_current => Some(format!("the host's only name server is cluster DNS: {}", listed(&state.skipped))),
+            _ => None,
+        }
+    }
+
     fn load(&self, state: &mut State) {
         state.loaded_at = Some(Instant::now());
         let conf = match &self.upstreams {
@@ -107,9 +121,17 @@ impl UpstreamConfig {
 impl State {
     fn read(&mut self, path: &Path) -> ResolvConf {
         let result = ResolvConf::read(path);
-        let was_unreadable = std::mem::replace(&mut self.unreadable, result.is_err());
+        let fallback = match &result {
+            Ok(conf) if conf.nameservers.is_empty() => Some(format!("{} names no server", path.display())),
+            Ok(_) => None,
+            Err(_) if path.as_os_str().is_empty() => Some("--resolv-conf is empty".to_owned()),
+            Err(error) => Some(format!("{} cannot be read ({error})", path.display())),
+        };
+        let is_new = self.fallback != fallback;
+        self.fallback = fallback;
+
         let conf = result.unwrap_or_else(|error| {
-            if !was_unreadable {
+            if is_new {
                 tracing::warn!(%error, path = %path.display(), "failed to read resolv.conf; forwarding to localhost");
             }
             ResolvConf::default()
@@ -127,6 +149,25 @@ mod tests {
         let config = UpstreamConfig::new(&Config { upstreams, listen, ..Config::default() });
         config.set_cluster_ips(&[[10, 96, 0, 10].into()]);
         config.current().nameservers.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn a_failure_is_explained_by_the_file_if_that_gives_no_server() {
+        for (text, expected) in [
+            (None, "resolv.conf cannot be read"),
+            (Some("search test"), "resolv.conf names no server"),
+            (Some("nameserver 10.96.0.10"), "only name server is cluster DNS: 10.96.0.10"),
+            (Some("nameserver 127.0.0.1"), "fail or do not respond: 127.0.0.1"),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("resolv.conf");
+            text.into_iter().for_each(|text| std::fs::write(&path, text).unwrap());
+            let config = UpstreamConfig::new(&Config { upstreams: Upstreams::ResolvConf(path), ..Config::default() });
+            config.set_cluster_ips(&[[10, 96, 0, 10].into()]);
+
+            let reason = config.explain_failure(&config.current().nameservers).unwrap();
+            assert!(reason.contains(expected), "{reason}");
+        }
     }
 
     #[test]

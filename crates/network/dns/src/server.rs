@@ -97,12 +97,13 @@ impl Server {
         self.complete.load(Ordering::Acquire)
     }
 
-    /// Returns the addresses of the upstream servers that have stopped responding.
-    pub fn failing_upstreams(&self) -> Vec<String> {
-        self.forwarder.failures.servers(Instant::now())
+    /// Returns why forwarded queries keep failing, for each list of upstream servers.
+    pub fn upstream_failures(&self) -> Vec<String> {
+        let lists = self.forwarder.failures.lasting(Instant::now());
+        lists.iter().filter_map(|servers| self.forwarder.config.explain_failure(servers)).collect()
     }
 
-    /// Waits until no upstream server has responded to a query.
+    /// Waits until a forwarded query has failed.
     pub async fn next_upstream_failure(&self) {
         self.forwarder.failures.next().await;
     }

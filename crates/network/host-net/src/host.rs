@@ -144,6 +144,8 @@ pub enum PortAccess {
     Unknown,
     /// It drops all of them.
     Blocked,
+    /// It translates the destination of all of them, before any filter sees them.
+    Redirected,
 }
 
 /// A TCP port that is not known to be open.

@@ -95,7 +95,7 @@ impl Buffers {
             }
         };
         append.await.map_err(|error| {
-            warn_limited!(%error, namespace, "failed to buffer the body of a request");
+            warn_limited!(%error, object = namespace, "failed to buffer the body of a request");
             StatusCode::SERVICE_UNAVAILABLE
         })
     }

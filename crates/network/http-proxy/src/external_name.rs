@@ -57,7 +57,7 @@ impl Names {
             match look_up(&key.0, key.1, service_name, namespace, shared).await {
                 Ok(balancer) => (Some(Arc::new(balancer)), Instant::now() + CACHE_TIME),
                 Err(error) => {
-                    warn_limited!(%error, name = key.0, port = key.1, "failed to resolve a backend");
+                    warn_limited!(%error, object = key.0, port = key.1, "failed to resolve a backend");
                     (None, Instant::now() + FAILURE_CACHE_TIME)
                 }
             }

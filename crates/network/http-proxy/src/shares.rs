@@ -61,7 +61,10 @@ impl Pools {
         let take = |pool: &Pool| {
             let lease = pool.take(namespace, place.activity.clone());
             if lease.is_none() {
-                warn_limited!(namespace, "refused a request: the proxy is full, and the namespace has its share");
+                warn_limited!(
+                    object = namespace,
+                    "refused a request: the proxy is full, and the namespace has its share"
+                );
             }
             lease
         };

@@ -153,7 +153,7 @@ impl<'a> Owners<'a> {
                 Ok(kept) => kept.into_iter().for_each(|address| owners.add(service, address)),
                 Err(fault) => {
                     let key = format!("{}/{}", service.namespace(), service.name());
-                    coracle_tasks::warn_limited!(key, %fault, "the addresses of a Service are not kept for it");
+                    coracle_tasks::warn_limited!(object = key, %fault, "the addresses of a Service are not kept for it");
                 }
             }
         }

@@ -47,7 +47,7 @@ pub(crate) fn contained<K: Object, T>(object: &K, work: impl FnOnce() -> T) -> O
     let result = coracle_budget::run(Cost::OBJECT_MAX, work);
     if let Err(fault) = &result {
         let key = format!("{}/{}", object.namespace(), object.name());
-        coracle_tasks::warn_limited!(kind = K::KIND, key, %fault, "the load balancer sets an object aside");
+        coracle_tasks::warn_limited!(kind = K::KIND, object = key, %fault, "the load balancer sets an object aside");
     }
     result.ok()
 }

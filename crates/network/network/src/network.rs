@@ -593,7 +593,7 @@ impl Network {
             let pod = &request.pod_name;
             let namespace = &request.pod_namespace;
             tracing::warn!(
-                pod,
+                object = pod,
                 namespace,
                 error = error.chain(),
                 "failed to add static neighbor entries for the pod's gateways"
@@ -710,7 +710,7 @@ impl PodNetwork for Network {
         let ips = self.allocate(request)?;
         if let Err(error) = self.connect(request, &ips).await {
             if let Err(undo) = self.disconnect(&request.sandbox_id).await {
-                tracing::warn!(sandbox = request.sandbox_id, error = %undo, "failed to clean up after a failed pod network setup");
+                tracing::warn!(object = request.sandbox_id, error = %undo, "failed to clean up after a failed pod network setup");
             }
             return Err(error.into());
         }

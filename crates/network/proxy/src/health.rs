@@ -42,7 +42,7 @@ impl Servers {
         let listener = match crate::listen::bind((Ipv4Addr::UNSPECIFIED, port).into(), self.has_ipv6).await {
             Ok(listener) => listener,
             Err(error) => {
-                warn_limited!(%error, port, service = %check.service, "failed to listen on the health check node port");
+                warn_limited!(%error, port, object = %check.service, "failed to listen on the health check node port");
                 return;
             }
         };

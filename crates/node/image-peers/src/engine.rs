@@ -128,7 +128,7 @@ impl EngineImages {
 
     async fn refresh(&self, name: &str) {
         if let Err(error) = self.update(name).await {
-            warn_limited!(%error, image = name, "failed to copy an image of the engine");
+            warn_limited!(%error, object = name, "failed to copy an image of the engine");
         }
     }
 

@@ -179,7 +179,7 @@ fn report(ctx: &Ctx, uid: &str, outcome: Result<()>) {
     let Err(error) = outcome else { return };
     match ctx.workers.get(uid).and_then(|inbox| inbox.snapshot().pod) {
         Some(pod) => ctx.warning(&pod, None, "FailedPostBackupHook", &error.to_string()),
-        None => tracing::warn!(%error, uid, "the post hook of an interrupted backup failed"),
+        None => tracing::warn!(%error, object = uid, "the post hook of an interrupted backup failed"),
     }
 }
 

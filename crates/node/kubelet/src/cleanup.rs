@@ -32,7 +32,7 @@ impl Worker {
         for id in empty.map(|sandbox| sandbox.id.clone()).collect::<Vec<_>>() {
             match self.ctx.runtime.remove_pod_sandbox(&id).await {
                 Ok(()) => self.runtime.sandboxes.retain(|other| other.id != id),
-                Err(error) => tracing::warn!(%error, id, "failed to remove dead sandbox"),
+                Err(error) => tracing::warn!(%error, object = id, "failed to remove dead sandbox"),
             }
         }
     }
@@ -63,12 +63,12 @@ impl Worker {
     pub(crate) async fn remove_local_data(&self) -> bool {
         for container in &self.runtime.containers {
             if let Err(error) = self.ctx.runtime.remove_container(&container.id).await {
-                tracing::warn!(%error, id = container.id, "failed to remove container");
+                tracing::warn!(%error, object = container.id, "failed to remove container");
             }
         }
         for sandbox in &self.runtime.sandboxes {
             if let Err(error) = self.ctx.runtime.remove_pod_sandbox(&sandbox.id).await {
-                tracing::warn!(%error, id = sandbox.id, "failed to remove sandbox");
+                tracing::warn!(%error, object = sandbox.id, "failed to remove sandbox");
                 if is_down(&error) {
                     return false;
                 }
@@ -78,12 +78,12 @@ impl Worker {
         let pod = self.pod.clone();
         let dir = self.ctx.pod_dir(self.pod.uid());
         if let Err(error) = volumes::tear_down_empty_dirs(&dir).await {
-            tracing::warn!(%error, pod = pod.name(), "failed to tear down volumes");
+            tracing::warn!(%error, object = pod.name(), "failed to tear down volumes");
         }
         blocking(move || {
             let files = [CONTAINERS_DIR, HOSTS_FILE].map(|name| coracle_host::fs::remove_all(&dir.join(name)));
             for error in files.into_iter().chain([ctx.config.logs.remove_pod(&pod)]).filter_map(Result::err) {
-                tracing::warn!(%error, pod = pod.name(), "failed to remove the files of a pod");
+                tracing::warn!(%error, object = pod.name(), "failed to remove the files of a pod");
             }
         })
         .await;
@@ -98,7 +98,7 @@ impl Worker {
         volumes::unpublish(&self.ctx, self.pod.uid()).await;
         crate::sandbox::remove_cgroup(&self.ctx, self.pod.uid()).await;
         if let Err(error) = volumes::tear_down(self.ctx.pod_dir(self.pod.uid())).await {
-            tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
+            tracing::warn!(%error, object = self.pod.name(), "failed to tear down volumes");
         }
         true
     }
@@ -107,7 +107,7 @@ impl Worker {
 /// Removes an exited container with its logs and its termination message. Returns whether it is gone.
 pub(crate) async fn remove_dead_container(ctx: &Context, container: &ContainerStatus) -> bool {
     if let Err(error) = ctx.runtime.remove_container(&container.id).await {
-        tracing::warn!(%error, id = container.id, "failed to remove dead container");
+        tracing::warn!(%error, object = container.id, "failed to remove dead container");
         ctx.events.warning(&ctx.node_reference(), "ContainerGCFailed", &error.to_string());
         return false;
     }

@@ -110,7 +110,7 @@ async fn release_orphans(ctx: &Context) {
                 ctx.workers.is_gone(&uid) || ctx.workers.get(&uid).is_some_and(|inbox| is_rejected(inbox.snapshot()));
             if is_orphan && let Err(failure) = ctx.devices.release(&uid).await {
                 coracle_tasks::warn_limited!(
-                    uid,
+                    object = uid,
                     error = failure.message,
                     "failed to release the devices of a deleted pod"
                 );
@@ -137,7 +137,7 @@ pub(crate) async fn apply_cpus(ctx: &Context) {
         match ctx.runtime.update_container_resources(&container.id, &update).await {
             Ok(()) => drop(applied.insert(container.id, cpus)),
             Err(error) => {
-                tracing::warn!(%error, id = container.id, "failed to set the CPUs of a container");
+                tracing::warn!(%error, object = container.id, "failed to set the CPUs of a container");
                 is_complete = false;
             }
         }

@@ -70,7 +70,7 @@ impl Worker {
         }
         for id in &plan.remove {
             if let Err(error) = self.ctx.runtime.remove_container(id).await {
-                tracing::warn!(%error, id, "failed to remove container");
+                tracing::warn!(%error, object = id, "failed to remove container");
             }
         }
         if let Some(attempt) = plan.create_sandbox
@@ -103,7 +103,7 @@ impl Worker {
         self.resize_pod(resize::Step::Grow).await?;
         for update in &plan.update {
             if let Err(error) = self.ctx.runtime.update_container_resources(&update.id, &update.resources).await {
-                tracing::warn!(%error, container = update.name, "failed to resize container");
+                tracing::warn!(%error, object = update.name, "failed to resize container");
                 return Err(format!("failed to update resources for container {:?}: {error}", update.name));
             }
             let mut containers = self
@@ -252,7 +252,7 @@ impl Worker {
             && volumes.any(|volume| volume.host_path.as_ref().is_some_and(|source| source.path.contains("cni/net.d")))
         {
             let message = "the pod mounts the CNI configurations, but this node runs no plugins without --cni-chain";
-            tracing::warn!(pod = self.pod.name(), "{message}");
+            tracing::warn!(object = self.pod.name(), "{message}");
             self.ctx.warning(&self.pod, None, "CNIPluginsSkipped", message);
         }
     }

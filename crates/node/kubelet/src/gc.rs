@@ -154,7 +154,7 @@ async fn remove_images(ctx: &Context, images: &[UnusedImage], reason: &'static s
                 freed += image.size;
             }
             Err(error) => {
-                warn_limited!(%error, image = image.id, "failed to remove unused image");
+                warn_limited!(%error, object = image.id, "failed to remove unused image");
                 ctx.events.warning(&ctx.node_reference(), "ImageGCFailed", &error.to_string());
             }
         }

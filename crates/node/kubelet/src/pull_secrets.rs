@@ -57,7 +57,7 @@ async fn from_secrets(ctx: &Context, pod: &Pod, image: &str) -> (Vec<Credential>
             },
             Ok(None) => failed.push(name.to_owned()),
             Err(error) => {
-                tracing::warn!(%error, secret = name, "failed to read a pull secret");
+                tracing::warn!(%error, object = name, "failed to read a pull secret");
                 failed.push(name.to_owned());
             }
         }

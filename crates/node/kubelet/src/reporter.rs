@@ -124,7 +124,7 @@ impl Sender {
                     tracing::debug!(pod, %error, "failed to update pod status");
                 }
                 Err(error) => {
-                    warn_failing!(warning, namespace, pod, %error, "failed to update pod status; retrying");
+                    warn_failing!(warning, namespace, object = pod, %error, "failed to update pod status; retrying");
                     tokio::time::sleep(delays.failed()).await;
                     continue;
                 }

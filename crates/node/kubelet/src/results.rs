@@ -46,7 +46,10 @@ pub(crate) async fn save(ctx: &Context, uid: &str, saved: Saved) -> bool {
         std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
         Ok(coracle_host::fs::replace(&file, &text, false)?)
     };
-    blocking(write).await.inspect_err(|error| warn_limited!(%error, uid, "failed to save the result of a pod")).is_ok()
+    blocking(write)
+        .await
+        .inspect_err(|error| warn_limited!(%error, object = uid, "failed to save the result of a pod"))
+        .is_ok()
 }
 
 pub(crate) async fn remove(ctx: &Context, uid: &str) {
@@ -54,7 +57,7 @@ pub(crate) async fn remove(ctx: &Context, uid: &str) {
     if let Err(error) = blocking(move || std::fs::remove_file(file)).await
         && error.kind() != ErrorKind::NotFound
     {
-        warn_limited!(%error, uid, "failed to remove the result of a pod");
+        warn_limited!(%error, object = uid, "failed to remove the result of a pod");
     }
 }
 

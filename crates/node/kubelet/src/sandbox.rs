@@ -117,7 +117,7 @@ pub(crate) async fn remove_cgroup(ctx: &Context, uid: &str) {
     let tree = CgroupTree::of(&ctx.config);
     let owned_uid = uid.to_owned();
     if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || tree.remove_pod(&owned_uid)).await {
-        tracing::warn!(%error, uid, "failed to remove the cgroup of a pod");
+        tracing::warn!(%error, object = uid, "failed to remove the cgroup of a pod");
     }
 }
 

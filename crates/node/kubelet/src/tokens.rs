@@ -112,7 +112,7 @@ impl TokenCache {
                 Ok((token, None))
             }
             (Err(error), Some(old)) if old.age(now) < old.lifetime => {
-                warn_limited!(%error, account, "failed to refresh service account token");
+                warn_limited!(%error, object = account, "failed to refresh service account token");
                 Ok((old, Some(error)))
             }
             (Err(error), _) => Err(error),

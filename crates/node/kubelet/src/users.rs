@@ -39,7 +39,7 @@ impl UserRanges {
         let Some(mapping) = users.uids.first() else { return };
         let is_new = locked(&self.by_pod).insert(uid.to_owned(), mapping.host_id) != Some(mapping.host_id);
         if is_new && let Err(error) = Claims::of_machine().claim(mapping.host_id, &self.root_dir.join(uid)) {
-            tracing::warn!(%error, uid, "failed to reserve the host IDs of a running pod");
+            tracing::warn!(%error, object = uid, "failed to reserve the host IDs of a running pod");
         }
     }
 

@@ -452,7 +452,7 @@ pub(crate) async fn unpublish(ctx: &Context, uid: &str) {
     }
     // A subPath is a mount of its own, which would keep the volume's device busy.
     while let Err(error) = tear_down(ctx.pod_dir(uid).join("volume-subpaths")).await {
-        tracing::warn!(%error, uid, "failed to unmount subPaths; retrying");
+        tracing::warn!(%error, object = uid, "failed to unmount subPaths; retrying");
         tokio::time::sleep(SUB_PATH_RETRY).await;
     }
     ctx.csi.release(uid).await;
@@ -462,7 +462,7 @@ pub(crate) async fn unpublish(ctx: &Context, uid: &str) {
 pub(crate) async fn remove_orphan(ctx: &Context, uid: &str) {
     unpublish(ctx, uid).await;
     if let Err(error) = tear_down(ctx.pod_dir(uid)).await {
-        tracing::warn!(%error, uid, "failed to remove orphaned pod directory");
+        tracing::warn!(%error, object = uid, "failed to remove orphaned pod directory");
     }
 }
 

@@ -112,7 +112,7 @@ impl Runtime {
             }
             _ => {
                 if let Err(error) = self.stop_sandbox(&id).await {
-                    tracing::warn!(sandbox = id, %error, "failed to stop sandbox without a shim");
+                    tracing::warn!(object = id, %error, "failed to stop sandbox without a shim");
                 }
                 self.mark_containers_lost(&id).await;
             }
@@ -136,7 +136,7 @@ impl Runtime {
         let cleared =
             mount::umount_below(&moved).map(drop).and_then(|()| host_fs::remove_all(&moved)).map_err(internal);
         if let Err(error) = cleared {
-            tracing::warn!(sandbox = id, %error, "failed to remove sandbox files");
+            tracing::warn!(object = id, %error, "failed to remove sandbox files");
         }
     }
 
@@ -173,7 +173,7 @@ impl Runtime {
                     self.adopt_state(&container, state);
                 }
             }
-            other => tracing::warn!(sandbox, response = ?other, "failed to list containers of shim"),
+            other => tracing::warn!(object = sandbox, response = ?other, "failed to list containers of shim"),
         }
     }
 

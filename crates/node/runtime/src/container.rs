@@ -220,7 +220,7 @@ impl Runtime {
         let container = id.to_owned();
         let state = run.clone();
         if let Err(error) = blocking(move || dirs.save_run_state(&container, &state).map_err(internal)).await {
-            tracing::warn!(container = id, %error, "failed to save container state");
+            tracing::warn!(object = id, %error, "failed to save container state");
         }
         self.container_exited(id, run);
     }
@@ -232,7 +232,7 @@ impl Runtime {
             return;
         }
         if let Some(error) = &run.poststop_error {
-            tracing::warn!(container = id, error, "failed to clean up after a container's devices");
+            tracing::warn!(object = id, error, "failed to clean up after a container's devices");
         }
         container.run = run;
         let sandbox_id = container.record.sandbox_id.clone();
@@ -356,7 +356,7 @@ impl Runtime {
         let group = self.cgroups.group(cgroup).and_then(|group| group.remove());
         for result in [group, host_fs::remove_all(&self.dirs.container(id))] {
             if let Err(error) = result {
-                tracing::warn!(container = id, %error, "failed to clean up container");
+                tracing::warn!(object = id, %error, "failed to clean up container");
             }
         }
     }

@@ -35,7 +35,7 @@ impl Runtime {
             None if handler == "runc" => {
                 let pod = format!("{}/{}", config.metadata.namespace, config.metadata.name);
                 tracing::warn!(
-                    pod,
+                    object = pod,
                     "the handler runc means the built-in runtime; for runc itself, set --runtime-handler runc=PATH"
                 );
                 Ok(None)

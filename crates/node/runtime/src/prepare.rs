@@ -111,7 +111,7 @@ fn stop_spec(config: &ContainerConfig, image: &ImageConfig) -> StopSpec {
     let name = config.stop_signal.as_ref().unwrap_or(&image.config.stop_signal);
     let signal = signals::number(name);
     if signal.is_none() && !name.is_empty() {
-        tracing::warn!(image = config.user_specified_image, "unknown stop signal {name:?}, using SIGTERM");
+        tracing::warn!(object = config.user_specified_image, "unknown stop signal {name:?}, using SIGTERM");
     }
     let grace_seconds = config.annotations.get(GRACE_PERIOD_ANNOTATION).and_then(|seconds| seconds.parse().ok());
     StopSpec { signal: signal.unwrap_or(default.signal), grace_seconds: grace_seconds.unwrap_or(default.grace_seconds) }

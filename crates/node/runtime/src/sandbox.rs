@@ -279,12 +279,12 @@ impl Runtime {
             }
             return self.sync_states(sandbox_id, &shim).await;
         }
-        tracing::warn!(sandbox = sandbox_id, "shim exited unexpectedly");
+        tracing::warn!(object = sandbox_id, "shim exited unexpectedly");
         if let Some(sandbox) = self.state().sandboxes.get_mut(sandbox_id) {
             sandbox.shim = None;
         }
         if let Err(error) = self.stop_sandbox(sandbox_id).await {
-            tracing::warn!(sandbox = sandbox_id, %error, "failed to stop sandbox without a shim");
+            tracing::warn!(object = sandbox_id, %error, "failed to stop sandbox without a shim");
             // The exits wake the kubelet, which tries again.
             self.mark_containers_lost(sandbox_id).await;
         }
@@ -309,7 +309,7 @@ impl Runtime {
         record.phase = Phase::NotReady;
         // A full disk must not keep the pod that filled it from being removed. The next start stops the sandbox again.
         if let Err(error) = self.save_sandbox(&record).await {
-            tracing::warn!(sandbox = id, %error, "failed to record that the sandbox has stopped");
+            tracing::warn!(object = id, %error, "failed to record that the sandbox has stopped");
         }
         if let Some(sandbox) = self.state().sandboxes.get_mut(id) {
             sandbox.shim = None;
@@ -393,13 +393,13 @@ impl Runtime {
     /// Cleans up a sandbox whose creation failed or was interrupted.
     pub(crate) async fn clean_up_sandbox(self: &Arc<Self>, record: &SandboxRecord, shim: Option<&ShimClient>) {
         if let Err(error) = self.tear_down_sandbox(record, shim).await {
-            tracing::warn!(sandbox = record.id, %error, "failed to tear down sandbox");
+            tracing::warn!(object = record.id, %error, "failed to tear down sandbox");
             return;
         }
         let runtime = self.clone();
         let files = record.clone();
         if let Err(error) = blocking(move || runtime.remove_sandbox_files(&files)).await {
-            tracing::warn!(sandbox = record.id, %error, "failed to remove sandbox files");
+            tracing::warn!(object = record.id, %error, "failed to remove sandbox files");
         }
     }
 

@@ -36,7 +36,7 @@ pub(crate) fn filter(profile: &SecurityProfile, caps: Caps) -> Result<Option<Fil
         SecurityProfile::Localhost(path) => {
             let converted = load(path, caps)?;
             for key in &converted.unknown_keys {
-                tracing::warn!(path, key, "ignoring an unknown key in a seccomp profile");
+                tracing::warn!(object = path, key, "ignoring an unknown key in a seccomp profile");
             }
             logs = converted.logs;
             profile::parse(converted.json.as_bytes(), Abi::HOST).map_err(|reason| load_failed(path, &reason))?

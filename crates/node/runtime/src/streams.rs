@@ -183,7 +183,7 @@ impl Runtime {
         let (exit_code, stdout, stderr) = result?;
 
         if let Err(error) = self.keep_reading(id, outputs).await {
-            coracle_tasks::warn_limited!(container = id, %error, "a command's background process loses its output");
+            coracle_tasks::warn_limited!(object = id, %error, "a command's background process loses its output");
         }
         Ok(ExecSync { stdout, stderr, exit_code })
     }

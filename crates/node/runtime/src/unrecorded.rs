@@ -31,7 +31,7 @@ impl Runtime {
             if let Some(shim) = &sandbox.shim
                 && let Err(error) = self.remove_unrecorded_from_shim(shim).await
             {
-                tracing::warn!(sandbox = sandbox.record.id, %error, "failed to stop containers without a record");
+                tracing::warn!(object = sandbox.record.id, %error, "failed to stop containers without a record");
             }
             parents.insert(sandbox.record.config.linux.cgroup_parent.trim_end_matches('/').to_owned());
         }
@@ -67,7 +67,7 @@ impl Runtime {
                 if state.finished_at != 0 {
                     shim.call_unit(Call::Forget { container }).await?;
                 } else if killed.insert(container.clone()) {
-                    tracing::warn!(container, "killing a container whose record is damaged or missing");
+                    tracing::warn!(object = container, "killing a container whose record is damaged or missing");
                     shim.call_unit(Call::Kill { container, signal: libc::SIGKILL, all: true }).await?;
                 }
             }
@@ -93,7 +93,7 @@ impl Runtime {
             if let Some(spec) = spec.filter(|spec| spec.cgroup.ends_with(&format!("/{id}"))) {
                 self.remove_container_files(&id, &spec.cgroup);
             } else if let Err(error) = host_fs::remove_all(&entry.path()) {
-                tracing::warn!(container = id, %error, "failed to clean up container");
+                tracing::warn!(object = id, %error, "failed to clean up container");
             }
         }
     }

@@ -73,7 +73,7 @@ impl Kubelet {
                 match Box::pin(self.execute(&pod, step)).await {
                     // After a conflict the newer pod arrives as a change.
                     Err(error) if !error.is_not_found() && !error.is_conflict() => {
-                        warn_limited!(node = self.name, pod = %key, %error, "failed to update a simulated pod");
+                        warn_limited!(node = self.name, object = %key, %error, "failed to update a simulated pod");
                         failed.extend((!failed.contains(&key)).then_some(key));
                     }
                     _ => {}

@@ -1,4 +1,5 @@
-//! Commands that explain what a cluster does: `why`, `what-if`, `history` and `undo`.
+//! Commands that explain what a cluster does: `why`, `what-if`, `history` and `undo`. `status` takes its trial of a new pod
+//! and the failing work from here.
 
 mod history;
 mod listener;
@@ -20,7 +21,8 @@ pub use listener::{Listener, find_listener};
 pub use undo::{Undone, run as undo};
 pub use what_if::{Forecast, what_if};
 pub use why::{
-    Finding, Graph, Link, Node, Problem, Report, State, Subject, Survey, Verdict, explain, failing_until, graph, survey,
+    Failing, FailingWork, Finding, Graph, Link, Node, Problem, Report, State, Subject, Survey, Trial, Verdict, explain,
+    failing_until, failing_work, graph, survey, try_new_pod,
 };
 
 /// The exit code of `why --exit-code` if no fault was found and something that matters was not checked.

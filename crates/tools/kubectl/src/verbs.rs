@@ -146,15 +146,14 @@ pub async fn run(arguments: Arguments) -> ExitCode {
     code
 }
 
-/// Replaces the error of a refused connection with how to start the cluster, if that is one of this machine.
+/// Replaces the error of a refused connection with why the cluster is stopped, if that is one of this machine.
 pub fn explain_stopped(error: anyhow::Error, flags: &Flags) -> anyhow::Error {
     how_to_start(&error, flags).map_or(error, anyhow::Error::msg)
 }
 
 fn how_to_start(error: &anyhow::Error, flags: &Flags) -> Option<String> {
     let dir = errors::is_refused(error).then(|| data_dir(flags))??;
-    let is_stopped = coracle_bootstrap::DataDir::new(&dir).lock_holder().is_none();
-    is_stopped.then(|| coracle_bootstrap::named::how_to_start(&dir))
+    coracle_bootstrap::named::why_stopped(&coracle_bootstrap::DataDir::new(&dir))
 }
 
 fn data_dir(flags: &Flags) -> Option<PathBuf> {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use coracle_bootstrap::DataDir;
-use coracle_status::{Baseline, Status};
+use coracle_status::{Baseline, Depth, Status};
 use coracle_upgrade::Step;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ impl Health<'_> {
 
         let started = Instant::now();
         loop {
-            let problems = self.problems(&Status::read(self.data_dir, self.excluded_nodes).await?);
+            let problems = self.problems(&Status::read(self.data_dir, self.excluded_nodes, Depth::Verdict).await?);
             if problems.is_empty() {
                 return Ok(());
             }

@@ -228,7 +228,7 @@ impl Reflector {
     fn skip<'a>(&self, bytes: &'a [u8], error: &dyn Display) -> Option<Peek<'a>> {
         let peek = Peek::read(bytes);
         let Peek { namespace, name, .. } = peek.unwrap_or_default();
-        tracing::warn!(kind = self.kind.name, namespace, name, %error, "skipping an object that cannot be decoded");
+        tracing::warn!(kind = self.kind.name, namespace, object = name, %error, "skipping an object that cannot be decoded");
         peek
     }
 }

@@ -133,7 +133,7 @@ impl<T: PartialEq + Send + Sync> Sink for Summarizer<T> {
 
     fn set(&mut self, key: &ObjectKey, object: Option<&Arc<Cached>>) {
         let new = coracle_budget::contain(|| object.and_then(&mut self.summarize)).unwrap_or_else(|fault| {
-            tracing::error!(%key, %fault, "an object is set aside; others are not affected");
+            tracing::error!(object = %key, %fault, "an object is set aside; others are not affected");
             None
         });
         self.put([&*key.namespace, &*key.name].join("/").into(), new);

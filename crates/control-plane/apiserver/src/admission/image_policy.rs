@@ -28,7 +28,7 @@ pub(crate) struct ImageReviews {
 
 impl ImageReviews {
     pub(crate) fn new(policy: &ImagePolicy) -> Result<Self, String> {
-        let client = WebhookClient::new(&policy.server, "kube-apiserver-admission")?
+        let client = WebhookClient::new(&policy.server, "kube-apiserver-admission", "the image policy webhook")?
             .with_initial_backoff(policy.initial_backoff);
         Ok(Self { policy: policy.clone(), client, cache: Cache::new(CACHED_MAX) })
     }

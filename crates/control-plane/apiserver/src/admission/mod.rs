@@ -5,7 +5,6 @@
 mod api_service;
 mod attempt;
 pub(crate) mod built_ins;
-mod call_failures;
 mod certificates;
 mod chain;
 mod devices;
@@ -17,10 +16,10 @@ mod params;
 pub(crate) mod policies;
 pub(crate) mod quota;
 mod rbac;
-pub(crate) mod reachability;
 mod routes;
 mod trust;
 pub(crate) mod version;
+mod webhook_calls;
 mod webhooks;
 
 pub(crate) use api_service::has_cluster_ip;

@@ -2,8 +2,6 @@
 //! request, and applies the decisions of `api-policy`.
 //! Source: `k8s.io/apiserver/pkg/admission/plugin/policy`.
 
-pub(crate) mod lost_parameters;
-
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -14,8 +14,8 @@ use coracle_api_policy::{AuthorizerQuery, Conditions, MatchResult, Request as Po
 use coracle_json::json;
 use futures::future::join_all;
 
-use super::call_failures::CallFailures;
 use super::policies::PolicyInput;
+use super::webhook_calls::WebhookCalls;
 use super::{Attempt, Reinvocation, View, manifests, options, with_request};
 use crate::derived::Derived;
 use crate::metrics::histogram::label;
@@ -43,7 +43,7 @@ impl From<Status> for Failure {
 
 /// The webhook configurations of one kind, and the compiled state of each of their hooks, in order.
 pub(crate) struct Configurations {
-    pub(super) objects: Vec<Value>,
+    objects: Vec<Value>,
     compiled_hook: Vec<CompiledHook>,
 }
 
@@ -54,13 +54,13 @@ struct CompiledHook {
     /// The rules of a hook from a manifest, as a policy's `matchConstraints`. Unlike `webhook::matches`, these can match
     /// admission configuration.
     constraints: Option<Value>,
+    calls: WebhookCalls,
 }
 
 /// All webhook configurations, reloaded when one changes.
 pub(crate) struct Webhooks {
     pub(super) mutating: Derived<Configurations>,
     pub(super) validating: Derived<Configurations>,
-    pub(super) failures: CallFailures,
 }
 
 impl Webhooks {
@@ -68,7 +68,7 @@ impl Webhooks {
         let all = |collection: &'static str| {
             Derived::new(&[collection], move |store| Configurations::of(stored(store, collection)))
         };
-        Self { mutating: all(MUTATING), validating: all(VALIDATING), failures: CallFailures::default() }
+        Self { mutating: all(MUTATING), validating: all(VALIDATING) }
     }
 }
 
@@ -76,12 +76,13 @@ impl Configurations {
     fn of(objects: Vec<Value>) -> Self {
         use coracle_api_meta::object::ObjectExt;
         let compiled_hook = objects.iter().flat_map(|object| {
-            webhook::hooks(object).map(|hook| CompiledHook {
+            webhook::hooks(object).zip(object["webhooks"].items()).map(|(hook, fields)| CompiledHook {
                 configuration: object.name().to_owned(),
                 conditions: hook
                     .match_conditions()
                     .map(|conditions| Conditions::compile(conditions).map_err(|(_, message)| message.to_string())),
                 constraints: None,
+                calls: WebhookCalls::new(object, fields),
             })
         });
         Self { compiled_hook: compiled_hook.collect(), objects }
@@ -109,6 +110,12 @@ fn hooks_of(sources: &Sources) -> Vec<(AdmissionWebhook<'_>, &CompiledHook)> {
 }
 
 impl super::Chain {
+    /// Drops the configurations that have changed or are gone, and with them their failed calls.
+    pub(crate) fn refresh_webhooks(&self) {
+        self.webhooks.mutating.get(&*self.store);
+        self.webhooks.validating.get(&*self.store);
+    }
+
     /// Returns the names of all webhooks, from manifests and from the API.
     pub(crate) fn webhook_names(&self) -> std::collections::BTreeSet<String> {
         let all = [
@@ -207,10 +214,10 @@ pub(super) async fn converted<'a>(
     Ok(Cow::Owned(object))
 }
 
-/// Calls one hook and records metrics.
+/// Calls one hook, and records the outcome and metrics.
 async fn call_and_record(
     attempt: &Attempt<'_>,
-    hook: &AdmissionWebhook<'_>,
+    (hook, compiled_hook): (&AdmissionWebhook<'_>, &CompiledHook),
     resource: &Resource,
     object: &Value,
     mutating: bool,
@@ -218,8 +225,7 @@ async fn call_and_record(
     let started = std::time::Instant::now();
     let response = call(attempt, hook, resource, object, mutating).await;
     let error = if let Err(Failure::Call(error)) = &response { Some(error.as_str()) } else { None };
-    let is_about_pod = matches!(&*attempt.target.resource.plural, "pods" | "endpointslices");
-    attempt.chain.webhooks.failures.record(hook.name(), is_about_pod, error, std::time::Instant::now());
+    compiled_hook.calls.record(attempt, error);
     record_call(
         attempt,
         hook,
@@ -455,7 +461,7 @@ async fn call_and_patch(
     object: &mut Value,
     resource: &Resource,
 ) -> Result<bool, Status> {
-    let response = match call_and_record(attempt, hook, resource, object, true).await {
+    let response = match call_and_record(attempt, (hook, compiled_hook), resource, object, true).await {
         Ok(response) => response,
         Err(failure) => return apply_failure_policy(attempt, hook, audit_key, failure).map(|()| false),
     };
@@ -527,12 +533,13 @@ pub(super) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     let mut matching = Vec::new();
     for (index, (hook, compiled_hook)) in hooks_of(&configurations).into_iter().enumerate() {
         if let Some(matched) = matched(attempt, (&hook, compiled_hook), object, &resources).await? {
-            matching.push((format!("validating.webhook.admission.k8s.io/round_0_index_{index}"), hook, matched));
+            let audit_key = format!("validating.webhook.admission.k8s.io/round_0_index_{index}");
+            matching.push((audit_key, hook, compiled_hook, matched));
         }
     }
-    let calls = matching.iter().map(|(audit_key, hook, matched)| async {
+    let calls = matching.iter().map(|(audit_key, hook, compiled_hook, matched)| async {
         let resource = resource_for(attempt, &resources, &matched.gvr);
-        match call_and_record(attempt, hook, resource, object, false).await {
+        match call_and_record(attempt, (hook, *compiled_hook), resource, object, false).await {
             Ok(_) => Ok(()),
             Err(failure) => apply_failure_policy(attempt, hook, audit_key, failure),
         }

@@ -294,7 +294,7 @@ async fn check_and_update(
     }
     let updated = set(&ctx, &service.name, &condition).await;
     if let Err(error) = &updated {
-        tracing::warn!(%error, name = service.name, "failed to update APIService availability");
+        tracing::warn!(%error, object = service.name, "failed to update APIService availability");
     }
     (service.name.clone(), available && updated.is_ok())
 }

@@ -19,7 +19,7 @@ use http_body_util::{BodyExt, Limited};
 use tokio::sync::Mutex;
 
 use crate::config::access::{Claim, Expression, Issuer, Mapping};
-use crate::outgoing::{self, Destination, Location, Outgoing, Trust};
+use crate::outgoing::{self, CallRecord, Destination, Location, Outgoing, Trust};
 use crate::time;
 
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
@@ -40,6 +40,8 @@ pub(super) struct TokenIssuer {
     /// Locked during a fetch.
     fetch_state: Mutex<FetchState>,
     pub(super) fetches: std::sync::Mutex<super::metrics::Loads>,
+    key_calls: CallRecord,
+    claim_calls: CallRecord,
     /// Issuers of distributed claims.
     others: Mutex<HashMap<String, Arc<TokenIssuer>>>,
 }
@@ -59,6 +61,8 @@ impl TokenIssuer {
             keys,
             fetch_state: Mutex::default(),
             fetches: Default::default(),
+            key_calls: CallRecord::new(&format!("the OIDC issuer {}", issuer.url)),
+            claim_calls: CallRecord::new(&format!("the source of distributed claims of {}", issuer.url)),
             others: Mutex::default(),
         }
     }
@@ -69,7 +73,7 @@ impl TokenIssuer {
 
     /// Finds out where the keys are. After a failure, the first token tries again.
     pub(super) async fn prepare(&self, outgoing: &Outgoing) {
-        match self.discover(outgoing).await {
+        match self.key_calls.observe(self.discover(outgoing).await) {
             Ok(location) => self.fetch_state.lock().await.location = Some(location),
             Err(error) => tracing::warn!(issuer = %self.issuer.url, %error, "failed to reach a token issuer"),
         }
@@ -121,6 +125,7 @@ impl TokenIssuer {
             return Ok(None);
         }
         let response = self.get_bytes(outgoing, url, claim_source.str_at(&["access_token"])).await;
+        let response = self.claim_calls.observe(response);
         let response = response.map_err(|error| format!("while getting distributed claim {name:?}: {error}"))?;
         let token = String::from_utf8_lossy(&response).trim().to_owned();
         let jwt = Jwt::parse(&token).map_err(|error| {
@@ -171,7 +176,7 @@ impl TokenIssuer {
             return self.keys.load_full().ok_or_else(|| "oidc: authenticator not initialized".to_owned());
         }
         fetch_state.last = Some(Instant::now());
-        let read = self.read_keys(outgoing, &mut fetch_state.location).await;
+        let read = self.key_calls.observe(self.read_keys(outgoing, &mut fetch_state.location).await);
         // Callers that waited for this fetch must not repeat it.
         fetch_state.last = Some(Instant::now());
         let keys = Arc::new(read.inspect_err(|error| {

@@ -25,7 +25,7 @@ pub(super) struct Webhook {
 
 impl Webhook {
     pub(super) fn new(config: &TokenWebhook) -> Result<Self, String> {
-        let client = WebhookClient::new(&config.server, "kube-apiserver")?;
+        let client = WebhookClient::new(&config.server, "kube-apiserver", "the authentication webhook")?;
         Ok(Self { config: config.clone(), client, cache: Cache::new(CACHED_MAX) })
     }
 

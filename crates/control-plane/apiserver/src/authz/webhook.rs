@@ -28,7 +28,8 @@ pub(super) struct Webhook {
 
 impl Webhook {
     pub(super) fn new(mode: &WebhookMode) -> Result<Self, String> {
-        let client = WebhookClient::new(&mode.server, "kube-apiserver")?;
+        let callee = format!("the authorization webhook {}", mode.name);
+        let client = WebhookClient::new(&mode.server, "kube-apiserver", &callee)?;
         Ok(Self { mode: mode.clone(), client, cache: Cache::new(CACHED_MAX) })
     }
 

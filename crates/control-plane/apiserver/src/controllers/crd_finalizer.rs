@@ -94,7 +94,7 @@ async fn finalize(registry: Weak<Registry>, name: String, in_progress: InProgres
         };
         drop(strong);
         let Err(error) = done else { continue };
-        warn_limited!(%error, name, "failed to finalize a CRD");
+        warn_limited!(%error, object = name, "failed to finalize a CRD");
         tokio::select! {
             () = tokio::time::sleep(RETRY_INTERVAL) => {}
             () = stopping.cancelled() => return,

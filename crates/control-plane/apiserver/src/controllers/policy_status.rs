@@ -28,7 +28,7 @@ pub(crate) async fn run(registry: Weak<Registry>, stopping: CancellationToken) {
         let Some(registry) = registry.upgrade() else { return };
         for policy in all_objects(&*registry.store, POLICIES).iter().filter(|policy| is_unchecked(policy)) {
             if let Err(error) = type_check_policy(&registry, policy).await {
-                tracing::warn!(%error, name = policy.name(), "failed to type-check policy");
+                tracing::warn!(%error, object = policy.name(), "failed to type-check policy");
             }
         }
         drop(registry);

@@ -15,7 +15,7 @@ pub(crate) async fn record_last_used(registry: Weak<Registry>, mut receiver: Usa
     while let Some(secret) = receiver.recv().await {
         let Some(registry) = registry.upgrade() else { return };
         if let Err(error) = update_secret(registry, &secret).await {
-            warn_limited!(error = error.message, secret = secret.name(), "failed to record legacy token use");
+            warn_limited!(error = error.message, object = secret.name(), "failed to record legacy token use");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Probes the store, admission, the Service ranges and the aggregated APIs, and serves the problems of the control plane.
+//! Probes the store, the Service ranges and the aggregated APIs, and serves the problems of the control plane.
 
 use std::sync::Weak;
 
@@ -9,8 +9,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::health;
 use super::server::Server;
-use crate::admission::policies::lost_parameters;
-use crate::admission::reachability;
 use crate::request::{Reply, reply};
 use crate::storage;
 use crate::storage::api_services::API_SERVICES;
@@ -30,13 +28,12 @@ pub(super) async fn probe_after_scrapes(server: Weak<Server>, stopping: Cancella
 }
 
 async fn probe(server: &Server) {
-    let (mut problems, encryption) =
-        tokio::join!(reachability::problems(&server.registry.admission), health::encryption_failure(server));
+    server.registry.admission.refresh_webhooks();
 
+    let encryption = health::encryption_failure(server).await;
     let failures = server.store.write_error().map(|error| error.to_string()).into_iter().chain(encryption);
-    problems.extend(failures.map(|error| Code::StoreFailing.because(format!("the store takes no write: {error}"))));
-
-    problems.extend(lost_parameters::problems(&server.registry.admission));
+    let mut problems =
+        Vec::from_iter(failures.map(|error| Code::StoreFailing.because(format!("the store takes no write: {error}"))));
 
     for range in server.registry.services.full_ranges(&*server.store) {
         let cause = format!("the Service range {range} is full, or its ServiceCIDR is being deleted");

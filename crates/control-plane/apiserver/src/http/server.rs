@@ -262,7 +262,7 @@ impl Server {
                 }
             };
             let Some(place) = Connection::admit(&self.registry.pools, address.ip()) else {
-                warn_limited!(client = %address.ip(), "refused a connection, because too many are open");
+                warn_limited!(object = %address.ip(), "refused a connection, because too many are open");
                 continue;
             };
             let server = Arc::clone(self);

@@ -75,10 +75,6 @@ impl Hook {
         Ok(Self { to, url, token: None, headers: http::HeaderMap::new() })
     }
 
-    pub(crate) fn destination(&self) -> &Destination {
-        &self.to
-    }
-
     /// Adds the credentials that are configured for this webhook's host, if any.
     pub(crate) fn with_credentials(mut self, users: &WebhookCredentials) -> Self {
         let port = match &self.to.location {
@@ -132,13 +128,6 @@ impl Outgoing {
             Ok(Err(error)) => Err(failed(error)),
             Err(_) => Err(failed("context deadline exceeded".to_owned())),
         }
-    }
-
-    /// Sends a GET, which holds no review, and waits for the head of any response.
-    pub(crate) async fn greet_hook(&self, hook: &Hook) -> Result<(), String> {
-        let request = http::Request::get(&hook.url).header(header::USER_AGENT, "coracle-status");
-        let request = request.body(full_body(Bytes::new())).map_err(|error| error.to_string())?;
-        self.send(&hook.to, request).await.map(drop)
     }
 
     async fn exchange(&self, hook: &Hook, url: &str, review: &Value) -> Result<(StatusCode, Bytes), String> {

@@ -6,11 +6,13 @@
 mod call;
 mod connect;
 mod hook;
+mod record;
 mod tls;
 pub(crate) mod webhook_client;
 
 pub(crate) use connect::dial_error_message;
 pub(crate) use hook::{Hook, parse_response};
+pub(crate) use record::CallRecord;
 pub(crate) use tls::{ca_bundle_error, handshake_error, verifier};
 
 use std::borrow::Cow;

@@ -1,5 +1,6 @@
 //! A client for webhooks configured by a kubeconfig file: authentication, authorization, audit and image policy.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use http::{Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Limited};
 
 use super::call::{Call, clean_path};
-use super::parse_response;
+use super::{CallRecord, parse_response};
 use crate::outgoing;
 
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
@@ -20,6 +21,8 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const ATTEMPTS_MAX: usize = 5;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const BACKOFF_FACTOR: f64 = 1.5;
+/// For a call that has no timeout of its own. Source: `webhook.defaultRequestTimeout`.
+const SEND_TIME_MAX: Duration = Duration::from_secs(30);
 /// Bytes of an error response that are quoted in the error message.
 const ERROR_BODY_BYTES_MAX: usize = 1024;
 
@@ -29,6 +32,7 @@ pub(crate) struct WebhookClient {
     url: String,
     user_agent: &'static str,
     initial_backoff: Duration,
+    calls: Arc<CallRecord>,
 }
 
 /// A failed attempt.
@@ -39,7 +43,12 @@ struct Failure {
 }
 
 impl WebhookClient {
-    pub(crate) fn new(config: &ClientConfig, user_agent: &'static str) -> Result<Self, String> {
+    /// `callee` names the webhook in `coracle status`, as in "the audit webhook".
+    pub(crate) fn new(config: &ClientConfig, user_agent: &'static str, callee: &str) -> Result<Self, String> {
+        Self::with_record(config, user_agent, Arc::new(CallRecord::new(callee)))
+    }
+
+    fn with_record(config: &ClientConfig, user_agent: &'static str, calls: Arc<CallRecord>) -> Result<Self, String> {
         let uri: Uri = config.server.parse().map_err(|error| format!("server {:?}: {error}", config.server))?;
         let scheme = uri.scheme_str().unwrap_or("https");
         let authority = uri.authority().map_or("", |authority| authority.as_str());
@@ -50,7 +59,7 @@ impl WebhookClient {
         if !config.insecure_skip_tls_verify {
             transport = transport.with_verifier(outgoing::verifier(config.ca_pem.as_deref()));
         }
-        Ok(Self { config: config.clone(), transport, url, user_agent, initial_backoff: INITIAL_BACKOFF })
+        Ok(Self { config: config.clone(), transport, url, user_agent, initial_backoff: INITIAL_BACKOFF, calls })
     }
 
     /// Sets the delay before the first retry.
@@ -75,24 +84,21 @@ impl WebhookClient {
             }
             last
         });
-        match tokio::time::timeout(timeout, attempts).await {
-            Ok(response) => response.map_err(|failure| failure.message),
-            Err(_) => Err(self.error_message("context deadline exceeded")),
-        }
+        self.call(timeout, attempts).await
     }
 
     /// Posts a body and ignores the response, retrying after any failure. Source: `audit/webhook.retryOnError`.
     pub(crate) async fn send_with_retries(&self, body: &Bytes, initial_backoff: Duration) -> Result<(), String> {
         let mut backoff = initial_backoff;
         for _ in 1..ATTEMPTS_MAX {
-            match self.post(body).await {
+            match self.call(SEND_TIME_MAX, self.post(body)).await {
                 Ok(_) => return Ok(()),
-                Err(failure) => tracing::debug!(error = %failure.message, "webhook call failed, retrying"),
+                Err(error) => tracing::debug!(%error, "webhook call failed, retrying"),
             }
             tokio::time::sleep(backoff).await;
             backoff = backoff.mul_f64(BACKOFF_FACTOR);
         }
-        self.post(body).await.map(|_| ()).map_err(|failure| failure.message)
+        self.call(SEND_TIME_MAX, self.post(body)).await.map(drop)
     }
 
     /// Like [`Self::post_with_retries`], for synchronous callers. Runs on a dedicated thread.
@@ -100,17 +106,26 @@ impl WebhookClient {
         let config = self.config.clone();
         let user_agent = self.user_agent;
         let review = review.clone();
+        let calls = self.calls.clone();
         let request = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| error.to_string())?;
             // Connections are bound to a runtime, so this one needs its own client.
-            let client = Self::new(&config, user_agent)?;
+            let client = Self::with_record(&config, user_agent, calls)?;
             runtime.block_on(client.post_with_retries(&review, timeout))
         };
         let thread = spawn_request_thread("ask-webhook", request);
         let thread = thread.map_err(|error| error.to_string())?;
         let wait = || thread.join().unwrap_or_else(|_| Err("asking the webhook failed".to_owned()));
         blocking(wait)
+    }
+
+    /// Every call passes through here, and is recorded.
+    async fn call<T>(&self, timeout: Duration, call: impl Future<Output = Result<T, Failure>>) -> Result<T, String> {
+        self.calls.observe(match tokio::time::timeout(timeout, call).await {
+            Ok(response) => response.map_err(|failure| failure.message),
+            Err(_) => Err(self.error_message("context deadline exceeded")),
+        })
     }
 
     fn error_message(&self, message: &str) -> String {
@@ -132,7 +147,7 @@ impl WebhookClient {
             dialer: self.config.dialer.clone(),
             ..ClientConfig::default()
         };
-        Self::new(&config, self.user_agent)
+        Self::with_record(&config, self.user_agent, self.calls.clone())
     }
 
     /// Returns the first response that is not a redirect.
@@ -206,7 +221,7 @@ mod tests {
         let (url, first) = respond_once(format!("307 Moved\r\nLocation: {target}/new/")).await;
         let config =
             ClientConfig { server: format!("{url}//old/"), token: Some("secret".into()), ..ClientConfig::default() };
-        let client = WebhookClient::new(&config, "test").expect("client");
+        let client = WebhookClient::new(&config, "test", "a webhook").expect("client");
         client.post_with_retries(&Value::Null, Duration::from_secs(60)).await.expect("a response");
 
         let first = first.await.expect("a request");
@@ -215,12 +230,31 @@ mod tests {
         assert!(second.starts_with("POST /new/ ") && !second.contains("secret"), "{second}");
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn failed_calls_of_each_kind_are_a_warning_while_the_client_exists() {
+        use crate::outgoing::record::tests::published;
+
+        let config = ClientConfig { server: "http://127.0.0.1:1".to_owned(), ..ClientConfig::default() };
+        let client = WebhookClient::new(&config, "test", "a dead webhook").expect("client");
+        let timeout = Duration::from_millis(10);
+        client.post_with_retries(&Value::Null, timeout).await.expect_err("dead");
+        client.post_with_retries(&Value::Null, timeout).await.expect_err("dead");
+        client.post_blocking(&Value::Null, timeout).expect_err("dead");
+        assert_eq!(published("a dead webhook"), Some(coracle_problems::Severity::Warning));
+        drop(client);
+        assert_eq!(published("a dead webhook"), None);
+
+        let client = WebhookClient::new(&config, "test", "a dead webhook").expect("client");
+        client.send_with_retries(&Bytes::new(), timeout).await.expect_err("dead");
+        assert_eq!(published("a dead webhook"), Some(coracle_problems::Severity::Warning));
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn blocking_call_does_not_stall_the_runtime() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
         let server = format!("https://{}", listener.local_addr().expect("address"));
         let config = ClientConfig { server, insecure_skip_tls_verify: true, ..ClientConfig::default() };
-        let client = WebhookClient::new(&config, "test").expect("client");
+        let client = WebhookClient::new(&config, "test", "a webhook").expect("client");
         let request = tokio::spawn(async move { client.post_blocking(&Value::Null, Duration::from_secs(3)) });
         let silent = listener.accept().await.expect("accepted");
         assert!(!request.is_finished());

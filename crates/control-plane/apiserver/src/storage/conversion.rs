@@ -307,7 +307,8 @@ async fn exchange(
     let api_version = format!("apiextensions.k8s.io/{version}");
     let review = json!({"kind": "ConversionReview", "apiVersion": api_version,
         "request": {"uid": uid, "desiredAPIVersion": requested, "objects": objects}});
-    let mut result = storage.outgoing.call_hook(&webhook.hook, &review, CALL_TIME_MAX, false).await?;
+    let result = storage.outgoing.call_hook(&webhook.hook, &review, CALL_TIME_MAX, false).await;
+    let mut result = webhook.calls.observe(result)?;
     let response_version = result.api_version().to_owned();
     let response_kind = result.kind().to_owned();
     if version == "v1" && (response_version != api_version || response_kind != "ConversionReview") {

@@ -9,7 +9,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_schema::crd::{self as schema, CompiledSchema};
 use coracle_store::{Entry, Revision};
 
-use crate::outgoing::Hook;
+use crate::outgoing::{CallRecord, Hook};
 
 /// One revision of a CRD.
 pub(crate) struct Crd {
@@ -42,6 +42,7 @@ pub(crate) struct Webhook {
     pub hook: Hook,
     /// `v1` or `v1beta1`. `None` if the webhook supports neither.
     pub review_version: Option<&'static str>,
+    pub calls: CallRecord,
 }
 
 impl fmt::Debug for Crd {
@@ -132,5 +133,6 @@ fn webhook(crd: &Value) -> Option<Result<Webhook, String>> {
         _ => None,
     };
     let review_version = named.into_iter().flatten().find_map(supported);
-    Some(Hook::read(config).map(|hook| Webhook { hook, review_version }))
+    let calls = CallRecord::new(&format!("the conversion webhook of the CRD {}", crd.name()));
+    Some(Hook::read(config).map(|hook| Webhook { hook, review_version, calls }))
 }

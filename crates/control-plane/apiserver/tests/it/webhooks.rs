@@ -944,27 +944,25 @@ async fn manifests_come_first_guard_the_configuration_and_are_reloaded() {
 }
 
 #[tokio::test]
-async fn a_webhook_that_connects_and_never_responds_is_a_problem() {
+async fn a_webhook_whose_calls_fail_is_a_problem_until_it_is_deleted() {
     let cluster = Cluster::start().await;
-    let hooks = Hooks::start().await;
-    let for_pods = |name: &str, path: &str| {
-        let mut hook = hook(name, json!(["CREATE"]), hooks.url(path));
-        hook["namespaceSelector"] = json!({});
-        hook["rules"][0]["resources"] = json!(["pods"]);
-        hook
-    };
-    let for_maps = hook("probed-maps", json!(["CREATE"]), hooks.url("/hang"));
-    let all = json!([for_pods("probed-pods", "/hang"), for_pods("probed-strict", "/deny"), for_maps]);
-    register(&cluster.admin(), "Validating", "probed", all).await;
+    let admin = cluster.admin();
+    let dead = hook("recorded", json!(["CREATE"]), json!({"url": "https://127.0.0.1:1"}));
+    register(&admin, "Validating", "recorded", json!([dead])).await;
 
-    let found = cluster.admin().get_json("/coracle/problems").await.expect("the problems");
     // The list is that of the process, which other tests share.
-    let ours = found["all"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter(|it| it["subject"] == "validatingwebhookconfiguration/probed");
-    let [error, warning] = Vec::from_iter(ours.map(Value::to_string)).try_into().expect("two problems");
-    assert!(error.contains(r#""error""#) && error.contains("probed-pods") && error.contains("no response"), "{error}");
-    assert!(warning.contains(r#""warning""#) && warning.contains("probed-maps"), "{warning}");
+    let is_listed = async || {
+        let found = admin.get_json("/coracle/problems").await.expect("the problems");
+        found["all"].items().iter().any(|it| it["subject"] == "validatingwebhookconfiguration/recorded")
+    };
+    assert!(!is_listed().await, "it has not been called");
+
+    for _ in 0..3 {
+        create(&admin, MAPS, "a").await.expect_err("the webhook is dead");
+    }
+    assert!(is_listed().await);
+
+    let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/recorded";
+    call(&admin, Method::DELETE, path, &json!({})).await.expect("deleted");
+    assert!(!is_listed().await);
 }

@@ -1,4 +1,4 @@
-//! Notices that files of an open store have been deleted, emptied or replaced, and writes them again from memory.
+//! Notices that files of an open store have been deleted, replaced or damaged, and writes them again from memory.
 
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
@@ -7,12 +7,15 @@ use std::path::Path;
 
 use super::Disk;
 use crate::files::{self, failure};
-use crate::frame::{End, Header};
+use crate::frame::{End, Header, HeaderError, Reader};
 use crate::lock::DirLock;
 use crate::log::Log;
 use crate::mark::{Mark, MarkState};
+use crate::record::Payload;
 use crate::snapshot::{self, State};
 use crate::{Revision, StoreError};
+
+const EIO: i32 = 5;
 
 impl Disk {
     /// Brings back the directory and the files that hold no data. Returns whether the data needs [`Disk::rewrite`].
@@ -33,7 +36,14 @@ impl Disk {
             self.mark = Mark::open(dir, self.checkpoint.revision).map_err(|error| failure(dir, &error))?;
         }
         self.unsynced.forget_if_deleted();
-        Ok(matches!(self.has_data_files(), Ok(false)))
+
+        // Reading all checksums takes too long to do unasked.
+        let asked_at = DirLock::changed_at(dir);
+        if asked_at != self.checked_at {
+            self.checked_at = asked_at;
+            self.is_damaged = matches!(self.has_valid_checksums(), Ok(false));
+        }
+        Ok(self.is_damaged || matches!(self.has_data_files(), Ok(false)))
     }
 
     /// Replaces all logs and snapshots with a snapshot of `state`, which must hold every write up to `revision`.
@@ -64,6 +74,7 @@ impl Disk {
         self.verified = generation;
         self.checkpoint = checkpoint;
         self.edition = Some(edition);
+        self.is_damaged = false;
         self.older.clear();
         self.unsynced.remove();
         present.keys().for_each(|generation| files::remove(&self.dir, *generation));
@@ -104,6 +115,38 @@ impl Disk {
         }
         let log = self.log.file();
         Ok(is_at(log, self.log.path())? && log.metadata()?.len() >= self.log.end().bytes)
+    }
+
+    /// Returns whether the newest snapshot and the logs after it can be read to their ends.
+    fn has_valid_checksums(&self) -> io::Result<bool> {
+        // The header of each log has the end of the one before.
+        let mut expected = self.log.end();
+        for generation in (self.snapshot..=self.generation).rev() {
+            match read_to_end(&files::log(&self.dir, generation))? {
+                Some((header, end, _)) if end.bytes >= expected.bytes => expected = header.previous,
+                _ => return Ok(false),
+            }
+        }
+
+        let snapshot = files::snapshot(&self.dir, self.snapshot);
+        Ok(self.snapshot <= 1 || read_to_end(&snapshot)?.is_some_and(|(_, _, is_last)| is_last))
+    }
+}
+
+/// Returns a file's header, the end of its valid frames, and whether the last of these is marked as the last.
+fn read_to_end(path: &Path) -> io::Result<Option<(Header, End, bool)>> {
+    let mut is_last = false;
+    let read = Reader::open(path).and_then(|(header, mut reader)| {
+        while let Some(payload) = reader.next()? {
+            is_last = Payload::open(payload).is_some_and(|(checkpoint, _)| checkpoint.last);
+        }
+        Ok((header, reader.end()))
+    });
+    match read {
+        Ok((header, end)) => Ok(Some((header, end, is_last))),
+        // A disk reports a bad sector as `EIO`.
+        Err(HeaderError::Io(error)) if error.raw_os_error() != Some(EIO) => Err(error),
+        Err(_) => Ok(None),
     }
 }
 

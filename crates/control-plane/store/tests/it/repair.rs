@@ -1,4 +1,4 @@
-//! A store whose files are deleted while it is open writes them again from memory.
+//! A store whose files are deleted or damaged while it is open writes them again from memory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -57,6 +57,25 @@ async fn files_are_written_again_before_a_shutdown() {
         names.iter().for_each(|name| damage(&dir.join(name)).expect("damage"));
         store.close().await;
         assert_complete(&dir, &format!("case {index}"));
+    }
+}
+
+#[tokio::test]
+async fn a_reader_that_finds_damage_has_the_files_written_again() {
+    use std::os::unix::fs::FileExt as _;
+
+    for names in [&["log-2"][..], &["log-1", "snapshot-2"]] {
+        let root = tempfile::tempdir().expect("directory");
+        let (store, dir) = filled(root.path()).await;
+        for name in names {
+            let file = std::fs::OpenOptions::new().write(true).open(dir.join(name)).expect(name);
+            file.write_all_at(&[0xff; 16], 104).expect("damage");
+        }
+
+        let export = Embedded::read(&dir, &options()).expect("a repaired store");
+        assert_eq!(export.count(), 3, "{names:?}");
+        store.close().await;
+        assert_complete(&dir, names[0]);
     }
 }
 

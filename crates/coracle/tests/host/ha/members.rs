@@ -71,7 +71,7 @@ fn members_go_with_their_nodes_and_removed_ones_are_reported() -> Result<()> {
         // The old machine takes nothing of its replacement with it.
         site.hosts[2].machine.power_on()?;
         site.hosts[2].fails(START, "coracle recover --rejoin")?;
-        site.hosts[0].prints(HEALTHY, "The cluster is healthy.")?;
+        site.hosts[0].prints(HEALTHY, "No problem was found.")?;
         site.hosts[2].sh("coracle reset --data-dir data --yes")?;
         site.hosts[0].prints("kubectl get node c2 -o name", "node/c2")?;
 
@@ -130,7 +130,7 @@ fn status_needs_only_a_kubeconfig(client: &Host) -> Result<()> {
         "install -m 644 ~/.kube/config /run/kubeconfig; touch /run/program; mount --bind bin/coracle /run/program",
     )?;
     let status = "KUBECONFIG=/run/kubeconfig setpriv --reuid 65534 --regid 65534 --clear-groups /run/program status";
-    client.prints(&format!("{status} | grep -cE '^(c0 +Ready|etcd .* not checked|The cluster is healthy)'"), "3")
+    client.prints(&format!("{status} | grep -cE '^(c0 +Ready|etcd .* not checked|No problem was found)'"), "3")
 }
 
 fn slow_disk_costs_no_lease_and_no_address(site: &mut Site) -> Result<()> {

@@ -16,7 +16,7 @@ use load::Load;
 
 const VIRTUAL_IP: &str = "192.0.2.100";
 /// The warnings about a fault outlast it for a while.
-const HEALTHY: &str = "coracle status --data-dir data | tail -1 | sed 's/, but has .* warnings*//'";
+const HEALTHY: &str = "coracle status --data-dir data | tail -1 | sed 's/, but see the .* above//'";
 /// Flags of every control plane. The audit log shows when its controllers and its scheduler act.
 const CONTROL_PLANE: &str = "--foreground --audit-policy-file audit.json";
 
@@ -80,7 +80,7 @@ impl Site {
     fn wait_until_healthy(&self) -> Result<()> {
         let servers = "coracle status --data-dir data | grep -c '^https.* Ready'";
         self.hosts[0].prints(servers, &self.control_planes.to_string())?;
-        self.hosts[0].prints(HEALTHY, "The cluster is healthy.")
+        self.hosts[0].prints(HEALTHY, "No problem was found.")
     }
 
     fn status(&self, index: usize) -> Result<Value> {

@@ -66,7 +66,7 @@ fn grow_from_the_embedded_store(site: &mut Site) -> Result<String> {
     site.hosts[0].start("up", "Ready after")?;
     site.run_server(0, &site.hosts[0])?;
     let first = &mut site.hosts[0];
-    first.prints(HEALTHY, "The cluster is healthy.")?;
+    first.prints(HEALTHY, "No problem was found.")?;
     let before = first.sh(CONTAINERS)?;
     first.stop()?;
     for (flags, message) in [

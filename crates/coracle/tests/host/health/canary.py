@@ -10,7 +10,8 @@ IMAGE = "busybox:1"
 PORT = 8080
 
 
-def pod(script: str, claim: str | None = None) -> Object:
+def workload(name: str, script: str, claim: str | None = None) -> Object:
+    """Returns a ReplicaSet, which stays as a user's workload does if its pod is rejected."""
     volume = {"persistentVolumeClaim": {"claimName": claim}} if claim else {"emptyDir": {}}
     container = {
         "name": "web",
@@ -18,7 +19,9 @@ def pod(script: str, claim: str | None = None) -> Object:
         "command": ["sh", "-c", f"{script}; exec httpd -f -p {PORT} -h /www"],
         "volumeMounts": [{"name": "www", "mountPath": "/www"}],
     }
-    return {"spec": {"containers": [container], "volumes": [{"name": "www", **volume}]}}
+    pod = {"containers": [container], "volumes": [{"name": "www", **volume}]}
+    labels = {"app": name}
+    return {"spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}}
 
 
 class Canary:
@@ -38,9 +41,9 @@ class Canary:
             create("services", name, {"spec": {"selector": {"app": name}, "ports": [{"port": PORT}]}})
         claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}
         create("persistentvolumeclaims", front, {"spec": claim})
-        create("pods", back, pod(f"echo {word} >/www/index.html"))
+        create("replicasets", back, workload(back, f"echo {word} >/www/index.html"))
         fetch = f"timeout 3 wget -qO /www/index.html http://{back}.default.svc.cluster.local.:{PORT}"
-        create("pods", front, pod(f"until {fetch}; do sleep 1; done", front))
+        create("replicasets", front, workload(front, f"until {fetch}; do sleep 1; done", front))
         path = {"path": "/", "pathType": "Prefix", "backend": {"service": {"name": front, "port": {"number": PORT}}}}
         create("ingresses", front, {"spec": {"rules": [{"host": f"{word}.test", "http": {"paths": [path]}}]}})
 

@@ -90,6 +90,6 @@ class Cluster:
         return json.loads(exchange(connection, method, path, json.dumps(body) if body else None, self.server))
 
     def create(self, plural: str, name: str, fields: Object) -> None:
-        root = "/apis/networking.k8s.io/v1" if plural == "ingresses" else "/api/v1"
+        root = {"ingresses": "/apis/networking.k8s.io/v1", "replicasets": "/apis/apps/v1"}.get(plural, "/api/v1")
         metadata = {"name": name, "labels": {"app": name}}
         self.call("POST", f"{root}/namespaces/default/{plural}", {"metadata": metadata, **fields})

@@ -11,7 +11,7 @@ import subprocess
 from pathlib import Path
 from random import Random
 
-from cluster import DATA, Cluster, Failure
+from cluster import DATA, Cluster, Failure, Object
 
 
 def sh(command: str) -> str:
@@ -146,7 +146,102 @@ def firewall(random: Random, _: Cluster) -> str:
     return do(f"nft 'table inet site {{ chain site {{ {chain} }}; }}'")
 
 
-KINDS = [file, file, process, link, route, sysctl, mount, built_in_object, firewall]
+ADMISSION = "/apis/admissionregistration.k8s.io/v1"
+CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
+DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
+
+
+def create(cluster: Cluster, path: str, fields: Object) -> str:
+    cluster.call("POST", path, {"metadata": {"name": "fault"}, **fields})
+    return f"create in {path}: {json.dumps(fields)}"
+
+
+def kubectl(cluster: Cluster, command: str) -> str:
+    if (done := cluster.run("kubectl", *command.split())).returncode:
+        raise Failure(f"kubectl {command}: {done.stderr}")
+    return f"kubectl {command}"
+
+
+def rule(resource: str, operations: list[str]) -> Object:
+    return {"apiGroups": ["*"], "apiVersions": ["*"], "resources": [resource], "operations": operations}
+
+
+def policy(cluster: Cluster, kind: str, resource: str, spec: Object, binding: Object) -> str:
+    constraints = {"matchConstraints": {"resourceRules": [rule(resource, ["CREATE"])]}}
+    done = create(cluster, f"{ADMISSION}/{kind}admissionpolicies", {"spec": {**spec, **constraints}})
+    create(cluster, f"{ADMISSION}/{kind}admissionpolicybindings", {"spec": {"policyName": "fault", **binding}})
+    return done
+
+
+def mutation(cluster: Cluster, field: str, value: str) -> str:
+    patch = {"expression": f"[JSONPatch{{op: 'add', path: '/spec/{field}', value: {value}}}]"}
+    spec = {"reinvocationPolicy": "Never", "mutations": [{"patchType": "JSONPatch", "jsonPatch": patch}]}
+    return policy(cluster, "mutating", "pods", spec, {})
+
+
+def dead_webhook(random: Random, cluster: Cluster) -> str:
+    """Covers one of the writes that a new pod needs."""
+    resources = ["pods", "pods/binding", "pods/status", "endpointslices"]
+    resources += ["persistentvolumeclaims", "persistentvolumeclaims/status", "persistentvolumes"]
+    hook = {
+        "name": "dead.fault.test",
+        "clientConfig": {"url": "https://127.0.0.1:1"},
+        "rules": [rule(random.choice(resources), ["CREATE", "UPDATE"])],
+        "failurePolicy": random.choice(["Fail", "Fail", "Ignore"]),
+        "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+    }
+    kind = random.choice(["validating", "mutating"])
+    return create(cluster, f"{ADMISSION}/{kind}webhookconfigurations", {"webhooks": [hook]})
+
+
+def admission(random: Random, cluster: Cluster) -> str:
+    match random.randrange(6):
+        case 0 | 1:
+            return dead_webhook(random, cluster)
+        case 2:
+            resource = random.choice(["pods", "pods/binding", "persistentvolumes"])
+            spec = {"validations": [{"expression": random.choice(["false", "object.absent == 1"])}]}
+            return policy(cluster, "validating", resource, spec, {"validationActions": ["Deny"]})
+        case 3:
+            return mutation(cluster, random.choice(["dnsPolicy", "runtimeClassName", "serviceAccountName"]), "'gone'")
+        case 4:
+            return kubectl(cluster, f"create quota fault --hard {random.choice(['pods=0', 'limits.cpu=1'])}")
+        case _:
+            return kubectl(cluster, "label namespace default pod-security.kubernetes.io/enforce=restricted")
+
+
+def placement(random: Random, cluster: Cluster) -> str:
+    match random.randrange(4):
+        case 0:
+            return kubectl(cluster, "cordon --selector kubernetes.io/os=linux")
+        case 1:
+            effect = random.choice(["NoSchedule", "NoExecute", "PreferNoSchedule"])
+            return kubectl(cluster, f"taint nodes --all fault=true:{effect}")
+        case 2:
+            fields = {"nodeSelector": "{'pool': 'gone'}", "schedulerName": "'gone'"}
+            return mutation(cluster, *random.choice(list(fields.items())))
+        case _:
+            limit = {"type": "Container", "defaultRequest": {random.choice(["cpu", "memory"]): "9T"}}
+            return create(cluster, "/api/v1/namespaces/default/limitranges", {"spec": {"limits": [limit]}})
+
+
+def provisioning(random: Random, cluster: Cluster) -> str:
+    if random.random() < 0.25:
+        return kubectl(cluster, f"annotate --overwrite storageclass local-path {DEFAULT_CLASS}=false")
+
+    own = cluster.call("GET", f"{CLASSES}/local-path")["provisioner"]
+    nowhere = [{"matchLabelExpressions": [{"key": "pool", "values": ["gone"]}]}]
+    fields = {
+        "metadata": {"name": "fault", "annotations": {DEFAULT_CLASS: "true"}},
+        "provisioner": random.choice(["gone.test", "kubernetes.io/no-provisioner", own]),
+        "volumeBindingMode": random.choice(["Immediate", "WaitForFirstConsumer"]),
+        "allowedTopologies": random.choice([[], nowhere]),
+    }
+    return create(cluster, CLASSES, fields)
+
+
+KINDS = [file, file, process, link, route, sysctl, mount, built_in_object, firewall, admission, placement, provisioning]
 
 
 def break_something(random: Random, cluster: Cluster) -> str:

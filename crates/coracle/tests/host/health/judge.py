@@ -1,6 +1,7 @@
 """Breaks one thing of a cluster, and compares `coracle status` with what a canary finds.
 
-- If the canary fails for a minute, or what it wrote does not survive a restart, the verdict must not be `healthy`.
+- If the canary fails for a minute, `status` must show a problem, or the canary as failing work. `unknown` is neither.
+- If what the canary wrote does not survive a restart, `status` must have shown a problem.
 - If the canary works and nothing is lost, `status` must exit with 0.
 
 It prints the story, and the verdict in the last line.
@@ -23,7 +24,7 @@ SETTLE_SECONDS = 15
 
 
 def status(cluster: Cluster, sabotage: str | None) -> str:
-    """Returns `broken` if the command fails, and else its verdict."""
+    """Returns `broken` if the command fails, `failing work` if it shows the canary, and else its verdict."""
     if sabotage:
         return {"blind": "healthy", "alarmed": "broken"}[sabotage]
 
@@ -32,8 +33,14 @@ def status(cluster: Cluster, sabotage: str | None) -> str:
     print(f"status exits with {done.returncode} {done.stderr.strip()}")
     for finding in report.get("findings", []):
         print(f"  {finding['severity']} {finding['code']}: {finding['cause']:.300}")
+    failing = report.get("failingWork", [])
+    for work in failing:
+        print(f"  failing: {work['cause']['object']} {work['cause']['summary']:.300}")
 
-    return "broken" if done.returncode else report["verdict"]
+    if done.returncode:
+        return "broken"
+    shows_canary = any(example["name"].startswith("canary-") for work in failing for example in work["examples"])
+    return "failing work" if shows_canary else report["verdict"]
 
 
 def works(canary: Canary, seconds: float, round_seconds: float) -> bool:
@@ -50,7 +57,7 @@ def judge(canary: Canary, patience: float, sabotage: str | None) -> str:
     """A canary that takes `patience` seconds is more than slow."""
     time.sleep(SETTLE_SECONDS)
     if not works(canary, MINUTE - SETTLE_SECONDS, patience):
-        if (said := status(canary.cluster, sabotage)) != "healthy":
+        if (said := status(canary.cluster, sabotage)) in ("broken", "failing work"):
             return f"right: an outage, called {said}"
         if not works(canary, 0, patience):
             return "SILENT OUTAGE"

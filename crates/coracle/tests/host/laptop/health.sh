@@ -42,7 +42,8 @@ echo '{apiVersion: shop.test/v1, kind: Database, metadata: {name: synced}, statu
   kubectl apply -f -
 exits 1 'because pod/shard' coracle why database/synced --exit-code
 
-says healthy coracle status
+says '1 pod: pod/shard in namespace default' coracle status
+says 'No problem was found, but see the 1 failing object above.' coracle status
 
 # A restart of the node is no crash, even if admission has refused the Events that say so.
 # A pod's times are whole seconds, so only a run that began two seconds earlier is known to be older than the new sandbox.

@@ -304,6 +304,11 @@ fn network_namespace() -> io::Result<Vec<u8>> {
     Ok(std::fs::read_link("/proc/thread-self/ns/net")?.into_os_string().into_encoded_bytes())
 }
 
+/// Returns whether a line of the process's log has the field `object`, which its copy then needs too.
+pub(crate) fn is_about_object(text: &str) -> bool {
+    text.contains(" object=")
+}
+
 /// Copies the log of the process, which must not hold Coracle's own standard error, into Coracle's log.
 async fn relay_log(stderr: ChildStderr, log: fn(&str, &str)) {
     let mut lines = BufReader::new(stderr).lines();

@@ -177,7 +177,7 @@ impl Supervisor {
     }
 }
 
-/// Publishes the upstream servers that the process reports as failing. Fails when the process exits.
+/// Publishes why forwarded queries fail, as the process reports it. Fails when the process exits.
 async fn publish_upstreams(reader: impl AsyncRead + Unpin) -> Result<std::convert::Infallible> {
     let problems = Source::default();
     let mut reader = BufReader::with_capacity(256, reader);
@@ -188,14 +188,17 @@ async fn publish_upstreams(reader: impl AsyncRead + Unpin) -> Result<std::conver
         }
         ensure!(line.ends_with('\n'), "unexpected message");
 
-        let servers = line.trim();
-        let cause = format!("pods cannot resolve outside names, because these name servers do not respond: {servers}");
-        problems.set((!servers.is_empty()).then(|| Code::DnsUpstreamFailing.because(cause)));
+        let reasons = line.trim();
+        let cause = format!("pods cannot resolve outside names: {reasons}");
+        problems.set((!reasons.is_empty()).then(|| Code::DnsUpstreamFailing.because(cause)));
     }
 }
 
 fn log(level: &str, text: &str) {
     match level {
+        "WARN" if detached::is_about_object(text) => {
+            tracing::warn!(target: "coracle_dns", object = tracing::field::Empty, "{text}");
+        }
         "WARN" => tracing::warn!(target: "coracle_dns", "{text}"),
         _ => tracing::debug!(target: "coracle_dns", "{text}"),
     }

@@ -3,6 +3,7 @@
 mod files;
 mod host_network;
 mod ingress;
+mod outside;
 mod pod_network;
 mod pod_start;
 mod slow;

@@ -197,6 +197,9 @@ fn log(level: &str, text: &str) {
     match level {
         "INFO" => tracing::debug!(target: ACCESS_LOG, "{text}"),
         "DEBUG" => tracing::debug!(target: "coracle_ingress", "{text}"),
+        _ if detached::is_about_object(text) => {
+            tracing::warn!(target: "coracle_ingress", object = tracing::field::Empty, "{text}");
+        }
         _ => tracing::warn!(target: "coracle_ingress", "{text}"),
     }
 }

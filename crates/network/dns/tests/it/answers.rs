@@ -826,3 +826,26 @@ async fn survives_malformed_packets() {
     let response = fixture.resolve("web.default.svc.cluster.local.", RecordType::A).await;
     assert_eq!(response.answers.len(), 1);
 }
+
+#[tokio::test]
+async fn queries_that_get_no_useful_response_are_reported() {
+    // It passes on an error, as a server does that forwards back to cluster DNS.
+    let (udp, _tcp, failing) = pair().await;
+    tokio::spawn(async move {
+        let mut message = [0; 512];
+        while let Ok((length, client)) = udp.recv_from(&mut message).await {
+            message[2..4].copy_from_slice(&[0x81, 0x82]);
+            udp.send_to(&message[..length], client).await.expect("sent");
+        }
+    });
+
+    let itself = (Ipv4Addr::LOCALHOST, 53).into();
+    for (upstream, reason) in [(failing, "fail or do not respond"), (itself, "only name server is cluster DNS")] {
+        let fixture = Fixture::with(Upstreams::Fixed(vec![upstream]), Arc::default()).await;
+        for name in ["a.test.", "b.test.", "c.test."] {
+            fixture.resolve(name, RecordType::A).await;
+        }
+        let reasons = fixture.server.upstream_failures();
+        assert!(matches!(&reasons[..], [only] if only.contains(reason)), "{reasons:?}");
+    }
+}

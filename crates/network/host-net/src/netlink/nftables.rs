@@ -86,6 +86,8 @@ pub(crate) struct ChainInfo {
     pub name: String,
     /// The `NF_INET_*` of a base chain of the type `filter`.
     pub filter_hook: Option<u32>,
+    /// The same for the type `nat`.
+    pub nat_hook: Option<u32>,
     pub policy_drop: bool,
 }
 
@@ -204,11 +206,14 @@ impl Nftables {
 
 impl ChainInfo {
     fn parse(attrs: &[u8]) -> Self {
-        let is_filter = wire::text(attrs, chain::TYPE) == "filter";
-        let hook = if is_filter { wire::attribute(attrs, chain::HOOK) } else { None };
+        let hook = |kind: &str| {
+            let hook = if wire::text(attrs, chain::TYPE) == kind { wire::attribute(attrs, chain::HOOK) } else { None };
+            wire::number(hook?, chain::HOOK_NUMBER)
+        };
         Self {
             name: wire::text(attrs, chain::NAME),
-            filter_hook: hook.and_then(|hook| wire::number(hook, chain::HOOK_NUMBER)),
+            filter_hook: hook("filter"),
+            nat_hook: hook("nat"),
             policy_drop: wire::number(attrs, chain::POLICY) == Some(libc::NF_DROP as u32),
         }
     }

@@ -46,7 +46,7 @@ impl Orphans {
         if state.queue.iter().any(|orphan| orphan.sandbox_id == sandbox.sandbox_id) {
             return;
         }
-        tracing::warn!(%error, pod = sandbox.pod_name, "failed to detach a sandbox; retrying in the background");
+        tracing::warn!(%error, object = sandbox.pod_name, "failed to detach a sandbox; retrying in the background");
         if state.queue.len() >= ORPHANS_MAX
             && let Some(Orphan { sandbox_id, .. }) = state.queue.pop_front()
         {

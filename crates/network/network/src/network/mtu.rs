@@ -66,7 +66,7 @@ impl Network {
         let sandboxes = self.state().sandboxes.clone();
         for (id, sandbox) in sandboxes {
             if let Err(error) = self.host.raise_veth_mtu(&veth_name(&id), &sandbox.netns, POD_INTERFACE, mtu).await {
-                tracing::warn!(pod = sandbox.pod, error = error.chain(), "failed to raise the MTU of a pod");
+                tracing::warn!(object = sandbox.pod, error = error.chain(), "failed to raise the MTU of a pod");
             }
         }
     }

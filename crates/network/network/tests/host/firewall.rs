@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_cri::{PodNetwork, PodNetworkRequest, PortMapping, Protocol};
-use coracle_host_net::PortAccess::{Blocked, Open, Unknown};
+use coracle_host_net::PortAccess::{Blocked, Open, Redirected, Unknown};
 use coracle_host_net::lab::Namespace;
 use coracle_host_net::{FirewallFinding, HostAccess, HostNet, Kernel, Opening, PortAccess};
 use coracle_network::{Config, Network, OpenToPods, Proto, reset};
@@ -256,6 +256,15 @@ fn the_verdict_on_a_port_follows_nftables() {
     ] {
         let chain = format!("type filter hook input priority 0; {rules}; meta l4proto tcp reject with tcp reset");
         lab.assert_access(&format!("nft 'flush ruleset; table inet wall {{ chain base {{ {chain}; }}; }}'"), expected);
+    }
+
+    for (rules, expected) in [
+        ("tcp dport 81 dnat to 192.0.2.1:82", Redirected),
+        ("ip daddr 192.0.2.0/24 tcp dport { 22, 81 } redirect to 82", Redirected),
+        ("ip daddr 10.96.0.1 dnat to 192.0.2.99; tcp dport 80 redirect to 82; meta mark 1 dnat to 192.0.2.99", Open),
+    ] {
+        let chain = format!("type nat hook prerouting priority -100; {rules}");
+        lab.assert_access(&format!("nft 'flush ruleset; table ip wall {{ chain base {{ {chain}; }}; }}'"), expected);
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) fn prepare(
             runtime.share_mounts(Path::new(&each.mount.host_path))?;
         }
         if let Err(error) = prepare_sub_path(Path::new(&each.mount.host_path), &path, target) {
-            tracing::warn!(%error, pod, container, volume, "failed to prepare subPath");
+            tracing::warn!(%error, object = pod, container, volume, "failed to prepare subPath");
             return Err(sub_path_error(Path::new(&each.mount.host_path), volume, container));
         }
         each.mount.host_path = target.to_string_lossy().into_owned();

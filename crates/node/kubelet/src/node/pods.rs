@@ -490,7 +490,7 @@ async fn catch_panic(uid: String, work: impl Future<Output = ()>, pause: impl Fu
     if AssertUnwindSafe(work).catch_unwind().await.is_ok() {
         return None;
     }
-    tracing::error!(uid, "pod worker panicked");
+    tracing::error!(object = uid, "pod worker panicked");
     pause.await;
     Some(uid)
 }

@@ -324,7 +324,7 @@ impl MirrorSyncer {
                 Err(error) if error.status().is_some_and(|status| status.is("Invalid")) => {
                     // The static pod runs regardless.
                     if self.rejected.insert(pod.uid().to_owned()) {
-                        tracing::warn!(%error, pod = pod.name(), "API server rejected mirror pod");
+                        tracing::warn!(%error, object = pod.name(), "API server rejected mirror pod");
                     }
                 }
                 Err(error) => failed = Some(error),

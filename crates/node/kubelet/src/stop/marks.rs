@@ -67,7 +67,7 @@ impl Marks {
     /// Sets a mark, and logs a failure to write it.
     pub(crate) async fn set(&self, mark: Mark, id: &str) {
         if let Err(error) = self.try_set(mark, id).await {
-            warn_limited!(%error, id, "failed to record the stop of a container");
+            warn_limited!(%error, object = id, "failed to record the stop of a container");
         }
     }
 

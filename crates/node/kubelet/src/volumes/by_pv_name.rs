@@ -51,7 +51,7 @@ pub(super) async fn show(ctx: &Context, pod: &Pod, plugin_dir: &str, volume: &st
     let Some(target) = dir(ctx, pod, plugin_dir, volume, pv_name) else { return };
     let files = files.to_owned();
     if let Err(error) = blocking(move || bind(&files, &target)).await {
-        coracle_tasks::warn_limited!(%error, pod = pod.name(), pv_name, "failed to mount a PV for backup tools");
+        coracle_tasks::warn_limited!(%error, object = pod.name(), pv_name, "failed to mount a PV for backup tools");
     }
 }
 

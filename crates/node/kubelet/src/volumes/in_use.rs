@@ -68,7 +68,7 @@ pub(super) async fn take(ctx: &Ctx, pod: &Pod, volume: &str, keys: Keys) -> Resu
 
         // A full disk must not take the volume from a pod that an older release has started.
         if let Err(error) = record(&ctx.pod_dir(&uid), &volume, &keys) {
-            coracle_tasks::warn_limited!(%error, uid, "failed to record a volume of a running pod");
+            coracle_tasks::warn_limited!(%error, object = uid, "failed to record a volume of a running pod");
         }
         Ok(())
     })

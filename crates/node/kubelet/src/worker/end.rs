@@ -56,7 +56,7 @@ impl Worker {
         }
         volumes::unpublish(&self.ctx, self.pod.uid()).await;
         if let Err(error) = volumes::tear_down_volumes(&self.ctx.pod_dir(self.pod.uid())).await {
-            tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
+            tracing::warn!(%error, object = self.pod.name(), "failed to tear down volumes");
         }
         self.ctx.release_volumes(self.pod.namespace(), self.pod.uid());
     }

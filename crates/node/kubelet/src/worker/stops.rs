@@ -132,7 +132,9 @@ impl Worker {
             });
 
             let result = stop(&*ctx.runtime, &marks, id, hook, join_all(before).map(drop), deadline).await;
-            result.inspect_err(|error| tracing::warn!(%error, container.name, id, "failed to stop container")).is_ok()
+            result
+                .inspect_err(|error| tracing::warn!(%error, container.name, object = id, "failed to stop container"))
+                .is_ok()
         };
 
         let task = AbortOnDropHandle::new(Task::request("container stop", stopping).spawn());

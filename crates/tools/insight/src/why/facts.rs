@@ -13,6 +13,9 @@ use super::exam::Fault;
 use super::fields::time;
 use crate::Listener;
 
+/// The reason for what was never requested.
+pub const UNREAD: &str = "it is beyond the limits of one run";
+
 /// Something to read.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Want {
@@ -133,7 +136,7 @@ impl<'a> View<'a> {
             None => {
                 self.misses.set(self.misses.get() + 1);
                 self.wants.borrow_mut().insert(want);
-                Err("it is beyond the limits of one run")
+                Err(UNREAD)
             }
         }
     }

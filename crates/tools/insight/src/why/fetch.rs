@@ -55,12 +55,22 @@ type FindRoots<'a> = &'a (dyn Fn(&View<'_>) -> Roots + Sync);
 
 impl Inquiry<'_> {
     pub(super) async fn gather(&self, roots: FindRoots<'_>) -> Examined {
+        self.gather_if(roots, |_| true).await
+    }
+
+    /// Reads only objects. It asks no node, reads no log, and does not simulate the scheduler.
+    pub(super) async fn gather_objects(&self, roots: FindRoots<'_>) -> Examined {
+        self.gather_if(roots, |want| matches!(want, Want::List { .. } | Want::Object(_))).await
+    }
+
+    async fn gather_if(&self, roots: FindRoots<'_>, is_read: fn(&Want) -> bool) -> Examined {
         let mut facts = Facts { now: self.server_time().await, answers: HashMap::new() };
         let mut examined = Examined::default();
         let mut settled = HashSet::new();
         let mut checks = 0;
         for _ in 0..ROUNDS_MAX {
-            let wants = examined.update(View::new(&facts, self.discovery), roots, &mut settled);
+            let mut wants = examined.update(View::new(&facts, self.discovery), roots, &mut settled);
+            wants.retain(is_read);
             // Examinations that lack objects may ask for more than they will need, so the costly steps wait.
             let step = |want: &Want| match want {
                 Want::List { .. } => 0,
@@ -198,7 +208,7 @@ impl Inquiry<'_> {
     }
 }
 
-fn reason(error: &Error) -> String {
+pub(super) fn reason(error: &Error) -> String {
     if error.status().is_some_and(|status| status.code == 403) { "no right".to_owned() } else { error.with_causes() }
 }
 

@@ -18,6 +18,7 @@ mod container;
 mod environment;
 mod exam;
 mod facts;
+mod failing;
 mod fetch;
 mod fields;
 mod gateway;
@@ -47,6 +48,7 @@ mod similar;
 mod stale;
 mod storage;
 mod survey;
+mod trial;
 mod units;
 mod workload;
 
@@ -55,11 +57,13 @@ use coracle_client::Client;
 use coracle_kubectl::{Discovery, Resource, kubectl_error};
 
 use self::facts::View;
+pub use self::failing::{Failing, FailingWork, failing_work};
 pub(crate) use self::fetch::Inquiry;
 pub use self::graph::{Graph, Link, Node, State};
 pub use self::report::{Finding, Report, Subject, Verdict};
 pub use self::restart::failing_until;
 pub use self::survey::{Problem, Survey};
+pub use self::trial::{Trial, try_new_pod};
 
 /// Explains the state of an object, as far as the client may read the cluster. Fails if the object cannot be read.
 pub async fn explain(

@@ -82,7 +82,8 @@ impl Subject {
     }
 
     /// Names the object for a reader who has `namespace` in mind.
-    pub(super) fn seen_from(&self, namespace: &str) -> String {
+    #[must_use]
+    pub fn seen_from(&self, namespace: &str) -> String {
         match self.namespace.is_empty() || self.namespace == namespace {
             true => self.object.clone(),
             false => format!("{} in namespace {}", self.object, self.namespace),

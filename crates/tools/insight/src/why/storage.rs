@@ -126,7 +126,8 @@ fn unbound(exam: &mut Exam<'_>) -> Fault {
     if class["volumeBindingMode"] == "WaitForFirstConsumer" && !has_node(claim) && warnings.is_empty() {
         return waits_for_pod(exam);
     }
-    let fault = unbound(&format!("the provisioner {provisioner} has not made a volume"));
+    let fault =
+        unbound(&format!("the provisioner {provisioner} of the StorageClass {class_name} has not made a volume"));
     let silent = warnings.is_empty().then(|| format!("check that {provisioner} is installed and running"));
     let refuses_mode = warnings.iter().any(|warning| warning.contains("only support ReadWriteOnce"));
     let mode = refuses_mode.then_some("create it again with ReadWriteOnce, which the pods of one node can share");

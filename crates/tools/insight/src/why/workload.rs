@@ -10,6 +10,8 @@ use super::units;
 
 /// Further pods of a workload are only counted.
 pub const PODS_MAX: usize = 20;
+/// The summary of a workload whose pods the API server rejects.
+pub const CANNOT_CREATE: &str = "cannot create pods";
 
 const REJECTIONS: &[(&str, &str)] = &[
     ("exceeded quota", "raise that ResourceQuota, or lower the replicas or their requests"),
@@ -172,7 +174,7 @@ pub fn cannot_create(exam: &mut Exam<'_>) -> Option<Fault> {
     let failure = recorded.or_else(|| last.filter(|event| event["type"] == "Warning").map(message))?;
     let units =
         units::huge_requests(&exam.object["spec"]["template"]["spec"]).into_iter().filter(|_| failure.contains("cpu"));
-    let fault = Fault::new("cannot create pods").remedies(units).remedies(remedy_for(&failure, REJECTIONS));
+    let fault = Fault::new(CANNOT_CREATE).remedies(units).remedies(remedy_for(&failure, REJECTIONS));
     Some(fault.details([failure]))
 }
 

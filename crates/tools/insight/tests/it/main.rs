@@ -70,3 +70,52 @@ async fn the_scheduler_is_not_suspected_once_it_waits_for_a_provisioner() {
         assert_eq!(report.contains("check that the scheduler runs"), name == "new", "{report}");
     }
 }
+
+#[tokio::test]
+async fn failing_work_is_counted_by_cause() {
+    let api = coracle_fake_api::FakeApi::default();
+    let object = |kind: &str, name: &str, spec, status| {
+        json!({"apiVersion": if kind == "ReplicaSet" { "apps/v1" } else { "v1" }, "kind": kind,
+            "metadata": {"name": name, "namespace": "shop", "uid": name}, "spec": spec, "status": status})
+    };
+    let condition =
+        |kind: &str, status: &str, message: &str| json!([{"type": kind, "status": status, "message": message}]);
+
+    // More pods than are examined, of two controllers.
+    for number in 0..120 {
+        let status = json!({"phase": "Pending", "conditions": condition("PodScheduled", "False", "Too many pods")});
+        let mut pod = object("Pod", &format!("web-{number}"), json!({}), status);
+        pod["metadata"]["ownerReferences"] = json!([{"controller": true, "uid": (number % 2).to_string()}]);
+        api.add(pod);
+    }
+    api.add(object("Pod", "done", json!({}), json!({"phase": "Succeeded"})));
+    api.add(object(
+        "Pod",
+        "ready",
+        json!({}),
+        json!({"phase": "Running", "conditions": condition("Ready", "True", "")}),
+    ));
+    let refused = json!({"conditions": condition("ReplicaFailure", "True", "exceeded quota")});
+    api.add(object("ReplicaSet", "cart", json!({"replicas": 2}), refused));
+
+    api.add(json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "late"},
+        "provisioner": "disks", "volumeBindingMode": "WaitForFirstConsumer"}));
+    for (name, class) in [("first", "gone"), ("second", "gone"), ("unused", "late")] {
+        api.add(object("PersistentVolumeClaim", name, json!({"storageClassName": class}), json!({"phase": "Pending"})));
+    }
+
+    let work = coracle_insight::failing_work(&api.client()).await;
+    let line = |it: &coracle_insight::Failing| {
+        format!("{} {} {} {} {:?}\n", it.pods, it.workloads, it.claims, it.cause.summary, it.cause.details)
+    };
+    expect_test::expect![[r#"
+        120 0 0 is pending ["Too many pods"]
+        0 0 2 is not bound: there is no StorageClass gone, and no PV matches []
+        0 1 0 cannot create pods ["exceeded quota"]
+    "#]]
+    .assert_eq(&String::from_iter(work.causes.iter().map(line)));
+    assert!(work.unread.is_empty(), "{:?}", work.unread);
+
+    api.fail("GET /api/v1/pods", 403);
+    assert_eq!(coracle_insight::failing_work(&api.client()).await.unread, ["pods: no right"]);
+}

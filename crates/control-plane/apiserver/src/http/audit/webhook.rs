@@ -36,7 +36,7 @@ pub(super) struct Webhook {
 
 impl Webhook {
     pub(super) fn start(config: &AuditWebhook) -> Result<Self, String> {
-        let client = Arc::new(WebhookClient::new(&config.server, "kube-apiserver-audit")?);
+        let client = Arc::new(WebhookClient::new(&config.server, "kube-apiserver-audit", "the audit webhook")?);
         let counts = Arc::<Counts>::default();
         let closing = CancellationToken::new();
         let sender = TaskTracker::new();

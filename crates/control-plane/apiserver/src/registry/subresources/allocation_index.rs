@@ -121,7 +121,7 @@ impl Owners {
         }
         for (claim, other) in &self.shared {
             if let (Claim::Port(port), Some(service)) = (claim, self.by_claim.get(claim)) {
-                tracing::warn!(port, %service, %other, "two Services have one node port: give one of them another port");
+                tracing::warn!(port, object = %service, %other, "two Services have one node port: give one of them another port");
             }
         }
     }

@@ -77,7 +77,7 @@ async fn follow(mut feed: FeedReader<tokio::net::unix::OwnedReadHalf>, server: &
     }
 }
 
-/// Sends a line with the failing upstream servers whenever these change. It never returns.
+/// Sends a line with the reasons why forwarded queries fail, whenever these change. It never returns.
 async fn report_upstreams(mut writer: tokio::net::unix::OwnedWriteHalf, server: &Server) -> Result<()> {
     let mut reported = String::new();
     loop {
@@ -86,7 +86,7 @@ async fn report_upstreams(mut writer: tokio::net::unix::OwnedWriteHalf, server: 
         }
         tokio::time::sleep(REPORT_INTERVAL).await;
 
-        let failing = server.failing_upstreams().join(", ");
+        let failing = server.upstream_failures().join("; ");
         if failing != reported {
             // Coracle may have stopped.
             let _ = writer.write_all(format!("{failing}\n").as_bytes()).await;

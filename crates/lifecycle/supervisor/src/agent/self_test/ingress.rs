@@ -66,6 +66,10 @@ fn unavailable_ports(ports: &IngressPorts) -> Vec<Problem> {
 }
 
 fn firewall_problem(PortFinding { port, access, firewall }: PortFinding) -> Problem {
+    if access == PortAccess::Redirected {
+        let cause = format!("another program ({firewall}) redirects connections from other machines to port {port}");
+        return Code::IngressPortBlocked.because(cause).about(port).with_remedy("remove that DNAT rule");
+    }
     if access != PortAccess::Blocked {
         let cause = format!("port {port} was not checked: the firewall ({firewall}) has rules that may close it");
         let remedy = "connect to the port from another machine, or open it with a rule that comes first";

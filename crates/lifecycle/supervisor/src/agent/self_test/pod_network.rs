@@ -20,7 +20,7 @@ use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 
 use super::slow::SlowProbe;
-use super::{failure, is_stuck};
+use super::{failure, is_stuck, outside};
 use crate::agent::{AgentConfig, Names, cluster_dns};
 
 /// Each has another source port, so together they find one dead endpoint among a few.
@@ -97,13 +97,15 @@ impl Probe {
         });
 
         if let ([client, server], true) = (&pods[..], problems.is_empty()) {
-            let (dns, traffic, api) = tokio::join!(
+            let (dns, traffic, api, outside) = tokio::join!(
                 self.dns_problem(Some(client)),
                 connect(client, server, self.translated),
-                self.api_problem(client)
+                self.api_problem(client),
+                outside::problem(client.request.netns_path.as_ref(), self.translated.is_ipv6())
             );
             problems.extend(dns);
             problems.extend(api);
+            problems.extend(outside);
             problems.extend(traffic.err().map(|error| Code::PodTrafficFailing.because(format!("{error:#}"))));
         } else {
             problems.extend(self.dns_problem(None).await);

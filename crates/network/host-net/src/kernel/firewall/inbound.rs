@@ -18,14 +18,18 @@ use crate::netlink::nftables::{Family, RuleInfo};
 use crate::netlink::{Nftables, Route};
 use crate::{PortAccess, PortFinding, Result};
 
+const PREROUTING_HOOK: u32 = 0;
 const INPUT_HOOK: u32 = 1;
 const LOOPBACK_INDEX: u32 = 1;
 /// Begins the comments of Coracle's own rules, which admit its interfaces and the other nodes, and no client.
 const OWN_COMMENT: &str = "coracle: ";
 
 /// The SYN of a client whose address is not known.
+#[derive(Clone, Copy)]
 struct Packet<'a> {
     is_ipv4: bool,
+    /// `None` stands for any address of the host.
+    destination: Option<IpAddr>,
     port: u16,
     interface: &'a str,
     interface_index: u32,
@@ -35,7 +39,7 @@ struct Packet<'a> {
 
 impl Packet<'_> {
     fn on_eth0(port: u16) -> Self {
-        Self { is_ipv4: true, port, interface: "eth0", interface_index: 2, pod_cidrs: &[] }
+        Self { is_ipv4: true, destination: None, port, interface: "eth0", interface_index: 2, pod_cidrs: &[] }
     }
 
     fn cannot_come_from(&self, source: IpNet) -> bool {
@@ -55,12 +59,19 @@ pub(crate) async fn port_findings(
     let mut packets = Vec::new();
     for &port in ports {
         for (index, interface) in &interfaces {
-            packets.push(Packet { is_ipv4: address.is_ipv4(), port, interface, interface_index: *index, pod_cidrs });
+            packets.push(Packet {
+                is_ipv4: address.is_ipv4(),
+                destination: None,
+                port,
+                interface,
+                interface_index: *index,
+                pod_cidrs,
+            });
         }
     }
 
     // A packet must pass every firewall, and one interface is enough.
-    let firewalls = evaluate(connection, coracle_nft::Family::of(address), &packets).await?;
+    let firewalls = evaluate(connection, address, &packets).await?;
     let strictest = |index: usize| firewalls.iter().map(|(name, results)| (results[index], name)).max();
     let finding = |&port: &u16| {
         let of_port = (0..packets.len()).filter(|index| packets[*index].port == port);
@@ -96,21 +107,22 @@ async fn uplinks(route: &Route, address: IpAddr) -> Result<Vec<(u32, String)>> {
     Ok(if names.is_empty() { vec![(0, String::new())] } else { Vec::from_iter(names) })
 }
 
-/// Returns the firewall of each input chain, with its result for each packet.
+/// Returns the firewall of each input chain and each chain for DNAT, with its result for each packet to `address`.
 async fn evaluate(
     connection: &Nftables,
-    family: coracle_nft::Family,
+    address: IpAddr,
     packets: &[Packet<'_>],
 ) -> Result<Vec<(String, Vec<PortAccess>)>> {
+    let family = coracle_nft::Family::of(address);
     let what = || "list the rules of nftables".to_owned();
     let mut results = Vec::new();
     for family in [family.into(), Family::Inet] {
         let mut tables = connection.tables(family).await.context(what)?;
         tables.retain(|table| !table.is_dormant && !table.name.starts_with("coracle"));
         for table in tables {
-            let mut inputs = connection.chains(family, &table.name).await.context(what)?;
-            inputs.retain(|chain| chain.filter_hook == Some(INPUT_HOOK));
-            if inputs.is_empty() {
+            let mut bases = connection.chains(family, &table.name).await.context(what)?;
+            bases.retain(|chain| chain.filter_hook == Some(INPUT_HOOK) || chain.nat_hook == Some(PREROUTING_HOOK));
+            if bases.is_empty() {
                 continue;
             }
 
@@ -122,8 +134,18 @@ async fn evaluate(
                 sets.insert(name, elements);
             }
 
-            for input in inputs {
-                let access = |packet| walk::access(&nft::chains(&rules, &sets, packet), &input.name, input.policy_drop);
+            for base in bases {
+                let walk = |packet: &Packet<'_>| {
+                    walk::access(&nft::chains(&rules, &sets, packet), &base.name, base.policy_drop)
+                };
+                // Many programs translate some ports, so only a rule that certainly takes this one counts.
+                let access = |packet: &Packet<'_>| match base.nat_hook {
+                    None => walk(packet),
+                    Some(_) if walk(&Packet { destination: Some(address), ..*packet }) == PortAccess::Blocked => {
+                        PortAccess::Redirected
+                    }
+                    Some(_) => PortAccess::Open,
+                };
                 results.push((format!("table {}", table.name), packets.iter().map(access).collect()));
             }
         }

@@ -23,7 +23,7 @@ pub(super) fn access(listing: &str, packet: &Packet<'_>) -> PortAccess {
 pub(super) fn target(name: &str) -> Action {
     match name {
         "ACCEPT" => Action::Accept,
-        "DROP" | "REJECT" => Action::Drop,
+        "DROP" | "REJECT" | "DNAT" | "REDIRECT" => Action::Drop,
         "RETURN" => Action::Return,
         "LOG" | "NFLOG" | "MARK" | "CONNMARK" | "TCPMSS" => Action::Continue,
         _ => Action::Unknown,

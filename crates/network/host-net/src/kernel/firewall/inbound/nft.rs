@@ -81,7 +81,7 @@ impl Evaluation {
             "payload" => self.register = self.payload(data, packet),
             "bitwise" => self.register = self.register.masked(value_in(data, 4), value_in(data, 5)),
             "immediate" => self.rule.action = verdict(attribute(data, 2).unwrap_or_default()),
-            "reject" => self.rule.action = Action::Drop,
+            "reject" | "nat" | "redir" => self.rule.action = Action::Drop,
             "target" => self.rule.action = iptables::target(&text(data, 1)),
             "queue" | "synproxy" => self.rule.action = Action::Unknown,
             "cmp" => return self.register.compare(number(data, 2), value_in(data, 3), packet),
@@ -111,7 +111,11 @@ impl Evaluation {
         match (header, offset, bytes, packet.is_ipv4) {
             (NETWORK_HEADER, 9, 1, true) | (NETWORK_HEADER, 6, 1, false) => Register::Known(vec![TCP]),
             (NETWORK_HEADER, 12, _, true) | (NETWORK_HEADER, 8, _, false) => Register::Source(bytes.saturating_mul(8)),
-            (NETWORK_HEADER, 16, _, true) | (NETWORK_HEADER, 24, _, false) => Register::Destination,
+            (NETWORK_HEADER, 16, _, true) | (NETWORK_HEADER, 24, _, false) => match packet.destination {
+                Some(IpAddr::V4(address)) => Register::Known(address.octets().into()),
+                Some(IpAddr::V6(address)) => Register::Known(address.octets().into()),
+                None => Register::Destination,
+            },
             (TRANSPORT_HEADER, 13, 1, _) => Register::Known(vec![SYN]),
             (TRANSPORT_HEADER, 2, 2, _) => {
                 self.rule.names_port = true;

@@ -24,6 +24,7 @@ pub(super) enum Action {
     #[default]
     Continue,
     Accept,
+    /// The packet does not reach its port: it is dropped, rejected or sent elsewhere.
     Drop,
     Return,
     Jump(String),
