@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use coracle_api_meta::{Gvr, ObjectExt as _, Value};
 use coracle_api_types::Object as _;
-use coracle_client::{Client, DynamicApi, Result, WriteParams};
+use coracle_client::{Client, DynamicApi, Error, WriteParams};
 use coracle_json::json;
 use coracle_plan_scheduler::ApiObject;
 use coracle_problems::{Code, Problem, Severity};
@@ -82,7 +82,7 @@ impl Trial {
         object
     }
 
-    async fn place(&mut self, client: &Client, mut pod: Value, claim: Option<Value>) -> Result<()> {
+    async fn place(&mut self, client: &Client, mut pod: Value, claim: Option<Value>) -> Result<(), Error> {
         let mut objects = Vec::new();
         for plural in NODE_RESOURCES {
             objects.extend(snapshot::load_kind(client, plural, "").await?);
@@ -120,7 +120,7 @@ impl Trial {
     }
 
     /// Judges the StorageClass that admission has given the PVC. Returns the two if the scheduler has to consider them.
-    async fn provision(&mut self, client: &Client, mut claim: Value) -> Result<Vec<ApiObject>> {
+    async fn provision(&mut self, client: &Client, mut claim: Value) -> Result<Vec<ApiObject>, Error> {
         let mut classes = Vec::new();
         let mut keep = |class: &mut Value| {
             classes.push(class.clone());
