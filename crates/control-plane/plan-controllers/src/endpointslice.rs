@@ -80,6 +80,7 @@ pub fn plan(view: &View<'_>) -> Plan {
         types.iter().for_each(|address_type| spread(&mut desired, address_type, shares));
     }
     let labels = labels_of(service.metadata.labels.as_ref(), service.name(), CONTROLLER, Some(service));
+    let created = service.metadata.creation_timestamp.as_ref().map(|time| time.0);
     let template = Template {
         name: service.name(),
         namespace: service.namespace(),
@@ -88,6 +89,7 @@ pub fn plan(view: &View<'_>) -> Plan {
         owner: controller_ref(service),
         may_create: !service.is_deleting(),
         changed_at: changed_at(service, view.pods),
+        first_trigger_time: if view.slices.is_empty() { created } else { None },
         endpoints_max: view.endpoints_max,
     };
     let is_owned = |slice: &&EndpointSlice| {
@@ -133,6 +135,7 @@ pub fn plan_mirror(
         owner: controller_ref(endpoints),
         may_create: !endpoints.is_deleting(),
         changed_at: HashMap::new(),
+        first_trigger_time: None,
         endpoints_max: addresses_max,
     };
     reconcile(&template, desired, &owned)
@@ -304,10 +307,13 @@ struct Template<'a> {
     may_create: bool,
     /// See [`changed_at`].
     changed_at: HashMap<&'a str, Timestamp>,
+    /// When the Service was created, if it has no slices yet.
+    first_trigger_time: Option<Timestamp>,
     endpoints_max: usize,
 }
 
 /// Sets [`TRIGGER_TIME`] to the earliest change among the endpoints that are new or have begun or ceased to serve.
+/// The first slices of a Service get the time of its creation.
 /// Source: `TriggerTimeTracker`.
 fn with_trigger_time(
     template: &Template<'_>,
@@ -322,7 +328,7 @@ fn with_trigger_time(
     let known: HashMap<&str, Option<bool>> = before.into_iter().flat_map(states).collect();
     let changed = states(&slice).filter(|(uid, serving)| known.get(uid) != Some(serving));
     let earliest = changed.filter_map(|(uid, _)| template.changed_at.get(uid).copied()).min();
-    if let Some(time) = earliest {
+    if let Some(time) = template.first_trigger_time.or(earliest) {
         slice.metadata.annotations.get_or_insert_default().insert(TRIGGER_TIME.to_owned(), time.to_string());
     } else if let Some(annotations) = &mut slice.metadata.annotations {
         annotations.remove(TRIGGER_TIME);
@@ -484,6 +490,7 @@ fn slice_of(
 mod tests {
     use super::*;
     use coracle_json::{Value, json};
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
     fn service(spec: &Value) -> Service {
         let mut merged = json!({"selector": {"app": "x"}, "ports": [{"port": 80}]});
@@ -544,7 +551,8 @@ mod tests {
 
     #[test]
     fn records_when_the_change_of_a_slice_was_triggered() {
-        let service = service(&json!({}));
+        let mut service = service(&json!({}));
+        service.metadata.creation_timestamp = Some(Time("2026-01-01T00:00:00Z".parse().expect("time")));
         let node = Arc::new(Node::default());
         let pod = |uid: &str, ready: &str, minute: u8| {
             let ready =
@@ -555,6 +563,7 @@ mod tests {
         };
         let mut slices = Vec::new();
         for (pods, expected) in [
+            (vec![], Some("2026-01-01T00:00:00Z")),
             (vec![pod("1", "True", 1), pod("2", "False", 2)], Some("2026-01-01T00:01:00Z")),
             (vec![pod("1", "True", 1), pod("2", "True", 3)], Some("2026-01-01T00:03:00Z")),
             (vec![pod("1", "True", 1)], None),
