@@ -54,6 +54,17 @@ fn fresh_writes_have_the_results_of_kube_apiserver() {
 }
 
 #[test]
+fn a_race_of_ours_fails_its_story() {
+    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let output = isolated_command(here.join("../../target/python/bin/python"))
+        .arg("-B")
+        .arg(here.join("tests/host/upstream/stories/verdict_test.py"))
+        .output()
+        .expect("python");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
 fn controllers_end_stories_as_upstreams_do() {
     run_with("stories/controllers.sh", &["--short", "--count", "10", "--seed", "0"], SECONDS_MAX);
 }

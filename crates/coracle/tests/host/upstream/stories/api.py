@@ -22,12 +22,14 @@ KINDS = {
     "discovery.k8s.io/v1": "EndpointSlice",
     "autoscaling/v2": "HorizontalPodAutoscaler",
     "storage.k8s.io/v1": "StorageClass",
+    "resource.k8s.io/v1": "DeviceClass ResourceSlice ResourceClaim ResourceClaimTemplate",
     "scheduling.k8s.io/v1": "PriorityClass",
     "apiregistration.k8s.io/v1": "APIService",
     "admissionregistration.k8s.io/v1": "ValidatingAdmissionPolicy ValidatingAdmissionPolicyBinding",
 }
 VERSIONS = {kind: version for version, kinds in KINDS.items() for kind in kinds.split()}
 CLUSTER_SCOPED = {"PersistentVolume", "Node", "Namespace", "StorageClass", "PriorityClass"}
+CLUSTER_SCOPED |= {"DeviceClass", "ResourceSlice"}
 
 
 @dataclass

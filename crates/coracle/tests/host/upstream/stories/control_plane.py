@@ -17,8 +17,9 @@ from view import View
 
 WATCHED = """Pod Service Endpoints EndpointSlice ConfigMap ResourceQuota PersistentVolumeClaim PersistentVolume Event
     Node Deployment ReplicaSet StatefulSet DaemonSet ControllerRevision Job CronJob PodDisruptionBudget
-    HorizontalPodAutoscaler""".split()
+    HorizontalPodAutoscaler ResourceClaim""".split()
 PRIORITIES = 60
+PATIENT_PRIORITIES = 32
 KUBELET_THREADS = 4
 SERVER_FLAGS = """--token-auth-file=tokens.csv --service-cluster-ip-range=10.96.0.0/16 --enable-aggregator-routing=true
     --tls-cert-file=serving.crt --tls-private-key-file=serving.key --client-ca-file=serving.crt
@@ -31,12 +32,19 @@ MANAGER_FLAGS = """--node-monitor-grace-period=10h --node-eviction-rate=1000 --s
     --horizontal-pod-autoscaler-downscale-stabilization=1s --controllers=*,-ttl-controller""".split()
 # Upstream polls for these, where Coracle follows its watches.
 POLLING_FLAGS = ["--node-monitor-period=1s", "--pvclaimbinder-sync-period=2s"]
+# With these gates, 1.34 has what the stories of a gated plane use of 1.37.
+GATES = """DRAConsumableCapacity DRADeviceBindingConditions DRADeviceTaints ClearingNominatedNodeNameAfterBinding
+    PodTopologyLabelsAdmission""".split()
 
 
 class ControlPlane:
-    def __init__(self, is_upstream: bool) -> None:
-        self.name = "upstream" if is_upstream else "ours"
-        self.api = Api(6444 if is_upstream else 6443)
+    """A gated plane is upstream with `GATES`, or Coracle as 1.37. The others are 1.34 with its defaults."""
+
+    def __init__(self, is_upstream: bool, is_gated: bool) -> None:
+        self.is_upstream = is_upstream
+        self.is_gated = is_gated
+        self.name = ("upstream" if is_upstream else "ours") + "-gated" * is_gated
+        self.api = Api(6443 + is_upstream + 2 * is_gated)
         self.kubelet = Kubelet(self.api)
         self.views: dict[str, View] = defaultdict(View)
         self.unsynced: queue.Queue[tuple[View, str]] = queue.Queue()
@@ -48,13 +56,19 @@ class ControlPlane:
 
         flags = [*SERVER_FLAGS, f"--secure-port={self.api.port}"]
         if is_upstream:
-            etcd = Process("etcd", "etcd", f"--data-dir={self.data.name}", "--unsafe-no-fsync")
-            self.servers = [self.run("apiserver", *flags, "--etcd-servers=http://127.0.0.1:2379"), etcd]
+            clients, peers = (f"http://127.0.0.1:{port + 2 * is_gated}" for port in (2379, 2380))
+            urls = [f"--{it}-client-urls={clients}" for it in ("listen", "advertise")] + [f"--listen-peer-urls={peers}"]
+            etcd = Process(f"{self.name}-etcd", "etcd", f"--data-dir={self.data.name}", "--unsafe-no-fsync", *urls)
+            flags.append(f"--runtime-config=resource.k8s.io/v1alpha3={str(is_gated).lower()}")
+            self.servers = [self.run("apiserver", *flags, f"--etcd-servers={clients}"), etcd]
         else:
-            self.servers = [self.run("apiserver", *flags, "--emulated-version=1.34", f"--data-dir={self.data.name}")]
+            version = f"--emulated-version={'1.37' if is_gated else '1.34'}"
+            self.servers = [self.run("apiserver", *flags, version, f"--data-dir={self.data.name}")]
 
     def run(self, component: str, *flags: str) -> Process:
-        program = [f"kube-{component}"] if self.name == "upstream" else [os.environ["CORACLE"], component]
+        program = [f"kube-{component}"] if self.is_upstream else [os.environ["CORACLE"], component]
+        if self.is_upstream and self.is_gated:
+            program += [f"--feature-gates={gate}=true" for gate in GATES]
         return Process(f"{self.name}-{component}", *program, *flags)
 
     def start_controllers(self) -> None:
@@ -63,6 +77,8 @@ class ControlPlane:
         self.api.install_refusals(["*", "pods/binding"], "namespaceSelector", "namespaceObject.metadata.labels")
         for level in range(PRIORITIES):
             self.api.create("PriorityClass", f"level-{level}", value=level)
+        for level in range(PATIENT_PRIORITIES):
+            self.api.create("PriorityClass", f"patient-{level}", value=level, preemptionPolicy="Never")
         # Nothing is evicted while all nodes have failed.
         self.api.create("Node", "healthy", status={"conditions": [ready_condition("True")]})
         self.metrics = metrics_server(self.api, self.views)
@@ -70,7 +86,7 @@ class ControlPlane:
 
         client = ["--leader-elect=false", "--secure-port=0"]
         manager = [*client, *MANAGER_FLAGS, f"--kubeconfig={self.write_kubeconfig()}"]
-        if self.name == "upstream":
+        if self.is_upstream:
             manager += [*POLLING_FLAGS, "--kube-api-qps=1000", "--kube-api-burst=1000", "--flex-volume-plugin-dir=flex"]
         scheduler = [*client, f"--config={self.write_scheduler_configuration()}"]
         self.controllers = [self.run("controller-manager", *manager), self.run("scheduler", *scheduler)]
@@ -96,6 +112,13 @@ class ControlPlane:
         self.api.call(
             "PATCH", path("Node", name=node) + "/status", {"status": {"conditions": [ready_condition(status)]}}
         )
+
+    def wake_scheduler(self) -> None:
+        """Deletes a pod from a node, after which the scheduler retries all pods that lacked room."""
+        spec = {"containers": [{"name": "c", "image": "i"}], "nodeName": "healthy"}
+        body = {"metadata": {"generateName": "wake-"}, "spec": spec}
+        name = self.api.call("POST", path("Pod", "kube-public"), body).body["metadata"]["name"]
+        self.api.call("DELETE", path("Pod", "kube-public", name), {"gracePeriodSeconds": 0})
 
     def write_kubeconfig(self) -> str:
         cluster = {"server": f"https://127.0.0.1:{self.api.port}", "insecure-skip-tls-verify": True}

@@ -5,11 +5,14 @@ reported each kind of Event that upstream has. Between the steps, admission refu
 nodes fail. At one step of each story, the controller manager and the scheduler are killed.
 """
 
+import devices
+import placement
 import resources
 import workloads
 from control_plane import ControlPlane
-from judge import Outage, Telling, judge, tell_side_by_side
+from judge import Outage, judge, tell_side_by_side
 from story import Story
+from verdict import Telling
 
 PLOTS = {
     "deployment": workloads.deployment,
@@ -22,12 +25,26 @@ PLOTS = {
     "volumes": resources.volumes,
     "quota": resources.quota,
     "scheduling": resources.scheduling,
+    "provisioning": placement.provisioning,
+    "labels": placement.labels,
+    "nominations": placement.nominations,
+    "devices": devices.whole_devices,
+    "nodes": workloads.nodes,
+    "sharing": devices.shared_devices,
 }
+# The kinds that need the gated planes.
+GATED = {"sharing"}
 
 
 def tell_batch(tellings: list[Telling]) -> None:
-    """Each batch gets new clusters, which is cheaper than deleting its objects."""
-    planes = [ControlPlane(is_upstream=True), ControlPlane(is_upstream=False)]
+    groups = [[it for it in tellings if (it.kind in GATED) == is_gated] for is_gated in (False, True)]
+    tell_side_by_side(tell_in_new_clusters, [group for group in groups if group])
+
+
+def tell_in_new_clusters(tellings: list[Telling]) -> None:
+    """New clusters are cheaper than deleting the objects of a batch. Retellings need only upstream's."""
+    sides = (True,) if tellings[0].original else (True, False)
+    planes = [ControlPlane(is_upstream, tellings[0].kind in GATED) for is_upstream in sides]
     for plane in planes:
         plane.start_controllers()
 
@@ -43,4 +60,4 @@ def tell_batch(tellings: list[Telling]) -> None:
 
 
 if __name__ == "__main__":
-    judge(list(PLOTS), tell_batch, at_once=101)
+    judge(list(PLOTS), tell_batch, at_once=101, copies=(3, 9, 24))

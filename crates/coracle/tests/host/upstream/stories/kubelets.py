@@ -13,9 +13,10 @@ import time
 from collections.abc import Callable
 
 from api import Api, Object, path, wait_until
-from judge import Dice, Difference, Diverged, Outage, Process, Telling, in_background, judge, tell_side_by_side
+from judge import Dice, Diverged, Outage, Process, in_background, judge, tell_side_by_side
 from lives import Life, Step
 from twin import Twin, status_of
+from verdict import Difference, Telling
 
 NODES = ("theirs", "ours")
 # How long both pods must be unchanged, and how long if they differ. Upstream's kubelet syncs a pod every 5 s.
@@ -185,14 +186,15 @@ class Story:
                 last, changed = seen, time.monotonic()
             found = [Difference(it, upstream.get(it), ours.get(it)) for it in sorted(upstream | ours)]
             found = [it for it in found if it.upstream != it.ours]
-            may_pass = self.is_busy() or any(self.telling.is_new(it) or DECISIVE.fullmatch(it.what) for it in found)
+            is_decisive = any(DECISIVE.fullmatch(it.what) for it in found)
+            may_pass = self.is_busy() or is_decisive or self.telling.is_new(*found) or self.telling.questions()
             idle = time.monotonic() - changed
             if idle > (PATIENCE_SECONDS if may_pass else REST_SECONDS) or changed > started + RESTLESS_SECONDS:
                 break
 
-        for difference in found:
-            self.telling.note(difference)
-        if self.sees_status and any(DECISIVE.fullmatch(it.what) for it in found):
+        self.telling.answer({it.key(): upstream.get(it.what) for it in self.telling.questions()})
+        new = self.telling.note(*found)
+        if self.telling.ended_by or (self.sees_status and any(DECISIVE.fullmatch(it.what) for it in new)):
             raise Diverged
 
     def is_busy(self) -> bool:
@@ -210,6 +212,6 @@ class Story:
 if __name__ == "__main__":
     cluster = Cluster()
     try:
-        judge(["pod"], cluster.tell_batch, at_once=21)
+        judge(["pod"], cluster.tell_batch, at_once=21, copies=(2, 4, 8))
     finally:
         cluster.stop_nodes()

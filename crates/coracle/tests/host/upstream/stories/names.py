@@ -7,6 +7,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import dns.flags
@@ -16,8 +17,9 @@ import dns.rcode
 import dns.rdatatype
 import outside
 from api import WAIT_SECONDS_MAX, Api
-from judge import Dice, Difference, Process, Telling, judge
+from judge import Dice, Process, judge
 from records import DOMAIN, Records
+from verdict import Difference, Telling
 
 UPSTREAM = "192.0.2.22"
 OURS = "192.0.2.21"
@@ -26,10 +28,11 @@ PROGRAMS = Path(os.environ["PROGRAMS"])
 CLIENTS = {"glibc": "getaddrinfo-glibc", "musl": "getaddrinfo-musl", "Go": "go-resolver"}
 USUAL_TYPES = ("A", "AAAA", "SRV")
 OTHER_TYPES = ("CNAME", "TXT", "MX", "NS", "SOA", "PTR", "ANY", "HTTPS", "CAA", "NAPTR", "TYPE65280")
-HAPROXY_SECONDS_MAX = 30
 API = Api(6443)
 # When each name was first asked for. A cached TTL may have aged by as long as that is ago.
 FIRST_ASKED: dict[str, float] = {}
+# The names that CoreDNS has denied for some type.
+DENIED: set[str] = set()
 
 
 def ask(server: str, query: dns.message.Message, is_tcp: bool = False) -> dns.message.Message:
@@ -67,11 +70,9 @@ def wait_for_servers(records: Records) -> None:
     assert wait_until(lambda: all(map(knows, SERVERS)), WAIT_SECONDS_MAX), "a server does not follow the API"
 
 
-def differences(what: str, upstream: list[str], ours: list[str], where: str) -> Iterator[Difference]:
+def differences(what: str, upstream: list[str], ours: list[str], **texts: str) -> Iterator[Difference]:
     if sorted(upstream) != sorted(ours):
-        missing = sorted(set(upstream) - set(ours))
-        extra = sorted(set(ours) - set(upstream))
-        yield Difference(what, missing[:5], extra[:5], where)
+        yield Difference(what, sorted(upstream), sorted(ours), is_set=True, **texts)
 
 
 def parts(response: dns.message.Message) -> dict[str, list[str]]:
@@ -101,24 +102,25 @@ def compare(telling: Telling, what: str, query: dns.message.Message, is_tcp: boo
     if telling.is_sabotaged:
         responses[1].answer = responses[1].answer[1:]
 
-    what += " " + dns.rdatatype.to_text(query.question[0].rdtype)
+    if responses[0].rcode() == dns.rcode.NXDOMAIN:
+        DENIED.add(name)
+    probe = f"ask for {dns.rdatatype.to_text(query.question[0].rdtype)} of {what}" + " (missing)" * (name in DENIED)
     if "signed" in what and not query.ednsflags & dns.flags.DO:
-        what += " with AD alone" if query.flags & dns.flags.AD else " without AD and DO"
-    where = f"{'TCP' if is_tcp else 'UDP'} {query.to_text()}".replace("\n", " ")
+        probe += " with AD alone" if query.flags & dns.flags.AD else " without AD and DO"
+    detail = f"{'TCP' if is_tcp else 'UDP'} {query.to_text()}".replace("\n", " ")
     upstream, ours = map(parts, responses)
-    for part in upstream.keys() & ours.keys():
-        for difference in differences(f"{what}: {part}", upstream[part], ours[part], where):
-            telling.note(difference)
+    found = [it for part in upstream.keys() & ours.keys() for it in differences(part, upstream[part], ours[part])]
 
     # Servers shuffle addresses and compress differently. So a truncated response only needs as many records.
     counts = [[len(section) for section in response.sections[1:]] for response in responses]
     if responses[1].flags & dns.flags.TC and counts[1] < counts[0]:
-        telling.note(Difference(f"{what}: records before the truncation", *counts, where))
+        found.append(Difference("records before the truncation", *counts))
 
     ttls = [sorted({it.ttl for section in response.sections[1:] for it in section}) for response in responses]
     age = time.monotonic() - since + 1
     if all(ttls) and any(abs(one - other) > age for one in ttls[0] for other in ttls[1]):
-        telling.note(Difference(f"{what}: TTL", *ttls, where))
+        found.append(Difference("TTL", *ttls))
+    telling.note(*(replace(it, probe=probe, detail=detail) for it in found))
 
 
 def compare_queries(telling: Telling, records: Records, dice: Dice) -> None:
@@ -157,8 +159,7 @@ def compare_clients(telling: Telling, records: Records) -> None:
             if client == "musl" and ("many" in what or "pool" in what):
                 # It takes the addresses that fit into 512 bytes, and servers shuffle them.
                 results = [[f"{min(len(result), len(results[0]))} results"] for result in results]
-            for difference in differences(f"{what}: {client}", *results, name):
-                telling.note(difference)
+            telling.note(*differences("results", *results, probe=f"look up {what} with {client}", detail=name))
 
 
 def compare_haproxy(telling: Telling, name: str, size: int) -> None:
@@ -180,12 +181,11 @@ def compare_haproxy(telling: Telling, name: str, size: int) -> None:
             rows = [line.split() for line in client.makefile() if line.count(" ") > 18 and line[0] != "#"]
         return [f"{row[4]}:{row[18]}" for row in rows if row[4] != "-"]
 
-    wait_until(lambda: all(len(backends(server)) == size for server in SERVERS), HAPROXY_SECONDS_MAX)
+    wait_until(lambda: all(len(backends(server)) == size for server in SERVERS), WAIT_SECONDS_MAX)
     upstream, ours = map(backends, SERVERS)
     haproxy.kill()
     assert len(upstream) == size, f"HAProxy finds {len(upstream)} of {size} endpoints with CoreDNS"
-    for difference in differences("pool Service: HAProxy", upstream, ours, name):
-        telling.note(difference)
+    telling.note(*differences("backends", upstream, ours, probe="balance with HAProxy", detail=name))
 
 
 def tell(tellings: list[Telling]) -> None:
@@ -215,4 +215,5 @@ def add_dns_service() -> None:
 
 outside.start()
 add_dns_service()
-judge(["dns"], tell, at_once=1)
+# What CoreDNS leaves to chance is not compared, so no story is retold.
+judge(["dns"], tell, at_once=1, copies=())

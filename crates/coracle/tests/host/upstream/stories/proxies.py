@@ -13,10 +13,11 @@ from collections.abc import Callable
 
 import proxy_objects as objects
 from api import Api, path, wait_until
-from judge import Dice, Difference, Telling, judge
+from judge import Dice, judge
 from proxy_objects import HOST, LOOPBACK, SSH_PORT, TARGET_PORT, ZONES, Service
 from proxy_site import HELD, NODES, OUTSIDE, VISITORS, Pod, Site, addresses_of, in_pod_cidrs, pod_cidrs_of
 from proxy_traffic import Call, Probe, Traffic
+from verdict import Difference, Telling
 
 KINDS = ["nftables", "iptables"]
 SERVICES = 4
@@ -26,6 +27,8 @@ HOMES = {"a": NODES[0], "b": NODES[0], "c": NODES[1], "d": NODES[1]}
 TRIES = (2, 6, 16, 40)
 # Coracle leaves a port to a program of the host for 5 s after that has ended.
 PATIENCE_SECONDS = 20
+# On a busy machine, one round of probes can take all that time.
+ROUNDS_MIN = 3
 
 
 class Cluster:
@@ -239,11 +242,12 @@ class Story:
     def compare(self) -> None:
         end = time.monotonic() + PATIENCE_SECONDS
         probes = self.probes()
+        rounds = itertools.count(1)
         while probes:
+            is_patient = next(rounds) < ROUNDS_MIN or time.monotonic() < end
             differences = self.differences(probes)
-            probes = [probe for probe, it in differences.items() if self.telling.is_new(it) and time.monotonic() < end]
-            for probe in differences.keys() - probes:
-                self.telling.note(differences[probe])
+            probes = [probe for probe, it in differences.items() if is_patient and self.telling.is_new(it)]
+            self.telling.note(*(differences[probe] for probe in differences.keys() - probes))
 
     def differences(self, probes: list[Probe]) -> dict[Probe, Difference]:
         seen: dict[Probe, tuple[set[str], set[str]]] = defaultdict(lambda: (set(), set()))
@@ -255,7 +259,10 @@ class Story:
                     for probe, outcome in zip(batch, outcomes, strict=True):
                         seen[probe][side].add(self.describe(probe, outcome))
             probes = [probe for probe in probes if seen[probe][0] != seen[probe][1]]
-        return {probe: Difference(probe.what, sorted(seen[probe][1]), sorted(seen[probe][0])) for probe in probes}
+        return {
+            probe: Difference("outcomes", sorted(seen[probe][1]), sorted(seen[probe][0]), probe=f"send {probe.what}")
+            for probe in probes
+        }
 
     def describe(self, probe: Probe, outcome: str) -> str:
         server, _, peer = outcome.partition(" ")
@@ -276,12 +283,17 @@ class Story:
 
         for probe, calls, before in kept:
             ours, upstream = (fate(call, server) for call, server in zip(calls, before, strict=True))
-            if ours != upstream:
-                is_deleted = any(f" of {it.name} " in probe.what for it in self.deleted)
-                is_emptied = any(f" of {it.name} " in probe.what and it.lacks_endpoints() for it in self.services)
-                notes = ", deleted" * is_deleted + ", now without endpoints" * is_emptied
-                notes += ", whose pod is gone" * (before[0] not in live)
-                self.telling.note(Difference(f"kept {probe.what}{notes}", upstream, ours))
+            is_deleted = any(f" of {it.name} " in probe.what for it in self.deleted)
+            is_emptied = any(f" of {it.name} " in probe.what and it.lacks_endpoints() for it in self.services)
+            notes = ", deleted" * is_deleted + ", now without endpoints" * is_emptied
+            notes += ", whose pod is gone" * (before[0] not in live)
+            self.compare_once(Difference("flow", upstream, ours, probe=f"go on with {probe.what}{notes}"))
+
+    def compare_once(self, values: Difference) -> None:
+        """Compares what cannot be probed again, so that only a retelling can show that upstream leaves it to chance."""
+        self.telling.answer({values.key(): values.upstream})
+        if values.upstream != values.ours:
+            self.telling.note(values)
 
     def visit(self) -> list[list[str]]:
         """Returns the pod of each client of session affinity, for each site."""
@@ -296,16 +308,14 @@ class Story:
             any(old in live and new != old for old, new in zip(olds, news, strict=True))
             for olds, news in zip(before, self.visit(), strict=True)
         )
-        if ours != upstream:
-            self.telling.note(Difference("clients of session affinity have moved", upstream, ours))
+        self.compare_once(Difference("clients of session affinity have moved", upstream, ours))
 
     def compare_with_sabotage(self) -> None:
         """As if one of Coracle's nodes had no rule for a ClusterIP."""
         node = self.cluster.sites[0].machines[NODES[1]]
         rule = f"ip daddr {self.sticky.stored['spec']['clusterIP']} drop"
         node.run("nft", f"table ip sabotage {{ chain c {{ type filter hook prerouting priority -200; {rule}; }}; }}")
-        for difference in self.differences(list(self.sticky.probes())).values():
-            self.telling.note(difference)
+        self.telling.note(*self.differences(list(self.sticky.probes())).values())
         node.run("nft", "delete table ip sabotage")
 
 
@@ -341,4 +351,4 @@ def tell_batch(api: Api, tellings: list[Telling]) -> None:
 if __name__ == "__main__":
     server = Api(6443)
     register_nodes(server)
-    judge(KINDS, lambda tellings: tell_batch(server, tellings), at_once=20)
+    judge(KINDS, lambda tellings: tell_batch(server, tellings), at_once=20, copies=(1, 2))

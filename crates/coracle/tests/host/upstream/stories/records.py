@@ -21,7 +21,7 @@ class Records:
     dice: Dice
     steps: list[str]
     number: int = field(default_factory=lambda: next(NUMBERS))
-    # Each full name with what it is. Exemptions select by that text.
+    # Each full name with what it is. Exemptions find that text in their last step.
     names: dict[str, str] = field(default_factory=dict)
     # What clients look up through their search path.
     short_names: dict[str, str] = field(default_factory=dict)

@@ -30,7 +30,8 @@ class Kubelet:
     def sync(self, view: View, pod: Object, is_tick: bool = False) -> None:
         script = image_of(pod)
         metadata = pod["metadata"]
-        if pod["spec"].get("nodeName") in (None, *view.failed_nodes):
+        node = pod["spec"].get("nodeName")
+        if ("Node", node) not in view.objects or node in view.failed_nodes:
             return
 
         if "deletionTimestamp" in metadata and not has_ended(pod):

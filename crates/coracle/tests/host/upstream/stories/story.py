@@ -4,27 +4,31 @@ import itertools
 import json
 import re
 import time
-from collections import Counter
 from collections.abc import Callable
 
 from api import VERSIONS, Answer, Object, path, wait_until
 from control_plane import ControlPlane, ready_condition
-from judge import Dice, Difference, Diverged, Outage, Telling
+from judge import Dice, Diverged, Outage
 from scripted import is_ready, is_running
+from verdict import Difference, Telling
 from view import RESYNC_LABEL, View
 
 Action = Callable[[ControlPlane, View], Answer | None]
+Condition = Callable[[View], bool]
 Choice = tuple[int, Callable[[], object]]
 
 # How long both clusters must be unchanged, and how much longer if they differ. Upstream collects pods every 20 s.
 REST_SECONDS = 2
 PATIENCE_SECONDS = 22
+# A cluster that changes so long and so often does not rest. One that is only starved changes late, but seldom.
 RESTLESS_SECONDS = 120
+RESTLESS_CHANGES = 30
 SHORT_STEPS = 3
 # After such a difference, the same step would not do the same in both clusters.
 DECISIVE = re.compile(r" exists|^Response|^Pod\.(spec.nodeName|status.phase)|deletionTimestamp|ownerRef|spec\.replicas")
 # Upstream leaves the status or the endpoints of these outdated after some changes, until their next sync.
 RESYNCED = ("DaemonSet", "StatefulSet", "ReplicaSet", "Job", "CronJob", "PodDisruptionBudget", "Service")
+TRIGGER_TIME = "last-change-trigger-time"
 FINALIZER = "example.com/hold"
 FAILURE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 ZONE = "topology.kubernetes.io/zone"
@@ -32,14 +36,16 @@ HOST = "kubernetes.io/hostname"
 
 
 class Story:
-    """Has its own namespace and nodes, so that many stories run side by side."""
+    """Has its own namespace and nodes, so that many stories run side by side. Upstream retells it alone."""
 
     def __init__(self, telling: Telling, planes: list[ControlPlane], restart: Outage) -> None:
         self.telling = telling
         self.name = str(telling)
-        self.dice = Dice(f"{telling.kind}-{telling.seed}")
+        self.dice = Dice(telling.name)
         self.planes = planes
         self.views = [plane.views[self.name] for plane in planes]
+        for view in self.views:
+            view.namespace = self.name
         self.restart: Outage | None = restart
         self.restarts_next = False
         self.compares = True
@@ -47,6 +53,7 @@ class Story:
         self.works_without_pods = True
         self.rest: float = REST_SECONDS
         self.nodes: list[str] = []
+        self.node_numbers = itertools.count()
         self.held: set[str] = set()
         self.versions = itertools.count(1)
 
@@ -62,18 +69,27 @@ class Story:
         try:
             plot(self)
             self.end_faults()
-            for event in self.views[0].certain_events - self.views[1].events:
-                self.telling.note(Difference(f"Event {event}", True, False))
+            self.compare_events()
             self.telling.is_complete = True
         except Diverged:
             pass
         if self.restart:
             self.restart.join()
 
+    def compare_events(self) -> None:
+        events = [{f"Event {it}" for it in view.events} for view in self.views]
+        self.telling.answer({it.key(): it.what in events[0] for it in self.telling.questions() if is_event(it)})
+        missing = self.views[0].certain_events - self.views[-1].events - self.telling.excused_events()
+        self.telling.note(*(Difference(f"Event {event}", True, False) for event in missing))
+
     # Steps
 
-    def do(self, text: str, action: Action, rest: float | None = None) -> None:
+    def do(self, text: str, action: Action, rest: float | None = None, waits_for: Condition = bool) -> None:
         """With a `rest` of 0, the next step follows at once. Another value is a minimum."""
+        original = self.telling.original
+        if original and all(it.step <= len(self.telling.steps) for it in original.unexcused()):
+            raise Diverged
+
         answers: list[Answer | None] = []
 
         def act() -> None:
@@ -92,9 +108,14 @@ class Story:
         self.telling.steps.append(text)
 
         codes = [answer and answer.code for answer in answers]
-        if codes[0] != codes[1]:
-            self.telling.note(Difference("Response", *codes, where=str(answers)[:1000]))
+        response = Difference("Response", codes[0], codes[-1], detail=str(answers)[:1000])
+        self.telling.answer({response.key(): response.upstream})
+        if response.upstream != response.ours:
+            self.telling.note(response)
             raise Diverged
+        end = time.monotonic() + RESTLESS_SECONDS
+        while not all(map(waits_for, self.views)) and time.monotonic() < end:
+            time.sleep(0.5)
         if rest != 0:
             self.settle(max(rest or 0, self.rest))
         if when == "before":
@@ -102,28 +123,51 @@ class Story:
             self.views[0].certain_events = earlier_events
 
     def settle(self, rest: float) -> None:
+        found = self.wait_for_rest(rest)
+        if self.telling.questions() and self.compares:
+            self.answer_questions()
+        if self.compares:
+            for view in self.views:
+                view.pods_created = 0
+
+        new = self.telling.note(*found)
+        if self.telling.ended_by or is_decisive(new):
+            raise Diverged
+
+    def wait_for_rest(self, rest: float) -> list[Difference]:
+        """Returns the differences that remain. A retelling is as patient as its original was."""
+        step = len(self.telling.steps)
+        was_slow = bool(self.telling.original) and step in self.telling.original.slow_steps
         started = time.monotonic()
         found: list[Difference] = []
         compared = 0.0
+        changes: set[float] = set()
         resynced: set[int] = set()
         while True:
             time.sleep(0.5)
             changed = max(started, *(view.changed for view in self.views))
             idle = min(plane.awake for plane in self.planes) - changed
-            if changed > started + RESTLESS_SECONDS:
-                self.telling.note(Difference("Restless", *(view.changed > changed - rest for view in self.views)))
+            changes.add(changed)
+            if changed > started + RESTLESS_SECONDS and len(changes) > RESTLESS_CHANGES:
+                is_restless = [view.changed > changed - rest for view in self.views]
+                self.telling.note(Difference("Restless", is_restless[0], is_restless[-1]))
                 raise Diverged
             if idle < rest:
                 continue
-            if self.compares and compared != changed:
+            if self.compares and compared != changed and not self.telling.original:
                 found = self.differences()
                 compared = changed
-            may_pass = any(self.telling.is_new(it) or DECISIVE.search(it.what) for it in found)
-            if not may_pass or idle > rest + PATIENCE_SECONDS:
-                break
-            if idle <= rest + REST_SECONDS:
+
+            exemptions, new = self.telling.sort(found)
+            # A decisive difference must not be taken for a known one while a side is only late.
+            is_doubtful = any(it.reason not in self.telling.used for it in exemptions) and is_decisive(found)
+            if not (new or is_doubtful or was_slow) or idle > rest + PATIENCE_SECONDS:
+                return found
+            # A resync would remove the trigger time.
+            if idle <= rest + REST_SECONDS or (new and all(TRIGGER_TIME in it.what for it in new)):
                 continue
             if 0 not in resynced:
+                self.telling.slow_steps.add(step)
                 self.resync(0, RESYNCED)
                 resynced.add(0)
             if 1 not in resynced and any(it.what == "PodDisruptionBudget.status.expectedPods" for it in found):
@@ -131,17 +175,17 @@ class Story:
                 self.resync(1, ("PodDisruptionBudget",))
                 resynced.add(1)
 
-        if self.compares:
-            for view in self.views:
-                view.pods_created = 0
-        for difference in found:
-            if (exemption := self.telling.exemption(difference)) and exemption.ends:
-                self.telling.note(difference)
-                raise Diverged
-        for difference in found:
-            self.telling.note(difference)
-        if any(DECISIVE.search(it.what) for it in found):
-            raise Diverged
+    def answer_questions(self) -> None:
+        values = {("Pods created", "", ""): self.views[0].pods_created, ("Restless", "", ""): False}
+        state = self.views[0].state()
+        for question in self.telling.questions():
+            kind = re.split("[. ]", question.what)[0]
+            fields = state.get((kind, question.where))
+            if question.what == f"{kind} exists":
+                values[question.key()] = fields is not None
+            elif fields is not None:
+                values[question.key()] = fields.get(question.what.removeprefix(kind))
+        self.telling.answer(values)
 
     def resync(self, side: int, kinds: tuple[str, ...]) -> None:
         label = {"metadata": {"labels": {RESYNC_LABEL: str(len(self.telling.steps))}}}
@@ -153,18 +197,21 @@ class Story:
         upstream, ours = (view.state() for view in self.views)
         found = [Difference("Pods created", *(view.pods_created for view in self.views))]
         for key in sorted(upstream.keys() | ours.keys()):
-            kind, name, _ = key
+            kind, name = key
             if key in upstream and key in ours:
                 fields = sorted(upstream[key].keys() | ours[key].keys())
                 found += [
-                    Difference(kind + it, *apart(upstream[key].get(it), ours[key].get(it)), name) for it in fields
+                    Difference(kind + it, upstream[key].get(it), ours[key].get(it), name, is_set=True)
+                    for it in fields
+                    if upstream[key].get(it) != ours[key].get(it)
                 ]
             else:
                 found.append(Difference(f"{kind} exists", key in upstream, key in ours, name))
         return [it for it in found if it.upstream != it.ours]
 
-    def send(self, method: str, url: str, body: Object, rest: float | None = None) -> None:
-        self.do(f"{method} {url} {json.dumps(body)}", lambda plane, _: plane.api.call(method, url, body), rest)
+    def send(self, method: str, url: str, body: Object, rest: float | None = None, waits_for: Condition = bool) -> None:
+        text = f"{method} {url} {json.dumps(body)}"
+        self.do(text, lambda plane, _: plane.api.call(method, url, body), rest, waits_for)
 
     def create(self, kind: str, name: str = "app", rest: float | None = None, **fields: object) -> None:
         metadata = {"name": name} | fields.pop("metadata", {})
@@ -174,9 +221,9 @@ class Story:
     def patch(self, kind: str, name: str = "app", rest: float | None = None, **fields: object) -> None:
         self.send("PATCH", path(kind, self.name, name), fields, rest)
 
-    def delete(self, kind: str, name: str = "app", policy: str = "") -> None:
+    def delete(self, kind: str, name: str = "app", policy: str = "", waits_for: Condition = bool) -> None:
         options = {"propagationPolicy": policy or self.dice.one("Background", "Foreground", "Orphan")}
-        self.send("DELETE", path(kind, self.name, name), options)
+        self.send("DELETE", path(kind, self.name, name), options, waits_for=waits_for)
 
     def tick(self, rest: float | None = None) -> None:
         def action(plane: ControlPlane, view: View) -> None:
@@ -203,13 +250,21 @@ class Story:
         self.do(f"{verb} {kind} {name}", action, rest)
 
     def add_node(self, cpu: str = "64", zone: str = "a") -> None:
-        name = f"{self.name}.n{len(self.nodes)}"
-        room = {"cpu": cpu, "memory": f"{7 + 4 * len(self.nodes)}Gi", "pods": "110"}
+        number = next(self.node_numbers)
+        name = f"{self.name}.n{number}"
+        room = {"cpu": cpu, "memory": f"{7 + 4 * number}Gi", "pods": "110"}
         status = {"capacity": room, "allocatable": room, "conditions": [ready_condition("True")]}
         labels = {"story": self.name, HOST: name, ZONE: zone}
         self.create("Node", name, rest=0, metadata={"labels": labels}, status=status)
         self.nodes.append(name)
         wait_until("the node is usable", lambda: all(is_usable(view, name) for view in self.views))
+
+    def delete_node(self, name: str) -> None:
+        """Also waits for the deletion of its pods, which begins only when the node has been gone for 40 s."""
+        if self.views[0].failed_nodes:
+            self.recover_nodes()
+        self.nodes.remove(name)
+        self.delete("Node", name, "Background", waits_for=lambda view: not view.has_pods_to_collect(name))
 
     def taint(self, nodes: list[str], effect: str | None) -> None:
         """Replaces the taints of nodes, which must not remove those of a failure."""
@@ -254,7 +309,7 @@ class Story:
                 self.fail_nodes()
 
             self.restarts_next = step == restart_step
-            if fault == "refuse" and not self.restarts_next:
+            if fault == "refuse" and refuse and not self.restarts_next:
                 self.refuse(self.dice.one(*refuse.split()), action)
             else:
                 action()
@@ -337,11 +392,12 @@ def is_usable(view: View, name: str) -> bool:
     return bool(node) and not any(taint["key"] in FAILURE_TAINTS for taint in node["spec"].get("taints", []))
 
 
-def apart(one: object, other: object) -> tuple[object, object]:
-    """Leaves out the members that two lists have in common."""
-    if isinstance(one, list) and isinstance(other, list):
-        return list((Counter(one) - Counter(other)).elements()), list((Counter(other) - Counter(one)).elements())
-    return one, other
+def is_decisive(found: list[Difference]) -> bool:
+    return any(DECISIVE.search(it.what) for it in found)
+
+
+def is_event(difference: Difference) -> bool:
+    return difference.what.startswith("Event ")
 
 
 def touch_object(plane: ControlPlane, verb: str, url: str, item: Object) -> Answer | None:

@@ -21,6 +21,8 @@ IDENTITY = re.compile(
 
 class View:
     def __init__(self) -> None:
+        # It differs between the tellings of a story.
+        self.namespace = "default"
         self.objects: dict[tuple[str, str], Object] = {}
         self.events: set[str] = set()
         # Those that do not depend on timing.
@@ -38,6 +40,11 @@ class View:
 
     def all(self, kind: str) -> list[Object]:
         return [item for (its_kind, _), item in list(self.objects.items()) if its_kind == kind]
+
+    def has_pods_to_collect(self, node: str) -> bool:
+        """Returns whether a deleted node has pods that wait for more than a finalizer."""
+        pods = [it for it in self.all("Pod") if it["spec"].get("nodeName") == node]
+        return any(it["metadata"].get("deletionGracePeriodSeconds") != 0 for it in pods)
 
     def observe(self, kind: str, change: str, item: Object) -> None:
         if kind == "Event":
@@ -67,14 +74,14 @@ class View:
         if change != "MODIFIED" or not before or content(before) != content(item):
             self.changed = time.monotonic()
 
-    def state(self) -> dict[tuple[str, str, int], Object]:
-        """Returns the fields of each object by its kind, its name, and its position among those of that name."""
+    def state(self) -> dict[tuple[str, str], Object]:
+        """Returns the fields of each object by its kind, and its name with its position among those of that name."""
         state = {}
         counts: Counter[tuple[str, str]] = Counter()
         for (kind, name), item in sorted(list(self.objects.items()), key=lambda entry: self.rank(entry[1])):
             key = (kind, self.plain(name))
             counts[key] += 1
-            state[*key, counts[key]] = self.fields(item)
+            state[kind, f"{key[1]} #{counts[key]}"] = self.fields(item)
         return state
 
     def rank(self, item: Object) -> list[str]:
@@ -106,6 +113,7 @@ class View:
             yield at, self.plain(value) if isinstance(value, str) else value
 
     def plain(self, text: str) -> str:
+        text = text.replace(self.namespace, "STORY")
         if self.alike_nodes:
             text = self.alike_nodes.sub("NODE", text)
         return RANDOM.sub(lambda match: self.images.get(match[0], "*"), VARYING.sub("*", text))

@@ -89,7 +89,7 @@ def daemonset(story: Story) -> None:
             story.patch("Node", node, None if node == story.nodes[-1] else 0, metadata={"labels": labels})
 
     for view in story.views:
-        view.alike_nodes = re.compile(re.escape(story.name) + r"\.n\d")
+        view.alike_nodes = re.compile(r"STORY\.n\d")
     for _ in range(dice.one(1, 1, 3)):
         story.add_node()
     roll_out(
@@ -128,7 +128,9 @@ def job(story: Story) -> None:
         story.create("ResourceQuota", spec={"hard": {dice.one("pods", "count/pods"): 2}})
     # Upstream collects the changes of a Job's pods for a second.
     story.rest += 1
-    scripts = ("ready", "gated", "ready-slow", "ready-clean", "ready-slow-clean")
+    # It is a race in both clusters whether a deleted pod that exits with 0 at once counts as failed.
+    is_awaited = "podReplacementPolicy" in spec or "podFailurePolicy" in spec
+    scripts = ("ready", "gated", "ready-slow", "ready-clean" if is_awaited else "ready", "ready-slow-clean")
     story.create(
         "Job", spec=spec | {"template": story.template(*scripts, restartPolicy=restart_policy, tolerations=None)}
     )
@@ -255,6 +257,41 @@ def autoscaler(story: Story) -> None:
     )
 
 
+def nodes(story: Story) -> None:
+    """Deletes the node of a workload. There is one node at a time, so that the scheduler has no choice."""
+    dice = story.dice
+    kind = dice.one("Deployment", "StatefulSet", "DaemonSet", "Job")
+    template = story.template("ready", "gated", "ready-slow", restartPolicy="Never" if kind == "Job" else None)
+    spec = {"parallelism": 2, "backoffLimit": dice.one(0, 1)} if kind == "Job" else {"selector": SELECTOR}
+    if kind in ("Deployment", "StatefulSet"):
+        spec["replicas"] = dice.one(1, 2, 3)
+    # Each deletion takes a minute.
+    deletions = [True] * 2
+
+    def replace_node() -> None:
+        if not story.nodes:
+            story.add_node()
+            story.settle(story.rest)
+        elif deletions and deletions.pop():
+            story.delete_node(story.nodes[0])
+        else:
+            story.tick()
+
+    story.add_node()
+    story.rest += 1
+    story.create("Service", "web", rest=0, spec={"selector": {"app": "a"}, "ports": [{"port": 80}]})
+    story.create(kind, spec=spec | {"template": template})
+    story.play(
+        5,
+        (5, replace_node),
+        (1, story.tick),
+        (2, lambda: story.touch("flip") if kind == "Job" else story.touch("delete", "flip", "exit 1")),
+        # The delay after a refusal would grow during that minute.
+        refuse="",
+        hold="Pod",
+    )
+
+
 def roll_out(
     story: Story, kind: str, spec: Object, *choices: Choice, refuse: str, hold: str, pod: Object | None = None
 ) -> None:
@@ -279,6 +316,10 @@ def roll_out(
     def replace() -> None:
         story.delete(kind)
         story.tick()
+        if not story.works_without_pods:
+            # The old pods would keep names that the new StatefulSet needs.
+            story.end_faults()
+            story.tick()
         # Upstream's DaemonSet takes an orphan with its own template generation for updated, whatever the template.
         generation = {"deprecated.daemonset.template.generation": str(100 * next(story.versions))}
         metadata = {"annotations": generation} if kind == "DaemonSet" else {}
