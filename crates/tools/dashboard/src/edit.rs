@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::ObjectExt as _;
-use coracle_client::{DynamicApi, WriteParams};
+use coracle_client::{Client, DynamicApi, WriteParams};
 use coracle_insight::{diff, what_if};
 use coracle_json::{Value, json};
 use coracle_kubectl::manifest::{self, Document};
@@ -17,6 +17,15 @@ use crate::objects::in_namespace;
 /// Controllers write the status between our read and our write; then the edit is still valid.
 const ATTEMPTS_MAX: usize = 5;
 const OBJECTS_MAX: usize = 100;
+/// Where a dry run checks the objects of a namespace that does not exist yet.
+const STAND_IN_NAMESPACE: &str = "default";
+/// The fields of a pod's spec that admission looks up, with the kinds that they name.
+const POD_REFERENCES: [(&str, &str); 4] = [
+    ("serviceAccountName", "ServiceAccount"),
+    ("serviceAccount", "ServiceAccount"),
+    ("priorityClassName", "PriorityClass"),
+    ("runtimeClassName", "RuntimeClass"),
+];
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -76,9 +85,14 @@ pub(crate) async fn run(connection: &Connection, edit: Edit) -> Result<Value> {
     let mut diffs = String::new();
     for document in &mut documents {
         let (resource, namespace) = document.resolve(&discovery, &connection)?;
-        // The server cannot check an object in a namespace that only a dry run has created.
-        let result = if edit.dry_run && written.iter().any(|it| it.kind() == "Namespace" && it.name() == namespace) {
-            Ok((None, document.object.clone()))
+        let result = if edit.dry_run
+            && let Some(stand_in) = stand_in(&document.object, &namespace, &written)
+        {
+            let checked = check(&client, resource, stand_in, &namespace, &edit).await;
+            checked.map(|warning| {
+                locked(&warnings).extend(warning);
+                (None, as_typed(resource, &namespace, &document.object))
+            })
         } else {
             write(&resource.api(&client, &namespace), resource, &mut document.object, &edit).await
         };
@@ -104,6 +118,67 @@ pub(crate) async fn run(connection: &Connection, edit: Edit) -> Result<Value> {
         .into();
     }
     Ok(outcome)
+}
+
+/// If a new object needs some of `earlier`, which only a dry run has created, returns a copy that does not need them.
+fn stand_in(object: &Value, namespace: &str, earlier: &[Value]) -> Option<Value> {
+    let is_new = |kind: &str, name: &str| {
+        earlier.iter().any(|it| it.kind() == kind && it.name() == name && ["", namespace].contains(&it.namespace()))
+    };
+    let mut copy = object.clone();
+    let mut needs_earlier = is_new(object.str_at(&["roleRef", "kind"]), object.str_at(&["roleRef", "name"]));
+    if is_new("Namespace", namespace) {
+        copy.set_meta("namespace", STAND_IN_NAMESPACE);
+        needs_earlier = true;
+    } else if !namespace.is_empty() {
+        copy.set_meta("namespace", namespace);
+    }
+    for (field, kind) in POD_REFERENCES {
+        if object.kind() == "Pod" && is_new(kind, object.str_at(&["spec", field])) {
+            copy["spec"].as_object_mut().map(|spec| spec.shift_remove(field));
+            needs_earlier = true;
+        }
+    }
+    needs_earlier.then_some(copy)
+}
+
+/// Fails if a dry run finds a stand-in malformed. Another refusal may not apply to the real object, and becomes a warning.
+async fn check(
+    client: &Client,
+    resource: &Resource,
+    mut object: Value,
+    namespace: &str,
+    edit: &Edit,
+) -> Result<Option<String>> {
+    let is_elsewhere = object.namespace() != namespace;
+    let api = resource.api(client, object.namespace());
+    let Err(error) = write(&api, resource, &mut object, edit).await else { return Ok(None) };
+    let status = error.downcast_ref::<coracle_client::Error>().and_then(coracle_client::Error::status);
+    match status.map(|status| status.code) {
+        // The server checks the name last, and this one is taken only in the namespace that stands in.
+        Some(409) if is_elsewhere => Ok(None),
+        Some(403 | 404) => {
+            let name = resource.qualified_name(object.name());
+            Ok(Some(format!(
+                "{name} needs the objects before it, and was checked only in part. Without them: {error:#}"
+            )))
+        }
+        _ => Err(error),
+    }
+}
+
+/// Returns an object for a diff, which hides a Secret's values only in the form that the server stores.
+fn as_typed(resource: &Resource, namespace: &str, object: &Value) -> Value {
+    let mut object = object.clone();
+    if resource.namespaced {
+        object.set_meta("namespace", namespace);
+    }
+    if object.kind() == "Secret"
+        && let Some(values) = object.get_mut("stringData").and_then(Value::as_object_mut)
+    {
+        values.iter_mut().for_each(|(_, value)| *value = "(hidden)".into());
+    }
+    object
 }
 
 /// Creates or updates one object. Returns it as it was and as it is.

@@ -8,6 +8,13 @@ import { cluster, pathOf } from "./store.js";
 /** @typedef {import("./dom.js").Child} Child */
 
 const RESTARTABLE = ["deployments.apps", "statefulsets.apps", "daemonsets.apps"];
+/** @type {Record<string, string>} What a deletion takes with it, where that is more than what the object owns. */
+const LOSSES = {
+  namespaces: "Everything in it is deleted too, and so is the data of its PVCs, unless their PVs have the reclaim policy Retain.",
+  persistentvolumeclaims: "Its data is deleted too, unless its PV has the reclaim policy Retain.",
+  persistentvolumes: "Its data may be deleted too, unless it has the reclaim policy Retain.",
+  "customresourcedefinitions.apiextensions.k8s.io": "All objects of this kind are deleted too, in every namespace, with everything that they own.",
+};
 const DRAIN_ROUND_MS = 2000;
 const REPLICAS_MAX = 2 ** 31 - 1;
 
@@ -34,7 +41,7 @@ export function actions(resource, object) {
       await patch(path, { template: { metadata: { annotations: { "kubectl.kubernetes.io/restartedAt": new Date().toISOString() } } } });
     });
   const remove = () =>
-    ask("Delete", target, `Everything ${resource === "namespaces" ? "in it" : "that it owns"} is deleted too.`, () =>
+    ask("Delete", target, LOSSES[resource] ?? "Everything that it owns is deleted too.", () =>
       request(path, { method: "DELETE", body: { preconditions: { uid }, propagationPolicy: "Background" } }));
   const cordon = (/** @type {boolean} */ on) => () =>
     ask(on ? "Cordon" : "Uncordon", target, on ? "It gets no new pods. Those on it stay." : "It can get new pods again.", () => patch(path, { unschedulable: on || null }));

@@ -2,12 +2,14 @@
 
 import { adjust, failure, note, redraw, route } from "./dom.js";
 
-/** @typedef {{data?: any, error?: string, due: number, used: number}} Remote */
+/** @typedef {{data?: any, error?: string, isDeleted?: boolean, due: number, used: number, took: number}} Remote */
 /** @typedef {import("./dom.js").Child} Child */
 
 export const FAST_MS = 1500;
 export const SLOW_MS = 4000;
 const RECONNECT_MS = 3000;
+const PROBE_EVERY_MS = 2000;
+const PROBE_MS_MAX = 8000;
 const UNUSED_MS_MAX = 10_000;
 /** A slow request is repeated only after this many times its duration. */
 const REST_FACTOR = 5;
@@ -15,6 +17,31 @@ const REST_FACTOR = 5;
 const remotes = new Map();
 /** @type {Map<string, {key: string, stop: AbortController, wanted: boolean}>} */
 const streams = new Map();
+
+/** Whether the cluster responds. A frozen one fails no request and ends no watch, so only a probe can tell. */
+export const contact = {
+  /** Why it does not. Everything on the page is then old. */
+  error: "",
+  /** When it last did. */
+  seen: Date.now(),
+  recoveries: 0,
+  due: 0,
+  /** @type {Promise<boolean> | undefined} */
+  probe: undefined,
+};
+
+/** Asks the cluster now, unless a probe is under way. Returns whether it has responded. */
+export function probe() {
+  const signal = AbortSignal.timeout(PROBE_MS_MAX);
+  const reason = (/** @type {unknown} */ error) => (signal.aborted ? `the cluster has not responded for ${PROBE_MS_MAX / 1000} s` : messageOf(error));
+  // Every user may read discovery.
+  contact.probe ??= request("/cluster/apis/apps", { signal }).then((response) => response.text()).then(() => "", reason).then((error) => {
+    if (contact.error && !error) contact.recoveries += 1;
+    Object.assign(contact, { error, seen: error ? contact.seen : Date.now(), due: Date.now() + PROBE_EVERY_MS, probe: undefined });
+    return !error;
+  });
+  return contact.probe;
+}
 
 /** Exchanges the link's token for the session secret. Local storage belongs to one port, unlike a cookie. */
 export async function signIn() {
@@ -26,7 +53,7 @@ export async function signIn() {
 }
 
 /**
- * Fails with the server's message unless the response is a success.
+ * Fails with the server's message, and the status as its `cause`, unless the response is a success.
  * @param {string} path
  * @param {{method?: string, body?: unknown, signal?: AbortSignal}} [options]
  */
@@ -35,7 +62,7 @@ export async function request(path, { method, body, signal } = {}) {
   const response = await fetch(path, { method, headers, signal, body: JSON.stringify(body) }).catch(() => {
     throw new Error("`coracle dashboard` does not answer. Is it still running?");
   });
-  if (!response.ok) throw new Error(await response.text());
+  if (!response.ok) throw new Error(await response.text(), { cause: response.status });
   return response;
 }
 
@@ -43,7 +70,7 @@ export async function request(path, { method, body, signal } = {}) {
 export const messageOf = (error) => (error instanceof Error ? error.message : String(error));
 
 /**
- * Returns the latest response for a path, and repeats the request for as long as a view asks for it.
+ * Returns the latest response for a path, and repeats the request for as long as a view asks for it. The data stays through an outage.
  * @param {string} path
  * @param {number} everyMs
  * @param {"json" | "text"} [format]
@@ -51,21 +78,33 @@ export const messageOf = (error) => (error instanceof Error ? error.message : St
  */
 export function remote(path, everyMs, format = "json") {
   const now = Date.now();
-  for (const [key, { used }] of remotes) if (now - used > UNUSED_MS_MAX && key !== path) remotes.delete(key);
-  const entry = remotes.get(path) ?? { due: 0, used: now };
+  const entry = remotes.get(path) ?? { due: 0, used: now, took: 0 };
   remotes.set(path, entry);
   entry.used = now;
-  if (entry.due <= now) {
-    entry.due = Infinity;
-    request(path)
-      .then((response) => response[format]())
-      .then((data) => ({ data, error: undefined }), (error) => ({ data: undefined, error: messageOf(error) }))
-      .then((result) => {
-        Object.assign(entry, result, { due: Date.now() + Math.max(everyMs, REST_FACTOR * (Date.now() - now)) });
-        redraw();
-      });
-  }
+  if (entry.due <= now) void load(entry, path, everyMs, format);
   return entry;
+}
+
+/** @type {(entry: Remote, path: string, everyMs: number, format: "json" | "text") => Promise<void>} */
+async function load(entry, path, everyMs, format) {
+  const started = Date.now();
+  entry.due = Infinity;
+  try {
+    const data = await (await request(path))[format]();
+    const took = Date.now() - started;
+    // One slow response is an outage. Two in a row are a slow request.
+    const restMs = Math.max(everyMs, REST_FACTOR * Math.min(took, entry.took));
+    Object.assign(entry, { data, error: undefined, isDeleted: false, took, due: Date.now() + restMs });
+  } catch (error) {
+    const status = error instanceof Error && error.cause;
+    if (status === 403 || status === 404 || (await probe())) {
+      const isDeleted = status === 404 && (entry.isDeleted || entry.data !== undefined);
+      Object.assign(entry, { data: undefined, error: messageOf(error), isDeleted });
+    }
+    // An error may also be that of a cluster that is still starting.
+    entry.due = Date.now() + (contact.error ? FAST_MS : Math.min(everyMs, SLOW_MS));
+  }
+  redraw();
 }
 
 /** @type {(response: Remote, show: (data: any) => Child | Child[]) => Child | Child[]} */
@@ -124,6 +163,12 @@ export async function readLines(path, body, signal, on) {
     }
     await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));
   }
+}
+
+/** Probes the cluster if that is due, and drops the responses that no view needs. Must follow the views, which mark theirs. */
+export function maintain() {
+  if (contact.due <= Date.now()) void probe();
+  for (const [path, { used }] of remotes) if (Date.now() - used > UNUSED_MS_MAX) remotes.delete(path);
 }
 
 /** Makes the views load their data again, after a change. */

@@ -1,8 +1,8 @@
 // Signs in, chooses the view, and redraws it.
 
-import { closeUnwanted, messageOf, signIn } from "./api.js";
+import { FAST_MS, closeUnwanted, contact, maintain, messageOf, signIn } from "./api.js";
 import { objectView } from "./detail.js";
-import { failure, h, href, redraw, route, select, update } from "./dom.js";
+import { failure, h, href, note, redraw, route, select, update } from "./dom.js";
 import { createView } from "./editor.js";
 import { eventsView, resourceView, workloadsView } from "./lists.js";
 import { kindsView, navigation } from "./nav.js";
@@ -45,7 +45,8 @@ function showMenu(on) {
 
 /** @param {Child[]} content */
 function frame(...content) {
-  const namespaces = [...new Set(["", cluster.namespace, ...rows("namespaces").map((row) => row.name)])].sort();
+  const namespaces = [...new Set(["", cluster.home, cluster.namespace, ...rows("namespaces").map((row) => row.name)])].sort();
+  const outage = contact.error || cluster.error;
   return [
     h("button.skip", { onclick: focusMain }, "Skip to the page"),
     h("header.top", {},
@@ -58,7 +59,10 @@ function frame(...content) {
     ),
     h("div.body", { class: showsMenu ? "shows-menu" : "", onclick: (/** @type {any} */ { target }) => void (target.closest("#areas a") && showMenu(false)) },
       navigation(),
-      h("main", { tabindex: -1 }, content),
+      h("main", { tabindex: -1 },
+        failure(outage && `Not up to date. This is the state of ${new Date(contact.seen).toLocaleTimeString()}: ${outage}`),
+        h("div", { key: route().view, class: outage ? "old" : "" }, content),
+      ),
     ),
   ];
 }
@@ -70,14 +74,14 @@ function draw() {
   if (document.hidden) return closeUnwanted(["terminal"]);
   follow();
   try {
-    sampleCluster();
-    const content = (PAGES.get(view) ?? overview)();
-    update(root, frame(failure(cluster.error && `Not up to date: ${cluster.error}`), h("div", { key: view }, content)));
+    if (cluster.scope === cluster.namespace) sampleCluster();
+    update(root, frame((PAGES.get(view) ?? overview)()));
   } catch (error) {
     update(root, frame(failure(`This page cannot be shown: ${messageOf(error)}`)));
     reportError(error);
   }
   closeUnwanted();
+  maintain();
   document.title = `${name ?? resource ?? view} · ${cluster.context} · Coracle`;
   drawIn(Math.max(REDRAW_EVERY_MS, REST_FACTOR * (performance.now() - started)));
 }
@@ -101,11 +105,18 @@ addEventListener("keydown", (event) => {
   event.preventDefault();
   filter.focus();
 });
-try {
-  await signIn();
-  await connect();
-  for (const type of ["redraw", "hashchange", "resize", "visibilitychange"]) addEventListener(type, () => drawIn(0));
-  draw();
-} catch (error) {
-  update(root, [h("header.top", {}, brand), h("main", {}, failure(messageOf(error)))]);
+
+const showOnly = (/** @type {Child} */ message) => update(root, [h("header.top", {}, brand), h("main", {}, message)]);
+showOnly(note("Connecting…"));
+for (;;) {
+  try {
+    await signIn();
+    await connect();
+    break;
+  } catch (error) {
+    showOnly(failure(messageOf(error)));
+    await new Promise((resolve) => setTimeout(resolve, FAST_MS));
+  }
 }
+for (const type of ["redraw", "hashchange", "resize", "visibilitychange"]) addEventListener(type, () => drawIn(0));
+draw();

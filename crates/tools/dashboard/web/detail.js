@@ -38,7 +38,7 @@ export function objectView() {
   const { resource = "", namespace = "", name = "", tab = "Summary" } = route();
   const kind = cluster.resources.get(resource)?.kind;
   if (!kind || !name) return failure(`the cluster has no object ${resource}/${name}`);
-  const { data: object, error } = remote(pathOf(resource, namespace, name), FAST_MS);
+  const { data: object, error, isDeleted } = remote(pathOf(resource, namespace, name), FAST_MS);
   const row = object && assessed(toRow(resource, object));
   const pods = !row ? [] : resource === "pods" ? [row] : resource === "nodes" ? rowsWith("pods", "node", name) : podsOwnedBy(row.uid);
   const hasContainers = resource !== "nodes" && pods.length > 0;
@@ -55,7 +55,7 @@ export function objectView() {
       h("div.actions", {}, object ? actions(resource, object) : []),
     ),
     h("nav.tabs", { "aria-label": "Tabs" }, Object.keys(TABS).map(tabLink)),
-    failure(error),
+    isDeleted ? h("p.note", { role: "status" }, `This ${kind} was deleted.`) : failure(error),
     // A deleted object still has events and a history.
     (object || tab === "Events" || tab === "History") && Object.hasOwn(TABS, tab) && TABS[tab]({ resource, namespace, name, object, row, pods }),
   );
@@ -72,7 +72,7 @@ function summary(subject) {
     load(subject),
     page.sections ?? [],
     revisions.length > 0 && section(resource.endsWith(".batch") ? "Jobs" : "Rollouts", [], table(COLUMNS.workloads, revisions.slice(0, REVISIONS_MAX))),
-    resource !== "pods" && pods.length > 0 && section("Pods", [search("Filter")], pages(COLUMNS.pods, filtered(pods).sort(troubleFirst))),
+    resource !== "pods" && pods.length > 0 && section(resource === "nodes" && cluster.scope ? `Pods in ${cluster.scope}` : "Pods", [search("Filter")], pages(COLUMNS.pods, filtered(pods).sort(troubleFirst))),
     conditions(object),
   );
 }

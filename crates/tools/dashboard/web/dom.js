@@ -60,7 +60,12 @@ function fill(element, before, view) {
     const value = view.props[name];
     if (name === "value" && Reflect.get(element, name) !== value) Reflect.set(element, name, value);
     else if (value === before[name] || ["key", "keepsChildren", "updated", "value"].includes(name)) continue;
-    else if (name.startsWith("on") || name === "defaultValue") Reflect.set(element, name, value ?? null);
+    else if (name === "defaultValue") Reflect.set(element, name, value ?? null);
+    // Not every event has a property: Chromium has no `oncompositionend`.
+    else if (name.startsWith("on")) {
+      element.removeEventListener(name.slice(2), before[name]);
+      element.addEventListener(name.slice(2), value);
+    }
     // The content security policy forbids the style attribute, but not the CSS object model.
     else if (name === "style") Reflect.get(element, "style").cssText = value ?? "";
     else if (value === null || value === undefined || value === false) element.removeAttribute(name);

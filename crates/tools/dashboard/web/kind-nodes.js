@@ -16,7 +16,7 @@ export const NODE_PAGES = {
       const format = key === "cpu" ? FORMATS.cpu : /memory|storage|hugepages/.test(key) ? FORMATS.memory : count;
       return [key, format(quantity(status.capacity[key])), format(quantity(status.allocatable?.[key])), key in requested && format(requested[key])];
     };
-    const headings = ["Resource", "Capacity", "Allocatable", cluster.namespace ? `Requested in ${cluster.namespace}` : "Requested"];
+    const headings = ["Resource", "Capacity", "Allocatable", cluster.scope ? `Requested in ${cluster.scope}` : "Requested"];
     const others = bootID ? rowsWith("nodes", "machine", bootID).filter((node) => node.name !== name) : [];
     return {
       facts: {

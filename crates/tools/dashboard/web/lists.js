@@ -76,6 +76,15 @@ export const COLUMNS = {
   },
 };
 
+/** The exact values of the columns whose text is rounded. */
+const SORT_KEYS = new Map(/** @type {[unknown, (row: Row) => number | undefined][]} */ ([
+  [AGE.Age, (row) => -row.created],
+  [USAGE.CPU, (row) => usageOf(row)?.cpu],
+  [USAGE.Memory, (row) => usageOf(row)?.memory],
+  [COLUMNS.pods.Requests, (row) => row.requested.cpu],
+  [COLUMNS.events.Seen, (row) => -row.seen],
+]));
+
 /**
  * Returns the rows that have every word of the filter.
  * @param {Row[]} all
@@ -96,11 +105,12 @@ export const table = (columns, shown, headings = Object.keys(columns)) => grid(h
 function sorted(columns, all) {
   const { sort = "", order } = route();
   if (!Object.hasOwn(columns, sort)) return all;
-  const keyOf = (/** @type {Row} */ row) => (columns[sort] === AGE.Age ? -row.created : sortKey(sort, textOf(columns[sort](row))));
-  const ascending = (/** @type {string | number} */ a, /** @type {string | number} */ b) =>
-    typeof a === "number" ? (typeof b === "number" ? a - b : -1) : typeof b === "number" ? 1 : COLLATOR.compare(a, b);
+  const keyOf = SORT_KEYS.get(columns[sort]) ?? ((/** @type {Row} */ row) => sortKey(sort, textOf(columns[sort](row))));
   const sign = order === "descending" ? -1 : 1;
-  return all.map((row) => ({ row, key: keyOf(row) })).sort((a, b) => sign * ascending(a.key, b.key)).map(({ row }) => row);
+  // In both directions numbers come first, and empty cells last.
+  const rank = (/** @type {string | number} */ key) => (typeof key === "number" ? 0 : key ? 1 : 2);
+  const inOrder = (/** @type {any} */ a, /** @type {any} */ b) => rank(a) - rank(b) || sign * (typeof a === "number" ? a - b : COLLATOR.compare(a, b));
+  return all.map((row) => ({ row, key: keyOf(row) ?? "" })).sort((a, b) => inOrder(a.key, b.key)).map(({ row }) => row);
 }
 
 /** @param {string} name */

@@ -1,6 +1,6 @@
 // What nodes and pods use: now, since the page opened, and in the last hour.
 
-import { remote } from "./api.js";
+import { contact, remote } from "./api.js";
 import { amount, sum } from "./model.js";
 import { cluster, collection } from "./store.js";
 
@@ -44,7 +44,7 @@ export function usage(namespace) {
  * @returns {Amount | undefined}
  */
 export function usageOf({ resource, namespace, name }) {
-  const path = resource === "pods" && !cluster.namespace ? `${METRICS}/pods` : metricsPath(namespace);
+  const path = resource === "pods" && !cluster.scope ? `${METRICS}/pods` : metricsPath(namespace);
   /** @type {any[] | undefined} */
   const items = remote(path, METRICS_EVERY_MS).data?.items;
   if (!items) return undefined;
@@ -64,7 +64,7 @@ export function sample(key, measure) {
   series.set(key, samples);
   for (const oldest of [...series.keys()].slice(0, -SERIES_MAX)) series.delete(oldest);
   const { loaded, error } = collection("pods");
-  if ((loaded || error) && Date.now() - (samples.at(-1)?.time ?? 0) >= SAMPLE_EVERY_MS) {
+  if ((loaded || error) && !contact.error && Date.now() - (samples.at(-1)?.time ?? 0) >= SAMPLE_EVERY_MS) {
     const { used, pods } = measure();
     const requested = sum(pods.filter((pod) => pod.node).map((pod) => pod.requested));
     samples.push({ time: Date.now(), used: used.length > 0 ? sum(used) : undefined, requested });

@@ -10,8 +10,9 @@ import { count } from "./model.js";
 /** @typedef {{time: string, source: string, text: string}} Line */
 /** @typedef {{last: string, repeatsUntil: string, error: string}} Position */
 
-/** The server's limit. */
+/** The server's limits. */
 const SOURCES_MAX = 30;
+const TAIL_LINES = 1000;
 const KEPT_LINES_MAX = 20_000;
 const KEPT_CHARACTERS_MAX = 16 << 20;
 const SHOWN_LINES_MAX = 1000;
@@ -23,6 +24,8 @@ const COLORS = /\x1b\[[\d;]*m/g;
 
 const fresh = (key = "") => ({ key, characters: 0, error: "", lines: /** @type {Line[]} */ ([]), positions: /** @type {Map<string, Position>} */ (new Map()) });
 let log = fresh();
+/** The lines on the page, and how far they were scrolled when they last followed the log. */
+let shown = { key: "", top: 0, lines: /** @type {Line[]} */ ([]) };
 
 /** @type {(source: Source) => string} */
 const nameOf = ({ pod, container }) => `${pod}/${container}`;
@@ -59,16 +62,27 @@ function lines(sources, showsTime) {
   const wanted = (route().filter ?? "").toLowerCase();
   const found = inOrder().filter((line) => line.text.toLowerCase().includes(wanted));
   const showsSource = log.positions.size > 1;
-  const onscroll = (/** @type {any} */ { target }) =>
-    target.toggleAttribute("data-held", target.scrollHeight - target.scrollTop - target.clientHeight > FOLLOW_PIXELS_MAX);
-  const updated = (/** @type {Element} */ element) => element.hasAttribute("data-held") || element.scrollTo(0, element.scrollHeight);
+  const key = `${log.key} ${wanted}`;
+  const box = document.querySelector(".log");
+  // A narrower window also moves the end away, but not the top.
+  const isPaused = box && shown.key === key && Math.min(shown.top, box.scrollHeight - box.clientHeight) - box.scrollTop > FOLLOW_PIXELS_MAX;
+  if (!isPaused) shown = { key, top: 0, lines: found.slice(-SHOWN_LINES_MAX) };
+  const updated = (/** @type {Element} */ element) => {
+    if (isPaused) return;
+    element.scrollTo(0, element.scrollHeight);
+    shown.top = element.scrollTop;
+  };
   const line = (/** @type {Line} */ { time, source, text }) =>
     h("span", {}, h("span.note", {}, showsTime && `${new Date(time).toLocaleTimeString()} `, showsSource && `${source} `), marked(text, wanted), "\n");
   const errors = sources.map(nameOf).flatMap((name) => log.positions.get(name)?.error || []);
   return [
     failure(log.error || [...new Set(errors)].join("\n")),
-    found.length > 0 && h("pre.code.log", { onscroll, updated, tabindex: 0 }, found.slice(-SHOWN_LINES_MAX).map(line)),
-    note(`${wanted ? `${count(found.length)} of ` : ""}${count(log.lines.length)} lines${found.length > SHOWN_LINES_MAX ? `; the last ${count(SHOWN_LINES_MAX)} are shown` : ""}.`),
+    shown.lines.length > 0 && h("pre.code.log", { updated, tabindex: 0 }, shown.lines.map(line)),
+    note([
+      `${wanted ? `${count(found.length)} of ` : ""}${count(log.lines.length)} lines.`,
+      isPaused ? "Paused: scroll to the end to follow." : found.length > SHOWN_LINES_MAX && `The last ${count(SHOWN_LINES_MAX)} are shown.`,
+      (wanted || log.lines.length >= TAIL_LINES) && `Older lines than the last ${count(TAIL_LINES)} of a container are not loaded: kubectl logs has them.`,
+    ].filter(Boolean).join(" ")),
   ];
 }
 

@@ -87,6 +87,12 @@ export function withTime(pod, now) {
 }
 
 /**
+ * Whether a pod is too young to be expected to work, and has not failed yet.
+ * @type {(pod: Row, now: number) => boolean}
+ */
+export const isStarting = (pod, now) => now - pod.created < WAITING_MS_MAX && pod.tone !== "bad" && pod.restarts === 0;
+
+/**
  * A workload fails if one of its pods does. Pods that have ended do not count: they were replaced, or its status says so.
  * @type {(workload: Row, pods: Row[]) => Row}
  */
@@ -266,8 +272,7 @@ export function sortKey(heading, text) {
   if (/^(\d+[smhdy])+$/.test(text) && (/age|last|seen|duration|expir/i.test(heading) || !/^\d+m$/.test(text))) {
     return [...text.matchAll(/(\d+)(\w)/g)].reduce((total, [, number, unit]) => total + Number(number) * seconds[unit], 0);
   }
-  const plain = text.replace(/^([\d.,]+) ([KMGTP]i)B$/, (_, number, unit) => number.replaceAll(",", "") + unit);
-  return /^-?\d+(\.\d+)?([numk]|[KMGTPE]i?)?$/.test(plain) ? quantity(plain) : text;
+  return /^-?\d+(\.\d+)?([numk]|[KMGTPE]i?)?$/.test(text) ? quantity(text) : text;
 }
 
 /**

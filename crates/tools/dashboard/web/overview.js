@@ -36,11 +36,11 @@ export function overview() {
   return h("div.stack", {},
     h("h1.unseen", {}, "Overview"),
     h("div.totals", {},
-      total("Nodes", href({ view: "resources", resource: "nodes" }), rows("nodes")),
-      total("Workloads", href({ view: "workloads" }), workloads),
-      total("Pods", href({ view: "resources", resource: "pods" }), rows("pods")),
+      total("Nodes", href({ view: "resources", resource: "nodes" }), ["nodes"], "ready"),
+      total("Workloads", href({ view: "workloads" }), WORKLOADS, "running"),
+      total("Pods", href({ view: "resources", resource: "pods" }), ["pods"], "ready"),
     ),
-    [workloads, rows("pods"), rows("nodes")].some((all) => all.some((row) => row.tone === "bad")) && causesSection(),
+    causesSection(),
     plots(withLastHour(sampleCluster(), cluster.namespace), sum(machines(rows("nodes")).map((node) => node.allocatable))),
     nodes(),
     h("div.pair.uneven", {},
@@ -50,14 +50,17 @@ export function overview() {
   );
 }
 
-/** @type {(title: string, link: string, all: Row[]) => Child} */
-function total(title, link, all) {
+/** @type {(title: string, link: string, names: string[], good: string) => Child} */
+function total(title, link, names, good) {
+  const all = names.flatMap(rows);
+  // A list that is forbidden or still loading is not an empty one.
+  const isKnown = names.every((name) => collection(name).loaded);
   const tones = { good: 0, busy: 0, bad: 0, idle: 0 };
   for (const row of all) tones[row.tone] += 1;
-  const words = { good: "healthy", busy: "waiting", bad: "failing", idle: "idle" };
+  const words = { good, busy: "waiting", bad: "failing", idle: "idle" };
   const keys = Object.entries(tones).filter(([, number]) => number > 0);
   return h("a.card.total", { href: link },
-    h("strong", {}, count(all.length)),
+    h("strong", {}, isKnown ? count(all.length) : "?"),
     h("h2", {}, title),
     h("span.keys", {}, keys.map(([tone, number]) => h("span.key", { class: tone }, `${count(number)} ${Reflect.get(words, tone)}`))),
   );

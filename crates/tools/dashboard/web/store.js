@@ -1,7 +1,7 @@
 // Keeps a live copy of the cluster's rows.
 
-import { keep, readLines, remote, request } from "./api.js";
-import { redraw } from "./dom.js";
+import { contact, keep, probe, readLines, remote, request } from "./api.js";
+import { redraw, route } from "./dom.js";
 import { KINDS, WORKLOADS, fieldsOf, toRow, withPods, withTime } from "./model.js";
 
 /** @typedef {import("./model.js").Row} Row */
@@ -18,8 +18,14 @@ export const cluster = {
   server: "",
   /** Its name in the kubeconfig. */
   context: "",
-  /** The namespace that is shown. Empty for all. */
+  /** The namespace of the kubeconfig. The user may not be allowed to list it among the others. */
+  home: "",
+  /** Whether the user may list the pods of all namespaces. */
+  seesAll: false,
+  /** The namespace that the user has chosen. Empty for all. */
   namespace: "",
+  /** The namespace of the rows, which differs from the chosen one on the page of an object outside it. */
+  scope: "",
   /** @type {Map<string, Resource>} By names such as `deployments.apps`. */
   resources: new Map(),
   /** Why the rows are out of date. */
@@ -43,25 +49,38 @@ export async function connect() {
   cluster.server = about.server;
   cluster.context = about.context;
   setResources(about.resources);
-  const seesAll = await request("/cluster/api/v1/pods?limit=1").then(() => true, () => false);
-  cluster.namespace = sessionStorage.getItem("namespace") ?? (about.explicitNamespace || !seesAll ? about.namespace : "");
+  cluster.home = about.namespace;
+  cluster.seesAll = await request("/cluster/api/v1/pods?limit=1").then(() => true, (error) => (error.cause === 403 ? false : Promise.reject(error)));
+  cluster.namespace = sessionStorage.getItem("namespace") ?? (about.explicitNamespace || !cluster.seesAll ? about.namespace : "");
 }
 
 /** @param {string} namespace */
 export function showNamespace(namespace) {
   sessionStorage.setItem("namespace", namespace);
   cluster.namespace = namespace;
-  for (const name of collections.keys()) if (cluster.resources.get(name)?.namespaced) collections.delete(name);
-  derived.clear();
   redraw();
+}
+
+/** Returns the namespace whose rows the page needs. */
+function neededScope() {
+  const { view, resource, namespace } = route();
+  if (view !== "object") return cluster.namespace;
+  if (cluster.seesAll && (!cluster.namespace || resource === "nodes")) return "";
+  return namespace ?? cluster.namespace;
 }
 
 /** Watches the resources that most pages need, and notices new CRDs. */
 export function follow() {
   const resources = remote("/about", DISCOVER_EVERY_MS).data?.resources;
   if (resources) setResources(resources);
+  if (cluster.scope !== neededScope()) {
+    cluster.scope = neededScope();
+    for (const name of collections.keys()) if (cluster.resources.get(name)?.namespaced) collections.delete(name);
+    derived.clear();
+  }
   const names = Object.keys(KINDS).filter((name) => cluster.resources.has(name));
-  keep("usual", cluster.namespace, (signal) => watch(names.map(subscription), signal, (index) => names[index]));
+  // After an outage the server's own retries would take longer.
+  keep("usual", `${cluster.scope} ${contact.recoveries}`, (signal) => watch(names.map(subscription), signal, (index) => names[index]));
 }
 
 /**
@@ -69,7 +88,7 @@ export function follow() {
  * @param {string} resource
  */
 export function followTable(resource) {
-  keep("table", `${cluster.namespace} ${resource}`, (signal) => {
+  keep("table", `${cluster.scope} ${resource} ${contact.recoveries}`, (signal) => {
     collections.delete(TABLE);
     derived.clear();
     void watch([{ ...subscription(resource), table: true }], signal, () => TABLE, resource);
@@ -80,7 +99,7 @@ export function followTable(resource) {
 /** @param {string} name */
 function subscription(name) {
   const { group, version, plural, namespaced } = cluster.resources.get(name) ?? {};
-  return { group, version, plural, namespace: namespaced ? cluster.namespace : "", fields: fieldsOf(name) };
+  return { group, version, plural, namespace: namespaced ? cluster.scope : "", fields: fieldsOf(name) };
 }
 
 /** @type {(body: object[], signal: AbortSignal, nameOf: (index: number) => string, resource?: string) => Promise<void>} */
@@ -97,7 +116,10 @@ function apply(name, resource, type, data) {
   // The first list is shown as it arrives. A later one replaces the rows when it is complete.
   if (type === "begin") target.listed = target.loaded ? new Map() : (target.rows = new Map());
   if (type === "end") Object.assign(target, { rows, listed: undefined, loaded: true, error: undefined });
-  if (type === "error") target.error = data;
+  if (type === "error") {
+    target.error = data;
+    void probe().then(redraw);
+  }
   if (type === "columns") target.columns = data;
   if (type === "put") for (const object of data) rows.set(object.metadata.uid, toRow(resource, object));
   if (type === "delete") for (const object of data) rows.delete(object.metadata.uid);

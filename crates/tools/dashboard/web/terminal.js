@@ -18,6 +18,8 @@ const ESCAPED_KEYS = {
 /** @type {Record<string, string>} */
 const PLAIN_KEYS = { Enter: "\r", Backspace: "\x7f", Tab: "\t" };
 const WHEEL_ROWS = 3;
+/** The code of a key that an input method has taken. Safari ends a composition before the Enter that confirms it. */
+const INPUT_METHOD_KEY = 229;
 
 /** @type {Shell | undefined} */
 let shell;
@@ -64,7 +66,7 @@ async function connect(to, signal) {
       else connected(Object.assign(to, line));
     }
   } catch (error) {
-    to.ended = signal.aborted ? "The shell was closed when you left this tab." : messageOf(error);
+    to.ended = signal.aborted ? "The shell was closed when you left this page." : messageOf(error);
   }
   to.ended ||= "The connection was closed.";
   redraw();
@@ -91,7 +93,7 @@ function screen(to) {
   const onkeydown = (/** @type {KeyboardEvent} */ event) => {
     const pages = event.shiftKey && { PageUp: 1, PageDown: -1 }[event.key];
     const text = sequence(event, to.frame.applicationCursor);
-    if (event.isComposing || (!pages && text === undefined)) return;
+    if (event.isComposing || event.keyCode === INPUT_METHOD_KEY || (!pages && text === undefined)) return;
     event.preventDefault();
     send(to, pages ? { scroll: pages * (to.frame.rows.length - 1) } : { text });
   };
@@ -142,6 +144,6 @@ export function terminalTab({ namespace, object, pods }) {
   const hint = `${Object.values(current?.target ?? {}).join("/")}. Shift+Tab leaves the terminal, and Shift+Page Up scrolls back.`;
   return section("Terminal", tools,
     current && screen(current),
-    h("p.note", { role: "status" }, current ? current.ended || hint : pod ? "The container needs `sh`. The shell ends when you leave this tab." : "No pod is running."),
+    h("p.note", { role: "status" }, current ? current.ended || hint : pod ? "The container needs `sh`. The shell ends when you leave this page." : "No pod is running."),
   );
 }

@@ -2,10 +2,11 @@
 
 import assert from "node:assert/strict";
 
-import { create, deployment, launch, open, startDashboard, until } from "./harness.mjs";
+import { cluster, create, deployment, launch, open, startDashboard, until } from "./harness.mjs";
 
 const ELEMENTS_MAX = 5000;
 
+await cluster.create();
 const dashboard = await startDashboard();
 const browser = await launch();
 const { page, problems, sees, click, screenshot } = await open(browser, dashboard.links()[0] ?? "");
@@ -22,7 +23,7 @@ try {
   await step("load the nodes", () => sees(".total", /^5,001Nodes/));
   for (let index = 1; index <= 10; index += 1) {
     create(deployment(`web-${index}`, 500, { resources: { requests: { cpu: `${index * 300}m` } } }, { nodeSelector: { "coracle.local/simulated": "true" } }));
-    await step(`follow pods ${index * 500}`, () => sees(".total", new RegExp(`Pods${(index * 500).toLocaleString("en")} healthy`)));
+    await step(`follow pods ${index * 500}`, () => sees(".total", new RegExp(`Pods${(index * 500).toLocaleString("en")} ready`)));
   }
   await screenshot("large");
   await step("open a node on the map", async () => {

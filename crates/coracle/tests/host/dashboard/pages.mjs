@@ -164,4 +164,72 @@ async function showsCapacityCausesAndSites({ page, show, sees, screenshot }) {
   await sees("a[href='http://shop.example/cart']", "shop.example");
 }
 
-export const PAGES = [showsCapacityCausesAndSites, listsEachKindOfTheNavigation, sortsAndFiltersByKeyboard, marksTheBrokenLink, plotsThePastOfANewPage, showsEachPageWideAndNarrow];
+/** @param {Tab} tab */
+async function sortsByExactUsage({ page, show, sees }) {
+  const [low, high] = kubectl(["get", "pods", "-l", "app=shop", "-o", "jsonpath={.items[*].metadata.name}"]).split(" ");
+  // Both are shown as 1 GiB.
+  const items = [[low, "1028Mi"], [high, "1072Mi"]].map(([name, memory]) => ({ metadata: { name, namespace: "default" }, containers: [{ usage: { memory } }] }));
+  await page.route("**/metrics.k8s.io/v1beta1/pods", (route) => route.fulfill({ json: { items } }));
+  await show({ view: "pods", sort: "Memory", order: "descending" });
+  await sees("tbody", new RegExp(`^${high}.*?1 GiB${low}`));
+  await show({ view: "pods", sort: "Memory" });
+  await sees("tbody", new RegExp(`^${low}.*?1 GiB${high}`));
+  await page.unrouteAll();
+}
+
+/** @param {Tab} tab */
+async function showsACauseWhileAllCountsAreGreen({ page, show, sees }) {
+  kubectl(["create", "namespace", "green"]);
+  const metadata = { name: "typo", namespace: "green" };
+  const starting = { command: ["sleep", "600"], readinessProbe: { tcpSocket: { port: 80 }, initialDelaySeconds: 600 } };
+  create(
+    { ...deployment("slow", 1, starting, { nodeName: "node-1" }), metadata: { ...metadata, name: "slow" } },
+    { apiVersion: "v1", kind: "Service", metadata, spec: { selector: { app: "slwo" }, ports: [{ port: 80 }] } },
+    { apiVersion: "networking.k8s.io/v1", kind: "Ingress", metadata, spec: { defaultBackend: { service: { name: "typo", port: { number: 80 } } } } },
+  );
+  await show({});
+  await page.getByLabel("Namespace").selectOption("green");
+  await sees("section[aria-label=Causes]", /service\/typo.*1 root cause among.*still starting/);
+  assert.equal(await page.locator(".total .bad").count(), 0);
+  assert.doesNotMatch(await page.locator("main").innerText(), /healthy/);
+}
+
+/** Another namespace is still chosen. @param {Tab} tab */
+async function showsAnObjectWhateverNamespaceIsChosen({ page, show, sees }) {
+  await show(object("deployments.apps", "shop"));
+  await sees("section[aria-label=Pods] td", "shop-");
+  await sees("main .tabs", "LogsTerminal");
+  await show(object("nodes", "node-1"));
+  for (const pod of ["shop-", "slow-"]) await sees("section[aria-label=Pods] td", pod);
+  await page.getByLabel("Namespace").selectOption("All namespaces");
+}
+
+/** @param {Tab} tab */
+async function saysWhatADeletionTakesAlong({ page, show, sees, click }) {
+  for (const [resource, name, text] of [
+    ["persistentvolumeclaims", "orders", "Its data is deleted too"],
+    ["customresourcedefinitions.apiextensions.k8s.io", "widgets.example.com", "All objects of this kind"],
+  ]) {
+    await show(object(resource, name));
+    await sees("h1", name);
+    await click(".actions", "Delete");
+    await sees("dialog", text);
+    await page.keyboard.press("Escape");
+  }
+}
+
+/** @param {Tab} tab */
+async function leavesRoomBesideALongNameOnAPhone({ page, show, sees }) {
+  create({ apiVersion: "v1", kind: "ConfigMap", metadata: { name: "long".repeat(30) } });
+  await page.setViewportSize({ width: 390, height: 800 });
+  await show({ view: "resources", resource: "configmaps" });
+  await sees("td", "longlong");
+  assert.ok(await page.locator("th").nth(2).evaluate((third) => third.getBoundingClientRect().right < innerWidth));
+  await page.setViewportSize({ width: 1280, height: 900 });
+}
+
+export const PAGES = [
+  showsCapacityCausesAndSites, listsEachKindOfTheNavigation, sortsAndFiltersByKeyboard, sortsByExactUsage, marksTheBrokenLink, plotsThePastOfANewPage,
+  showsEachPageWideAndNarrow, showsACauseWhileAllCountsAreGreen, showsAnObjectWhateverNamespaceIsChosen, saysWhatADeletionTakesAlong,
+  leavesRoomBesideALongNameOnAPhone,
+];

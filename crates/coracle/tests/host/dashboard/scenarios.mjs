@@ -4,7 +4,8 @@ import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
 import { request } from "node:http";
 
-import { create, deployment, kubectl, launch, object, open, startDashboard, until } from "./harness.mjs";
+import { cluster, create, deployment, kubectl, launch, object, open, startDashboard, until } from "./harness.mjs";
+import { OUTAGES } from "./outages.mjs";
 import { PAGES, createApplication } from "./pages.mjs";
 import { WORK } from "./work.mjs";
 
@@ -12,6 +13,7 @@ const MARKUP = "<img src=x onerror=alert(1)><b id=injected>bold";
 const simulated = { nodeSelector: { "coracle.local/simulated": "true" } };
 const rbac = { apiVersion: "rbac.authorization.k8s.io/v1" };
 
+await cluster.create();
 create(
   deployment("talker", 1, { command: ["sh", "-c", `echo '${MARKUP}'; while sleep 1; do echo tick $((i+=1)); done`] }, { nodeName: "node-1" }),
   deployment("web", 2, { resources: { requests: { cpu: "500m", memory: "1Gi" } } }, simulated),
@@ -154,7 +156,8 @@ async function scalesRestartsAndDeletes() {
   await screenshot("deployment");
   await click(".actions", "Delete");
   await click("dialog", "Delete");
-  await sees("[role=alert]", "not found");
+  await sees("[role=status]", "This Deployment was deleted");
+  assert.equal(await page.locator("main [role=alert]").count(), 0);
   assert.equal(field(".metadata.name"), "");
   await click("main .tabs", "History");
   await sees(".change", /delete by .*coracle-dashboard/);
@@ -175,6 +178,11 @@ async function hasOnlyTheCallersRights() {
   const limited = await startDashboard("--kubeconfig=reader.json");
   const reader = await open(browser, limited.links()[0] ?? "");
   await reader.sees("section[aria-label=Nodes] [role=alert]", "forbidden");
+  await reader.sees(".total", "?Nodes");
+  await reader.page.getByLabel("Namespace").selectOption("All namespaces");
+  await reader.page.reload();
+  await reader.page.getByLabel("Namespace").selectOption("default");
+  await reader.sees("section[aria-label=Workloads] td", "talker");
   await reader.show(object("deployments.apps", "talker", "Terminal"));
   await reader.click("main", "Open a shell");
   await reader.sees("[role=status]", 'resource "pods/exec"');
@@ -184,12 +192,13 @@ async function hasOnlyTheCallersRights() {
   limited.stop();
   await reader.sees("main > [role=alert]", "Not up to date");
   assert.deepEqual(reader.problems, []);
+  await reader.page.close();
 }
 
 /** @type {((tab: import("./harness.mjs").Tab) => Promise<void>)[]} */
 const scenarios = [
   showsNodesAndPods, acceptsALinkOnce, refusesOtherHostsAndOrigins, showsMarkupAsText, hidesSecrets, scalesRestartsAndDeletes,
-  ...WORK, ...PAGES, hasOnlyTheCallersRights,
+  ...WORK, ...PAGES, hasOnlyTheCallersRights, ...OUTAGES,
 ];
 try {
   for (const scenario of scenarios) {

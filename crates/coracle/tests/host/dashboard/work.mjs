@@ -2,9 +2,12 @@
 
 import assert from "node:assert/strict";
 
-import { create, kubectl, object, until } from "./harness.mjs";
+import { create, deployment, kubectl, object, until } from "./harness.mjs";
 
 /** @typedef {import("./harness.mjs").Tab} Tab */
+
+/** Longer than the page keeps a response that no view has asked for. */
+const HIDDEN_MS = 11_000;
 
 const get = (/** @type {string} */ what, /** @type {string} */ path) => kubectl(["get", what, "-o", `jsonpath={${path}}`]);
 
@@ -22,7 +25,28 @@ async function followsAndSearchesTheLogsOfAWorkload({ page, show, sees }) {
 }
 
 /** @param {Tab} tab */
-async function opensAShell({ page, show, sees, click, screenshot }) {
+async function holdsABusyLogThatIsRead({ page, show, sees }) {
+  create(deployment("busy", 1, { command: ["sh", "-c", "seq 1500; while sleep 0.2; do echo $((i+=1)) more; done"] }, { nodeName: "node-1" }));
+  await show(object("deployments.apps", "busy", "Logs"));
+  await sees(".log", "1 more");
+  const log = page.locator(".log");
+  const state = () => page.locator("section[aria-label=Logs] > .note").innerText();
+  await log.evaluate((element) => element.scrollTo(0, 1000));
+  await sees("section[aria-label=Logs] > .note", "Paused");
+  const view = () => log.evaluate((element) => [element.scrollTop, element.textContent]);
+  const read = await view();
+  const counted = await state();
+  await until("more lines", async () => (await state()) !== counted);
+  assert.deepEqual(await view(), read);
+  await log.evaluate((element) => element.scrollTo(0, element.scrollHeight));
+  await until("the log to go on", async () => (await log.textContent()) !== read[1]);
+  await page.getByLabel("Search").fill("absent");
+  await sees("section[aria-label=Logs] > .note", /^0 of .*Older lines .* are not loaded/);
+  kubectl(["delete", "deployment/busy"]);
+}
+
+/** @param {Tab} tab */
+async function opensAShell({ page, show, sees, click, hide, screenshot }) {
   await show(object("deployments.apps", "talker", "Terminal"));
   await click("main", "Open a shell");
   await sees(".terminal", "#");
@@ -34,6 +58,17 @@ async function opensAShell({ page, show, sees, click, screenshot }) {
   await enter(String.raw`printf '\033[31m<b id=injected>%s\033[m\n' red`);
   await sees(".terminal span[style*=ansi-1]", /^<b id=injected>red$/);
   assert.equal(await page.locator("#injected").count(), 0);
+  const devtools = await page.context().newCDPSession(page);
+  // A dead key and an input method, with what each shows before it commits. The shell's editor may lack UTF-8.
+  await enter("echo reading; head -n 1 | od -An -tx1");
+  await sees(".terminal div", /^reading +$/);
+  for (const [preedit, text] of [["´", "é"], ["jiu", "旧"]]) {
+    await page.keyboard.type("a");
+    await devtools.send("Input.imeSetComposition", { text: preedit, selectionStart: preedit.length, selectionEnd: preedit.length });
+    await devtools.send("Input.insertText", { text });
+  }
+  await page.keyboard.press("Enter");
+  await sees(".terminal div", "61 c3 a9 61 e6 97 a7 0a");
   await enter("stty size");
   await sees(".terminal div", new RegExp(`^${await page.locator(".terminal div div div").count()} 1\\d\\d +$`));
   await screenshot("terminal");
@@ -47,6 +82,11 @@ async function opensAShell({ page, show, sees, click, screenshot }) {
   await enter("exec sleep 4242");
   const isRunning = () => kubectl(["exec", "deployment/talker", "--", "ps"]).includes("sleep 4242");
   await until("the command", isRunning);
+  await hide(() => page.waitForTimeout(HIDDEN_MS));
+  await page.waitForResponse(/deployments\/talker$/);
+  await page.keyboard.insertText("still here");
+  await sees(".terminal div", "still here");
+  assert.ok(isRunning());
   await page.keyboard.press("Shift+Tab");
   assert.equal(await page.evaluate(() => document.activeElement?.textContent), "Open a shell");
   await click("main .tabs", "Summary");
@@ -94,6 +134,39 @@ async function editsAfterADiffAndAWhatIf({ page, show, sees, click, screenshot }
 }
 
 /** @param {Tab} tab */
+async function createsObjectsThatNeedEachOther({ page, show, sees, click }) {
+  const review = async (/** @type {object[]} */ ...objects) => {
+    await show({ view: "create" });
+    await page.getByLabel("YAML text").fill(objects.map((one) => JSON.stringify({ apiVersion: "v1", ...one })).join("\n---\n"));
+    await click("main", "Review");
+  };
+  const pod = (/** @type {object} */ metadata, /** @type {object} */ spec) =>
+    ({ kind: "Pod", metadata, spec: { schedulingGates: [{ name: "never" }], containers: [{ name: "main", image: "busybox:1" }], ...spec } });
+  const account = { kind: "ServiceAccount", metadata: { name: "robot" } };
+  await review(account, pod({ name: "robot" }, { serviceAccountName: "robot", restartPolicy: "Sometimes" }));
+  await sees("dialog [role=alert]", "spec.restartPolicy");
+  await click("dialog", "Cancel");
+  await review(account, pod({ name: "robot" }, { serviceAccountName: "robot" }));
+  await click("dialog", "Apply");
+  await sees("h1", "robot");
+  assert.equal(get("pod/robot", ".spec.serviceAccountName"), "robot");
+  kubectl(["delete", "pod/robot"]);
+
+  const namespace = { kind: "Namespace", metadata: { name: "new" } };
+  const metadata = { name: "password", namespace: "new" };
+  await review(namespace, { kind: "Service", metadata, spec: { ports: [{ port: 99999 }] } });
+  await sees("dialog [role=alert]", "99999");
+  await click("dialog", "Cancel");
+  // The namespace that stands in for the new one has a Secret of this name.
+  await review(namespace, { kind: "Secret", metadata, stringData: { key: "marlin" } }, pod(metadata, {}));
+  await sees("dialog .added", "key: (hidden)");
+  assert.doesNotMatch(await page.locator("dialog").innerText(), /marlin|bWFybGlu|Warning/);
+  await click("dialog", "Apply");
+  await sees("h1", /^new$/);
+  kubectl(["delete", "pod/password", "--namespace=new"]);
+}
+
+/** @param {Tab} tab */
 async function cordonsAndDrains({ page, show, sees, click, screenshot }) {
   await until("web to be ready", () => get("deployment/web", ".status.readyReplicas") === "5");
   const node = kubectl(["get", "pods", "-l", "app=web", "-o", "jsonpath={.items[0].spec.nodeName}"]);
@@ -119,4 +192,6 @@ async function cordonsAndDrains({ page, show, sees, click, screenshot }) {
   await sees(".title .badge", "Cordoned");
 }
 
-export const WORK = [followsAndSearchesTheLogsOfAWorkload, opensAShell, editsAfterADiffAndAWhatIf, cordonsAndDrains];
+export const WORK = [
+  followsAndSearchesTheLogsOfAWorkload, holdsABusyLogThatIsRead, opensAShell, editsAfterADiffAndAWhatIf, createsObjectsThatNeedEachOther, cordonsAndDrains,
+];
