@@ -177,7 +177,12 @@ impl LocalImages {
             let name = image.tags.first().map(|tag| familiar(tag)).unwrap_or_default();
             filters.iter().all(|filter| filter.matches(image, &config, &name))
         });
-        Ok((self.delete(&unused)?, self.collect()?))
+        let removed = self.delete(&unused)?;
+
+        // A partial download has no label, name or age that a filter could select.
+        let is_unfiltered = filters.iter().all(|filter| matches!(filter, ImageFilter::Dangling(_)));
+        let of_downloads = if is_unfiltered { self.store.remove_partial_downloads()? } else { 0 };
+        Ok((removed, of_downloads + self.collect()?))
     }
 
     fn delete(&self, images: &[ImageRecord]) -> Result<Vec<Removed>> {

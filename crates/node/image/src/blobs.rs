@@ -2,6 +2,7 @@
 //! asked.
 
 use std::fs::File;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,14 +13,14 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use http::header::{ACCEPT_RANGES, CONTENT_RANGE};
 use http::{Response, StatusCode, Uri};
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Incoming;
+use tokio::sync::Semaphore;
 
 use crate::http::next_chunk;
 use crate::manifest::{Descriptor, Document};
 use crate::pull::Content;
-use crate::range_parts::Body;
-use crate::ranges;
-use crate::registry::Repository;
+use crate::ranges::{Body, Further};
+use crate::registry::{Failures, Repository};
 use crate::session::Session;
 use crate::store::DOCUMENT_BYTES_MAX;
 use crate::{Digest, Error, ImageConfig, ImageRecord, ImageStore, PullOptions, Reference, Result, blocking};
@@ -52,67 +53,66 @@ pub(crate) enum Supplier<'a> {
     Peer(&'a dyn BlobSource),
 }
 
+/// The response to a request for a layer.
+pub(crate) struct Sending<'a> {
+    /// The offset at which the chunks begin. They may end early.
+    pub start: u64,
+    pub chunks: Body<'a>,
+    /// The endpoint that has responded, unless it is another node.
+    pub session: Option<&'a Session<'a>>,
+    pub further: Option<Further<'a>>,
+}
+
 /// The requests of one download over further connections.
 pub(crate) struct RangeRequests<'a> {
-    /// Where parts wait for their turn.
     dir: &'a Path,
-    first_requests: &'a FirstRequests,
+    connections: &'a Semaphore,
     were_sent: AtomicBool,
     is_stopped: AtomicBool,
 }
 
-/// Which layers of a pull may still need their own request.
-///
-/// A registry may limit the number of requests, so further connections get only what those leave.
-pub(crate) struct FirstRequests(Vec<AtomicBool>);
-
-impl FirstRequests {
-    pub fn new(layers: usize) -> Self {
-        Self((0..layers).map(|_| AtomicBool::new(false)).collect())
-    }
-
-    /// Records that a layer has its response, or needs none.
-    pub fn settle(&self, index: usize) {
-        self.0[index].store(true, Ordering::Relaxed);
-    }
-
-    fn are_settled(&self) -> bool {
-        self.0.iter().all(|is_settled| is_settled.load(Ordering::Relaxed))
+impl<'a> Sending<'a> {
+    pub fn from_node(start: u64, chunks: Chunks) -> Self {
+        Self { start, chunks, session: None, further: None }
     }
 }
 
 impl<'a> Supplier<'a> {
-    /// Starts to download a layer at `offset`. Returns the offset at which the chunks do begin. They may end early.
+    /// Starts to download a layer at `offset`, from an endpoint that is not in `excluded`.
     pub async fn layer(
         self,
         layer: &Descriptor,
         offset: u64,
+        excluded: &Failures,
         ranges: &'a RangeRequests<'a>,
-    ) -> Result<(u64, Body<'a>)> {
+    ) -> Result<Sending<'a>> {
         let (session, response) = match self {
-            Self::Peer(source) => return Ok((offset, unless_stalled(source.open(&layer.digest, offset).await?))),
-            Self::Registry(repository) => repository.layer(layer, offset).await?,
+            Self::Peer(source) => {
+                return Ok(Sending::from_node(offset, unless_stalled(source.open(&layer.digest, offset).await?)));
+            }
+            Self::Registry(repository) => repository.layer(layer, offset, excluded).await?,
         };
         let is_partial = response.status() == StatusCode::PARTIAL_CONTENT;
         let start = start_of(&response).unwrap_or(if is_partial { offset } else { 0 });
 
-        let has_ranges = is_partial || response.headers().get(ACCEPT_RANGES).is_some_and(|unit| unit == "bytes");
-        let has_rest =
-            response.body().size_hint().exact().is_some_and(|length| start.checked_add(length) == Some(layer.size));
+        // Most registries serve ranges without announcing them. Source: RFC 9110 section 14.3.
+        let has_no_ranges = response.headers().get(ACCEPT_RANGES).is_some_and(|unit| unit == "none");
         // Parts come from the same URL, which spares the registry a redirect for each.
-        match response.extensions().get::<Uri>().cloned() {
-            Some(uri) if has_ranges && has_rest => {
-                let open = move |start| ranges.open(session, uri.clone(), start);
-                Ok((start, ranges::accelerated(chunks_of(response), start..layer.size, ranges.dir, Box::new(open))))
-            }
-            _ => Ok((start, chunks_of(response))),
-        }
+        let further = match response.extensions().get::<Uri>().cloned() {
+            Some(uri) if !has_no_ranges => Some(Further {
+                open: Box::new(move |range| ranges.open(session, uri.clone(), range)),
+                connections: ranges.connections,
+                dir: ranges.dir,
+            }),
+            _ => None,
+        };
+        Ok(Sending { start, chunks: chunks_of(response), session: Some(session), further })
     }
 }
 
 impl<'a> RangeRequests<'a> {
-    pub fn new(dir: &'a Path, first_requests: &'a FirstRequests) -> Self {
-        Self { dir, first_requests, were_sent: false.into(), is_stopped: false.into() }
+    pub fn new(dir: &'a Path, connections: &'a Semaphore) -> Self {
+        Self { dir, connections, were_sent: false.into(), is_stopped: false.into() }
     }
 
     pub fn were_sent(&self) -> bool {
@@ -125,14 +125,15 @@ impl<'a> RangeRequests<'a> {
     }
 
     /// A request that does not get its range is not repeated, and is the last.
-    fn open(&'a self, session: &'a Session<'a>, uri: Uri, start: u64) -> Option<Body<'a>> {
-        if self.is_stopped.load(Ordering::Relaxed) || session.is_rate_limited() || !self.first_requests.are_settled() {
+    fn open(&'a self, session: &'a Session<'a>, uri: Uri, range: Range<u64>) -> Option<Body<'a>> {
+        if self.is_stopped.load(Ordering::Relaxed) || session.is_rate_limited() {
             return None;
         }
 
         let request = async move {
             self.were_sent.store(true, Ordering::Relaxed);
-            let response = session.request_range(uri, start).await?;
+            let start = range.start;
+            let response = session.request_range(uri, range).await?;
             let status = response.status();
             if status != StatusCode::PARTIAL_CONTENT || start_of(&response) != Some(start) {
                 return Err(Error::Registry(format!("the registry did not send the requested range: {status}")));

@@ -7,17 +7,18 @@ use std::sync::{Arc, OnceLock};
 
 use coracle_files::disk::Usage;
 use coracle_host::{Context, fs as host_fs};
-use futures::TryStreamExt;
+use tokio::sync::Semaphore;
 
 use crate::arrival::{Announcer, Arrived};
-use crate::blobs::{FirstRequests, RangeRequests, Supplier};
+use crate::blobs::{RangeRequests, Sending, Supplier};
 use crate::digest::{Hasher, Hashing};
 use crate::manifest::Descriptor;
 use crate::progress::{Progress, Transfer};
-use crate::range_parts::Body;
+use crate::registry::Failures;
 use crate::retry::Backoff;
+use crate::session::Session;
 use crate::sharing::SharedLayer;
-use crate::{Digest, Error, LayerState, Result, blocking};
+use crate::{Digest, Error, LayerState, Result, blocking, ranges};
 
 /// The types of Btrfs, ZFS, bcachefs and F2FS, on which a file may take less than its size.
 const COMPRESSING_FILE_SYSTEMS: [u32; 4] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e, 0xf2f5_2010];
@@ -42,11 +43,21 @@ pub(crate) struct Download<'a> {
     /// The other nodes, which are asked before the supplier.
     pub shared: Option<SharedLayer>,
     pub layer: &'a Descriptor,
-    /// The layer's place in the image.
-    pub index: usize,
-    pub first_requests: &'a FirstRequests,
+    /// The pull's free connections, and how many more layers it may read from other nodes.
+    pub connections: &'a Semaphore,
+    pub shared_reads: &'a Semaphore,
     pub first_error: &'a FirstError,
     pub progress: &'a Progress,
+}
+
+/// Where the bytes of a layer have come from.
+struct Senders<'a> {
+    /// The endpoint of the latest response.
+    last: Option<&'a Session<'a>>,
+    /// Whether earlier bytes are from another response, another node or an earlier pull.
+    is_mixed: bool,
+    /// The endpoints that have sent a wrong layer.
+    excluded: Failures,
 }
 
 impl Download<'_> {
@@ -71,44 +82,67 @@ impl Download<'_> {
         let resumed_at = partial.length;
         partial.check_room(self.layer)?;
         if let Some(shared) = &self.shared {
+            let _permit = self.shared_reads.acquire().await;
             let chunks = shared.pull.clone().read(shared.index, resumed_at..self.layer.size);
-            match self.append(partial, (resumed_at, chunks)).await {
+            match self.append(partial, Sending::from_node(resumed_at, chunks)).await {
                 Ok(()) | Err(Error::Registry(_)) => {}
                 Err(error) => return Err(error),
             }
         }
-        let unproven = partial.length;
+        let has_shared_bytes = partial.length > resumed_at;
         let dir = partial.path.with_file_name("");
-        let ranges = RangeRequests::new(&dir, self.first_requests);
-        self.complete(partial, &ranges).await?;
-
-        // The supplier gets a second chance unless it has sent the whole layer over one connection.
-        let has_other_cause = ranges.were_sent() || unproven > 0;
-        if has_other_cause && !partial.matches(digest) {
-            if let Some(shared) = &self.shared
-                && unproven > resumed_at
+        let ranges = RangeRequests::new(&dir, self.connections);
+        let mut senders = Senders { last: None, is_mixed: partial.length > 0, excluded: Failures::default() };
+        let mut has_started_again = false;
+        loop {
+            let error = match self.complete(partial, &ranges, &mut senders).await {
+                Ok(()) if partial.matches(digest) => return Ok(()),
+                Ok(()) => Error::Corrupt(format!("layer {digest} does not match its digest")),
+                Err(error @ Error::Corrupt(_)) if senders.last.is_some() => error,
+                Err(error) => return Err(error),
+            };
+            self.first_error.check()?;
+            if let Some(session) = senders.last
+                && !senders.is_mixed
             {
-                shared.pull.reject();
+                session.pass_over(&error);
             }
-            ranges.stop();
+
+            // An endpoint gets a second chance unless it has sent the whole layer over one connection.
+            if !has_started_again && (senders.is_mixed || ranges.were_sent()) {
+                if let Some(shared) = &self.shared
+                    && has_shared_bytes
+                {
+                    shared.pull.reject();
+                }
+                ranges.stop();
+                has_started_again = true;
+            } else if let Some(session) = senders.last {
+                senders.excluded.push(session, error);
+            } else {
+                return Err(error);
+            }
             partial.clear(digest)?;
-            self.complete(partial, &ranges).await?;
+            senders.is_mixed = false;
         }
-        if !partial.matches(digest) {
-            return Err(Error::Corrupt(format!("layer {digest} does not match its digest")));
-        }
-        Ok(())
     }
 
     /// Gets the rest from the supplier.
-    async fn complete(&self, partial: &mut Partial, ranges: &RangeRequests<'_>) -> Result<()> {
+    async fn complete<'a>(
+        &'a self,
+        partial: &mut Partial,
+        ranges: &'a RangeRequests<'a>,
+        senders: &mut Senders<'a>,
+    ) -> Result<()> {
         let mut backoff = Backoff::default();
         let mut furthest = partial.length;
         while partial.length < self.layer.size || partial.length == 0 {
+            senders.last = None;
             self.first_error.check()?;
-            let response = self.supplier.layer(self.layer, partial.length, ranges).await?;
-            self.first_requests.settle(self.index);
-            let reason = match self.append(partial, response).await {
+            let sending = self.supplier.layer(self.layer, partial.length, &senders.excluded, ranges).await?;
+            senders.last = sending.session;
+            senders.is_mixed = sending.start > 0;
+            let reason = match self.append(partial, sending).await {
                 Err(Error::Registry(reason)) => reason,
                 result => return result,
             };
@@ -118,32 +152,36 @@ impl Download<'_> {
             }
             if partial.length > furthest {
                 (backoff, furthest) = (Backoff::default(), partial.length);
-            } else if !backoff.wait(None).await {
+            } else if !senders.last.is_some_and(|session| session.pass_over(&reason)) && !backoff.wait(None).await {
                 return Err(Error::Registry(reason));
             }
         }
         Ok(())
     }
 
-    async fn append(&self, partial: &mut Partial, (start, mut chunks): (u64, Body<'_>)) -> Result<()> {
+    async fn append(&self, partial: &mut Partial, sending: Sending<'_>) -> Result<()> {
         let Descriptor { digest, size, .. } = self.layer;
+        let Sending { start, chunks, further, .. } = sending;
         if start != partial.length {
             partial.clear(digest)?;
             if start != 0 {
                 return Err(Error::Registry(format!("the registry sent the wrong range of layer {digest}")));
             }
         }
-        while let Some(chunk) = chunks.try_next().await? {
+
+        let mut write = |chunk: &[u8]| {
             self.first_error.check()?;
             if partial.length + chunk.len() as u64 > *size {
                 return Err(Error::Corrupt(format!("layer {digest} is larger than its manifest says")));
             }
-            partial.write(&chunk)?;
+            partial.write(chunk)?;
             self.progress.report(digest, Transfer::Bytes { done: partial.length, total: *size });
             if let Some(shared) = self.shared.as_ref().filter(|_| !partial.is_resumed) {
                 shared.report(LayerState::Arriving { file: partial.file.clone(), length: partial.length, size: *size });
             }
-        }
+            Ok(())
+        };
+        ranges::download(chunks, start..*size, further, &mut write).await?;
         if partial.length < *size {
             return Err(Error::Registry(format!("layer {digest} is shorter than its manifest says")));
         }

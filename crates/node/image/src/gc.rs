@@ -173,6 +173,22 @@ impl ImageStore {
         self.remove_unused_metadata(&locks)
     }
 
+    /// Removes what interrupted pulls have kept for resuming, except for pulls that are running. Returns the bytes freed.
+    pub fn remove_partial_downloads(&self) -> Result<u64> {
+        let locks = Locks::new(self.dir())?;
+        let mut freed = 0;
+        for entry in list(&self.dir().join("tmp"))? {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if let Some(key) = name.strip_suffix(".partial")
+                && locks.try_lock(Key::Content(key))?
+            {
+                freed += entry.metadata().map_or(0, |metadata| metadata.len());
+                host_fs::remove_all(&entry.path())?;
+            }
+        }
+        Ok(freed)
+    }
+
     /// Removes the temporary files of processes that have ended, except resumable downloads.
     pub(crate) fn remove_stale_temporary_files(&self) -> Result<()> {
         let locks = Locks::new(self.dir())?;

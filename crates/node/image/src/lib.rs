@@ -52,7 +52,6 @@ mod progress;
 mod pull;
 mod pull_layers;
 mod push;
-mod range_parts;
 mod ranges;
 mod reclaim;
 mod reference;

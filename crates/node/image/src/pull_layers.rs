@@ -15,21 +15,23 @@ use futures::{FutureExt, StreamExt};
 use tokio::sync::{Semaphore, watch};
 
 use crate::arrival::Arrival;
-use crate::blobs::{FirstRequests, Supplier};
+use crate::blobs::Supplier;
 use crate::download::{Download, FirstError};
 use crate::layer::Need;
 use crate::locks::{Key, Locks};
 use crate::manifest::Descriptor;
 use crate::origins::Origins;
+use crate::ranges::CONNECTIONS_MAX;
 use crate::registry::Repository;
 use crate::sharing::SharedLayer;
 use crate::store::LayerChain;
 use crate::{Digest, Error, ImageStore, LayerState, PullOptions, Result, SharedPull, Transfer, blocking};
 
-const DOWNLOADS_MAX: usize = 3;
+/// The layers that are read from other nodes at a time. Those limit neither the speed of a connection nor its requests.
+const NODE_READS_MAX: usize = 3;
 const UNPACKS_MAX: usize = 4;
-/// How far downloads may be ahead of the lowest layer that is unfinished.
-const OPEN_LAYERS_MAX: usize = 8;
+/// How far downloads may be ahead of the lowest layer that is unfinished. Each such layer has two open files.
+const OPEN_LAYERS_MAX: usize = 64;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What is to be pulled, and from where.
@@ -46,10 +48,10 @@ pub(crate) struct LayerPull<'a> {
 /// The state that the layers of a running pull share.
 struct Running<'a> {
     pull: LayerPull<'a>,
-    downloads: Semaphore,
+    connections: Semaphore,
+    shared_reads: Semaphore,
     /// How many layers, from the lowest, are unpacked or have failed.
     finished: watch::Sender<usize>,
-    first_requests: FirstRequests,
     first_error: Arc<FirstError>,
 }
 
@@ -61,10 +63,13 @@ enum Archive {
 
 impl LayerPull<'_> {
     pub async fn run(self, layers: &[&Descriptor]) -> Result<()> {
-        let downloads = Semaphore::new(DOWNLOADS_MAX);
+        let connections = Semaphore::new(match self.supplier {
+            Supplier::Registry(_) => CONNECTIONS_MAX,
+            Supplier::Peer(_) => NODE_READS_MAX,
+        });
+        let shared_reads = Semaphore::new(NODE_READS_MAX);
         let finished = watch::Sender::new(0);
-        let first_requests = FirstRequests::new(layers.len());
-        let running = Running { pull: self, downloads, finished, first_requests, first_error: Arc::default() };
+        let running = Running { pull: self, connections, shared_reads, finished, first_error: Arc::default() };
         let mut tasks = Vec::new();
         for (index, layer) in layers.iter().enumerate() {
             tasks.push(running.run(index, layer).boxed());
@@ -97,7 +102,7 @@ impl Running<'_> {
         let needs_blob = !has_layer || options.keep || downloads_all;
         let has_blob = needs_blob && !downloads_all && is_blob_present && allow_reuse(of_blob.as_ref()).await;
         if has_blob || !needs_blob {
-            self.skip_download(index);
+            self.report(index, LayerState::Skipped);
         }
         if has_layer && (has_blob || !needs_blob) {
             if has_blob {
@@ -155,17 +160,12 @@ impl Running<'_> {
         let key = Key::Download(self.pull.chain.ids[index].hex());
         if !locks.try_lock(key)? {
             // That pull may be waiting for a node which waits for this one.
-            self.skip_download(index);
+            self.report(index, LayerState::Skipped);
             while !locks.try_lock(key)? {
                 tokio::time::sleep(LOCK_POLL_INTERVAL).await;
             }
         }
         Ok(locks)
-    }
-
-    fn skip_download(&self, index: usize) {
-        self.first_requests.settle(index);
-        self.report(index, LayerState::Skipped);
     }
 
     fn report(&self, index: usize, state: LayerState) {
@@ -187,14 +187,16 @@ impl Running<'_> {
             // A pull from another repository must not continue a private download.
             key = Digest::of(format!("{key} {}", repository.reference.name()).as_bytes());
         }
+        // Keeps the file from a prune.
+        chain.claim.add(&key)?;
         let path = store.partial_path(&key);
         let shared = self.pull.shared.clone().map(|pull| SharedLayer { pull, index });
         let download = Download {
             supplier,
             shared,
             layer,
-            index,
-            first_requests: &self.first_requests,
+            connections: &self.connections,
+            shared_reads: &self.shared_reads,
             first_error: &self.first_error,
             progress: &options.progress,
         };
@@ -226,10 +228,9 @@ impl Running<'_> {
         let (announcer, arrival) = Arrival::new(layer.size);
         let arrival = Arc::new(arrival);
         let downloading = async {
-            let _permit = self.downloads.acquire().await;
+            let _permit = self.connections.acquire().await;
             // At once, because this layer's unpacker may be waiting for the download of a lower one.
             download.run(path, announcer).await.inspect_err(|error| self.first_error.record(error.clone()))?;
-            self.first_requests.settle(index);
             if !has_layer {
                 download.progress.report(&layer.digest, Transfer::Extracting);
             }

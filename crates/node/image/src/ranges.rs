@@ -1,311 +1,225 @@
 //! Downloads a large layer over several connections if that is faster, as with a CDN that limits each connection.
 //!
 //! A download begins as one plain request. If that is slow, a second connection fetches the end of the layer as a trial.
-//! If the two together are clearly faster, the rest is split into parts. Either way the bytes come out in order.
+//! If the two together are clearly faster, further connections fetch the rest in parts, which wait in files for their turn.
 //!
-//! No further request has to succeed. Each asks for all the rest of the layer, so a connection runs on through a part
-//! whose own connection has failed or lags. It is closed only behind a healthy one, and the first is then only paused.
+//! No further request has to succeed, because the first connection stays open and goes on whenever a part is late.
 
-use std::collections::VecDeque;
-use std::io;
+use std::fs::File;
 use std::ops::Range;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
-use std::task::{Context, Poll};
+use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_host::Context as _;
-use futures::StreamExt as _;
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Interval, MissedTickBehavior};
+use futures::stream::{BoxStream, Fuse};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::Result;
 use crate::compression::BUFFER_BYTES;
-use crate::range_parts::{Body, Connection, Meter, Part};
-use crate::{Error, Result};
 
-/// How many parts arrive at a time.
-const ARRIVING_PARTS_MAX: usize = 6;
-/// Two rounds, so that the first half of a layer is unpacked while the second arrives.
-const PARTS_PER_LAYER: u64 = 2 * ARRIVING_PARTS_MAX as u64;
-/// Includes the complete parts that wait for their turn, each with an open file.
-const PARTS_MAX: usize = 24;
+/// The connections of one pull from a registry.
+pub(crate) const CONNECTIONS_MAX: usize = 8;
+/// Two rounds, so that the first half of a layer is unpacked while the second arrives, and a part for the first connection.
+const PARTS_PER_LAYER: u64 = 2 * (CONNECTIONS_MAX as u64 - 1) + 1;
 const PART_BYTES_MIN: u64 = 4 << 20;
 const PART_BYTES_MAX: u64 = 128 << 20;
-/// How many requests may replace connections that have failed or lag.
-const REPLACEMENTS_MAX: u32 = 8;
-/// How many layers of this process may use several connections. That bounds the memory of their buffers.
-static LAYERS: Semaphore = Semaphore::const_new(4);
-
 /// How long the speed of one connection is measured, and about how long the trial takes.
 const MEASURING_TIME: Duration = Duration::from_millis(250);
 /// At this speed, the unpacker can hardly keep up.
-const FAST_BYTES_PER_SECOND: u64 = 100_000_000;
+const FAST_BYTES_PER_SECOND: f64 = 100e6;
 /// Two connections must be this much faster than one.
 const GAIN_MIN: f64 = 1.5;
-/// A connection lags if it is `LAG_FACTOR` times slower than it could be, for this long.
-const LAG_TIME: Duration = Duration::from_secs(2);
-const LAG_FACTOR: u64 = 3;
 
-/// Requests the layer from a position on, when its result is polled. Returns `None` if no request may be sent.
-pub(crate) type Open<'a> = Box<dyn Fn(u64) -> Option<Body<'a>> + Send + 'a>;
+/// The bytes of a response, as they arrive.
+pub(crate) type Body<'a> = BoxStream<'a, Result<Bytes>>;
+/// Takes the bytes of a layer, in order.
+pub(crate) type Write<'a> = &'a mut (dyn FnMut(&[u8]) -> Result<()> + Send + 'a);
 
-/// Returns the bytes of `range`, which `first` is sending. Bytes that arrive before their turn wait in `dir`.
-pub(crate) fn accelerated<'a>(first: Body<'a>, range: Range<u64>, dir: &'a Path, open: Open<'a>) -> Body<'a> {
-    let mut first = Connection::new(first, range.start);
-    first.is_first = true;
-    let mut ticks = tokio::time::interval(MEASURING_TIME);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-
-    let mut download = Parts {
-        open,
-        dir,
-        parts: VecDeque::from([Part::first(range)]),
-        connections: vec![first],
-        ready: VecDeque::new(),
-        phase: Phase::Measuring,
-        meter: None,
-        single_bytes_per_second: 0,
-        ticks,
-        replacements: 0,
-        failure: None,
-        _permit: None,
-    };
-    // Bytes from a file are always ready, and must not keep the thread from other tasks.
-    let cooperate = |chunk| async move {
-        tokio::task::coop::consume_budget().await;
-        chunk
-    };
-    futures::stream::poll_fn(move |ctx| download.poll_next(ctx)).then(cooperate).boxed()
+/// How to get parts of a layer over further connections.
+pub(crate) struct Further<'a> {
+    /// Requests a range when its result is polled. Returns `None` if no request may be sent.
+    pub open: Box<dyn Fn(Range<u64>) -> Option<Body<'a>> + Send + Sync + 'a>,
+    /// The pull's free connections. Its queue is fair, so the first request of every layer comes before any part.
+    pub connections: &'a Semaphore,
+    /// Where parts wait for their turn.
+    pub dir: &'a Path,
 }
 
-struct Parts<'a> {
-    open: Open<'a>,
-    dir: &'a Path,
-    /// All that is not passed on yet, in order.
-    parts: VecDeque<Part>,
-    connections: Vec<Connection<'a>>,
-    /// What is passed on next: at most one chunk from each connection, and one from a file.
-    ready: VecDeque<Bytes>,
-    phase: Phase,
-    /// Counts the bytes of all connections, from the first chunk of the one that is being measured.
-    meter: Option<Meter>,
-    /// What one connection alone can do.
-    single_bytes_per_second: u64,
-    /// Wakes the download when no bytes arrive.
-    ticks: Interval,
-    replacements: u32,
-    /// Why a connection has last ended.
-    failure: Option<Error>,
-    _permit: Option<SemaphorePermit<'static>>,
+/// Writes the bytes of `range`, which `first` is sending. They may end early.
+pub(crate) async fn download(
+    first: Body<'_>,
+    range: Range<u64>,
+    further: Option<Further<'_>>,
+    write: Write<'_>,
+) -> Result<()> {
+    let mut layer = Layer { first: first.fuse(), position: range.start, written: range.start, write };
+    if let Some(further) = &further
+        && let Some(trial) = layer.try_second_connection(range.end, further).await?
+    {
+        if trial.has_helped {
+            layer.fetch_in_parts(&trial, further).await?;
+        }
+        layer.append(&trial.tail).await?;
+        if layer.written == range.end {
+            return Ok(());
+        }
+    }
+    layer.read_to(u64::MAX).await
 }
 
-#[derive(Clone, Copy)]
-enum Phase {
-    Measuring,
-    /// The last part is the trial's.
-    Trying,
-    Single,
-    Parallel {
-        part_bytes: u64,
-    },
+struct Layer<'a, 'w> {
+    first: Fuse<Body<'a>>,
+    /// Where the next chunk of `first` begins. It is behind `written` after a part.
+    position: u64,
+    written: u64,
+    write: Write<'w>,
 }
 
-impl Parts<'_> {
-    fn poll_next(&mut self, ctx: &mut Context<'_>) -> Poll<Option<Result<Bytes>>> {
+struct Trial {
+    tail: Part,
+    has_helped: bool,
+    /// What the first connection did alone.
+    bytes_per_second: f64,
+}
+
+/// A range of the layer that has arrived.
+struct Part {
+    range: Range<u64>,
+    /// Has no name, so nothing remains of it if the process dies.
+    file: File,
+}
+
+impl Layer<'_, '_> {
+    /// Returns `None` if the layer is small, the first connection ends before a trial does, or the trial fails.
+    async fn try_second_connection(&mut self, end: u64, further: &Further<'_>) -> Result<Option<Trial>> {
+        // A server may limit a connection only after a while, so a fast one is measured again.
+        while end.saturating_sub(self.written) >= 2 * PART_BYTES_MIN {
+            let Some(_permit) = self.read_during(further.connections.acquire()).await? else { break };
+            let Some(((), bytes, seconds)) = self.measure_during(sleep(MEASURING_TIME)).await? else { break };
+            let bytes_per_second = bytes as f64 / seconds;
+            let ends_within_a_second = (end.saturating_sub(self.written) as f64) < bytes_per_second;
+            if bytes == 0 || bytes_per_second >= FAST_BYTES_PER_SECOND || ends_within_a_second {
+                continue;
+            }
+
+            let tail_bytes = bytes.clamp(BUFFER_BYTES as u64, PART_BYTES_MIN);
+            let range = end - tail_bytes..end;
+            let Some(body) = (further.open)(range.clone()) else { break };
+            // The time to connect says nothing about the speed.
+            let mut body = body.peekable();
+            self.read_during(Pin::new(&mut body).peek()).await?;
+            let receiving = Part::receive(body.boxed(), range, further.dir);
+            let Some((Some(tail), bytes, seconds)) = self.measure_during(receiving).await? else { break };
+            let has_helped = (bytes + tail_bytes) as f64 > GAIN_MIN * bytes_per_second * seconds;
+            return Ok(Some(Trial { tail, has_helped, bytes_per_second }));
+        }
+        Ok(None)
+    }
+
+    /// Writes the parts before the trial's, up to one that fails.
+    async fn fetch_in_parts(&mut self, trial: &Trial, further: &Further<'_>) -> Result<()> {
+        let end = trial.tail.range.start;
+        let part_bytes =
+            end.saturating_sub(self.written).div_ceil(PARTS_PER_LAYER).clamp(PART_BYTES_MIN, PART_BYTES_MAX);
+        let late_after = Duration::from_secs_f64(2.0 * part_bytes as f64 / trial.bytes_per_second);
+        let mut fetches = Vec::new();
+        for start in (self.written + part_bytes..end).step_by(part_bytes as usize) {
+            fetches.push(further.fetch(start..end.min(start + part_bytes)).boxed());
+        }
+
+        let mut parts = futures::stream::iter(fetches).buffered(CONNECTIONS_MAX - 1);
         loop {
-            if let Some(chunk) = self.ready.pop_front() {
-                return Poll::Ready(Some(Ok(chunk)));
-            }
-            if self.parts.is_empty() {
-                return Poll::Ready(None);
-            }
-            match self.step(ctx) {
-                Ok(true) => {}
-                Ok(false) => return Poll::Pending,
-                Err(error) => {
-                    self.parts.clear();
-                    return Poll::Ready(Some(Err(error)));
-                }
-            }
-        }
-    }
-
-    /// Returns whether anything has happened.
-    fn step(&mut self, ctx: &mut Context<'_>) -> Result<bool> {
-        while self.ticks.poll_tick(ctx).is_ready() {
-            self.find_lagging();
-        }
-        self.retire_connections();
-        self.advance_phase();
-        if let Phase::Parallel { part_bytes } = self.phase {
-            self.replace_connections(part_bytes);
-            while self.split_next(part_bytes).is_some() {}
-        }
-
-        let dir = self.dir;
-        let action = || format!("keep a part of a layer in {}", dir.display());
-        let has_received = self.receive(ctx).context(action)?;
-        let Some(first) = self.parts.front_mut() else { return Ok(true) };
-        if let Some(chunk) = first.take_held().context(action)? {
-            self.ready.push_back(chunk);
-        } else if first.missing.is_empty() {
-            self.parts.pop_front();
-        } else if !has_received {
-            let will_arrive = self.connections.iter().any(|connection| connection.position <= first.missing.start);
-            let cut_short = || Error::Registry("the registry sent only a part of the layer".into());
-            return if will_arrive { Ok(false) } else { Err(self.failure.take().unwrap_or_else(cut_short)) };
-        }
-        Ok(true)
-    }
-
-    /// Reads at most one chunk from each connection. Returns whether any had a chunk or has ended.
-    fn receive(&mut self, ctx: &mut Context<'_>) -> io::Result<bool> {
-        let mut has_received = false;
-        for index in (0..self.connections.len()).rev() {
-            let connection = &mut self.connections[index];
-            if connection.is_paused {
-                continue;
-            }
-            let Poll::Ready(next) = connection.body.poll_next_unpin(ctx) else { continue };
-            has_received = true;
-            let Some(Ok(chunk)) = next else {
-                self.failure = next.and_then(Result::err);
-                self.connections.remove(index);
-                continue;
+            // Behind a part, the first connection brings nothing new at first, so it waits.
+            let patience = if self.position < self.written { late_after } else { Duration::ZERO };
+            let next = match timeout(patience, parts.next()).await {
+                Ok(next) => next,
+                Err(_) => self.read_during(parts.next()).await?.flatten(),
             };
-
-            for part in &mut self.parts {
-                self.ready.extend(part.put(connection.position, &chunk)?);
-            }
-            let bytes = chunk.len() as u64;
-            connection.position += bytes;
-            connection.meter.bytes += bytes;
-            match &mut self.meter {
-                Some(meter) => meter.bytes += bytes,
-                // The time to connect says nothing about the speed.
-                None if !connection.is_first || matches!(self.phase, Phase::Measuring) => {
-                    self.meter = Some(Meter::start());
-                }
-                None => {}
-            }
-        }
-        Ok(has_received)
-    }
-
-    fn advance_phase(&mut self) {
-        let (Some(meter), Some(last)) = (&self.meter, self.parts.back()) else { return };
-        let bytes_per_second = meter.bytes_per_second();
-        match self.phase {
-            Phase::Measuring if meter.elapsed() >= MEASURING_TIME && !self.connections.is_empty() => {
-                // Without a trial, the next measurement follows: a server may limit a connection only after a while.
-                self.meter = None;
-                let Some(start) = trial_start(&last.missing, bytes_per_second) else { return };
-                let Ok(permit) = LAYERS.try_acquire() else { return };
-                if self.split(0, start).is_some() {
-                    self.phase = Phase::Trying;
-                    self.single_bytes_per_second = bytes_per_second;
-                    self._permit = Some(permit);
-                }
-            }
-            Phase::Trying if last.missing.is_empty() => {
-                let has_helped = bytes_per_second as f64 > self.single_bytes_per_second as f64 * GAIN_MIN;
-                let left: u64 = self.parts.iter().map(Part::missing_bytes).sum();
-                let part_bytes = (left / PARTS_PER_LAYER).clamp(PART_BYTES_MIN, PART_BYTES_MAX);
-                self.phase = if has_helped { Phase::Parallel { part_bytes } } else { Phase::Single };
-                // The first connection may be the one that lags.
-                self.single_bytes_per_second = self.single_bytes_per_second.max(bytes_per_second / 2);
-            }
-            _ => {}
+            let Some(Some(part)) = next else { return Ok(()) };
+            self.append(&part).await?;
         }
     }
 
-    /// Starts one more part, if there is room for one.
-    fn split_next(&mut self, part_bytes: u64) -> Option<()> {
-        let arriving = self.parts.iter().filter(|part| !part.missing.is_empty()).count();
-        if arriving >= ARRIVING_PARTS_MAX || self.parts.len() >= PARTS_MAX {
-            return None;
+    /// Writes a part, after what the first connection has to bring before it.
+    async fn append(&mut self, part: &Part) -> Result<()> {
+        self.read_to(part.range.start).await?;
+        let mut buffer = vec![0; BUFFER_BYTES];
+        while part.range.contains(&self.written) {
+            let chunk = &mut buffer[..(part.range.end - self.written).min(BUFFER_BYTES as u64) as usize];
+            let offset = self.written - part.range.start;
+            part.file.read_exact_at(chunk, offset).context(|| "read a part of a layer".into())?;
+            (self.write)(chunk)?;
+            self.written += chunk.len() as u64;
+            // A file is always ready, and must not keep the thread from other connections.
+            tokio::task::yield_now().await;
         }
-        let index = self.parts.iter().position(|part| part.missing_bytes() > part_bytes + part_bytes / 2)?;
-        self.split(index, self.parts[index].missing.start + part_bytes)
+        Ok(())
     }
 
-    /// Gives the part at `index`, from `start` on, to a new connection.
-    fn split(&mut self, index: usize, start: u64) -> Option<()> {
-        let body = (self.open)(start)?;
-        let part = Part::later(start..self.parts[index].missing.end, self.dir).ok()?;
-        self.parts[index].missing.end = start;
-        self.parts.insert(index + 1, part);
-        self.connections.push(Connection::new(body, start));
-        Some(())
-    }
-
-    /// Compares each connection with the fastest, and with its share of what one connection alone can do.
-    fn find_lagging(&mut self) {
-        let mut running: Vec<_> = self.connections.iter_mut().filter(|connection| !connection.is_paused).collect();
-        for connection in running.iter_mut().filter(|connection| connection.meter.elapsed() >= LAG_TIME) {
-            connection.bytes_per_second = Some(connection.meter.bytes_per_second());
-            connection.meter = Meter::start();
-        }
-
-        let share = self.single_bytes_per_second / running.len().max(1) as u64;
-        let possible = running.iter().filter_map(|connection| connection.bytes_per_second).fold(share, u64::max);
-        for connection in running {
-            connection.is_lagging = connection.bytes_per_second.is_some_and(|speed| speed < possible / LAG_FACTOR);
-        }
-    }
-
-    /// Closes or pauses the connections whose next bytes another one brings sooner.
-    fn retire_connections(&mut self) {
-        for index in (0..self.connections.len()).rev() {
-            let connection = &self.connections[index];
-            let is_needed = self.next_part(connection).is_some_and(|part| {
-                let mut rivals = self.connections.iter().filter(|other| other.position <= part.missing.start);
-                !rivals.any(|other| !other.is_paused && other.stays_ahead_of(connection))
-            });
-
-            let connection = &mut self.connections[index];
-            if connection.is_paused {
-                connection.meter = Meter::start();
+    /// Reads the first connection until all before `end` is written, or until it ends. May be cancelled.
+    async fn read_to(&mut self, end: u64) -> Result<()> {
+        while self.written < end {
+            let Some(chunk) = self.first.try_next().await? else { break };
+            let known_bytes = (self.written - self.position).min(chunk.len() as u64) as usize;
+            if known_bytes < chunk.len() {
+                (self.write)(&chunk[known_bytes..])?;
             }
-            connection.is_paused = !is_needed;
-            if !is_needed && !connection.is_first {
-                self.connections.remove(index);
-            }
+            self.position += chunk.len() as u64;
+            self.written = self.written.max(self.position);
+        }
+        Ok(())
+    }
+
+    /// Reads the first connection while `work` runs. Returns `None` if the connection ends first.
+    async fn read_during<T>(&mut self, work: impl Future<Output = T>) -> Result<Option<T>> {
+        tokio::select! {
+            biased;
+            output = work => Ok(Some(output)),
+            result = self.read_to(u64::MAX) => result.map(|()| None),
         }
     }
 
-    /// Sends a request for each part that no healthy connection is in or near.
-    fn replace_connections(&mut self, part_bytes: u64) {
-        for part in self.parts.iter().filter(|part| !part.missing.is_empty()) {
-            let start = part.missing.start;
-            let is_served = self.connections.iter().any(|connection| {
-                let is_near = (start.saturating_sub(part_bytes / 2)..=start).contains(&connection.position);
-                is_near && !connection.is_paused && !connection.is_lagging
-            });
-            if !is_served
-                && self.replacements < REPLACEMENTS_MAX
-                && let Some(body) = (self.open)(start)
-            {
-                self.replacements += 1;
-                self.connections.push(Connection::new(body, start));
-            }
-        }
-    }
-
-    /// Returns the next part to which a connection can add bytes.
-    fn next_part(&self, connection: &Connection<'_>) -> Option<&Part> {
-        self.parts.iter().find(|part| !part.missing.is_empty() && part.missing.start >= connection.position)
+    /// Like [`Self::read_during`]. Also returns the bytes that the first connection has brought, and the seconds.
+    async fn measure_during<T>(&mut self, work: impl Future<Output = T>) -> Result<Option<(T, u64, f64)>> {
+        let started = Instant::now();
+        let position = self.position;
+        let output = self.read_during(work).await?;
+        Ok(output.map(|output| (output, self.position - position, started.elapsed().as_secs_f64())))
     }
 }
 
-/// Returns where a second connection is to begin, or `None` if the download will soon be done anyway.
-fn trial_start(missing: &Range<u64>, bytes_per_second: u64) -> Option<u64> {
-    let left = missing.end - missing.start;
-    if bytes_per_second >= FAST_BYTES_PER_SECOND || left < bytes_per_second.max(2 * PART_BYTES_MIN) {
-        return None;
+impl Further<'_> {
+    /// Makes two attempts, so that one broken connection does not leave a long download to the first.
+    async fn fetch(&self, range: Range<u64>) -> Option<Part> {
+        let _permit = self.connections.acquire().await;
+        for _ in 0..2 {
+            let body = (self.open)(range.clone())?;
+            if let Some(part) = Part::receive(body, range.clone(), self.dir).await {
+                return Some(part);
+            }
+        }
+        None
     }
-    let bytes = (bytes_per_second as f64 * MEASURING_TIME.as_secs_f64()) as u64;
-    Some(missing.end - bytes.clamp(BUFFER_BYTES as u64, PART_BYTES_MIN))
+}
+
+impl Part {
+    /// Returns `None` after any failure. If it is the disk's, the first connection will meet it too.
+    async fn receive(mut body: Body<'_>, range: Range<u64>, dir: &Path) -> Option<Self> {
+        let file =
+            File::options().read(true).write(true).mode(0o600).custom_flags(nix::libc::O_TMPFILE).open(dir).ok()?;
+        let mut length = 0;
+        while length < range.end - range.start {
+            let chunk = body.next().await?.ok()?;
+            file.write_all_at(&chunk, length).ok()?;
+            length += chunk.len() as u64;
+        }
+        Some(Self { range, file })
+    }
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! One repository of a registry and its mirrors. Source: OCI distribution specification 1.1.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use coracle_http_client::url;
 use http::header::{ACCEPT, RANGE, RETRY_AFTER};
-use http::{HeaderMap, Method, Response, StatusCode};
-use hyper::body::Incoming;
+use http::{HeaderMap, Method, Response, StatusCode, Uri};
+use hyper::body::{Body as _, Incoming};
 
 use crate::hosts::Endpoint;
 use crate::http::read_body;
@@ -42,7 +43,11 @@ impl<'a> Repository<'a> {
         credentials: &'a Credentials,
     ) -> Self {
         let count = endpoints.len();
-        let session = |(index, endpoint)| Session::new(endpoint, config, reference, credentials, index + 1 == count);
+        let session = |(place, endpoint)| {
+            let mut session = Session::new(endpoint, config, reference, credentials, place + 1 == count);
+            session.place = place;
+            session
+        };
         let sessions = endpoints.into_iter().enumerate().map(session).collect();
         Self { reference, is_anonymous: credentials.is_anonymous(), sessions }
     }
@@ -51,9 +56,14 @@ impl<'a> Repository<'a> {
     pub async fn resolve(&self) -> Result<Resolved> {
         let mut failures = Failures::default();
         let by_tag = self.reference.digest.is_none();
-        for session in self.sessions(by_tag) {
+        for session in self.turns(by_tag) {
             match self.resolve_at(session).await {
                 Ok(resolved) => return Ok(resolved),
+                // A mistyped name must not wait for a mirror's rate limit.
+                Err(error @ (Error::NotFound(_) | Error::Denied(_))) if session.is_last => {
+                    failures.push(session, error);
+                    break;
+                }
                 Err(error) => failures.push(session, error),
             }
         }
@@ -110,7 +120,7 @@ impl<'a> Repository<'a> {
 
     /// Whether any endpoint says that the repository has a blob.
     pub async fn has_blob(&self, digest: &Digest) -> bool {
-        for session in self.sessions(false) {
+        for session in self.turns(false).preferred {
             let response = session.request(&Method::HEAD, &format!("blobs/{digest}"), &HeaderMap::new()).await;
             if response.is_ok_and(|response| response.status().is_success()) {
                 return true;
@@ -121,7 +131,7 @@ impl<'a> Repository<'a> {
 
     async fn document(&self, path: &str, digest: Option<&Digest>) -> Result<Vec<u8>> {
         let mut failures = Failures::default();
-        for session in self.sessions(digest.is_none()) {
+        for session in self.turns(digest.is_none()) {
             match self.document_at(session, path, digest).await {
                 Ok(content) => return Ok(content),
                 Err(error) => failures.push(session, error),
@@ -135,9 +145,12 @@ impl<'a> Repository<'a> {
         let headers = if is_manifest { accept_manifests()? } else { HeaderMap::new() };
         let mut backoff = Backoff::default();
         let content = loop {
-            let response = self.get(session, path, &headers).await?;
+            let response = session.request(&Method::GET, path, &headers).await?;
+            if !response.status().is_success() {
+                return Err(session.status_error(&Method::GET, path, response).await);
+            }
             match read_body(response.into_body(), DOCUMENT_BYTES_MAX).await {
-                Err(Error::Registry(_)) if backoff.wait(None).await => {}
+                Err(Error::Registry(reason)) if !session.pass_over(&reason) && backoff.wait(None).await => {}
                 result => break result?,
             }
         };
@@ -156,24 +169,29 @@ impl<'a> Repository<'a> {
         }
     }
 
-    /// Starts to download a layer at `offset`. The response may begin at 0 instead: see its status.
-    /// Also returns the session that has responded.
-    pub async fn layer(&self, layer: &Descriptor, offset: u64) -> Result<(&Session<'a>, Response<Incoming>)> {
-        let mut headers = HeaderMap::new();
-        if offset > 0 {
-            headers.insert(RANGE, header_value(&format!("bytes={offset}-"))?);
-        }
-        let mut failures = Failures::default();
-        let path = format!("blobs/{}", layer.digest);
-        for session in self.sessions(false) {
-            match self.get(session, &path, &headers).await {
+    /// Starts to download a layer at `offset`, from an endpoint that is not in `excluded`. The response may begin at 0
+    /// instead: see its status. Also returns the session that has responded.
+    pub async fn layer(
+        &self,
+        layer: &Descriptor,
+        offset: u64,
+        excluded: &Failures,
+    ) -> Result<(&Session<'a>, Response<Incoming>)> {
+        let mut failures = excluded.clone();
+        for session in self.turns(false) {
+            if excluded.0.contains_key(&session.place) {
+                continue;
+            }
+            match session.layer(layer, offset).await {
                 Ok(response) => return Ok((session, response)),
                 Err(error) => failures.push(session, error),
             }
         }
+
         // A foreign layer is not stored in the registry.
-        for (session, location) in self.sessions.last().into_iter().cycle().zip(&layer.urls) {
-            match session.request_uri(&Method::GET, url::parse(location)?, &headers).await {
+        let last = self.sessions.last().filter(|session| !excluded.0.contains_key(&session.place));
+        for (session, location) in last.into_iter().cycle().zip(&layer.urls) {
+            match session.get_from(url::parse(location)?, offset).await {
                 Ok(response) if response.status().is_success() => return Ok((session, response)),
                 Ok(response) => tracing::warn!(status = %response.status(), "failed to download a foreign layer"),
                 Err(error) => tracing::warn!(%error, "failed to download a foreign layer"),
@@ -182,24 +200,60 @@ impl<'a> Repository<'a> {
         Err(failures.into_error())
     }
 
-    fn sessions(&self, by_tag: bool) -> Vec<&Session<'a>> {
+    fn turns(&self, by_tag: bool) -> Turns<'_, 'a> {
         let is_capable = |endpoint: &Endpoint| if by_tag { endpoint.can_resolve } else { endpoint.can_pull };
-        self.sessions.iter().filter(|session| is_capable(&session.endpoint) && !session.is_unreachable()).collect()
+        let usable = self.sessions.iter().filter(|session| is_capable(&session.endpoint) && !session.is_unreachable());
+        let preferred: Vec<_> = usable.clone().filter(|session| !session.is_passed_over()).collect();
+        let mirrors: Vec<_> = usable.filter(|session| !session.is_waited_for()).collect();
+        Turns { preferred: preferred.into_iter(), mirrors: mirrors.into_iter() }
     }
+}
 
-    async fn get(&self, session: &Session<'_>, path: &str, headers: &HeaderMap) -> Result<Response<Incoming>> {
-        let mut response = session.request(&Method::GET, path, headers).await?;
-        if response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
-            response = session.request(&Method::GET, path, &HeaderMap::new()).await?;
-        }
-        if response.status().is_success() {
-            return Ok(response);
-        }
-        Err(session.status_error(&Method::GET, path, response).await)
+/// The endpoints to try for one request. The mirrors that were passed over come last, also if this request made them so:
+/// the registry itself may be out of reach.
+struct Turns<'r, 'a> {
+    preferred: std::vec::IntoIter<&'r Session<'a>>,
+    mirrors: std::vec::IntoIter<&'r Session<'a>>,
+}
+
+impl<'r, 'a> Iterator for Turns<'r, 'a> {
+    type Item = &'r Session<'a>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.preferred.next().or_else(|| self.mirrors.find(|mirror| mirror.become_last_resort()))
     }
 }
 
 impl Session<'_> {
+    async fn layer(&self, layer: &Descriptor, offset: u64) -> Result<Response<Incoming>> {
+        let path = format!("blobs/{}", layer.digest);
+        let response = self.get_from(self.uri(&path)?, offset).await?;
+        if !response.status().is_success() {
+            return Err(self.status_error(&Method::GET, &path, response).await);
+        }
+
+        let length = response.body().size_hint().exact().unwrap_or(layer.size);
+        if !self.is_last && response.status() == StatusCode::OK && length != layer.size {
+            let error = Error::Corrupt(format!("layer {} has {length} bytes instead of {}", layer.digest, layer.size));
+            self.pass_over(&error);
+            return Err(error);
+        }
+        Ok(response)
+    }
+
+    /// Requests a blob from `offset` on, or all of it if the server refuses the range.
+    async fn get_from(&self, uri: Uri, offset: u64) -> Result<Response<Incoming>> {
+        if offset > 0 {
+            let headers = HeaderMap::from_iter([(RANGE, header_value(&format!("bytes={offset}-"))?)]);
+            let response = self.request_uri(&Method::GET, uri.clone(), &headers).await?;
+            // Servers refuse a range with many statuses. These few are not about the range.
+            if matches!(response.status().as_u16(), 200..300 | 404 | 429 | 503) {
+                return Ok(response);
+            }
+        }
+        self.request_uri(&Method::GET, uri, &HeaderMap::new()).await
+    }
+
     /// Turns an unsuccessful response into an error that includes the server's explanation.
     pub async fn status_error(&self, method: &Method, path: &str, response: Response<Incoming>) -> Error {
         let (head, body) = response.into_parts();
@@ -223,22 +277,22 @@ impl Session<'_> {
     }
 }
 
-/// The errors of the endpoints that were tried for one request.
-#[derive(Default)]
-struct Failures(Vec<(String, Error)>);
+/// The latest error of each endpoint that was tried for one request, with its authority, by its place.
+#[derive(Clone, Default)]
+pub(crate) struct Failures(BTreeMap<usize, (String, Error)>);
 
 impl Failures {
-    fn push(&mut self, session: &Session<'_>, error: Error) {
+    pub fn push(&mut self, session: &Session<'_>, error: Error) {
         tracing::debug!(endpoint = session.endpoint.authority, %error, "registry request failed");
-        self.0.push((session.endpoint.authority.clone(), error));
+        self.0.insert(session.place, (session.endpoint.authority.clone(), error));
     }
 
     /// Returns the error of the last endpoint, prefixed with those of the mirrors.
     fn into_error(mut self) -> Error {
-        let Some((authority, last)) = self.0.pop() else {
+        let Some((_, (authority, last))) = self.0.pop_last() else {
             return Error::Config("no reachable host in hosts.toml has the capability for this request".into());
         };
-        let mirrors: String = self.0.iter().map(|(mirror, error)| format!("mirror {mirror}: {error}; ")).collect();
+        let mirrors: String = self.0.values().map(|(mirror, error)| format!("mirror {mirror}: {error}; ")).collect();
         if mirrors.is_empty() { last } else { last.during(&format!("{mirrors}{authority}")) }
     }
 }

@@ -32,9 +32,10 @@ impl Backoff {
     }
 }
 
-/// Whether a status is worth a retry. A server error is not while there is another endpoint to try.
+/// Whether a status is worth a retry. A rate limit or a server error is not while there is another endpoint to try.
 pub(crate) fn is_transient(status: StatusCode, is_last_endpoint: bool) -> bool {
-    matches!(status.as_u16(), 408 | 429) || (is_last_endpoint && matches!(status.as_u16(), 500 | 502 | 503 | 504))
+    status == StatusCode::REQUEST_TIMEOUT
+        || (is_last_endpoint && matches!(status.as_u16(), 429 | 500 | 502 | 503 | 504))
 }
 
 /// Parses `Retry-After`, which is a number of seconds or a date. A date is by the server's clock, so `now` applies only

@@ -4,6 +4,8 @@
 //! name it, never those of the registry.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::ops::Range;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
@@ -39,7 +41,13 @@ pub(crate) struct Session<'a> {
     /// For the registry that the reference names.
     credentials: &'a Credentials,
     client: Client,
-    is_last: bool,
+    /// Its place among the endpoints of the repository.
+    pub place: usize,
+    pub is_last: bool,
+    /// Whether this mirror has limited the rate or sent wrong content in this pull.
+    was_passed_over: AtomicBool,
+    /// Whether no other endpoint could stand in for it then, so that it is waited for from now on.
+    is_last_resort: AtomicBool,
     /// Set by the first response.
     scheme: OnceLock<&'static str>,
     unreachable: AtomicBool,
@@ -68,7 +76,10 @@ impl<'a> Session<'a> {
             config,
             reference,
             credentials,
+            place: 0,
             is_last,
+            was_passed_over: AtomicBool::new(false),
+            is_last_resort: AtomicBool::new(false),
             scheme: OnceLock::new(),
             unreachable: AtomicBool::new(false),
             is_rate_limited: AtomicBool::new(false),
@@ -82,6 +93,34 @@ impl<'a> Session<'a> {
     pub fn is_unreachable(&self) -> bool {
         let is_silent = self.scheme.get().is_none() && self.unreachable.load(Ordering::Relaxed);
         !self.is_last && (is_silent || self.is_no_registry.load(Ordering::Relaxed))
+    }
+
+    /// Whether its failures are retried, instead of being left to the next endpoint.
+    pub fn is_waited_for(&self) -> bool {
+        self.is_last || self.is_last_resort.load(Ordering::Relaxed)
+    }
+
+    /// Whether this is a mirror that is asked only when all other endpoints have failed.
+    pub fn is_passed_over(&self) -> bool {
+        self.was_passed_over.load(Ordering::Relaxed) && !self.is_waited_for()
+    }
+
+    /// Prefers the other endpoints for the rest of the pull, and says so once. Returns `false` if this one is waited for.
+    pub fn pass_over(&self, reason: &dyn Display) -> bool {
+        if self.is_waited_for() {
+            return false;
+        }
+        if !self.was_passed_over.swap(true, Ordering::Relaxed) {
+            tracing::warn!("passing over the registry mirror {}: {reason}", self.endpoint.authority);
+        }
+        true
+    }
+
+    /// If this mirror was passed over, makes it one that is waited for and returns `true`.
+    pub fn become_last_resort(&self) -> bool {
+        let was_passed_over = self.was_passed_over.load(Ordering::Relaxed);
+        self.is_last_resort.fetch_or(was_passed_over, Ordering::Relaxed);
+        was_passed_over
     }
 
     /// Whether any request has got status 429.
@@ -162,10 +201,13 @@ impl<'a> Session<'a> {
                     return Ok(response);
                 }
                 challenged.push(origin);
-            } else if repeats && retry::is_transient(status, self.is_last) && backoff.wait(retry_after).await {
+            } else if repeats && retry::is_transient(status, self.is_waited_for()) && backoff.wait(retry_after).await {
                 // The token may have expired during the wait.
                 challenged.clear();
             } else {
+                if status == StatusCode::TOO_MANY_REQUESTS {
+                    self.pass_over(&status);
+                }
                 response.extensions_mut().insert(uri);
                 return Ok(response);
             }
@@ -173,9 +215,10 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Requests all from `start` on, from a URL that has responded before. Makes only one attempt.
-    pub async fn request_range(&self, mut uri: Uri, start: u64) -> Result<Response<Incoming>> {
-        let mut headers = HeaderMap::from_iter([(RANGE, header_value(&format!("bytes={start}-"))?)]);
+    /// Requests a range that is not empty, from a URL that has responded before. Makes only one attempt.
+    pub async fn request_range(&self, mut uri: Uri, range: Range<u64>) -> Result<Response<Incoming>> {
+        let value = header_value(&format!("bytes={}-{}", range.start, range.end - 1))?;
+        let mut headers = HeaderMap::from_iter([(RANGE, value)]);
         let authorization = self.authorizations.lock().await.get(&Origin::of(&uri)).cloned();
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
 
@@ -327,7 +370,11 @@ impl<'a> Session<'a> {
                 "refusing to send credentials to the token service at {realm} without TLS (see the setting insecure-registry)"
             )));
         }
-        request.fetch(self.is_last).await
+        let token = request.fetch(self.is_waited_for()).await;
+        if let Err(error @ Error::Registry(_)) = &token {
+            self.pass_over(error);
+        }
+        token
     }
 
     async fn credentials_for(&self, origin: &Origin) -> Credentials {

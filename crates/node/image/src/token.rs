@@ -54,7 +54,7 @@ impl<'a> TokenRequest<'a> {
     }
 
     /// Returns a token. Services support `GET`, OAuth2's `POST` or both, so one that is refused is followed by the other.
-    /// With `is_last`, no other endpoint can be tried, so a service that does not respond is worth a retry.
+    /// With `is_last`, no other endpoint can be tried, so a service that fails is worth a retry.
     pub async fn fetch(&self, is_last: bool) -> Result<String> {
         let has_password = !self.credentials.password.is_empty();
         let mut method = if self.credentials.identity_token.is_empty() { Method::GET } else { Method::POST };
@@ -101,7 +101,7 @@ impl<'a> TokenRequest<'a> {
                 result => result?,
             };
             let retry_after = retry::retry_after(response.headers(), SystemTime::now());
-            if retry::is_transient(response.status(), true) && backoff.wait(retry_after).await {
+            if retry::is_transient(response.status(), is_last) && backoff.wait(retry_after).await {
                 continue;
             }
             match redirect_target(&uri, &response)? {

@@ -38,7 +38,12 @@ c network create unused
 prints '3 1 2' c info -f '{{.Containers}} {{.ContainersRunning}} {{.Images}}'
 exits 0 'Images +2 +1 .*Containers +3 +1 .*Local Volumes +1 +1 .*Build Cache +0 ' c system df
 exits 1 'pass --force' c system prune < /dev/null
+download=$DATA/node/images/tmp/interrupted.partial
+echo half > "$download"
+c image prune -f --filter label=none
+prints half cat "$download"
 exits 0 'Deleted Containers:.*Deleted Networks:.unused.*untagged: imported' c system prune -af --volumes
+test ! -e "$download"
 prints mounts c ps -a --format '{{.Names}}'
 prints data c volume ls -q
 c rm -f mounts

@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::*;
+use crate::Error;
 
 const MB: u64 = 1_000_000;
 const CHUNK_BYTES: u64 = 65_521;
@@ -27,7 +28,6 @@ enum Response {
 
 /// A server behind a link. The speeds are in bytes a second.
 struct Network {
-    size: u64,
     link: u64,
     connection: u64,
     /// Gets the number of the request. The download's own is 0, and the trial is 1.
@@ -48,7 +48,7 @@ struct Outcome {
 }
 
 impl Network {
-    fn open(self: Arc<Self>, start: u64) -> Option<Body<'static>> {
+    fn open(self: Arc<Self>, range: Range<u64>) -> Option<Body<'static>> {
         if self.is_refusing.load(Ordering::Relaxed) {
             return None;
         }
@@ -58,27 +58,27 @@ impl Network {
                 Err(Error::Registry("failed".into()))
             })
         };
-        let normal = self.clone().send(start, self.connection);
+        let normal = self.clone().send(range.clone(), self.connection);
         Some(match (self.respond)(self.requests.fetch_add(1, Ordering::Relaxed)) {
             Response::Normal => normal,
             Response::Refused => {
                 let refusal = fail_after(Duration::from_millis(20));
                 refusal.inspect(move |_| self.is_refusing.store(true, Ordering::Relaxed)).boxed()
             }
-            Response::Slow(speed) => self.send(start, speed),
+            Response::Slow(speed) => self.send(range, speed),
             Response::Stalled(chunks) => normal.take(chunks).chain(fail_after(Duration::from_secs(60))).boxed(),
             Response::Cut(chunks) => normal.take(chunks).chain(fail_after(Duration::ZERO)).boxed(),
         })
     }
 
-    fn send(self: Arc<Self>, start: u64, speed: u64) -> Body<'static> {
+    fn send(self: Arc<Self>, range: Range<u64>, speed: u64) -> Body<'static> {
         let time = |speed: u64| Duration::from_micros(CHUNK_BYTES * MB / speed);
         // The queues even out the timer's steps of a millisecond. A pause saves up no more than that.
         let earliest = || Instant::now() - Duration::from_millis(5);
         let next_chunk = move |(start, due): (u64, Instant)| {
             let network = self.clone();
             async move {
-                if start == network.size {
+                if start == range.end {
                     return None;
                 }
                 let due = due.max(earliest());
@@ -87,12 +87,12 @@ impl Network {
                 *network.link_free_at.lock().unwrap() = arrival;
                 sleep_until(arrival).await;
 
-                let end = network.size.min(start + CHUNK_BYTES);
+                let end = range.end.min(start + CHUNK_BYTES);
                 network.sent.fetch_add(end - start, Ordering::Relaxed);
                 Some((Ok(LAYER.slice(start as usize..end as usize)), (end, due + time(speed))))
             }
         };
-        futures::stream::unfold((start, Instant::now() + Duration::from_millis(20)), next_chunk).boxed()
+        futures::stream::unfold((range.start, Instant::now() + Duration::from_millis(20)), next_chunk).boxed()
     }
 }
 
@@ -105,7 +105,6 @@ async fn download(
     sleep(Duration::from_secs(1)).await;
     let began = Instant::now();
     let network = Arc::new(Network {
-        size,
         link,
         connection,
         respond: Box::new(respond),
@@ -115,16 +114,20 @@ async fn download(
         sent: 0.into(),
     });
     let dir = tempfile::tempdir().unwrap();
-    let first = network.clone().open(0).unwrap();
-    let mut body = accelerated(first, 0..size, dir.path(), Box::new(|start| network.clone().open(start)));
+    let first = network.clone().open(0..size).unwrap();
+    let connections = Semaphore::new(CONNECTIONS_MAX - 1);
+    let open = Box::new(|range| network.clone().open(range));
+    let further = Further { open, connections: &connections, dir: dir.path() };
 
     let mut position = 0;
-    while let Some(Ok(chunk)) = body.next().await {
-        assert!(LAYER[position..].starts_with(&chunk), "wrong bytes at {position}");
+    let mut write = |chunk: &[u8]| {
+        assert!(LAYER[position..].starts_with(chunk), "wrong bytes at {position}");
         position += chunk.len();
-    }
+        Ok(())
+    };
+    let result = super::download(first, 0..size, Some(further), &mut write).await;
     Outcome {
-        is_complete: position as u64 == size,
+        is_complete: result.is_ok() && position as u64 == size,
         seconds: began.elapsed().as_secs_f64(),
         requests: network.requests.load(Ordering::Relaxed),
         sent: network.sent.load(Ordering::Relaxed),
@@ -141,10 +144,10 @@ async fn several_connections_are_used_only_where_they_help() {
     let normal = |_| Response::Normal;
     let limited = download(100 * MB, 125 * MB, 12 * MB, normal).await;
     assert!(limited.is_complete && limited.seconds < 100.0 / 12.0 / 3.0, "{limited:?}");
-    assert!(limited.requests <= 14 && limited.sent < 102 * MB, "{limited:?}");
+    assert!(limited.requests <= 16 && limited.sent < 102 * MB, "{limited:?}");
 
     let shared = download(100 * MB, 10 * MB, 5 * MB, normal).await;
-    assert!(shared.is_complete && shared.seconds < 11.0, "a link with room for two connections: {shared:?}");
+    assert!(shared.is_complete && shared.seconds < 12.0, "a link with room for two connections: {shared:?}");
 
     for link in [MB, 12 * MB, 50 * MB] {
         let slow = download(100 * MB, link, 1000 * MB, normal).await;
@@ -166,7 +169,7 @@ async fn a_download_ends_whatever_becomes_of_the_further_requests() {
             };
             let outcome = download_limited(respond).await;
             assert!(outcome.is_complete && outcome.seconds < 2.0 * 16.0, "{allowed}, {further:?}: {outcome:?}");
-            assert!(outcome.requests <= 14 + u64::from(REPLACEMENTS_MAX), "{allowed}, {further:?}: {outcome:?}");
+            assert!(outcome.requests <= 2 * PARTS_PER_LAYER, "{allowed}, {further:?}: {outcome:?}");
         }
     }
 
@@ -175,12 +178,13 @@ async fn a_download_ends_whatever_becomes_of_the_further_requests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_part_that_lags_is_taken_over_and_the_others_are_kept() {
-    for fault in [Response::Slow(25_000), Response::Stalled(30), Response::Cut(30)] {
-        for faulty in [0, 2, 3, 6, 8] {
+async fn a_part_that_is_cut_is_requested_again_and_one_that_is_late_is_left_to_the_first_connection() {
+    for faulty in [2, 3, 6, 8] {
+        for (fault, seconds_max) in
+            [(Response::Cut(30), 8.0), (Response::Slow(25_000), 22.0), (Response::Stalled(30), 22.0)]
+        {
             let outcome = download_limited(move |number| if number == faulty { fault } else { Response::Normal }).await;
-            assert!(outcome.is_complete && outcome.seconds < 10.0, "{faulty}, {fault:?}: {outcome:?}");
-            assert!(outcome.sent < 46 * MB, "{faulty}, {fault:?}: {outcome:?}");
+            assert!(outcome.is_complete && outcome.seconds < seconds_max, "{faulty}, {fault:?}: {outcome:?}");
         }
     }
     for fault in [Response::Slow(25_000), Response::Stalled(2), Response::Cut(2)] {

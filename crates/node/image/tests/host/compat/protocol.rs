@@ -123,6 +123,42 @@ async fn gives_up_on_lasting_rate_limits() {
 }
 
 #[tokio::test]
+async fn a_mirror_that_limits_the_rate_is_asked_once_if_another_endpoint_responds() {
+    let limit = || Response::new(429, "").header("retry-after", 60);
+    let realm = Mock::start(move |_| limit());
+    for mirror in [Mock::start(move |_| limit()), registry_with_realm(&realm)] {
+        let dir = tempfile::tempdir().unwrap();
+        write(&dir.path().join("certs.d/_default/hosts.toml"), format!("[host.'http://{}']", mirror.address));
+        pull_in(dir.path(), &Mock::serving(Image::simple()).image_name(), &me()).await.unwrap();
+        assert_eq!(mirror.take_requests().len(), 1);
+
+        let empty = Mock::start(|_| Response::new(404, ""));
+        let error = pull_in(dir.path(), &empty.image_name(), &me()).await.unwrap_err();
+        assert!(error.contains(&format!("mirror {}: ", mirror.address)) && error.contains("429"), "{error}");
+        assert_eq!(mirror.take_requests().len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn a_mirror_that_limits_the_rate_is_waited_for_if_the_registry_fails() {
+    let image = Image::simple();
+    let mut count = 0;
+    let mirror = Mock::start(move |request| {
+        count += 1;
+        if count % 3 == 0 {
+            Response::from_image(&image, request)
+        } else {
+            Response::new(429, "").header("retry-after", 0)
+        }
+    });
+    let registry = Mock::start(|_| Response::new(503, "").header("retry-after", 3600));
+    let dir = tempfile::tempdir().unwrap();
+    write(&dir.path().join("certs.d/_default/hosts.toml"), format!("[host.'http://{}']", mirror.address));
+    pull_in(dir.path(), &registry.image_name(), &me()).await.unwrap();
+    assert_eq!(registry.take_requests().len(), 1);
+}
+
+#[tokio::test]
 async fn mirrors_and_redirect_targets_get_no_credentials() {
     let foreign_realm = Mock::start(|_| Response::new(200, r#"{"token": "good"}"#));
     let mirror_realm = Mock::start(|_| Response::new(401, ""));
@@ -272,12 +308,12 @@ async fn reports_why_a_token_service_refuses() {
 #[tokio::test]
 async fn a_pull_reuses_its_connections() {
     let dir = tempfile::tempdir().unwrap();
-    let layers: Vec<_> = (0..12).map(|index| Tar::default().file(index.to_string(), "").end()).collect();
+    let layers: Vec<_> = (0..32).map(|index| Tar::default().file(index.to_string(), "").end()).collect();
     let (registry, connections) = Mock::keeping_alive(Image::new(&layers));
     open_store(dir.path()).pull(&registry.image_name(), &Credentials::default()).await.unwrap();
 
     // Fewer than the layers. Each request may begin just before a connection returns to the pool.
-    assert!(connections.load(std::sync::atomic::Ordering::Relaxed) < 12, "{connections:?}");
+    assert!(connections.load(std::sync::atomic::Ordering::Relaxed) < 32, "{connections:?}");
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use coracle_image::{Credentials, Digest, ImageRecord, ImageStore, Result};
 use coracle_testkit::{wait_for, wait_for_async};
+use futures::FutureExt as _;
 
 use crate::compat::image::{Image, Tar, gzip};
 use crate::compat::mock::{Mock, Request};
@@ -54,11 +55,8 @@ fn send_head(request: &Request, mut stream: &TcpStream, size: usize) -> Range<us
         status = format!("206 Partial\r\ncontent-range: bytes {first}-{}/{size}", range.end - 1);
     }
     let length = range.len();
-    write!(
-        stream,
-        "HTTP/1.1 {status}\r\naccept-ranges: bytes\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n"
-    )
-    .ok();
+    // Like most registries, it does not announce ranges.
+    write!(stream, "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n").ok();
     range
 }
 
@@ -170,7 +168,9 @@ async fn a_pull_that_is_cancelled_or_cut_off_keeps_only_its_download_and_resumes
     let stalling = registry(&layer, &archive, send);
     tokio::select! {
         result = pull(&store, &stalling) => panic!("{result:?}"),
-        () = wait_until_unpacked(&store, "first") => {}
+        freed = wait_until_unpacked(&store, "first").map(|()| store.remove_partial_downloads()) => {
+            assert_eq!(freed, Ok(0), "a running pull keeps its download");
+        }
     }
     let resumed_at = wait_for("the unpacker to end", TIMEOUT, only_the_download);
 
@@ -189,6 +189,83 @@ async fn a_pull_that_is_cancelled_or_cut_off_keeps_only_its_download_and_resumes
     let whole = registry(&layer, &archive, paused(archive.clone(), 0).1);
     assert_has(&store, &pull(&store, &whole).await.unwrap(), &content);
     assert_eq!(whole.take_requests()[0].header("range"), Some(format!("bytes={}-", MIB + 100).as_str()));
+}
+
+#[tokio::test]
+async fn a_layer_starts_again_if_the_range_of_an_interrupted_download_is_refused() {
+    let content = noise(MIB);
+    let layer = layer_with(&content);
+    for status in [400, 403, 416, 501] {
+        let (_dir, store) = roomy_store();
+        let blob = layer.clone();
+        let has_cut = AtomicBool::new(false);
+        let registry = registry(&layer, &layer, move |request, mut stream| {
+            if request.header("range").is_some() {
+                write!(stream, "HTTP/1.1 {status} No\r\nconnection: close\r\ncontent-length: 0\r\n\r\n").ok();
+                return;
+            }
+            send_head(request, stream, blob.len());
+            stream.write_all(if has_cut.swap(true, Ordering::Relaxed) { &blob } else { &blob[..1000] }).ok();
+        });
+        assert_has(&store, &pull(&store, &registry).await.unwrap(), &content);
+    }
+}
+
+#[tokio::test]
+async fn a_layer_that_a_mirror_sends_broken_comes_from_the_next_endpoint() {
+    let content = noise(MIB);
+    let layer = layer_with(&content);
+    let damaged = [&layer[..MIB], &vec![1; layer.len() - MIB]].concat();
+    let page = b"<html>Closed</html>".to_vec();
+    let length = |bytes: usize| format!("content-length: {bytes}\r\n");
+    // What the mirror announces and sends, and how often it is asked.
+    for (case, header, body, requests) in [
+        ("empty", length(layer.len()), Vec::new(), 1),
+        ("a web page", length(page.len()), page.clone(), 1),
+        ("a web page without a length", String::new(), page, 2),
+        ("damaged", length(layer.len()), damaged, 1),
+        ("too long", String::new(), [layer.as_slice(), b"x"].concat(), 1),
+    ] {
+        let (dir, store) = roomy_store();
+        let mirror = registry(&layer, &layer, move |_, mut stream| {
+            write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\n{header}\r\n").ok();
+            stream.write_all(&body).ok();
+        });
+        let hosts = format!("[host.'http://{}']", mirror.address);
+        crate::compat::write(&dir.0.path().join("certs.d/_default/hosts.toml"), hosts);
+
+        let whole = registry(&layer, &layer, paused(layer.clone(), 0).1);
+        assert_has(&store, &pull(&store, &whole).await.expect(case), &content);
+        assert_eq!(mirror.take_requests().len(), requests, "{case}");
+
+        store.remove(&whole.image_name()).unwrap();
+        store.collect(Default::default).unwrap();
+        let wrong = registry(&layer, &layer, paused(vec![1; layer.len()], 0).1);
+        let error = pull(&store, &wrong).await.expect_err(case).to_string();
+        // The last attempt is then the mirror's, and ends like any interrupted download.
+        let is_cut = ["empty", "a web page without a length"].contains(&case);
+        assert!(is_cut || error.contains(&format!("mirror {}: layer", mirror.address)), "{case}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn small_layers_do_not_hold_back_large_ones() {
+    let layers: Vec<_> = (0..27).map(|index| Tar::default().file(index.to_string(), "").end()).collect();
+    let blobs: Vec<_> = layers.iter().map(|layer| (Digest::of(layer).to_string(), layer.clone())).collect();
+    let names = blobs.iter().map(|(digest, _)| digest.clone()).collect();
+    // Every ninth layer stands for a large one, and does not end before all three have begun.
+    let large = std::sync::Barrier::new(3);
+    let registry = Mock::streaming(Image::new(&layers), names, move |request, mut stream| {
+        let index = blobs.iter().position(|(digest, _)| request.path().ends_with(digest)).unwrap();
+        send_head(request, stream, blobs[index].1.len());
+        if index % 9 == 0 {
+            large.wait();
+        }
+        stream.write_all(&blobs[index].1).ok();
+    });
+
+    let (_dir, store) = roomy_store();
+    tokio::time::timeout(TIMEOUT, pull(&store, &registry)).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -321,11 +398,12 @@ async fn a_registry_that_limits_each_connection_and_the_number_of_requests_does_
     assert_has(&store, &pull(&store, &registry).await.unwrap(), &content);
 }
 
-/// The last layer waits for a free download while the others are slow enough for a second connection.
+/// The last layer waits for a free connection while the others are slow enough for a second connection.
 #[tokio::test]
 async fn further_connections_do_not_use_up_the_requests_that_other_layers_need() {
-    let large = layer_with(&noise(9 * MIB));
-    let layers: Vec<_> = (1..=4).map(|index| [large.clone(), vec![0; 512 * index]].concat()).collect();
+    let contents = [layer_with(&noise(9 * MIB)), layer_with(&noise(MIB))];
+    let layer = |index: usize| [contents[usize::from(index > 2)].clone(), vec![0; 512 * index]].concat();
+    let layers: Vec<_> = (1..=9).map(layer).collect();
     let blobs: Vec<_> = layers.iter().map(|layer| (Digest::of(layer).to_string(), layer.clone())).collect();
     let names = blobs.iter().map(|(digest, _)| digest.clone()).collect();
     let requests = AtomicUsize::new(0);
@@ -344,7 +422,7 @@ async fn further_connections_do_not_use_up_the_requests_that_other_layers_need()
     });
 
     let (_dir, store) = roomy_store();
-    assert_eq!(pull(&store, &registry).await.unwrap().layers.len(), 4);
+    assert_eq!(pull(&store, &registry).await.unwrap().layers.len(), 9);
 }
 
 #[tokio::test]
