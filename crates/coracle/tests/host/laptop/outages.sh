@@ -86,10 +86,10 @@ policy() {
 END
 }
 
-# Gives all new pods a field. usage: mutation FIELD
+# Gives all new pods a field. usage: mutation FIELD VALUE
 mutation() {
   policy Mutating "reinvocationPolicy: Never,
-    mutations: [{patchType: ApplyConfiguration, applyConfiguration: {expression: \"Object{spec: Object.spec{$1}}\"}}]"
+    mutations: [{patchType: JSONPatch, jsonPatch: {expression: \"[JSONPatch{op: 'add', path: '/spec/$1', value: $2}]\"}}]"
 }
 
 start() {
@@ -152,9 +152,9 @@ END
     'validationActions: [Deny], paramRef: {namespace: default, name: gone, parameterNotFoundAction: Deny}'
   finds PolicyBroken 'no params found'
   apply_remedy PolicyBroken
-  mutation "dnsPolicy: 'Wrong'"
+  mutation dnsPolicy "'Wrong'"
   finds AdmissionFailing 'spec.dnsPolicy: Unsupported value'
-  mutation "nodeSelector: {'pool': 'gone'}"
+  mutation nodeSelector "{'pool': 'gone'}"
   finds NoSchedulableNode 'it wants pool=gone'
   kubectl delete mutatingadmissionpolicybinding pods
 
