@@ -953,7 +953,11 @@ async fn a_webhook_whose_calls_fail_is_a_problem_until_it_is_deleted() {
     // The list is that of the process, which other tests share.
     let is_listed = async || {
         let found = admin.get_json("/coracle/problems").await.expect("the problems");
-        found["all"].items().iter().any(|it| it["subject"] == "validatingwebhookconfiguration/recorded")
+        found["all"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|it| it["subject"] == "validatingwebhookconfiguration/recorded")
     };
     assert!(!is_listed().await, "it has not been called");
 
