@@ -108,6 +108,12 @@ class ControlPlane:
         since = time.monotonic()
         wait_until(f"the controllers of {self.name} work", lambda: self.awake > since)
 
+        # The garbage collector starts later than the other controllers, because it needs discovery.
+        owner = {"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "gone", "uid": "gone"}
+        self.api.create("ConfigMap", "orphan", "default", metadata={"name": "orphan", "ownerReferences": [owner]})
+        orphan = path("ConfigMap", "default", "orphan")
+        wait_until(f"{self.name} collects garbage", lambda: self.api.call("GET", orphan).code == 404)
+
     def set_ready(self, node: str, status: str) -> None:
         self.api.call(
             "PATCH", path("Node", name=node) + "/status", {"status": {"conditions": [ready_condition(status)]}}

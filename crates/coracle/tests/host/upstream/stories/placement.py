@@ -50,15 +50,13 @@ def provisioning(story: Story) -> None:
     """The provisioner acts only at its own steps, so anything can happen while a pod waits."""
     dice = story.dice
     pods = Pods(story)
-    claims: list[str] = []
     volumes = (f"{story.name}.v{number}" for number in itertools.count())
 
     def add_pod() -> None:
-        own = [f"c{len(claims) + index}" for index in range(dice.one(1, 1, 1, 2))]
+        own = [f"p{len(pods.names)}-{index}" for index in range(dice.one(1, 1, 1, 2))]
         for name in own:
             spec = {"storageClassName": story.name, "accessModes": ["ReadWriteOnce"]}
             story.create("PersistentVolumeClaim", name, 0, spec=spec | {"resources": {"requests": {"storage": "1Gi"}}})
-        claims.extend(own)
         mounts = [{"name": name, "persistentVolumeClaim": {"claimName": name}} for name in own]
         pods.add(dice.one("300m", "700m", "1000m"), volumes=mounts)
 
@@ -109,9 +107,11 @@ def provisioning(story: Story) -> None:
 
 
 def waiting_claims(view: View) -> list[Object]:
+    """Returns the first waiting PVC of each pod. Upstream checks the next only when that is bound, Coracle at once."""
     claims = sorted(view.all("PersistentVolumeClaim"), key=lambda it: it["metadata"]["name"])
     unbound = [it for it in claims if "volumeName" not in it["spec"]]
-    return [it for it in unbound if SELECTED_NODE in it["metadata"].get("annotations", {})]
+    waiting = [it for it in unbound if SELECTED_NODE in it["metadata"].get("annotations", {})]
+    return [next(own) for _, own in itertools.groupby(waiting, lambda it: it["metadata"]["name"].partition("-")[0])]
 
 
 def volume_for(claim: Object, name: str, key: str, domain: str | None) -> Object:

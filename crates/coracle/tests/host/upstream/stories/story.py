@@ -20,9 +20,9 @@ Choice = tuple[int, Callable[[], object]]
 # How long both clusters must be unchanged, and how much longer if they differ. Upstream collects pods every 20 s.
 REST_SECONDS = 2
 PATIENCE_SECONDS = 22
-# A cluster that changes so long and so often does not rest. One that is only starved changes late, but seldom.
+# A cluster that changes for so long, and for so many beats of its pulse, does not rest. A starved one has few beats.
 RESTLESS_SECONDS = 120
-RESTLESS_CHANGES = 30
+RESTLESS_BEATS = 100
 SHORT_STEPS = 3
 # After such a difference, the same step would not do the same in both clusters.
 DECISIVE = re.compile(r" exists|^Response|^Pod\.(spec.nodeName|status.phase)|deletionTimestamp|ownerRef|spec\.replicas")
@@ -77,10 +77,21 @@ class Story:
             self.restart.join()
 
     def compare_events(self) -> None:
-        events = [{f"Event {it}" for it in view.events} for view in self.views]
-        self.telling.answer({it.key(): it.what in events[0] for it in self.telling.questions() if is_event(it)})
-        missing = self.views[0].certain_events - self.views[-1].events - self.telling.excused_events()
-        self.telling.note(*(Difference(f"Event {event}", True, False) for event in missing))
+        """Both sides write their Events in the background, so a missing one may only be late."""
+
+        def missing() -> list[Difference]:
+            events = self.views[0].certain_events - self.views[-1].events - self.telling.excused_events()
+            return [Difference(f"Event {event}", True, False) for event in events]
+
+        questions = [it for it in self.telling.questions() if is_event(it)]
+        end = time.monotonic() + PATIENCE_SECONDS
+        while (questions or self.telling.is_new(*missing())) and self.awake() < end:
+            time.sleep(0.5)
+        self.telling.answer({it.key(): it.what.removeprefix("Event ") in self.views[0].events for it in questions})
+        self.telling.note(*missing())
+
+    def awake(self) -> float:
+        return min(plane.awake for plane in self.planes)
 
     # Steps
 
@@ -141,14 +152,14 @@ class Story:
         started = time.monotonic()
         found: list[Difference] = []
         compared = 0.0
-        changes: set[float] = set()
+        beats: set[float] = set()
         resynced: set[int] = set()
         while True:
             time.sleep(0.5)
             changed = max(started, *(view.changed for view in self.views))
-            idle = min(plane.awake for plane in self.planes) - changed
-            changes.add(changed)
-            if changed > started + RESTLESS_SECONDS and len(changes) > RESTLESS_CHANGES:
+            idle = self.awake() - changed
+            beats.add(self.awake())
+            if changed > started + RESTLESS_SECONDS and len(beats) > RESTLESS_BEATS:
                 is_restless = [view.changed > changed - rest for view in self.views]
                 self.telling.note(Difference("Restless", is_restless[0], is_restless[-1]))
                 raise Diverged
