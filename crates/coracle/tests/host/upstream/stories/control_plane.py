@@ -62,13 +62,15 @@ class ControlPlane:
             flags.append(f"--runtime-config=resource.k8s.io/v1alpha3={str(is_gated).lower()}")
             self.servers = [self.run("apiserver", *flags, f"--etcd-servers={clients}"), etcd]
         else:
-            version = f"--emulated-version={'1.37' if is_gated else '1.34'}"
-            self.servers = [self.run("apiserver", *flags, version, f"--data-dir={self.data.name}")]
+            self.servers = [self.run("apiserver", *flags, f"--data-dir={self.data.name}")]
 
     def run(self, component: str, *flags: str) -> Process:
         program = [f"kube-{component}"] if self.is_upstream else [os.environ["CORACLE"], component]
         if self.is_upstream and self.is_gated:
             program += [f"--feature-gates={gate}=true" for gate in GATES]
+        if not self.is_upstream:
+            # Without the flag, a component assumes a version while a busy API server has not told it the cluster's.
+            program.append(f"--emulated-version={'1.37' if self.is_gated else '1.34'}")
         return Process(f"{self.name}-{component}", *program, *flags)
 
     def start_controllers(self) -> None:
