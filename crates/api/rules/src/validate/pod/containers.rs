@@ -112,7 +112,10 @@ pub(crate) fn ephemeral_containers(list: &Cursor<'_>, context: &Context<'_>, err
             target.not_found(errors);
         }
         let set = |field: &Cursor<'_>| {
-            !field.is_empty() || field.value().is_object() && !field.path().as_str().ends_with(".resources")
+            // An empty `restartPolicy` is set too, because the field is a pointer.
+            !field.is_empty()
+                || field.value().is_string()
+                || field.value().is_object() && !field.path().as_str().ends_with(".resources")
         };
         for field in NOT_FOR_EPHEMERAL.map(|field| container.get(field)).iter().filter(|field| set(field)) {
             field.forbidden(errors, "cannot be set for an Ephemeral Container");
