@@ -29,14 +29,17 @@ impl ClusterVersion {
     #[coracle_tasks::boxed]
     pub async fn follow(client: &Client, stop: &CancellationToken) -> Self {
         let first = tokio::time::timeout(FIRST_RESPONSE_TIME_MAX, client.kubernetes_version()).await;
-        let (sender, receiver) = watch::channel(first.ok().and_then(Result::ok).unwrap_or(KubeVersion::UNRECORDED));
+        let first = first.ok().and_then(Result::ok);
+        let (sender, receiver) = watch::channel(first.unwrap_or(KubeVersion::UNRECORDED));
 
         let client = client.clone();
         let poll = async move {
+            let mut is_known = first.is_some();
             loop {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                tokio::time::sleep(if is_known { POLL_INTERVAL } else { FIRST_RESPONSE_TIME_MAX }).await;
                 // A server that cannot be reached is reported by the component's other requests.
                 if let Ok(Ok(version)) = tokio::time::timeout(POLL_INTERVAL, client.kubernetes_version()).await {
+                    is_known = true;
                     sender.send_if_modified(|known| std::mem::replace(known, version) != version);
                 }
             }
