@@ -311,10 +311,12 @@ fn validates_containers() {
     "#]],
     );
     check_spec(
-        json!({"ephemeralContainers": [{"name": "e", "image": "x", "ports": [{"containerPort": 1}], "targetContainerName": "z"}]}),
+        json!({"ephemeralContainers": [{"name": "e", "image": "x", "ports": [{"containerPort": 1}], "targetContainerName": "z",
+            "restartPolicy": ""}]}),
         expect![[r#"
         spec.ephemeralContainers[0].targetContainerName: Not found: "z"
         spec.ephemeralContainers[0].ports: Forbidden: cannot be set for an Ephemeral Container
+        spec.ephemeralContainers[0].restartPolicy: Forbidden: cannot be set for an Ephemeral Container
         spec.ephemeralContainers: Forbidden: cannot be set on create
     "#]],
     );
