@@ -2,6 +2,7 @@
 //!
 //! A download begins as one plain request. If that is slow, a second connection fetches the end of the layer as a trial.
 //! If the two together are clearly faster, further connections fetch the rest in parts, which wait in files for their turn.
+//! Otherwise a longer trial follows, because other layers may have filled the link.
 //!
 //! No further request has to succeed, because the first connection stays open and goes on whenever a part is late.
 
@@ -28,7 +29,7 @@ pub(crate) const CONNECTIONS_MAX: usize = 8;
 const PARTS_PER_LAYER: u64 = 2 * (CONNECTIONS_MAX as u64 - 1) + 1;
 const PART_BYTES_MIN: u64 = 4 << 20;
 const PART_BYTES_MAX: u64 = 128 << 20;
-/// How long the speed of one connection is measured, and about how long the trial takes.
+/// How long the speed of one connection is measured at first, and about how long the first trial takes.
 const MEASURING_TIME: Duration = Duration::from_millis(250);
 /// At this speed, the unpacker can hardly keep up.
 const FAST_BYTES_PER_SECOND: f64 = 100e6;
@@ -57,17 +58,26 @@ pub(crate) async fn download(
     further: Option<Further<'_>>,
     write: Write<'_>,
 ) -> Result<()> {
-    let mut layer = Layer { first: first.fuse(), position: range.start, written: range.start, write };
-    if let Some(further) = &further
-        && let Some(trial) = layer.try_second_connection(range.end, further).await?
+    let mut layer = Layer { first: first.fuse(), position: range.start, written: range.start, end: range.end, write };
+    let mut tails = Vec::new();
+    let mut time = MEASURING_TIME;
+    while let Some(further) = &further
+        && let Some(trial) = layer.try_second_connection(time, further).await?
     {
+        layer.end = trial.tail.range.start;
+        time *= 2;
+        tails.push(trial.tail);
         if trial.has_helped {
-            layer.fetch_in_parts(&trial, further).await?;
+            layer.fetch_in_parts(trial.bytes_per_second, further).await?;
+            break;
         }
-        layer.append(&trial.tail).await?;
-        if layer.written == range.end {
-            return Ok(());
-        }
+    }
+
+    for tail in tails.iter().rev() {
+        layer.append(tail).await?;
+    }
+    if !tails.is_empty() && layer.written == range.end {
+        return Ok(());
     }
     layer.read_to(u64::MAX).await
 }
@@ -77,6 +87,8 @@ struct Layer<'a, 'w> {
     /// Where the next chunk of `first` begins. It is behind `written` after a part.
     position: u64,
     written: u64,
+    /// Where the parts begin that trials have fetched.
+    end: u64,
     write: Write<'w>,
 }
 
@@ -96,18 +108,19 @@ struct Part {
 
 impl Layer<'_, '_> {
     /// Returns `None` if the layer is small, the first connection ends before a trial does, or the trial fails.
-    async fn try_second_connection(&mut self, end: u64, further: &Further<'_>) -> Result<Option<Trial>> {
+    async fn try_second_connection(&mut self, time: Duration, further: &Further<'_>) -> Result<Option<Trial>> {
+        let end = self.end;
         // A server may limit a connection only after a while, so a fast one is measured again.
         while end.saturating_sub(self.written) >= 2 * PART_BYTES_MIN {
             let Some(_permit) = self.read_during(further.connections.acquire()).await? else { break };
-            let Some(((), bytes, seconds)) = self.measure_during(sleep(MEASURING_TIME)).await? else { break };
+            let Some(((), bytes, seconds)) = self.measure_during(sleep(time)).await? else { break };
             let bytes_per_second = bytes as f64 / seconds;
-            let ends_within_a_second = (end.saturating_sub(self.written) as f64) < bytes_per_second;
-            if bytes == 0 || bytes_per_second >= FAST_BYTES_PER_SECOND || ends_within_a_second {
+            let ends_soon = end.saturating_sub(self.written) < (4 * bytes).max(PART_BYTES_MIN);
+            if bytes == 0 || bytes_per_second >= FAST_BYTES_PER_SECOND || ends_soon {
                 continue;
             }
 
-            let tail_bytes = bytes.clamp(BUFFER_BYTES as u64, PART_BYTES_MIN);
+            let tail_bytes = bytes.clamp(BUFFER_BYTES as u64, PART_BYTES_MAX);
             let range = end - tail_bytes..end;
             let Some(body) = (further.open)(range.clone()) else { break };
             // The time to connect says nothing about the speed.
@@ -121,12 +134,12 @@ impl Layer<'_, '_> {
         Ok(None)
     }
 
-    /// Writes the parts before the trial's, up to one that fails.
-    async fn fetch_in_parts(&mut self, trial: &Trial, further: &Further<'_>) -> Result<()> {
-        let end = trial.tail.range.start;
+    /// Writes the parts before those of the trials, up to one that fails. `bytes_per_second` is the speed of one connection.
+    async fn fetch_in_parts(&mut self, bytes_per_second: f64, further: &Further<'_>) -> Result<()> {
+        let end = self.end;
         let part_bytes =
             end.saturating_sub(self.written).div_ceil(PARTS_PER_LAYER).clamp(PART_BYTES_MIN, PART_BYTES_MAX);
-        let late_after = Duration::from_secs_f64(2.0 * part_bytes as f64 / trial.bytes_per_second);
+        let late_after = Duration::from_secs_f64(2.0 * part_bytes as f64 / bytes_per_second);
         let mut fetches = Vec::new();
         for start in (self.written + part_bytes..end).step_by(part_bytes as usize) {
             fetches.push(further.fetch(start..end.min(start + part_bytes)).boxed());
@@ -175,12 +188,13 @@ impl Layer<'_, '_> {
         Ok(())
     }
 
-    /// Reads the first connection while `work` runs. Returns `None` if the connection ends first.
+    /// Reads the first connection while `work` runs. Returns `None` if the connection has brought all that was missing,
+    /// or ends.
     async fn read_during<T>(&mut self, work: impl Future<Output = T>) -> Result<Option<T>> {
         tokio::select! {
             biased;
             output = work => Ok(Some(output)),
-            result = self.read_to(u64::MAX) => result.map(|()| None),
+            result = self.read_to(self.end) => result.map(|()| None),
         }
     }
 

@@ -151,9 +151,13 @@ async fn several_connections_are_used_only_where_they_help() {
 
     for link in [MB, 12 * MB, 50 * MB] {
         let slow = download(100 * MB, link, 1000 * MB, normal).await;
-        assert!(slow.is_complete && slow.requests == 2, "a slow link gets only the trial: {link}, {slow:?}");
+        assert!(slow.is_complete && (2..=8).contains(&slow.requests), "a slow link gets only trials: {link}, {slow:?}");
         assert!(slow.seconds < 1.02 * (100 * MB / link) as f64 + 0.4, "{link}: {slow:?}");
     }
+    let busy_at_first = |number| if number == 1 { Response::Slow(MB / 2) } else { Response::Normal };
+    let retried = download(100 * MB, 125 * MB, 5 * MB / 2, busy_at_first).await;
+    assert!(retried.is_complete && retried.seconds < 40.0 / 3.0, "a first trial without gain: {retried:?}");
+
     assert_eq!(download(100 * MB, 125 * MB, 1000 * MB, normal).await.requests, 1, "a fast link");
     assert_eq!(download(8 * MB, 125 * MB, MB, normal).await.requests, 1, "a small layer");
 }
