@@ -218,7 +218,7 @@ mod tests {
     impl Read for Counted<&[u8]> {
         fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
             self.1 += 1;
-            self.0.read(buffer)
+            std::io::Read::read(&mut self.0, buffer)
         }
     }
 

@@ -357,8 +357,11 @@ mod tests {
     #[test]
     fn items_that_repeat_a_value_share_one_limit() {
         let value = vec![0; 1 << 20];
-        let items =
-            Vec::from_iter((0..50).map(|path| KeyToPath { key: "k".to_owned(), path: path.to_string(), mode: None }));
+        let items = Vec::from_iter((0..50).map(|path| KeyToPath {
+            key: "k".to_owned(),
+            path: path.to_string(),
+            ..KeyToPath::default()
+        }));
         let mut round = Round::new();
         let mut volume = || {
             select_items([("k", value.as_slice())].into(), Some(&items), false, 0, &mut round, str::to_owned)
