@@ -207,11 +207,21 @@ impl<'a> Search<'_, 'a> {
         }
         let consumed = if candidate.is_shareable() { self.consumption(goal, candidate)? } else { None };
         let consumed = consumed.unwrap_or_default();
-        let fits = self.has_capacity(candidate, &consumed)
-            && self.has_counters(candidate)
-            && self.claims[goal.claim].constraints().all(|constraint| self.satisfies(constraint, goal, candidate));
+        if !self.has_capacity(candidate, &consumed) || !self.has_counters(candidate) {
+            return Ok(false);
+        }
+
+        let fits = self.claims[goal.claim].constraints().all(|constraint| self.satisfies(constraint, goal, candidate));
         if fits {
             self.picks.push(Pick { claim: goal.claim, request: goal.request, candidate, consumed });
+        } else if goal.request.count.is_none() {
+            // A claim contradicts itself if it asks for all devices and excludes one of them.
+            let claim = key_of(&self.claims[goal.claim].claim);
+            let request = &goal.request.name;
+            let device = format!("{}/{}/{}", candidate.slice.driver, candidate.slice.pool.name, candidate.device.name);
+            return Err(Refusal::Error(format!(
+                "claim {claim}, request {request}: cannot add device {device} because a claim constraint would not be satisfied"
+            )));
         }
         Ok(fits)
     }

@@ -114,6 +114,12 @@ fn constraints_make_the_search_backtrack() {
     let pair = |constraint: &str| json!({"requests": [exactly("x", json!({})), exactly("y", json!({}))], "constraints": [{constraint: "d.io/numa"}]});
     check(gpus(), &[pair("matchAttribute")], &expect!["x=b y=c\n"]);
     check(gpus(), &[pair("distinctAttribute")], &expect!["x=a y=b\n"]);
+
+    let all = json!({"requests": [exactly("r", json!({"allocationMode": "All"}))], "constraints": [{"matchAttribute": "d.io/numa"}]});
+    let expected = expect![[r#"
+        Error("claim ns/c0, request r: cannot add device d.io/p/b because a claim constraint would not be satisfied")
+    "#]];
+    check(gpus(), &[all], &expected);
 }
 
 #[test]
