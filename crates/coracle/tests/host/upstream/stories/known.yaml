@@ -181,6 +181,19 @@
   - [PersistentVolumeClaim\.status\.capacity\.storage, 'null', \d+Gi]
   ends: Only upstream's PV is free for the next PVC
 
+# Listed in docs/concepts/scheduler.md.
+
+- reason: A PVC whose selected node was deleted gets another node, where upstream waits for the provisioner to give it up
+  example: provisioning-620189893
+  story: provisioning
+  steps: '.*\nDELETE /api/v1/nodes/[^\n]*'
+  difference: PersistentVolumeClaim\.metadata\.annotations\.volume\.kubernetes\.io/selected-node
+  upstream: STORY\.n\d
+  ours: STORY\.n\d
+  also:
+  - [Pod\.status\.conditions\.PodScheduled\.reason, Unschedulable, SchedulerError]
+  ends: The provisioner would make the volume for different nodes
+
 # Upstream's oddities.
 
 - reason: Upstream does not say why a pod waits whose ResourceClaim is missing or is being deleted
