@@ -53,12 +53,17 @@ pub fn write_base_image(dir: &Path) -> Result<PathBuf> {
 
 /// Returns the page's blocks. The first starts the cluster, and the last removes it.
 pub fn blocks() -> Vec<Block> {
+    blocks_of(PAGE)
+}
+
+/// Returns the `console` blocks of any page.
+pub fn blocks_of(page: &'static str) -> Vec<Block> {
     let block = |text: &'static str| {
         let (commands, output): (Vec<_>, Vec<_>) =
             text.lines().take_while(|line| *line != "```").partition(|line| line.starts_with("$ "));
         Block { commands: commands.into_iter().map(|line| &line[2..]).collect(), output: output.join("\n") }
     };
-    PAGE.split("```console\n").skip(1).map(block).collect()
+    page.split("```console\n").skip(1).map(block).collect()
 }
 
 impl Block {
@@ -75,7 +80,7 @@ impl Block {
 
     fn check(&self, output: &str) -> Result<()> {
         let Self { commands, output: expected } = self;
-        ensure!(matches(expected, output), "{commands:#?} printed:\n{output}\nbut the tutorial says:\n{expected}");
+        ensure!(matches(expected, output), "{commands:#?} printed:\n{output}\nbut the page says:\n{expected}");
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of the binary on real etcd: the flags, the move from the embedded store, backup and restore.
 
+mod snapshot;
 mod upstream_flags;
 
 use std::path::Path;
