@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use coracle_supervisor::{DNS_SERVER_COMMAND, INGRESS_PROXY_COMMAND, dns_server_main, ingress_proxy_main};
+use coracle_detached::dns::{DNS_SERVER_COMMAND, dns_server_main};
+use coracle_detached::ingress::{INGRESS_PROXY_COMMAND, ingress_proxy_main};
 
 /// Runs the server that the arguments name, if any. Its standard error is a pipe to `coracle up`, which may have exited.
 pub fn main(arguments: &[String]) -> Option<ExitCode> {

@@ -10,10 +10,10 @@ use clap::ArgMatches;
 use coracle_bootstrap::DataDir;
 use coracle_doctor::{Check, Finding, Severity};
 use coracle_engine_cli::images;
+use coracle_instance::publish::Published;
 use coracle_location::ClusterLocation;
 use coracle_rootless::{Forward, Held, MountUser, Protocol, Reach, Topic};
 use coracle_supervisor::Cluster;
-use coracle_supervisor::publish::Published;
 
 use crate::Command;
 

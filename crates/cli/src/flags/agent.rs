@@ -75,7 +75,7 @@ impl AgentFlags {
             proxy: ProxyAddresses { healthz: self.healthz_bind_address, metrics: self.metrics_bind_address },
             host_guard: self.host_guard.options(),
             manual_upgrades: self.manual_upgrades,
-            published: coracle_supervisor::publish::Published::default(),
+            published: coracle_instance::publish::Published::default(),
             cni: coracle_network::cni::Config { is_chained: self.cni_chain, ..self.cni.options()? },
             proxy_backend: self.proxy_mode.backend()?,
             registries: kubelet.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,

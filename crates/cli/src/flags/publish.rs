@@ -5,9 +5,9 @@ use std::sync::OnceLock;
 use anyhow::Result;
 use clap::Args;
 use coracle_bootstrap::DataDir;
+use coracle_instance::publish::{self, Mapping, Published, Sockets};
 use coracle_rootless::Protocol;
 use coracle_supervisor::Cluster;
-use coracle_supervisor::publish::{self, Mapping, Published, Sockets};
 
 use crate::settings::{Change, Declare as _, InBackup};
 
@@ -66,7 +66,7 @@ impl PublishFlags {
     /// Returns only if a port cannot be relayed.
     pub async fn serve(&self, cluster: &Cluster) -> anyhow::Error {
         let Some(sockets) = self.sockets.get() else { return std::future::pending().await };
-        let Err(error) = sockets.serve(cluster).await;
+        let Err(error) = sockets.serve(&cluster.admin(), cluster.node_name(), cluster.names().gateway).await;
         error
     }
 }

@@ -7,7 +7,8 @@
 //!
 //! Namespaces take turns at the workers. A key whose reconcile panics or exceeds its budget is set aside.
 //!
-//! [`LeaderElection`] makes sure that only one of several processes runs its controllers.
+//! [`LeaderElection`] makes sure that only one of several processes runs its controllers, and [`secure_port`] serves their
+//! health checks and metrics.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -17,6 +18,7 @@ mod enqueue;
 mod executor;
 mod queue;
 mod reconcile;
+pub mod secure_port;
 mod set_aside;
 mod turns;
 

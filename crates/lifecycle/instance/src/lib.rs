@@ -17,6 +17,7 @@ mod no_network;
 pub mod nodes;
 mod options;
 pub mod pod_cgroups;
+pub mod publish;
 pub mod remote_runtime;
 pub mod reservations;
 mod scope;

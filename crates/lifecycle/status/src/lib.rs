@@ -2,6 +2,8 @@
 //!
 //! `read` gathers the state, and the problems that each node and control plane has published. Each part is read
 //! separately, because the status matters most when some cannot be. `verdict` then judges what was read.
+//!
+//! [`self_test`] is the half that runs on each node: the probes whose problems the node publishes.
 
 mod etcd;
 mod gate;
@@ -12,6 +14,7 @@ mod outages;
 mod processes;
 mod read;
 mod restores;
+pub mod self_test;
 mod verdict;
 mod work;
 

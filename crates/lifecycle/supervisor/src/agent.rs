@@ -7,20 +7,17 @@ pub(crate) mod cni;
 mod cni_chain;
 pub(crate) mod control;
 pub(crate) mod cri;
-pub(crate) mod detached;
-pub(crate) mod dns;
 pub(crate) mod host_guard;
 mod mirrors;
+mod name_server;
 pub(crate) mod network_policy;
 pub(crate) mod network_socket;
 pub(crate) mod old_copies;
 mod pod_addresses;
 pub(crate) mod rollback;
-mod self_test;
 mod shared_images;
 pub(crate) mod shutdown;
 mod static_pods;
-mod trial_pod;
 pub(crate) mod upgrade;
 
 use std::collections::BTreeMap;
@@ -33,6 +30,7 @@ use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
 use coracle_bootstrap::{Addon, ClusterSettings, DataDir};
 use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_controllers::stand_ins;
+use coracle_detached::{dns, ingress};
 use coracle_host_net::Kernel;
 use coracle_instance::configs::{network_config, open_images, proxy_config};
 use coracle_instance::nodes::{AGENT_ANNOTATION, DNS_MONITOR_PORT, DNS_PORT};
@@ -41,6 +39,7 @@ use coracle_instance::{Names, Step};
 use coracle_kubelet::{Kubelet, ServingTls};
 use coracle_network::{Network, Proto};
 use coracle_runtime::Runtime;
+use coracle_status::self_test::{self, SelfTest, TrialPod};
 use coracle_tasks::warn_limited;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -89,7 +88,26 @@ pub(crate) struct AgentContext<'a> {
     pub scope: &'a ProcessScope,
     /// Whether the plugins of CNI add-ons run for new pods.
     pub runs_cni_plugins: bool,
-    pub self_test: &'a Arc<self_test::SelfTest>,
+    pub self_test: &'a Arc<SelfTest>,
+}
+
+impl AgentContext<'_> {
+    /// Returns a pod that proves that the node can start one. `name` is that of the pod and its image.
+    fn trial_pod(&self, name: &'static str, runtime: &NodeRuntime) -> TrialPod {
+        let options = &self.config.options;
+        TrialPod {
+            name,
+            node_name: self.config.settings.node_name.clone(),
+            binary: options.shim.clone(),
+            client: self.clients.client(Identity::Agent, name),
+            has_cni_network: self.names.cni_cidrs.is_some(),
+            cni_conf_dir: self.runs_cni_plugins.then(|| options.cni.conf_dir.clone()),
+            has_remote_runtime: options.runtime.remote.is_some(),
+            store: runtime.builtin.images().clone(),
+            images: runtime.services(runtime.builtin.clone()).1,
+            runtime: tokio::runtime::Handle::current(),
+        }
+    }
 }
 
 /// What is set up on the host before the agent starts.
@@ -126,7 +144,7 @@ impl NodeHost {
         };
         let network = Network::start(network, host).await.context("set up the pod network")?;
         let _ = scope.network.set(network.clone());
-        crate::ingress::proxy::reopen_ports(&names.host, &network).await;
+        ingress::reopen_ports(&ingress::server(&names.host.cgroup_root, &names.host.run_dir), &network).await;
         Ok(Self { network, reservations, ips, offline: None })
     }
 
@@ -275,7 +293,7 @@ impl Agent {
             cni::serve_plugin(&names.host, pod_network, scope).await?;
             cri::install_plugin(&config.options.cni, shim, data_dir, &names.host)?;
         }
-        let self_test = &self_test::SelfTest::start(config, names, host, probed_network, scope).await;
+        let self_test = &start_self_test(config, names, host, probed_network, scope).await;
         let context = AgentContext {
             config,
             names,
@@ -288,7 +306,7 @@ impl Agent {
         };
         let upgrade = upgrade::Route::new(&context, &runtime);
         let kubelet = start_kubelet(&context, &runtime, tls, upgrade.clone()).await?;
-        self_test.watch_pods(&context, &runtime, &kubelet);
+        self_test.watch_pods(&kubelet, context.trial_pod("coracle-status", &runtime));
         start_components(&context, pods_outside.subscribe()).await?;
         host_guard::mark_guarded(&names.host);
         Ok(Self { runtime, kubelet, upgrade })
@@ -343,8 +361,8 @@ impl Agent {
 /// Removes the process and the rules that an earlier start has left of the parts that are turned off now.
 async fn remove_disabled(config: &AgentConfig, names: &Names) -> Result<()> {
     if !config.settings.runs(Addon::Dns) {
-        let host = names.host.clone();
-        coracle_tasks::spawn_blocking(move || dns::remove(&host)).await?.context("stop the DNS server")?;
+        let server = dns::server(&names.host.cgroup_root, &names.host.run_dir);
+        coracle_tasks::spawn_blocking(move || dns::remove(&server)).await?.context("stop the DNS server")?;
     }
     if !config.settings.runs(Addon::Proxy) {
         if config.options.proxy_backend.mode != coracle_proxy::Mode::default() {
@@ -355,6 +373,27 @@ async fn remove_disabled(config: &AgentConfig, names: &Names) -> Result<()> {
         coracle_proxy::reset(&proxy, &kernel).await.context("remove the Service rules")?;
     }
     Ok(())
+}
+
+async fn start_self_test(
+    config: &AgentConfig,
+    names: &Names,
+    host: &NodeHost,
+    pod_network: Option<Arc<dyn coracle_cri::PodNetwork>>,
+    scope: &ProcessScope,
+) -> Arc<SelfTest> {
+    let node = self_test::Config {
+        data_dir: &config.data_dir,
+        settings: &config.settings,
+        names,
+        address: host.ips[0],
+        name_server: cluster_dns(config, names)[0],
+        pod_logs: &host.reservations.logs.pods,
+        has_control_plane: config.api.is_some(),
+        host_network: host.network.clone(),
+        pod_network,
+    };
+    SelfTest::start(node, scope).await
 }
 
 /// Returns the name servers of pods.
@@ -376,7 +415,7 @@ async fn start_components(context: &AgentContext<'_>, has_pods_outside: watch::R
     static_pods::report_ignored(context);
     crate::ingress::start_proxy(context)?;
     if config.settings.runs(Addon::Dns) {
-        start_dns(context).await?;
+        name_server::start(context).await?;
     }
     control::serve(&context.config.settings.instance, context.runtime, Some(context.self_test.clone()), context.scope)
 }
@@ -481,28 +520,6 @@ async fn start_proxy(context: &AgentContext<'_>, has_pods_outside: watch::Receiv
     let client = clients.client(Identity::Proxy, "kube-proxy");
     scope.run("service rules", coracle_proxy::run(proxy, client, scope.stop.clone()));
     Ok(())
-}
-
-async fn start_dns(context: &AgentContext<'_>) -> Result<()> {
-    let AgentContext { config, names, clients, scope, .. } = *context;
-    let network = coracle_instance::cluster_network::ClusterNetwork::of(&config.settings)?;
-    let networks = [network.cluster_cidrs(), network.service_cidrs(), names.pod_cidrs()].concat();
-    let dns = coracle_dns::Config {
-        cluster_networks: networks.iter().map(|network| (network.addr(), network.prefix_len())).collect(),
-        listen: vec![SocketAddr::new(names.gateway, DNS_PORT)],
-        upstreams: coracle_dns::Upstreams::ResolvConf(config.options.kubelet.resolv_conf.clone()),
-        cluster_domain: config.settings.cluster_domain.clone(),
-        host: Some(dns::host_address(&config.data_dir, names.gateway)),
-        ..coracle_dns::Config::default()
-    };
-    // On the bridge's address only: the host's own programs may use the port on other addresses.
-    let monitor = SocketAddr::new(names.gateway, DNS_MONITOR_PORT);
-    let client = clients.client(Identity::Dns, "coracle-dns");
-    let feed = coracle_dns::Feed::start(&client, &config.settings.node_name, &scope.stop);
-    match clients {
-        Clients::InProcess { .. } => dns::start(dns, monitor, feed, &names.host, scope).await,
-        Clients::Remote(_) => dns::start_in_background(dns, monitor, feed, &names.host, scope).await,
-    }
 }
 
 fn start_provisioner(context: &AgentContext<'_>) {

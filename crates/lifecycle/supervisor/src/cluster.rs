@@ -313,7 +313,9 @@ impl Cluster {
         &self.names
     }
 
-    pub(crate) fn node_name(&self) -> &str {
+    /// Returns the name of this machine's Node.
+    #[must_use]
+    pub fn node_name(&self) -> &str {
         &self.config.settings.node_name
     }
 

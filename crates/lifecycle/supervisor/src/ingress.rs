@@ -1,7 +1,5 @@
 //! Starts the parts of the built-in Ingress controller: on each node an agent and the proxy, and the control plane's half.
 
-pub(crate) mod proxy;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,6 +11,7 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::Addon;
 use coracle_client::{Client, Informer};
+use coracle_detached::ingress as proxy;
 use coracle_http_proxy::{Marks, Model};
 use coracle_ingress::{agent, control_plane};
 use coracle_instance::Scope;
@@ -75,7 +74,7 @@ pub(crate) fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
         scope.spawn("Ingress ports", forward_from_localhost(publisher, models.clone(), published.private_ports()));
         unbound = of_proxy;
     }
-    let server = proxy::server(&names.host);
+    let server = proxy::server(&names.host.cgroup_root, &names.host.run_dir);
     let network = host.network.clone();
     let tasks = scope.tasks.clone();
     let supervisor = proxy::Supervisor { config: proxy_config(context)?, server, models, unbound, network, tasks };
@@ -100,7 +99,7 @@ fn offer_to_self_test(
         };
         models.borrow().iter().flat_map(|model| model.listeners.keys()).filter_map(state).collect()
     };
-    context.self_test.ingress_ports.get_or_init(|| Box::new(ports));
+    context.self_test.watch_ingress(Box::new(ports));
     Ok(())
 }
 

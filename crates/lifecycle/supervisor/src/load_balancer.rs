@@ -1,8 +1,5 @@
 //! Starts the two halves of the built-in load balancer.
 
-mod localhost;
-mod shared_host;
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +10,7 @@ use coracle_client::{Client, Informer};
 use coracle_cloud::service;
 use coracle_driver::LeaderElection;
 use coracle_instance::cluster_network::ClusterNetwork;
+use coracle_instance::publish::shared_host;
 use coracle_instance::{HostNames, Scope};
 use coracle_load_balancer::node::{self, Advertise};
 use coracle_load_balancer::{Range, provider};
@@ -68,7 +66,9 @@ pub(crate) fn start_controller(
     let client = admin.with_user_agent(NAME);
     let nodes = nodes.clone();
     let stop = scope.stop.clone();
-    let host = shared_host::Host::of(config);
+    let is_on_one_host = config.node && config.settings.init.is_none();
+    let run_dir = is_on_one_host.then(|| HostNames::of(&config.settings.instance).run_dir);
+    let host = shared_host::Host { published: config.agent.published.clone(), run_dir };
     match config.parts.load_balancer.clone() {
         LoadBalancer::External => {}
         LoadBalancer::Disabled => scope.spawn_once("load balancer withdrawal", async move {
@@ -86,7 +86,7 @@ pub(crate) fn start_controller(
                 let nodes = nodes.clone();
                 let mut provider = provider::load_balancers(ranges.clone());
                 if ranges.is_empty() && coracle_rootless::is_inside() {
-                    provider = Box::new(localhost::OnLocalhost(provider));
+                    provider = Box::new(coracle_rootless::OnLocalhost(provider));
                 }
                 if ranges.is_empty() {
                     provider = Box::new(shared_host::OnSharedHost::new(provider, host.clone()));

@@ -9,11 +9,10 @@ use coracle_bootstrap::control::{MESSAGE_BYTES_MAX, PulledImage, Request, Respon
 use coracle_image::{Credentials, ImageRecord, ImageStore};
 use coracle_instance::Scope;
 use coracle_runtime::Runtime;
+use coracle_status::self_test::SelfTest;
 use coracle_tasks::Task;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-
-use super::self_test::SelfTest;
 
 /// Serves requests until the cluster stops.
 pub(crate) fn serve(

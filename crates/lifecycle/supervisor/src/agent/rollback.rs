@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::{ClusterSettings, DataDir};
+use coracle_detached::{dns, ingress};
 use coracle_host_net::{HostNet as _, Kernel};
 use coracle_instance::HostNames;
 use coracle_instance::reservations::Logs;
@@ -60,10 +61,10 @@ impl NodeRollback {
                 "failed to remove a host resource after a failed start"
             );
         }
-        if let Err(error) = crate::ingress::proxy::server(&names).remove() {
+        if let Err(error) = ingress::server(&names.cgroup_root, &names.run_dir).remove() {
             tracing::warn!(%error, "failed to stop the Ingress proxy after a failed start");
         }
-        if let Err(error) = super::dns::remove(&names) {
+        if let Err(error) = dns::remove(&dns::server(&names.cgroup_root, &names.run_dir)) {
             tracing::warn!(%error, "failed to stop the DNS server after a failed start");
         }
         coracle_instance::host_resources::forget_data_dir(&names.run_dir);

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use coracle_instance::nodes::DNS_PORT;
 use coracle_kubelet::{Exporter, Pods};
+use coracle_status::self_test::TrialPod;
 use coracle_upgrade::{Checks, Role, Upgrader};
 
 use super::clients::Identity;
 use super::cri::NodeRuntime;
-use super::trial_pod::TrialPod;
 use super::{AgentContext, cluster_dns};
 
 const POD_TIME_MAX: Duration = Duration::from_secs(60);
@@ -51,7 +51,7 @@ impl Route {
         };
         Arc::new(Self {
             upgrader: Upgrader::new(&config.data_dir, role, checks),
-            pod: TrialPod::new("coracle-upgrade", context, runtime),
+            pod: context.trial_pod("coracle-upgrade", runtime),
         })
     }
 

@@ -4,13 +4,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context as _, Result};
 use coracle_api_meta::UserInfo;
+use coracle_client::metrics::{Text, render_informers, render_queues, render_requests_of};
 use coracle_controllers::stand_ins::{CONTROLLER_MANAGER, Component, SCHEDULER};
+use coracle_driver::secure_port::{self, OPEN_PATHS, Server};
 use coracle_instance::Scope;
 use tokio::net::TcpListener;
 
 use super::ControlPlane;
 use crate::cluster::Config;
-use crate::secure_port::{Metrics, OPEN_PATHS, Server};
+use crate::standalone::certificates::for_localhost;
 
 /// The ports of health checks and metrics. 0 turns one off.
 #[derive(Debug, Clone, Copy)]
@@ -25,6 +27,34 @@ impl Default for SecurePorts {
     /// Upstream's.
     fn default() -> Self {
         Self { scheduler: SCHEDULER.port, controller_manager: CONTROLLER_MANAGER.port }
+    }
+}
+
+/// The component whose series a port serves, beside those of the process.
+pub(crate) enum Metrics {
+    /// A scheduler that runs with this configuration.
+    Scheduler(coracle_scheduler::Config),
+    /// Controllers whose clients have this user agent.
+    Controllers(&'static str),
+}
+
+impl secure_port::Component for Metrics {
+    fn render_metrics(&self, out: &mut Text) {
+        match self {
+            Self::Scheduler(config) => {
+                config.render_metrics(out);
+                render_requests_of(out, "kube-scheduler");
+            }
+            Self::Controllers(user_agent) => {
+                render_queues(out);
+                render_informers(out);
+                render_requests_of(out, user_agent);
+            }
+        }
+    }
+
+    fn is_listing(&self) -> Option<bool> {
+        if let Self::Scheduler(config) = self { Some(config.is_listing()) } else { None }
     }
 }
 
@@ -85,16 +115,16 @@ impl Listeners {
             };
             let authenticator = client.clone();
             let client_ca_pem = Some(plane.cas.clients.subscribe());
-            Server {
-                metrics,
+            let server = Server {
+                component: Box::new(metrics),
                 authenticator,
                 authorizer: client,
-                certificate: None,
+                certificate: Box::new(for_localhost),
                 client_ca_pem,
                 open_paths: OPEN_PATHS.map(str::to_owned).to_vec(),
                 reviews_anonymous: false,
-            }
-            .start(listener, scope);
+            };
+            scope.spawn("secure port", server.serve(listener, scope.stop.clone()));
         }
     }
 }

@@ -34,7 +34,7 @@ pub struct AgentOptions {
     /// Whether the node rejects the binaries of `coracle upgrade`.
     pub manual_upgrades: bool,
     /// The ports of `--publish`.
-    pub published: crate::publish::Published,
+    pub published: coracle_instance::publish::Published,
 }
 
 /// An administrator's exceptions from what guards the host against Services and pods.

@@ -32,7 +32,7 @@ pub(crate) fn read_ca_bundle(flag: &str, path: &Path) -> Result<String> {
 }
 
 /// Issues a serving certificate from a CA that is then discarded.
-pub(crate) fn self_signed(alt_names: &[String]) -> Result<Issued> {
+pub(super) fn self_signed(alt_names: &[String]) -> Result<Issued, coracle_pki::Error> {
     let now = Timestamp::now();
     let (authority, _) = Authority::create("self-signed", now, SELF_SIGNED_VALIDITY)?;
     let leaf = LeafParams {
@@ -43,7 +43,12 @@ pub(crate) fn self_signed(alt_names: &[String]) -> Result<Issued> {
         server: true,
         valid_for: SELF_SIGNED_VALIDITY,
     };
-    Ok(authority.issue(&leaf, now)?)
+    authority.issue(&leaf, now)
+}
+
+/// Issues the certificate of an HTTPS port for which the user has given none.
+pub(crate) fn for_localhost() -> Result<Issued, coracle_pki::Error> {
+    self_signed(&["localhost".to_owned(), "127.0.0.1".to_owned()])
 }
 
 /// Calls `install` with the content of a CA bundle, now and whenever it changes.

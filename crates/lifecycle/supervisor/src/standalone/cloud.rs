@@ -8,7 +8,7 @@ use coracle_tasks::Task;
 
 use super::{Connection, SecurePort};
 use crate::control_plane::leader;
-use crate::secure_port::Metrics;
+use crate::control_plane::ports::Metrics;
 
 const MANAGER: &str = "cloud-controller-manager";
 

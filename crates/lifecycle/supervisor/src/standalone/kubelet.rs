@@ -268,7 +268,7 @@ fn serving_certificate(config: &KubeletConfig, certificates: &NodeCertificates, 
         return Ok(requested.issued);
     }
     let names = [config.settings.node_name.clone()].into_iter().chain(ips.iter().map(IpAddr::to_string));
-    self_signed(&names.collect::<Vec<_>>())
+    Ok(self_signed(&names.collect::<Vec<_>>())?)
 }
 
 fn serving_tls(issued: &Issued, client_ca: &[u8]) -> ServingTls {

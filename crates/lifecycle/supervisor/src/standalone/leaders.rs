@@ -12,8 +12,8 @@ use coracle_pki::{Authority, TokenKey};
 
 use super::{Connection, KeyPairFiles, SecurePort};
 use crate::control_plane::leader;
+use crate::control_plane::ports::Metrics;
 use crate::options::files;
-use crate::secure_port::Metrics;
 
 const MANAGER: &str = "kube-controller-manager";
 

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use coracle_client::Client;
+use coracle_driver::secure_port::Server;
 use coracle_instance::Scope;
 
 use super::KeyPairFiles;
-use super::certificates::{read_ca_bundle, read_key_pair};
-use crate::secure_port::{Metrics, Server};
+use super::certificates::{for_localhost, read_ca_bundle, read_key_pair};
+use crate::control_plane::ports::Metrics;
 
 /// Configuration of the port.
 #[derive(Debug, Clone)]
@@ -42,20 +43,21 @@ impl SecurePort {
         let read_certificate = |files| read_key_pair(files, "--tls-cert-file", "--tls-private-key-file");
         let read_client_ca =
             |path| read_ca_bundle("--client-ca-file", path).map(|pem| tokio::sync::watch::channel(pem).1);
+        let certificate = self.certificate.as_ref().map(read_certificate).transpose()?;
         let server = Server {
-            metrics,
+            component: Box::new(metrics),
             open_paths: self.open_paths.clone(),
             reviews_anonymous: self.authorization_kubeconfig.is_some(),
             authenticator: delegate("--authentication-kubeconfig", &self.authentication_kubeconfig)?,
             authorizer: delegate("--authorization-kubeconfig", &self.authorization_kubeconfig)?,
-            certificate: self.certificate.as_ref().map(read_certificate).transpose()?,
+            certificate: Box::new(move || certificate.clone().map_or_else(for_localhost, Ok)),
             client_ca_pem: self.client_ca_file.as_deref().map(read_client_ca).transpose()?,
         };
         server.check_tls()?;
         match super::bind(self.address, "--bind-address and --secure-port").await {
             Ok(listener) => {
                 tracing::info!("serving on https://{}", self.address);
-                server.start(listener, scope);
+                scope.spawn("secure port", server.serve(listener, scope.stop.clone()));
             }
             Err(error) if self.is_chosen => return Err(error),
             // `coracle up` on the same host has the default port.

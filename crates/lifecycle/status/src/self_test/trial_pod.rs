@@ -14,48 +14,36 @@ use coracle_kubelet::Pods;
 use coracle_selinux::policy;
 use tokio::runtime::Handle;
 
-use super::AgentContext;
-use super::clients::Identity;
-use super::cri::NodeRuntime;
-
 /// Of the files that it needs in the image store.
 const FILE_NAME: &str = "coracle-trial";
 const NAMESPACE: &str = "kube-system";
 const LIST_TIME_MAX: Duration = Duration::from_secs(60);
 
-pub(super) struct TrialPod {
+/// A pod of the node's own, which is not in the API.
+pub struct TrialPod {
     /// Of the pod and its image.
-    name: &'static str,
-    node_name: String,
-    binary: PathBuf,
-    has_cni_network: bool,
+    pub name: &'static str,
+    /// The name of the Node.
+    pub node_name: String,
+    /// The program that the pod runs.
+    pub binary: PathBuf,
+    /// Whether the cluster has `--network cni`.
+    pub has_cni_network: bool,
     /// Where add-ons configure their plugins, if those run.
-    cni_conf_dir: Option<PathBuf>,
-    client: Client,
+    pub cni_conf_dir: Option<PathBuf>,
+    /// Lists NetworkPolicies.
+    pub client: Client,
     /// A runtime in another process gets images only from registries.
-    has_remote_runtime: bool,
-    store: ImageStore,
-    images: Arc<dyn ImageService>,
-    runtime: Handle,
+    pub has_remote_runtime: bool,
+    /// The images of the built-in runtime.
+    pub store: ImageStore,
+    /// The images of the runtime that runs the pods.
+    pub images: Arc<dyn ImageService>,
+    /// Runs the asynchronous calls.
+    pub runtime: Handle,
 }
 
 impl TrialPod {
-    pub fn new(name: &'static str, context: &AgentContext<'_>, runtime: &NodeRuntime) -> Self {
-        let options = &context.config.options;
-        Self {
-            name,
-            node_name: context.config.settings.node_name.clone(),
-            binary: options.shim.clone(),
-            client: context.clients.client(Identity::Agent, name),
-            has_cni_network: context.names.cni_cidrs.is_some(),
-            cni_conf_dir: context.runs_cni_plugins.then(|| options.cni.conf_dir.clone()),
-            has_remote_runtime: options.runtime.remote.is_some(),
-            store: runtime.builtin.images().clone(),
-            images: runtime.services(runtime.builtin.clone()).1,
-            runtime: Handle::current(),
-        }
-    }
-
     /// Runs the pod to its end, and removes it. Blocks.
     pub fn run(&self, pods: &Pods, time_max: Duration) -> Result<()> {
         let _context = self.runtime.enter();

@@ -7,15 +7,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_dns::{Feed, HostAddress, Sockets};
+use coracle_dns::{Feed, Sockets};
 use coracle_host::cgroup::Cgroups;
-use coracle_instance::{HostNames, Scope};
 use coracle_problems::{Code, Source};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
 
-use super::detached::{self, Detached, Start};
+use crate::{Detached, Start};
 
 pub use process::dns_server_main;
 
@@ -33,7 +32,8 @@ struct Setup {
     handover_socket: PathBuf,
 }
 
-struct Supervisor {
+/// Keeps a DNS process running.
+pub struct Supervisor {
     setup: Setup,
     server: Detached,
     /// Kept open here too, so that queries queue up while the process restarts.
@@ -42,45 +42,21 @@ struct Supervisor {
     tasks: TaskTracker,
 }
 
-/// Starts the DNS process, waits until it serves, and restarts it whenever it exits or hangs.
-pub(crate) async fn start(
-    config: coracle_dns::Config,
-    monitor: SocketAddr,
-    feed: Feed,
-    names: &HostNames,
-    scope: &Scope,
-) -> Result<()> {
-    spawn_supervisor(config, monitor, feed, names, scope).await?.await?.context("start the DNS server")
+/// Returns the DNS server of the cluster that has this cgroup and this run directory.
+#[must_use]
+pub fn server(cgroup_root: &str, run_dir: &Path) -> Detached {
+    Detached::new("dns", DNS_SERVER_COMMAND, cgroup_root, run_dir)
 }
 
-/// Like [`start`], but does not wait for the API server. The previous process serves until the feed has synced.
-pub(crate) async fn start_in_background(
+/// Takes the sockets of the previous process, or binds new ones. `monitor` is the address of the metrics.
+pub async fn prepare(
     config: coracle_dns::Config,
     monitor: SocketAddr,
     feed: Feed,
-    names: &HostNames,
-    scope: &Scope,
-) -> Result<()> {
-    let first_result = spawn_supervisor(config, monitor, feed, names, scope).await?;
-    // There is no result if Coracle stops first.
-    let stop = scope.stop.clone();
-    scope.run("start the DNS server", async move {
-        first_result.await.unwrap_or(Ok(()))?;
-        stop.cancelled().await;
-        anyhow::Ok(())
-    });
-    Ok(())
-}
-
-async fn spawn_supervisor(
-    config: coracle_dns::Config,
-    monitor: SocketAddr,
-    feed: Feed,
-    names: &HostNames,
-    scope: &Scope,
-) -> Result<oneshot::Receiver<Result<()>>> {
+    server: Detached,
+    tasks: TaskTracker,
+) -> Result<Supervisor> {
     let address = *config.listen.first().context("cluster DNS has no address")?;
-    let server = server(names);
     let setup = Setup { config, handover_socket: server.handover_socket.clone() };
     let mut sockets = match inherit_sockets(&setup.handover_socket, address).await {
         Some(sockets) => sockets,
@@ -90,38 +66,19 @@ async fn spawn_supervisor(
         }
     };
     sockets.bind_monitor(monitor);
-    let supervisor = Supervisor { setup, server, sockets, feed, tasks: scope.tasks.clone() };
-    let (started, first_result) = oneshot::channel();
-    // Returns if the first start fails, which `first_result` reports.
-    scope.spawn_once("DNS supervisor", supervisor.supervise(started));
-    Ok(first_result)
+    Ok(Supervisor { setup, server, sockets, feed, tasks })
 }
 
 /// Kills the DNS process and removes its cgroup and socket, after a first start that failed or for `--disable dns`.
-pub(crate) fn remove(names: &HostNames) -> Result<()> {
-    server(names).remove()?;
-    Cgroups::discover()?.group(&names.cgroup_root)?.remove_if_unused();
+pub fn remove(server: &Detached) -> Result<()> {
+    server.remove()?;
+    Cgroups::discover()?.group(&server.cgroup_root)?.remove_if_unused();
     Ok(())
-}
-
-/// Returns where pods reach this machine. `gateway` is the address of their node's bridge.
-pub(crate) fn host_address(data_dir: &coracle_bootstrap::DataDir, gateway: std::net::IpAddr) -> HostAddress {
-    if let Some(file) = coracle_rootless::host_address_file() {
-        return HostAddress::File(file.to_owned());
-    }
-    // The bridge of a local node is in that node's network namespace.
-    let cluster = coracle_instance::names::cluster_of(data_dir);
-    let settings = cluster.and_then(|cluster| coracle_bootstrap::load_settings(&cluster).ok());
-    HostAddress::Fixed(settings.as_ref().and_then(coracle_local_nodes::gateway).unwrap_or(gateway))
-}
-
-fn server(names: &HostNames) -> Detached {
-    Detached::new("dns", DNS_SERVER_COMMAND, names)
 }
 
 /// Returns the sockets of the previous DNS process, if one runs in this network namespace and on this address.
 async fn inherit_sockets(path: &Path, address: SocketAddr) -> Option<Sockets> {
-    let sockets = Sockets::from_fds(detached::inherit_sockets(path).await)?;
+    let sockets = Sockets::from_fds(crate::inherit_sockets(path).await)?;
     (sockets.local_addr().ok()? == address).then_some(sockets)
 }
 
@@ -137,9 +94,12 @@ async fn bind(address: SocketAddr) -> Result<Sockets> {
 }
 
 impl Supervisor {
-    async fn supervise(self, started: oneshot::Sender<Result<()>>) {
+    /// Starts the process, and restarts it whenever it exits or hangs. Sends the result of the first start to `started`, and
+    /// returns only if that start has failed.
+    #[coracle_tasks::boxed]
+    pub async fn supervise(self, started: oneshot::Sender<Result<()>>) {
         let mut started = Some(started);
-        let mut restarts = detached::Restarts::new();
+        let mut restarts = crate::Restarts::new();
         loop {
             let spawned_at = tokio::time::Instant::now();
             let Err(error) = self.run_process(&mut started).await;
@@ -196,7 +156,7 @@ async fn publish_upstreams(reader: impl AsyncRead + Unpin) -> Result<std::conver
 
 fn log(level: &str, text: &str) {
     match level {
-        "WARN" if detached::is_about_object(text) => {
+        "WARN" if crate::is_about_object(text) => {
             tracing::warn!(target: "coracle_dns", object = tracing::field::Empty, "{text}");
         }
         "WARN" => tracing::warn!(target: "coracle_dns", "{text}"),

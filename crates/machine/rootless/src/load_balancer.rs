@@ -5,7 +5,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::{LoadBalancerIngress, PortSta
 use coracle_cloud::{Balancer, Cluster, LoadBalancers, Result};
 
 /// Publishes the relays in place of the addresses that another provider has chosen.
-pub(super) struct OnLocalhost(pub Box<dyn LoadBalancers>);
+pub struct OnLocalhost(pub Box<dyn LoadBalancers>);
 
 #[async_trait]
 impl LoadBalancers for OnLocalhost {
@@ -43,7 +43,7 @@ impl LoadBalancers for OnLocalhost {
 
 fn relayed(port: &ServicePort) -> PortStatus {
     PortStatus {
-        port: u16::try_from(port.port).map_or(port.port, |port| coracle_rootless::localhost_port(port).into()),
+        port: u16::try_from(port.port).map_or(port.port, |port| crate::localhost_port(port).into()),
         protocol: port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
         error: None,
     }

@@ -20,8 +20,7 @@ use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 
 use super::slow::SlowProbe;
-use super::{failure, is_stuck, outside};
-use crate::agent::{AgentConfig, Names, cluster_dns};
+use super::{Config, failure, is_stuck, outside};
 
 /// Each has another source port, so together they find one dead endpoint among a few.
 const QUERIES: usize = 16;
@@ -60,12 +59,12 @@ struct TestPod {
 }
 
 impl Probe {
-    pub fn new(config: &AgentConfig, names: &Names, network: Option<Arc<dyn PodNetwork>>) -> Self {
+    pub fn new(config: &Config<'_>) -> Self {
         Self {
-            network,
-            mount_point: names.host.run_dir.join("probe-netns"),
-            translated: SocketAddr::new(names.gateway, TRANSLATED_PORT),
-            name_server: SocketAddr::new(cluster_dns(config, names)[0], DNS_PORT),
+            network: config.pod_network.clone(),
+            mount_point: config.names.host.run_dir.join("probe-netns"),
+            translated: SocketAddr::new(config.names.gateway, TRANSLATED_PORT),
+            name_server: SocketAddr::new(config.name_server, DNS_PORT),
             name: format!("kubernetes.default.svc.{}", config.settings.cluster_domain),
             is_dns_built_in: config.settings.runs(Addon::Dns) && config.settings.runs(Addon::Proxy),
             slow: SlowProbe::default(),

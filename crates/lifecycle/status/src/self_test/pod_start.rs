@@ -7,9 +7,7 @@ use coracle_kubelet::{Kubelet, Pods};
 use coracle_problems::{Code, Problem};
 
 use super::slow::SlowProbe;
-use crate::agent::AgentContext;
-use crate::agent::cri::NodeRuntime;
-use crate::agent::trial_pod::TrialPod;
+use super::trial_pod::TrialPod;
 
 const START_TIME_MAX: Duration = Duration::from_secs(30);
 /// Most clusters always have a pod that is its own cause.
@@ -24,13 +22,8 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    pub fn new(context: &AgentContext<'_>, runtime: &NodeRuntime, kubelet: &Kubelet) -> Self {
-        Self {
-            pods: kubelet.pods(),
-            plain_pod: TrialPod::new("coracle-status", context, runtime),
-            is_decisive: context.config.options.runtime.remote.is_none(),
-            slow: SlowProbe::default(),
-        }
+    pub fn new(kubelet: &Kubelet, plain_pod: TrialPod) -> Self {
+        Self { pods: kubelet.pods(), is_decisive: !plain_pod.has_remote_runtime, plain_pod, slow: SlowProbe::default() }
     }
 
     pub async fn problems(self: &Arc<Self>, result_lifetime: Duration) -> Vec<Problem> {

@@ -19,7 +19,7 @@ const WEB_PORTS: [u16; 2] = [80, 443];
 const NOT_A_REQUEST: &[u8] = b"\0coracle status\0\r\n\r\n";
 
 /// The ports of the Ingress proxy, each with its address or the reason why it has none.
-pub(crate) type IngressPorts = BTreeMap<u16, Result<SocketAddr, String>>;
+pub(super) type IngressPorts = BTreeMap<u16, Result<SocketAddr, String>>;
 
 /// `address` is the node's, and `pod_cidrs` are those of all nodes.
 pub(super) async fn problems(ports: &IngressPorts, address: IpAddr, pod_cidrs: &[IpNet]) -> Vec<Problem> {

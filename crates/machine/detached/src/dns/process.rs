@@ -13,7 +13,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::Setup;
-use crate::agent::detached;
 
 /// How often the upstream servers are looked at while some fail.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -24,10 +23,10 @@ const PREDECESSOR_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Runs the DNS process until SIGTERM. Standard input is a socket that carries the setup, the feed and the sockets. No
 /// thread may have been started and no file opened before.
 pub fn dns_server_main() -> Result<()> {
-    let detached::Entered { setup, feed, probe, sockets } = detached::enter("coracle-dns")?;
+    let crate::Entered { setup, feed, probe, sockets } = crate::enter("coracle-dns")?;
     let setup: Setup = coracle_json::from_slice(&setup)?;
     let sockets = Sockets::from_fds(sockets).context("no sockets")?;
-    let serving = detached::probe::respond_during(probe, async || {}, serve(setup, feed, sockets));
+    let serving = crate::probe::respond_during(probe, async || {}, serve(setup, feed, sockets));
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(serving)
 }
 
@@ -40,8 +39,8 @@ async fn serve(setup: Setup, feed: std::os::unix::net::UnixStream, sockets: Sock
     // Coracle may have exited meanwhile. Pods then depend on this process all the more.
     let _ = writer.write_u8(1).await;
     wait_for_predecessor(&setup.handover_socket).await;
-    let listener = detached::listen(&setup.handover_socket)?;
-    detached::release_memory();
+    let listener = crate::listen(&setup.handover_socket)?;
+    crate::release_memory();
     let duplicates = || sockets.as_fds().iter().map(BorrowedFd::try_clone_to_owned).collect();
     let stop = CancellationToken::new();
     let control = async {
@@ -49,7 +48,7 @@ async fn serve(setup: Setup, feed: std::os::unix::net::UnixStream, sockets: Sock
             _ = terminate.recv() => Ok(()),
             result = follow(feed, &server) => result,
             result = report_upstreams(writer, &server) => result,
-            result = detached::hand_over(listener, &duplicates) => result,
+            result = crate::hand_over(listener, &duplicates) => result,
         };
         stop.cancel();
         result
@@ -62,7 +61,7 @@ async fn serve(setup: Setup, feed: std::os::unix::net::UnixStream, sockets: Sock
 /// may answer differently, and glibc fails a lookup if it gets NXDOMAIN for A and an alias without an address for AAAA.
 async fn wait_for_predecessor(handover_socket: &Path) {
     let stopped = async {
-        while !detached::inherit_sockets(handover_socket).await.is_empty() {
+        while !crate::inherit_sockets(handover_socket).await.is_empty() {
             tokio::time::sleep(PREDECESSOR_POLL_INTERVAL).await;
         }
     };

@@ -6,10 +6,9 @@ mod health;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use coracle_api_meta::KubeVersion;
 use coracle_client::Client;
-use coracle_client::metrics::{Text, render_informers, render_queues, render_requests_of};
-use coracle_instance::{KUBERNETES_VERSION, Scope};
+use coracle_client::metrics::Text;
 use coracle_json::{Value, json};
 use coracle_monitor::Endpoints;
 use coracle_pki::{CertificateInfo, Issued};
@@ -19,8 +18,7 @@ use rustls::server::WebPkiClientVerifier;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
-
-use crate::standalone::certificates::self_signed;
+use tokio_util::sync::CancellationToken;
 
 const ANONYMOUS: &str = "system:anonymous";
 const CONNECTIONS_MAX: usize = 64;
@@ -28,48 +26,44 @@ const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(15);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Source: the default of `--authorization-always-allow-paths`.
-pub(crate) const OPEN_PATHS: [&str; 3] = ["/healthz", "/livez", "/readyz"];
+pub const OPEN_PATHS: [&str; 3] = ["/healthz", "/livez", "/readyz"];
 
-/// The component whose series a port serves, beside those of the process.
-pub(crate) enum Metrics {
-    /// A scheduler that runs with this configuration.
-    Scheduler(coracle_scheduler::Config),
-    /// Controllers whose clients have this user agent.
-    Controllers(&'static str),
+/// The component that a port reports on.
+pub trait Component: Send + Sync {
+    /// Writes its series.
+    fn render_metrics(&self, out: &mut Text);
+
+    /// For a scheduler, returns whether it still lists the cluster's objects.
+    fn is_listing(&self) -> Option<bool>;
 }
 
-impl Metrics {
-    fn encode(&self) -> String {
-        let mut out = Text::default();
-        let mut version = KUBERNETES_VERSION.trim_start_matches('v').split('.');
-        let (major, minor) = (version.next().unwrap_or_default(), version.next().unwrap_or_default());
-        let labels = format!("git_version=\"{KUBERNETES_VERSION}\",major=\"{major}\",minor=\"{minor}\"");
-        out.family("kubernetes_build_info", "gauge", "The Kubernetes version; the value is always 1.");
-        out.sample("kubernetes_build_info", &labels, 1);
-        match self {
-            Self::Scheduler(config) => {
-                config.render_metrics(&mut out);
-                render_requests_of(&mut out, "kube-scheduler");
-            }
-            Self::Controllers(user_agent) => {
-                render_queues(&mut out);
-                render_informers(&mut out);
-                render_requests_of(&mut out, user_agent);
-            }
-        }
-        out.finish()
-    }
+/// Why a port cannot serve TLS.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// The bundle of client CAs is unusable.
+    #[error("--client-ca-file: it has no valid certificate")]
+    ClientCa,
+    /// No certificate could be issued.
+    #[error(transparent)]
+    Issue(#[from] coracle_pki::Error),
+    /// The certificate or its key is unusable.
+    #[error(transparent)]
+    Identity(#[from] coracle_tls::IdentityError),
+    /// The library rejects the settings.
+    #[error(transparent)]
+    Settings(#[from] rustls::Error),
 }
 
 /// What a port serves, and to whom.
-pub(crate) struct Server {
-    pub metrics: Metrics,
+pub struct Server {
+    /// Whose metrics and health are served.
+    pub component: Box<dyn Component>,
     /// Creates TokenReviews.
     pub authenticator: Client,
     /// Creates SubjectAccessReviews.
     pub authorizer: Client,
-    /// `None` generates a self-signed one.
-    pub certificate: Option<Issued>,
+    /// Returns the serving certificate. It is called whenever TLS is set up.
+    pub certificate: Box<dyn Fn() -> Result<Issued, coracle_pki::Error> + Send + Sync>,
     /// `None` accepts only tokens.
     pub client_ca_pem: Option<watch::Receiver<String>>,
     /// Paths that need no credentials. A trailing `*` stands for any rest.
@@ -81,32 +75,43 @@ pub(crate) struct Server {
 struct Handler {
     endpoints: Endpoints,
     server: Arc<Server>,
-    stop: tokio_util::sync::CancellationToken,
+    stop: CancellationToken,
 }
 
 impl Server {
     /// Fails if the certificates are unusable.
-    pub fn check_tls(&self) -> Result<()> {
+    pub fn check_tls(&self) -> Result<(), TlsError> {
         self.acceptor().map(drop)
     }
 
-    /// Serves until the scope stops. TLS is set up for the first client, so a port that is never used costs only its socket.
-    pub fn start(self, listener: TcpListener, scope: &Scope) {
+    /// Serves until it is dropped, and is not ready once `stop` is cancelled. TLS is set up for the first client, so a
+    /// port that is never used costs only its socket.
+    #[coracle_tasks::boxed]
+    pub async fn serve(self, listener: TcpListener, stop: CancellationToken) {
         let server = Arc::new(self);
         let measured = server.clone();
-        let endpoints = Endpoints::new(move || measured.metrics.encode());
-        scope.spawn("secure port", accept(listener, Arc::new(Handler { endpoints, server, stop: scope.stop.clone() })));
+        let endpoints = Endpoints::new(move || measured.metrics());
+        accept(listener, Arc::new(Handler { endpoints, server, stop })).await;
     }
 
-    fn acceptor(&self) -> Result<TlsAcceptor> {
-        let pair = match &self.certificate {
-            Some(pair) => pair.clone(),
-            None => self_signed(&["localhost".to_owned(), "127.0.0.1".to_owned()])?,
-        };
+    fn metrics(&self) -> String {
+        let mut out = Text::default();
+        let release = KubeVersion::DEFAULT.release();
+        let mut version = release.trim_start_matches('v').split('.');
+        let (major, minor) = (version.next().unwrap_or_default(), version.next().unwrap_or_default());
+        let labels = format!("git_version=\"{release}\",major=\"{major}\",minor=\"{minor}\"");
+        out.family("kubernetes_build_info", "gauge", "The Kubernetes version; the value is always 1.");
+        out.sample("kubernetes_build_info", &labels, 1);
+        self.component.render_metrics(&mut out);
+        out.finish()
+    }
+
+    fn acceptor(&self) -> Result<TlsAcceptor, TlsError> {
+        let pair = (self.certificate)()?;
         let verifier: Arc<dyn rustls::server::danger::ClientCertVerifier> = match &self.client_ca_pem {
             Some(pem) => {
                 let verifier = coracle_tls::ClientVerifier::new(coracle_tls::certificates(pem.borrow().as_bytes()));
-                Arc::new(verifier.context("--client-ca-file: it has no valid certificate")?)
+                Arc::new(verifier.ok_or(TlsError::ClientCa)?)
             }
             None => WebPkiClientVerifier::no_client_auth(),
         };
@@ -145,7 +150,11 @@ async fn accept(listener: TcpListener, handler: Arc<Handler>) {
     }
 }
 
-async fn serve_connection(stream: TcpStream, acceptor: TlsAcceptor, handler: Arc<Handler>) -> Result<()> {
+async fn serve_connection(
+    stream: TcpStream,
+    acceptor: TlsAcceptor,
+    handler: Arc<Handler>,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let stream = acceptor.accept(stream).await?;
     let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let peer = leaf.map(|der| CertificateInfo::from_der(der)).transpose()?;
@@ -198,8 +207,8 @@ impl Handler {
             health::Check { name: "loops", endpoints: &["healthz", "livez"], failure: coracle_tasks::stuck_loops() },
             readiness("shutdown", self.stop.is_cancelled(), "process is shutting down"),
         ];
-        if let Metrics::Scheduler(config) = &self.server.metrics {
-            checks.push(readiness("sched-handler-sync", config.is_listing(), "handlers are not fully synchronized"));
+        if let Some(is_listing) = self.server.component.is_listing() {
+            checks.push(readiness("sched-handler-sync", is_listing, "handlers are not fully synchronized"));
         }
         checks
     }

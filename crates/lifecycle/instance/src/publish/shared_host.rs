@@ -11,22 +11,22 @@ use async_trait::async_trait;
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{LoadBalancerIngress, PortStatus, Service, ServicePort};
 use coracle_cloud::{Balancer, Cluster, LoadBalancers, Result, Warning, ownership};
-use coracle_instance::HostNames;
 use coracle_rootless::Protocol;
 use coracle_tasks::{blocking, warn_limited};
 
-use crate::publish::{Mapping, Published};
+use super::{Mapping, Published};
 
 /// What the cluster has of its host.
 #[derive(Clone)]
-pub(super) struct Host {
-    published: Published,
+pub struct Host {
+    /// The ports of `--publish`.
+    pub published: Published,
     /// `None` for a cluster of `init`, whose controller may run on any machine.
-    run_dir: Option<PathBuf>,
+    pub run_dir: Option<PathBuf>,
 }
 
 /// Corrects the addresses that another provider has chosen.
-pub(super) struct OnSharedHost {
+pub struct OnSharedHost {
     inner: Box<dyn LoadBalancers>,
     host: Host,
     /// The UID of the Service that has each published port.
@@ -37,12 +37,6 @@ pub(super) struct OnSharedHost {
 }
 
 impl Host {
-    pub fn of(config: &crate::Config) -> Self {
-        let run_dir = HostNames::of(&config.settings.instance).run_dir;
-        let run_dir = Some(run_dir).filter(|_| config.node && config.settings.init.is_none());
-        Self { published: config.agent.published.clone(), run_dir }
-    }
-
     fn mapping(&self, port: &ServicePort) -> Option<Mapping> {
         let mapping = self.published.find(Protocol::of(port.protocol.as_deref())?, port.port.try_into().ok()?);
         mapping.filter(|mapping| mapping.is_private)
@@ -59,6 +53,8 @@ impl Host {
 }
 
 impl OnSharedHost {
+    /// Wraps the provider `inner`.
+    #[must_use]
     pub fn new(inner: Box<dyn LoadBalancers>, host: Host) -> Self {
         Self { inner, host, owners: BTreeMap::new(), used: BTreeMap::new(), used_by_others: BTreeSet::new() }
     }
@@ -96,9 +92,8 @@ impl OnSharedHost {
 
     /// Takes the host's ports for the Service. If another cluster has one, removes the host's addresses and says so.
     fn claim(&mut self, service: &Service, ingress: &mut Vec<LoadBalancerIngress>) -> Option<String> {
-        let is_of_host = |entry: &LoadBalancerIngress| {
-            entry.ip.as_ref().and_then(|ip| ip.parse().ok()).is_some_and(coracle_instance::is_local)
-        };
+        let is_of_host =
+            |entry: &LoadBalancerIngress| entry.ip.as_ref().and_then(|ip| ip.parse().ok()).is_some_and(crate::is_local);
         let wanted = Vec::from_iter(ports(service).map(key).filter(|_| ingress.iter().any(is_of_host)));
         let taken = wanted.iter().find(|port| self.used_by_others.contains(*port)).cloned();
         if taken.is_some() {

@@ -7,23 +7,26 @@ mod outside;
 mod pod_network;
 mod pod_start;
 mod slow;
+mod trial_pod;
 
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
+use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_cri::PodNetwork;
-use coracle_instance::Scope;
 use coracle_instance::cluster_network::effective_cluster_cidr;
+use coracle_instance::{Names, Scope};
 use coracle_kubelet::Kubelet;
+use coracle_network::Network;
 use coracle_problems::{Findings, Part, Source};
 use ipnet::IpNet;
 
-pub(crate) use self::ingress::IngressPorts;
-use super::cri::NodeRuntime;
-use super::{AgentConfig, AgentContext, Names, NodeHost};
+use self::ingress::IngressPorts;
+pub use self::trial_pod::TrialPod;
 
 const CHECK_TIME_MAX: Duration = Duration::from_secs(10);
 /// Limits the probes however often the metrics are scraped.
@@ -33,8 +36,30 @@ const READER_RESULT_LIFETIME: Duration = Duration::from_secs(5);
 /// The same for the metric, because the kernel logs each new link.
 const SCRAPE_RESULT_LIFETIME: Duration = Duration::from_secs(300);
 
+/// The node that is probed.
+pub struct Config<'a> {
+    /// Its disks and files are probed.
+    pub data_dir: &'a DataDir,
+    /// The cluster's domain and networks, and which parts run.
+    pub settings: &'a ClusterSettings,
+    /// The node's bridge and run directory.
+    pub names: &'a Names,
+    /// The node's primary address.
+    pub address: IpAddr,
+    /// The first name server of pods.
+    pub name_server: IpAddr,
+    /// The directory of the pods' logs.
+    pub pod_logs: &'a Path,
+    /// Whether an API server runs in this process.
+    pub has_control_plane: bool,
+    /// The node's bridge and routes.
+    pub host_network: Arc<Network>,
+    /// Connects the namespaces of the network's probe. Without it, DNS queries start on the host.
+    pub pod_network: Option<Arc<dyn PodNetwork>>,
+}
+
 /// What the checks need. Nothing runs between two requests or scrapes.
-pub(crate) struct SelfTest {
+pub struct SelfTest {
     address: IpAddr,
     /// Of all nodes.
     pod_cidrs: Vec<IpNet>,
@@ -44,24 +69,23 @@ pub(crate) struct SelfTest {
     pod_start: OnceLock<Arc<pod_start::Probe>>,
     problems: Source,
     /// Set once the Ingress proxy is supervised.
-    pub ingress_ports: OnceLock<Box<dyn Fn() -> IngressPorts + Send + Sync>>,
+    ingress_ports: OnceLock<Box<dyn Fn() -> IngressPorts + Send + Sync>>,
 }
 
 impl SelfTest {
-    /// `network` connects the namespaces of the network's probe. Without it, DNS queries start on the host.
-    pub async fn start(
-        config: &AgentConfig,
-        names: &Names,
-        host: &NodeHost,
-        network: Option<Arc<dyn PodNetwork>>,
-        scope: &Scope,
-    ) -> Arc<Self> {
+    /// Runs the probes whenever the node's metrics are scraped, until `scope` stops.
+    pub async fn start(config: Config<'_>, scope: &Scope) -> Arc<Self> {
         let test = Arc::new(Self {
-            address: host.ips[0],
-            pod_cidrs: names.pod_cidrs().into_iter().chain(effective_cluster_cidr(&config.settings).ok()).collect(),
-            files: files::Probe::new(config, &host.reservations.logs.pods),
-            host_network: host_network::Probe::new(host.network.clone()).await,
-            pod_network: Arc::new(pod_network::Probe::new(config, names, network)),
+            address: config.address,
+            pod_cidrs: config
+                .names
+                .pod_cidrs()
+                .into_iter()
+                .chain(effective_cluster_cidr(config.settings).ok())
+                .collect(),
+            files: files::Probe::new(&config),
+            host_network: host_network::Probe::new(config.host_network.clone()).await,
+            pod_network: Arc::new(pod_network::Probe::new(&config)),
             pod_start: OnceLock::new(),
             problems: Source::default(),
             ingress_ports: OnceLock::new(),
@@ -79,11 +103,17 @@ impl SelfTest {
     }
 
     /// From now on, a pod that does not start is compared with one of the node's own.
-    pub fn watch_pods(&self, context: &AgentContext<'_>, runtime: &NodeRuntime, kubelet: &Kubelet) {
-        self.pod_start.get_or_init(|| Arc::new(pod_start::Probe::new(context, runtime, kubelet)));
+    pub fn watch_pods(&self, kubelet: &Kubelet, plain_pod: TrialPod) {
+        self.pod_start.get_or_init(|| Arc::new(pod_start::Probe::new(kubelet, plain_pod)));
+    }
+
+    /// From now on, the Ingress proxy is called at the addresses that `ports` returns.
+    pub fn watch_ingress(&self, ports: Box<dyn Fn() -> IngressPorts + Send + Sync>) {
+        self.ingress_ports.get_or_init(|| ports);
     }
 
     /// Runs the probes, and returns all problems of the node.
+    #[coracle_tasks::boxed]
     pub async fn run(&self) -> Findings {
         Box::pin(self.probe(READER_RESULT_LIFETIME)).await;
         Findings::new(coracle_problems::current(Part::Node))

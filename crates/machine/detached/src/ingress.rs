@@ -4,13 +4,12 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle_http_proxy::{ACCESS_LOG, Config, Model, Proxy, feed};
-use coracle_instance::HostNames;
 use coracle_network::{Network, OpenToPods};
 use coracle_tasks::{locked, warn_limited};
 use tokio::net::UnixStream;
@@ -20,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 use tracing::Level;
 
-use crate::agent::detached::{self, Detached, Start};
+use crate::{Detached, Start};
 
 /// The hidden subcommand of the proxy's process. Its one argument is the log level.
 pub const INGRESS_PROXY_COMMAND: &str = "ingress-proxy";
@@ -41,23 +40,31 @@ struct Setup {
     handover_socket: PathBuf,
 }
 
-pub(super) struct Supervisor {
+/// Keeps a proxy process running while there are routes.
+pub struct Supervisor {
+    /// What the process is started with.
     pub config: Config,
+    /// The result of [`server`].
     pub server: Detached,
     /// `None` until the API server has answered. The previous process serves meanwhile.
     pub models: watch::Receiver<Option<Arc<Model>>>,
+    /// Receives the ports that the process could not bind, each with the reason.
     pub unbound: watch::Sender<BTreeMap<u16, String>>,
+    /// Opens the proxy's ports to pods.
     pub network: Arc<Network>,
+    /// The tasks that a stop of Coracle waits for.
     pub tasks: TaskTracker,
 }
 
-pub(crate) fn server(names: &HostNames) -> Detached {
-    Detached::new("ingress", INGRESS_PROXY_COMMAND, names)
+/// Returns the Ingress proxy of the cluster that has this cgroup and this run directory.
+#[must_use]
+pub fn server(cgroup_root: &str, run_dir: &Path) -> Detached {
+    Detached::new("ingress", INGRESS_PROXY_COMMAND, cgroup_root, run_dir)
 }
 
 /// Opens the ports of a process that still serves, which the start of the network has just closed to pods.
-pub(crate) async fn reopen_ports(names: &HostNames, network: &Network) {
-    let sockets = detached::inherit_sockets(&server(names).handover_socket).await.into_iter().map(TcpListener::from);
+pub async fn reopen_ports(server: &Detached, network: &Network) {
+    let sockets = crate::inherit_sockets(&server.handover_socket).await.into_iter().map(TcpListener::from);
     let ports = BTreeSet::from_iter(sockets.filter_map(|socket| Some(socket.local_addr().ok()?.port())));
     if !ports.is_empty() {
         open_to_pods(network, ports).await;
@@ -72,6 +79,7 @@ async fn open_to_pods(network: &Network, ports: BTreeSet<u16>) {
 
 impl Supervisor {
     /// Dropping the future leaves the process running.
+    #[coracle_tasks::boxed]
     pub async fn run(self) {
         let mut has_listeners = tokio::select! {
             () = self.until(true) => true,
@@ -105,7 +113,7 @@ impl Supervisor {
     }
 
     async fn keep_running(&self) {
-        let mut restarts = detached::Restarts::new();
+        let mut restarts = crate::Restarts::new();
         loop {
             let spawned_at = Instant::now();
             let is_host_guarded = self.is_host_guarded();
@@ -197,7 +205,7 @@ fn log(level: &str, text: &str) {
     match level {
         "INFO" => tracing::debug!(target: ACCESS_LOG, "{text}"),
         "DEBUG" => tracing::debug!(target: "coracle_ingress", "{text}"),
-        _ if detached::is_about_object(text) => {
+        _ if crate::is_about_object(text) => {
             tracing::warn!(target: "coracle_ingress", object = tracing::field::Empty, "{text}");
         }
         _ => tracing::warn!(target: "coracle_ingress", "{text}"),
@@ -206,7 +214,7 @@ fn log(level: &str, text: &str) {
 
 /// Runs the proxy's process until SIGTERM. No thread may have been started and no file opened before.
 pub fn ingress_proxy_main() -> Result<()> {
-    let entered = detached::enter("coracle-ingress")?;
+    let entered = crate::enter("coracle-ingress")?;
     let mut setup: Setup = coracle_json::from_slice(&entered.setup)?;
     setup.config.open_files_max = coracle_host::process::raise_open_files();
 
@@ -218,7 +226,7 @@ pub fn ingress_proxy_main() -> Result<()> {
         }
     };
     let result =
-        runtime.block_on(detached::probe::respond_during(entered.probe, check, serve(setup, entered.feed, &proxy)));
+        runtime.block_on(crate::probe::respond_during(entered.probe, check, serve(setup, entered.feed, &proxy)));
     coracle_tasks::stop_supervising();
     result
 }
@@ -227,17 +235,17 @@ async fn serve(setup: Setup, stream: std::os::unix::net::UnixStream, started: &O
     let (mut reader, writer) = UnixStream::from_std(stream)?.into_split();
     let model = feed::receive_change(&mut reader).await.context("load the routes")?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let inherited = detached::inherit_sockets(&setup.handover_socket).await;
+    let inherited = crate::inherit_sockets(&setup.handover_socket).await;
     let proxy = Proxy::new(setup.config, inherited.into_iter().map(Into::into).collect())?;
     let proxy = started.get_or_init(|| proxy);
-    let successors = detached::listen(&setup.handover_socket)?;
+    let successors = crate::listen(&setup.handover_socket)?;
     proxy.apply(model);
-    detached::release_memory();
+    crate::release_memory();
     let sockets = || proxy.sockets();
     tokio::select! {
         _ = terminate.recv() => {}
         Err(error) = feed::follow(proxy, reader, writer) => return Err(error).context("read the routes"),
-        result = detached::hand_over(successors, &sockets) => return result,
+        result = crate::hand_over(successors, &sockets) => return result,
     }
     let _ = tokio::time::timeout(DRAIN_TIME_MAX, proxy.drain()).await;
     Ok(())

@@ -7,6 +7,7 @@
 //! The relay hides its clients. So it checks the source ranges of a LoadBalancer itself, and names each client to the proxy.
 
 mod mapping;
+pub mod shared_host;
 mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, Pod, Service};
-use coracle_client::{Api, Informer, ListParams};
+use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_http_proxy::PublishedListener;
 use coracle_rootless::{Listener, Protocol, Relay, Target};
 use tokio::sync::watch;
@@ -25,7 +26,6 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::mapping::{Mapping, complete};
 use self::target::View;
-use crate::Cluster;
 
 /// The first of the proxy's ports on the bridge. The kernel's ephemeral ports end below it.
 const PROXY_PORTS_START: u16 = 61000;
@@ -41,7 +41,7 @@ pub struct Published {
     /// See [`PublishedListener::key`].
     key: [u8; 16],
     /// The ports for which the Ingress proxy has routes.
-    pub(crate) ingress_ports: watch::Sender<BTreeSet<u16>>,
+    pub ingress_ports: watch::Sender<BTreeSet<u16>>,
 }
 
 /// The published ports, bound on the host.
@@ -76,7 +76,8 @@ impl Published {
     }
 
     /// Returns where the Ingress proxy listens for each TCP port, should it get routes for that.
-    pub(crate) fn proxy_listeners(&self, bridge: IpAddr) -> BTreeMap<u16, PublishedListener> {
+    #[must_use]
+    pub fn proxy_listeners(&self, bridge: IpAddr) -> BTreeMap<u16, PublishedListener> {
         let ports: BTreeSet<u16> = self.mappings.iter().map(|it| it.port).collect();
         let listener = |(mapping, own_port): (Mapping, u16)| {
             let Mapping { host, port, is_private, .. } = mapping;
@@ -117,29 +118,28 @@ impl Sockets {
         &self.published
     }
 
-    /// Keeps each port relayed to what serves it. Returns only if a relay cannot be started.
+    /// Keeps each port relayed to what serves it. Returns only if a relay cannot be started. `name` is that of
+    /// this machine's Node, and `bridge` is the address of its bridge.
     #[coracle_tasks::boxed(?Send)]
-    pub async fn serve(&self, cluster: &Cluster) -> Result<Infallible> {
+    pub async fn serve(&self, client: &Client, name: &str, bridge: IpAddr) -> Result<Infallible> {
         if self.listeners.is_empty() {
             return std::future::pending().await;
         }
 
         let stop = CancellationToken::new();
         let _stop_informers = stop.clone().drop_guard();
-        let client = cluster.admin();
-        let name = cluster.node_name();
         let own_node = ListParams::default().fields(&format!("metadata.name={name}"));
-        let services = Informer::<Service>::start(Api::all(&client), ListParams::default(), stop.clone());
+        let services = Informer::<Service>::start(Api::all(client), ListParams::default(), stop.clone());
         let own_pods = ListParams::default().fields(&format!("spec.nodeName={name}"));
-        let pods = Informer::<Pod>::start(Api::all(&client), own_pods, stop.clone());
-        let nodes = Informer::<Node>::start(Api::all(&client), own_node, stop);
+        let pods = Informer::<Pod>::start(Api::all(client), own_pods, stop.clone());
+        let nodes = Informer::<Node>::start(Api::all(client), own_node, stop);
         let mut changes = (services.subscribe(), pods.subscribe(), nodes.subscribe());
         let mut ingress_ports = self.published.ingress_ports.subscribe();
         tokio::join!(services.wait_synced(), pods.wait_synced(), nodes.wait_synced());
 
         let mut relays: Vec<Option<(Target, Relay)>> = self.listeners.iter().map(|_| None).collect();
         loop {
-            let mut proxy = self.published.proxy_listeners(cluster.names().gateway);
+            let mut proxy = self.published.proxy_listeners(bridge);
             let routed = ingress_ports.borrow_and_update().clone();
             proxy.retain(|port, _| routed.contains(port));
             let node_ips = nodes.get("", name).map(|node| coracle_rootless::internal_ips(&node)).unwrap_or_default();

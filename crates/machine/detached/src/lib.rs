@@ -7,9 +7,13 @@
 //! Only the handover is spoken between releases: a process sends its sockets to every client of `NAME.sock`, in messages
 //! whose text is its network namespace, and drains and exits on SIGTERM.
 //!
-//! A process that hangs is killed: by its supervisor if it fails the [`probe`], or by the next to need its sockets.
+//! A process that hangs is killed: by its supervisor if it fails the probe, or by the next to need its sockets.
 
-pub(crate) mod probe;
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
+pub mod dns;
+pub mod ingress;
+mod probe;
 
 use std::convert::Infallible;
 use std::io;
@@ -24,7 +28,6 @@ use anyhow::{Context as _, Result};
 use coracle_backoff::Backoff;
 use coracle_host::cgroup::Cgroups;
 use coracle_host::{process, unix};
-use coracle_instance::HostNames;
 use coracle_tasks::{Task, locked};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
@@ -44,11 +47,13 @@ const RESTART: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 
 /// One kind of server on a host.
 #[derive(Clone)]
-pub(crate) struct Detached {
+pub struct Detached {
     /// The hidden subcommand of the process. Its one argument is the log level.
     command: &'static str,
+    /// The cgroup of the cluster, which contains `cgroup`.
+    cgroup_root: String,
     cgroup: String,
-    pub handover_socket: PathBuf,
+    handover_socket: PathBuf,
 }
 
 /// A process that has been spawned. Dropping it leaves the process running, if it has read its state.
@@ -80,15 +85,15 @@ pub(crate) struct Start<'a> {
 
 impl Detached {
     /// `name` is that of its cgroup and its socket.
-    pub fn new(name: &str, command: &'static str, names: &HostNames) -> Self {
-        let cgroup = format!("{}/{name}", names.cgroup_root);
+    fn new(name: &str, command: &'static str, cgroup_root: &str, run_dir: &Path) -> Self {
+        let cgroup = format!("{cgroup_root}/{name}");
         let socket = format!("{name}.sock");
-        Self { command, cgroup, handover_socket: names.run_dir.join(socket) }
+        Self { command, cgroup_root: cgroup_root.to_owned(), cgroup, handover_socket: run_dir.join(socket) }
     }
 
     /// Spawns a process and returns the stream for its state. The process exits with that stream until it has the whole
     /// state, so one that outlives Coracle is in the cgroup.
-    pub async fn spawn(&self, start: Start<'_>, tasks: &TaskTracker) -> Result<(Spawned, UnixStream)> {
+    async fn spawn(&self, start: Start<'_>, tasks: &TaskTracker) -> Result<(Spawned, UnixStream)> {
         let (setup_socket, stdin) = unix::pair()?;
         let (stream, peer) = std::os::unix::net::UnixStream::pair()?;
         let (probe, probed) = std::os::unix::net::UnixStream::pair()?;
@@ -117,14 +122,14 @@ impl Detached {
     }
 
     /// Asks all processes to drain. Returns whether there are any.
-    pub fn terminate(&self) -> Result<bool> {
+    fn terminate(&self) -> Result<bool> {
         let processes = self.processes()?;
         terminate(&processes)?;
         Ok(!processes.is_empty())
     }
 
     /// Kills all processes, without waiting for them.
-    pub fn kill(&self) -> Result<()> {
+    fn kill(&self) -> Result<()> {
         Ok(Cgroups::discover()?.group(&self.cgroup)?.kill()?)
     }
 

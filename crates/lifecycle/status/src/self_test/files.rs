@@ -14,8 +14,7 @@ use rustix::fs::Access;
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
-use super::CHECK_TIME_MAX;
-use crate::agent::AgentConfig;
+use super::{CHECK_TIME_MAX, Config};
 
 const DISKS_MAX: usize = 32;
 /// In the data directory.
@@ -34,12 +33,12 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    pub fn new(config: &AgentConfig, pod_logs: &Path) -> Self {
-        let key = config.api.and_then(|_| std::fs::read_to_string(config.data_dir.pki("encryption.key")).ok());
+    pub fn new(config: &Config<'_>) -> Self {
+        let key = config.has_control_plane.then(|| std::fs::read_to_string(config.data_dir.pki("encryption.key")));
         Self {
             data_dir: config.data_dir.clone(),
-            pod_logs: pod_logs.to_owned(),
-            encryption_key: key.map(Arc::from),
+            pod_logs: config.pod_logs.to_owned(),
+            encryption_key: key.and_then(Result::ok).map(Arc::from),
             thread: Arc::new(Semaphore::new(1)),
         }
     }
